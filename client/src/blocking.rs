@@ -1,7 +1,7 @@
 //! The client for programs without async code.
 //!
-//! Blocking work cannot be dropped, so it asks for the fence at each step, and stops when there is none. Invariant: each call blocks this
-//! thread alone. Deliberately absent: everything that the async client does not have.
+//! Blocking work cannot be dropped, so it asks for the fence at each step, and stops when there is none. Each call blocks the calling
+//! thread alone, and panics in an async task of tokio. Deliberately absent: rules of its own; all are the async client's.
 //!
 //! ```no_run
 //! use lockstep_client::{Error, blocking};
@@ -19,23 +19,22 @@
 //! }
 //! ```
 
-use std::num::NonZeroU16;
 use std::ops::Deref;
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Handle;
 
-use crate::client::Config;
-use crate::error::Error;
-use crate::held::{self, Held};
-use crate::{client, lock};
+use crate::{Batch, Checked, Config, Error, FencingToken, Held, Holding, LockInfo, host};
 
-/// A client of a cluster, whose calls block.
+/// A client of a cluster, whose calls block. Clones are the same client.
 #[derive(Clone, Debug)]
-pub struct Client {
-    client: client::Client,
-    runtime: Arc<Runtime>,
+pub struct Client(crate::Client);
+
+impl From<crate::Client> for Client {
+    /// The same client for threads that block, such as one of a cell in memory.
+    fn from(client: crate::Client) -> Client {
+        Client(client)
+    }
 }
 
 impl Client {
@@ -44,11 +43,7 @@ impl Client {
     /// # Errors
     /// When no member answers within the call timeout.
     pub fn connect(config: impl Into<Config>) -> Result<Client, Error> {
-        let runtime = Builder::new_current_thread().enable_time().build();
-        let runtime =
-            runtime.map_err(|error| Error::Stopped { what: format!("starting the client ({error})") })?;
-        let client = runtime.block_on(client::Client::connect(config))?;
-        Ok(Client { client, runtime: Arc::new(runtime) })
+        host::system()?.runtime().block_on(crate::Client::connect(config)).map(Client)
     }
 
     /// Connects to the cluster that LOCKSTEP_ENDPOINTS names.
@@ -66,72 +61,123 @@ impl Client {
 
     /// Plans to take several locks: all or none.
     pub fn locks<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> Lock {
-        Lock { lock: self.client.locks(names), runtime: Arc::clone(&self.runtime) }
+        Lock(self.0.locks(names))
     }
 
-    /// Gives back everything that this client and its clones hold.
+    /// Who holds a lock, and who waits for it.
+    ///
+    /// # Errors
+    /// When the name is malformed, or its cell does not answer.
+    pub fn get(&self, name: &str) -> Result<LockInfo, Error> {
+        self.runtime().block_on(self.0.get(name))
+    }
+
+    /// Whether a token names a live hold.
+    ///
+    /// # Errors
+    /// As [`Client::get`].
+    pub fn check(&self, name: &str, token: FencingToken) -> Result<Checked, Error> {
+        self.runtime().block_on(self.0.check(name, token))
+    }
+
+    /// Who holds a lock alone, such as a leader: now, and whenever that changes.
+    pub fn holder(&self, name: &str) -> Holder {
+        Holder(self.0.holder(name), self.runtime())
+    }
+
+    /// Tells who holds a lock: first the state, then every change.
+    pub fn watch(&self, name: &str) -> Watch {
+        Watch(self.0.watch(name), self.runtime())
+    }
+
+    /// Likewise for all locks below a path.
+    pub fn watch_below(&self, path: &str) -> Watch {
+        Watch(self.0.watch_below(path), self.runtime())
+    }
+
+    /// Gives back everything that this client and its clones hold: [`crate::Client::close`].
     pub fn close(self) {
-        self.runtime.block_on(self.client.close());
+        self.runtime().block_on(self.0.close());
+    }
+
+    fn runtime(&self) -> Handle {
+        self.0.host().runtime().clone()
     }
 }
 
-/// A plan to take locks.
+/// A plan to take locks: [`crate::Lock`].
 #[derive(Clone, Debug)]
-#[must_use = "a plan does nothing until it is run or acquired"]
-pub struct Lock {
-    lock: lock::Lock,
-    runtime: Arc<Runtime>,
-}
+#[must_use = "a plan does nothing until it is run, led or acquired"]
+pub struct Lock(crate::Lock);
 
 impl Lock {
-    /// Gives up after so long; zero tries once.
-    pub fn within(self, whole_call: Duration) -> Lock {
-        Lock { lock: self.lock.within(whole_call), ..self }
+    /// Gives up when the lock is not held after so long; zero tries once.
+    pub fn within(self, limit: Duration) -> Lock {
+        Lock(self.0.within(limit))
     }
 
-    /// Holds it together with others who hold it shared.
+    /// Holds the lock together with others who hold it shared.
     pub fn shared(self) -> Lock {
-        Lock { lock: self.lock.shared(), ..self }
+        Lock(self.0.shared())
     }
 
-    /// Holds it as one of so many at once: a semaphore.
-    pub fn permits(self, permits: NonZeroU16) -> Lock {
-        Lock { lock: self.lock.permits(permits), ..self }
+    /// Holds the lock as one of so many at once: a semaphore.
+    pub fn permits(self, permits: u32) -> Lock {
+        Lock(self.0.permits(permits))
     }
 
-    /// Shows this to whoever looks at the lock.
+    /// Shows this to clients that look at the lock.
     pub fn show(self, data: impl Into<Vec<u8>>) -> Lock {
-        Lock { lock: self.lock.show(data), ..self }
+        Lock(self.0.show(data))
+    }
+
+    /// Joins the hold that the same owner has: [`crate::Lock::reentrant`].
+    pub fn reentrant(self, owner: impl Into<String>) -> Lock {
+        Lock(self.0.reentrant(owner))
     }
 
     /// Takes the lock, does the work, and gives the lock back. The work is not stopped when the lock is lost: [`Held::fence`] says so.
     ///
     /// # Errors
-    /// Those of the work, and those of [`Lock::acquire`].
+    /// As [`crate::Lock::run`]; work that succeeds after its lock was lost is an error, too.
     pub fn run<T, E: From<Error>>(self, work: impl FnOnce(Held) -> Result<T, E>) -> Result<T, E> {
-        let guard = self.acquire()?;
-        let outcome = work(guard.guard.held());
-        let _ = guard.release();
-        outcome
+        let Guard(guard) = self.acquire()?;
+        let done = work(guard.held());
+        self.block_on(self.0.end_run(guard, Some(done)))
     }
 
-    /// Takes the lock. It is given back when the guard is dropped.
+    /// Does the work whenever this client has the lock. The work has to return when [`Held::fence`] fails; then this client stands
+    /// by again. Returns when the work ends with the lock still held.
     ///
     /// # Errors
-    /// As the async client's.
+    /// As [`crate::Lock::lead`].
+    pub fn lead<T, E: From<Error>>(self, mut work: impl FnMut(Held) -> Result<T, E>) -> Result<T, E> {
+        loop {
+            let Guard(guard) = self.acquire()?;
+            let done = work(guard.held());
+            if let Some(outcome) = self.block_on(self.0.end_term(guard, Some(done))) {
+                return outcome;
+            }
+        }
+    }
+
+    /// Takes the lock. The lock is given back when the guard is dropped.
+    ///
+    /// # Errors
+    /// As [`crate::Lock::acquire`].
     pub fn acquire(&self) -> Result<Guard, Error> {
-        let guard = self.runtime.block_on(self.lock.acquire())?;
-        Ok(Guard { guard, runtime: Arc::clone(&self.runtime) })
+        self.block_on(self.0.acquire()).map(Guard)
+    }
+
+    fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.0.client.host().runtime().block_on(future)
     }
 }
 
 /// Locks that are held until this is dropped.
 #[derive(Debug)]
 #[must_use = "the lock is given back when the guard is dropped"]
-pub struct Guard {
-    guard: held::Guard,
-    runtime: Arc<Runtime>,
-}
+pub struct Guard(crate::Guard);
 
 impl Guard {
     /// Gives the locks back, and waits until that is certain.
@@ -139,7 +185,7 @@ impl Guard {
     /// # Errors
     /// When a lock was lost before, or its cell does not answer.
     pub fn release(self) -> Result<(), Error> {
-        self.runtime.block_on(self.guard.release())
+        self.runtime().clone().block_on(self.0.release())
     }
 }
 
@@ -147,6 +193,44 @@ impl Deref for Guard {
     type Target = Held;
 
     fn deref(&self) -> &Held {
-        &self.guard
+        &self.0
+    }
+}
+
+/// Each holder of a lock in turn: [`crate::Holder`].
+#[derive(Debug)]
+pub struct Holder(crate::Holder, Handle);
+
+impl Holder {
+    /// Who holds the lock now, at first; then the next holder, or nobody, whenever that changes.
+    ///
+    /// # Errors
+    /// When no waiting helps, such as for a malformed name.
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "an iterator's `None` would not mean that nobody holds"
+    )]
+    pub fn next(&mut self) -> Result<Option<Holding>, Error> {
+        self.1.block_on(self.0.next())
+    }
+
+    /// See [`crate::Holder::is_after_gap`].
+    pub fn is_after_gap(&self) -> bool {
+        self.0.is_after_gap()
+    }
+}
+
+/// What becomes of locks: [`crate::Watch`].
+#[derive(Debug)]
+pub struct Watch(crate::Watch, Handle);
+
+impl Watch {
+    /// The next changes: first the state, then whatever happens.
+    ///
+    /// # Errors
+    /// When no waiting helps, such as for a malformed name.
+    #[expect(clippy::should_implement_trait, reason = "a watch has no end")]
+    pub fn next(&mut self) -> Result<Batch, Error> {
+        self.1.block_on(self.0.next())
     }
 }

@@ -10,18 +10,16 @@ use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::{CellId, ClusterId, FencingToken, Name, Nonce, SessionId};
 use tokio::sync::Mutex;
 
+use crate::claim::Owners;
 use crate::core::{ClientConfig, Condition, LockInfo, Outcome, Question, StatusInfo, shorten};
 use crate::driver::{Command, Handle, start};
 use crate::error::Error;
+use crate::host::{self, Host};
 use crate::lock::Lock;
 use crate::probe::first_members;
 use crate::session::{Checked, Session, odd};
-use crate::testing;
-use crate::thread;
 use crate::watch::{Holder, Watch};
 
-/// Acquires that a shared session has under way before another one is opened; the cell's window has room for more.
-const ACQUIRES_MAX: usize = 32;
 /// How long a client that is closed waits for its cells.
 const CLOSE_MAX: Duration = Duration::from_secs(2);
 /// Where the endpoints come from unless the program names them.
@@ -96,6 +94,12 @@ impl From<&str> for Config {
     }
 }
 
+impl From<&String> for Config {
+    fn from(endpoints: &String) -> Config {
+        Config::from(&**endpoints)
+    }
+}
+
 impl From<String> for Config {
     fn from(endpoints: String) -> Config {
         Config::from(&*endpoints)
@@ -115,18 +119,20 @@ pub fn is_endpoint(text: &str) -> bool {
 
 /// A client of a cluster. Clones are the same client.
 #[derive(Clone, Debug)]
-pub struct Client(Backend);
+pub struct Client(Arc<Shared>);
 
-/// Where the locks are.
-#[derive(Clone, Debug)]
-pub(crate) enum Backend {
-    Cluster(Arc<Shared>),
-    /// In this process, for tests of applications.
-    Memory(testing::Caller),
+/// What the first member that answered has said of its cluster.
+pub(crate) struct Contact {
+    pub(crate) cluster: ClusterId,
+    pub(crate) cells: u16,
+    /// The place of that member among the endpoints.
+    pub(crate) first: usize,
 }
 
 #[derive(Debug)]
-pub(crate) struct Shared {
+struct Shared {
+    host: Arc<dyn Host>,
+    owners: Owners,
     config: Config,
     cluster: ClusterId,
     /// By their numbers, from 0 on.
@@ -150,20 +156,9 @@ impl Client {
     pub async fn connect(config: impl Into<Config>) -> Result<Client, Error> {
         let config = config.into();
         config.check()?;
-        let (answered, known) = first_members(&config.endpoints, config.call_timeout).await?;
-        let mut configs = Vec::new();
-        for cell in (0..known.cells).map(CellId) {
-            configs.push(ClientConfig {
-                call_timeout_ms: call_timeout_ms(config.call_timeout),
-                grace_ms: call_timeout_ms(config.grace),
-                first: Some(answered),
-                cluster: known.cluster,
-                ..ClientConfig::new(cell, config.endpoints.clone(), &config.client_id, seed()?)
-            });
-        }
-        let cell = |handle| Cell { handle, sessions: Mutex::default() };
-        let cells = start(configs, known.cells)?.into_iter().map(cell).collect();
-        Ok(Client(Backend::Cluster(Arc::new(Shared { config, cluster: known.cluster, cells }))))
+        let (first, known) = first_members(&config.endpoints, config.call_timeout).await?;
+        let contact = Contact { cluster: known.cluster, cells: known.cells, first };
+        Ok(Client::start(host::system()?, config, contact, seed()?))
     }
 
     /// Connects to the cluster that LOCKSTEP_ENDPOINTS names.
@@ -174,12 +169,36 @@ impl Client {
         Client::connect(Config::from_env()?).await
     }
 
-    pub(crate) fn of_memory(caller: testing::Caller) -> Client {
-        Client(Backend::Memory(caller))
+    pub(crate) fn start(host: Arc<dyn Host>, config: Config, contact: Contact, seed: u64) -> Client {
+        let Contact { cluster, cells, first } = contact;
+        let configs = (0..cells).map(|cell| ClientConfig {
+            call_timeout_ms: call_timeout_ms(config.call_timeout),
+            grace_ms: call_timeout_ms(config.grace),
+            first: Some(first),
+            cluster,
+            ..ClientConfig::new(
+                CellId(cell),
+                config.endpoints.clone(),
+                &config.client_id,
+                seed ^ u64::from(cell),
+            )
+        });
+        let cell = |handle| Cell { handle, sessions: Mutex::default() };
+        let cells = start(&host, configs.collect(), cells).into_iter().map(cell).collect();
+        Client(Arc::new(Shared { host, owners: Owners::default(), config, cluster, cells }))
     }
 
-    pub(crate) fn backend(&self) -> &Backend {
-        &self.0
+    pub(crate) fn host(&self) -> &Arc<dyn Host> {
+        &self.0.host
+    }
+
+    pub(crate) fn owners(&self) -> &Owners {
+        &self.0.owners
+    }
+
+    /// What others see of this client on the locks that it holds: [`Config::client_id`].
+    pub fn id(&self) -> &str {
+        &self.0.config.client_id
     }
 
     /// Plans to take a lock, such as `/ls/shop/worker`. Nothing is sent before [`Lock::run`], [`Lock::lead`] or [`Lock::acquire`].
@@ -188,7 +207,8 @@ impl Client {
     }
 
     /// Plans to take several locks: all or none. They are taken in the order of their names, whatever order they are given in, so that
-    /// two clients that want the same ones never wait for each other.
+    /// two clients that want the same ones never wait in a circle. Each lock has a fence of its own:
+    /// [`Held::fence_of`](crate::Held::fence_of).
     pub fn locks<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> Lock {
         Lock::new(self.clone(), names.into_iter().map(Into::into).collect())
     }
@@ -200,56 +220,42 @@ impl Client {
 
     /// Likewise for all locks below a path: `/ls/shop/workers` means `/ls/shop/workers/1`.
     pub fn watch_below(&self, path: &str) -> Watch {
-        self.watch_path(path, true)
+        self.watch_path(path.strip_suffix('/').unwrap_or(path), true)
     }
 
     /// Who holds a lock alone, such as a leader: now, and whenever that changes.
+    #[doc(alias = "observe", alias = "leader")]
     pub fn holder(&self, name: &str) -> Holder {
         Holder::new(self.watch(name))
     }
 
     fn watch_path(&self, path: &str, is_prefix: bool) -> Watch {
-        match self.shared(&format!("watching {path}")) {
-            Ok(Shared { config, cluster, .. }) => {
-                let endpoints = config.endpoints.clone();
-                Watch::start(self.clone(), (*cluster, endpoints), path.to_owned(), is_prefix)
-            }
-            Err(error) => Watch::failed(error),
-        }
+        let endpoints = self.0.config.endpoints.clone();
+        Watch::start(self.clone(), (self.0.cluster, endpoints), path.to_owned(), is_prefix)
     }
 
     /// Gives back everything that this client and its clones hold, and waits until the cells have confirmed it, for two seconds at most.
-    /// A program that just ends gives its locks back, too, as long as its guards are dropped.
+    /// Their waits, and all later acquires, fail with [`Error::Closed`].
+    ///
+    /// A program that just ends gives its locks back, too, as long as its guards and clients are dropped. A client in a `static` is
+    /// never dropped: close a clone of it.
     pub async fn close(self) {
-        let Ok(shared) = self.shared("closing the client") else { return };
-        let close = async {
-            for cell in &shared.cells {
-                for session in std::mem::take(&mut *cell.sessions.lock().await) {
-                    let _ = session.close().await;
+        // All cells are asked before any is waited for.
+        let ask =
+            |cell: &Cell| cell.handle.send("closing the client", |answer| Command::CloseAll { answer }).ok();
+        let asked: Vec<_> = self.0.cells.iter().filter_map(ask).collect();
+        let confirmed = async {
+            for cell in asked {
+                let Ok(Ok(sessions)) = cell.await else { continue };
+                for session in sessions {
+                    let _ = session.await;
                 }
             }
         };
         tokio::select! {
-            () = close => {}
-            () = thread::sleep(CLOSE_MAX) => {}
-        }
-    }
-
-    /// Its number, if its cell is in memory.
-    pub(crate) fn number(&self) -> Option<u64> {
-        match &self.0 {
-            Backend::Cluster(_) => None,
-            Backend::Memory(caller) => Some(caller.number()),
-        }
-    }
-
-    fn shared(&self, what: &str) -> Result<&Shared, Error> {
-        match &self.0 {
-            Backend::Cluster(shared) => Ok(shared),
-            Backend::Memory(_) => Err(Error::Invalid {
-                what: what.to_owned(),
-                detail: "a cell in memory has locks and nothing else".to_owned(),
-            }),
+            biased;
+            () = confirmed => {}
+            () = self.host().sleep(CLOSE_MAX) => {}
         }
     }
 
@@ -257,15 +263,14 @@ impl Client {
     pub(crate) async fn session(&self, name: &str) -> Result<Session, Error> {
         let mut sessions = self.cell_of(name)?.sessions.lock().await;
         sessions.retain(|session| !matches!(session.condition(), Condition::Ended(_)));
-        let has_room = |session: &&Session| session.acquires() < ACQUIRES_MAX;
-        if let Some(at) = sessions.iter().position(|session| has_room(&session)) {
+        if let Some(at) = sessions.iter().position(Session::has_room) {
             let session = sessions[at].clone();
             // What was opened for a crowd goes with the crowd.
             let mut place = 0..;
             sessions.retain(|session| place.next() <= Some(at) || !session.is_unused());
             return Ok(session);
         }
-        let session = self.open_session(name, self.shared("opening a session")?.config.ttl).await?;
+        let session = self.open_session(name, self.0.config.ttl).await?;
         sessions.push(session.clone());
         Ok(session)
     }
@@ -304,8 +309,7 @@ impl Client {
     /// How each cell is, in the eyes of its leader.
     pub async fn status(&self) -> Vec<(CellId, Result<StatusInfo, Error>)> {
         let mut all = Vec::new();
-        let cells = self.shared("asking for the status").map_or(&[][..], |shared| &shared.cells);
-        for (cell, Cell { handle, .. }) in (0..).map(CellId).zip(cells) {
+        for (cell, Cell { handle, .. }) in (0..).map(CellId).zip(&self.0.cells) {
             let what = format!("asking for the status of cell {cell}");
             let status = match handle.question(Question::Status, &what).await {
                 Ok(Outcome::Status(status)) => Ok(status),
@@ -319,12 +323,7 @@ impl Client {
 
     /// How many cells the cluster has, from 0 on.
     pub fn cells(&self) -> u16 {
-        match &self.0 {
-            Backend::Cluster(shared) => {
-                u16::try_from(shared.cells.len()).expect("cells are counted in 16 bits")
-            }
-            Backend::Memory(_) => 1,
-        }
+        u16::try_from(self.0.cells.len()).expect("cells are counted in 16 bits")
     }
 
     /// The home cell of a name.
@@ -345,7 +344,7 @@ impl Client {
         question: Question,
         what: &str,
     ) -> Result<Outcome, Error> {
-        let found = self.shared(what)?.cells.get(usize::from(cell.0));
+        let found = self.0.cells.get(usize::from(cell.0));
         let invalid = || Error::Invalid {
             what: what.to_owned(),
             detail: format!("the cluster has {} cells", self.cells()),
@@ -355,7 +354,7 @@ impl Client {
 
     fn cell_of(&self, name: &str) -> Result<&Cell, Error> {
         let home = self.cell(name)?;
-        Ok(&self.shared(name)?.cells[usize::from(home.0)])
+        Ok(&self.0.cells[usize::from(home.0)])
     }
 }
 

@@ -4,6 +4,7 @@
 //! handle is gone, what gives its locks back has left this process. Deliberately absent: decisions; those are the core's.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,16 +13,15 @@ use lockstep_wire::Nonce;
 use lockstep_wire::reply::EndReason;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::clock;
 use crate::core::{
     AcquireOptions, Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, Loss,
     Outcome, Question, SessionKey, Time,
 };
 use crate::error::Error;
 use crate::hold::Hold;
+use crate::host::Host;
 use crate::session::{Session, SessionState};
 use crate::socket::{News, Socket};
-use crate::thread;
 
 /// The longest sleep: timers stand still while the machine is suspended, the deadlines do not.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
@@ -51,6 +51,8 @@ pub(crate) enum Command {
         session: Session,
         options: AcquireOptions,
         ticket: u64,
+        /// Set when the cell says that the acquire stands in line.
+        is_queued: Arc<AtomicBool>,
         answer: Answer<Hold>,
     },
     /// The future of the acquire with this ticket was dropped.
@@ -84,6 +86,10 @@ pub(crate) enum Command {
         answer: Answer<Outcome>,
         what: String,
     },
+    /// Closes every session, and opens no more. Answers with the outcomes to wait for.
+    CloseAll {
+        answer: Answer<Vec<oneshot::Receiver<Result<Outcome, Error>>>>,
+    },
     /// No command will come after this one; says when all that was asked for has left this process.
     Goodbye {
         gone: SyncSender<()>,
@@ -97,6 +103,7 @@ pub(crate) struct Handle(Arc<Line>);
 /// The last handle ends the line.
 #[derive(Debug)]
 pub(crate) struct Line {
+    host: Arc<dyn Host>,
     commands: mpsc::UnboundedSender<Command>,
     /// The process that connected; a fork of it has no session.
     pid: u32,
@@ -108,16 +115,24 @@ impl Drop for Line {
     /// A program may end as soon as its last lock is dropped, and its threads with it: what gives the lock back must be gone by then.
     fn drop(&mut self) {
         let (gone, is_gone) = sync_channel(1);
-        let is_ours = std::process::id() == self.pid && !thread::is_this();
-        if is_ours && self.commands.send(Command::Goodbye { gone }).is_ok() {
+        if self.host.runs_elsewhere() && self.commands.send(Command::Goodbye { gone }).is_ok() {
             let _ = is_gone.recv_timeout(GOODBYE_MAX);
         }
     }
 }
 
 impl Handle {
-    pub(crate) fn new(commands: mpsc::UnboundedSender<Command>, pid: u32, cells: u16) -> Handle {
-        Handle(Arc::new(Line { commands, pid, cells }))
+    pub(crate) fn new(
+        host: Arc<dyn Host>,
+        commands: mpsc::UnboundedSender<Command>,
+        pid: u32,
+        cells: u16,
+    ) -> Handle {
+        Handle(Arc::new(Line { host, commands, pid, cells }))
+    }
+
+    pub(crate) fn host(&self) -> &dyn Host {
+        &*self.0.host
     }
 
     /// How many cells the cluster has; 0 where that does not matter.
@@ -169,27 +184,40 @@ impl Handle {
 }
 
 /// Drives a core for each configuration until its handles are gone.
-pub(crate) fn start(configs: Vec<ClientConfig>, cells: u16) -> Result<Vec<Handle>, Error> {
-    let stopped = |error: std::io::Error| Error::Stopped { what: format!("starting the client ({error})") };
+pub(crate) fn start(host: &Arc<dyn Host>, configs: Vec<ClientConfig>, cells: u16) -> Vec<Handle> {
     let roster = watch::Sender::new(Vec::new());
     let begin = |config| {
         let (commands, inbox) = mpsc::unbounded_channel();
-        let handle = Handle::new(commands, std::process::id(), cells);
-        let driver = Driver::new(config, inbox, Arc::downgrade(&handle.0), roster.clone());
-        thread::spawn(driver.run()).map_err(stopped)?;
-        Ok(handle)
+        let handle = Handle::new(Arc::clone(host), commands, std::process::id(), cells);
+        let driver = Driver::new(config, inbox, &handle.0, roster.clone());
+        host.runtime().spawn(driver.run());
+        handle
     };
     configs.into_iter().map(begin).collect()
 }
 
 /// Whoever waits for a call.
 enum Waiting {
-    Open { state: Arc<SessionState>, answer: Answer<Session> },
-    Acquire { session: Session, name: String, wait_ms: u32, ticket: u64, answer: Answer<Hold> },
-    Plain { answer: Answer<Outcome>, what: String },
+    Open {
+        state: Arc<SessionState>,
+        answer: Answer<Session>,
+    },
+    Acquire {
+        session: Session,
+        name: String,
+        wait_ms: u32,
+        ticket: u64,
+        is_queued: Arc<AtomicBool>,
+        answer: Answer<Hold>,
+    },
+    Plain {
+        answer: Answer<Outcome>,
+        what: String,
+    },
 }
 
 struct Driver {
+    host: Arc<dyn Host>,
     core: ClientCore,
     cell: lockstep_wire::CellId,
     /// Where the members serve, as any of the client's cells was told last: a cell that is used for the first time after
@@ -203,6 +231,7 @@ struct Driver {
     buffer: Vec<u8>,
     /// Who waits for the end of the line.
     gone: Option<SyncSender<()>>,
+    is_closed: bool,
     waiting: BTreeMap<CallId, Waiting>,
     tickets: BTreeMap<u64, CallId>,
     sessions: BTreeMap<SessionKey, Arc<SessionState>>,
@@ -213,19 +242,21 @@ impl Driver {
     fn new(
         config: ClientConfig,
         inbox: mpsc::UnboundedReceiver<Command>,
-        line: Weak<Line>,
+        line: &Arc<Line>,
         roster: watch::Sender<Vec<String>>,
     ) -> Driver {
         Driver {
             cell: config.cell,
-            core: ClientCore::new(config, clock::now()),
+            host: Arc::clone(&line.host),
+            core: ClientCore::new(config, line.host.now()),
             news_of_members: roster.subscribe(),
             roster,
             inbox,
-            line,
+            line: Arc::downgrade(line),
             socket: Socket::new(),
             buffer: vec![0; READ_BYTES],
             gone: None,
+            is_closed: false,
             waiting: BTreeMap::new(),
             tickets: BTreeMap::new(),
             sessions: BTreeMap::new(),
@@ -244,10 +275,10 @@ impl Driver {
                 let _ = self.gone.take().map(|gone| gone.try_send(()));
             }
             // A sleep that would end early is left as it is: waking once for nothing costs less than moving it with every answer.
-            let (now, deadline) = (clock::now(), self.core.deadline().unwrap_or(Time::NEVER));
+            let (now, deadline) = (self.host.now(), self.core.deadline().unwrap_or(Time::NEVER));
             if deadline < sleeps_until || sleeps_until <= now {
                 let length =
-                    clock::until(deadline).min(if deadline == Time::NEVER { IDLE_MAX } else { SLEEP_MAX });
+                    self.host.until(deadline).min(if deadline == Time::NEVER { IDLE_MAX } else { SLEEP_MAX });
                 sleeps_until = now.plus_ns(u64::try_from(length.as_nanos()).unwrap_or(u64::MAX));
                 sleep.as_mut().reset(tokio::time::Instant::now() + length);
             }
@@ -266,7 +297,7 @@ impl Driver {
                 Ok(()) = self.news_of_members.changed() => self.learn_members(),
                 () = sleep.as_mut() => {
                     sleeps_until = Time(0);
-                    self.core.on_tick(clock::now());
+                    self.core.on_tick(self.host.now());
                 }
             }
             if ends_at.is_some_and(|at| self.core.is_idle() || tokio::time::Instant::now() >= at) {
@@ -281,7 +312,7 @@ impl Driver {
     }
 
     fn on_news(&mut self, connection: ConnectionId, news: News) {
-        let now = clock::now();
+        let now = self.host.now();
         match news {
             News::Connected => self.core.on_connected(connection, now),
             News::Bytes(count) => self.core.on_bytes(connection, &self.buffer[..count], now),
@@ -297,19 +328,23 @@ impl Driver {
         if self.news_of_members.has_changed().unwrap_or(false) {
             self.learn_members();
         }
-        let now = clock::now();
+        let now = self.host.now();
         match command {
+            Command::Open { answer, .. } if self.is_closed => {
+                let _ = answer.send(Err(Error::Closed { what: "opening a session".to_owned() }));
+            }
             Command::Open { ttl_ms, nonce, answer } => {
                 let (key, call) = self.core.open_session(ttl_ms, nonce, now);
                 let state = Arc::new(SessionState::new(key, self.cell));
                 self.sessions.insert(key, Arc::clone(&state));
                 self.waiting.insert(call, Waiting::Open { state, answer });
             }
-            Command::Acquire { session, options, ticket, answer } => {
+            Command::Acquire { session, options, ticket, is_queued, answer } => {
                 let (name, wait_ms) = (options.name.clone(), options.wait_ms);
                 let call = self.core.acquire(session.key(), options, now);
                 self.tickets.insert(ticket, call);
-                self.waiting.insert(call, Waiting::Acquire { session, name, wait_ms, ticket, answer });
+                self.waiting
+                    .insert(call, Waiting::Acquire { session, name, wait_ms, ticket, is_queued, answer });
             }
             Command::Withdraw { ticket } => {
                 if let Some(call) = self.tickets.remove(&ticket) {
@@ -326,9 +361,16 @@ impl Driver {
                 let call = self.core.set_data(call, data, now);
                 self.wait_plain(call, Some(answer), what);
             }
-            Command::Close { session, answer } => {
-                let call = self.core.close_session(session, now);
-                self.wait_plain(call, answer, "closing the session".to_owned());
+            Command::Close { session, answer } => self.close(session, answer),
+            Command::CloseAll { answer } => {
+                self.is_closed = true;
+                let mut outcomes = Vec::new();
+                for session in self.sessions.keys().copied().collect::<Vec<_>>() {
+                    let (answer, outcome) = oneshot::channel();
+                    self.close(session, Some(answer));
+                    outcomes.push(outcome);
+                }
+                let _ = answer.send(Ok(outcomes));
             }
             Command::Ask { question, answer, what } => {
                 let call = self.core.ask(question, now);
@@ -340,6 +382,15 @@ impl Driver {
             }
             Command::Goodbye { gone } => self.gone = Some(gone),
         }
+    }
+
+    fn close(&mut self, session: SessionKey, answer: Option<Answer<Outcome>>) {
+        // Guards stop believing before the cell can give their locks to others.
+        if let Some(state) = self.sessions.get(&session) {
+            state.believe(None, None);
+        }
+        let call = self.core.close_session(session, self.host.now());
+        self.wait_plain(call, answer, "closing the session".to_owned());
     }
 
     fn wait_plain(&mut self, call: CallId, answer: Option<Answer<Outcome>>, what: String) {
@@ -354,7 +405,7 @@ impl Driver {
             match action {
                 Action::Connect { connection, endpoint } => {
                     tracing::debug!(%endpoint, "connecting");
-                    self.socket.connect(connection, endpoint);
+                    self.socket.connect(connection, self.host.connect(endpoint));
                 }
                 Action::Send { connection, bytes } => self.socket.send(connection, &bytes),
                 Action::Disconnect { connection } => {
@@ -363,22 +414,27 @@ impl Driver {
                 }
             }
         }
-        let mut event = self.core.poll_event();
-        if event.is_some() {
-            // Nothing else moves a deadline.
-            for (key, state) in &self.sessions {
-                state.believe(self.core.session_safe_until(*key), self.core.session_id(*key));
+        let mut is_stored = false;
+        while let Some(event) = self.core.poll_event() {
+            // Nothing else moves a deadline, so a grant costs the same however many sessions there are.
+            if !is_stored && matches!(event, Event::Confirmed { .. } | Event::SessionChanged { .. }) {
+                is_stored = true;
+                for (key, state) in &self.sessions {
+                    state.believe(self.core.session_safe_until(*key), self.core.session_id(*key));
+                }
             }
-        }
-        while let Some(next) = event {
-            self.deliver(next);
-            event = self.core.poll_event();
+            self.deliver(event);
         }
     }
 
     fn deliver(&mut self, event: Event) {
         match event {
-            Event::Queued { call, position } => tracing::debug!(call = call.0, position, "standing in line"),
+            Event::Queued { call, position } => {
+                tracing::debug!(call = call.0, position, "standing in line");
+                if let Some(Waiting::Acquire { is_queued, .. }) = self.waiting.get(&call) {
+                    is_queued.store(true, Ordering::Relaxed);
+                }
+            }
             Event::SessionChanged { session, condition } => {
                 if let Some(state) = self.sessions.get(&session) {
                     self.tell(state, condition);
@@ -446,7 +502,7 @@ impl Driver {
                 }
                 let _ = answer.send(opened);
             }
-            Some(Waiting::Acquire { session, name, wait_ms, ticket, answer }) => {
+            Some(Waiting::Acquire { session, name, wait_ms, ticket, answer, .. }) => {
                 self.tickets.remove(&ticket);
                 let _ = answer.send(self.acquired(call, session, name, wait_ms, outcome));
             }

@@ -27,6 +27,16 @@ pub enum Error {
         /// The lock.
         name: String,
     },
+    /// A reentrant acquire found another acquire of its owner in line.
+    #[error(
+        "{name} is already waited for by the owner {owner:?}; nothing was sent, acquire it again when that wait is over"
+    )]
+    OwnerWaits {
+        /// The lock.
+        name: String,
+        /// The owner.
+        owner: String,
+    },
     /// It was waited for, in vain.
     #[error(
         "{name} was not granted within {waited:?}; nothing is held or waited for any more, try again or wait longer"
@@ -52,7 +62,7 @@ pub enum Error {
     },
     /// The lock is lost, as far as anybody can know.
     #[error(
-        "{name} is not held any more: its cell has ended the hold, or was not heard for as long as its TTL; stop what relies on the lock"
+        "{name} is not held any more: the hold has ended, or its cell was not heard for as long as the TTL; stop what relies on the lock"
     )]
     NotHeld {
         /// The lock.
@@ -138,6 +148,12 @@ pub enum Error {
         /// What was asked for.
         what: String,
     },
+    /// The client, or one of its clones, was closed.
+    #[error("{what}: this client was closed; not executed, connect anew")]
+    Closed {
+        /// What was asked for.
+        what: String,
+    },
     /// The client's own thread is gone, or could not be started.
     #[error("{what}: the client's thread is not running; not executed")]
     Stopped {
@@ -198,7 +214,7 @@ impl Error {
     /// What it means for whoever asked.
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Error::Held { .. } | Error::TimedOut { .. } => ErrorKind::Busy,
+            Error::Held { .. } | Error::OwnerWaits { .. } | Error::TimedOut { .. } => ErrorKind::Busy,
             Error::NoCluster { .. } | Error::NoSpace { .. } | Error::Backlog { .. } => ErrorKind::NotDone,
             Error::OutcomeUnknown { .. } => ErrorKind::Unknown,
             Error::Lost { .. } | Error::NotHeld { .. } | Error::Stale { .. } | Error::SessionEnded { .. } => {
@@ -208,6 +224,7 @@ impl Error {
             | Error::Refused { .. }
             | Error::OtherCell { .. }
             | Error::Forked { .. }
+            | Error::Closed { .. }
             | Error::Stopped { .. } => ErrorKind::Invalid,
         }
     }

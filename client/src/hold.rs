@@ -10,10 +10,10 @@ use lockstep_wire::FencingToken;
 use lockstep_wire::reply::Grant;
 use tokio::sync::watch;
 
-use crate::clock;
 use crate::core::{CallId, Condition, Loss, Outcome, Time};
 use crate::driver::Command;
 use crate::error::Error;
+use crate::host::Host;
 use crate::session::{Session, loss_of, odd};
 
 /// A lock that a session holds. Dropping it releases the lock in the background.
@@ -37,6 +37,7 @@ impl Hold {
         grant: Grant,
         lost: watch::Receiver<Option<Loss>>,
     ) -> Hold {
+        session.holds().fetch_add(1, Ordering::Relaxed);
         Hold { session, call, name, grant, lost, is_released: AtomicBool::new(false) }
     }
 
@@ -72,7 +73,7 @@ impl Hold {
         self.grant.slot
     }
 
-    /// Until when it is held if nothing else is heard, on [`clock::now`]'s clock; each acknowledged beat moves it on.
+    /// Until when it is held if nothing else is heard, on [`clock::now`](crate::clock::now)'s clock; each acknowledged beat moves it on.
     pub fn safe_until(&self) -> Time {
         let is_over = self.is_released.load(Ordering::Acquire) || self.lost.borrow().is_some();
         if is_over { Time(0) } else { self.session.safe_until() }
@@ -80,7 +81,29 @@ impl Hold {
 
     /// How long that is from now.
     pub fn safe_for(&self) -> Duration {
-        clock::until(self.safe_until())
+        self.host().until(self.safe_until())
+    }
+
+    pub(crate) fn grant(&self) -> &Grant {
+        &self.grant
+    }
+
+    pub(crate) fn host(&self) -> &dyn Host {
+        self.session.handle().host()
+    }
+
+    /// Resolves once no more than `margin` is left, with what is left then.
+    pub(crate) async fn ends_in(&self, margin: Duration) -> Duration {
+        loop {
+            let left = self.safe_for();
+            if left <= margin {
+                return left;
+            }
+            tokio::select! {
+                () = self.at_risk() => return Duration::ZERO,
+                () = self.host().sleep(left - margin) => {}
+            }
+        }
     }
 
     /// Resolves with the reason once the hold is lost for good: its cell has said so, or could not be asked until the
@@ -154,9 +177,7 @@ impl Hold {
             other => Err(odd(&what, &other)),
         }
     }
-}
 
-impl Hold {
     /// Gives the lock back in the background, if that has not begun yet.
     pub(crate) fn let_go(&self) {
         if !self.is_released.swap(true, Ordering::AcqRel) {
@@ -169,5 +190,6 @@ impl Hold {
 impl Drop for Hold {
     fn drop(&mut self) {
         self.let_go();
+        self.session.holds().fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -17,8 +17,9 @@
 //! ```
 //!
 //! [`Lock::run`] does something once under a lock, [`Lock::lead`] does it whenever this program leads, and [`Lock::acquire`] gives a
-//! [`Guard`] where a closure does not fit. [`blocking`] is for programs without async code, [`testing`] for tests of applications. The
-//! futures run on any executor.
+//! [`Guard`] where a closure does not fit. [`Client::holder`] says who leads. The futures run on any executor, and
+//! [`blocking`] is for programs without async code. The module `testing`, behind the feature of that name, has a cell in memory
+//! for tests of applications.
 //!
 //! A lock is an advisory lease. No lock service can stop a holder that was paused from writing after its lease is
 //! over; the resource can, by refusing a fence lower than the greatest it has seen. A cloned machine is such a case too:
@@ -32,8 +33,10 @@ pub mod core;
 
 pub mod blocking;
 pub mod session;
+#[cfg(feature = "testing")]
 pub mod testing;
 
+mod claim;
 mod client;
 mod driver;
 mod error;
@@ -41,23 +44,27 @@ mod error;
 mod fake;
 mod held;
 mod hold;
+mod host;
 mod list;
 mod lock;
 mod probe;
 mod socket;
 #[cfg(test)]
 mod tests;
-mod thread;
 mod watch;
 
-pub use crate::core::{Batch, Change, Holding};
+pub use crate::core::{Batch, Change, Holding, Listing, LockInfo, PageInfo, PageRows};
 pub use client::{Client, Config, is_endpoint};
 pub use error::{Error, ErrorKind};
 pub use held::{Fence, Guard, Held};
 pub use list::Pages;
 pub use lock::Lock;
-/// The values that public signatures name.
-pub use lockstep_wire::{CellId, FencingToken, SessionName, Status};
+pub use lockstep_wire::reply::EndReason;
+pub use lockstep_wire::request::Mode;
+pub use lockstep_wire::{
+    CellId, ClusterId, FencingToken, NodeId, RequestId, Revision, SessionId, SessionName, SnapshotId, Status,
+    Term,
+};
 pub use probe::{
     PIECES_AHEAD, SnapshotSave, change_members, cluster_at, members_of, status_of, transfer_leader,
 };

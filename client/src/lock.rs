@@ -1,232 +1,280 @@
 //! A plan to take locks, and work that is done under them.
 //!
-//! Invariant: whoever loses a lock while working is stopped at the deadline, before anybody else can have the lock. An acquire without a
-//! limit goes on through outages. Several locks are taken in the order of their names, so that nobody waits in a circle. Deliberately
-//! absent: sessions; those are the client's.
+//! Invariant: work is never polled past the deadline of its lock, and succeeds only if the lock was held to its end. An acquire
+//! without a limit goes on through outages. Several locks are taken in the order of their names, so that nobody waits in a
+//! circle. Deliberately absent: sessions; those are the client's.
 
-use std::num::NonZeroU16;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::Duration;
 
 use lockstep_wire::request::Mode;
-use tokio::time::Instant;
 
-use crate::client::{Backend, Client};
+use crate::claim::Claim;
+use crate::client::Client;
+use crate::core::Time;
 use crate::error::{Error, ErrorKind};
-use crate::held::{Guard, Held, Part};
-use crate::thread;
+use crate::held::{Guard, Held};
+use crate::hold::Hold;
 
 /// The first and the longest pause before something is tried again.
 const REST_MIN: Duration = Duration::from_millis(50);
 const REST_MAX: Duration = Duration::from_secs(1);
-/// A cell is to say that an acquire was in vain so long before its client gives up, or a tenth of the whole time if that is less.
-const ANSWER: Duration = Duration::from_millis(200);
 /// How long the end of work waits for the release of its lock, which goes on without it.
 const RELEASE_MAX: Duration = Duration::from_secs(1);
 
 /// A plan to take one lock, or several together. Nothing is sent before [`Lock::run`], [`Lock::lead`] or [`Lock::acquire`].
+///
+/// All three are cancel-safe: a future that is dropped leaves the line, and gives back what it holds.
 #[derive(Clone, Debug)]
 #[must_use = "a plan does nothing until it is run, led or acquired"]
 pub struct Lock {
-    client: Client,
+    pub(crate) client: Client,
     /// In their order, each once.
     names: Vec<String>,
-    within: Option<Duration>,
-    pub(crate) wish: Wish,
-}
-
-/// How a lock is wanted.
-#[derive(Clone, Debug)]
-pub(crate) struct Wish {
-    pub(crate) mode: Mode,
-    pub(crate) data: Vec<u8>,
+    within: Duration,
+    /// None for a shared hold.
+    permits: Option<u32>,
+    data: Vec<u8>,
+    owner: Option<String>,
 }
 
 impl Lock {
     pub(crate) fn new(client: Client, mut names: Vec<String>) -> Lock {
         names.sort_unstable();
         names.dedup();
-        Lock { client, names, within: None, wish: Wish { mode: Mode::Exclusive, data: Vec::new() } }
+        Lock { client, names, within: Duration::MAX, permits: Some(1), data: Vec::new(), owner: None }
     }
 
-    /// Gives up after so long, whatever the cluster does: [`ErrorKind::Busy`] when somebody else had the lock all the time. Zero tries
-    /// once. Without a limit the lock is waited for, also through outages.
-    pub fn within(mut self, whole_call: Duration) -> Lock {
-        self.within = Some(whole_call);
+    /// Gives up when the lock is not held after so long, whatever the cluster does: [`ErrorKind::Busy`] when somebody else had the
+    /// lock. The work under the lock has no limit. Without `within` the lock is waited for, also through outages.
+    ///
+    /// Zero asks once and does not stand in line; the answer may take [`Config::call_timeout`](crate::Config::call_timeout).
+    pub fn within(mut self, limit: Duration) -> Lock {
+        self.within = limit;
         self
     }
 
-    /// Holds it together with others who hold it shared, as readers do.
+    /// Holds the lock together with others who hold it shared, as readers do.
     pub fn shared(mut self) -> Lock {
-        self.wish.mode = Mode::Shared;
+        self.permits = None;
         self
     }
 
-    /// Holds it as one of so many at once: a semaphore. Each holder has a fence of its own place.
-    pub fn permits(mut self, permits: NonZeroU16) -> Lock {
-        self.wish.mode = Mode::of_permits(permits.get());
+    /// Holds the lock as one of so many at once, 1 to 65,535: a semaphore. Each holder has a [slot](Held::slot), and the resource
+    /// keeps one fence for each slot. No lock has more than 1,024 holders.
+    #[doc(alias = "semaphore")]
+    pub fn permits(mut self, permits: u32) -> Lock {
+        self.permits = Some(permits);
         self
     }
 
-    /// Shows this to whoever looks at the lock, such as the address of a leader; 1 KiB at most.
+    /// Shows this to clients that look at the lock, such as the address of a leader; 1 KiB at most.
     pub fn show(mut self, data: impl Into<Vec<u8>>) -> Lock {
-        self.wish.data = data.into();
+        self.data = data.into();
         self
     }
 
-    /// Takes the lock, does the work once, and gives the lock back. If the lock is lost meanwhile, the work is dropped at its next `await`
-    /// after the deadline, and the outcome is [`ErrorKind::Lost`].
+    /// Joins the hold that the same `owner` has on this client, instead of waiting for its end. The lock is given back with the
+    /// owner's last guard. An owner names one line of work, such as a request or a job: work with the same owner is not kept apart.
     ///
-    /// # Errors
-    /// Those of the work, and those of [`Lock::acquire`].
-    pub async fn run<T, E, F>(self, work: impl FnOnce(Held) -> F) -> Result<T, E>
-    where
-        F: Future<Output = Result<T, E>>,
-        E: From<Error>,
-    {
-        let guard = self.acquire().await?;
-        let held = guard.held();
-        let outcome = tokio::select! {
-            biased;
-            done = work(held.clone()) => done,
-            () = held.lost() => Err(Error::NotHeld { name: self.names.join(", ") }.into()),
-        };
-        finish(guard).await;
-        outcome
+    /// A second acquire fails at once while the first one stands in line ([`ErrorKind::Busy`]), when the hold is lost
+    /// ([`ErrorKind::Lost`]), or when it asks for more than the hold gives ([`ErrorKind::Invalid`]). What the hold shows stays as it is.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), lockstep_client::Error> {
+    /// # let client = lockstep_client::testing::Cell::new().client();
+    /// let account = client.lock("/ls/bank/anna").reentrant("request 4711");
+    /// let outer = account.acquire().await?;
+    /// let inner = account.acquire().await?;
+    /// assert_eq!(inner.fence()?, outer.fence()?);
+    /// drop(inner);
+    /// assert!(outer.is_held());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn reentrant(mut self, owner: impl Into<String>) -> Lock {
+        self.owner = Some(owner.into());
+        self
     }
 
-    /// Does the work whenever this client has the lock, until the work ends by itself: the way of a leader, or of the one worker that runs
-    /// while others stand by. If the lock is lost, the work is dropped at the deadline, and this client stands by again.
+    /// Takes the lock, does the work once, and gives the lock back. When the lock is lost, the work is dropped at the `await` where
+    /// it stands.
+    ///
+    /// Where the compiler cannot infer the error type, end the work with `Ok::<_, Error>(())` or `anyhow::Ok(())`.
     ///
     /// # Errors
-    /// Those of the work, as long as the lock was held; and what no waiting can mend, such as a name that is none.
-    pub async fn lead<T, E, F>(self, work: impl Fn(Held) -> F) -> Result<T, E>
-    where
-        F: Future<Output = Result<T, E>>,
-        E: From<Error>,
-    {
+    /// Those of the work, and those of [`Lock::acquire`]. [`ErrorKind::Lost`] when the lock was lost before the work had ended: any
+    /// part of the work may have been done.
+    pub async fn run<T, E: From<Error>>(self, work: impl AsyncFnOnce(Held) -> Result<T, E>) -> Result<T, E> {
+        let guard = self.acquire().await?;
+        let done = while_held(&guard, work(guard.held())).await;
+        self.end_run(guard, done).await
+    }
+
+    /// Does the work whenever this client has the lock: the way of a leader, or of the one worker that runs while others stand by.
+    /// When the lock is lost or [resigned](Held::resign), the work is dropped, and this client stands by again. Returns when the work
+    /// ends with the lock still held.
+    ///
+    /// Each term of office begins with a fresh clone of the closure. Borrow what is to outlast a term, or put it into an `Arc`.
+    ///
+    /// # Errors
+    /// Those of the work, as long as the lock was held; and those of [`Lock::acquire`].
+    #[doc(alias = "campaign", alias = "elect")]
+    pub async fn lead<T, E: From<Error>>(
+        self,
+        work: impl AsyncFnOnce(Held) -> Result<T, E> + Clone,
+    ) -> Result<T, E> {
         loop {
             let guard = self.acquire().await?;
-            let held = guard.held();
-            let outcome = tokio::select! {
-                biased;
-                done = work(held.clone()) => Some(done),
-                () = held.lost() => None,
-            };
-            // Work that fails because its lock is lost has not failed.
-            let outcome = outcome.filter(|outcome| outcome.is_ok() || held.is_held());
-            finish(guard).await;
-            match outcome {
-                Some(outcome) => return outcome,
-                None => {
-                    tracing::warn!(locks = self.names.join(", "), "lost while leading; standing by again")
-                }
+            let done = while_held(&guard, work.clone()(guard.held())).await;
+            if let Some(outcome) = self.end_term(guard, done).await {
+                return outcome;
             }
         }
     }
 
-    /// Takes the lock, for where a closure does not fit. It is given back when the guard is dropped.
+    /// Takes the lock, for where a closure does not fit. The lock is given back when the guard is dropped.
     ///
     /// # Errors
-    /// [`ErrorKind::Busy`] when somebody else had it for as long as [`Lock::within`] allows; the last trouble when the cluster did not
-    /// answer for so long; and at once what no waiting can mend, such as a name that is none.
+    /// [`ErrorKind::Busy`] when somebody else had the lock for as long as [`Lock::within`] allows; the last trouble when the cluster
+    /// did not answer for so long; and at once what no waiting can mend, such as a malformed name or a closed client.
     pub async fn acquire(&self) -> Result<Guard, Error> {
-        let until =
-            self.within.filter(|within| !within.is_zero()).map(|within| (Instant::now() + within, within));
-        if self.names.is_empty() {
-            return Err(Error::Invalid {
-                what: "acquiring".to_owned(),
-                detail: "no lock was named".to_owned(),
-            });
-        }
+        let mode = self.check()?;
+        let until = if self.within.is_zero() { Time::NEVER } else { self.client.host().after(self.within) };
         loop {
-            let mut parts: Vec<Part> = Vec::new();
+            let mut claims = Vec::new();
             for name in &self.names {
-                parts.push(self.acquire_one(name, until).await?);
+                let claim = match &self.owner {
+                    Some(owner) => self.client.owners().claim(owner, name, mode)?,
+                    None => Claim::new(mode),
+                };
+                if claim.hold.get().is_none() {
+                    let hold = self.acquire_one(name, mode, until).await?;
+                    claim.hold.get_or_init(|| Arc::new(hold));
+                }
+                claims.push(claim);
             }
             // One of several can be lost while the others are waited for.
-            if parts.iter().all(|part| !part.left().is_zero()) {
-                return Ok(Guard::new(parts));
+            let guard = Guard::new(claims);
+            if guard.is_held() {
+                return Ok(guard);
             }
         }
+    }
+
+    /// Refuses a plan that cannot work before any of its locks is waited for.
+    fn check(&self) -> Result<Mode, Error> {
+        let invalid = |detail| Error::Invalid { what: format!("acquiring {:?}", self.names), detail };
+        if self.names.is_empty() {
+            return Err(invalid("no lock was named".to_owned()));
+        }
+        for name in &self.names {
+            self.client.cell(name)?;
+        }
+        let Some(permits) = self.permits else { return Ok(Mode::Shared) };
+        let mode = u16::try_from(permits).ok().filter(|permits| *permits > 0).map(Mode::of_permits);
+        mode.ok_or_else(|| invalid(format!("a semaphore has 1 to {} permits, not {permits}", u16::MAX)))
     }
 
     /// Takes one lock, and tries again for as long as that makes sense.
-    async fn acquire_one(&self, name: &str, until: Option<(Instant, Duration)>) -> Result<Part, Error> {
+    async fn acquire_one(&self, name: &str, mode: Mode, until: Time) -> Result<Hold, Error> {
+        let host = self.client.host();
         let mut rest = REST_MIN;
         loop {
-            let left = until.map(|(until, _)| until.saturating_duration_since(Instant::now()));
-            let error = match self.try_one(name, left).await {
-                Ok(part) if part.left().is_zero() => Error::NotHeld { name: name.to_owned() },
-                Ok(part) => return Ok(part),
+            let error = match self.try_one(name, mode, until).await {
+                Ok(hold) => return Ok(hold),
                 Err(error) => error,
             };
-            let is_once = self.within.is_some_and(|within| within.is_zero());
-            let is_over = until.is_some_and(|(until, _)| until <= Instant::now() + rest);
-            match error.kind() {
-                ErrorKind::Invalid => return Err(error),
-                // The cell has let it wait for as long as it could.
-                ErrorKind::Busy if until.is_some() || is_once => {
-                    return Err(match (error, until) {
-                        (Error::TimedOut { name, .. }, Some((_, waited))) => Error::TimedOut { name, waited },
-                        (error, _) => error,
-                    });
-                }
-                _ if is_once || is_over => return Err(error),
-                _ => {}
+            if self.within.is_zero() || host.until(until) <= rest || error.kind() == ErrorKind::Invalid {
+                return Err(error);
             }
             tracing::warn!(lock = name, %error, "not acquired yet; trying again");
-            self.sleep(rest).await;
+            host.sleep(rest).await;
             rest = (rest * 2).min(REST_MAX);
         }
     }
 
-    /// Asks once, and waits in line for so long, or for as long as the cell allows.
-    async fn try_one(&self, name: &str, left: Option<Duration>) -> Result<Part, Error> {
-        let is_once = self.within.is_some_and(|within| within.is_zero());
-        let wait = match left {
-            _ if is_once => Duration::ZERO,
-            Some(left) => left - ANSWER.min(left / 10),
-            None => Duration::MAX,
-        };
-        let asked = async {
-            match self.client.backend() {
-                Backend::Memory(caller) => caller.acquire(name, wait, &self.wish).await.map(Part::Memory),
-                Backend::Cluster(_) => {
-                    let session = self.client.session(name).await?;
-                    session.acquire(name).wish(&self.wish).wait(wait).await.map(Part::Cell)
-                }
-            }
-        };
-        let Some(left) = left else { return asked.await };
-        tokio::select! {
-            biased;
-            outcome = asked => outcome,
-            // What was asked for is withdrawn with its future.
-            () = self.sleep(left) => Err(Error::OutcomeUnknown {
-                what: format!("acquiring {name}"),
-                trouble: format!("no answer for {left:.1?}"),
+    /// Asks once, and waits in line until the limit, or for as long as the cell allows.
+    async fn try_one(&self, name: &str, mode: Mode, until: Time) -> Result<Hold, Error> {
+        let what = || format!("acquiring {name}");
+        let silence = || format!("no answer within {:?}", self.within);
+        let timed_out = || Error::TimedOut { name: name.to_owned(), waited: self.within };
+        let session = self.before(until, self.client.session(name)).await;
+        let session = session.ok_or_else(|| Error::NoCluster { what: what(), trouble: silence() })??;
+        let wait = self.client.host().until(until).min(self.within);
+        let acquire = session.acquire(name).mode(mode).data(self.data.clone()).wait(wait);
+        let is_queued = acquire.is_queued();
+        // An acquire is withdrawn with its future.
+        match self.before(until, acquire.into_future()).await {
+            Some(Err(error)) if error.kind() == ErrorKind::Busy && until < Time::NEVER => Err(timed_out()),
+            Some(outcome) => outcome,
+            None if is_queued.load(Ordering::Relaxed) => Err(timed_out()),
+            None => Err(Error::OutcomeUnknown {
+                what: what(),
+                trouble: silence(),
                 next: "the acquire is being withdrawn",
             }),
         }
     }
 
-    async fn sleep(&self, duration: Duration) {
-        match self.client.backend() {
-            Backend::Cluster(_) => thread::sleep(duration).await,
-            // On the test's own runtime, whose time may be paused.
-            Backend::Memory(_) => tokio::time::sleep(duration).await,
+    /// The output of a future; none when the moment comes first.
+    async fn before<T>(&self, until: Time, future: impl Future<Output = T>) -> Option<T> {
+        let host = self.client.host();
+        tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = async { host.sleep(host.until(until)).await }, if until < Time::NEVER => None,
         }
+    }
+
+    /// Gives the lock back behind the work of `run`, and says how the run went.
+    pub(crate) async fn end_run<T, E: From<Error>>(
+        &self,
+        guard: Guard,
+        done: Option<Result<T, E>>,
+    ) -> Result<T, E> {
+        let was_held = self.give_back(guard).await;
+        let done = done.filter(|outcome| was_held || outcome.is_err());
+        done.unwrap_or_else(|| Err(Error::NotHeld { name: self.names.join(", ") }.into()))
+    }
+
+    /// Gives the lock back behind the work of `lead`. None: the lock was lost first, so what the work says does not count.
+    pub(crate) async fn end_term<T>(&self, guard: Guard, done: Option<T>) -> Option<T> {
+        if self.give_back(guard).await {
+            return done;
+        }
+        tracing::warn!(locks = self.names.join(", "), "not leading any more; standing by again");
+        None
+    }
+
+    /// Says whether the lock was held until now. A lock that cannot be given back is free by the end of its TTL.
+    async fn give_back(&self, guard: Guard) -> bool {
+        if !guard.is_held() {
+            return false;
+        }
+        let released = self.before(self.client.host().after(RELEASE_MAX), guard.release()).await;
+        // The cell may know of an operator's revoke that this client had not heard of.
+        !matches!(released, Some(Err(Error::Stale { .. })))
     }
 }
 
-/// Gives the lock back behind work that has ended. What fails here is free by the end of its TTL.
-async fn finish(guard: Guard) {
-    let released = guard.release();
-    tokio::select! {
-        biased;
-        outcome = released => if let Err(error) = outcome {
-            tracing::debug!(%error, "a lock could not be given back");
-        },
-        () = thread::sleep(RELEASE_MAX) => {}
-    }
+/// The output of the work; none when the lock is lost first.
+async fn while_held<T>(held: &Held, work: impl Future<Output = T>) -> Option<T> {
+    let (mut work, mut lost) = (pin!(work), pin!(held.lost()));
+    poll_fn(|cx| {
+        // After a pause of the process the work may be woken before any timer: only the clock knows.
+        if !held.is_held() {
+            return Poll::Ready(None);
+        }
+        match work.as_mut().poll(cx) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending => lost.as_mut().poll(cx).map(|()| None),
+        }
+    })
+    .await
 }

@@ -14,6 +14,7 @@ use crate::client::{call_timeout_ms, seed};
 use crate::core::{ClientConfig, MemberWish, MembersInfo, Outcome, PieceInfo, Question, StatusInfo};
 use crate::driver::{Command, Handle, start};
 use crate::error::Error;
+use crate::host::system;
 use crate::session::odd;
 
 /// The cell that every cluster has.
@@ -81,7 +82,7 @@ pub(crate) async fn first_members(
     }
     let configs =
         endpoints.iter().map(|endpoint| config(endpoint, (ClusterId::default(), FIRST_CELL), timeout));
-    let handles = start(configs.collect::<Result<_, _>>()?, 0)?;
+    let handles = start(&system()?, configs.collect::<Result<_, _>>()?, 0);
     let asked = handles.iter().map(|handle| handle.question(Question::Members, &what));
     let answered = first_of(asked.map(Box::pin).collect()).await;
     match answered.map_err(|error| not_there(&what, error))? {
@@ -173,7 +174,7 @@ impl SnapshotSave {
             try_timeout_ms: call_timeout_ms(SNAPSHOT_TIME_MAX),
             ..config("", (cluster, cell), SNAPSHOT_TIME_MAX)?
         };
-        let mut handles = start(vec![config], 0)?;
+        let mut handles = start(&system()?, vec![config], 0);
         let handle = handles.pop().expect("one configuration has one handle");
         Ok(SnapshotSave { handle, what })
     }
@@ -231,5 +232,5 @@ fn config(
 }
 
 async fn ask(config: ClientConfig, question: Question, what: &str) -> Result<Outcome, Error> {
-    start(vec![config], 0)?[0].question(question, what).await
+    start(&system()?, vec![config], 0)[0].question(question, what).await
 }

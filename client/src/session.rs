@@ -10,7 +10,7 @@ use std::future::IntoFuture;
 use std::num::NonZeroU16;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lockstep_wire::limit::WAIT_MS_MAX;
@@ -18,12 +18,15 @@ use lockstep_wire::request::Mode;
 use lockstep_wire::{CellId, FencingToken, Name, SessionId, SessionName};
 use tokio::sync::watch;
 
-use crate::clock;
 use crate::core::{AcquireOptions, Condition, Failure, Loss, Outcome, SessionInfo, SessionKey, Time};
 use crate::driver::{Command, Handle};
 use crate::error::Error;
 pub use crate::hold::Hold;
-use crate::lock::Wish;
+
+/// Acquires that a shared session has under way before another one is opened; the cell's window has room for more.
+const ACQUIRES_MAX: usize = 32;
+/// Likewise its holds; the cell allows twice as many.
+const HOLDS_MAX: usize = 512;
 
 /// Numbers acquires, so that one can be withdrawn before the driver has seen it.
 static TICKETS: AtomicU64 = AtomicU64::new(1);
@@ -86,6 +89,8 @@ struct Inner {
     state: Arc<SessionState>,
     /// Acquires that have no outcome yet.
     acquires: AtomicUsize,
+    /// Values of [`Hold`] that exist.
+    holds: AtomicUsize,
     handle: Handle,
 }
 
@@ -122,7 +127,7 @@ pub struct Checked {
 
 impl Session {
     pub(crate) fn new(state: Arc<SessionState>, handle: Handle) -> Session {
-        Session(Arc::new(Inner { state, acquires: AtomicUsize::new(0), handle }))
+        Session(Arc::new(Inner { state, acquires: AtomicUsize::new(0), holds: AtomicUsize::new(0), handle }))
     }
 
     pub(crate) fn key(&self) -> SessionKey {
@@ -148,14 +153,14 @@ impl Session {
         Duration::from_millis(u64::from(self.0.state.ttl_ms.load(Ordering::Relaxed)))
     }
 
-    /// Until when it may be believed in if nothing else is heard, on [`clock::now`]'s clock; 0 when it is over.
+    /// Until when it may be believed in if nothing else is heard, on [`clock::now`](crate::clock::now)'s clock; 0 when it is over.
     pub fn safe_until(&self) -> Time {
-        Time(self.0.state.safe_until.load(Ordering::Acquire))
+        Time(if self.handle().is_forked() { 0 } else { self.0.state.safe_until.load(Ordering::Acquire) })
     }
 
     /// Whether the cell's promise covers this moment. Asks the clock itself.
     pub fn is_safe(&self) -> bool {
-        !self.0.handle.is_forked() && clock::now() < self.safe_until()
+        self.safe_until() > self.handle().host().now()
     }
 
     /// What may be believed of it.
@@ -163,9 +168,14 @@ impl Session {
         self.0.state.condition()
     }
 
-    /// Acquires of it that have no outcome yet.
-    pub(crate) fn acquires(&self) -> usize {
-        self.0.acquires.load(Ordering::Relaxed)
+    /// Whether another acquire stays well within the cell's limits for one session.
+    pub(crate) fn has_room(&self) -> bool {
+        self.0.acquires.load(Ordering::Relaxed) < ACQUIRES_MAX
+            && self.holds().load(Ordering::Relaxed) < HOLDS_MAX
+    }
+
+    pub(crate) fn holds(&self) -> &AtomicUsize {
+        &self.0.holds
     }
 
     /// Whether nobody has this session but for whoever asks.
@@ -186,7 +196,7 @@ impl Session {
             wait_ms: WAIT_MS_MAX,
             data: Vec::new(),
         };
-        Acquire { session: self.clone(), options }
+        Acquire { session: self.clone(), options, is_queued: Arc::default() }
     }
 
     /// What the cell says that it holds and waits for.
@@ -224,13 +234,18 @@ pub(crate) fn odd(what: &str, outcome: &Outcome) -> Error {
 pub struct Acquire {
     session: Session,
     options: AcquireOptions,
+    is_queued: Arc<AtomicBool>,
 }
 
 impl Acquire {
-    /// As a plan wants it.
-    pub(crate) fn wish(mut self, wish: &Wish) -> Acquire {
-        (self.options.mode, self.options.data) = (wish.mode, wish.data.clone());
+    pub(crate) fn mode(mut self, mode: Mode) -> Acquire {
+        self.options.mode = mode;
         self
+    }
+
+    /// Becomes true when the cell says that the acquire stands in line.
+    pub(crate) fn is_queued(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_queued)
     }
 
     /// Holds it together with others who hold it shared.
@@ -275,8 +290,10 @@ impl Acquire {
         }
         let ticket = TICKETS.fetch_add(1, Ordering::Relaxed);
         let mut withdrawal = Withdrawal::new(session.clone(), ticket);
-        let (handle, options) = (session.handle().clone(), self.options);
-        let hold = handle.ask(&what, |answer| Command::Acquire { session, options, ticket, answer }).await;
+        let (handle, options, is_queued) = (session.handle().clone(), self.options, self.is_queued);
+        let hold = handle
+            .ask(&what, |answer| Command::Acquire { session, options, ticket, is_queued, answer })
+            .await;
         withdrawal.ticket = None;
         hold
     }

@@ -1,17 +1,16 @@
-//! One TCP connection on behalf of the core.
+//! One connection on behalf of the core.
 //!
 //! Invariant: what is to be sent leaves as soon as the kernel takes it, in order; at most one connection exists. Deliberately absent:
 //! what the bytes mean.
 
 use std::future::poll_fn;
-use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 
 use crate::core::ConnectionId;
+use crate::host::{Connecting, Stream};
 
 /// What happened to a connection.
 #[derive(Debug)]
@@ -23,12 +22,10 @@ pub(crate) enum News {
     Gone(String),
 }
 
-type Connecting = Pin<Box<dyn Future<Output = io::Result<TcpStream>> + Send>>;
-
 enum State {
     None,
     Connecting(ConnectionId, Connecting),
-    Open(ConnectionId, TcpStream),
+    Open(ConnectionId, Box<dyn Stream>),
 }
 
 /// A connection that exists or is being made, or none.
@@ -44,14 +41,9 @@ impl Socket {
         Socket { state: State::None, outgoing: Vec::new(), sent: 0 }
     }
 
-    pub(crate) fn connect(&mut self, connection: ConnectionId, endpoint: String) {
+    pub(crate) fn connect(&mut self, connection: ConnectionId, connecting: Connecting) {
         self.forget();
-        let connecting = async move {
-            let stream = TcpStream::connect(endpoint).await?;
-            stream.set_nodelay(true)?;
-            Ok(stream)
-        };
-        self.state = State::Connecting(connection, Box::pin(connecting));
+        self.state = State::Connecting(connection, connecting);
     }
 
     pub(crate) fn disconnect(&mut self, connection: ConnectionId) {
@@ -74,12 +66,14 @@ impl Socket {
     }
 
     pub(crate) fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
-        let State::Open(open, stream) = &self.state else { return };
+        let has_sent = self.has_sent();
+        let State::Open(open, stream) = &mut self.state else { return };
         if *open != connection {
             return;
         }
-        // Mostly the kernel takes all at once, and nothing is kept.
-        let taken = if self.has_sent() { stream.try_write(bytes).unwrap_or(0) } else { 0 };
+        // Mostly the kernel takes all at once, and nothing is kept. The rest, and any error, is for `poll`.
+        let write = || Pin::new(stream).poll_write(&mut Context::from_waker(Waker::noop()), bytes);
+        let taken = if let Some(Poll::Ready(Ok(taken))) = has_sent.then(write) { taken } else { 0 };
         self.outgoing.extend_from_slice(&bytes[taken..]);
     }
 

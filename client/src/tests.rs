@@ -331,10 +331,11 @@ async fn a_snapshot_comes_piece_by_piece_and_one_that_is_gone_is_told() {
 
 #[tokio::test]
 async fn a_forked_process_is_told_that_it_has_no_session() {
-    let handles = crate::driver::start(Vec::new(), 1).unwrap();
+    let host = crate::host::system().unwrap();
+    let handles = crate::driver::start(&host, Vec::new(), 1);
     assert!(handles.is_empty());
     let (commands, _inbox) = mpsc::unbounded_channel();
-    let handle = crate::driver::Handle::new(commands, 0, 1);
+    let handle = crate::driver::Handle::new(host, commands, 0, 1);
     let asked = handle.ask::<()>("acquiring /ls/demo/job", |_| unreachable!("nothing is sent")).await;
     expect_test::expect!["acquiring /ls/demo/job: this process was forked from the one that connected, and has no session; connect anew in the child"]
         .assert_eq(&asked.unwrap_err().to_string());

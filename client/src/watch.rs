@@ -4,6 +4,7 @@
 //! comes again, and says so. Deliberately absent: waits; [`Client::get`] shows those.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use lockstep_wire::frame::{self, Assembler, Head};
@@ -13,15 +14,13 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::request::kind;
 use lockstep_wire::{CellId, ClusterId, Correlation, FencingToken, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::client::Client;
-use crate::clock;
 use crate::core::{Batch, Change, Holding, Time, Watching, Word};
 use crate::error::{Error, ErrorKind};
-use crate::thread;
+use crate::host::{Host, Stream};
 
 /// A member that says nothing for so long is left; it says how new it is every five seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
@@ -33,7 +32,7 @@ const REST_MAX: Duration = Duration::from_secs(1);
 /// Batches that a user may leave unread before the member is read no further.
 const BATCHES_MAX: usize = 16;
 
-/// A stream of what becomes of locks. It ends when it is dropped.
+/// A stream of what becomes of locks. It has a connection of its own, and ends when it is dropped.
 #[derive(Debug)]
 pub struct Watch {
     batches: mpsc::Receiver<Result<Batch, Error>>,
@@ -42,16 +41,9 @@ pub struct Watch {
 
 /// What a watch is told through.
 struct Teller {
+    host: Arc<dyn Host>,
     batches: mpsc::Sender<Result<Batch, Error>>,
     heard: watch::Sender<Time>,
-}
-
-impl Teller {
-    fn new() -> (Teller, Watch) {
-        let (told, batches) = mpsc::channel(BATCHES_MAX);
-        let (hears, heard) = watch::channel(clock::now());
-        (Teller { batches: told, heard: hears }, Watch { batches, heard })
-    }
 }
 
 impl Watch {
@@ -61,24 +53,17 @@ impl Watch {
         path: String,
         is_prefix: bool,
     ) -> Watch {
-        let (teller, watch) = Teller::new();
-        let what = format!("watching {path}");
+        let host = Arc::clone(client.host());
+        let (told, batches) = mpsc::channel(BATCHES_MAX);
+        let (hears, heard) = watch::channel(host.now());
+        let teller = Teller { host: Arc::clone(&host), batches: told, heard: hears };
         let run = async move {
             if let Err(error) = run(client, (cluster, endpoints), (&path, is_prefix), &teller).await {
                 let _ = teller.batches.send(Err(error)).await;
             }
         };
-        match thread::spawn(run) {
-            Ok(_) => watch,
-            Err(_) => Watch::failed(Error::Stopped { what }),
-        }
-    }
-
-    /// One that can only say why there is nothing to watch.
-    pub(crate) fn failed(error: Error) -> Watch {
-        let (teller, watch) = Teller::new();
-        teller.batches.try_send(Err(error)).expect("there is room for one");
-        watch
+        host.runtime().spawn(run);
+        Watch { batches, heard }
     }
 
     /// When a member has last told this watch something, if only that nothing has happened; at first, when the watch began. While all is
@@ -87,7 +72,7 @@ impl Watch {
         self.heard.clone()
     }
 
-    /// The next changes: first the state, then whatever happens.
+    /// The next changes: first the state, then whatever happens. Cancel-safe.
     ///
     /// # Errors
     /// When no waiting helps, such as for a name that is none. An outage is waited for.
@@ -117,7 +102,7 @@ async fn run(
         }
         sleep(REST_MAX).await;
     };
-    teller.heard.send_replace(clock::now());
+    teller.heard.send_replace(teller.host.now());
     let mut watching = Watching::new(client.cell(&example)?, path, is_prefix, at_least);
     // Whoever drops the last lock of a client waits until the lock is given back; a watch must not be in between.
     drop(client);
@@ -151,11 +136,12 @@ async fn watch_at(
     (watching, members): (&mut Watching, &mut Vec<String>),
     teller: &Teller,
 ) -> Result<String, Error> {
-    let mut link = match timeout(HELLO_MAX, Link::open(endpoint, cluster, watching.cell())).await {
-        Ok(Ok(link)) => link,
-        Ok(Err(trouble)) => return Ok(trouble),
-        Err(_) => return Ok("it did not answer Hello in time".to_owned()),
-    };
+    let mut link =
+        match timeout(HELLO_MAX, Link::open(&*teller.host, endpoint, cluster, watching.cell())).await {
+            Ok(Ok(link)) => link,
+            Ok(Err(trouble)) => return Ok(trouble),
+            Err(_) => return Ok("it did not answer Hello in time".to_owned()),
+        };
     std::mem::swap(members, &mut link.members);
     let mut out = Vec::new();
     watching.ask(&mut out);
@@ -165,9 +151,9 @@ async fn watch_at(
     loop {
         let heard = timeout(SILENCE_MAX, link.next(|reply| watching.on_reply(reply))).await;
         match heard.unwrap_or_else(|_| Err("it says nothing any more".to_owned())) {
-            Ok(Word::Nothing) => drop(teller.heard.send_replace(clock::now())),
+            Ok(Word::Nothing) => drop(teller.heard.send_replace(teller.host.now())),
             Ok(Word::Batch(batch)) => {
-                teller.heard.send_replace(clock::now());
+                teller.heard.send_replace(teller.host.now());
                 if teller.batches.send(Ok(batch)).await.is_err() {
                     return Ok("nobody watches any more".to_owned());
                 }
@@ -182,7 +168,7 @@ async fn watch_at(
 
 /// A connection to a member that has welcomed us.
 struct Link {
-    stream: TcpStream,
+    stream: Box<dyn Stream>,
     assembler: Assembler,
     buffer: Vec<u8>,
     /// What was read and not looked at yet.
@@ -192,8 +178,8 @@ struct Link {
 }
 
 impl Link {
-    async fn open(endpoint: &str, cluster: ClusterId, cell: CellId) -> Result<Link, String> {
-        let stream = TcpStream::connect(endpoint).await.map_err(|error| error.to_string())?;
+    async fn open(host: &dyn Host, endpoint: &str, cluster: ClusterId, cell: CellId) -> Result<Link, String> {
+        let stream = host.connect(endpoint.to_owned()).await.map_err(|error| error.to_string())?;
         let mut link = Link {
             stream,
             assembler: Assembler::default(),
@@ -260,6 +246,18 @@ impl Link {
 }
 
 /// Who holds a lock alone, such as a leader: each of them in turn.
+///
+/// ```no_run
+/// # async fn observe(client: lockstep_client::Client) -> Result<(), lockstep_client::Error> {
+/// let mut holder = client.holder("/ls/shop/scheduler");
+/// loop {
+///     match holder.next().await? {
+///         Some(leader) => println!("the leader is at {}", String::from_utf8_lossy(&leader.data)),
+///         None => println!("nobody leads"),
+///     }
+/// }
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Holder {
     watch: Watch,
@@ -268,11 +266,12 @@ pub struct Holder {
     /// What was said last; nothing before the first word.
     said: Option<Option<Holding>>,
     ahead: VecDeque<Option<Holding>>,
+    is_after_gap: bool,
 }
 
 impl Holder {
     pub(crate) fn new(watch: Watch) -> Holder {
-        Holder { watch, holdings: BTreeMap::new(), said: None, ahead: VecDeque::new() }
+        Holder { watch, holdings: BTreeMap::new(), said: None, ahead: VecDeque::new(), is_after_gap: false }
     }
 
     /// When a member has last told something, as [`Watch::heard`] says it.
@@ -281,7 +280,8 @@ impl Holder {
     }
 
     /// Who holds the lock now, at first; then the next one, or nobody, whenever that changes. A holder that shows something else comes
-    /// again. Nobody comes who held it before somebody that was told already.
+    /// again. Nobody comes who held it before somebody that was told already. A vacancy may be left out when the next holder is
+    /// known already. Cancel-safe.
     ///
     /// # Errors
     /// When no waiting helps, such as for a name that is none.
@@ -295,7 +295,15 @@ impl Holder {
         }
     }
 
+    /// Whether holders may be missing before the one that [`Holder::next`] gave last: this client was away for longer than the
+    /// cluster remembers, or the cluster was restored from a backup.
+    pub fn is_after_gap(&self) -> bool {
+        self.is_after_gap
+    }
+
     fn on_batch(&mut self, batch: Batch) {
+        // After a gap the present holder is told in any case.
+        self.is_after_gap = batch.is_state && self.said.take().is_some();
         if batch.is_state {
             self.holdings.clear();
         }

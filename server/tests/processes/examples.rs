@@ -18,6 +18,8 @@ fn the_examples_of_the_client_do_what_they_show() {
     for (name, shown) in [
         ("worker", "job 3: UPDATE jobs"),
         ("transfer", "10 from /ls/bank/anna to /ls/bank/ben, under the fences"),
+        ("scheduler", "send jobs to 10.0.0.1:80"),
+        ("encoders", "on encoder 2, under the fence"),
         ("import", "200 lines imported"),
     ] {
         let mut command = Command::new(examples.join(name));
