@@ -170,24 +170,23 @@ fn sessions_that_end_in_masses_do_so_in_batches_while_others_are_kept_alive() {
     let leader = rig.leader();
     let a = rig.connect(leader);
     let b = rig.connect(leader);
-    let live = rig.open(b, 1, 2_000);
-    let held = open_many(&mut rig, a, 3_000, 2_000);
-    for (at, session) in held.iter().take(100).enumerate() {
-        let name = format!("/ls/many/{at}");
-        rig.say(a, acquire(*session, 1, &name, 0));
+    let live: Vec<_> = (1..=100).map(|client| (b, rig.open(b, client, 2_000))).collect();
+    let held = open_many(&mut rig, a, 50_000, 2_000);
+    for (at, session) in held.iter().enumerate() {
+        rig.ask(a, acquire(*session, 1, &format!("/ls/many/{at}"), 0));
     }
-    rig.settle();
-    rig.advance_beating(2_250, 300, &[(b, live)]);
+    assert_eq!(rig.cell(leader).table().locks_len(), 50_000);
+    rig.advance_beating(2_250, 300, &live);
     rig.advance(10);
     let told = rig.told(b);
-    assert_eq!(told.len(), 8, "{told:?}");
-    assert!(told.iter().all(|line| *line == format!("alive: {live} OK")), "{told:?}");
+    assert_eq!(told.len(), 8 * live.len(), "{told:?}");
+    assert!(told.iter().all(|line| line.starts_with("alive: ") && line.ends_with(" OK")), "{told:?}");
     let log = rig.log(leader);
     let batches: Vec<_> = log.iter().filter(|command| command.starts_with("end")).collect();
     assert!(
-        batches.len() >= 3_000 / 256 && batches.iter().all(|batch| batch.len() <= "end expired 256".len())
+        batches.len() >= 50_000 / 256 && batches.iter().all(|batch| batch.len() <= "end expired 256".len())
     );
-    assert_eq!((rig.cell(leader).table().sessions_len(), rig.cell(leader).table().locks_len()), (1, 0));
+    assert_eq!((rig.cell(leader).table().sessions_len(), rig.cell(leader).table().locks_len()), (100, 0));
 }
 
 #[test]

@@ -164,3 +164,30 @@ fn live_waiters_of_ten_minutes_are_granted_in_order_and_a_late_arrival_prunes_no
     }
     assert_eq!(rig.unanswered(), 0);
 }
+
+#[test]
+fn two_thousand_waiters_are_granted_in_order_and_a_handover_is_one_entry_that_wakes_one() {
+    let mut rig = Rig::serving(3);
+    let leader = rig.leader();
+    let mut line = Vec::new();
+    for client in 0..=2_000 {
+        let connection = rig.connect(leader);
+        line.push((connection, rig.open(connection, client, 60_000)));
+    }
+    // The order of arrival is not that of the sessions.
+    line.reverse();
+    let mut ask = |(connection, session): &(_, _)| rig.call(*connection, acquire(*session, 1, NAME, 60_000));
+    let mut held = token(&ask(&line[0])[0]);
+    for (position, waiter) in line.iter().enumerate().skip(1) {
+        assert_eq!(ask(waiter), [format!("QUEUED {position}")]);
+    }
+    for ((connection, session), (next, _)) in line.iter().zip(&line[1..]) {
+        let before = rig.cell(leader).applied();
+        assert_eq!(rig.call(*connection, release(*session, 2, 1, NAME, held)), ["OK"]);
+        assert_eq!(rig.cell(leader).applied().0, before.0 + 1);
+        let told = rig.told(*next);
+        assert_eq!(told.len(), 1, "a waiter hears nothing before its grant: {told:?}");
+        held = token(&told[0]);
+    }
+    assert!(line.iter().all(|(connection, _)| rig.told(*connection).is_empty()));
+}
