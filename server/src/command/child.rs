@@ -49,7 +49,7 @@ pub(super) struct Task {
     /// The command and its arguments.
     pub(super) command: Vec<OsString>,
     /// What is added to its environment.
-    pub(super) environment: Vec<(&'static str, String)>,
+    pub(super) environment: Vec<(String, String)>,
     /// How long before the deadline it is asked to stop.
     pub(super) margin: Duration,
 }

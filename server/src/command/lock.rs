@@ -2,9 +2,12 @@
 //!
 //! Invariant: the command runs only between the grant and the end of what this process may believe in.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::ffi::OsString;
+use std::future::poll_fn;
 use std::num::NonZeroU16;
+use std::task::Poll;
 use std::time::Duration;
 
 use clap::Args;
@@ -36,6 +39,9 @@ const GOODBYE: Duration = Duration::from_millis(500);
 /// before the lock may go to somebody else, and KILL before that moment; so they do when this process is killed or stopped.
 /// The lock is kept until all of them have ended. INT, TERM, HUP, QUIT, USR1, USR2 and ALRM are passed on.
 ///
+/// Several locks are held all or none. They are taken in the order of their names, so that nobody waits in a circle. The
+/// variables then tell of the lock that was named first, and LOCKSTEP_FENCE_1, LOCKSTEP_FENCE_2 and so on of each lock.
+///
 /// Only the fence stops what has begun a session of its own (setsid, daemons), what may not be killed (setuid programs), and
 /// everything when this process and its guardian are killed together or the machine stands still.
 ///
@@ -45,7 +51,8 @@ const GOODBYE: Duration = Duration::from_millis(500);
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LockArgs {
     /// The lock, /ls/<namespace>/...
-    name: String,
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
     /// Hold it together with others who hold it shared.
     #[arg(long)]
     shared: bool,
@@ -85,9 +92,12 @@ pub(crate) struct ElectArgs {
 }
 
 pub(super) async fn elect(args: ElectArgs) -> Result<u8, Error> {
-    if args.lock.shared || args.lock.permits.is_some() {
-        let what = format!("electing a leader for {}", args.lock.name);
-        let detail = "one leads at a time; --shared and --permits are for `lockstep lock`".to_owned();
+    let office = args.lock.names.join(", ");
+    if args.lock.shared || args.lock.permits.is_some() || args.lock.names.len() > 1 {
+        let what = format!("electing a leader for {office}");
+        let detail =
+            "one office has one leader; several names, --shared and --permits are for `lockstep lock`"
+                .to_owned();
         return Err(Error::Invalid { what, detail });
     }
     loop {
@@ -99,18 +109,23 @@ pub(super) async fn elect(args: ElectArgs) -> Result<u8, Error> {
             }
             Err(error) => error.to_string(),
         };
-        complain(&format!("{why}; standing for election for {} again", args.lock.name));
+        complain(&format!("{why}; standing for election for {office} again"));
         tokio::time::sleep(PATIENCE).await;
     }
 }
 
-impl Lease for Hold {
+/// Locks that are held together last as long as the first of them.
+impl Lease for Vec<Hold> {
     fn safe_until(&self) -> Time {
-        Hold::safe_until(self)
+        self.iter().map(Hold::safe_until).min().unwrap_or_default()
     }
 
     async fn lost(&self) -> Loss {
-        Hold::lost(self).await
+        let mut all: Vec<_> = self.iter().map(|hold| Box::pin(hold.lost())).collect();
+        poll_fn(|cx| {
+            all.iter_mut().map(|one| one.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+        })
+        .await
     }
 }
 
@@ -124,14 +139,13 @@ pub(super) async fn run(args: LockArgs) -> Result<u8, Error> {
         return Ok(exit::CANNOT_RUN);
     }
     let mut passed = Passed::new().map_err(stopped)?;
-    let (guard, session) = tokio::select! {
-        acquired = acquire(&args) => match acquired {
-            Ok(Ok(acquired)) => acquired,
-            Ok(Err(quiet)) => {
+    let holds = tokio::select! {
+        acquired = acquire_all(&args) => match acquired? {
+            Ok(holds) => holds,
+            Err(quiet) => {
                 complain(&quiet);
                 return Ok(exit::NOT_ACQUIRED);
             }
-            Err(error) => return Err(explained(&args.cluster, &args.name, error).await),
         },
         signal = passed.next() => {
             // The acquire is dropped and withdrawn; the driver needs a moment for that before the process is gone.
@@ -142,17 +156,17 @@ pub(super) async fn run(args: LockArgs) -> Result<u8, Error> {
             return Ok(u8::try_from(128 + signal.as_raw()).unwrap_or(exit::FAILED));
         }
     };
-    if !guard.is_held() {
-        complain(&format!("{} was granted too late to be relied on; nothing was run", args.name));
-        return Ok(give_back(guard, session, exit::LOST).await);
+    if let Some(lost) = holds.iter().find(|hold| !hold.is_held()) {
+        complain(&format!("{} was lost before the command could begin; nothing was run", lost.name()));
+        return Ok(give_back_all(holds, exit::LOST).await);
     }
     let task = Task {
         command: args.command.clone(),
-        environment: environment(&guard, &session),
-        margin: margin(session.ttl()),
+        environment: environment(&args.names, &holds),
+        margin: margin(holds[0].session().ttl()),
     };
     let mut is_interrupted = false;
-    let code = match child::run(&task, &guard, &mut passed).await {
+    let code = match child::run(&task, &holds, &mut passed).await {
         Ok(ended) if ended.is_stopped => exit::LOST,
         Ok(ended) if ended.is_interrupted => {
             is_interrupted = true;
@@ -164,26 +178,46 @@ pub(super) async fn run(args: LockArgs) -> Result<u8, Error> {
             if error.kind() == std::io::ErrorKind::NotFound { exit::NOT_FOUND } else { exit::CANNOT_RUN }
         }
     };
-    let code = give_back(guard, session, code).await;
+    let code = give_back_all(holds, code).await;
     if is_interrupted {
         end_by_int();
     }
     Ok(code)
 }
 
-/// Acquires it; or says that the cell grants nothing to anybody yet. Who was suspended for longer than the TTL has lost the
-/// session and the place in line, and nothing else: it stands in line again.
-async fn acquire(args: &LockArgs) -> Result<Result<(Hold, Session), String>, Error> {
+/// Acquires every lock, each in a session of its own; or says that a cell grants nothing to anybody yet. What is dropped on the
+/// way gives itself back.
+async fn acquire_all(args: &LockArgs) -> Result<Result<Vec<Hold>, String>, Error> {
     let client = args.cluster.connect().await?;
     let until =
         args.wait.map(|wait| clock::now().plus_ms(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)));
+    // A malformed name is refused before another one is waited for.
+    for name in &args.names {
+        client.cell(name)?;
+    }
+    let mut holds = Vec::new();
+    for name in BTreeSet::from_iter(&args.names) {
+        match acquire(args, name, &client, until).await {
+            Ok(Ok(hold)) => holds.push(hold),
+            Ok(Err(quiet)) => return Ok(Err(quiet)),
+            Err(error) => return Err(explained(&args.cluster, name, error).await),
+        }
+    }
+    Ok(Ok(holds))
+}
+
+/// A process that was suspended for longer than the TTL has lost the session and the place in line, and nothing else: it
+/// stands in line again.
+async fn acquire(
+    args: &LockArgs,
+    name: &str,
+    client: &Client,
+    until: Option<Time>,
+) -> Result<Result<Hold, String>, Error> {
     loop {
-        match acquire_in_session(args, &client, until.map(clock::until)).await {
-            Err(Error::SessionEnded { .. }) => {
-                complain(&format!(
-                    "nothing was heard of this session for longer than its TTL; waiting for {} again",
-                    args.name
-                ));
+        match acquire_in_session(args, name, client, until.map(clock::until)).await {
+            Err(Error::SessionEnded { reason, .. }) => {
+                complain(&format!("the session is over ({reason}); waiting for {name} again"));
             }
             outcome => return outcome,
         }
@@ -192,11 +226,12 @@ async fn acquire(args: &LockArgs) -> Result<Result<(Hold, Session), String>, Err
 
 async fn acquire_in_session(
     args: &LockArgs,
+    name: &str,
     client: &Client,
     wait: Option<Duration>,
-) -> Result<Result<(Hold, Session), String>, Error> {
-    let session = client.open_session(&args.name, args.ttl).await?;
-    let mut acquire = session.acquire(&args.name);
+) -> Result<Result<Hold, String>, Error> {
+    let session = client.open_session(name, args.ttl).await?;
+    let mut acquire = session.acquire(name);
     if args.shared {
         acquire = acquire.shared();
     } else if let Some(permits) = args.permits {
@@ -213,13 +248,13 @@ async fn acquire_in_session(
     let granted = acquire.into_future();
     let guard = tokio::select! {
         guard = granted => guard,
-        never = tell_how_it_stands(client, &args.name, &session) => match never {},
+        never = tell_how_it_stands(client, name, &session) => match never {},
     };
     match guard {
-        Ok(guard) => Ok(Ok((guard, session))),
+        Ok(guard) => Ok(Ok(guard)),
         Err(error) => {
             let is_in_vain = matches!(error, Error::Held { .. } | Error::TimedOut { .. });
-            let seen = async { is_in_vain && client.get(&args.name).await.is_ok_and(|lock| lock.is_quiet) };
+            let seen = async { is_in_vain && client.get(name).await.is_ok_and(|lock| lock.is_quiet) };
             // Neither is waited for when the cell does not answer: what was to be waited for is over, and the session
             // expires by itself and holds nothing.
             let (_, is_quiet) = tokio::join!(
@@ -227,7 +262,7 @@ async fn acquire_in_session(
                 tokio::time::timeout(GOODBYE, seen)
             );
             if is_quiet.unwrap_or(false) {
-                return Ok(Err(format!("{} was not granted: its cell {QUIET}; nothing is held", args.name)));
+                return Ok(Err(format!("{name} was not granted: its cell {QUIET}; nothing is held")));
             }
             Err(error)
         }
@@ -259,7 +294,20 @@ async fn tell_who_holds(client: &Client, name: &str) {
     }
 }
 
-fn environment(guard: &Hold, session: &Session) -> Vec<(&'static str, String)> {
+/// The variables of each lock, numbered as the locks were named; those of the first lock without a number, too.
+fn environment(names: &[String], holds: &[Hold]) -> Vec<(String, String)> {
+    let mut all = Vec::new();
+    for (number, name) in (1..).zip(names) {
+        let hold = holds.iter().find(|hold| hold.name() == name).expect("every name is held");
+        for (variable, value) in variables(hold) {
+            all.extend((number == 1).then(|| (variable.to_owned(), value.clone())));
+            all.push((format!("{variable}_{number}"), value));
+        }
+    }
+    all
+}
+
+fn variables(guard: &Hold) -> Vec<(&'static str, String)> {
     // A guard that is not safe shows no token; the command is stopped at once then, and must not find one either.
     let number =
         |token: Option<lockstep_wire::FencingToken>| token.map_or(String::new(), |it| it.to_string());
@@ -267,7 +315,7 @@ fn environment(guard: &Hold, session: &Session) -> Vec<(&'static str, String)> {
         ("LOCKSTEP_TOKEN", number(guard.token())),
         ("LOCKSTEP_FENCE", number(guard.fence())),
         ("LOCKSTEP_LOCK", guard.name().to_owned()),
-        ("LOCKSTEP_SESSION", session.id().to_string()),
+        ("LOCKSTEP_SESSION", guard.session().id().to_string()),
         ("LOCKSTEP_SLOT", guard.slot().to_string()),
     ]
 }
@@ -278,9 +326,16 @@ fn margin(ttl: Duration) -> Duration {
     (ttl / 5).min(Duration::from_secs(3))
 }
 
+async fn give_back_all(holds: Vec<Hold>, mut code: u8) -> u8 {
+    for hold in holds.into_iter().rev() {
+        code = give_back(hold, code).await;
+    }
+    code
+}
+
 /// Releases the lock and closes the session; a lock that was lost before the command had ended is worth its own code.
-async fn give_back(guard: Hold, session: Session, code: u8) -> u8 {
-    let mut code = code;
+async fn give_back(guard: Hold, mut code: u8) -> u8 {
+    let session = guard.session().clone();
     // After the deadline there is nothing left to release.
     let patience = guard.safe_for().max(WITHDRAWAL);
     let name = guard.name().to_owned();

@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 use tokio::sync::watch::Receiver;
 
-use super::{Cluster, outage, plain, print};
+use super::{Cluster, complain, outage, plain, print};
 
 /// How often it is looked whether somebody still reads.
 const LOOK: Duration = Duration::from_millis(500);
@@ -115,6 +115,11 @@ async fn print_changes(mut watch: Watch, is_json: bool) -> Result<Infallible, Er
 async fn print_leaders(mut holder: Holder, is_json: bool) -> Result<Infallible, Error> {
     loop {
         let leader = holder.next().await?;
+        if holder.is_after_gap() {
+            complain(
+                "the cluster does not remember all that has happened since; leaders may be missing here",
+            );
+        }
         print(&match (&leader, is_json) {
             (Some(leader), false) => {
                 format!("{} leads{}, fence {}\n", plain(&leader.client_id), shown(leader), leader.fence)
@@ -153,6 +158,7 @@ fn held(holding: &Holding) -> Value {
         "client_id": holding.client_id,
         "session": holding.session.to_string(),
         "mode": holding.mode.name(),
+        "slot": holding.slot,
         "token": holding.token.to_string(),
         "fence": holding.fence.to_string(),
         "data": String::from_utf8_lossy(&holding.data),

@@ -20,6 +20,7 @@ mod members;
 mod pause;
 mod refusal;
 mod restart;
+mod several;
 mod shards;
 mod snapshot;
 mod snapshot_command;
