@@ -3,6 +3,7 @@
 //! Invariant: a name is always asked for at the cell in which it has its home, and no cell waits for another one. A cell that is not used
 //! costs no connection. Acquires that stand in line keep no other acquire back: when a session has many, another one is opened.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -154,9 +155,15 @@ impl Client {
     /// # Errors
     /// When no member answers within the call timeout.
     pub async fn connect(config: impl Into<Config>) -> Result<Client, Error> {
-        let config = config.into();
+        let mut config = config.into();
         config.check()?;
         let (first, known) = first_members(&config.endpoints, config.call_timeout).await?;
+        // The member that has answered may be gone before the first lock is asked for.
+        for address in known.members.into_iter().map(|member| member.client_address) {
+            if is_endpoint(&address) && !config.endpoints.contains(&address) {
+                config.endpoints.push(address);
+            }
+        }
         let contact = Contact { cluster: known.cluster, cells: known.cells, first };
         Ok(Client::start(host::system()?, config, contact, seed()?))
     }
@@ -230,8 +237,13 @@ impl Client {
     }
 
     fn watch_path(&self, path: &str, is_prefix: bool) -> Watch {
-        let endpoints = self.0.config.endpoints.clone();
-        Watch::start(self.clone(), (self.0.cluster, endpoints), path.to_owned(), is_prefix)
+        Watch::start(self.clone(), self.0.cluster, path.to_owned(), is_prefix)
+    }
+
+    /// The endpoints that were configured, and the members that this client has learned of.
+    pub(crate) fn endpoints(&self) -> BTreeSet<String> {
+        let learned = self.0.cells.first().into_iter().flat_map(|cell| cell.handle.members());
+        learned.chain(self.0.config.endpoints.iter().cloned()).collect()
     }
 
     /// Gives back everything that this client and its clones hold, and waits until the cells have confirmed it, for two seconds at most.

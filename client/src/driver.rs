@@ -109,6 +109,7 @@ pub(crate) struct Line {
     pid: u32,
     /// How many cells the cluster has; 0 where that does not matter.
     cells: u16,
+    roster: Roster,
 }
 
 impl Drop for Line {
@@ -127,8 +128,14 @@ impl Handle {
         commands: mpsc::UnboundedSender<Command>,
         pid: u32,
         cells: u16,
+        roster: Roster,
     ) -> Handle {
-        Handle(Arc::new(Line { host, commands, pid, cells }))
+        Handle(Arc::new(Line { host, commands, pid, cells, roster }))
+    }
+
+    /// Where the members serve; empty until a member has answered.
+    pub(crate) fn members(&self) -> Vec<String> {
+        self.0.roster.borrow().clone()
     }
 
     pub(crate) fn host(&self) -> &dyn Host {
@@ -183,13 +190,16 @@ impl Handle {
     }
 }
 
+/// Where the members serve, as any of a client's cells was told last.
+pub(crate) type Roster = watch::Sender<Vec<String>>;
+
 /// Drives a core for each configuration until its handles are gone.
 pub(crate) fn start(host: &Arc<dyn Host>, configs: Vec<ClientConfig>, cells: u16) -> Vec<Handle> {
     let roster = watch::Sender::new(Vec::new());
     let begin = |config| {
         let (commands, inbox) = mpsc::unbounded_channel();
-        let handle = Handle::new(Arc::clone(host), commands, std::process::id(), cells);
-        let driver = Driver::new(config, inbox, &handle.0, roster.clone());
+        let handle = Handle::new(Arc::clone(host), commands, std::process::id(), cells, roster.clone());
+        let driver = Driver::new(config, inbox, &handle.0);
         host.runtime().spawn(driver.run());
         handle
     };
@@ -220,9 +230,8 @@ struct Driver {
     host: Arc<dyn Host>,
     core: ClientCore,
     cell: lockstep_wire::CellId,
-    /// Where the members serve, as any of the client's cells was told last: a cell that is used for the first time after
-    /// years finds them as well.
-    roster: watch::Sender<Vec<String>>,
+    /// Shared, so that a cell that is used for the first time after years finds the members as well.
+    roster: Roster,
     news_of_members: watch::Receiver<Vec<String>>,
     inbox: mpsc::UnboundedReceiver<Command>,
     /// Weak, so that the line ends when the last handle, session and hold are gone.
@@ -239,18 +248,13 @@ struct Driver {
 }
 
 impl Driver {
-    fn new(
-        config: ClientConfig,
-        inbox: mpsc::UnboundedReceiver<Command>,
-        line: &Arc<Line>,
-        roster: watch::Sender<Vec<String>>,
-    ) -> Driver {
+    fn new(config: ClientConfig, inbox: mpsc::UnboundedReceiver<Command>, line: &Arc<Line>) -> Driver {
         Driver {
             cell: config.cell,
             host: Arc::clone(&line.host),
             core: ClientCore::new(config, line.host.now()),
-            news_of_members: roster.subscribe(),
-            roster,
+            news_of_members: line.roster.subscribe(),
+            roster: line.roster.clone(),
             inbox,
             line: Arc::downgrade(line),
             socket: Socket::new(),

@@ -335,7 +335,7 @@ async fn a_forked_process_is_told_that_it_has_no_session() {
     let handles = crate::driver::start(&host, Vec::new(), 1);
     assert!(handles.is_empty());
     let (commands, _inbox) = mpsc::unbounded_channel();
-    let handle = crate::driver::Handle::new(host, commands, 0, 1);
+    let handle = crate::driver::Handle::new(host, commands, 0, 1, Default::default());
     let asked = handle.ask::<()>("acquiring /ls/demo/job", |_| unreachable!("nothing is sent")).await;
     expect_test::expect!["acquiring /ls/demo/job: this process was forked from the one that connected, and has no session; connect anew in the child"]
         .assert_eq(&asked.unwrap_err().to_string());

@@ -47,18 +47,13 @@ struct Teller {
 }
 
 impl Watch {
-    pub(crate) fn start(
-        client: Client,
-        (cluster, endpoints): (ClusterId, Vec<String>),
-        path: String,
-        is_prefix: bool,
-    ) -> Watch {
+    pub(crate) fn start(client: Client, cluster: ClusterId, path: String, is_prefix: bool) -> Watch {
         let host = Arc::clone(client.host());
         let (told, batches) = mpsc::channel(BATCHES_MAX);
         let (hears, heard) = watch::channel(host.now());
         let teller = Teller { host: Arc::clone(&host), batches: told, heard: hears };
         let run = async move {
-            if let Err(error) = run(client, (cluster, endpoints), (&path, is_prefix), &teller).await {
+            if let Err(error) = run(client, cluster, (&path, is_prefix), &teller).await {
                 let _ = teller.batches.send(Err(error)).await;
             }
         };
@@ -85,7 +80,7 @@ impl Watch {
 /// Tells a watcher from one member after the other, until the watcher is gone.
 async fn run(
     client: Client,
-    (cluster, endpoints): (ClusterId, Vec<String>),
+    cluster: ClusterId,
     (path, is_prefix): (&str, bool),
     teller: &Teller,
 ) -> Result<(), Error> {
@@ -104,9 +99,9 @@ async fn run(
     };
     teller.heard.send_replace(teller.host.now());
     let mut watching = Watching::new(client.cell(&example)?, path, is_prefix, at_least);
+    let (mut endpoints, mut members) = (Vec::from_iter(client.endpoints()), Vec::new());
     // Whoever drops the last lock of a client waits until the lock is given back; a watch must not be in between.
     drop(client);
-    let (mut endpoints, mut members) = (endpoints, Vec::new());
     let (mut turn, mut rest) = (crate::client::seed()?, REST_MIN);
     while !teller.batches.is_closed() {
         let endpoint = &endpoints[usize::try_from(turn % endpoints.len() as u64).expect("endpoints are few")];

@@ -92,6 +92,14 @@ fn everybody_sees_the_same_leaders_in_the_same_order_also_when_nodes_die() {
     expect("10.0.0.3:80");
 }
 
+#[tokio::test]
+async fn a_watch_begins_although_the_only_configured_member_is_gone() {
+    let mut cluster = Cluster::start(3);
+    let client = Client::connect(client_config(&cluster.endpoints()[..1])).await.expect("a client");
+    cluster.kill(0);
+    assert_eq!(tokio::time::timeout(PATIENCE, client.holder(OFFICE).next()).await, Ok(Ok(None)));
+}
+
 /// Nothing changes any more, so that no write would tell it.
 #[test]
 fn who_watches_for_a_reader_that_is_gone_ends_soon_and_says_nothing() {
