@@ -8,6 +8,7 @@ use std::time::Duration;
 use lockstep_wire::CellId;
 
 use crate::cluster::{Cluster, SEGMENT_MIB, free_port};
+use crate::commands::done;
 use crate::connection::leader;
 use crate::dev::start_dev;
 use crate::process::{ONE, Process, format, run};
@@ -260,7 +261,14 @@ fn low_limits_are_named_with_what_is_needed() {
     let complained = refused(limited("ulimit -n 128", &serve));
     assert!(complained.contains("RLIMIT_NOFILE") && complained.contains("128"), "{complained}");
     assert!(complained.contains("are needed"), "{complained}");
-    let complained = refused(limited("ulimit -l 64", &serve));
+    // Linux 6.18 counts rings against this limit, and 7.3 does not. A node that is not refused has to grant locks.
+    let mut node = Process::spawn(limited("ulimit -l 64", &serve));
+    let Some(status) = node.wait(REFUSED_MAX) else {
+        let (code, _, complained) = done(&cluster.endpoints(), &["lock", "/ls/a/b", "--", "true"]);
+        return assert_eq!(code, Some(0), "neither refused nor serving: {complained}");
+    };
+    let complained = node.complained();
+    assert!(status.code().is_some_and(|code| code != 0), "{status}: {complained}");
     assert!(complained.contains("RLIMIT_MEMLOCK") && complained.contains("64 KiB"), "{complained}");
     assert!(complained.contains("are needed"), "{complained}");
 }
