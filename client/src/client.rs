@@ -249,8 +249,8 @@ impl Client {
     /// Gives back everything that this client and its clones hold, and waits until the cells have confirmed it, for two seconds at most.
     /// Their waits, and all later acquires, fail with [`Error::Closed`].
     ///
-    /// A program that just ends gives its locks back, too, as long as its guards and clients are dropped. A client in a `static` is
-    /// never dropped: close a clone of it.
+    /// Work that still runs loses its locks at once, in the middle of a step, as by an operator's revoke. For a graceful end, wait
+    /// for the work first.
     pub async fn close(self) {
         // All cells are asked before any is waited for.
         let ask =

@@ -90,6 +90,10 @@ pub(crate) enum Command {
     CloseAll {
         answer: Answer<Vec<oneshot::Receiver<Result<Outcome, Error>>>>,
     },
+    /// Says when the earlier commands have been sent, as far as there is a connection.
+    Flush {
+        done: SyncSender<()>,
+    },
     /// No command will come after this one; says when all that was asked for has left this process.
     Goodbye {
         gone: SyncSender<()>,
@@ -179,6 +183,16 @@ impl Handle {
         let sent = self.0.commands.send(command(answer));
         sent.map_err(|_| Error::Stopped { what: what.to_owned() })?;
         Ok(reply)
+    }
+
+    /// A program ends with its main thread, whatever handles other threads still have. So that thread waits until what it has
+    /// told has left the process.
+    pub(crate) fn flush_on_main_thread(&self) {
+        if std::thread::current().name() == Some("main") && self.host().runs_elsewhere() {
+            let (done, is_done) = sync_channel(1);
+            self.tell(Command::Flush { done });
+            let _ = is_done.recv_timeout(GOODBYE_MAX);
+        }
     }
 
     /// Sends a command that nobody waits for.
@@ -383,6 +397,10 @@ impl Driver {
             Command::Look { session, answer, what } => {
                 let call = self.core.get_session(session, now);
                 self.wait_plain(call, Some(answer), what);
+            }
+            Command::Flush { done } => {
+                self.settle();
+                let _ = done.try_send(());
             }
             Command::Goodbye { gone } => self.gone = Some(gone),
         }

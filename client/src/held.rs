@@ -7,7 +7,6 @@
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -50,14 +49,10 @@ impl From<FencingToken> for Fence {
 
 /// The locks under which work is done. Clones are the same locks; they are given back when the work ends, or with the [`Guard`].
 #[derive(Clone)]
-pub struct Held(Arc<Locks>);
-
-struct Locks {
+pub struct Held(
     /// In the order of their names; one at least.
-    holds: Vec<Arc<Hold>>,
-    /// The user was told of a loss. A session may come back from jeopardy, but work that was told to stop does not.
-    is_lost: AtomicBool,
-}
+    Arc<[Arc<Hold>]>,
+);
 
 impl Held {
     /// What to present with every write, while the lock is held.
@@ -96,7 +91,7 @@ impl Held {
 
     /// The locks, in the order of their names.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.holds.iter().map(|hold| hold.name())
+        self.0.iter().map(|hold| hold.name())
     }
 
     /// Shows something else to clients that look at the locks or watch them, such as what a leader proclaims; 1 KiB at most.
@@ -106,7 +101,7 @@ impl Held {
     #[doc(alias = "proclaim")]
     pub async fn show(&self, data: impl Into<Vec<u8>>) -> Result<(), Error> {
         let data = data.into();
-        for hold in &self.0.holds {
+        for hold in &*self.0 {
             self.check()?;
             hold.show(data.clone()).await?;
         }
@@ -116,7 +111,7 @@ impl Held {
     /// Gives the locks up at once, as if they were lost. Under [`Lock::lead`](crate::Lock::lead) the next candidate takes over,
     /// and this client stands by at the end of the line.
     pub fn resign(&self) {
-        self.0.holds.iter().for_each(|hold| hold.let_go());
+        self.0.iter().for_each(|hold| hold.let_go());
     }
 
     /// Whether every lock is held at this moment.
@@ -127,7 +122,7 @@ impl Held {
     /// For how long the locks are surely held if nothing more is heard of their cells. Each heartbeat that is answered makes it
     /// longer. Zero when one of the locks is lost, and from then on.
     pub fn left(&self) -> Duration {
-        self.note(self.0.holds.iter().map(|hold| hold.safe_for()).min().unwrap_or_default())
+        self.0.iter().map(|hold| hold.left()).min().unwrap_or_default()
     }
 
     /// Resolves when one of the locks is lost: before the cell gives the lock to anybody else, unless an operator has taken it by
@@ -139,14 +134,11 @@ impl Held {
     /// Resolves when the locks are surely held only for so long any more: time to stop gracefully, and then to
     /// [resign](Held::resign). With a TTL of 10 s, heartbeats keep at least 6 s ahead while all is well. Cancel-safe.
     pub async fn ends_in(&self, margin: Duration) {
-        let mut all: Vec<_> = self.0.holds.iter().map(|hold| Box::pin(hold.ends_in(margin))).collect();
-        let first = std::future::poll_fn(|cx| {
-            if self.0.is_lost.load(Ordering::Acquire) {
-                return Poll::Ready(Duration::ZERO);
-            }
+        let mut all: Vec<_> = self.0.iter().map(|hold| Box::pin(hold.ends_in(margin))).collect();
+        std::future::poll_fn(|cx| {
             all.iter_mut().map(|one| one.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
-        });
-        self.note(first.await);
+        })
+        .await;
     }
 
     /// [`Held::show`] for programs without async code.
@@ -169,24 +161,19 @@ impl Held {
     }
 
     pub(crate) fn runtime(&self) -> &tokio::runtime::Handle {
-        self.0.holds[0].host().runtime()
-    }
-
-    /// What the user is told when the holds have so much left.
-    fn note(&self, left: Duration) -> Duration {
-        if self.0.is_lost.fetch_or(left.is_zero(), Ordering::AcqRel) { Duration::ZERO } else { left }
+        self.0[0].host().runtime()
     }
 
     fn check(&self) -> Result<(), Error> {
         if self.is_held() {
             return Ok(());
         }
-        let lost = self.0.holds.iter().find(|hold| !hold.is_held()).unwrap_or(&self.0.holds[0]);
+        let lost = self.0.iter().find(|hold| !hold.is_held()).unwrap_or(&self.0[0]);
         Err(Error::NotHeld { name: lost.name().to_owned() })
     }
 
     fn grant_of(&self, name: &str) -> Result<&Grant, Error> {
-        let hold = self.0.holds.iter().find(|hold| hold.name() == name).ok_or_else(|| Error::Invalid {
+        let hold = self.0.iter().find(|hold| hold.name() == name).ok_or_else(|| Error::Invalid {
             what: format!("asking about {name}"),
             detail: "it is not among the locks that are held here".to_owned(),
         })?;
@@ -195,7 +182,7 @@ impl Held {
 
     /// The name of the lock, when there is only one to ask for this.
     fn only(&self, what: &str) -> Result<&str, Error> {
-        match &self.0.holds[..] {
+        match &self.0[..] {
             [only] => Ok(only.name()),
             several => Err(Error::Invalid {
                 what: format!("asking for the {what}"),
@@ -211,11 +198,14 @@ impl Held {
 impl fmt::Debug for Held {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Held ")?;
-        f.debug_map().entries(self.0.holds.iter().map(|hold| (hold.name(), hold.fence()))).finish()
+        f.debug_map().entries(self.0.iter().map(|hold| (hold.name(), hold.fence()))).finish()
     }
 }
 
 /// Locks that are held until this is dropped.
+///
+/// When one of several locks is lost, the others stay held: drop the guard before acquiring them anew. A drop on the main thread
+/// waits for some microseconds, until the release has left the process, because the program may be about to end.
 #[must_use = "the lock is given back when the guard is dropped"]
 pub struct Guard {
     claims: Vec<Arc<Claim>>,
@@ -225,10 +215,7 @@ pub struct Guard {
 impl Guard {
     pub(crate) fn new(claims: Vec<Arc<Claim>>) -> Guard {
         let holds = claims.iter().map(|claim| Arc::clone(claim.hold.get().expect("the lock was granted")));
-        Guard {
-            held: Held(Arc::new(Locks { holds: holds.collect(), is_lost: AtomicBool::new(false) })),
-            claims,
-        }
+        Guard { held: Held(holds.collect()), claims }
     }
 
     /// The locks for other tasks to look at. The locks still end with the guard.
@@ -242,8 +229,8 @@ impl Guard {
     /// # Errors
     /// When a lock was lost before, or its cell does not answer; the lock is free by the end of its TTL at the latest.
     pub async fn release(self) -> Result<(), Error> {
-        let mut outcome = Ok(());
-        for (claim, hold) in self.claims.into_iter().zip(&self.held.0.holds).rev() {
+        let mut outcome = self.check();
+        for (claim, hold) in self.claims.into_iter().zip(&*self.held.0).rev() {
             if let Some(_last) = Arc::into_inner(claim) {
                 outcome = hold.give_back().await.and(outcome);
             }

@@ -3,6 +3,7 @@
 //! Invariant: [`Hold::is_held`], [`Hold::token`] and [`Hold::fence`] ask the clock at every call, so that a starved or suspended process
 //! is told the truth however late its tasks run.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ pub struct Hold {
     lost: watch::Receiver<Option<Loss>>,
     /// It is being given back, or was.
     is_released: AtomicBool,
+    /// No thread is promised time between the moment when another one sees none left and the release.
+    telling: Mutex<()>,
 }
 
 impl Hold {
@@ -38,7 +41,15 @@ impl Hold {
         lost: watch::Receiver<Option<Loss>>,
     ) -> Hold {
         session.holds().fetch_add(1, Ordering::Relaxed);
-        Hold { session, call, name, grant, lost, is_released: AtomicBool::new(false) }
+        Hold {
+            session,
+            call,
+            name,
+            grant,
+            lost,
+            is_released: AtomicBool::new(false),
+            telling: Mutex::new(()),
+        }
     }
 
     /// The lock.
@@ -92,15 +103,24 @@ impl Hold {
         self.session.handle().host()
     }
 
-    /// Resolves once no more than `margin` is left, with what is left then.
-    pub(crate) async fn ends_in(&self, margin: Duration) -> Duration {
-        loop {
-            let left = self.safe_for();
-            if left <= margin {
-                return left;
-            }
+    /// As [`Hold::safe_for`], but zero is final. A session may come back from jeopardy, but work that was told to stop does not,
+    /// so the lock is given back.
+    pub(crate) fn left(&self) -> Duration {
+        let _telling = self.telling.lock();
+        let left = self.safe_for();
+        if left.is_zero() {
+            self.let_go();
+        }
+        left
+    }
+
+    /// Resolves once no more than `margin` is left.
+    pub(crate) async fn ends_in(&self, margin: Duration) {
+        while let left = self.left()
+            && left > margin
+        {
             tokio::select! {
-                () = self.at_risk() => return Duration::ZERO,
+                () = self.at_risk() => {}
                 () = self.host().sleep(left - margin) => {}
             }
         }
@@ -183,6 +203,7 @@ impl Hold {
         if !self.is_released.swap(true, Ordering::AcqRel) {
             let what = format!("releasing {}", self.name);
             self.session.handle().tell(Command::Release { call: self.call, answer: None, what });
+            self.session.handle().flush_on_main_thread();
         }
     }
 }

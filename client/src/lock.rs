@@ -50,7 +50,8 @@ impl Lock {
     }
 
     /// Gives up when the lock is not held after so long, whatever the cluster does: [`ErrorKind::Busy`] when somebody else had the
-    /// lock. The work under the lock has no limit. Without `within` the lock is waited for, also through outages.
+    /// lock. The work under the lock has no limit. Without `within` the lock is waited for, also through outages; after each day in line
+    /// the acquire lines up anew.
     ///
     /// Zero asks once and does not stand in line; the answer may take [`Config::call_timeout`](crate::Config::call_timeout).
     pub fn within(mut self, limit: Duration) -> Lock {

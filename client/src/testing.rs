@@ -70,7 +70,15 @@ impl Cell {
 
     /// Ends all holds of a lock, as `lockstep revoke` does. The next client in line has the lock then. As in production, a holder
     /// hears of its loss a moment later: await [`Held::lost`](crate::Held::lost), or the work.
+    ///
+    /// # Panics
+    /// When nobody holds the lock. Work that was just spawned has not asked yet: await [`Cell::until_held`] first.
+    #[track_caller]
     pub fn take_away(&self, name: &str) {
+        assert!(
+            self.is_held(name),
+            "nobody holds {name}, so it cannot be taken away; await `until_held` first"
+        );
         self.0.with(|replica| replica.revoke(name));
     }
 

@@ -340,3 +340,17 @@ async fn a_forked_process_is_told_that_it_has_no_session() {
     expect_test::expect!["acquiring /ls/demo/job: this process was forked from the one that connected, and has no session; connect anew in the child"]
         .assert_eq(&asked.unwrap_err().to_string());
 }
+
+#[test]
+fn only_the_main_thread_waits_for_what_it_has_told() {
+    for (thread, waits) in [("main", true), ("worker", false)] {
+        let (commands, mut inbox) = mpsc::unbounded_channel();
+        let host = crate::host::system().unwrap();
+        let handle = crate::driver::Handle::new(host, commands, std::process::id(), 1, Default::default());
+        let clone = handle.clone();
+        let flush =
+            std::thread::Builder::new().name(thread.to_owned()).spawn(move || clone.flush_on_main_thread());
+        flush.unwrap().join().unwrap();
+        assert_eq!(matches!(inbox.try_recv(), Ok(crate::driver::Command::Flush { .. })), waits);
+    }
+}

@@ -85,6 +85,10 @@ async fn run(
     teller: &Teller,
 ) -> Result<(), Error> {
     let example = if is_prefix { format!("{path}/x") } else { path.to_owned() };
+    if is_prefix && client.cell(&example).is_err() {
+        let detail = "a watch needs a namespace, such as /ls/shop, or a well-formed path in one".to_owned();
+        return Err(Error::Invalid { what: format!("watching below {path:?}"), detail });
+    }
     // The leader says how new a member must be, so that nobody is told of a past that others have seen the end of.
     let at_least = loop {
         match client.get(&example).await {
@@ -116,6 +120,9 @@ async fn run(
             if !endpoints.contains(&member) {
                 endpoints.push(member);
             }
+        }
+        if rest < REST_MAX && rest * 2 >= REST_MAX && watching.since() == before {
+            tracing::warn!(path, trouble, "no member serves this watch; trying on");
         }
         rest = if watching.since() > before { REST_MIN } else { (rest * 2).min(REST_MAX) };
         turn = turn.wrapping_add(1);
@@ -200,7 +207,7 @@ impl Link {
             let reply = HelloReply::decode(frame.body).map_err(|error| error.to_string())?;
             match reply.status {
                 Status::Ok => Ok(reply.members.iter().map(|member| member.0.to_owned()).collect()),
-                status => Err(status.name().to_owned()),
+                status => Err(format!("{} ({})", reply.detail, status.name())),
             }
         });
         link.members = welcome.await??;
@@ -240,7 +247,7 @@ impl Link {
     }
 }
 
-/// Who holds a lock alone, such as a leader: each of them in turn.
+/// Who holds a lock alone, such as a leader: each of them in turn. Of several holders at once, the oldest is told.
 ///
 /// ```no_run
 /// # async fn observe(client: lockstep_client::Client) -> Result<(), lockstep_client::Error> {

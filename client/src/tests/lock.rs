@@ -190,16 +190,16 @@ async fn work_takes_no_further_step_when_its_process_wakes_past_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_that_was_told_is_final_although_the_session_comes_back() {
+async fn a_loss_that_was_told_is_final_and_frees_the_lock_although_the_session_comes_back() {
     let cell = Cell::new();
     let guard = cell.client().lock(NAME).acquire().await.unwrap();
     // The cell was suspended as well, and does not count that time against its sessions.
     tokio::time::advance(TTL).await;
     guard.lost().await;
-    sleep(2 * TTL).await;
-    assert!(cell.is_held(NAME) && guard.fence().is_err());
-    drop(guard);
     timeout(TTL / 10, cell.until_free(NAME)).await.unwrap();
+    sleep(2 * TTL).await;
+    assert!(guard.fence().is_err());
+    assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
 }
 
 #[tokio::test(start_paused = true)]
