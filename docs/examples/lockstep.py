@@ -40,11 +40,12 @@ EXCLUSIVE, SHARED = 1, 0
 LEVEL, PROTOCOL = 2, 1
 FRAME_BYTES_MAX = 1_048_576  # of a frame to a client, behind its checksum (8)
 WAIT_MS_MAX = 86_400_000
+ANSWER = 1.0  # seconds that the cell has to answer when a wait is over
 GIVE_UP = 45.0  # seconds in jeopardy until the session counts as lost (7.1)
 
 
 class Lost(Exception):
-    """The lock, or the session with all its locks, is lost or cannot be trusted at this moment."""
+    """The lock, or the session with all its locks, is lost."""
 
 
 class Refused(Exception):
@@ -244,8 +245,10 @@ class Hold:
         self.ended = "it has not been granted yet"  # why it is not held
 
     def doubt(self):
-        """Why nobody may rely on the lock at this moment; None when it is held."""
-        return self.ended or self.session.doubt()
+        """Why nobody may rely on the lock any more; None while it is held. A loss that was told is final."""
+        if why := self.session.doubt():
+            self.session.release(self, why, wait=False)  # the session may come back, and must not keep the lock then
+        return self.ended
 
     @property
     def fence(self):
@@ -310,9 +313,10 @@ class Session:
         return self.ended or (None if clock() < self.deadline else "the cell has not been heard in time")
 
     def acquire(self, name, wait=None, mode=EXCLUSIVE, data=""):
-        """Takes a lock, and shows `data` beside it. TimeoutError: somebody else had it for `wait` seconds.
+        """Takes a lock, and shows `data` beside it. TimeoutError: not granted in `wait` seconds.
 
         `mode` says how many may hold it at once: 1 (EXCLUSIVE), more (a semaphore), or 0 (SHARED) for any number.
+        A silent cell is waited for one second longer than `wait`.
         """
         until = math.inf if wait is None else clock() + wait
 
@@ -320,15 +324,25 @@ class Session:
             wait_ms = math.ceil(min(WAIT_MS_MAX, max(0, until - clock()) * 1000))  # what remains of it
             return pack("u16 u32 u32 u32 text bytes", mode, wait_ms, 0, 0, name, data)
 
+        def patience():
+            return None if wait is None else until + ANSWER - clock()
+
+        try:  # here, because an error in the session's thread would end all its holds
+            if len(body()) > 4096:
+                raise OverflowError
+        except OverflowError:
+            raise Refused("the name, the data or the mode is over its limit (8)") from None
         while True:
             hold = Hold(self, name)
             call = self._change(ACQUIRE, body, hold)
             try:
-                status = self._result(call)
+                status = self._result(call, patience())
                 with self.changed:  # what is granted in jeopardy is kept back until the session is safe again (7.1)
-                    self.changed.wait_for(lambda: self.ended or not self.doubt())
+                    is_heard = self.changed.wait_for(lambda: self.ended or not self.doubt(), patience())
                 if self.ended:
                     raise Lost(self.ended)
+                if status is None or not is_heard:
+                    raise TimeoutError(f"{name} was not granted in time: its cell does not answer")
             except BaseException:  # such as Ctrl-C: whatever becomes of the acquire, it shall hold nothing (7.5)
                 with contextlib.suppress(Lost):
                     self._change(CANCEL, lambda: pack("u64", call.request_id), hold)
@@ -336,14 +350,14 @@ class Session:
             if status == OK:
                 return hold
             if clock() >= until:
-                raise TimeoutError(f"{name} is held by somebody else")
+                raise TimeoutError(f"{name} was not granted in time: somebody else has it, or its cell is quiet")
 
-    def release(self, hold):
+    def release(self, hold, why="released", wait=True):
         """Gives a lock back. When the cell does not answer within a TTL, the session's thread goes on asking."""
-        if self._forget(hold.acquire_id, "released"):
+        if self._forget(hold.acquire_id, why):
             with contextlib.suppress(Lost):
                 body = pack("u64 text u64", hold.acquire_id, hold.name, hold.token)
-                self._result(self._change(RELEASE, lambda: body, hold), self.ttl)
+                self._result(self._change(RELEASE, lambda: body, hold), self.ttl if wait else 0)
 
     def close(self):
         """Ends the session. That gives back all it holds."""
@@ -639,6 +653,8 @@ def leaders(endpoints, name):
             held[change.session, change.acquire_id] = change
             if change.ended:
                 del held[change.session, change.acquire_id]
+            elif not is_state and len(held) == 1 and change != last:  # one batch may have several leaders
+                yield (last := change)
         leader = next(iter(held.values()), None)
         if leader != last:
             yield leader

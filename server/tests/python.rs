@@ -173,3 +173,27 @@ fn python_stands_for_election_and_sees_who_leads() {
     until("it sees itself lead", PATIENCE, || second.said().contains(&leads("b:80", new)).then_some(()));
     assert!(get(&cluster).contains(&format!("fence {new} ")));
 }
+
+#[test]
+fn python_survives_bad_input_keeps_its_limits_and_does_not_take_a_loss_back() {
+    const SCRIPT: &str = r#"
+import os, signal, sys, unittest
+from lockstep import *
+check, name, node = unittest.TestCase(), sys.argv[2], int(sys.argv[3])
+session = Session(sys.argv[1], name, ttl=3)
+hold = session.acquire(name)
+check.assertRaises(Refused, session.acquire, name + "2", data="x" * 70_000)
+fence = hold.fence
+os.kill(node, signal.SIGSTOP)
+check.assertRaises(TimeoutError, session.acquire, name + "2", wait=0.1)
+hold.wait()
+os.kill(node, signal.SIGCONT)
+check.assertGreater(Session(sys.argv[1], name).acquire(name, wait=10).fence, fence)
+check.assertRaises(Lost, lambda: hold.fence)
+"#;
+    let mut cluster = Cluster::start(1);
+    let mut command = interpreter();
+    command.args(["-c", SCRIPT, &endpoints(&cluster), NAME, &cluster.process(0).id().to_string()]);
+    let mut script = Process::spawn(command);
+    assert!(script.wait(PATIENCE).expect("it ends").success(), "{}", script.complained());
+}
