@@ -66,7 +66,11 @@ pub(super) struct Ended {
 }
 
 /// The signals of [`PASSED`] that are listened to.
-pub(super) struct Passed(Vec<(Signal, Signals)>);
+pub(super) struct Passed {
+    listeners: Vec<(Signal, Signals)>,
+    /// INT, TERM or QUIT has come: no further command may be started.
+    pub(super) is_told_to_end: bool,
+}
 
 impl Passed {
     /// From here on these signals do not end the process by themselves. Those that whoever started it had it
@@ -75,14 +79,15 @@ impl Passed {
         let ignored = ignored_signals();
         let heard = PASSED.iter().filter(|passed| ignored & (1 << (passed.as_raw() - 1)) == 0);
         let heard = heard.map(|passed| Ok((*passed, signal(SignalKind::from_raw(passed.as_raw()))?)));
-        Ok(Passed(heard.collect::<io::Result<_>>()?))
+        Ok(Passed { listeners: heard.collect::<io::Result<_>>()?, is_told_to_end: false })
     }
 
     pub(super) async fn next(&mut self) -> Signal {
         poll_fn(|cx| {
-            let heard = self.0.iter_mut().find_map(|(signal, signals)| {
+            let heard = self.listeners.iter_mut().find_map(|(signal, signals)| {
                 matches!(signals.poll_recv(cx), Poll::Ready(Some(()))).then_some(*signal)
             });
+            self.is_told_to_end |= matches!(heard, Some(Signal::INT | Signal::TERM | Signal::QUIT));
             heard.map_or(Poll::Pending, Poll::Ready)
         })
         .await
@@ -124,6 +129,15 @@ async fn start(task: &Task) -> io::Result<(Child, UnixStream)> {
     let mut command = own_program();
     command.args(["guard", &name, &task.margin.as_millis().to_string()]);
     command.args(Terminal::is_only_ours().then_some("--has-terminal")).arg("--").args(&task.command);
+    // An outer `lockstep lock` may have numbered more locks than this one has.
+    for (inherited, _) in std::env::vars_os() {
+        let numbered = inherited.to_str().and_then(|name| name.rsplit_once('_'));
+        if numbered.is_some_and(|(stem, number)| {
+            number.parse::<u32>().is_ok() && task.environment.iter().any(|(name, _)| name == stem)
+        }) {
+            command.env_remove(inherited);
+        }
+    }
     command.envs(task.environment.iter().map(|(name, value)| (name, value)));
     // A group of its own, so that what is sent to this one from a terminal ends neither it nor the command.
     let mut guardian = command.process_group(0).spawn()?;

@@ -231,7 +231,7 @@ pub(super) async fn guard(
                 Ok(Some(line)) => group.obey(Order::parse(&line)),
                 Ok(None) | Err(_) => {
                     is_alone = true;
-                    group.stop("whoever held its lock is gone");
+                    group.stop("the `lockstep` process that kept the lock alive has ended");
                 }
             },
             _ = changed.recv() => {

@@ -10,7 +10,7 @@ use std::num::NonZeroU16;
 use std::task::Poll;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgAction, Args};
 use lockstep_client::core::{Loss, Time};
 use lockstep_client::session::{Hold, Session};
 use lockstep_client::{Client, Error, ErrorKind, clock};
@@ -48,10 +48,10 @@ const GOODBYE: Duration = Duration::from_millis(500);
 /// Exit code: the command's own, or 128 and the number of the signal that ended it; 75 when the lock was not granted, 76 when
 /// it was lost, 74 when the cluster's disks are full, 69 when no member of the cluster could be reached, 70 when the cluster
 /// refused, 126 and 127 when the command could not be run or was not found.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Debug)]
 pub(crate) struct LockArgs {
     /// The lock, /ls/<namespace>/...
-    #[arg(required = true, value_name = "NAME")]
+    #[arg(required = true, index = 1, value_name = "NAME")]
     names: Vec<String>,
     /// Hold it together with others who hold it shared.
     #[arg(long)]
@@ -74,7 +74,7 @@ pub(crate) struct LockArgs {
     #[command(flatten)]
     cluster: Cluster,
     /// The command and its arguments, behind `--`.
-    #[arg(required = true, last = true, value_name = "COMMAND")]
+    #[arg(required = true, last = true, index = 2, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
@@ -83,8 +83,13 @@ pub(crate) struct LockArgs {
 /// The leader is whoever holds the lock. The command gets what `lockstep lock` gives it; LOCKSTEP_FENCE is the term of office. `lockstep
 /// observe` shows everybody who leads, and what `--show` says, such as an address.
 #[derive(Args, Debug)]
+#[command(
+    mut_arg("names", |arg| arg.num_args(1).action(ArgAction::Set)),
+    mut_arg("shared", |arg| arg.hide(true)),
+    mut_arg("permits", |arg| arg.hide(true)),
+)]
 pub(crate) struct ElectArgs {
-    /// Stand for election again when the office is lost, also through outages, instead of exiting.
+    /// Stand for election again when the office is lost, also through outages, instead of exiting. Not after INT, TERM or QUIT.
     #[arg(long)]
     again: bool,
     #[command(flatten)]
@@ -93,17 +98,19 @@ pub(crate) struct ElectArgs {
 
 pub(super) async fn elect(args: ElectArgs) -> Result<u8, Error> {
     let office = args.lock.names.join(", ");
-    if args.lock.shared || args.lock.permits.is_some() || args.lock.names.len() > 1 {
+    if args.lock.shared || args.lock.permits.is_some() {
         let what = format!("electing a leader for {office}");
-        let detail =
-            "one office has one leader; several names, --shared and --permits are for `lockstep lock`"
-                .to_owned();
+        let detail = "one leads at a time; --shared and --permits are for `lockstep lock`".to_owned();
         return Err(Error::Invalid { what, detail });
     }
+    // One listener for all terms, so that no signal falls between two of them.
+    let mut passed = listen()?;
     loop {
-        let why = match run(args.lock.clone()).await {
-            Ok(code) if !args.again || code != exit::LOST => return Ok(code),
-            Ok(_) => "the office was lost".to_owned(),
+        let why = match run_once(&args.lock, &mut passed).await {
+            Ok(End::Lost) if args.again && !passed.is_told_to_end => "the office was lost".to_owned(),
+            Ok(end) => return Ok(end.code()),
+            // A cell lets nobody wait for longer than a day.
+            Err(Error::TimedOut { .. }) if args.again && args.lock.wait.is_none() => continue,
             Err(error) if !args.again || matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Busy) => {
                 return Err(error);
             }
@@ -129,22 +136,44 @@ impl Lease for Vec<Hold> {
     }
 }
 
+/// How a run under the locks has ended. A command may have any exit code, also that of a loss.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    Code(u8),
+    Lost,
+}
+
+impl End {
+    fn code(self) -> u8 {
+        match self {
+            End::Code(code) => code,
+            End::Lost => exit::LOST,
+        }
+    }
+}
+
 pub(super) async fn run(args: LockArgs) -> Result<u8, Error> {
-    let stopped = |error: std::io::Error| Error::Stopped { what: format!("listening to signals ({error})") };
+    run_once(&args, &mut listen()?).await.map(End::code)
+}
+
+fn listen() -> Result<Passed, Error> {
+    Passed::new().map_err(|error| Error::Stopped { what: format!("listening to signals ({error})") })
+}
+
+async fn run_once(args: &LockArgs, passed: &mut Passed) -> Result<End, Error> {
     if !sees_its_own() {
         complain(
             "the processes that /proc shows are those of another PID namespace, so that nobody could tell when the command, \
              and all that it starts, has ended; nothing was run. Mount the right one: `unshare --mount-proc`",
         );
-        return Ok(exit::CANNOT_RUN);
+        return Ok(End::Code(exit::CANNOT_RUN));
     }
-    let mut passed = Passed::new().map_err(stopped)?;
     let holds = tokio::select! {
-        acquired = acquire_all(&args) => match acquired? {
+        acquired = acquire_all(args) => match acquired? {
             Ok(holds) => holds,
             Err(quiet) => {
                 complain(&quiet);
-                return Ok(exit::NOT_ACQUIRED);
+                return Ok(End::Code(exit::NOT_ACQUIRED));
             }
         },
         signal = passed.next() => {
@@ -153,36 +182,37 @@ pub(super) async fn run(args: LockArgs) -> Result<u8, Error> {
             if signal == Signal::INT {
                 end_by_int();
             }
-            return Ok(u8::try_from(128 + signal.as_raw()).unwrap_or(exit::FAILED));
+            return Ok(End::Code(u8::try_from(128 + signal.as_raw()).unwrap_or(exit::FAILED)));
         }
     };
-    if let Some(lost) = holds.iter().find(|hold| !hold.is_held()) {
-        complain(&format!("{} was lost before the command could begin; nothing was run", lost.name()));
-        return Ok(give_back_all(holds, exit::LOST).await);
-    }
     let task = Task {
         command: args.command.clone(),
         environment: environment(&args.names, &holds),
         margin: margin(holds[0].session().ttl()),
     };
     let mut is_interrupted = false;
-    let code = match child::run(&task, &holds, &mut passed).await {
-        Ok(ended) if ended.is_stopped => exit::LOST,
-        Ok(ended) if ended.is_interrupted => {
-            is_interrupted = true;
-            ended.code
+    let mut end = match child::run(&task, &holds, passed).await {
+        Ok(ended) if ended.is_stopped => End::Lost,
+        Ok(ended) => {
+            is_interrupted = ended.is_interrupted;
+            End::Code(ended.code)
         }
-        Ok(ended) => ended.code,
         Err(error) => {
             complain(&format!("{} could not be run: {error}", args.command[0].display()));
-            if error.kind() == std::io::ErrorKind::NotFound { exit::NOT_FOUND } else { exit::CANNOT_RUN }
+            End::Code(if error.kind() == std::io::ErrorKind::NotFound {
+                exit::NOT_FOUND
+            } else {
+                exit::CANNOT_RUN
+            })
         }
     };
-    let code = give_back_all(holds, code).await;
+    for hold in holds.into_iter().rev() {
+        end = give_back(hold, end).await;
+    }
     if is_interrupted {
         end_by_int();
     }
-    Ok(code)
+    Ok(end)
 }
 
 /// Acquires every lock, each in a session of its own; or says that a cell grants nothing to anybody yet. What is dropped on the
@@ -195,15 +225,18 @@ async fn acquire_all(args: &LockArgs) -> Result<Result<Vec<Hold>, String>, Error
     for name in &args.names {
         client.cell(name)?;
     }
-    let mut holds = Vec::new();
-    for name in BTreeSet::from_iter(&args.names) {
-        match acquire(args, name, &client, until).await {
-            Ok(Ok(hold)) => holds.push(hold),
-            Ok(Err(quiet)) => return Ok(Err(quiet)),
-            Err(error) => return Err(explained(&args.cluster, name, error).await),
+    loop {
+        let mut holds = Vec::new();
+        for name in BTreeSet::from_iter(&args.names) {
+            match acquire(args, name, &client, until).await {
+                Ok(Ok(hold)) => holds.push(hold),
+                Ok(Err(quiet)) => return Ok(Err(quiet)),
+                Err(error) => return Err(explained(&args.cluster, name, error).await),
+            }
         }
+        let Some(lost) = holds.iter().find(|hold| !hold.is_held()) else { return Ok(Ok(holds)) };
+        complain(&format!("{} was lost before the command could begin; asking again", lost.name()));
     }
-    Ok(Ok(holds))
 }
 
 /// A process that was suspended for longer than the TTL has lost the session and the place in line, and nothing else: it
@@ -218,6 +251,9 @@ async fn acquire(
         match acquire_in_session(args, name, client, until.map(clock::until)).await {
             Err(Error::SessionEnded { reason, .. }) => {
                 complain(&format!("the session is over ({reason}); waiting for {name} again"));
+            }
+            Err(Error::TimedOut { name, waited }) => {
+                return Err(Error::TimedOut { name, waited: args.wait.unwrap_or(waited) });
             }
             outcome => return outcome,
         }
@@ -326,26 +362,19 @@ fn margin(ttl: Duration) -> Duration {
     (ttl / 5).min(Duration::from_secs(3))
 }
 
-async fn give_back_all(holds: Vec<Hold>, mut code: u8) -> u8 {
-    for hold in holds.into_iter().rev() {
-        code = give_back(hold, code).await;
-    }
-    code
-}
-
 /// Releases the lock and closes the session; a lock that was lost before the command had ended is worth its own code.
-async fn give_back(guard: Hold, mut code: u8) -> u8 {
+async fn give_back(guard: Hold, mut end: End) -> End {
     let session = guard.session().clone();
     // After the deadline there is nothing left to release.
     let patience = guard.safe_for().max(WITHDRAWAL);
     let name = guard.name().to_owned();
     match tokio::time::timeout(patience, guard.release()).await {
         Ok(Ok(())) => {}
-        Ok(Err(_)) | Err(_) if code == exit::LOST => {}
+        Ok(Err(_)) | Err(_) if end == End::Lost => {}
         Ok(Err(error)) => {
             complain(&error.to_string());
             if matches!(error, Error::Stale { .. } | Error::SessionEnded { .. }) {
-                code = exit::LOST;
+                end = End::Lost;
             }
         }
         Err(_) => {
@@ -354,7 +383,7 @@ async fn give_back(guard: Hold, mut code: u8) -> u8 {
     }
     // The cell ends a session that it does not hear of; its lock was released above or goes with it.
     let _ = tokio::time::timeout(GOODBYE, session.close()).await;
-    code
+    end
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
 use lockstep_client::core::Time;
-use lockstep_client::{Client, clock};
+use lockstep_client::{Client, Error, clock};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::complain;
@@ -23,14 +23,19 @@ const AGAIN: Duration = Duration::from_millis(500);
 /// that it answers again. `heard` is when something was heard last, `name` any name in the cell that is waited for.
 pub(super) async fn tell(client: &Client, name: &str, doing: &str, heard: impl Fn() -> Time) -> Infallible {
     let silence = || Duration::from_nanos(clock::now().0.saturating_sub(heard().0));
-    let answers = async || client.get(name).await.is_ok();
+    let answers = async || {
+        client.get(name).await.map(drop).map_err(|error| match error {
+            Error::NoCluster { trouble, .. } => format!("the last attempt: {trouble}"),
+            other => other.to_string(),
+        })
+    };
     tell_of(doing, silence, answers, complain).await
 }
 
 async fn tell_of(
     doing: &str,
     silence: impl Fn() -> Duration,
-    answers: impl AsyncFn() -> bool,
+    answers: impl AsyncFn() -> Result<(), String>,
     say: impl Fn(&str),
 ) -> Infallible {
     let mut answered = Instant::now();
@@ -40,11 +45,15 @@ async fn tell_of(
             sleep(SILENCE_MAX - silent).await;
             continue;
         }
-        if !timeout(ANSWER_MAX, answers()).await.unwrap_or(false) {
+        if timeout(ANSWER_MAX, answers()).await != Ok(Ok(())) {
             let since = SystemTime::now() - silence().min(answered.elapsed());
             let since = humantime::format_rfc3339_seconds(since);
             say(&format!("nothing was heard from the cluster since {since}; {doing}"));
-            while !answers().await {
+            let mut is_explained = false;
+            while let Err(why) = answers().await {
+                if !std::mem::replace(&mut is_explained, true) {
+                    say(&why);
+                }
                 sleep(AGAIN).await;
             }
             say(&format!("the cluster answers again; {doing}"));
@@ -73,19 +82,21 @@ mod tests {
         };
         let answers = async || match at() {
             10..30 => std::future::pending().await,
-            30..70 => false,
-            _ => true,
+            30..70 => Err("refused".to_owned()),
+            _ => Ok(()),
         };
         // The question that gets no answer fails in the end.
-        let answers = async || timeout(Duration::from_secs(10), answers()).await.unwrap_or(false);
+        let answers =
+            async || timeout(Duration::from_secs(10), answers()).await.unwrap_or(Err("silence".to_owned()));
         let say = |text: &str| {
             said.borrow_mut().push((at(), text.split(" since ").next().unwrap_or(text).to_owned()))
         };
         let _ = timeout(Duration::from_secs(120), tell_of("still waiting", silence, answers, say)).await;
         let said = said.into_inner();
-        let [(gone_at, gone), (back_at, back)] = &said[..] else { panic!("{said:?}") };
+        let [(gone_at, gone), (_, why), (back_at, back)] = &said[..] else { panic!("{said:?}") };
         assert_eq!(gone, "nothing was heard from the cluster");
         assert!((14..=20).contains(gone_at), "{said:?}");
+        assert_eq!(why, "silence");
         assert_eq!(back, "the cluster answers again; still waiting");
         assert!((70..=71).contains(back_at), "{said:?}");
     }
@@ -94,6 +105,6 @@ mod tests {
     async fn nothing_is_said_of_a_silence_while_the_leader_answers() {
         let began = Instant::now();
         let say = |text: &str| panic!("{text}");
-        let _ = timeout(Duration::from_secs(60), tell_of("", || began.elapsed(), async || true, say)).await;
+        let _ = timeout(Duration::from_secs(60), tell_of("", || began.elapsed(), async || Ok(()), say)).await;
     }
 }

@@ -48,7 +48,9 @@ pub(crate) struct ObserveArgs {
 
 pub(super) async fn watch(args: WatchArgs) -> Result<u8, Error> {
     let client = args.cluster.connect().await?;
-    let (watch, name) = match args.path.strip_suffix('/') {
+    // A namespace is no lock, so it needs no slash.
+    let is_namespace = args.path.matches('/').count() == 2;
+    let (watch, name) = match args.path.strip_suffix('/').or(is_namespace.then_some(&args.path)) {
         Some(path) => (client.watch_below(path), format!("{path}/any")),
         None => (client.watch(&args.path), args.path.clone()),
     };

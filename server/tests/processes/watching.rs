@@ -13,6 +13,7 @@ use serde_json::Value;
 use crate::cluster::Cluster;
 use crate::commands::{command, done};
 use crate::load::client_config;
+use crate::process::{Process, Signal};
 use crate::{PATIENCE, PROGRAM, until};
 
 const OFFICE: &str = "/ls/team/leader";
@@ -98,6 +99,31 @@ async fn a_watch_begins_although_the_only_configured_member_is_gone() {
     let client = Client::connect(client_config(&cluster.endpoints()[..1])).await.expect("a client");
     cluster.kill(0);
     assert_eq!(tokio::time::timeout(PATIENCE, client.holder(OFFICE).next()).await, Ok(Ok(None)));
+}
+
+#[test]
+fn a_candidate_stands_again_after_a_loss_but_not_when_it_was_told_to_end_or_its_command_has_ended() {
+    let cluster = Cluster::start(1);
+    let endpoints = cluster.endpoints();
+    let elect = |script| command(&endpoints, &["elect", OFFICE, "--again", "--", "sh", "-c", script]);
+    let line = |of: &Process, at| until("a line", PATIENCE, || of.said().lines().nth(at).map(str::to_owned));
+    let revoke = |token: &str| assert_eq!(done(&endpoints, &["revoke", OFFICE, token, "--force"]).0, Some(0));
+    let code = |mut of: Process| of.wait(PATIENCE).expect("it ends").code();
+    assert_eq!(code(elect("exit 76")), Some(76));
+
+    let draining = elect("trap 'echo draining' TERM; echo $LOCKSTEP_TOKEN; while :; do sleep 0.05; done");
+    revoke(&line(&draining, 0));
+    let second_term = line(&draining, 1);
+    draining.signal(Signal::TERM);
+    assert_eq!(line(&draining, 2), "draining");
+    revoke(&second_term);
+    assert_eq!(code(draining), Some(76));
+
+    let between = elect("echo $LOCKSTEP_TOKEN; exec sleep 600");
+    revoke(&line(&between, 0));
+    until("it pauses", PATIENCE, || between.complained().contains("standing for election").then_some(()));
+    between.signal(Signal::TERM);
+    assert_eq!(code(between), Some(143));
 }
 
 /// Nothing changes any more, so that no write would tell it.
