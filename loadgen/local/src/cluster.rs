@@ -4,6 +4,7 @@
 //! comes back finds its own free.
 
 use std::fmt::Write as _;
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::Command;
@@ -14,7 +15,7 @@ use lockstep_wire::CellId;
 use tempfile::TempDir;
 
 use crate::connection::{Connection, Known};
-use crate::process::{Layout, ONE, Process, format};
+use crate::process::{Layout, ONE, Process, format, try_format};
 use crate::{PATIENCE, directory, interruption, program, until};
 
 /// The size of a segment unless a test wants another one: small, so that logs go around.
@@ -65,6 +66,21 @@ impl Cluster {
         segment_mib: u64,
         more: &str,
     ) -> Cluster {
+        Cluster::try_format_at(directory, addresses, layout, segment_mib, more)
+            .expect("the nodes can be formatted")
+    }
+
+    /// Like [`Cluster::format_at`], for a program that explains a failure to its user.
+    ///
+    /// # Errors
+    /// When the disk does not take the nodes' files.
+    pub fn try_format_at(
+        directory: TempDir,
+        addresses: &[(SocketAddr, SocketAddr)],
+        layout: Layout,
+        segment_mib: u64,
+        more: &str,
+    ) -> io::Result<Cluster> {
         interruption::will_remove(directory.path().to_owned());
         let places: Vec<Place> = (1..)
             .zip(addresses)
@@ -78,13 +94,13 @@ impl Cluster {
             .collect();
         let mut id: Option<String> = None;
         for place in &places {
-            let drawn = format(&place.data, place.id, id.as_deref(), layout, segment_mib);
+            let drawn = try_format(&place.data, place.id, id.as_deref(), layout, segment_mib)?;
             id.get_or_insert(drawn);
-            std::fs::write(&place.config, config(place, &places, more)).expect("a file can be written");
+            std::fs::write(&place.config, config(place, &places, more))?;
         }
         let processes = places.iter().map(|_| None).collect();
         let id = id.expect("a cluster has nodes");
-        Cluster { directory, id, layout, places, processes }
+        Ok(Cluster { directory, id, layout, places, processes })
     }
 
     /// Formats and starts a cluster, and waits until every cell has a leader.

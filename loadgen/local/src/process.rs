@@ -178,6 +178,17 @@ pub const fn layout(cells: u16, shards: u16) -> Layout {
 /// Formats a data directory and gives the cluster's id.
 #[track_caller]
 pub fn format(data: &Path, node: u16, cluster: Option<&str>, layout: Layout, segment_mib: u64) -> String {
+    try_format(data, node, cluster, layout, segment_mib).expect("the directory can be formatted")
+}
+
+/// Like [`format`]; the error is what `lockstep format` has said.
+pub(crate) fn try_format(
+    data: &Path,
+    node: u16,
+    cluster: Option<&str>,
+    layout: Layout,
+    segment_mib: u64,
+) -> io::Result<String> {
     let mut arguments = vec!["format".to_owned(), "--data".to_owned(), data.display().to_string()];
     let Layout { cells, shards } = layout;
     let numbers = [
@@ -191,9 +202,20 @@ pub fn format(data: &Path, node: u16, cluster: Option<&str>, layout: Layout, seg
         arguments.extend(["--cluster".to_owned(), cluster.to_owned()]);
     }
     let (status, said, complained) = run(arguments);
-    assert!(status.success(), "format: {complained}");
+    if !status.success() {
+        return Err(io::Error::other(last_words(&complained).to_owned()));
+    }
     let first = said.lines().next().expect("format says what it did");
-    first.rsplit(' ').next().expect("the cluster's id comes last").to_owned()
+    Ok(first.rsplit(' ').next().expect("the cluster's id comes last").to_owned())
+}
+
+/// The reason that a failed `lockstep` gave on stderr.
+pub fn last_words(complained: &str) -> &str {
+    let bad_argument = complained.lines().find_map(|line| line.strip_prefix("error: "));
+    bad_argument
+        .or(complained.lines().last())
+        .unwrap_or("no reason was given")
+        .trim_start_matches("lockstep: ")
 }
 
 /// What came out of a pipe so far.
