@@ -23,7 +23,7 @@ const READ_BYTES: usize = 16 * 1024;
 /// Reads in one poll.
 const TURNS_MAX: usize = 8;
 /// The longest sleep, in ms: timers stand still while the machine is suspended, and the end may come early.
-const SLEEP_MS_MAX: u64 = 100;
+pub(crate) const SLEEP_MS_MAX: u64 = 100;
 /// How long closing the sessions may take, in ms. What is left then expires at its cell.
 const CLOSE_MS_MAX: u64 = 3_000;
 

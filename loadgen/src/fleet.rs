@@ -1,6 +1,6 @@
 //! The executors of a run, and the watch over them.
 //!
-//! Invariant: a run ends by itself. Opening lasts [`OPEN_MS_MAX`] at most, the load as long as was asked for, closing
+//! Invariant: a run ends by itself. Opening lasts while sessions come, the load as long as was asked for, closing
 //! `CLOSE_MS_MAX` of the driver at most; an executor that fails ends the run. Deliberately absent: what the clients do.
 
 use std::cell::RefCell;
@@ -18,19 +18,22 @@ use lockstep_client::cluster_at;
 use lockstep_client::core::{ClientConfig, SESSIONS_MAX, Time};
 use lockstep_wire::limit::{TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::{CellId, namespace_at_home};
+use rustix::process::{Resource, getrlimit};
 
 use crate::chance::Chance;
 use crate::clock;
-use crate::driver::Driver;
+use crate::driver::{Driver, SLEEP_MS_MAX};
 use crate::host;
 use crate::output::progress;
 use crate::profile::Crowd;
 use crate::tally::{Pulse, Tally};
 use crate::timeline::{Operation, interval_ms};
 
-/// How long opening the sessions may take before the load is measured with those that are open, in ms. Longer than a
-/// single open is tried, so that a cluster that does not answer has given its reason by then.
-pub const OPEN_MS_MAX: u64 = 12_000;
+/// A run fails when no further session has opened for so long, in ms. Longer than a single open is tried, so that a
+/// cluster that does not answer has given its reason by then.
+const STALL_MS_MAX: u64 = 12_000;
+/// The begin of measuring is announced so early, in ms. A driver that slept through the begin would send late.
+const NOTICE_MS: u64 = 2 * SLEEP_MS_MAX;
 /// How long it may take until a member of the cluster answers at all.
 const REACH_MAX: Duration = Duration::from_secs(4);
 /// How often the watch looks, in ms.
@@ -70,6 +73,22 @@ impl Options {
     /// How many connections the clients need.
     pub fn connections(&self) -> u32 {
         self.clients.div_ceil(self.sessions_per_connection)
+    }
+
+    /// Lets more clients share a connection if the limit of open files demands that, and then says so.
+    pub fn fit_to_open_files(&mut self) -> Option<String> {
+        self.fit_to(getrlimit(Resource::Nofile).maximum?)
+    }
+
+    fn fit_to(&mut self, files: u64) -> Option<String> {
+        let wanted = self.connections();
+        let room = u32::try_from(host::connections_max(u64::from(self.cores), files)).ok();
+        let room = room.filter(|room| (1..wanted).contains(room))?;
+        self.sessions_per_connection = self.clients.div_ceil(room).min(SESSIONS_PER_CONNECTION_MAX.into());
+        let connections = self.connections();
+        Some(format!(
+            "the limit of {files} open files binds: {connections} connections instead of {wanted}; raise `ulimit -Hn`"
+        ))
     }
 
     /// Who shares a connection.
@@ -113,7 +132,7 @@ impl Homes {
 pub(crate) struct Sum {
     pub(crate) tally: Tally,
     pub(crate) gap_ms_max: u64,
-    /// How long was measured; nothing when no session was opened.
+    /// How long was measured, in seconds.
     pub(crate) measured_s: u32,
     /// Sessions that were open when measuring began.
     pub(crate) sessions: u64,
@@ -129,12 +148,8 @@ pub(crate) struct Fleet {
     /// Different for each run.
     pub(crate) seed: u64,
     pub(crate) homes: Homes,
-    /// How long opening the sessions may take, in ms.
-    open_ms_max: u64,
     /// What is counted while it runs.
     counted: Operation,
-    /// Without all its sessions a run measures nothing.
-    needs_all: bool,
 }
 
 impl Fleet {
@@ -155,13 +170,12 @@ impl Fleet {
         let asked = cluster_at(&options.endpoints, REACH_MAX);
         let cells = LocalExecutor::default().run(asked)?.cells;
         let homes = Homes::new("load", cells, options.sessions_per_connection);
-        let (open_ms_max, counted, needs_all) = (OPEN_MS_MAX, Operation::Release, false);
-        Ok(Fleet { options: options.clone(), seed, homes, open_ms_max, counted, needs_all })
+        Ok(Fleet { options: options.clone(), seed, homes, counted: Operation::Release })
     }
 
-    /// Measures only when all sessions are open, for which there is so much time, and counts this operation.
-    pub(crate) fn whole(self, open_ms_max: u64, counted: Operation) -> Fleet {
-        Fleet { open_ms_max, counted, needs_all: true, ..self }
+    /// Counts this operation instead of pairs.
+    pub(crate) fn counting(self, counted: Operation) -> Fleet {
+        Fleet { counted, ..self }
     }
 
     /// All clients go to the first cell.
@@ -195,7 +209,7 @@ impl Fleet {
         C: Crowd + 'static,
         M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Pulse>) -> C + Clone + Send + 'static,
     {
-        let pulse = Arc::new(Pulse::new(self.counted));
+        let pulse = Arc::new(Pulse::new(self.counted).with_cells(self.homes.cells()));
         let handles = self.start(make, &pulse)?;
         let (sessions, measured_s) = self.watch(&pulse, &handles, &mut on_second);
         let began = SystemTime::now() - Duration::from_millis(clock::now().ms_since(pulse.began()));
@@ -208,12 +222,12 @@ impl Fleet {
                 Err(error) => bail!("an executor has failed: {error}"),
             }
         }
-        if self.needs_all && measured_s == 0 {
-            let (clients, seconds) = (self.options.clients, self.open_ms_max / 1_000);
+        if measured_s == 0 {
+            let (clients, seconds) = (self.options.clients, STALL_MS_MAX / 1_000);
             let trouble =
                 if tally.trouble.is_empty() { String::new() } else { format!(" ({})", tally.trouble) };
             bail!(
-                "only {sessions} of {clients} sessions were open after {seconds} s, so nothing was measured{trouble}"
+                "only {sessions} of {clients} sessions were opened, and no more for {seconds} s, so nothing was measured{trouble}"
             );
         }
         tally.timeline.began = began;
@@ -244,7 +258,7 @@ impl Fleet {
         started.map_err(|error| anyhow::anyhow!("the executors cannot be started: {error}"))
     }
 
-    /// Begins to measure when all sessions are open or the time for that is over, and comes back at the end, or when
+    /// Begins to measure when all sessions are open, and comes back at the end, or when
     /// `on_second` says so or an executor has failed. Says how many sessions there were at the begin and how long was measured.
     fn watch(
         &self,
@@ -256,8 +270,11 @@ impl Fleet {
         let is_failed = || handles.handles().iter().any(thread::JoinHandle::is_finished);
         let opened = || pulse.sessions.load(Ordering::Relaxed);
         let start = clock::now();
-        let (open_until, mut second) = (start.plus_ms(self.open_ms_max), 1);
+        let (mut open_until, mut opened_max, mut second) = (start.plus_ms(STALL_MS_MAX), 0, 1);
         while opened() < clients && clock::now() < open_until && !is_failed() {
+            if opened() > opened_max {
+                (open_until, opened_max) = (clock::now().plus_ms(STALL_MS_MAX), opened());
+            }
             if clock::now() >= start.plus_ms(second * 1_000) {
                 progress(&format!("{second:>4} s: {} of {clients} sessions are open", opened()));
                 second += 1;
@@ -265,10 +282,10 @@ impl Fleet {
             thread::sleep(Duration::from_millis(LOOK_MS));
         }
         let sessions = opened();
-        if sessions == 0 || is_failed() || (self.needs_all && sessions < clients) {
+        if sessions < clients || is_failed() {
             return (sessions, 0);
         }
-        let begin = clock::now();
+        let begin = clock::now().plus_ms(NOTICE_MS);
         pulse.begin(begin, begin.plus_ms(u64::from(self.options.seconds) * 1_000));
         for second in 1..=self.options.seconds {
             let at = begin.plus_ms(u64::from(second) * 1_000);
@@ -306,17 +323,23 @@ impl Progress {
     }
 
     pub(crate) fn print(&mut self, second: u32, pulse: &Pulse, at: Time) -> ControlFlow<()> {
+        self.print_with(second, pulse, &format!("{} s", pulse.end().ms_since(at) / 1_000));
+        ControlFlow::Continue(())
+    }
+
+    /// Prints the line; `left` is how much of the run is still to come.
+    pub(crate) fn print_with(&mut self, second: u32, pulse: &Pulse, left: &str) {
         let (done, errors) = (pulse.done.load(Ordering::Relaxed), pulse.errors.load(Ordering::Relaxed));
+        let latency = pulse.recent.take_ms([0.5, 0.99]);
         progress(&format!(
-            "{second:>4} s: {} {}, {} errors, {} sessions, longest gap so far {} ms",
+            "{second:>4} s: {} {}/s, {}{} errors, {} sessions, {left} left",
             done - self.done,
             self.unit,
+            latency.map_or_else(String::new, |[p50, p99]| format!("p50 {p50:.1} ms, p99 {p99:.1} ms, ")),
             errors - self.errors,
             pulse.sessions.load(Ordering::Relaxed),
-            pulse.gap_ms_max(at)
         ));
         (self.done, self.errors) = (done, errors);
-        ControlFlow::Continue(())
     }
 }
 
@@ -388,6 +411,15 @@ mod tests {
             let name = format!("/ls/{}/x", homes.namespace(cell));
             assert_eq!(u32::from(lockstep_wire::Name::parse(&name).unwrap().home(3).0), cell);
         }
+    }
+
+    #[test]
+    fn connections_are_fitted_to_the_limit_of_open_files() {
+        let mut options = options(10_000, 1);
+        assert_eq!((options.fit_to(20_000), options.connections()), (None, 10_000));
+        let remark = options.fit_to(1_024).expect("the limit binds");
+        assert_eq!((options.clients, options.connections()), (10_000, 667));
+        assert!(remark.contains("667 connections instead of 10000"), "{remark}");
     }
 
     #[test]

@@ -14,6 +14,8 @@ pub(crate) const RING_DEPTH: usize = 512;
 const FILES_PER_EXECUTOR: u64 = 32;
 /// Files that the process has open anyway, with a margin.
 const FILES_OF_PROCESS: u64 = 32;
+/// Files that a node needs beside the connections of clients, with a margin. Nodes that are started here inherit the limit.
+const FILES_OF_NODE: u64 = 320;
 
 /// Makes sure that so many executors can be started and carry so many connections.
 pub(crate) fn prepare(executors: u64, connections: u64) -> anyhow::Result<()> {
@@ -36,6 +38,11 @@ pub(crate) fn prepare(executors: u64, connections: u64) -> anyhow::Result<()> {
         bail!(no_executor(&error.to_string(), getrlimit(Resource::Memlock).current));
     }
     Ok(())
+}
+
+/// How many connections fit into a limit of open files.
+pub(crate) fn connections_max(executors: u64, files: u64) -> u64 {
+    files.saturating_sub(FILES_OF_NODE.max(FILES_OF_PROCESS + executors * FILES_PER_EXECUTOR))
 }
 
 /// The limit of open files that is needed, if the one that is there is too low.

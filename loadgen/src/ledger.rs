@@ -81,6 +81,7 @@ impl fmt::Display for Violation {
 
 #[derive(Debug, Default)]
 struct Entry {
+    grants: u64,
     token_max: FencingToken,
     holder: Option<Belief>,
 }
@@ -118,6 +119,7 @@ impl Ledger {
         {
             self.report(Violation::TwoHolders { name, granted, other });
         }
+        entry.grants += 1;
         entry.token_max = entry.token_max.max(granted.token);
         entry.holder = Some(granted);
     }
@@ -131,6 +133,11 @@ impl Ledger {
         if entry.holder.is_some_and(|holder| holder.client == client && holder.token == token) {
             entry.holder = None;
         }
+    }
+
+    /// How many grants were checked.
+    pub fn grants(&self) -> u64 {
+        self.entries.iter().map(|entry| entry.lock().expect("nobody panics with the lock").grants).sum()
     }
 
     /// How many violations there were.

@@ -23,6 +23,7 @@ mod chance;
 mod clock;
 mod driver;
 mod host;
+mod recent;
 mod socket;
 mod tally;
 pub mod timeline;

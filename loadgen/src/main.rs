@@ -14,6 +14,7 @@ use lockstep_loadgen::profile::{
 };
 use lockstep_loadgen::report::{Findings, Merged};
 use lockstep_loadgen::{capacity, fleet, log, own};
+use lockstep_local::process::Process;
 
 /// The exit code when something was seen that must never be.
 const VIOLATION: u8 = 3;
@@ -29,6 +30,8 @@ struct Arguments {
     profile: Profile,
     #[command(flatten)]
     wishes: Wishes,
+    #[command(flatten)]
+    own: own::Options,
 }
 
 /// What becomes of the findings, whichever profile ran.
@@ -46,6 +49,9 @@ struct Wishes {
     /// What has to be reached, such as `p99=5ms,lost=0`; it alone decides the exit code.
     #[arg(long, global = true, value_name = "AIMS")]
     slo: Option<Aims>,
+    /// What the summary says about the limit of open files, if that limit binds.
+    #[arg(skip)]
+    file_limit: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -53,6 +59,7 @@ enum Profile {
     /// Plan a cluster: how many nodes, cores and cells so many writes need, and how long a write takes there.
     Capacity(capacity::Options),
     /// Closed loop: each client acquires a lock, releases it, and begins again.
+    #[command(mut_arg("sessions_per_connection", |arg| arg.default_value("8")))]
     Pairs(pairs::Options),
     /// So many writes a second, whatever the cluster makes of it: 33,000 unless told otherwise.
     #[command(
@@ -74,7 +81,7 @@ enum Profile {
     /// More than the cluster bears, up to three times as much, and then less again.
     #[command(
         mut_arg("clients", |arg| arg.default_value("10000")),
-        mut_arg("sessions_per_connection", |arg| arg.default_value("100")),
+        mut_arg("sessions_per_connection", |arg| arg.default_value("125")),
         mut_arg("seconds", |arg| arg.default_value("100")),
     )]
     Overload(overload::Options),
@@ -97,12 +104,21 @@ enum Profile {
         mut_arg("seconds", |arg| arg.default_value("30")),
     )]
     Storm(storm::Options),
-    /// Leaders that are killed under load, and how long their clients stand still. Only in a cluster of its own.
+    /// Leaders are killed, frozen, stopped and handed over under load. Only in a cluster that is started here.
     Failover(failover::Options),
     /// A soak: locks that are held for the whole run, and millions of acquires and releases of others.
-    #[command(mut_arg("clients", |arg| arg.default_value("200")), mut_arg("seconds", |arg| arg.default_value("3600")))]
+    #[command(
+        mut_arg("clients", |arg| arg.default_value("200")),
+        mut_arg("sessions_per_connection", |arg| arg.default_value("25")),
+        mut_arg("seconds", |arg| arg.default_value("3600")),
+    )]
     Soak(soak::Options),
     /// The figures that people compare, one short run after the other, as a table.
+    #[command(
+        mut_arg("clients", |arg| arg.default_value("200000").help("Sessions that are kept alive; the storm has a tenth")),
+        mut_arg("sessions_per_connection", |arg| arg.default_value("3125")),
+        mut_arg("ttl_ms", |arg| arg.default_value("12000")),
+    )]
     Scorecard(scorecard::Options),
     /// Puts the logs together that load generators on several machines wrote at the same time.
     Merge {
@@ -147,8 +163,8 @@ impl Profile {
 }
 
 fn main() -> ExitCode {
-    let Arguments { profile, wishes } = Arguments::parse();
-    match run(profile, &wishes) {
+    let Arguments { profile, wishes, own } = Arguments::parse();
+    match run(profile, wishes, &own) {
         Ok(code) => code,
         Err(error) => {
             progress(&format!("lockstep-loadgen: {error:#}"));
@@ -158,19 +174,37 @@ fn main() -> ExitCode {
 }
 
 /// Runs a profile, against a cluster of its own when none was named.
-fn run(mut profile: Profile, wishes: &Wishes) -> anyhow::Result<ExitCode> {
+fn run(mut profile: Profile, mut wishes: Wishes, own: &own::Options) -> anyhow::Result<ExitCode> {
     if let Profile::Capacity(options) = &profile {
-        return wishes.plan(options);
+        return wishes.plan(options, own);
     }
     wishes.prepare()?;
+    wishes.file_limit = profile.fleet().and_then(fleet::Options::fit_to_open_files);
     // Kept to the end of the run, with which it ends.
-    let mut own = None;
-    if let Some(fleet) = profile.fleet()
-        && fleet.endpoints.is_empty()
-    {
-        let endpoints = own.insert(own::start(own::CELLS)?).endpoints();
-        fleet.endpoints = endpoints.iter().map(ToString::to_string).collect();
+    let mut cluster = None;
+    match profile.fleet() {
+        Some(fleet) if fleet.endpoints.is_empty() => {
+            fleet.endpoints = own::endpoints(cluster.insert(own::start(own)?));
+        }
+        Some(_) => ensure!(
+            *own == own::Options::default(),
+            "--cells, --shards and --disk describe a cluster that is started here: leave them out, or leave out --endpoints"
+        ),
+        None => {}
     }
+    if let (Profile::Soak(options), Some(cluster)) = (&mut profile, &cluster) {
+        options.pids.extend(cluster.processes.iter().flatten().map(Process::id));
+        options.data.extend(cluster.places.iter().map(|place| place.data.clone()));
+    }
+    let code = load(profile, &wishes, own);
+    match cluster.as_mut().map(own::ensure_running) {
+        // A broken promise is the graver news.
+        Some(Err(ended)) if code.as_ref().ok() != Some(&ExitCode::from(VIOLATION)) => Err(ended),
+        _ => code,
+    }
+}
+
+fn load(profile: Profile, wishes: &Wishes, own: &own::Options) -> anyhow::Result<ExitCode> {
     let name = profile.name();
     match profile {
         Profile::Capacity(_) => unreachable!("a plan loads nobody"),
@@ -180,7 +214,7 @@ fn run(mut profile: Profile, wishes: &Wishes) -> anyhow::Result<ExitCode> {
         Profile::Contend(options) => wishes.fulfil(name, &contend::run(&options)?),
         Profile::Heartbeats(options) => wishes.fulfil(name, &heartbeats::run(&options)?),
         Profile::Storm(options) => wishes.fulfil(name, &storm::run(&options)?),
-        Profile::Failover(options) => wishes.fulfil(name, &failover::run(&options, &mut own::start(1)?)?),
+        Profile::Failover(options) => wishes.fulfil(name, &failover::run(&options, &mut own::start(own)?)?),
         Profile::Soak(options) => wishes.fulfil(name, &soak::run(&options)?),
         Profile::Scorecard(options) => wishes.fulfil(name, &scorecard::run(&options)?),
         Profile::Merge { logs } => wishes.fulfil(name, &Merged::new(log::read(&logs)?)),
@@ -189,13 +223,21 @@ fn run(mut profile: Profile, wishes: &Wishes) -> anyhow::Result<ExitCode> {
 
 impl Wishes {
     /// Plans a cluster. Only `--json` has a meaning there.
-    fn plan(&self, options: &capacity::Options) -> anyhow::Result<ExitCode> {
+    fn plan(&self, options: &capacity::Options, own: &own::Options) -> anyhow::Result<ExitCode> {
+        ensure!(
+            own.cells.or(own.shards).is_none(),
+            "a plan chooses cells and shards: leave out --cells and --shards"
+        );
         let is_load = self.html.is_some() || self.log.is_some() || self.slo.is_some();
         ensure!(
             !is_load,
             "a plan has no latencies over time: leave out --html, --log and --slo (for a latency see --p99)"
         );
-        Ok(if capacity::run(options, self.json)? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if capacity::run(options, own.disk.as_deref(), self.json)? {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        })
     }
 
     /// Makes sure, before an hour of load, that its findings can be written. What is there already stays until then.
@@ -214,7 +256,8 @@ impl Wishes {
         let is_success = missed.as_ref().map_or_else(|| findings.is_success(), Vec::is_empty);
         let is_success = is_success && !findings.has_violation();
         let mut summary = findings.to_string();
-        missed.iter().flatten().for_each(|missed| summary += &format!("{missed}\n"));
+        let remarks = || self.file_limit.iter().chain(missed.iter().flatten());
+        remarks().for_each(|remark| summary += &format!("{remark}\n"));
         if let Some(path) = &self.log {
             log::write(path, timeline)?;
         }
@@ -223,7 +266,7 @@ impl Wishes {
             std::fs::write(path, page).with_context(|| format!("{} cannot be written", path.display()))?;
         }
         if self.json {
-            missed.iter().flatten().for_each(|missed| progress(missed));
+            remarks().for_each(|remark| progress(remark));
             summary = serde_json::to_string_pretty(findings).context("JSON")? + "\n";
         }
         output::print(&summary).context("standard output cannot be written")?;
@@ -252,7 +295,7 @@ mod tests {
     fn endpoints_are_separated_by_commas() {
         let options = parse("--endpoints a:1,b:2,c:3").expect("good arguments");
         assert_eq!(options.fleet.endpoints, ["a:1", "b:2", "c:3"]);
-        assert_eq!((options.fleet.clients, options.fleet.connections(), options.fleet.cores), (64, 4, 1));
+        assert_eq!((options.fleet.clients, options.fleet.connections(), options.fleet.cores), (64, 8, 1));
     }
 
     #[test]
@@ -302,9 +345,8 @@ mod tests {
     #[test]
     fn values_at_their_bounds_are_taken() {
         let line = "--endpoints a:1 --clients 1000000 --sessions-per-connection 4096 --seconds 86400 --names 1000000 \
-                    --cores 256 --ttl-ms 60000 --hold-ms 10000 --contended 1 --check";
+                    --cores 256 --ttl-ms 60000 --hold-ms 10000 --contended 1";
         let options = parse(line).expect("good arguments");
-        assert!(options.check);
         assert_eq!(options.fleet.connections(), 245);
     }
 }

@@ -30,15 +30,15 @@ pub trait Findings: Serialize + fmt::Display {
     }
 }
 
-/// Pairs a second of each cell, in their order: names that lie in one cell alone load only that.
+/// Pairs or heartbeats a second of each cell, in their order: names that lie in one cell alone load only that.
 #[derive(Clone, Debug, Serialize)]
 #[serde(transparent)]
 pub struct Cells(Vec<f64>);
 
 impl Cells {
     pub(crate) fn new(sum: &Sum, cells: u32) -> Cells {
-        let pairs = |cell| sum.tally.pairs_by_cell.get(&cell).copied().unwrap_or(0);
-        Cells((0..cells).map(|cell| rate(pairs(cell), sum.measured_s)).collect())
+        let done = |cell| sum.tally.done_by_cell.get(&cell).copied().unwrap_or(0);
+        Cells((0..cells).map(|cell| rate(done(cell), sum.measured_s)).collect())
     }
 }
 
@@ -49,7 +49,7 @@ impl fmt::Display for Cells {
             return Ok(());
         }
         let cells: Vec<String> = self.0.iter().map(|rate| format!("{rate:.0}")).collect();
-        writeln!(f, "pairs/s by cell  {}", cells.join("  "))
+        writeln!(f, "by cell    {}", cells.join("  "))
     }
 }
 
@@ -66,7 +66,7 @@ pub struct Report {
     pub cores: u32,
     /// Sessions that were open when measuring began.
     pub sessions: u64,
-    /// How long was measured, in seconds; 0 when no session could be opened.
+    /// How long was measured, in seconds.
     pub measured_s: u32,
     /// Pairs that were completed.
     pub pairs: u64,
@@ -88,8 +88,8 @@ pub struct Report {
     pub gap_ms_max: u64,
     /// The age of the oldest request without an answer at the end, in ms. It is in no latency above.
     pub unanswered_ms_max: u64,
-    /// What `--check` found; nothing without it.
-    pub check: Option<Check>,
+    /// What was wrong with grants.
+    pub check: Check,
     /// Pairs each second by cell.
     pub cells: Cells,
     /// What happened when.
@@ -113,12 +113,41 @@ pub struct Latency {
 }
 
 /// What was found to be wrong with grants.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Check {
-    /// How much.
+    /// Grants that were checked.
+    pub grants: u64,
+    /// How many violations there were.
     pub violations_total: u64,
-    /// The first of it.
+    /// The first of them.
     pub violations: Vec<String>,
+}
+
+impl Check {
+    pub(crate) fn new(ledger: &Ledger) -> Check {
+        Check {
+            grants: ledger.grants(),
+            violations_total: ledger.violations_total(),
+            violations: ledger.violations().iter().map(ToString::to_string).collect(),
+        }
+    }
+
+    /// Adds the findings of another part of the same run.
+    pub(crate) fn add(&mut self, other: &Check) {
+        self.grants += other.grants;
+        self.violations_total += other.violations_total;
+        self.violations.extend_from_slice(&other.violations);
+    }
+}
+
+impl fmt::Display for Check {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.violations_total {
+            0 => writeln!(f, "checked    {} grants: tokens grew, and no name was held twice", self.grants)?,
+            count => writeln!(f, "checked    {} grants: {count} VIOLATIONS", self.grants)?,
+        }
+        self.violations.iter().try_for_each(|violation| writeln!(f, "    {violation}"))
+    }
 }
 
 impl Latency {
@@ -139,7 +168,7 @@ impl Report {
         options: &Options,
         sum: Sum,
         cells: u32,
-        ledger: Option<&Ledger>,
+        ledger: &Ledger,
     ) -> Report {
         let release = Latency::new(sum.tally.of(Operation::Release));
         let pairs = release.count;
@@ -161,10 +190,7 @@ impl Report {
             sessions_lost: sum.tally.sessions_lost,
             gap_ms_max: sum.gap_ms_max,
             unanswered_ms_max: sum.tally.unanswered_ms_max,
-            check: ledger.map(|ledger| Check {
-                violations_total: ledger.violations_total(),
-                violations: ledger.violations().iter().map(ToString::to_string).collect(),
-            }),
+            check: Check::new(ledger),
             timeline: sum.tally.timeline,
         }
     }
@@ -179,13 +205,13 @@ impl Findings for Report {
         self.sessions_lost
     }
 
-    /// Whether any pair was completed.
+    /// Whether pairs were completed, and no session was lost.
     fn is_success(&self) -> bool {
-        self.pairs > 0
+        self.pairs > 0 && self.sessions_lost == 0
     }
 
     fn has_violation(&self) -> bool {
-        self.check.as_ref().is_some_and(|check| check.violations_total > 0)
+        self.check.violations_total > 0
     }
 }
 
@@ -276,13 +302,7 @@ impl fmt::Display for Report {
         if !self.trouble.is_empty() {
             writeln!(f, "  last       {}", self.trouble)?;
         }
-        if let Some(check) = &self.check {
-            writeln!(f, "  check      {} violations", check.violations_total)?;
-            for violation in &check.violations {
-                writeln!(f, "    {violation}")?;
-            }
-        }
-        Ok(())
+        write!(f, "  {}", self.check)
     }
 }
 

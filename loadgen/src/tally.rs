@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use hdrhistogram::Histogram;
 use lockstep_client::core::Time;
 
+use crate::recent::Recent;
 use crate::timeline::{LATENCY_US_MAX, LeaderChange, OPERATIONS, Operation, Timeline, interval_ms};
 
 /// What is kept of the last trouble in words, in bytes.
@@ -27,8 +28,8 @@ pub(crate) struct Tally {
     pub(crate) beat_frames: u64,
     /// How late the load generator was with what was due and could be sent.
     pub(crate) late_us: Histogram<u64>,
-    /// Pairs of each cell.
-    pub(crate) pairs_by_cell: BTreeMap<u32, u64>,
+    /// What the run counts, pairs or heartbeats, by cell.
+    pub(crate) done_by_cell: BTreeMap<u32, u64>,
     /// By the name of the status or failure; there are few of those.
     pub(crate) errors: BTreeMap<&'static str, u64>,
     /// The last explanation of a failure.
@@ -45,7 +46,7 @@ impl Tally {
             timeline: Timeline::default(),
             beat_frames: 0,
             late_us: latencies(),
-            pairs_by_cell: BTreeMap::new(),
+            done_by_cell: BTreeMap::new(),
             errors: BTreeMap::new(),
             trouble: String::new(),
             sessions_lost: 0,
@@ -64,6 +65,11 @@ impl Tally {
         if operation == pulse.counted {
             pulse.done.fetch_add(u64::from(count), Ordering::Relaxed);
         }
+        // Of a pair, people wait for the acquire.
+        let shown = if pulse.counted == Operation::Release { Operation::Acquire } else { pulse.counted };
+        if operation == shown {
+            pulse.recent.record(latency_us, count);
+        }
         if let Some(interval) = pulse.interval(now) {
             self.timeline.record(operation, interval, latency_us, count);
         }
@@ -74,7 +80,7 @@ impl Tally {
             return;
         }
         self.record(operation, since, now, 1, pulse);
-        pulse.on_success(now);
+        pulse.gap.on_success(now);
     }
 
     /// Something that was due and could be sent is sent.
@@ -84,10 +90,13 @@ impl Tally {
         }
     }
 
-    /// A pair of this cell is complete.
-    pub(crate) fn on_pair(&mut self, cell: u32, now: Time, pulse: &Pulse) {
+    /// This cell has completed so many of what the run counts.
+    pub(crate) fn on_done(&mut self, cell: u32, count: u32, now: Time, pulse: &Pulse) {
         if pulse.is_measuring(now) {
-            *self.pairs_by_cell.entry(cell).or_default() += 1;
+            *self.done_by_cell.entry(cell).or_default() += u64::from(count);
+            if let Some(gap) = pulse.cell_gaps.get(cell as usize) {
+                gap.on_success(now);
+            }
         }
     }
 
@@ -102,7 +111,7 @@ impl Tally {
         if pulse.is_measuring(now) {
             self.record(Operation::Heartbeat, since, now, sessions, pulse);
             self.beat_frames += 1;
-            pulse.on_success(now);
+            pulse.gap.on_success(now);
         }
     }
 
@@ -129,8 +138,8 @@ impl Tally {
         self.timeline.add(&other.timeline, 0);
         self.beat_frames += other.beat_frames;
         self.late_us.add(&other.late_us).expect(same);
-        for (cell, pairs) in &other.pairs_by_cell {
-            *self.pairs_by_cell.entry(*cell).or_default() += pairs;
+        for (cell, done) in &other.done_by_cell {
+            *self.done_by_cell.entry(*cell).or_default() += done;
         }
         for (status, count) in &other.errors {
             *self.errors.entry(status).or_default() += count;
@@ -153,9 +162,11 @@ pub(crate) struct Pulse {
     /// When measuring begins; `Time::NEVER` while that is not known.
     begin: AtomicU64,
     end: AtomicU64,
-    /// When somebody had success last, within the window.
-    last_success: AtomicU64,
-    gap_ns_max: AtomicU64,
+    /// Of all clients together.
+    gap: Gap,
+    /// Of the clients of each cell: the other cells would hide a cell that stands still.
+    pub(crate) cell_gaps: Vec<Gap>,
+    pub(crate) recent: Recent,
     /// What is counted while the load runs, and how many of it ended well so far.
     counted: Operation,
     pub(crate) done: AtomicU64,
@@ -183,8 +194,9 @@ impl Pulse {
             counted,
             begin: AtomicU64::new(Time::NEVER.0),
             end: AtomicU64::new(Time::NEVER.0),
-            last_success: AtomicU64::new(0),
-            gap_ns_max: AtomicU64::new(0),
+            gap: Gap::default(),
+            cell_gaps: Vec::new(),
+            recent: Recent::new(),
             done: AtomicU64::new(0),
             errors: AtomicU64::new(0),
             sessions: AtomicU64::new(0),
@@ -195,12 +207,19 @@ impl Pulse {
         }
     }
 
-    /// Measuring begins now and ends at `end`.
-    pub(crate) fn begin(&self, now: Time, end: Time) {
-        self.last_success.store(now.0, Ordering::Relaxed);
+    /// Also watches the gaps of so many cells.
+    pub(crate) fn with_cells(self, cells: u32) -> Pulse {
+        Pulse { cell_gaps: (0..cells).map(|_| Gap::default()).collect(), ..self }
+    }
+
+    /// Announces the window in which the load is measured.
+    pub(crate) fn begin(&self, begin: Time, end: Time) {
+        for gap in self.cell_gaps.iter().chain([&self.gap]) {
+            gap.last_success.store(begin.0, Ordering::Relaxed);
+        }
         self.end.store(end.0, Ordering::Relaxed);
         // Last, so that whoever sees the window begun sees its end too.
-        self.begin.store(now.0, Ordering::Release);
+        self.begin.store(begin.0, Ordering::Release);
     }
 
     /// The load ends, whether it was measured or not.
@@ -253,20 +272,38 @@ impl Pulse {
         Time(self.end.load(Ordering::Relaxed))
     }
 
+    /// The longest time in which no client had a success, up to `now`, in ms.
+    pub(crate) fn gap_ms_max(&self, now: Time) -> u64 {
+        self.gap.ms_max(now)
+    }
+}
+
+/// The times between successes.
+#[derive(Debug, Default)]
+pub(crate) struct Gap {
+    last_success: AtomicU64,
+    ns_max: AtomicU64,
+}
+
+impl Gap {
+    pub(crate) fn last_success(&self) -> Time {
+        Time(self.last_success.load(Ordering::Relaxed))
+    }
+
     fn on_success(&self, now: Time) {
         let before = self.last_success.fetch_max(now.0, Ordering::Relaxed);
-        self.gap_ns_max.fetch_max(now.0.saturating_sub(before), Ordering::Relaxed);
+        self.ns_max.fetch_max(now.0.saturating_sub(before), Ordering::Relaxed);
     }
 
     /// The longest gap is looked for anew; one that is under way counts in full.
-    pub(crate) fn forget_gap(&self) {
-        self.gap_ns_max.store(0, Ordering::Relaxed);
+    pub(crate) fn forget(&self) {
+        self.ns_max.store(0, Ordering::Relaxed);
     }
 
     /// The longest time without a success, up to `now`, in ms.
-    pub(crate) fn gap_ms_max(&self, now: Time) -> u64 {
+    pub(crate) fn ms_max(&self, now: Time) -> u64 {
         let open = now.0.saturating_sub(self.last_success.load(Ordering::Relaxed));
-        open.max(self.gap_ns_max.load(Ordering::Relaxed)) / 1_000_000
+        open.max(self.ns_max.load(Ordering::Relaxed)) / 1_000_000
     }
 }
 
@@ -314,6 +351,15 @@ mod tests {
         tally.on_success(Operation::Release, Time(100 * MS), Time(550 * MS), &pulse);
         assert_eq!(pulse.gap_ms_max(Time(600 * MS)), 400, "between two successes");
         assert_eq!(pulse.gap_ms_max(Time(1_100 * MS)), 550, "from the last one on");
+    }
+
+    #[test]
+    fn a_busy_cell_does_not_hide_the_gap_of_another() {
+        let (pulse, mut tally) = (Pulse::new(Operation::Release).with_cells(2), Tally::new());
+        pulse.begin(Time(0), Time(1_000 * MS));
+        (1..=50).for_each(|step| tally.on_done(0, 1, Time(step * 10 * MS), &pulse));
+        tally.on_done(1, 1, Time(400 * MS), &pulse);
+        assert_eq!([0, 1].map(|cell| pulse.cell_gaps[cell].ms_max(Time(500 * MS))), [10, 400]);
     }
 
     #[test]

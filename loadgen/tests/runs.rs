@@ -81,7 +81,7 @@ fn leader_known_at(endpoint: SocketAddr) -> NodeId {
 #[test]
 fn contending_pairs_succeed_without_a_violation() {
     let (_directory, cluster, endpoints) = start();
-    let more = ["--check", "--seconds", "2", "--clients", "24", "--sessions-per-connection", "8"];
+    let more = ["--seconds", "2", "--clients", "24", "--sessions-per-connection", "8"];
     let output =
         loadgen(&endpoints, &[&more[..], &["--names", "3", "--contended", "0.5", "--cores", "2"]].concat());
     let report = report(&output);
@@ -94,30 +94,75 @@ fn contending_pairs_succeed_without_a_violation() {
     let [p50, max] = ["p50_us", "max_us"].map(|key| report["acquire"][key].as_u64().unwrap_or(0));
     assert!(0 < p50 && p50 <= max, "{report:#}");
     let lines = String::from_utf8_lossy(&output.stderr);
-    assert!(lines.lines().any(|line| line.contains("1 s:") && line.contains("pairs")), "{lines}");
+    let parts = ["pairs/s", "p50", "p99", "errors", "s left"];
+    assert!(lines.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{lines}");
+    assert!(report["check"]["grants"].as_u64() >= report["pairs"].as_u64(), "{report:#}");
     stop(cluster);
 }
 
-/// The cluster is made of `lockstep` processes, which a build of the whole workspace puts beside the load generator.
-#[test]
-fn a_run_that_names_no_members_loads_a_cluster_of_its_own() {
+/// A run that starts `lockstep` processes, with their files under `disk`.
+fn with_own_cluster(disk: &Path, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
-    command.args(["pairs", "--json", "--seconds", "1", "--clients", "16"]).env_remove("LOCKSTEP_ENDPOINTS");
-    let output = command.output().expect("the binary starts");
-    let report = report(&output);
-    assert!(output.status.success() && report["sessions"] == 16, "{report:#}");
+    command.args(arguments.split(' ')).args(["--json", "--disk"]).arg(disk).env_remove("LOCKSTEP_ENDPOINTS");
+    command
+}
+
+fn disk() -> TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory")
 }
 
 #[test]
-fn a_killed_leader_costs_its_clients_a_moment_and_no_promise() {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
-    let output = command.args(["failover", "--json", "--rounds", "1"]).output().expect("the binary starts");
+fn a_run_that_names_no_members_loads_every_cell_of_its_own_cluster() {
+    let disk = disk();
+    let output = with_own_cluster(disk.path(), "pairs --seconds 2").output().expect("the binary starts");
+    let report = report(&output);
+    assert!(output.status.success() && report["sessions"] == 64, "{report:#}");
+    assert!((0..8).all(|cell| report["cells"][cell].as_f64() > Some(0.0)), "{report:#}");
+    assert_eq!(disk.path().read_dir().expect("a directory").count(), 0);
+}
+
+#[test]
+fn a_cluster_that_cannot_be_started_is_explained_in_one_line() {
+    let disk = disk();
+    for (place, arguments, part) in [("missing", "pairs", "--disk"), ("", "pairs --cells 60000", "cells")] {
+        let output =
+            with_own_cluster(&disk.path().join(place), arguments).output().expect("the binary starts");
+        let complained = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{complained}");
+        let last = complained.lines().last().unwrap_or_default();
+        assert!(last.starts_with("lockstep-loadgen: ") && last.contains(part), "{complained}");
+    }
+}
+
+#[test]
+fn a_leader_that_fails_or_leaves_costs_its_clients_a_moment_and_no_promise() {
+    let output = with_own_cluster(disk().path(), "failover --rounds 1").output().expect("the binary starts");
     let report = report(&output);
     assert!(output.status.success(), "{report:#}");
-    let gaps = report["gaps_ms"].as_array().expect("a list");
     // No member takes over before it has missed the leader for a while.
-    assert!(gaps.len() == 1 && gaps.iter().all(|gap| gap.as_u64() > Some(20)), "{report:#}");
-    assert_eq!(report["load"]["check"]["violations_total"], 0, "{report:#}");
+    for (at, (fault, ms_min)) in
+        [("kill", 20), ("freeze", 20), ("stop", 0), ("hand-over", 0)].iter().enumerate()
+    {
+        let cost = &report["faults"][at];
+        assert!(cost["fault"] == *fault && cost["gaps_ms"][0].as_u64() >= Some(*ms_min), "{report:#}");
+    }
+    assert_eq!(report["load"]["cells"].as_array().map(Vec::len), Some(8), "{report:#}");
+}
+
+#[test]
+fn the_scorecard_has_a_line_for_each_figure() {
+    let (_directory, cluster, endpoints) = start();
+    let output = run(
+        "scorecard",
+        &endpoints,
+        &["--seconds", "1", "--clients", "200", "--rate", "400", "--ttl-ms", "3000"],
+    );
+    let report = report(&output);
+    assert_eq!(report["lines"].as_array().map(Vec::len), Some(8), "{report:#}");
+    assert_eq!(report["has_violation"], false, "{report:#}");
+    // A busy machine may miss a rate. The exit code must then say so.
+    assert_eq!(output.status.success(), report["faults"][0].is_null(), "{report:#}");
+    stop(cluster);
 }
 
 #[test]
@@ -125,17 +170,7 @@ fn pairs_go_on_after_their_leader_has_stopped() {
     let (_directory, mut cluster, endpoints) = start();
     let endpoint = cluster.endpoints[0];
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
-    command.args([
-        "pairs",
-        "--json",
-        "--check",
-        "--seconds",
-        "4",
-        "--clients",
-        "16",
-        "--endpoints",
-        &endpoints,
-    ]);
+    command.args(["pairs", "--json", "--seconds", "4", "--clients", "16", "--endpoints", &endpoints]);
     command.args(["--names", "2", "--contended", "0.3"]).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = command.spawn().expect("the binary starts");
     let mut progress = BufReader::new(running.stderr.take().expect("it is piped")).lines();
@@ -258,6 +293,7 @@ fn after_a_storm_every_client_has_its_lock_again() {
         let report = report(&output);
         assert!(output.status.success(), "{report}");
         assert_eq!(report["back"]["count"].as_u64(), Some(200), "{report}");
+        assert_eq!(report["check"]["grants"], if restart { 400 } else { 200 }, "{report}");
         // New processes wait until the old sessions have expired.
         let all_back_ms = report["all_back_ms"].as_u64().expect("all are back");
         assert_eq!(restart, all_back_ms > 1_500, "{report}");
@@ -274,6 +310,11 @@ fn a_rate_that_the_cluster_bears_is_reached_and_counted_from_when_it_was_due() {
     assert!((300.0..500.0).contains(&rate), "{report}");
     assert_eq!(report["cells"].as_array().map(Vec::len), Some(1), "{report}");
     assert_eq!(report["sessions_lost"].as_u64(), Some(0), "{report}");
+    assert!(report["check"]["grants"].as_u64() >= report["acquire"]["count"].as_u64(), "{report}");
+
+    let above = ["--clients", "64", "--seconds", "1", "--rate", "400", "--knee", "300"];
+    let report = self::report(&run("peak", &endpoints, &above));
+    assert_eq!(report["at_comfort"]["wanted_per_second"], 210, "{report}");
     stop(cluster);
 }
 

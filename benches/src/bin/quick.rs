@@ -103,7 +103,8 @@ impl Samples {
 
 fn measure_cell(beside: &Path, arguments: &Arguments) -> anyhow::Result<Vec<Figures>> {
     if arguments.processes {
-        let cluster = own::start(1)?;
+        let cluster =
+            own::start(&own::Options { cells: Some(1), shards: None, disk: Some(beside.to_owned()) })?;
         return measure(&cluster.endpoints(), arguments).context("the cell");
     }
     let directory = tempfile::Builder::new().prefix("quick-cell-").tempdir_in(beside)?;

@@ -10,22 +10,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use lockstep_local::cluster::{Cluster, free_port};
-use lockstep_local::process::{self, layout};
+use lockstep_local::process::layout;
 use lockstep_tuning::{Bystanders, kernel_time};
-use lockstep_wire::CellId;
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 
-/// Cells and segments as in production.
-const CELLS: u16 = 8;
-const SEGMENT_MIB: u64 = 64;
+use crate::own;
+
 /// Between two looks.
 const PAUSE: Duration = Duration::from_millis(250);
-/// How long nodes may be busy with themselves after their start, and what they write between two looks when they are not, in bytes.
-const SETTLING_MAX: Duration = Duration::from_secs(20);
-const STILL_BYTES: f64 = 256.0 * 1024.0;
 /// How long a node may take to answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
@@ -82,10 +77,9 @@ struct Look {
 impl Bench {
     /// Starts so many nodes with their data in this directory.
     pub(super) fn start(nodes: u16, directory: TempDir) -> anyhow::Result<Bench> {
-        let addresses: Vec<_> = (0..nodes).map(|_| (free_port(), free_port())).collect();
         // Who leads stays so: no node is preferred.
         let more = "timing.preference_ms = 0";
-        let mut cluster = Cluster::format_at(directory, &addresses, layout(CELLS, 1), SEGMENT_MIB, more);
+        let mut cluster = own::format(directory, nodes, layout(own::CELLS, 1), more)?;
         let ports: Vec<SocketAddr> = (0..nodes).map(|_| free_port()).collect();
         for (place, port) in cluster.places.iter().zip(&ports) {
             let config = std::fs::read_to_string(&place.config).context("a configuration cannot be read")?;
@@ -93,46 +87,14 @@ impl Bench {
                 .context("a configuration cannot be written")?;
         }
         cluster.start_all();
-        let leader = cluster.leader(CellId(0));
-        let mut bench = Bench { cluster, ports, leader };
-        bench.gather_leaders()?;
-        bench.settle();
-        Ok(bench)
-    }
-
-    /// Waits until the nodes have filled their spare segments with zeros: that is what they do first, and no part of a write.
-    fn settle(&self) {
-        let written = || -> f64 {
-            let running = self.cluster.processes.iter().flatten();
-            running.filter_map(|process| written_bytes(process.id())).sum()
-        };
-        let (end, mut before) = (Instant::now() + SETTLING_MAX, written());
-        while Instant::now() < end {
-            thread::sleep(2 * PAUSE);
-            let now = written();
-            if now - before < STILL_BYTES {
-                return;
-            }
-            before = now;
-        }
-    }
-
-    /// Lets the leader of the first cell lead all others, too.
-    fn gather_leaders(&mut self) -> anyhow::Result<()> {
-        let is_apart = |cell: &u16| self.cluster.leader(CellId(*cell)) != self.leader;
-        for cell in (1..CELLS).filter(is_apart) {
-            let (node, cell) = (self.cluster.places[self.leader].id.to_string(), cell.to_string());
-            let endpoints = self.endpoints().join(",");
-            let asked = ["transfer-leader", "--to", &node, "--cell", &cell, "--endpoints", &endpoints];
-            let (status, _, complained) = process::run(asked);
-            ensure!(status.success(), "cell {cell} could not be given to node {node}: {complained}");
-        }
-        Ok(())
+        let leader = 0;
+        own::prepare(&mut cluster, |_| leader)?;
+        Ok(Bench { cluster, ports, leader })
     }
 
     /// Where clients connect.
     pub(super) fn endpoints(&self) -> Vec<String> {
-        self.cluster.endpoints().iter().map(ToString::to_string).collect()
+        own::endpoints(&self.cluster)
     }
 
     /// Runs a load, and says what it took while as many sessions were open as it has clients.
@@ -197,7 +159,7 @@ impl Bench {
                 turns: sum("lockstep_shard_turn_duration_seconds_count"),
                 records: sum("lockstep_log_records_total"),
                 disk_writes: sum("lockstep_log_write_duration_seconds_count"),
-                disk_bytes: written_bytes(id).unwrap_or(0.0),
+                disk_bytes: own::written_bytes(id).unwrap_or(0.0),
             });
         }
         let own = clock_gettime(ClockId::ProcessCPUTime);
@@ -252,12 +214,6 @@ fn read_metrics(text: &str) -> BTreeMap<String, f64> {
         }
     }
     metrics
-}
-
-/// What a process has sent to disks, O_DIRECT or not, in bytes.
-fn written_bytes(process: u32) -> Option<f64> {
-    let text = std::fs::read_to_string(format!("/proc/{process}/io")).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.trim().parse().ok()
 }
 
 #[cfg(test)]

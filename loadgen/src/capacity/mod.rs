@@ -81,14 +81,14 @@ fn nodes(text: &str) -> Result<usize, String> {
 ///
 /// # Errors
 /// When a file cannot be read or is not what it should be, or this host cannot be measured.
-pub fn run(options: &Options, as_json: bool) -> anyhow::Result<bool> {
+pub fn run(options: &Options, disk: Option<&Path>, as_json: bool) -> anyhow::Result<bool> {
     if let Some(file) = &options.verify {
         interruption::clean_up();
-        return verify::run(file);
+        return verify::run(file, disk);
     }
     let host = match &options.host {
         Some(file) => host::read(file)?,
-        None => measure_here()?,
+        None => measure_here(disk.unwrap_or(Path::new(".")))?,
     };
     let verification = host::costs(options.costs.as_deref())?;
     let fitted = &verification.fitted;
@@ -117,12 +117,15 @@ pub fn run(options: &Options, as_json: bool) -> anyhow::Result<bool> {
     Ok(planned.is_ok())
 }
 
-fn measure_here() -> anyhow::Result<Figures> {
-    progress(
-        "Measuring this host, and the disk under the current directory: three seconds. For another host see --host.",
-    );
-    Figures::measure(Path::new(".")).context(
-        "the disk under the current directory could not be measured; `lockstep check-host .` says why, and --host takes a file from \
-         another host",
-    )
+fn measure_here(disk: &Path) -> anyhow::Result<Figures> {
+    let name = disk.display();
+    progress(&format!(
+        "Measuring this host, and the disk under `{name}`: three seconds. For another host see --host."
+    ));
+    Figures::measure(disk).with_context(|| {
+        format!(
+            "the disk under `{name}` could not be measured; `lockstep check-host {name}` says why, and --host takes a \
+             file from another host"
+        )
+    })
 }

@@ -23,7 +23,7 @@ use fuser::{
     ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
     TimeOrNow, WriteFlags,
 };
-use lockstep_local::{directory, interruption};
+use lockstep_local::interruption;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::ReadWriteFlags;
 use rustix::mount::{MountPropagationFlags, mount_change};
@@ -46,9 +46,8 @@ pub(super) struct SlowDisk {
 }
 
 impl SlowDisk {
-    /// Mounts it, over the disk on which this program lies.
-    pub(super) fn mount() -> anyhow::Result<SlowDisk> {
-        let place = directory();
+    /// Mounts the slow disk in a directory, which also takes the files.
+    pub(super) fn mount(place: TempDir) -> anyhow::Result<SlowDisk> {
         interruption::will_remove(place.path().to_owned());
         let [beneath, mounted] = ["beneath", "mounted"].map(|name| place.path().join(name));
         std::fs::create_dir(&beneath).and_then(|()| std::fs::create_dir(&mounted)).context("no directory")?;
@@ -409,7 +408,7 @@ mod tests {
 
     #[test]
     fn what_is_written_is_there_and_only_durable_writes_are_slow() {
-        let disk = match SlowDisk::mount() {
+        let disk = match SlowDisk::mount(lockstep_local::directory()) {
             Ok(disk) => disk,
             // Only root may; the verification says so in its place.
             Err(error) => return eprintln!("not tested here: {error:#}"),

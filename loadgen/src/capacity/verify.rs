@@ -7,7 +7,7 @@ use std::fs::File;
 use std::path::Path;
 
 use anyhow::Context;
-use lockstep_local::{directory, interruption};
+use lockstep_local::interruption;
 use lockstep_tuning::Figures;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -19,6 +19,7 @@ use super::plan::{knee, one_way};
 use super::simulation::{Outcome, Scene, Sharing, simulate};
 use super::slow_disk::SlowDisk;
 use crate::output::{self, progress};
+use crate::own::directory;
 
 /// Parts of the knee at which is measured: where only the size of the cluster or its disk is new, and where the load is.
 const CALM: f64 = 0.25;
@@ -112,7 +113,7 @@ enum Place {
 ///
 /// # Errors
 /// When the cluster could not be measured, or the file not be written.
-pub(super) fn run(file: &Path) -> anyhow::Result<bool> {
+pub(super) fn run(file: &Path, disk: Option<&Path>) -> anyhow::Result<bool> {
     // Before anything is started: where it cannot be written, nothing is worth measuring. What is there stays until then.
     let is_new = !file.exists();
     let opened = File::options().create(true).append(true).open(file);
@@ -120,7 +121,7 @@ pub(super) fn run(file: &Path) -> anyhow::Result<bool> {
     if is_new {
         std::fs::remove_file(file).with_context(|| format!("{} cannot be written", file.display()))?;
     }
-    let place = directory();
+    let place = directory(disk)?;
     interruption::will_remove(place.path().to_owned());
     progress("Measuring this host: three seconds.");
     let host = Figures::measure(place.path()).context("this host could not be measured")?;
@@ -130,7 +131,7 @@ pub(super) fn run(file: &Path) -> anyhow::Result<bool> {
             part * 100.0
         ));
     }
-    let fitted = measure::costs(&Bench::start(5, directory())?, &host)?;
+    let fitted = measure::costs(&Bench::start(5, directory(disk)?)?, &host)?;
     let scene = |nodes, writes_per_second: u32, disk| Scene {
         nodes,
         writes_per_second: f64::from(writes_per_second),
@@ -144,7 +145,7 @@ pub(super) fn run(file: &Path) -> anyhow::Result<bool> {
     let knee = knee(&scene(5, 0, plain.clone()));
     let [calm, busy] = [CALM, BUSY].map(|part| whole(knee * part));
     progress(&format!("Five nodes and their clients on this machine should bear {knee:.0} writes/s."));
-    let (slow, slow_disk) = match SlowDisk::mount() {
+    let (slow, slow_disk) = match SlowDisk::mount(directory(disk)?) {
         Ok(slow) => {
             let writes =
                 lockstep_tuning::durable_writes(slow.path(), &[1, 2, 4, 8]).context("the slow disk")?;
@@ -171,7 +172,7 @@ pub(super) fn run(file: &Path) -> anyhow::Result<bool> {
     ))?;
     cases.iter().try_for_each(|case| output::print(&case.to_string()))?;
     for (case, place) in cases.iter_mut().zip(places) {
-        measure_case(case, place)?;
+        measure_case(case, place, disk)?;
     }
     save(&cases)?;
     output::print(&format!("\nMeasured, {RUNS} runs each:\n"))?;
@@ -210,9 +211,9 @@ fn predict(what: &str, scene: &Scene) -> Case {
     }
 }
 
-fn measure_case(case: &mut Case, place: Place) -> anyhow::Result<()> {
+fn measure_case(case: &mut Case, place: Place, disk: Option<&Path>) -> anyhow::Result<()> {
     let (nodes, data): (u16, TempDir) = match &place {
-        Place::Plain(nodes) => (*nodes, directory()),
+        Place::Plain(nodes) => (*nodes, directory(disk)?),
         Place::Slow(nodes, disk) => (*nodes, disk.directory()?),
         Place::None(trouble) => {
             case.trouble = Some(trouble.clone());

@@ -130,7 +130,7 @@ impl Page<'_> {
         if changes.is_empty() {
             return;
         }
-        put(html, format_args!("<section><h2>{} leader changes</h2><ul>", changes.len()));
+        put(html, format_args!("<section><h2>{} leader changes (the dashed lines)</h2><ul>", changes.len()));
         for change in changes.iter().take(CHANGES_MAX) {
             let (at, endpoint) = (seconds(change.at_ms), escape(&change.endpoint));
             put(html, format_args!("<li>{at:.1} s: cell {} is served by {endpoint}</li>", change.cell));

@@ -89,7 +89,7 @@ impl Findings for Report {
     }
 
     fn is_success(&self) -> bool {
-        self.load.is_success() && self.load.sessions_lost == 0 && self.load.errors.is_empty()
+        self.load.is_success() && self.load.errors.is_empty()
     }
 
     fn has_violation(&self) -> bool {
@@ -118,7 +118,7 @@ impl fmt::Display for Report {
 /// When it could not be run.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let Options { fleet, hold_ms } = options.clone();
-    let pairs = pairs::Options { fleet, names: 1, contended: 1.0, hold_ms: Some(hold_ms), check: true };
+    let pairs = pairs::Options { fleet, names: 1, contended: 1.0, hold_ms: Some(hold_ms) };
     let line = std::sync::Arc::new(Line::default());
     let load = pairs::run_in_line(&pairs, &line)?;
     Ok(Report { handovers_per_second: load.pairs_per_second, out_of_order: line.passed_over(), load })

@@ -15,7 +15,9 @@ pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {
         Outcome::Failed(Failure::SessionEnded(loss)) => ("SESSION_ENDED", loss.to_string()),
         Outcome::Failed(Failure::NotExecuted { trouble }) => ("NOT_EXECUTED", trouble.clone()),
         Outcome::Failed(Failure::OutcomeUnknown { trouble }) => ("OUTCOME_UNKNOWN", trouble.clone()),
-        Outcome::Failed(Failure::NoSpace) => ("NO_SPACE", String::new()),
+        Outcome::Failed(Failure::NoSpace) => {
+            ("NO_SPACE", "the disks of the cluster are full: make room on them".to_owned())
+        }
         Outcome::Failed(Failure::Backlog) => ("BACKLOG", String::new()),
         Outcome::Opened { .. }
         | Outcome::Granted(_)

@@ -10,11 +10,9 @@ use serde::Serialize;
 
 use super::living::{Living, Plan};
 use crate::fleet::{self, Fleet, Sum};
-use crate::report::{Findings, Latency};
+use crate::ledger::Ledger;
+use crate::report::{Cells, Findings, Latency};
 use crate::timeline::{Operation, Timeline};
-
-/// How long opening all sessions may take, in ms.
-const OPEN_MS_MAX: u64 = 120_000;
 
 /// The options of the profile.
 #[derive(Clone, Debug, clap::Args)]
@@ -36,6 +34,8 @@ pub struct Report {
     pub measured_s: u32,
     /// Sessions that were confirmed each second.
     pub heartbeats_per_second: f64,
+    /// Heartbeats a second by cell, in their order.
+    pub cells: Cells,
     /// Frames that did that; each is for many sessions.
     pub frames_per_second: f64,
     /// What the TTL asks for: three beats in each.
@@ -55,13 +55,14 @@ pub struct Report {
 
 impl Report {
     #[allow(clippy::cast_precision_loss, reason = "a rate is no count")]
-    fn new(options: &Options, sum: Sum) -> Report {
+    fn new(options: &Options, sum: Sum, cells: u32) -> Report {
         let each_second = |count: u64| count as f64 / f64::from(sum.measured_s.max(1));
         Report {
             sessions: sum.sessions,
             connections: options.fleet.connections(),
             measured_s: sum.measured_s,
             heartbeats_per_second: each_second(sum.tally.of(Operation::Heartbeat).len()),
+            cells: Cells::new(&sum, cells),
             frames_per_second: each_second(sum.tally.beat_frames),
             wanted_per_second: sum.sessions as f64 * 3_000.0 / f64::from(options.fleet.ttl_ms),
             latency: Latency::new(sum.tally.of(Operation::Heartbeat)),
@@ -95,6 +96,7 @@ impl fmt::Display for Report {
             f,
             "{} sessions on {} connections for {} s\n\
              {:.0} heartbeats/s in {:.0} frames/s; the TTL asks for {:.0}\n\
+             {}\
              latency  p50 {p50_us} us  p99 {p99_us} us  p99.9 {p999_us} us  max {max_us} us\n\
              longest time without any {} ms; sessions lost {}",
             self.sessions,
@@ -103,6 +105,7 @@ impl fmt::Display for Report {
             self.heartbeats_per_second,
             self.frames_per_second,
             self.wanted_per_second,
+            self.cells,
             self.gap_ms_max,
             self.sessions_lost
         )?;
@@ -115,14 +118,25 @@ impl fmt::Display for Report {
 /// # Errors
 /// When it could not be run, or not all sessions could be opened.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
-    let fleet = Fleet::new(&options.fleet)?.whole(OPEN_MS_MAX, Operation::Heartbeat);
+    let seconds = whole_beats_s(&options.fleet);
+    let fleet =
+        Fleet::new(&fleet::Options { seconds, ..options.fleet.clone() })?.counting(Operation::Heartbeat);
+    let cells = fleet.homes.cells();
     let plan = Arc::new(Plan {
         run: fleet.seed,
+        ledger: Arc::new(Ledger::new(0)),
         homes: fleet.homes.clone(),
         ttl_ms: options.fleet.ttl_ms,
         has_locks: false,
         storm: None,
     });
     let sum = fleet.run(move |clients, tally, pulse| Living::new(&plan, clients, tally, pulse))?;
-    Ok(Report::new(options, sum))
+    Ok(Report::new(options, sum, cells))
+}
+
+/// The seconds to measure, rounded up to whole times between two beats: 5 s become 8 s with a TTL of 12 s. Sessions that
+/// were opened together beat together, and a window that cuts such a wave shows a wrong rate.
+fn whole_beats_s(fleet: &fleet::Options) -> u32 {
+    let beats = (fleet.seconds * 3_000).div_ceil(fleet.ttl_ms);
+    (beats * fleet.ttl_ms).div_ceil(3_000)
 }

@@ -17,6 +17,7 @@ use lockstep_client::core::{CallId, ClientCore, Condition, Event, Outcome, Sessi
 use super::{Crowd, Outage, exclusive, failure};
 use crate::chance::Chance;
 use crate::fleet::Homes;
+use crate::ledger::{Belief, ClientIndex, Ledger, NameIndex};
 use crate::tally::{Pulse, Tally};
 
 /// How many clients of a connection are on their way to a session and a lock at a time.
@@ -33,6 +34,8 @@ pub(super) struct Plan {
     pub(super) run: u64,
     pub(super) homes: Homes,
     pub(super) ttl_ms: u32,
+    /// Has one name for each client.
+    pub(super) ledger: Arc<Ledger>,
     pub(super) has_locks: bool,
     pub(super) storm: Option<Storm>,
 }
@@ -59,6 +62,7 @@ struct Coming {
 pub(super) struct Living {
     plan: Arc<Plan>,
     chance: Chance,
+    cell: u32,
     /// Who has no session.
     outside: Vec<u32>,
     /// When the next of them may come.
@@ -89,6 +93,7 @@ impl Living {
             plan: Arc::clone(plan),
             away_ns: u64::from(chance.below(window_ms.max(1))) * 1_000_000,
             chance,
+            cell: plan.homes.cell_of(clients.start),
             outside: clients.rev().collect(),
             due: Time(0),
             coming: BTreeMap::new(),
@@ -112,7 +117,7 @@ impl Living {
     }
 
     fn acquire(&mut self, coming: Coming, core: &mut ClientCore, now: Time) {
-        let home = self.plan.homes.namespace(self.plan.homes.cell_of(coming.client));
+        let home = self.plan.homes.namespace(self.cell);
         let name = format!("/ls/{home}/{:016x}/{}", self.plan.run, coming.client);
         let call = core.acquire(coming.session, exclusive(name, WAIT_MS), now);
         self.coming.insert(call, coming);
@@ -120,6 +125,13 @@ impl Living {
 
     fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut ClientCore, now: Time) {
         let Some(coming) = self.coming.remove(&call) else { return };
+        if let Outcome::Granted(grant) = outcome {
+            // A new process is another holder: the lease of the old process must have run out.
+            let is_new = self.returned.is_some() && self.plan.storm.is_some_and(|storm| storm.is_restart);
+            let client = ClientIndex(2 * coming.client + u32::from(is_new));
+            let belief = Belief { client, token: grant.token, until: core.safe_until(call).unwrap_or(now) };
+            self.plan.ledger.on_granted(NameIndex(coming.client), belief, now);
+        }
         match outcome {
             Outcome::Opened { .. } if self.plan.has_locks => self.acquire(coming, core, now),
             Outcome::Opened { .. } | Outcome::Granted(_) => {
@@ -169,6 +181,7 @@ impl Crowd for Living {
         match event {
             Event::Confirmed { sessions, since } => {
                 self.tally.borrow_mut().on_beat(sessions, since, now, &self.pulse);
+                self.tally.borrow_mut().on_done(self.cell, sessions, now, &self.pulse);
                 if self.plan.storm.is_some_and(|storm| !storm.is_restart) {
                     self.on_back(sessions, now);
                 }

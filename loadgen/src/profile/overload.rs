@@ -11,13 +11,12 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::paced::{Paced, Phase, Plan};
-use super::peak::measure_knee;
+use super::peak;
 use crate::fleet::{self, Fleet};
-use crate::report::{Findings, Latency, rounded};
+use crate::ledger::Ledger;
+use crate::report::{Cells, Check, Findings, Latency, rounded};
 use crate::timeline::{Operation, Timeline};
 
-/// How long opening all sessions may take, in ms.
-const OPEN_MS_MAX: u64 = 120_000;
 /// What is wanted in each phase, as a part of the knee, and its length as a part of `--seconds`.
 const PHASES: [(f64, f64); 4] = [(0.5, 0.15), (1.5, 0.3), (3.0, 0.3), (0.5, 0.25)];
 /// A pair that no client could begin for so long is given up, in ms, as people give up.
@@ -62,10 +61,16 @@ pub struct Report {
     pub knee_per_second: u32,
     /// In their order.
     pub phases: Vec<PhaseReport>,
+    /// Pairs a second by cell, over all phases.
+    pub cells: Cells,
+    /// How late the load generator was with what it could have sent.
+    pub late: Latency,
     /// Sessions that were lost.
     pub sessions_lost: u64,
     /// How often what went wrong, by status; GIVEN_UP is a pair that no client was free for within a second.
     pub errors: BTreeMap<&'static str, u64>,
+    /// What was wrong with grants.
+    pub check: Check,
     /// What happened when.
     #[serde(skip)]
     pub timeline: Timeline,
@@ -95,6 +100,9 @@ impl Report {
         if self.sessions_lost > 0 {
             faults.push(format!("{} sessions were lost", self.sessions_lost));
         }
+        faults.extend(
+            peak::lateness(&self.late).map(|lateness| format!("this run does not count: {lateness}")),
+        );
         faults
     }
 }
@@ -102,6 +110,10 @@ impl Report {
 impl Findings for Report {
     fn timeline(&self) -> &Timeline {
         &self.timeline
+    }
+
+    fn has_violation(&self) -> bool {
+        self.check.violations_total > 0
     }
 
     fn sessions_lost(&self) -> u64 {
@@ -123,7 +135,14 @@ impl fmt::Display for Report {
                 "{of_knee:>4} of that: {writes_per_second:>6.0} writes/s of {wanted_per_second:>6.0} wanted; acquire  {acquire}"
             )?;
         }
+        writeln!(
+            f,
+            "pairs/s    {:.0} over all phases",
+            self.timeline.rate(Operation::Release, 0, usize::MAX)
+        )?;
+        write!(f, "{}", self.cells)?;
         writeln!(f, "sessions lost {}", self.sessions_lost)?;
+        write!(f, "{}", self.check)?;
         self.errors.iter().try_for_each(|(status, count)| writeln!(f, "{status} {count}"))?;
         self.faults().iter().try_for_each(|fault| writeln!(f, "NOT GOOD: {fault}"))
     }
@@ -134,8 +153,10 @@ impl fmt::Display for Report {
 /// # Errors
 /// When it could not be run, or not all sessions could be opened.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
-    let knee = options.knee.map_or_else(|| measure_knee(&options.fleet), Ok)?.max(2);
-    let fleet = Fleet::new(&options.fleet)?.whole(OPEN_MS_MAX, Operation::Release);
+    let (knee, mut check) = peak::knee(options.knee, &options.fleet)?;
+    let knee = knee.max(2);
+    let fleet = Fleet::new(&options.fleet)?;
+    let cells = fleet.homes.cells();
     let (connections, seconds) = (f64::from(options.fleet.connections()), f64::from(options.fleet.seconds));
     let mut until_s = 0.0;
     let phases = PHASES.map(|(of_knee, length)| {
@@ -143,8 +164,10 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         let until_ms = u64::from(rounded(until_s * 1e3));
         Phase { until_ms, pairs: of_knee * f64::from(knee) / 2.0 / connections }
     });
+    let ledger = Arc::new(Ledger::new(options.fleet.clients));
     let plan = Arc::new(Plan {
         run: fleet.seed,
+        ledger: Arc::clone(&ledger),
         homes: fleet.homes.clone(),
         ttl_ms: options.fleet.ttl_ms,
         phases: phases.to_vec(),
@@ -152,6 +175,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         patience_ms: PATIENCE_MS,
     });
     let sum = fleet.run(move |clients, tally, pulse| Paced::new(&plan, clients, tally, pulse))?;
+    check.add(&Check::new(&ledger));
     let timeline = &sum.tally.timeline;
     let mut from_ms = 0;
     let phases = PHASES.iter().zip(phases).map(|((of_knee, _), phase)| {
@@ -171,7 +195,10 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         clients: sum.sessions,
         knee_per_second: knee,
         phases: phases.collect(),
+        cells: Cells::new(&sum, cells),
+        late: Latency::new(&sum.tally.late_us),
         sessions_lost: sum.tally.sessions_lost,
+        check,
         errors: sum.tally.errors,
         timeline: sum.tally.timeline,
     })

@@ -15,6 +15,7 @@ use lockstep_client::core::{CallId, ClientCore, Condition, Event, Outcome, Quest
 use super::{Crowd, exclusive, failure};
 use crate::chance::Chance;
 use crate::fleet::Homes;
+use crate::ledger::{Belief, ClientIndex, Ledger, NameIndex};
 use crate::tally::{Pulse, Tally};
 use crate::timeline::Operation;
 
@@ -30,6 +31,8 @@ pub(super) struct Plan {
     pub(super) run: u64,
     pub(super) homes: Homes,
     pub(super) ttl_ms: u32,
+    /// Has one name for each client.
+    pub(super) ledger: Arc<Ledger>,
     /// One after the other; the last one lasts to the end.
     pub(super) phases: Vec<Phase>,
     /// Questions of each connection about its locks, each second.
@@ -198,7 +201,10 @@ impl Paced {
                 self.pulse.sessions.fetch_add(1, Ordering::Relaxed);
                 self.free.push((client, session));
             }
-            (Errand::Acquire(due), Outcome::Granted(_)) => {
+            (Errand::Acquire(due), Outcome::Granted(grant)) => {
+                // The client releases the lock at once.
+                let belief = Belief { client: ClientIndex(client), token: grant.token, until: now };
+                self.plan.ledger.on_granted(NameIndex(client), belief, now);
                 self.tally.borrow_mut().on_success(Operation::Acquire, due, now, &self.pulse);
                 let release = core.release(call, now);
                 self.calls.insert(release, (client, session, Errand::Release(now)));
@@ -206,7 +212,7 @@ impl Paced {
             (Errand::Release(since), Outcome::Released) => {
                 let mut tally = self.tally.borrow_mut();
                 tally.on_success(Operation::Release, since, now, &self.pulse);
-                tally.on_pair(self.cell, now, &self.pulse);
+                tally.on_done(self.cell, 1, now, &self.pulse);
                 self.free.push((client, session));
             }
             (errand, outcome) => {
@@ -268,7 +274,7 @@ impl Crowd for Paced {
     fn deadline(&self) -> Option<Time> {
         let begin = Some(self.pulse.began()).filter(|began| *began != Time::NEVER);
         let outside = (!self.outside.is_empty() && self.opening < OPENING_MAX).then_some(Time(0));
-        outside.or(self.next.map(|(due, read)| due.min(read))).or(begin)
+        outside.or(self.next.map(|(due, read)| due.min(read))).or(begin).filter(|_| !self.is_closing)
     }
 
     fn close(&mut self, core: &mut ClientCore, now: Time) {

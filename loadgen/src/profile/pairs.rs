@@ -47,12 +47,9 @@ pub struct Options {
     /// The part of the acquires that go to a shared lock, from 0 to 1; the others go to a lock of the client's own.
     #[arg(long, default_value_t = 0.0, value_parser = share)]
     pub contended: f64,
-    /// How long a client keeps a lock before it releases it, in ms [default: 0, with --check 1, so that holds could overlap]
+    /// How long a client keeps a lock before it releases it, in ms [default: 0, with --contended 1, so that holds could overlap]
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     pub hold_ms: Option<u32>,
-    /// Verify while it runs that the tokens of a name only grow and that no two clients hold one name at once.
-    #[arg(long)]
-    pub check: bool,
 }
 
 fn share(text: &str) -> Result<f64, String> {
@@ -62,7 +59,7 @@ fn share(text: &str) -> Result<f64, String> {
 
 impl Options {
     fn hold_ms(&self) -> u32 {
-        self.hold_ms.unwrap_or(u32::from(self.check))
+        self.hold_ms.unwrap_or(u32::from(self.contended > 0.0))
     }
 
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is between 0 and 1")]
@@ -102,7 +99,7 @@ fn run_fleet(
     on_second: impl FnMut(u32, &Pulse, Time) -> ControlFlow<()>,
 ) -> anyhow::Result<Report> {
     let shared = options.names * fleet.homes.cells();
-    let ledger = options.check.then(|| Arc::new(Ledger::new(shared + options.fleet.clients)));
+    let ledger = Arc::new(Ledger::new(shared + options.fleet.clients));
     let plan = Arc::new(Plan {
         run: fleet.seed,
         ttl_ms: options.fleet.ttl_ms,
@@ -116,7 +113,7 @@ fn run_fleet(
     let make = move |clients, tally, pulse| Pairs::new(&plan, clients, tally, pulse);
     let cells = fleet.homes.cells();
     let sum = fleet.run_watched(make, on_second)?;
-    Ok(Report::new("pairs", &options.fleet, sum, cells, ledger.as_deref()))
+    Ok(Report::new("pairs", &options.fleet, sum, cells, &ledger))
 }
 
 /// What all clients of the run have in common.
@@ -130,7 +127,7 @@ struct Plan {
     names: u32,
     contended_of_million: u32,
     hold_ms: u32,
-    ledger: Option<Arc<Ledger>>,
+    ledger: Arc<Ledger>,
     /// Where the order of grants is looked at.
     line: Option<Arc<Line>>,
 }
@@ -312,7 +309,7 @@ impl Pairs {
                 let cell = self.plan.homes.cell_of(self.clients[at].index.0);
                 let mut tally = self.tally.borrow_mut();
                 tally.on_success(Operation::Release, since, now, &self.pulse);
-                tally.on_pair(cell, now, &self.pulse);
+                tally.on_done(cell, 1, now, &self.pulse);
                 drop(tally);
                 self.acquire(at, core, now);
             }
@@ -336,11 +333,9 @@ impl Pairs {
         now: Time,
     ) {
         let token = grant.token;
-        if let Some(ledger) = &self.plan.ledger {
-            // Without a deadline the hold is gone already: there is nothing to believe, but the token has been seen.
-            let until = core.safe_until(acquire).unwrap_or(Time(0));
-            ledger.on_granted(name, Belief { client: self.clients[at].index, token, until }, now);
-        }
+        // Without a deadline the hold is gone already: there is nothing to believe, but the token has been seen.
+        let until = core.safe_until(acquire).unwrap_or(Time(0));
+        self.plan.ledger.on_granted(name, Belief { client: self.clients[at].index, token, until }, now);
         let due = now.plus_ms(u64::from(self.plan.hold_ms));
         self.stand(at, Standing::Holding { acquire, name, token }, Some(due));
     }
@@ -382,8 +377,8 @@ impl Pairs {
     /// The client does not believe in its hold any more.
     fn give_up(&self, at: usize) {
         let client = &self.clients[at];
-        if let (Some(ledger), Standing::Holding { name, token, .. }) = (&self.plan.ledger, client.standing) {
-            ledger.on_given_up(name, client.index, token);
+        if let Standing::Holding { name, token, .. } = client.standing {
+            self.plan.ledger.on_given_up(name, client.index, token);
         }
     }
 

@@ -12,12 +12,11 @@ use serde::Serialize;
 use super::paced::{Paced, Phase, Plan};
 use super::pairs;
 use crate::fleet::{self, Fleet, Sum};
+use crate::ledger::Ledger;
 use crate::output::progress;
-use crate::report::{Cells, Findings, Latency, rounded};
+use crate::report::{Cells, Check, Findings, Latency, rounded};
 use crate::timeline::{Operation, Timeline};
 
-/// How long opening all sessions may take, in ms.
-const OPEN_MS_MAX: u64 = 120_000;
 /// Beyond this, for one pair in a hundred, the load generator is too slow for the load that it should make, in us.
 const LATE_US_MAX: u64 = 5_000;
 /// The part of the wanted rate that has to be reached.
@@ -86,6 +85,8 @@ pub struct Report {
     pub errors: BTreeMap<&'static str, u64>,
     /// The same at 70 % of the knee, if more than the knee was wanted.
     pub at_comfort: Option<Box<Report>>,
+    /// What was wrong with grants.
+    pub check: Check,
     /// What happened when.
     #[serde(skip)]
     pub timeline: Timeline,
@@ -93,7 +94,7 @@ pub struct Report {
 
 impl Report {
     #[allow(clippy::cast_precision_loss, reason = "a rate is no count")]
-    fn new(options: &Options, sum: Sum, cells: u32) -> Report {
+    fn new(options: &Options, sum: Sum, cells: u32, check: Check) -> Report {
         let each_second = |count: u64| count as f64 / f64::from(sum.measured_s.max(1));
         let latency = |operation| Latency::new(sum.tally.of(operation));
         let [acquire, release, read, heartbeat] =
@@ -115,6 +116,7 @@ impl Report {
             gap_ms_max: sum.gap_ms_max,
             waiting_ms_max: sum.tally.unanswered_ms_max,
             sessions_lost: sum.tally.sessions_lost,
+            check,
             errors: sum.tally.errors,
             at_comfort: None,
             timeline: sum.tally.timeline,
@@ -123,7 +125,7 @@ impl Report {
 
     /// Whether the load generator was late itself, so that the run says nothing about the cluster.
     pub fn is_void(&self) -> bool {
-        self.late.p99_us > LATE_US_MAX
+        lateness(&self.late).is_some()
     }
 
     fn is_above_knee(&self) -> bool {
@@ -134,6 +136,10 @@ impl Report {
 impl Findings for Report {
     fn timeline(&self) -> &Timeline {
         &self.timeline
+    }
+
+    fn has_violation(&self) -> bool {
+        self.check.violations_total > 0
     }
 
     fn sessions_lost(&self) -> u64 {
@@ -152,6 +158,7 @@ impl fmt::Display for Report {
         let (clients, seconds) = (self.clients, self.measured_s);
         let (done, wanted) = (self.writes_per_second, self.wanted_per_second);
         writeln!(f, "{done:.0} writes/s of {wanted} wanted, by {clients} clients for {seconds} s")?;
+        writeln!(f, "pairs/s    {:.0}", done / 2.0)?;
         write!(f, "{}", self.cells)?;
         for (name, latency) in [
             ("acquire", &self.acquire),
@@ -175,13 +182,10 @@ impl fmt::Display for Report {
             f,
             "longest time without success {gap} ms; waiting at the end {waiting} ms; sessions lost {lost}"
         )?;
-        if self.is_void() {
-            let late = self.late.p99_us;
-            writeln!(
-                f,
-                "THIS RUN DOES NOT COUNT: the load generator was late itself (p99 {late} us); give it more --cores"
-            )?;
+        if let Some(lateness) = lateness(&self.late) {
+            writeln!(f, "THIS RUN DOES NOT COUNT: {lateness}")?;
         }
+        write!(f, "{}", self.check)?;
         self.errors.iter().try_for_each(|(status, count)| writeln!(f, "{status} {count}"))?;
         match (self.knee_per_second, &self.at_comfort) {
             (Some(knee), Some(comfort)) => {
@@ -196,24 +200,39 @@ impl fmt::Display for Report {
     }
 }
 
+/// Says that the load generator was too late for its run to count; nothing when the run counts.
+pub(super) fn lateness(late: &Latency) -> Option<String> {
+    let late_us = late.p99_us;
+    (late_us > LATE_US_MAX).then(|| {
+        format!("the load generator was late itself (p99 {late_us} us); give it more --cores, or a machine of its own")
+    })
+}
+
 /// Runs the profile, to its end.
 ///
 /// # Errors
 /// When it could not be run, or not all sessions could be opened.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
-    let knee = options.knee.map_or_else(|| measure_knee(&options.fleet), Ok)?;
+    let (knee, check) = knee(options.knee, &options.fleet)?;
     let options = Options { knee: Some(knee), ..options.clone() };
     let mut report = run_at(&options)?;
+    report.check.add(&check);
     if report.is_above_knee() {
         progress("More was wanted than the cluster bears: once more, at 70 % of that.");
         let comfort = Options { rate: rounded(f64::from(knee) * COMFORT).max(2), ..options };
-        report.at_comfort = Some(Box::new(run_at(&comfort)?));
+        let comfort = run_at(&comfort)?;
+        report.check.add(&comfort.check);
+        report.sessions_lost += comfort.sessions_lost;
+        report.at_comfort = Some(Box::new(comfort));
     }
     Ok(report)
 }
 
-/// The most writes a second that clients get that begin again as soon as they have an answer.
-pub(super) fn measure_knee(fleet: &fleet::Options) -> anyhow::Result<u32> {
+/// The knee in writes a second: the given one, or else the rate of clients that begin again as soon as they have an answer.
+pub(super) fn knee(given: Option<u32>, fleet: &fleet::Options) -> anyhow::Result<(u32, Check)> {
+    if let Some(knee) = given {
+        return Ok((knee, Check::default()));
+    }
     progress("What the cluster bears at most is measured first.");
     let fleet = fleet::Options {
         clients: KNEE_CLIENTS,
@@ -221,16 +240,19 @@ pub(super) fn measure_knee(fleet: &fleet::Options) -> anyhow::Result<u32> {
         seconds: fleet.seconds.min(KNEE_S_MAX),
         ..fleet.clone()
     };
-    let pairs = pairs::Options { fleet, names: 1, contended: 0.0, hold_ms: None, check: false };
-    Ok(rounded(2.0 * pairs::run(&pairs)?.pairs_per_second))
+    let pairs = pairs::Options { fleet, names: 1, contended: 0.0, hold_ms: None };
+    let report = pairs::run(&pairs)?;
+    Ok((rounded(2.0 * report.pairs_per_second), report.check))
 }
 
 fn run_at(options: &Options) -> anyhow::Result<Report> {
-    let fleet = Fleet::new(&options.fleet)?.whole(OPEN_MS_MAX, Operation::Release);
+    let fleet = Fleet::new(&options.fleet)?;
     let cells = fleet.homes.cells();
     let connections = f64::from(options.fleet.connections());
+    let ledger = Arc::new(Ledger::new(options.fleet.clients));
     let plan = Arc::new(Plan {
         run: fleet.seed,
+        ledger: Arc::clone(&ledger),
         homes: fleet.homes.clone(),
         ttl_ms: options.fleet.ttl_ms,
         phases: vec![Phase { until_ms: u64::MAX, pairs: f64::from(options.rate) / 2.0 / connections }],
@@ -238,5 +260,5 @@ fn run_at(options: &Options) -> anyhow::Result<Report> {
         patience_ms: u64::MAX,
     });
     let sum = fleet.run(move |clients, tally, pulse| Paced::new(&plan, clients, tally, pulse))?;
-    Ok(Report::new(options, sum, cells))
+    Ok(Report::new(options, sum, cells, Check::new(&ledger)))
 }

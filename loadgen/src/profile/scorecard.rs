@@ -7,32 +7,33 @@ use std::fmt;
 use anyhow::Context;
 use serde::Serialize;
 
-use super::{contend, heartbeats, pairs, storm};
+use super::{contend, heartbeats, pairs, peak, storm};
 use crate::fleet;
 use crate::output::progress;
 use crate::report::{Findings, Latency};
 use crate::timeline::Timeline;
 
 /// Lock pairs: clients, and how many of them share a connection.
-const PAIRS: [(u32, u32); 3] = [(1, 1), (64, 16), (1_024, 64)];
+const PAIRS: [(u32, u32); 3] = [(1, 1), (64, 8), (1_024, 64)];
 /// Clients that want one lock.
 const WAITERS: u32 = 100;
-/// Sessions that only live, as behind proxies.
-const SESSIONS: u32 = 200_000;
-const SESSIONS_PER_CONNECTION: u32 = 3_125;
-/// Clients whose connections break at once.
-const STORM: u32 = 20_000;
-const TTL_MS: u32 = 12_000;
-/// A storm needs so long, in seconds.
-const STORM_S: u32 = 10;
+/// Clients that write at a given rate, and how many of them share a connection.
+const PEAK: (u32, u32) = (1_024, 16);
+/// Sessions on a connection when there are no proxies: 200,000 sessions have 4,000 connections.
+const SESSIONS_PER_PROCESS: u32 = 50;
+/// A storm is over after so many seconds. The run lasts one TTL longer, so that a lost session shows.
+const STORM_S: u32 = 2;
 
 /// The options of the profile.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Options {
-    /// Whom to load. How many clients there are is for each figure to say.
+    /// Whom to load, and how many sessions are kept alive.
     #[command(flatten)]
     pub fleet: fleet::Options,
+    /// Writes a second of the run with a given rate.
+    #[arg(long, default_value_t = 33_000, value_parser = clap::value_parser!(u32).range(2..=10_000_000))]
+    pub rate: u32,
 }
 
 /// One figure.
@@ -47,12 +48,16 @@ pub struct Line {
 }
 
 /// The end of a run.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
     /// In the order of their runs.
     pub lines: Vec<Line>,
     /// What was not as it should be.
     pub faults: Vec<String>,
+    /// Sessions that were lost in all runs together.
+    pub sessions_lost: u64,
+    /// Whether any run saw a broken promise.
+    pub has_violation: bool,
     #[serde(skip)]
     timeline: Timeline,
 }
@@ -64,7 +69,11 @@ impl Findings for Report {
     }
 
     fn sessions_lost(&self) -> u64 {
-        0
+        self.sessions_lost
+    }
+
+    fn has_violation(&self) -> bool {
+        self.has_violation
     }
 
     fn is_success(&self) -> bool {
@@ -83,6 +92,12 @@ impl fmt::Display for Report {
             let (p50, p99) = (latency.as_ref().map(|of| of.p50_us), latency.as_ref().map(|of| of.p99_us));
             writeln!(f, "| {work} | {result} | {} | {} |", ms(p50), ms(p99))?;
         }
+        let promises = if self.has_violation {
+            "A PROMISE WAS BROKEN"
+        } else {
+            "Tokens grew, and no name was held twice"
+        };
+        writeln!(f, "\n{promises}; {} sessions were lost.", self.sessions_lost)?;
         self.faults.iter().try_for_each(|fault| writeln!(f, "\nNOT GOOD: {fault}"))
     }
 }
@@ -92,39 +107,49 @@ impl fmt::Display for Report {
 /// # Errors
 /// When one of its parts could not be run.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
-    let mut report = Report { lines: Vec::new(), faults: Vec::new(), timeline: Timeline::default() };
+    let mut report = Report::default();
     let fleet = |clients, sessions_per_connection| fleet::Options {
         clients,
         sessions_per_connection,
+        cores: options.fleet.cores.min(u32::div_ceil(clients, sessions_per_connection)),
         ..options.fleet.clone()
     };
     for (clients, each) in PAIRS {
         let connections = clients.div_ceil(each);
-        let work = format!("locks taken and released by {clients} clients on {connections} connections");
+        let work = match clients {
+            1 => "locks taken and released by 1 client".to_owned(),
+            _ => format!("locks taken and released by {clients} clients on {connections} connections"),
+        };
         let fleet = fleet(clients, each);
-        let pairs = pairs::Options { fleet, names: 1, contended: 0.0, hold_ms: Some(0), check: true };
+        let pairs = pairs::Options { fleet, names: 1, contended: 0.0, hold_ms: Some(0) };
         let run = report.begin(&work, || pairs::run(&pairs))?;
         report.end(work, format!("{:.0} pairs/s", run.pairs_per_second), Some(run.acquire.clone()), &run);
     }
+    let work = format!("{} writes/s, timed from when they are due", options.rate);
+    let peak = peak::Options { fleet: fleet(PEAK.0, PEAK.1), rate: options.rate, reads: 0, knee: Some(0) };
+    let run = report.begin(&work, || peak::run(&peak))?;
+    report.end(work, format!("{:.0} writes/s", run.writes_per_second), Some(run.acquire.clone()), &run);
+
     let work = format!("one lock that {WAITERS} clients want");
     let contend = contend::Options { fleet: fleet(WAITERS, 10), hold_ms: 0 };
     let run = report.begin(&work, || contend::run(&contend))?;
     report.end(work, format!("{:.0} handovers/s", run.handovers_per_second), None, &run);
 
-    let living = |clients, each| fleet::Options { ttl_ms: TTL_MS, ..fleet(clients, each) };
-    let work =
-        format!("{SESSIONS} sessions kept alive on {} connections", SESSIONS / SESSIONS_PER_CONNECTION);
-    let heartbeats = heartbeats::Options { fleet: living(SESSIONS, SESSIONS_PER_CONNECTION) };
-    let run = report.begin(&work, || heartbeats::run(&heartbeats))?;
-    report.end(
-        work,
-        format!("{:.0} heartbeats/s", run.heartbeats_per_second),
-        Some(run.latency.clone()),
-        &run,
-    );
+    let sessions = options.fleet.clients;
+    for each in [options.fleet.sessions_per_connection, SESSIONS_PER_PROCESS] {
+        let mut fleet = fleet(sessions, each);
+        let limit = fleet.fit_to_open_files().map_or_else(String::new, |limit| format!(" ({limit})"));
+        let work = format!("{sessions} sessions kept alive on {} connections{limit}", fleet.connections());
+        let run = report.begin(&work, || heartbeats::run(&heartbeats::Options { fleet }))?;
+        let result =
+            format!("{:.0} heartbeats/s in {:.0} frames/s", run.heartbeats_per_second, run.frames_per_second);
+        report.end(work, result, Some(run.latency.clone()), &run);
+    }
 
-    let work = format!("all connections of {STORM} clients break at once");
-    let fleet = fleet::Options { seconds: STORM_S, ..living(STORM, 100) };
+    let clients = sessions.div_ceil(10);
+    let work = format!("{clients} clients lose their connections and return within 1 s");
+    let fleet =
+        fleet::Options { seconds: STORM_S + options.fleet.ttl_ms.div_ceil(1_000), ..fleet(clients, 100) };
     let storm = storm::Options { fleet, window_ms: 1_000, restart: false };
     let run = report.begin(&work, || storm::run(&storm))?;
     let back = run
@@ -144,6 +169,23 @@ impl Report {
         if !findings.is_success() || findings.has_violation() {
             self.faults.push(format!("{work}: {findings}"));
         }
+        self.sessions_lost += findings.sessions_lost();
+        self.has_violation |= findings.has_violation();
         self.lines.push(Line { work, result, latency });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_good_run_does_not_hide_what_an_earlier_run_saw() {
+        let mut report = Report::default();
+        for run in [Report { sessions_lost: 2, has_violation: true, ..Report::default() }, Report::default()]
+        {
+            report.end(String::new(), String::new(), None, &run);
+        }
+        assert_eq!((report.sessions_lost(), report.has_violation(), report.is_success()), (2, true, false));
     }
 }

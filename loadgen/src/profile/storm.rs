@@ -12,11 +12,10 @@ use serde::Serialize;
 
 use super::living::{Living, Plan, Storm};
 use crate::fleet::{self, Fleet, Sum};
-use crate::report::{Findings, Latency};
+use crate::ledger::Ledger;
+use crate::report::{Check, Findings, Latency};
 use crate::timeline::{Operation, Timeline};
 
-/// How long it may take until all clients have their locks, in ms.
-const OPEN_MS_MAX: u64 = 120_000;
 /// How long all is well before the storm, in ms.
 const CALM_MS: u64 = 1_000;
 
@@ -52,13 +51,15 @@ pub struct Report {
     pub sessions_lost: u64,
     /// How often what went wrong, by status.
     pub errors: BTreeMap<&'static str, u64>,
+    /// What was wrong with grants.
+    pub check: Check,
     /// What happened when.
     #[serde(skip)]
     pub timeline: Timeline,
 }
 
 impl Report {
-    fn new(options: &Options, sum: Sum) -> Report {
+    fn new(options: &Options, sum: Sum, check: Check) -> Report {
         let back = Latency::new(sum.tally.of(Operation::Return));
         let all_back_ms = (back.count == sum.sessions).then(|| sum.last_return_ms.saturating_sub(CALM_MS));
         Report {
@@ -68,6 +69,7 @@ impl Report {
             back,
             all_back_ms,
             sessions_lost: sum.tally.sessions_lost,
+            check,
             errors: sum.tally.errors,
             timeline: sum.tally.timeline,
         }
@@ -79,13 +81,17 @@ impl Findings for Report {
         &self.timeline
     }
 
+    fn has_violation(&self) -> bool {
+        self.check.violations_total > 0
+    }
+
     fn sessions_lost(&self) -> u64 {
         self.sessions_lost
     }
 
     /// Whether every client has its lock again, and no session was lost on the way.
     fn is_success(&self) -> bool {
-        self.all_back_ms.is_some() && self.sessions_lost == 0
+        self.all_back_ms.is_some() && self.sessions_lost == 0 && !self.errors.contains_key("HOLD_LOST")
     }
 }
 
@@ -107,6 +113,7 @@ impl fmt::Display for Report {
             max_us / 1_000,
             self.sessions_lost
         )?;
+        write!(f, "{}", self.check)?;
         self.errors.iter().try_for_each(|(status, count)| writeln!(f, "{status} {count}"))
     }
 }
@@ -116,14 +123,16 @@ impl fmt::Display for Report {
 /// # Errors
 /// When it could not be run, or not all clients got their locks at the beginning.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
-    let fleet = Fleet::new(&options.fleet)?.whole(OPEN_MS_MAX, Operation::Heartbeat);
+    let fleet = Fleet::new(&options.fleet)?.counting(Operation::Heartbeat);
+    let ledger = Arc::new(Ledger::new(options.fleet.clients));
     let plan = Arc::new(Plan {
         run: fleet.seed,
+        ledger: Arc::clone(&ledger),
         homes: fleet.homes.clone(),
         ttl_ms: options.fleet.ttl_ms,
         has_locks: true,
         storm: Some(Storm { after_ms: CALM_MS, window_ms: options.window_ms, is_restart: options.restart }),
     });
     let sum = fleet.run(move |clients, tally, pulse| Living::new(&plan, clients, tally, pulse))?;
-    Ok(Report::new(options, sum))
+    Ok(Report::new(options, sum, Check::new(&ledger)))
 }

@@ -24,7 +24,7 @@ impl Rig {
             names: 1,
             contended_of_million: 1_000_000,
             hold_ms,
-            ledger: Some(Arc::new(Ledger::new(1 + clients))),
+            ledger: Arc::new(Ledger::new(1 + clients)),
             line: None,
         });
         let pulse = Arc::new(Pulse::new(Operation::Release));
@@ -78,7 +78,7 @@ impl Rig {
     }
 
     fn violations(&self) -> u64 {
-        self.pairs.plan.ledger.as_ref().expect("it is checked").violations_total()
+        self.pairs.plan.ledger.violations_total()
     }
 }
 
@@ -194,7 +194,7 @@ fn names_of_clients_and_shared_names_never_meet() {
         names: 2,
         contended_of_million: 0,
         hold_ms: 0,
-        ledger: None,
+        ledger: Arc::new(Ledger::new(0)),
         line: None,
     };
     let mut distinct = BTreeSet::new();

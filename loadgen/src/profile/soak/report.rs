@@ -156,6 +156,10 @@ impl Findings for Report {
         self.errors.get("SESSION_ENDED").copied().unwrap_or(0)
     }
 
+    fn has_violation(&self) -> bool {
+        self.errors.contains_key("TOKEN_NOT_GREATER")
+    }
+
     /// Whether nothing has failed and everything was done.
     fn is_success(&self) -> bool {
         self.is_complete && self.failures == 0 && self.writes > 0
