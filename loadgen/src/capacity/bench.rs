@@ -162,10 +162,8 @@ impl Bench {
                 disk_bytes: own::written_bytes(id).unwrap_or(0.0),
             });
         }
-        let own = clock_gettime(ClockId::ProcessCPUTime);
-        let own = Duration::new(own.tv_sec.unsigned_abs(), u32::try_from(own.tv_nsec).unwrap_or(0));
         let kernel_us = kernel_time().as_secs_f64() * 1e6;
-        Ok(Look { at, sessions, nodes, client_us: own.as_secs_f64() * 1e6, kernel_us })
+        Ok(Look { at, sessions, nodes, client_us: own_us(), kernel_us })
     }
 }
 
@@ -192,6 +190,12 @@ impl Toll {
     pub(super) fn followers(&self) -> impl Iterator<Item = &Used> {
         self.nodes.iter().enumerate().filter(|(node, _)| *node != self.leader).map(|(_, used)| used)
     }
+}
+
+/// The processor time of this process so far, in us.
+pub(super) fn own_us() -> f64 {
+    let own = clock_gettime(ClockId::ProcessCPUTime);
+    own.tv_sec as f64 * 1e6 + own.tv_nsec as f64 / 1e3
 }
 
 /// The metrics of a node; those of one name are summed up, whatever their labels.

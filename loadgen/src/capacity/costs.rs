@@ -4,6 +4,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Nodes of the cluster on which costs are measured.
+pub(super) const FITTED_NODES: u16 = 5;
+
 /// See the module.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -37,6 +40,11 @@ pub(super) struct Role {
 }
 
 impl Costs {
+    /// A turn of the leader of so many nodes, in us. The turn feeds each node: a follower by a message, itself by its disk.
+    pub(super) fn leader_turn_us(&self, nodes: usize) -> f64 {
+        self.leader.turn_us * nodes as f64 / f64::from(FITTED_NODES)
+    }
+
     /// The same on processors that need so many times as long.
     pub(super) fn on_slower(self, times: f64) -> Costs {
         let role = |role: Role| Role { turn_us: role.turn_us * times, write_us: role.write_us * times };

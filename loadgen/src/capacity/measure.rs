@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bench::{Bench, Toll, Used};
 use super::costs::{Costs, Role, Sample, fit};
+use super::pauses::Pauses;
 use crate::output::progress;
 use crate::profile::{heartbeats, pairs, peak};
 
@@ -18,8 +19,11 @@ const SECONDS: u32 = 3;
 const CLIENTS: [u32; 3] = [16, 128, 1_024];
 /// Clients on a connection: each is a process of its own, which costs a cluster most.
 const PER_CONNECTION: u32 = 1;
-/// Clients of the runs with a given rate: enough for it, and few enough that the load generator is not in the way.
-const PACED_CLIENTS: u32 = 256;
+/// Connections of the runs with a given rate, and sessions on each. A pair that finds no free session waits inside the load
+/// generator, and that wait says nothing about the cluster.
+const PACED: (u32, u32) = (512, 8);
+/// So long that the heartbeats of those sessions cost next to nothing, in ms.
+const PACED_TTL_MS: u32 = 60_000;
 /// Sessions that only live, and their TTL in ms.
 const LIVING: u32 = 6_000;
 const LIVING_TTL_MS: u32 = 3_000;
@@ -35,6 +39,9 @@ pub(super) struct Fitted {
     pub(super) exchange_cpu_us: f64,
     /// The greatest part of its processors that others used during a run, from 0 to 1.
     pub(super) busy_elsewhere: Option<f64>,
+    /// How the machine stood still under load.
+    #[serde(default)]
+    pub(super) pauses: Pauses,
     /// The costs.
     pub(super) costs: Costs,
 }
@@ -56,14 +63,15 @@ fn options<T: Args>(bench: &Bench, words: &[(&str, u32)]) -> anyhow::Result<T> {
 
 /// Runs `peak` with so many writes a second.
 pub(super) fn run_peak(bench: &Bench, rate: u32, seconds: u32) -> anyhow::Result<(peak::Report, Toll)> {
-    let clients = PACED_CLIENTS;
+    let clients = PACED.0 * PACED.1;
     let words = [
         ("--rate", rate),
         // What the cluster bears is predicted here, not measured first.
         ("--knee", 0),
         ("--seconds", seconds),
         ("--clients", clients),
-        ("--sessions-per-connection", PER_CONNECTION),
+        ("--sessions-per-connection", PACED.1),
+        ("--ttl-ms", PACED_TTL_MS),
     ];
     let options = options(bench, &words)?;
     bench.watch(clients, || peak::run(&options))
@@ -71,14 +79,15 @@ pub(super) fn run_peak(bench: &Bench, rate: u32, seconds: u32) -> anyhow::Result
 
 /// Measures what writes and heartbeats cost in a cluster of five on this machine.
 pub(super) fn costs(bench: &Bench, host: &Figures) -> anyhow::Result<Fitted> {
-    let mut tolls = Vec::new();
-    for clients in CLIENTS {
+    let run = |clients| {
         progress(&format!("What a write costs: {clients} clients at once."));
         let words =
             [("--clients", clients), ("--seconds", SECONDS), ("--sessions-per-connection", PER_CONNECTION)];
         let options: pairs::Options = options(bench, &words)?;
-        tolls.push(bench.watch(clients, || pairs::run(&options))?.1);
-    }
+        Ok(bench.watch(clients, || pairs::run(&options))?.1)
+    };
+    let (tolls, pauses) = Pauses::during(|| CLIENTS.into_iter().map(run).collect::<anyhow::Result<Vec<_>>>());
+    let tolls = tolls?;
     progress(&format!("What a heartbeat costs: {LIVING} sessions."));
     let words = [
         ("--clients", LIVING),
@@ -91,15 +100,20 @@ pub(super) fn costs(bench: &Bench, host: &Figures) -> anyhow::Result<Fitted> {
     let busy = tolls.iter().chain([&living_toll]).filter_map(|toll| toll.busy_elsewhere);
     let costs = costs_of(&tolls);
     let (leader, seconds) = (living_toll.leader(), living_toll.seconds);
-    let beats_us = (leader.thread_us - leader.turns * costs.leader.turn_us).max(0.0);
+    // A follower turns for rounds alone. The leader also turns for single heartbeats, and such a turn feeds no node.
+    let rounds = living_toll.followers().map(|used| used.turns).fold(0.0, f64::max);
+    let beats_us = (leader.thread_us - rounds * costs.leader.turn_us).max(0.0);
     Ok(Fitted {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cores: host.cores,
         exchange_cpu_us: host.exchange_cpu_us,
         busy_elsewhere: busy.max_by(f64::total_cmp),
+        pauses,
         costs: Costs {
-            beat_us: beats_us / (living.heartbeats_per_second * seconds).max(1.0),
-            round_turns_per_second: leader.turns / seconds,
+            // A heartbeat is a write without the log. What it seems to cost beyond that is waking an idle thread.
+            beat_us: (beats_us / (living.heartbeats_per_second * seconds).max(1.0))
+                .min(costs.leader.write_us),
+            round_turns_per_second: rounds / seconds,
             ..costs
         },
     })

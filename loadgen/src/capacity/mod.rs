@@ -9,6 +9,7 @@ mod costs;
 mod draw;
 mod host;
 mod measure;
+mod pauses;
 mod plan;
 mod report;
 mod simulation;

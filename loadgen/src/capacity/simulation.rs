@@ -12,6 +12,7 @@ use std::collections::{BinaryHeap, VecDeque};
 
 use super::costs::Costs;
 use super::draw::{Disk, Draw};
+use super::pauses::Pauses;
 use crate::chance::Chance;
 
 /// The most nodes that can be simulated.
@@ -60,6 +61,8 @@ pub(super) enum Sharing {
     Machine {
         /// Cores.
         cores: usize,
+        /// When the machine stands still.
+        pauses: Pauses,
     },
 }
 
@@ -161,7 +164,7 @@ fn run(scene: &Scene, acquires: usize, seed: u64) -> World<'_> {
     assert!((1..=NODES_MAX).contains(&scene.nodes), "so many nodes cannot be simulated");
     let cores_free = match scene.sharing {
         Sharing::Nothing { .. } => usize::MAX,
-        Sharing::Machine { cores } => cores.max(1),
+        Sharing::Machine { cores, .. } => cores.max(1),
     };
     let mut world = World {
         scene,
@@ -200,6 +203,14 @@ impl World<'_> {
     fn at(&mut self, time: u64, event: Event) {
         self.made += 1;
         self.events.push(Reverse((time, self.made, event)));
+    }
+
+    /// When something that begins now and takes so long is over.
+    fn after(&self, ns: u64) -> u64 {
+        match self.scene.sharing {
+            Sharing::Nothing { .. } => self.now + ns,
+            Sharing::Machine { pauses, .. } => pauses.end_ns(self.now, ns),
+        }
     }
 
     fn on_event(&mut self, event: Event) {
@@ -288,7 +299,9 @@ impl World<'_> {
             }
         } else if thread == LEADER {
             let beats = called * self.scene.beats_per_second * self.scene.round_ns() as f64 / 1e9;
-            costs.leader.turn_us + heard(clients) * costs.leader.write_us + beats * costs.beat_us
+            costs.leader_turn_us(self.scene.nodes)
+                + heard(clients) * costs.leader.write_us
+                + beats * costs.beat_us
         } else {
             costs.follower.turn_us + heard(LEADER) * costs.follower.write_us
         };
@@ -300,7 +313,7 @@ impl World<'_> {
         own.turn = Some(news);
         own.worked_ns += (cost_us * 1e3) as u64;
         self.cores_free -= 1;
-        self.at(self.now + cost_ns, Event::Turned { thread });
+        self.at(self.after(cost_ns), Event::Turned { thread });
     }
 
     /// Says what came of a turn, and lets the disk go on.
@@ -384,7 +397,7 @@ impl World<'_> {
             }
         };
         let time = self.scene.disk.next(writers, &mut self.chance);
-        self.at(self.now + time, Event::Written { thread });
+        self.at(self.after(time), Event::Written { thread });
     }
 
     #[allow(clippy::cast_precision_loss, reason = "the numbers are far below 2^52")]

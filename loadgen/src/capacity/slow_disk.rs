@@ -19,9 +19,9 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use fuser::{
     BackgroundSession, BsdFileFlags, Config, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
-    Generation, INodeNo, LockOwner, OpenAccMode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
-    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
-    TimeOrNow, WriteFlags,
+    Generation, INodeNo, InitFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, Owner, RenameFlags,
+    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs,
+    ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
 use lockstep_local::interruption;
 use rustix::fs::{AtFlags, Mode, OFlags};
@@ -61,6 +61,17 @@ impl SlowDisk {
         let session = fuser::spawn_mount(files, &mounted, &config)
             .context("no FUSE file system can be mounted here")?;
         Ok(SlowDisk { mounted, _session: session, _place: place })
+    }
+
+    /// The processor time that this file system takes from the nodes for a durable write, in us.
+    pub(super) fn write_us(&self) -> io::Result<f64> {
+        const WRITES: u32 = 500;
+        let (file, block) = (tempfile::NamedTempFile::new_in(&self.mounted)?, [0; 4_096]);
+        let before_us = super::bench::own_us();
+        for _ in 0..WRITES {
+            rustix::io::pwritev2(&file, &[IoSlice::new(&block)], 0, ReadWriteFlags::DSYNC)?;
+        }
+        Ok((super::bench::own_us() - before_us) / f64::from(WRITES))
     }
 
     /// Where it is mounted.
@@ -193,6 +204,11 @@ fn answer_attributes(reply: ReplyAttr, outcome: io::Result<FileAttr>) {
 }
 
 impl Filesystem for Files {
+    /// Without this flag a node's thread stands still inside each write, which no real disk makes it do.
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        config.add_capabilities(InitFlags::FUSE_ASYNC_DIO).map_err(|_| io::ErrorKind::Unsupported.into())
+    }
+
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         answer_entry(reply, self.look_up(parent, name));
     }

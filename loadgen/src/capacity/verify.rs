@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use super::bench::Bench;
+use super::costs::{Costs, FITTED_NODES};
 use super::draw::Disk;
 use super::measure::{self, Fitted};
 use super::plan::{knee, one_way};
@@ -131,31 +132,32 @@ pub(super) fn run(file: &Path, disk: Option<&Path>) -> anyhow::Result<bool> {
             part * 100.0
         ));
     }
-    let fitted = measure::costs(&Bench::start(5, directory(disk)?)?, &host)?;
+    let fitted = measure::costs(&Bench::start(FITTED_NODES, directory(disk)?)?, &host)?;
     let scene = |nodes, writes_per_second: u32, disk| Scene {
         nodes,
         writes_per_second: f64::from(writes_per_second),
         beats_per_second: 0.0,
         costs: fitted.costs,
         disk,
-        sharing: Sharing::Machine { cores: host.cores as usize },
+        sharing: Sharing::Machine { cores: host.cores as usize, pauses: fitted.pauses },
         hop: one_way(&host, 0.0),
     };
     let plain = Disk::new(&host.durable_writes);
     let knee = knee(&scene(5, 0, plain.clone()));
     let [calm, busy] = [CALM, BUSY].map(|part| whole(knee * part));
     progress(&format!("Five nodes and their clients on this machine should bear {knee:.0} writes/s."));
-    let (slow, slow_disk) = match SlowDisk::mount(directory(disk)?) {
+    let (slow, slow_scene) = match SlowDisk::mount(directory(disk)?) {
         Ok(slow) => {
             let writes =
                 lockstep_tuning::durable_writes(slow.path(), &[1, 2, 4, 8]).context("the slow disk")?;
-            (Place::Slow(5, slow), Disk::new(&writes))
+            let costs = Costs { disk_us: slow.write_us().context("the slow disk")?, ..fitted.costs };
+            (Place::Slow(5, slow), Scene { costs, ..scene(5, calm, Disk::new(&writes)) })
         }
-        Err(error) => (Place::None(format!("{error:#}")), plain.clone()),
+        Err(error) => (Place::None(format!("{error:#}")), scene(5, calm, plain.clone())),
     };
     let planned = [
         ("three nodes instead of five", scene(3, calm, plain.clone()), Place::Plain(3)),
-        ("every durable write 1 ms slower", scene(5, calm, slow_disk), slow),
+        ("every durable write 1 ms slower", slow_scene, slow),
         ("at 70 % of the predicted knee", scene(5, busy, plain), Place::Plain(5)),
     ];
     let (mut cases, places): (Vec<Case>, Vec<Place>) =

@@ -69,11 +69,18 @@ fn on_one_machine_all_threads_share_the_cores() {
     let costs = Costs { leader: role, follower: role, ..Costs::default() };
     // Five nodes at 10 us a write: 50 us of processor time for each.
     let at = |writes_per_second, cores| {
-        let sharing = Sharing::Machine { cores };
+        let sharing = Sharing::Machine { cores, pauses: Pauses::default() };
         simulate(&Scene { costs, sharing, ..scene(writes_per_second, Disk::always(MS / 10), 0) }, 40_000, 1)
     };
     assert!(at(18_000.0, 1).keeps_up && !at(23_000.0, 1).keeps_up);
     assert!(at(36_000.0, 2).keeps_up && !at(46_000.0, 2).keeps_up);
+}
+
+#[test]
+fn no_majority_hides_a_pause_of_the_machine_that_all_nodes_share() {
+    let sharing = Sharing::Machine { cores: 8, pauses: Pauses { running_ns: 80 * MS, still_ns: 20 * MS } };
+    let outcome = simulate(&Scene { sharing, ..scene(10.0, Disk::always(MS), 0) }, 10_000, 1);
+    assert!(outcome.p50_us == 1_000.0 && (20_000.0..22_000.0).contains(&outcome.p99_us), "{outcome:?}");
 }
 
 #[test]
