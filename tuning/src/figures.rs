@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use lockstep_ring::AlignedBuf;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::ReadWriteFlags;
+use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
@@ -40,7 +41,7 @@ pub struct Figures {
     pub cores: u32,
     /// The part of all processors, from 0 to 1, that others used meanwhile; nothing when the kernel does not say.
     pub busy_elsewhere: Option<f64>,
-    /// Processor time that two threads need for a message there and back over loopback, in us.
+    /// Processor time that two threads on one core need for a message there and back over loopback, in us.
     pub exchange_cpu_us: f64,
     /// How long such a message took: two threads that wake each other.
     pub exchanges: Durations,
@@ -64,7 +65,7 @@ impl Figures {
     /// When the directory does not take durable writes, or nothing can be sent over loopback.
     pub fn measure(directory: &Path) -> io::Result<Figures> {
         let (bystanders, before) = (Bystanders::begin(), cpu_time(ClockId::ProcessCPUTime));
-        let (exchange_cpu_us, exchanges) = exchange()?;
+        let (exchange_cpu_us, exchanges) = (exchange_on_one_core()?, exchange()?.1);
         let durable_writes = durable_writes(directory, &WRITERS)?;
         let own = cpu_time(ClockId::ProcessCPUTime).saturating_sub(before);
         Ok(Figures {
@@ -134,6 +135,18 @@ fn write(file: &OwnedFd, block: &[u8], offset: u64, flags: ReadWriteFlags) -> io
     let written =
         rustix::io::retry_on_intr(|| rustix::io::pwritev2(file, &[IoSlice::new(block)], offset, flags))?;
     if written == block.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
+}
+
+/// What an exchange costs when both threads share a core, in us. Left to the scheduler, the cost is that of one core
+/// or of two by chance, and a plan would change with it.
+fn exchange_on_one_core() -> io::Result<f64> {
+    let pinned = thread::spawn(|| {
+        let mut core = CpuSet::new();
+        core.set(sched_getcpu());
+        sched_setaffinity(None, &core)?;
+        Ok(exchange()?.0)
+    });
+    pinned.join().expect("measuring does not panic")
 }
 
 /// Sends messages there and back between two threads: what one costs their processors at least, in us, and how long they took.
