@@ -27,6 +27,8 @@ pub(super) struct Costs {
     pub(super) write_bytes: f64,
     /// Likewise for each durable write of its log.
     pub(super) batch_bytes: f64,
+    /// By what part a turn lasts longer than its processor time: a thread never gets all of a core.
+    pub(super) friction: f64,
 }
 
 /// Processor time of a shard's thread, in us.
@@ -72,6 +74,7 @@ impl Costs {
             ("disk_us", self.disk_us),
             ("write_bytes", self.write_bytes),
             ("batch_bytes", self.batch_bytes),
+            ("friction", self.friction),
         ];
         let is_cost = |value: f64| value.is_finite() && value >= 0.0;
         if let Some((name, value)) = named.iter().find(|(_, value)| !is_cost(*value)) {

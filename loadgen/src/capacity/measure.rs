@@ -40,8 +40,9 @@ pub(super) struct Fitted {
     /// The greatest part of its processors that others used during a run, from 0 to 1.
     pub(super) busy_elsewhere: Option<f64>,
     /// How the machine stood still under load.
-    #[serde(default)]
     pub(super) pauses: Pauses,
+    /// The most writes a second of the fitted runs.
+    pub(super) writes_per_second_max: f64,
     /// The costs.
     pub(super) costs: Costs,
 }
@@ -109,6 +110,10 @@ pub(super) fn costs(bench: &Bench, host: &Figures) -> anyhow::Result<Fitted> {
         exchange_cpu_us: host.exchange_cpu_us,
         busy_elsewhere: busy.max_by(f64::total_cmp),
         pauses,
+        writes_per_second_max: tolls
+            .iter()
+            .map(|toll| toll.leader().records / toll.seconds)
+            .fold(0.0, f64::max),
         costs: Costs {
             // A heartbeat is a write without the log. What it seems to cost beyond that is waking an idle thread.
             beat_us: (beats_us / (living.heartbeats_per_second * seconds).max(1.0))
@@ -145,5 +150,6 @@ fn costs_of(tolls: &[Toll]) -> Costs {
         disk_us: tolls.iter().map(|toll| toll.kernel_us).sum::<f64>() / writes.max(1.0),
         write_bytes,
         batch_bytes,
+        friction: 0.0,
     }
 }

@@ -308,7 +308,7 @@ impl World<'_> {
         // Where cores are shared the kernel's work for the disk is in the way, too.
         let is_shared = matches!(self.scene.sharing, Sharing::Machine { .. });
         let disk_us = if is_shared && news.durable > known.durable { costs.disk_us } else { 0.0 };
-        let cost_ns = ((cost_us + disk_us) * 1e3) as u64;
+        let cost_ns = ((cost_us + disk_us) * (1.0 + costs.friction) * 1e3) as u64;
         own.is_queued = false;
         own.turn = Some(news);
         own.worked_ns += (cost_us * 1e3) as u64;

@@ -132,17 +132,26 @@ pub(super) fn run(file: &Path, disk: Option<&Path>) -> anyhow::Result<bool> {
             part * 100.0
         ));
     }
-    let fitted = measure::costs(&Bench::start(FITTED_NODES, directory(disk)?)?, &host)?;
-    let scene = |nodes, writes_per_second: u32, disk| Scene {
-        nodes,
-        writes_per_second: f64::from(writes_per_second),
+    let mut fitted = measure::costs(&Bench::start(FITTED_NODES, directory(disk)?)?, &host)?;
+    let plain = Disk::new(&host.durable_writes);
+    let ideal = Scene {
+        nodes: FITTED_NODES.into(),
+        writes_per_second: 0.0,
         beats_per_second: 0.0,
         costs: fitted.costs,
-        disk,
+        disk: plain.clone(),
         sharing: Sharing::Machine { cores: host.cores as usize, pauses: fitted.pauses },
         hop: one_way(&host, 0.0),
     };
-    let plain = Disk::new(&host.durable_writes);
+    // The model must not bear more than the fitted runs did.
+    fitted.costs.friction = (knee(&ideal) / fitted.writes_per_second_max.max(1.0) - 1.0).max(0.0);
+    let scene = |nodes, rate: u32, disk| Scene {
+        nodes,
+        writes_per_second: rate.into(),
+        costs: fitted.costs,
+        disk,
+        ..ideal.clone()
+    };
     let knee = knee(&scene(5, 0, plain.clone()));
     let [calm, busy] = [CALM, BUSY].map(|part| whole(knee * part));
     progress(&format!("Five nodes and their clients on this machine should bear {knee:.0} writes/s."));
