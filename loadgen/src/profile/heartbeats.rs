@@ -9,10 +9,14 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::living::{Living, Plan};
+use crate::clock;
 use crate::fleet::{self, Fleet, Sum};
 use crate::ledger::Ledger;
 use crate::report::{Cells, Findings, Latency};
 use crate::timeline::{Operation, Timeline};
+
+/// The longest time over which sessions open, in ms. A longer wait for a session would count as a stall.
+const SPREAD_MS_MAX: u32 = 10_000;
 
 /// The options of the profile.
 #[derive(Clone, Debug, clap::Args)]
@@ -122,12 +126,15 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let fleet =
         Fleet::new(&fleet::Options { seconds, ..options.fleet.clone() })?.counting(Operation::Heartbeat);
     let cells = fleet.homes.cells();
+    // Sessions open over the time between two beats, so that their beats come evenly.
+    let spread_ns = u64::from(SPREAD_MS_MAX.min(options.fleet.ttl_ms / 3)) * 1_000_000;
     let plan = Arc::new(Plan {
         run: fleet.seed,
         ledger: Arc::new(Ledger::new(0)),
         homes: fleet.homes.clone(),
         ttl_ms: options.fleet.ttl_ms,
         has_locks: false,
+        arrivals: (clock::now(), spread_ns / u64::from(options.fleet.clients)),
         storm: None,
     });
     let sum = fleet.run(move |clients, tally, pulse| Living::new(&plan, clients, tally, pulse))?;

@@ -37,6 +37,8 @@ pub(super) struct Plan {
     /// Has one name for each client.
     pub(super) ledger: Arc<Ledger>,
     pub(super) has_locks: bool,
+    /// When the first client comes, and the time from one client to the next, in ns.
+    pub(super) arrivals: (Time, u64),
     pub(super) storm: Option<Storm>,
 }
 
@@ -94,8 +96,8 @@ impl Living {
             away_ns: u64::from(chance.below(window_ms.max(1))) * 1_000_000,
             chance,
             cell: plan.homes.cell_of(clients.start),
+            due: plan.arrivals.0.plus_ns(plan.arrivals.1 * u64::from(clients.start)),
             outside: clients.rev().collect(),
-            due: Time(0),
             coming: BTreeMap::new(),
             here: BTreeMap::new(),
             returned: None,
@@ -205,7 +207,7 @@ impl Crowd for Living {
     }
 
     fn deadline(&self) -> Option<Time> {
-        (!self.outside.is_empty() && self.coming.len() < COMING_MAX).then_some(self.due)
+        (!self.is_closing && !self.outside.is_empty() && self.coming.len() < COMING_MAX).then_some(self.due)
     }
 
     fn outage(&self) -> Option<Outage> {

@@ -128,7 +128,8 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let work = format!("{} writes/s, timed from when they are due", options.rate);
     let peak = peak::Options { fleet: fleet(PEAK.0, PEAK.1), rate: options.rate, reads: 0, knee: Some(0) };
     let run = report.begin(&work, || peak::run(&peak))?;
-    report.end(work, format!("{:.0} writes/s", run.writes_per_second), Some(run.acquire.clone()), &run);
+    let void = if run.is_void() { " (sent late: does not count)" } else { "" };
+    report.end(work, format!("{:.0} writes/s{void}", run.writes_per_second), Some(run.acquire.clone()), &run);
 
     let work = format!("one lock that {WAITERS} clients want");
     let contend = contend::Options { fleet: fleet(WAITERS, 10), hold_ms: 0 };

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::living::{Living, Plan, Storm};
+use crate::clock;
 use crate::fleet::{self, Fleet, Sum};
 use crate::ledger::Ledger;
 use crate::report::{Check, Findings, Latency};
@@ -131,6 +132,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         homes: fleet.homes.clone(),
         ttl_ms: options.fleet.ttl_ms,
         has_locks: true,
+        arrivals: (clock::now(), 0),
         storm: Some(Storm { after_ms: CALM_MS, window_ms: options.window_ms, is_restart: options.restart }),
     });
     let sum = fleet.run(move |clients, tally, pulse| Living::new(&plan, clients, tally, pulse))?;
