@@ -181,9 +181,12 @@ impl fmt::Display for Explained<'_> {
                 let writes = Count(wish.writes_per_second);
                 write!(
                     f,
-                    "the processor binds: {writes} writes/s are too many for nodes with {present} cores, which can plan with "
+                    "the processor binds: {writes} writes/s are too many for nodes with {present} cores, "
                 )?;
-                write!(f, "{}/s; ", roughly(*possible_per_second))?;
+                match *possible_per_second < 1.0 {
+                    true => write!(f, "which {} heartbeats/s fill already; ", Count(wish.beats_per_second))?,
+                    false => write!(f, "which can plan with {}/s; ", roughly(*possible_per_second))?,
+                }
                 match needed {
                     Some(cores) => write!(
                         f,
@@ -236,6 +239,8 @@ mod tests {
         for part in ["1,234,567 writes/s", "8 cores", "340,000/s", "17 cores"] {
             assert!(cores.contains(part), "{part} in {cores}");
         }
+        let full = explain(Refusal::Cores { needed: Some(5), present: 2, possible_per_second: 0.0 });
+        assert!(full.contains("heartbeats/s fill already"), "{full}");
         let disk = Refusal::Latency { p99_us: 9_000.0, slowest: Limit::Disk, without_us: 900.0 };
         let disk = explain(disk);
         assert!(
