@@ -205,9 +205,9 @@ impl Findings for Report {
         self.sessions_lost
     }
 
-    /// Whether pairs were completed, and no session was lost.
+    /// Whether pairs were completed, no session was lost, and the disks had room.
     fn is_success(&self) -> bool {
-        self.pairs > 0 && self.sessions_lost == 0
+        self.pairs > 0 && self.sessions_lost == 0 && !self.errors.contains_key("NO_SPACE")
     }
 
     fn has_violation(&self) -> bool {
