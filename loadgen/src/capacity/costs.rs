@@ -4,6 +4,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Nodes of the cluster on which costs are measured.
+pub(super) const FITTED_NODES: u16 = 5;
+
 /// See the module.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -24,6 +27,8 @@ pub(super) struct Costs {
     pub(super) write_bytes: f64,
     /// Likewise for each durable write of its log.
     pub(super) batch_bytes: f64,
+    /// By what part a turn lasts longer than its processor time: a thread never gets all of a core.
+    pub(super) friction: f64,
 }
 
 /// Processor time of a shard's thread, in us.
@@ -37,6 +42,11 @@ pub(super) struct Role {
 }
 
 impl Costs {
+    /// A turn of the leader of so many nodes, in us. The turn feeds each node: a follower by a message, itself by its disk.
+    pub(super) fn leader_turn_us(&self, nodes: usize) -> f64 {
+        self.leader.turn_us * nodes as f64 / f64::from(FITTED_NODES)
+    }
+
     /// The same on processors that need so many times as long.
     pub(super) fn on_slower(self, times: f64) -> Costs {
         let role = |role: Role| Role { turn_us: role.turn_us * times, write_us: role.write_us * times };
@@ -64,6 +74,7 @@ impl Costs {
             ("disk_us", self.disk_us),
             ("write_bytes", self.write_bytes),
             ("batch_bytes", self.batch_bytes),
+            ("friction", self.friction),
         ];
         let is_cost = |value: f64| value.is_finite() && value >= 0.0;
         if let Some((name, value)) = named.iter().find(|(_, value)| !is_cost(*value)) {
