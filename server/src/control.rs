@@ -6,6 +6,7 @@
 
 mod exposition;
 
+use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -20,7 +21,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use lockstep_wire::NodeId;
 use serde_json::json;
-use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
 
 use crate::node::NodeError;
 use crate::shard::handoff::{Mailboxes, Standing};
@@ -28,7 +29,7 @@ use crate::shard::handoff::{Mailboxes, Standing};
 /// How long a shard may take to say how it stands: many times its longest turn.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Connections that are served at once; further ones wait.
+/// Connections that are served at once; a further one takes the place of the oldest, so that idle ones fail no probe.
 const CONNECTIONS_MAX: usize = 256;
 /// How long a connection may take, from its first byte to its last.
 const REQUEST_MAX: Duration = Duration::from_secs(5);
@@ -106,12 +107,11 @@ pub fn serve(listener: TcpListener, watcher: Watcher) -> Result<(), NodeError> {
 /// One request for each connection, and a few seconds for it: whoever says nothing is in nobody's way for long.
 async fn accept(listener: TcpListener, routes: Router) -> std::io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let mut open: VecDeque<JoinHandle<()>> = VecDeque::new();
     let mut http = http1::Builder::new();
     // `printf … | nc` says that it has nothing more to say before it reads the answer.
     http.half_close(true).keep_alive(false);
     loop {
-        let place = Arc::clone(&places).acquire_owned().await;
         let Ok((stream, _)) = listener.accept().await else {
             // Out of files, most likely; there may be some soon.
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -119,11 +119,17 @@ async fn accept(listener: TcpListener, routes: Router) -> std::io::Result<()> {
         };
         let service = TowerToHyperService::new(routes.clone());
         let served = http.serve_connection(TokioIo::new(stream), service);
-        tokio::spawn(async move {
+        open.retain(|task| !task.is_finished());
+        if open.len() == CONNECTIONS_MAX
+            && let Some(oldest) = open.pop_front()
+        {
+            oldest.abort();
+            let _ = oldest.await;
+        }
+        open.push_back(tokio::spawn(async move {
             // Who asks badly or too slowly is told by the end of the connection.
             let _ = tokio::time::timeout(REQUEST_MAX, served).await;
-            drop(place);
-        });
+        }));
     }
 }
 

@@ -117,7 +117,11 @@ fn orchestration_and_prometheus_ask_a_node_over_http() {
         TcpStream::connect(http).is_ok().then(|| asked_over_http(http, "/readyz"))
     });
     assert!(code == 503 && said.contains("cell 3 has no leader"), "{said}");
+    let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(http).expect("somebody listens")).collect();
+    let asked = std::time::Instant::now();
     assert_eq!(asked_over_http(http, "/livez").0, 200, "it waits, and it turns");
+    assert!(asked.elapsed().as_secs() < 3, "the probe has waited behind idle connections");
+    drop(idle);
     cluster.start_node(1);
     cluster.start_node(2);
     until("it is ready", PATIENCE, || (asked_over_http(http, "/readyz?verbose").0 == 200).then_some(()));
