@@ -103,14 +103,16 @@ pub fn run(options: &Options, disk: Option<&Path>, as_json: bool) -> anyhow::Res
     };
     let slower = host.exchange_cpu_us / fitted.exchange_cpu_us;
     let planned = plan::plan(wish, &host, &fitted.costs.on_slower(slower));
+    let cautions = report::cautions(&wish, &host, &verification);
     let text = match (&planned, as_json) {
-        (Ok(plan), true) => json!({ "plan": plan }).to_string() + "\n",
+        (Ok(plan), true) => json!({ "plan": plan, "cautions": cautions }).to_string() + "\n",
         (Err(refusal), true) => {
-            json!({ "refusal": refusal, "reason": Explained(&wish, refusal).to_string() }).to_string() + "\n"
+            json!({ "refusal": refusal, "reason": Explained(&wish, refusal).to_string(), "cautions": cautions }).to_string() + "\n"
         }
         (Ok(plan), false) => Grounds { plan, host: &host, verification: &verification, slower }.to_string(),
         (Err(refusal), false) => {
             progress(&format!("lockstep-loadgen: {}", Explained(&wish, refusal)));
+            cautions.iter().for_each(|caution| progress(caution));
             String::new()
         }
     };

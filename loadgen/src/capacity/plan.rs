@@ -105,14 +105,16 @@ pub(super) fn plan(wish: Wish, host: &Figures, costs: &Costs) -> Result<Plan, Re
     let site = Site { wish, host, costs };
     let may_have = |shards: &u32| *shards + CORES_APART <= host.cores.max(1 + CORES_APART);
     let choices = || (0..).map(|power| 1 << power).take_while(|shards: &u32| *shards <= SHARDS_MAX);
-    let bears = |shards: &u32| site.at(*shards, 1.0 / LOAD_MAX).keeps_up;
+    let bears = |shards: &u32| keeps_up(&site.scene(*shards, 1.0 / LOAD_MAX));
     let bearing: Vec<u32> = choices().filter(may_have).filter(bears).collect();
     if bearing.is_empty() {
         let most = choices().filter(may_have).last().unwrap_or(1);
         return Err(Refusal::Cores {
             needed: choices().filter(|shards| *shards > most).find(bears).map(|shards| shards + CORES_APART),
             present: host.cores,
-            possible_per_second: site.knee(most) * LOAD_MAX,
+            // The knee is known to a few percent, and the wish has just failed.
+            possible_per_second: (knee(&site.scene(most, 1.0 / LOAD_MAX)) * f64::from(most) * LOAD_MAX)
+                .min(wish.writes_per_second * 0.99),
         });
     }
     let outcomes: Vec<(u32, Outcome)> =
@@ -211,10 +213,13 @@ pub(super) fn one_way(host: &Figures, round_trip_us: f64) -> Draw {
     Draw::half_of(&host.exchanges).and((round_trip_us * 500.0) as u64)
 }
 
+fn keeps_up(scene: &Scene) -> bool {
+    !scene.is_full_of_beats() && simulate(scene, ACQUIRES, SEED).keeps_up
+}
+
 /// Writes a second that the scene just keeps up with, whatever it says of their number. Its heartbeats stay.
 pub(super) fn knee(scene: &Scene) -> f64 {
-    let keeps_up =
-        |writes_per_second| simulate(&Scene { writes_per_second, ..scene.clone() }, ACQUIRES, SEED).keeps_up;
+    let keeps_up = |writes_per_second| keeps_up(&Scene { writes_per_second, ..scene.clone() });
     let mut low = 0.0;
     let mut high = 1_000.0;
     while keeps_up(high) && high < 1e8 {
@@ -286,6 +291,14 @@ mod tests {
         let wish = Wish { writes_per_second: 200_000.0, ..WISH };
         let plan = plan(wish, &example(16, 20), &costs()).expect("it is possible");
         assert_eq!((plan.shards, plan.cores), (4, 5), "200,000 are 70 % of what three could do: {plan:?}");
+    }
+
+    #[test]
+    fn heartbeats_alone_can_need_more_shards() {
+        let costs = Costs { beat_us: 10.0, round_turns_per_second: 10_000.0, ..costs() };
+        let wish = Wish { writes_per_second: 1.0, beats_per_second: 100_000.0, ..WISH };
+        let refusal = plan(wish, &example(2, 20), &costs).expect_err("they fill one thread");
+        assert_eq!(refusal, Refusal::Cores { needed: Some(3), present: 2, possible_per_second: 0.0 });
     }
 
     #[test]

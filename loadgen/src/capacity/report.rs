@@ -10,6 +10,9 @@ use super::measure::Fitted;
 use super::plan::{Limit, Plan, Refusal, Wish};
 use super::verify::{BUSY_MAX, Verification};
 
+/// A tenth of the default time after which members elect another leader.
+const ROUND_TRIP_US_MAX: f64 = 50_000.0;
+
 /// A plan and what it rests on.
 pub(super) struct Grounds<'p> {
     pub(super) plan: &'p Plan,
@@ -150,27 +153,34 @@ impl Grounds<'_> {
             f,
             "  assumed       namespaces that spread the load over all cells: one namespace is in one cell, on one shard"
         )?;
-        for (what, part, again) in [
-            ("the host", self.host.busy_elsewhere, "lockstep check-host"),
-            ("what writes cost", fitted.busy_elsewhere, "--verify"),
-        ] {
-            if let Some(part) = part.filter(|part| *part > BUSY_MAX) {
-                let part = part * 100.0;
-                writeln!(
-                    f,
-                    "CAUTION: others used {part:.0} % of the processors while {what} was measured; repeat {again} on a quiet machine"
-                )?;
-            }
-        }
-        let (good, all) = self.verification.score();
-        if good < all {
-            writeln!(
-                f,
-                "CAUTION: of {all} predictions that were made with these costs only {good} have held; see docs/CAPACITY.md"
-            )?;
-        }
-        Ok(())
+        cautions(wish, self.host, self.verification).iter().try_for_each(|caution| writeln!(f, "{caution}"))
     }
+}
+
+/// Why an answer, be it a plan or a refusal, may be wrong.
+pub(super) fn cautions(wish: &Wish, host: &Figures, verification: &Verification) -> Vec<String> {
+    let mut all = Vec::new();
+    for (what, part, again) in [
+        ("the host", host.busy_elsewhere, "lockstep check-host"),
+        ("what writes cost", verification.fitted.busy_elsewhere, "--verify"),
+    ] {
+        if let Some(part) = part.filter(|part| *part > BUSY_MAX) {
+            let part = part * 100.0;
+            all.push(format!(
+                "CAUTION: others used {part:.0} % of the processors while {what} was measured; repeat {again} on a quiet machine"
+            ));
+        }
+    }
+    let (good, checked) = verification.score();
+    if good < checked {
+        all.push(format!(
+            "CAUTION: of {checked} predictions that were made with these costs only {good} have held; see docs/CAPACITY.md"
+        ));
+    }
+    if wish.round_trip_us > ROUND_TRIP_US_MAX {
+        all.push("CAUTION: the model and the default timing are for shorter round trips; make election_ms_min ten of them at least".to_owned());
+    }
+    all
 }
 
 impl fmt::Display for Explained<'_> {

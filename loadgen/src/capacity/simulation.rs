@@ -20,6 +20,8 @@ pub(super) const NODES_MAX: usize = 7;
 const LEADER: usize = 0;
 /// Between two turns for heartbeats at least, in ns.
 const ROUND_NS_MIN: u64 = 100_000;
+/// Of a long time without writes only so many rounds of heartbeats are simulated, the last ones.
+const IDLE_ROUNDS_MAX: u64 = 32;
 /// By what part of the time in between locks may take longer than earlier ones before the answers do not keep up.
 const LAG_MAX: f64 = 0.02;
 
@@ -42,6 +44,11 @@ pub(super) struct Scene {
 }
 
 impl Scene {
+    /// Whether the heartbeats alone fill the leader's thread. A simulation of that would hardly end.
+    pub(super) fn is_full_of_beats(&self) -> bool {
+        self.beats_per_second * self.costs.beat_us * (1.0 + self.costs.friction) >= 1e6
+    }
+
     /// Between two turns for heartbeats, in ns.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a time is positive")]
     fn round_ns(&self) -> u64 {
@@ -151,6 +158,7 @@ struct World<'s> {
     wanted: VecDeque<u64>,
     wanted_left: usize,
     last_wanted: u64,
+    next_wanted: u64,
     disk_writes: u64,
     latencies: Vec<u64>,
 }
@@ -180,6 +188,7 @@ fn run(scene: &Scene, acquires: usize, seed: u64) -> World<'_> {
         wanted: VecDeque::new(),
         wanted_left: acquires,
         last_wanted: 0,
+        next_wanted: 0,
         disk_writes: 0,
         latencies: Vec::with_capacity(acquires),
     };
@@ -237,7 +246,14 @@ impl World<'_> {
                 thread
             }
             Event::Round => {
-                self.at(self.now + self.scene.round_ns(), Event::Round);
+                let round_ns = self.scene.round_ns();
+                let is_idle = self.latencies.len() == self.threads[self.clients()].called as usize;
+                let idle_rounds =
+                    if is_idle { self.next_wanted.saturating_sub(self.now) / round_ns } else { 0 };
+                self.at(
+                    self.now + round_ns * idle_rounds.saturating_sub(IDLE_ROUNDS_MAX).max(1),
+                    Event::Round,
+                );
                 self.threads[LEADER].called += 1;
                 LEADER
             }
@@ -262,7 +278,8 @@ impl World<'_> {
             self.wanted_left -= 1;
             let part = ((self.chance.next() >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
             let gap_ns = -part.ln() * 2e9 / self.scene.writes_per_second;
-            self.at(self.now + gap_ns as u64, Event::Wanted);
+            self.next_wanted = self.now + gap_ns as u64;
+            self.at(self.next_wanted, Event::Wanted);
         }
     }
 
