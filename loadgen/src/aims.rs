@@ -98,11 +98,13 @@ impl Of {
                 (worst > most).then(|| format!("{name} took {}", humantime::format_duration(worst)))
             }
             Of::Rate { operation, least } => {
-                let rate = |operation: Operation| timeline.rate(operation, 0, usize::MAX);
-                let Some(rate) = measured(operation).into_iter().map(rate).reduce(f64::min) else {
+                let rate = |operation: Operation| (timeline.rate(operation, 0, usize::MAX), operation.name());
+                let Some((rate, name)) =
+                    measured(operation).into_iter().map(rate).min_by(|a, b| a.0.total_cmp(&b.0))
+                else {
                     return nothing();
                 };
-                (rate < least).then(|| format!("there were {rate:.0} each second"))
+                (rate < least).then(|| format!("there were {rate:.0} {name}s each second"))
             }
             Of::Lost(most) => (sessions_lost > most).then(|| format!("{sessions_lost} sessions were lost")),
             Of::Errors(most) => {
@@ -140,7 +142,7 @@ mod tests {
             ("max=50ms", "acquire took"),
             ("lost=0", "1 sessions"),
             ("errors=0", "1 calls"),
-            ("rate=6", "5 each second"),
+            ("rate=6", "5 releases each second"),
             ("read.p50=1s", "nothing was measured"),
         ] {
             let missed = missed(aim);

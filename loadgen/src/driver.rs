@@ -38,6 +38,8 @@ pub(crate) struct Driver<C> {
     timer_at: Time,
     /// When closing is given up, once it has begun.
     close_until: Option<Time>,
+    /// The leader has answered since closing began.
+    is_close_answered: bool,
     /// What a new core is made of.
     config: ClientConfig,
     /// How far an outage has come.
@@ -66,6 +68,7 @@ impl<C: Crowd> Driver<C> {
             timer: Timer::new(Duration::ZERO),
             timer_at: now,
             close_until: None,
+            is_close_answered: false,
             config,
             outage: Stage::Ahead,
             unproven: None,
@@ -74,7 +77,8 @@ impl<C: Crowd> Driver<C> {
 
     /// Runs until the load is over and the sessions are closed.
     pub(crate) async fn run(mut self) {
-        std::future::poll_fn(move |cx| self.poll(cx)).await;
+        std::future::poll_fn(|cx| self.poll(cx)).await;
+        self.pulse.on_closed(self.config.cell.0, self.is_close_answered || self.core.is_idle());
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -160,6 +164,8 @@ impl<C: Crowd> Driver<C> {
             {
                 self.pulse.on_served(self.config.cell.0, &endpoint, now);
             }
+            self.is_close_answered |= self.close_until.is_some()
+                && matches!(event, Event::Finished { outcome: Outcome::Closed { .. }, .. });
             self.crowd.on_event(event, &mut self.core, now);
         }
         while let Some(action) = self.core.poll_action() {

@@ -12,10 +12,9 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail, ensure};
-use clap::builder::NonEmptyStringValueParser;
 use glommio::{LocalExecutor, LocalExecutorPoolBuilder, PoolPlacement, PoolThreadHandles};
-use lockstep_client::cluster_at;
 use lockstep_client::core::{ClientConfig, SESSIONS_MAX, Time};
+use lockstep_client::{cluster_at, is_endpoint};
 use lockstep_wire::limit::{TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::{CellId, namespace_at_home};
 use rustix::process::{Resource, getrlimit};
@@ -26,7 +25,7 @@ use crate::driver::{Driver, SLEEP_MS_MAX};
 use crate::host;
 use crate::output::progress;
 use crate::profile::Crowd;
-use crate::tally::{Pulse, Tally};
+use crate::tally::{Pulse, Tally, lateness};
 use crate::timeline::{Operation, interval_ms};
 
 /// A run fails when no further session has opened for so long, in ms. Longer than a single open is tried, so that a
@@ -50,7 +49,7 @@ const _: () = assert!((u16::MAX as usize) < SESSIONS_MAX, "a core takes as many"
 pub struct Options {
     /// The members of the cluster, as host:port; without them a cluster of five processes is started on this machine, and
     /// ended afterwards.
-    #[arg(long, env = "LOCKSTEP_ENDPOINTS", value_delimiter = ',', value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, env = "LOCKSTEP_ENDPOINTS", value_delimiter = ',', value_parser = endpoint)]
     pub endpoints: Vec<String>,
     /// Simulated clients, each with a session of its own.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
@@ -67,6 +66,10 @@ pub struct Options {
     /// The TTL of the sessions, in ms.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(TTL_MS_MIN)..=i64::from(TTL_MS_MAX)))]
     pub ttl_ms: u32,
+}
+
+fn endpoint(text: &str) -> Result<String, &'static str> {
+    is_endpoint(text).then(|| text.to_owned()).ok_or("an endpoint is host:port")
 }
 
 impl Options {
@@ -89,6 +92,35 @@ impl Options {
         Some(format!(
             "the limit of {files} open files binds: {connections} connections instead of {wanted}; raise `ulimit -Hn`"
         ))
+    }
+
+    /// Lets fewer clients share a connection if a cell would have none, and says so if the cells' shares stay uneven.
+    ///
+    /// # Errors
+    /// When the cluster does not answer.
+    pub fn spread_over_cells(&mut self) -> anyhow::Result<Option<String>> {
+        Ok(self.spread_over(self.cells()?.into()))
+    }
+
+    fn spread_over(&mut self, cells: u32) -> Option<String> {
+        self.sessions_per_connection = self.sessions_per_connection.min(self.clients.div_ceil(cells));
+        let share = |cell| {
+            (cell..self.connections()).step_by(cells as usize).map(|at| self.clients_of(at).len()).sum()
+        };
+        let (most, least): (usize, usize) = (share(0), share(cells - 1));
+        (most > 1 && 4 * most > 5 * least).then(|| {
+            format!(
+                "the cells have {least} to {most} clients each; for an even load make --clients a multiple of {}",
+                cells * self.sessions_per_connection
+            )
+        })
+    }
+
+    /// Prepares this machine, and asks the cluster how many cells it has.
+    fn cells(&self) -> anyhow::Result<u16> {
+        host::prepare(u64::from(self.cores), u64::from(self.connections()))?;
+        // The answer comes from a thread of the client's own, so that any executor can wait for it.
+        Ok(LocalExecutor::default().run(cluster_at(&self.endpoints, REACH_MAX))?.cells)
     }
 
     /// Who shares a connection.
@@ -164,12 +196,8 @@ impl Fleet {
             options.sessions_per_connection,
             options.cores
         );
-        host::prepare(u64::from(options.cores), u64::from(connections))?;
         let seed = getrandom::u64().context("asking the system for a random number")?;
-        // The answer comes from a thread of the client's own, so that any executor can wait for it.
-        let asked = cluster_at(&options.endpoints, REACH_MAX);
-        let cells = LocalExecutor::default().run(asked)?.cells;
-        let homes = Homes::new("load", cells, options.sessions_per_connection);
+        let homes = Homes::new("load", options.cells()?, options.sessions_per_connection);
         Ok(Fleet { options: options.clone(), seed, homes, counted: Operation::Release })
     }
 
@@ -235,6 +263,13 @@ impl Fleet {
         let measured_ms = u64::from(measured_s) * 1_000;
         tally.timeline.intervals = usize::try_from(measured_ms / tally.timeline.interval_ms)?;
         tally.timeline.leader_changes = pulse.leader_changes();
+        tally.timeline.flaws.extend(lateness(tally.late_us.value_at_quantile(0.99)));
+        if let silent @ 1.. = pulse.silent_cells() {
+            tally.timeline.flaws.push(format!(
+                "{silent} of {} cells answered no more at the end, and what they left unanswered is in no figure; see `lockstep status`",
+                self.homes.cells()
+            ));
+        }
         let opens_failed = pulse.opens_failed.load(Ordering::Relaxed);
         let last_return_ms = pulse.last_return_ms();
         Ok(Sum { tally, gap_ms_max, measured_s, sessions, opens_failed, last_return_ms })
@@ -420,6 +455,16 @@ mod tests {
         let remark = options.fit_to(1_024).expect("the limit binds");
         assert_eq!((options.clients, options.connections()), (10_000, 667));
         assert!(remark.contains("667 connections instead of 10000"), "{remark}");
+        assert!(options.fit_to(300).is_some() && options.connections() < 300);
+    }
+
+    #[test]
+    fn few_clients_are_spread_over_all_cells_and_an_uneven_load_is_told() {
+        let mut few = options(2_000, 3_125);
+        assert_eq!((few.spread_over(8), few.connections()), (None, 8));
+        assert_eq!(options(1, 8).spread_over(8), None);
+        let remark = options(72, 8).spread_over(8).expect("one cell has two connections");
+        assert!(remark.contains("8 to 16 clients") && remark.contains("multiple of 64"), "{remark}");
     }
 
     #[test]

@@ -42,7 +42,9 @@ pub(crate) fn prepare(executors: u64, connections: u64) -> anyhow::Result<()> {
 
 /// How many connections fit into a limit of open files.
 pub(crate) fn connections_max(executors: u64, files: u64) -> u64 {
-    files.saturating_sub(FILES_OF_NODE.max(FILES_OF_PROCESS + executors * FILES_PER_EXECUTOR))
+    let own = FILES_OF_PROCESS + executors * FILES_PER_EXECUTOR;
+    // Under a limit that is too low for any node, the nodes run elsewhere.
+    files.saturating_sub(if files > FILES_OF_NODE { FILES_OF_NODE.max(own) } else { own })
 }
 
 /// The limit of open files that is needed, if the one that is there is too low.

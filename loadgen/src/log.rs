@@ -1,8 +1,9 @@
 //! Histogram logs: the latencies of a run by interval, in the format of HdrHistogram's interval logs, which many tools read.
 //!
 //! The logs of several load generators that ran at the same time make one timeline. Invariant: what was written is read again as it
-//! was. Deliberately absent: errors and leader changes, which the format has no place for.
+//! was. What went wrong stands in a comment, which other tools pass over. Deliberately absent: leader changes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -16,22 +17,58 @@ use hdrhistogram::serialization::interval_log::{
     IntervalLogIterator, IntervalLogWriterBuilder, LogEntry, Tag,
 };
 use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
+use serde::{Deserialize, Serialize};
 
 use crate::timeline::{OPERATIONS, Timeline, new_interval};
 
-/// Logs that begin further apart than this are not of one run.
-const APART_MAX: Duration = Duration::from_secs(86_400);
+/// How the comment with the [`Outcome`] begins.
+const OUTCOME: &str = "Lockstep outcome ";
+/// No run has more intervals, or longer ones in ms.
+const INTERVALS_MAX: usize = 100_000;
+const INTERVAL_MS_MAX: u64 = 86_400_000;
+
+/// What one log says, or several together.
+#[derive(Clone, Debug, Default)]
+pub struct Log {
+    /// What happened when.
+    pub timeline: Timeline,
+    /// Sessions that ended although their clients were there.
+    pub sessions_lost: u64,
+    /// Whether something was seen that must never be.
+    pub has_violation: bool,
+}
+
+/// What histograms do not say.
+#[derive(Deserialize, Serialize)]
+struct Outcome {
+    interval_ms: u64,
+    intervals: usize,
+    errors: BTreeMap<String, Vec<u64>>,
+    flaws: Vec<String>,
+    sessions_lost: u64,
+    has_violation: bool,
+}
 
 /// Writes the latencies of a run, in us; the tag of each histogram is the operation.
 ///
 /// # Errors
 /// When the file cannot be written.
-pub fn write(path: &Path, timeline: &Timeline) -> anyhow::Result<()> {
+pub fn write(path: &Path, log: &Log) -> anyhow::Result<()> {
+    let timeline = &log.timeline;
+    let outcome = serde_json::to_string(&Outcome {
+        interval_ms: timeline.interval_ms,
+        intervals: timeline.intervals,
+        errors: timeline.errors.clone(),
+        flaws: timeline.flaws.clone(),
+        sessions_lost: log.sessions_lost,
+        has_violation: log.has_violation,
+    })?;
     let what = || format!("the histogram log {} cannot be written", path.display());
     let mut file = BufWriter::new(fs::File::create(path).with_context(what)?);
     let mut serializer = V2DeflateSerializer::new();
     let mut header = IntervalLogWriterBuilder::new();
     header.add_comment("Lockstep latencies in microseconds").with_base_time(timeline.began);
+    header.add_comment(&format!("{OUTCOME}{outcome}"));
     let mut log = header.begin_log_with(&mut file, &mut serializer).with_context(what)?;
     let length = Duration::from_millis(timeline.interval_ms);
     for interval in 0..timeline.intervals {
@@ -50,34 +87,54 @@ pub fn write(path: &Path, timeline: &Timeline) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// When one of the files cannot be read, is no such log, or is of another run.
-pub fn read(paths: &[PathBuf]) -> anyhow::Result<Timeline> {
+pub fn read(paths: &[PathBuf]) -> anyhow::Result<Log> {
+    let mut seen = BTreeSet::new();
     let logs = paths.iter().map(|path| {
         let text = fs::read(path).with_context(|| format!("the log {} cannot be read", path.display()))?;
+        ensure!(
+            seen.insert(text.clone()),
+            "{} repeats another of the logs: name each log once",
+            path.display()
+        );
         parse(&text).with_context(|| format!("{} is no histogram log of this program", path.display()))
     });
-    let logs: Vec<Timeline> = logs.collect::<Result<_, _>>()?;
-    let began = logs.iter().map(|log| log.began).min().context("there is no log to read")?;
-    let mut sum = Timeline { began, interval_ms: logs[0].interval_ms, ..Timeline::default() };
-    for (log, path) in logs.iter().zip(paths) {
-        let behind = log.began.duration_since(began)?;
+    let logs: Vec<Log> = logs.collect::<Result<_, _>>()?;
+    let all = || logs.iter().map(|log| &log.timeline).zip(paths);
+    let (first, first_path) = all().min_by_key(|(log, _)| log.began).context("there is no log to read")?;
+    let mut sum = Timeline { began: first.began, interval_ms: first.interval_ms, ..Timeline::default() };
+    let interval_ms = u128::from(sum.interval_ms);
+    for (log, path) in all() {
+        let behind = log.began.duration_since(first.began)?;
         ensure!(
-            behind < APART_MAX && log.interval_ms == sum.interval_ms,
-            "{} is of another run than {}: it began {} later, and has intervals of {} ms",
+            behind.as_millis() <= interval_ms * first.intervals as u128 && log.interval_ms == sum.interval_ms,
+            "{} is of another run than {}: it began {} later, and has intervals of {} ms; runs must overlap, by clocks that agree",
             path.display(),
-            paths[0].display(),
+            first_path.display(),
             humantime::format_duration(Duration::from_secs(behind.as_secs())),
             log.interval_ms
         );
-        let interval_ms = u128::from(sum.interval_ms);
         let shift = usize::try_from((behind.as_millis() + interval_ms / 2) / interval_ms)?;
         sum.add(log, shift);
         sum.intervals = sum.intervals.max(log.intervals + shift);
+        sum.flaws.extend(log.flaws.iter().map(|flaw| format!("{}: {flaw}", path.display())));
     }
-    Ok(sum)
+    Ok(Log {
+        timeline: sum,
+        sessions_lost: logs.iter().map(|log| log.sessions_lost).fold(0, u64::saturating_add),
+        has_violation: logs.iter().any(|log| log.has_violation),
+    })
 }
 
-fn parse(text: &[u8]) -> anyhow::Result<Timeline> {
-    let mut timeline = Timeline::default();
+fn parse(text: &[u8]) -> anyhow::Result<Log> {
+    let outcome =
+        str::from_utf8(text)?.lines().find_map(|line| line.strip_prefix('#')?.strip_prefix(OUTCOME));
+    let Outcome { interval_ms, intervals, errors, flaws, sessions_lost, has_violation } =
+        serde_json::from_str(outcome.context("it does not say how the run went")?)?;
+    ensure!(
+        intervals <= INTERVALS_MAX && (1..=INTERVAL_MS_MAX).contains(&interval_ms),
+        "no run has such intervals"
+    );
+    let mut timeline = Timeline { interval_ms, intervals, errors, flaws, ..Timeline::default() };
     let mut deserializer = Deserializer::new();
     for entry in IntervalLogIterator::new(text) {
         let interval = match entry {
@@ -92,10 +149,9 @@ fn parse(text: &[u8]) -> anyhow::Result<Timeline> {
         let tag = interval.tag().context("a histogram has no tag")?;
         let operation = OPERATIONS.into_iter().find(|operation| operation.name() == tag.as_str());
         let operation = operation.with_context(|| format!("nothing is called {}", tag.as_str()))?;
-        timeline.interval_ms = u64::try_from(interval.duration().as_millis())?.max(1);
         let at = u64::try_from(interval.start_timestamp().as_millis())? + timeline.interval_ms / 2;
         let at = usize::try_from(at / timeline.interval_ms)?;
-        ensure!(at < 1_000_000, "a histogram is of a day that the run did not have");
+        ensure!(at < timeline.intervals, "a histogram is of a time that the run did not have");
         let bytes = STANDARD.decode(interval.encoded_histogram()).context("a histogram is no base64")?;
         let read: Histogram<u32> =
             deserializer.deserialize(&mut &bytes[..]).context("a histogram is damaged")?;
@@ -104,10 +160,9 @@ fn parse(text: &[u8]) -> anyhow::Result<Timeline> {
             intervals.resize_with(at + 1, new_interval);
         }
         intervals[at].add(&read).context("a histogram has values that are no latencies")?;
-        timeline.intervals = timeline.intervals.max(at + 1);
     }
     ensure!(timeline.began != SystemTime::UNIX_EPOCH, "it does not say when it began");
-    Ok(timeline)
+    Ok(Log { timeline, sessions_lost, has_violation })
 }
 
 #[cfg(test)]
@@ -123,15 +178,40 @@ mod tests {
         let mut timeline = Timeline { began, intervals: 2, ..Timeline::default() };
         timeline.record(Operation::Acquire, 0, 1_000, 5);
         timeline.record(Operation::Heartbeat, 1, 9_000, 70_000);
-        write(&one, &timeline).expect("it is written");
-        write(&two, &Timeline { began: began + Duration::from_millis(1_900), ..timeline })
-            .expect("it is written");
-        let sum = read(&[two.clone(), one.clone()]).expect("both are read");
+        write(&one, &Log { timeline: timeline.clone(), ..Log::default() }).expect("it is written");
+        write(
+            &two,
+            &Log {
+                timeline: Timeline { began: began + Duration::from_millis(1_900), ..timeline },
+                ..Log::default()
+            },
+        )
+        .expect("it is written");
+        let sum = read(&[two.clone(), one.clone()]).expect("both are read").timeline;
         assert_eq!((sum.began, sum.intervals), (began, 4));
         let counts = |of| sum.latencies[&of].iter().map(Histogram::len).collect::<Vec<_>>();
         assert_eq!(counts(Operation::Acquire), [5, 0, 5]);
         assert_eq!(counts(Operation::Heartbeat), [0, 70_000, 0, 70_000]);
         assert!(sum.total(Operation::Heartbeat).max().abs_diff(9_000) < 100);
+    }
+
+    #[test]
+    fn a_log_keeps_what_went_wrong_and_merges_neither_with_itself_nor_with_a_later_run() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (one, later) = (directory.path().join("one"), directory.path().join("later"));
+        let flaws = vec!["late".to_owned()];
+        let mut timeline = Timeline { began: SystemTime::now(), intervals: 8, flaws, ..Timeline::default() };
+        timeline.record(Operation::Acquire, 0, 1_000, 5);
+        timeline.record_error("TIMED_OUT", 1);
+        let mut log = Log { timeline, sessions_lost: 3, has_violation: true };
+        write(&one, &log).expect("it is written");
+        let Log { timeline, sessions_lost, has_violation } =
+            read(std::slice::from_ref(&one)).expect("it is read");
+        assert_eq!((timeline.intervals, timeline.flaws.len(), sessions_lost, has_violation), (8, 1, 3, true));
+        assert_eq!(timeline.errors, log.timeline.errors);
+        log.timeline.began += Duration::from_secs(60);
+        write(&later, &log).expect("it is written");
+        assert!(read(&[one.clone(), later]).is_err() && read(&[one.clone(), one]).is_err());
     }
 
     #[test]

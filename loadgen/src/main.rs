@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use anyhow::{Context, ensure};
 use clap::{Args, Parser, Subcommand};
 use lockstep_loadgen::aims::Aims;
+use lockstep_loadgen::log::Log;
 use lockstep_loadgen::output::{self, progress};
 use lockstep_loadgen::page::Page;
 use lockstep_loadgen::profile::{
@@ -14,6 +15,7 @@ use lockstep_loadgen::profile::{
 };
 use lockstep_loadgen::report::{Findings, Merged};
 use lockstep_loadgen::{capacity, fleet, log, own};
+use lockstep_local::cluster::Cluster;
 use lockstep_local::process::Process;
 
 /// The exit code when something was seen that must never be.
@@ -46,12 +48,13 @@ struct Wishes {
     /// Write the latencies to this file as an HdrHistogram interval log; `merge` puts those of several machines together.
     #[arg(long, global = true, value_name = "FILE")]
     log: Option<PathBuf>,
-    /// What has to be reached, such as `p99=5ms,lost=0`; it alone decides the exit code.
+    /// What has to be reached, such as `p99=5ms,lost=0`, in place of the aims of the profile. A run that does not count fails
+    /// all the same. `rate` counts each operation by itself: pairs, not writes.
     #[arg(long, global = true, value_name = "AIMS")]
     slo: Option<Aims>,
-    /// What the summary says about the limit of open files, if that limit binds.
+    /// What the summary says about the connections: a limit that binds, or an uneven load.
     #[arg(skip)]
-    file_limit: Option<String>,
+    remarks: Vec<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -179,7 +182,7 @@ fn run(mut profile: Profile, mut wishes: Wishes, own: &own::Options) -> anyhow::
         return wishes.plan(options, own);
     }
     wishes.prepare()?;
-    wishes.file_limit = profile.fleet().and_then(fleet::Options::fit_to_open_files);
+    wishes.remarks.extend(profile.fleet().and_then(fleet::Options::fit_to_open_files));
     // Kept to the end of the run, with which it ends.
     let mut cluster = None;
     match profile.fleet() {
@@ -196,28 +199,38 @@ fn run(mut profile: Profile, mut wishes: Wishes, own: &own::Options) -> anyhow::
         options.pids.extend(cluster.processes.iter().flatten().map(Process::id));
         options.data.extend(cluster.places.iter().map(|place| place.data.clone()));
     }
-    let code = load(profile, &wishes, own);
-    match cluster.as_mut().map(own::ensure_running) {
-        // A broken promise is the graver news.
-        Some(Err(ended)) if code.as_ref().ok() != Some(&ExitCode::from(VIOLATION)) => Err(ended),
-        _ => code,
+    // One lock has one cell, and the scorecard lays out its runs itself.
+    if !matches!(profile, Profile::Contend(_) | Profile::Scorecard(_))
+        && let Some(fleet) = profile.fleet()
+    {
+        wishes.remarks.extend(fleet.spread_over_cells()?);
     }
+    // A node that has ended explains a run that was not possible.
+    load(profile, &wishes, own, cluster.as_mut())
+        .or_else(|error| cluster.as_mut().map_or(Ok(()), own::ensure_running).and(Err(error)))
 }
 
-fn load(profile: Profile, wishes: &Wishes, own: &own::Options) -> anyhow::Result<ExitCode> {
+fn load(
+    profile: Profile,
+    wishes: &Wishes,
+    own: &own::Options,
+    cluster: Option<&mut Cluster>,
+) -> anyhow::Result<ExitCode> {
     let name = profile.name();
     match profile {
         Profile::Capacity(_) => unreachable!("a plan loads nobody"),
-        Profile::Pairs(options) => wishes.fulfil(name, &pairs::run(&options)?),
-        Profile::Peak(options) | Profile::Day(options) => wishes.fulfil(name, &peak::run(&options)?),
-        Profile::Overload(options) => wishes.fulfil(name, &overload::run(&options)?),
-        Profile::Contend(options) => wishes.fulfil(name, &contend::run(&options)?),
-        Profile::Heartbeats(options) => wishes.fulfil(name, &heartbeats::run(&options)?),
-        Profile::Storm(options) => wishes.fulfil(name, &storm::run(&options)?),
-        Profile::Failover(options) => wishes.fulfil(name, &failover::run(&options, &mut own::start(own)?)?),
-        Profile::Soak(options) => wishes.fulfil(name, &soak::run(&options)?),
-        Profile::Scorecard(options) => wishes.fulfil(name, &scorecard::run(&options)?),
-        Profile::Merge { logs } => wishes.fulfil(name, &Merged::new(log::read(&logs)?)),
+        Profile::Pairs(options) => wishes.fulfil(name, cluster, &pairs::run(&options)?),
+        Profile::Peak(options) | Profile::Day(options) => wishes.fulfil(name, cluster, &peak::run(&options)?),
+        Profile::Overload(options) => wishes.fulfil(name, cluster, &overload::run(&options)?),
+        Profile::Contend(options) => wishes.fulfil(name, cluster, &contend::run(&options)?),
+        Profile::Heartbeats(options) => wishes.fulfil(name, cluster, &heartbeats::run(&options)?),
+        Profile::Storm(options) => wishes.fulfil(name, cluster, &storm::run(&options)?),
+        Profile::Failover(options) => {
+            wishes.fulfil(name, cluster, &failover::run(&options, &mut own::start(own)?)?)
+        }
+        Profile::Soak(options) => wishes.fulfil(name, cluster, &soak::run(&options)?),
+        Profile::Scorecard(options) => wishes.fulfil(name, cluster, &scorecard::run(&options)?),
+        Profile::Merge { logs } => wishes.fulfil(name, cluster, &Merged::new(log::read(&logs)?)),
     }
 }
 
@@ -242,35 +255,60 @@ impl Wishes {
 
     /// Makes sure, before an hour of load, that its findings can be written. What is there already stays until then.
     fn prepare(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.html.is_none() || self.html != self.log,
+            "--html and --log name the same file: give each its own"
+        );
         for path in self.html.iter().chain(&self.log) {
-            let opened = File::options().create(true).truncate(false).write(true).open(path);
-            opened.with_context(|| format!("{} cannot be written", path.display()))?;
+            // A run that is interrupted leaves no empty file.
+            let tried = match File::create_new(path) {
+                Ok(_) => std::fs::remove_file(path),
+                Err(_) => File::options().create(true).truncate(false).write(true).open(path).map(drop),
+            };
+            tried.with_context(|| format!("{} cannot be written", path.display()))?;
         }
         Ok(())
     }
 
     /// Prints the findings, writes what else is wished, and says by the exit code whether all was well.
-    fn fulfil(&self, profile: &str, findings: &impl Findings) -> anyhow::Result<ExitCode> {
-        let timeline = findings.timeline();
-        let missed = self.slo.as_ref().map(|slo| slo.missed(timeline, findings.sessions_lost()));
+    fn fulfil(
+        &self,
+        profile: &str,
+        cluster: Option<&mut Cluster>,
+        findings: &impl Findings,
+    ) -> anyhow::Result<ExitCode> {
+        let mut timeline = findings.timeline().clone();
+        let ended = cluster.and_then(|cluster| own::ensure_running(cluster).err());
+        timeline.flaws.extend(ended.map(|ended| format!("{ended:#}")));
+        let (sessions_lost, has_violation) = (findings.sessions_lost(), findings.has_violation());
+        let missed = self.slo.as_ref().map(|slo| slo.missed(&timeline, sessions_lost));
         let is_success = missed.as_ref().map_or_else(|| findings.is_success(), Vec::is_empty);
-        let is_success = is_success && !findings.has_violation();
+        let is_success = is_success && !has_violation && timeline.flaws.is_empty();
         let mut summary = findings.to_string();
-        let remarks = || self.file_limit.iter().chain(missed.iter().flatten());
-        remarks().for_each(|remark| summary += &format!("{remark}\n"));
+        let untold = timeline.flaws.iter().filter(|flaw| !summary.contains(*flaw));
+        let mut remarks: Vec<String> =
+            untold.map(|flaw| format!("THIS RUN DOES NOT COUNT: {flaw}")).collect();
+        remarks.extend(self.remarks.iter().chain(missed.iter().flatten()).cloned());
+        remarks.iter().for_each(|remark| summary += &format!("{remark}\n"));
+        // The summary and the files do not depend on each other's success.
+        let printed = if self.json {
+            remarks.iter().for_each(|remark| progress(remark));
+            let mut json = serde_json::to_value(findings).context("JSON")?;
+            json["flaws"] = timeline.flaws.clone().into();
+            output::print(&format!("{json:#}\n"))
+        } else {
+            output::print(&summary)
+        };
+        let drawn = self.html.as_ref().map_or(Ok(()), |path| {
+            let page = Page { profile, summary: &summary, is_success, timeline: &timeline }.draw();
+            std::fs::write(path, page).with_context(|| format!("{} cannot be written", path.display()))
+        });
         if let Some(path) = &self.log {
-            log::write(path, timeline)?;
+            log::write(path, &Log { timeline, sessions_lost, has_violation })?;
         }
-        if let Some(path) = &self.html {
-            let page = Page { profile, summary: &summary, is_success, timeline }.draw();
-            std::fs::write(path, page).with_context(|| format!("{} cannot be written", path.display()))?;
-        }
-        if self.json {
-            remarks().for_each(|remark| progress(remark));
-            summary = serde_json::to_string_pretty(findings).context("JSON")? + "\n";
-        }
-        output::print(&summary).context("standard output cannot be written")?;
-        Ok(match (findings.has_violation(), is_success) {
+        drawn?;
+        printed.context("standard output cannot be written")?;
+        Ok(match (has_violation, is_success) {
             (true, _) => ExitCode::from(VIOLATION),
             (false, true) => ExitCode::SUCCESS,
             (false, false) => ExitCode::FAILURE,

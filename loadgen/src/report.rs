@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::fleet::{Options, Sum};
 use crate::ledger::Ledger;
+use crate::log::Log;
 use crate::timeline::{OPERATIONS, Operation, Timeline};
 
 /// What every run comes to, whichever profile it had.
@@ -222,13 +223,17 @@ pub struct Merged {
     latencies: BTreeMap<&'static str, Latency>,
     /// The same each second.
     each_second: BTreeMap<&'static str, f64>,
+    /// By kind.
+    errors: BTreeMap<String, u64>,
+    sessions_lost: u64,
+    has_violation: bool,
     #[serde(skip)]
     timeline: Timeline,
 }
 
 impl Merged {
-    /// What a timeline comes to.
-    pub fn new(timeline: Timeline) -> Merged {
+    /// What logs come to.
+    pub fn new(Log { timeline, sessions_lost, has_violation }: Log) -> Merged {
         let all = OPERATIONS.map(|operation| (operation, timeline.total(operation)));
         let all = all.iter().filter(|(_, total)| !total.is_empty());
         Merged {
@@ -237,6 +242,13 @@ impl Merged {
                 .map(|(operation, total)| (operation.name(), Latency::new(total)))
                 .collect(),
             each_second: all.map(|(of, _)| (of.name(), timeline.rate(*of, 0, usize::MAX))).collect(),
+            errors: timeline
+                .errors
+                .iter()
+                .map(|(kind, counts)| (kind.clone(), counts.iter().sum()))
+                .collect(),
+            sessions_lost,
+            has_violation,
             timeline,
         }
     }
@@ -247,13 +259,16 @@ impl Findings for Merged {
         &self.timeline
     }
 
-    /// The logs do not tell.
     fn sessions_lost(&self) -> u64 {
-        0
+        self.sessions_lost
+    }
+
+    fn has_violation(&self) -> bool {
+        self.has_violation
     }
 
     fn is_success(&self) -> bool {
-        !self.latencies.is_empty()
+        !self.latencies.is_empty() && self.sessions_lost == 0
     }
 }
 
@@ -261,7 +276,12 @@ impl fmt::Display for Merged {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.latencies.iter().zip(self.each_second.values()).try_for_each(|((name, latency), rate)| {
             writeln!(f, "{name:<9}  {rate:.0} each second  {latency}")
-        })
+        })?;
+        self.errors.iter().try_for_each(|(kind, count)| writeln!(f, "{kind} {count}"))?;
+        if self.has_violation {
+            writeln!(f, "A PROMISE WAS BROKEN: see the summaries of the single runs")?;
+        }
+        writeln!(f, "sessions lost {}", self.sessions_lost)
     }
 }
 
@@ -308,7 +328,10 @@ impl fmt::Display for Report {
 
 impl fmt::Display for Latency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Latency { count: _, p50_us, p99_us, p999_us, max_us } = *self;
+        let Latency { count, p50_us, p99_us, p999_us, max_us } = *self;
+        if count == 0 {
+            return f.write_str("none was completed");
+        }
         write!(f, "p50 {}  p99 {}  p99.9 {}  max {} ms", Ms(p50_us), Ms(p99_us), Ms(p999_us), Ms(max_us))
     }
 }

@@ -17,6 +17,9 @@ use crate::timeline::{LATENCY_US_MAX, LeaderChange, OPERATIONS, Operation, Timel
 /// What is kept of the last trouble in words, in bytes.
 const TROUBLE_BYTES_MAX: usize = 300;
 
+/// Beyond this, for one pair in a hundred, the load generator is too slow for the load that it should make, in us.
+const LATE_US_MAX: u64 = 5_000;
+
 /// The counts of one executor.
 #[derive(Debug)]
 pub(crate) struct Tally {
@@ -152,6 +155,13 @@ impl Tally {
     }
 }
 
+/// Says that the load generator was too late for its run to count; nothing when the run counts.
+pub(crate) fn lateness(p99_us: u64) -> Option<String> {
+    (p99_us > LATE_US_MAX).then(|| {
+        format!("the load generator was late itself (p99 {p99_us} us); give it more --cores, or a machine of its own")
+    })
+}
+
 fn latencies() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("the bounds are good")
 }
@@ -186,6 +196,8 @@ pub(crate) struct Pulse {
 struct Leaders {
     known: BTreeMap<u16, String>,
     changes: Vec<LeaderChange>,
+    /// By cell: whether its leader has answered any client after the load was over.
+    outlived: BTreeMap<u16, bool>,
 }
 
 impl Pulse {
@@ -247,6 +259,17 @@ impl Pulse {
             let (at_ms, endpoint) = (now.ms_since(self.began()), endpoint.to_owned());
             leaders.changes.push(LeaderChange { at_ms, cell, endpoint });
         }
+    }
+
+    /// A connection to this cell is done.
+    pub(crate) fn on_closed(&self, cell: u16, was_answered: bool) {
+        *self.leaders.lock().expect("nobody panics with it").outlived.entry(cell).or_default() |=
+            was_answered;
+    }
+
+    /// How many cells have answered nobody since the load was over.
+    pub(crate) fn silent_cells(&self) -> usize {
+        self.leaders.lock().expect("nobody panics with it").outlived.values().filter(|has| !**has).count()
     }
 
     /// The changes of leaders within the window.

@@ -71,6 +71,8 @@ pub struct Timeline {
     pub errors: BTreeMap<String, Vec<u64>>,
     /// In the order of time.
     pub leader_changes: Vec<LeaderChange>,
+    /// Why the figures cannot be relied on. A run with a flaw fails, whatever its aims are.
+    pub flaws: Vec<String>,
 }
 
 impl Default for Timeline {
@@ -82,6 +84,7 @@ impl Default for Timeline {
             latencies: BTreeMap::new(),
             errors: BTreeMap::new(),
             leader_changes: Vec::new(),
+            flaws: Vec::new(),
         }
     }
 }

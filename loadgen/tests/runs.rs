@@ -192,6 +192,22 @@ fn pairs_go_on_after_their_leader_has_stopped() {
 }
 
 #[test]
+fn a_run_whose_cluster_is_gone_at_its_end_fails_whatever_its_aims_are() {
+    let (_directory, cluster, endpoints) = start();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
+    command.args(["pairs", "--json", "--seconds", "6", "--slo", "lost=0", "--endpoints", &endpoints]);
+    let mut running =
+        command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the binary starts");
+    let mut lines = BufReader::new(running.stderr.take().expect("it is piped")).lines().map_while(Result::ok);
+    lines.find(|line| line.contains("pairs/s")).expect("the load begins");
+    stop(cluster);
+    let output = running.wait_with_output().expect("it ends");
+    let report = report(&output);
+    assert_eq!(output.status.code(), Some(1), "{report:#}");
+    assert!(report["flaws"].to_string().contains("1 of 1 cells answered no more"), "{report:#}");
+}
+
+#[test]
 fn a_run_without_a_cluster_ends_by_itself_and_says_why() {
     // Bound and never accepted from: connections are made and nothing is answered.
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
@@ -332,9 +348,12 @@ fn who_wants_one_lock_has_it_in_turn_and_the_run_is_drawn_and_merged() {
     let drawn = std::fs::read_to_string(page).expect("the page is written");
     assert!(drawn.contains("<svg") && drawn.contains("all went well"), "{drawn}");
 
+    let other = &format!("{log}2");
+    let text = std::fs::read_to_string(log).expect("the log is written");
+    std::fs::write(other, format!("#Another machine\n{text}")).expect("a file");
     let merge = |more: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
-        command.args(["merge", "--json", log, log]).args(more).output().expect("the binary starts")
+        command.args(["merge", "--json", log, other]).args(more).output().expect("the binary starts")
     };
     let output = merge(&["--html", merged]);
     let twice = self::report(&output);

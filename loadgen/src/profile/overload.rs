@@ -15,6 +15,7 @@ use super::peak;
 use crate::fleet::{self, Fleet};
 use crate::ledger::Ledger;
 use crate::report::{Cells, Check, Findings, Latency, rounded};
+use crate::tally::lateness;
 use crate::timeline::{Operation, Timeline};
 
 /// What is wanted in each phase, as a part of the knee, and its length as a part of `--seconds`.
@@ -26,6 +27,8 @@ const KEPT: f64 = 0.7;
 /// How much slower acquires may be afterwards than before, and what does not matter, in us.
 const SLOWER: f64 = 2.0;
 const SLOWER_US: u64 = 5_000;
+/// In a shorter run a phase would have no whole second.
+const SECONDS_MIN: u32 = 8;
 
 /// The options of the profile.
 #[derive(Clone, Debug, clap::Args)]
@@ -101,7 +104,7 @@ impl Report {
             faults.push(format!("{} sessions were lost", self.sessions_lost));
         }
         faults.extend(
-            peak::lateness(&self.late).map(|lateness| format!("this run does not count: {lateness}")),
+            lateness(self.late.p99_us).map(|lateness| format!("this run does not count: {lateness}")),
         );
         faults
     }
@@ -153,6 +156,10 @@ impl fmt::Display for Report {
 /// # Errors
 /// When it could not be run, or not all sessions could be opened.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
+    anyhow::ensure!(
+        options.fleet.seconds >= SECONDS_MIN,
+        "four phases need --seconds {SECONDS_MIN} at least"
+    );
     let (knee, mut check) = peak::knee(options.knee, &options.fleet)?;
     let knee = knee.max(2);
     let fleet = Fleet::new(&options.fleet)?;

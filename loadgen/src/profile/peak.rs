@@ -15,10 +15,9 @@ use crate::fleet::{self, Fleet, Sum};
 use crate::ledger::Ledger;
 use crate::output::progress;
 use crate::report::{Cells, Check, Findings, Latency, rounded};
+use crate::tally::lateness;
 use crate::timeline::{Operation, Timeline};
 
-/// Beyond this, for one pair in a hundred, the load generator is too slow for the load that it should make, in us.
-const LATE_US_MAX: u64 = 5_000;
 /// The part of the wanted rate that has to be reached.
 const REACHED: f64 = 0.98;
 /// The clients that measure the knee, and for how long at most, in seconds.
@@ -125,7 +124,7 @@ impl Report {
 
     /// Whether the load generator was late itself, so that the run says nothing about the cluster.
     pub fn is_void(&self) -> bool {
-        lateness(&self.late).is_some()
+        lateness(self.late.p99_us).is_some()
     }
 
     fn is_above_knee(&self) -> bool {
@@ -182,7 +181,7 @@ impl fmt::Display for Report {
             f,
             "longest time without success {gap} ms; waiting at the end {waiting} ms; sessions lost {lost}"
         )?;
-        if let Some(lateness) = lateness(&self.late) {
+        if let Some(lateness) = lateness(self.late.p99_us) {
             writeln!(f, "THIS RUN DOES NOT COUNT: {lateness}")?;
         }
         write!(f, "{}", self.check)?;
@@ -198,14 +197,6 @@ impl fmt::Display for Report {
             (None, _) => Ok(()),
         }
     }
-}
-
-/// Says that the load generator was too late for its run to count; nothing when the run counts.
-pub(super) fn lateness(late: &Latency) -> Option<String> {
-    let late_us = late.p99_us;
-    (late_us > LATE_US_MAX).then(|| {
-        format!("the load generator was late itself (p99 {late_us} us); give it more --cores, or a machine of its own")
-    })
 }
 
 /// Runs the profile, to its end.

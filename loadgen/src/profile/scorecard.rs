@@ -77,7 +77,7 @@ impl Findings for Report {
     }
 
     fn is_success(&self) -> bool {
-        self.faults.is_empty()
+        self.faults.is_empty() && self.timeline.flaws.is_empty()
     }
 }
 
@@ -170,6 +170,7 @@ impl Report {
         if !findings.is_success() || findings.has_violation() {
             self.faults.push(format!("{work}: {findings}"));
         }
+        self.timeline.flaws.extend_from_slice(&findings.timeline().flaws);
         self.sessions_lost += findings.sessions_lost();
         self.has_violation |= findings.has_violation();
         self.lines.push(Line { work, result, latency });
