@@ -177,6 +177,9 @@ pub(super) fn cautions(wish: &Wish, host: &Figures, verification: &Verification)
             "CAUTION: of {checked} predictions that were made with these costs only {good} have held; see docs/CAPACITY.md"
         ));
     }
+    if wish.beats_per_second > wish.writes_per_second {
+        all.push("CAUTION: each heartbeat is priced as a message of its own; sessions that share connections cost far less".to_owned());
+    }
     if wish.round_trip_us > ROUND_TRIP_US_MAX {
         all.push("CAUTION: the model and the default timing are for shorter round trips; make election_ms_min ten of them at least".to_owned());
     }
@@ -194,7 +197,11 @@ impl fmt::Display for Explained<'_> {
                     "the processor binds: {writes} writes/s are too many for nodes with {present} cores, "
                 )?;
                 match *possible_per_second < 1.0 {
-                    true => write!(f, "which {} heartbeats/s fill already; ", Count(wish.beats_per_second))?,
+                    true => write!(
+                        f,
+                        "which {} heartbeats/s and their headroom fill already; ",
+                        Count(wish.beats_per_second)
+                    )?,
                     false => write!(f, "which can plan with {}/s; ", roughly(*possible_per_second))?,
                 }
                 match needed {
@@ -250,7 +257,7 @@ mod tests {
             assert!(cores.contains(part), "{part} in {cores}");
         }
         let full = explain(Refusal::Cores { needed: Some(5), present: 2, possible_per_second: 0.0 });
-        assert!(full.contains("heartbeats/s fill already"), "{full}");
+        assert!(full.contains("heartbeats/s and their headroom fill already"), "{full}");
         let disk = Refusal::Latency { p99_us: 9_000.0, slowest: Limit::Disk, without_us: 900.0 };
         let disk = explain(disk);
         assert!(
