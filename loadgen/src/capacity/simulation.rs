@@ -246,14 +246,7 @@ impl World<'_> {
                 thread
             }
             Event::Round => {
-                let round_ns = self.scene.round_ns();
-                let is_idle = self.latencies.len() == self.threads[self.clients()].called as usize;
-                let idle_rounds =
-                    if is_idle { self.next_wanted.saturating_sub(self.now) / round_ns } else { 0 };
-                self.at(
-                    self.now + round_ns * idle_rounds.saturating_sub(IDLE_ROUNDS_MAX).max(1),
-                    Event::Round,
-                );
+                self.plan_round();
                 self.threads[LEADER].called += 1;
                 LEADER
             }
@@ -281,6 +274,23 @@ impl World<'_> {
             self.next_wanted = self.now + gap_ns as u64;
             self.at(self.next_wanted, Event::Wanted);
         }
+    }
+
+    /// The next round of heartbeats. Rounds that no write could feel are skipped, and only counted as the leader's work.
+    #[allow(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "a cost is positive and short"
+    )]
+    fn plan_round(&mut self) {
+        let Scene { nodes, beats_per_second, costs, .. } = self.scene;
+        let round_ns = self.scene.round_ns();
+        let is_idle = self.latencies.len() == self.threads[self.clients()].called as usize;
+        let idle_rounds = if is_idle { self.next_wanted.saturating_sub(self.now) / round_ns } else { 0 };
+        let skipped = idle_rounds.saturating_sub(IDLE_ROUNDS_MAX);
+        let cost_us = costs.leader_turn_us(*nodes) + beats_per_second * round_ns as f64 / 1e9 * costs.beat_us;
+        self.threads[LEADER].worked_ns += skipped * round_ns.min((cost_us * 1e3) as u64);
+        self.at(self.now + (skipped + 1) * round_ns, Event::Round);
     }
 
     /// A thread that rests and has news waits for a core.
