@@ -1,8 +1,6 @@
-//! What it costs to encode and decode the messages that a busy cell sees most: an acquire, a batch of
-//! keep-alives, an append.
+//! Measures encoding and decoding of the most frequent messages: acquire, keep-alive and append.
 //!
-//! Invariant: what is decoded is looked at to its last row, as the core would, and buffers are reused, as the
-//! shard loop does. Deliberately absent: any judgement of the times; wall time is compared within one run.
+//! As in the server, every decoded row is visited and buffers are reused.
 
 use std::hint::black_box;
 
@@ -29,7 +27,7 @@ fn acquire() -> Request<'static> {
         lock_delay_ms: 0,
         max_hold_ms: 0,
         name: "/ls/demo/orders/1234567",
-        data: b"host-1/42",
+        value: b"host-1/42",
     })
 }
 
@@ -39,17 +37,18 @@ fn request_bytes(request: &Request<'_>) -> Vec<u8> {
     out
 }
 
-/// Times reading the one frame in `bytes` from the stream to the message, with `visit` for its rows.
+/// Times assembling the single frame in `bytes` and decoding it with `visit`.
 fn decode(bencher: &mut Bencher<'_>, bytes: &[u8], visit: impl Fn(&Frame<'_>) -> u64) {
     let mut assembler = Assembler::default();
     bencher.iter(|| {
         let mut input = black_box(bytes);
-        let frame = assembler.next(&mut input, PEER_FRAME_BYTES_MAX).expect("a frame").expect("a whole one");
+        let frame =
+            assembler.next(&mut input, PEER_FRAME_BYTES_MAX).expect("valid frame").expect("complete frame");
         black_box(visit(&frame))
     });
 }
 
-/// Times writing a message behind the others of one turn.
+/// Times encoding a message into a reused buffer.
 fn encode(bencher: &mut Bencher<'_>, write: impl Fn(&mut Vec<u8>)) {
     let mut out = Vec::new();
     bencher.iter(|| {
@@ -69,7 +68,7 @@ fn bench_acquire(group: &mut BenchmarkGroup<'_, WallTime>) {
     group.bench_function("acquire/decode", |bencher| {
         decode(bencher, &bytes, |frame| match Request::decode(frame) {
             Ok(Request::Acquire(acquire)) => acquire.name.len() as u64,
-            other => panic!("an acquire, not {other:?}"),
+            other => panic!("expected an acquire, got {other:?}"),
         });
     });
 }
@@ -85,13 +84,13 @@ fn bench_keep_alive(group: &mut BenchmarkGroup<'_, WallTime>) {
     group.bench_function("keep-alive-of-100/decode", |bencher| {
         decode(bencher, &bytes, |frame| match Request::decode(frame) {
             Ok(Request::KeepAlive(sessions)) => sessions.iter().map(|session| session.0).sum(),
-            other => panic!("a keep-alive, not {other:?}"),
+            other => panic!("expected a keep-alive, got {other:?}"),
         });
     });
 }
 
 fn bench_append(group: &mut BenchmarkGroup<'_, WallTime>) {
-    // An entry carries an acquire in the layout of its request.
+    // An acquire entry has the same layout as the request.
     let payload = request_bytes(&acquire());
     let entries = vec![EntryRow { term: Term(4), payload: &payload }; ENTRIES_PER_APPEND];
     let message = PeerMessage::Append(Append {
@@ -112,7 +111,7 @@ fn bench_append(group: &mut BenchmarkGroup<'_, WallTime>) {
             Ok(PeerMessage::Append(append)) => {
                 append.entries.iter().map(|entry| entry.term.0 + entry.payload.len() as u64).sum()
             }
-            other => panic!("an append, not {other:?}"),
+            other => panic!("expected an append, got {other:?}"),
         });
     });
 }

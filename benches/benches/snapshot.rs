@@ -1,42 +1,41 @@
-//! What a snapshot of a large table costs: a slice of it, what entries pay while it is under way, and loading it.
+//! Measures snapshots of a large table: writing one slice, the overhead on concurrent entries, and loading.
 //!
-//! Invariant: a million locks and two hundred thousand sessions, as the slices' bound is stated for. Deliberately absent:
-//! files and their checksums.
+//! The table has 1M locks and 200,000 sessions, the size that the slice bound is specified for. File I/O and
+//! checksums are not included.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
-use lockstep_benches::table::{Bench, Client, Hold, filling};
+use lockstep_benches::table::{Bench, Client, Hold, lock_name};
 use lockstep_core::SNAPSHOT_SLICE_BYTES;
-use lockstep_core::table::{Answer, Table, TableLoader};
-use lockstep_wire::limit::SNAPSHOT_PIECE_BYTES_MAX;
+use lockstep_core::table::{Response, Table, TableLoader};
+use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 
 const SESSIONS: u64 = 200_000;
 const LOCKS_EACH: u64 = 5;
 
-/// The next client releases a lock that it has held since the table was filled, and takes it again: two entries, which
-/// change a session and a lock that no entry before changed.
-fn retake(bench: &mut Bench, clients: &mut [(Client, Vec<Hold>)], turn: &mut usize) {
-    let (round, client_at) = (*turn / clients.len(), *turn % clients.len());
-    let (client, holds) = &mut clients[client_at];
+/// The next client releases and reacquires a lock. Each call touches a different session and lock.
+fn reacquire(bench: &mut Bench, clients: &mut [(Client, Vec<Hold>)], iteration: &mut usize) {
+    let (round, client_index) = (*iteration / clients.len(), *iteration % clients.len());
+    let (client, holds) = &mut clients[client_index];
     let number = round % holds.len();
-    let name = filling(client.session, number as u64);
-    bench.retake(client, black_box(&name), &mut holds[number]);
-    *turn += 1;
+    let name = lock_name(client.session, number as u64);
+    bench.reacquire(client, black_box(&name), &mut holds[number]);
+    *iteration += 1;
 }
 
-/// The whole snapshot, and how long its slowest slice took.
+/// Returns the complete snapshot and the duration of its slowest slice.
 fn write_all(table: &mut Table) -> (Vec<u8>, Duration) {
     let (mut bytes, mut slice, mut slowest) = (Vec::new(), Vec::new(), Duration::ZERO);
     table.begin_snapshot();
     loop {
-        let begun = Instant::now();
+        let started = Instant::now();
         slice.clear();
-        let is_end = table.write_snapshot(&mut slice, SNAPSHOT_SLICE_BYTES);
-        slowest = slowest.max(begun.elapsed());
+        let is_last = table.write_snapshot(&mut slice, SNAPSHOT_SLICE_BYTES);
+        slowest = slowest.max(started.elapsed());
         bytes.extend_from_slice(&slice);
-        if is_end {
+        if is_last {
             return (bytes, slowest);
         }
     }
@@ -44,20 +43,20 @@ fn write_all(table: &mut Table) -> (Vec<u8>, Duration) {
 
 fn abandon(table: &mut Table) {
     table.abandon_snapshot();
-    while table.free_some() {}
+    while table.free_garbage_slice() {}
 }
 
 fn bench_snapshot(criterion: &mut Criterion) {
     let (mut bench, mut clients) = Bench::filled(SESSIONS, LOCKS_EACH);
     let (bytes, slowest) = write_all(&mut bench.table);
-    println!("the snapshot has {} bytes; its slowest slice took {slowest:?}", bytes.len());
+    println!("snapshot: {} bytes, slowest slice: {slowest:?}", bytes.len());
     let mut group = criterion.benchmark_group("snapshot");
 
     let mut slice = Vec::new();
     group.throughput(Throughput::Bytes(SNAPSHOT_SLICE_BYTES as u64));
     group.bench_function("slice", |bencher| {
         bencher.iter(|| {
-            if !bench.table.is_snapshot_under_way() {
+            if !bench.table.is_snapshot_in_progress() {
                 bench.table.begin_snapshot();
             }
             slice.clear();
@@ -66,23 +65,24 @@ fn bench_snapshot(criterion: &mut Criterion) {
     });
     abandon(&mut bench.table);
 
-    let mut turn = 0;
-    retake(&mut bench, &mut clients, &mut turn);
-    assert!(matches!(bench.answers()[..], [Answer::Granted(_)]), "the lock was released and taken again");
+    let mut iteration = 0;
+    reacquire(&mut bench, &mut clients, &mut iteration);
+    assert!(matches!(bench.replies()[..], [Response::Granted(_)]), "reacquire must succeed");
     group.throughput(Throughput::Elements(2));
-    group.bench_function("entries-without", |bencher| {
-        bencher.iter(|| retake(&mut bench, &mut clients, &mut turn));
+    group.bench_function("entries-without-snapshot", |bencher| {
+        bencher.iter(|| reacquire(&mut bench, &mut clients, &mut iteration));
     });
-    let mut begun_at = turn;
-    group.bench_function("entries-meanwhile", |bencher| {
+    let mut started_at = iteration;
+    group.bench_function("entries-during-snapshot", |bencher| {
         bencher.iter(|| {
-            // Every session once, so that each pair of entries copies a session and a lock.
-            if !bench.table.is_snapshot_under_way() || turn - begun_at == clients.len() {
+            // Restart the snapshot after each pass over the sessions, so that every pair of entries copies a
+            // session and a lock.
+            if !bench.table.is_snapshot_in_progress() || iteration - started_at == clients.len() {
                 abandon(&mut bench.table);
                 bench.table.begin_snapshot();
-                begun_at = turn;
+                started_at = iteration;
             }
-            retake(&mut bench, &mut clients, &mut turn);
+            reacquire(&mut bench, &mut clients, &mut iteration);
         });
     });
     abandon(&mut bench.table);
@@ -92,10 +92,10 @@ fn bench_snapshot(criterion: &mut Criterion) {
     group.bench_function("load", |bencher| {
         bencher.iter_with_large_drop(|| {
             let mut loader = TableLoader::new(*bench.table.limits());
-            for piece in bytes.chunks(SNAPSHOT_PIECE_BYTES_MAX) {
-                loader.push(piece).expect("a snapshot loads");
+            for chunk in bytes.chunks(SNAPSHOT_CHUNK_BYTES_MAX) {
+                loader.push(chunk).expect("valid snapshot");
             }
-            loader.finish().expect("a snapshot loads")
+            loader.finish().expect("valid snapshot")
         });
     });
     group.finish();

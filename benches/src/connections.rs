@@ -1,7 +1,6 @@
-//! Connections on one ring: frames come in, and what is written goes out once a turn.
+//! Framed connections on one ring, flushed once per event-loop iteration.
 //!
-//! Invariant: at most one send of a connection is in flight, and what gathers meanwhile goes out with the next.
-//! Deliberately absent: what the bytes mean; that is the party's whose connections they are.
+//! Each connection has at most one send in flight. Output written in the meantime goes into the next send.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -16,24 +15,23 @@ const OP_RECEIVE: u64 = 0;
 const OP_SEND: u64 = 1;
 const OP_CONNECT: u64 = 2;
 
-fn token(at: usize, op: u64) -> Token {
-    Token(at as u64 * 4 + op)
+fn token(index: usize, op: u64) -> Token {
+    Token(index as u64 * 4 + op)
 }
 
-/// How a connection is heard.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Hearing {
-    /// Where its bytes are put.
+pub(crate) struct ReceiveConfig {
+    /// Buffer group for received bytes.
     pub(crate) group: GroupId,
-    /// The longest frame that it may send.
+    /// Maximum size of an incoming frame.
     pub(crate) frame_bytes_max: usize,
 }
 
 struct Connection {
     socket: Socket,
-    hearing: Hearing,
+    receive_config: ReceiveConfig,
     assembler: Assembler,
-    /// What goes out with the next flush.
+    /// Output for the next flush.
     out: Vec<u8>,
     spare: Vec<u8>,
     is_sending: bool,
@@ -50,11 +48,11 @@ impl Connection {
     }
 }
 
-/// The connections of one party, numbered as they come.
+/// A set of connections, indexed in creation order.
 pub(crate) struct Connections<'r> {
     ring: &'r Ring,
     all: Vec<Connection>,
-    /// Those that were written to since the last flush.
+    /// Connections written to since the last flush.
     dirty: Vec<usize>,
 }
 
@@ -67,24 +65,24 @@ impl<'r> Connections<'r> {
         self.all.len()
     }
 
-    /// Begins to connect; [`Party::on_connected`] says when that is done.
-    pub(crate) fn dial(&mut self, to: SocketAddr, hearing: Hearing) -> anyhow::Result<()> {
+    /// Starts connecting. Completion is reported to [`Handler::on_connected`].
+    pub(crate) fn dial(&mut self, to: SocketAddr, receive_config: ReceiveConfig) -> anyhow::Result<()> {
         let socket = self.ring.adopt_socket(outgoing(to, None, &SocketOptions::default())?);
         self.ring.connect(socket, to, token(self.len(), OP_CONNECT));
-        self.add(socket, hearing);
+        self.add(socket, receive_config);
         Ok(())
     }
 
-    /// Takes over a connection that somebody else has made.
-    pub(crate) fn adopt(&mut self, fd: OwnedFd, hearing: Hearing) {
-        self.add(self.ring.adopt_socket(fd), hearing);
-        self.listen(self.len() - 1);
+    /// Adds an accepted connection.
+    pub(crate) fn adopt(&mut self, fd: OwnedFd, receive_config: ReceiveConfig) {
+        self.add(self.ring.adopt_socket(fd), receive_config);
+        self.arm_receive(self.len() - 1);
     }
 
-    fn add(&mut self, socket: Socket, hearing: Hearing) {
+    fn add(&mut self, socket: Socket, receive_config: ReceiveConfig) {
         self.all.push(Connection {
             socket,
-            hearing,
+            receive_config,
             assembler: Assembler::default(),
             out: Vec::new(),
             spare: Vec::new(),
@@ -93,47 +91,47 @@ impl<'r> Connections<'r> {
         });
     }
 
-    fn listen(&self, at: usize) {
-        let Connection { socket, hearing, .. } = &self.all[at];
-        self.ring.receive_multishot(*socket, hearing.group, token(at, OP_RECEIVE));
+    fn arm_receive(&self, index: usize) {
+        let Connection { socket, receive_config, .. } = &self.all[index];
+        self.ring.receive_multishot(*socket, receive_config.group, token(index, OP_RECEIVE));
     }
 
-    /// What goes out with the next flush, for more to be put behind it.
-    pub(crate) fn out(&mut self, at: usize) -> &mut Vec<u8> {
-        let connection = &mut self.all[at];
+    /// Returns a connection's output buffer and marks it dirty.
+    pub(crate) fn out(&mut self, index: usize) -> &mut Vec<u8> {
+        let connection = &mut self.all[index];
         if !std::mem::replace(&mut connection.is_dirty, true) {
-            self.dirty.push(at);
+            self.dirty.push(index);
         }
         &mut connection.out
     }
 
-    /// Sends what was written; where a send is in flight, once that is done.
+    /// Sends buffered output. If a send is in flight, the output follows when it completes.
     pub(crate) fn flush(&mut self) {
-        for at in self.dirty.drain(..) {
-            self.all[at].is_dirty = false;
-            self.all[at].flush(self.ring, token(at, OP_SEND));
+        for index in self.dirty.drain(..) {
+            self.all[index].is_dirty = false;
+            self.all[index].flush(self.ring, token(index, OP_SEND));
         }
     }
 }
 
-/// One end of all of its connections.
-pub(crate) trait Party<'r> {
+/// Handles the events of a set of connections.
+pub(crate) trait Handler<'r> {
     fn connections(&mut self) -> &mut Connections<'r>;
 
-    /// A connection stands that was dialed.
-    fn on_connected(&mut self, at: usize);
+    /// Called when an outgoing connection is established.
+    fn on_connected(&mut self, index: usize);
 
-    fn on_frame(&mut self, at: usize, frame: &Frame<'_>, now: Instant) -> anyhow::Result<()>;
+    fn on_frame(&mut self, index: usize, frame: &Frame<'_>, now: Instant) -> anyhow::Result<()>;
 
-    /// What is done and is no connection's, and the end of a connection, which nobody expects unless he says so here.
-    fn on_other(&mut self, at: usize, completion: Completion<'_>) -> anyhow::Result<()> {
-        bail!("connection {at} has ended: {completion:?}")
+    /// Handles disconnects and completions that belong to no connection. Fails by default.
+    fn on_other(&mut self, index: usize, completion: Completion<'_>) -> anyhow::Result<()> {
+        bail!("connection {index} closed: {completion:?}")
     }
 
-    /// Waits until something is done, and takes all that is. Tells when that was.
-    fn turn(&mut self, patience: Duration) -> anyhow::Result<Instant> {
+    /// Waits for completions and handles all of them. Returns the wake-up time.
+    fn poll(&mut self, timeout: Duration) -> anyhow::Result<Instant> {
         let ring = self.connections().ring;
-        ring.submit_and_wait(Some(patience)).context("the ring refused to go on")?;
+        ring.submit_and_wait(Some(timeout)).context("io_uring submission failed")?;
         let now = Instant::now();
         for completion in ring.completions() {
             self.on_completion(completion, now)?;
@@ -143,43 +141,43 @@ pub(crate) trait Party<'r> {
 
     fn on_completion(&mut self, completion: Completion<'_>, now: Instant) -> anyhow::Result<()> {
         let number = completion.token().map_or(0, |token| token.0 / 4);
-        let at = usize::try_from(number).expect("numbers are small");
+        let index = usize::try_from(number).expect("index fits in usize");
         match completion {
             Completion::Received { bytes, is_armed, .. } => {
-                self.on_bytes(at, &bytes, now)?;
+                self.on_bytes(index, &bytes, now)?;
                 drop(bytes);
                 if !is_armed {
-                    self.connections().listen(at);
+                    self.connections().arm_receive(index);
                 }
             }
-            Completion::ReceiveStarved { .. } => self.connections().listen(at),
+            Completion::ReceiveStarved { .. } => self.connections().arm_receive(index),
             Completion::Sent { mut buffer, result, .. } => {
-                result.context("a send failed")?;
+                result.context("send failed")?;
                 buffer.clear();
                 let connections = self.connections();
-                let connection = &mut connections.all[at];
+                let connection = &mut connections.all[index];
                 (connection.spare, connection.is_sending) = (buffer, false);
-                connection.flush(connections.ring, token(at, OP_SEND));
+                connection.flush(connections.ring, token(index, OP_SEND));
             }
             Completion::Connected { result, .. } => {
-                result.context("the other end could not be reached")?;
-                self.on_connected(at);
-                self.connections().listen(at);
+                result.context("connect failed")?;
+                self.on_connected(index);
+                self.connections().arm_receive(index);
             }
-            other => self.on_other(at, other)?,
+            other => self.on_other(index, other)?,
         }
         Ok(())
     }
 
-    fn on_bytes(&mut self, at: usize, bytes: &[u8], now: Instant) -> anyhow::Result<()> {
-        let connection = &mut self.connections().all[at];
-        let frame_bytes_max = connection.hearing.frame_bytes_max;
+    fn on_bytes(&mut self, index: usize, bytes: &[u8], now: Instant) -> anyhow::Result<()> {
+        let connection = &mut self.connections().all[index];
+        let frame_bytes_max = connection.receive_config.frame_bytes_max;
         let mut assembler = std::mem::take(&mut connection.assembler);
         let mut rest = bytes;
         while let Some(frame) = assembler.next(&mut rest, frame_bytes_max)? {
-            self.on_frame(at, &frame, now)?;
+            self.on_frame(index, &frame, now)?;
         }
-        self.connections().all[at].assembler = assembler;
+        self.connections().all[index].assembler = assembler;
         Ok(())
     }
 }

@@ -1,16 +1,15 @@
-//! Benchmarks: codec, apply and snapshots under criterion, the ceiling program, the quick comparison, restarts of a
-//! node with a large state, and a soak of three nodes.
+//! Support code for the microbenchmarks, the I/O baseline comparison and the restart benchmark.
 //!
-//! Invariant: a cell and the ceiling are driven by the same client with the same frames, so that their ratio
-//! is about the servers. Deliberately absent: absolute targets; times mean something within one run only.
+//! One client drives both a cell and the baseline with the same frames, so their ratio reflects only the
+//! servers. Timings are comparable only within one run.
 
-pub mod ceiling;
+pub mod baseline;
 pub mod client;
 mod connections;
-pub mod large;
+pub mod cpu;
+pub mod large_state;
 pub mod pace;
-pub mod processor;
-pub mod question;
+pub mod setup;
 pub mod soak;
 pub mod table;
 pub mod windows;
@@ -19,8 +18,8 @@ use std::path::Path;
 
 use lockstep_ring::probe;
 
-/// What the figures were measured on.
-pub fn machine(directory: &Path) -> String {
+/// Describes the CPU count, the kernel, and the file system of `directory`.
+pub fn describe_machine(directory: &Path) -> String {
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
     let kernel = rustix::system::uname();
     let filesystem = probe::filesystem(directory).unwrap_or_else(|_| "unknown file system".to_owned());

@@ -18,10 +18,10 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Acquire, Request, SessionProof, kind};
 use lockstep_wire::{Correlation, Rows, SessionId, Status};
 
-use crate::client::{RING, TURN_MAX, next_mutation};
-use crate::connections::{Connections, Hearing, Party};
-use crate::question::{CELL, SESSION_CORRELATION, check_welcome, put_hello};
-use crate::table::{Client, Hold, filling};
+use crate::client::{POLL_TIMEOUT, RING, next_mutation};
+use crate::connections::{Connections, Handler, ReceiveConfig};
+use crate::setup::{CELL, SESSION_CORRELATION, check_hello_reply, put_hello};
+use crate::table::{Client, Hold, lock_name};
 
 /// How long it may take until all sessions are attached.
 const ATTACH_MAX: Duration = Duration::from_secs(30);
@@ -98,7 +98,7 @@ pub fn drive(
     assert!(pace.connections > 0 && rate > 0.0, "a pace has connections and writes");
     let ring = Ring::new(RING).context("io_uring could not be set up")?;
     let group = ring.add_buffer_group(512, 16 * 1024).context("receive buffers could not be registered")?;
-    let hearing = Hearing { group, frame_bytes_max: REPLY_FRAME_BYTES_MAX };
+    let hearing = ReceiveConfig { group, frame_bytes_max: REPLY_FRAME_BYTES_MAX };
     Driver::new(&ring, hearing, server, holders, pace)?.run(course)
 }
 
@@ -166,7 +166,7 @@ struct Driver<'r> {
 impl<'r> Driver<'r> {
     fn new(
         ring: &'r Ring,
-        hearing: Hearing,
+        hearing: ReceiveConfig,
         server: SocketAddr,
         holders: Vec<(Client, Vec<Hold>)>,
         pace: &Pace,
@@ -212,7 +212,7 @@ impl<'r> Driver<'r> {
         let mut over_since = None;
         loop {
             let patience = self.patience(over_since.is_some());
-            let now = self.turn(patience)?;
+            let now = self.poll(patience)?;
             if over_since.is_none() && course.is_over.load(Ordering::Acquire) {
                 over_since = Some(now);
             }
@@ -232,9 +232,9 @@ impl<'r> Driver<'r> {
     fn patience(&self, is_over: bool) -> Duration {
         match self.phase {
             Phase::Paced { next_due, .. } if !is_over => {
-                next_due.min(self.next_beat).saturating_duration_since(Instant::now()).min(TURN_MAX)
+                next_due.min(self.next_beat).saturating_duration_since(Instant::now()).min(POLL_TIMEOUT)
             }
-            Phase::Attaching | Phase::Calibrating { .. } | Phase::Paced { .. } => TURN_MAX,
+            Phase::Attaching | Phase::Calibrating { .. } | Phase::Paced { .. } => POLL_TIMEOUT,
         }
     }
 
@@ -368,7 +368,7 @@ impl<'r> Driver<'r> {
         let seen = [holder.client.last];
         let mutation = next_mutation(holder.client.session, &mut holder.client.last, &seen);
         let Hold { acquire_id, token } = holder.holds[holder.number];
-        let name = filling(holder.client.session, holder.number as u64);
+        let name = lock_name(holder.client.session, holder.number as u64);
         let request = Request::Release { mutation, acquire_id, name: &name, token };
         request.encode(CELL, Correlation(at as u64), self.connections.out(connection));
     }
@@ -379,13 +379,13 @@ impl<'r> Driver<'r> {
         (holder.standing, holder.due) = (Standing::Acquiring, due);
         let seen = [holder.client.last];
         let mutation = next_mutation(holder.client.session, &mut holder.client.last, &seen);
-        let name = filling(holder.client.session, holder.number as u64);
+        let name = lock_name(holder.client.session, holder.number as u64);
         let request = Request::Acquire(Acquire::exclusive(mutation, &name));
         request.encode(CELL, Correlation(at as u64), self.connections.out(connection));
     }
 }
 
-impl<'r> Party<'r> for Driver<'r> {
+impl<'r> Handler<'r> for Driver<'r> {
     fn connections(&mut self) -> &mut Connections<'r> {
         &mut self.connections
     }
@@ -395,12 +395,12 @@ impl<'r> Party<'r> for Driver<'r> {
     }
 
     fn on_frame(&mut self, at: usize, frame: &Frame<'_>, now: Instant) -> anyhow::Result<()> {
-        if frame.head.kind == kind::HELLO | kind::REPLY {
-            check_welcome(frame)?;
+        if frame.header.kind == kind::HELLO | kind::REPLY {
+            check_hello_reply(frame)?;
             self.attach(at);
             return Ok(());
         }
-        let correlation = frame.head.correlation.0;
+        let correlation = frame.header.correlation.0;
         match Reply::decode(frame)? {
             Reply::Attached(rows) => {
                 let refused = rows.iter().find(|row| row.status != Status::Ok);

@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use lockstep_loadgen::gauge::blocks_of;
+use lockstep_loadgen::gauge::allocated_bytes;
 use lockstep_wal::disk::FileName;
 use lockstep_wal::layout::LIVE_SEGMENTS_MAX;
 use lockstep_wire::LogIndex;
@@ -56,7 +56,7 @@ impl Directory {
             seen.add(
                 entry.file_name().to_str().and_then(FileName::parse),
                 metadata.len(),
-                blocks_of(&metadata),
+                allocated_bytes(&metadata),
             );
         }
         Ok(seen)
@@ -77,7 +77,7 @@ impl Directory {
                 self.snapshots += 1;
                 self.snapshot_bytes += blocks;
             }
-            Some(FileName::Superblock | FileName::SuperblockStaging | FileName::FormatMark) | None => {
+            Some(FileName::Superblock | FileName::SuperblockStaging | FileName::FormatMarker) | None => {
                 self.other_bytes += blocks
             }
         }

@@ -1,34 +1,32 @@
-//! A lock table under a benchmark, and the clients that fill it.
-//!
-//! Invariant: the log's index grows by one per entry, as in a cell. Deliberately absent: the clock, and what is measured.
+//! A lock table and simulated clients for benchmarks. As in a cell, each entry advances the log index by one.
 
-use lockstep_core::table::{Answer, Limits, Outcome, Outcomes, Table};
+use lockstep_core::table::{Limits, Outcome, Outcomes, Response, Table};
 use lockstep_wire::entry::Command;
 use lockstep_wire::limit::TTL_MS_MAX;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
 use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, Rows, SessionId};
 
-/// A client as the table sees it.
+/// A simulated client.
 #[derive(Clone, Copy, Debug)]
 pub struct Client {
-    /// Its session.
+    /// The session id.
     pub session: SessionId,
-    /// What proves that the session is its own.
+    /// The nonce that proves ownership of the session.
     pub nonce: Nonce,
-    /// Its last request; whatever was answered to it has been seen.
+    /// The latest request id. The next request acknowledges its outcome.
     pub last: RequestId,
 }
 
-/// A hold, as whoever releases it must name it.
+/// Identifies a hold to release.
 #[derive(Clone, Copy, Debug)]
 pub struct Hold {
-    /// The acquire that made it.
+    /// Request id of the acquire.
     pub acquire_id: RequestId,
-    /// Its token, if it was granted by its own entry.
+    /// The fencing token. Valid only if the acquire was granted without waiting.
     pub token: FencingToken,
 }
 
-/// A table and the log's index that it has reached.
+/// A lock table and its applied index.
 #[derive(Debug)]
 pub struct Bench {
     /// The table.
@@ -36,14 +34,15 @@ pub struct Bench {
     /// The index of the last entry.
     pub index: LogIndex,
     outcomes: Outcomes,
-    /// The entries since they were taken last, if they are kept.
+    /// Entries since the last `take_entries`, if recording is on.
     entries: Option<Vec<Box<[u8]>>>,
 }
 
-/// The name of a lock that a filled table holds. Names that one client holds are not beside each other.
-pub fn filling(session: SessionId, number: u64) -> String {
-    let place = (session.0 << 16 | number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    format!("/ls/filling/{place:016x}")
+/// Returns the name of a session's lock in a filled table. Names are hashed so that a session's locks are not
+/// adjacent.
+pub fn lock_name(session: SessionId, number: u64) -> String {
+    let hash = (session.0 << 16 | number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    format!("/ls/filling/{hash:016x}")
 }
 
 impl Default for Bench {
@@ -53,25 +52,26 @@ impl Default for Bench {
 }
 
 impl Bench {
-    /// A table in which each of `sessions` clients holds `locks_each` locks, and the clients with their holds by number.
+    /// Creates a table in which `sessions` clients hold `locks_each` locks each. Also returns the clients and
+    /// their holds.
     pub fn filled(sessions: u64, locks_each: u64) -> (Bench, Vec<(Client, Vec<Hold>)>) {
         let mut bench = Bench::new();
         let clients = bench.fill(sessions, locks_each);
         (bench, clients)
     }
 
-    /// An empty table.
+    /// Creates an empty table.
     pub fn new() -> Bench {
         let table = Table::new(Epoch(0), Limits::default());
         Bench { table, index: LogIndex(0), outcomes: Outcomes::new(), entries: None }
     }
 
-    /// Fills a table in which there is no lock.
+    /// Fills a table that has no locks yet.
     pub fn fill(&mut self, sessions: u64, locks_each: u64) -> Vec<(Client, Vec<Hold>)> {
         let clients: Vec<Client> = (0..sessions).map(|number| self.open(number)).collect();
         let fill = |mut client: Client| {
             let session = client.session;
-            let hold = |number| self.acquire(&mut client, &filling(session, number));
+            let hold = |number| self.acquire(&mut client, &lock_name(session, number));
             let holds = (0..locks_each).map(hold).collect();
             (client, holds)
         };
@@ -80,12 +80,12 @@ impl Bench {
         clients
     }
 
-    /// From here on entries are kept until they are taken, or no more.
-    pub fn keep_entries(&mut self, is_kept: bool) {
-        self.entries = is_kept.then(Vec::new);
+    /// Turns recording of applied entries on or off.
+    pub fn record_entries(&mut self, is_enabled: bool) {
+        self.entries = is_enabled.then(Vec::new);
     }
 
-    /// The entries that were kept, as a log has them; the last one is the one at the index.
+    /// Takes the recorded entries in their log encoding. The last one is at `self.index`.
     pub fn take_entries(&mut self) -> Vec<Box<[u8]>> {
         self.entries.as_mut().map(std::mem::take).unwrap_or_default()
     }
@@ -109,7 +109,7 @@ impl Bench {
         Client { session: SessionId(self.index.0), nonce, last: RequestId(0) }
     }
 
-    /// Acquires, or lines up.
+    /// Acquires a lock or joins its wait queue.
     pub fn acquire(&mut self, client: &mut Client, name: &str) -> Hold {
         let seen = [client.last];
         client.last.0 += 1;
@@ -120,12 +120,12 @@ impl Bench {
             lock_delay_ms: 0,
             max_hold_ms: 0,
             name,
-            data: b"",
+            value: b"",
         }));
         Hold { acquire_id: client.last, token: FencingToken(self.index.0) }
     }
 
-    /// Releases.
+    /// Releases a hold.
     pub fn release(&mut self, client: &mut Client, name: &str, hold: Hold) {
         let seen = [client.last];
         client.last.0 += 1;
@@ -137,16 +137,16 @@ impl Bench {
         });
     }
 
-    /// Releases a lock and takes it again: two entries.
-    pub fn retake(&mut self, client: &mut Client, name: &str, hold: &mut Hold) {
+    /// Releases and reacquires a lock: two entries.
+    pub fn reacquire(&mut self, client: &mut Client, name: &str, hold: &mut Hold) {
         self.release(client, name, *hold);
         *hold = self.acquire(client, name);
     }
 
-    /// What the last entry answered.
-    pub fn answers(&self) -> Vec<Answer> {
+    /// Returns the replies produced by the last entry.
+    pub fn replies(&self) -> Vec<Response> {
         let answer = |outcome: &Outcome| match outcome {
-            Outcome::Reply { answer, .. } => Some(*answer),
+            Outcome::Reply { response, .. } => Some(*response),
             _ => None,
         };
         self.outcomes.iter().filter_map(answer).collect()

@@ -14,8 +14,8 @@ use anyhow::{Context, bail, ensure};
 use hdrhistogram::Histogram;
 use lockstep_local::process::Process;
 
+use crate::cpu::cpu_time;
 use crate::pace::{Course, Sample};
-use crate::processor::worked;
 
 /// Between two looks for the file of a snapshot.
 const LOOK: Duration = Duration::from_millis(1);
@@ -107,7 +107,7 @@ impl Watch<'_> {
 
     /// A window from now until it ends by itself; none when that is not before the deadline. Fails when a snapshot takes too long.
     fn window(&self, kind: Kind, deadline: Instant) -> anyhow::Result<Option<Window>> {
-        let (from, before) = (Instant::now(), worked(self.process.id())?);
+        let (from, before) = (Instant::now(), cpu_time(self.process.id())?);
         let is_over = match kind {
             Kind::Without => self.comes_by(deadline, &Watch::is_writing)?,
             Kind::Meanwhile => {
@@ -123,7 +123,7 @@ impl Watch<'_> {
                 Instant::now() < deadline
             }
         };
-        let (until, worked) = (Instant::now(), worked(self.process.id())? - before);
+        let (until, worked) = (Instant::now(), cpu_time(self.process.id())? - before);
         Ok(is_over.then_some(Window { kind, from, until, worked }))
     }
 

@@ -1,6 +1,7 @@
-//! A web handler that charges an order under its lock, and the handler's tests, which need no cluster.
+//! A web handler that charges an order under a lock, with tests that need no cluster.
 //!
-//! `curl -X POST localhost:8080/orders/7`, twice at once. The tests: `cargo test -p lockstep-client --example checkout`.
+//! Run `curl -X POST localhost:8080/orders/7` twice concurrently to see a conflict. Run the tests with `cargo
+//! test -p lockstep-client --example checkout`.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::post;
-use lockstep_client::{Client, Error, ErrorKind, Held};
+use lockstep_client::{Client, Error, ErrorKind, LockHandle};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -17,16 +18,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 async fn checkout(State(client): State<Client>, Path(order): Path<u64>) -> Result<String, StatusCode> {
-    let lock = client.lock(format!("/ls/shop/orders/{order}")).within(Duration::from_secs(2));
-    lock.run(async |held| charge(order, held).await).await.map_err(|error| match error.kind() {
+    let lock = client.lock(format!("/ls/shop/orders/{order}")).wait(Duration::from_secs(2));
+    lock.run(async |handle| charge(order, handle).await).await.map_err(|error| match error.kind() {
         ErrorKind::Busy => StatusCode::CONFLICT,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     })
 }
 
-async fn charge(order: u64, held: Held) -> Result<String, Error> {
+async fn charge(order: u64, handle: LockHandle) -> Result<String, Error> {
     tokio::time::sleep(Duration::from_secs(3)).await;
-    Ok(format!("order {order} is charged under the fence {}\n", held.fence()?))
+    Ok(format!("charged order {order} with fence {}\n", handle.fence()?))
 }
 
 #[cfg(test)]
@@ -38,7 +39,7 @@ mod tests {
     const ORDER: &str = "/ls/shop/orders/7";
 
     #[tokio::test(start_paused = true)]
-    async fn an_order_that_is_being_charged_is_a_conflict() {
+    async fn concurrent_checkout_is_a_conflict() {
         let cell = Cell::new();
         let other = cell.occupy(ORDER);
         assert_eq!(checkout(State(cell.client()), Path(7)).await, Err(StatusCode::CONFLICT));
@@ -47,11 +48,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_order_whose_lock_is_lost_is_not_charged() {
+    async fn lost_lock_aborts_the_charge() {
         let cell = Cell::new();
         let request = tokio::spawn(checkout(State(cell.client()), Path(7)));
-        cell.until_held(ORDER).await;
-        cell.take_away(ORDER);
+        cell.wait_until_held(ORDER).await;
+        cell.revoke(ORDER);
         assert_eq!(request.await.unwrap(), Err(StatusCode::SERVICE_UNAVAILABLE));
     }
 }

@@ -1,8 +1,8 @@
-//! A semaphore: at most three encoders work at once, in all processes together.
+//! A semaphore that limits encoding to three concurrent jobs across all processes.
 
 use std::time::Duration;
 
-use lockstep_client::{Client, Error, Held};
+use lockstep_client::{Client, Error, LockHandle};
 use tokio::task::JoinSet;
 
 #[tokio::main]
@@ -11,15 +11,15 @@ async fn main() -> Result<(), Error> {
     let mut films = JoinSet::new();
     for film in 1..=8 {
         films.spawn(
-            client.lock("/ls/shop/encoders").permits(3).run(async move |held| encode(film, held).await),
+            client.lock("/ls/shop/encoders").permits(3).run(async move |handle| encode(film, handle).await),
         );
     }
     films.join_all().await.into_iter().collect()
 }
 
-/// The slot says which of the three encoders is free. Each encoder remembers the greatest fence that it has seen.
-async fn encode(film: u32, held: Held) -> Result<(), Error> {
-    println!("film {film} on encoder {}, under the fence {}", held.slot()?, held.fence()?);
+/// The slot selects a free encoder. Each encoder tracks the highest fence it has seen.
+async fn encode(film: u32, handle: LockHandle) -> Result<(), Error> {
+    println!("film {film} on encoder {} with fence {}", handle.slot()?, handle.fence()?);
     tokio::time::sleep(Duration::from_millis(100)).await;
     Ok(())
 }

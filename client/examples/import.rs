@@ -1,13 +1,13 @@
-//! A program without async code: it asks for the fence at each step, and stops when there is none.
+//! A blocking program that checks the fence before each step and stops if the lock is lost.
 
 use lockstep_client::{Error, blocking};
 
 fn main() -> Result<(), Error> {
     let client = blocking::Client::from_env()?;
-    let lines = client.lock("/ls/shop/import").run(|held| {
+    let lines = client.lock("/ls/shop/import").run(|handle| {
         let mut lines = 0;
         for file in ["monday.csv", "tuesday.csv"] {
-            println!("importing {file} under the fence {}", held.fence()?);
+            println!("importing {file} with fence {}", handle.fence()?);
             lines += 100;
         }
         Ok::<_, Error>(lines)

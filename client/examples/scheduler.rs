@@ -1,36 +1,36 @@
-//! A scheduler with standbys, and everybody sees the leader's address: `scheduler 10.0.0.1:80`, as often as you like.
+//! Leader election with discovery of the leader's address. Start several instances: `scheduler 10.0.0.1:80`.
 
 use std::time::Duration;
 
-use lockstep_client::{Client, Error, Held};
+use lockstep_client::{Client, Error, LockHandle};
 
-const OFFICE: &str = "/ls/shop/scheduler";
+const LEADER_LOCK: &str = "/ls/shop/scheduler";
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
     let address = std::env::args().nth(1).unwrap_or_else(|| "10.0.0.1:80".to_owned());
     let client = Client::from_env().await?;
-    let mut holder = client.holder(OFFICE);
-    let mut leader = holder.next().await?;
+    let mut observer = client.observe(LEADER_LOCK);
+    let mut leader = observer.next().await?;
     let observe = async {
         loop {
             match leader {
-                Some(leader) => println!("send jobs to {}", leader.data.escape_ascii()),
-                None => println!("nobody schedules"),
+                Some(leader) => println!("send jobs to {}", leader.value.escape_ascii()),
+                None => println!("no leader"),
             }
-            leader = holder.next().await?;
+            leader = observer.next().await?;
         }
     };
     tokio::select! {
-        done = client.lock(OFFICE).show(address).lead(schedule) => done,
+        done = client.lock(LEADER_LOCK).value(address).lead(schedule) => done,
         failed = observe => failed,
     }
 }
 
-/// A real scheduler goes on for ever. This one leaves the office to a standby after three rounds.
-async fn schedule(held: Held) -> Result<(), Error> {
+/// A real scheduler would run forever. This one exits after three rounds, so that a standby takes over.
+async fn schedule(handle: LockHandle) -> Result<(), Error> {
     for round in 1..=3 {
-        println!("round {round} is scheduled under the fence {}", held.fence()?);
+        println!("scheduled round {round} with fence {}", handle.fence()?);
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     Ok(())

@@ -1,6 +1,6 @@
-//! One worker runs, and the others stand by: start this program as often as you like.
+//! One active worker with standbys. Start several instances.
 //!
-//! LOCKSTEP_ENDPOINTS names the cluster; `lockstep dev` prints it.
+//! Set `LOCKSTEP_ENDPOINTS` to the value that `lockstep dev` prints.
 
 use std::time::Duration;
 
@@ -10,18 +10,18 @@ use lockstep_client::{Client, Error, Fence};
 async fn main() -> Result<(), Error> {
     let client = Client::from_env().await?;
     let worker = client.lock("/ls/shop/worker");
-    // Runs whenever this program has the lock, and stops when the lock is lost.
+    // The closure runs whenever this process holds the lock, and is cancelled if the lock is lost.
     worker
-        .lead(async |held| {
+        .lead(async |handle| {
             for job in 1..=3 {
-                work(job, held.fence()?).await;
+                work(job, handle.fence()?).await;
             }
             Ok(())
         })
         .await
 }
 
-/// The database refuses a fence that is lower than the greatest it has seen.
+/// The database rejects a fence lower than the highest it has seen.
 async fn work(job: u32, fence: Fence) {
     println!("job {job}: UPDATE jobs SET done = true, fence = {fence} WHERE id = {job} AND fence <= {fence}");
     tokio::time::sleep(Duration::from_millis(100)).await;

@@ -1,18 +1,18 @@
-//! The client for programs without async code.
+//! A blocking wrapper around the async client.
 //!
-//! Blocking work cannot be dropped, so it asks for the fence at each step, and stops when there is none. Each call blocks the calling
-//! thread alone, and panics in an async task of tokio. Deliberately absent: rules of its own; all are the async client's.
+//! Blocking work cannot be cancelled, so it must check the fence before each step and stop on error. Calls
+//! block only the calling thread, and panic if made from a tokio task.
 //!
 //! ```no_run
 //! use lockstep_client::{Error, blocking};
 //!
-//! fn import(file: &str, fence: u64) { /* present the fence with every write */ }
+//! fn import(file: &str, fence: u64) { /* pass the fence with every write */ }
 //!
 //! fn main() -> Result<(), Error> {
 //!     let client = blocking::Client::connect("db1:7400,db2:7400,db3:7400")?;
-//!     client.lock("/ls/shop/import").run(|held| {
+//!     client.lock("/ls/shop/import").run(|handle| {
 //!         for file in ["a.csv", "b.csv"] {
-//!             import(file, held.fence()?.into());
+//!             import(file, handle.fence()?.into());
 //!         }
 //!         Ok(())
 //!     })
@@ -24,78 +24,78 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use crate::{Batch, Checked, Config, Error, FencingToken, Held, Holding, LockInfo, host};
+use crate::{Batch, Config, Error, FencingToken, HoldInfo, LockHandle, LockInfo, TokenInfo, host};
 
-/// A client of a cluster, whose calls block. Clones are the same client.
+/// A blocking client. Clones share the same connections and sessions.
 #[derive(Clone, Debug)]
 pub struct Client(crate::Client);
 
 impl From<crate::Client> for Client {
-    /// The same client for threads that block, such as one of a cell in memory.
+    /// Wraps an async client, such as one from an in-memory test cell.
     fn from(client: crate::Client) -> Client {
         Client(client)
     }
 }
 
 impl Client {
-    /// Asks the member that answers first who the others are; `"db1:7400,db2:7400"` is enough, or a [`Config`].
+    /// Connects to a cluster, given a [`Config`] or endpoints such as `"db1:7400,db2:7400"`.
     ///
     /// # Errors
-    /// When no member answers within the call timeout.
+    /// Fails if the configuration is invalid or no member responds within the call timeout.
     pub fn connect(config: impl Into<Config>) -> Result<Client, Error> {
         host::system()?.runtime().block_on(crate::Client::connect(config)).map(Client)
     }
 
-    /// Connects to the cluster that LOCKSTEP_ENDPOINTS names.
+    /// Connects to the endpoints in `LOCKSTEP_ENDPOINTS`.
     ///
     /// # Errors
-    /// When the variable is not set, or no member answers.
+    /// Fails if the variable is unset or invalid, or no member responds.
     pub fn from_env() -> Result<Client, Error> {
         Client::connect(Config::from_env()?)
     }
 
-    /// Plans to take a lock, such as `/ls/shop/worker`.
+    /// Returns a builder for acquiring a lock such as `/ls/shop/worker`.
     pub fn lock(&self, name: impl Into<String>) -> Lock {
         self.locks([name])
     }
 
-    /// Plans to take several locks: all or none.
+    /// Returns a builder for acquiring several locks, all or none.
     pub fn locks<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> Lock {
         Lock(self.0.locks(names))
     }
 
-    /// Who holds a lock, and who waits for it.
+    /// Returns a lock's holders and waiters.
     ///
     /// # Errors
-    /// When the name is malformed, or its cell does not answer.
+    /// Fails if the name is invalid or the cell is unavailable.
     pub fn get(&self, name: &str) -> Result<LockInfo, Error> {
         self.runtime().block_on(self.0.get(name))
     }
 
-    /// Whether a token names a live hold.
+    /// Checks whether `token` belongs to a current hold.
     ///
     /// # Errors
-    /// As [`Client::get`].
-    pub fn check(&self, name: &str, token: FencingToken) -> Result<Checked, Error> {
+    /// See [`Client::get`].
+    pub fn check(&self, name: &str, token: FencingToken) -> Result<TokenInfo, Error> {
         self.runtime().block_on(self.0.check(name, token))
     }
 
-    /// Who holds a lock alone, such as a leader: now, and whenever that changes.
-    pub fn holder(&self, name: &str) -> Holder {
-        Holder(self.0.holder(name), self.runtime())
+    /// Observes the holder of an exclusive lock, such as an elected leader.
+    pub fn observe(&self, name: &str) -> Observer {
+        Observer(self.0.observe(name), self.runtime())
     }
 
-    /// Tells who holds a lock: first the state, then every change.
+    /// Watches a lock's holders: the initial state, then every change.
     pub fn watch(&self, name: &str) -> Watch {
         Watch(self.0.watch(name), self.runtime())
     }
 
-    /// Likewise for all locks below a path.
-    pub fn watch_below(&self, path: &str) -> Watch {
-        Watch(self.0.watch_below(path), self.runtime())
+    /// Watches all locks below `path`.
+    pub fn watch_prefix(&self, path: &str) -> Watch {
+        Watch(self.0.watch_prefix(path), self.runtime())
     }
 
-    /// Gives back everything that this client and its clones hold: [`crate::Client::close`].
+    /// Releases all locks of this client and its clones. See [`crate::Client::close`].
     pub fn close(self) {
         self.runtime().block_on(self.0.close());
     }
@@ -105,68 +105,70 @@ impl Client {
     }
 }
 
-/// A plan to take locks: [`crate::Lock`].
+/// The blocking version of [`crate::Lock`].
 #[derive(Clone, Debug)]
-#[must_use = "a plan does nothing until it is run, led or acquired"]
+#[must_use = "a `Lock` does nothing until you call `run`, `lead` or `acquire`"]
 pub struct Lock(crate::Lock);
 
 impl Lock {
-    /// Gives up when the lock is not held after so long; zero tries once.
-    pub fn within(self, limit: Duration) -> Lock {
-        Lock(self.0.within(limit))
+    /// Limits the time to wait for the lock. Zero tries once.
+    pub fn wait(self, timeout: Duration) -> Lock {
+        Lock(self.0.wait(timeout))
     }
 
-    /// Holds the lock together with others who hold it shared.
+    /// Acquires the lock in shared mode.
     pub fn shared(self) -> Lock {
         Lock(self.0.shared())
     }
 
-    /// Holds the lock as one of so many at once: a semaphore.
+    /// Uses the lock as a semaphore with up to `permits` holders.
     pub fn permits(self, permits: u32) -> Lock {
         Lock(self.0.permits(permits))
     }
 
-    /// Shows this to clients that look at the lock.
-    pub fn show(self, data: impl Into<Vec<u8>>) -> Lock {
-        Lock(self.0.show(data))
+    /// Sets the value that other clients see on the hold.
+    pub fn value(self, value: impl Into<Vec<u8>>) -> Lock {
+        Lock(self.0.value(value))
     }
 
-    /// Joins the hold that the same owner has: [`crate::Lock::reentrant`].
+    /// Shares an existing hold of the same owner. See [`crate::Lock::reentrant`].
     pub fn reentrant(self, owner: impl Into<String>) -> Lock {
         Lock(self.0.reentrant(owner))
     }
 
-    /// Takes the lock, does the work, and gives the lock back. The work is not stopped when the lock is lost: [`Held::fence`] says so.
+    /// Acquires the lock, runs `work`, and releases the lock. Losing the lock does not interrupt `work`, but
+    /// makes [`LockHandle::fence`] fail.
     ///
     /// # Errors
-    /// As [`crate::Lock::run`]; work that succeeds after its lock was lost is an error, too.
-    pub fn run<T, E: From<Error>>(self, work: impl FnOnce(Held) -> Result<T, E>) -> Result<T, E> {
-        let Guard(guard) = self.acquire()?;
-        let done = work(guard.held());
-        self.block_on(self.0.end_run(guard, Some(done)))
+    /// See [`crate::Lock::run`]. Also fails if `work` succeeds after the lock was lost.
+    pub fn run<T, E: From<Error>>(self, work: impl FnOnce(LockHandle) -> Result<T, E>) -> Result<T, E> {
+        let LockGuard(guard) = self.acquire()?;
+        let result = work(guard.handle());
+        self.block_on(self.0.finish_run(guard, Some(result)))
     }
 
-    /// Does the work whenever this client has the lock. The work has to return when [`Held::fence`] fails; then this client stands
-    /// by again. Returns when the work ends with the lock still held.
+    /// Runs `work` each time this client acquires the lock. `work` must return when [`LockHandle::fence`]
+    /// fails; the client then waits for the lock again. Returns once `work` finishes with the lock still
+    /// held.
     ///
     /// # Errors
-    /// As [`crate::Lock::lead`].
-    pub fn lead<T, E: From<Error>>(self, mut work: impl FnMut(Held) -> Result<T, E>) -> Result<T, E> {
+    /// See [`crate::Lock::lead`].
+    pub fn lead<T, E: From<Error>>(self, mut work: impl FnMut(LockHandle) -> Result<T, E>) -> Result<T, E> {
         loop {
-            let Guard(guard) = self.acquire()?;
-            let done = work(guard.held());
-            if let Some(outcome) = self.block_on(self.0.end_term(guard, Some(done))) {
+            let LockGuard(guard) = self.acquire()?;
+            let result = work(guard.handle());
+            if let Some(outcome) = self.block_on(self.0.finish_term(guard, Some(result))) {
                 return outcome;
             }
         }
     }
 
-    /// Takes the lock. The lock is given back when the guard is dropped.
+    /// Acquires the lock and returns a guard that releases it on drop.
     ///
     /// # Errors
-    /// As [`crate::Lock::acquire`].
-    pub fn acquire(&self) -> Result<Guard, Error> {
-        self.block_on(self.0.acquire()).map(Guard)
+    /// See [`crate::Lock::acquire`].
+    pub fn acquire(&self) -> Result<LockGuard, Error> {
+        self.block_on(self.0.acquire()).map(LockGuard)
     }
 
     fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
@@ -174,61 +176,59 @@ impl Lock {
     }
 }
 
-/// Locks that are held until this is dropped.
+/// Holds one or more locks until dropped.
 #[derive(Debug)]
-#[must_use = "the lock is given back when the guard is dropped"]
-pub struct Guard(crate::Guard);
+#[must_use = "the lock is released when the guard is dropped"]
+pub struct LockGuard(crate::LockGuard);
 
-impl Guard {
-    /// Gives the locks back, and waits until that is certain.
+impl LockGuard {
+    /// Releases the locks and waits for confirmation.
     ///
     /// # Errors
-    /// When a lock was lost before, or its cell does not answer.
+    /// Fails if a lock was already lost or its cell is unavailable.
     pub fn release(self) -> Result<(), Error> {
         self.runtime().clone().block_on(self.0.release())
     }
 }
 
-impl Deref for Guard {
-    type Target = Held;
+impl Deref for LockGuard {
+    type Target = LockHandle;
 
-    fn deref(&self) -> &Held {
+    fn deref(&self) -> &LockHandle {
         &self.0
     }
 }
 
-/// Each holder of a lock in turn: [`crate::Holder`].
+/// The blocking version of [`crate::Observer`].
 #[derive(Debug)]
-pub struct Holder(crate::Holder, Handle);
+pub struct Observer(crate::Observer, Handle);
 
-impl Holder {
-    /// Who holds the lock now, at first; then the next holder, or nobody, whenever that changes.
+impl Observer {
+    /// Returns the current holder on the first call, then waits for each change. `None` means that the lock
+    /// is free.
     ///
     /// # Errors
-    /// When no waiting helps, such as for a malformed name.
-    #[expect(
-        clippy::should_implement_trait,
-        reason = "an iterator's `None` would not mean that nobody holds"
-    )]
-    pub fn next(&mut self) -> Result<Option<Holding>, Error> {
+    /// Fails only on permanent errors, such as an invalid name.
+    #[expect(clippy::should_implement_trait, reason = "`None` means a free lock, not the end of iteration")]
+    pub fn next(&mut self) -> Result<Option<HoldInfo>, Error> {
         self.1.block_on(self.0.next())
     }
 
-    /// See [`crate::Holder::is_after_gap`].
+    /// See [`crate::Observer::is_after_gap`].
     pub fn is_after_gap(&self) -> bool {
         self.0.is_after_gap()
     }
 }
 
-/// What becomes of locks: [`crate::Watch`].
+/// The blocking version of [`crate::Watch`].
 #[derive(Debug)]
 pub struct Watch(crate::Watch, Handle);
 
 impl Watch {
-    /// The next changes: first the state, then whatever happens.
+    /// Returns the initial state on the first call, then waits for each batch of changes.
     ///
     /// # Errors
-    /// When no waiting helps, such as for a malformed name.
+    /// Fails only on permanent errors, such as an invalid name.
     #[expect(clippy::should_implement_trait, reason = "a watch has no end")]
     pub fn next(&mut self) -> Result<Batch, Error> {
         self.1.block_on(self.0.next())

@@ -1,7 +1,7 @@
-//! A client of a cluster: one driver for each cell, and sessions that are opened when they are needed.
+//! The cluster client: one driver per cell, with connections and sessions opened on demand.
 //!
-//! Invariant: a name is always asked for at the cell in which it has its home, and no cell waits for another one. A cell that is not used
-//! costs no connection. Acquires that stand in line keep no other acquire back: when a session has many, another one is opened.
+//! Each request goes to the cell that owns the lock name, and cells never block each other. When a session
+//! has many pending acquires, the client opens another, so that waiters do not block unrelated acquires.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,41 +12,40 @@ use lockstep_wire::{CellId, ClusterId, FencingToken, Name, Nonce, SessionId};
 use tokio::sync::Mutex;
 
 use crate::claim::Owners;
-use crate::core::{ClientConfig, Condition, LockInfo, Outcome, Question, StatusInfo, shorten};
+use crate::core::{ClientConfig, Condition, LockInfo, Outcome, Query, StatusInfo, truncate_utf8};
 use crate::driver::{Command, Handle, start};
 use crate::error::Error;
 use crate::host::{self, Host};
 use crate::lock::Lock;
-use crate::probe::first_members;
-use crate::session::{Checked, Session, odd};
-use crate::watch::{Holder, Watch};
+use crate::probe::discover;
+use crate::session::{Session, TokenInfo, unexpected_outcome};
+use crate::watch::{Observer, Watch};
 
-/// How long a client that is closed waits for its cells.
-const CLOSE_MAX: Duration = Duration::from_secs(2);
-/// Where the endpoints come from unless the program names them.
-const ENDPOINTS: &str = "LOCKSTEP_ENDPOINTS";
+/// How long `Client::close` waits for confirmation.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+const ENDPOINTS_VAR: &str = "LOCKSTEP_ENDPOINTS";
 
-/// How to reach a cluster, and as whom.
+/// Client configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Members, as `host:port`; one that lives is enough to find the others.
+    /// Member addresses as `host:port`. One reachable member is enough to discover the rest.
     pub endpoints: Vec<String>,
-    /// What people see of this client on the locks that it holds.
+    /// Human-readable name shown on this client's holds.
     pub client_id: String,
-    /// The TTL of the shared sessions: how long the cell waits for a client that is not heard of.
+    /// TTL of the shared sessions: how long the cell keeps them without a keep-alive.
     pub ttl: Duration,
-    /// How long a call may go without being carried out, the wait of an acquire aside.
+    /// Timeout for a call, excluding the time an acquire may wait in the queue.
     pub call_timeout: Duration,
-    /// How long a session may be in jeopardy before it is given up.
+    /// How long a session may stay in jeopardy before the client abandons it.
     pub grace: Duration,
 }
 
 impl Config {
-    /// The defaults: a TTL of 10 s, `<host name>/<process id>` as the client's id.
+    /// Creates a configuration with defaults: a TTL of 10 s and the client id `<hostname>/<pid>`.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Config {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let mut client_id = format!("{host}/{}", std::process::id());
-        shorten(&mut client_id, CLIENT_ID_BYTES_MAX);
+        truncate_utf8(&mut client_id, CLIENT_ID_BYTES_MAX);
         Config {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
             client_id,
@@ -56,40 +55,45 @@ impl Config {
         }
     }
 
-    /// The endpoints from LOCKSTEP_ENDPOINTS, separated by commas.
+    /// Reads comma-separated endpoints from `LOCKSTEP_ENDPOINTS`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the variable is unset or not valid Unicode.
     pub fn from_env() -> Result<Config, Error> {
-        let endpoints = std::env::var(ENDPOINTS).map_err(|_| Error::Invalid {
-            what: "connecting".to_owned(),
+        let endpoints = std::env::var(ENDPOINTS_VAR).map_err(|_| Error::Invalid {
+            operation: "connecting".to_owned(),
             detail: format!(
-                "{ENDPOINTS} is not set; it names members of the cluster, as in db1:7400,db2:7400"
+                "{ENDPOINTS_VAR} is not set; set it to member addresses such as db1:7400,db2:7400"
             ),
         })?;
         Ok(Config::from(&*endpoints))
     }
 
-    fn check(&self) -> Result<(), Error> {
-        let invalid =
-            |detail: &str| Err(Error::Invalid { what: "connecting".to_owned(), detail: detail.to_owned() });
+    fn validate(&self) -> Result<(), Error> {
+        let invalid = |detail: &str| {
+            Err(Error::Invalid { operation: "connecting".to_owned(), detail: detail.to_owned() })
+        };
         if self.endpoints.is_empty() {
-            return invalid("at least one endpoint is needed, host:port");
+            return invalid("at least one endpoint (host:port) is required");
         }
         if let Some(endpoint) = self.endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
             return invalid(&format!(
-                "{endpoint} is no endpoint; it is host:port, without a scheme or a path"
+                "invalid endpoint {endpoint}: expected host:port without a scheme or path"
             ));
         }
         if self.client_id.is_empty() || self.client_id.len() > CLIENT_ID_BYTES_MAX {
-            return invalid("a client id has 1 to 128 bytes");
+            return invalid("client id must be 1 to 128 bytes");
         }
         if self.client_id.chars().any(char::is_control) {
-            return invalid("a client id has no control characters: people read it");
+            return invalid("client id must not contain control characters");
         }
         ttl_ms(self.ttl).map(|_| ())
     }
 }
 
 impl From<&str> for Config {
-    /// Endpoints, separated by commas, and the defaults.
+    /// Parses comma-separated endpoints and uses defaults for the rest.
     fn from(endpoints: &str) -> Config {
         Config::new(endpoints.split(',').map(str::trim))
     }
@@ -107,26 +111,26 @@ impl From<String> for Config {
     }
 }
 
-/// Whether this may be where a member serves clients: host:port. Says nothing about whether anybody does.
+/// Returns whether `text` has the form `host:port`. Does not resolve or connect.
 pub fn is_endpoint(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| {
         let is_ipv6 = host.starts_with('[') && host.ends_with(']');
         !host.is_empty()
-            && !host.contains(|letter: char| letter == '/' || letter.is_whitespace())
+            && !host.contains(|c: char| c == '/' || c.is_whitespace())
             && (is_ipv6 || !host.contains(':'))
             && port.parse::<u16>().is_ok_and(|port| port != 0)
     })
 }
 
-/// A client of a cluster. Clones are the same client.
+/// A client for a Lockstep cluster. Clones share the same connections and sessions.
 #[derive(Clone, Debug)]
 pub struct Client(Arc<Shared>);
 
-/// What the first member that answered has said of its cluster.
-pub(crate) struct Contact {
+/// Cluster information from the first member that responded.
+pub(crate) struct Discovery {
     pub(crate) cluster: ClusterId,
     pub(crate) cells: u16,
-    /// The place of that member among the endpoints.
+    /// Index of that member in the endpoint list.
     pub(crate) first: usize,
 }
 
@@ -136,52 +140,53 @@ struct Shared {
     owners: Owners,
     config: Config,
     cluster: ClusterId,
-    /// By their numbers, from 0 on.
+    /// Indexed by cell id.
     cells: Vec<Cell>,
 }
 
-/// What a client has of one cell.
+/// Per-cell client state.
 #[derive(Debug)]
 struct Cell {
     handle: Handle,
-    /// The shared sessions, opened when they are needed. While one is being opened, others wait for it here.
+    /// Shared sessions, opened on demand. The mutex is held while opening one, so concurrent callers reuse
+    /// it.
     sessions: Mutex<Vec<Session>>,
 }
 
 impl Client {
-    /// Asks the member that answers first who the others are. `"db1:7400,db2:7400"` is enough, or a [`Config`]; one member that lives is
-    /// enough to find the others.
+    /// Connects to a cluster, given a [`Config`] or endpoints such as `"db1:7400,db2:7400"`. One reachable
+    /// member is enough to discover the rest.
     ///
     /// # Errors
-    /// When no member answers within the call timeout.
+    /// Fails if the configuration is invalid or no member responds within the call timeout.
     pub async fn connect(config: impl Into<Config>) -> Result<Client, Error> {
         let mut config = config.into();
-        config.check()?;
-        let (first, known) = first_members(&config.endpoints, config.call_timeout).await?;
-        // The member that has answered may be gone before the first lock is asked for.
-        for address in known.members.into_iter().map(|member| member.client_address) {
+        config.validate()?;
+        let (first, info) = discover(&config.endpoints, config.call_timeout).await?;
+        // Remember all members, in case this one fails before the first request.
+        for address in info.members.into_iter().map(|member| member.client_address) {
             if is_endpoint(&address) && !config.endpoints.contains(&address) {
                 config.endpoints.push(address);
             }
         }
-        let contact = Contact { cluster: known.cluster, cells: known.cells, first };
-        Ok(Client::start(host::system()?, config, contact, seed()?))
+        let discovery = Discovery { cluster: info.cluster, cells: info.cells, first };
+        Ok(Client::start(host::system()?, config, discovery, random_seed()?))
     }
 
-    /// Connects to the cluster that LOCKSTEP_ENDPOINTS names.
+    /// Connects to the endpoints in `LOCKSTEP_ENDPOINTS`.
     ///
     /// # Errors
-    /// When the variable is not set, or no member answers.
+    /// Fails if the variable is unset or invalid, or no member responds.
     pub async fn from_env() -> Result<Client, Error> {
         Client::connect(Config::from_env()?).await
     }
 
-    pub(crate) fn start(host: Arc<dyn Host>, config: Config, contact: Contact, seed: u64) -> Client {
-        let Contact { cluster, cells, first } = contact;
+    pub(crate) fn start(host: Arc<dyn Host>, config: Config, discovery: Discovery, seed: u64) -> Client {
+        let Discovery { cluster, cells, first } = discovery;
         let configs = (0..cells).map(|cell| ClientConfig {
             call_timeout_ms: call_timeout_ms(config.call_timeout),
             grace_ms: call_timeout_ms(config.grace),
-            first: Some(first),
+            first_endpoint: Some(first),
             cluster,
             ..ClientConfig::new(
                 CellId(cell),
@@ -203,61 +208,64 @@ impl Client {
         &self.0.owners
     }
 
-    /// What others see of this client on the locks that it holds: [`Config::client_id`].
+    /// Returns this client's [`Config::client_id`].
     pub fn id(&self) -> &str {
         &self.0.config.client_id
     }
 
-    /// Plans to take a lock, such as `/ls/shop/worker`. Nothing is sent before [`Lock::run`], [`Lock::lead`] or [`Lock::acquire`].
+    /// Returns a builder for acquiring a lock such as `/ls/shop/worker`. Nothing is sent until [`Lock::run`],
+    /// [`Lock::lead`] or [`Lock::acquire`] is called.
     pub fn lock(&self, name: impl Into<String>) -> Lock {
         self.locks([name])
     }
 
-    /// Plans to take several locks: all or none. They are taken in the order of their names, whatever order they are given in, so that
-    /// two clients that want the same ones never wait in a circle. Each lock has a fence of its own:
-    /// [`Held::fence_of`](crate::Held::fence_of).
+    /// Returns a builder for acquiring several locks, all or none.
+    ///
+    /// The locks are always acquired in name order, which prevents deadlocks. Each has its own fence: see
+    /// [`LockHandle::fence_of`](crate::LockHandle::fence_of).
     pub fn locks<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> Lock {
         Lock::new(self.clone(), names.into_iter().map(Into::into).collect())
     }
 
-    /// Tells who holds a lock, from now on: first the state, then every change. Any member tells it, so that thousands may watch.
+    /// Watches a lock's holders: the initial state, then every change. Any member can serve a watch, so
+    /// watches scale to thousands of clients.
     pub fn watch(&self, name: &str) -> Watch {
         self.watch_path(name, false)
     }
 
-    /// Likewise for all locks below a path: `/ls/shop/workers` means `/ls/shop/workers/1`.
-    pub fn watch_below(&self, path: &str) -> Watch {
+    /// Watches all locks below `path`. For example, `/ls/shop/workers` matches `/ls/shop/workers/1`.
+    pub fn watch_prefix(&self, path: &str) -> Watch {
         self.watch_path(path.strip_suffix('/').unwrap_or(path), true)
     }
 
-    /// Who holds a lock alone, such as a leader: now, and whenever that changes.
-    #[doc(alias = "observe", alias = "leader")]
-    pub fn holder(&self, name: &str) -> Holder {
-        Holder::new(self.watch(name))
+    /// Observes the holder of an exclusive lock, such as an elected leader.
+    #[doc(alias = "holder", alias = "leader")]
+    pub fn observe(&self, name: &str) -> Observer {
+        Observer::new(self.watch(name))
     }
 
     fn watch_path(&self, path: &str, is_prefix: bool) -> Watch {
         Watch::start(self.clone(), self.0.cluster, path.to_owned(), is_prefix)
     }
 
-    /// The endpoints that were configured, and the members that this client has learned of.
+    /// Returns the configured and discovered endpoints.
     pub(crate) fn endpoints(&self) -> BTreeSet<String> {
         let learned = self.0.cells.first().into_iter().flat_map(|cell| cell.handle.members());
         learned.chain(self.0.config.endpoints.iter().cloned()).collect()
     }
 
-    /// Gives back everything that this client and its clones hold, and waits until the cells have confirmed it, for two seconds at most.
-    /// Their waits, and all later acquires, fail with [`Error::Closed`].
+    /// Releases all locks of this client and its clones, and waits up to 2 s for confirmation. Pending and
+    /// future acquires fail with [`Error::Closed`].
     ///
-    /// Work that still runs loses its locks at once, in the middle of a step, as by an operator's revoke. For a graceful end, wait
-    /// for the work first.
+    /// Running work loses its locks immediately, as if they were revoked. To shut down gracefully, wait for
+    /// the work first.
     pub async fn close(self) {
-        // All cells are asked before any is waited for.
-        let ask =
-            |cell: &Cell| cell.handle.send("closing the client", |answer| Command::CloseAll { answer }).ok();
-        let asked: Vec<_> = self.0.cells.iter().filter_map(ask).collect();
+        // Send to all cells before waiting for any.
+        let close_cell =
+            |cell: &Cell| cell.handle.send("closing the client", |reply| Command::CloseAll { reply }).ok();
+        let pending: Vec<_> = self.0.cells.iter().filter_map(close_cell).collect();
         let confirmed = async {
-            for cell in asked {
+            for cell in pending {
                 let Ok(Ok(sessions)) = cell.await else { continue };
                 for session in sessions {
                     let _ = session.await;
@@ -267,19 +275,19 @@ impl Client {
         tokio::select! {
             biased;
             () = confirmed => {}
-            () = self.host().sleep(CLOSE_MAX) => {}
+            () = self.host().sleep(CLOSE_TIMEOUT) => {}
         }
     }
 
-    /// A shared session in the home cell of a name that has room for another acquire.
+    /// Returns a shared session with spare capacity in the cell that owns `name`.
     pub(crate) async fn session(&self, name: &str) -> Result<Session, Error> {
         let mut sessions = self.cell_of(name)?.sessions.lock().await;
         sessions.retain(|session| !matches!(session.condition(), Condition::Ended(_)));
-        if let Some(at) = sessions.iter().position(Session::has_room) {
-            let session = sessions[at].clone();
-            // What was opened for a crowd goes with the crowd.
-            let mut place = 0..;
-            sessions.retain(|session| place.next() <= Some(at) || !session.is_unused());
+        if let Some(index) = sessions.iter().position(Session::has_capacity) {
+            let session = sessions[index].clone();
+            // Close idle sessions left over from a burst.
+            let mut indices = 0..;
+            sessions.retain(|session| indices.next() <= Some(index) || !session.is_unused());
             return Ok(session);
         }
         let session = self.open_session(name, self.0.config.ttl).await?;
@@ -287,45 +295,58 @@ impl Client {
         Ok(session)
     }
 
-    /// Opens a session of its own in the home cell of a name. 1 s to 60 s; the cell may have narrower bounds and says what it
-    /// gave.
+    /// Opens a dedicated session in the cell that owns `name`. `ttl` must be 1 s to 60 s. The cell may clamp
+    /// it further: see [`Session::ttl`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name or TTL is invalid, the client is closed, or the cell is unavailable or rejects the
+    /// session.
     pub async fn open_session(&self, name: &str, ttl: Duration) -> Result<Session, Error> {
         let ttl_ms = ttl_ms(ttl)?;
         let handle = &self.cell_of(name)?.handle;
         let mut nonce = [0; 16];
-        fill(&mut nonce)?;
+        fill_random(&mut nonce)?;
         let nonce = Nonce(nonce);
-        handle.ask("opening a session", |answer| Command::Open { ttl_ms, nonce, answer }).await
+        handle.request("opening a session", |reply| Command::Open { ttl_ms, nonce, reply }).await
     }
 
-    /// Who holds a lock, and who waits for it.
+    /// Returns a lock's holders and waiters.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid or the cell is unavailable.
     pub async fn get(&self, name: &str) -> Result<LockInfo, Error> {
-        let question = Question::Lock { name: name.to_owned() };
-        match self.ask(name, question, &format!("looking at {name}")).await? {
+        let query = Query::Lock { name: name.to_owned() };
+        match self.query(name, query, &format!("reading {name}")).await? {
             Outcome::Lock(lock) => Ok(lock),
-            other => Err(odd("looking at a lock", &other)),
+            other => Err(unexpected_outcome("reading a lock", &other)),
         }
     }
 
-    /// Whether a token names a live hold.
-    pub async fn check(&self, name: &str, token: FencingToken) -> Result<Checked, Error> {
-        let question = Question::Token { name: name.to_owned(), token, of: SessionId(0) };
-        match self.ask(name, question, &format!("checking a token of {name}")).await? {
+    /// Checks whether `token` belongs to a current hold.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid or the cell is unavailable.
+    pub async fn check(&self, name: &str, token: FencingToken) -> Result<TokenInfo, Error> {
+        let query = Query::Token { name: name.to_owned(), token, session: SessionId(0) };
+        match self.query(name, query, &format!("checking a token of {name}")).await? {
             Outcome::Checked { is_current, latest_token, fence_floor } => {
-                Ok(Checked { is_current, latest_token, fence_floor })
+                Ok(TokenInfo { is_current, latest_token, fence_floor })
             }
-            other => Err(odd("checking a token", &other)),
+            other => Err(unexpected_outcome("checking a token", &other)),
         }
     }
 
-    /// How each cell is, in the eyes of its leader.
+    /// Returns the status of each cell, as reported by its leader.
     pub async fn status(&self) -> Vec<(CellId, Result<StatusInfo, Error>)> {
         let mut all = Vec::new();
         for (cell, Cell { handle, .. }) in (0..).map(CellId).zip(&self.0.cells) {
-            let what = format!("asking for the status of cell {cell}");
-            let status = match handle.question(Question::Status, &what).await {
+            let operation = format!("querying the status of cell {cell}");
+            let status = match handle.query(Query::Status, &operation).await {
                 Ok(Outcome::Status(status)) => Ok(status),
-                Ok(other) => Err(odd(&what, &other)),
+                Ok(other) => Err(unexpected_outcome(&operation, &other)),
                 Err(error) => Err(error),
             };
             all.push((cell, status));
@@ -333,48 +354,51 @@ impl Client {
         all
     }
 
-    /// How many cells the cluster has, from 0 on.
+    /// Returns the number of cells in the cluster. Cell ids start at 0.
     pub fn cells(&self) -> u16 {
-        u16::try_from(self.0.cells.len()).expect("cells are counted in 16 bits")
+        u16::try_from(self.0.cells.len()).expect("cell count fits in u16")
     }
 
-    /// The home cell of a name.
+    /// Returns the cell that owns `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid.
     pub fn cell(&self, name: &str) -> Result<CellId, Error> {
-        let invalid = |detail: String| Error::Invalid { what: format!("{name:?}"), detail };
-        Ok(Name::parse(name).map_err(|error| invalid(error.to_string()))?.home(self.cells()))
+        let invalid = |detail: String| Error::Invalid { operation: format!("{name:?}"), detail };
+        Ok(Name::parse(name).map_err(|error| invalid(error.to_string()))?.cell(self.cells()))
     }
 
-    /// Asks the home cell of a name.
-    async fn ask(&self, name: &str, question: Question, what: &str) -> Result<Outcome, Error> {
-        self.cell_of(name)?.handle.question(question, what).await
+    /// Queries the cell that owns `name`.
+    async fn query(&self, name: &str, query: Query, operation: &str) -> Result<Outcome, Error> {
+        self.cell_of(name)?.handle.query(query, operation).await
     }
 
-    /// Asks a cell by its number.
-    pub(crate) async fn ask_cell(
+    pub(crate) async fn query_cell(
         &self,
         cell: CellId,
-        question: Question,
-        what: &str,
+        query: Query,
+        operation: &str,
     ) -> Result<Outcome, Error> {
         let found = self.0.cells.get(usize::from(cell.0));
         let invalid = || Error::Invalid {
-            what: what.to_owned(),
+            operation: operation.to_owned(),
             detail: format!("the cluster has {} cells", self.cells()),
         };
-        found.ok_or_else(invalid)?.handle.question(question, what).await
+        found.ok_or_else(invalid)?.handle.query(query, operation).await
     }
 
     fn cell_of(&self, name: &str) -> Result<&Cell, Error> {
-        let home = self.cell(name)?;
-        Ok(&self.0.cells[usize::from(home.0)])
+        let cell = self.cell(name)?;
+        Ok(&self.0.cells[usize::from(cell.0)])
     }
 }
 
 fn ttl_ms(ttl: Duration) -> Result<u32, Error> {
     let ms = u32::try_from(ttl.as_millis()).ok().filter(|ms| (TTL_MS_MIN..=TTL_MS_MAX).contains(ms));
     ms.ok_or_else(|| Error::Invalid {
-        what: "opening a session".to_owned(),
-        detail: format!("a TTL is between {TTL_MS_MIN} ms and {TTL_MS_MAX} ms, not {ttl:?}"),
+        operation: "opening a session".to_owned(),
+        detail: format!("TTL must be between {TTL_MS_MIN} ms and {TTL_MS_MAX} ms, got {ttl:?}"),
     })
 }
 
@@ -382,15 +406,15 @@ pub(crate) fn call_timeout_ms(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn fill(bytes: &mut [u8]) -> Result<(), Error> {
+fn fill_random(bytes: &mut [u8]) -> Result<(), Error> {
     getrandom::fill(bytes).map_err(|error| Error::Invalid {
-        what: "starting the client".to_owned(),
-        detail: format!("the system gave no random bytes ({error})"),
+        operation: "starting the client".to_owned(),
+        detail: format!("failed to get random bytes ({error})"),
     })
 }
 
-pub(crate) fn seed() -> Result<u64, Error> {
+pub(crate) fn random_seed() -> Result<u64, Error> {
     let mut bytes = [0; 8];
-    fill(&mut bytes)?;
+    fill_random(&mut bytes)?;
     Ok(u64::from_le_bytes(bytes))
 }

@@ -1,6 +1,6 @@
-//! The clock that local deadlines are counted on.
+//! The clock for lease deadlines.
 //!
-//! Invariant: it goes on while the machine is suspended and never follows the wall clock (ARCHITECTURE section 5).
+//! It keeps running during suspend and ignores wall-clock adjustments (see `docs/design/client.md`).
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::core::Time;
 
-/// The clock that goes on while the machine is suspended. Apple's monotonic one does.
+/// Apple's monotonic clock includes suspend time; Linux needs `CLOCK_BOOTTIME`.
 #[cfg(target_vendor = "apple")]
 const CLOCK: ClockId = ClockId::Monotonic;
 #[cfg(not(target_vendor = "apple"))]
 const CLOCK: ClockId = ClockId::Boottime;
 
-/// What that clock shows.
+/// Returns the current time.
 pub fn now() -> Time {
     let time = clock_gettime(CLOCK);
     let seconds = u64::try_from(time.tv_sec).expect("time since boot is not negative");
@@ -22,7 +22,7 @@ pub fn now() -> Time {
     Time(seconds * 1_000_000_000 + ns)
 }
 
-/// How long it is until a moment; nothing when it has passed.
-pub fn until(moment: Time) -> Duration {
-    Duration::from_nanos(moment.0.saturating_sub(now().0))
+/// Returns the time until `deadline`, or zero if it has passed.
+pub fn until(deadline: Time) -> Duration {
+    Duration::from_nanos(deadline.0.saturating_sub(now().0))
 }

@@ -1,7 +1,7 @@
-//! The task that drives one cell's core: it carries bytes, time and commands in, and outcomes out.
+//! The task that connects one cell's core to a socket, a clock and the public API.
 //!
-//! Invariant: what a session may believe is stored where guards look before anything that rests on it is delivered; when the last
-//! handle is gone, what gives its locks back has left this process. Deliberately absent: decisions; those are the core's.
+//! Lease deadlines are published before any event that depends on them is delivered. Dropping the last handle
+//! waits briefly until pending releases have been written to the socket.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,114 +14,110 @@ use lockstep_wire::reply::EndReason;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::core::{
-    AcquireOptions, Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, Loss,
-    Outcome, Question, SessionKey, Time,
+    AcquireOptions, Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure,
+    LossReason, Outcome, Query, SessionKey, Time,
 };
 use crate::error::Error;
 use crate::hold::Hold;
 use crate::host::Host;
 use crate::session::{Session, SessionState};
-use crate::socket::{News, Socket};
+use crate::socket::{Socket, SocketEvent};
 
-/// The longest sleep: timers stand still while the machine is suspended, the deadlines do not.
+/// Bounds each sleep, because tokio timers stop during suspend while lease deadlines do not.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
-/// The longest sleep of a driver that has nothing to do.
+/// Sleep duration when the core has no deadline.
 const IDLE_MAX: Duration = Duration::from_secs(3_600);
-/// One read, in bytes.
 const READ_BYTES: usize = 64 * 1024;
-/// Commands that are taken together, so that their requests leave together.
+/// Maximum commands handled per iteration. Their requests are sent together.
 const COMMANDS_MAX: usize = 256;
-/// How long the last handle waits for the kernel to take what gives its locks back.
-const GOODBYE_MAX: Duration = Duration::from_millis(100);
-/// How long a driver that nobody needs any more goes on with its last releases.
+/// How long a drop blocks until pending releases are written to the socket.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long the driver keeps retrying releases after the last handle is dropped.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// How an answer gets back.
-pub(crate) type Answer<T> = oneshot::Sender<Result<T, Error>>;
+pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
 
-/// What the front end asks for. The channel has no bound of its own: each command stands for a future or a guard of the
-/// user's, and the core refuses more than it can keep.
+/// A request to the driver. The channel is unbounded, because each command corresponds to a user's future or
+/// guard, and the core limits its own backlog.
 pub(crate) enum Command {
     Open {
         ttl_ms: u32,
         nonce: Nonce,
-        answer: Answer<Session>,
+        reply: ReplySender<Session>,
     },
     Acquire {
         session: Session,
         options: AcquireOptions,
         ticket: u64,
-        /// Set when the cell says that the acquire stands in line.
+        /// Set once the acquire is in the cell's wait queue.
         is_queued: Arc<AtomicBool>,
-        answer: Answer<Hold>,
+        reply: ReplySender<Hold>,
     },
     /// The future of the acquire with this ticket was dropped.
-    Withdraw {
+    Cancel {
         ticket: u64,
     },
     Release {
         call: CallId,
-        answer: Option<Answer<Outcome>>,
-        what: String,
+        reply: Option<ReplySender<Outcome>>,
+        operation: String,
     },
-    /// The hold of this acquire is to show something else.
-    Show {
+    SetValue {
         call: CallId,
-        data: Vec<u8>,
-        answer: Answer<Outcome>,
-        what: String,
+        value: Vec<u8>,
+        reply: ReplySender<Outcome>,
+        operation: String,
     },
     Close {
         session: SessionKey,
-        answer: Option<Answer<Outcome>>,
+        reply: Option<ReplySender<Outcome>>,
     },
-    Ask {
-        question: Question,
-        answer: Answer<Outcome>,
-        what: String,
+    Query {
+        query: Query,
+        reply: ReplySender<Outcome>,
+        operation: String,
     },
-    /// What does this session of the client's hold and wait for?
-    Look {
+    GetSession {
         session: SessionKey,
-        answer: Answer<Outcome>,
-        what: String,
+        reply: ReplySender<Outcome>,
+        operation: String,
     },
-    /// Closes every session, and opens no more. Answers with the outcomes to wait for.
+    /// Closes all sessions and rejects new ones. Replies with one receiver per session.
     CloseAll {
-        answer: Answer<Vec<oneshot::Receiver<Result<Outcome, Error>>>>,
+        reply: ReplySender<Vec<oneshot::Receiver<Result<Outcome, Error>>>>,
     },
-    /// Says when the earlier commands have been sent, as far as there is a connection.
+    /// Signals `done` once earlier commands have been sent, if there is a connection.
     Flush {
         done: SyncSender<()>,
     },
-    /// No command will come after this one; says when all that was asked for has left this process.
-    Goodbye {
-        gone: SyncSender<()>,
+    /// The final command. Signals `flushed` once all requests have been written to the socket.
+    Shutdown {
+        flushed: SyncSender<()>,
     },
 }
 
-/// How commands get to a driver.
+/// Sends commands to a driver.
 #[derive(Clone, Debug)]
-pub(crate) struct Handle(Arc<Line>);
+pub(crate) struct Handle(Arc<HandleInner>);
 
-/// The last handle ends the line.
+/// Shuts the driver down on drop.
 #[derive(Debug)]
-pub(crate) struct Line {
+pub(crate) struct HandleInner {
     host: Arc<dyn Host>,
     commands: mpsc::UnboundedSender<Command>,
-    /// The process that connected; a fork of it has no session.
+    /// The process that connected. A forked child cannot use its sessions.
     pid: u32,
-    /// How many cells the cluster has; 0 where that does not matter.
+    /// Number of cells in the cluster, or 0 if not needed.
     cells: u16,
-    roster: Roster,
+    member_list: MemberList,
 }
 
-impl Drop for Line {
-    /// A program may end as soon as its last lock is dropped, and its threads with it: what gives the lock back must be gone by then.
+impl Drop for HandleInner {
+    /// Waits for pending releases, because the process may exit right after dropping its last lock.
     fn drop(&mut self) {
-        let (gone, is_gone) = sync_channel(1);
-        if self.host.runs_elsewhere() && self.commands.send(Command::Goodbye { gone }).is_ok() {
-            let _ = is_gone.recv_timeout(GOODBYE_MAX);
+        let (flushed, is_flushed) = sync_channel(1);
+        if self.host.runs_on_other_thread() && self.commands.send(Command::Shutdown { flushed }).is_ok() {
+            let _ = is_flushed.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
@@ -132,21 +128,21 @@ impl Handle {
         commands: mpsc::UnboundedSender<Command>,
         pid: u32,
         cells: u16,
-        roster: Roster,
+        member_list: MemberList,
     ) -> Handle {
-        Handle(Arc::new(Line { host, commands, pid, cells, roster }))
+        Handle(Arc::new(HandleInner { host, commands, pid, cells, member_list }))
     }
 
-    /// Where the members serve; empty until a member has answered.
+    /// Returns the members' client addresses; empty until a member has responded.
     pub(crate) fn members(&self) -> Vec<String> {
-        self.0.roster.borrow().clone()
+        self.0.member_list.borrow().clone()
     }
 
     pub(crate) fn host(&self) -> &dyn Host {
         &*self.0.host
     }
 
-    /// How many cells the cluster has; 0 where that does not matter.
+    /// Returns the number of cells, or 0 for handles that do not route by name.
     pub(crate) fn cells(&self) -> u16 {
         self.0.cells
     }
@@ -155,76 +151,76 @@ impl Handle {
         std::process::id() != self.0.pid
     }
 
-    /// Sends a command and waits for its answer.
-    pub(crate) async fn ask<T>(
+    /// Sends a command and waits for its reply.
+    pub(crate) async fn request<T>(
         &self,
-        what: &str,
-        command: impl FnOnce(Answer<T>) -> Command,
+        operation: &str,
+        command: impl FnOnce(ReplySender<T>) -> Command,
     ) -> Result<T, Error> {
-        let reply = self.send(what, command)?;
-        reply.await.map_err(|_| Error::Stopped { what: what.to_owned() })?
+        let receiver = self.send(operation, command)?;
+        receiver.await.map_err(|_| Error::Stopped { operation: operation.to_owned() })?
     }
 
-    /// Asks the cell something, and waits for the answer.
-    pub(crate) async fn question(&self, question: Question, what: &str) -> Result<Outcome, Error> {
-        self.ask(what, |answer| Command::Ask { question, answer, what: what.to_owned() }).await
+    pub(crate) async fn query(&self, query: Query, operation: &str) -> Result<Outcome, Error> {
+        self.request(operation, |reply| Command::Query { query, reply, operation: operation.to_owned() })
+            .await
     }
 
-    /// Sends a command at once; its answer may be waited for later. It never comes if the driver is gone.
+    /// Sends a command immediately and returns the receiver for its reply, which closes if the driver stops.
     pub(crate) fn send<T>(
         &self,
-        what: &str,
-        command: impl FnOnce(Answer<T>) -> Command,
+        operation: &str,
+        command: impl FnOnce(ReplySender<T>) -> Command,
     ) -> Result<oneshot::Receiver<Result<T, Error>>, Error> {
         if self.is_forked() {
-            return Err(Error::Forked { what: what.to_owned() });
+            return Err(Error::Forked { operation: operation.to_owned() });
         }
-        let (answer, reply) = oneshot::channel();
-        let sent = self.0.commands.send(command(answer));
-        sent.map_err(|_| Error::Stopped { what: what.to_owned() })?;
-        Ok(reply)
+        let (reply, receiver) = oneshot::channel();
+        let sent = self.0.commands.send(command(reply));
+        sent.map_err(|_| Error::Stopped { operation: operation.to_owned() })?;
+        Ok(receiver)
     }
 
-    /// A program ends with its main thread, whatever handles other threads still have. So that thread waits until what it has
-    /// told has left the process.
+    /// On the main thread, blocks until earlier commands have been sent. The process exits when `main`
+    /// returns, even if other threads still have handles.
     pub(crate) fn flush_on_main_thread(&self) {
-        if std::thread::current().name() == Some("main") && self.host().runs_elsewhere() {
+        if std::thread::current().name() == Some("main") && self.host().runs_on_other_thread() {
             let (done, is_done) = sync_channel(1);
-            self.tell(Command::Flush { done });
-            let _ = is_done.recv_timeout(GOODBYE_MAX);
+            self.notify(Command::Flush { done });
+            let _ = is_done.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 
-    /// Sends a command that nobody waits for.
-    pub(crate) fn tell(&self, command: Command) {
+    /// Sends a command without waiting for a reply.
+    pub(crate) fn notify(&self, command: Command) {
         if !self.is_forked() {
-            // A driver that is gone has no sessions left to do it in.
+            // A stopped driver has no sessions, so the command is moot.
             let _ = self.0.commands.send(command);
         }
     }
 }
 
-/// Where the members serve, as any of a client's cells was told last.
-pub(crate) type Roster = watch::Sender<Vec<String>>;
+/// The latest member addresses learned by any of a client's drivers.
+pub(crate) type MemberList = watch::Sender<Vec<String>>;
 
-/// Drives a core for each configuration until its handles are gone.
+/// Spawns one driver per configuration. Each runs until its handles are dropped.
 pub(crate) fn start(host: &Arc<dyn Host>, configs: Vec<ClientConfig>, cells: u16) -> Vec<Handle> {
-    let roster = watch::Sender::new(Vec::new());
-    let begin = |config| {
+    let member_list = watch::Sender::new(Vec::new());
+    let spawn = |config| {
         let (commands, inbox) = mpsc::unbounded_channel();
-        let handle = Handle::new(Arc::clone(host), commands, std::process::id(), cells, roster.clone());
+        let handle = Handle::new(Arc::clone(host), commands, std::process::id(), cells, member_list.clone());
         let driver = Driver::new(config, inbox, &handle.0);
         host.runtime().spawn(driver.run());
         handle
     };
-    configs.into_iter().map(begin).collect()
+    configs.into_iter().map(spawn).collect()
 }
 
-/// Whoever waits for a call.
-enum Waiting {
+/// Where to deliver a call's outcome.
+enum PendingCall {
     Open {
         state: Arc<SessionState>,
-        answer: Answer<Session>,
+        reply: ReplySender<Session>,
     },
     Acquire {
         session: Session,
@@ -232,11 +228,11 @@ enum Waiting {
         wait_ms: u32,
         ticket: u64,
         is_queued: Arc<AtomicBool>,
-        answer: Answer<Hold>,
+        reply: ReplySender<Hold>,
     },
-    Plain {
-        answer: Answer<Outcome>,
-        what: String,
+    Simple {
+        reply: ReplySender<Outcome>,
+        operation: String,
     },
 }
 
@@ -244,38 +240,42 @@ struct Driver {
     host: Arc<dyn Host>,
     core: ClientCore,
     cell: lockstep_wire::CellId,
-    /// Shared, so that a cell that is used for the first time after years finds the members as well.
-    roster: Roster,
-    news_of_members: watch::Receiver<Vec<String>>,
+    /// Shared between drivers, so that a long-unused cell still knows the current members.
+    member_list: MemberList,
+    member_updates: watch::Receiver<Vec<String>>,
     inbox: mpsc::UnboundedReceiver<Command>,
-    /// Weak, so that the line ends when the last handle, session and hold are gone.
-    line: Weak<Line>,
+    /// Weak, so that the driver stops once all handles, sessions and holds are dropped.
+    inner: Weak<HandleInner>,
     socket: Socket,
     buffer: Vec<u8>,
-    /// Who waits for the end of the line.
-    gone: Option<SyncSender<()>>,
+    /// Completion signal of a pending `Shutdown`.
+    flushed: Option<SyncSender<()>>,
     is_closed: bool,
-    waiting: BTreeMap<CallId, Waiting>,
+    pending: BTreeMap<CallId, PendingCall>,
     tickets: BTreeMap<u64, CallId>,
     sessions: BTreeMap<SessionKey, Arc<SessionState>>,
-    holds: BTreeMap<CallId, watch::Sender<Option<Loss>>>,
+    holds: BTreeMap<CallId, watch::Sender<Option<LossReason>>>,
 }
 
 impl Driver {
-    fn new(config: ClientConfig, inbox: mpsc::UnboundedReceiver<Command>, line: &Arc<Line>) -> Driver {
+    fn new(
+        config: ClientConfig,
+        inbox: mpsc::UnboundedReceiver<Command>,
+        inner: &Arc<HandleInner>,
+    ) -> Driver {
         Driver {
             cell: config.cell,
-            host: Arc::clone(&line.host),
-            core: ClientCore::new(config, line.host.now()),
-            news_of_members: line.roster.subscribe(),
-            roster: line.roster.clone(),
+            host: Arc::clone(&inner.host),
+            core: ClientCore::new(config, inner.host.now()),
+            member_updates: inner.member_list.subscribe(),
+            member_list: inner.member_list.clone(),
             inbox,
-            line: Arc::downgrade(line),
+            inner: Arc::downgrade(inner),
             socket: Socket::new(),
             buffer: vec![0; READ_BYTES],
-            gone: None,
+            flushed: None,
             is_closed: false,
-            waiting: BTreeMap::new(),
+            pending: BTreeMap::new(),
             tickets: BTreeMap::new(),
             sessions: BTreeMap::new(),
             holds: BTreeMap::new(),
@@ -287,12 +287,13 @@ impl Driver {
         let mut sleep = Box::pin(tokio::time::sleep(IDLE_MAX));
         let mut sleeps_until = Time::NEVER;
         loop {
-            self.settle();
-            if self.gone.is_some() && self.has_said_all() {
-                // Who does not wait any more has gone itself.
-                let _ = self.gone.take().map(|gone| gone.try_send(()));
+            self.drain_core();
+            if self.flushed.is_some() && self.is_flushed() {
+                // The receiver may have timed out.
+                let _ = self.flushed.take().map(|flushed| flushed.try_send(()));
             }
-            // A sleep that would end early is left as it is: waking once for nothing costs less than moving it with every answer.
+            // Keep a timer that fires too early: one spurious wake-up is cheaper than resetting it on every
+            // reply.
             let (now, deadline) = (self.host.now(), self.core.deadline().unwrap_or(Time::NEVER));
             if deadline < sleeps_until || sleeps_until <= now {
                 let length =
@@ -311,118 +312,118 @@ impl Driver {
                     }
                     None => ends_at = Some(tokio::time::Instant::now() + LINGER),
                 },
-                (connection, news) = self.socket.next(&mut self.buffer) => self.on_news(connection, news),
-                Ok(()) = self.news_of_members.changed() => self.learn_members(),
+                (connection, event) = self.socket.next(&mut self.buffer) => self.on_socket_event(connection, event),
+                Ok(()) = self.member_updates.changed() => self.learn_members(),
                 () = sleep.as_mut() => {
                     sleeps_until = Time(0);
                     self.core.on_tick(self.host.now());
                 }
             }
             if ends_at.is_some_and(|at| self.core.is_idle() || tokio::time::Instant::now() >= at) {
-                return self.settle();
+                return self.drain_core();
             }
         }
     }
 
-    /// Whether nothing is left here that would give a lock back.
-    fn has_said_all(&self) -> bool {
-        !self.core.has_sessions() || (self.core.is_connected() && self.socket.has_sent())
+    /// Whether no release remains to be written.
+    fn is_flushed(&self) -> bool {
+        !self.core.has_sessions() || (self.core.is_connected() && self.socket.is_flushed())
     }
 
-    fn on_news(&mut self, connection: ConnectionId, news: News) {
+    fn on_socket_event(&mut self, connection: ConnectionId, event: SocketEvent) {
         let now = self.host.now();
-        match news {
-            News::Connected => self.core.on_connected(connection, now),
-            News::Bytes(count) => self.core.on_bytes(connection, &self.buffer[..count], now),
-            News::Gone(trouble) => self.core.on_disconnected(connection, &trouble, now),
+        match event {
+            SocketEvent::Connected => self.core.on_connected(connection, now),
+            SocketEvent::Received(count) => self.core.on_bytes(connection, &self.buffer[..count], now),
+            SocketEvent::Closed(reason) => self.core.on_disconnected(connection, &reason, now),
         }
     }
 
     fn learn_members(&mut self) {
-        self.core.learn_members(self.news_of_members.borrow_and_update().iter().map(String::as_str));
+        self.core.learn_members(self.member_updates.borrow_and_update().iter().map(String::as_str));
     }
 
     fn on_command(&mut self, command: Command) {
-        if self.news_of_members.has_changed().unwrap_or(false) {
+        if self.member_updates.has_changed().unwrap_or(false) {
             self.learn_members();
         }
         let now = self.host.now();
         match command {
-            Command::Open { answer, .. } if self.is_closed => {
-                let _ = answer.send(Err(Error::Closed { what: "opening a session".to_owned() }));
+            Command::Open { reply, .. } if self.is_closed => {
+                let _ = reply.send(Err(Error::Closed { operation: "opening a session".to_owned() }));
             }
-            Command::Open { ttl_ms, nonce, answer } => {
+            Command::Open { ttl_ms, nonce, reply } => {
                 let (key, call) = self.core.open_session(ttl_ms, nonce, now);
                 let state = Arc::new(SessionState::new(key, self.cell));
                 self.sessions.insert(key, Arc::clone(&state));
-                self.waiting.insert(call, Waiting::Open { state, answer });
+                self.pending.insert(call, PendingCall::Open { state, reply });
             }
-            Command::Acquire { session, options, ticket, is_queued, answer } => {
+            Command::Acquire { session, options, ticket, is_queued, reply } => {
                 let (name, wait_ms) = (options.name.clone(), options.wait_ms);
                 let call = self.core.acquire(session.key(), options, now);
                 self.tickets.insert(ticket, call);
-                self.waiting
-                    .insert(call, Waiting::Acquire { session, name, wait_ms, ticket, is_queued, answer });
+                self.pending
+                    .insert(call, PendingCall::Acquire { session, name, wait_ms, ticket, is_queued, reply });
             }
-            Command::Withdraw { ticket } => {
+            Command::Cancel { ticket } => {
                 if let Some(call) = self.tickets.remove(&ticket) {
-                    self.waiting.remove(&call);
+                    self.pending.remove(&call);
                     self.core.cancel(call, now);
                 }
             }
-            Command::Release { call, answer, what } => {
+            Command::Release { call, reply, operation } => {
                 self.holds.remove(&call);
                 let release = self.core.release(call, now);
-                self.wait_plain(release, answer, what);
+                self.register_reply(release, reply, operation);
             }
-            Command::Show { call, data, answer, what } => {
-                let call = self.core.set_data(call, data, now);
-                self.wait_plain(call, Some(answer), what);
+            Command::SetValue { call, value, reply, operation } => {
+                let call = self.core.set_value(call, value, now);
+                self.register_reply(call, Some(reply), operation);
             }
-            Command::Close { session, answer } => self.close(session, answer),
-            Command::CloseAll { answer } => {
+            Command::Close { session, reply } => self.close(session, reply),
+            Command::CloseAll { reply } => {
                 self.is_closed = true;
                 let mut outcomes = Vec::new();
                 for session in self.sessions.keys().copied().collect::<Vec<_>>() {
-                    let (answer, outcome) = oneshot::channel();
-                    self.close(session, Some(answer));
+                    let (reply, outcome) = oneshot::channel();
+                    self.close(session, Some(reply));
                     outcomes.push(outcome);
                 }
-                let _ = answer.send(Ok(outcomes));
+                let _ = reply.send(Ok(outcomes));
             }
-            Command::Ask { question, answer, what } => {
-                let call = self.core.ask(question, now);
-                self.wait_plain(call, Some(answer), what);
+            Command::Query { query, reply, operation } => {
+                let call = self.core.query(query, now);
+                self.register_reply(call, Some(reply), operation);
             }
-            Command::Look { session, answer, what } => {
+            Command::GetSession { session, reply, operation } => {
                 let call = self.core.get_session(session, now);
-                self.wait_plain(call, Some(answer), what);
+                self.register_reply(call, Some(reply), operation);
             }
             Command::Flush { done } => {
-                self.settle();
+                self.drain_core();
                 let _ = done.try_send(());
             }
-            Command::Goodbye { gone } => self.gone = Some(gone),
+            Command::Shutdown { flushed } => self.flushed = Some(flushed),
         }
     }
 
-    fn close(&mut self, session: SessionKey, answer: Option<Answer<Outcome>>) {
-        // Guards stop believing before the cell can give their locks to others.
+    fn close(&mut self, session: SessionKey, reply: Option<ReplySender<Outcome>>) {
+        // Invalidate the guards before the cell can grant their locks to other clients.
         if let Some(state) = self.sessions.get(&session) {
-            state.believe(None, None);
+            state.publish_lease(None, None);
         }
         let call = self.core.close_session(session, self.host.now());
-        self.wait_plain(call, answer, "closing the session".to_owned());
+        self.register_reply(call, reply, "closing the session".to_owned());
     }
 
-    fn wait_plain(&mut self, call: CallId, answer: Option<Answer<Outcome>>, what: String) {
-        if let Some(answer) = answer {
-            self.waiting.insert(call, Waiting::Plain { answer, what });
+    fn register_reply(&mut self, call: CallId, reply: Option<ReplySender<Outcome>>, operation: String) {
+        if let Some(reply) = reply {
+            self.pending.insert(call, PendingCall::Simple { reply, operation });
         }
     }
 
-    /// Carries out what the core wants and delivers what it says.
-    fn settle(&mut self) {
+    /// Executes the core's actions and delivers its events.
+    fn drain_core(&mut self) {
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Connect { connection, endpoint } => {
@@ -431,18 +432,18 @@ impl Driver {
                 }
                 Action::Send { connection, bytes } => self.socket.send(connection, &bytes),
                 Action::Disconnect { connection } => {
-                    tracing::debug!(trouble = self.core.trouble(), "leaving a member");
+                    tracing::debug!(reason = self.core.last_error(), "disconnecting from member");
                     self.socket.disconnect(connection);
                 }
             }
         }
-        let mut is_stored = false;
+        let mut is_published = false;
         while let Some(event) = self.core.poll_event() {
-            // Nothing else moves a deadline, so a grant costs the same however many sessions there are.
-            if !is_stored && matches!(event, Event::Confirmed { .. } | Event::SessionChanged { .. }) {
-                is_stored = true;
+            // Only these events change deadlines, so the cost of a grant is independent of the session count.
+            if !is_published && matches!(event, Event::Confirmed { .. } | Event::SessionChanged { .. }) {
+                is_published = true;
                 for (key, state) in &self.sessions {
-                    state.believe(self.core.session_safe_until(*key), self.core.session_id(*key));
+                    state.publish_lease(self.core.session_safe_until(*key), self.core.session_id(*key));
                 }
             }
             self.deliver(event);
@@ -452,15 +453,15 @@ impl Driver {
     fn deliver(&mut self, event: Event) {
         match event {
             Event::Queued { call, position } => {
-                tracing::debug!(call = call.0, position, "standing in line");
-                if let Some(Waiting::Acquire { is_queued, .. }) = self.waiting.get(&call) {
+                tracing::debug!(call = call.0, position, "acquire queued");
+                if let Some(PendingCall::Acquire { is_queued, .. }) = self.pending.get(&call) {
                     is_queued.store(true, Ordering::Relaxed);
                 }
             }
             Event::SessionChanged { session, condition } => {
                 if let Some(state) = self.sessions.get(&session) {
-                    self.tell(state, condition);
-                    state.change(condition);
+                    self.log_condition(state, condition);
+                    state.set_condition(condition);
                 }
                 if matches!(condition, Condition::Ended(_)) {
                     self.sessions.remove(&session);
@@ -468,8 +469,8 @@ impl Driver {
             }
             Event::Confirmed { .. } => {}
             Event::MembersLearned { members } => {
-                tracing::debug!(?members, "learned who the members are");
-                self.roster.send_replace(members);
+                tracing::debug!(?members, "member list updated");
+                self.member_list.send_replace(members);
             }
             Event::HoldLost { acquire, reason, .. } => {
                 if let Some(lost) = self.holds.remove(&acquire) {
@@ -480,53 +481,52 @@ impl Driver {
         }
     }
 
-    /// People find in their log when locks were at risk, and when they were lost.
-    fn tell(&self, state: &SessionState, condition: Condition) {
-        let (cell, trouble) = (self.cell, self.core.trouble());
+    fn log_condition(&self, state: &SessionState, condition: Condition) {
+        let (cell, last_error) = (self.cell, self.core.last_error());
         match (state.condition(), condition) {
             (_, Condition::Jeopardy) => {
-                tracing::warn!(%cell, trouble, "the cell does not answer; locks may not be relied on until it does");
+                tracing::warn!(%cell, last_error, "session in jeopardy: the cell is not responding; do not rely on its locks");
             }
             (Condition::Jeopardy, Condition::Safe) => {
-                tracing::info!(%cell, "the cell answers again; locks are held")
+                tracing::info!(%cell, "session recovered; its locks are still held")
             }
-            (_, Condition::Ended(loss)) if loss != Loss::Ended(EndReason::Closed) => {
-                tracing::warn!(%cell, %loss, "the session has ended, and its locks are lost");
+            (_, Condition::Ended(loss)) if loss != LossReason::Ended(EndReason::Closed) => {
+                tracing::warn!(%cell, %loss, "session ended; its locks are lost");
             }
-            (_, _) => tracing::debug!(%cell, ?condition, "a session has changed"),
+            (_, _) => tracing::debug!(%cell, ?condition, "session condition changed"),
         }
     }
 
     fn finish(&mut self, call: CallId, outcome: Outcome) {
-        // A user that does not wait any more has dropped the receiver, and then nobody is told. What was made for it is
-        // dropped, and gives itself back.
-        match self.waiting.remove(&call) {
+        // If the receiver was dropped, the undelivered session or hold is dropped too, which closes or
+        // releases it.
+        match self.pending.remove(&call) {
             None => {}
-            Some(Waiting::Plain { answer, what }) => {
-                let _ = answer.send(match outcome {
-                    Outcome::Failed(failure) => Err(Error::from_failure(&what, failure)),
+            Some(PendingCall::Simple { reply, operation }) => {
+                let _ = reply.send(match outcome {
+                    Outcome::Failed(failure) => Err(Error::from_failure(&operation, failure)),
                     outcome => Ok(outcome),
                 });
             }
-            Some(Waiting::Open { state, answer }) => {
+            Some(PendingCall::Open { state, reply }) => {
                 let key = state.key();
-                let what = "opening a session";
-                let opened = match (outcome, self.line.upgrade()) {
-                    (Outcome::Opened { ttl_ms }, Some(line)) => {
+                let operation = "opening a session";
+                let opened = match (outcome, self.inner.upgrade()) {
+                    (Outcome::Opened { ttl_ms }, Some(inner)) => {
                         state.set_ttl(ttl_ms);
-                        Ok(Session::new(state, Handle(line)))
+                        Ok(Session::new(state, Handle(inner)))
                     }
-                    (Outcome::Failed(failure), _) => Err(Error::from_failure(what, failure)),
-                    (_, _) => Err(Error::Stopped { what: what.to_owned() }),
+                    (Outcome::Failed(failure), _) => Err(Error::from_failure(operation, failure)),
+                    (_, _) => Err(Error::Stopped { operation: operation.to_owned() }),
                 };
                 if opened.is_err() {
                     self.sessions.remove(&key);
                 }
-                let _ = answer.send(opened);
+                let _ = reply.send(opened);
             }
-            Some(Waiting::Acquire { session, name, wait_ms, ticket, answer, .. }) => {
+            Some(PendingCall::Acquire { session, name, wait_ms, ticket, reply, .. }) => {
                 self.tickets.remove(&ticket);
-                let _ = answer.send(self.acquired(call, session, name, wait_ms, outcome));
+                let _ = reply.send(self.acquired(call, session, name, wait_ms, outcome));
             }
         }
     }
@@ -545,15 +545,15 @@ impl Driver {
                 self.holds.insert(call, lost);
                 Ok(Hold::new(session, call, name, grant, watcher))
             }
-            Outcome::TimedOut if wait_ms == 0 => Err(Error::Held { name }),
+            Outcome::TimedOut if wait_ms == 0 => Err(Error::Busy { name }),
             Outcome::TimedOut => {
                 Err(Error::TimedOut { name, waited: Duration::from_millis(u64::from(wait_ms)) })
             }
             Outcome::Lost { token, reason } => Err(Error::Lost { name, token, reason }),
             Outcome::Failed(failure) => Err(Error::from_acquire(&name, failure)),
             _ => {
-                let trouble = "the cell gave an answer of the wrong shape".to_owned();
-                Err(Error::from_acquire(&name, Failure::OutcomeUnknown { trouble }))
+                let last_error = "unexpected reply".to_owned();
+                Err(Error::from_acquire(&name, Failure::OutcomeUnknown { last_error }))
             }
         }
     }

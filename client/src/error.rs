@@ -1,179 +1,168 @@
-//! Why something could not be done.
-//!
-//! Invariant: each text says what happened, to what, and what to do next, and whether it may have been executed.
+//! Client errors. Each message states what failed, whether it may have executed, and what to do next.
 
 use std::time::Duration;
 
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::{FencingToken, Status};
 
-use crate::core::{Failure, Loss};
+use crate::core::{Failure, LossReason};
 
-/// Why something could not be done.
+/// An error from a client operation. Use [`Error::kind`] to decide how to handle it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// It cannot be asked for like this.
-    #[error("{what}: {detail}; nothing was sent")]
+    /// The arguments are invalid.
+    #[error("{operation}: {detail}; nothing was sent")]
     Invalid {
-        /// What was asked for.
-        what: String,
-        /// What is wrong with it.
+        /// The attempted operation.
+        operation: String,
+        /// The validation error.
         detail: String,
     },
-    /// It was tried once, and somebody else has the lock.
-    #[error("{name} is held or waited for by somebody else; it was tried once, nothing was acquired")]
-    Held {
+    /// An acquire without a wait time found the lock taken.
+    #[error("{name} is busy: it has another holder or waiter")]
+    Busy {
         /// The lock.
         name: String,
     },
-    /// A reentrant acquire found another acquire of its owner in line.
-    #[error(
-        "{name} is already waited for by the owner {owner:?}; nothing was sent, acquire it again when that wait is over"
-    )]
-    OwnerWaits {
+    /// A reentrant acquire found its owner already in the wait queue.
+    #[error("owner {owner:?} is already waiting for {name}; retry after that acquire completes")]
+    OwnerWaiting {
         /// The lock.
         name: String,
         /// The owner.
         owner: String,
     },
-    /// It was waited for, in vain.
-    #[error(
-        "{name} was not granted within {waited:?}; nothing is held or waited for any more, try again or wait longer"
-    )]
+    /// The lock was not granted within the wait time.
+    #[error("{name} was not granted within {waited:?}; retry or wait longer")]
     TimedOut {
         /// The lock.
         name: String,
-        /// For how long.
+        /// The wait time.
         waited: Duration,
     },
-    /// The lock was granted, and lost before the client heard of it.
+    /// The lock was granted, but the hold ended before the client learned of it.
     #[error(
-        "{name} had been granted under token {token}, but that hold has ended ({}) before this client heard of it; acquire it again",
+        "{name} was granted with token {token}, but the hold ended ({}) before the grant arrived; \
+         acquire it again",
         reason.name()
     )]
     Lost {
         /// The lock.
         name: String,
-        /// The token that it had.
+        /// Token of the ended hold.
         token: FencingToken,
         /// Why it ended.
         reason: EndReason,
     },
-    /// The lock is lost, as far as anybody can know.
+    /// The hold ended or its lease expired.
     #[error(
-        "{name} is not held any more: the hold has ended, or its cell was not heard for as long as the TTL; stop what relies on the lock"
+        "{name} is no longer held: the hold ended or its lease expired; stop any work that depends on it"
     )]
     NotHeld {
         /// The lock.
         name: String,
     },
-    /// There was nothing to release.
+    /// The hold had already ended when it was released.
     #[error(
-        "{name} was not held under token {token} any more when it was to be released; nothing changed, but somebody else may have held \
-         it in the meantime"
+        "{name} was no longer held with token {token} at release; another client may have held it in \
+         the meantime"
     )]
     Stale {
         /// The lock.
         name: String,
-        /// The token that it had.
+        /// Token of the ended hold.
         token: FencingToken,
     },
-    /// The cell refused it for good.
-    #[error("{what} was refused{} ({}); not executed", after_colon(detail), status.name())]
-    Refused {
-        /// What was asked for.
-        what: String,
-        /// The cell's word.
+    /// The cell rejected the request permanently.
+    #[error("{operation} was rejected{} ({}); not executed", after_colon(detail), status.name())]
+    Rejected {
+        /// The attempted operation.
+        operation: String,
+        /// The status code.
         status: Status,
         /// The cell's explanation.
         detail: String,
     },
-    /// The session is over.
-    #[error("{what}: the session is over ({reason}), and holds nothing any more; open another one")]
+    /// The session has ended.
+    #[error("{operation}: the session ended ({reason}) and its locks are lost; open a new session")]
     SessionEnded {
-        /// What was asked for.
-        what: String,
-        /// Why the session is over.
-        reason: Loss,
+        /// The attempted operation.
+        operation: String,
+        /// Why the session ended.
+        reason: LossReason,
     },
-    /// No member carried it out in time.
-    #[error(
-        "{what}: no member of the cell could do it in time ({trouble}); not executed, it is safe to try again"
-    )]
-    NoCluster {
-        /// What was asked for.
-        what: String,
-        /// The last thing that went wrong.
-        trouble: String,
+    /// The request timed out and was not executed.
+    #[error("{operation}: cell unavailable ({last_error}); not executed, safe to retry")]
+    Unavailable {
+        /// The attempted operation.
+        operation: String,
+        /// The latest underlying failure.
+        last_error: String,
     },
-    /// No member confirmed it in time, and it may have been executed.
-    #[error(
-        "{what}: no member of the cell confirmed it in time (last: {trouble}); whether it was executed is not known, {next}"
-    )]
+    /// The request was not confirmed in time and may have executed.
+    #[error("{operation}: outcome unknown, not confirmed in time (last error: {last_error}); {advice}")]
     OutcomeUnknown {
-        /// What was asked for.
-        what: String,
-        /// The last thing that went wrong.
-        trouble: String,
-        /// What becomes of it, or what to do.
-        next: &'static str,
+        /// The attempted operation.
+        operation: String,
+        /// The latest underlying failure.
+        last_error: String,
+        /// The next step, by the client or the caller.
+        advice: &'static str,
     },
     /// The cell's disks are full.
     #[error(
-        "{what}: the disks of this cell are full, so that it takes nothing new; not executed. What is held stays held and can be given \
-         back; try again when its operator has made room (`lockstep status` shows where)"
+        "{operation}: the cell's disks are full; not executed. Existing locks remain held and can be \
+         released. Retry after freeing disk space (see `lockstep status`)"
     )]
     NoSpace {
-        /// What was asked for.
-        what: String,
+        /// The attempted operation.
+        operation: String,
     },
-    /// Too many calls wait in this client.
-    #[error("{what}: too many calls wait in this client already; not executed, wait for some of them first")]
+    /// This client has too many pending calls.
+    #[error("{operation}: too many pending calls in this client; not executed, retry after some complete")]
     Backlog {
-        /// What was asked for.
-        what: String,
+        /// The attempted operation.
+        operation: String,
     },
-    /// The name belongs to another cell than the session.
-    #[error("{name} belongs to another cell than this session; open a session for that name")]
-    OtherCell {
+    /// The lock and the session belong to different cells.
+    #[error("{name} is not in this session's cell; open a session for that name")]
+    WrongCell {
         /// The lock.
         name: String,
     },
-    /// The process is a fork of the one that has the session.
-    #[error(
-        "{what}: this process was forked from the one that connected, and has no session; connect anew in the child"
-    )]
+    /// The client was used in a forked child process.
+    #[error("{operation}: a client cannot be used after fork; reconnect in the child process")]
     Forked {
-        /// What was asked for.
-        what: String,
+        /// The attempted operation.
+        operation: String,
     },
     /// The client, or one of its clones, was closed.
-    #[error("{what}: this client was closed; not executed, connect anew")]
+    #[error("{operation}: the client is closed; not executed, create a new client")]
     Closed {
-        /// What was asked for.
-        what: String,
+        /// The attempted operation.
+        operation: String,
     },
-    /// The client's own thread is gone, or could not be started.
-    #[error("{what}: the client's thread is not running; not executed")]
+    /// The client's background thread has stopped or failed to start.
+    #[error("{operation}: the client's background thread is not running; not executed")]
     Stopped {
-        /// What was asked for.
-        what: String,
+        /// The attempted operation.
+        operation: String,
     },
 }
 
-/// What an error means for whoever asked.
+/// The category of an [`Error`](enum@Error).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// Somebody else has the lock. An HTTP service answers 409.
+    /// The lock is taken. Corresponds to HTTP 409.
     Busy,
-    /// It was not done: the cluster could not do it in time. It is safe to try again. An HTTP service answers 503.
-    NotDone,
-    /// It may have been done: nobody confirmed it in time. Nothing is held for long all the same.
-    Unknown,
-    /// The lock is lost, or was lost before the client heard of it.
+    /// The request was not executed and is safe to retry. Corresponds to HTTP 503.
+    Unavailable,
+    /// The request may have executed. The client releases any lock acquired this way.
+    OutcomeUnknown,
+    /// The lock was lost, possibly before its grant arrived.
     Lost,
-    /// It cannot be asked for like this, and no waiting mends that.
+    /// The request is invalid. Retrying will not help.
     Invalid,
 }
 
@@ -181,55 +170,58 @@ fn after_colon(detail: &str) -> String {
     if detail.is_empty() { String::new() } else { format!(": {detail}") }
 }
 
-/// For whatever has no other way on.
-const LOOK: &str = "look how things are before you ask again";
+const DEFAULT_ADVICE: &str = "check the current state before retrying";
 
 impl Error {
-    pub(crate) fn from_failure(what: &str, failure: Failure) -> Error {
-        let what = what.to_owned();
+    pub(crate) fn from_failure(operation: &str, failure: Failure) -> Error {
+        let operation = operation.to_owned();
         match failure {
-            Failure::Invalid { detail } => Error::Invalid { what, detail },
-            Failure::Refused { status, detail } => Error::Refused { what, status, detail },
-            Failure::SessionEnded(reason) => Error::SessionEnded { what, reason },
-            Failure::NotExecuted { trouble } => Error::NoCluster { what, trouble },
-            Failure::OutcomeUnknown { trouble } => Error::OutcomeUnknown { what, trouble, next: LOOK },
-            Failure::NoSpace => Error::NoSpace { what },
-            Failure::Backlog => Error::Backlog { what },
+            Failure::Invalid { detail } => Error::Invalid { operation, detail },
+            Failure::Rejected { status, detail } => Error::Rejected { operation, status, detail },
+            Failure::SessionEnded(reason) => Error::SessionEnded { operation, reason },
+            Failure::NotExecuted { last_error } => Error::Unavailable { operation, last_error },
+            Failure::OutcomeUnknown { last_error } => {
+                Error::OutcomeUnknown { operation, last_error, advice: DEFAULT_ADVICE }
+            }
+            Failure::NoSpace => Error::NoSpace { operation },
+            Failure::Backlog => Error::Backlog { operation },
         }
     }
 
-    /// Of an acquire.
     pub(crate) fn from_acquire(name: &str, failure: Failure) -> Error {
-        Error::from_failure(&format!("acquiring {name}"), failure).with_next("the acquire is being withdrawn")
+        Error::from_failure(&format!("acquiring {name}"), failure)
+            .with_advice("the acquire is being cancelled")
     }
 
-    /// If the outcome is not known, says what becomes of it.
-    pub(crate) fn with_next(mut self, said: &'static str) -> Error {
-        if let Error::OutcomeUnknown { next, .. } = &mut self {
-            *next = said;
+    /// Sets the advice of an `OutcomeUnknown` error. Other errors are unchanged.
+    pub(crate) fn with_advice(mut self, text: &'static str) -> Error {
+        if let Error::OutcomeUnknown { advice, .. } = &mut self {
+            *advice = text;
         }
         self
     }
 
-    /// What it means for whoever asked.
+    /// Returns the error's category.
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Error::Held { .. } | Error::OwnerWaits { .. } | Error::TimedOut { .. } => ErrorKind::Busy,
-            Error::NoCluster { .. } | Error::NoSpace { .. } | Error::Backlog { .. } => ErrorKind::NotDone,
-            Error::OutcomeUnknown { .. } => ErrorKind::Unknown,
+            Error::Busy { .. } | Error::OwnerWaiting { .. } | Error::TimedOut { .. } => ErrorKind::Busy,
+            Error::Unavailable { .. } | Error::NoSpace { .. } | Error::Backlog { .. } => {
+                ErrorKind::Unavailable
+            }
+            Error::OutcomeUnknown { .. } => ErrorKind::OutcomeUnknown,
             Error::Lost { .. } | Error::NotHeld { .. } | Error::Stale { .. } | Error::SessionEnded { .. } => {
                 ErrorKind::Lost
             }
             Error::Invalid { .. }
-            | Error::Refused { .. }
-            | Error::OtherCell { .. }
+            | Error::Rejected { .. }
+            | Error::WrongCell { .. }
             | Error::Forked { .. }
             | Error::Closed { .. }
             | Error::Stopped { .. } => ErrorKind::Invalid,
         }
     }
 
-    /// Whether what was asked for may have been executed all the same.
+    /// Returns whether the request may have executed despite the error.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, Error::OutcomeUnknown { .. })
     }
@@ -240,29 +232,29 @@ mod tests {
     use super::*;
 
     fn unknown() -> Failure {
-        Failure::OutcomeUnknown { trouble: "the connection broke".to_owned() }
+        Failure::OutcomeUnknown { last_error: "connection reset".to_owned() }
     }
 
     #[test]
-    fn what_becomes_of_something_unknown_depends_on_what_it_was() {
+    fn unknown_outcome_advice_depends_on_the_operation() {
         let acquire = Error::from_acquire("/ls/a/b", unknown()).to_string();
-        assert!(acquire.ends_with("is not known, the acquire is being withdrawn"), "{acquire}");
+        assert!(acquire.ends_with("; the acquire is being cancelled"), "{acquire}");
         let change = Error::from_failure("changing the members of cell 0", unknown());
-        let text = "changing the members of cell 0: no member of the cell confirmed it in time (last: the connection \
-                    broke); whether it was executed is not known, look how things are before you ask again";
+        let text = "changing the members of cell 0: outcome unknown, not confirmed in time (last error: \
+         connection reset); check the current state before retrying";
         assert_eq!(change.to_string(), text);
     }
 
     #[test]
-    fn a_refusal_says_why_before_it_says_by_which_name() {
-        let refused = |detail: &str| {
-            let failure = Failure::Refused { status: Status::Conflict, detail: detail.to_owned() };
+    fn rejection_shows_detail_before_status() {
+        let rejected = |detail: &str| {
+            let failure = Failure::Rejected { status: Status::Conflict, detail: detail.to_owned() };
             Error::from_failure("changing the members of cell 0", failure).to_string()
         };
         assert_eq!(
-            refused("node 3 is not heard"),
-            "changing the members of cell 0 was refused: node 3 is not heard (CONFLICT); not executed"
+            rejected("node 3 is unreachable"),
+            "changing the members of cell 0 was rejected: node 3 is unreachable (CONFLICT); not executed"
         );
-        assert_eq!(refused(""), "changing the members of cell 0 was refused (CONFLICT); not executed");
+        assert_eq!(rejected(""), "changing the members of cell 0 was rejected (CONFLICT); not executed");
     }
 }

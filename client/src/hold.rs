@@ -1,7 +1,7 @@
-//! What a session holds: one lock, from its grant to its release.
+//! A single lock held by a session.
 //!
-//! Invariant: [`Hold::is_held`], [`Hold::token`] and [`Hold::fence`] ask the clock at every call, so that a starved or suspended process
-//! is told the truth however late its tasks run.
+//! [`Hold::is_held`], [`Hold::token`] and [`Hold::fence`] read the clock on every call, so they are correct
+//! even if the process was starved or suspended.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,25 +11,26 @@ use lockstep_wire::FencingToken;
 use lockstep_wire::reply::Grant;
 use tokio::sync::watch;
 
-use crate::core::{CallId, Condition, Loss, Outcome, Time};
+use crate::core::{CallId, Condition, LossReason, Outcome, Time};
 use crate::driver::Command;
 use crate::error::Error;
 use crate::host::Host;
-use crate::session::{Session, loss_of, odd};
+use crate::session::{Session, loss_of, unexpected_outcome};
 
 /// A lock that a session holds. Dropping it releases the lock in the background.
 #[derive(Debug)]
-#[must_use = "the lock is given back when this is dropped"]
+#[must_use = "the lock is released when the hold is dropped"]
 pub struct Hold {
     session: Session,
     call: CallId,
     name: String,
     grant: Grant,
-    lost: watch::Receiver<Option<Loss>>,
-    /// It is being given back, or was.
+    lost: watch::Receiver<Option<LossReason>>,
+    /// Set when the release starts.
     is_released: AtomicBool,
-    /// No thread is promised time between the moment when another one sees none left and the release.
-    telling: Mutex<()>,
+    /// Makes the expiry check and release in `remaining` atomic, so that no thread sees time left after
+    /// another saw zero.
+    expiry_check: Mutex<()>,
 }
 
 impl Hold {
@@ -38,7 +39,7 @@ impl Hold {
         call: CallId,
         name: String,
         grant: Grant,
-        lost: watch::Receiver<Option<Loss>>,
+        lost: watch::Receiver<Option<LossReason>>,
     ) -> Hold {
         session.holds().fetch_add(1, Ordering::Relaxed);
         Hold {
@@ -48,49 +49,50 @@ impl Hold {
             grant,
             lost,
             is_released: AtomicBool::new(false),
-            telling: Mutex::new(()),
+            expiry_check: Mutex::new(()),
         }
     }
 
-    /// The lock.
+    /// Returns the lock name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The session that holds it.
+    /// Returns the session that holds the lock.
     pub fn session(&self) -> &Session {
         &self.session
     }
 
-    /// Whether the lock is held at this moment, as far as anybody can know: the session's deadline lies ahead, and no end of
-    /// the hold was heard of.
+    /// Returns whether the session's lease is valid and the hold is not known to have ended.
     pub fn is_held(&self) -> bool {
         !self.is_released.load(Ordering::Acquire) && self.lost.borrow().is_none() && self.session.is_safe()
     }
 
-    /// The fencing token, while the lock is held.
+    /// Returns the fencing token, or `None` if the lock is not held.
     pub fn token(&self) -> Option<FencingToken> {
         self.is_held().then_some(self.grant.token)
     }
 
-    /// What to present to a resource with every write, while the lock is held: the token of an exclusive hold, and one number
-    /// for all who hold it shared together.
+    /// Returns the fence to send with every write, or `None` if the lock is not held. For an exclusive hold
+    /// it equals the token; concurrent shared holders have the same fence.
     pub fn fence(&self) -> Option<FencingToken> {
         self.is_held().then_some(self.grant.fence)
     }
 
-    /// Which place of a semaphore it has, from 0 on: the resource keeps one fence for each. 0 otherwise.
+    /// Returns the zero-based semaphore slot, or 0 for other locks. The resource must track one fence per
+    /// slot.
     pub fn slot(&self) -> u16 {
         self.grant.slot
     }
 
-    /// Until when it is held if nothing else is heard, on [`clock::now`](crate::clock::now)'s clock; each acknowledged beat moves it on.
+    /// Returns the lease deadline on the [`clock::now`](crate::clock::now) clock. Each acknowledged
+    /// keep-alive extends it.
     pub fn safe_until(&self) -> Time {
-        let is_over = self.is_released.load(Ordering::Acquire) || self.lost.borrow().is_some();
-        if is_over { Time(0) } else { self.session.safe_until() }
+        let has_ended = self.is_released.load(Ordering::Acquire) || self.lost.borrow().is_some();
+        if has_ended { Time(0) } else { self.session.safe_until() }
     }
 
-    /// How long that is from now.
+    /// Returns the time until [`Hold::safe_until`].
     pub fn safe_for(&self) -> Duration {
         self.host().until(self.safe_until())
     }
@@ -103,42 +105,42 @@ impl Hold {
         self.session.handle().host()
     }
 
-    /// As [`Hold::safe_for`], but zero is final. A session may come back from jeopardy, but work that was told to stop does not,
-    /// so the lock is given back.
-    pub(crate) fn left(&self) -> Duration {
-        let _telling = self.telling.lock();
-        let left = self.safe_for();
-        if left.is_zero() {
-            self.let_go();
+    /// Like [`Hold::safe_for`], but releases the lock on reaching zero. A session can recover from jeopardy,
+    /// but cancelled work cannot.
+    pub(crate) fn remaining(&self) -> Duration {
+        let _guard = self.expiry_check.lock();
+        let remaining = self.safe_for();
+        if remaining.is_zero() {
+            self.release_in_background();
         }
-        left
+        remaining
     }
 
-    /// Resolves once no more than `margin` is left.
-    pub(crate) async fn ends_in(&self, margin: Duration) {
-        while let left = self.left()
-            && left > margin
+    /// Resolves when at most `margin` of the lease remains.
+    pub(crate) async fn expires_within(&self, margin: Duration) {
+        while let remaining = self.remaining()
+            && remaining > margin
         {
             tokio::select! {
                 () = self.at_risk() => {}
-                () = self.host().sleep(left - margin) => {}
+                () = self.host().sleep(remaining - margin) => {}
             }
         }
     }
 
-    /// Resolves with the reason once the hold is lost for good: its cell has said so, or could not be asked until the
-    /// grace period after the deadline was over. See [`Hold::at_risk`] for what comes first.
-    pub async fn lost(&self) -> Loss {
+    /// Resolves when the hold is permanently lost: the cell reported its end, or the grace period ran out.
+    /// See [`Hold::at_risk`] for the earlier signal.
+    pub async fn lost(&self) -> LossReason {
         let mut lost = self.lost.clone();
         match lost.wait_for(Option::is_some).await {
-            Ok(reason) => reason.unwrap_or(Loss::Unknown),
-            // The driver is gone, and with it whatever kept the session alive.
-            Err(_) => loss_of(self.session.condition()).unwrap_or(Loss::Unknown),
+            Ok(reason) => reason.unwrap_or(LossReason::Unknown),
+            // The driver has stopped, so no more keep-alives are sent.
+            Err(_) => loss_of(self.session.condition()).unwrap_or(LossReason::Unknown),
         }
     }
 
-    /// Resolves as soon as the lock may not be relied on any more: its deadline has passed, or it is lost. From jeopardy it may
-    /// come back ([`Hold::is_held`] is true again), without anybody else having held it.
+    /// Resolves as soon as the lock is lost or its lease deadline passes. If the session recovers from
+    /// jeopardy, [`Hold::is_held`] becomes true again, and no other client held the lock in between.
     pub async fn at_risk(&self) {
         let mut conditions = self.session.conditions();
         tokio::select! {
@@ -147,62 +149,71 @@ impl Hold {
         }
     }
 
-    /// Shows something else to whoever looks at the lock or watches it; 1 KiB at most.
-    pub async fn show(&self, data: impl Into<Vec<u8>>) -> Result<(), Error> {
-        let what = format!("showing something beside {}", self.name);
-        let (call, data) = (self.call, data.into());
-        let shown = self.session.handle().ask(&what, |answer| Command::Show {
+    /// Replaces the value that readers and watchers see, up to 1 KiB.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is too large, the lock is lost, or the cell is unavailable.
+    pub async fn set_value(&self, value: impl Into<Vec<u8>>) -> Result<(), Error> {
+        let operation = format!("setting the value of {}", self.name);
+        let (call, value) = (self.call, value.into());
+        let request = self.session.handle().request(&operation, |reply| Command::SetValue {
             call,
-            data,
-            answer,
-            what: what.clone(),
+            value,
+            reply,
+            operation: operation.clone(),
         });
-        match shown.await? {
-            Outcome::DataSet => Ok(()),
+        match request.await? {
+            Outcome::ValueSet => Ok(()),
             Outcome::StaleToken => Err(Error::NotHeld { name: self.name.clone() }),
-            other => Err(odd(&what, &other)),
+            other => Err(unexpected_outcome(&operation, &other)),
         }
     }
 
-    /// Gives the lock back and waits until that is certain.
+    /// Releases the lock and waits for confirmation.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the lock was already lost or the cell is unavailable. In the latter case the release is
+    /// retried in the background.
     pub async fn release(self) -> Result<(), Error> {
-        self.give_back().await
+        self.release_and_wait().await
     }
 
-    /// Likewise, where others look at it, too.
-    pub(crate) async fn give_back(&self) -> Result<(), Error> {
+    /// [`Hold::release`] through a shared reference.
+    pub(crate) async fn release_and_wait(&self) -> Result<(), Error> {
         if self.is_released.swap(true, Ordering::AcqRel) {
             return Ok(());
         }
-        let what = format!("releasing {}", self.name);
+        let operation = format!("releasing {}", self.name);
         let lost = *self.lost.borrow();
         if lost.is_some() {
             return Err(match self.session.condition() {
-                Condition::Ended(reason) => Error::SessionEnded { what, reason },
+                Condition::Ended(reason) => Error::SessionEnded { operation, reason },
                 Condition::Opening | Condition::Safe | Condition::Jeopardy => {
                     Error::Stale { name: self.name.clone(), token: self.grant.token }
                 }
             });
         }
         let call = self.call;
-        let asked = self.session.handle().ask(&what, |answer| Command::Release {
+        let request = self.session.handle().request(&operation, |reply| Command::Release {
             call,
-            answer: Some(answer),
-            what: what.clone(),
+            reply: Some(reply),
+            operation: operation.clone(),
         });
-        let next = "it is tried for as long as the session lives; the lock is free by its end at the latest";
-        match asked.await.map_err(|error| error.with_next(next))? {
+        let advice = "the release is retried until it succeeds or the session ends";
+        match request.await.map_err(|error| error.with_advice(advice))? {
             Outcome::Released => Ok(()),
             Outcome::StaleToken => Err(Error::Stale { name: self.name.clone(), token: self.grant.token }),
-            other => Err(odd(&what, &other)),
+            other => Err(unexpected_outcome(&operation, &other)),
         }
     }
 
-    /// Gives the lock back in the background, if that has not begun yet.
-    pub(crate) fn let_go(&self) {
+    /// Starts the release, unless it has already started.
+    pub(crate) fn release_in_background(&self) {
         if !self.is_released.swap(true, Ordering::AcqRel) {
-            let what = format!("releasing {}", self.name);
-            self.session.handle().tell(Command::Release { call: self.call, answer: None, what });
+            let operation = format!("releasing {}", self.name);
+            self.session.handle().notify(Command::Release { call: self.call, reply: None, operation });
             self.session.handle().flush_on_main_thread();
         }
     }
@@ -210,7 +221,7 @@ impl Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        self.let_go();
+        self.release_in_background();
         self.session.holds().fetch_sub(1, Ordering::Relaxed);
     }
 }

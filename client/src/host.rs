@@ -1,8 +1,8 @@
-//! What a client has around it: a runtime, a clock and a network.
+//! The client's environment: runtime, clock and network.
 //!
-//! In a program the runtime is one thread that drives all clients of the process, so user code can neither stall the
-//! heartbeats nor needs timers of its own. In a test of an application all three belong to the test. Invariant: after a fork
-//! the child has a thread of its own. Deliberately absent: what is driven.
+//! In production, one background thread drives all clients in the process, so user code cannot stall
+//! keep-alives and needs no timer support. A forked child starts its own thread. In application tests, the
+//! test supplies the environment.
 
 use std::fmt::Debug;
 use std::io;
@@ -25,29 +25,29 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// A connection that is being made.
+/// A pending connection attempt.
 pub(crate) type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Stream>>> + Send>>;
 
-/// See the module.
+/// Provides a runtime, a clock and connections.
 pub(crate) trait Host: Debug + Send + Sync {
-    /// Where the client's tasks and timers run.
+    /// The runtime for the client's tasks and timers.
     fn runtime(&self) -> &Handle;
 
-    /// The clock that deadlines are counted on.
+    /// Reads the clock used for lease deadlines.
     fn now(&self) -> Time;
 
-    /// Connects to `host:port`; to be awaited on the runtime.
+    /// Connects to `host:port`. The future must be polled on the host's runtime.
     fn connect(&self, endpoint: String) -> Connecting;
 
-    /// Whether the client's tasks go on while the calling thread blocks.
-    fn runs_elsewhere(&self) -> bool;
+    /// Whether the client's tasks keep running while the calling thread blocks.
+    fn runs_on_other_thread(&self) -> bool;
 
-    /// How long it is until a moment; zero when the moment has passed.
-    fn until(&self, moment: Time) -> Duration {
-        Duration::from_nanos(moment.0.saturating_sub(self.now().0))
+    /// Returns the time until `deadline`, or zero if it has passed.
+    fn until(&self, deadline: Time) -> Duration {
+        Duration::from_nanos(deadline.0.saturating_sub(self.now().0))
     }
 
-    /// The moment that is so far ahead.
+    /// Returns `now + duration`.
     fn after(&self, duration: Duration) -> Time {
         self.now().plus_ns(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX))
     }
@@ -59,39 +59,39 @@ pub(crate) trait Host: Debug + Send + Sync {
     }
 }
 
-/// The real clock, TCP, and the thread that drives the clients of one process.
+/// The production host: the system clock, TCP and a background thread.
 #[derive(Debug)]
-struct System {
+struct SystemHost {
     pid: u32,
     thread: ThreadId,
     runtime: Handle,
 }
 
-/// The host of this process. Its thread starts with the first call, and ends with the process.
+/// Returns the process-wide host. Its thread starts on first use and runs until exit.
 pub(crate) fn system() -> Result<Arc<dyn Host>, Error> {
-    static SYSTEM: Mutex<Option<Arc<System>>> = Mutex::new(None);
-    let mut known = SYSTEM.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(system) = known.clone().filter(|system| system.pid == std::process::id()) {
+    static SYSTEM: Mutex<Option<Arc<SystemHost>>> = Mutex::new(None);
+    let mut current = SYSTEM.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(system) = current.clone().filter(|system| system.pid == std::process::id()) {
         return Ok(system);
     }
-    let stopped = |error| Error::Stopped { what: format!("starting the client ({error})") };
-    let system = Arc::new(System::start().map_err(stopped)?);
-    // After a fork, the end of the parent's runtime would wait for threads that were not copied.
-    std::mem::forget(known.replace(Arc::clone(&system)));
+    let stopped = |error| Error::Stopped { operation: format!("starting the client ({error})") };
+    let system = Arc::new(SystemHost::start().map_err(stopped)?);
+    // After a fork, dropping the parent's runtime would wait for threads that do not exist in the child.
+    std::mem::forget(current.replace(Arc::clone(&system)));
     Ok(system)
 }
 
-impl System {
-    fn start() -> io::Result<System> {
+impl SystemHost {
+    fn start() -> io::Result<SystemHost> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let run = move || runtime.block_on(std::future::pending::<()>());
         let thread = thread::Builder::new().name("lockstep-client".to_owned()).spawn(run)?;
-        Ok(System { pid: std::process::id(), thread: thread.thread().id(), runtime: handle })
+        Ok(SystemHost { pid: std::process::id(), thread: thread.thread().id(), runtime: handle })
     }
 }
 
-impl Host for System {
+impl Host for SystemHost {
     fn runtime(&self) -> &Handle {
         &self.runtime
     }
@@ -108,7 +108,7 @@ impl Host for System {
         })
     }
 
-    fn runs_elsewhere(&self) -> bool {
+    fn runs_on_other_thread(&self) -> bool {
         self.pid == std::process::id() && self.thread != thread::current().id()
     }
 }

@@ -1,4 +1,4 @@
-//! The native client of Lockstep: a sans-io session core and its tokio front end.
+//! The Rust client for the Lockstep distributed lock service.
 //!
 //! ```no_run
 //! use lockstep_client::{Client, Error};
@@ -8,25 +8,28 @@
 //!     let client = Client::connect("db1:7400,db2:7400,db3:7400").await?;
 //!     client
 //!         .lock("/ls/shop/import")
-//!         .run(async |held| {
-//!             println!("present {} with every write to the resource", held.fence()?);
+//!         .run(async |handle| {
+//!             println!("send fence {} with every write", handle.fence()?);
 //!             Ok(())
 //!         })
 //!         .await
 //! }
 //! ```
 //!
-//! [`Lock::run`] does something once under a lock, [`Lock::lead`] does it whenever this program leads, and [`Lock::acquire`] gives a
-//! [`Guard`] where a closure does not fit. [`Client::holder`] says who leads. The futures run on any executor, and
-//! [`blocking`] is for programs without async code. The module `testing`, behind the feature of that name, has a cell in memory
-//! for tests of applications.
+//! - [`Lock::run`] runs a closure once under a lock.
+//! - [`Lock::lead`] runs a closure whenever this process is the elected leader.
+//! - [`Lock::acquire`] returns a [`LockGuard`].
+//! - [`Client::observe`] follows the current leader.
 //!
-//! A lock is an advisory lease. No lock service can stop a holder that was paused from writing after its lease is
-//! over; the resource can, by refusing a fence lower than the greatest it has seen. A cloned machine is such a case too:
-//! both copies believe in the same session until one of them beats, and only the fence stops the other.
+//! The futures work on any executor. [`blocking`] has a synchronous API, the `testing` feature adds an
+//! in-memory cell for application tests, and [`core`] is the underlying sans-io state machine.
 //!
-//! Invariant: whatever the front end says of a hold, it has asked the clock at that moment. Deliberately absent: any
-//! decision about sessions, retries or members; those are [`core`]'s.
+//! # Fencing
+//!
+//! A lock is an advisory lease. No lock service can stop a paused holder from writing after its lease
+//! expires. The protected resource must do that, by rejecting any fence lower than the highest it has seen.
+//! The same applies to a cloned VM: both copies consider the session theirs until one sends a keep-alive, and
+//! only the fence stops the other.
 
 pub mod clock;
 pub mod core;
@@ -42,7 +45,7 @@ mod driver;
 mod error;
 #[cfg(test)]
 mod fake;
-mod held;
+mod guard;
 mod hold;
 mod host;
 mod list;
@@ -53,10 +56,10 @@ mod socket;
 mod tests;
 mod watch;
 
-pub use crate::core::{Batch, Change, Holding, Listing, LockInfo, PageInfo, PageRows};
+pub use crate::core::{Batch, Change, HoldInfo, Listing, LockInfo, PageInfo, PageRows};
 pub use client::{Client, Config, is_endpoint};
 pub use error::{Error, ErrorKind};
-pub use held::{Fence, Guard, Held};
+pub use guard::{Fence, LockGuard, LockHandle};
 pub use list::Pages;
 pub use lock::Lock;
 pub use lockstep_wire::reply::EndReason;
@@ -66,7 +69,8 @@ pub use lockstep_wire::{
     Term,
 };
 pub use probe::{
-    PIECES_AHEAD, SnapshotSave, change_members, cluster_at, members_of, status_of, transfer_leader,
+    CHUNKS_IN_FLIGHT_MAX, SnapshotDownload, change_members, cluster_at, members_of, status_of,
+    transfer_leader,
 };
-pub use session::Checked;
-pub use watch::{Holder, Watch};
+pub use session::TokenInfo;
+pub use watch::{Observer, Watch};

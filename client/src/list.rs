@@ -1,81 +1,84 @@
-//! What operators ask for: lists that may be long, and an end to what others believe to have.
+//! Admin operations: paginated lists, revoking holds and ending sessions.
 //!
-//! Invariant: a page is asked for when it is wanted, so that a list of a million locks takes the memory of one page. Deliberately
-//! absent: any look at whose a lock or a session is; the cells decide who may do this.
+//! Pages are fetched on demand, so a list of any length needs the memory of one page.
 
 use lockstep_wire::{CellId, RequestId, SessionName};
 
 use crate::client::Client;
-use crate::core::{Listing, Loss, Outcome, PageInfo, Question};
+use crate::core::{Listing, LossReason, Outcome, PageInfo, Query};
 use crate::error::Error;
-use crate::session::{Closed, odd};
+use crate::session::{ClosedSessionInfo, unexpected_outcome};
 
-/// A list of one cell, page by page.
+/// A paginated list from one cell.
 #[derive(Debug)]
 pub struct Pages {
     client: Client,
     cell: CellId,
-    of: Listing,
-    /// Where the next page begins; none behind the last.
+    listing: Listing,
+    /// Cursor for the next page; `None` after the last.
     after: Option<Vec<u8>>,
 }
 
 impl Pages {
-    /// The next page; none behind the last. What is there all the while is shown; what comes or goes meanwhile may be.
+    /// Fetches the next page, or returns `None` after the last. Items that exist throughout the listing are
+    /// always included; items added or removed during it may be.
     ///
     /// # Errors
-    /// When the cell does not answer, or there is no such thing. The same page may be asked for again.
+    /// Fails if the cell is unavailable or the list does not exist. Calling again retries the same page.
     pub async fn next(&mut self) -> Result<Option<PageInfo>, Error> {
         let Some(after) = self.after.clone() else { return Ok(None) };
-        let what = format!("listing what cell {} has", self.cell);
-        let question = Question::List { of: self.of.clone(), after };
-        match self.client.ask_cell(self.cell, question, &what).await? {
+        let operation = format!("listing cell {}", self.cell);
+        let query = Query::List { listing: self.listing.clone(), after };
+        match self.client.query_cell(self.cell, query, &operation).await? {
             Outcome::Page(page) => {
                 self.after = (!page.next.is_empty()).then(|| page.next.clone());
                 Ok(Some(page))
             }
-            other => Err(odd(&what, &other)),
+            other => Err(unexpected_outcome(&operation, &other)),
         }
     }
 }
 
 impl Client {
-    /// A list of a cell, page by page. Locks, holders and waiters are in the home cell of their name: [`Client::cell`].
-    pub fn list(&self, cell: CellId, of: Listing) -> Pages {
-        Pages { client: self.clone(), cell, of, after: Some(Vec::new()) }
+    /// Starts a paginated list. Use [`Client::cell`] to find the cell that owns a lock.
+    pub fn list(&self, cell: CellId, listing: Listing) -> Pages {
+        Pages { client: self.clone(), cell, listing, after: Some(Vec::new()) }
     }
 
-    /// Ends a hold, whoever believes in it, and says whether there was still one to end. Its holder is told, and may go on until it
-    /// hears of that: only a resource that checks fences is safe from it.
+    /// Forcibly ends a hold and returns whether it still existed. The holder may keep working until it is
+    /// notified, so only resources that check fences are protected.
     ///
     /// # Errors
-    /// When the cell does not answer in time; asking again ends nothing else.
+    /// Fails if the name is invalid or the cell is unavailable. Retrying is safe.
     pub async fn revoke(
         &self,
         name: &str,
         session: SessionName,
         acquire_id: RequestId,
     ) -> Result<bool, Error> {
-        let what = format!("revoking a hold of {name}");
-        let question = Question::Revoke { name: name.to_owned(), of: session.id, acquire_id };
-        match self.ask_cell(self.cell(name)?, question, &what).await? {
+        let operation = format!("revoking a hold of {name}");
+        let query = Query::Revoke { name: name.to_owned(), session: session.id, acquire_id };
+        match self.query_cell(self.cell(name)?, query, &operation).await? {
             Outcome::Revoked { was_held } => Ok(was_held),
-            other => Err(odd(&what, &other)),
+            other => Err(unexpected_outcome(&operation, &other)),
         }
     }
 
-    /// Ends a session, whoever believes in it, and all that it holds; none when it is over already. As for [`Client::revoke`].
+    /// Forcibly ends a session and its holds. Returns `None` if it had already ended. The caveat of
+    /// [`Client::revoke`] applies.
     ///
     /// # Errors
-    /// When the cell does not answer in time; asking again ends nothing else.
-    pub async fn end_session(&self, session: SessionName) -> Result<Option<Closed>, Error> {
-        let what = format!("ending session {session}");
-        match self.ask_cell(session.cell, Question::EndSession { of: session.id }, &what).await {
-            Ok(Outcome::Closed { released_total, released }) => Ok(Some(Closed { released_total, released })),
-            Ok(other) => Err(odd(&what, &other)),
-            Err(Error::SessionEnded { reason: Loss::Ended(_), .. }) => Ok(None),
-            Err(Error::SessionEnded { what, .. }) => {
-                Err(Error::Invalid { what, detail: "there never was such a session".to_owned() })
+    /// Fails if the session never existed or the cell is unavailable. Retrying is safe.
+    pub async fn end_session(&self, session: SessionName) -> Result<Option<ClosedSessionInfo>, Error> {
+        let operation = format!("ending session {session}");
+        match self.query_cell(session.cell, Query::EndSession { session: session.id }, &operation).await {
+            Ok(Outcome::Closed { released_total, released }) => {
+                Ok(Some(ClosedSessionInfo { released_total, released }))
+            }
+            Ok(other) => Err(unexpected_outcome(&operation, &other)),
+            Err(Error::SessionEnded { reason: LossReason::Ended(_), .. }) => Ok(None),
+            Err(Error::SessionEnded { operation, .. }) => {
+                Err(Error::Invalid { operation, detail: "no such session".to_owned() })
             }
             Err(error) => Err(error),
         }

@@ -1,8 +1,7 @@
-//! A plan to take locks, and work that is done under them.
+//! The lock builder, and running work under a lock.
 //!
-//! Invariant: work is never polled past the deadline of its lock, and succeeds only if the lock was held to its end. An acquire
-//! without a limit goes on through outages. Several locks are taken in the order of their names, so that nobody waits in a
-//! circle. Deliberately absent: sessions; those are the client's.
+//! Work is never polled past the lease deadline, and succeeds only if the lock was held until it finished.
+//! Multiple locks are acquired in name order to prevent deadlocks.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -17,28 +16,28 @@ use crate::claim::Claim;
 use crate::client::Client;
 use crate::core::Time;
 use crate::error::{Error, ErrorKind};
-use crate::held::{Guard, Held};
+use crate::guard::{LockGuard, LockHandle};
 use crate::hold::Hold;
 
-/// The first and the longest pause before something is tried again.
-const REST_MIN: Duration = Duration::from_millis(50);
-const REST_MAX: Duration = Duration::from_secs(1);
-/// How long the end of work waits for the release of its lock, which goes on without it.
-const RELEASE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// How long finished work waits for its release, which then continues in the background.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A plan to take one lock, or several together. Nothing is sent before [`Lock::run`], [`Lock::lead`] or [`Lock::acquire`].
+/// A builder for acquiring one or more locks. Nothing is sent until [`Lock::run`], [`Lock::lead`] or
+/// [`Lock::acquire`] is called.
 ///
-/// All three are cancel-safe: a future that is dropped leaves the line, and gives back what it holds.
+/// All three are cancel-safe: dropping the future leaves the wait queue and releases any locks.
 #[derive(Clone, Debug)]
-#[must_use = "a plan does nothing until it is run, led or acquired"]
+#[must_use = "a `Lock` does nothing until you call `run`, `lead` or `acquire`"]
 pub struct Lock {
     pub(crate) client: Client,
-    /// In their order, each once.
+    /// Sorted and deduplicated.
     names: Vec<String>,
-    within: Duration,
-    /// None for a shared hold.
+    wait: Duration,
+    /// `None` for shared mode.
     permits: Option<u32>,
-    data: Vec<u8>,
+    value: Vec<u8>,
     owner: Option<String>,
 }
 
@@ -46,44 +45,47 @@ impl Lock {
     pub(crate) fn new(client: Client, mut names: Vec<String>) -> Lock {
         names.sort_unstable();
         names.dedup();
-        Lock { client, names, within: Duration::MAX, permits: Some(1), data: Vec::new(), owner: None }
+        Lock { client, names, wait: Duration::MAX, permits: Some(1), value: Vec::new(), owner: None }
     }
 
-    /// Gives up when the lock is not held after so long, whatever the cluster does: [`ErrorKind::Busy`] when somebody else had the
-    /// lock. The work under the lock has no limit. Without `within` the lock is waited for, also through outages; after each day in line
-    /// the acquire lines up anew.
+    /// Limits the time to acquire the lock, even during an outage. If the lock stays taken, the error is
+    /// [`ErrorKind::Busy`]. This does not limit how long the lock is held.
     ///
-    /// Zero asks once and does not stand in line; the answer may take [`Config::call_timeout`](crate::Config::call_timeout).
-    pub fn within(mut self, limit: Duration) -> Lock {
-        self.within = limit;
+    /// By default the client waits indefinitely, rejoining the wait queue once a day. Zero tries once without
+    /// queueing, which may take up to [`Config::call_timeout`](crate::Config::call_timeout).
+    pub fn wait(mut self, timeout: Duration) -> Lock {
+        self.wait = timeout;
         self
     }
 
-    /// Holds the lock together with others who hold it shared, as readers do.
+    /// Acquires the lock in shared (reader) mode.
     pub fn shared(mut self) -> Lock {
         self.permits = None;
         self
     }
 
-    /// Holds the lock as one of so many at once, 1 to 65,535: a semaphore. Each holder has a [slot](Held::slot), and the resource
-    /// keeps one fence for each slot. No lock has more than 1,024 holders.
+    /// Uses the lock as a semaphore with 1 to 65,535 permits. Each holder gets a [slot](LockHandle::slot),
+    /// and the resource must track one fence per slot. A lock has at most 1,024 holders regardless of
+    /// `permits`.
     #[doc(alias = "semaphore")]
     pub fn permits(mut self, permits: u32) -> Lock {
         self.permits = Some(permits);
         self
     }
 
-    /// Shows this to clients that look at the lock, such as the address of a leader; 1 KiB at most.
-    pub fn show(mut self, data: impl Into<Vec<u8>>) -> Lock {
-        self.data = data.into();
+    /// Sets the value that other clients see on the hold, such as a leader's address. At most 1 KiB.
+    pub fn value(mut self, value: impl Into<Vec<u8>>) -> Lock {
+        self.value = value.into();
         self
     }
 
-    /// Joins the hold that the same `owner` has on this client, instead of waiting for its end. The lock is given back with the
-    /// owner's last guard. An owner names one line of work, such as a request or a job: work with the same owner is not kept apart.
+    /// Shares an existing hold of the same `owner` on this client instead of waiting for it. The lock is
+    /// released with the owner's last guard. An owner should identify one unit of work, such as a request or
+    /// job, because acquires with the same owner do not exclude each other.
     ///
-    /// A second acquire fails at once while the first one stands in line ([`ErrorKind::Busy`]), when the hold is lost
-    /// ([`ErrorKind::Lost`]), or when it asks for more than the hold gives ([`ErrorKind::Invalid`]). What the hold shows stays as it is.
+    /// A nested acquire leaves the hold's value unchanged. It fails immediately if the first is still waiting
+    /// ([`ErrorKind::Busy`]), the hold is lost ([`ErrorKind::Lost`]), or the hold's mode does not cover the
+    /// requested one ([`ErrorKind::Invalid`]).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -103,50 +105,56 @@ impl Lock {
         self
     }
 
-    /// Takes the lock, does the work once, and gives the lock back. When the lock is lost, the work is dropped at the `await` where
-    /// it stands.
+    /// Acquires the lock, runs `work` once, and releases the lock. If the lock is lost, `work` is cancelled
+    /// at its current `await`.
     ///
-    /// Where the compiler cannot infer the error type, end the work with `Ok::<_, Error>(())` or `anyhow::Ok(())`.
+    /// If the error type cannot be inferred, end the closure with `Ok::<_, Error>(())` or `anyhow::Ok(())`.
     ///
     /// # Errors
-    /// Those of the work, and those of [`Lock::acquire`]. [`ErrorKind::Lost`] when the lock was lost before the work had ended: any
-    /// part of the work may have been done.
-    pub async fn run<T, E: From<Error>>(self, work: impl AsyncFnOnce(Held) -> Result<T, E>) -> Result<T, E> {
+    /// Returns errors from `work` and [`Lock::acquire`]. Returns [`ErrorKind::Lost`] if the lock was lost
+    /// before `work` finished; any part of it may have run.
+    pub async fn run<T, E: From<Error>>(
+        self,
+        work: impl AsyncFnOnce(LockHandle) -> Result<T, E>,
+    ) -> Result<T, E> {
         let guard = self.acquire().await?;
-        let done = while_held(&guard, work(guard.held())).await;
-        self.end_run(guard, done).await
+        let result = while_held(&guard, work(guard.handle())).await;
+        self.finish_run(guard, result).await
     }
 
-    /// Does the work whenever this client has the lock: the way of a leader, or of the one worker that runs while others stand by.
-    /// When the lock is lost or [resigned](Held::resign), the work is dropped, and this client stands by again. Returns when the work
-    /// ends with the lock still held.
+    /// Runs `work` each time this client acquires the lock, for leader election or an active/standby worker.
     ///
-    /// Each term of office begins with a fresh clone of the closure. Borrow what is to outlast a term, or put it into an `Arc`.
+    /// If the lock is lost or [resigned](LockHandle::resign), `work` is cancelled and the client waits for
+    /// the lock again. Returns once `work` finishes with the lock still held.
+    ///
+    /// Each term runs a fresh clone of the closure. Borrow state that must outlive a term, or put it in an
+    /// `Arc`.
     ///
     /// # Errors
-    /// Those of the work, as long as the lock was held; and those of [`Lock::acquire`].
+    /// Returns errors from [`Lock::acquire`], and errors that `work` returns while the lock is held.
     #[doc(alias = "campaign", alias = "elect")]
     pub async fn lead<T, E: From<Error>>(
         self,
-        work: impl AsyncFnOnce(Held) -> Result<T, E> + Clone,
+        work: impl AsyncFnOnce(LockHandle) -> Result<T, E> + Clone,
     ) -> Result<T, E> {
         loop {
             let guard = self.acquire().await?;
-            let done = while_held(&guard, work.clone()(guard.held())).await;
-            if let Some(outcome) = self.end_term(guard, done).await {
+            let result = while_held(&guard, work.clone()(guard.handle())).await;
+            if let Some(outcome) = self.finish_term(guard, result).await {
                 return outcome;
             }
         }
     }
 
-    /// Takes the lock, for where a closure does not fit. The lock is given back when the guard is dropped.
+    /// Acquires the lock and returns a guard that releases it on drop.
     ///
     /// # Errors
-    /// [`ErrorKind::Busy`] when somebody else had the lock for as long as [`Lock::within`] allows; the last trouble when the cluster
-    /// did not answer for so long; and at once what no waiting can mend, such as a malformed name or a closed client.
-    pub async fn acquire(&self) -> Result<Guard, Error> {
-        let mode = self.check()?;
-        let until = if self.within.is_zero() { Time::NEVER } else { self.client.host().after(self.within) };
+    /// When the [`Lock::wait`] timeout expires, returns [`ErrorKind::Busy`] if the lock was taken, or the
+    /// last error if the cluster was unavailable. Permanent errors, such as an invalid name or a closed
+    /// client, are returned immediately.
+    pub async fn acquire(&self) -> Result<LockGuard, Error> {
+        let mode = self.validate()?;
+        let deadline = if self.wait.is_zero() { Time::NEVER } else { self.client.host().after(self.wait) };
         loop {
             let mut claims = Vec::new();
             for name in &self.names {
@@ -155,121 +163,122 @@ impl Lock {
                     None => Claim::new(mode),
                 };
                 if claim.hold.get().is_none() {
-                    let hold = self.acquire_one(name, mode, until).await?;
+                    let hold = self.acquire_one(name, mode, deadline).await?;
                     claim.hold.get_or_init(|| Arc::new(hold));
                 }
                 claims.push(claim);
             }
-            // One of several can be lost while the others are waited for.
-            let guard = Guard::new(claims);
+            // An earlier lock may have been lost while waiting for a later one.
+            let guard = LockGuard::new(claims);
             if guard.is_held() {
                 return Ok(guard);
             }
         }
     }
 
-    /// Refuses a plan that cannot work before any of its locks is waited for.
-    fn check(&self) -> Result<Mode, Error> {
-        let invalid = |detail| Error::Invalid { what: format!("acquiring {:?}", self.names), detail };
+    /// Validates all options before waiting for any lock.
+    fn validate(&self) -> Result<Mode, Error> {
+        let invalid = |detail| Error::Invalid { operation: format!("acquiring {:?}", self.names), detail };
         if self.names.is_empty() {
-            return Err(invalid("no lock was named".to_owned()));
+            return Err(invalid("no lock names given".to_owned()));
         }
         for name in &self.names {
             self.client.cell(name)?;
         }
         let Some(permits) = self.permits else { return Ok(Mode::Shared) };
-        let mode = u16::try_from(permits).ok().filter(|permits| *permits > 0).map(Mode::of_permits);
-        mode.ok_or_else(|| invalid(format!("a semaphore has 1 to {} permits, not {permits}", u16::MAX)))
+        let mode = u16::try_from(permits).ok().filter(|permits| *permits > 0).map(Mode::from_permits);
+        mode.ok_or_else(|| invalid(format!("permits must be between 1 and {}, got {permits}", u16::MAX)))
     }
 
-    /// Takes one lock, and tries again for as long as that makes sense.
-    async fn acquire_one(&self, name: &str, mode: Mode, until: Time) -> Result<Hold, Error> {
+    /// Acquires one lock, retrying transient errors until `deadline`.
+    async fn acquire_one(&self, name: &str, mode: Mode, deadline: Time) -> Result<Hold, Error> {
         let host = self.client.host();
-        let mut rest = REST_MIN;
+        let mut backoff = BACKOFF_MIN;
         loop {
-            let error = match self.try_one(name, mode, until).await {
+            let error = match self.try_one(name, mode, deadline).await {
                 Ok(hold) => return Ok(hold),
                 Err(error) => error,
             };
-            if self.within.is_zero() || host.until(until) <= rest || error.kind() == ErrorKind::Invalid {
+            if self.wait.is_zero() || host.until(deadline) <= backoff || error.kind() == ErrorKind::Invalid {
                 return Err(error);
             }
-            tracing::warn!(lock = name, %error, "not acquired yet; trying again");
-            host.sleep(rest).await;
-            rest = (rest * 2).min(REST_MAX);
+            tracing::warn!(lock = name, %error, "acquire failed; retrying");
+            host.sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// Asks once, and waits in line until the limit, or for as long as the cell allows.
-    async fn try_one(&self, name: &str, mode: Mode, until: Time) -> Result<Hold, Error> {
-        let what = || format!("acquiring {name}");
-        let silence = || format!("no answer within {:?}", self.within);
-        let timed_out = || Error::TimedOut { name: name.to_owned(), waited: self.within };
-        let session = self.before(until, self.client.session(name)).await;
-        let session = session.ok_or_else(|| Error::NoCluster { what: what(), trouble: silence() })??;
-        let wait = self.client.host().until(until).min(self.within);
-        let acquire = session.acquire(name).mode(mode).data(self.data.clone()).wait(wait);
+    /// Makes one attempt, waiting until `deadline` or the cell's maximum wait time.
+    async fn try_one(&self, name: &str, mode: Mode, deadline: Time) -> Result<Hold, Error> {
+        let operation = || format!("acquiring {name}");
+        let no_response = || format!("no response within {:?}", self.wait);
+        let timed_out = || Error::TimedOut { name: name.to_owned(), waited: self.wait };
+        let session = self.with_deadline(deadline, self.client.session(name)).await;
+        let session = session
+            .ok_or_else(|| Error::Unavailable { operation: operation(), last_error: no_response() })??;
+        let wait = self.client.host().until(deadline).min(self.wait);
+        let acquire = session.acquire(name).mode(mode).value(self.value.clone()).wait(wait);
         let is_queued = acquire.is_queued();
-        // An acquire is withdrawn with its future.
-        match self.before(until, acquire.into_future()).await {
-            Some(Err(error)) if error.kind() == ErrorKind::Busy && until < Time::NEVER => Err(timed_out()),
+        // Dropping the future cancels the acquire.
+        match self.with_deadline(deadline, acquire.into_future()).await {
+            Some(Err(error)) if error.kind() == ErrorKind::Busy && deadline < Time::NEVER => Err(timed_out()),
             Some(outcome) => outcome,
             None if is_queued.load(Ordering::Relaxed) => Err(timed_out()),
             None => Err(Error::OutcomeUnknown {
-                what: what(),
-                trouble: silence(),
-                next: "the acquire is being withdrawn",
+                operation: operation(),
+                last_error: no_response(),
+                advice: "the acquire is being cancelled",
             }),
         }
     }
 
-    /// The output of a future; none when the moment comes first.
-    async fn before<T>(&self, until: Time, future: impl Future<Output = T>) -> Option<T> {
+    /// Awaits `future`, or returns `None` at `deadline`.
+    async fn with_deadline<T>(&self, deadline: Time, future: impl Future<Output = T>) -> Option<T> {
         let host = self.client.host();
         tokio::select! {
             biased;
             output = future => Some(output),
-            () = async { host.sleep(host.until(until)).await }, if until < Time::NEVER => None,
+            () = async { host.sleep(host.until(deadline)).await }, if deadline < Time::NEVER => None,
         }
     }
 
-    /// Gives the lock back behind the work of `run`, and says how the run went.
-    pub(crate) async fn end_run<T, E: From<Error>>(
+    /// Releases the lock and determines the result of `run`.
+    pub(crate) async fn finish_run<T, E: From<Error>>(
         &self,
-        guard: Guard,
-        done: Option<Result<T, E>>,
+        guard: LockGuard,
+        result: Option<Result<T, E>>,
     ) -> Result<T, E> {
-        let was_held = self.give_back(guard).await;
-        let done = done.filter(|outcome| was_held || outcome.is_err());
-        done.unwrap_or_else(|| Err(Error::NotHeld { name: self.names.join(", ") }.into()))
+        let was_held = self.release(guard).await;
+        let result = result.filter(|outcome| was_held || outcome.is_err());
+        result.unwrap_or_else(|| Err(Error::NotHeld { name: self.names.join(", ") }.into()))
     }
 
-    /// Gives the lock back behind the work of `lead`. None: the lock was lost first, so what the work says does not count.
-    pub(crate) async fn end_term<T>(&self, guard: Guard, done: Option<T>) -> Option<T> {
-        if self.give_back(guard).await {
-            return done;
+    /// Releases the lock after a term of `lead`. Discards the result if the lock was lost first.
+    pub(crate) async fn finish_term<T>(&self, guard: LockGuard, result: Option<T>) -> Option<T> {
+        if self.release(guard).await {
+            return result;
         }
-        tracing::warn!(locks = self.names.join(", "), "not leading any more; standing by again");
+        tracing::warn!(locks = self.names.join(", "), "leadership lost; waiting to reacquire");
         None
     }
 
-    /// Says whether the lock was held until now. A lock that cannot be given back is free by the end of its TTL.
-    async fn give_back(&self, guard: Guard) -> bool {
+    /// Releases the lock and returns whether it was still held. If the release fails, the TTL frees the lock.
+    async fn release(&self, guard: LockGuard) -> bool {
         if !guard.is_held() {
             return false;
         }
-        let released = self.before(self.client.host().after(RELEASE_MAX), guard.release()).await;
-        // The cell may know of an operator's revoke that this client had not heard of.
+        let released = self.with_deadline(self.client.host().after(RELEASE_TIMEOUT), guard.release()).await;
+        // A stale token reveals a revoke that the client had not seen yet.
         !matches!(released, Some(Err(Error::Stale { .. })))
     }
 }
 
-/// The output of the work; none when the lock is lost first.
-async fn while_held<T>(held: &Held, work: impl Future<Output = T>) -> Option<T> {
-    let (mut work, mut lost) = (pin!(work), pin!(held.lost()));
+/// Awaits `work`, or returns `None` if the lock is lost first.
+async fn while_held<T>(handle: &LockHandle, work: impl Future<Output = T>) -> Option<T> {
+    let (mut work, mut lost) = (pin!(work), pin!(handle.lost()));
     poll_fn(|cx| {
-        // After a pause of the process the work may be woken before any timer: only the clock knows.
-        if !held.is_held() {
+        // After a process pause, the work may wake before any timer fires, so check the clock.
+        if !handle.is_held() {
             return Poll::Ready(None);
         }
         match work.as_mut().poll(cx) {

@@ -1,7 +1,7 @@
-//! What is asked of a member without a session: questions that any of them answers, the one to hand over, and snapshots.
+//! Sessionless admin requests: status, membership, leadership transfer and snapshot download.
 //!
-//! Invariant: each is asked of exactly the members named, and no hint is followed; snapshots are the leader's to give, and
-//! it is looked for. Whoever belongs to another cluster than is meant refuses; an id of zeros means any cluster.
+//! Requests go only to the given endpoints, except for snapshot downloads, which follow leader hints. A
+//! member of another cluster rejects the request, unless the given cluster id is zero.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -10,111 +10,127 @@ use std::time::Duration;
 
 use lockstep_wire::{CellId, ClusterId, NodeId, SnapshotId, Term};
 
-use crate::client::{call_timeout_ms, seed};
-use crate::core::{ClientConfig, MemberWish, MembersInfo, Outcome, PieceInfo, Question, StatusInfo};
+use crate::client::{call_timeout_ms, random_seed};
+use crate::core::{ChunkInfo, ClientConfig, MembersInfo, MembershipChange, Outcome, Query, StatusInfo};
 use crate::driver::{Command, Handle, start};
 use crate::error::Error;
 use crate::host::system;
-use crate::session::odd;
+use crate::session::unexpected_outcome;
 
-/// The cell that every cluster has.
+/// Exists in every cluster.
 const FIRST_CELL: CellId = CellId(0);
 
-/// Asks one member how a cell is, as that member knows it.
+/// Returns one member's view of a cell's status.
+///
+/// # Errors
+///
+/// Fails if the member rejects the request or does not respond within `timeout`.
 pub async fn status_of(
     endpoint: &str,
     (cluster, cell): (ClusterId, CellId),
     timeout: Duration,
 ) -> Result<StatusInfo, Error> {
-    let what = format!("asking {endpoint} for the status of cell {cell}");
-    let config = config(endpoint, (cluster, cell), timeout)?;
-    match ask(config, Question::Status, &what).await? {
+    let operation = format!("querying {endpoint} for the status of cell {cell}");
+    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    match query_once(config, Query::Status, &operation).await? {
         Outcome::Status(status) => Ok(status),
-        other => Err(odd(&what, &other)),
+        other => Err(unexpected_outcome(&operation, &other)),
     }
 }
 
-/// Asks one member who the members of a cell are, as that member knows it.
+/// Returns one member's view of a cell's membership.
+///
+/// # Errors
+///
+/// Fails if the member rejects the request or does not respond within `timeout`.
 pub async fn members_of(
     endpoint: &str,
     (cluster, cell): (ClusterId, CellId),
     timeout: Duration,
 ) -> Result<MembersInfo, Error> {
-    let what = format!("asking {endpoint} for the members of cell {cell}");
-    let config = config(endpoint, (cluster, cell), timeout)?;
-    match ask(config, Question::Members, &what).await? {
+    let operation = format!("querying {endpoint} for the members of cell {cell}");
+    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    match query_once(config, Query::Members, &operation).await? {
         Outcome::Members(members) => Ok(members),
-        other => Err(odd(&what, &other)),
+        other => Err(unexpected_outcome(&operation, &other)),
     }
 }
 
-/// Asks one member, which should lead the cell, to change who the members are. It is asked once; a change that has been made
-/// may be asked for again.
+/// Sends a membership change to `endpoint`, which should be the cell's leader. Rejections are not retried.
+/// Repeating a completed change is safe.
+///
+/// # Errors
+///
+/// Fails if the member rejects the change or does not confirm it within `timeout`.
 pub async fn change_members(
     endpoint: &str,
     (cluster, cell): (ClusterId, CellId),
-    wish: MemberWish,
+    change: MembershipChange,
     timeout: Duration,
 ) -> Result<(), Error> {
-    let what = format!("changing the members of cell {cell}");
-    let config = config(endpoint, (cluster, cell), timeout)?;
-    let config = ClientConfig { try_timeout_ms: config.call_timeout_ms, ..config };
-    match ask(config, Question::ChangeMembers(wish), &what).await? {
+    let operation = format!("changing the members of cell {cell}");
+    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    let config = ClientConfig { attempt_timeout_ms: config.call_timeout_ms, ..config };
+    match query_once(config, Query::ChangeMembers(change), &operation).await? {
         Outcome::MembersChanged => Ok(()),
-        other => Err(odd(&what, &other)),
+        other => Err(unexpected_outcome(&operation, &other)),
     }
 }
 
-/// What the first node that answers says of its cluster (which it is, how many cells it has) and of the first cell. All are
-/// asked at once. An endpoint that refuses is no member: another program, or the port for members.
+/// Queries all endpoints concurrently and returns the first response: the cluster id, the cell count and the
+/// membership of cell 0.
+///
+/// # Errors
+///
+/// Fails if no endpoint responds within `timeout`. An endpoint that rejects the request, such as a peer port,
+/// counts as unavailable.
 pub async fn cluster_at(endpoints: &[String], timeout: Duration) -> Result<MembersInfo, Error> {
-    first_members(endpoints, timeout).await.map(|(_, members)| members)
+    discover(endpoints, timeout).await.map(|(_, members)| members)
 }
 
-/// Likewise, with the place of the endpoint that answered.
-pub(crate) async fn first_members(
-    endpoints: &[String],
-    timeout: Duration,
-) -> Result<(usize, MembersInfo), Error> {
-    let what = format!("reaching the cluster at {}", endpoints.join(", "));
+/// Like [`cluster_at`], but also returns the index of the responding endpoint.
+pub(crate) async fn discover(endpoints: &[String], timeout: Duration) -> Result<(usize, MembersInfo), Error> {
+    let operation = format!("connecting to the cluster at {}", endpoints.join(", "));
     if endpoints.is_empty() {
-        return Err(Error::Invalid { what, detail: "at least one endpoint is needed".to_owned() });
+        return Err(Error::Invalid { operation, detail: "at least one endpoint is required".to_owned() });
     }
     let configs =
-        endpoints.iter().map(|endpoint| config(endpoint, (ClusterId::default(), FIRST_CELL), timeout));
+        endpoints.iter().map(|endpoint| pinned_config(endpoint, (ClusterId::default(), FIRST_CELL), timeout));
     let handles = start(&system()?, configs.collect::<Result<_, _>>()?, 0);
-    let asked = handles.iter().map(|handle| handle.question(Question::Members, &what));
-    let answered = first_of(asked.map(Box::pin).collect()).await;
-    match answered.map_err(|error| not_there(&what, error))? {
-        (at, Outcome::Members(members)) => Ok((at, members)),
-        (_, other) => Err(odd(&what, &other)),
+    let requests = handles.iter().map(|handle| handle.query(Query::Members, &operation));
+    let result = first_success(requests.map(Box::pin).collect()).await;
+    match result.map_err(|error| rejection_to_unavailable(&operation, error))? {
+        (index, Outcome::Members(members)) => Ok((index, members)),
+        (_, other) => Err(unexpected_outcome(&operation, &other)),
     }
 }
 
-fn not_there(what: &str, error: Error) -> Error {
+fn rejection_to_unavailable(operation: &str, error: Error) -> Error {
     match error {
-        Error::Refused { detail, .. } => Error::NoCluster { what: what.to_owned(), trouble: detail },
+        Error::Rejected { detail, .. } => {
+            Error::Unavailable { operation: operation.to_owned(), last_error: detail }
+        }
         other => other,
     }
 }
 
-/// The first of these that succeeds, and which it is; when none does, why the last one failed.
-async fn first_of<T, F>(mut asked: Vec<Pin<Box<F>>>) -> Result<(usize, T), Error>
+/// Returns the index and output of the first future to succeed, or the last error.
+async fn first_success<T, F>(mut requests: Vec<Pin<Box<F>>>) -> Result<(usize, T), Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
-    let mut is_open = vec![true; asked.len()];
+    let mut is_pending = vec![true; requests.len()];
     poll_fn(|cx| {
-        for at in 0..asked.len() {
-            if !is_open[at] {
+        for index in 0..requests.len() {
+            if !is_pending[index] {
                 continue;
             }
-            match asked[at].as_mut().poll(cx) {
+            match requests[index].as_mut().poll(cx) {
                 Poll::Pending => {}
-                Poll::Ready(Ok(answer)) => return Poll::Ready(Ok((at, answer))),
+                Poll::Ready(Ok(reply)) => return Poll::Ready(Ok((index, reply))),
                 Poll::Ready(Err(error)) => {
-                    is_open[at] = false;
-                    if !is_open.contains(&true) {
+                    is_pending[index] = false;
+                    if !is_pending.contains(&true) {
                         return Poll::Ready(Err(error));
                     }
                 }
@@ -125,100 +141,122 @@ where
     .await
 }
 
-/// Asks one member, which should lead the cell, to hand over to `to`, or to the member whose disk has most of the log.
-/// Says who leads then. It is asked once: what a refusal means is for whoever asked.
+/// Requests that the leader at `endpoint` transfer leadership to `to`, or to the most up-to-date member.
+/// Returns the new leader and term. Rejections are not retried.
+///
+/// # Errors
+///
+/// Fails if the member rejects the transfer or does not confirm it within `timeout`.
 pub async fn transfer_leader(
     endpoint: &str,
     (cluster, cell): (ClusterId, CellId),
     to: Option<NodeId>,
     timeout: Duration,
 ) -> Result<(NodeId, Term), Error> {
-    let what = match to {
-        Some(to) => format!("moving the leadership of cell {cell} to node {to}"),
-        None => format!("moving the leadership of cell {cell}"),
+    let operation = match to {
+        Some(to) => format!("transferring leadership of cell {cell} to node {to}"),
+        None => format!("transferring leadership of cell {cell}"),
     };
     let to = to.unwrap_or_default();
-    let config = config(endpoint, (cluster, cell), timeout)?;
-    // Its answer takes an election timeout when nothing comes of it, however long that is; it is not asked twice.
-    let config = ClientConfig { try_timeout_ms: config.call_timeout_ms, ..config };
-    match ask(config, Question::TransferLeader { to }, &what).await? {
+    let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    // A failed transfer takes an election timeout to report, so use the whole timeout for one attempt.
+    let config = ClientConfig { attempt_timeout_ms: config.call_timeout_ms, ..config };
+    match query_once(config, Query::TransferLeader { to }, &operation).await? {
         Outcome::Transferred { leader, term } => Ok((leader, term)),
-        other => Err(odd(&what, &other)),
+        other => Err(unexpected_outcome(&operation, &other)),
     }
 }
 
-/// Pieces of a snapshot that may be asked for at once.
-pub const PIECES_AHEAD: usize = 8;
+/// Maximum number of concurrent snapshot chunk requests.
+pub const CHUNKS_IN_FLIGHT_MAX: usize = 8;
 
-/// How long a leader may take over a snapshot.
-const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(60);
+/// Time allowed for the leader to produce a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A save of a cell's snapshot under way, for a backup.
+/// Downloads a cell's snapshot for a backup.
 #[derive(Debug)]
-pub struct SnapshotSave {
+pub struct SnapshotDownload {
     handle: Handle,
-    what: String,
+    operation: String,
 }
 
-impl SnapshotSave {
-    /// Looks for the leader of a cell, beginning with these members, when the first piece is asked for.
+impl SnapshotDownload {
+    /// Prepares a download. The first request finds the leader, starting from `endpoints`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the background thread cannot start or the system RNG is unavailable.
     pub fn connect(
         endpoints: Vec<String>,
         (cluster, cell): (ClusterId, CellId),
-    ) -> Result<SnapshotSave, Error> {
-        let what = format!("saving a snapshot of cell {cell}");
+    ) -> Result<SnapshotDownload, Error> {
+        let operation = format!("saving a snapshot of cell {cell}");
         let config = ClientConfig {
             is_pinned: false,
             endpoints,
-            first: Some(0),
-            try_timeout_ms: call_timeout_ms(SNAPSHOT_TIME_MAX),
-            ..config("", (cluster, cell), SNAPSHOT_TIME_MAX)?
+            first_endpoint: Some(0),
+            attempt_timeout_ms: call_timeout_ms(SNAPSHOT_TIMEOUT),
+            ..pinned_config("", (cluster, cell), SNAPSHOT_TIMEOUT)?
         };
         let mut handles = start(&system()?, vec![config], 0);
         let handle = handles.pop().expect("one configuration has one handle");
-        Ok(SnapshotSave { handle, what })
+        Ok(SnapshotDownload { handle, operation })
     }
 
-    /// Begins: the first piece of a snapshot that has all that is applied by now. None: begin again.
-    pub async fn begin(&self) -> Result<Option<PieceInfo>, Error> {
-        self.piece(SnapshotId::default(), 0).await
+    /// Fetches the first chunk of a snapshot that covers everything applied so far. On `None`, call this
+    /// again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the leader is unavailable or rejects the request.
+    pub async fn begin(&self) -> Result<Option<ChunkInfo>, Error> {
+        self.chunk(SnapshotId::default(), 0).await
     }
 
-    /// The next piece of the snapshot that was begun with; the pieces come in their order. It is asked for at once, and up to
-    /// [`PIECES_AHEAD`] of them may be before the first was awaited. None: the snapshot is gone, another member leads, or there
-    /// is no such piece.
+    /// Fetches a further chunk. Chunks must be requested in order. The request is sent immediately, so up to
+    /// [`CHUNKS_IN_FLIGHT_MAX`] can be pipelined.
+    ///
+    /// Yields `None` if the snapshot is gone, the leader changed, or the chunk does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the leader is unavailable or rejects the request.
     pub fn next(
         &self,
         snapshot: SnapshotId,
-        piece: u32,
-    ) -> impl Future<Output = Result<Option<PieceInfo>, Error>> + use<> {
-        self.piece(snapshot, piece)
+        chunk: u32,
+    ) -> impl Future<Output = Result<Option<ChunkInfo>, Error>> + use<> {
+        self.chunk(snapshot, chunk)
     }
 
-    fn piece(
+    fn chunk(
         &self,
         snapshot: SnapshotId,
-        piece: u32,
-    ) -> impl Future<Output = Result<Option<PieceInfo>, Error>> + use<> {
-        let what = self.what.clone();
-        let question = Question::Piece { snapshot, piece };
-        let sent = self.handle.send(&what, |answer| Command::Ask { question, answer, what: what.clone() });
+        chunk: u32,
+    ) -> impl Future<Output = Result<Option<ChunkInfo>, Error>> + use<> {
+        let operation = self.operation.clone();
+        let query = Query::Chunk { snapshot, chunk };
+        let sent = self.handle.send(&operation, |reply| Command::Query {
+            query,
+            reply,
+            operation: operation.clone(),
+        });
         async move {
-            let answer = sent?.await.map_err(|_| Error::Stopped { what: what.clone() })?;
-            match answer? {
-                Outcome::Piece(found) if found.piece == piece => Ok(Some(found)),
-                Outcome::Piece(found) => {
-                    let trouble = format!("piece {} came where {piece} was asked for", found.piece);
-                    Err(Error::NoCluster { what, trouble })
+            let reply = sent?.await.map_err(|_| Error::Stopped { operation: operation.clone() })?;
+            match reply? {
+                Outcome::Chunk(found) if found.chunk == chunk => Ok(Some(found)),
+                Outcome::Chunk(found) => {
+                    let last_error = format!("received chunk {}, expected {chunk}", found.chunk);
+                    Err(Error::Unavailable { operation, last_error })
                 }
                 Outcome::SnapshotGone => Ok(None),
-                other => Err(odd(&what, &other)),
+                other => Err(unexpected_outcome(&operation, &other)),
             }
         }
     }
 }
 
-fn config(
+fn pinned_config(
     endpoint: &str,
     (cluster, cell): (ClusterId, CellId),
     timeout: Duration,
@@ -227,10 +265,10 @@ fn config(
         cluster,
         is_pinned: true,
         call_timeout_ms: call_timeout_ms(timeout),
-        ..ClientConfig::new(cell, vec![endpoint.to_owned()], "probe", seed()?)
+        ..ClientConfig::new(cell, vec![endpoint.to_owned()], "probe", random_seed()?)
     })
 }
 
-async fn ask(config: ClientConfig, question: Question, what: &str) -> Result<Outcome, Error> {
-    start(&system()?, vec![config], 0)[0].question(question, what).await
+async fn query_once(config: ClientConfig, query: Query, operation: &str) -> Result<Outcome, Error> {
+    start(&system()?, vec![config], 0)[0].query(query, operation).await
 }

@@ -1,10 +1,10 @@
-//! Sessions of one's own, under the locks of [`Client::lock`](crate::Client::lock).
+//! Explicit sessions, the layer below [`Client::lock`](crate::Client::lock).
 //!
-//! A client opens and shares sessions by itself. Who wants one with a TTL of its own, or wants to see what a session holds, opens it with
-//! [`Client::open_session`](crate::Client::open_session).
+//! The client normally manages sessions itself. Use [`Client::open_session`](crate::Client::open_session) to
+//! choose a TTL or inspect a session's holds.
 //!
-//! Invariant: a session is closed when its last handle is gone; a guard is such a handle. An acquire whose future is dropped
-//! is withdrawn.
+//! A session closes when its last clone and last [`Hold`] are dropped. Dropping an acquire's future cancels
+//! the acquire.
 
 use std::future::IntoFuture;
 use std::num::NonZeroU16;
@@ -18,27 +18,27 @@ use lockstep_wire::request::Mode;
 use lockstep_wire::{CellId, FencingToken, Name, SessionId, SessionName};
 use tokio::sync::watch;
 
-use crate::core::{AcquireOptions, Condition, Failure, Loss, Outcome, SessionInfo, SessionKey, Time};
+use crate::core::{AcquireOptions, Condition, Failure, LossReason, Outcome, SessionInfo, SessionKey, Time};
 use crate::driver::{Command, Handle};
 use crate::error::Error;
 pub use crate::hold::Hold;
 
-/// Acquires that a shared session has under way before another one is opened; the cell's window has room for more.
+/// Pending acquires per shared session before another is opened. Below the cell's request window.
 const ACQUIRES_MAX: usize = 32;
-/// Likewise its holds; the cell allows twice as many.
+/// Holds per shared session before another is opened. Half of the cell's limit.
 const HOLDS_MAX: usize = 512;
 
-/// Numbers acquires, so that one can be withdrawn before the driver has seen it.
+/// Identifies acquires, so that one can be cancelled before the driver has assigned a `CallId`.
 static TICKETS: AtomicU64 = AtomicU64::new(1);
 
-/// What the driver knows of a session, where guards can see it.
+/// Session state that the driver publishes to guards.
 #[derive(Debug)]
 pub(crate) struct SessionState {
     key: SessionKey,
     cell: CellId,
     id: AtomicU64,
     ttl_ms: AtomicU32,
-    /// Until when it may be believed in, in ns of the clock; 0 when it may not be.
+    /// Lease deadline in nanoseconds, or 0 if there is no lease.
     safe_until: AtomicU64,
     condition: watch::Sender<Condition>,
 }
@@ -55,8 +55,7 @@ impl SessionState {
         }
     }
 
-    /// Stores what the core says now.
-    pub(crate) fn believe(&self, safe_until: Option<Time>, id: Option<SessionId>) {
+    pub(crate) fn publish_lease(&self, safe_until: Option<Time>, id: Option<SessionId>) {
         self.safe_until.store(safe_until.unwrap_or_default().0, Ordering::Release);
         if let Some(id) = id {
             self.id.store(id.0, Ordering::Relaxed);
@@ -67,7 +66,7 @@ impl SessionState {
         self.ttl_ms.store(ttl_ms, Ordering::Relaxed);
     }
 
-    pub(crate) fn change(&self, condition: Condition) {
+    pub(crate) fn set_condition(&self, condition: Condition) {
         if matches!(condition, Condition::Ended(_)) {
             self.safe_until.store(0, Ordering::Release);
         }
@@ -83,45 +82,45 @@ impl SessionState {
     }
 }
 
-/// The last one closes the session.
+/// Closes the session on drop.
 #[derive(Debug)]
 struct Inner {
     state: Arc<SessionState>,
-    /// Acquires that have no outcome yet.
+    /// Number of pending acquires.
     acquires: AtomicUsize,
-    /// Values of [`Hold`] that exist.
+    /// Number of live [`Hold`] values.
     holds: AtomicUsize,
     handle: Handle,
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.handle.tell(Command::Close { session: self.state.key, answer: None });
+        self.handle.notify(Command::Close { session: self.state.key, reply: None });
     }
 }
 
-/// A session: what holds locks, and lives as long as its client is heard of. Clones are the same session; it is closed
-/// when the last of them and the last guard are dropped.
+/// A session, which holds locks and is kept alive in the background. It closes when its last clone and last
+/// [`Hold`] are dropped.
 #[derive(Clone, Debug)]
 pub struct Session(Arc<Inner>);
 
-/// What became of a session that was closed.
+/// The result of closing a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Closed {
-    /// How many holds it had.
+pub struct ClosedSessionInfo {
+    /// Number of holds released.
     pub released_total: u32,
-    /// The names of some of them.
+    /// Names of the released locks; may be truncated.
     pub released: Vec<String>,
 }
 
-/// What a cell knows of a token.
+/// The result of a token check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checked {
-    /// Whether it names a live hold.
+pub struct TokenInfo {
+    /// Whether the token belongs to a current hold.
     pub is_current: bool,
-    /// The newest token of the name; 0 when nobody holds it.
+    /// The lock's latest token, or 0 if it is free.
     pub latest_token: FencingToken,
-    /// What every token granted so far is at most, and every later one is above; 0 while somebody holds it.
+    /// All past tokens are at most this value, and all future tokens are greater. 0 while the lock is held.
     pub fence_floor: FencingToken,
 }
 
@@ -138,38 +137,39 @@ impl Session {
         &self.0.handle
     }
 
-    /// What it is called: its cell, and its id there.
+    /// Returns the session's cluster-wide name: its cell and id.
     pub fn id(&self) -> SessionName {
         SessionName { cell: self.cell(), id: SessionId(self.0.state.id.load(Ordering::Relaxed)) }
     }
 
-    /// The cell that has it.
+    /// Returns the session's cell.
     pub fn cell(&self) -> CellId {
         self.0.state.cell
     }
 
-    /// The TTL that the cell gave it.
+    /// Returns the TTL granted by the cell.
     pub fn ttl(&self) -> Duration {
         Duration::from_millis(u64::from(self.0.state.ttl_ms.load(Ordering::Relaxed)))
     }
 
-    /// Until when it may be believed in if nothing else is heard, on [`clock::now`](crate::clock::now)'s clock; 0 when it is over.
+    /// Returns the lease deadline on the [`clock::now`](crate::clock::now) clock, or 0 if the session has
+    /// ended.
     pub fn safe_until(&self) -> Time {
         Time(if self.handle().is_forked() { 0 } else { self.0.state.safe_until.load(Ordering::Acquire) })
     }
 
-    /// Whether the cell's promise covers this moment. Asks the clock itself.
+    /// Reads the clock and returns whether the lease is valid.
     pub fn is_safe(&self) -> bool {
         self.safe_until() > self.handle().host().now()
     }
 
-    /// What may be believed of it.
+    /// Returns the session's current condition.
     pub fn condition(&self) -> Condition {
         self.0.state.condition()
     }
 
     /// Whether another acquire stays well within the cell's limits for one session.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.0.acquires.load(Ordering::Relaxed) < ACQUIRES_MAX
             && self.holds().load(Ordering::Relaxed) < HOLDS_MAX
     }
@@ -178,58 +178,71 @@ impl Session {
         &self.0.holds
     }
 
-    /// Whether nobody has this session but for whoever asks.
+    /// Whether this is the only reference to the session.
     pub(crate) fn is_unused(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }
 
-    /// A stream of its conditions: safe, in jeopardy, safe again, ended.
+    /// Subscribes to changes of the session's condition.
     pub fn conditions(&self) -> watch::Receiver<Condition> {
         self.0.state.condition.subscribe()
     }
 
-    /// Asks for a lock; to be awaited. Waits in line for a day at most unless told otherwise.
+    /// Returns an awaitable acquire builder. By default it waits for up to one day.
     pub fn acquire(&self, name: &str) -> Acquire {
         let options = AcquireOptions {
             name: name.to_owned(),
             mode: Mode::Exclusive,
             wait_ms: WAIT_MS_MAX,
-            data: Vec::new(),
+            value: Vec::new(),
         };
         Acquire { session: self.clone(), options, is_queued: Arc::default() }
     }
 
-    /// What the cell says that it holds and waits for.
-    pub async fn view(&self) -> Result<SessionInfo, Error> {
-        let what = "looking at the session";
+    /// Fetches the session's holds and waits from the cell.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session has ended or the cell is unavailable.
+    pub async fn info(&self) -> Result<SessionInfo, Error> {
+        let operation = "reading the session";
         let session = self.key();
-        let asked =
-            self.0.handle.ask(what, |answer| Command::Look { session, answer, what: what.to_owned() });
-        match asked.await? {
+        let request = self.0.handle.request(operation, |reply| Command::GetSession {
+            session,
+            reply,
+            operation: operation.to_owned(),
+        });
+        match request.await? {
             Outcome::Session(view) => Ok(view),
-            other => Err(odd(what, &other)),
+            other => Err(unexpected_outcome(operation, &other)),
         }
     }
 
-    /// Ends it, and frees all that it holds.
-    pub async fn close(self) -> Result<Closed, Error> {
-        let (what, session) = ("closing the session", self.key());
-        let answer =
-            self.0.handle.ask(what, |answer| Command::Close { session, answer: Some(answer) }).await?;
-        match answer {
-            Outcome::Closed { released_total, released } => Ok(Closed { released_total, released }),
-            other => Err(odd(what, &other)),
+    /// Closes the session and releases its locks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cell does not confirm in time. The session then expires after its TTL.
+    pub async fn close(self) -> Result<ClosedSessionInfo, Error> {
+        let (operation, session) = ("closing the session", self.key());
+        let outcome =
+            self.0.handle.request(operation, |reply| Command::Close { session, reply: Some(reply) }).await?;
+        match outcome {
+            Outcome::Closed { released_total, released } => {
+                Ok(ClosedSessionInfo { released_total, released })
+            }
+            other => Err(unexpected_outcome(operation, &other)),
         }
     }
 }
 
-/// The core never gives such an outcome; if it did, nothing would be known.
-pub(crate) fn odd(what: &str, outcome: &Outcome) -> Error {
-    let trouble = format!("an answer of the wrong shape: {outcome:?}");
-    Error::from_failure(what, Failure::OutcomeUnknown { trouble })
+/// Builds the error for an outcome that does not match its call, which the core should never produce.
+pub(crate) fn unexpected_outcome(operation: &str, outcome: &Outcome) -> Error {
+    let last_error = format!("unexpected outcome: {outcome:?}");
+    Error::from_failure(operation, Failure::OutcomeUnknown { last_error })
 }
 
-/// An acquire that is being put together; awaiting it gives the [`Hold`].
+/// An acquire builder. Await it to get the [`Hold`].
 #[must_use = "an acquire does nothing until it is awaited"]
 pub struct Acquire {
     session: Session,
@@ -243,58 +256,58 @@ impl Acquire {
         self
     }
 
-    /// Becomes true when the cell says that the acquire stands in line.
+    /// Returns a flag that is set once the acquire is in the cell's wait queue.
     pub(crate) fn is_queued(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_queued)
     }
 
-    /// Holds it together with others who hold it shared.
+    /// Acquires the lock in shared mode.
     pub fn shared(mut self) -> Acquire {
         self.options.mode = Mode::Shared;
         self
     }
 
-    /// Holds it as one of so many at once: a semaphore. One holds it alone.
+    /// Uses the lock as a semaphore. One permit is the same as an exclusive lock.
     pub fn permits(mut self, permits: NonZeroU16) -> Acquire {
-        self.options.mode = Mode::of_permits(permits.get());
+        self.options.mode = Mode::from_permits(permits.get());
         self
     }
 
-    /// Stands in line for so long, a day at most.
+    /// Limits the time in the wait queue. Capped at one day.
     pub fn wait(mut self, wait: Duration) -> Acquire {
         self.options.wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).min(WAIT_MS_MAX);
         self
     }
 
-    /// Does not stand in line: [`Error::Held`] when it is not free.
+    /// Fails with [`Error::Busy`] instead of waiting.
     pub fn try_once(mut self) -> Acquire {
         self.options.wait_ms = 0;
         self
     }
 
-    /// Shows this to whoever looks at the lock; 1 KiB at most.
-    pub fn data(mut self, data: impl Into<Vec<u8>>) -> Acquire {
-        self.options.data = data.into();
+    /// Sets the value that other clients see on the hold, up to 1 KiB.
+    pub fn value(mut self, value: impl Into<Vec<u8>>) -> Acquire {
+        self.options.value = value.into();
         self
     }
 
     async fn run(self) -> Result<Hold, Error> {
         let session = self.session;
         let name = &self.options.name;
-        let what = format!("acquiring {name}");
-        if Name::parse(name).is_ok_and(|name| name.home(session.handle().cells()) != session.cell()) {
-            return Err(Error::OtherCell { name: name.clone() });
+        let operation = format!("acquiring {name}");
+        if Name::parse(name).is_ok_and(|name| name.cell(session.handle().cells()) != session.cell()) {
+            return Err(Error::WrongCell { name: name.clone() });
         }
         if let Condition::Ended(reason) = session.condition() {
-            return Err(Error::SessionEnded { what, reason });
+            return Err(Error::SessionEnded { operation, reason });
         }
         let ticket = TICKETS.fetch_add(1, Ordering::Relaxed);
-        let mut withdrawal = Withdrawal::new(session.clone(), ticket);
+        let mut cancel_on_drop = CancelOnDrop::new(session.clone(), ticket);
         let (handle, options, is_queued) = (session.handle().clone(), self.options, self.is_queued);
         let hold = handle
-            .ask(&what, |answer| Command::Acquire { session, options, ticket, is_queued, answer })
+            .request(&operation, |reply| Command::Acquire { session, options, ticket, is_queued, reply })
             .await;
-        withdrawal.ticket = None;
+        cancel_on_drop.ticket = None;
         hold
     }
 }
@@ -308,30 +321,30 @@ impl IntoFuture for Acquire {
     }
 }
 
-/// Withdraws the acquire when its future is dropped.
-struct Withdrawal {
+/// Cancels the acquire when its future is dropped.
+struct CancelOnDrop {
     session: Session,
     ticket: Option<u64>,
 }
 
-impl Withdrawal {
-    fn new(session: Session, ticket: u64) -> Withdrawal {
+impl CancelOnDrop {
+    fn new(session: Session, ticket: u64) -> CancelOnDrop {
         session.0.acquires.fetch_add(1, Ordering::Relaxed);
-        Withdrawal { session, ticket: Some(ticket) }
+        CancelOnDrop { session, ticket: Some(ticket) }
     }
 }
 
-impl Drop for Withdrawal {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.session.0.acquires.fetch_sub(1, Ordering::Relaxed);
         if let Some(ticket) = self.ticket {
-            self.session.handle().tell(Command::Withdraw { ticket });
+            self.session.handle().notify(Command::Cancel { ticket });
         }
     }
 }
 
-/// Why a hold of a session is over when nothing more was said than that the session is.
-pub(crate) fn loss_of(condition: Condition) -> Option<Loss> {
+/// Returns why the session ended, if it has.
+pub(crate) fn loss_of(condition: Condition) -> Option<LossReason> {
     match condition {
         Condition::Ended(loss) => Some(loss),
         Condition::Opening | Condition::Safe | Condition::Jeopardy => None,

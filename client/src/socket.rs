@@ -1,7 +1,4 @@
-//! One connection on behalf of the core.
-//!
-//! Invariant: what is to be sent leaves as soon as the kernel takes it, in order; at most one connection exists. Deliberately absent:
-//! what the bytes mean.
+//! The driver's single connection. Output is written in order, as soon as the socket accepts it.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,14 +9,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::core::ConnectionId;
 use crate::host::{Connecting, Stream};
 
-/// What happened to a connection.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum SocketEvent {
     Connected,
-    /// So many bytes were read.
-    Bytes(usize),
-    /// Not connected (any more), and why.
-    Gone(String),
+    /// Number of bytes read.
+    Received(usize),
+    /// The connection failed or closed, with the reason.
+    Closed(String),
 }
 
 enum State {
@@ -28,10 +24,9 @@ enum State {
     Open(ConnectionId, Box<dyn Stream>),
 }
 
-/// A connection that exists or is being made, or none.
 pub(crate) struct Socket {
     state: State,
-    /// What the kernel has not taken yet, from `sent` on. What the core lets out is bounded by its windows, so that this need not be.
+    /// Bytes from `sent` onwards are not yet written. Bounded by the core's request windows.
     outgoing: Vec<u8>,
     sent: usize,
 }
@@ -42,17 +37,17 @@ impl Socket {
     }
 
     pub(crate) fn connect(&mut self, connection: ConnectionId, connecting: Connecting) {
-        self.forget();
+        self.reset();
         self.state = State::Connecting(connection, connecting);
     }
 
     pub(crate) fn disconnect(&mut self, connection: ConnectionId) {
         if self.connection() == Some(connection) {
-            self.forget();
+            self.reset();
         }
     }
 
-    fn forget(&mut self) {
+    fn reset(&mut self) {
         self.state = State::None;
         self.outgoing.clear();
         self.sent = 0;
@@ -66,28 +61,28 @@ impl Socket {
     }
 
     pub(crate) fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
-        let has_sent = self.has_sent();
+        let is_flushed = self.is_flushed();
         let State::Open(open, stream) = &mut self.state else { return };
         if *open != connection {
             return;
         }
-        // Mostly the kernel takes all at once, and nothing is kept. The rest, and any error, is for `poll`.
+        // Fast path: the write usually completes immediately. `poll` handles any remainder or error.
         let write = || Pin::new(stream).poll_write(&mut Context::from_waker(Waker::noop()), bytes);
-        let taken = if let Some(Poll::Ready(Ok(taken))) = has_sent.then(write) { taken } else { 0 };
-        self.outgoing.extend_from_slice(&bytes[taken..]);
+        let written = if let Some(Poll::Ready(Ok(written))) = is_flushed.then(write) { written } else { 0 };
+        self.outgoing.extend_from_slice(&bytes[written..]);
     }
 
-    /// Whether the kernel has all that was to be sent.
-    pub(crate) fn has_sent(&self) -> bool {
+    /// Whether all output has been written to the socket.
+    pub(crate) fn is_flushed(&self) -> bool {
         self.sent == self.outgoing.len()
     }
 
-    /// What happens next. Nothing is lost when this is dropped before it is ready.
-    pub(crate) async fn next(&mut self, buffer: &mut [u8]) -> (ConnectionId, News) {
+    /// Waits for the next event. Cancel-safe.
+    pub(crate) async fn next(&mut self, buffer: &mut [u8]) -> (ConnectionId, SocketEvent) {
         poll_fn(|cx| self.poll(cx, buffer)).await
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<(ConnectionId, News)> {
+    fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<(ConnectionId, SocketEvent)> {
         match &mut self.state {
             State::None => Poll::Pending,
             State::Connecting(connection, connecting) => {
@@ -95,9 +90,9 @@ impl Socket {
                 match std::task::ready!(connecting.as_mut().poll(cx)) {
                     Ok(stream) => {
                         self.state = State::Open(connection, stream);
-                        Poll::Ready((connection, News::Connected))
+                        Poll::Ready((connection, SocketEvent::Connected))
                     }
-                    Err(error) => self.end(connection, &error.to_string()),
+                    Err(error) => self.close(connection, &error.to_string()),
                 }
             }
             State::Open(connection, stream) => {
@@ -105,7 +100,7 @@ impl Socket {
                 while self.sent < self.outgoing.len() {
                     match Pin::new(&mut *stream).poll_write(cx, &self.outgoing[self.sent..]) {
                         Poll::Ready(Ok(count)) => self.sent += count,
-                        Poll::Ready(Err(error)) => return self.end(connection, &error.to_string()),
+                        Poll::Ready(Err(error)) => return self.close(connection, &error.to_string()),
                         Poll::Pending => break,
                     }
                 }
@@ -116,17 +111,17 @@ impl Socket {
                 let mut buffer = ReadBuf::new(buffer);
                 match std::task::ready!(Pin::new(stream).poll_read(cx, &mut buffer)) {
                     Ok(()) if buffer.filled().is_empty() => {
-                        self.end(connection, "the member closed the connection")
+                        self.close(connection, "the member closed the connection")
                     }
-                    Ok(()) => Poll::Ready((connection, News::Bytes(buffer.filled().len()))),
-                    Err(error) => self.end(connection, &error.to_string()),
+                    Ok(()) => Poll::Ready((connection, SocketEvent::Received(buffer.filled().len()))),
+                    Err(error) => self.close(connection, &error.to_string()),
                 }
             }
         }
     }
 
-    fn end(&mut self, connection: ConnectionId, trouble: &str) -> Poll<(ConnectionId, News)> {
-        self.forget();
-        Poll::Ready((connection, News::Gone(trouble.to_owned())))
+    fn close(&mut self, connection: ConnectionId, reason: &str) -> Poll<(ConnectionId, SocketEvent)> {
+        self.reset();
+        Poll::Ready((connection, SocketEvent::Closed(reason.to_owned())))
     }
 }

@@ -1,10 +1,12 @@
-//! A cell in memory, for tests of applications. Needs the feature `testing`.
+//! An in-memory cell for application tests. Requires the `testing` feature.
 //!
-//! The cell is the server's own code, and its clients are ordinary [`Client`]s. Only the disk and the network are missing. So
-//! lines, semaphores, fences, limits, watches and elections behave as in production, and a test can make things go wrong.
+//! The cell runs the real server logic without a disk or network, and its clients are ordinary [`Client`]s.
+//! Wait queues, semaphores, fences, limits, watches and elections behave as in production, and tests can
+//! inject faults.
 //!
-//! Everything runs on the test's tokio runtime, so paused time works: `sleep` lets time pass with heartbeats, while `advance` jumps
-//! as if the process had been suspended. Without a runtime the cell runs in real time, for [blocking](crate::blocking) clients.
+//! Everything runs on the test's tokio runtime, so paused time works: `sleep` passes time with keep-alives,
+//! while `advance` jumps as if the process had been suspended. Without a runtime, the cell runs in real time,
+//! for [blocking](crate::blocking) clients.
 //!
 //! ```
 //! # use lockstep_client::{Error, ErrorKind, testing};
@@ -12,9 +14,9 @@
 //! # async fn main() {
 //! let cell = testing::Cell::new();
 //! let import = cell.client().lock("/ls/shop/import");
-//! let work = tokio::spawn(import.run(async |_held| std::future::pending::<Result<(), Error>>().await));
-//! cell.until_held("/ls/shop/import").await;
-//! cell.take_away("/ls/shop/import");
+//! let work = tokio::spawn(import.run(async |_handle| std::future::pending::<Result<(), Error>>().await));
+//! cell.wait_until_held("/ls/shop/import").await;
+//! cell.revoke("/ls/shop/import");
 //! assert_eq!(work.await.unwrap().unwrap_err().kind(), ErrorKind::Lost);
 //! # }
 //! ```
@@ -29,13 +31,13 @@ use lockstep_wire::{Name, SessionId};
 use tokio::runtime::Handle;
 
 use self::network::Network;
-use crate::client::{Client, Config, Contact};
+use crate::client::{Client, Config, Discovery};
 use crate::host;
 
-/// How long [`Cell::until_held`] gives the holder to hear of its grant.
-const HEARING: Duration = Duration::from_millis(10);
+/// Time that [`Cell::wait_until_held`] allows for a grant to reach the holder.
+const GRANT_DELIVERY_DELAY: Duration = Duration::from_millis(10);
 
-/// A cell in memory. Clones are the same cell.
+/// An in-memory cell. Clones refer to the same cell.
 #[derive(Clone, Debug)]
 pub struct Cell(Arc<Network>);
 
@@ -46,83 +48,83 @@ impl Default for Cell {
 }
 
 impl Cell {
-    /// A cell in which nobody holds anything.
+    /// Creates an empty cell.
     ///
     /// # Panics
-    /// Outside of a runtime, when no thread can be started.
+    /// Panics if there is no current runtime and the background thread cannot start.
     pub fn new() -> Cell {
-        let own = |_| host::system().expect("a thread can be started").runtime().clone();
-        Cell(Network::start(Handle::try_current().unwrap_or_else(own)))
+        let fallback = |_| host::system().expect("failed to start the client thread").runtime().clone();
+        Cell(Network::start(Handle::try_current().unwrap_or_else(fallback)))
     }
 
-    /// Another client, as if in a process of its own, with the default TTL of 10 s. `.into()` makes a blocking client of it.
+    /// Creates an independent client with the default TTL of 10 s. Use `.into()` for a blocking client.
     pub fn client(&self) -> Client {
         self.client_with_ttl(Config::from(replica::ENDPOINT).ttl)
     }
 
-    /// Likewise with another TTL, 1 s to 60 s.
+    /// Creates an independent client with a TTL of 1 s to 60 s.
     pub fn client_with_ttl(&self, ttl: Duration) -> Client {
         let seed = self.0.next_client();
         let config = Config { client_id: format!("client-{seed}"), ttl, ..Config::from(replica::ENDPOINT) };
         let host = self.0.host_of(&config.client_id);
-        Client::start(host, config, Contact { cluster: replica::CLUSTER, cells: 1, first: 0 }, seed)
+        Client::start(host, config, Discovery { cluster: replica::CLUSTER, cells: 1, first: 0 }, seed)
     }
 
-    /// Ends all holds of a lock, as `lockstep revoke` does. The next client in line has the lock then. As in production, a holder
-    /// hears of its loss a moment later: await [`Held::lost`](crate::Held::lost), or the work.
+    /// Ends all holds of a lock, like `lockstep revoke`, and grants it to the next waiter. As in production,
+    /// holders are notified asynchronously: await [`LockHandle::lost`](crate::LockHandle::lost) or the work.
     ///
     /// # Panics
-    /// When nobody holds the lock. Work that was just spawned has not asked yet: await [`Cell::until_held`] first.
+    /// Panics if the lock is not held. After spawning work, await [`Cell::wait_until_held`] first.
     #[track_caller]
-    pub fn take_away(&self, name: &str) {
-        assert!(
-            self.is_held(name),
-            "nobody holds {name}, so it cannot be taken away; await `until_held` first"
-        );
+    pub fn revoke(&self, name: &str) {
+        assert!(self.is_held(name), "cannot revoke {name}: it is not held; await `wait_until_held` first");
         self.0.with(|replica| replica.revoke(name));
     }
 
-    /// Lets somebody else have the lock until the result is dropped. Holders lose the lock, and waiters line up again.
+    /// Makes another client hold the lock until the result is dropped. Current holders lose the lock, and
+    /// waiters queue again.
     ///
     /// # Panics
-    /// When the name is malformed.
+    /// Panics if the name is invalid.
     pub fn occupy(&self, name: &str) -> Occupied {
         if let Err(error) = Name::parse(name) {
-            panic!("{name:?} cannot be occupied: {error}");
+            panic!("cannot occupy {name:?}: {error}");
         }
         Occupied { cell: self.clone(), session: self.0.with(|replica| replica.occupy(name)) }
     }
 
-    /// Breaks the network between a client and the cell. The client loses its locks a TTL after its last heartbeat.
-    pub fn cut_off(&self, client: &Client) {
-        self.0.with(|replica| replica.cut_off(client.id()));
+    /// Partitions `client` from the cell. It loses its locks one TTL after its last keep-alive.
+    pub fn partition(&self, client: &Client) {
+        self.0.with(|replica| replica.partition(client.id()));
     }
 
-    /// Mends the network. The client connects at its next attempt, and keeps what it has not lost by then.
+    /// Heals the partition. The client reconnects on its next attempt and keeps any locks that have not
+    /// expired.
     pub fn reconnect(&self, client: &Client) {
-        self.0.with(|replica| replica.let_in(client.id()));
+        self.0.with(|replica| replica.heal(client.id()));
     }
 
-    /// Whether anybody holds the lock. The release by a dropped guard arrives a moment later: see [`Cell::until_free`].
+    /// Returns whether the lock is held. A dropped guard releases asynchronously: see
+    /// [`Cell::wait_until_free`].
     pub fn is_held(&self, name: &str) -> bool {
         self.0.with(|replica| replica.is_held(name))
     }
 
-    /// Waits until somebody holds the lock, and 10 ms more, so that the work under the lock has begun.
-    pub async fn until_held(&self, name: &str) {
-        self.until(|| self.is_held(name)).await;
-        self.0.sleep(HEARING).await;
+    /// Waits until the lock is held, plus 10 ms for the holder's work to start.
+    pub async fn wait_until_held(&self, name: &str) {
+        self.wait_until(|| self.is_held(name)).await;
+        self.0.sleep(GRANT_DELIVERY_DELAY).await;
     }
 
-    /// Waits until nobody holds the lock.
-    pub async fn until_free(&self, name: &str) {
-        self.until(|| !self.is_held(name)).await;
+    /// Waits until the lock is free.
+    pub async fn wait_until_free(&self, name: &str) {
+        self.wait_until(|| !self.is_held(name)).await;
     }
 
-    async fn until(&self, is_so: impl Fn() -> bool) {
+    async fn wait_until(&self, predicate: impl Fn() -> bool) {
         loop {
             let changed = self.0.changed();
-            if is_so() {
+            if predicate() {
                 return;
             }
             changed.await;
@@ -130,9 +132,9 @@ impl Cell {
     }
 }
 
-/// A lock that somebody else has.
+/// A lock held through [`Cell::occupy`].
 #[derive(Debug)]
-#[must_use = "the lock is free when this is dropped"]
+#[must_use = "the lock is released when this is dropped"]
 pub struct Occupied {
     cell: Cell,
     session: SessionId,

@@ -1,10 +1,10 @@
-//! The front end against a cell in memory behind a real socket.
+//! Tests of the async client against a fake cell over TCP.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use lockstep_wire::limit::SNAPSHOT_PIECE_BYTES_MAX;
+use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::kind;
 use lockstep_wire::{ClusterId, NodeId, Status, Term};
@@ -12,10 +12,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-use crate::core::{Condition, Loss};
+use crate::core::{Condition, LossReason};
 use crate::fake::{CELL, FakeCell, Port, SNAPSHOT};
 use crate::session::Hold;
-use crate::{Client, Config, Error, SnapshotSave};
+use crate::{Client, Config, Error, SnapshotDownload};
 
 mod lock;
 
@@ -38,7 +38,7 @@ impl Shared {
     }
 }
 
-/// A member that listens.
+/// A fake cell behind a TCP listener.
 #[derive(Clone)]
 struct Server {
     shared: Arc<Mutex<Shared>>,
@@ -96,8 +96,7 @@ impl Server {
         value
     }
 
-    /// Cuts every connection.
-    fn cut(&self) {
+    fn disconnect_all(&self) {
         self.shared.lock().unwrap().ports.clear();
     }
 
@@ -107,11 +106,10 @@ impl Server {
         Client::connect(config).await.unwrap()
     }
 
-    /// Waits until something is so at the cell.
-    async fn until(&self, what: &str, mut is_so: impl FnMut(&FakeCell) -> bool) {
+    async fn wait_until(&self, description: &str, mut predicate: impl FnMut(&FakeCell) -> bool) {
         let start = Instant::now();
-        while !self.with(|cell| is_so(cell)) {
-            assert!(start.elapsed() < Duration::from_secs(5), "it never came to this: {what}");
+        while !self.with(|cell| predicate(cell)) {
+            assert!(start.elapsed() < Duration::from_secs(5), "timed out waiting until {description}");
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
@@ -126,7 +124,7 @@ async fn try_hold(client: &Client, name: &str) -> Result<Hold, Error> {
 }
 
 #[tokio::test]
-async fn a_guard_holds_until_it_is_released() {
+async fn hold_is_valid_until_released() {
     let server = Server::start().await;
     let client = server.client().await;
     let guard = hold(&client, NAME).await.unwrap();
@@ -136,100 +134,100 @@ async fn a_guard_holds_until_it_is_released() {
     assert!(guard.safe_for() > Duration::from_secs(8));
     assert!(client.check(NAME, guard.token().unwrap()).await.unwrap().is_current);
     assert_eq!(client.get(NAME).await.unwrap().holders.len(), 1);
-    assert_eq!(guard.session().view().await.unwrap().claims.len(), 1);
+    assert_eq!(guard.session().info().await.unwrap().claims.len(), 1);
     guard.release().await.unwrap();
     assert_eq!(server.with(|cell| cell.holder(NAME).cloned()), None);
 }
 
 #[tokio::test]
-async fn a_guard_that_is_dropped_releases_in_the_background() {
+async fn dropped_hold_is_released() {
     let server = Server::start().await;
     let client = server.client().await;
     drop(hold(&client, NAME).await.unwrap());
-    server.until("the lock is free", |cell| cell.holder(NAME).is_none()).await;
+    server.wait_until("the lock is free", |cell| cell.holder(NAME).is_none()).await;
     drop(try_hold(&client, NAME).await.unwrap());
 }
 
 #[tokio::test]
-async fn an_acquire_whose_future_is_dropped_leaves_nothing_behind() {
+async fn dropped_acquire_leaves_no_claim() {
     let server = Server::start().await;
     let client = server.client().await;
-    let intruder = server.with(|cell| cell.intrude(NAME));
+    let occupant = server.with(|cell| cell.occupy(NAME));
     let waiting = hold(&client, NAME);
     let waited = tokio::time::timeout(Duration::from_millis(200), waiting).await;
-    assert!(waited.is_err(), "it stands in line");
-    server.until("only the intruder is there", |cell| cell.locks[NAME].len() == 1).await;
-    server.with(|cell| cell.leave(intruder));
-    // Dropped at once, at many moments: whatever was granted meanwhile is given back.
+    assert!(waited.is_err(), "the acquire is still queued");
+    server.wait_until("only the occupant remains", |cell| cell.locks[NAME].len() == 1).await;
+    server.with(|cell| cell.vacate(occupant));
+    // Cancel at varying points. Any grant that races with the cancel must be released.
     for us in 0..100 {
         let _ = tokio::time::timeout(Duration::from_micros(us * 10), hold(&client, NAME)).await;
     }
-    server.until("the lock is free", |cell| cell.holder(NAME).is_none()).await;
+    server.wait_until("the lock is free", |cell| cell.holder(NAME).is_none()).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(server.with(|cell| cell.locks.is_empty()));
 }
 
 #[tokio::test]
-async fn a_try_on_a_held_lock_says_so_in_words() {
+async fn busy_and_invalid_locks_have_clear_errors() {
     let server = Server::start().await;
     let client = server.client().await;
     let _guard = hold(&client, NAME).await.unwrap();
     let error = try_hold(&client, NAME).await.unwrap_err();
-    expect_test::expect![
-        "/ls/demo/job is held or waited for by somebody else; it was tried once, nothing was acquired"
-    ]
-    .assert_eq(&error.to_string());
+    expect_test::expect!["/ls/demo/job is busy: it has another holder or waiter"]
+        .assert_eq(&error.to_string());
     let error = hold(&client, "job").await.unwrap_err();
     expect_test::expect![[r#""job": a lock's name begins with /ls/, as in /ls/demo/job; nothing was sent"#]]
         .assert_eq(&error.to_string());
 }
 
 #[tokio::test]
-async fn a_guard_lives_through_a_lost_connection() {
+async fn hold_survives_a_reconnect() {
     let server = Server::start().await;
     let client = server.client().await;
     let guard = hold(&client, NAME).await.unwrap();
-    server.cut();
-    server.until("the session is attached again", |cell| cell.heard.contains(&"GetSession".to_owned())).await;
+    server.disconnect_all();
+    server
+        .wait_until("the session is attached again", |cell| cell.received.contains(&"GetSession".to_owned()))
+        .await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(guard.is_held());
     guard.release().await.unwrap();
 }
 
 #[tokio::test]
-async fn the_end_of_a_session_is_told_to_its_guards() {
+async fn session_end_notifies_its_holds() {
     let server = Server::start().await;
     let client = server.client().await;
     let session = client.open_session(NAME, Duration::from_secs(5)).await.unwrap();
     let guard = session.acquire(NAME).await.unwrap();
     server.with(|cell| cell.end_session(session.id().id, EndReason::Expired, true));
     let reason = tokio::time::timeout(Duration::from_secs(2), guard.lost()).await.unwrap();
-    assert_eq!(reason, Loss::Ended(EndReason::Expired));
+    assert_eq!(reason, LossReason::Ended(EndReason::Expired));
     assert!(!guard.is_held());
     assert_eq!(guard.token(), None);
     assert!(matches!(guard.release().await, Err(Error::SessionEnded { .. })));
     assert!(matches!(session.acquire(NAME).await, Err(Error::SessionEnded { .. })));
-    // The client's shared session is another one.
+    // The client's shared session is unaffected.
     drop(hold(&client, NAME).await.unwrap());
 }
 
 #[tokio::test]
-async fn loss_is_signalled_by_the_deadline_when_the_cell_is_silent() {
+async fn hold_is_at_risk_at_the_lease_deadline() {
     let server = Server::start().await;
     let client = server.client().await;
     let session = client.open_session(NAME, Duration::from_secs(1)).await.unwrap();
     let guard = session.acquire(NAME).await.unwrap();
-    server.with(|cell| cell.ignores_beats = true);
-    server.cut();
-    server.with(|cell| cell.leader_is = Some(String::new()));
+    server.with(|cell| cell.ignores_keep_alives = true);
+    server.disconnect_all();
+    server.with(|cell| cell.leader_hint = Some(String::new()));
     let deadline = guard.safe_until();
     tokio::time::timeout(Duration::from_secs(3), guard.at_risk()).await.unwrap();
     assert!(crate::clock::now() >= deadline);
     assert!(!guard.is_held());
     assert_eq!(session.condition(), Condition::Jeopardy);
     server.with(|cell| {
-        cell.ignores_beats = false;
-        cell.leader_is = None;
+        cell.ignores_keep_alives = false;
+        cell.leader_hint = None;
     });
     let mut conditions = session.conditions();
     let is_safe = conditions.wait_for(|condition| *condition == Condition::Safe);
@@ -238,38 +236,38 @@ async fn loss_is_signalled_by_the_deadline_when_the_cell_is_silent() {
 }
 
 #[tokio::test]
-async fn a_session_is_closed_with_its_last_handle() {
+async fn session_closes_with_its_last_handle() {
     let server = Server::start().await;
     let client = server.client().await;
     let session = client.open_session(NAME, Duration::from_secs(5)).await.unwrap();
     let guard = session.acquire(NAME).await.unwrap();
     drop(session);
     tokio::time::sleep(Duration::from_millis(50)).await;
-    assert!(guard.is_held(), "a guard keeps its session");
+    assert!(guard.is_held(), "a hold keeps its session open");
     drop(guard);
-    server.until("no session is left", |cell| cell.session_ids().is_empty()).await;
+    server.wait_until("no session is left", |cell| cell.session_ids().is_empty()).await;
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_not_there_is_named() {
+async fn connect_error_names_the_endpoints() {
     let mut config = Config::new(["127.0.0.1:1"]);
     config.call_timeout = Duration::from_millis(300);
     let error = Client::connect(config).await.unwrap_err();
-    expect_test::expect!["reaching the cluster at 127.0.0.1:1: no member of the cell could do it in time (127.0.0.1:1: Connection refused (os error 111)); not executed, it is safe to try again"]
+    expect_test::expect!["connecting to the cluster at 127.0.0.1:1: cell unavailable (127.0.0.1:1: Connection refused (os error 111)); not executed, safe to retry"]
         .assert_eq(&error.to_string());
     let error = Client::connect(Config::new::<String>([])).await.unwrap_err();
     assert!(matches!(error, Error::Invalid { .. }));
 }
 
 #[tokio::test]
-async fn silent_members_cost_nothing_whoever_is_asked_first() {
+async fn unresponsive_endpoints_do_not_delay_connect() {
     let server = Server::start().await;
-    // Connections are made, and nothing is ever answered.
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let silent = silent.local_addr().map(|address| (silent, address.to_string())).unwrap();
+    // Accepts connections but never responds.
+    let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let unresponsive = unresponsive.local_addr().map(|address| (unresponsive, address.to_string())).unwrap();
     for _ in 0..6 {
-        let mut config = Config::new([&silent.1, &server.address, &silent.1]);
-        // Less than one member has for one answer.
+        let mut config = Config::new([&unresponsive.1, &server.address, &unresponsive.1]);
+        // Shorter than one attempt timeout.
         config.call_timeout = Duration::from_millis(800);
         let client = Client::connect(config).await.unwrap();
         assert!(client.get(NAME).await.is_ok());
@@ -277,7 +275,7 @@ async fn silent_members_cost_nothing_whoever_is_asked_first() {
 }
 
 #[tokio::test]
-async fn a_member_tells_how_it_is() {
+async fn member_reports_its_status() {
     let server = Server::start().await;
     let status = crate::status_of(&server.address, (ClusterId::default(), CELL), Duration::from_secs(1))
         .await
@@ -288,7 +286,7 @@ async fn a_member_tells_how_it_is() {
 }
 
 #[tokio::test]
-async fn a_leader_is_asked_once_to_hand_over_and_its_word_is_passed_on() {
+async fn leadership_transfer_is_not_retried() {
     let server = Server::start().await;
     let transfer = || {
         crate::transfer_leader(
@@ -299,50 +297,55 @@ async fn a_leader_is_asked_once_to_hand_over_and_its_word_is_passed_on() {
         )
     };
     assert_eq!(transfer().await, Ok((NodeId(3), Term(2))));
-    server.with(|cell| cell.refuses_transfers = Some(Status::NoQuorum));
+    server.with(|cell| cell.transfer_rejection = Some(Status::NoQuorum));
     let error = transfer().await.unwrap_err();
-    assert!(matches!(error, Error::Refused { status: Status::NoQuorum, .. }), "{error}");
-    server.with(|cell| cell.refuses_transfers = Some(Status::OutcomeUnknown));
+    assert!(matches!(error, Error::Rejected { status: Status::NoQuorum, .. }), "{error}");
+    server.with(|cell| cell.transfer_rejection = Some(Status::OutcomeUnknown));
     assert!(transfer().await.unwrap_err().is_outcome_unknown());
-    let heard = server.with(|cell| cell.heard.iter().filter(|heard| *heard == "TransferLeader 3").count());
-    assert_eq!(heard, 3, "no answer has it asked again");
+    let received =
+        server.with(|cell| cell.received.iter().filter(|received| *received == "TransferLeader 3").count());
+    assert_eq!(received, 3, "no reply triggers a retry");
 }
 
 #[tokio::test]
-async fn a_snapshot_comes_piece_by_piece_and_one_that_is_gone_is_told() {
+async fn snapshot_downloads_in_chunks_until_gone() {
     let server = Server::start().await;
     server.with(|cell| {
-        cell.snapshot = vec![vec![7; SNAPSHOT_PIECE_BYTES_MAX], b"end".to_vec()];
-        cell.refusals.push_back((kind::SAVE_SNAPSHOT, Status::Overloaded));
+        cell.snapshot = vec![vec![7; SNAPSHOT_CHUNK_BYTES_MAX], b"end".to_vec()];
+        cell.rejections.push_back((kind::SAVE_SNAPSHOT, Status::Overloaded));
     });
-    let save = SnapshotSave::connect(vec![server.address.clone()], (ClusterId::default(), CELL)).unwrap();
-    let first = save.begin().await.unwrap().unwrap();
+    let download =
+        SnapshotDownload::connect(vec![server.address.clone()], (ClusterId::default(), CELL)).unwrap();
+    let first = download.begin().await.unwrap().unwrap();
     assert_eq!(
         (first.snapshot, first.is_last, first.bytes.len()),
-        (SNAPSHOT, false, SNAPSHOT_PIECE_BYTES_MAX)
+        (SNAPSHOT, false, SNAPSHOT_CHUNK_BYTES_MAX)
     );
-    let next = save.next(first.snapshot, 1).await.unwrap().unwrap();
+    let next = download.next(first.snapshot, 1).await.unwrap().unwrap();
     assert_eq!((next.is_last, &next.bytes[..]), (true, &b"end"[..]));
     server.with(|cell| cell.snapshot.clear());
-    assert_eq!(save.next(first.snapshot, 1).await, Ok(None));
-    let heard = server.with(|cell| cell.heard.iter().filter(|heard| heard.contains("0157")).count());
-    assert_eq!(heard, 1, "a refusal for load is waited for");
+    assert_eq!(download.next(first.snapshot, 1).await, Ok(None));
+    let received =
+        server.with(|cell| cell.received.iter().filter(|received| received.contains("0157")).count());
+    assert_eq!(received, 1, "an overload rejection is retried");
 }
 
 #[tokio::test]
-async fn a_forked_process_is_told_that_it_has_no_session() {
+async fn forked_child_gets_an_error() {
     let host = crate::host::system().unwrap();
     let handles = crate::driver::start(&host, Vec::new(), 1);
     assert!(handles.is_empty());
     let (commands, _inbox) = mpsc::unbounded_channel();
     let handle = crate::driver::Handle::new(host, commands, 0, 1, Default::default());
-    let asked = handle.ask::<()>("acquiring /ls/demo/job", |_| unreachable!("nothing is sent")).await;
-    expect_test::expect!["acquiring /ls/demo/job: this process was forked from the one that connected, and has no session; connect anew in the child"]
-        .assert_eq(&asked.unwrap_err().to_string());
+    let result = handle.request::<()>("acquiring /ls/demo/job", |_| unreachable!("nothing is sent")).await;
+    expect_test::expect![
+        "acquiring /ls/demo/job: a client cannot be used after fork; reconnect in the child process"
+    ]
+    .assert_eq(&result.unwrap_err().to_string());
 }
 
 #[test]
-fn only_the_main_thread_waits_for_what_it_has_told() {
+fn only_the_main_thread_waits_for_a_flush() {
     for (thread, waits) in [("main", true), ("worker", false)] {
         let (commands, mut inbox) = mpsc::unbounded_channel();
         let host = crate::host::system().unwrap();

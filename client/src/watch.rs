@@ -1,13 +1,13 @@
-//! Watching locks: who holds them, from now on.
+//! Watches on lock holders, served by any member.
 //!
-//! Any member tells it. Invariant: changes come once and in order, also across members and broken connections; after a gap the whole state
-//! comes again, and says so. Deliberately absent: waits; [`Client::get`] shows those.
+//! Changes are delivered once and in order, even across failovers. After a gap, the full state is delivered
+//! again and flagged as such. Waiters are not reported; use [`Client::get`] for those.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep_wire::frame::{self, Assembler, Head};
+use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{self, Hello, HelloReply, Role};
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::Reply;
@@ -18,164 +18,164 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::client::Client;
-use crate::core::{Batch, Change, Holding, Time, Watching, Word};
+use crate::core::{Batch, Change, HoldInfo, Time, WatchState, WatchStep};
 use crate::error::{Error, ErrorKind};
 use crate::host::{Host, Stream};
 
-/// A member that says nothing for so long is left; it says how new it is every five seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(12);
-/// How long a member may take to answer Hello.
-const HELLO_MAX: Duration = Duration::from_secs(2);
-/// The first and the longest pause before another member is tried.
-const REST_MIN: Duration = Duration::from_millis(20);
-const REST_MAX: Duration = Duration::from_secs(1);
-/// Batches that a user may leave unread before the member is read no further.
+/// Fail over after this long without a message. Members report progress every 5 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Unread batches to buffer before applying backpressure.
 const BATCHES_MAX: usize = 16;
 
-/// A stream of what becomes of locks. It has a connection of its own, and ends when it is dropped.
+/// A stream of lock changes. It uses its own connection, which closes on drop.
 #[derive(Debug)]
 pub struct Watch {
     batches: mpsc::Receiver<Result<Batch, Error>>,
-    heard: watch::Receiver<Time>,
+    last_contact: watch::Receiver<Time>,
 }
 
-/// What a watch is told through.
-struct Teller {
+/// The sending side of a [`Watch`].
+struct Publisher {
     host: Arc<dyn Host>,
     batches: mpsc::Sender<Result<Batch, Error>>,
-    heard: watch::Sender<Time>,
+    last_contact: watch::Sender<Time>,
 }
 
 impl Watch {
     pub(crate) fn start(client: Client, cluster: ClusterId, path: String, is_prefix: bool) -> Watch {
         let host = Arc::clone(client.host());
-        let (told, batches) = mpsc::channel(BATCHES_MAX);
-        let (hears, heard) = watch::channel(host.now());
-        let teller = Teller { host: Arc::clone(&host), batches: told, heard: hears };
+        let (batch_sender, batches) = mpsc::channel(BATCHES_MAX);
+        let (contact_sender, last_contact) = watch::channel(host.now());
+        let publisher =
+            Publisher { host: Arc::clone(&host), batches: batch_sender, last_contact: contact_sender };
         let run = async move {
-            if let Err(error) = run(client, cluster, (&path, is_prefix), &teller).await {
-                let _ = teller.batches.send(Err(error)).await;
+            if let Err(error) = run(client, cluster, (&path, is_prefix), &publisher).await {
+                let _ = publisher.batches.send(Err(error)).await;
             }
         };
         host.runtime().spawn(run);
-        Watch { batches, heard }
+        Watch { batches, last_contact }
     }
 
-    /// When a member has last told this watch something, if only that nothing has happened; at first, when the watch began. While all is
-    /// well that is every five seconds. What was told may be out of date by as long as nothing is heard.
-    pub fn heard(&self) -> watch::Receiver<Time> {
-        self.heard.clone()
+    /// Subscribes to the time of the last message from a member, initially the start of the watch. A healthy
+    /// watch updates it at least every 5 s. Changes since that time may not have arrived yet.
+    pub fn last_contact(&self) -> watch::Receiver<Time> {
+        self.last_contact.clone()
     }
 
-    /// The next changes: first the state, then whatever happens. Cancel-safe.
+    /// Returns the initial state on the first call, then waits for each batch of changes. Cancel-safe.
     ///
     /// # Errors
-    /// When no waiting helps, such as for a name that is none. An outage is waited for.
+    /// Fails only on permanent errors, such as an invalid name. Outages are retried.
     pub async fn next(&mut self) -> Result<Batch, Error> {
-        let what = || Error::Stopped { what: "watching".to_owned() };
-        self.batches.recv().await.unwrap_or_else(|| Err(what()))
+        let stopped = || Error::Stopped { operation: "watching".to_owned() };
+        self.batches.recv().await.unwrap_or_else(|| Err(stopped()))
     }
 }
 
-/// Tells a watcher from one member after the other, until the watcher is gone.
+/// Runs a watch, failing over between members, until the [`Watch`] is dropped.
 async fn run(
     client: Client,
     cluster: ClusterId,
     (path, is_prefix): (&str, bool),
-    teller: &Teller,
+    publisher: &Publisher,
 ) -> Result<(), Error> {
-    let example = if is_prefix { format!("{path}/x") } else { path.to_owned() };
-    if is_prefix && client.cell(&example).is_err() {
-        let detail = "a watch needs a namespace, such as /ls/shop, or a well-formed path in one".to_owned();
-        return Err(Error::Invalid { what: format!("watching below {path:?}"), detail });
+    let probe_name = if is_prefix { format!("{path}/x") } else { path.to_owned() };
+    if is_prefix && client.cell(&probe_name).is_err() {
+        let detail = "the prefix must be a namespace such as /ls/shop, or a valid path within one".to_owned();
+        return Err(Error::Invalid { operation: format!("watching prefix {path:?}"), detail });
     }
-    // The leader says how new a member must be, so that nobody is told of a past that others have seen the end of.
+    // Get the leader's revision first, so that a lagging member cannot serve a stale initial state.
     let at_least = loop {
-        match client.get(&example).await {
+        match client.get(&probe_name).await {
             Ok(lock) => break lock.revision,
             Err(error) if error.kind() == ErrorKind::Invalid => return Err(error),
-            Err(error) => tracing::warn!(path, %error, "not watching yet; trying again"),
+            Err(error) => tracing::warn!(path, %error, "failed to start watch; retrying"),
         }
-        if teller.batches.is_closed() {
+        if publisher.batches.is_closed() {
             return Ok(());
         }
-        sleep(REST_MAX).await;
+        sleep(BACKOFF_MAX).await;
     };
-    teller.heard.send_replace(teller.host.now());
-    let mut watching = Watching::new(client.cell(&example)?, path, is_prefix, at_least);
+    publisher.last_contact.send_replace(publisher.host.now());
+    let mut state = WatchState::new(client.cell(&probe_name)?, path, is_prefix, at_least);
     let (mut endpoints, mut members) = (Vec::from_iter(client.endpoints()), Vec::new());
-    // Whoever drops the last lock of a client waits until the lock is given back; a watch must not be in between.
+    // Dropping the last client handle flushes its releases, so the watch must not keep one.
     drop(client);
-    let (mut turn, mut rest) = (crate::client::seed()?, REST_MIN);
-    while !teller.batches.is_closed() {
-        let endpoint = &endpoints[usize::try_from(turn % endpoints.len() as u64).expect("endpoints are few")];
-        let before = watching.since();
-        let trouble = tokio::select! {
-            ended = watch_at(endpoint, cluster, (&mut watching, &mut members), teller) => ended?,
-            () = teller.batches.closed() => return Ok(()),
+    let (mut attempt, mut backoff) = (crate::client::random_seed()?, BACKOFF_MIN);
+    while !publisher.batches.is_closed() {
+        let endpoint =
+            &endpoints[usize::try_from(attempt % endpoints.len() as u64).expect("index fits in usize")];
+        let before = state.since();
+        let reason = tokio::select! {
+            ended = watch_at(endpoint, cluster, (&mut state, &mut members), publisher) => ended?,
+            () = publisher.batches.closed() => return Ok(()),
         };
-        tracing::debug!(%endpoint, trouble, "watching elsewhere");
-        // Who is a member by now is tried as well, and those that were named at first are never forgotten.
+        tracing::debug!(%endpoint, reason, "watch is failing over");
+        // Add newly discovered members, keeping the original endpoints.
         for member in std::mem::take(&mut members) {
             if !endpoints.contains(&member) {
                 endpoints.push(member);
             }
         }
-        if rest < REST_MAX && rest * 2 >= REST_MAX && watching.since() == before {
-            tracing::warn!(path, trouble, "no member serves this watch; trying on");
+        if backoff < BACKOFF_MAX && backoff * 2 >= BACKOFF_MAX && state.since() == before {
+            tracing::warn!(path, reason, "no member is serving this watch; retrying");
         }
-        rest = if watching.since() > before { REST_MIN } else { (rest * 2).min(REST_MAX) };
-        turn = turn.wrapping_add(1);
-        sleep(rest).await;
+        backoff = if state.since() > before { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
+        attempt = attempt.wrapping_add(1);
+        sleep(backoff).await;
     }
     Ok(())
 }
 
-/// Watches at one member for as long as it has something to say. Says why that has ended; fails when nobody else would do better.
+/// Runs the watch on one member. Returns the reason to fail over, or an error if the rejection is permanent.
 async fn watch_at(
     endpoint: &str,
     cluster: ClusterId,
-    (watching, members): (&mut Watching, &mut Vec<String>),
-    teller: &Teller,
+    (state, members): (&mut WatchState, &mut Vec<String>),
+    publisher: &Publisher,
 ) -> Result<String, Error> {
     let mut link =
-        match timeout(HELLO_MAX, Link::open(&*teller.host, endpoint, cluster, watching.cell())).await {
+        match timeout(HELLO_TIMEOUT, Link::open(&*publisher.host, endpoint, cluster, state.cell())).await {
             Ok(Ok(link)) => link,
-            Ok(Err(trouble)) => return Ok(trouble),
-            Err(_) => return Ok("it did not answer Hello in time".to_owned()),
+            Ok(Err(reason)) => return Ok(reason),
+            Err(_) => return Ok("handshake timed out".to_owned()),
         };
     std::mem::swap(members, &mut link.members);
     let mut out = Vec::new();
-    watching.ask(&mut out);
+    state.encode_request(&mut out);
     if let Err(error) = link.stream.write_all(&out).await {
         return Ok(error.to_string());
     }
     loop {
-        let heard = timeout(SILENCE_MAX, link.next(|reply| watching.on_reply(reply))).await;
-        match heard.unwrap_or_else(|_| Err("it says nothing any more".to_owned())) {
-            Ok(Word::Nothing) => drop(teller.heard.send_replace(teller.host.now())),
-            Ok(Word::Batch(batch)) => {
-                teller.heard.send_replace(teller.host.now());
-                if teller.batches.send(Ok(batch)).await.is_err() {
-                    return Ok("nobody watches any more".to_owned());
+        let result = timeout(IDLE_TIMEOUT, link.next(|reply| state.on_reply(reply))).await;
+        match result.unwrap_or_else(|_| Err("member stopped responding".to_owned())) {
+            Ok(WatchStep::Idle) => drop(publisher.last_contact.send_replace(publisher.host.now())),
+            Ok(WatchStep::Batch(batch)) => {
+                publisher.last_contact.send_replace(publisher.host.now());
+                if publisher.batches.send(Ok(batch)).await.is_err() {
+                    return Ok("watch dropped".to_owned());
                 }
             }
-            Ok(Word::Leave(trouble)) | Err(trouble) => return Ok(trouble),
-            Ok(Word::Refused(status, detail)) => {
-                return Err(Error::Refused { what: "watching".to_owned(), status, detail });
+            Ok(WatchStep::FailOver(reason)) | Err(reason) => return Ok(reason),
+            Ok(WatchStep::Rejected(status, detail)) => {
+                return Err(Error::Rejected { operation: "watching".to_owned(), status, detail });
             }
         }
     }
 }
 
-/// A connection to a member that has welcomed us.
+/// A connection that has completed the handshake.
 struct Link {
     stream: Box<dyn Stream>,
     assembler: Assembler,
     buffer: Vec<u8>,
-    /// What was read and not looked at yet.
+    /// The unparsed part of `buffer`.
     unread: std::ops::Range<usize>,
-    /// Where the members serve, as this one says.
+    /// Member addresses from the Hello reply.
     members: Vec<String>,
 }
 
@@ -190,7 +190,7 @@ impl Link {
             members: Vec::new(),
         };
         let (protocol_min, protocol_max) = hello::PROTOCOL;
-        let ask = Hello {
+        let request = Hello {
             protocol_min,
             protocol_max,
             cluster,
@@ -199,30 +199,30 @@ impl Link {
             credentials: b"",
         };
         let mut out = Vec::new();
-        frame::encode(&mut out, Head { kind: kind::HELLO, cell, correlation: Correlation(0) }, |out| {
-            ask.put(out)
+        frame::encode(&mut out, Header { kind: kind::HELLO, cell, correlation: Correlation(0) }, |out| {
+            request.put(out)
         });
         link.stream.write_all(&out).await.map_err(|error| error.to_string())?;
-        let welcome = link.frame(|frame| {
+        let handshake = link.frame(|frame| {
             let reply = HelloReply::decode(frame.body).map_err(|error| error.to_string())?;
             match reply.status {
                 Status::Ok => Ok(reply.members.iter().map(|member| member.0.to_owned()).collect()),
                 status => Err(format!("{} ({})", reply.detail, status.name())),
             }
         });
-        link.members = welcome.await??;
+        link.members = handshake.await??;
         Ok(link)
     }
 
-    /// The next answer to the watch; events that nobody asked for are passed over.
-    async fn next(&mut self, mut read: impl FnMut(&Reply<'_>) -> Word) -> Result<Word, String> {
+    /// Reads the next watch reply, skipping server events.
+    async fn next(&mut self, mut read: impl FnMut(&Reply<'_>) -> WatchStep) -> Result<WatchStep, String> {
         loop {
-            let word = self.frame(|frame| match frame.head.kind {
+            let step = self.frame(|frame| match frame.header.kind {
                 kind::EVENT => Ok(None),
                 _ => Reply::decode(frame).map(|reply| Some(read(&reply))).map_err(|error| error.to_string()),
             });
-            if let Some(word) = word.await?? {
-                return Ok(word);
+            if let Some(step) = step.await?? {
+                return Ok(step);
             }
         }
     }
@@ -247,49 +247,57 @@ impl Link {
     }
 }
 
-/// Who holds a lock alone, such as a leader: each of them in turn. Of several holders at once, the oldest is told.
+/// Follows the holder of an exclusive lock, such as an elected leader. If there are several holders, it
+/// reports the oldest.
 ///
 /// ```no_run
 /// # async fn observe(client: lockstep_client::Client) -> Result<(), lockstep_client::Error> {
-/// let mut holder = client.holder("/ls/shop/scheduler");
+/// let mut observer = client.observe("/ls/shop/scheduler");
 /// loop {
-///     match holder.next().await? {
-///         Some(leader) => println!("the leader is at {}", String::from_utf8_lossy(&leader.data)),
-///         None => println!("nobody leads"),
+///     match observer.next().await? {
+///         Some(leader) => println!("the leader is at {}", String::from_utf8_lossy(&leader.value)),
+///         None => println!("no leader"),
 ///     }
 /// }
 /// # }
 /// ```
 #[derive(Debug)]
-pub struct Holder {
+pub struct Observer {
     watch: Watch,
-    /// By their tokens.
-    holdings: BTreeMap<FencingToken, Holding>,
-    /// What was said last; nothing before the first word.
-    said: Option<Option<Holding>>,
-    ahead: VecDeque<Option<Holding>>,
+    holds: BTreeMap<FencingToken, HoldInfo>,
+    /// `None` before the first report.
+    last_reported: Option<Option<HoldInfo>>,
+    pending: VecDeque<Option<HoldInfo>>,
     is_after_gap: bool,
 }
 
-impl Holder {
-    pub(crate) fn new(watch: Watch) -> Holder {
-        Holder { watch, holdings: BTreeMap::new(), said: None, ahead: VecDeque::new(), is_after_gap: false }
+impl Observer {
+    pub(crate) fn new(watch: Watch) -> Observer {
+        Observer {
+            watch,
+            holds: BTreeMap::new(),
+            last_reported: None,
+            pending: VecDeque::new(),
+            is_after_gap: false,
+        }
     }
 
-    /// When a member has last told something, as [`Watch::heard`] says it.
-    pub fn heard(&self) -> watch::Receiver<Time> {
-        self.watch.heard()
+    /// See [`Watch::last_contact`].
+    pub fn last_contact(&self) -> watch::Receiver<Time> {
+        self.watch.last_contact()
     }
 
-    /// Who holds the lock now, at first; then the next one, or nobody, whenever that changes. A holder that shows something else comes
-    /// again. Nobody comes who held it before somebody that was told already. A vacancy may be left out when the next holder is
-    /// known already. Cancel-safe.
+    /// Returns the current holder on the first call, then waits until the holder or its value changes. `None`
+    /// means that the lock is free.
+    ///
+    /// Holders are reported in grant order. A vacancy may be skipped if the next holder is already known.
+    /// Cancel-safe.
     ///
     /// # Errors
-    /// When no waiting helps, such as for a name that is none.
-    pub async fn next(&mut self) -> Result<Option<Holding>, Error> {
+    /// Fails only on permanent errors, such as an invalid name.
+    pub async fn next(&mut self) -> Result<Option<HoldInfo>, Error> {
         loop {
-            if let Some(next) = self.ahead.pop_front() {
+            if let Some(next) = self.pending.pop_front() {
                 return Ok(next);
             }
             let batch = self.watch.next().await?;
@@ -297,38 +305,39 @@ impl Holder {
         }
     }
 
-    /// Whether holders may be missing before the one that [`Holder::next`] gave last: this client was away for longer than the
-    /// cluster remembers, or the cluster was restored from a backup.
+    /// Returns whether holders may have been skipped before the last result of [`Observer::next`]. This
+    /// happens if the history was compacted while the client was disconnected, or the cluster was restored
+    /// from a backup.
     pub fn is_after_gap(&self) -> bool {
         self.is_after_gap
     }
 
     fn on_batch(&mut self, batch: Batch) {
-        // After a gap the present holder is told in any case.
-        self.is_after_gap = batch.is_state && self.said.take().is_some();
-        if batch.is_state {
-            self.holdings.clear();
+        // After a gap, report the current holder even if it is unchanged.
+        self.is_after_gap = batch.is_initial_state && self.last_reported.take().is_some();
+        if batch.is_initial_state {
+            self.holds.clear();
         }
         for change in batch.changes {
             match change {
-                Change::Held(holding) => {
-                    self.holdings.insert(holding.token, holding);
-                    if !batch.is_state {
-                        self.say();
+                Change::Held(hold) => {
+                    self.holds.insert(hold.token, hold);
+                    if !batch.is_initial_state {
+                        self.report_if_changed();
                     }
                 }
-                Change::Ended { token, .. } => drop(self.holdings.remove(&token)),
+                Change::Ended { token, .. } => drop(self.holds.remove(&token)),
             }
         }
-        // Somebody who has it from the same moment on left no time in which nobody had it.
-        self.say();
+        // Report a vacancy only at the end of the batch, so that a direct handoff shows none.
+        self.report_if_changed();
     }
 
-    fn say(&mut self) {
-        let now = self.holdings.values().next().cloned();
-        if self.said.as_ref() != Some(&now) {
-            self.said = Some(now.clone());
-            self.ahead.push_back(now);
+    fn report_if_changed(&mut self) {
+        let current = self.holds.values().next().cloned();
+        if self.last_reported.as_ref() != Some(&current) {
+            self.last_reported = Some(current.clone());
+            self.pending.push_back(current);
         }
     }
 }

@@ -1,11 +1,11 @@
-//! The clock that the client core is driven with.
+//! The clock that drives the client core.
 //!
-//! Invariant: it goes on while the machine is suspended and never follows the wall clock (ARCHITECTURE section 5).
+//! It keeps running during suspend and is independent of the wall clock. See `docs/design/client.md`.
 
 use lockstep_client::core::Time;
 use rustix::time::{ClockId, clock_gettime};
 
-/// What CLOCK_BOOTTIME shows.
+/// Reads `CLOCK_BOOTTIME`.
 pub(crate) fn now() -> Time {
     let time = clock_gettime(ClockId::Boottime);
     let seconds = u64::try_from(time.tv_sec).expect("time since boot is not negative");

@@ -1,8 +1,7 @@
-//! The task that drives the core of one connection, with the simulated clients that share it.
+//! The task that drives one connection's client core and workload.
 //!
-//! Invariant: one poll does a bounded amount of work and never waits, so that the tasks of an executor share it
-//! fairly; the time that the core and the clients are told was read after the bytes they are told of had come. Deliberately
-//! absent: what the clients want, and what the bytes mean.
+//! Each poll does bounded work and never blocks, so tasks share their executor fairly. The timestamp passed
+//! along with received bytes is taken after they arrived.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,91 +13,87 @@ use glommio::timer::Timer;
 use lockstep_client::core::{Action, ClientConfig, ClientCore, ConnectionId, Event, Outcome, Time};
 
 use crate::clock;
-use crate::profile::{Crowd, Outage};
-use crate::socket::{News, Socket};
-use crate::tally::Pulse;
+use crate::profile::{Outage, Workload};
+use crate::socket::{Socket, SocketEvent};
+use crate::tally::Monitor;
 
-/// What is read at once, in bytes.
 const READ_BYTES: usize = 16 * 1024;
-/// Reads in one poll.
-const TURNS_MAX: usize = 8;
-/// The longest sleep, in ms: timers stand still while the machine is suspended, and the end may come early.
+const READS_PER_POLL_MAX: usize = 8;
+/// Sleeps are capped because timers pause during suspend and a run can be stopped early.
 pub(crate) const SLEEP_MS_MAX: u64 = 100;
-/// How long closing the sessions may take, in ms. What is left then expires at its cell.
+/// Timeout for closing sessions. Any that remain expire on the server.
 const CLOSE_MS_MAX: u64 = 3_000;
 
 pub(crate) struct Driver<C> {
     core: ClientCore,
-    crowd: C,
+    workload: C,
     socket: Socket,
     buffer: Box<[u8]>,
-    pulse: Arc<Pulse>,
+    monitor: Arc<Monitor>,
     timer: Timer,
     /// When the timer fires.
     timer_at: Time,
-    /// When closing is given up, once it has begun.
-    close_until: Option<Time>,
-    /// The leader has answered since closing began.
-    is_close_answered: bool,
-    /// What a new core is made of.
+    /// Set when closing starts.
+    close_deadline: Option<Time>,
+    /// Whether the leader has acknowledged a close since closing started.
+    is_close_acked: bool,
+    /// Used to recreate the core after a simulated restart.
     config: ClientConfig,
-    /// How far an outage has come.
-    outage: Stage,
-    /// Where the present connection leads, until its node has proven to be the cell's leader.
-    unproven: Option<String>,
+    outage: OutageState,
+    /// The current endpoint, until a reply confirms that it is the leader.
+    unconfirmed_leader: Option<String>,
 }
 
-/// How far an outage has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    Ahead,
-    Broken(Option<ConnectionId>),
-    Over,
+enum OutageState {
+    Pending,
+    Active(Option<ConnectionId>),
+    Finished,
 }
 
-impl<C: Crowd> Driver<C> {
-    pub(crate) fn new(config: ClientConfig, crowd: C, pulse: Arc<Pulse>) -> Driver<C> {
+impl<C: Workload> Driver<C> {
+    pub(crate) fn new(config: ClientConfig, workload: C, monitor: Arc<Monitor>) -> Driver<C> {
         let now = clock::now();
         Driver {
             core: ClientCore::new(config.clone(), now),
-            crowd,
+            workload,
             socket: Socket::new(),
             buffer: vec![0; READ_BYTES].into_boxed_slice(),
-            pulse,
+            monitor,
             timer: Timer::new(Duration::ZERO),
             timer_at: now,
-            close_until: None,
-            is_close_answered: false,
+            close_deadline: None,
+            is_close_acked: false,
             config,
-            outage: Stage::Ahead,
-            unproven: None,
+            outage: OutageState::Pending,
+            unconfirmed_leader: None,
         }
     }
 
     /// Runs until the load is over and the sessions are closed.
     pub(crate) async fn run(mut self) {
         std::future::poll_fn(|cx| self.poll(cx)).await;
-        self.pulse.on_closed(self.config.cell.0, self.is_close_answered || self.core.is_idle());
+        self.monitor.on_closed(self.config.cell.0, self.is_close_acked || self.core.is_idle());
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        for _ in 0..TURNS_MAX {
-            let mut is_quiet = true;
-            if let Poll::Ready(news) = self.socket.poll_news(cx, &mut self.buffer) {
-                is_quiet = false;
-                self.on_news(news);
+        for _ in 0..READS_PER_POLL_MAX {
+            let mut is_idle = true;
+            if let Poll::Ready(event) = self.socket.poll_event(cx, &mut self.buffer) {
+                is_idle = false;
+                self.on_socket_event(event);
             }
             let now = clock::now();
             self.on_time(now);
-            self.settle(now);
-            if let Some(news) = self.socket.poll_send(cx) {
-                is_quiet = false;
-                self.on_news(news);
+            self.drain_core(now);
+            if let Some(event) = self.socket.poll_send(cx) {
+                is_idle = false;
+                self.on_socket_event(event);
             }
             if self.is_done(now) {
                 return Poll::Ready(());
             }
-            if is_quiet && self.poll_timer(cx, now).is_pending() {
+            if is_idle && self.poll_timer(cx, now).is_pending() {
                 return Poll::Pending;
             }
         }
@@ -106,13 +101,15 @@ impl<C: Crowd> Driver<C> {
         Poll::Pending
     }
 
-    fn on_news(&mut self, news: News) {
+    fn on_socket_event(&mut self, event: SocketEvent) {
         let now = clock::now();
-        match news {
-            News::Connected(connection) => self.core.on_connected(connection, now),
-            News::Failed(connection, trouble) => self.core.on_connect_failed(connection, &trouble, now),
-            News::Bytes(connection, count) => self.core.on_bytes(connection, &self.buffer[..count], now),
-            News::Closed(connection, trouble) => self.core.on_disconnected(connection, &trouble, now),
+        match event {
+            SocketEvent::Connected(connection) => self.core.on_connected(connection, now),
+            SocketEvent::Failed(connection, error) => self.core.on_connect_failed(connection, &error, now),
+            SocketEvent::Bytes(connection, count) => {
+                self.core.on_bytes(connection, &self.buffer[..count], now)
+            }
+            SocketEvent::Closed(connection, error) => self.core.on_disconnected(connection, &error, now),
         }
     }
 
@@ -120,27 +117,27 @@ impl<C: Crowd> Driver<C> {
         if self.core.deadline().is_some_and(|at| at <= now) {
             self.core.on_tick(now);
         }
-        if self.close_until.is_none() && self.pulse.is_over(now) {
-            self.close_until = Some(now.plus_ms(CLOSE_MS_MAX));
-            self.crowd.close(&mut self.core, now);
+        if self.close_deadline.is_none() && self.monitor.is_over(now) {
+            self.close_deadline = Some(now.plus_ms(CLOSE_MS_MAX));
+            self.workload.close(&mut self.core, now);
         }
-        self.keep_outage(now);
-        if self.crowd.deadline().is_some_and(|at| at <= now) {
-            self.crowd.on_tick(&mut self.core, now);
+        self.step_outage(now);
+        if self.workload.deadline().is_some_and(|at| at <= now) {
+            self.workload.on_tick(&mut self.core, now);
         }
     }
 
-    /// Breaks the connection when its time has come. Its clients notice at the end of the outage, all of them at once.
-    fn keep_outage(&mut self, now: Time) {
-        let Some(Outage { from, until, is_restart }) = self.crowd.outage() else { return };
+    /// Drops the connection when the outage starts. The clients all notice when it ends.
+    fn step_outage(&mut self, now: Time) {
+        let Some(Outage { from, until, is_restart }) = self.workload.outage() else { return };
         match self.outage {
-            Stage::Ahead if from <= now => {
+            OutageState::Pending if from <= now => {
                 let connection = self.socket.connection();
                 connection.iter().for_each(|connection| self.socket.disconnect(*connection));
-                self.outage = Stage::Broken(connection);
+                self.outage = OutageState::Active(connection);
             }
-            Stage::Broken(connection) if until <= now => {
-                self.outage = Stage::Over;
+            OutageState::Active(connection) if until <= now => {
+                self.outage = OutageState::Finished;
                 if is_restart {
                     self.socket
                         .connection()
@@ -148,30 +145,30 @@ impl<C: Crowd> Driver<C> {
                         .for_each(|connection| self.socket.disconnect(*connection));
                     self.core = ClientCore::new(self.config.clone(), now);
                 } else if let Some(connection) = connection {
-                    self.core.on_disconnected(connection, "the connection was broken on purpose", now);
+                    self.core.on_disconnected(connection, "simulated outage", now);
                 }
-                self.crowd.on_return(&mut self.core, now);
+                self.workload.on_outage_end(&mut self.core, now);
             }
-            Stage::Ahead | Stage::Broken(_) | Stage::Over => {}
+            OutageState::Pending | OutageState::Active(_) | OutageState::Finished => {}
         }
     }
 
-    /// Hands events to the clients and carries the core's actions out, until there is none of either.
-    fn settle(&mut self, now: Time) {
+    /// Delivers the core's pending events to the workload, then executes its actions.
+    fn drain_core(&mut self, now: Time) {
         while let Some(event) = self.core.poll_event() {
             if is_from_leader(&event)
-                && let Some(endpoint) = self.unproven.take()
+                && let Some(endpoint) = self.unconfirmed_leader.take()
             {
-                self.pulse.on_served(self.config.cell.0, &endpoint, now);
+                self.monitor.on_served(self.config.cell.0, &endpoint, now);
             }
-            self.is_close_answered |= self.close_until.is_some()
+            self.is_close_acked |= self.close_deadline.is_some()
                 && matches!(event, Event::Finished { outcome: Outcome::Closed { .. }, .. });
-            self.crowd.on_event(event, &mut self.core, now);
+            self.workload.on_event(event, &mut self.core, now);
         }
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Connect { connection, endpoint } => {
-                    self.unproven = Some(endpoint.clone());
+                    self.unconfirmed_leader = Some(endpoint.clone());
                     self.socket.connect(connection, endpoint);
                 }
                 Action::Send { connection, bytes } => self.socket.send(connection, &bytes),
@@ -181,30 +178,30 @@ impl<C: Crowd> Driver<C> {
     }
 
     fn is_done(&self, now: Time) -> bool {
-        self.close_until.is_some_and(|until| self.core.is_idle() || until <= now)
+        self.close_deadline.is_some_and(|until| self.core.is_idle() || until <= now)
     }
 
-    /// Ready when something is due. A timer that would fire early is left as it is: waking once for nothing costs less than
-    /// moving it with every answer.
+    /// Returns `Ready` when a deadline is due. A timer that would fire early is not reset: one spurious
+    /// wakeup is cheaper than re-arming on every reply.
     fn poll_timer(&mut self, cx: &mut Context<'_>, now: Time) -> Poll<()> {
-        let end = self.close_until.unwrap_or(self.pulse.end());
-        let outage = self.crowd.outage().and_then(|outage| match self.outage {
-            Stage::Ahead => Some(outage.from),
-            Stage::Broken(_) => Some(outage.until),
-            Stage::Over => None,
+        let end = self.close_deadline.unwrap_or(self.monitor.end());
+        let outage = self.workload.outage().and_then(|outage| match self.outage {
+            OutageState::Pending => Some(outage.from),
+            OutageState::Active(_) => Some(outage.until),
+            OutageState::Finished => None,
         });
         let due =
-            [self.core.deadline(), self.crowd.deadline(), outage, Some(end)].into_iter().flatten().min();
-        let wanted = now.plus_ms(SLEEP_MS_MAX).min(due.unwrap_or(Time::NEVER));
-        if self.timer_at <= now || self.timer_at > wanted {
-            self.timer = Timer::new(Duration::from_nanos(wanted.0.saturating_sub(now.0)));
-            self.timer_at = wanted;
+            [self.core.deadline(), self.workload.deadline(), outage, Some(end)].into_iter().flatten().min();
+        let wake_at = now.plus_ms(SLEEP_MS_MAX).min(due.unwrap_or(Time::NEVER));
+        if self.timer_at <= now || self.timer_at > wake_at {
+            self.timer = Timer::new(Duration::from_nanos(wake_at.0.saturating_sub(now.0)));
+            self.timer_at = wake_at;
         }
         Pin::new(&mut self.timer).poll(cx).map(|_| ())
     }
 }
 
-/// Whether only the leader of a cell could have caused this.
+/// Returns whether only a leader's reply can cause this event.
 fn is_from_leader(event: &Event) -> bool {
     match event {
         Event::Confirmed { .. } | Event::Queued { .. } => true,

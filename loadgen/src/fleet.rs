@@ -1,7 +1,7 @@
-//! The executors of a run, and the watch over them.
+//! Starts and supervises the executors of a run.
 //!
-//! Invariant: a run ends by itself. Opening lasts while sessions come, the load as long as was asked for, closing
-//! `CLOSE_MS_MAX` of the driver at most; an executor that fails ends the run. Deliberately absent: what the clients do.
+//! Every run terminates. Opening sessions times out when it stalls, the load has a fixed duration, and
+//! closing is bounded by the driver's `CLOSE_MS_MAX`. A failed executor ends the run.
 
 use std::cell::RefCell;
 use std::ops::{ControlFlow, Range};
@@ -16,88 +16,89 @@ use glommio::{LocalExecutor, LocalExecutorPoolBuilder, PoolPlacement, PoolThread
 use lockstep_client::core::{ClientConfig, SESSIONS_MAX, Time};
 use lockstep_client::{cluster_at, is_endpoint};
 use lockstep_wire::limit::{TTL_MS_MAX, TTL_MS_MIN};
-use lockstep_wire::{CellId, namespace_at_home};
+use lockstep_wire::{CellId, namespace_in_cell};
 use rustix::process::{Resource, getrlimit};
 
-use crate::chance::Chance;
 use crate::clock;
 use crate::driver::{Driver, SLEEP_MS_MAX};
 use crate::host;
 use crate::output::progress;
-use crate::profile::Crowd;
-use crate::tally::{Pulse, Tally, lateness};
+use crate::profile::Workload;
+use crate::rng::Rng;
+use crate::tally::{Monitor, Tally, lag_warning};
 use crate::timeline::{Operation, interval_ms};
 
-/// A run fails when no further session has opened for so long, in ms. Longer than a single open is tried, so that a
-/// cluster that does not answer has given its reason by then.
+/// A run fails if no new session opens for this long. This exceeds the timeout of a single open, so the cause
+/// is known by then.
 const STALL_MS_MAX: u64 = 12_000;
-/// The begin of measuring is announced so early, in ms. A driver that slept through the begin would send late.
-const NOTICE_MS: u64 = 2 * SLEEP_MS_MAX;
-/// How long it may take until a member of the cluster answers at all.
-const REACH_MAX: Duration = Duration::from_secs(4);
-/// How often the watch looks, in ms.
-const LOOK_MS: u64 = 5;
-/// What people see of the clients.
+/// The measurement window is announced this far ahead, so that no driver sleeps through its start and sends
+/// late.
+const START_DELAY_MS: u64 = 2 * SLEEP_MS_MAX;
+/// Timeout for the first response from any node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL_MS: u64 = 5;
+/// The client id shown in session listings.
 const CLIENT_ID: &str = "loadgen";
-/// Sessions on one connection.
 const SESSIONS_PER_CONNECTION_MAX: u16 = 4_096;
-const _: () = assert!((u16::MAX as usize) < SESSIONS_MAX, "a core takes as many");
+const _: () = assert!((u16::MAX as usize) < SESSIONS_MAX, "must fit in one client core");
 
-/// Whom to load, and with how many.
+/// The target cluster and the client population.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Options {
-    /// The members of the cluster, as host:port; without them a cluster of five processes is started on this machine, and
-    /// ended afterwards.
+    /// Cluster members as host:port. If omitted, a temporary five-node cluster is started on this machine.
     #[arg(long, env = "LOCKSTEP_ENDPOINTS", value_delimiter = ',', value_parser = endpoint)]
     pub endpoints: Vec<String>,
-    /// Simulated clients, each with a session of its own.
+    /// Number of simulated clients, each with its own session.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub clients: u32,
-    /// How many clients share a connection.
+    /// Number of clients that share a connection.
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=i64::from(SESSIONS_PER_CONNECTION_MAX)))]
     pub sessions_per_connection: u32,
-    /// How long the load is measured, in seconds.
+    /// Measurement duration in seconds.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     pub seconds: u32,
-    /// Executors, each a thread of its own.
+    /// Number of executor threads.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub cores: u32,
-    /// The TTL of the sessions, in ms.
+    /// Session TTL in milliseconds.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(TTL_MS_MIN)..=i64::from(TTL_MS_MAX)))]
     pub ttl_ms: u32,
 }
 
 fn endpoint(text: &str) -> Result<String, &'static str> {
-    is_endpoint(text).then(|| text.to_owned()).ok_or("an endpoint is host:port")
+    is_endpoint(text).then(|| text.to_owned()).ok_or("expected host:port")
 }
 
 impl Options {
-    /// How many connections the clients need.
+    /// Returns the number of connections that the clients need.
     pub fn connections(&self) -> u32 {
         self.clients.div_ceil(self.sessions_per_connection)
     }
 
-    /// Lets more clients share a connection if the limit of open files demands that, and then says so.
+    /// Raises `sessions_per_connection` if the open-file limit requires it, and returns a warning if so.
     pub fn fit_to_open_files(&mut self) -> Option<String> {
         self.fit_to(getrlimit(Resource::Nofile).maximum?)
     }
 
     fn fit_to(&mut self, files: u64) -> Option<String> {
-        let wanted = self.connections();
-        let room = u32::try_from(host::connections_max(u64::from(self.cores), files)).ok();
-        let room = room.filter(|room| (1..wanted).contains(room))?;
-        self.sessions_per_connection = self.clients.div_ceil(room).min(SESSIONS_PER_CONNECTION_MAX.into());
+        let requested = self.connections();
+        let capacity = u32::try_from(host::connections_max(u64::from(self.cores), files)).ok();
+        let capacity = capacity.filter(|capacity| (1..requested).contains(capacity))?;
+        self.sessions_per_connection =
+            self.clients.div_ceil(capacity).min(SESSIONS_PER_CONNECTION_MAX.into());
         let connections = self.connections();
         Some(format!(
-            "the limit of {files} open files binds: {connections} connections instead of {wanted}; raise `ulimit -Hn`"
+            "open-file limit is {files}: using {connections} connections instead of {requested}; raise \
+             `ulimit -Hn`"
         ))
     }
 
-    /// Lets fewer clients share a connection if a cell would have none, and says so if the cells' shares stay uneven.
+    /// Lowers `sessions_per_connection` if a cell would get no connection. Returns a warning if the load is
+    /// still uneven.
     ///
     /// # Errors
-    /// When the cluster does not answer.
+    /// Fails if the cluster is unreachable or the host cannot run the executors.
     pub fn spread_over_cells(&mut self) -> anyhow::Result<Option<String>> {
         Ok(self.spread_over(self.cells()?.into()))
     }
@@ -107,69 +108,66 @@ impl Options {
         let share = |cell| {
             (cell..self.connections()).step_by(cells as usize).map(|at| self.clients_of(at).len()).sum()
         };
-        let (most, least): (usize, usize) = (share(0), share(cells - 1));
-        (most > 1 && 4 * most > 5 * least).then(|| {
+        let (max, min): (usize, usize) = (share(0), share(cells - 1));
+        (max > 1 && 4 * max > 5 * min).then(|| {
             format!(
-                "the cells have {least} to {most} clients each; for an even load make --clients a multiple of {}",
+                "the cells have {min} to {max} clients each; for an even load make --clients a multiple of {}",
                 cells * self.sessions_per_connection
             )
         })
     }
 
-    /// Prepares this machine, and asks the cluster how many cells it has.
+    /// Prepares the host and queries the cluster's cell count.
     fn cells(&self) -> anyhow::Result<u16> {
         host::prepare(u64::from(self.cores), u64::from(self.connections()))?;
-        // The answer comes from a thread of the client's own, so that any executor can wait for it.
-        Ok(LocalExecutor::default().run(cluster_at(&self.endpoints, REACH_MAX))?.cells)
+        // The client does its I/O on its own thread, so any executor can await it.
+        Ok(LocalExecutor::default().run(cluster_at(&self.endpoints, CONNECT_TIMEOUT))?.cells)
     }
 
-    /// Who shares a connection.
+    /// Returns the clients that share a connection.
     fn clients_of(&self, connection: u32) -> Range<u32> {
         let start = connection * self.sessions_per_connection;
         start..self.clients.min(start + self.sessions_per_connection)
     }
 }
 
-/// Where the clients of a run have their locks: each connection goes to one cell, and the cells take turns.
+/// Maps clients to cells. Connections are assigned to cells round-robin.
 #[derive(Clone, Debug)]
-pub(crate) struct Homes {
-    /// A namespace in each cell, in their order.
+pub(crate) struct Routes {
+    /// One namespace per cell, indexed by cell.
     namespaces: Vec<String>,
     sessions_per_connection: u32,
 }
 
-impl Homes {
-    pub(crate) fn new(prefix: &str, cells: u16, sessions_per_connection: u32) -> Homes {
-        let namespaces = (0..cells).map(|cell| namespace_at_home(prefix, CellId(cell), cells)).collect();
-        Homes { namespaces, sessions_per_connection }
+impl Routes {
+    pub(crate) fn new(prefix: &str, cells: u16, sessions_per_connection: u32) -> Routes {
+        let namespaces = (0..cells).map(|cell| namespace_in_cell(prefix, CellId(cell), cells)).collect();
+        Routes { namespaces, sessions_per_connection }
     }
 
     pub(crate) fn cells(&self) -> u32 {
-        u32::try_from(self.namespaces.len()).expect("cells are few")
+        u32::try_from(self.namespaces.len()).expect("cell count fits in u16")
     }
 
-    /// The cell of a client, by its number.
     pub(crate) fn cell_of(&self, client: u32) -> u32 {
         client / self.sessions_per_connection % self.cells()
     }
 
-    /// The namespace of a cell.
     pub(crate) fn namespace(&self, cell: u32) -> &str {
         &self.namespaces[cell as usize]
     }
 }
 
-/// What a run came to.
+/// The combined results of all executors.
 #[derive(Debug)]
-pub(crate) struct Sum {
+pub(crate) struct RunResult {
     pub(crate) tally: Tally,
     pub(crate) gap_ms_max: u64,
-    /// How long was measured, in seconds.
     pub(crate) measured_s: u32,
-    /// Sessions that were open when measuring began.
+    /// Sessions open at the start of the measurement.
     pub(crate) sessions: u64,
     pub(crate) opens_failed: u64,
-    /// When a client was back from an outage last, as time since measuring began, in ms.
+    /// When the last client recovered from an outage, relative to the start of the measurement.
     pub(crate) last_return_ms: u64,
 }
 
@@ -177,28 +175,28 @@ pub(crate) struct Sum {
 #[derive(Debug)]
 pub(crate) struct Fleet {
     options: Options,
-    /// Different for each run.
+    /// Random per run.
     pub(crate) seed: u64,
-    pub(crate) homes: Homes,
-    /// What is counted while it runs.
+    pub(crate) routes: Routes,
+    /// The operation shown in progress lines.
     counted: Operation,
 }
 
 impl Fleet {
-    /// Checks that the options fit each other and the machine, and asks the cluster how many cells it has.
+    /// Validates the options, prepares the host and queries the cluster's cell count.
     pub(crate) fn new(options: &Options) -> anyhow::Result<Fleet> {
         let connections = options.connections();
         ensure!(
             options.cores <= connections,
-            "{} clients, {} to a connection, make {connections} connections, too few for {} cores: take fewer cores, or fewer \
-             sessions per connection",
+            "{} clients at {} per connection use {connections} connections, too few for {} cores; \
+             lower --cores or --sessions-per-connection",
             options.clients,
             options.sessions_per_connection,
             options.cores
         );
-        let seed = getrandom::u64().context("asking the system for a random number")?;
-        let homes = Homes::new("load", options.cells()?, options.sessions_per_connection);
-        Ok(Fleet { options: options.clone(), seed, homes, counted: Operation::Release })
+        let seed = getrandom::u64().context("failed to generate a seed")?;
+        let routes = Routes::new("load", options.cells()?, options.sessions_per_connection);
+        Ok(Fleet { options: options.clone(), seed, routes, counted: Operation::Release })
     }
 
     /// Counts this operation instead of pairs.
@@ -206,104 +204,107 @@ impl Fleet {
         Fleet { counted, ..self }
     }
 
-    /// All clients go to the first cell.
+    /// Routes all clients to the first cell.
     pub(crate) fn in_one_cell(mut self) -> Fleet {
-        self.homes.namespaces.truncate(1);
+        self.routes.namespaces.truncate(1);
         self
     }
 
-    /// What is counted while it runs.
     pub(crate) fn counted(&self) -> Operation {
         self.counted
     }
 
-    /// Runs the clients that `make` makes for each connection, to the end.
-    pub(crate) fn run<C, M>(self, make: M) -> anyhow::Result<Sum>
+    /// Runs to completion. `make` creates the workload of each connection.
+    pub(crate) fn run<C, M>(self, make: M) -> anyhow::Result<RunResult>
     where
-        C: Crowd + 'static,
-        M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Pulse>) -> C + Clone + Send + 'static,
+        C: Workload + 'static,
+        M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> C + Clone + Send + 'static,
     {
         let mut progress = Progress::new(self.counted);
-        self.run_watched(make, |second, pulse, at| progress.print(second, pulse, at))
+        self.run_with_callback(make, |second, monitor, at| progress.print(second, monitor, at))
     }
 
-    /// Likewise; `on_second` is called after each measured second, and may end the load.
-    pub(crate) fn run_watched<C, M>(
+    /// Like `run`, but calls `on_second` after each measured second. The callback can stop the load.
+    pub(crate) fn run_with_callback<C, M>(
         self,
         make: M,
-        mut on_second: impl FnMut(u32, &Pulse, Time) -> ControlFlow<()>,
-    ) -> anyhow::Result<Sum>
+        mut on_second: impl FnMut(u32, &Monitor, Time) -> ControlFlow<()>,
+    ) -> anyhow::Result<RunResult>
     where
-        C: Crowd + 'static,
-        M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Pulse>) -> C + Clone + Send + 'static,
+        C: Workload + 'static,
+        M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> C + Clone + Send + 'static,
     {
-        let pulse = Arc::new(Pulse::new(self.counted).with_cells(self.homes.cells()));
-        let handles = self.start(make, &pulse)?;
-        let (sessions, measured_s) = self.watch(&pulse, &handles, &mut on_second);
-        let began = SystemTime::now() - Duration::from_millis(clock::now().ms_since(pulse.began()));
-        let gap_ms_max = if measured_s == 0 { 0 } else { pulse.gap_ms_max(pulse.end().min(clock::now())) };
-        pulse.stop();
+        let monitor = Arc::new(Monitor::new(self.counted).with_cells(self.routes.cells()));
+        let handles = self.start(make, &monitor)?;
+        let (sessions, measured_s) = self.supervise(&monitor, &handles, &mut on_second);
+        let started_at =
+            SystemTime::now() - Duration::from_millis(clock::now().ms_since(monitor.started_at()));
+        let gap_ms_max =
+            if measured_s == 0 { 0 } else { monitor.gap_ms_max(monitor.end().min(clock::now())) };
+        monitor.stop();
         let mut tally = Tally::new();
         for part in handles.join_all() {
             match part {
                 Ok(part) => tally.add(&part),
-                Err(error) => bail!("an executor has failed: {error}"),
+                Err(error) => bail!("executor failed: {error}"),
             }
         }
         if measured_s == 0 {
             let (clients, seconds) = (self.options.clients, STALL_MS_MAX / 1_000);
-            let trouble =
-                if tally.trouble.is_empty() { String::new() } else { format!(" ({})", tally.trouble) };
+            let cause =
+                if tally.last_error.is_empty() { String::new() } else { format!(" ({})", tally.last_error) };
             bail!(
-                "only {sessions} of {clients} sessions were opened, and no more for {seconds} s, so nothing was measured{trouble}"
+                "nothing was measured: only {sessions} of {clients} sessions opened, with no progress \
+                 for {seconds} s{cause}"
             );
         }
-        tally.timeline.began = began;
+        tally.timeline.started_at = started_at;
         tally.timeline.interval_ms = interval_ms(u64::from(self.options.seconds) * 1_000);
         let measured_ms = u64::from(measured_s) * 1_000;
         tally.timeline.intervals = usize::try_from(measured_ms / tally.timeline.interval_ms)?;
-        tally.timeline.leader_changes = pulse.leader_changes();
-        tally.timeline.flaws.extend(lateness(tally.late_us.value_at_quantile(0.99)));
-        if let silent @ 1.. = pulse.silent_cells() {
+        tally.timeline.leader_changes = monitor.leader_changes();
+        tally.timeline.flaws.extend(lag_warning(tally.send_lag_us.value_at_quantile(0.99)));
+        if let silent @ 1.. = monitor.unresponsive_cells() {
             tally.timeline.flaws.push(format!(
-                "{silent} of {} cells answered no more at the end, and what they left unanswered is in no figure; see `lockstep status`",
-                self.homes.cells()
+                "{silent} of {} cells were unresponsive at the end, and their pending requests are \
+                 missing from the results; see `lockstep status`",
+                self.routes.cells()
             ));
         }
-        let opens_failed = pulse.opens_failed.load(Ordering::Relaxed);
-        let last_return_ms = pulse.last_return_ms();
-        Ok(Sum { tally, gap_ms_max, measured_s, sessions, opens_failed, last_return_ms })
+        let opens_failed = monitor.opens_failed.load(Ordering::Relaxed);
+        let last_return_ms = monitor.last_return_ms();
+        Ok(RunResult { tally, gap_ms_max, measured_s, sessions, opens_failed, last_return_ms })
     }
 
-    fn start<C, M>(&self, make: M, pulse: &Arc<Pulse>) -> anyhow::Result<PoolThreadHandles<Tally>>
+    fn start<C, M>(&self, make: M, monitor: &Arc<Monitor>) -> anyhow::Result<PoolThreadHandles<Tally>>
     where
-        C: Crowd + 'static,
-        M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Pulse>) -> C + Clone + Send + 'static,
+        C: Workload + 'static,
+        M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> C + Clone + Send + 'static,
     {
-        let (options, seed, pulse) = (self.options.clone(), self.seed, Arc::clone(pulse));
-        let homes = self.homes.clone();
+        let (options, seed, monitor) = (self.options.clone(), self.seed, Arc::clone(monitor));
+        let routes = self.routes.clone();
         let numbers = Arc::new(AtomicU32::new(0));
-        let cores = usize::try_from(options.cores).context("the number of cores")?;
+        let cores = usize::try_from(options.cores).context("too many cores")?;
         let pool = LocalExecutorPoolBuilder::new(PoolPlacement::Unbound(cores)).name("loadgen");
         let pool = pool.io_memory(host::IO_MEMORY_BYTES).ring_depth(host::RING_DEPTH);
         let started = pool.on_all_shards(move || async move {
             let number = numbers.fetch_add(1, Ordering::Relaxed);
-            run_executor(number, &options, (seed, &homes), make, &pulse).await
+            run_executor(number, &options, (seed, &routes), make, &monitor).await
         });
-        started.map_err(|error| anyhow::anyhow!("the executors cannot be started: {error}"))
+        started.map_err(|error| anyhow::anyhow!("failed to start the executors: {error}"))
     }
 
-    /// Begins to measure when all sessions are open, and comes back at the end, or when
-    /// `on_second` says so or an executor has failed. Says how many sessions there were at the begin and how long was measured.
-    fn watch(
+    /// Waits for all sessions to open, then measures until time is up, `on_second` breaks or an executor
+    /// fails. Returns the initial session count and the measured seconds.
+    fn supervise(
         &self,
-        pulse: &Pulse,
+        monitor: &Monitor,
         handles: &PoolThreadHandles<Tally>,
-        on_second: &mut dyn FnMut(u32, &Pulse, Time) -> ControlFlow<()>,
+        on_second: &mut dyn FnMut(u32, &Monitor, Time) -> ControlFlow<()>,
     ) -> (u64, u32) {
         let clients = u64::from(self.options.clients);
         let is_failed = || handles.handles().iter().any(thread::JoinHandle::is_finished);
-        let opened = || pulse.sessions.load(Ordering::Relaxed);
+        let opened = || monitor.sessions.load(Ordering::Relaxed);
         let start = clock::now();
         let (mut open_until, mut opened_max, mut second) = (start.plus_ms(STALL_MS_MAX), 0, 1);
         while opened() < clients && clock::now() < open_until && !is_failed() {
@@ -314,20 +315,20 @@ impl Fleet {
                 progress(&format!("{second:>4} s: {} of {clients} sessions are open", opened()));
                 second += 1;
             }
-            thread::sleep(Duration::from_millis(LOOK_MS));
+            thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
         }
         let sessions = opened();
         if sessions < clients || is_failed() {
             return (sessions, 0);
         }
-        let begin = clock::now().plus_ms(NOTICE_MS);
-        pulse.begin(begin, begin.plus_ms(u64::from(self.options.seconds) * 1_000));
+        let begin = clock::now().plus_ms(START_DELAY_MS);
+        monitor.begin(begin, begin.plus_ms(u64::from(self.options.seconds) * 1_000));
         for second in 1..=self.options.seconds {
             let at = begin.plus_ms(u64::from(second) * 1_000);
             while clock::now() < at && !is_failed() {
-                thread::sleep(Duration::from_millis(LOOK_MS));
+                thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
             }
-            let is_ended = on_second(second, pulse, at).is_break();
+            let is_ended = on_second(second, monitor, at).is_break();
             if (is_ended || is_failed()) && second < self.options.seconds {
                 return (sessions, second);
             }
@@ -336,7 +337,7 @@ impl Fleet {
     }
 }
 
-/// One line each second.
+/// Prints one progress line per second.
 #[derive(Debug)]
 pub(crate) struct Progress {
     unit: &'static str,
@@ -345,7 +346,6 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Counts this operation.
     pub(crate) fn new(counted: Operation) -> Progress {
         let unit = match counted {
             Operation::Heartbeat => "heartbeats",
@@ -357,49 +357,49 @@ impl Progress {
         Progress { unit, done: 0, errors: 0 }
     }
 
-    pub(crate) fn print(&mut self, second: u32, pulse: &Pulse, at: Time) -> ControlFlow<()> {
-        self.print_with(second, pulse, &format!("{} s", pulse.end().ms_since(at) / 1_000));
+    pub(crate) fn print(&mut self, second: u32, monitor: &Monitor, at: Time) -> ControlFlow<()> {
+        self.print_with(second, monitor, &format!("{} s", monitor.end().ms_since(at) / 1_000));
         ControlFlow::Continue(())
     }
 
-    /// Prints the line; `left` is how much of the run is still to come.
-    pub(crate) fn print_with(&mut self, second: u32, pulse: &Pulse, left: &str) {
-        let (done, errors) = (pulse.done.load(Ordering::Relaxed), pulse.errors.load(Ordering::Relaxed));
-        let latency = pulse.recent.take_ms([0.5, 0.99]);
+    /// Prints a progress line. `left` describes the remainder of the run.
+    pub(crate) fn print_with(&mut self, second: u32, monitor: &Monitor, left: &str) {
+        let (done, errors) = (monitor.done.load(Ordering::Relaxed), monitor.errors.load(Ordering::Relaxed));
+        let latency = monitor.recent.take_ms([0.5, 0.99]);
         progress(&format!(
             "{second:>4} s: {} {}/s, {}{} errors, {} sessions, {left} left",
             done - self.done,
             self.unit,
             latency.map_or_else(String::new, |[p50, p99]| format!("p50 {p50:.1} ms, p99 {p99:.1} ms, ")),
             errors - self.errors,
-            pulse.sessions.load(Ordering::Relaxed),
+            monitor.sessions.load(Ordering::Relaxed),
         ));
         (self.done, self.errors) = (done, errors);
     }
 }
 
-/// One executor: every connection whose number falls to it.
+/// Drives the connections for which `connection % cores == number`.
 async fn run_executor<C, M>(
     number: u32,
     options: &Options,
-    (seed, homes): (u64, &Homes),
+    (seed, routes): (u64, &Routes),
     make: M,
-    pulse: &Arc<Pulse>,
+    monitor: &Arc<Monitor>,
 ) -> Tally
 where
-    C: Crowd + 'static,
-    M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Pulse>) -> C,
+    C: Workload + 'static,
+    M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> C,
 {
     let tally = Rc::new(RefCell::new(Tally::new()));
-    let step = usize::try_from(options.cores).expect("there are few cores");
+    let step = usize::try_from(options.cores).expect("core count fits in usize");
     let mut tasks = Vec::new();
     for connection in (number..options.connections()).step_by(step) {
         let clients = options.clients_of(connection);
-        let cell = CellId(u16::try_from(homes.cell_of(clients.start)).expect("cells are few"));
-        let crowd = make(clients, Rc::clone(&tally), Arc::clone(pulse));
-        let seed = Chance::new(seed ^ u64::from(connection)).next();
+        let cell = CellId(u16::try_from(routes.cell_of(clients.start)).expect("cell count fits in u16"));
+        let workload = make(clients, Rc::clone(&tally), Arc::clone(monitor));
+        let seed = Rng::new(seed ^ u64::from(connection)).next();
         let config = ClientConfig::new(cell, options.endpoints.clone(), CLIENT_ID, seed);
-        tasks.push(glommio::spawn_local(Driver::new(config, crowd, Arc::clone(pulse)).run()));
+        tasks.push(glommio::spawn_local(Driver::new(config, workload, Arc::clone(monitor)).run()));
     }
     for task in tasks {
         task.await;
@@ -438,40 +438,40 @@ mod tests {
     }
 
     #[test]
-    fn connections_go_around_the_cells_with_all_their_clients() {
-        let homes = Homes::new("load", 3, 16);
-        let cells: Vec<u32> = [0, 15, 16, 32, 48, 63].map(|client| homes.cell_of(client)).to_vec();
+    fn connections_are_assigned_to_cells_round_robin() {
+        let routes = Routes::new("load", 3, 16);
+        let cells: Vec<u32> = [0, 15, 16, 32, 48, 63].map(|client| routes.cell_of(client)).to_vec();
         assert_eq!(cells, [0, 0, 1, 2, 0, 0]);
         for cell in 0..3 {
-            let name = format!("/ls/{}/x", homes.namespace(cell));
-            assert_eq!(u32::from(lockstep_wire::Name::parse(&name).unwrap().home(3).0), cell);
+            let name = format!("/ls/{}/x", routes.namespace(cell));
+            assert_eq!(u32::from(lockstep_wire::Name::parse(&name).unwrap().cell(3).0), cell);
         }
     }
 
     #[test]
-    fn connections_are_fitted_to_the_limit_of_open_files() {
+    fn connections_fit_open_file_limit() {
         let mut options = options(10_000, 1);
         assert_eq!((options.fit_to(20_000), options.connections()), (None, 10_000));
-        let remark = options.fit_to(1_024).expect("the limit binds");
+        let warning = options.fit_to(1_024).expect("the limit is too low");
         assert_eq!((options.clients, options.connections()), (10_000, 667));
-        assert!(remark.contains("667 connections instead of 10000"), "{remark}");
+        assert!(warning.contains("667 connections instead of 10000"), "{warning}");
         assert!(options.fit_to(300).is_some() && options.connections() < 300);
     }
 
     #[test]
-    fn few_clients_are_spread_over_all_cells_and_an_uneven_load_is_told() {
+    fn clients_cover_all_cells_and_uneven_load_warns() {
         let mut few = options(2_000, 3_125);
         assert_eq!((few.spread_over(8), few.connections()), (None, 8));
         assert_eq!(options(1, 8).spread_over(8), None);
-        let remark = options(72, 8).spread_over(8).expect("one cell has two connections");
-        assert!(remark.contains("8 to 16 clients") && remark.contains("multiple of 64"), "{remark}");
+        let warning = options(72, 8).spread_over(8).expect("one cell has two connections");
+        assert!(warning.contains("8 to 16 clients") && warning.contains("multiple of 64"), "{warning}");
     }
 
     #[test]
-    fn more_cores_than_connections_are_refused_in_words() {
+    fn more_cores_than_connections_is_rejected() {
         let mut options = options(16, 16);
         options.cores = 2;
-        let refusal = Fleet::new(&options).expect_err("one connection cannot be on two cores").to_string();
-        assert!(refusal.contains("too few for 2 cores"), "{refusal}");
+        let error = Fleet::new(&options).expect_err("one connection cannot be on two cores").to_string();
+        assert!(error.contains("too few for 2 cores"), "{error}");
     }
 }

@@ -1,65 +1,64 @@
-//! What the load generator needs of the machine it runs on.
-//!
-//! Invariant: what is missing is said in one sentence, with the value that would do, before anything is started.
+//! Checks the host's resource limits and io_uring support before a run starts.
 
 use anyhow::{Context, bail};
 use glommio::{LocalExecutorBuilder, Placement};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// What an executor keeps for files, of which a load generator reads none, in bytes; glommio's least.
+/// File I/O buffer memory per executor. This is glommio's minimum, since no files are read.
 pub(crate) const IO_MEMORY_BYTES: usize = 64 * 1024;
-/// Requests that an executor hands to the kernel at once.
+/// io_uring queue depth per executor.
 pub(crate) const RING_DEPTH: usize = 512;
-/// Files that an executor opens, its rings and doorbells, with a margin.
+/// File descriptors for an executor's rings and eventfds, with headroom.
 const FILES_PER_EXECUTOR: u64 = 32;
-/// Files that the process has open anyway, with a margin.
-const FILES_OF_PROCESS: u64 = 32;
-/// Files that a node needs beside the connections of clients, with a margin. Nodes that are started here inherit the limit.
-const FILES_OF_NODE: u64 = 320;
+/// File descriptors that the process always needs, with headroom.
+const PROCESS_FILES: u64 = 32;
+/// File descriptors that a node needs besides client connections, with headroom. Local nodes inherit this
+/// process's limit.
+const NODE_FILES: u64 = 320;
 
-/// Makes sure that so many executors can be started and carry so many connections.
+/// Raises the open-file limit if needed, and checks that an executor can start.
 pub(crate) fn prepare(executors: u64, connections: u64) -> anyhow::Result<()> {
     let limit = getrlimit(Resource::Nofile);
-    if let Some(wanted) = missing_files(executors, connections, limit.current) {
-        if limit.maximum.is_some_and(|maximum| maximum < wanted) {
+    if let Some(required) = required_file_limit(executors, connections, limit.current) {
+        if limit.maximum.is_some_and(|maximum| maximum < required) {
             bail!(
-                "{connections} connections need {wanted} open files, and this process may have {}: raise the limit \
-                 (`ulimit -Hn {wanted}`), or let more sessions share a connection",
+                "{connections} connections need {required} open files, but the limit is {}; raise it \
+                 (`ulimit -Hn {required}`) or increase --sessions-per-connection",
                 limit.maximum.unwrap_or(u64::MAX)
             );
         }
-        let raised = Rlimit { current: Some(wanted), maximum: limit.maximum };
+        let raised = Rlimit { current: Some(required), maximum: limit.maximum };
         setrlimit(Resource::Nofile, raised)
-            .with_context(|| format!("raising the limit of open files to {wanted}"))?;
+            .with_context(|| format!("failed to raise the open-file limit to {required}"))?;
     }
-    // One that is made and dropped, because a failure inside a thread would be seen only once the others have begun.
+    // Probe with a throwaway executor: a failure in a pool thread would surface only after the others have
+    // started.
     let probe = LocalExecutorBuilder::new(Placement::Unbound);
     if let Err(error) = probe.io_memory(IO_MEMORY_BYTES).ring_depth(RING_DEPTH).make() {
-        bail!(no_executor(&error.to_string(), getrlimit(Resource::Memlock).current));
+        bail!(executor_error(&error.to_string(), getrlimit(Resource::Memlock).current));
     }
     Ok(())
 }
 
-/// How many connections fit into a limit of open files.
+/// Returns the number of connections that fit within an open-file limit.
 pub(crate) fn connections_max(executors: u64, files: u64) -> u64 {
-    let own = FILES_OF_PROCESS + executors * FILES_PER_EXECUTOR;
-    // Under a limit that is too low for any node, the nodes run elsewhere.
-    files.saturating_sub(if files > FILES_OF_NODE { FILES_OF_NODE.max(own) } else { own })
+    let reserved = PROCESS_FILES + executors * FILES_PER_EXECUTOR;
+    // If the limit is too low for any node, the nodes must be running elsewhere.
+    files.saturating_sub(if files > NODE_FILES { NODE_FILES.max(reserved) } else { reserved })
 }
 
-/// The limit of open files that is needed, if the one that is there is too low.
-fn missing_files(executors: u64, connections: u64, limit: Option<u64>) -> Option<u64> {
-    let wanted = FILES_OF_PROCESS + executors * FILES_PER_EXECUTOR + connections;
-    limit.filter(|limit| *limit < wanted).map(|_| wanted)
+/// Returns the required open-file limit if `limit` is too low.
+fn required_file_limit(executors: u64, connections: u64, limit: Option<u64>) -> Option<u64> {
+    let required = PROCESS_FILES + executors * FILES_PER_EXECUTOR + connections;
+    limit.filter(|limit| *limit < required).map(|_| required)
 }
 
-/// Why no executor starts, and what to do.
-pub(crate) fn no_executor(error: &str, memlock_bytes: Option<u64>) -> String {
+pub(crate) fn executor_error(error: &str, memlock_bytes: Option<u64>) -> String {
     let memlock = memlock_bytes.map_or("unlimited".to_owned(), |bytes| format!("{} KiB", bytes / 1024));
     format!(
-        "no executor can be started here: each needs io_uring (Linux 5.8 or later, not forbidden by the sysctl \
-         kernel.io_uring_disabled or by a container's seccomp profile) and at least 512 KiB of locked memory \
-         (`ulimit -l`, now {memlock}); what failed was: {error}"
+        "failed to start an executor: {error}. Each executor needs io_uring (Linux 5.8 or later, not \
+         blocked by kernel.io_uring_disabled or seccomp) and at least 512 KiB of locked memory \
+         (`ulimit -l`, now {memlock})"
     )
 }
 
@@ -68,15 +67,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_of_open_files_that_is_too_low_is_found_before_the_start() {
-        assert_eq!(missing_files(2, 1_000, Some(1_096)), None);
-        assert_eq!(missing_files(2, 1_001, Some(1_096)), Some(1_097));
-        assert_eq!(missing_files(2, 1_000_000, None), None, "without a limit there is always room");
+    fn low_open_file_limit_is_detected() {
+        assert_eq!(required_file_limit(2, 1_000, Some(1_096)), None);
+        assert_eq!(required_file_limit(2, 1_001, Some(1_096)), Some(1_097));
+        assert_eq!(required_file_limit(2, 1_000_000, None), None, "no limit");
     }
 
     #[test]
-    fn a_failing_start_names_the_limit_and_the_needed_value() {
-        let sentence = no_executor("too low", Some(64 * 1024));
-        assert!(sentence.contains("512 KiB") && sentence.contains("now 64 KiB"), "{sentence}");
+    fn executor_error_names_current_and_required_limit() {
+        let message = executor_error("too low", Some(64 * 1024));
+        assert!(message.contains("512 KiB") && message.contains("now 64 KiB"), "{message}");
     }
 }

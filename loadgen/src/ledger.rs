@@ -1,14 +1,16 @@
-//! What the simulated clients believe to hold, written down apart from client and server to check both (ARCHITECTURE
-//! section 1, "Grant").
+//! An independent safety check of exclusive grants (see "Grant" in `docs/ARCHITECTURE.md`).
 //!
-//! Two things are checked whenever a client hears of a grant of an exclusive lock: its token is greater than every
-//! token of that name heard of before, and nobody else of this run believes to hold the name at that moment. The first
-//! is sound in the order in which clients hear of grants: the next grant is made only after the holder has heard of his
-//! own and given it up, or has stopped believing in his session.
+//! When a client receives a grant, the ledger checks that:
 //!
-//! Invariant: a belief is on the books from before its client acts on it until before the client gives it up, or until
-//! the deadline that its session had when it was granted, so that a violation is never reported without one. Beats after the
-//! grant are not followed: a hold that outlives that deadline is no longer watched. Deliberately absent: shared holds.
+//! 1. The token is greater than all earlier tokens for that name.
+//! 2. No other client of this run has a valid lease on the name.
+//!
+//! Checking in order of receipt is sound: the next grant happens only after the holder has received and
+//! released its own, or its lease has run out.
+//!
+//! To rule out false positives, a lease is recorded before the client uses it and removed before the client
+//! releases it. It also lapses at the deadline that the session had at grant time, because later keep-alives
+//! are not tracked. Shared holds are not checked.
 
 use std::fmt;
 use std::sync::Mutex;
@@ -17,57 +19,57 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lockstep_client::core::Time;
 use lockstep_wire::FencingToken;
 
-/// Violations that are kept in words; the rest is counted.
+/// Further violations are only counted.
 const VIOLATIONS_KEPT_MAX: usize = 16;
 
-/// A name of the run, by number.
+/// Identifies a lock name within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NameIndex(pub u32);
 
-/// A simulated client of the run, by number.
+/// Identifies a simulated client within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientIndex(pub u32);
 
-/// What a client believes of a name since its grant.
+/// A hold as seen by its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Belief {
-    /// Who.
+pub struct Lease {
+    /// The holder.
     pub client: ClientIndex,
-    /// Under which token.
+    /// The grant's fencing token.
     pub token: FencingToken,
-    /// At least until then, unless he gives it up.
+    /// The hold is valid at least until this time, unless released.
     pub until: Time,
 }
 
-/// What must never be seen.
+/// A safety violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// A grant came with a token that is not above one that was heard of before.
-    TokenNotAbove {
-        /// Of which name.
+    /// A grant's token was not greater than an earlier token.
+    TokenNotIncreasing {
+        /// The lock.
         name: NameIndex,
         /// The grant.
-        granted: Belief,
-        /// The greatest token before it.
+        granted: Lease,
+        /// The greatest earlier token.
         before: FencingToken,
     },
-    /// A grant came while somebody else believed to hold the name.
+    /// A lock was granted while another client's lease was valid.
     TwoHolders {
-        /// Which name.
+        /// The lock.
         name: NameIndex,
         /// The grant.
-        granted: Belief,
-        /// What the other believed.
-        other: Belief,
+        granted: Lease,
+        /// The conflicting lease.
+        other: Lease,
     },
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Violation::TokenNotAbove { name, granted, before } => write!(
+            Violation::TokenNotIncreasing { name, granted, before } => write!(
                 f,
-                "name {}: client {} was granted token {}, not above token {before} heard of before",
+                "name {}: client {} was granted token {}, not greater than the earlier token {before}",
                 name.0, granted.client.0, granted.token
             ),
             Violation::TwoHolders { name, granted, other } => write!(
@@ -83,10 +85,10 @@ impl fmt::Display for Violation {
 struct Entry {
     grants: u64,
     token_max: FencingToken,
-    holder: Option<Belief>,
+    holder: Option<Lease>,
 }
 
-/// The books of one run, shared by its executors.
+/// The holders and tokens of one run, shared by all executors.
 #[derive(Debug)]
 pub struct Ledger {
     entries: Vec<Mutex<Entry>>,
@@ -95,7 +97,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Empty books for so many names.
+    /// Creates an empty ledger for `names` locks.
     pub fn new(names: u32) -> Ledger {
         Ledger {
             entries: (0..names).map(|_| Mutex::default()).collect(),
@@ -104,14 +106,14 @@ impl Ledger {
         }
     }
 
-    /// A client hears of a grant; `now` is not earlier than that.
+    /// Checks and records a grant. `now` must not precede its receipt.
     ///
     /// # Panics
-    /// For a name that the books do not have.
-    pub fn on_granted(&self, name: NameIndex, granted: Belief, now: Time) {
+    /// Panics if `name` is out of range.
+    pub fn on_granted(&self, name: NameIndex, granted: Lease, now: Time) {
         let mut entry = self.entry(name);
         if granted.token <= entry.token_max {
-            self.report(Violation::TokenNotAbove { name, granted, before: entry.token_max });
+            self.report(Violation::TokenNotIncreasing { name, granted, before: entry.token_max });
         }
         if let Some(other) = entry.holder
             && other.client != granted.client
@@ -124,39 +126,39 @@ impl Ledger {
         entry.holder = Some(granted);
     }
 
-    /// A client stops believing in its hold; to be said before the cell can know of it.
+    /// Records that a client stopped using its hold. Call this before sending the release.
     ///
     /// # Panics
-    /// For a name that the books do not have.
-    pub fn on_given_up(&self, name: NameIndex, client: ClientIndex, token: FencingToken) {
+    /// Panics if `name` is out of range.
+    pub fn on_released(&self, name: NameIndex, client: ClientIndex, token: FencingToken) {
         let mut entry = self.entry(name);
         if entry.holder.is_some_and(|holder| holder.client == client && holder.token == token) {
             entry.holder = None;
         }
     }
 
-    /// How many grants were checked.
+    /// Returns the number of grants checked.
     pub fn grants(&self) -> u64 {
-        self.entries.iter().map(|entry| entry.lock().expect("nobody panics with the lock").grants).sum()
+        self.entries.iter().map(|entry| entry.lock().expect("mutex poisoned").grants).sum()
     }
 
-    /// How many violations there were.
+    /// Returns the number of violations.
     pub fn violations_total(&self) -> u64 {
         self.violations_total.load(Ordering::Relaxed)
     }
 
-    /// The first of them.
+    /// Returns the first few violations.
     pub fn violations(&self) -> Vec<Violation> {
-        self.kept.lock().expect("nobody panics with the lock").clone()
+        self.kept.lock().expect("mutex poisoned").clone()
     }
 
     fn entry(&self, name: NameIndex) -> std::sync::MutexGuard<'_, Entry> {
-        self.entries[name.0 as usize].lock().expect("nobody panics with the lock")
+        self.entries[name.0 as usize].lock().expect("mutex poisoned")
     }
 
     fn report(&self, violation: Violation) {
         self.violations_total.fetch_add(1, Ordering::Relaxed);
-        let mut kept = self.kept.lock().expect("nobody panics with the lock");
+        let mut kept = self.kept.lock().expect("mutex poisoned");
         if kept.len() < VIOLATIONS_KEPT_MAX {
             kept.push(violation);
         }
@@ -169,64 +171,64 @@ mod tests {
 
     const NAME: NameIndex = NameIndex(0);
 
-    fn belief(client: u32, token: u64, until: u64) -> Belief {
-        Belief { client: ClientIndex(client), token: FencingToken(token), until: Time(until) }
+    fn lease(client: u32, token: u64, until: u64) -> Lease {
+        Lease { client: ClientIndex(client), token: FencingToken(token), until: Time(until) }
     }
 
     #[test]
-    fn grants_one_after_the_other_are_fine() {
+    fn sequential_grants_are_valid() {
         let ledger = Ledger::new(1);
         for token in 1..10 {
             let client = u32::try_from(token % 3).expect("small");
-            ledger.on_granted(NAME, belief(client, token, 1_000), Time(token));
-            ledger.on_given_up(NAME, ClientIndex(client), FencingToken(token));
+            ledger.on_granted(NAME, lease(client, token, 1_000), Time(token));
+            ledger.on_released(NAME, ClientIndex(client), FencingToken(token));
         }
         assert_eq!(ledger.violations_total(), 0);
     }
 
     #[test]
-    fn a_grant_while_another_believes_is_a_violation() {
+    fn grant_during_another_lease_is_a_violation() {
         let ledger = Ledger::new(1);
-        ledger.on_granted(NAME, belief(1, 5, 1_000), Time(10));
-        ledger.on_granted(NAME, belief(2, 6, 1_000), Time(999));
-        let other = belief(1, 5, 1_000);
-        let granted = belief(2, 6, 1_000);
+        ledger.on_granted(NAME, lease(1, 5, 1_000), Time(10));
+        ledger.on_granted(NAME, lease(2, 6, 1_000), Time(999));
+        let other = lease(1, 5, 1_000);
+        let granted = lease(2, 6, 1_000);
         assert_eq!(ledger.violations(), [Violation::TwoHolders { name: NAME, granted, other }]);
     }
 
     #[test]
-    fn a_grant_at_the_deadline_of_the_last_holder_is_fine() {
+    fn grant_at_previous_lease_deadline_is_valid() {
         let ledger = Ledger::new(1);
-        ledger.on_granted(NAME, belief(1, 5, 1_000), Time(10));
-        ledger.on_granted(NAME, belief(2, 6, 2_000), Time(1_000));
+        ledger.on_granted(NAME, lease(1, 5, 1_000), Time(10));
+        ledger.on_granted(NAME, lease(2, 6, 2_000), Time(1_000));
         assert_eq!(ledger.violations_total(), 0);
     }
 
     #[test]
-    fn a_token_heard_of_twice_or_out_of_order_is_a_violation() {
+    fn repeated_or_decreasing_token_is_a_violation() {
         let ledger = Ledger::new(2);
         for token in [5, 5, 4] {
-            ledger.on_granted(NAME, belief(1, token, 1_000), Time(10));
-            ledger.on_given_up(NAME, ClientIndex(1), FencingToken(token));
+            ledger.on_granted(NAME, lease(1, token, 1_000), Time(10));
+            ledger.on_released(NAME, ClientIndex(1), FencingToken(token));
         }
-        ledger.on_granted(NameIndex(1), belief(1, 1, 1_000), Time(10));
-        assert_eq!(ledger.violations_total(), 2, "names have tokens of their own");
+        ledger.on_granted(NameIndex(1), lease(1, 1, 1_000), Time(10));
+        assert_eq!(ledger.violations_total(), 2, "tokens are tracked per name");
         let before = FencingToken(5);
-        let expected = [5, 4].map(|token| Violation::TokenNotAbove {
+        let expected = [5, 4].map(|token| Violation::TokenNotIncreasing {
             name: NAME,
-            granted: belief(1, token, 1_000),
+            granted: lease(1, token, 1_000),
             before,
         });
         assert_eq!(ledger.violations(), expected);
     }
 
     #[test]
-    fn an_old_holder_who_gives_up_late_does_not_take_the_new_one_off_the_books() {
+    fn late_release_does_not_clear_new_holder() {
         let ledger = Ledger::new(1);
-        ledger.on_granted(NAME, belief(1, 5, 100), Time(10));
-        ledger.on_granted(NAME, belief(2, 6, 1_000), Time(200));
-        ledger.on_given_up(NAME, ClientIndex(1), FencingToken(5));
-        ledger.on_granted(NAME, belief(3, 7, 1_000), Time(300));
+        ledger.on_granted(NAME, lease(1, 5, 100), Time(10));
+        ledger.on_granted(NAME, lease(2, 6, 1_000), Time(200));
+        ledger.on_released(NAME, ClientIndex(1), FencingToken(5));
+        ledger.on_granted(NAME, lease(3, 7, 1_000), Time(300));
         assert_eq!(ledger.violations_total(), 1);
     }
 
@@ -234,7 +236,7 @@ mod tests {
     fn violations_beyond_the_kept_ones_are_counted() {
         let ledger = Ledger::new(1);
         for _ in 0..100 {
-            ledger.on_granted(NAME, belief(1, 1, 0), Time(10));
+            ledger.on_granted(NAME, lease(1, 1, 0), Time(10));
         }
         assert_eq!(ledger.violations_total(), 99);
         assert_eq!(ledger.violations().len(), VIOLATIONS_KEPT_MAX);

@@ -1,7 +1,7 @@
-//! Histogram logs: the latencies of a run by interval, in the format of HdrHistogram's interval logs, which many tools read.
+//! Reads and writes HdrHistogram interval logs.
 //!
-//! The logs of several load generators that ran at the same time make one timeline. Invariant: what was written is read again as it
-//! was. What went wrong stands in a comment, which other tools pass over. Deliberately absent: leader changes.
+//! Logs from concurrent load generators can be merged into one timeline. Errors are stored in a comment line,
+//! which other tools ignore. Leader changes are not stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,24 +21,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::timeline::{OPERATIONS, Timeline, new_interval};
 
-/// How the comment with the [`Outcome`] begins.
+/// Prefix of the comment line that holds the [`Outcome`].
 const OUTCOME: &str = "Lockstep outcome ";
-/// No run has more intervals, or longer ones in ms.
+/// Sanity limits for parsing.
 const INTERVALS_MAX: usize = 100_000;
 const INTERVAL_MS_MAX: u64 = 86_400_000;
 
-/// What one log says, or several together.
+/// The contents of one log, or of several merged logs.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
-    /// What happened when.
+    /// Per-interval results.
     pub timeline: Timeline,
-    /// Sessions that ended although their clients were there.
+    /// Sessions that ended without being closed.
     pub sessions_lost: u64,
-    /// Whether something was seen that must never be.
+    /// Whether a safety violation was detected.
     pub has_violation: bool,
 }
 
-/// What histograms do not say.
+/// The results that histograms cannot represent.
 #[derive(Deserialize, Serialize)]
 struct Outcome {
     interval_ms: u64,
@@ -49,10 +49,10 @@ struct Outcome {
     has_violation: bool,
 }
 
-/// Writes the latencies of a run, in us; the tag of each histogram is the operation.
+/// Writes a run's latencies in microseconds, tagged by operation.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// Fails if the file cannot be written.
 pub fn write(path: &Path, log: &Log) -> anyhow::Result<()> {
     let timeline = &log.timeline;
     let outcome = serde_json::to_string(&Outcome {
@@ -63,57 +63,55 @@ pub fn write(path: &Path, log: &Log) -> anyhow::Result<()> {
         sessions_lost: log.sessions_lost,
         has_violation: log.has_violation,
     })?;
-    let what = || format!("the histogram log {} cannot be written", path.display());
-    let mut file = BufWriter::new(fs::File::create(path).with_context(what)?);
+    let error_context = || format!("failed to write histogram log {}", path.display());
+    let mut file = BufWriter::new(fs::File::create(path).with_context(error_context)?);
     let mut serializer = V2DeflateSerializer::new();
     let mut header = IntervalLogWriterBuilder::new();
-    header.add_comment("Lockstep latencies in microseconds").with_base_time(timeline.began);
+    header.add_comment("Lockstep latencies in microseconds").with_base_time(timeline.started_at);
     header.add_comment(&format!("{OUTCOME}{outcome}"));
-    let mut log = header.begin_log_with(&mut file, &mut serializer).with_context(what)?;
+    let mut log = header.begin_log_with(&mut file, &mut serializer).with_context(error_context)?;
     let length = Duration::from_millis(timeline.interval_ms);
     for interval in 0..timeline.intervals {
         let start = length * u32::try_from(interval)?;
         for (operation, intervals) in &timeline.latencies {
             if let Some(latencies) = intervals.get(interval) {
                 log.write_histogram(latencies, start, length, Tag::new(operation.name()))
-                    .with_context(what)?;
+                    .with_context(error_context)?;
             }
         }
     }
-    file.flush().with_context(what)
+    file.flush().with_context(error_context)
 }
 
-/// Reads the logs of load generators that ran at the same time.
+/// Reads and merges the logs of concurrent load generators.
 ///
 /// # Errors
-/// When one of the files cannot be read, is no such log, or is of another run.
+/// Fails if a file is unreadable, malformed, a duplicate or from a different run.
 pub fn read(paths: &[PathBuf]) -> anyhow::Result<Log> {
     let mut seen = BTreeSet::new();
     let logs = paths.iter().map(|path| {
-        let text = fs::read(path).with_context(|| format!("the log {} cannot be read", path.display()))?;
-        ensure!(
-            seen.insert(text.clone()),
-            "{} repeats another of the logs: name each log once",
-            path.display()
-        );
-        parse(&text).with_context(|| format!("{} is no histogram log of this program", path.display()))
+        let text = fs::read(path).with_context(|| format!("failed to read log {}", path.display()))?;
+        ensure!(seen.insert(text.clone()), "{} duplicates another log; pass each log once", path.display());
+        parse(&text).with_context(|| format!("{} is not a lockstep-loadgen histogram log", path.display()))
     });
     let logs: Vec<Log> = logs.collect::<Result<_, _>>()?;
     let all = || logs.iter().map(|log| &log.timeline).zip(paths);
-    let (first, first_path) = all().min_by_key(|(log, _)| log.began).context("there is no log to read")?;
-    let mut sum = Timeline { began: first.began, interval_ms: first.interval_ms, ..Timeline::default() };
+    let (first, first_path) = all().min_by_key(|(log, _)| log.started_at).context("no logs given")?;
+    let mut sum =
+        Timeline { started_at: first.started_at, interval_ms: first.interval_ms, ..Timeline::default() };
     let interval_ms = u128::from(sum.interval_ms);
     for (log, path) in all() {
-        let behind = log.began.duration_since(first.began)?;
+        let offset = log.started_at.duration_since(first.started_at)?;
         ensure!(
-            behind.as_millis() <= interval_ms * first.intervals as u128 && log.interval_ms == sum.interval_ms,
-            "{} is of another run than {}: it began {} later, and has intervals of {} ms; runs must overlap, by clocks that agree",
+            offset.as_millis() <= interval_ms * first.intervals as u128 && log.interval_ms == sum.interval_ms,
+            "{} and {} are from different runs: the former started {} later and has {} ms intervals; \
+             runs must overlap and clocks must be synchronized",
             path.display(),
             first_path.display(),
-            humantime::format_duration(Duration::from_secs(behind.as_secs())),
+            humantime::format_duration(Duration::from_secs(offset.as_secs())),
             log.interval_ms
         );
-        let shift = usize::try_from((behind.as_millis() + interval_ms / 2) / interval_ms)?;
+        let shift = usize::try_from((offset.as_millis() + interval_ms / 2) / interval_ms)?;
         sum.add(log, shift);
         sum.intervals = sum.intervals.max(log.intervals + shift);
         sum.flaws.extend(log.flaws.iter().map(|flaw| format!("{}: {flaw}", path.display())));
@@ -129,39 +127,38 @@ fn parse(text: &[u8]) -> anyhow::Result<Log> {
     let outcome =
         str::from_utf8(text)?.lines().find_map(|line| line.strip_prefix('#')?.strip_prefix(OUTCOME));
     let Outcome { interval_ms, intervals, errors, flaws, sessions_lost, has_violation } =
-        serde_json::from_str(outcome.context("it does not say how the run went")?)?;
+        serde_json::from_str(outcome.context("missing outcome comment")?)?;
     ensure!(
         intervals <= INTERVALS_MAX && (1..=INTERVAL_MS_MAX).contains(&interval_ms),
-        "no run has such intervals"
+        "interval count or length out of range"
     );
     let mut timeline = Timeline { interval_ms, intervals, errors, flaws, ..Timeline::default() };
     let mut deserializer = Deserializer::new();
     for entry in IntervalLogIterator::new(text) {
         let interval = match entry {
             Ok(LogEntry::BaseTime(since_epoch)) => {
-                timeline.began = UNIX_EPOCH + since_epoch;
+                timeline.started_at = UNIX_EPOCH + since_epoch;
                 continue;
             }
             Ok(LogEntry::StartTime(_)) => continue,
             Ok(LogEntry::Interval(interval)) => interval,
-            Err(_) => bail!("a line of it cannot be understood"),
+            Err(_) => bail!("malformed line"),
         };
         let tag = interval.tag().context("a histogram has no tag")?;
         let operation = OPERATIONS.into_iter().find(|operation| operation.name() == tag.as_str());
-        let operation = operation.with_context(|| format!("nothing is called {}", tag.as_str()))?;
+        let operation = operation.with_context(|| format!("unknown operation {}", tag.as_str()))?;
         let at = u64::try_from(interval.start_timestamp().as_millis())? + timeline.interval_ms / 2;
         let at = usize::try_from(at / timeline.interval_ms)?;
-        ensure!(at < timeline.intervals, "a histogram is of a time that the run did not have");
-        let bytes = STANDARD.decode(interval.encoded_histogram()).context("a histogram is no base64")?;
-        let read: Histogram<u32> =
-            deserializer.deserialize(&mut &bytes[..]).context("a histogram is damaged")?;
+        ensure!(at < timeline.intervals, "histogram timestamp is outside the run");
+        let bytes = STANDARD.decode(interval.encoded_histogram()).context("histogram is not valid base64")?;
+        let read: Histogram<u32> = deserializer.deserialize(&mut &bytes[..]).context("corrupt histogram")?;
         let intervals = timeline.latencies.entry(operation).or_default();
         if intervals.len() <= at {
             intervals.resize_with(at + 1, new_interval);
         }
-        intervals[at].add(&read).context("a histogram has values that are no latencies")?;
+        intervals[at].add(&read).context("histogram values out of range")?;
     }
-    ensure!(timeline.began != SystemTime::UNIX_EPOCH, "it does not say when it began");
+    ensure!(timeline.started_at != SystemTime::UNIX_EPOCH, "missing base time");
     Ok(Log { timeline, sessions_lost, has_violation })
 }
 
@@ -171,36 +168,37 @@ mod tests {
     use crate::timeline::Operation;
 
     #[test]
-    fn logs_of_two_generators_make_one_timeline() {
+    fn two_logs_merge_into_one_timeline() {
         let directory = tempfile::tempdir().expect("a directory");
         let (one, two) = (directory.path().join("one"), directory.path().join("two"));
-        let began = UNIX_EPOCH + Duration::from_millis(1_790_000_000_250);
-        let mut timeline = Timeline { began, intervals: 2, ..Timeline::default() };
+        let started_at = UNIX_EPOCH + Duration::from_millis(1_790_000_000_250);
+        let mut timeline = Timeline { started_at, intervals: 2, ..Timeline::default() };
         timeline.record(Operation::Acquire, 0, 1_000, 5);
         timeline.record(Operation::Heartbeat, 1, 9_000, 70_000);
         write(&one, &Log { timeline: timeline.clone(), ..Log::default() }).expect("it is written");
         write(
             &two,
             &Log {
-                timeline: Timeline { began: began + Duration::from_millis(1_900), ..timeline },
+                timeline: Timeline { started_at: started_at + Duration::from_millis(1_900), ..timeline },
                 ..Log::default()
             },
         )
         .expect("it is written");
         let sum = read(&[two.clone(), one.clone()]).expect("both are read").timeline;
-        assert_eq!((sum.began, sum.intervals), (began, 4));
-        let counts = |of| sum.latencies[&of].iter().map(Histogram::len).collect::<Vec<_>>();
+        assert_eq!((sum.started_at, sum.intervals), (started_at, 4));
+        let counts = |operation| sum.latencies[&operation].iter().map(Histogram::len).collect::<Vec<_>>();
         assert_eq!(counts(Operation::Acquire), [5, 0, 5]);
         assert_eq!(counts(Operation::Heartbeat), [0, 70_000, 0, 70_000]);
         assert!(sum.total(Operation::Heartbeat).max().abs_diff(9_000) < 100);
     }
 
     #[test]
-    fn a_log_keeps_what_went_wrong_and_merges_neither_with_itself_nor_with_a_later_run() {
+    fn errors_round_trip_and_duplicate_or_disjoint_logs_are_rejected() {
         let directory = tempfile::tempdir().expect("a directory");
         let (one, later) = (directory.path().join("one"), directory.path().join("later"));
         let flaws = vec!["late".to_owned()];
-        let mut timeline = Timeline { began: SystemTime::now(), intervals: 8, flaws, ..Timeline::default() };
+        let mut timeline =
+            Timeline { started_at: SystemTime::now(), intervals: 8, flaws, ..Timeline::default() };
         timeline.record(Operation::Acquire, 0, 1_000, 5);
         timeline.record_error("TIMED_OUT", 1);
         let mut log = Log { timeline, sessions_lost: 3, has_violation: true };
@@ -209,13 +207,13 @@ mod tests {
             read(std::slice::from_ref(&one)).expect("it is read");
         assert_eq!((timeline.intervals, timeline.flaws.len(), sessions_lost, has_violation), (8, 1, 3, true));
         assert_eq!(timeline.errors, log.timeline.errors);
-        log.timeline.began += Duration::from_secs(60);
+        log.timeline.started_at += Duration::from_secs(60);
         write(&later, &log).expect("it is written");
         assert!(read(&[one.clone(), later]).is_err() && read(&[one.clone(), one]).is_err());
     }
 
     #[test]
-    fn what_is_no_log_of_a_run_is_refused_by_its_name() {
+    fn invalid_log_error_names_the_file() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("other");
         for text in [
@@ -225,8 +223,8 @@ mod tests {
             "#[BaseTime: 1.0 (seconds since epoch)]\nTag=x,0.0,1.0,1.0,AAAA\n",
         ] {
             fs::write(&path, text).expect("a file");
-            let refusal = read(std::slice::from_ref(&path)).expect_err(text);
-            assert!(refusal.to_string().contains("other"), "{refusal:#}");
+            let error = read(std::slice::from_ref(&path)).expect_err(text);
+            assert!(error.to_string().contains("other"), "{error:#}");
         }
         assert!(read(&[directory.path().join("none")]).is_err() && read(&[]).is_err());
     }

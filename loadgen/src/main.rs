@@ -1,4 +1,4 @@
-//! `lockstep-loadgen`: loads a Lockstep cluster with simulated clients and says what came of it.
+//! `lockstep-loadgen`: load-tests a Lockstep cluster with simulated clients.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -6,71 +6,72 @@ use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use clap::{Args, Parser, Subcommand};
-use lockstep_loadgen::aims::Aims;
 use lockstep_loadgen::log::Log;
 use lockstep_loadgen::output::{self, progress};
 use lockstep_loadgen::page::Page;
 use lockstep_loadgen::profile::{
     contend, failover, heartbeats, overload, pairs, peak, scorecard, soak, storm,
 };
-use lockstep_loadgen::report::{Findings, Merged};
-use lockstep_loadgen::{capacity, fleet, log, own};
+use lockstep_loadgen::report::{Merged, ProfileReport};
+use lockstep_loadgen::slo::Slo;
+use lockstep_loadgen::{capacity, fleet, local_cluster, log};
 use lockstep_local::cluster::Cluster;
 use lockstep_local::process::Process;
 
-/// The exit code when something was seen that must never be.
-const VIOLATION: u8 = 3;
+/// Exit code for a safety violation.
+const EXIT_VIOLATION: u8 = 3;
 
 #[derive(Debug, Parser)]
-#[command(version, about = "Loads a Lockstep cluster with simulated clients and says what came of it")]
+#[command(version, about = "Load-test a Lockstep cluster with simulated clients")]
 #[command(
-    after_help = "Exits with 0 when all went well, or when all aims of --slo were reached; 1 when not, or when the run was not \
-                        possible; 2 for bad arguments; 3 when a promise was broken, such as two holders of one lock."
+    after_help = "Exit codes: 0 if the run passed or met --slo; 1 if it failed or could not run; 2 for invalid \
+     arguments; 3 for a safety violation, such as two holders of one lock."
 )]
 struct Arguments {
     #[command(subcommand)]
     profile: Profile,
     #[command(flatten)]
-    wishes: Wishes,
+    reporting: ReportOptions,
     #[command(flatten)]
-    own: own::Options,
+    local: local_cluster::Options,
 }
 
-/// What becomes of the findings, whichever profile ran.
+/// Reporting options common to all profiles.
 #[derive(Clone, Debug, Args)]
-struct Wishes {
-    /// Print the findings as JSON.
+struct ReportOptions {
+    /// Print the report as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// Write a page with charts of the whole run to this file.
+    /// Write an HTML report with charts to this file.
     #[arg(long, global = true, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Write the latencies to this file as an HdrHistogram interval log; `merge` puts those of several machines together.
+    /// Write latencies to this file as an HdrHistogram interval log. Use `merge` to combine logs from several
+    /// machines.
     #[arg(long, global = true, value_name = "FILE")]
     log: Option<PathBuf>,
-    /// What has to be reached, such as `p99=5ms,lost=0`, in place of the aims of the profile. A run that does not count fails
-    /// all the same. `rate` counts each operation by itself: pairs, not writes.
-    #[arg(long, global = true, value_name = "AIMS")]
-    slo: Option<Aims>,
-    /// What the summary says about the connections: a limit that binds, or an uneven load.
+    /// Objectives that replace the profile's pass criteria, such as `p99=5ms,lost=0`. An invalid run still
+    /// fails. `rate` applies per operation, so it counts pairs, not writes.
+    #[arg(long, global = true, value_name = "SLO")]
+    slo: Option<Slo>,
+    /// Warnings about the open-file limit or uneven load, appended to the summary.
     #[arg(skip)]
-    remarks: Vec<String>,
+    warnings: Vec<String>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Profile {
-    /// Plan a cluster: how many nodes, cores and cells so many writes need, and how long a write takes there.
+    /// Estimate the nodes, cores and cells needed for a write rate, and the resulting latency.
     Capacity(capacity::Options),
-    /// Closed loop: each client acquires a lock, releases it, and begins again.
+    /// Closed loop: each client repeatedly acquires and releases a lock.
     #[command(mut_arg("sessions_per_connection", |arg| arg.default_value("8")))]
     Pairs(pairs::Options),
-    /// So many writes a second, whatever the cluster makes of it: 33,000 unless told otherwise.
+    /// Open loop: a fixed write rate, 33,000/s by default.
     #[command(
         mut_arg("clients", |arg| arg.default_value("1024")),
         mut_arg("seconds", |arg| arg.default_value("60")),
     )]
     Peak(peak::Options),
-    /// An ordinary day: 200,000 sessions that live, 6,700 writes and 2,000 reads a second.
+    /// Typical load: 200,000 sessions, 6,700 writes/s and 2,000 reads/s.
     #[command(
         mut_arg("clients", |arg| arg.default_value("200000")),
         mut_arg("sessions_per_connection", |arg| arg.default_value("3125")),
@@ -78,20 +79,20 @@ enum Profile {
         mut_arg("seconds", |arg| arg.default_value("60")),
         mut_arg("rate", |arg| arg.default_value("6700")),
         mut_arg("reads", |arg| arg.default_value("2000")),
-        mut_arg("knee", |arg| arg.default_value("0")),
+        mut_arg("saturation", |arg| arg.default_value("0")),
     )]
     Day(peak::Options),
-    /// More than the cluster bears, up to three times as much, and then less again.
+    /// Offer up to 3x the maximum throughput, then check recovery.
     #[command(
         mut_arg("clients", |arg| arg.default_value("10000")),
         mut_arg("sessions_per_connection", |arg| arg.default_value("125")),
         mut_arg("seconds", |arg| arg.default_value("100")),
     )]
     Overload(overload::Options),
-    /// One lock that 100 clients want, for ever.
+    /// 100 clients contend for one lock.
     #[command(mut_arg("clients", |arg| arg.default_value("100")))]
     Contend(contend::Options),
-    /// Sessions that only live: 200,000 of them on 64 connections, 50,000 heartbeats a second.
+    /// Keep-alives only: 200,000 sessions on 64 connections, 50,000 heartbeats/s.
     #[command(
         mut_arg("clients", |arg| arg.default_value("200000")),
         mut_arg("sessions_per_connection", |arg| arg.default_value("3125")),
@@ -99,7 +100,7 @@ enum Profile {
         mut_arg("seconds", |arg| arg.default_value("20")),
     )]
     Heartbeats(heartbeats::Options),
-    /// A reconnect storm: every connection breaks at once, and every client is back within a window.
+    /// Reconnect storm: all connections drop at once and reconnect within a window.
     #[command(
         mut_arg("clients", |arg| arg.default_value("20000")),
         mut_arg("sessions_per_connection", |arg| arg.default_value("100")),
@@ -107,25 +108,25 @@ enum Profile {
         mut_arg("seconds", |arg| arg.default_value("30")),
     )]
     Storm(storm::Options),
-    /// Leaders are killed, frozen, stopped and handed over under load. Only in a cluster that is started here.
+    /// Kill, freeze, stop and transfer leaders under load (local cluster only).
     Failover(failover::Options),
-    /// A soak: locks that are held for the whole run, and millions of acquires and releases of others.
+    /// Soak test: long-lived locks plus millions of short acquires and releases.
     #[command(
         mut_arg("clients", |arg| arg.default_value("200")),
         mut_arg("sessions_per_connection", |arg| arg.default_value("25")),
         mut_arg("seconds", |arg| arg.default_value("3600")),
     )]
     Soak(soak::Options),
-    /// The figures that people compare, one short run after the other, as a table.
+    /// Run a series of short benchmarks and print a summary table.
     #[command(
-        mut_arg("clients", |arg| arg.default_value("200000").help("Sessions that are kept alive; the storm has a tenth")),
+        mut_arg("clients", |arg| arg.default_value("200000").help("Number of sessions to keep alive; the storm uses a tenth")),
         mut_arg("sessions_per_connection", |arg| arg.default_value("3125")),
         mut_arg("ttl_ms", |arg| arg.default_value("12000")),
     )]
     Scorecard(scorecard::Options),
-    /// Puts the logs together that load generators on several machines wrote at the same time.
+    /// Merge the logs of load generators that ran concurrently.
     Merge {
-        /// What `--log` has written.
+        /// Files written by `--log`.
         #[arg(required = true, value_name = "LOG")]
         logs: Vec<PathBuf>,
     },
@@ -149,7 +150,7 @@ impl Profile {
         }
     }
 
-    /// Whom it loads; nothing when that can only be a cluster of its own, or nobody.
+    /// Returns the fleet options, or `None` if the profile cannot target an external cluster.
     fn fleet(&mut self) -> Option<&mut fleet::Options> {
         Some(match self {
             Profile::Capacity(_) | Profile::Failover(_) | Profile::Merge { .. } => return None,
@@ -166,8 +167,8 @@ impl Profile {
 }
 
 fn main() -> ExitCode {
-    let Arguments { profile, wishes, own } = Arguments::parse();
-    match run(profile, wishes, &own) {
+    let Arguments { profile, reporting, local } = Arguments::parse();
+    match run(profile, reporting, &local) {
         Ok(code) => code,
         Err(error) => {
             progress(&format!("lockstep-loadgen: {error:#}"));
@@ -176,140 +177,143 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs a profile, against a cluster of its own when none was named.
-fn run(mut profile: Profile, mut wishes: Wishes, own: &own::Options) -> anyhow::Result<ExitCode> {
+/// Runs a profile, starting a local cluster if no endpoints were given.
+fn run(
+    mut profile: Profile,
+    mut reporting: ReportOptions,
+    local: &local_cluster::Options,
+) -> anyhow::Result<ExitCode> {
     if let Profile::Capacity(options) = &profile {
-        return wishes.plan(options, own);
+        return reporting.plan(options, local);
     }
-    wishes.prepare()?;
-    wishes.remarks.extend(profile.fleet().and_then(fleet::Options::fit_to_open_files));
-    // Kept to the end of the run, with which it ends.
+    reporting.prepare()?;
+    reporting.warnings.extend(profile.fleet().and_then(fleet::Options::fit_to_open_files));
+    // Dropping the cluster stops it, so keep it until the run ends.
     let mut cluster = None;
     match profile.fleet() {
         Some(fleet) if fleet.endpoints.is_empty() => {
-            fleet.endpoints = own::endpoints(cluster.insert(own::start(own)?));
+            fleet.endpoints = local_cluster::endpoints(cluster.insert(local_cluster::start(local)?));
         }
         Some(_) => ensure!(
-            *own == own::Options::default(),
-            "--cells, --shards and --disk describe a cluster that is started here: leave them out, or leave out --endpoints"
+            *local == local_cluster::Options::default(),
+            "--cells, --shards and --disk configure the local cluster and cannot be used with \
+             --endpoints"
         ),
         None => {}
     }
     if let (Profile::Soak(options), Some(cluster)) = (&mut profile, &cluster) {
         options.pids.extend(cluster.processes.iter().flatten().map(Process::id));
-        options.data.extend(cluster.places.iter().map(|place| place.data.clone()));
+        options.data.extend(cluster.nodes.iter().map(|place| place.data.clone()));
     }
-    // One lock has one cell, and the scorecard lays out its runs itself.
+    // `contend` uses a single cell, and `scorecard` chooses its own layouts.
     if !matches!(profile, Profile::Contend(_) | Profile::Scorecard(_))
         && let Some(fleet) = profile.fleet()
     {
-        wishes.remarks.extend(fleet.spread_over_cells()?);
+        reporting.warnings.extend(fleet.spread_over_cells()?);
     }
-    // A node that has ended explains a run that was not possible.
-    load(profile, &wishes, own, cluster.as_mut())
-        .or_else(|error| cluster.as_mut().map_or(Ok(()), own::ensure_running).and(Err(error)))
+    // If the run failed and a node has exited, report the exit as the cause.
+    load(profile, &reporting, local, cluster.as_mut())
+        .or_else(|error| cluster.as_mut().map_or(Ok(()), local_cluster::ensure_running).and(Err(error)))
 }
 
 fn load(
     profile: Profile,
-    wishes: &Wishes,
-    own: &own::Options,
+    reporting: &ReportOptions,
+    local: &local_cluster::Options,
     cluster: Option<&mut Cluster>,
 ) -> anyhow::Result<ExitCode> {
     let name = profile.name();
     match profile {
-        Profile::Capacity(_) => unreachable!("a plan loads nobody"),
-        Profile::Pairs(options) => wishes.fulfil(name, cluster, &pairs::run(&options)?),
-        Profile::Peak(options) | Profile::Day(options) => wishes.fulfil(name, cluster, &peak::run(&options)?),
-        Profile::Overload(options) => wishes.fulfil(name, cluster, &overload::run(&options)?),
-        Profile::Contend(options) => wishes.fulfil(name, cluster, &contend::run(&options)?),
-        Profile::Heartbeats(options) => wishes.fulfil(name, cluster, &heartbeats::run(&options)?),
-        Profile::Storm(options) => wishes.fulfil(name, cluster, &storm::run(&options)?),
-        Profile::Failover(options) => {
-            wishes.fulfil(name, cluster, &failover::run(&options, &mut own::start(own)?)?)
+        Profile::Capacity(_) => unreachable!("`capacity` is handled in `run`"),
+        Profile::Pairs(options) => reporting.publish(name, cluster, &pairs::run(&options)?),
+        Profile::Peak(options) | Profile::Day(options) => {
+            reporting.publish(name, cluster, &peak::run(&options)?)
         }
-        Profile::Soak(options) => wishes.fulfil(name, cluster, &soak::run(&options)?),
-        Profile::Scorecard(options) => wishes.fulfil(name, cluster, &scorecard::run(&options)?),
-        Profile::Merge { logs } => wishes.fulfil(name, cluster, &Merged::new(log::read(&logs)?)),
+        Profile::Overload(options) => reporting.publish(name, cluster, &overload::run(&options)?),
+        Profile::Contend(options) => reporting.publish(name, cluster, &contend::run(&options)?),
+        Profile::Heartbeats(options) => reporting.publish(name, cluster, &heartbeats::run(&options)?),
+        Profile::Storm(options) => reporting.publish(name, cluster, &storm::run(&options)?),
+        Profile::Failover(options) => {
+            reporting.publish(name, cluster, &failover::run(&options, &mut local_cluster::start(local)?)?)
+        }
+        Profile::Soak(options) => reporting.publish(name, cluster, &soak::run(&options)?),
+        Profile::Scorecard(options) => reporting.publish(name, cluster, &scorecard::run(&options)?),
+        Profile::Merge { logs } => reporting.publish(name, cluster, &Merged::new(log::read(&logs)?)),
     }
 }
 
-impl Wishes {
-    /// Plans a cluster. Only `--json` has a meaning there.
-    fn plan(&self, options: &capacity::Options, own: &own::Options) -> anyhow::Result<ExitCode> {
+impl ReportOptions {
+    /// Runs the capacity planner. Of the reporting options, only `--json` applies.
+    fn plan(&self, options: &capacity::Options, local: &local_cluster::Options) -> anyhow::Result<ExitCode> {
         ensure!(
-            own.cells.or(own.shards).is_none(),
-            "a plan chooses cells and shards: leave out --cells and --shards"
+            local.cells.or(local.shards).is_none(),
+            "`capacity` chooses cells and shards itself; remove --cells and --shards"
         );
         let is_load = self.html.is_some() || self.log.is_some() || self.slo.is_some();
         ensure!(
             !is_load,
-            "a plan has no latencies over time: leave out --html, --log and --slo (for a latency see --p99)"
+            "`capacity` does not support --html, --log or --slo; use --p99 for a latency target"
         );
-        Ok(if capacity::run(options, own.disk.as_deref(), self.json)? {
+        Ok(if capacity::run(options, local.disk.as_deref(), self.json)? {
             ExitCode::SUCCESS
         } else {
             ExitCode::FAILURE
         })
     }
 
-    /// Makes sure, before an hour of load, that its findings can be written. What is there already stays until then.
+    /// Checks that the output files are writable before a long run, without modifying existing files.
     fn prepare(&self) -> anyhow::Result<()> {
-        ensure!(
-            self.html.is_none() || self.html != self.log,
-            "--html and --log name the same file: give each its own"
-        );
+        ensure!(self.html.is_none() || self.html != self.log, "--html and --log must be different files");
         for path in self.html.iter().chain(&self.log) {
-            // A run that is interrupted leaves no empty file.
-            let tried = match File::create_new(path) {
+            // Remove the probe, so that an interrupted run leaves no empty file.
+            let probe = match File::create_new(path) {
                 Ok(_) => std::fs::remove_file(path),
                 Err(_) => File::options().create(true).truncate(false).write(true).open(path).map(drop),
             };
-            tried.with_context(|| format!("{} cannot be written", path.display()))?;
+            probe.with_context(|| format!("failed to write {}", path.display()))?;
         }
         Ok(())
     }
 
-    /// Prints the findings, writes what else is wished, and says by the exit code whether all was well.
-    fn fulfil(
+    /// Prints the report, writes the requested files and returns the exit code.
+    fn publish(
         &self,
         profile: &str,
         cluster: Option<&mut Cluster>,
-        findings: &impl Findings,
+        report: &impl ProfileReport,
     ) -> anyhow::Result<ExitCode> {
-        let mut timeline = findings.timeline().clone();
-        let ended = cluster.and_then(|cluster| own::ensure_running(cluster).err());
+        let mut timeline = report.timeline().clone();
+        let ended = cluster.and_then(|cluster| local_cluster::ensure_running(cluster).err());
         timeline.flaws.extend(ended.map(|ended| format!("{ended:#}")));
-        let (sessions_lost, has_violation) = (findings.sessions_lost(), findings.has_violation());
+        let (sessions_lost, has_violation) = (report.sessions_lost(), report.has_violation());
         let missed = self.slo.as_ref().map(|slo| slo.missed(&timeline, sessions_lost));
-        let is_success = missed.as_ref().map_or_else(|| findings.is_success(), Vec::is_empty);
+        let is_success = missed.as_ref().map_or_else(|| report.is_success(), Vec::is_empty);
         let is_success = is_success && !has_violation && timeline.flaws.is_empty();
-        let mut summary = findings.to_string();
-        let untold = timeline.flaws.iter().filter(|flaw| !summary.contains(*flaw));
-        let mut remarks: Vec<String> =
-            untold.map(|flaw| format!("THIS RUN DOES NOT COUNT: {flaw}")).collect();
-        remarks.extend(self.remarks.iter().chain(missed.iter().flatten()).cloned());
-        remarks.iter().for_each(|remark| summary += &format!("{remark}\n"));
-        // The summary and the files do not depend on each other's success.
+        let mut summary = report.to_string();
+        let unreported = timeline.flaws.iter().filter(|flaw| !summary.contains(*flaw));
+        let mut warnings: Vec<String> = unreported.map(|flaw| format!("INVALID RUN: {flaw}")).collect();
+        warnings.extend(self.warnings.iter().chain(missed.iter().flatten()).cloned());
+        warnings.iter().for_each(|warning| summary += &format!("{warning}\n"));
+        // Attempt every output even if an earlier one fails.
         let printed = if self.json {
-            remarks.iter().for_each(|remark| progress(remark));
-            let mut json = serde_json::to_value(findings).context("JSON")?;
+            warnings.iter().for_each(|warning| progress(warning));
+            let mut json = serde_json::to_value(report).context("failed to serialize the report")?;
             json["flaws"] = timeline.flaws.clone().into();
             output::print(&format!("{json:#}\n"))
         } else {
             output::print(&summary)
         };
-        let drawn = self.html.as_ref().map_or(Ok(()), |path| {
+        let html_written = self.html.as_ref().map_or(Ok(()), |path| {
             let page = Page { profile, summary: &summary, is_success, timeline: &timeline }.draw();
-            std::fs::write(path, page).with_context(|| format!("{} cannot be written", path.display()))
+            std::fs::write(path, page).with_context(|| format!("failed to write {}", path.display()))
         });
         if let Some(path) = &self.log {
             log::write(path, &Log { timeline, sessions_lost, has_violation })?;
         }
-        drawn?;
-        printed.context("standard output cannot be written")?;
+        html_written?;
+        printed.context("failed to write to stdout")?;
         Ok(match (has_violation, is_success) {
-            (true, _) => ExitCode::from(VIOLATION),
+            (true, _) => ExitCode::from(EXIT_VIOLATION),
             (false, true) => ExitCode::SUCCESS,
             (false, false) => ExitCode::FAILURE,
         })
@@ -337,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn values_out_of_their_bounds_are_refused_by_the_name_of_their_option() {
+    fn out_of_range_error_names_the_option() {
         for (option, value) in [
             ("--clients", "0"),
             ("--clients", "1000001"),
@@ -357,14 +361,14 @@ mod tests {
             ("--endpoints", "a:1,,b:2"),
         ] {
             let endpoints = if option == "--endpoints" { "" } else { "--endpoints a:1" };
-            let refusal = parse(&format!("{endpoints} {option} {value}")).expect_err(option);
+            let error = parse(&format!("{endpoints} {option} {value}")).expect_err(option);
             let name = option.split('=').next().unwrap_or(option);
-            assert!(refusal.contains(name), "{option} {value}: {refusal}");
+            assert!(error.contains(name), "{option} {value}: {error}");
         }
     }
 
     #[test]
-    fn a_soak_is_longer_and_has_more_clients_unless_it_is_told_otherwise() {
+    fn soak_has_its_own_defaults() {
         let soak = |line: &str| {
             let words = ["lockstep-loadgen", "soak", "--endpoints", "a:1"].into_iter();
             match Arguments::try_parse_from(words.chain(line.split_whitespace())).map(|all| all.profile) {
@@ -381,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn values_at_their_bounds_are_taken() {
+    fn boundary_values_are_accepted() {
         let line = "--endpoints a:1 --clients 1000000 --sessions-per-connection 4096 --seconds 86400 --names 1000000 \
                     --cores 256 --ttl-ms 60000 --hold-ms 10000 --contended 1";
         let options = parse(line).expect("good arguments");

@@ -1,13 +1,11 @@
-//! Where a run writes what it says.
-//!
-//! Invariant: a reader that has gone away ends nothing and is not worth a word. Deliberately absent: what is said.
+//! Console output that ignores broken pipes.
 
 use std::io::{self, ErrorKind, Write};
 
-/// Writes data to standard output.
+/// Writes to stdout.
 ///
 /// # Errors
-/// When it cannot be written although somebody reads it.
+/// Returns any write error other than a broken pipe.
 pub fn print(text: &str) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
@@ -16,7 +14,7 @@ pub fn print(text: &str) -> io::Result<()> {
     }
 }
 
-/// Writes a line to standard error, as far as that can be written.
+/// Writes a line to stderr, ignoring errors.
 pub fn progress(line: &str) {
     let _ = writeln!(io::stderr().lock(), "{line}");
 }

@@ -1,21 +1,18 @@
-//! The latencies of the last second, for the line that a run prints while it goes.
-//!
-//! Invariant: no executor waits for another one here. Deliberately absent: precision beyond 5 %; the tally has that.
+//! A lock-free histogram of the last second's latencies, for progress lines. It is accurate to about 5%.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::report::rounded;
 
-/// Buckets from one latency to twice that latency.
 const BUCKETS_PER_DOUBLING: u32 = 8;
 
-/// Counts of latencies, by their logarithm.
+/// Latency counts in logarithmic buckets.
 #[derive(Debug)]
-pub(crate) struct Recent(Vec<AtomicU32>);
+pub(crate) struct RecentLatencies(Vec<AtomicU32>);
 
-impl Recent {
-    pub(crate) fn new() -> Recent {
-        Recent((0..=u32::BITS * BUCKETS_PER_DOUBLING).map(|_| AtomicU32::new(0)).collect())
+impl RecentLatencies {
+    pub(crate) fn new() -> RecentLatencies {
+        RecentLatencies((0..=u32::BITS * BUCKETS_PER_DOUBLING).map(|_| AtomicU32::new(0)).collect())
     }
 
     pub(crate) fn record(&self, latency_us: u64, count: u32) {
@@ -24,7 +21,7 @@ impl Recent {
         self.0[bucket as usize].fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Quantiles of the latencies since the last call, in ms; nothing if there were none.
+    /// Returns the quantiles and resets the histogram. Returns `None` if it was empty.
     pub(crate) fn take_ms<const N: usize>(&self, quantiles: [f64; N]) -> Option<[f64; N]> {
         let (mut total, mut sums) = (0.0, Vec::new());
         for count in &self.0 {
@@ -44,8 +41,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_of_the_latencies_since_the_last_look() {
-        let recent = Recent::new();
+    fn take_returns_quantiles_and_resets() {
+        let recent = RecentLatencies::new();
         for (latency_us, count) in [(0, 1), (1_000, 970), (30_000, 28), (u64::MAX, 1)] {
             recent.record(latency_us, count);
         }

@@ -1,7 +1,4 @@
-//! What a run came to, for people and for programs.
-//!
-//! Invariant: nothing is computed here that was not measured: rates are over the measured seconds, and what is absent
-//! is said to be absent. Deliberately absent: judging a server; that takes a comparison.
+//! Run reports, as text and JSON. Rates are averages over the measured seconds.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,42 +6,42 @@ use std::fmt;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::fleet::{Options, Sum};
+use crate::fleet::{Options, RunResult};
 use crate::ledger::Ledger;
 use crate::log::Log;
 use crate::timeline::{OPERATIONS, Operation, Timeline};
 
-/// What every run comes to, whichever profile it had.
-pub trait Findings: Serialize + fmt::Display {
-    /// What happened when.
+/// The interface common to the reports of all profiles.
+pub trait ProfileReport: Serialize + fmt::Display {
+    /// Returns the per-interval results.
     fn timeline(&self) -> &Timeline;
 
-    /// Sessions that ended although their clients were there.
+    /// Returns the number of sessions lost by running clients.
     fn sessions_lost(&self) -> u64;
 
-    /// Whether all went as the profile wants it.
+    /// Returns whether the run met the profile's pass criteria.
     fn is_success(&self) -> bool;
 
-    /// Whether something was seen that must never be.
+    /// Returns whether a safety violation was detected.
     fn has_violation(&self) -> bool {
         false
     }
 }
 
-/// Pairs or heartbeats a second of each cell, in their order: names that lie in one cell alone load only that.
+/// Pairs or heartbeats per second, indexed by cell. Reveals uneven load.
 #[derive(Clone, Debug, Serialize)]
 #[serde(transparent)]
-pub struct Cells(Vec<f64>);
+pub struct CellRates(Vec<f64>);
 
-impl Cells {
-    pub(crate) fn new(sum: &Sum, cells: u32) -> Cells {
-        let done = |cell| sum.tally.done_by_cell.get(&cell).copied().unwrap_or(0);
-        Cells((0..cells).map(|cell| rate(done(cell), sum.measured_s)).collect())
+impl CellRates {
+    pub(crate) fn new(result: &RunResult, cells: u32) -> CellRates {
+        let done = |cell| result.tally.done_by_cell.get(&cell).copied().unwrap_or(0);
+        CellRates((0..cells).map(|cell| rate(done(cell), result.measured_s)).collect())
     }
 }
 
-impl fmt::Display for Cells {
-    /// A line, or nothing if there is one cell.
+impl fmt::Display for CellRates {
+    /// Writes one line, or nothing for a single cell.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.len() < 2 {
             return Ok(());
@@ -54,97 +51,97 @@ impl fmt::Display for Cells {
     }
 }
 
-/// The end of a run.
+/// Results of a closed-loop run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Which profile ran.
+    /// Profile name.
     pub profile: &'static str,
     /// Simulated clients.
     pub clients: u32,
-    /// Connections that they shared.
+    /// Number of connections.
     pub connections: u32,
-    /// Executors.
+    /// Number of executor threads.
     pub cores: u32,
-    /// Sessions that were open when measuring began.
+    /// Sessions open at the start of the measurement.
     pub sessions: u64,
-    /// How long was measured, in seconds.
+    /// Measurement duration in seconds.
     pub measured_s: u32,
-    /// Pairs that were completed.
+    /// Completed acquire-release pairs.
     pub pairs: u64,
-    /// The same each second.
+    /// Pair throughput.
     pub pairs_per_second: f64,
-    /// From asking to the grant, standing in line included.
+    /// Acquire latency, including time in the wait queue.
     pub acquire: Latency,
-    /// From asking to the answer.
+    /// Release latency.
     pub release: Latency,
-    /// How often what went wrong, by status.
+    /// Error counts by status.
     pub errors: BTreeMap<&'static str, u64>,
-    /// The last explanation of something that went wrong; empty without one.
-    pub trouble: String,
-    /// Opens that failed, whenever that was.
+    /// The most recent error message, or empty.
+    pub last_error: String,
+    /// Failed session opens, including those outside the measurement window.
     pub opens_failed: u64,
-    /// Sessions that ended without having been closed, whenever that was.
+    /// Lost sessions, including those outside the measurement window.
     pub sessions_lost: u64,
     /// The longest time in which no client had any success, in ms.
     pub gap_ms_max: u64,
-    /// The age of the oldest request without an answer at the end, in ms. It is in no latency above.
-    pub unanswered_ms_max: u64,
-    /// What was wrong with grants.
-    pub check: Check,
-    /// Pairs each second by cell.
-    pub cells: Cells,
-    /// What happened when.
+    /// Age of the oldest request still pending at the end. It is not included in the latencies.
+    pub pending_ms_max: u64,
+    /// Results of the safety check.
+    pub check: SafetyCheck,
+    /// Pairs per second by cell.
+    pub cells: CellRates,
+    /// Per-interval results.
     #[serde(skip)]
     pub timeline: Timeline,
 }
 
-/// Latencies of one kind, in us.
+/// A latency summary in microseconds.
 #[derive(Clone, Debug, Serialize)]
 pub struct Latency {
-    /// How many there were.
+    /// Number of samples.
     pub count: u64,
-    /// Half of them were at most this.
+    /// Median.
     pub p50_us: u64,
-    /// 99 of 100 were at most this.
+    /// 99th percentile.
     pub p99_us: u64,
-    /// 999 of 1,000 were at most this.
+    /// 99.9th percentile.
     pub p999_us: u64,
-    /// All of them were at most this.
+    /// Maximum.
     pub max_us: u64,
 }
 
-/// What was found to be wrong with grants.
+/// The results of checking grants against the ledger.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Check {
+pub struct SafetyCheck {
     /// Grants that were checked.
     pub grants: u64,
-    /// How many violations there were.
+    /// Number of violations.
     pub violations_total: u64,
-    /// The first of them.
+    /// Descriptions of the first few violations.
     pub violations: Vec<String>,
 }
 
-impl Check {
-    pub(crate) fn new(ledger: &Ledger) -> Check {
-        Check {
+impl SafetyCheck {
+    pub(crate) fn new(ledger: &Ledger) -> SafetyCheck {
+        SafetyCheck {
             grants: ledger.grants(),
             violations_total: ledger.violations_total(),
             violations: ledger.violations().iter().map(ToString::to_string).collect(),
         }
     }
 
-    /// Adds the findings of another part of the same run.
-    pub(crate) fn add(&mut self, other: &Check) {
+    /// Merges the results of another part of the same run.
+    pub(crate) fn add(&mut self, other: &SafetyCheck) {
         self.grants += other.grants;
         self.violations_total += other.violations_total;
         self.violations.extend_from_slice(&other.violations);
     }
 }
 
-impl fmt::Display for Check {
+impl fmt::Display for SafetyCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.violations_total {
-            0 => writeln!(f, "checked    {} grants: tokens grew, and no name was held twice", self.grants)?,
+            0 => writeln!(f, "checked    {} grants: tokens increased and no holds overlapped", self.grants)?,
             count => writeln!(f, "checked    {} grants: {count} VIOLATIONS", self.grants)?,
         }
         self.violations.iter().try_for_each(|violation| writeln!(f, "    {violation}"))
@@ -167,37 +164,37 @@ impl Report {
     pub(crate) fn new(
         profile: &'static str,
         options: &Options,
-        sum: Sum,
+        result: RunResult,
         cells: u32,
         ledger: &Ledger,
     ) -> Report {
-        let release = Latency::new(sum.tally.of(Operation::Release));
+        let release = Latency::new(result.tally.histogram(Operation::Release));
         let pairs = release.count;
         Report {
             profile,
             clients: options.clients,
             connections: options.connections(),
             cores: options.cores,
-            sessions: sum.sessions,
-            measured_s: sum.measured_s,
+            sessions: result.sessions,
+            measured_s: result.measured_s,
             pairs,
-            pairs_per_second: rate(pairs, sum.measured_s),
-            acquire: Latency::new(sum.tally.of(Operation::Acquire)),
+            pairs_per_second: rate(pairs, result.measured_s),
+            acquire: Latency::new(result.tally.histogram(Operation::Acquire)),
             release,
-            cells: Cells::new(&sum, cells),
-            errors: sum.tally.errors,
-            trouble: sum.tally.trouble,
-            opens_failed: sum.opens_failed,
-            sessions_lost: sum.tally.sessions_lost,
-            gap_ms_max: sum.gap_ms_max,
-            unanswered_ms_max: sum.tally.unanswered_ms_max,
-            check: Check::new(ledger),
-            timeline: sum.tally.timeline,
+            cells: CellRates::new(&result, cells),
+            errors: result.tally.errors,
+            last_error: result.tally.last_error,
+            opens_failed: result.opens_failed,
+            sessions_lost: result.tally.sessions_lost,
+            gap_ms_max: result.gap_ms_max,
+            pending_ms_max: result.tally.pending_ms_max,
+            check: SafetyCheck::new(ledger),
+            timeline: result.tally.timeline,
         }
     }
 }
 
-impl Findings for Report {
+impl ProfileReport for Report {
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -206,7 +203,7 @@ impl Findings for Report {
         self.sessions_lost
     }
 
-    /// Whether pairs were completed, no session was lost, and the disks had room.
+    /// Passes if some pairs completed, no session was lost and no disk was full.
     fn is_success(&self) -> bool {
         self.pairs > 0 && self.sessions_lost == 0 && !self.errors.contains_key("NO_SPACE")
     }
@@ -216,13 +213,13 @@ impl Findings for Report {
     }
 }
 
-/// What load generators on several machines saw together.
+/// The combined results of several load generators.
 #[derive(Clone, Debug, Serialize)]
 pub struct Merged {
     /// By operation.
     latencies: BTreeMap<&'static str, Latency>,
-    /// The same each second.
-    each_second: BTreeMap<&'static str, f64>,
+    /// Throughput by operation.
+    per_second: BTreeMap<&'static str, f64>,
     /// By kind.
     errors: BTreeMap<String, u64>,
     sessions_lost: u64,
@@ -232,7 +229,7 @@ pub struct Merged {
 }
 
 impl Merged {
-    /// What logs come to.
+    /// Summarizes a merged log.
     pub fn new(Log { timeline, sessions_lost, has_violation }: Log) -> Merged {
         let all = OPERATIONS.map(|operation| (operation, timeline.total(operation)));
         let all = all.iter().filter(|(_, total)| !total.is_empty());
@@ -241,7 +238,9 @@ impl Merged {
                 .clone()
                 .map(|(operation, total)| (operation.name(), Latency::new(total)))
                 .collect(),
-            each_second: all.map(|(of, _)| (of.name(), timeline.rate(*of, 0, usize::MAX))).collect(),
+            per_second: all
+                .map(|(operation, _)| (operation.name(), timeline.rate(*operation, 0, usize::MAX)))
+                .collect(),
             errors: timeline
                 .errors
                 .iter()
@@ -254,7 +253,7 @@ impl Merged {
     }
 }
 
-impl Findings for Merged {
+impl ProfileReport for Merged {
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -274,24 +273,25 @@ impl Findings for Merged {
 
 impl fmt::Display for Merged {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.latencies.iter().zip(self.each_second.values()).try_for_each(|((name, latency), rate)| {
-            writeln!(f, "{name:<9}  {rate:.0} each second  {latency}")
-        })?;
+        self.latencies
+            .iter()
+            .zip(self.per_second.values())
+            .try_for_each(|((name, latency), rate)| writeln!(f, "{name:<9}  {rate:.0}/s  {latency}"))?;
         self.errors.iter().try_for_each(|(kind, count)| writeln!(f, "{kind} {count}"))?;
         if self.has_violation {
-            writeln!(f, "A PROMISE WAS BROKEN: see the summaries of the single runs")?;
+            writeln!(f, "SAFETY VIOLATION: see the summaries of the individual runs")?;
         }
         writeln!(f, "sessions lost {}", self.sessions_lost)
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "nobody reads the sixteenth digit of a rate")]
+#[expect(clippy::cast_precision_loss, reason = "rates are approximate")]
 pub(crate) fn rate(count: u64, seconds: u32) -> f64 {
     if seconds == 0 { 0.0 } else { count as f64 / f64::from(seconds) }
 }
 
-/// The nearest whole number, for what is neither negative nor huge.
-#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it ends at the bounds")]
+/// Rounds to the nearest `u32`, saturating.
+#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 pub(crate) fn rounded(value: f64) -> u32 {
     value.round() as u32
 }
@@ -309,8 +309,8 @@ impl fmt::Display for Report {
         }
         writeln!(f, "  acquire    {}", self.acquire)?;
         writeln!(f, "  release    {}", self.release)?;
-        writeln!(f, "  gap        {} ms at most without a success", self.gap_ms_max)?;
-        writeln!(f, "  unanswered {} ms at most at the end", self.unanswered_ms_max)?;
+        writeln!(f, "  max gap    {} ms", self.gap_ms_max)?;
+        writeln!(f, "  pending    {} ms (oldest request at the end)", self.pending_ms_max)?;
         writeln!(f, "  sessions   {} lost, {} failed to open", self.sessions_lost, self.opens_failed)?;
         let errors: Vec<String> =
             self.errors.iter().map(|(status, count)| format!("{status} {count}")).collect();
@@ -319,8 +319,8 @@ impl fmt::Display for Report {
             "  errors     {}",
             if errors.is_empty() { "none".to_owned() } else { errors.join(", ") }
         )?;
-        if !self.trouble.is_empty() {
-            writeln!(f, "  last       {}", self.trouble)?;
+        if !self.last_error.is_empty() {
+            writeln!(f, "  last error {}", self.last_error)?;
         }
         write!(f, "  {}", self.check)
     }
@@ -330,7 +330,7 @@ impl fmt::Display for Latency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Latency { count, p50_us, p99_us, p999_us, max_us } = *self;
         if count == 0 {
-            return f.write_str("none was completed");
+            return f.write_str("no samples");
         }
         write!(f, "p50 {}  p99 {}  p99.9 {}  max {} ms", Ms(p50_us), Ms(p99_us), Ms(p999_us), Ms(max_us))
     }

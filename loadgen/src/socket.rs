@@ -1,8 +1,7 @@
-//! One connection at a time, as the client core asks for it.
+//! A non-blocking socket that carries one connection at a time for the client core.
 //!
-//! Invariant: nothing here waits. Bytes that the socket does not take are kept, up to a bound, and sent when it does; a
-//! peer that takes none for so long that the bound is reached is given up. Deliberately absent: timeouts; the core has
-//! them, and says when to stop connecting.
+//! Unsent bytes are buffered up to a limit, beyond which the connection is dropped. The core handles all
+//! timeouts.
 
 use std::future::Future;
 use std::io;
@@ -14,21 +13,20 @@ use futures_io::{AsyncRead, AsyncWrite};
 use glommio::net::TcpStream;
 use lockstep_client::core::ConnectionId;
 
-/// What may wait for the socket to take it, in bytes. A closed loop asks for little at a time.
+/// Send buffer limit. A closed loop has little data in flight.
 const UNSENT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// What the core is to be told.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum SocketEvent {
     Connected(ConnectionId),
     Failed(ConnectionId, String),
-    /// So many bytes are in the buffer.
+    /// This many bytes were read into the buffer.
     Bytes(ConnectionId, usize),
     Closed(ConnectionId, String),
 }
 
 enum Link {
-    Absent,
+    Disconnected,
     Connecting(ConnectionId, Pin<Box<dyn Future<Output = io::Result<TcpStream>>>>),
     Open(ConnectionId, TcpStream),
 }
@@ -42,94 +40,94 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub(crate) fn new() -> Socket {
-        Socket { link: Link::Absent, out: Vec::new(), sent: 0 }
+        Socket { link: Link::Disconnected, out: Vec::new(), sent: 0 }
     }
 
-    /// Begins to connect, in place of whatever there was.
+    /// Starts connecting, replacing any existing connection.
     pub(crate) fn connect(&mut self, connection: ConnectionId, endpoint: String) {
         self.clear();
         self.link = Link::Connecting(connection, Box::pin(connect(endpoint)));
     }
 
-    /// Keeps bytes for [`Socket::poll_send`].
+    /// Buffers bytes for [`Socket::poll_send`].
     pub(crate) fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
         if matches!(self.link, Link::Open(open, _) if open == connection) {
             self.out.extend_from_slice(bytes);
         }
     }
 
-    /// The connection that there is, or that is being made.
+    /// Returns the open or pending connection.
     pub(crate) fn connection(&self) -> Option<ConnectionId> {
         match self.link {
-            Link::Absent => None,
+            Link::Disconnected => None,
             Link::Connecting(connection, _) | Link::Open(connection, _) => Some(connection),
         }
     }
 
     pub(crate) fn disconnect(&mut self, connection: ConnectionId) {
-        let is_this = match self.link {
-            Link::Absent => false,
-            Link::Connecting(this, _) | Link::Open(this, _) => this == connection,
+        let is_current = match self.link {
+            Link::Disconnected => false,
+            Link::Connecting(current, _) | Link::Open(current, _) => current == connection,
         };
-        if is_this {
+        if is_current {
             self.clear();
         }
     }
 
-    /// What has happened; bytes that came are in the buffer.
-    pub(crate) fn poll_news(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<News> {
+    /// Polls for the next event, reading received bytes into `buffer`.
+    pub(crate) fn poll_event(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<SocketEvent> {
         match &mut self.link {
-            Link::Absent => Poll::Pending,
+            Link::Disconnected => Poll::Pending,
             Link::Connecting(connection, connecting) => {
                 let connection = *connection;
                 match std::task::ready!(connecting.as_mut().poll(cx)) {
                     Ok(stream) => {
                         self.link = Link::Open(connection, stream);
-                        Poll::Ready(News::Connected(connection))
+                        Poll::Ready(SocketEvent::Connected(connection))
                     }
                     Err(error) => {
                         self.clear();
-                        Poll::Ready(News::Failed(connection, error.to_string()))
+                        Poll::Ready(SocketEvent::Failed(connection, error.to_string()))
                     }
                 }
             }
             Link::Open(connection, stream) => {
                 let connection = *connection;
-                let trouble = match std::task::ready!(Pin::new(stream).poll_read(cx, buffer)) {
+                let reason = match std::task::ready!(Pin::new(stream).poll_read(cx, buffer)) {
                     Ok(0) => "closed the connection".to_owned(),
-                    Ok(count) => return Poll::Ready(News::Bytes(connection, count)),
+                    Ok(count) => return Poll::Ready(SocketEvent::Bytes(connection, count)),
                     Err(error) => error.to_string(),
                 };
                 self.clear();
-                Poll::Ready(News::Closed(connection, trouble))
+                Poll::Ready(SocketEvent::Closed(connection, reason))
             }
         }
     }
 
-    /// Sends what the socket takes; news only when that is the end of it.
-    pub(crate) fn poll_send(&mut self, cx: &mut Context<'_>) -> Option<News> {
+    /// Writes as much as the socket accepts. Returns an event only if the connection fails.
+    pub(crate) fn poll_send(&mut self, cx: &mut Context<'_>) -> Option<SocketEvent> {
         let Link::Open(connection, stream) = &mut self.link else { return None };
         let connection = *connection;
         while self.sent < self.out.len() {
-            let trouble = match Pin::new(&mut *stream).poll_write(cx, &self.out[self.sent..]) {
+            let reason = match Pin::new(&mut *stream).poll_write(cx, &self.out[self.sent..]) {
                 Poll::Ready(Ok(count)) if count > 0 => {
                     self.sent += count;
                     continue;
                 }
-                Poll::Ready(Ok(_)) => "takes no bytes".to_owned(),
+                Poll::Ready(Ok(_)) => "write returned zero bytes".to_owned(),
                 Poll::Ready(Err(error)) => error.to_string(),
                 Poll::Pending if self.out.len() - self.sent <= UNSENT_BYTES_MAX => {
-                    // What is kept never holds more sent bytes than unsent ones for long.
+                    // Compact the buffer once more than half of it has been sent.
                     if self.sent > self.out.len() / 2 {
                         self.out.drain(..self.sent);
                         self.sent = 0;
                     }
                     return None;
                 }
-                Poll::Pending => "does not read what it is sent".to_owned(),
+                Poll::Pending => "send buffer full: the server is not reading".to_owned(),
             };
             self.clear();
-            return Some(News::Closed(connection, trouble));
+            return Some(SocketEvent::Closed(connection, reason));
         }
         self.out.clear();
         self.sent = 0;
@@ -137,7 +135,7 @@ impl Socket {
     }
 
     fn clear(&mut self) {
-        self.link = Link::Absent;
+        self.link = Link::Disconnected;
         self.out.clear();
         self.sent = 0;
     }
@@ -146,7 +144,7 @@ impl Socket {
 async fn connect(endpoint: String) -> io::Result<TcpStream> {
     let address = match endpoint.parse::<SocketAddr>() {
         Ok(address) => address,
-        // Asking the resolver blocks, so that it is left to the executor's other thread.
+        // DNS resolution blocks, so run it on the executor's blocking thread.
         Err(_) => glommio::executor().spawn_blocking(move || resolve(&endpoint)).await?,
     };
     let stream = TcpStream::connect(address).await.map_err(io::Error::from)?;
@@ -155,6 +153,6 @@ async fn connect(endpoint: String) -> io::Result<TcpStream> {
 }
 
 fn resolve(endpoint: &str) -> io::Result<SocketAddr> {
-    let unknown = || io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let unknown = || io::Error::new(io::ErrorKind::NotFound, "host name resolved to no address");
     endpoint.to_socket_addrs()?.next().ok_or_else(unknown)
 }

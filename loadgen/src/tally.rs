@@ -1,8 +1,8 @@
-//! What happened, counted: by each executor for itself, and for all of them while it runs.
+//! Run statistics: a [`Tally`] per executor and one shared [`Monitor`].
 //!
-//! Invariant: only what ends inside the measured window counts, sessions lost apart, which count always. Latencies
-//! are those of a closed loop: while an answer is late its client asks nothing, so that a stall shows in the greatest
-//! latency and in the gap rather than in the quantiles.
+//! Only operations that complete inside the measurement window count. Lost sessions always count. In a closed
+//! loop a stalled client sends nothing, so a stall shows in the maximum latency and the gap, not in the
+//! quantiles.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -11,35 +11,33 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use hdrhistogram::Histogram;
 use lockstep_client::core::Time;
 
-use crate::recent::Recent;
+use crate::recent::RecentLatencies;
 use crate::timeline::{LATENCY_US_MAX, LeaderChange, OPERATIONS, Operation, Timeline, interval_ms};
 
-/// What is kept of the last trouble in words, in bytes.
-const TROUBLE_BYTES_MAX: usize = 300;
+/// The last error message is truncated to this length.
+const ERROR_BYTES_MAX: usize = 300;
 
-/// Beyond this, for one pair in a hundred, the load generator is too slow for the load that it should make, in us.
-const LATE_US_MAX: u64 = 5_000;
+/// A run is invalid if the p99 send lag exceeds this.
+const SEND_LAG_US_MAX: u64 = 5_000;
 
 /// The counts of one executor.
 #[derive(Debug)]
 pub(crate) struct Tally {
-    /// In us, of each operation.
+    /// Microseconds, indexed by operation.
     latencies: [Histogram<u64>; OPERATIONS.len()],
-    /// The same over time.
     pub(crate) timeline: Timeline,
-    /// Answers to beats; each is for many sessions.
-    pub(crate) beat_frames: u64,
-    /// How late the load generator was with what was due and could be sent.
-    pub(crate) late_us: Histogram<u64>,
-    /// What the run counts, pairs or heartbeats, by cell.
+    /// Keep-alive replies. Each covers many sessions.
+    pub(crate) keep_alive_frames: u64,
+    /// Delay from a request's scheduled time to sending it, when a client was free.
+    pub(crate) send_lag_us: Histogram<u64>,
+    /// Completed pairs or heartbeats.
     pub(crate) done_by_cell: BTreeMap<u32, u64>,
-    /// By the name of the status or failure; there are few of those.
+    /// Counts by error label.
     pub(crate) errors: BTreeMap<&'static str, u64>,
-    /// The last explanation of a failure.
-    pub(crate) trouble: String,
+    pub(crate) last_error: String,
     pub(crate) sessions_lost: u64,
-    /// The age of the oldest request without an answer at the end of the window, in ms.
-    pub(crate) unanswered_ms_max: u64,
+    /// Age of the oldest request still pending at the end of the window.
+    pub(crate) pending_ms_max: u64,
 }
 
 impl Tally {
@@ -47,148 +45,151 @@ impl Tally {
         Tally {
             latencies: OPERATIONS.map(|_| latencies()),
             timeline: Timeline::default(),
-            beat_frames: 0,
-            late_us: latencies(),
+            keep_alive_frames: 0,
+            send_lag_us: latencies(),
             done_by_cell: BTreeMap::new(),
             errors: BTreeMap::new(),
-            trouble: String::new(),
+            last_error: String::new(),
             sessions_lost: 0,
-            unanswered_ms_max: 0,
+            pending_ms_max: 0,
         }
     }
 
-    /// The latencies of an operation, in us.
-    pub(crate) fn of(&self, operation: Operation) -> &Histogram<u64> {
+    /// Returns an operation's latencies in microseconds.
+    pub(crate) fn histogram(&self, operation: Operation) -> &Histogram<u64> {
         &self.latencies[operation as usize]
     }
 
-    fn record(&mut self, operation: Operation, since: Time, now: Time, count: u32, pulse: &Pulse) {
+    fn record(&mut self, operation: Operation, since: Time, now: Time, count: u32, monitor: &Monitor) {
         let latency_us = now.0.saturating_sub(since.0) / 1_000;
         self.latencies[operation as usize].saturating_record_n(latency_us, u64::from(count));
-        if operation == pulse.counted {
-            pulse.done.fetch_add(u64::from(count), Ordering::Relaxed);
+        if operation == monitor.counted {
+            monitor.done.fetch_add(u64::from(count), Ordering::Relaxed);
         }
-        // Of a pair, people wait for the acquire.
-        let shown = if pulse.counted == Operation::Release { Operation::Acquire } else { pulse.counted };
+        // For pairs, the progress line shows acquire latency.
+        let shown = if monitor.counted == Operation::Release { Operation::Acquire } else { monitor.counted };
         if operation == shown {
-            pulse.recent.record(latency_us, count);
+            monitor.recent.record(latency_us, count);
         }
-        if let Some(interval) = pulse.interval(now) {
+        if let Some(interval) = monitor.interval(now) {
             self.timeline.record(operation, interval, latency_us, count);
         }
     }
 
-    pub(crate) fn on_success(&mut self, operation: Operation, since: Time, now: Time, pulse: &Pulse) {
-        if !pulse.is_measuring(now) {
+    pub(crate) fn on_success(&mut self, operation: Operation, since: Time, now: Time, monitor: &Monitor) {
+        if !monitor.is_measuring(now) {
             return;
         }
-        self.record(operation, since, now, 1, pulse);
-        pulse.gap.on_success(now);
+        self.record(operation, since, now, 1, monitor);
+        monitor.gap.on_success(now);
     }
 
-    /// Something that was due and could be sent is sent.
-    pub(crate) fn on_sent(&mut self, due: Time, now: Time, pulse: &Pulse) {
-        if pulse.is_measuring(now) {
-            self.late_us.saturating_record(now.0.saturating_sub(due.0) / 1_000);
+    /// Records the send lag of a request that was scheduled for `due`.
+    pub(crate) fn on_sent(&mut self, due: Time, now: Time, monitor: &Monitor) {
+        if monitor.is_measuring(now) {
+            self.send_lag_us.saturating_record(now.0.saturating_sub(due.0) / 1_000);
         }
     }
 
-    /// This cell has completed so many of what the run counts.
-    pub(crate) fn on_done(&mut self, cell: u32, count: u32, now: Time, pulse: &Pulse) {
-        if pulse.is_measuring(now) {
+    /// Records pairs or heartbeats completed by a cell.
+    pub(crate) fn on_done(&mut self, cell: u32, count: u32, now: Time, monitor: &Monitor) {
+        if monitor.is_measuring(now) {
             *self.done_by_cell.entry(cell).or_default() += u64::from(count);
-            if let Some(gap) = pulse.cell_gaps.get(cell as usize) {
+            if let Some(gap) = monitor.cell_gaps.get(cell as usize) {
                 gap.on_success(now);
             }
         }
     }
 
-    /// So many clients have all that they had before an outage, which they noticed at `since`.
-    pub(crate) fn on_return(&mut self, clients: u32, since: Time, now: Time, pulse: &Pulse) {
-        self.record(Operation::Return, since, now, clients, pulse);
-        pulse.last_return.fetch_max(now.0, Ordering::Relaxed);
+    /// Records that `clients` clients recovered from an outage that ended at `since`.
+    pub(crate) fn on_recovered(&mut self, clients: u32, since: Time, now: Time, monitor: &Monitor) {
+        self.record(Operation::Return, since, now, clients, monitor);
+        monitor.last_return.fetch_max(now.0, Ordering::Relaxed);
     }
 
-    /// So many sessions were kept alive.
-    pub(crate) fn on_beat(&mut self, sessions: u32, since: Time, now: Time, pulse: &Pulse) {
-        if pulse.is_measuring(now) {
-            self.record(Operation::Heartbeat, since, now, sessions, pulse);
-            self.beat_frames += 1;
-            pulse.gap.on_success(now);
+    /// Records a keep-alive reply that renewed `sessions` sessions.
+    pub(crate) fn on_keep_alive(&mut self, sessions: u32, since: Time, now: Time, monitor: &Monitor) {
+        if monitor.is_measuring(now) {
+            self.record(Operation::Heartbeat, since, now, sessions, monitor);
+            self.keep_alive_frames += 1;
+            monitor.gap.on_success(now);
         }
     }
 
-    pub(crate) fn on_error(&mut self, status: &'static str, trouble: &str, now: Time, pulse: &Pulse) {
-        if !trouble.is_empty() {
-            trouble.clone_into(&mut self.trouble);
-            let whole =
-                (0..=TROUBLE_BYTES_MAX.min(trouble.len())).rev().find(|at| trouble.is_char_boundary(*at));
-            self.trouble.truncate(whole.unwrap_or(0));
+    pub(crate) fn on_error(&mut self, status: &'static str, detail: &str, now: Time, monitor: &Monitor) {
+        if !detail.is_empty() {
+            detail.clone_into(&mut self.last_error);
+            let boundary =
+                (0..=ERROR_BYTES_MAX.min(detail.len())).rev().find(|at| detail.is_char_boundary(*at));
+            self.last_error.truncate(boundary.unwrap_or(0));
         }
-        if let Some(interval) = pulse.interval(now) {
+        if let Some(interval) = monitor.interval(now) {
             self.timeline.record_error(status, interval);
             *self.errors.entry(status).or_default() += 1;
-            pulse.errors.fetch_add(1, Ordering::Relaxed);
+            monitor.errors.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Adds the counts of another executor.
     pub(crate) fn add(&mut self, other: &Tally) {
         let same = "all histograms have the same bounds";
-        for (ours, theirs) in self.latencies.iter_mut().zip(&other.latencies) {
-            ours.add(theirs).expect(same);
+        for (total, part) in self.latencies.iter_mut().zip(&other.latencies) {
+            total.add(part).expect(same);
         }
         self.timeline.add(&other.timeline, 0);
-        self.beat_frames += other.beat_frames;
-        self.late_us.add(&other.late_us).expect(same);
+        self.keep_alive_frames += other.keep_alive_frames;
+        self.send_lag_us.add(&other.send_lag_us).expect(same);
         for (cell, done) in &other.done_by_cell {
             *self.done_by_cell.entry(*cell).or_default() += done;
         }
         for (status, count) in &other.errors {
             *self.errors.entry(status).or_default() += count;
         }
-        if !other.trouble.is_empty() {
-            self.trouble.clone_from(&other.trouble);
+        if !other.last_error.is_empty() {
+            self.last_error.clone_from(&other.last_error);
         }
         self.sessions_lost += other.sessions_lost;
-        self.unanswered_ms_max = self.unanswered_ms_max.max(other.unanswered_ms_max);
+        self.pending_ms_max = self.pending_ms_max.max(other.pending_ms_max);
     }
 }
 
-/// Says that the load generator was too late for its run to count; nothing when the run counts.
-pub(crate) fn lateness(p99_us: u64) -> Option<String> {
-    (p99_us > LATE_US_MAX).then(|| {
-        format!("the load generator was late itself (p99 {p99_us} us); give it more --cores, or a machine of its own")
+/// Returns a message if the send lag invalidates the run.
+pub(crate) fn lag_warning(p99_us: u64) -> Option<String> {
+    (p99_us > SEND_LAG_US_MAX).then(|| {
+        format!(
+            "the load generator fell behind schedule (p99 {p99_us} us); give it more --cores or a \
+         dedicated machine"
+        )
     })
 }
 
 fn latencies() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("the bounds are good")
+    Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("valid bounds")
 }
 
-/// What all executors share: the window, and the counts that are shown while it runs.
+/// State shared by all executors: the measurement window and live counters.
 #[derive(Debug)]
-pub(crate) struct Pulse {
-    /// When measuring begins; `Time::NEVER` while that is not known.
+pub(crate) struct Monitor {
+    /// Start of the window, or `Time::NEVER` until it is announced.
     begin: AtomicU64,
     end: AtomicU64,
-    /// Of all clients together.
+    /// Across all clients.
     gap: Gap,
-    /// Of the clients of each cell: the other cells would hide a cell that stands still.
+    /// Tracked per cell, because healthy cells would mask a stalled one.
     pub(crate) cell_gaps: Vec<Gap>,
-    pub(crate) recent: Recent,
-    /// What is counted while the load runs, and how many of it ended well so far.
+    pub(crate) recent: RecentLatencies,
+    /// The operation whose successes `done` counts.
     counted: Operation,
     pub(crate) done: AtomicU64,
     pub(crate) errors: AtomicU64,
     /// Sessions that are open now.
     pub(crate) sessions: AtomicU64,
-    /// Opens that have failed, whenever that was.
+    /// Includes failures outside the window.
     pub(crate) opens_failed: AtomicU64,
-    /// When a client had all again that it had before an outage, last.
+    /// When a client last recovered from an outage.
     last_return: AtomicU64,
     is_stopped: AtomicBool,
-    /// Where the leader of each cell serves clients, as far as these know it, and the changes within the window.
+    /// The last known leader endpoint of each cell, and the changes within the window.
     leaders: Mutex<Leaders>,
 }
 
@@ -196,19 +197,19 @@ pub(crate) struct Pulse {
 struct Leaders {
     known: BTreeMap<u16, String>,
     changes: Vec<LeaderChange>,
-    /// By cell: whether its leader has answered any client after the load was over.
-    outlived: BTreeMap<u16, bool>,
+    /// Whether each cell's leader replied to any client after the load ended.
+    responsive_at_end: BTreeMap<u16, bool>,
 }
 
-impl Pulse {
-    pub(crate) fn new(counted: Operation) -> Pulse {
-        Pulse {
+impl Monitor {
+    pub(crate) fn new(counted: Operation) -> Monitor {
+        Monitor {
             counted,
             begin: AtomicU64::new(Time::NEVER.0),
             end: AtomicU64::new(Time::NEVER.0),
             gap: Gap::default(),
             cell_gaps: Vec::new(),
-            recent: Recent::new(),
+            recent: RecentLatencies::new(),
             done: AtomicU64::new(0),
             errors: AtomicU64::new(0),
             sessions: AtomicU64::new(0),
@@ -219,9 +220,9 @@ impl Pulse {
         }
     }
 
-    /// Also watches the gaps of so many cells.
-    pub(crate) fn with_cells(self, cells: u32) -> Pulse {
-        Pulse { cell_gaps: (0..cells).map(|_| Gap::default()).collect(), ..self }
+    /// Enables per-cell gap tracking.
+    pub(crate) fn with_cells(self, cells: u32) -> Monitor {
+        Monitor { cell_gaps: (0..cells).map(|_| Gap::default()).collect(), ..self }
     }
 
     /// Announces the window in which the load is measured.
@@ -230,11 +231,11 @@ impl Pulse {
             gap.last_success.store(begin.0, Ordering::Relaxed);
         }
         self.end.store(end.0, Ordering::Relaxed);
-        // Last, so that whoever sees the window begun sees its end too.
+        // Stored last, so that a thread that sees `begin` also sees `end`.
         self.begin.store(begin.0, Ordering::Release);
     }
 
-    /// The load ends, whether it was measured or not.
+    /// Stops the load, even if the measurement has not started.
     pub(crate) fn stop(&self) {
         self.is_stopped.store(true, Ordering::Relaxed);
     }
@@ -243,52 +244,51 @@ impl Pulse {
         self.begin.load(Ordering::Acquire) <= now.0 && now.0 < self.end.load(Ordering::Relaxed)
     }
 
-    /// The interval of the timeline, within the window.
+    /// Returns the timeline interval of `now`, or `None` outside the window.
     fn interval(&self, now: Time) -> Option<usize> {
-        let began = self.began();
-        let interval_ms = || interval_ms(self.end().ms_since(began));
-        self.is_measuring(now)
-            .then(|| usize::try_from(now.ms_since(began) / interval_ms()).expect("a run ends"))
+        let started_at = self.started_at();
+        let interval_ms = || interval_ms(self.end().ms_since(started_at));
+        self.is_measuring(now).then(|| {
+            usize::try_from(now.ms_since(started_at) / interval_ms()).expect("interval fits in usize")
+        })
     }
 
-    /// Clients of this cell are served at this endpoint, which only its leader does.
+    /// Records that `endpoint` replied as the leader of `cell`.
     pub(crate) fn on_served(&self, cell: u16, endpoint: &str, now: Time) {
-        let mut leaders = self.leaders.lock().expect("nobody panics with it");
+        let mut leaders = self.leaders.lock().expect("mutex poisoned");
         let before = leaders.known.insert(cell, endpoint.to_owned());
         if before.is_some_and(|before| before != endpoint) && self.is_measuring(now) {
-            let (at_ms, endpoint) = (now.ms_since(self.began()), endpoint.to_owned());
+            let (at_ms, endpoint) = (now.ms_since(self.started_at()), endpoint.to_owned());
             leaders.changes.push(LeaderChange { at_ms, cell, endpoint });
         }
     }
 
-    /// A connection to this cell is done.
-    pub(crate) fn on_closed(&self, cell: u16, was_answered: bool) {
-        *self.leaders.lock().expect("nobody panics with it").outlived.entry(cell).or_default() |=
-            was_answered;
+    /// Records that a connection to `cell` has finished closing.
+    pub(crate) fn on_closed(&self, cell: u16, was_acked: bool) {
+        *self.leaders.lock().expect("mutex poisoned").responsive_at_end.entry(cell).or_default() |= was_acked;
     }
 
-    /// How many cells have answered nobody since the load was over.
-    pub(crate) fn silent_cells(&self) -> usize {
-        self.leaders.lock().expect("nobody panics with it").outlived.values().filter(|has| !**has).count()
+    /// Counts the cells that replied to no client after the load ended.
+    pub(crate) fn unresponsive_cells(&self) -> usize {
+        self.leaders.lock().expect("mutex poisoned").responsive_at_end.values().filter(|has| !**has).count()
     }
 
-    /// The changes of leaders within the window.
     pub(crate) fn leader_changes(&self) -> Vec<LeaderChange> {
-        self.leaders.lock().expect("nobody panics with it").changes.clone()
+        self.leaders.lock().expect("mutex poisoned").changes.clone()
     }
 
     pub(crate) fn is_over(&self, now: Time) -> bool {
         self.is_stopped.load(Ordering::Relaxed) || self.end.load(Ordering::Relaxed) <= now.0
     }
 
-    /// When measuring began; `Time::NEVER` before that.
-    pub(crate) fn began(&self) -> Time {
+    /// Returns the start of the window, or `Time::NEVER` until it is announced.
+    pub(crate) fn started_at(&self) -> Time {
         Time(self.begin.load(Ordering::Acquire))
     }
 
-    /// When a client was back from an outage last, as time since measuring began, in ms.
+    /// Returns when a client last recovered from an outage, relative to the start of the window.
     pub(crate) fn last_return_ms(&self) -> u64 {
-        Time(self.last_return.load(Ordering::Relaxed)).ms_since(self.began())
+        Time(self.last_return.load(Ordering::Relaxed)).ms_since(self.started_at())
     }
 
     pub(crate) fn end(&self) -> Time {
@@ -301,7 +301,7 @@ impl Pulse {
     }
 }
 
-/// The times between successes.
+/// Tracks the longest time between successes.
 #[derive(Debug, Default)]
 pub(crate) struct Gap {
     last_success: AtomicU64,
@@ -318,8 +318,8 @@ impl Gap {
         self.ns_max.fetch_max(now.0.saturating_sub(before), Ordering::Relaxed);
     }
 
-    /// The longest gap is looked for anew; one that is under way counts in full.
-    pub(crate) fn forget(&self) {
+    /// Resets the maximum. A gap in progress still counts in full.
+    pub(crate) fn reset_max(&self) {
         self.ns_max.store(0, Ordering::Relaxed);
     }
 
@@ -336,74 +336,77 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    fn pulse() -> Pulse {
-        let pulse = Pulse::new(Operation::Release);
-        pulse.begin(Time(100 * MS), Time(1_100 * MS));
-        pulse
+    fn monitor() -> Monitor {
+        let monitor = Monitor::new(Operation::Release);
+        monitor.begin(Time(100 * MS), Time(1_100 * MS));
+        monitor
     }
 
     #[test]
-    fn what_ends_outside_the_window_is_not_counted() {
-        let (pulse, mut tally) = (pulse(), Tally::new());
+    fn completions_outside_window_are_ignored() {
+        let (monitor, mut tally) = (monitor(), Tally::new());
         for now in [99, 100, 1_099, 1_100] {
-            tally.on_success(Operation::Release, Time(90 * MS), Time(now * MS), &pulse);
-            tally.on_error("TIMED_OUT", "", Time(now * MS), &pulse);
+            tally.on_success(Operation::Release, Time(90 * MS), Time(now * MS), &monitor);
+            tally.on_error("TIMED_OUT", "", Time(now * MS), &monitor);
         }
-        assert_eq!(tally.of(Operation::Release).len(), 2);
-        assert_eq!(tally.of(Operation::Acquire).len(), 0);
+        assert_eq!(tally.histogram(Operation::Release).len(), 2);
+        assert_eq!(tally.histogram(Operation::Acquire).len(), 0);
         assert_eq!(tally.errors["TIMED_OUT"], 2);
-        assert_eq!(pulse.done.load(Ordering::Relaxed), 2);
+        assert_eq!(monitor.done.load(Ordering::Relaxed), 2);
     }
 
     #[test]
     fn nothing_is_counted_before_the_window_is_known() {
-        let (pulse, mut tally) = (Pulse::new(Operation::Release), Tally::new());
-        tally.on_success(Operation::Release, Time(0), Time(MS), &pulse);
-        assert_eq!(tally.of(Operation::Release).len(), 0);
-        assert!(!pulse.is_over(Time(MS)));
-        pulse.stop();
-        assert!(pulse.is_over(Time(MS)));
+        let (monitor, mut tally) = (Monitor::new(Operation::Release), Tally::new());
+        tally.on_success(Operation::Release, Time(0), Time(MS), &monitor);
+        assert_eq!(tally.histogram(Operation::Release).len(), 0);
+        assert!(!monitor.is_over(Time(MS)));
+        monitor.stop();
+        assert!(monitor.is_over(Time(MS)));
     }
 
     #[test]
-    fn the_gap_counts_from_the_begin_between_successes_and_to_the_end() {
+    fn gap_includes_start_and_end_of_window() {
         let mut tally = Tally::new();
-        let pulse = pulse();
-        assert_eq!(pulse.gap_ms_max(Time(400 * MS)), 300, "nothing has succeeded");
-        tally.on_success(Operation::Acquire, Time(100 * MS), Time(150 * MS), &pulse);
-        tally.on_success(Operation::Release, Time(100 * MS), Time(550 * MS), &pulse);
-        assert_eq!(pulse.gap_ms_max(Time(600 * MS)), 400, "between two successes");
-        assert_eq!(pulse.gap_ms_max(Time(1_100 * MS)), 550, "from the last one on");
+        let monitor = monitor();
+        assert_eq!(monitor.gap_ms_max(Time(400 * MS)), 300, "nothing has succeeded");
+        tally.on_success(Operation::Acquire, Time(100 * MS), Time(150 * MS), &monitor);
+        tally.on_success(Operation::Release, Time(100 * MS), Time(550 * MS), &monitor);
+        assert_eq!(monitor.gap_ms_max(Time(600 * MS)), 400, "between two successes");
+        assert_eq!(monitor.gap_ms_max(Time(1_100 * MS)), 550, "from the last one on");
     }
 
     #[test]
     fn a_busy_cell_does_not_hide_the_gap_of_another() {
-        let (pulse, mut tally) = (Pulse::new(Operation::Release).with_cells(2), Tally::new());
-        pulse.begin(Time(0), Time(1_000 * MS));
-        (1..=50).for_each(|step| tally.on_done(0, 1, Time(step * 10 * MS), &pulse));
-        tally.on_done(1, 1, Time(400 * MS), &pulse);
-        assert_eq!([0, 1].map(|cell| pulse.cell_gaps[cell].ms_max(Time(500 * MS))), [10, 400]);
+        let (monitor, mut tally) = (Monitor::new(Operation::Release).with_cells(2), Tally::new());
+        monitor.begin(Time(0), Time(1_000 * MS));
+        (1..=50).for_each(|step| tally.on_done(0, 1, Time(step * 10 * MS), &monitor));
+        tally.on_done(1, 1, Time(400 * MS), &monitor);
+        assert_eq!([0, 1].map(|cell| monitor.cell_gaps[cell].ms_max(Time(500 * MS))), [10, 400]);
     }
 
     #[test]
     fn a_success_reported_late_by_another_executor_opens_no_gap() {
         let mut tally = Tally::new();
-        let pulse = pulse();
-        tally.on_success(Operation::Acquire, Time(100 * MS), Time(110 * MS), &pulse);
-        tally.on_success(Operation::Acquire, Time(100 * MS), Time(105 * MS), &pulse);
-        assert_eq!(pulse.gap_ms_max(Time(112 * MS)), 10);
+        let monitor = monitor();
+        tally.on_success(Operation::Acquire, Time(100 * MS), Time(110 * MS), &monitor);
+        tally.on_success(Operation::Acquire, Time(100 * MS), Time(105 * MS), &monitor);
+        assert_eq!(monitor.gap_ms_max(Time(112 * MS)), 10);
     }
 
     #[test]
     fn the_counts_of_two_executors_add_up() {
-        let (pulse, mut one, mut two) = (pulse(), Tally::new(), Tally::new());
-        one.on_success(Operation::Acquire, Time(100 * MS), Time(101 * MS), &pulse);
-        two.on_success(Operation::Acquire, Time(100 * MS), Time(104 * MS), &pulse);
-        two.on_error("LIMIT", "too many locks", Time(104 * MS), &pulse);
+        let (monitor, mut one, mut two) = (monitor(), Tally::new(), Tally::new());
+        one.on_success(Operation::Acquire, Time(100 * MS), Time(101 * MS), &monitor);
+        two.on_success(Operation::Acquire, Time(100 * MS), Time(104 * MS), &monitor);
+        two.on_error("LIMIT", "too many locks", Time(104 * MS), &monitor);
         two.sessions_lost = 3;
         one.add(&two);
-        assert_eq!((one.of(Operation::Acquire).len(), one.sessions_lost, one.errors["LIMIT"]), (2, 3, 1));
-        assert!(one.of(Operation::Acquire).max().abs_diff(4_000) < 10);
-        assert_eq!(one.trouble, "too many locks");
+        assert_eq!(
+            (one.histogram(Operation::Acquire).len(), one.sessions_lost, one.errors["LIMIT"]),
+            (2, 3, 1)
+        );
+        assert!(one.histogram(Operation::Acquire).max().abs_diff(4_000) < 10);
+        assert_eq!(one.last_error, "too many locks");
     }
 }

@@ -1,39 +1,38 @@
-//! How a run went over time: latencies by operation, errors by kind, and the moments at which leaders changed.
+//! Per-interval latencies, errors and leader changes.
 //!
-//! The run is cut into intervals of equal length, a few hundred at most, so that a run of a day takes no more memory than one of
-//! ten minutes. Invariant: an interval has what ended in it. Deliberately absent: the exact totals; those are the tally's.
+//! A run is divided into at most 600 equal intervals, which bounds memory use. An operation belongs to the
+//! interval in which it completed. The tally keeps more precise totals.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use hdrhistogram::Histogram;
 
-/// The most intervals that a run is cut into.
 const INTERVALS_MAX: u64 = 600;
-/// The longest latency that is told apart, in us; longer ones count as this.
+/// Longer latencies are clamped to this value.
 pub(crate) const LATENCY_US_MAX: u64 = 3_600_000_000;
 
-/// What a client waited for.
+/// An operation whose latency is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
-    /// From asking for a lock to the grant, standing in line included.
+    /// An acquire, including time in the wait queue.
     Acquire,
-    /// From asking for a release to the answer.
+    /// A release.
     Release,
-    /// From sending a heartbeat to the answer, once for each session.
+    /// A keep-alive, counted once per session.
     Heartbeat,
-    /// From asking who holds a lock to the answer.
+    /// A lock read.
     Read,
-    /// From coming back after an outage to having the session, and the lock, again.
+    /// Regaining the session and lock after an outage.
     Return,
 }
 
-/// Each of them, in the order in which they are shown.
+/// All operations, in display order.
 pub const OPERATIONS: [Operation; 5] =
     [Operation::Acquire, Operation::Release, Operation::Heartbeat, Operation::Read, Operation::Return];
 
 impl Operation {
-    /// How people and logs name it.
+    /// Returns the name used in reports and logs.
     pub fn name(self) -> &'static str {
         match self {
             Operation::Acquire => "acquire",
@@ -45,40 +44,40 @@ impl Operation {
     }
 }
 
-/// The clients of a cell went over to another member, because that one leads now.
+/// A leader change, as observed by clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderChange {
-    /// When the first of them was served there, in ms since measuring began.
+    /// Time of the new leader's first reply, relative to the start of the measurement.
     pub at_ms: u64,
     /// The cell.
     pub cell: u16,
-    /// Where its new leader serves clients.
+    /// The new leader's client address.
     pub endpoint: String,
 }
 
-/// A run, cut into intervals.
+/// The results of a run, by interval.
 #[derive(Clone, Debug)]
 pub struct Timeline {
-    /// When measuring began.
-    pub began: SystemTime,
+    /// Start of the measurement.
+    pub started_at: SystemTime,
     /// The length of an interval, in ms.
     pub interval_ms: u64,
-    /// How many intervals were measured in full.
+    /// Number of complete intervals.
     pub intervals: usize,
-    /// Latencies in us, by operation and interval. A list ends with the last interval that has any.
+    /// Latencies in microseconds, by operation and interval. Trailing empty intervals are omitted.
     pub latencies: BTreeMap<Operation, Vec<Histogram<u32>>>,
-    /// How often what went wrong, by kind and interval.
+    /// Error counts by kind and interval.
     pub errors: BTreeMap<String, Vec<u64>>,
-    /// In the order of time.
+    /// In chronological order.
     pub leader_changes: Vec<LeaderChange>,
-    /// Why the figures cannot be relied on. A run with a flaw fails, whatever its aims are.
+    /// Reasons why the results are unreliable. Any flaw fails the run, regardless of the SLO.
     pub flaws: Vec<String>,
 }
 
 impl Default for Timeline {
     fn default() -> Timeline {
         Timeline {
-            began: SystemTime::UNIX_EPOCH,
+            started_at: SystemTime::UNIX_EPOCH,
             interval_ms: 1_000,
             intervals: 0,
             latencies: BTreeMap::new(),
@@ -89,13 +88,13 @@ impl Default for Timeline {
     }
 }
 
-/// The length of the intervals of a run that measures for so long, both in ms.
+/// Returns the interval length for a run of the given duration.
 pub(crate) fn interval_ms(measured_ms: u64) -> u64 {
     measured_ms.div_ceil(INTERVALS_MAX).next_multiple_of(1_000)
 }
 
 pub(crate) fn new_interval() -> Histogram<u32> {
-    Histogram::new_with_bounds(1, LATENCY_US_MAX, 2).expect("the bounds are good")
+    Histogram::new_with_bounds(1, LATENCY_US_MAX, 2).expect("valid bounds")
 }
 
 impl Timeline {
@@ -111,34 +110,34 @@ impl Timeline {
         if !self.errors.contains_key(kind) {
             self.errors.insert(kind.to_owned(), Vec::new());
         }
-        let intervals = self.errors.get_mut(kind).expect("it was just put there");
+        let intervals = self.errors.get_mut(kind).expect("inserted above");
         if intervals.len() <= interval {
             intervals.resize(interval + 1, 0);
         }
         intervals[interval] += 1;
     }
 
-    /// Adds what another load generator, or another of its threads, has seen in intervals of the same length that began `shift` intervals later.
+    /// Merges a timeline with the same interval length that started `shift` intervals later.
     pub(crate) fn add(&mut self, other: &Timeline, shift: usize) {
-        for (operation, theirs) in &other.latencies {
-            let ours = self.latencies.entry(*operation).or_default();
-            if ours.len() < theirs.len() + shift {
-                ours.resize_with(theirs.len() + shift, new_interval);
+        for (operation, part) in &other.latencies {
+            let total = self.latencies.entry(*operation).or_default();
+            if total.len() < part.len() + shift {
+                total.resize_with(part.len() + shift, new_interval);
             }
-            for (ours, theirs) in ours[shift..].iter_mut().zip(theirs) {
-                ours.add(theirs).expect("all histograms have the same bounds");
+            for (total, part) in total[shift..].iter_mut().zip(part) {
+                total.add(part).expect("all histograms have the same bounds");
             }
         }
-        for (kind, theirs) in &other.errors {
-            let ours = self.errors.entry(kind.clone()).or_default();
-            ours.resize(ours.len().max(theirs.len() + shift), 0);
-            ours[shift..].iter_mut().zip(theirs).for_each(|(ours, theirs)| *ours += theirs);
+        for (kind, part) in &other.errors {
+            let total = self.errors.entry(kind.clone()).or_default();
+            total.resize(total.len().max(part.len() + shift), 0);
+            total[shift..].iter_mut().zip(part).for_each(|(total, part)| *total += part);
         }
     }
 
-    /// All latencies of an operation between two intervals, the second one excluded.
+    /// Returns an operation's latencies in the intervals `from..to`.
     pub fn sum(&self, operation: Operation, from: usize, to: usize) -> Histogram<u64> {
-        let mut sum = Histogram::new_with_bounds(1, LATENCY_US_MAX, 2).expect("the bounds are good");
+        let mut sum = Histogram::new_with_bounds(1, LATENCY_US_MAX, 2).expect("valid bounds");
         let intervals = self.latencies.get(&operation).into_iter().flatten();
         for interval in intervals.take(to).skip(from) {
             for value in interval.iter_recorded() {
@@ -149,13 +148,13 @@ impl Timeline {
         sum
     }
 
-    /// All latencies of an operation.
+    /// Returns an operation's latencies over the whole run.
     pub fn total(&self, operation: Operation) -> Histogram<u64> {
         self.sum(operation, 0, usize::MAX)
     }
 
-    /// How many of an operation ended each second, between two intervals, the second one excluded.
-    #[allow(clippy::cast_precision_loss, reason = "a rate is no count")]
+    /// Returns an operation's completions per second in the intervals `from..to`.
+    #[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
     pub fn rate(&self, operation: Operation, from: usize, to: usize) -> f64 {
         let seconds = (to.min(self.intervals).saturating_sub(from)) as f64 * self.interval_ms as f64 / 1e3;
         if seconds > 0.0 { self.sum(operation, from, to).len() as f64 / seconds } else { 0.0 }
@@ -167,14 +166,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_run_has_no_more_intervals_than_a_short_one() {
+    fn interval_count_is_bounded() {
         assert_eq!([1_000, 60_000, 600_000].map(interval_ms), [1_000; 3]);
         assert_eq!(interval_ms(601_000), 2_000);
         assert!(86_400_000 / interval_ms(86_400_000) <= INTERVALS_MAX);
     }
 
     #[test]
-    fn intervals_of_several_generators_add_up_where_they_were() {
+    fn timelines_merge_with_offset() {
         let (mut one, mut two) = (Timeline::default(), Timeline::default());
         one.record(Operation::Acquire, 0, 1_000, 1);
         two.record(Operation::Acquire, 1, 3_000, 2);

@@ -1,4 +1,4 @@
-//! The built binary against a whole cluster in this process, with real sockets and real log files.
+//! End-to-end tests of the binary against clusters with real sockets and WAL files.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use lockstep_server::dev::{DevCluster, Shape};
-use lockstep_wire::frame::{self, Assembler, Head};
+use lockstep_server::dev::{DevCluster, Topology};
+use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{self, Hello, HelloReply, Role};
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::request::kind;
@@ -15,13 +15,13 @@ use lockstep_wire::{CellId, ClusterId, Correlation, NodeId};
 use serde_json::Value;
 use tempfile::TempDir;
 
-fn loadgen(endpoints: &str, more: &[&str]) -> Output {
-    run("pairs", endpoints, more)
+fn loadgen(endpoints: &str, extra_args: &[&str]) -> Output {
+    run("pairs", endpoints, extra_args)
 }
 
-fn run(profile: &str, endpoints: &str, more: &[&str]) -> Output {
+fn run(profile: &str, endpoints: &str, extra_args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
-    command.args([profile, "--json", "--endpoints", endpoints]).args(more);
+    command.args([profile, "--json", "--endpoints", endpoints]).args(extra_args);
     command.output().expect("the binary starts")
 }
 
@@ -36,7 +36,7 @@ fn report(output: &Output) -> Value {
 }
 
 fn stop(cluster: DevCluster) {
-    for stopper in cluster.nodes.iter().map(lockstep_server::Node::stopper) {
+    for stopper in cluster.nodes.iter().map(lockstep_server::Node::stop_handle) {
         stopper.stop();
     }
     for node in cluster.nodes {
@@ -44,27 +44,27 @@ fn stop(cluster: DevCluster) {
     }
 }
 
-/// Three replicas in a new directory, and their endpoints.
+/// Starts three in-process replicas in a new directory.
 fn start() -> (TempDir, DevCluster, String) {
     let directory = tempfile::tempdir_in(Path::new(env!("CARGO_TARGET_TMPDIR"))).expect("a directory");
     let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let shape = Shape { replicas: 3, cells: 1 };
+    let shape = Topology { replicas: 3, cells: 1 };
     let cluster = DevCluster::start(&directory.path().join("cluster"), shape, listen).expect("a cluster");
     let endpoints = cluster.endpoints.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     (directory, cluster, endpoints)
 }
 
-/// Asks a member who leads, as a client does when it says Hello.
+/// Returns the leader that a node reports in its handshake.
 fn leader_known_at(endpoint: SocketAddr) -> NodeId {
     let mut stream = TcpStream::connect(endpoint).expect("a connection");
     stream.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout");
     let (protocol_min, protocol_max) = hello::PROTOCOL;
     let cluster = ClusterId::default();
-    let ask =
+    let request =
         Hello { protocol_min, protocol_max, cluster, role: Role::Client, peer_address: "", credentials: b"" };
-    let head = Head { kind: kind::HELLO, cell: CellId(0), correlation: Correlation(1) };
+    let head = Header { kind: kind::HELLO, cell: CellId(0), correlation: Correlation(1) };
     let mut bytes = Vec::new();
-    frame::encode(&mut bytes, head, |out| ask.put(out));
+    frame::encode(&mut bytes, head, |out| request.put(out));
     stream.write_all(&bytes).expect("Hello is sent");
     let mut assembler = Assembler::default();
     let mut buffer = [0; 4_096];
@@ -81,9 +81,11 @@ fn leader_known_at(endpoint: SocketAddr) -> NodeId {
 #[test]
 fn contending_pairs_succeed_without_a_violation() {
     let (_directory, cluster, endpoints) = start();
-    let more = ["--seconds", "2", "--clients", "24", "--sessions-per-connection", "8"];
-    let output =
-        loadgen(&endpoints, &[&more[..], &["--names", "3", "--contended", "0.5", "--cores", "2"]].concat());
+    let extra_args = ["--seconds", "2", "--clients", "24", "--sessions-per-connection", "8"];
+    let output = loadgen(
+        &endpoints,
+        &[&extra_args[..], &["--names", "3", "--contended", "0.5", "--cores", "2"]].concat(),
+    );
     let report = report(&output);
     assert!(output.status.success(), "{report:#}");
     assert_eq!(report["sessions"], 24, "{report:#}");
@@ -100,8 +102,8 @@ fn contending_pairs_succeed_without_a_violation() {
     stop(cluster);
 }
 
-/// A run that starts `lockstep` processes, with their files under `disk`.
-fn with_own_cluster(disk: &Path, arguments: &str) -> Command {
+/// Builds a command that starts a local cluster under `disk`.
+fn with_local_cluster(disk: &Path, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
     command.args(arguments.split(' ')).args(["--json", "--disk"]).arg(disk).env_remove("LOCKSTEP_ENDPOINTS");
     command
@@ -112,9 +114,9 @@ fn disk() -> TempDir {
 }
 
 #[test]
-fn a_run_that_names_no_members_loads_every_cell_of_its_own_cluster() {
+fn run_without_endpoints_loads_every_local_cell() {
     let disk = disk();
-    let output = with_own_cluster(disk.path(), "pairs --seconds 2").output().expect("the binary starts");
+    let output = with_local_cluster(disk.path(), "pairs --seconds 2").output().expect("the binary starts");
     let report = report(&output);
     assert!(output.status.success() && report["sessions"] == 64, "{report:#}");
     assert!((0..8).all(|cell| report["cells"][cell].as_f64() > Some(0.0)), "{report:#}");
@@ -122,26 +124,27 @@ fn a_run_that_names_no_members_loads_every_cell_of_its_own_cluster() {
 }
 
 #[test]
-fn a_cluster_that_cannot_be_started_is_explained_in_one_line() {
+fn cluster_start_failure_is_a_one_line_error() {
     let disk = disk();
-    for (place, arguments, part) in [("missing", "pairs", "--disk"), ("", "pairs --cells 60000", "cells")] {
+    for (subdir, arguments, part) in [("missing", "pairs", "--disk"), ("", "pairs --cells 60000", "cells")] {
         let output =
-            with_own_cluster(&disk.path().join(place), arguments).output().expect("the binary starts");
-        let complained = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{complained}");
-        let last = complained.lines().last().unwrap_or_default();
-        assert!(last.starts_with("lockstep-loadgen: ") && last.contains(part), "{complained}");
+            with_local_cluster(&disk.path().join(subdir), arguments).output().expect("the binary starts");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        let last = stderr.lines().last().unwrap_or_default();
+        assert!(last.starts_with("lockstep-loadgen: ") && last.contains(part), "{stderr}");
     }
 }
 
 #[test]
-fn a_leader_that_fails_or_leaves_costs_its_clients_a_moment_and_no_promise() {
-    let output = with_own_cluster(disk().path(), "failover --rounds 1").output().expect("the binary starts");
+fn failover_reports_downtime_and_no_violation() {
+    let output =
+        with_local_cluster(disk().path(), "failover --rounds 1").output().expect("the binary starts");
     let report = report(&output);
     assert!(output.status.success(), "{report:#}");
-    // No member takes over before it has missed the leader for a while.
+    // After a kill or freeze, followers need time to detect the failure.
     for (at, (fault, ms_min)) in
-        [("kill", 20), ("freeze", 20), ("stop", 0), ("hand-over", 0)].iter().enumerate()
+        [("kill", 20), ("freeze", 20), ("stop", 0), ("transfer", 0)].iter().enumerate()
     {
         let cost = &report["faults"][at];
         assert!(cost["fault"] == *fault && cost["gaps_ms"][0].as_u64() >= Some(*ms_min), "{report:#}");
@@ -150,7 +153,7 @@ fn a_leader_that_fails_or_leaves_costs_its_clients_a_moment_and_no_promise() {
 }
 
 #[test]
-fn the_scorecard_has_a_line_for_each_figure() {
+fn scorecard_has_one_row_per_benchmark() {
     let (_directory, cluster, endpoints) = start();
     let output = run(
         "scorecard",
@@ -160,13 +163,13 @@ fn the_scorecard_has_a_line_for_each_figure() {
     let report = report(&output);
     assert_eq!(report["lines"].as_array().map(Vec::len), Some(8), "{report:#}");
     assert_eq!(report["has_violation"], false, "{report:#}");
-    // A busy machine may miss a rate. The exit code must then say so.
-    assert_eq!(output.status.success(), report["faults"][0].is_null(), "{report:#}");
+    // A busy machine may miss a target rate. The exit code must reflect that.
+    assert_eq!(output.status.success(), report["failures"][0].is_null(), "{report:#}");
     stop(cluster);
 }
 
 #[test]
-fn pairs_go_on_after_their_leader_has_stopped() {
+fn pairs_continue_after_leader_stops() {
     let (_directory, mut cluster, endpoints) = start();
     let endpoint = cluster.endpoints[0];
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
@@ -176,9 +179,9 @@ fn pairs_go_on_after_their_leader_has_stopped() {
     let mut progress = BufReader::new(running.stderr.take().expect("it is piped")).lines();
     let first = progress.next().expect("a line").expect("text");
     let leader = leader_known_at(endpoint);
-    let at = cluster.nodes.iter().zip(1..).position(|(_, id)| NodeId(id) == leader).expect("somebody leads");
+    let at = cluster.nodes.iter().zip(1..).position(|(_, id)| NodeId(id) == leader).expect("a leader exists");
     let stopped = cluster.nodes.remove(at);
-    stopped.stopper().stop();
+    stopped.stop_handle().stop();
     stopped.wait().expect("an orderly stop");
     let last = progress.map_while(Result::ok).last().unwrap_or_default();
     let output = running.wait_with_output().expect("it ends");
@@ -192,7 +195,7 @@ fn pairs_go_on_after_their_leader_has_stopped() {
 }
 
 #[test]
-fn a_run_whose_cluster_is_gone_at_its_end_fails_whatever_its_aims_are() {
+fn losing_the_cluster_fails_the_run_regardless_of_slo() {
     let (_directory, cluster, endpoints) = start();
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
     command.args(["pairs", "--json", "--seconds", "6", "--slo", "lost=0", "--endpoints", &endpoints]);
@@ -204,35 +207,35 @@ fn a_run_whose_cluster_is_gone_at_its_end_fails_whatever_its_aims_are() {
     let output = running.wait_with_output().expect("it ends");
     let report = report(&output);
     assert_eq!(output.status.code(), Some(1), "{report:#}");
-    assert!(report["flaws"].to_string().contains("1 of 1 cells answered no more"), "{report:#}");
+    assert!(report["flaws"].to_string().contains("1 of 1 cells were unresponsive"), "{report:#}");
 }
 
 #[test]
-fn a_run_without_a_cluster_ends_by_itself_and_says_why() {
-    // Bound and never accepted from: connections are made and nothing is answered.
+fn unresponsive_cluster_times_out_with_a_reason() {
+    // The listener never accepts, so connections succeed but get no reply.
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
     let endpoint = silent.local_addr().expect("an address").to_string();
     let output = loadgen(&endpoint, &["--seconds", "1", "--clients", "4"]);
-    let complained = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{complained}");
-    let wanted = format!("reaching the cluster at {endpoint}");
-    assert!(complained.contains(&wanted) && complained.contains("Hello"), "{complained}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    let expected = format!("reaching the cluster at {endpoint}");
+    assert!(stderr.contains(&expected) && stderr.contains("Hello"), "{stderr}");
 }
 
 #[test]
-fn a_soak_holds_its_locks_to_the_end_and_says_what_the_nodes_took() {
+fn soak_holds_locks_and_reports_resource_usage() {
     let (directory, cluster, endpoints) = start();
-    let (data, own) = (directory.path().display().to_string(), std::process::id().to_string());
+    let (data, pid) = (directory.path().display().to_string(), std::process::id().to_string());
     let small = ["--clients", "8", "--live", "100", "--writes", "3000", "--names", "16", "--every", "1"];
-    let more = [&small[..], &["--seconds", "60", "--pids", &own, "--data", &data]].concat();
-    let output = run("soak", &endpoints, &more);
+    let extra_args = [&small[..], &["--seconds", "60", "--pids", &pid, "--data", &data]].concat();
+    let output = run("soak", &endpoints, &extra_args);
     let report = report(&output);
     assert!(output.status.success(), "{report:#}");
     assert_eq!((&report["is_complete"], &report["failures"]), (&true.into(), &0.into()), "{report:#}");
-    // The lasting locks are given back after that.
+    // Releasing the long-lived locks adds 100 writes.
     assert!(report["writes"].as_u64().is_some_and(|writes| writes >= 3_100), "{report:#}");
-    for what in ["memory", "disk"] {
-        let gauge = &report[what][0];
+    for key in ["memory", "disk"] {
+        let gauge = &report[key][0];
         let [first, max, last] = ["first", "max", "last"].map(|key| gauge[key].as_u64().unwrap_or(0));
         assert!(0 < first && first <= max && last <= max, "{report:#}");
     }
@@ -240,19 +243,20 @@ fn a_soak_holds_its_locks_to_the_end_and_says_what_the_nodes_took() {
     let is_line = |line: &str| line.contains("writes/s") && line.contains("memory") && line.contains("disk");
     assert!(lines.lines().any(is_line), "{lines}");
 
-    // A run whose time is over has had all of it, and gives its locks back then; more than a client may hold are refused before.
+    // A time-limited run releases its locks after the full duration. Too many locks per client are rejected
+    // up front.
     let output = run("soak", &endpoints, &["--clients", "4", "--live", "40", "--seconds", "2"]);
     let report = self::report(&output);
     assert!(output.status.success() && report["is_complete"] == true, "{report:#}");
     assert!(report["measured_s"].as_u64().is_some_and(|seconds| seconds > 2), "{report:#}");
     let output = run("soak", &endpoints, &["--clients", "4", "--live", "4001"]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("take more --clients"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("increase --clients"));
     stop(cluster);
 }
 
 #[test]
-fn a_reader_that_has_gone_away_is_not_worth_a_word() {
+fn broken_pipe_is_ignored() {
     let (_directory, cluster, endpoints) = start();
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
     command.args(["pairs", "--seconds", "1", "--clients", "4", "--endpoints", &endpoints]);
@@ -260,12 +264,12 @@ fn a_reader_that_has_gone_away_is_not_worth_a_word() {
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the binary starts");
     drop((running.stdout.take(), running.stderr.take()));
     let status = running.wait().expect("it ends");
-    assert_eq!(status.code(), Some(0), "what it ended with");
+    assert_eq!(status.code(), Some(0), "exit code");
     stop(cluster);
 }
 
 #[test]
-fn a_soak_ends_with_the_first_call_that_fails() {
+fn soak_stops_at_first_failure() {
     let (_directory, cluster, endpoints) = start();
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
     command.args(["soak", "--json", "--clients", "8", "--live", "8", "--seconds", "60", "--every", "1"]);
@@ -285,14 +289,14 @@ fn a_soak_ends_with_the_first_call_that_fails() {
 }
 
 #[test]
-fn sessions_that_only_live_are_confirmed_as_often_as_their_ttl_demands() {
+fn heartbeats_reach_target_rate() {
     let (_directory, cluster, endpoints) = start();
-    let few = ["--clients", "600", "--sessions-per-connection", "100", "--seconds", "4", "--ttl-ms", "3000"];
-    let output = run("heartbeats", &endpoints, &few);
+    let args = ["--clients", "600", "--sessions-per-connection", "100", "--seconds", "4", "--ttl-ms", "3000"];
+    let output = run("heartbeats", &endpoints, &args);
     let report = report(&output);
     assert!(output.status.success(), "{report}");
     assert_eq!((report["sessions"].as_u64(), report["sessions_lost"].as_u64()), (Some(600), Some(0)));
-    let rate = |what: &str| report[what].as_f64().expect("a rate");
+    let rate = |key: &str| report[key].as_f64().expect("a rate");
     assert!(rate("heartbeats_per_second") > 10.0 * rate("frames_per_second"), "{report}");
     stop(cluster);
 }
@@ -300,84 +304,84 @@ fn sessions_that_only_live_are_confirmed_as_often_as_their_ttl_demands() {
 #[test]
 fn after_a_storm_every_client_has_its_lock_again() {
     let (_directory, cluster, endpoints) = start();
-    let few = ["--clients", "200", "--sessions-per-connection", "20", "--seconds", "8", "--ttl-ms", "2000"];
+    let args = ["--clients", "200", "--sessions-per-connection", "20", "--seconds", "8", "--ttl-ms", "2000"];
     for restart in [false, true] {
-        let mut arguments = few.to_vec();
+        let mut arguments = args.to_vec();
         arguments.extend(["--window-ms", "300"]);
         arguments.extend(restart.then_some("--restart"));
         let output = run("storm", &endpoints, &arguments);
         let report = report(&output);
         assert!(output.status.success(), "{report}");
-        assert_eq!(report["back"]["count"].as_u64(), Some(200), "{report}");
+        assert_eq!(report["recovery"]["count"].as_u64(), Some(200), "{report}");
         assert_eq!(report["check"]["grants"], if restart { 400 } else { 200 }, "{report}");
         // New processes wait until the old sessions have expired.
-        let all_back_ms = report["all_back_ms"].as_u64().expect("all are back");
-        assert_eq!(restart, all_back_ms > 1_500, "{report}");
+        let all_recovered_ms = report["all_recovered_ms"].as_u64().expect("all are back");
+        assert_eq!(restart, all_recovered_ms > 1_500, "{report}");
     }
     stop(cluster);
 }
 
 #[test]
-fn a_rate_that_the_cluster_bears_is_reached_and_counted_from_when_it_was_due() {
+fn peak_reaches_a_sustainable_rate() {
     let (_directory, cluster, endpoints) = start();
-    let few = ["--clients", "64", "--seconds", "3", "--rate", "400", "--knee", "0"];
-    let report = report(&run("peak", &endpoints, &few));
+    let args = ["--clients", "64", "--seconds", "3", "--rate", "400", "--saturation", "0"];
+    let report = report(&run("peak", &endpoints, &args));
     let rate = report["writes_per_second"].as_f64().expect("a rate");
     assert!((300.0..500.0).contains(&rate), "{report}");
     assert_eq!(report["cells"].as_array().map(Vec::len), Some(1), "{report}");
     assert_eq!(report["sessions_lost"].as_u64(), Some(0), "{report}");
     assert!(report["check"]["grants"].as_u64() >= report["acquire"]["count"].as_u64(), "{report}");
 
-    let above = ["--clients", "64", "--seconds", "1", "--rate", "400", "--knee", "300"];
+    let above = ["--clients", "64", "--seconds", "1", "--rate", "400", "--saturation", "300"];
     let report = self::report(&run("peak", &endpoints, &above));
-    assert_eq!(report["at_comfort"]["wanted_per_second"], 210, "{report}");
+    assert_eq!(report["at_reduced_load"]["target_per_second"], 210, "{report}");
     stop(cluster);
 }
 
 #[test]
-fn who_wants_one_lock_has_it_in_turn_and_the_run_is_drawn_and_merged() {
+fn contend_is_fifo_and_writes_html_and_mergeable_log() {
     let (directory, cluster, endpoints) = start();
     let [page, log, merged] = ["page.html", "log", "merged.html"].map(|name| directory.path().join(name));
     let [page, log, merged] = [&page, &log, &merged].map(|path| path.to_str().expect("a path of ours"));
-    let few = ["--clients", "20", "--seconds", "2", "--html", page, "--log", log, "--slo", "lost=0,rate=1"];
-    let output = run("contend", &endpoints, &few);
+    let args = ["--clients", "20", "--seconds", "2", "--html", page, "--log", log, "--slo", "lost=0,rate=1"];
+    let output = run("contend", &endpoints, &args);
     let report = report(&output);
     assert!(output.status.success(), "{report}");
     assert_eq!(report["out_of_order"].as_u64(), Some(0), "{report}");
-    assert!(report["handovers_per_second"].as_f64() > Some(1.0), "{report}");
-    let drawn = std::fs::read_to_string(page).expect("the page is written");
-    assert!(drawn.contains("<svg") && drawn.contains("all went well"), "{drawn}");
+    assert!(report["handoffs_per_second"].as_f64() > Some(1.0), "{report}");
+    let html = std::fs::read_to_string(page).expect("the page is written");
+    assert!(html.contains("<svg") && html.contains("passed"), "{html}");
 
     let other = &format!("{log}2");
     let text = std::fs::read_to_string(log).expect("the log is written");
     std::fs::write(other, format!("#Another machine\n{text}")).expect("a file");
-    let merge = |more: &[&str]| {
+    let merge = |extra_args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
-        command.args(["merge", "--json", log, other]).args(more).output().expect("the binary starts")
+        command.args(["merge", "--json", log, other]).args(extra_args).output().expect("the binary starts")
     };
     let output = merge(&["--html", merged]);
     let twice = self::report(&output);
-    let count = |report: &Value, of: &str| report[of]["acquire"]["count"].as_u64();
+    let count = |report: &Value, key: &str| report[key]["acquire"]["count"].as_u64();
     let once = report["load"]["acquire"]["count"].as_u64().expect("there were acquires");
     assert_eq!(count(&twice, "latencies"), Some(2 * once), "{twice}");
-    assert!(std::fs::read_to_string(merged).is_ok_and(|drawn| drawn.contains("merge")));
-    assert_eq!(merge(&["--slo", "max=1us"]).status.code(), Some(1), "nobody is that quick");
+    assert!(std::fs::read_to_string(merged).is_ok_and(|html| html.contains("merge")));
+    assert_eq!(merge(&["--slo", "max=1us"]).status.code(), Some(1), "the SLO is unachievable");
     stop(cluster);
 }
 
 #[test]
-fn more_than_a_cluster_bears_costs_it_no_session_and_a_day_has_everything() {
+fn overload_loses_no_session_and_day_mixes_operations() {
     let (_directory, cluster, endpoints) = start();
-    let output = run("overload", &endpoints, &["--clients", "200", "--seconds", "8", "--knee", "600"]);
+    let output = run("overload", &endpoints, &["--clients", "200", "--seconds", "8", "--saturation", "600"]);
     let report = report(&output);
     assert_eq!(report["sessions_lost"].as_u64(), Some(0), "{report}");
-    let wanted = |phase: usize| report["phases"][phase]["wanted_per_second"].as_f64();
-    assert_eq!([0, 1, 2, 3].map(wanted), [300.0, 900.0, 1_800.0, 300.0].map(Some), "{report}");
+    let target = |phase: usize| report["phases"][phase]["target_per_second"].as_f64();
+    assert_eq!([0, 1, 2, 3].map(target), [300.0, 900.0, 1_800.0, 300.0].map(Some), "{report}");
     let done = |phase: usize| report["phases"][phase]["writes_per_second"].as_f64().expect("a rate");
     assert!(done(1) > done(0) && done(0) > 100.0, "{report}");
 
-    let few = ["--clients", "200", "--seconds", "3", "--ttl-ms", "1500", "--rate", "100", "--reads", "100"];
-    let report = self::report(&run("day", &endpoints, &few));
+    let args = ["--clients", "200", "--seconds", "3", "--ttl-ms", "1500", "--rate", "100", "--reads", "100"];
+    let report = self::report(&run("day", &endpoints, &args));
     for rate in ["writes_per_second", "reads_per_second", "heartbeats_per_second"] {
         assert!(report[rate].as_f64() > Some(50.0), "{rate}: {report}");
     }
@@ -385,14 +389,17 @@ fn more_than_a_cluster_bears_costs_it_no_session_and_a_day_has_everything() {
 }
 
 #[test]
-fn a_plan_is_made_for_this_host_and_leaves_nothing_there() {
+fn capacity_plans_for_this_host_and_leaves_no_files() {
     let directory = tempfile::tempdir_in(Path::new(env!("CARGO_TARGET_TMPDIR"))).expect("a directory");
-    let plan = |more: &[&str]| {
+    let plan = |extra_args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
-        command.args(["capacity", "--json", "--writes", "100"]).args(more).current_dir(directory.path());
+        command
+            .args(["capacity", "--json", "--writes", "100"])
+            .args(extra_args)
+            .current_dir(directory.path());
         command.output().expect("the binary starts")
     };
-    // However slow this disk is now, it is not as slow as that.
+    // Any disk meets a p99 of 60 s.
     let output = plan(&["--p99", "60s"]);
     let report = report(&output);
     assert!(output.status.success(), "{report:#}");

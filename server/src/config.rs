@@ -1,7 +1,6 @@
-//! The configuration of `lockstep serve`: TOML in, a checked [`NodeConfig`] out.
+//! Parses and validates the TOML configuration of `lockstep serve` into a [`NodeConfig`].
 //!
-//! Invariant: a configuration that comes out of here contradicts itself nowhere; every refusal names the
-//! key, what it says, and what it should say. Deliberately absent: defaults that depend on the host.
+//! Every validation error names the key and the expected value. No default depends on the host.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,53 +12,53 @@ use serde::Deserialize;
 
 use crate::node::{NodeAddress, NodeConfig, Timing};
 
-/// Why a configuration is refused.
+/// An error loading the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("{path} cannot be read", path = path.display())]
+    #[error("cannot read {path}", path = path.display())]
     Unreadable {
-        /// The file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The file is not TOML of this shape; the message has the line and the key.
+    /// The file is not valid TOML or does not match the schema.
     #[error("{path}: {message}", path = path.display())]
     Malformed {
-        /// The file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// Where and what.
+        /// The parser's message, including the line and key.
         message: String,
     },
-    /// A value cannot be, or contradicts another.
+    /// A value is out of range or conflicts with another.
     #[error("{path}: `{key}`: {reason}", path = path.display())]
-    Refused {
-        /// The file.
+    Invalid {
+        /// Path of the configuration file.
         path: PathBuf,
-        /// The key.
+        /// The offending key.
         key: String,
-        /// Why, and what it should say.
+        /// The problem and how to fix it.
         reason: String,
     },
 }
 
-/// A configuration, and where to listen.
+/// A node's configuration and listen addresses.
 #[derive(Clone, Debug)]
-pub struct Served {
-    /// What the node is told.
+pub struct ServeConfig {
+    /// The node configuration.
     pub node: NodeConfig,
-    /// Where it listens for clients: host:port.
+    /// Client listen address, as `host:port`.
     pub client: String,
-    /// Where it listens for members: host:port.
+    /// Peer listen address, as `host:port`.
     pub peer: String,
-    /// Where it answers monitoring, over HTTP: host:port. Nothing: where it does unless told otherwise, if there is room.
+    /// HTTP listen address, as `host:port`. If `None`, the default address is used when it is free.
     pub http: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct ConfigFile {
     data: PathBuf,
     node: u16,
     #[serde(default)]
@@ -85,15 +84,26 @@ struct TimingTable {
     heartbeat_ms: u64,
     election_ms_min: u64,
     election_ms_max: u64,
-    round_pace_ms: u64,
-    preference_ms: u64,
+    read_index_interval_ms: u64,
+    rebalance_delay_ms: u64,
 }
 
 impl Default for TimingTable {
     fn default() -> TimingTable {
-        let Timing { heartbeat_ms, election_ms_min, election_ms_max, round_pace_ms, preference_ms } =
-            Timing::default();
-        TimingTable { heartbeat_ms, election_ms_min, election_ms_max, round_pace_ms, preference_ms }
+        let Timing {
+            heartbeat_ms,
+            election_ms_min,
+            election_ms_max,
+            read_index_interval_ms,
+            rebalance_delay_ms,
+        } = Timing::default();
+        TimingTable {
+            heartbeat_ms,
+            election_ms_min,
+            election_ms_max,
+            read_index_interval_ms,
+            rebalance_delay_ms,
+        }
     }
 }
 
@@ -105,149 +115,155 @@ struct NodeTable {
     peer: String,
 }
 
-type Refusal = (String, String);
+type InvalidKey = (String, String);
 
-/// What were settings once, and could differ between nodes.
-const GONE: [(&str, &str); 2] = [
-    (
-        "routes",
-        "every namespace has its home in the cell that follows from its name, the same on all nodes; remove `routes`",
-    ),
-    (
-        "cells",
-        "how many there are was fixed by `lockstep format --cells`, for the life of the cluster; remove `cells`",
-    ),
+/// Former settings, removed because they could differ between nodes.
+const REMOVED_KEYS: [(&str, &str); 2] = [
+    ("routes", "no longer supported: namespaces are mapped to cells by hash; remove `routes`"),
+    ("cells", "no longer supported: the cell count is fixed by `lockstep format --cells`; remove `cells`"),
 ];
 
-/// Reads and checks a configuration file.
-pub fn load(path: &Path) -> Result<Served, ConfigError> {
+/// Reads and validates a configuration file.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable or malformed, or contains an invalid value.
+pub fn load(path: &Path) -> Result<ServeConfig, ConfigError> {
     let text = std::fs::read_to_string(path)
         .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
     parse(path, &text)
 }
 
-fn parse(path: &Path, text: &str) -> Result<Served, ConfigError> {
-    // What is not even a table is refused below, with its place.
+fn parse(path: &Path, text: &str) -> Result<ServeConfig, ConfigError> {
+    // Syntax errors are reported below, with their location.
     let keys: toml::Table = toml::from_str(text).unwrap_or_default();
-    if let Some((key, reason)) = GONE.iter().find(|(key, _)| keys.contains_key(*key)) {
+    if let Some((key, reason)) = REMOVED_KEYS.iter().find(|(key, _)| keys.contains_key(*key)) {
         let (path, key, reason) = (path.to_owned(), (*key).to_owned(), (*reason).to_owned());
-        return Err(ConfigError::Refused { path, key, reason });
+        return Err(ConfigError::Invalid { path, key, reason });
     }
-    let file: File = toml::from_str(text)
+    let file: ConfigFile = toml::from_str(text)
         .map_err(|error| ConfigError::Malformed { path: path.to_owned(), message: error.to_string() })?;
-    check(file).map_err(|(key, reason)| ConfigError::Refused { path: path.to_owned(), key, reason })
+    check(file).map_err(|(key, reason)| ConfigError::Invalid { path: path.to_owned(), key, reason })
 }
 
-fn refuse<T>(key: impl Into<String>, reason: impl Into<String>) -> Result<T, Refusal> {
+fn invalid<T>(key: impl Into<String>, reason: impl Into<String>) -> Result<T, InvalidKey> {
     Err((key.into(), reason.into()))
 }
 
-fn check(file: File) -> Result<Served, Refusal> {
+fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
     let timing = check_timing(&file.timing)?;
     let nodes = check_nodes(&file.nodes)?;
     let Some(own) = nodes.iter().find(|node| node.node.0 == file.node) else {
-        return refuse(
+        return invalid(
             "node",
-            format!("node {} is not among `nodes`; add it there or correct the number", file.node),
+            format!("node {} is not listed in `nodes`; add it or correct the id", file.node),
         );
     };
     let client = file.listen.client.unwrap_or_else(|| own.client.clone());
     let peer = file.listen.peer.unwrap_or_else(|| own.peer.clone());
-    let (_, port) = split("listen.client", &client)?;
-    split("listen.peer", &peer)?;
+    let (_, port) = split_address("listen.client", &client)?;
+    split_address("listen.peer", &peer)?;
     if client == peer && port != 0 {
-        return refuse(
+        return invalid(
             "listen",
-            format!("clients and members cannot share {client}; give each a port of its own"),
+            format!("client and peer listeners cannot share {client}; use different ports"),
         );
     }
     let node =
         NodeConfig { data: file.data, node: own.node, nodes: nodes.clone(), is_joining: file.join, timing };
     if let Some(http) = &file.listen.http {
-        split("listen.http", http)?;
+        split_address("listen.http", http)?;
         if (*http == client || *http == peer) && !http.ends_with(":0") {
-            return refuse(
+            return invalid(
                 "listen.http",
-                format!("{http} is taken by clients or members; choose another port"),
+                format!("{http} is already the client or peer address; choose another port"),
             );
         }
     }
-    Ok(Served { node, client, peer, http: file.listen.http })
+    Ok(ServeConfig { node, client, peer, http: file.listen.http })
 }
 
-fn check_timing(table: &TimingTable) -> Result<Timing, Refusal> {
-    let TimingTable { heartbeat_ms, election_ms_min, election_ms_max, round_pace_ms, preference_ms } = *table;
+fn check_timing(table: &TimingTable) -> Result<Timing, InvalidKey> {
+    let TimingTable {
+        heartbeat_ms,
+        election_ms_min,
+        election_ms_max,
+        read_index_interval_ms,
+        rebalance_delay_ms,
+    } = *table;
     if heartbeat_ms == 0 {
-        return refuse("timing.heartbeat_ms", "must be at least 1");
+        return invalid("timing.heartbeat_ms", "must be at least 1");
     }
     if heartbeat_ms * 2 > election_ms_min {
-        return refuse(
+        return invalid(
             "timing.heartbeat_ms",
             format!(
-                "{heartbeat_ms} ms is more than half of `timing.election_ms_min` ({election_ms_min} ms): one late \
-                 heartbeat would depose a healthy leader; use a tenth of it"
+                "{heartbeat_ms} ms is more than half of `timing.election_ms_min` ({election_ms_min} \
+                 ms), so one late heartbeat would trigger an election; use a tenth of the election \
+                 timeout"
             ),
         );
     }
     if election_ms_max < election_ms_min {
-        return refuse(
+        return invalid(
             "timing.election_ms_max",
             format!("{election_ms_max} ms is below `timing.election_ms_min` ({election_ms_min} ms)"),
         );
     }
     if election_ms_max > 60_000 {
-        return refuse("timing.election_ms_max", "must be at most 60000: nobody waits a minute for a leader");
+        return invalid("timing.election_ms_max", "must be at most 60000");
     }
-    if round_pace_ms == 0 || round_pace_ms > heartbeat_ms {
-        return refuse(
-            "timing.round_pace_ms",
-            format!("must lie between 1 and `timing.heartbeat_ms` ({heartbeat_ms})"),
+    if read_index_interval_ms == 0 || read_index_interval_ms > heartbeat_ms {
+        return invalid(
+            "timing.read_index_interval_ms",
+            format!("must be between 1 and `timing.heartbeat_ms` ({heartbeat_ms})"),
         );
     }
-    if preference_ms != 0 && preference_ms < election_ms_max {
-        return refuse(
-            "timing.preference_ms",
-            format!("must be 0, for never, or at least `timing.election_ms_max` ({election_ms_max})"),
+    if rebalance_delay_ms != 0 && rebalance_delay_ms < election_ms_max {
+        return invalid(
+            "timing.rebalance_delay_ms",
+            format!("must be 0 (disabled) or at least `timing.election_ms_max` ({election_ms_max})"),
         );
     }
-    if preference_ms > 86_400_000 {
-        return refuse("timing.preference_ms", "must be at most 86400000, a day; 0 is never");
+    if rebalance_delay_ms > 86_400_000 {
+        return invalid(
+            "timing.rebalance_delay_ms",
+            "must be at most 86400000 (24 hours); 0 disables rebalancing",
+        );
     }
-    Ok(Timing { heartbeat_ms, election_ms_min, election_ms_max, round_pace_ms, preference_ms })
+    Ok(Timing { heartbeat_ms, election_ms_min, election_ms_max, read_index_interval_ms, rebalance_delay_ms })
 }
 
-fn check_nodes(tables: &[NodeTable]) -> Result<Vec<NodeAddress>, Refusal> {
+fn check_nodes(tables: &[NodeTable]) -> Result<Vec<NodeAddress>, InvalidKey> {
     if tables.is_empty() || tables.len() > MEMBERS_MAX {
-        return refuse(
+        return invalid(
             "nodes",
-            format!("a cluster has 1 to {MEMBERS_MAX} nodes (five is usual), not {}", tables.len()),
+            format!("expected 1 to {MEMBERS_MAX} nodes (typically 5), found {}", tables.len()),
         );
     }
     let mut nodes: Vec<NodeAddress> = Vec::new();
     let mut addresses = BTreeSet::new();
-    for (at, table) in tables.iter().enumerate() {
-        let key = |field: &str| format!("nodes[{at}].{field}");
+    for (index, table) in tables.iter().enumerate() {
+        let key = |field: &str| format!("nodes[{index}].{field}");
         if table.id == 0 {
-            return refuse(key("id"), "0 is nobody; ids begin with 1");
+            return invalid(key("id"), "must be at least 1");
         }
         if nodes.iter().any(|node| node.node.0 == table.id) {
-            return refuse(key("id"), format!("node {} is listed twice; every id is used once", table.id));
+            return invalid(key("id"), format!("duplicate node id {}", table.id));
         }
         for (field, address) in [("client", &table.client), ("peer", &table.peer)] {
-            let (host, port) = split(&key(field), address)?;
+            let (host, port) = split_address(&key(field), address)?;
             if port == 0 || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
-                return refuse(
+                return invalid(
                     key(field),
                     format!(
-                        "nobody can connect to {address}; say where others reach it, and where to bind in `listen`"
+                        "cannot advertise {address}; use a reachable address here and put the bind \
+                         address in `listen`"
                     ),
                 );
             }
             if !addresses.insert(address) {
-                return refuse(
-                    key(field),
-                    format!("{address} is given twice; every port serves one purpose"),
-                );
+                return invalid(key(field), format!("duplicate address {address}"));
             }
         }
         let (client, peer) = (table.client.clone(), table.peer.clone());
@@ -257,15 +273,15 @@ fn check_nodes(tables: &[NodeTable]) -> Result<Vec<NodeAddress>, Refusal> {
     Ok(nodes)
 }
 
-/// Host and port; the host without the brackets of an IPv6 address.
-fn split<'a>(key: &str, address: &'a str) -> Result<(&'a str, u16), Refusal> {
+/// Splits `host:port`, stripping the brackets from an IPv6 host.
+fn split_address<'a>(key: &str, address: &'a str) -> Result<(&'a str, u16), InvalidKey> {
     let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
     match parts {
         Some((host, port)) if host.starts_with('[') && host.ends_with(']') => {
             Ok((&host[1..host.len() - 1], port))
         }
         Some((host, port)) if !host.is_empty() && !host.contains([':', '/', ' ']) => Ok((host, port)),
-        _ => refuse(key, format!("`{address}` is not an address of the form host:port")),
+        _ => invalid(key, format!("invalid address `{address}`: expected host:port")),
     }
 }
 
@@ -273,7 +289,7 @@ fn split<'a>(key: &str, address: &'a str) -> Result<(&'a str, u16), Refusal> {
 mod tests {
     use super::*;
 
-    const GOOD: &str = r#"
+    const VALID: &str = r#"
         data = "/var/lib/lockstep"
         node = 2
         [[nodes]]
@@ -286,26 +302,26 @@ mod tests {
         peer = "127.0.0.2:7500"
     "#;
 
-    fn refusal(text: &str) -> String {
+    fn error_message(text: &str) -> String {
         parse(Path::new("lockstep.toml"), text).map(|_| ()).unwrap_err().to_string()
     }
 
     #[test]
-    fn a_whole_configuration_is_taken() {
-        let served = parse(Path::new("lockstep.toml"), GOOD).unwrap();
-        assert_eq!(served.node.node, NodeId(2));
-        assert_eq!((served.client.as_str(), served.peer.as_str()), ("127.0.0.2:7400", "127.0.0.2:7500"));
+    fn valid_config_is_accepted() {
+        let config = parse(Path::new("lockstep.toml"), VALID).unwrap();
+        assert_eq!(config.node.node, NodeId(2));
+        assert_eq!((config.client.as_str(), config.peer.as_str()), ("127.0.0.2:7400", "127.0.0.2:7500"));
     }
 
-    /// One name server that fails must not keep every node from starting.
+    /// A DNS outage must not prevent nodes from starting.
     #[test]
-    fn the_name_of_another_node_need_not_lead_anywhere_yet() {
-        let served = parse(Path::new("lockstep.toml"), &GOOD.replace("127.0.0.1:7500", "gone.invalid:7500"));
-        assert_eq!(served.unwrap().node.nodes[0].peer, "gone.invalid:7500");
+    fn peer_names_need_not_resolve() {
+        let config = parse(Path::new("lockstep.toml"), &VALID.replace("127.0.0.1:7500", "gone.invalid:7500"));
+        assert_eq!(config.unwrap().node.nodes[0].peer, "gone.invalid:7500");
     }
 
     #[test]
-    fn contradictions_are_refused_by_the_name_of_the_key() {
+    fn errors_name_the_invalid_key() {
         for (from, to, key) in [
             ("node = 2", "node = 3", "`node`"),
             ("id = 2", "id = 1", "`nodes[1].id`"),
@@ -320,15 +336,15 @@ mod tests {
             ("127.0.0.2:7400", "0.0.0.0:7400", "`nodes[1].client`"),
             ("node = 2", "node = 2\ntiming.heartbeat_ms = 600", "`timing.heartbeat_ms`"),
             ("node = 2", "node = 2\ntiming.election_ms_max = 100", "`timing.election_ms_max`"),
-            ("node = 2", "node = 2\ntiming.round_pace_ms = 0", "`timing.round_pace_ms`"),
-            ("node = 2", "node = 2\ntiming.preference_ms = 500", "`timing.preference_ms`"),
+            ("node = 2", "node = 2\ntiming.read_index_interval_ms = 0", "`timing.read_index_interval_ms`"),
+            ("node = 2", "node = 2\ntiming.rebalance_delay_ms = 500", "`timing.rebalance_delay_ms`"),
             ("node = 2", "node = 2\nlisten.http = \"127.0.0.2:7400\"", "`listen.http`"),
             ("node = 2", "node = 2\nelection = 5", "election"),
             ("id = 1", "id = 1\nport = 5", "port"),
         ] {
-            let text = GOOD.replacen(from, to, 1);
-            assert_ne!(text, GOOD);
-            let message = refusal(&text);
+            let text = VALID.replacen(from, to, 1);
+            assert_ne!(text, VALID);
+            let message = error_message(&text);
             assert!(message.contains(key), "{key} is not named in: {message}");
         }
     }

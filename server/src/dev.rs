@@ -1,7 +1,7 @@
-//! A whole cluster in one process: every replica with real sockets and real log files.
+//! A development cluster in a single process.
 //!
-//! Invariant: a directory keeps the shape (replicas, cells) that it was made with. Deliberately absent: any
-//! shortcut; each replica is a node like those of `lockstep serve`.
+//! Each replica is a full node, as in `lockstep serve`, with real sockets and WAL files. A data directory
+//! keeps the topology that it was created with.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -10,34 +10,37 @@ use lockstep_wire::NodeId;
 use lockstep_wire::limit::CELLS_MAX;
 use serde::{Deserialize, Serialize};
 
-use crate::format::{Format, format, random_cluster};
-use crate::node::{Claim, Node, NodeAddress, NodeConfig, NodeError, Ports, Timing};
+use crate::format::{FormatOptions, format, random_cluster};
+use crate::node::{LockedDirectory, Node, NodeAddress, NodeConfig, NodeError, Ports, Timing};
 
-/// Small segments: a development cluster writes little, and five of them should not fill a laptop's disk.
+/// Small segments keep the disk usage of five replicas low.
 const SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
-/// The file that keeps the shape of the cluster.
-const SHAPE_FILE: &str = "dev.toml";
+const TOPOLOGY_FILE: &str = "dev.toml";
 
-/// What cluster is wanted.
+/// The size of a development cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Shape {
-    /// How many replicas each cell has: an odd number up to seven.
+pub struct Topology {
+    /// Replicas per cell: 1, 3, 5 or 7.
     pub replicas: u16,
-    /// How many cells there are.
+    /// Number of cells.
     pub cells: u16,
 }
 
-impl Shape {
-    /// The shape that a directory was made with; none if it has yet to be.
-    pub fn of(data: &Path) -> Result<Option<Shape>, NodeError> {
-        let refuse = |reason: String| NodeError::Data { path: data.to_owned(), reason };
-        match std::fs::read_to_string(data.join(SHAPE_FILE)) {
-            Ok(text) => {
-                toml::from_str(&text).map(Some).map_err(|error| refuse(format!("{SHAPE_FILE}: {error}")))
-            }
+impl Topology {
+    /// Reads a directory's topology. Returns `None` if it is not initialized.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topology file is unreadable or malformed.
+    pub fn load(data: &Path) -> Result<Option<Topology>, NodeError> {
+        let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
+        match std::fs::read_to_string(data.join(TOPOLOGY_FILE)) {
+            Ok(text) => toml::from_str(&text)
+                .map(Some)
+                .map_err(|error| data_error(format!("{TOPOLOGY_FILE}: {error}"))),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(refuse(format!("{SHAPE_FILE}: {error}"))),
+            Err(error) => Err(data_error(format!("{TOPOLOGY_FILE}: {error}"))),
         }
     }
 }
@@ -45,28 +48,38 @@ impl Shape {
 /// A running cluster.
 #[derive(Debug)]
 pub struct DevCluster {
-    /// The nodes, by id.
+    /// The nodes, in id order.
     pub nodes: Vec<Node>,
-    /// Where clients connect, by node.
+    /// Each node's client address.
     pub endpoints: Vec<SocketAddr>,
 }
 
 impl DevCluster {
-    /// Starts every node over `data`, which is formatted if it is new. The first node listens for clients at
-    /// `listen`, the others on the ports that follow it; with port 0 everything is wherever there is room.
-    pub fn start(data: &Path, shape: Shape, listen: SocketAddr) -> Result<DevCluster, NodeError> {
-        let refuse = |reason: String| NodeError::Data { path: data.to_owned(), reason };
-        if !(1..=7).contains(&shape.replicas) || shape.replicas.is_multiple_of(2) {
-            return Err(refuse(format!("a cell has 1, 3, 5 or 7 replicas, not {}", shape.replicas)));
+    /// Starts all nodes under `data`, formatting it if it is new. Nodes use consecutive client ports starting
+    /// at `listen`, or ephemeral ports if its port is 0.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topology is invalid or differs from the existing data, or if a node cannot be formatted
+    /// or started.
+    pub fn start(data: &Path, topology: Topology, listen: SocketAddr) -> Result<DevCluster, NodeError> {
+        let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
+        if !(1..=7).contains(&topology.replicas) || topology.replicas.is_multiple_of(2) {
+            return Err(data_error(format!("replicas must be 1, 3, 5 or 7, got {}", topology.replicas)));
         }
-        if shape.cells == 0 || usize::from(shape.cells) > CELLS_MAX {
-            return Err(refuse(format!("a cluster has 1 to {CELLS_MAX} cells, not {}", shape.cells)));
+        if topology.cells == 0 || usize::from(topology.cells) > CELLS_MAX {
+            return Err(data_error(format!(
+                "cells must be between 1 and {CELLS_MAX}, got {}",
+                topology.cells
+            )));
         }
-        prepare(data, shape)?;
-        let claims: Result<Vec<Claim>, NodeError> =
-            (1..=shape.replicas).map(NodeId).map(|node| Claim::take(&node_data(data, node), node)).collect();
-        let claims = claims?;
-        let ports = bind(shape, listen)?;
+        prepare(data, topology)?;
+        let directories: Result<Vec<LockedDirectory>, NodeError> = (1..=topology.replicas)
+            .map(NodeId)
+            .map(|node| LockedDirectory::open(&node_data(data, node), node))
+            .collect();
+        let directories = directories?;
+        let ports = bind(topology, listen)?;
         let nodes: Vec<NodeAddress> = ports
             .iter()
             .zip(1..)
@@ -84,19 +97,19 @@ impl DevCluster {
             is_joining: false,
             timing: Timing::default(),
         };
-        // Side by side: each of them reads its whole log first.
+        // Start the nodes in parallel, since each must replay its WAL.
         let running: Result<Vec<Node>, NodeError> = std::thread::scope(|scope| {
             let starting: Vec<_> = ports
                 .into_iter()
-                .zip(claims)
+                .zip(directories)
                 .zip(&nodes)
-                .map(|((ports, claim), node)| (config(node.node), claim, ports))
-                .map(|(config, claim, ports)| scope.spawn(move || Node::start(config, claim, ports)))
+                .map(|((ports, directory), node)| (config(node.node), directory, ports))
+                .map(|(config, directory, ports)| scope.spawn(move || Node::start(config, directory, ports)))
                 .collect();
             starting
                 .into_iter()
                 .map(|thread| {
-                    thread.join().unwrap_or_else(|_| Err(refuse("a node has panicked; see above".to_owned())))
+                    thread.join().unwrap_or_else(|_| Err(data_error("a node panicked; see above".to_owned())))
                 })
                 .collect()
         });
@@ -105,11 +118,11 @@ impl DevCluster {
     }
 }
 
-fn bind(shape: Shape, listen: SocketAddr) -> Result<Vec<Ports>, NodeError> {
+fn bind(topology: Topology, listen: SocketAddr) -> Result<Vec<Ports>, NodeError> {
     let peer = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-    (0..shape.replicas)
-        .map(|at| {
-            let port = if listen.port() == 0 { 0 } else { listen.port().saturating_add(at) };
+    (0..topology.replicas)
+        .map(|offset| {
+            let port = if listen.port() == 0 { 0 } else { listen.port().saturating_add(offset) };
             Ports::bind(SocketAddr::new(listen.ip(), port), peer)
         })
         .collect()
@@ -119,47 +132,48 @@ fn node_data(data: &Path, node: NodeId) -> PathBuf {
     data.join(format!("node-{node}"))
 }
 
-/// Formats what is new, and checks that what is not has the shape that is wanted.
-fn prepare(data: &Path, shape: Shape) -> Result<(), NodeError> {
-    let refuse = |reason: String| NodeError::Data { path: data.to_owned(), reason };
-    let file = data.join(SHAPE_FILE);
-    if let Some(kept) = Shape::of(data)? {
-        if kept != shape {
-            return Err(refuse(format!(
-                "this cluster was made with --replicas {} --cells {}; say the same, or choose another directory",
-                kept.replicas, kept.cells
+/// Formats a new directory, or checks that an existing one has the requested topology.
+fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
+    let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
+    let file = data.join(TOPOLOGY_FILE);
+    if let Some(existing) = Topology::load(data)? {
+        if existing != topology {
+            return Err(data_error(format!(
+                "this cluster was created with --replicas {} --cells {}; use the same values or \
+                 another directory",
+                existing.replicas, existing.cells
             )));
         }
         return Ok(());
     }
-    std::fs::create_dir_all(data).map_err(|error| refuse(error.to_string()))?;
-    if std::fs::read_dir(data).map_err(|error| refuse(error.to_string()))?.next().is_some() {
-        return Err(refuse(format!(
-            "the directory is not empty and has no {SHAPE_FILE}; choose an empty or a new one"
+    std::fs::create_dir_all(data).map_err(|error| data_error(error.to_string()))?;
+    if std::fs::read_dir(data).map_err(|error| data_error(error.to_string()))?.next().is_some() {
+        return Err(data_error(format!(
+            "directory is not empty and has no {TOPOLOGY_FILE}; use an empty or new directory"
         )));
     }
     let cluster = random_cluster()?;
     std::thread::scope(|scope| {
-        let formatting: Vec<_> = (1..=shape.replicas)
+        let formatting: Vec<_> = (1..=topology.replicas)
             .map(|id| {
                 scope.spawn(move || {
-                    let plan = Format {
+                    let plan = FormatOptions {
                         cluster,
                         node: NodeId(id),
                         shards: 1,
-                        cells: shape.cells,
+                        cells: topology.cells,
                         segment_bytes: SEGMENT_BYTES,
                     };
-                    // Each node says at its start what there is to say of its room.
+                    // Ignore the disk space warning, which each node logs on startup.
                     format(&node_data(data, NodeId(id)), &plan).map(drop)
                 })
             })
             .collect();
         formatting.into_iter().try_for_each(|thread| {
-            thread.join().unwrap_or_else(|_| Err(refuse("formatting has panicked; see above".to_owned())))
+            thread.join().unwrap_or_else(|_| Err(data_error("formatting panicked; see above".to_owned())))
         })
     })?;
-    // Last, so that a directory with this file is whole.
-    let text = toml::to_string(&shape).map_err(|error| refuse(error.to_string()))?;
-    std::fs::write(&file, text).map_err(|error| refuse(format!("{SHAPE_FILE}: {error}")))
+    // Written last, so its presence means that formatting completed.
+    let text = toml::to_string(&topology).map_err(|error| data_error(error.to_string()))?;
+    std::fs::write(&file, text).map_err(|error| data_error(format!("{TOPOLOGY_FILE}: {error}")))
 }

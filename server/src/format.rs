@@ -1,7 +1,6 @@
-//! Formatting a data directory: once per node, before it first serves.
+//! Formats a node's data directory.
 //!
-//! Invariant: a directory that belongs to a node is never formatted again, and one that holds anything else is left alone.
-//! Deliberately absent: the bytes; those are the log's.
+//! A directory that is already formatted or contains unrelated files is never modified.
 
 use std::io;
 use std::path::Path;
@@ -12,38 +11,47 @@ use lockstep_wal::Superblock;
 use lockstep_wal::disk::FileName;
 use lockstep_wire::{ClusterId, Incarnation, NodeId};
 
-use crate::node::{NodeError, fill_random, objection_to_room};
+use crate::node::{NodeError, fill_random, low_space_warning};
 
-/// How many cells a cluster has unless somebody wishes otherwise. The number cannot change later, and idle cells cost
-/// little; with eight the leaders, and their work, are spread over the nodes.
-pub const CELLS: u16 = 8;
+/// Default number of cells. The count cannot change later and idle cells are cheap. Eight is enough to spread
+/// leaders across the nodes.
+pub const DEFAULT_CELLS: u16 = 8;
 
-/// What is fixed by formatting.
+/// Parameters that are fixed at format time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Format {
-    /// The cluster; drawn at random by whoever formats its first node.
+pub struct FormatOptions {
+    /// Cluster id, generated when the first node is formatted.
     pub cluster: ClusterId,
-    /// The node.
+    /// Node id.
     pub node: NodeId,
-    /// How many shards, each with a log and a thread of its own; the same on every node.
+    /// Number of shards, each with its own WAL and thread. Must match on all nodes.
     pub shards: u16,
-    /// How many cells; the same on every node, and for the life of the cluster.
+    /// Number of cells. Must match on all nodes and cannot change.
     pub cells: u16,
-    /// The size of a segment of the log, in bytes.
+    /// WAL segment size in bytes.
     pub segment_bytes: u64,
 }
 
-/// Draws a cluster's id.
+/// Generates a random cluster id.
+///
+/// # Errors
+///
+/// Fails if the system RNG is unavailable.
 pub fn random_cluster() -> Result<ClusterId, NodeError> {
     let mut bytes = [0; 16];
     fill_random(&mut bytes)?;
     Ok(ClusterId(bytes))
 }
 
-/// Formats the directory, which is made if it is not there, and draws its incarnation. Says what an operator should know of the
-/// room that it has, if it has little.
-pub fn format(path: &Path, format: &Format) -> Result<Option<String>, NodeError> {
-    let data = |reason: String| NodeError::Data { path: path.to_owned(), reason };
+/// Formats the directory with a new incarnation, creating it if needed. Returns a warning if disk space is
+/// low.
+///
+/// # Errors
+///
+/// Fails if the options are invalid, the directory is already formatted or contains other files, direct I/O
+/// is unsupported, or a system call fails.
+pub fn format(path: &Path, format: &FormatOptions) -> Result<Option<String>, NodeError> {
+    let data_error = |reason: String| NodeError::Data { path: path.to_owned(), reason };
     let mut incarnation = [0; 16];
     fill_random(&mut incarnation)?;
     let superblock = Superblock {
@@ -54,22 +62,21 @@ pub fn format(path: &Path, format: &Format) -> Result<Option<String>, NodeError>
         cells: format.cells,
         segment_bytes: format.segment_bytes,
     };
-    if let Some(objection) = superblock.objection() {
-        return Err(data(objection.to_owned()));
+    if let Some(reason) = superblock.validation_error() {
+        return Err(data_error(reason.to_owned()));
     }
-    if let Some(name) = foreign_file(path).map_err(|error| data(error.to_string()))? {
-        return Err(data(format!(
-            "the directory holds other files, such as {name}; a data directory is for one node alone: name another one, or \
-             empty this one"
+    if let Some(name) = foreign_file(path).map_err(|error| data_error(error.to_string()))? {
+        return Err(data_error(format!(
+            "directory contains unrelated files, such as {name}; use an empty or new directory"
         )));
     }
-    let mut directory = DataDirectory::create(path).map_err(|error| data(error.to_string()))?;
+    let mut directory = DataDirectory::create(path).map_err(|error| data_error(error.to_string()))?;
     probe::direct_io(path)?;
-    lockstep_wal::format(&mut directory, &superblock).map_err(|refusal| data(refusal.to_string()))?;
-    Ok(objection_to_room(&mut directory, &superblock))
+    lockstep_wal::format(&mut directory, &superblock).map_err(|error| data_error(error.to_string()))?;
+    Ok(low_space_warning(&mut directory, &superblock))
 }
 
-/// A file in the directory that no node has made; what `mkfs` leaves at the root of a disk does not count.
+/// Returns the name of a file that Lockstep did not create, ignoring `lost+found`.
 fn foreign_file(path: &Path) -> io::Result<Option<String>> {
     let entries = match std::fs::read_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -89,12 +96,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_no_node_has_made_is_found_and_named() {
+    fn foreign_files_are_detected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         assert_eq!(foreign_file(&path.join("absent")).unwrap(), None);
         std::fs::create_dir(path.join("lost+found")).unwrap();
-        std::fs::write(path.join(FileName::FormatMark.to_string()), "").unwrap();
+        std::fs::write(path.join(FileName::FormatMarker.to_string()), "").unwrap();
         assert_eq!(foreign_file(path).unwrap(), None, "formatting may have been interrupted");
         std::fs::write(path.join("photo.jpeg"), "").unwrap();
         assert_eq!(foreign_file(path).unwrap().as_deref(), Some("photo.jpeg"));

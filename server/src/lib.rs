@@ -1,7 +1,6 @@
-//! The Lockstep server: a thin shell of shard loops around the pure core.
+//! The Lockstep server: threads and I/O around the sans-io core.
 //!
-//! Invariant: bytes go in and out here, and nothing is decided here that the simulator does not decide too.
-//! Deliberately absent: Raft, the lock table, sessions, and the format of the log.
+//! This crate only moves bytes. All protocol decisions are made in crates that the simulator also runs.
 
 pub mod backup;
 pub mod config;
@@ -15,10 +14,13 @@ pub mod restore;
 mod shard;
 
 pub use config::ConfigError;
-pub use node::{Claim, Node, NodeAddress, NodeConfig, NodeError, Ports, Stopper, Timing, own_address};
+pub use node::{
+    LockedDirectory, Node, NodeAddress, NodeConfig, NodeError, Ports, StopHandle, Timing,
+    resolve_listen_address,
+};
 pub use shard::ShardError;
 
 const _: () = assert!(
-    !lockstep_wire::mutant::ARE_BUILT_IN,
-    "the known-bad variants are for the simulator: build the server without the feature `mutants`"
+    !lockstep_wire::mutant::ENABLED,
+    "mutants are for the simulator only: build the server without the `mutants` feature"
 );

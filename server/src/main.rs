@@ -1,6 +1,6 @@
 //! The `lockstep` command.
 
-// They panic when nobody can be told: `print` and `complain` do not.
+// `println!` and `eprintln!` panic on write errors. Use `print` and `print_stderr` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod command;
@@ -20,6 +20,6 @@ struct Arguments {
 fn main() -> ExitCode {
     match Arguments::try_parse() {
         Ok(arguments) => arguments.command.run(),
-        Err(error) => command::explain(&error),
+        Err(error) => command::report_usage(&error),
     }
 }

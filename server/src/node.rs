@@ -1,7 +1,7 @@
-//! A node: a formatted data directory, its listeners, and one thread for each of its shards.
+//! A node: a data directory, two listeners and one thread per shard.
 //!
-//! Invariant: a node listens on both ports or on none, and runs only over a directory that is its own, is
-//! formatted, and is used by nobody else. Deliberately absent: where its settings come from.
+//! A node binds both ports or neither. It runs only on a directory that was formatted for it and that it has
+//! locked exclusively.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,50 +14,51 @@ use std::time::{Duration, Instant};
 
 use lockstep_core::hello::{Identity, shard_of};
 use lockstep_core::table::Limits;
-use lockstep_core::{APPLY_PER_TURN, CACHE_BYTES_MAX, CellConfig, Member, SNAPSHOT_SLICE_BYTES, Span};
+use lockstep_core::{APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, Member, SNAPSHOT_SLICE_BYTES, Span};
 use lockstep_ring::net::{self, SocketOptions};
-use lockstep_ring::probe::{self, Needs};
+use lockstep_ring::probe::{self, Requirements};
 use lockstep_ring::storage::DataDirectory;
 use lockstep_wal::disk::{FileName, Storage as _, StorageRead as _};
 use lockstep_wal::layout::BLOCK_BYTES;
-use lockstep_wal::{ROOMY_SEGMENTS, Refusal, Superblock};
-use lockstep_wire::{BirthId, CellId, Epoch, NodeId, hello};
+use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
+use lockstep_wire::{BootstrapId, CellId, Epoch, NodeId, hello};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::control::Watcher;
+use crate::control::StatusHandle;
 use crate::resolver::Resolver;
 use crate::shard::handoff::{Mailbox, Mailboxes};
 use crate::shard::{self, CLIENT_BUFFERS, Listeners, PEER_BUFFERS, RING, ShardError, ShardPlan};
 
-/// Connections that the kernel keeps until they are accepted.
+/// Listen backlog.
 const BACKLOG: u32 = 4_096;
-/// How long a client may take no byte of what waits for it before the kernel closes its connection.
-const UNREAD_MAX: Duration = Duration::from_secs(60);
-/// Descriptors of a node beside its connections: log files, rings, links and a margin.
-const OWN_FILES: u64 = 256;
-/// More than a node makes use of; limits of billions are common, and mean none.
+/// How long a client may leave pending data unread before the kernel closes its connection.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
+/// File descriptors reserved for WAL files, rings and peer links, with a margin.
+const RESERVED_FILES: u64 = 256;
+/// Cap on the open file limit, which is often set to billions to mean unlimited.
 const OPEN_FILES_MAX: u64 = 1_000_000;
-/// Connections that a node needs room for at least.
+/// Minimum number of connections that the open file limit must allow.
 pub const CONNECTIONS_MIN: u64 = 512;
 
-/// How long a cell waits for what.
+/// Raft timing parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Between two heartbeats of a leader, in ms.
+    /// Leader heartbeat interval.
     pub heartbeat_ms: u64,
-    /// The shortest silence after which a member campaigns, in ms.
+    /// Minimum election timeout.
     pub election_ms_min: u64,
-    /// The longest one, in ms.
+    /// Maximum election timeout.
     pub election_ms_max: u64,
-    /// Between two read rounds that carry keep-alives only, in ms.
-    pub round_pace_ms: u64,
-    /// How long the node that should lead a cell must have been well before it is given the office, in ms; 0 for never.
-    pub preference_ms: u64,
+    /// Interval between ReadIndex rounds that carry only keep-alives.
+    pub read_index_interval_ms: u64,
+    /// How long a cell's preferred leader must be healthy before leadership is transferred to it. 0 disables
+    /// rebalancing.
+    pub rebalance_delay_ms: u64,
 }
 
 impl Timing {
-    /// What the other members are told of it.
-    fn told(&self) -> hello::Timing {
+    /// Returns the parameters that are sent to peers in Hello.
+    fn to_wire(self) -> hello::Timing {
         let ms = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
         hello::Timing {
             heartbeat_ms: ms(self.heartbeat_ms),
@@ -73,101 +74,101 @@ impl Default for Timing {
             heartbeat_ms: 50,
             election_ms_min: 500,
             election_ms_max: 1_000,
-            round_pace_ms: 3,
-            preference_ms: 30_000,
+            read_index_interval_ms: 3,
+            rebalance_delay_ms: 30_000,
         }
     }
 }
 
-/// A node of the cluster as the others reach it.
+/// A node's advertised addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeAddress {
-    /// Its id.
+    /// Node id.
     pub node: NodeId,
-    /// Where it serves clients, as clients are told.
+    /// Client address, as `host:port`.
     pub client: String,
-    /// Where it serves members: host:port. A name is looked up whenever the node is connected to.
+    /// Peer address, as `host:port`. Host names are re-resolved periodically.
     pub peer: String,
 }
 
-/// What a node is told at its start.
+/// A node's startup configuration.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// Its data directory, formatted.
+    /// Path of the formatted data directory.
     pub data: PathBuf,
-    /// Which node it is to be; the directory must say the same.
+    /// Node id. Must match the data directory.
     pub node: NodeId,
-    /// The nodes by id, this one included: those that the cluster is made of, or that a node which joins looks for.
+    /// The initial members, or the peers to contact when joining. Sorted by id, and includes this node.
     pub nodes: Vec<NodeAddress>,
-    /// It was not there when the cluster was made, and waits to be added.
+    /// Whether the node waits to be added to an existing cluster instead of bootstrapping.
     pub is_joining: bool,
-    /// How long it waits for what.
+    /// Raft timing parameters.
     pub timing: Timing,
 }
 
-/// Why a node did not start, or did not go on.
+/// An error starting or running a node.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// The host lacks something.
+    /// The host does not meet a requirement.
     #[error(transparent)]
-    Host(#[from] probe::Shortage),
-    /// The name of the address to listen on leads nowhere.
+    Host(#[from] probe::ProbeError),
+    /// A listen address cannot be resolved.
     #[error(
-        "the name in {address}, where this node is to listen, cannot be resolved; mend that, or put an IP address such as \
-         0.0.0.0:7400 under `listen`"
+        "cannot resolve listen address {address}; fix name resolution or set an IP address such as \
+         0.0.0.0:7400 in `listen`"
     )]
     Unresolved {
-        /// The address.
+        /// The configured address.
         address: String,
-        /// What the resolver said.
+        /// The resolver's error.
         source: std::io::Error,
     },
-    /// A port cannot be had.
+    /// A listen address cannot be bound.
     #[error("cannot listen on {address}; {}", match source.kind() {
-        std::io::ErrorKind::AddrNotAvailable => "this host has no such address: put one of its own, or 0.0.0.0, under `listen`",
-        _ => "choose another address or stop whoever has it",
+        std::io::ErrorKind::AddrNotAvailable => "not a local address: set one of this host's addresses, or 0.0.0.0, in `listen`",
+        _ => "choose another address or stop the process that is using it",
     })]
     Listen {
-        /// The address.
+        /// The listen address.
         address: SocketAddr,
-        /// What the kernel said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The data directory is not what it should be, and does not become so by itself.
+    /// The data directory is unusable until an operator intervenes.
     #[error("{path}: {reason}", path = path.display())]
     Unusable {
-        /// The directory.
+        /// Path of the data directory.
         path: PathBuf,
-        /// Why, and what to do.
+        /// The cause and suggested fix.
         reason: String,
     },
-    /// The data directory cannot be used now.
+    /// The data directory is unavailable, possibly temporarily.
     #[error("{path}: {reason}", path = path.display())]
     Data {
-        /// The directory.
+        /// Path of the data directory.
         path: PathBuf,
-        /// Why, and what to do.
+        /// The cause and suggested fix.
         reason: String,
     },
-    /// The kernel gave no randomness or no thread.
+    /// Spawning a thread or reading random bytes failed.
     #[error("{what}: {reason}")]
     Kernel {
-        /// What was asked of it.
+        /// The operation that failed.
         what: &'static str,
-        /// What it said.
+        /// The system's error message.
         reason: String,
     },
-    /// A shard has ended.
+    /// A shard failed.
     #[error(transparent)]
     Shard(#[from] ShardError),
 }
 
 impl NodeError {
-    /// Whether starting again would end the same way until somebody has mended something.
-    pub fn is_final(&self) -> bool {
+    /// Returns whether a restart would fail the same way until an operator intervenes.
+    pub fn is_permanent(&self) -> bool {
         match self {
             NodeError::Host(_) | NodeError::Unusable { .. } => true,
-            NodeError::Shard(error) => error.is_final(),
+            NodeError::Shard(error) => error.is_permanent(),
             NodeError::Unresolved { .. }
             | NodeError::Listen { .. }
             | NodeError::Data { .. }
@@ -176,29 +177,37 @@ impl NodeError {
     }
 }
 
-/// Where an address (host:port) that this node is to listen on leads.
-pub fn own_address(address: &str) -> Result<SocketAddr, NodeError> {
+/// Resolves a `host:port` listen address.
+///
+/// # Errors
+///
+/// Fails if the name does not resolve to any address.
+pub fn resolve_listen_address(address: &str) -> Result<SocketAddr, NodeError> {
     let found = address.to_socket_addrs().and_then(|mut found| {
-        found.next().ok_or_else(|| std::io::Error::new(std::io::ErrorKind::NotFound, "it has no address"))
+        found.next().ok_or_else(|| std::io::Error::new(std::io::ErrorKind::NotFound, "no addresses found"))
     });
     found.map_err(|source| NodeError::Unresolved { address: address.to_owned(), source })
 }
 
-/// The two sockets of a node, bound before anything else is done.
+/// A node's client and peer listeners, bound before it starts.
 #[derive(Debug)]
 pub struct Ports {
     listeners: Listeners,
-    /// Where clients connect.
+    /// The bound client address.
     pub client: SocketAddr,
-    /// Where members connect.
+    /// The bound peer address.
     pub peer: SocketAddr,
 }
 
 impl Ports {
-    /// Binds both; on failure neither stays bound.
+    /// Binds both listeners.
+    ///
+    /// # Errors
+    ///
+    /// Fails if either address cannot be bound, in which case neither stays bound.
     pub fn bind(client: SocketAddr, peer: SocketAddr) -> Result<Ports, NodeError> {
         let listen = |address| {
-            let options = SocketOptions { user_timeout: Some(UNREAD_MAX), ..SocketOptions::default() };
+            let options = SocketOptions { user_timeout: Some(TCP_USER_TIMEOUT), ..SocketOptions::default() };
             let listener = net::listen(address, BACKLOG, &options);
             let bound = listener.and_then(|fd| net::local_address(&fd).map(|address| (fd, address)));
             bound.map_err(|source| NodeError::Listen { address, source })
@@ -209,15 +218,15 @@ impl Ports {
     }
 }
 
-/// Asks a node to stop, from any thread.
+/// A handle for stopping a node from any thread.
 #[derive(Clone, Debug)]
-pub struct Stopper {
+pub struct StopHandle {
     mailboxes: Mailboxes,
     stop: Arc<AtomicBool>,
 }
 
-impl Stopper {
-    /// Asks for an orderly stop: leadership is handed over, then every shard ends.
+impl StopHandle {
+    /// Requests a graceful shutdown: each shard transfers its leaderships, then exits.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Release);
         for mailbox in self.mailboxes.iter() {
@@ -230,29 +239,34 @@ impl Stopper {
 #[derive(Debug)]
 pub struct Node {
     node: NodeId,
-    stopper: Stopper,
+    stop_handle: StopHandle,
     shards: Vec<JoinHandle<()>>,
-    ended: mpsc::Receiver<Result<(), ShardError>>,
-    /// Keeps the directory locked for as long as the node lives.
+    exits: mpsc::Receiver<Result<(), ShardError>>,
+    /// Holds the directory lock for the node's lifetime.
     _directory: DataDirectory,
 }
 
 impl Node {
-    /// Starts every shard; comes back when each has recovered its log and serves.
-    pub fn start(config: NodeConfig, claim: Claim, ports: Ports) -> Result<Node, NodeError> {
+    /// Starts all shards, and returns once each has recovered its WAL and is serving.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host does not meet the requirements, a thread cannot be spawned, or a shard fails to
+    /// recover.
+    pub fn start(config: NodeConfig, locked: LockedDirectory, ports: Ports) -> Result<Node, NodeError> {
         let open_files = raise_open_files(&config)?;
-        let Claim { directory, superblock } = claim;
+        let LockedDirectory { directory, superblock } = locked;
         let mailboxes: Mailboxes = Arc::new((0..superblock.shards).map(|_| Mailbox::default()).collect());
         let stop = Arc::new(AtomicBool::new(false));
         let removed = Arc::new(AtomicU16::new(0));
         let own = config.nodes.iter().find(|other| other.node == config.node);
         let peer_address = own.map_or_else(String::new, |own| own.peer.clone());
         let resolver = Resolver::start()?;
-        let (end, ended) = mpsc::channel();
+        let (exit_sender, exits) = mpsc::channel();
         let (ready, is_ready) = mpsc::channel();
         let mut listeners = Some(ports.listeners);
         let mut shards = Vec::new();
-        let connections_max = usize::try_from((open_files - OWN_FILES) / u64::from(superblock.shards));
+        let connections_max = usize::try_from((open_files - RESERVED_FILES) / u64::from(superblock.shards));
         for shard in 0..superblock.shards {
             let plan = ShardPlan {
                 shard,
@@ -262,12 +276,12 @@ impl Node {
                     incarnation: superblock.incarnation,
                     cells: superblock.cells,
                     shards: superblock.shards,
-                    timing: config.timing.told(),
+                    timing: config.timing.to_wire(),
                 },
                 data: config.data.clone(),
                 superblock,
                 salt: random()?,
-                cells: cells_of(&config, &superblock, shard)?,
+                cells: cell_configs(&config, &superblock, shard)?,
                 peer_address: peer_address.clone(),
                 resolver: resolver.clone(),
                 listeners: listeners.take(),
@@ -277,57 +291,62 @@ impl Node {
                 connections_max: connections_max.unwrap_or(usize::MAX),
                 origin: Instant::now(),
             };
-            let (end, ready) = (end.clone(), ready.clone());
+            let (exit_sender, ready) = (exit_sender.clone(), ready.clone());
             let thread = std::thread::Builder::new()
                 .name(format!("shard-{}.{shard}", config.node))
                 .spawn(move || {
-                    // Nobody may be listening any more: the node has given up on another shard.
-                    let outcome =
-                        outcome_of(shard, || shard::run(plan, move || ready.send(()).unwrap_or_default()));
-                    end.send(outcome).unwrap_or_default();
+                    // The receivers may be gone if another shard has failed.
+                    let outcome = catch_shard_panic(shard, || {
+                        shard::run(plan, move || ready.send(()).unwrap_or_default())
+                    });
+                    exit_sender.send(outcome).unwrap_or_default();
                 })
                 .map_err(|error| NodeError::Kernel {
-                    what: "no thread for a shard",
+                    what: "cannot spawn a shard thread",
                     reason: error.to_string(),
                 })?;
             shards.push(thread);
         }
-        drop((end, ready));
-        let stopper = Stopper { mailboxes, stop };
-        let node = Node { node: config.node, stopper, shards, ended, _directory: directory };
+        drop((exit_sender, ready));
+        let stop_handle = StopHandle { mailboxes, stop };
+        let node = Node { node: config.node, stop_handle, shards, exits, _directory: directory };
         for _ in 0..superblock.shards {
-            // A shard that cannot start says why instead of being ready.
+            // A shard that fails to start drops its `ready` sender and reports an error.
             if is_ready.recv().is_err() {
                 return Err(node.wait().err().unwrap_or(NodeError::Kernel {
-                    what: "a shard ended before it was ready",
-                    reason: "it was told to stop".to_owned(),
+                    what: "a shard exited during startup",
+                    reason: "shutdown was requested".to_owned(),
                 }));
             }
         }
         Ok(node)
     }
 
-    /// What asks this node to stop.
-    pub fn stopper(&self) -> Stopper {
-        self.stopper.clone()
+    /// Returns a handle for stopping this node.
+    pub fn stop_handle(&self) -> StopHandle {
+        self.stop_handle.clone()
     }
 
-    /// What asks this node's shards how they stand.
-    pub fn watcher(&self) -> Watcher {
-        Watcher::new(self.node, Arc::clone(&self.stopper.mailboxes))
+    /// Returns a handle for querying shard status.
+    pub fn status_handle(&self) -> StatusHandle {
+        StatusHandle::new(self.node, Arc::clone(&self.stop_handle.mailboxes))
     }
 
-    /// Waits for the end of the node: of all shards after a stop, of the first that cannot go on otherwise.
+    /// Waits for all shards to exit. If one fails, the others are stopped.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first shard failure.
     pub fn wait(self) -> Result<(), NodeError> {
         let mut outcome = Ok(());
         for _ in 0..self.shards.len() {
-            match self.ended.recv() {
+            match self.exits.recv() {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
                     outcome = outcome.and(Err(error.into()));
-                    self.stopper.stop();
+                    self.stop_handle.stop();
                 }
-                Err(mpsc::RecvError) => unreachable!("every shard says how it ended"),
+                Err(mpsc::RecvError) => unreachable!("every shard reports its result"),
             }
         }
         for shard in self.shards {
@@ -337,111 +356,124 @@ impl Node {
     }
 }
 
-/// How a shard ended. One that panics ends the node like one that cannot go on: the others must not serve half of it.
-fn outcome_of(shard: u16, run: impl FnOnce() -> Result<(), ShardError>) -> Result<(), ShardError> {
-    // Nothing that the shard has touched is looked at again.
+/// Converts a shard panic into an error, so that the whole node stops instead of serving only some cells.
+fn catch_shard_panic(shard: u16, run: impl FnOnce() -> Result<(), ShardError>) -> Result<(), ShardError> {
+    // Unwind safety: the shard's state is never used after a panic.
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
-        Err(ShardError::Failed(format!(
-            "shard {shard} has met a defect of the program; see the message above"
-        )))
+        Err(ShardError::Failed(format!("shard {shard} panicked; this is a bug, see the message above")))
     })
 }
 
-/// What a node asks of its host, with so many rings (one for each shard) and room for so many connections.
-pub fn needs(directory: &Path, rings: u32, connections: u64) -> Needs {
-    Needs {
+/// Returns the host requirements for the given number of rings (one per shard) and connections.
+pub fn host_requirements(directory: &Path, rings: u32, connections: u64) -> Requirements {
+    Requirements {
         directory: directory.to_owned(),
         rings,
         ring: RING,
         buffer_groups: vec![CLIENT_BUFFERS, PEER_BUFFERS],
-        open_files: OWN_FILES + connections,
+        open_files: RESERVED_FILES + connections,
     }
 }
 
-/// Checks that the host has what this node needs, as a start does.
+/// Runs the startup host checks.
+///
+/// # Errors
+///
+/// Fails if the host does not meet a requirement.
 pub fn check_host(config: &NodeConfig) -> Result<(), NodeError> {
     raise_open_files(config).map(|_| ())
 }
 
-/// Checks that the host has what a node needs, raises the limit of open files as far as it may, and says what it is.
+/// Checks the host requirements, raises the open file limit to the hard limit and returns it.
 fn raise_open_files(config: &NodeConfig) -> Result<u64, NodeError> {
-    probe::require(&needs(&config.data, 1, CONNECTIONS_MIN))?;
+    probe::require(&host_requirements(&config.data, 1, CONNECTIONS_MIN))?;
     let limit = getrlimit(Resource::Nofile);
-    // The soft limit protects programs that use select; whoever may have more is meant by the hard one. A refusal shows
-    // in the limit, which is read again.
+    // The soft limit only exists to protect programs that use `select`. A failure is harmless, because the
+    // limit is read back.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     Ok(getrlimit(Resource::Nofile).current.unwrap_or(OPEN_FILES_MAX).min(OPEN_FILES_MAX))
 }
 
-/// A data directory that this process has taken for itself.
+/// A data directory that this process has locked exclusively.
 #[derive(Debug)]
-pub struct Claim {
+pub struct LockedDirectory {
     directory: DataDirectory,
     superblock: Superblock,
 }
 
-impl Claim {
-    /// Takes the directory of a node; refuses one that is not formatted, somebody else's, or in use.
-    pub fn take(data: &Path, node: NodeId) -> Result<Claim, NodeError> {
-        let refuse = |reason: String| NodeError::Data { path: data.to_owned(), reason };
+impl LockedDirectory {
+    /// Opens and locks the data directory of `node`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory is missing, unformatted, corrupt or in use, or belongs to another node.
+    pub fn open(data: &Path, node: NodeId) -> Result<LockedDirectory, NodeError> {
+        let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
         let mut directory = DataDirectory::open(data).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => {
-                refuse("there is no such directory; mount its disk, or format it first".to_owned())
+                data_error("directory does not exist; mount its disk or run `lockstep format`".to_owned())
             }
-            _ => refuse(error.to_string()),
+            _ => data_error(error.to_string()),
         })?;
         let unusable = |reason: String| NodeError::Unusable { path: data.to_owned(), reason };
-        let refused = |refusal: Refusal| match refusal {
-            // The disk may be mounted later, the other process may end, and the disk may be mended.
-            Refusal::NotFormatted | Refusal::Disk { .. } => refuse(refusal.to_string()),
-            _ => unusable(refusal.to_string()),
+        let classify = |error: RecoveryError| match error {
+            // Possibly transient: the disk may be mounted or recover, or another process may release the
+            // lock.
+            RecoveryError::NotFormatted | RecoveryError::Disk { .. } => data_error(error.to_string()),
+            _ => unusable(error.to_string()),
         };
-        let superblock = lockstep_wal::claim(&mut directory).map_err(refused)?;
+        let superblock = lockstep_wal::lock_directory(&mut directory).map_err(classify)?;
         if superblock.node != node {
             return Err(unusable(format!(
-                "the directory belongs to node {}, the configuration says node {node}; correct one of them",
+                "directory belongs to node {}, but the configuration specifies node {node}; correct \
+                 `data` or `node`",
                 superblock.node
             )));
         }
-        let damaged = Superblock::damaged_copy(&mut directory).map_err(refused)?;
-        if let Some(copy) = damaged {
+        let corrupt = Superblock::damaged_copy(&mut directory).map_err(classify)?;
+        if let Some(copy) = corrupt {
             let file = data.join(FileName::Superblock.to_string());
-            tracing::warn!("{}", damaged_superblock(&file, copy));
+            tracing::warn!("{}", corrupt_superblock_warning(&file, copy));
         }
-        if let Some(objection) = objection_to_room(&mut directory, &superblock) {
-            tracing::warn!("{objection}");
+        if let Some(warning) = low_space_warning(&mut directory, &superblock) {
+            tracing::warn!("{warning}");
         }
-        Ok(Claim { directory, superblock })
+        Ok(LockedDirectory { directory, superblock })
     }
 }
 
-/// What an operator is told of a data directory whose file system is small for its logs.
-pub fn objection_to_room(directory: &mut DataDirectory, superblock: &Superblock) -> Option<String> {
-    let taken: u64 = directory.list().ok()?.iter().map(|(_, bytes)| bytes).sum();
-    let room = taken + directory.free_bytes().ok()?;
-    let wanted = u64::from(superblock.shards) * superblock.segment_bytes * ROOMY_SEGMENTS;
-    (room < wanted).then(|| {
+/// Returns a warning if the file system is smaller than recommended for the WAL.
+pub fn low_space_warning(directory: &mut DataDirectory, superblock: &Superblock) -> Option<String> {
+    let used: u64 = directory.list().ok()?.iter().map(|(_, bytes)| bytes).sum();
+    let capacity = used + directory.free_bytes().ok()?;
+    let recommended = u64::from(superblock.shards) * superblock.segment_bytes * RECOMMENDED_SEGMENTS;
+    (capacity < recommended).then(|| {
         format!(
-            "{}: there is room for {} MiB, and {} MiB would be good: the log is kept short by more snapshots, which cost \
-             speed, and many locks may find no room at all",
+            "{}: low disk space: {} MiB available, {} MiB recommended. Frequent snapshots will reduce \
+             performance, and a large lock table may not fit",
             directory.path().display(),
-            room >> 20,
-            wanted >> 20
+            capacity >> 20,
+            recommended >> 20
         )
     })
 }
 
-/// What an operator is told of a superblock of which one copy is good: the node can start, once more.
-fn damaged_superblock(file: &Path, copy: usize) -> String {
+/// Builds the warning and repair instructions for a superblock with one corrupt copy.
+fn corrupt_superblock_warning(file: &Path, copy: usize) -> String {
     let (file, good) = (file.display(), 1 - copy);
     format!(
-        "{file}: one of its two copies is damaged (at offset {}); the other one is used. Look after the disk, stop this node and \
-         copy the good one over it: dd if={file} of={file} bs={BLOCK_BYTES} count=1 skip={good} seek={copy} conv=notrunc,fsync",
+        "{file}: superblock copy at offset {} is corrupt; using the other copy. Check the disk, stop \
+         this node, then repair it with: dd if={file} of={file} bs={BLOCK_BYTES} count=1 skip={good} \
+         seek={copy} conv=notrunc,fsync",
         copy * BLOCK_BYTES
     )
 }
 
-fn cells_of(config: &NodeConfig, superblock: &Superblock, shard: u16) -> Result<Vec<CellConfig>, NodeError> {
+fn cell_configs(
+    config: &NodeConfig,
+    superblock: &Superblock,
+    shard: u16,
+) -> Result<Vec<CellConfig>, NodeError> {
     let members: Vec<Member> = config
         .nodes
         .iter()
@@ -455,13 +487,13 @@ fn cells_of(config: &NodeConfig, superblock: &Superblock, shard: u16) -> Result<
         .map(CellId)
         .filter(|cell| shard_of(*cell, superblock.shards) == shard)
         .collect();
-    // One turn is for all of them.
-    let apply_per_turn = (APPLY_PER_TURN / cells.len().max(1)).max(1);
+    // The shard's cells share one apply budget per iteration.
+    let apply_per_iteration = (APPLY_PER_ITERATION / cells.len().max(1)).max(1);
     cells
         .into_iter()
         .map(|cell| {
-            let mut birth_id = [0; 16];
-            fill_random(&mut birth_id)?;
+            let mut bootstrap_id = [0; 16];
+            fill_random(&mut bootstrap_id)?;
             Ok(CellConfig {
                 cell,
                 cells: superblock.cells,
@@ -470,16 +502,16 @@ fn cells_of(config: &NodeConfig, superblock: &Superblock, shard: u16) -> Result<
                 members: members.clone(),
                 is_joining: config.is_joining,
                 incarnation: superblock.incarnation,
-                birth_id: BirthId(birth_id),
+                bootstrap_id: BootstrapId(bootstrap_id),
                 epoch: Epoch(0),
                 limits: Limits::default(),
                 heartbeat: Span::from_ms(config.timing.heartbeat_ms),
                 election_min: Span::from_ms(config.timing.election_ms_min),
                 election_max: Span::from_ms(config.timing.election_ms_max),
-                round_pace: Span::from_ms(config.timing.round_pace_ms),
-                preference: Span::from_ms(config.timing.preference_ms),
+                round_interval: Span::from_ms(config.timing.read_index_interval_ms),
+                rebalance_delay: Span::from_ms(config.timing.rebalance_delay_ms),
                 cache_bytes_max: CACHE_BYTES_MAX,
-                apply_per_turn,
+                apply_per_iteration,
                 snapshot_slice_bytes: SNAPSHOT_SLICE_BYTES,
                 seed: random()?,
             })
@@ -489,7 +521,7 @@ fn cells_of(config: &NodeConfig, superblock: &Superblock, shard: u16) -> Result<
 
 pub(crate) fn fill_random(bytes: &mut [u8]) -> Result<(), NodeError> {
     getrandom::fill(bytes)
-        .map_err(|error| NodeError::Kernel { what: "no randomness", reason: error.to_string() })
+        .map_err(|error| NodeError::Kernel { what: "cannot read random bytes", reason: error.to_string() })
 }
 
 pub(crate) fn random() -> Result<u64, NodeError> {
@@ -503,9 +535,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_that_panics_has_ended_and_says_so() {
-        let ended = outcome_of(1, || panic!("an assertion"));
-        assert!(ended.is_err_and(|error| error.to_string().starts_with("shard 1 has met a defect")));
-        assert!(outcome_of(1, || Ok(())).is_ok());
+    fn shard_panic_becomes_an_error() {
+        let result = catch_shard_panic(1, || panic!("an assertion"));
+        assert!(result.is_err_and(|error| error.to_string().starts_with("shard 1 panicked")));
+        assert!(catch_shard_panic(1, || Ok(())).is_ok());
     }
 }

@@ -1,7 +1,7 @@
-//! Lines for whoever operates a node, about what its shards have to say.
+//! Turns shard events into log lines.
 //!
-//! Invariant: of what may come in floods at most one line a second is written of each kind, and ever fewer of what goes on, down
-//! to one a minute; each says how many were left out. Deliberately absent: metrics.
+//! Events that can arrive in bursts are rate-limited per kind, backing off from one line per second to one
+//! per minute. Each line includes the number of suppressed events.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,218 +9,230 @@ use std::time::{Duration, Instant};
 
 use lockstep_core::Report;
 use lockstep_ring::{Ring, Socket, net};
-use lockstep_shard::News;
+use lockstep_shard::LogEvent;
 use lockstep_wire::{CellId, NodeId};
 
-/// Between two lines of a kind, at first.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Between two of what has gone on for a while.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Initial interval between lines of one kind.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Interval during a sustained burst.
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// The kinds of lines that come in floods.
+/// Rate-limited event kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
-    BadBytes,
-    Unwelcome,
-    Silent,
-    Full,
+    ProtocolError,
+    HandshakeRejected,
+    HandshakeTimeout,
+    ConnectionLimit,
     AcceptFailed,
-    Stuck,
-    NotWelcome(NodeId),
-    OtherTiming(NodeId),
-    Twins(NodeId),
-    MemberRefused(NodeId),
+    SlowClient,
+    LinkFailed(NodeId),
+    TimingMismatch(NodeId),
+    DuplicateNode(NodeId),
+    MemberRejected(NodeId),
     MemberDistrusted(CellId, NodeId),
 }
 
-/// The lines of a kind.
+/// Rate limiter state for one kind.
 #[derive(Debug)]
-struct Flood {
+struct RateLimit {
     last: Instant,
-    pause: Duration,
-    left_out: u64,
+    interval: Duration,
+    suppressed: u64,
 }
 
-/// Writes lines, not too many.
+/// A rate-limited event logger.
 #[derive(Debug)]
 pub(crate) struct Reporter {
     node: NodeId,
-    kinds: BTreeMap<Kind, Flood>,
+    kinds: BTreeMap<Kind, RateLimit>,
 }
 
 impl Reporter {
-    /// Speaks for a node.
     pub(crate) fn new(node: NodeId) -> Reporter {
         Reporter { node, kinds: BTreeMap::new() }
     }
 
-    /// Whether a line of this kind may be written now, and how many were left out since the last one.
+    /// If a line may be logged now, returns the number suppressed since the previous one.
     fn admit(&mut self, kind: Kind, now: Instant) -> Option<u64> {
-        let Some(flood) = self.kinds.get_mut(&kind) else {
-            self.kinds.insert(kind, Flood { last: now, pause: PAUSE_MIN, left_out: 0 });
+        let Some(limit) = self.kinds.get_mut(&kind) else {
+            self.kinds.insert(kind, RateLimit { last: now, interval: INTERVAL_MIN, suppressed: 0 });
             return Some(0);
         };
-        if now < flood.last + flood.pause {
-            flood.left_out += 1;
+        if now < limit.last + limit.interval {
+            limit.suppressed += 1;
             return None;
         }
-        let left_out = std::mem::take(&mut flood.left_out);
-        let is_over = left_out == 0 || now >= flood.last + 2 * PAUSE_MAX;
-        let pause = if is_over { PAUSE_MIN } else { (flood.pause * 2).min(PAUSE_MAX) };
-        (flood.last, flood.pause) = (now, pause);
-        Some(left_out)
+        let suppressed = std::mem::take(&mut limit.suppressed);
+        let is_burst_over = suppressed == 0 || now >= limit.last + 2 * INTERVAL_MAX;
+        let interval = if is_burst_over { INTERVAL_MIN } else { (limit.interval * 2).min(INTERVAL_MAX) };
+        (limit.last, limit.interval) = (now, interval);
+        Some(suppressed)
     }
 
-    /// The kernel gave no socket.
+    /// Logs a failure to accept or create a socket.
     pub(crate) fn accept_failed(&mut self, error: &io::Error) {
-        if let Some(left_out) = self.admit(Kind::AcceptFailed, Instant::now()) {
-            tracing::warn!(%error, left_out, "the kernel gave no socket; trying again shortly");
+        if let Some(suppressed) = self.admit(Kind::AcceptFailed, Instant::now()) {
+            tracing::warn!(%error, suppressed, "failed to accept or create a socket; retrying");
         }
     }
 
-    /// Writes what a shard has to say. `disk` tells the data directory, and how many bytes are free there.
-    pub(crate) fn tell(
+    /// Logs a shard event. `disk` returns the data directory's path and free bytes.
+    pub(crate) fn log(
         &mut self,
         ring: &Ring,
-        news: &News<'_, Socket>,
+        event: &LogEvent<'_, Socket>,
         disk: impl FnOnce() -> (String, u64),
     ) {
-        let kind = match news {
-            News::BadBytes { .. } => Some(Kind::BadBytes),
-            News::Unwelcome { .. } => Some(Kind::Unwelcome),
-            News::Silent { .. } => Some(Kind::Silent),
-            News::Full { .. } => Some(Kind::Full),
-            News::Stuck { .. } => Some(Kind::Stuck),
-            News::NotWelcome { node, .. } | News::LinkOverflows { node } => Some(Kind::NotWelcome(*node)),
-            News::OtherTiming { node, .. } => Some(Kind::OtherTiming(*node)),
-            News::Twins { node, .. } => Some(Kind::Twins(*node)),
-            News::Report { report: Report::Refused { peer, .. }, .. } => Some(Kind::MemberRefused(*peer)),
-            News::Report { cell, report: Report::Distrusted { peer, .. }, .. } => {
+        let kind = match event {
+            LogEvent::ProtocolError { .. } => Some(Kind::ProtocolError),
+            LogEvent::HelloRejected { .. } => Some(Kind::HandshakeRejected),
+            LogEvent::HandshakeTimeout { .. } => Some(Kind::HandshakeTimeout),
+            LogEvent::ConnectionLimit { .. } => Some(Kind::ConnectionLimit),
+            LogEvent::SlowClient { .. } => Some(Kind::SlowClient),
+            LogEvent::PeerHandshakeFailed { node, .. } | LogEvent::LinkOverflow { node } => {
+                Some(Kind::LinkFailed(*node))
+            }
+            LogEvent::TimingMismatch { node, .. } => Some(Kind::TimingMismatch(*node)),
+            LogEvent::DuplicateNode { node, .. } => Some(Kind::DuplicateNode(*node)),
+            LogEvent::Report { report: Report::Rejected { peer, .. }, .. } => {
+                Some(Kind::MemberRejected(*peer))
+            }
+            LogEvent::Report { cell, report: Report::IntegrityFailure { peer, .. }, .. } => {
                 Some(Kind::MemberDistrusted(*cell, *peer))
             }
-            News::Absent { .. }
-            | News::Present { .. }
-            | News::NoSpace { .. }
-            | News::SpaceAgain
-            | News::NoSpaceForSnapshot { .. }
-            | News::SnapshotDamaged { .. }
-            | News::Removed { .. }
-            | News::Report { .. } => None,
+            LogEvent::PeerUnreachable { .. }
+            | LogEvent::PeerReachable { .. }
+            | LogEvent::NoSpace { .. }
+            | LogEvent::SpaceAvailable
+            | LogEvent::NoSpaceForSnapshot { .. }
+            | LogEvent::SnapshotCorrupt { .. }
+            | LogEvent::Removed { .. }
+            | LogEvent::Report { .. } => None,
         };
-        let Some(left_out) = kind.map_or(Some(0), |kind| self.admit(kind, Instant::now())) else { return };
+        let Some(suppressed) = kind.map_or(Some(0), |kind| self.admit(kind, Instant::now())) else { return };
         let own = self.node;
         let from = |socket: &Socket| address(ring, *socket);
-        match news {
-            News::BadBytes { from: socket, reason } => {
+        match event {
+            LogEvent::ProtocolError { from: socket, reason } => {
                 let from = from(socket);
+                tracing::warn!(from, reason, suppressed, "closed connection: protocol error");
+            }
+            LogEvent::HelloRejected { from: socket, detail } => {
+                tracing::warn!(from = from(socket), detail, suppressed, "rejected connection");
+            }
+            LogEvent::HandshakeTimeout { from: socket } => {
                 tracing::warn!(
-                    from,
-                    reason,
-                    left_out,
-                    "closed a connection that does not speak this protocol"
+                    from = from(socket),
+                    suppressed,
+                    "closed connection: timed out waiting for Hello"
                 );
             }
-            News::Unwelcome { from: socket, detail } => {
-                tracing::warn!(from = from(socket), detail, left_out, "refused a connection");
+            LogEvent::ConnectionLimit { connections_max } => {
+                tracing::warn!(connections_max, suppressed, "rejected connection: too many connections");
             }
-            News::Silent { from: socket } => {
-                tracing::warn!(from = from(socket), left_out, "closed a connection that said no Hello");
-            }
-            News::Full { connections_max } => {
-                tracing::warn!(connections_max, left_out, "refused a connection: there are too many");
-            }
-            News::Stuck { from: socket } => {
+            LogEvent::SlowClient { from: socket } => {
                 let from = from(socket);
-                tracing::warn!(from, left_out, "closed a connection whose client does not read its answers");
+                tracing::warn!(from, suppressed, "closed connection: client is not reading replies");
             }
-            News::NotWelcome { node, detail } => {
-                tracing::warn!(%node, detail, left_out, "no link to a member");
+            LogEvent::PeerHandshakeFailed { node, detail } => {
+                tracing::warn!(%node, detail, suppressed, "failed to establish peer link");
             }
-            News::LinkOverflows { node } => {
-                tracing::warn!(%node, left_out, "closed the link to a member that does not read");
+            LogEvent::LinkOverflow { node } => {
+                tracing::warn!(%node, suppressed, "closed peer link: peer is not reading");
             }
-            News::Absent { node, trouble } => {
-                tracing::warn!("node {node} cannot be reached: {trouble}; this node goes on trying");
+            LogEvent::PeerUnreachable { node, last_error } => {
+                tracing::warn!("node {node} is unreachable: {last_error}; retrying");
             }
-            News::Present { node } => tracing::info!("node {node} is reached again"),
-            News::OtherTiming { difference, .. } => tracing::warn!(left_out, "{difference}"),
-            News::Twins { node, both } => {
+            LogEvent::PeerReachable { node } => tracing::info!("node {node} is reachable again"),
+            LogEvent::TimingMismatch { difference, .. } => tracing::warn!(suppressed, "{difference}"),
+            LogEvent::DuplicateNode { node, connections } => {
                 let [one, other] =
-                    both.map(|(socket, address)| format!("{} (it says {address})", from(&socket)));
+                    connections.map(|(socket, address)| format!("{} (advertising {address})", from(&socket)));
                 tracing::error!(
-                    left_out,
-                    "two processes run as node {node}, one at {one}, the other at {other}: one of them has a copy of the \
-                     other's data directory, and locks may be granted twice. Stop the copy at once and never start it again"
+                    suppressed,
+                    "two processes are running as node {node}, at {one} and {other}: one uses a copied \
+                     data directory, so locks may be granted twice. Stop the copy immediately and \
+                     never restart it"
                 );
             }
-            News::NoSpace { segment_bytes, snapshot_bytes } => {
+            LogEvent::NoSpace { segment_bytes, snapshot_bytes } => {
                 let (path, free) = disk();
                 tracing::warn!(
-                    "the disk has no room for the next segment of the log: {path} has {} MiB left, this shard's log takes {} \
-                     MiB there and its snapshots {} MiB. Make room; until then new sessions and acquires are refused \
-                     (NO_SPACE), unless a majority of the members has space",
+                    "no disk space for the next WAL segment: {path} has {} MiB free; this shard uses \
+                     {} MiB for the WAL and {} MiB for snapshots. Free up space. New sessions and \
+                     acquires are rejected (NO_SPACE) unless a majority of members has space",
                     free >> 20,
                     segment_bytes >> 20,
                     snapshot_bytes >> 20,
                 );
             }
-            News::SpaceAgain => tracing::info!("the disk has room for the log again"),
-            News::NoSpaceForSnapshot { cell } => {
-                tracing::debug!(node = %own, %cell, "no room for a snapshot; trying again shortly");
+            LogEvent::SpaceAvailable => tracing::info!("disk space is available again"),
+            LogEvent::NoSpaceForSnapshot { cell } => {
+                tracing::debug!(node = %own, %cell, "no disk space for a snapshot; retrying");
             }
-            News::SnapshotDamaged { cell, snapshot, refusal } => {
-                tracing::warn!(%cell, %snapshot, "{refusal}; another snapshot will be taken");
+            LogEvent::SnapshotCorrupt { cell, snapshot, error } => {
+                tracing::warn!(%cell, %snapshot, "{error}; taking a new snapshot");
             }
-            News::Removed { cell } => {
-                tracing::warn!(node = %own, %cell, "this node was removed from the cell, for ever");
+            LogEvent::Removed { cell } => {
+                tracing::warn!(node = %own, %cell, "this node was permanently removed from the cell");
             }
-            News::Report { cell, report, asked_by } => {
-                report_of_cell(own, *cell, report, asked_by.as_ref().map(from), left_out);
+            LogEvent::Report { cell, report, requested_by } => {
+                log_cell_report(own, *cell, report, requested_by.as_ref().map(from), suppressed);
             }
         }
     }
 }
 
-/// Writes what a cell has to say; `asked_by` is the client that brought it about.
-fn report_of_cell(node: NodeId, cell: CellId, report: &Report, asked_by: Option<String>, left_out: u64) {
+/// Logs a cell event. `requested_by` is the address of the client that caused it.
+fn log_cell_report(
+    node: NodeId,
+    cell: CellId,
+    report: &Report,
+    requested_by: Option<String>,
+    suppressed: u64,
+) {
     match report {
-        Report::Born => tracing::info!(%node, %cell, "the cell is born"),
-        Report::WaitsToBeAdded { client_address, peer_address } => tracing::info!(
+        Report::Bootstrapped => tracing::info!(%node, %cell, "cell bootstrapped"),
+        Report::WaitingToBeAdded { client_address, peer_address } => tracing::info!(
             %node, %cell, peer_address,
-            "this node waits to be added: run `lockstep members add {client_address}` with the members as --endpoints"
+            "waiting to join: run `lockstep members add {client_address}` with existing members as \
+             --endpoints"
         ),
-        Report::Leading { term } => tracing::info!(%node, %cell, %term, "leading"),
-        Report::Quiet { left } => {
+        Report::Leading { term } => tracing::info!(%node, %cell, %term, "became leader"),
+        Report::GracePeriod { left } => {
             let left_ms = left.ms();
-            tracing::info!(%node, %cell, left_ms, "the cell was restored: it grants nothing yet, and requests wait");
+            tracing::info!(%node, %cell, left_ms, "post-restore grace period started; requests are queued");
         }
-        Report::QuietEnded => tracing::info!(%node, %cell, "the restored cell grants from now on"),
-        Report::Deposed { term, reason, is_planned: true } => {
-            tracing::info!(%node, %cell, %term, reason, "not leading any more, as planned");
+        Report::GracePeriodEnded => tracing::info!(%node, %cell, "post-restore grace period ended"),
+        Report::SteppedDown { term, reason, is_planned: true } => {
+            tracing::info!(%node, %cell, %term, reason, "stepped down as planned");
         }
-        Report::Deposed { term, reason, is_planned: false } => {
-            tracing::warn!(%node, %cell, %term, reason, "not leading any more")
+        Report::SteppedDown { term, reason, is_planned: false } => {
+            tracing::warn!(%node, %cell, %term, reason, "lost leadership")
         }
-        Report::MembersChange { change, .. } => {
-            tracing::info!(%node, %cell, asked_by = asked_by.unwrap_or_default(), "members change: {change}");
+        Report::MembershipChange { change, .. } => {
+            tracing::info!(%node, %cell, requested_by = requested_by.unwrap_or_default(), "membership change: {change}");
         }
-        Report::GivingWay { to } => {
-            tracing::info!(%node, %cell, %to, "handing over to the node that should lead this cell");
+        Report::Rebalancing { to } => {
+            tracing::info!(%node, %cell, %to, "transferring leadership to the preferred leader");
         }
-        Report::Following { term, leader } => tracing::info!(%node, %cell, %term, %leader, "following"),
-        Report::SnapshotTaken { snapshot } => tracing::debug!(%node, %cell, %snapshot, "snapshot"),
+        Report::Following { term, leader } => tracing::info!(%node, %cell, %term, %leader, "became follower"),
+        Report::SnapshotTaken { snapshot } => tracing::debug!(%node, %cell, %snapshot, "saved snapshot"),
         Report::SnapshotInstalled { snapshot } => {
-            tracing::info!(%node, %cell, %snapshot, "the leader's snapshot was installed");
+            tracing::info!(%node, %cell, %snapshot, "installed snapshot from the leader");
         }
-        Report::Refused { peer, reason } => tracing::warn!(%node, %cell, %peer, left_out, "{reason}"),
-        Report::Distrusted { peer, reason } => tracing::error!(%node, %cell, %peer, left_out, "{reason}"),
+        Report::Rejected { peer, reason } => tracing::warn!(%node, %cell, %peer, suppressed, "{reason}"),
+        Report::IntegrityFailure { peer, reason } => {
+            tracing::error!(%node, %cell, %peer, suppressed, "{reason}")
+        }
     }
 }
 
-/// Where a connection comes from.
+/// Returns a socket's remote address.
 fn address(ring: &Ring, socket: Socket) -> String {
     let address = ring.with_socket(socket, |fd| net::peer_address(fd).ok()).flatten();
-    address.map_or_else(|| "somebody".to_owned(), |address| address.to_string())
+    address.map_or_else(|| "unknown".to_owned(), |address| address.to_string())
 }
 
 #[cfg(test)]
@@ -228,19 +240,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_leaves_ever_fewer_lines_with_counts() {
+    fn repeated_events_back_off_and_are_counted() {
         let (mut reporter, start) = (Reporter::new(NodeId(1)), Instant::now());
         let mut written = Vec::new();
         for tenth in 0..2_000_u32 {
             let now = start + Duration::from_millis(100) * tenth;
-            written.extend(reporter.admit(Kind::Silent, now).map(|left_out| (tenth, left_out)));
+            written.extend(reporter.admit(Kind::HandshakeTimeout, now).map(|suppressed| (tenth, suppressed)));
         }
-        let ever_fewer = [(0, 0), (10, 9), (30, 19), (70, 39), (150, 79), (310, 159), (630, 319)];
-        assert_eq!(written[..7], ever_fewer);
-        assert_eq!(written[7..], [(1_230, 599), (1_830, 599)], "and then one a minute");
-        assert_eq!(reporter.admit(Kind::Full, start), Some(0), "kinds are counted apart");
+        let backoff = [(0, 0), (10, 9), (30, 19), (70, 39), (150, 79), (310, 159), (630, 319)];
+        assert_eq!(written[..7], backoff);
+        assert_eq!(written[7..], [(1_230, 599), (1_830, 599)], "then one line per minute");
+        assert_eq!(reporter.admit(Kind::ConnectionLimit, start), Some(0), "kinds are limited independently");
         let later = start + Duration::from_secs(400);
-        assert_eq!(reporter.admit(Kind::Silent, later), Some(169));
-        assert_eq!(reporter.admit(Kind::Silent, later + PAUSE_MIN), Some(0), "it was over, and is forgotten");
+        assert_eq!(reporter.admit(Kind::HandshakeTimeout, later), Some(169));
+        assert_eq!(
+            reporter.admit(Kind::HandshakeTimeout, later + INTERVAL_MIN),
+            Some(0),
+            "backoff resets after a burst"
+        );
     }
 }

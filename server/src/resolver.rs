@@ -1,8 +1,7 @@
-//! Where the members' host names lead.
+//! Background resolution of peer host names.
 //!
-//! Invariant: a shard never waits for a name. It asks, is told what is known so far, and asks again with its next attempt; one
-//! thread of the node looks names up, again and again, so that a member whose address has changed is found. Deliberately absent:
-//! names that clients use; those are theirs.
+//! Shards never block on DNS: they read a cache and try again on the next dial. One thread per node refreshes
+//! the cache periodically to pick up address changes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,101 +12,103 @@ use std::time::Duration;
 
 use crate::node::NodeError;
 
-/// How often a name that leads nowhere is looked up again.
-const RETRY: Duration = Duration::from_secs(2);
-/// How often all names are.
-const REFRESH: Duration = Duration::from_secs(30);
-/// Names that are kept; strangers who connect may bring some.
+/// Lookup interval while any name is unresolved.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Lookup interval once all names are resolved.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// Cache capacity. Bounded because incoming connections can supply names.
 const NAMES_MAX: usize = 256;
 
-/// What each name led to when it was last found.
-type Found = BTreeMap<String, Vec<SocketAddr>>;
+/// The last successful result for each name.
+type Cache = BTreeMap<String, Vec<SocketAddr>>;
 
-/// Knows where names lead. Its thread ends with the last clone.
+/// A caching resolver. Its thread exits when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Resolver {
-    found: Arc<Mutex<Found>>,
-    asked: Sender<String>,
+    cache: Arc<Mutex<Cache>>,
+    requests: Sender<String>,
 }
 
 impl Resolver {
     pub(crate) fn start() -> Result<Resolver, NodeError> {
-        let found = Arc::new(Mutex::new(Found::new()));
-        let (asked, wishes) = mpsc::channel();
-        let known = Arc::clone(&found);
+        let cache = Arc::new(Mutex::new(Cache::new()));
+        let (requests, receiver) = mpsc::channel();
+        let shared = Arc::clone(&cache);
         std::thread::Builder::new()
             .name("resolver".to_owned())
-            .spawn(move || serve(&wishes, &known, |name| Ok(name.to_socket_addrs()?.collect())))
+            .spawn(move || serve(&receiver, &shared, |name| Ok(name.to_socket_addrs()?.collect())))
             .map_err(|error| NodeError::Kernel {
-                what: "no thread to look up names",
+                what: "cannot spawn the resolver thread",
                 reason: error.to_string(),
             })?;
-        Ok(Resolver { found, asked })
+        Ok(Resolver { cache, requests })
     }
 
-    /// Where `address` (host:port) leads; nothing as long as that is not known.
+    /// Returns the cached addresses for `host:port`, which are empty until it has been resolved.
     pub(crate) fn look_up(&self, address: &str) -> Vec<SocketAddr> {
         if let Ok(address) = address.parse() {
             return vec![address];
         }
-        let mut found = lock(&self.found);
-        if let Some(addresses) = found.get(address) {
+        let mut cache = lock(&self.cache);
+        if let Some(addresses) = cache.get(address) {
             return addresses.clone();
         }
-        if found.len() < NAMES_MAX {
-            found.insert(address.to_owned(), Vec::new());
-            // The thread lives as long as this value.
-            self.asked.send(address.to_owned()).unwrap_or_default();
+        if cache.len() < NAMES_MAX {
+            cache.insert(address.to_owned(), Vec::new());
+            // The thread outlives every sender.
+            self.requests.send(address.to_owned()).unwrap_or_default();
         }
         Vec::new()
     }
 }
 
-fn lock(found: &Mutex<Found>) -> MutexGuard<'_, Found> {
-    found.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(cache: &Mutex<Cache>) -> MutexGuard<'_, Cache> {
+    cache.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Looks up what is asked for, and from time to time everything that was.
+/// Resolves new names on request and refreshes all names periodically.
 fn serve(
-    wishes: &Receiver<String>,
-    found: &Mutex<Found>,
+    receiver: &Receiver<String>,
+    cache: &Mutex<Cache>,
     look_up: impl Fn(&str) -> io::Result<Vec<SocketAddr>>,
 ) {
     loop {
-        let is_all_found = lock(found).values().all(|addresses| !addresses.is_empty());
-        let names = match wishes.recv_timeout(if is_all_found { REFRESH } else { RETRY }) {
-            Ok(name) => vec![name],
-            Err(RecvTimeoutError::Timeout) => lock(found).keys().cloned().collect(),
-            Err(RecvTimeoutError::Disconnected) => return,
-        };
+        let is_all_resolved = lock(cache).values().all(|addresses| !addresses.is_empty());
+        let names =
+            match receiver.recv_timeout(if is_all_resolved { REFRESH_INTERVAL } else { RETRY_INTERVAL }) {
+                Ok(name) => vec![name],
+                Err(RecvTimeoutError::Timeout) => lock(cache).keys().cloned().collect(),
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
         for name in names {
             let outcome = look_up(&name);
-            note(&name, outcome, found);
+            update_cache(&name, outcome, cache);
         }
     }
 }
 
-/// A name that led somewhere once and does not now keeps its last addresses: name servers fail more often than members move.
-fn note(name: &str, outcome: io::Result<Vec<SocketAddr>>, found: &Mutex<Found>) {
-    let mut found = lock(found);
-    let known = found.entry(name.to_owned()).or_default();
+/// Records a lookup result. A failure keeps the cached addresses, because DNS outages are more common than
+/// address changes.
+fn update_cache(name: &str, outcome: io::Result<Vec<SocketAddr>>, cache: &Mutex<Cache>) {
+    let mut cache = lock(cache);
+    let cached = cache.entry(name.to_owned()).or_default();
     match outcome {
         Ok(addresses) if !addresses.is_empty() => {
-            if *known != addresses {
-                tracing::info!("the name of a member, {name}, leads to {}", addresses[0]);
+            if *cached != addresses {
+                tracing::info!("resolved peer address {name} to {}", addresses[0]);
             }
-            *known = addresses;
+            *cached = addresses;
         }
-        Ok(_) if known.is_empty() => tracing::warn!("{}", unknown(name, "it has no address")),
-        Err(error) if known.is_empty() => tracing::warn!("{}", unknown(name, &error.to_string())),
+        Ok(_) if cached.is_empty() => tracing::warn!("{}", unresolved_warning(name, "no addresses found")),
+        Err(error) if cached.is_empty() => tracing::warn!("{}", unresolved_warning(name, &error.to_string())),
         Ok(_) | Err(_) => {}
     }
 }
 
-fn unknown(name: &str, why: &str) -> String {
+fn unresolved_warning(name: &str, reason: &str) -> String {
     format!(
-        "the name of a member, {name}, cannot be resolved ({why}); this node goes on without that member and tries again. Look at \
-         the name server, or put an IP address under `nodes`"
+        "cannot resolve peer address {name} ({reason}); retrying in the background. Check DNS or use \
+         an IP address in `nodes`"
     )
 }
 
@@ -116,27 +117,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_known_a_moment_after_it_was_asked_for() {
+    fn name_resolves_in_background() {
         let resolver = Resolver::start().unwrap();
         assert_eq!(resolver.look_up("127.0.0.9:7401"), ["127.0.0.9:7401".parse().unwrap()]);
-        let mut found = resolver.look_up("localhost:7401");
-        assert_eq!(found, []);
+        let mut addresses = resolver.look_up("localhost:7401");
+        assert_eq!(addresses, []);
         for _ in 0..500 {
-            found = resolver.look_up("localhost:7401");
-            if !found.is_empty() {
+            addresses = resolver.look_up("localhost:7401");
+            if !addresses.is_empty() {
                 break;
             }
             std::thread::sleep(Duration::from_millis(10));
         }
         assert!(
-            found.iter().any(|address| address.ip().is_loopback() && address.port() == 7401),
-            "{found:?}"
+            addresses.iter().any(|address| address.ip().is_loopback() && address.port() == 7401),
+            "{addresses:?}"
         );
     }
 
     #[test]
-    fn a_name_keeps_its_last_addresses_until_it_leads_elsewhere() {
-        let found = Mutex::new(Found::new());
+    fn failed_lookup_keeps_cached_addresses() {
+        let cache = Mutex::new(Cache::new());
         let address = |port: u16| SocketAddr::from(([10, 0, 0, 1], port));
         for (outcome, expected) in [
             (Err(io::ErrorKind::TimedOut.into()), vec![]),
@@ -145,8 +146,8 @@ mod tests {
             (Ok(vec![]), vec![address(1)]),
             (Ok(vec![address(2)]), vec![address(2)]),
         ] {
-            note("db-2:7401", outcome, &found);
-            assert_eq!(lock(&found)["db-2:7401"], expected);
+            update_cache("db-2:7401", outcome, &cache);
+            assert_eq!(lock(&cache)["db-2:7401"], expected);
         }
     }
 }

@@ -1,7 +1,8 @@
-//! A fence at a real resource: PostgreSQL refuses the last write of a holder that does not know that its lock is lost.
+//! Fencing against a real resource: PostgreSQL rejects a write from a holder that has unknowingly lost its
+//! lock.
 //!
-//! PostgreSQL's programs are looked for in LOCKSTEP_POSTGRES, or where Debian puts them. Deliberately absent from `cargo test`, which
-//! needs nothing but Rust and gcc; `.ci/run` installs PostgreSQL and runs this.
+//! The binaries are taken from `LOCKSTEP_POSTGRES` or Debian's default location. Plain `cargo test` skips
+//! this target, so that it needs only Rust and gcc. `.ci/run` installs PostgreSQL and runs it.
 
 use std::fs::Permissions;
 use std::io::{BufRead, BufReader, Write};
@@ -17,21 +18,21 @@ use lockstep_wire::CellId;
 use rustix::process::{Pid, Signal, getuid, kill_process};
 
 #[path = "support/mod.rs"]
-#[allow(dead_code, reason = "other targets show what nobody needs")]
+#[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;
 
 use support::connection::leader;
 use support::dev::start_dev;
 use support::load::client_config;
 use support::process::Process;
-use support::{PATIENCE, directory, until};
+use support::{WAIT_TIMEOUT, directory, wait_until};
 
 const NAME: &str = "/ls/bank/anna";
 const TTL: Duration = Duration::from_secs(1);
-/// Set for the process that writes late: where the cluster is, and where the database is.
-const WRITER: &str = "LOCKSTEP_TEST_WRITER";
+/// Passes the cluster endpoint and database directory to `writer_process`.
+const WRITER_ENV: &str = "LOCKSTEP_TEST_WRITER";
 
-/// A database of its own, which ends with it.
+/// A temporary PostgreSQL instance, killed on drop.
 struct Database {
     _server: Process,
     programs: PathBuf,
@@ -60,18 +61,18 @@ impl Database {
             command.current_dir(directory.path()).arg("-D").arg(&data);
             command
         };
-        let made =
+        let output =
             command("initdb").args(["-A", "trust", "-U", "postgres", "-N"]).output().expect("initdb runs");
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let mut server = command("postgres");
         server.args(["-c", "listen_addresses=", "-c", "fsync=off", "-k"]).arg(directory.path());
         let server = Process::spawn(server);
-        until("the database answers", PATIENCE, || sql(&programs, directory.path(), "SELECT 1"));
+        wait_until("the database answers", WAIT_TIMEOUT, || sql(&programs, directory.path(), "SELECT 1"));
         Database { _server: server, programs, directory }
     }
 
     fn sql(&self, statement: &str) -> String {
-        sql(&self.programs, self.directory.path(), statement).expect("the database carries it out")
+        sql(&self.programs, self.directory.path(), statement).expect("statement failed")
     }
 }
 
@@ -82,11 +83,11 @@ fn programs() -> PathBuf {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let newest = versions.map(|version| version.path().join("bin")).max();
     newest.expect(
-        "PostgreSQL is installed (Debian: apt-get install postgresql), or LOCKSTEP_POSTGRES says where",
+        "PostgreSQL not found; install it (Debian: apt-get install postgresql) or set LOCKSTEP_POSTGRES",
     )
 }
 
-/// The numbers of a user and its group.
+/// Returns a user's uid and gid.
 fn user(name: &str) -> (u32, u32) {
     let users = std::fs::read_to_string("/etc/passwd").expect("there are users");
     let line =
@@ -95,7 +96,7 @@ fn user(name: &str) -> (u32, u32) {
     (numbers.next().expect("a user has a number"), numbers.next().expect("and its group"))
 }
 
-/// What `psql` answers; nothing when the database does not.
+/// Runs a statement with `psql`. Returns `None` on failure.
 fn sql(programs: &Path, database: &Path, statement: &str) -> Option<String> {
     let mut command = Command::new(programs.join("psql"));
     command.arg("-h").arg(database).args(["-U", "postgres", "-tA", "-c", statement]);
@@ -103,7 +104,7 @@ fn sql(programs: &Path, database: &Path, statement: &str) -> Option<String> {
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// The statement of the README.
+/// The fenced update shown in the README.
 fn update(balance: u32, fence: FencingToken) -> String {
     format!("UPDATE account SET balance = {balance}, fence = {fence} WHERE id = 1 AND fence <= {fence}")
 }
@@ -115,11 +116,11 @@ async fn hold(endpoint: &str) -> Hold {
     session.acquire(NAME).await.expect("the lock")
 }
 
-/// Not a test of its own: the process that has looked at its fence, is stopped, and writes when it goes on.
+/// Not a real test: a subprocess that reads its fence, is paused, and writes after it resumes.
 #[test]
 fn writer_process() {
-    let Ok(places) = std::env::var(WRITER) else { return };
-    let (endpoint, database) = places.split_once(' ').expect("two places");
+    let Ok(addresses) = std::env::var(WRITER_ENV) else { return };
+    let (endpoint, database) = addresses.split_once(' ').expect("an endpoint and a directory");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let fence = runtime.block_on(hold(endpoint)).fence().expect("it is held");
     println!("\nhas {fence}");
@@ -131,24 +132,25 @@ fn writer_process() {
 }
 
 #[test]
-fn the_late_write_of_a_holder_that_was_stopped_changes_no_row() {
+fn stale_holder_write_changes_no_row() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    drop(leader(&endpoints, CellId(0), PATIENCE));
+    drop(leader(&endpoints, CellId(0), WAIT_TIMEOUT));
     let database = Database::start();
     database.sql("CREATE TABLE account (id int PRIMARY KEY, balance int, fence bigint)");
     database.sql("INSERT INTO account VALUES (1, 0, 0)");
 
-    let mut command = Command::new(std::env::current_exe().expect("a test has a file"));
+    let mut command = Command::new(std::env::current_exe().expect("path of the test binary"));
     command.args(["--exact", "writer_process", "--nocapture"]);
-    command.env(WRITER, format!("{} {}", endpoints[0], database.directory.path().display()));
+    command.env(WRITER_ENV, format!("{} {}", endpoints[0], database.directory.path().display()));
     let mut writer =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("this program starts");
     let mut lines = BufReader::new(writer.stdout.take().expect("it is piped")).lines().map_while(Result::ok);
-    let mut next =
-        |start: &str| lines.find_map(|line| line.strip_prefix(start).map(str::to_owned)).expect("it says so");
+    let mut next = |start: &str| {
+        lines.find_map(|line| line.strip_prefix(start).map(str::to_owned)).expect("the expected output")
+    };
     let old: u64 = next("has ").parse().expect("a fence");
-    kill_process(Pid::from_child(&writer), Signal::STOP).expect("it can be stopped");
+    kill_process(Pid::from_child(&writer), Signal::STOP).expect("SIGSTOP failed");
 
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let guard = runtime.block_on(hold(&endpoints[0].to_string()));
@@ -156,9 +158,9 @@ fn the_late_write_of_a_holder_that_was_stopped_changes_no_row() {
     assert!(new.0 > old);
     assert_eq!(database.sql(&update(2, new)), "UPDATE 1");
 
-    kill_process(Pid::from_child(&writer), Signal::CONT).expect("it can go on");
-    writer.stdin.take().expect("it is piped").write_all(b"write\n").expect("it reads");
+    kill_process(Pid::from_child(&writer), Signal::CONT).expect("SIGCONT failed");
+    writer.stdin.take().expect("it is piped").write_all(b"write\n").expect("write failed");
     assert_eq!(next("wrote "), "UPDATE 0", "a fence of {old} came after {new}");
-    assert!(writer.wait().expect("it ends").success());
+    assert!(writer.wait().expect("the process exits").success());
     assert_eq!(database.sql("SELECT balance, fence FROM account"), format!("2|{new}"));
 }

@@ -1,7 +1,8 @@
-//! `docs/examples/lockstep.py` against a real cluster: what docs/PROTOCOL.md says is enough to write a client from.
+//! Runs `docs/examples/lockstep.py` against a real cluster, to show that `docs/PROTOCOL.md` is enough to
+//! write a client.
 //!
-//! Python is looked for in LOCKSTEP_PYTHON, or as `python3`. Deliberately absent from `cargo test`, which needs nothing but Rust and
-//! gcc; `.ci/run` runs this.
+//! Uses `LOCKSTEP_PYTHON` or `python3`. Plain `cargo test` skips this target, so that it needs only Rust and
+//! gcc. `.ci/run` runs it.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,12 +11,12 @@ use std::time::{Duration, Instant};
 use lockstep_wire::CellId;
 
 #[path = "support/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "other targets show what nobody needs")]
+#[allow(dead_code, unused_imports, reason = "the `processes` target detects unused helpers")]
 mod support;
 
 use support::cluster::Cluster;
 use support::process::{Process, Signal, run};
-use support::{PATIENCE, until};
+use support::{WAIT_TIMEOUT, wait_until};
 
 const CELL: CellId = CellId(0);
 const NAME: &str = "/ls/python/job";
@@ -24,7 +25,7 @@ fn endpoints(cluster: &Cluster) -> String {
     cluster.endpoints().iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Python, where the example lies.
+/// Returns a Python command that runs in the examples directory.
 fn interpreter() -> Command {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace is above");
     let mut command = Command::new(std::env::var_os("LOCKSTEP_PYTHON").unwrap_or_else(|| "python3".into()));
@@ -32,48 +33,48 @@ fn interpreter() -> Command {
     command
 }
 
-/// The example as a command: `lockstep.py WHAT NAME MORE...`.
-fn python(cluster: &Cluster, what: &str, name: &str, more: &[&str]) -> Process {
+/// Spawns `lockstep.py SUBCOMMAND NAME ARGS...`.
+fn python(cluster: &Cluster, subcommand: &str, name: &str, extra_args: &[&str]) -> Process {
     let mut command = interpreter();
-    command.args(["lockstep.py", what, name, "--endpoints", &endpoints(cluster)]).args(more);
+    command.args(["lockstep.py", subcommand, name, "--endpoints", &endpoints(cluster)]).args(extra_args);
     Process::spawn(command)
 }
 
-/// Waits for a line that begins so, and gives its rest.
+/// Waits for a line with the given prefix and returns the rest of it.
 #[track_caller]
 fn line(process: &mut Process, start: &str) -> String {
-    until(&format!("a line {start:?}"), PATIENCE, || {
-        assert!(process.is_running(), "it has ended: {}{}", process.said(), process.complained());
-        let said = process.said();
-        let whole = said.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
-        whole.filter_map(|line| line.strip_prefix(start)).next().map(str::to_owned)
+    wait_until(&format!("a line {start:?}"), WAIT_TIMEOUT, || {
+        assert!(process.is_running(), "it has ended: {}{}", process.stdout(), process.stderr());
+        let stdout = process.stdout();
+        let complete = stdout.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        complete.filter_map(|line| line.strip_prefix(start)).next().map(str::to_owned)
     })
 }
 
-/// Waits until the client has the lock, and gives its fence.
+/// Waits until the client holds the lock and returns its fence.
 #[track_caller]
 fn fence(process: &mut Process) -> u64 {
     line(process, &format!("{NAME} is ours, fence ")).parse().expect("a fence is a number")
 }
 
-/// What `lockstep get` says of the lock.
+/// Returns the output of `lockstep get`.
 fn get(cluster: &Cluster) -> String {
-    let (status, said, complained) = run(["get", "--endpoints", &endpoints(cluster), NAME]);
-    assert!(status.success(), "{complained}");
-    said
+    let (status, stdout, stderr) = run(["get", "--endpoints", &endpoints(cluster), NAME]);
+    assert!(status.success(), "{stderr}");
+    stdout
 }
 
-/// Takes a lock with the `lockstep` command, gives it back, and tells its token.
+/// Acquires and releases a lock with the CLI, and returns the token.
 fn take_and_release(cluster: &Cluster, name: &str) -> u64 {
     let script = "echo $LOCKSTEP_TOKEN";
-    let (status, said, complained) =
+    let (status, stdout, stderr) =
         run(["lock", "--endpoints", &endpoints(cluster), name, "--", "sh", "-c", script]);
-    assert!(status.success(), "{complained}");
-    said.trim().parse().expect("a token is a number")
+    assert!(status.success(), "{stderr}");
+    stdout.trim().parse().expect("a token is a number")
 }
 
 #[test]
-fn a_lock_goes_from_python_to_another_client_and_back() {
+fn lock_passes_between_python_and_cli() {
     let cluster = Cluster::start(3);
     let mut first = python(&cluster, "lock", NAME, &[]);
     let before = fence(&mut first);
@@ -81,20 +82,21 @@ fn a_lock_goes_from_python_to_another_client_and_back() {
     let script = "echo $LOCKSTEP_FENCE; exec sleep 600";
     let all = endpoints(&cluster);
     let other = Process::start(["lock", "--endpoints", &all, NAME, "--", "sh", "-c", script]);
-    until("the other client waits", PATIENCE, || get(&cluster).contains("waiting").then_some(()));
-    assert_eq!(other.said(), "");
-    let tried = python(&cluster, "lock", NAME, &["--wait", "0"]).wait(PATIENCE).expect("a try ends");
+    wait_until("the other client waits", WAIT_TIMEOUT, || get(&cluster).contains("waiting").then_some(()));
+    assert_eq!(other.stdout(), "");
+    let tried = python(&cluster, "lock", NAME, &["--wait", "0"]).wait(WAIT_TIMEOUT).expect("a try ends");
     assert_eq!(tried.code(), Some(75));
     first.signal(Signal::TERM);
-    // Much less than the TTL of 10 s: it has given the lock back.
-    let between =
-        until("the other client has the lock", Duration::from_secs(5), || other.said().trim().parse().ok());
-    assert_eq!(first.wait(PATIENCE).expect("it ends").code(), Some(143));
+    // Well below the 10 s TTL, so the lock was released and did not expire.
+    let between = wait_until("the other client has the lock", Duration::from_secs(5), || {
+        other.stdout().trim().parse().ok()
+    });
+    assert_eq!(first.wait(WAIT_TIMEOUT).expect("the process exits").code(), Some(143));
     assert!(before < between, "{before}, {between}");
 
     let mut last = python(&cluster, "lock", NAME, &[]);
-    until("Python waits", PATIENCE, || get(&cluster).contains("waiting").then_some(()));
-    assert_eq!(last.said(), "");
+    wait_until("Python waits", WAIT_TIMEOUT, || get(&cluster).contains("waiting").then_some(()));
+    assert_eq!(last.stdout(), "");
     other.signal(Signal::TERM);
     assert!(between < fence(&mut last));
 }
@@ -108,30 +110,30 @@ fn python_keeps_its_lock_when_the_leader_is_killed() {
     let leader = cluster.leader(CELL);
     cluster.kill(leader);
     let killed = Instant::now();
-    // Whoever does not find the new leader has lost the lock by then, there and here.
+    // Had the client not found the new leader, its session would expire within this time.
     while killed.elapsed() < 2 * TTL {
-        assert!(holder.is_running(), "{}", holder.complained());
+        assert!(holder.is_running(), "{}", holder.stderr());
         std::thread::sleep(Duration::from_millis(100));
     }
     let held = get(&cluster);
     assert!(held.contains(&format!("fence {fence} ")), "{held}");
     holder.signal(Signal::TERM);
-    assert_eq!(holder.wait(PATIENCE).expect("it ends").code(), Some(143));
+    assert_eq!(holder.wait(WAIT_TIMEOUT).expect("the process exits").code(), Some(143));
     assert!(get(&cluster).contains("free"), "{}", get(&cluster));
 }
 
 #[test]
-fn what_others_show_cannot_steer_the_terminal_of_who_watches() {
+fn python_escapes_control_characters() {
     let script = r"from lockstep import Change
 print(Change('/ls/a/b', 1, 1, 5, client_id='\x1b[2Jhost/1\u202e', data=b'\x1b]0;x\x07\n\xc2\x9b1m caf\xc3\xa9', fence=5))";
     let output = interpreter().args(["-X", "utf8", "-c", script]).output().expect("Python runs");
-    let said = String::from_utf8(output.stdout).expect("text");
-    let wanted = r"/ls/a/b: token 5 is held by \x1b[2Jhost/1\u202e (\x1b]0;x\x07\n\x9b1m café), fence 5";
-    assert_eq!(said.trim_end_matches('\n'), wanted, "{}", String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8(output.stdout).expect("text");
+    let expected = r"/ls/a/b: token 5 is held by \x1b[2Jhost/1\u202e (\x1b]0;x\x07\n\x9b1m café), fence 5";
+    assert_eq!(stdout.trim_end_matches('\n'), expected, "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
-fn python_sees_every_change_once_and_in_order_though_a_member_is_killed() {
+fn python_watch_sees_each_change_once_across_failover() {
     let mut cluster = Cluster::start(3);
     let mut watcher = python(&cluster, "watch", "/ls/python/", &[]);
     assert_eq!(line(&mut watcher, "held now: "), "0");
@@ -141,14 +143,14 @@ fn python_sees_every_change_once_and_in_order_though_a_member_is_killed() {
         let token = take_and_release(&cluster, &name);
         expected += &format!("{name}: token {token} taken\n{name}: token {token} has ended: released\n");
         if round == 4 {
-            // The first one watched is the leader.
+            // The watcher initially connects to the leader.
             let leader = cluster.leader(CELL);
             cluster.kill(leader);
         }
     }
-    let seen = until("everything was seen", PATIENCE, || {
-        let said = watcher.said();
-        (said.lines().count() > 18).then_some(said)
+    let seen = wait_until("everything was seen", WAIT_TIMEOUT, || {
+        let stdout = watcher.stdout();
+        (stdout.lines().count() > 18).then_some(stdout)
     });
     let seen = seen.lines().skip(1).map(|line| match line.split_once(" is held by ") {
         Some((taken, _)) => format!("{taken} taken\n"),
@@ -158,24 +160,26 @@ fn python_sees_every_change_once_and_in_order_though_a_member_is_killed() {
 }
 
 #[test]
-fn python_stands_for_election_and_sees_who_leads() {
+fn python_campaigns_and_observes_leader() {
     let cluster = Cluster::start(3);
     let mut first = python(&cluster, "elect", NAME, &["--show", "a:80", "--ttl", "2"]);
     let old = fence(&mut first);
     let mut second = python(&cluster, "elect", NAME, &["--show", "b:80"]);
     let leads = |address: &str, fence: u64| format!("({address}), fence {fence}\n");
-    until("the second one sees the first one lead", PATIENCE, || {
-        second.said().contains(&leads("a:80", old)).then_some(())
+    wait_until("the second one sees the first one lead", WAIT_TIMEOUT, || {
+        second.stdout().contains(&leads("a:80", old)).then_some(())
     });
     first.kill();
     let new = fence(&mut second);
     assert!(new > old);
-    until("it sees itself lead", PATIENCE, || second.said().contains(&leads("b:80", new)).then_some(()));
+    wait_until("it sees itself lead", WAIT_TIMEOUT, || {
+        second.stdout().contains(&leads("b:80", new)).then_some(())
+    });
     assert!(get(&cluster).contains(&format!("fence {new} ")));
 }
 
 #[test]
-fn python_survives_bad_input_keeps_its_limits_and_does_not_take_a_loss_back() {
+fn python_handles_bad_input_timeouts_and_permanent_loss() {
     const SCRIPT: &str = r#"
 import os, signal, sys, unittest
 from lockstep import *
@@ -195,5 +199,5 @@ check.assertRaises(Lost, lambda: hold.fence)
     let mut command = interpreter();
     command.args(["-c", SCRIPT, &endpoints(&cluster), NAME, &cluster.process(0).id().to_string()]);
     let mut script = Process::spawn(command);
-    assert!(script.wait(PATIENCE).expect("it ends").success(), "{}", script.complained());
+    assert!(script.wait(WAIT_TIMEOUT).expect("the process exits").success(), "{}", script.stderr());
 }

@@ -1,13 +1,11 @@
-//! What the host's kernel is set to: clock, frequency, memory, network.
-//!
-//! Invariant: reads only. A file that is not there is an unknown, not a fault.
+//! Read-only checks of kernel settings. A missing file is reported as unknown, not as a failure.
 
 use std::collections::BTreeSet;
 use std::fs;
 
-use crate::{Observation, Standing};
+use crate::{Check, CheckStatus};
 
-pub(crate) fn observe() -> Vec<Observation> {
+pub(crate) fn observe() -> Vec<Check> {
     vec![governor(), clocksource(), hugepages(), backlog()]
 }
 
@@ -15,8 +13,8 @@ fn setting(path: &str) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
 }
 
-fn governor() -> Observation {
-    let why = "a core that clocks down between requests answers the next one later";
+fn governor() -> Check {
+    let rationale = "a core that clocks down between requests adds latency to the next one";
     let mut governors = BTreeSet::new();
     for cpu in 0.. {
         let path = format!("/sys/devices/system/cpu/cpu{cpu}/cpufreq/scaling_governor");
@@ -24,59 +22,59 @@ fn governor() -> Observation {
         governors.insert(governor);
     }
     if governors.is_empty() {
-        let seen = "no frequency scaling is visible (usual in a virtual machine)";
-        return Observation::new("cpu governor", Standing::Unknown, seen, why, None);
+        let observed = "no frequency scaling is visible (usual in a virtual machine)";
+        return Check::new("cpu governor", CheckStatus::Unknown, observed, rationale, None);
     }
     let is_performance = governors.iter().all(|governor| governor == "performance");
-    let seen = governors.into_iter().collect::<Vec<_>>().join(", ");
+    let observed = governors.into_iter().collect::<Vec<_>>().join(", ");
     if is_performance {
-        Observation::new("cpu governor", Standing::Fine, seen, why, None)
+        Check::new("cpu governor", CheckStatus::Ok, observed, rationale, None)
     } else {
         let advice = "if latency matters more than power: cpupower frequency-set -g performance";
-        Observation::new("cpu governor", Standing::WorthALook, seen, why, Some(advice))
+        Check::new("cpu governor", CheckStatus::Warning, observed, rationale, Some(advice))
     }
 }
 
-fn clocksource() -> Observation {
-    let why =
-        "every turn of the loop reads the clock; some sources answer in user space, others need the kernel";
+fn clocksource() -> Check {
+    let rationale = "every event-loop iteration reads the clock; some sources are read in user space, others need \
+         a system call";
     match setting("/sys/devices/system/clocksource/clocksource0/current_clocksource") {
-        None => Observation::new("clock source", Standing::Unknown, "not visible", why, None),
+        None => Check::new("clock source", CheckStatus::Unknown, "not visible", rationale, None),
         Some(source)
             if matches!(
                 source.as_str(),
                 "tsc" | "kvm-clock" | "hyperv_clocksource_tsc_page" | "arch_sys_counter"
             ) =>
         {
-            Observation::new("clock source", Standing::Fine, source, why, None)
+            Check::new("clock source", CheckStatus::Ok, source, rationale, None)
         }
         Some(source) => {
-            let advice = "see why the kernel does not trust the TSC (dmesg | grep -i tsc)";
-            Observation::new("clock source", Standing::WorthALook, source, why, Some(advice))
+            let advice = "check why the kernel is not using the TSC: dmesg | grep -i tsc";
+            Check::new("clock source", CheckStatus::Warning, source, rationale, Some(advice))
         }
     }
 }
 
-fn hugepages() -> Observation {
-    let why = "with `always` the kernel may stop a thread for a moment to join pages, and memory use grows in steps of 2 MiB";
+fn hugepages() -> Check {
+    let rationale = "with `always`, page compaction can stall threads, and memory use grows in 2 MiB steps";
     match setting("/sys/kernel/mm/transparent_hugepage/enabled") {
-        None => Observation::new("transparent hugepages", Standing::Unknown, "not visible", why, None),
-        Some(seen) if seen.contains("[always]") => {
+        None => Check::new("transparent hugepages", CheckStatus::Unknown, "not visible", rationale, None),
+        Some(observed) if observed.contains("[always]") => {
             let advice = "if pauses show at p99.9, compare with: echo madvise > /sys/kernel/mm/transparent_hugepage/enabled";
-            Observation::new("transparent hugepages", Standing::WorthALook, seen, why, Some(advice))
+            Check::new("transparent hugepages", CheckStatus::Warning, observed, rationale, Some(advice))
         }
-        Some(seen) => Observation::new("transparent hugepages", Standing::Fine, seen, why, None),
+        Some(observed) => Check::new("transparent hugepages", CheckStatus::Ok, observed, rationale, None),
     }
 }
 
-fn backlog() -> Observation {
-    let why =
-        "it caps how many connections may wait to be accepted; after a restart all clients come back at once";
+fn backlog() -> Check {
+    let rationale = "it limits the accept queue, and all clients reconnect at once after a restart";
     match setting("/proc/sys/net/core/somaxconn") {
-        None => Observation::new("net.core.somaxconn", Standing::Unknown, "not visible", why, None),
-        Some(seen) => {
-            let advice = "raise it above the number of clients that may reconnect in one instant: sysctl -w net.core.somaxconn=...";
-            Observation::new("net.core.somaxconn", Standing::Fine, seen, why, Some(advice))
+        None => Check::new("net.core.somaxconn", CheckStatus::Unknown, "not visible", rationale, None),
+        Some(observed) => {
+            let advice = "set it above the number of clients that may reconnect at once: sysctl -w \
+             net.core.somaxconn=...";
+            Check::new("net.core.somaxconn", CheckStatus::Ok, observed, rationale, Some(advice))
         }
     }
 }

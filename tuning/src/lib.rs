@@ -1,112 +1,110 @@
-//! What a host must have to run Lockstep, and what of it decides how fast it is.
+//! Host checks and measurements for `lockstep check-host`.
 //!
-//! [`examine`] looks and measures; each [`Observation`] says what was seen, why it matters and what to do. Only
-//! what a server refuses to start without counts as missing. `lockstep check-host` shows them. [`Figures`] are for capacity
-//! planning. Deliberately absent: what a server needs, which it says itself; changing anything; and thresholds for what is
-//! merely slow, which are for whoever knows what the cell is for.
+//! [`check_host`] returns a [`Check`] per requirement or setting, and [`Measurements`] for capacity planning.
+//! Only requirements that stop the server from starting are reported as missing. There are no performance
+//! thresholds, and no settings are changed.
 
-mod bystanders;
+mod background;
 mod disk;
 mod durations;
-mod figures;
 mod host;
+mod measurements;
 
-pub use bystanders::{Bystanders, kernel_time};
+pub use background::{BackgroundLoad, kernel_time};
 pub use durations::{Bucket, Durations};
-pub use figures::{DurableWrites, Figures, durable_writes};
+pub use measurements::{DurableWrites, Measurements, durable_writes};
 
 use std::fmt;
 
-use lockstep_ring::probe::{self, Finding, Needs};
+use lockstep_ring::probe::{self, CheckResult, Requirements};
 use serde::Serialize;
 
-/// How an observation is to be read.
+/// The outcome of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Standing {
-    /// As it should be, or a plain fact.
-    Fine,
-    /// Works, and may be worth a change.
-    WorthALook,
-    /// A server will not start.
+pub enum CheckStatus {
+    /// As recommended, or informational.
+    Ok,
+    /// Works, but may need tuning.
+    Warning,
+    /// The server will not start.
     Missing,
-    /// Could not be seen on this host.
+    /// Could not be determined on this host.
     Unknown,
 }
 
-/// One thing looked at.
+/// The result of one host check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Observation {
-    /// What it is about.
+pub struct Check {
+    /// The setting or feature that was checked.
     pub subject: String,
-    /// How to read it.
-    pub standing: Standing,
-    /// What was seen.
-    pub seen: String,
+    /// The outcome.
+    pub status: CheckStatus,
+    /// The observed value.
+    pub observed: String,
     /// Why it matters.
-    pub why: String,
-    /// What to do, where there is something to do.
+    pub rationale: String,
+    /// The recommended action, if any.
     pub advice: Option<String>,
 }
 
-impl Observation {
+impl Check {
     fn new(
         subject: &str,
-        standing: Standing,
-        seen: impl Into<String>,
-        why: &str,
+        status: CheckStatus,
+        observed: impl Into<String>,
+        rationale: &str,
         advice: Option<&str>,
     ) -> Self {
         Self {
             subject: subject.to_owned(),
-            standing,
-            seen: seen.into(),
-            why: why.to_owned(),
+            status,
+            observed: observed.into(),
+            rationale: rationale.to_owned(),
             advice: advice.map(str::to_owned),
         }
     }
 }
 
-/// Looks at everything that a server which needs this makes use of, and measures the host if such a server could write there.
-/// Writes small files into the directory for a moment, and removes them.
-pub fn examine(needs: &Needs) -> (Vec<Observation>, Option<Figures>) {
-    let findings = probe::examine(needs);
+/// Checks the host against `needs`, and measures it if the directory supports direct I/O. Creates and removes
+/// small temporary files there.
+pub fn check_host(needs: &Requirements) -> (Vec<Check>, Option<Measurements>) {
+    let findings = probe::run_checks(needs);
     let is_writable =
-        findings.iter().all(|finding| finding.subject != probe::Subject::DirectIo || finding.outcome.is_ok());
-    let mut observations: Vec<Observation> = findings.iter().map(must_have).collect();
-    observations.extend(disk::observe(&needs.directory));
-    let figures = is_writable.then(|| Figures::measure(&needs.directory));
-    observations.extend(figures.iter().map(disk::latency));
-    observations.extend(host::observe());
-    (observations, figures.and_then(Result::ok))
+        findings.iter().all(|finding| finding.check != probe::HostCheck::DirectIo || finding.outcome.is_ok());
+    let mut checks: Vec<Check> = findings.iter().map(requirement_check).collect();
+    checks.extend(disk::observe(&needs.directory));
+    let measurements = is_writable.then(|| Measurements::measure(&needs.directory));
+    checks.extend(measurements.iter().map(disk::latency));
+    checks.extend(host::observe());
+    (checks, measurements.and_then(Result::ok))
 }
 
-impl fmt::Display for Observation {
-    /// Several lines, for people.
+impl fmt::Display for Check {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let standing = match self.standing {
-            Standing::Fine => "ok",
-            Standing::WorthALook => "worth a look",
-            Standing::Missing => "MISSING",
-            Standing::Unknown => "not seen",
+        let status = match self.status {
+            CheckStatus::Ok => "ok",
+            CheckStatus::Warning => "warning",
+            CheckStatus::Missing => "MISSING",
+            CheckStatus::Unknown => "unknown",
         };
-        writeln!(f, "{} [{standing}]", self.subject)?;
-        writeln!(f, "  seen: {}", self.seen)?;
-        writeln!(f, "  why:  {}", self.why)?;
-        self.advice.iter().try_for_each(|advice| writeln!(f, "  do:   {advice}"))
+        writeln!(f, "{} [{status}]", self.subject)?;
+        writeln!(f, "  found:  {}", self.observed)?;
+        writeln!(f, "  why:    {}", self.rationale)?;
+        self.advice.iter().try_for_each(|advice| writeln!(f, "  advice: {advice}"))
     }
 }
 
 /// Whether a server could start.
-pub fn is_sufficient(observations: &[Observation]) -> bool {
-    observations.iter().all(|observation| observation.standing != Standing::Missing)
+pub fn is_sufficient(checks: &[Check]) -> bool {
+    checks.iter().all(|check| check.status != CheckStatus::Missing)
 }
 
-fn must_have(finding: &Finding) -> Observation {
-    let (standing, seen, advice) = match &finding.outcome {
-        Ok(seen) => (Standing::Fine, seen.clone(), None),
-        Err(shortage) => (Standing::Missing, shortage.to_string(), Some(shortage.remedy())),
+fn requirement_check(finding: &CheckResult) -> Check {
+    let (status, observed, advice) = match &finding.outcome {
+        Ok(observed) => (CheckStatus::Ok, observed.clone(), None),
+        Err(error) => (CheckStatus::Missing, error.to_string(), Some(error.remedy())),
     };
-    let subject = finding.subject.to_string();
-    Observation { subject, standing, seen, why: finding.subject.why().to_owned(), advice }
+    let subject = finding.check.to_string();
+    Check { subject, status, observed, rationale: finding.check.rationale().to_owned(), advice }
 }

@@ -1,21 +1,20 @@
-//! One batch: records under one header and one checksum, written in one piece.
+//! Batch encoding. A batch is a group of records with one header and checksum, written in a single write.
 //!
-//! Invariant: a batch verifies alone. Its checksum covers every byte of its extent, and among these are the
-//! segment it belongs to, its own number, the checksum of the batch before it and the salt of the start that wrote
-//! it, so that stale bytes of a recycled segment or of an earlier life never pass for it. A seal is a batch without
-//! records that names the next segment. Deliberately absent: where batches lie, and what to do when one fails.
+//! Each batch can be verified on its own. The checksum covers its whole extent, including the segment number,
+//! the batch sequence, the previous batch's checksum and the per-run salt. Stale data from a recycled segment
+//! or an earlier run therefore cannot be mistaken for it. A *seal* is an empty batch that ends a segment and
+//! names the next one.
 
 use lockstep_wire::RecordKind;
 
-use crate::bytes::{array, checksum_around, get_u32, get_u64, length_u32, put};
+use crate::bytes::{array, checksum_excluding, get_u32, get_u64, length_u32, put};
 use crate::disk::SegmentSequence;
 use crate::layout::{BATCH_BYTES_MAX, BATCH_HEADER_BYTES, BATCH_MAGIC, BLOCK_BYTES, RECORD_HEADER_BYTES};
-use crate::record::{KIND_AT, Lsn, Record};
+use crate::record::{KIND_OFFSET, Lsn, Record};
 
-/// Where the checksum stands.
-const CHECKSUM_AT: usize = 8;
+const CHECKSUM_OFFSET: usize = 8;
 
-/// The header's fields, but for what the encoder knows by itself.
+/// The header fields, except the magic, checksum and length, which the encoder derives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
     pub(crate) segment: SegmentSequence,
@@ -25,14 +24,15 @@ pub(crate) struct BatchHeader {
     pub(crate) previous_checksum: u32,
     pub(crate) record_count: u32,
     pub(crate) record_bytes: u32,
-    /// The oldest segment that this log still needed when the batch was written; older ones may be gone.
+    /// The oldest segment needed when the batch was written. Older segments may have been removed.
     pub(crate) oldest_needed: SegmentSequence,
-    /// A seal: nothing follows in this segment, the log goes on in the named one.
+    /// For a seal, the segment in which the log continues.
     pub(crate) seals: Option<SegmentSequence>,
 }
 
 impl BatchHeader {
-    /// Writes header and padding around the records, which stand at `BATCH_HEADER_BYTES` already; returns the checksum.
+    /// Writes the header and padding, and returns the checksum. The records must already be at
+    /// `BATCH_HEADER_BYTES`.
     pub(crate) fn encode(&self, extent: &mut [u8]) -> u32 {
         let used = BATCH_HEADER_BYTES + self.record_bytes as usize;
         assert!(
@@ -54,29 +54,29 @@ impl BatchHeader {
         put(extent, 56, &self.oldest_needed.0.to_le_bytes());
         put(extent, 64, &self.seals.map_or(0, |next| next.0).to_le_bytes());
         put(extent, 72, &self.record_bytes.to_le_bytes());
-        let checksum = checksum_around(extent, CHECKSUM_AT);
-        put(extent, CHECKSUM_AT, &checksum.to_le_bytes());
+        let checksum = checksum_excluding(extent, CHECKSUM_OFFSET);
+        put(extent, CHECKSUM_OFFSET, &checksum.to_le_bytes());
         checksum
     }
 }
 
-/// A batch that verified alone.
+/// A batch with a valid checksum.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Batch<'a> {
     pub(crate) header: BatchHeader,
     pub(crate) checksum: u32,
-    /// The whole length on disk.
+    /// Size on disk, including header and padding.
     pub(crate) extent_bytes: usize,
     records: &'a [u8],
 }
 
 impl<'a> Batch<'a> {
-    /// The batch of `segment` that `bytes` begin with, if one does and verifies. `bytes` may go on behind it.
+    /// Parses a valid batch of `segment` from the start of `bytes`. Trailing bytes are ignored.
     pub(crate) fn verify(bytes: &'a [u8], segment: SegmentSequence) -> Option<Batch<'a>> {
         let extent_bytes = claimed_extent_bytes(bytes, segment)?;
         let extent = bytes.get(..extent_bytes)?;
-        let checksum = u32::from_le_bytes(array(extent, CHECKSUM_AT));
-        if checksum_around(extent, CHECKSUM_AT) != checksum {
+        let checksum = u32::from_le_bytes(array(extent, CHECKSUM_OFFSET));
+        if checksum_excluding(extent, CHECKSUM_OFFSET) != checksum {
             return None;
         }
         let seals = get_u64(extent, 64);
@@ -95,22 +95,22 @@ impl<'a> Batch<'a> {
         Some(Batch { header, checksum, extent_bytes, records })
     }
 
-    /// The records in order with their lsns. Ends early at a malformed record; see [`Batch::is_well_formed`].
+    /// Iterates over the records and their LSNs. Stops at a malformed record; see [`Batch::is_well_formed`].
     pub(crate) fn records(&self) -> impl Iterator<Item = (Lsn, Record<'a>)> + use<'a> {
         let mut rest = self.records;
         let mut lsn = self.header.first_lsn.0;
         std::iter::from_fn(move || {
-            let (record, behind) = Record::decode(rest)?;
-            rest = behind;
-            let at = Lsn(lsn);
-            // The scan refuses a batch whose lsns overflow; showing its records must not panic before.
+            let (record, remainder) = Record::decode(rest)?;
+            rest = remainder;
+            let record_lsn = Lsn(lsn);
+            // Must not panic on overflow, because this runs before the scan rejects such a batch.
             lsn = lsn.saturating_add(1);
-            Some((at, record))
+            Some((record_lsn, record))
         })
     }
 
-    /// Whether the records fill their space exactly and are as many as the header says. A batch whose checksum
-    /// holds but which is not well formed was written by a defect or by another version.
+    /// Whether the records match the count and length in the header. A malformed batch with a valid checksum
+    /// indicates a bug or another format version.
     pub(crate) fn is_well_formed(&self) -> bool {
         let (count, bytes) = self
             .records()
@@ -121,7 +121,7 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// What the bytes claim to be the length of a batch of `segment`, checked only for plausibility.
+/// Returns the length from a plausible batch header of `segment`, without verifying the checksum.
 pub(crate) fn claimed_extent_bytes(bytes: &[u8], segment: SegmentSequence) -> Option<usize> {
     if bytes.len() < BLOCK_BYTES || get_u64(bytes, 0) != BATCH_MAGIC || get_u64(bytes, 16) != segment.0 {
         return None;
@@ -132,29 +132,31 @@ pub(crate) fn claimed_extent_bytes(bytes: &[u8], segment: SegmentSequence) -> Op
     plausible.then_some(extent_bytes)
 }
 
-/// Which batch of `segment` the bytes claim to begin with, and the salt of the start that wrote it. Strangers may have such bytes
-/// stored, but for the salt.
+/// Returns the unverified `(sequence, salt)` from a batch header of `segment`. A client can forge such a
+/// header in a payload, but cannot know the salt.
 pub(crate) fn claimed_batch(bytes: &[u8], segment: SegmentSequence) -> Option<(u64, u64)> {
     claimed_extent_bytes(bytes, segment)?;
     Some((get_u64(bytes, 24), get_u64(bytes, 40)))
 }
 
-/// The longest prefix of staged records that fits one batch: (records, bytes). A truncation and the record after it are
-/// never parted: power lost between the two would leave a log that was emptied with nothing in its place.
+/// Returns `(records, bytes)` of the longest prefix of `staged` that fits in a batch.
+///
+/// A truncation stays in the same batch as the next record. Otherwise, a power loss between them could remove
+/// entries without writing their replacement.
 pub(crate) fn prefix_that_fits(staged: &[u8]) -> (u32, usize) {
     let mut count = 0;
     let mut used = 0;
-    // Before the truncations that end what is taken so far.
+    // The prefix without its trailing truncations.
     let mut before_truncations = (0, 0);
     while let Some(header) = staged.get(used..used + RECORD_HEADER_BYTES) {
         let record_bytes = RECORD_HEADER_BYTES + get_u32(header, 0) as usize;
         if BATCH_HEADER_BYTES + used + record_bytes > BATCH_BYTES_MAX {
-            // A batch of truncations alone, which nobody writes, still goes.
+            // Make progress even if the batch holds only truncations, which does not occur in practice.
             return if before_truncations.0 > 0 { before_truncations } else { (count, used) };
         }
         count += 1;
         used += record_bytes;
-        if header[KIND_AT] != RecordKind::Truncate.code() {
+        if header[KIND_OFFSET] != RecordKind::Truncate.code() {
             before_truncations = (count, used);
         }
     }

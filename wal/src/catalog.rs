@@ -1,23 +1,27 @@
-//! What the log holds and where: per cell the range of entries, truncations, newest carried records and a sparse
-//! index; per segment which cells still need it; and which snapshots count.
+//! The in-memory index of the log: each cell's entries, truncations, carried records and snapshots, and which
+//! cells still need each segment.
 //!
-//! Invariant: recovery and the running log build the same catalog from the same records, because both go
-//! through [`Catalog::admit`] (the record's meaning, when it joins the order) and [`Catalog::place`] (its
-//! position, when that is known). Deliberately absent: bytes of entries, and any I/O.
+//! Recovery and the running log build identical catalogs, because both pass every record through the same
+//! steps:
 //!
-//! An entry's record is *current* if no truncation after it covers its index. A cell's cuts are kept as a stack
-//! in which both index and lsn grow: a newer cut at or below an older one's index makes the older one redundant.
-//! What a record gives up, a truncation or a mark, it gives up once it is durable: [`Catalog::settle`].
+//! 1. [`Catalog::admit`] validates and applies the record when it gets its LSN.
+//! 2. [`Catalog::place`] stores its disk position once that is known.
+//! 3. [`Catalog::apply_durable`] releases the data that a truncation or snapshot record supersedes, once the
+//!    record is durable.
+//!
+//! An entry record is *current* if no later truncation covers its index. A cell's truncations form a stack
+//! ordered by both index and LSN, since a newer truncation at the same or a lower index supersedes an older
+//! one.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::{CellId, LogIndex, RecordKind, SnapshotId};
 
-use crate::cell_use::{Carried, CellUse, OutOfOrder, Point};
+use crate::cell_index::{CarriedRecord, CellIndex, IndexPoint, OutOfOrder};
 use crate::disk::SegmentSequence;
 use crate::layout::{INDEX_POINT_BYTES, SNAPSHOT_SEGMENTS};
 use crate::record::{CARRIED_KINDS, Lsn, Record, carried_slot};
-use crate::retention::{Kept, Mark};
+use crate::retention::{RetainedSnapshots, SnapshotRecord};
 
 /// A batch's position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,69 +31,68 @@ pub(crate) struct Position {
 }
 
 #[derive(Debug)]
-struct SegmentUse {
+struct SegmentIndex {
     sequence: SegmentSequence,
-    /// Where its batches end, durably.
+    /// End offset of the durable batches.
     end: u64,
-    /// The lsn that its first record has or will have.
+    /// LSN of the segment's first record, which may not be written yet.
     first_lsn: Lsn,
-    /// Per cell the last current entry in it.
-    lasts: Vec<Last>,
+    /// Each cell's last current entry in this segment.
+    last_entries: Vec<LastEntry>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Last {
+struct LastEntry {
     cell: CellId,
     index: LogIndex,
     lsn: Lsn,
 }
 
-/// The last current entry of a cell in a segment that is written no more.
+/// A cell's last current entry in a sealed segment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LastBehind {
+pub(crate) struct OldSegmentEntry {
     pub(crate) segment: SegmentSequence,
     pub(crate) cell: CellId,
     pub(crate) index: LogIndex,
 }
 
-/// What a record changes once it is durable.
+/// A change that takes effect when its record is durable.
 #[derive(Clone, Copy, Debug)]
 enum Pending {
-    Cut { from: LogIndex },
-    Mark(Mark),
+    Truncate { from: LogIndex },
+    Snapshot(SnapshotRecord),
 }
 
-/// Entries that begin behind what the cell's newest mark covers, or end before it does.
+/// A cell's entries start with a gap after its newest snapshot, or end before the snapshot index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stray {
+pub(crate) struct SnapshotGap {
     pub(crate) cell: CellId,
     pub(crate) index: LogIndex,
     pub(crate) lsn: Lsn,
     pub(crate) position: Position,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Catalog {
-    cells: BTreeMap<CellId, CellUse>,
-    /// The live segments, contiguous; the last one is written to.
-    segments: VecDeque<SegmentUse>,
-    /// In the order of the log.
+    cells: BTreeMap<CellId, CellIndex>,
+    /// The live segments in sequence. The last is the tail.
+    segments: VecDeque<SegmentIndex>,
+    /// In LSN order.
     pending: VecDeque<(Lsn, CellId, Pending)>,
-    /// A cell that was not seen yet has no records before.
-    is_whole: bool,
-    /// S of `layout`; 0 while the disk has no room for a segment.
+    /// Whether a cell that has not been seen is known to have no earlier records.
+    has_full_history: bool,
+    /// The snapshot interval in segments (`S` in `layout`), or 0 while the disk is low on space.
     pub(crate) snapshot_segments: u64,
 }
 
 impl Catalog {
-    /// Of a log that is read from its beginning, or from a later segment.
-    pub(crate) fn new(is_whole: bool) -> Catalog {
+    /// `has_full_history` is true if the log is read from segment 1.
+    pub(crate) fn new(has_full_history: bool) -> Catalog {
         Catalog {
             cells: BTreeMap::new(),
             segments: VecDeque::new(),
             pending: VecDeque::new(),
-            is_whole,
+            has_full_history,
             snapshot_segments: SNAPSHOT_SEGMENTS,
         }
     }
@@ -97,32 +100,32 @@ impl Catalog {
     /// Opens the next segment for writing.
     pub(crate) fn open_segment(&mut self, sequence: SegmentSequence, end: u64, first_lsn: Lsn) {
         if let Some(last) = self.segments.back() {
-            assert_eq!(sequence, last.sequence.next(), "segments follow each other without a gap");
+            assert_eq!(sequence, last.sequence.next(), "segments must be consecutive");
         }
-        self.segments.push_back(SegmentUse { sequence, end, first_lsn, lasts: Vec::new() });
+        self.segments.push_back(SegmentIndex { sequence, end, first_lsn, last_entries: Vec::new() });
     }
 
-    /// The written segment's batches now end, durably, at `end`.
+    /// Sets the durable end offset of the tail segment.
     pub(crate) fn advance(&mut self, end: u64) {
         self.segments.back_mut().expect("a log has a segment").end = end;
     }
 
-    /// Takes the meaning of a record that joins the order at `lsn`.
+    /// Validates and applies the record at `lsn`.
     pub(crate) fn admit(&mut self, lsn: Lsn, record: &Record<'_>) -> Result<(), OutOfOrder> {
-        let next = self.is_whole.then_some(LogIndex(1));
-        let cell = self.cells.entry(record.cell).or_insert_with(|| CellUse::beginning(next));
+        let next = self.has_full_history.then_some(LogIndex(1));
+        let cell = self.cells.entry(record.cell).or_insert_with(|| CellIndex::new(next));
         match record.kind {
             RecordKind::Entry => cell.admit_entry(record.index)?,
             RecordKind::Truncate => {
                 cell.admit_truncation(lsn, record.index)?;
-                self.pending.push_back((lsn, record.cell, Pending::Cut { from: record.index }));
+                self.pending.push_back((lsn, record.cell, Pending::Truncate { from: record.index }));
             }
-            RecordKind::SnapshotMark => {
-                let mark = Mark::of(record).ok_or(OutOfOrder)?;
-                cell.admit_mark(mark)?;
-                self.pending.push_back((lsn, record.cell, Pending::Mark(mark)));
+            RecordKind::Snapshot => {
+                let snapshot = SnapshotRecord::decode(record).ok_or(OutOfOrder)?;
+                cell.admit_snapshot(snapshot)?;
+                self.pending.push_back((lsn, record.cell, Pending::Snapshot(snapshot)));
             }
-            RecordKind::HardState | RecordKind::Manifest | RecordKind::Born => {}
+            RecordKind::HardState | RecordKind::Manifest | RecordKind::Bootstrapped => {}
         }
         if let Some(slot) = carried_slot(record.kind) {
             let carried = &mut cell.carried[slot];
@@ -136,54 +139,62 @@ impl Catalog {
         Ok(())
     }
 
-    /// What was admitted through `durable` takes effect; says whether a mark was among it.
-    pub(crate) fn settle(&mut self, durable: Lsn) -> bool {
-        let mut has_mark = false;
-        while let Some(&(lsn, of, pending)) = self.pending.front().filter(|(lsn, ..)| *lsn <= durable) {
+    /// Applies pending changes up to and including `durable`. Returns whether any was a snapshot record.
+    pub(crate) fn apply_durable(&mut self, durable: Lsn) -> bool {
+        let mut has_snapshot = false;
+        while let Some(&(lsn, cell_id, pending)) = self.pending.front().filter(|(lsn, ..)| *lsn <= durable) {
             self.pending.pop_front();
             match pending {
-                Pending::Cut { from } => {
+                Pending::Truncate { from } => {
                     for segment in &mut self.segments {
-                        segment.lasts.retain_mut(|last| {
-                            if last.cell == of && last.lsn < lsn {
+                        segment.last_entries.retain_mut(|last| {
+                            if last.cell == cell_id && last.lsn < lsn {
                                 last.index = last.index.min(from.prev());
                             }
                             last.index.0 > 0
                         });
                     }
                 }
-                Pending::Mark(mark) => {
-                    let cell = self.cells.get_mut(&of).expect("a mark is admitted before it is durable");
-                    cell.kept =
-                        Kept { newest: Some(mark.id), previous: mark.previous, is_newest_damaged: false };
-                    cell.kept.forget_unreachable(cell.entries);
-                    has_mark = true;
+                Pending::Snapshot(snapshot) => {
+                    let cell = self.cells.get_mut(&cell_id).expect("record is admitted before it is durable");
+                    cell.retained = RetainedSnapshots {
+                        newest: Some(snapshot.id),
+                        previous: snapshot.previous,
+                        is_newest_damaged: false,
+                    };
+                    cell.retained.drop_previous_if_compacted(cell.entries);
+                    has_snapshot = true;
                 }
             }
         }
-        has_mark
+        has_snapshot
     }
 
-    /// The whole log has been read, all of it durable. The entries of a cell may begin anywhere by then, but not behind
-    /// what its newest mark covers, nor may they end before it does.
-    pub(crate) fn finish_recovery(&mut self, last: Lsn) -> Result<(), Stray> {
-        self.settle(last);
-        self.is_whole = true;
-        for (&of, cell) in &mut self.cells {
-            let marked = cell.marked();
+    /// Applies all recovered records and checks that each cell's entries connect to its newest snapshot:
+    /// `first <= snapshot_index + 1` and `last >= snapshot_index`.
+    pub(crate) fn finish_recovery(&mut self, last: Lsn) -> Result<(), SnapshotGap> {
+        self.apply_durable(last);
+        self.has_full_history = true;
+        for (&cell_id, cell) in &mut self.cells {
+            let snapshot_index = cell.snapshot_index();
             let Some((first, last)) = cell.entries else {
-                cell.next = Some(marked.next());
+                cell.next = Some(snapshot_index.next());
                 continue;
             };
-            if first > marked.next() || last < marked {
-                let point = cell.points.front().expect("entries that are there have their points");
-                return Err(Stray { cell: of, index: first, lsn: point.lsn, position: point.position });
+            if first > snapshot_index.next() || last < snapshot_index {
+                let point = cell.points.front().expect("a cell with entries has an index point");
+                return Err(SnapshotGap {
+                    cell: cell_id,
+                    index: first,
+                    lsn: point.lsn,
+                    position: point.position,
+                });
             }
         }
         Ok(())
     }
 
-    /// Takes the position of an admitted record, now that its batch has one.
+    /// Stores the disk position of an admitted record.
     pub(crate) fn place(&mut self, position: Position, lsn: Lsn, record: &Record<'_>) {
         let cell = self.cells.get_mut(&record.cell).expect("a record is admitted before it is placed");
         match record.kind {
@@ -197,82 +208,89 @@ impl Catalog {
                         || point.position.offset + INDEX_POINT_BYTES <= position.offset
                 });
                 if is_due {
-                    cell.points.push_back(Point { index: record.index, lsn, position });
+                    cell.points.push_back(IndexPoint { index: record.index, lsn, position });
                 }
                 let segment = self.segments.back_mut().expect("a log has a segment");
                 assert_eq!(segment.sequence, position.segment, "records are placed in the last segment");
-                let last = Last { cell: record.cell, index: record.index, lsn };
-                match segment.lasts.iter_mut().find(|last| last.cell == record.cell) {
-                    Some(before) => *before = last,
-                    None => segment.lasts.push(last),
+                let last = LastEntry { cell: record.cell, index: record.index, lsn };
+                match segment.last_entries.iter_mut().find(|last| last.cell == record.cell) {
+                    Some(existing) => *existing = last,
+                    None => segment.last_entries.push(last),
                 }
             }
-            RecordKind::HardState | RecordKind::SnapshotMark | RecordKind::Manifest | RecordKind::Born => {
-                // An older record of the kind may be placed after a newer one was admitted; then the place is
-                // corrected when the newer one gets its own, which comes later in the same order.
+            RecordKind::HardState
+            | RecordKind::Snapshot
+            | RecordKind::Manifest
+            | RecordKind::Bootstrapped => {
+                // This record may already be superseded by a newer admitted one. Records are placed in order,
+                // so the newer one corrects the position later.
                 let slot = carried_slot(record.kind).expect("these kinds are carried");
                 cell.carried[slot].placed = Some((position.segment, lsn));
             }
         }
     }
 
-    /// The cells that have records here.
+    /// The cells that have records in this log.
     pub(crate) fn cells(&self) -> impl Iterator<Item = CellId> + '_ {
         self.cells.keys().copied()
     }
 
-    /// The snapshots of the cell that count.
-    pub(crate) fn kept(&self, cell: CellId) -> Kept {
-        self.cells.get(&cell).map(|cell| cell.kept).unwrap_or_default()
+    pub(crate) fn retained(&self, cell: CellId) -> RetainedSnapshots {
+        self.cells.get(&cell).map(|cell| cell.retained).unwrap_or_default()
     }
 
-    /// An older snapshot whose file is gone no longer counts.
-    pub(crate) fn forget_older_unless(&mut self, cell: CellId, is_there: impl Fn(LogIndex) -> bool) {
+    /// Drops the cell's previous snapshot unless its file `exists`.
+    pub(crate) fn retain_previous_if(&mut self, cell: CellId, exists: impl Fn(LogIndex) -> bool) {
         if let Some(cell) = self.cells.get_mut(&cell) {
-            cell.kept.previous = cell.kept.previous.filter(|id| is_there(id.index));
+            cell.retained.previous = cell.retained.previous.filter(|id| exists(id.index));
         }
     }
 
-    /// A snapshot's file is damaged. An older one no longer counts.
-    pub(crate) fn distrust(&mut self, cell: CellId, damaged: SnapshotId) {
+    /// Flags the newest snapshot as damaged, or drops the previous one, depending on which matches.
+    pub(crate) fn mark_damaged(&mut self, cell: CellId, damaged: SnapshotId) {
         if let Some(cell) = self.cells.get_mut(&cell) {
-            cell.kept.is_newest_damaged |= cell.kept.newest == Some(damaged);
-            cell.kept.previous = cell.kept.previous.filter(|previous| *previous != damaged);
+            cell.retained.is_newest_damaged |= cell.retained.newest == Some(damaged);
+            cell.retained.previous = cell.retained.previous.filter(|previous| *previous != damaged);
         }
     }
 
-    /// The newest snapshot that has a mark, durable or not, and is not known to be damaged.
+    /// The newest snapshot that has a record (durable or not) and is not known to be damaged.
     pub(crate) fn newest_good(&self, cell: CellId) -> Option<SnapshotId> {
         self.cells.get(&cell)?.newest_good()
     }
 
-    /// The mark that makes `id` the cell's newest snapshot.
-    pub(crate) fn mark_after(&self, cell: CellId, id: SnapshotId) -> Mark {
-        let again = self.newest_mark(cell).filter(|mark| mark.id == id);
-        Mark { id, previous: again.map_or(self.newest_good(cell), |mark| mark.previous) }
+    /// Builds the record that makes `id` the cell's newest snapshot.
+    pub(crate) fn next_snapshot_record(&self, cell: CellId, id: SnapshotId) -> SnapshotRecord {
+        let same = self.newest_snapshot_record(cell).filter(|snapshot| snapshot.id == id);
+        SnapshotRecord { id, previous: same.map_or(self.newest_good(cell), |snapshot| snapshot.previous) }
     }
 
-    /// The cell's newest mark, durable or not.
-    pub(crate) fn newest_mark(&self, cell: CellId) -> Option<Mark> {
-        self.cells.get(&cell)?.mark
+    /// The cell's newest snapshot record, durable or not.
+    pub(crate) fn newest_snapshot_record(&self, cell: CellId) -> Option<SnapshotRecord> {
+        self.cells.get(&cell)?.snapshot
     }
 
-    /// Every cell with the last of its entries in each segment that lies at least so many behind the tail, the oldest first.
-    pub(crate) fn lasts_behind(&self, segments: u64) -> impl Iterator<Item = LastBehind> + '_ {
+    /// Each cell's last entry in every segment that is at least `segments` older than the tail, oldest first.
+    pub(crate) fn last_entries_older_than(
+        &self,
+        segments: u64,
+    ) -> impl Iterator<Item = OldSegmentEntry> + '_ {
         let newest = self.newest();
-        let behind =
-            self.segments.iter().take_while(move |segment| segment.sequence.0 + segments <= newest.0);
-        behind.flat_map(|segment| {
-            let of =
-                |last: &Last| LastBehind { segment: segment.sequence, cell: last.cell, index: last.index };
-            segment.lasts.iter().map(of)
+        let old = self.segments.iter().take_while(move |segment| segment.sequence.0 + segments <= newest.0);
+        old.flat_map(|segment| {
+            let to_entry = |last: &LastEntry| OldSegmentEntry {
+                segment: segment.sequence,
+                cell: last.cell,
+                index: last.index,
+            };
+            segment.last_entries.iter().map(to_entry)
         })
     }
 
-    /// The last current entry of the cell that has a place on the disk.
+    /// The cell's last current entry that has a disk position.
     pub(crate) fn last_placed(&self, cell: CellId) -> Option<LogIndex> {
-        let lasts = self.segments.iter().rev().flat_map(|segment| &segment.lasts);
-        lasts.filter(|last| last.cell == cell).map(|last| last.index).next()
+        let last_entries = self.segments.iter().rev().flat_map(|segment| &segment.last_entries);
+        last_entries.filter(|last| last.cell == cell).map(|last| last.index).next()
     }
 
     /// First and last index of the cell's current entries.
@@ -280,19 +298,19 @@ impl Catalog {
         self.cells.get(&cell)?.entries
     }
 
-    /// Whether the record at `lsn` still is the cell's entry `index`.
+    /// Whether the entry record at `lsn` has not been truncated since.
     pub(crate) fn is_current(&self, cell: CellId, index: LogIndex, lsn: Lsn) -> bool {
         self.cells.get(&cell).is_some_and(|cell| cell.is_current(index, lsn))
     }
 
-    /// Where to begin reading for the cell's entry `index`: at it or before it.
+    /// Returns the position of a batch at or before the cell's entry `index`.
     pub(crate) fn locate(&self, cell: CellId, index: LogIndex) -> Option<Position> {
         let points = &self.cells.get(&cell)?.points;
-        let behind = points.partition_point(|point| point.index <= index);
-        behind.checked_sub(1).map(|at| points[at].position)
+        let end = points.partition_point(|point| point.index <= index);
+        end.checked_sub(1).map(|at| points[at].position)
     }
 
-    /// Where the segment's batches end, durably; `None` if it is not live.
+    /// The durable end offset of a segment, or `None` if it is not live.
     pub(crate) fn end_of(&self, sequence: SegmentSequence) -> Option<u64> {
         let first = self.segments.front()?.sequence;
         let at = usize::try_from(sequence.0.checked_sub(first.0)?).ok()?;
@@ -304,17 +322,17 @@ impl Catalog {
         self.segments.front().expect("a log has a segment").sequence
     }
 
-    /// The live segment that is written to.
+    /// The tail segment.
     fn newest(&self) -> SegmentSequence {
         self.segments.back().expect("a log has a segment").sequence
     }
 
-    /// How many segments are live.
+    /// Number of live segments.
     pub(crate) fn segments_count(&self) -> u64 {
         self.segments.len() as u64
     }
 
-    /// How many of the oldest segments hold no entry that is needed. Never the one that is written to.
+    /// Number of leading segments that hold no needed entries, excluding the tail.
     pub(crate) fn retired_count(&self) -> usize {
         let written = self.segments.len() - 1;
         self.segments.iter().take(written).take_while(|segment| !self.holds_needed_entries(segment)).count()
@@ -328,11 +346,11 @@ impl Catalog {
         carried.map_or(entries, |segment| segment.min(entries))
     }
 
-    /// Puts into `out` every carried record whose newest version stands in `segment` or before.
+    /// Encodes every carried record whose newest copy is in `segment` or earlier. Returns their count.
     pub(crate) fn encode_carried(&self, segment: SegmentSequence, out: &mut Vec<u8>) -> u32 {
         let mut count = 0;
-        for (&cell, cell_use) in &self.cells {
-            for (kind, carried) in CARRIED_KINDS.into_iter().zip(&cell_use.carried) {
+        for (&cell, cell_index) in &self.cells {
+            for (kind, carried) in CARRIED_KINDS.into_iter().zip(&cell_index.carried) {
                 if carried.is_present && carried.placed.is_some_and(|(placed, _)| placed <= segment) {
                     let record = Record {
                         cell,
@@ -349,7 +367,7 @@ impl Catalog {
         count
     }
 
-    /// The carried records of [`Catalog::encode_carried`] are staged again: their old places no longer count.
+    /// Clears the positions of the records that [`Catalog::encode_carried`] restaged.
     pub(crate) fn unplace_carried(&mut self, segment: SegmentSequence) {
         for carried in self.cells.values_mut().flat_map(|cell| &mut cell.carried) {
             if carried.placed.is_some_and(|(placed, _)| placed <= segment) {
@@ -358,44 +376,44 @@ impl Catalog {
         }
     }
 
-    /// Whether every carried record's newest version stands behind `segment`, durably.
-    pub(crate) fn carried_is_behind(&self, segment: SegmentSequence, durable: Lsn) -> bool {
+    /// Whether the newest copy of every carried record is durable in a segment after `segment`.
+    pub(crate) fn is_carried_past(&self, segment: SegmentSequence, durable: Lsn) -> bool {
         self.carried_records()
             .all(|carried| carried.placed.is_some_and(|(placed, lsn)| placed > segment && lsn <= durable))
     }
 
-    /// Forgets the oldest segment and what pointed into it; says whether a snapshot stopped counting by that.
+    /// Removes the oldest segment from the index. Returns whether that dropped a previous snapshot.
     pub(crate) fn drop_oldest(&mut self) -> bool {
-        assert!(self.retired_count() > 0, "only a segment that nobody needs is dropped");
+        assert!(self.retired_count() > 0, "only retired segments can be dropped");
         let dropped = self.segments.pop_front().expect("a retired segment is live");
-        let first_lsn = self.segments.front().expect("a log keeps the segment it writes to").first_lsn;
-        let mut has_forgotten = false;
+        let first_lsn = self.segments.front().expect("the tail segment is never dropped").first_lsn;
+        let mut dropped_snapshot = false;
         for (owner, cell) in &mut self.cells {
             while cell.points.front().is_some_and(|point| point.position.segment == dropped.sequence) {
                 cell.points.pop_front();
             }
-            cell.cuts.retain(|cut| cut.lsn >= first_lsn);
-            let gone = dropped.lasts.iter().find(|last| last.cell == *owner);
-            let Some(gone) = gone.map(|last| last.index) else {
+            cell.truncations.retain(|cut| cut.lsn >= first_lsn);
+            let last_dropped = dropped.last_entries.iter().find(|last| last.cell == *owner);
+            let Some(last_dropped) = last_dropped.map(|last| last.index) else {
                 continue;
             };
             cell.entries = cell.entries.and_then(|(first, last)| {
-                let first = first.max(gone.next());
+                let first = first.max(last_dropped.next());
                 (first <= last).then_some((first, last))
             });
-            has_forgotten |= cell.kept.forget_unreachable(cell.entries);
+            dropped_snapshot |= cell.retained.drop_previous_if_compacted(cell.entries);
         }
-        has_forgotten
+        dropped_snapshot
     }
 
-    fn carried_records(&self) -> impl Iterator<Item = &Carried> {
+    fn carried_records(&self) -> impl Iterator<Item = &CarriedRecord> {
         self.cells.values().flat_map(|cell| &cell.carried).filter(|carried| carried.is_present)
     }
 
-    fn holds_needed_entries(&self, segment: &SegmentUse) -> bool {
-        let behind = self.newest().0 - segment.sequence.0;
-        let released = |cell| self.kept(cell).released(behind, self.snapshot_segments);
-        segment.lasts.iter().any(|last| last.index > released(last.cell))
+    fn holds_needed_entries(&self, segment: &SegmentIndex) -> bool {
+        let age = self.newest().0 - segment.sequence.0;
+        let released = |cell| self.retained(cell).released_through(age, self.snapshot_segments);
+        segment.last_entries.iter().any(|last| last.index > released(last.cell))
     }
 }
 

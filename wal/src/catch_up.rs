@@ -1,9 +1,8 @@
-//! Reading entries back for followers that lag.
+//! Reads entries from disk for lagging followers.
 //!
-//! Invariant: what is returned are the cell's current entries, contiguous from the index asked for, parsed from
-//! bytes that verified; entries that a truncation covers never appear, even if it is appended while the read runs.
-//! Only what is durable is returned. Pieces of snapshots take their turns among the other reads; see
-//! `snapshot_reading`. Deliberately absent: caching; the owner keeps recent entries in memory.
+//! A read returns durable, verified, contiguous entries from the requested index. Truncated entries are never
+//! returned, even if the truncation is appended during the read. Snapshot chunk reads share the same queue
+//! (see `snapshot_read`). Nothing is cached, because the caller keeps recent entries in memory.
 
 use std::collections::VecDeque;
 
@@ -11,63 +10,63 @@ use lockstep_wire::{CellId, LogIndex, RecordKind};
 
 use crate::batch::Batch;
 use crate::catalog::Position;
+use crate::chunk::{ChunkLocation, SnapshotFileError};
 use crate::disk::{Action, DiskDone, DiskOp, FileName, Lane, OpId, SegmentSequence};
+use crate::error::Damage;
 use crate::layout::{BLOCK_BYTES, READ_BYTES_MAX, READS_MAX};
 use crate::log::{Failure, Log};
-use crate::piece::{PiecePlace, SnapshotRefusal};
 use crate::record::LoggedRecord;
-use crate::refusal::Damage;
-use crate::snapshot_reading::PieceReading;
+use crate::snapshot_read::ChunkRead;
 
-/// Names one read of one log.
+/// Identifies a read within one log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
-/// `READS_MAX` reads wait already; ask again later.
+/// `READS_MAX` reads are already queued. Retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadsFull;
 
-/// What a read brought.
+/// The result of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadOutcome {
-    /// Entries from the first one asked for, contiguous; fewer than asked for where the byte bound or the durable
-    /// end was reached, none if the first one is not durable yet or was truncated meanwhile.
+    /// Contiguous entries from the requested index, up to the byte limit or the durable end of the log. Empty
+    /// if the first entry is not durable yet or has been truncated.
     Entries(Vec<LoggedRecord>),
-    /// The first entry asked for is no longer in the log: a snapshot is needed.
+    /// The first requested entry has been compacted, so the follower needs a snapshot.
     NotInLog,
-    /// The piece of a snapshot, as it was written.
-    Piece {
-        /// Its bytes.
+    /// A verified snapshot chunk.
+    Chunk {
+        /// The chunk's data.
         payload: Vec<u8>,
-        /// Whether it is the snapshot's last one.
+        /// Whether this is the snapshot's last chunk.
         is_last: bool,
     },
-    /// The snapshot does not count, or no longer: another one is needed.
-    NotThere,
-    /// The piece cannot be read as it was written. The log goes on.
-    BadPiece(SnapshotRefusal),
+    /// The requested snapshot is not retained, or its file is missing.
+    SnapshotUnavailable,
+    /// The chunk is corrupt or unreadable. This does not fail the log.
+    BadChunk(SnapshotFileError),
 }
 
 impl ReadOutcome {
-    /// The entries, unless the log has recycled them.
+    /// Returns the entries, or `None` for any other outcome.
     pub fn into_entries(self) -> Option<Vec<LoggedRecord>> {
         match self {
             ReadOutcome::Entries(entries) => Some(entries),
             ReadOutcome::NotInLog
-            | ReadOutcome::Piece { .. }
-            | ReadOutcome::NotThere
-            | ReadOutcome::BadPiece(_) => None,
+            | ReadOutcome::Chunk { .. }
+            | ReadOutcome::SnapshotUnavailable
+            | ReadOutcome::BadChunk(_) => None,
         }
     }
 
-    /// The piece and whether it is the last, if it is as it was written.
-    pub fn into_piece(self) -> Option<(Vec<u8>, bool)> {
+    /// Returns the chunk as `(payload, is_last)`, or `None` for any other outcome.
+    pub fn into_chunk(self) -> Option<(Vec<u8>, bool)> {
         match self {
-            ReadOutcome::Piece { payload, is_last } => Some((payload, is_last)),
+            ReadOutcome::Chunk { payload, is_last } => Some((payload, is_last)),
             ReadOutcome::Entries(_)
             | ReadOutcome::NotInLog
-            | ReadOutcome::NotThere
-            | ReadOutcome::BadPiece(_) => None,
+            | ReadOutcome::SnapshotUnavailable
+            | ReadOutcome::BadChunk(_) => None,
         }
     }
 }
@@ -75,19 +74,18 @@ impl ReadOutcome {
 /// A finished read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadDone {
-    /// Which read.
+    /// The id returned when the read was queued.
     pub id: ReadId,
-    /// Whose entries, or whose snapshot.
+    /// The cell whose entries or snapshot were read.
     pub cell: CellId,
-    /// What it brought.
+    /// The result.
     pub outcome: ReadOutcome,
 }
 
-/// What waits for its turn.
 #[derive(Clone, Copy, Debug)]
-enum Waiting {
+enum QueuedRead {
     Entries(Request),
-    Piece { id: ReadId, place: PiecePlace },
+    Chunk { id: ReadId, location: ChunkLocation },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -100,7 +98,7 @@ struct Request {
 }
 
 #[derive(Debug)]
-struct Reading {
+struct ActiveRead {
     request: Request,
     position: Position,
     entries: Vec<LoggedRecord>,
@@ -108,57 +106,60 @@ struct Reading {
     in_flight: Option<OpId>,
 }
 
-impl Reading {
-    fn expected(&self) -> LogIndex {
+impl ActiveRead {
+    fn next_index(&self) -> LogIndex {
         LogIndex(self.request.from.0 + self.entries.len() as u64)
     }
 
     fn is_satisfied(&self) -> bool {
-        self.expected() > self.request.to
+        self.next_index() > self.request.to
             || (!self.entries.is_empty() && self.bytes >= self.request.bytes_max)
     }
 }
 
-/// The reads of a log: one runs, the others wait.
+/// The read queue. One read runs at a time.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUp {
-    ids: u64,
-    waiting: VecDeque<Waiting>,
-    reading: Option<Reading>,
-    pub(crate) piece: Option<PieceReading>,
+    last_id: u64,
+    waiting: VecDeque<QueuedRead>,
+    active: Option<ActiveRead>,
+    pub(crate) chunk: Option<ChunkRead>,
     pub(crate) finished: VecDeque<ReadDone>,
 }
 
 impl CatchUp {
-    /// The segment that the running read is in; it must stay.
+    /// The segment being read, which must not be recycled.
     pub(crate) fn reading_segment(&self) -> Option<SegmentSequence> {
-        self.reading.as_ref().map(|reading| reading.position.segment)
+        self.active.as_ref().map(|active| active.position.segment)
     }
 
-    /// The snapshot of which a piece is being read; it must stay.
+    /// The snapshot file being read, which must not be removed.
     pub(crate) fn snapshot_being_read(&self) -> Option<FileName> {
-        self.piece.as_ref().map(|reading| reading.place.file())
+        self.chunk.as_ref().map(|active| active.location.file())
     }
 
-    fn admit(&mut self, waiting: impl FnOnce(ReadId) -> Waiting) -> Result<ReadId, ReadsFull> {
+    fn enqueue(&mut self, waiting: impl FnOnce(ReadId) -> QueuedRead) -> Result<ReadId, ReadsFull> {
         if self.waiting.len() + self.finished.len() >= READS_MAX {
             return Err(ReadsFull);
         }
-        self.ids += 1;
-        let id = ReadId(self.ids);
+        self.last_id += 1;
+        let id = ReadId(self.last_id);
         self.waiting.push_back(waiting(id));
         Ok(id)
     }
 
-    /// Takes a piece of a snapshot in among the reads.
-    pub(crate) fn admit_piece(&mut self, place: PiecePlace) -> Result<ReadId, ReadsFull> {
-        self.admit(|id| Waiting::Piece { id, place })
+    pub(crate) fn enqueue_chunk(&mut self, location: ChunkLocation) -> Result<ReadId, ReadsFull> {
+        self.enqueue(|id| QueuedRead::Chunk { id, location })
     }
 }
 
 impl Log {
-    /// Asks for the cell's entries `from..=to`, at least one and then until `bytes_max` of payload is reached.
-    /// The answer comes from [`Log::poll_read`].
+    /// Queues a read of the cell's entries `from..=to`. It stops once it has at least one entry and
+    /// `bytes_max` bytes of payload. [`Log::poll_read`] returns the result.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ReadsFull`] if the read queue is full.
     pub fn read(
         &mut self,
         cell: CellId,
@@ -166,52 +167,52 @@ impl Log {
         to: LogIndex,
         bytes_max: usize,
     ) -> Result<ReadId, ReadsFull> {
-        self.catch_up.admit(|id| Waiting::Entries(Request { id, cell, from, to, bytes_max }))
+        self.catch_up.enqueue(|id| QueuedRead::Entries(Request { id, cell, from, to, bytes_max }))
     }
 
-    /// A finished read, if there is one. Reads that need no disk finish at the next [`Log::poll_op`].
+    /// Returns the next finished read. Reads that need no I/O finish during the next [`Log::poll_op`].
     pub fn poll_read(&mut self) -> Option<ReadDone> {
         self.catch_up.finished.pop_front()
     }
 
     pub(crate) fn poll_catch_up(&mut self) -> Option<DiskOp> {
         loop {
-            if self.catch_up.piece.is_some() {
+            if self.catch_up.chunk.is_some() {
                 return None;
             }
-            if self.catch_up.reading.is_none() {
+            if self.catch_up.active.is_none() {
                 match self.catch_up.waiting.pop_front()? {
-                    Waiting::Entries(request) => self.begin_reading(request),
-                    Waiting::Piece { id, place } => {
-                        if let Some(op) = self.begin_piece(id, place) {
+                    QueuedRead::Entries(request) => self.start_read(request),
+                    QueuedRead::Chunk { id, location } => {
+                        if let Some(op) = self.start_chunk_read(id, location) {
                             return Some(op);
                         }
                     }
                 }
                 continue;
             }
-            let reading = self.catch_up.reading.as_mut()?;
-            if reading.in_flight.is_some() {
+            let active = self.catch_up.active.as_mut()?;
+            if active.in_flight.is_some() {
                 return None;
             }
-            let Position { segment, offset } = reading.position;
-            let end = self.catalog.end_of(segment).expect("a segment that is read stays live");
-            if reading.is_satisfied() || (offset >= end && self.catalog.end_of(segment.next()).is_none()) {
-                self.finish_reading();
+            let Position { segment, offset } = active.position;
+            let end = self.catalog.end_of(segment).expect("a segment stays live while it is read");
+            if active.is_satisfied() || (offset >= end && self.catalog.end_of(segment.next()).is_none()) {
+                self.finish_read();
                 continue;
             }
             if offset >= end {
-                reading.position = Position { segment: segment.next(), offset: BLOCK_BYTES as u64 };
+                active.position = Position { segment: segment.next(), offset: BLOCK_BYTES as u64 };
                 continue;
             }
             let len = usize::try_from(end - offset).map_or(READ_BYTES_MAX, |left| left.min(READ_BYTES_MAX));
             let op = self.next_op(Lane::Read, Action::Read { file: self.segment_file(segment), offset, len });
-            self.catch_up.reading.as_mut()?.in_flight = Some(op.id);
+            self.catch_up.active.as_mut()?.in_flight = Some(op.id);
             return Some(op);
         }
     }
 
-    fn begin_reading(&mut self, request: Request) {
+    fn start_read(&mut self, request: Request) {
         let position = self.catalog.locate(request.cell, request.from);
         let outcome = match (self.catalog.entries(request.cell), position) {
             (Some((first, last)), _) if request.from < first || request.from > last => {
@@ -219,38 +220,38 @@ impl Log {
             }
             (Some(_), Some(position)) => {
                 let entries = Vec::new();
-                self.catch_up.reading =
-                    Some(Reading { request, position, entries, bytes: 0, in_flight: None });
+                self.catch_up.active =
+                    Some(ActiveRead { request, position, entries, bytes: 0, in_flight: None });
                 return;
             }
-            // Only staged so far.
+            // The entry is staged but not written yet.
             (Some(_), None) => ReadOutcome::Entries(Vec::new()),
             (None, _) => ReadOutcome::NotInLog,
         };
         self.catch_up.finished.push_back(ReadDone { id: request.id, cell: request.cell, outcome });
     }
 
-    fn finish_reading(&mut self) {
-        let Some(Reading { request: Request { id, cell, .. }, mut entries, .. }) =
-            self.catch_up.reading.take()
+    fn finish_read(&mut self) {
+        let Some(ActiveRead { request: Request { id, cell, .. }, mut entries, .. }) =
+            self.catch_up.active.take()
         else {
             return;
         };
-        // A truncation may have been appended while the read ran, and entries after it been read since.
+        // Drop everything from the first entry that was truncated during the read.
         let stale = entries.iter().position(|entry| !self.catalog.is_current(cell, entry.index, entry.lsn));
         entries.truncate(stale.unwrap_or(entries.len()));
         self.catch_up.finished.push_back(ReadDone { id, cell, outcome: ReadOutcome::Entries(entries) });
     }
 
     pub(crate) fn on_catch_up_done(&mut self, done: DiskDone<'_>) {
-        if let Some(piece) = self.catch_up.piece.take_if(|piece| piece.op == done.op) {
-            self.on_piece_read(piece, done.result);
+        if let Some(chunk) = self.catch_up.chunk.take_if(|chunk| chunk.op == done.op) {
+            self.on_chunk_read(chunk, done.result);
             return;
         }
-        let reading = self.catch_up.reading.as_mut().filter(|reading| reading.in_flight == Some(done.op));
-        let reading = reading.expect("only operations in flight are answered");
-        reading.in_flight = None;
-        let Position { segment, offset } = reading.position;
+        let active = self.catch_up.active.as_mut().filter(|active| active.in_flight == Some(done.op));
+        let active = active.expect("completion for an operation that is not in flight");
+        active.in_flight = None;
+        let Position { segment, offset } = active.position;
         let bytes = match done.result {
             Ok(bytes) => bytes,
             Err(error) => {
@@ -259,24 +260,25 @@ impl Log {
             }
         };
         let mut used = 0;
-        while !reading.is_satisfied() {
+        while !active.is_satisfied() {
             let Some(batch) = Batch::verify(&bytes[used..], segment).filter(Batch::is_well_formed) else {
                 break;
             };
             used += batch.extent_bytes;
             for (lsn, record) in batch.records() {
-                let is_next = record.cell == reading.request.cell
+                let is_next = record.cell == active.request.cell
                     && record.kind == RecordKind::Entry
-                    && record.index == reading.expected()
+                    && record.index == active.next_index()
                     && self.catalog.is_current(record.cell, record.index, lsn);
-                if is_next && !reading.is_satisfied() {
-                    reading.bytes += record.payload.len();
-                    reading.entries.push(LoggedRecord::of(lsn, &record));
+                if is_next && !active.is_satisfied() {
+                    active.bytes += record.payload.len();
+                    active.entries.push(LoggedRecord::new(lsn, &record));
                 }
             }
         }
-        reading.position.offset += used as u64;
-        // A read holds at least one whole batch; the chunk's last one may be cut off, its first one may not.
+        active.position.offset += used as u64;
+        // The last batch in the buffer may be incomplete, but the first always fits. If it does not verify,
+        // it is corrupt.
         if used == 0 {
             let file = self.segment_file(segment);
             self.fail(Failure::Damaged(Damage { file, offset, after: None, before: None }));

@@ -1,78 +1,77 @@
-//! The decision table of recovery: what the bytes around the end of a segment's valid batches mean.
+//! Recovery's decision table, which distinguishes a torn write from corruption.
 //!
-//! Invariant: pure and total. Only what can be explained by power lost during the last write is repaired;
-//! everything else is refused. Deliberately absent: reading, repairing, wording.
+//! Recovery only repairs damage that a power loss during the last write can explain. It fails on anything
+//! else. The table relies on the write order:
 //!
-//! The log has one write in flight, so a batch that does not verify can be a torn write only if nothing valid was
-//! written after it, in its segment or in a later one. A seal is written only when the next segment's header is
-//! durable and its directory synced; the first batch of a segment only when the seal before it is durable.
+//! - Only one write is in flight, so an invalid batch can be torn only if no valid batch follows it in any
+//!   segment.
+//! - A seal is written only after the next segment's header and directory entry are durable.
+//! - A segment's first batch is written only after the previous seal is durable.
 
 use lockstep_wire::mutant::{self, Mutant};
 
-/// How the walk over a segment's batches ended.
+/// Where the scan of a segment's batches stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
     /// At a seal.
     Sealed,
-    /// At bytes that are no valid batch (blank, stale, torn or rotten), or at the segment's end.
+    /// At invalid data (zeroed, stale, torn or corrupt), or at the end of the segment.
     Open,
-    /// At a batch that verifies alone but does not continue the chain.
+    /// At a batch with a valid checksum that does not continue the chain.
     Foreign,
-    /// Before the first batch, although segments before this one are gone: they were given up only once a batch
-    /// in a later segment was durable.
-    Blind,
+    /// Before the first batch, although earlier segments were removed. That is an error, because a segment is
+    /// removed only after a batch in a later one is durable.
+    NoFirstBatch,
 }
 
-/// The header of the segment after this one.
+/// State of the next segment's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NextHeader {
-    /// There is no such file.
+    /// The file does not exist.
     Absent,
-    /// There is the file, without a header of that number.
+    /// The file exists but has no valid header for its sequence number.
     Invalid,
-    /// The header is good.
     Valid,
 }
 
-/// What stands around the end of the valid batches of one segment.
+/// Observations at the end of a segment's valid batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Evidence {
     pub(crate) end: End,
-    /// A valid batch of this segment stands behind the end.
-    pub(crate) later_here: bool,
+    /// Another batch was found later in the same segment.
+    pub(crate) has_later_batch: bool,
     pub(crate) next_header: NextHeader,
-    /// Some later segment holds a valid batch of its own.
+    /// A later segment contains a valid batch.
     pub(crate) later_segments_written: bool,
 }
 
-/// What it means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// Go on with the next segment.
+    /// Continue with the next segment.
     Advance,
-    /// The log ends here: cut what may be torn; later segments are spares.
+    /// The log ends here. Discard any torn write and treat later segments as spares.
     Tail,
-    /// Valid batches follow damage: never truncate.
-    RefuseRot,
-    /// A batch stands here that this log did not write in this place.
-    RefuseForeign,
-    /// The seal promises a segment that has no header.
-    RefuseHeaderless,
-    /// The seal promises a segment that is not there.
-    RefuseMissing,
+    /// Valid batches follow the damage, so truncating would lose data.
+    Corrupt,
+    /// The log did not write this batch at this position.
+    ForeignBatch,
+    /// The seal names a segment with an invalid header.
+    BadHeader,
+    /// The seal names a segment that does not exist.
+    MissingSegment,
 }
 
 pub(crate) fn decide(evidence: Evidence) -> Decision {
     match evidence {
-        Evidence { end: End::Foreign, .. } => Decision::RefuseForeign,
-        Evidence { end: End::Blind, .. } => Decision::RefuseRot,
-        Evidence { end: End::Open, .. } if mutant::is(Mutant::TruncateAtRot) => Decision::Tail,
-        // Behind a seal as behind damage: a valid batch there contradicts the order of writes.
-        Evidence { later_here: true, .. } => Decision::RefuseRot,
+        Evidence { end: End::Foreign, .. } => Decision::ForeignBatch,
+        Evidence { end: End::NoFirstBatch, .. } => Decision::Corrupt,
+        Evidence { end: End::Open, .. } if mutant::is(Mutant::TruncateAtCorruption) => Decision::Tail,
+        // A valid batch after a seal or an invalid batch contradicts the write order.
+        Evidence { has_later_batch: true, .. } => Decision::Corrupt,
         Evidence { end: End::Sealed, next_header: NextHeader::Valid, .. } => Decision::Advance,
-        Evidence { end: End::Sealed, next_header: NextHeader::Invalid, .. } => Decision::RefuseHeaderless,
-        Evidence { end: End::Sealed, next_header: NextHeader::Absent, .. } => Decision::RefuseMissing,
-        Evidence { end: End::Open, later_segments_written: true, .. } => Decision::RefuseRot,
+        Evidence { end: End::Sealed, next_header: NextHeader::Invalid, .. } => Decision::BadHeader,
+        Evidence { end: End::Sealed, next_header: NextHeader::Absent, .. } => Decision::MissingSegment,
+        Evidence { end: End::Open, later_segments_written: true, .. } => Decision::Corrupt,
         Evidence { end: End::Open, later_segments_written: false, .. } => Decision::Tail,
     }
 }
@@ -81,74 +80,74 @@ pub(crate) fn decide(evidence: Evidence) -> Decision {
 mod tests {
     use super::*;
 
-    /// Every combination, in the order end, later batch here, next header, later segment written.
+    /// Columns: `end`, `has_later_batch`, `next_header`, `later_segments_written`, expected decision.
     #[test]
-    fn every_case_of_the_table_is_decided_as_written() {
+    fn decision_table_covers_every_case() {
         use Decision::*;
         use End::*;
         use NextHeader::*;
         #[rustfmt::skip]
         let table = [
-            (Sealed,  false, Absent,  false, RefuseMissing),
-            (Sealed,  false, Absent,  true,  RefuseMissing),
-            (Sealed,  false, Invalid, false, RefuseHeaderless),
-            (Sealed,  false, Invalid, true,  RefuseHeaderless),
+            (Sealed,  false, Absent,  false, MissingSegment),
+            (Sealed,  false, Absent,  true,  MissingSegment),
+            (Sealed,  false, Invalid, false, BadHeader),
+            (Sealed,  false, Invalid, true,  BadHeader),
             (Sealed,  false, Valid,   false, Advance),
             (Sealed,  false, Valid,   true,  Advance),
-            (Sealed,  true,  Absent,  false, RefuseRot),
-            (Sealed,  true,  Absent,  true,  RefuseRot),
-            (Sealed,  true,  Invalid, false, RefuseRot),
-            (Sealed,  true,  Invalid, true,  RefuseRot),
-            (Sealed,  true,  Valid,   false, RefuseRot),
-            (Sealed,  true,  Valid,   true,  RefuseRot),
+            (Sealed,  true,  Absent,  false, Corrupt),
+            (Sealed,  true,  Absent,  true,  Corrupt),
+            (Sealed,  true,  Invalid, false, Corrupt),
+            (Sealed,  true,  Invalid, true,  Corrupt),
+            (Sealed,  true,  Valid,   false, Corrupt),
+            (Sealed,  true,  Valid,   true,  Corrupt),
             (Open,    false, Absent,  false, Tail),
-            (Open,    false, Absent,  true,  RefuseRot),
+            (Open,    false, Absent,  true,  Corrupt),
             (Open,    false, Invalid, false, Tail),
-            (Open,    false, Invalid, true,  RefuseRot),
+            (Open,    false, Invalid, true,  Corrupt),
             (Open,    false, Valid,   false, Tail),
-            (Open,    false, Valid,   true,  RefuseRot),
-            (Open,    true,  Absent,  false, RefuseRot),
-            (Open,    true,  Absent,  true,  RefuseRot),
-            (Open,    true,  Invalid, false, RefuseRot),
-            (Open,    true,  Invalid, true,  RefuseRot),
-            (Open,    true,  Valid,   false, RefuseRot),
-            (Open,    true,  Valid,   true,  RefuseRot),
-            (Foreign, false, Absent,  false, RefuseForeign),
-            (Foreign, false, Absent,  true,  RefuseForeign),
-            (Foreign, false, Invalid, false, RefuseForeign),
-            (Foreign, false, Invalid, true,  RefuseForeign),
-            (Foreign, false, Valid,   false, RefuseForeign),
-            (Foreign, false, Valid,   true,  RefuseForeign),
-            (Foreign, true,  Absent,  false, RefuseForeign),
-            (Foreign, true,  Absent,  true,  RefuseForeign),
-            (Foreign, true,  Invalid, false, RefuseForeign),
-            (Foreign, true,  Invalid, true,  RefuseForeign),
-            (Foreign, true,  Valid,   false, RefuseForeign),
-            (Foreign, true,  Valid,   true,  RefuseForeign),
-            (Blind,   false, Absent,  false, RefuseRot),
-            (Blind,   false, Absent,  true,  RefuseRot),
-            (Blind,   false, Invalid, false, RefuseRot),
-            (Blind,   false, Invalid, true,  RefuseRot),
-            (Blind,   false, Valid,   false, RefuseRot),
-            (Blind,   false, Valid,   true,  RefuseRot),
-            (Blind,   true,  Absent,  false, RefuseRot),
-            (Blind,   true,  Absent,  true,  RefuseRot),
-            (Blind,   true,  Invalid, false, RefuseRot),
-            (Blind,   true,  Invalid, true,  RefuseRot),
-            (Blind,   true,  Valid,   false, RefuseRot),
-            (Blind,   true,  Valid,   true,  RefuseRot),
+            (Open,    false, Valid,   true,  Corrupt),
+            (Open,    true,  Absent,  false, Corrupt),
+            (Open,    true,  Absent,  true,  Corrupt),
+            (Open,    true,  Invalid, false, Corrupt),
+            (Open,    true,  Invalid, true,  Corrupt),
+            (Open,    true,  Valid,   false, Corrupt),
+            (Open,    true,  Valid,   true,  Corrupt),
+            (Foreign, false, Absent,  false, ForeignBatch),
+            (Foreign, false, Absent,  true,  ForeignBatch),
+            (Foreign, false, Invalid, false, ForeignBatch),
+            (Foreign, false, Invalid, true,  ForeignBatch),
+            (Foreign, false, Valid,   false, ForeignBatch),
+            (Foreign, false, Valid,   true,  ForeignBatch),
+            (Foreign, true,  Absent,  false, ForeignBatch),
+            (Foreign, true,  Absent,  true,  ForeignBatch),
+            (Foreign, true,  Invalid, false, ForeignBatch),
+            (Foreign, true,  Invalid, true,  ForeignBatch),
+            (Foreign, true,  Valid,   false, ForeignBatch),
+            (Foreign, true,  Valid,   true,  ForeignBatch),
+            (NoFirstBatch,   false, Absent,  false, Corrupt),
+            (NoFirstBatch,   false, Absent,  true,  Corrupt),
+            (NoFirstBatch,   false, Invalid, false, Corrupt),
+            (NoFirstBatch,   false, Invalid, true,  Corrupt),
+            (NoFirstBatch,   false, Valid,   false, Corrupt),
+            (NoFirstBatch,   false, Valid,   true,  Corrupt),
+            (NoFirstBatch,   true,  Absent,  false, Corrupt),
+            (NoFirstBatch,   true,  Absent,  true,  Corrupt),
+            (NoFirstBatch,   true,  Invalid, false, Corrupt),
+            (NoFirstBatch,   true,  Invalid, true,  Corrupt),
+            (NoFirstBatch,   true,  Valid,   false, Corrupt),
+            (NoFirstBatch,   true,  Valid,   true,  Corrupt),
         ];
         let mut rows = table.iter();
-        for end in [Sealed, Open, Foreign, Blind] {
-            for later_here in [false, true] {
+        for end in [Sealed, Open, Foreign, NoFirstBatch] {
+            for has_later_batch in [false, true] {
                 for next_header in [Absent, Invalid, Valid] {
                     for later_segments_written in [false, true] {
                         let &row = rows.next().expect("the table has a row for every case");
                         assert_eq!(
                             (row.0, row.1, row.2, row.3),
-                            (end, later_here, next_header, later_segments_written)
+                            (end, has_later_batch, next_header, later_segments_written)
                         );
-                        let evidence = Evidence { end, later_here, next_header, later_segments_written };
+                        let evidence = Evidence { end, has_later_batch, next_header, later_segments_written };
                         assert_eq!(decide(evidence), row.4, "{evidence:?}");
                     }
                 }

@@ -1,33 +1,32 @@
-//! The interface between the log and a disk: what a driver must do, and how it answers.
+//! The interface between the log and its disk driver.
 //!
-//! Two faces. The running log asks for work with [`DiskOp`] and is told by [`DiskDone`]; the driver owns
-//! files and aligned buffers and never blocks the log. Start-up (format, recovery, the superblock) is
-//! allowed to block and uses [`StorageRead`] and [`Storage`].
+//! A running log issues [`DiskOp`]s and receives [`DiskDone`]s without blocking. The driver owns the files
+//! and aligned buffers. Formatting and recovery use the blocking [`StorageRead`] and [`Storage`] traits.
 //!
-//! Invariant: every offset and length is a multiple of [`BLOCK_BYTES`](crate::layout::BLOCK_BYTES), so that
-//! all of it can be done with O_DIRECT. Deliberately absent: paths, descriptors, buffers, retries. A driver
-//! resumes a short transfer and an interrupted call itself; whatever it reports as an error is final.
+//! All offsets and lengths are multiples of [`BLOCK_BYTES`](crate::layout::BLOCK_BYTES), as O_DIRECT
+//! requires. The driver must retry short transfers and interrupted calls itself; the log treats reported
+//! errors as final.
 //!
-//! # What a driver of the running log does
+//! # Driving a running log
 //!
 //! ```text
 //! while let Some(op) = log.poll_op() {
-//!     // Action::Write, Action::Extend: lend a buffer of `len` bytes, block-aligned: log.fill(op.id, &mut buffer[..len])
+//!     // Action::Write, Action::Extend: fill an aligned buffer: log.fill(op.id, &mut buffer[..len])
 //!     // submit; ops of one log may complete in any order
 //! }
 //! on completion: log.on_disk_done(DiskDone { op: op.id, result })
 //! ```
 //!
-//! At most one op of each [`Lane`] is in flight at a time, so four buffers per log suffice: a commit buffer of
-//! `BATCH_BYTES_MAX`, a preparation buffer of one block, a read buffer of `READ_BYTES_MAX`, and one of
-//! `SNAPSHOT_WRITE_BYTES_MAX` for snapshots. The background and the snapshot lane may be delayed at will (that is how
-//! they are throttled), the commit lane never should be.
+//! Each [`Lane`] has at most one operation in flight, so a log needs four buffers: `BATCH_BYTES_MAX` for
+//! commits, one block for the background lane, `READ_BYTES_MAX` for reads and `SNAPSHOT_WRITE_BYTES_MAX` for
+//! snapshots. The driver may throttle the background and snapshot lanes by delaying them, but should never
+//! delay commits.
 
 use std::fmt;
 
 use lockstep_wire::{CellId, LogIndex};
 
-/// One core's share of a node: it has its own log. Numbered from 0.
+/// Identifies a shard: the part of a node that runs on one core and has its own log. Starts at 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u16);
 
@@ -37,7 +36,7 @@ impl fmt::Display for ShardId {
     }
 }
 
-/// The number of a segment within its shard; the first is 1 and no number is ever used twice.
+/// A segment's sequence number within its shard. Starts at 1 and is never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentSequence(pub u64);
 
@@ -54,37 +53,38 @@ impl fmt::Display for SegmentSequence {
     }
 }
 
-/// A file of a data directory. All of them live flat in the one directory that the driver was given.
+/// A file in the data directory, which has no subdirectories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileName {
-    /// Who this directory belongs to, in two copies.
+    /// The directory's identity, stored as two copies.
     Superblock,
     /// The superblock while it is being written.
     SuperblockStaging,
-    /// Empty; present from the beginning of formatting until its end.
-    FormatMark,
+    /// An empty file that exists while formatting is in progress.
+    FormatMarker,
     /// A segment of a shard's log.
     Segment {
-        /// Whose log.
+        /// The owning shard.
         shard: ShardId,
-        /// Which segment of it.
+        /// The segment's sequence number.
         sequence: SegmentSequence,
     },
-    /// A future segment while it is being zero-filled; there is one at a time.
+    /// A new segment that is being zero-filled. At most one per shard.
     Staging {
-        /// Whose log.
+        /// The owning shard.
         shard: ShardId,
     },
-    /// A whole snapshot of a cell. The log that has the cell's records owns it; it counts by a mark in there.
+    /// A complete snapshot, owned by the log that holds the cell's records. It takes effect once its snapshot
+    /// record is durable.
     Snapshot {
-        /// Of which cell.
+        /// The owning cell.
         cell: CellId,
-        /// The last entry that it covers.
+        /// Index of the last entry that the snapshot covers.
         index: LogIndex,
     },
-    /// A snapshot while it is being written; there is one at a time for a cell.
+    /// A snapshot that is being written. At most one per cell.
     SnapshotStaging {
-        /// Of which cell.
+        /// The owning cell.
         cell: CellId,
     },
 }
@@ -94,7 +94,7 @@ impl fmt::Display for FileName {
         match self {
             FileName::Superblock => f.write_str("superblock"),
             FileName::SuperblockStaging => f.write_str("superblock.staging"),
-            FileName::FormatMark => f.write_str("formatting"),
+            FileName::FormatMarker => f.write_str("formatting"),
             FileName::Segment { shard, sequence } => {
                 write!(f, "shard-{:05}.{:020}.wal", shard.0, sequence.0)
             }
@@ -106,22 +106,22 @@ impl fmt::Display for FileName {
 }
 
 impl FileName {
-    /// Reads a name back from a directory listing; `None` for files that are not ours.
+    /// Parses a directory entry name. Returns `None` for unrelated files.
     pub fn parse(name: &str) -> Option<FileName> {
         let parsed = match name {
             "superblock" => FileName::Superblock,
             "superblock.staging" => FileName::SuperblockStaging,
-            "formatting" => FileName::FormatMark,
+            "formatting" => FileName::FormatMarker,
             other => match other.strip_prefix("cell-") {
-                Some(of_cell) => FileName::parse_of_cell(of_cell)?,
-                None => FileName::parse_of_shard(other.strip_prefix("shard-")?)?,
+                Some(suffix) => FileName::parse_cell_file(suffix)?,
+                None => FileName::parse_shard_file(other.strip_prefix("shard-")?)?,
             },
         };
-        // Only the canonical spelling is ours: `shard-0.1.wal` must not shadow the real segment 1.
+        // Accept only the canonical form, so that `shard-0.1.wal` cannot shadow segment 1.
         (parsed.to_string() == name).then_some(parsed)
     }
 
-    fn parse_of_shard(name: &str) -> Option<FileName> {
+    fn parse_shard_file(name: &str) -> Option<FileName> {
         let (shard, rest) = name.split_once('.')?;
         let shard = ShardId(shard.parse().ok()?);
         if rest == "staging" {
@@ -131,7 +131,7 @@ impl FileName {
         Some(FileName::Segment { shard, sequence })
     }
 
-    fn parse_of_cell(name: &str) -> Option<FileName> {
+    fn parse_cell_file(name: &str) -> Option<FileName> {
         let (cell, rest) = name.split_once('.')?;
         let cell = CellId(cell.parse().ok()?);
         if rest == "staging" {
@@ -142,69 +142,70 @@ impl FileName {
     }
 }
 
-/// Names one asked-for operation of one log; never reused within a run of the log.
+/// Identifies a disk operation. Unique within one run of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
-/// At most one operation of each lane is in flight.
+/// A class of disk operations. Each lane has at most one operation in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Batches and seals: clients wait for it.
+    /// Batch and seal writes. Latency-critical.
     Commit,
-    /// Preparing and recycling segments: nobody waits, may be delayed.
+    /// Segment preallocation and recycling. May be delayed.
     Background,
-    /// Reads for followers that lag.
+    /// Reads for lagging followers.
     Read,
-    /// Writing snapshots and removing old ones: nobody waits, may be delayed.
+    /// Snapshot writes and removals. May be delayed.
     Snapshot,
 }
 
-/// One operation that the running log wants done.
+/// A disk operation requested by a running log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskOp {
-    /// What [`DiskDone::op`] must say.
+    /// The id to return in [`DiskDone::op`].
     pub id: OpId,
-    /// Which lane it occupies until it is done.
+    /// The lane that the operation occupies until it completes.
     pub lane: Lane,
-    /// What to do.
+    /// The I/O to perform.
     pub action: Action,
 }
 
-/// What a [`DiskOp`] does.
+/// The I/O performed by a [`DiskOp`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Writes `len` bytes at `offset`, as [`Log::fill`](crate::Log::fill) puts them into the driver's buffer, and
-    /// makes them durable with the same call (RWF_DSYNC). The file exists and is zero-filled there.
+    /// Durably writes (RWF_DSYNC) the bytes supplied by [`Log::fill`](crate::Log::fill). The file exists and
+    /// the range is preallocated.
     Write {
         /// The file to write.
         file: FileName,
-        /// Where, in bytes.
+        /// File offset in bytes.
         offset: u64,
-        /// How many bytes.
+        /// Length in bytes.
         len: usize,
     },
-    /// Creates the file, empty; one that exists is cut to nothing.
+    /// Creates an empty file, or truncates an existing one.
     Create {
         /// The file to create.
         file: FileName,
     },
-    /// Writes `len` zero bytes (real ones, O_DIRECT; neither a hole nor fallocate), extending the file. Need not be durable.
+    /// Extends the file by writing actual zeros with O_DIRECT, not with a hole or fallocate. Need not be
+    /// durable.
     WriteZeros {
         /// The file to write.
         file: FileName,
-        /// Where, in bytes.
+        /// File offset in bytes.
         offset: u64,
-        /// How many bytes; at most `ZERO_PIECE_BYTES`.
+        /// Length in bytes, at most `ZERO_CHUNK_BYTES`.
         len: usize,
     },
-    /// Writes `len` bytes at the file's end, as [`Log::fill`](crate::Log::fill) puts them into the driver's buffer. Need
-    /// not be durable: a [`Action::Sync`] follows.
+    /// Appends the bytes supplied by [`Log::fill`](crate::Log::fill). Need not be durable, because an
+    /// [`Action::Sync`] follows.
     Extend {
         /// The file to write.
         file: FileName,
-        /// Where, in bytes.
+        /// File offset in bytes.
         offset: u64,
-        /// How many bytes; at most `SNAPSHOT_WRITE_BYTES_MAX`.
+        /// Length in bytes, at most `SNAPSHOT_WRITE_BYTES_MAX`.
         len: usize,
     },
     /// Makes the file's data and size durable (fsync).
@@ -212,10 +213,10 @@ pub enum Action {
         /// The file to sync.
         file: FileName,
     },
-    /// Renames. Open handles stay valid and now go by the new name. `to` does not exist, unless it is a snapshot that
-    /// is written once more: that one is replaced.
+    /// Renames a file. Open handles stay valid under the new name. `to` exists only when a snapshot is
+    /// rewritten, and is then replaced.
     Rename {
-        /// The present name.
+        /// The current name.
         from: FileName,
         /// The new name.
         to: FileName,
@@ -227,40 +228,40 @@ pub enum Action {
     },
     /// Makes creations, renames and removals durable (fsync of the directory).
     SyncDirectory,
-    /// Reads `len` bytes; they go into [`DiskDone::result`].
+    /// Reads `len` bytes and returns them in [`DiskDone::result`].
     Read {
         /// The file to read.
         file: FileName,
-        /// Where, in bytes.
+        /// File offset in bytes.
         offset: u64,
-        /// How many bytes; at most `READ_BYTES_MAX`.
+        /// Length in bytes, at most `READ_BYTES_MAX`.
         len: usize,
     },
 }
 
-/// The answer to a [`DiskOp`].
+/// The completion of a [`DiskOp`].
 #[derive(Clone, Copy, Debug)]
 pub struct DiskDone<'a> {
-    /// Which operation.
+    /// The completed operation.
     pub op: OpId,
-    /// The bytes read by [`Action::Read`], empty for every other action; or what went wrong.
+    /// On success, the data for [`Action::Read`] and an empty slice for other actions.
     pub result: Result<&'a [u8], DiskError>,
 }
 
-/// What a disk can say besides "done".
+/// An error from a disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskError {
     /// The file system is full (ENOSPC, EDQUOT).
     NoSpace,
-    /// There is no such file.
+    /// The file does not exist.
     NotFound,
-    /// There is such a file already.
+    /// The file already exists.
     AlreadyExists,
     /// The directory is in use by another process.
     Locked,
-    /// The file ends before the bytes asked for.
+    /// The requested range extends past the end of the file.
     EndOfFile,
-    /// Anything else, by its errno.
+    /// Any other error, with its errno.
     Io(i32),
 }
 
@@ -269,10 +270,10 @@ impl fmt::Display for DiskError {
         match self {
             DiskError::NoSpace => f.write_str("no space left on the device"),
             DiskError::NotFound => f.write_str("no such file"),
-            DiskError::AlreadyExists => f.write_str("the file exists already"),
+            DiskError::AlreadyExists => f.write_str("file already exists"),
             DiskError::Locked => f.write_str("the data directory is in use by another process"),
-            DiskError::EndOfFile => f.write_str("the file is shorter than it should be"),
-            // In the system's own words: "Permission denied (os error 13)".
+            DiskError::EndOfFile => f.write_str("unexpected end of file"),
+            // For example, "Permission denied (os error 13)".
             DiskError::Io(errno) => std::io::Error::from_raw_os_error(*errno).fmt(f),
         }
     }
@@ -280,42 +281,83 @@ impl fmt::Display for DiskError {
 
 impl std::error::Error for DiskError {}
 
-/// What may be done to a data directory without changing it.
+/// Blocking, read-only access to a data directory.
 pub trait StorageRead {
-    /// Every file of ours with its length in bytes, in any order. Foreign files are left out.
+    /// Lists the Lockstep files with their sizes in bytes, in any order. Unrelated files are skipped.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be read.
     fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError>;
 
     /// Fills `bytes` from `offset`. Offset and length are block-aligned; the buffer's address need not be.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is missing, too short or unreadable.
     fn read(&mut self, file: FileName, offset: u64, bytes: &mut [u8]) -> Result<(), DiskError>;
 }
 
-/// A data directory at start-up. Blocking; used before the shard loop runs.
+/// Blocking, read-write access to a data directory, used before the shard loop starts.
 pub trait Storage: StorageRead {
-    /// Takes the directory for this process (an exclusive, non-blocking flock on the directory itself, which
-    /// nobody can remove by mistake), retrying for a moment because a killed ring can hold files a little longer. Fine if held by
-    /// this very handle already; [`DiskError::Locked`] if by anybody else. Held until the handle is dropped.
+    /// Locks the directory exclusively until this handle is dropped. Idempotent.
+    ///
+    /// The lock is an flock on the directory itself, so there is no lock file to delete by mistake. Retries
+    /// briefly, because a killed process's ring can keep files open after it exits.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DiskError::Locked`] if another handle holds the lock.
     fn lock(&mut self) -> Result<(), DiskError>;
 
-    /// Creates an empty file; [`DiskError::AlreadyExists`] if there is one.
+    /// Creates an empty file.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DiskError::AlreadyExists`] if the file exists, or an I/O error.
     fn create(&mut self, file: FileName) -> Result<(), DiskError>;
 
-    /// Writes and makes durable, extending the file if need be. Offset and length are block-aligned; the
+    /// Durably writes `bytes`, extending the file if necessary. Offset and length must be block-aligned; the
     /// buffer's address need not be.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is missing, the disk is full or the write fails.
     fn write_durable(&mut self, file: FileName, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
 
-    /// Makes everything that the file shows durable (fsync). Recovery begins with it: after a kill, what is read
-    /// may not have reached the disk, and what is recovered is promised.
+    /// Syncs the file (fsync). Recovery calls this first, because after a kill, readable data may not be
+    /// durable yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is missing or the sync fails.
     fn sync(&mut self, file: FileName) -> Result<(), DiskError>;
 
-    /// Renames; replaces `to` if it exists.
+    /// Renames a file, replacing `to` if it exists.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `from` is missing, or on an I/O error.
     fn rename(&mut self, from: FileName, to: FileName) -> Result<(), DiskError>;
 
     /// Removes the file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is missing, or on an I/O error.
     fn remove(&mut self, file: FileName) -> Result<(), DiskError>;
 
     /// Makes creations, renames and removals durable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be synced.
     fn sync_directory(&mut self) -> Result<(), DiskError>;
 
-    /// How many bytes may still be allocated.
+    /// Returns the available disk space in bytes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file system cannot be queried.
     fn free_bytes(&mut self) -> Result<u64, DiskError>;
 }

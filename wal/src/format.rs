@@ -1,47 +1,51 @@
-//! Formatting a data directory: the first segment of every shard, then the superblock.
+//! Formats a data directory.
 //!
-//! Invariant: the directory counts as formatted only by its superblock, which comes last, so a formatted directory
-//! always has its segments; formatting that was interrupted can be done again, and nothing that holds a log is ever
-//! formatted. Deliberately absent: drawing the identity; the caller brings it.
+//! The superblock is written last, after each shard's first segment, so a formatted directory always has its
+//! segments. An interrupted format can be retried. A directory that contains a log is never formatted.
 
 use crate::disk::{DiskError, FileName, SegmentSequence, ShardId, Storage};
-use crate::layout::{BLOCK_BYTES, SPARE_SEGMENTS, ZERO_PIECE_BYTES};
-use crate::refusal::Refusal;
+use crate::error::RecoveryError;
+use crate::layout::{BLOCK_BYTES, SPARE_SEGMENTS, ZERO_CHUNK_BYTES};
 use crate::superblock::{SegmentHeader, Superblock};
 
-/// Formats an empty directory. Refuses if anything of ours is in it, except what an interrupted formatting left.
-pub fn format(storage: &mut dyn Storage, superblock: &Superblock) -> Result<(), Refusal> {
-    if let Some(why) = superblock.objection() {
-        return Err(Refusal::BadGeometry { why });
+/// Formats an empty directory, or one left by an interrupted format.
+///
+/// # Errors
+///
+/// Fails if `superblock` is invalid, if the directory is locked or already contains Lockstep files, or if the
+/// disk is full or fails.
+pub fn format(storage: &mut dyn Storage, superblock: &Superblock) -> Result<(), RecoveryError> {
+    if let Some(reason) = superblock.validation_error() {
+        return Err(RecoveryError::BadGeometry { reason });
     }
-    storage.lock().map_err(Refusal::disk(None))?;
+    storage.lock().map_err(RecoveryError::disk(None))?;
     clear(storage)?;
-    // Room for the spare segments too: a node that cannot even make these would be short of space from birth.
+    // Require space for the spare segments too, or the node would be low on space from its first start.
     let needed = u64::from(superblock.shards) * superblock.segment_bytes * (1 + SPARE_SEGMENTS as u64);
-    if storage.free_bytes().map_err(Refusal::disk(None))? < needed {
-        return Err(Refusal::Disk { file: None, error: DiskError::NoSpace });
+    if storage.free_bytes().map_err(RecoveryError::disk(None))? < needed {
+        return Err(RecoveryError::Disk { file: None, error: DiskError::NoSpace });
     }
     for shard in 0..superblock.shards {
-        first_segment(storage, superblock, ShardId(shard))?;
+        create_first_segment(storage, superblock, ShardId(shard))?;
     }
-    storage.sync_directory().map_err(Refusal::disk(None))?;
+    storage.sync_directory().map_err(RecoveryError::disk(None))?;
     let staging = FileName::SuperblockStaging;
-    storage.create(staging).map_err(Refusal::disk(Some(staging)))?;
-    storage.write_durable(staging, 0, &superblock.encode()).map_err(Refusal::disk(Some(staging)))?;
-    storage.rename(staging, FileName::Superblock).map_err(Refusal::disk(Some(FileName::Superblock)))?;
-    storage.sync_directory().map_err(Refusal::disk(None))?;
-    storage.remove(FileName::FormatMark).map_err(Refusal::disk(Some(FileName::FormatMark)))?;
-    storage.sync_directory().map_err(Refusal::disk(None))
+    storage.create(staging).map_err(RecoveryError::disk(Some(staging)))?;
+    storage.write_durable(staging, 0, &superblock.encode()).map_err(RecoveryError::disk(Some(staging)))?;
+    storage.rename(staging, FileName::Superblock).map_err(RecoveryError::disk(Some(FileName::Superblock)))?;
+    storage.sync_directory().map_err(RecoveryError::disk(None))?;
+    storage.remove(FileName::FormatMarker).map_err(RecoveryError::disk(Some(FileName::FormatMarker)))?;
+    storage.sync_directory().map_err(RecoveryError::disk(None))
 }
 
-/// Leaves nothing of ours but the mark that formatting has begun.
-fn clear(storage: &mut dyn Storage) -> Result<(), Refusal> {
-    let files = storage.list().map_err(Refusal::disk(None))?;
-    let is_interrupted = files.iter().any(|(file, _)| *file == FileName::FormatMark);
+/// Creates the format marker and removes files left by an interrupted format.
+fn clear(storage: &mut dyn Storage) -> Result<(), RecoveryError> {
+    let files = storage.list().map_err(RecoveryError::disk(None))?;
+    let is_interrupted = files.iter().any(|(file, _)| *file == FileName::FormatMarker);
     for &(file, _) in &files {
         match file {
-            FileName::FormatMark => {}
-            FileName::Superblock => return Err(Refusal::AlreadyFormatted { file }),
+            FileName::FormatMarker => {}
+            FileName::Superblock => return Err(RecoveryError::AlreadyFormatted { file }),
             FileName::Segment { .. }
             | FileName::Staging { .. }
             | FileName::Snapshot { .. }
@@ -49,7 +53,7 @@ fn clear(storage: &mut dyn Storage) -> Result<(), Refusal> {
             | FileName::SuperblockStaging
                 if !is_interrupted =>
             {
-                return Err(Refusal::AlreadyFormatted { file });
+                return Err(RecoveryError::AlreadyFormatted { file });
             }
             FileName::Segment { .. }
             | FileName::Staging { .. }
@@ -59,29 +63,33 @@ fn clear(storage: &mut dyn Storage) -> Result<(), Refusal> {
         }
     }
     if !is_interrupted {
-        storage.create(FileName::FormatMark).map_err(Refusal::disk(Some(FileName::FormatMark)))?;
+        storage.create(FileName::FormatMarker).map_err(RecoveryError::disk(Some(FileName::FormatMarker)))?;
     }
     for (file, _) in files {
-        if file != FileName::FormatMark {
-            storage.remove(file).map_err(Refusal::disk(Some(file)))?;
+        if file != FileName::FormatMarker {
+            storage.remove(file).map_err(RecoveryError::disk(Some(file)))?;
         }
     }
-    storage.sync_directory().map_err(Refusal::disk(None))
+    storage.sync_directory().map_err(RecoveryError::disk(None))
 }
 
-fn first_segment(storage: &mut dyn Storage, superblock: &Superblock, shard: ShardId) -> Result<(), Refusal> {
+fn create_first_segment(
+    storage: &mut dyn Storage,
+    superblock: &Superblock,
+    shard: ShardId,
+) -> Result<(), RecoveryError> {
     let sequence = SegmentSequence(1);
     let file = FileName::Segment { shard, sequence };
-    storage.create(file).map_err(Refusal::disk(Some(file)))?;
-    let zeros = vec![0; ZERO_PIECE_BYTES];
+    storage.create(file).map_err(RecoveryError::disk(Some(file)))?;
+    let zeros = vec![0; ZERO_CHUNK_BYTES];
     let mut offset = 0;
     while offset < superblock.segment_bytes {
         let left = superblock.segment_bytes - offset;
         let len = usize::try_from(left).map_or(zeros.len(), |left| left.min(zeros.len()));
-        storage.write_durable(file, offset, &zeros[..len]).map_err(Refusal::disk(Some(file)))?;
+        storage.write_durable(file, offset, &zeros[..len]).map_err(RecoveryError::disk(Some(file)))?;
         offset += len as u64;
     }
     let mut block = [0; BLOCK_BYTES];
-    SegmentHeader::of(superblock, shard, sequence).encode(&mut block);
-    storage.write_durable(file, 0, &block).map_err(Refusal::disk(Some(file)))
+    SegmentHeader::new(superblock, shard, sequence).encode(&mut block);
+    storage.write_durable(file, 0, &block).map_err(RecoveryError::disk(Some(file)))
 }

@@ -1,13 +1,13 @@
-//! Every number and position of the on-disk format, in one place.
+//! The on-disk format and its limits.
 //!
-//! A segment is `segment_bytes` long: one header block, then batches back to back, each block-aligned, the last
-//! of them a seal. All integers are little-endian. Invariant: a batch of any permitted size fits any permitted
-//! segment, and a block for the seal always stays free behind it. Deliberately absent: code.
+//! A segment is `segment_bytes` long. It holds one header block, followed by block-aligned batches, the last
+//! of which is a seal. The largest batch fits in the smallest segment, and one block is always reserved for
+//! the seal. All integers are little-endian.
 //!
 //! ```text
 //! superblock (one file, two equal copies, one block each, at 0 and 4096)
 //!   0 magic u64   8 version u32   12 checksum u32 (of the block, this field zero)
-//!  16 cluster [16]   32 incarnation [16]   48 node u16   50 shards u16   52 -   56 segment_bytes u64
+//!  16 cluster [16]   32 incarnation [16]   48 node u16   50 shards u16   52 cells u16   56 segment_bytes u64
 //!
 //! segment header (first block of a segment)
 //!   0 magic u64   8 version u32   12 checksum u32 (of the block, this field zero)
@@ -17,143 +17,150 @@
 //!   0 magic u64   8 checksum u32 (of the whole extent, this field zero)   12 extent bytes u32
 //!  16 segment u64   24 batch sequence u64   32 first lsn u64   40 salt u64
 //!  48 checksum of the previous batch u32   52 record count u32
-//!  56 oldest segment still needed u64   64 seals: the next segment's sequence, 0 if this is no seal u64
+//!  56 oldest segment still needed u64   64 seals: the next segment's sequence, 0 if not a seal u64
 //!  72 bytes of records u32   76 -
 //!
 //! record
 //!   0 payload bytes u32   4 cell u16   6 kind u8   7 -   8 term u64   16 index u64   24 payload
 //!
-//! payload of a snapshot's mark: the mark before it, zeros if there is none
+//! snapshot record payload: the previous snapshot, or zeros if there is none
 //!   0 index u64   8 term u64
 //!
-//! snapshot (one file, canonical: the same stream gives the same bytes): pieces at every multiple of 128 KiB, each
-//! but the last of them full, the last padded with zeros to a whole block, where the file ends
+//! snapshot file (canonical: equal streams give equal files): one chunk every 128 KiB. All chunks
+//! are full except the last, which is zero-padded to a block boundary and ends the file.
 //!   0 magic u64   8 checksum u32 (of header, payload and padding, this field zero)   12 payload bytes u32
-//!  16 cell u16   18 is it the last u8   19 -   20 piece u32   24 index u64   32 term u64   40 -   64 payload
+//!  16 cell u16   18 is_last u8   19 -   20 chunk u32   24 index u64   32 term u64   40 -   64 payload
 //! ```
 //!
-//! # How long a log gets
+//! # Log size bound
 //!
-//! With S = [`SNAPSHOT_SEGMENTS`] and T the segment that is written to: a cell with entries beyond its newest snapshot in
-//! segment T - S is due for another. When its mark is durable by the time that T has moved on by S, no segment before
-//! T - 2S is needed: there, whatever the newest mark covers is released. So a log needs at most 2S + 1 segments. Of
-//! those that it no longer needs it keeps [`RETIRED_SEGMENTS_MAX`] for recycling, and giving one up lags at most
-//! [`SPARE_SEGMENTS`] rotations behind, because each rotation takes a spare: live segments never exceed
-//! [`LIVE_SEGMENTS_MAX`] and, spares and the one that is being zero-filled included, segments never take more than
-//! `(LIVE_SEGMENTS_MAX + 1) * segment_bytes`. The owner keeps the promise by answering
-//! [`Log::snapshots_due`](crate::Log::snapshots_due); while a read runs in an old segment, that one stays, too. Small entries
-//! make a snapshot due earlier ([`UNCOVERED_ENTRIES_MAX`]), which only makes the log shorter. While a cell's newest snapshot
-//! is known to be damaged, the log needs whatever follows the one before, however long it gets by that.
+//! Let `S` be [`SNAPSHOT_SEGMENTS`] and `T` the tail segment. A cell is due for a snapshot when segment `T -
+//! S` holds an entry that its newest snapshot does not cover. Before segment `T - 2S`, all entries covered by
+//! the newest snapshot are released. If each snapshot record is durable before the tail advances by another
+//! `S` segments, the log therefore needs at most `2S + 1` segments.
 //!
-//! On a small disk S is smaller: as large as half of the disk allows, and at least 1. The other half is for snapshots. While
-//! the disk has no room for a segment at all, a cell is due for each segment, and whatever the newest mark covers is released.
+//! Up to [`RETIRED_SEGMENTS_MAX`] more are kept for recycling. Releasing a segment lags by at most
+//! [`SPARE_SEGMENTS`] rotations, because each rotation consumes a spare. This gives [`LIVE_SEGMENTS_MAX`].
+//! Including spares and the staging file, segments use at most `(LIVE_SEGMENTS_MAX + 1) * segment_bytes`.
 //!
-//! Of snapshots a cell has at most [`SNAPSHOT_FILES_MAX`]: the newest, the one before, one that is being written or waits
-//! for its mark, and one that is being removed.
+//! The bound requires the caller to act on [`Log::snapshots_due`](crate::Log::snapshots_due). Special cases:
+//!
+//! - A segment is kept while it is being read.
+//! - Small entries make a snapshot due earlier ([`UNCOVERED_ENTRIES_MAX`]), which only shortens the log.
+//! - While a cell's newest snapshot is damaged, all entries after the previous one are kept, without a bound.
+//! - On a small disk, `S` shrinks (to at least 1) so that the log uses half the disk. The rest is for
+//!   snapshots.
+//! - While no segment can be allocated, a snapshot is due after every segment, and all entries covered by the
+//!   newest snapshot are released.
+//!
+//! A cell has at most [`SNAPSHOT_FILES_MAX`] snapshot files: the newest, the previous, one being written or
+//! awaiting its record, and one being removed.
 
-use lockstep_wire::limit::SNAPSHOT_PIECE_BYTES_MAX;
+use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 
-/// The unit of O_DIRECT: every offset and length on disk is a multiple of it.
+/// The O_DIRECT block size. All disk offsets and lengths are multiples of it.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// The smallest unit that a disk writes whole; writes tear between sectors.
+/// The unit of atomic disk writes. A write can tear at any sector boundary.
 pub const SECTOR_BYTES: usize = 512;
 
-/// The version of this format; a directory of another version is refused.
+/// The on-disk format version. Directories with another version are rejected.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// Opens a superblock copy.
+/// Magic number of a superblock copy.
 pub const SUPERBLOCK_MAGIC: u64 = u64::from_le_bytes(*b"LKSTPSUP");
 
-/// Opens a segment header.
+/// Magic number of a segment header.
 pub const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"LKSTPSEG");
 
-/// Opens a batch header.
+/// Magic number of a batch header.
 pub const BATCH_MAGIC: u64 = u64::from_le_bytes(*b"LKSTPBAT");
 
-/// How many copies of the superblock there are.
+/// Number of superblock copies.
 pub const SUPERBLOCK_COPIES: usize = 2;
 
-/// Opens each piece of a snapshot.
+/// Magic number of a snapshot chunk.
 pub const SNAPSHOT_MAGIC: u64 = u64::from_le_bytes(*b"LKSTPSNP");
 
-/// Bytes of a batch header.
+/// Size of a batch header.
 pub const BATCH_HEADER_BYTES: usize = 80;
 
-/// Bytes of a record before its payload.
+/// Size of a record header.
 pub const RECORD_HEADER_BYTES: usize = 24;
 
-/// The longest payload of one record (checked when appended, so that whatever was accepted replays).
+/// Maximum record payload size. Checked on append, so that every accepted record can be replayed.
 pub const PAYLOAD_BYTES_MAX: usize = 128 * 1024;
 
-/// The longest batch, header and padding included.
+/// Maximum batch size, including header and padding.
 pub const BATCH_BYTES_MAX: usize = 256 * 1024;
 
-/// The longest single read for catch-up: it always holds one whole batch.
+/// Maximum size of a catch-up read. Large enough for any batch.
 pub const READ_BYTES_MAX: usize = BATCH_BYTES_MAX;
 
-/// The longest piece of zero-filling, so that it never delays a commit for long.
-pub const ZERO_PIECE_BYTES: usize = 256 * 1024;
+/// Maximum size of a zero-fill write. Kept small to limit the delay to commits.
+pub const ZERO_CHUNK_BYTES: usize = 256 * 1024;
 
-/// The size of a segment unless formatted otherwise.
+/// Default segment size.
 pub const SEGMENT_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
 
-/// The smallest permitted segment: a header, one largest batch and a seal, with room to spare.
+/// Minimum segment size. Fits a header, the largest batch and a seal.
 pub const SEGMENT_BYTES_MIN: u64 = 512 * 1024;
 
-/// The largest permitted segment; offsets stay far from overflow.
+/// Maximum segment size. Keeps offset arithmetic far from overflow.
 pub const SEGMENT_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
-/// The index keeps at most one point per cell and this many bytes of log.
+/// Minimum distance between a cell's sparse index points within a segment.
 pub const INDEX_POINT_BYTES: u64 = 16 * 1024;
 
-/// Spare segments kept ready. One is consumed at a rotation while the other remains in reserve: when the disk is
-/// full, releases and hard state still have a whole segment.
+/// Number of preallocated segments. A rotation consumes one. The other is a reserve for releases and hard
+/// state when the disk is full.
 pub const SPARE_SEGMENTS: usize = 2;
 
-/// Segments that nobody needs are kept for recycling up to this many; more are removed. A snapshot's mark frees as many as
-/// made it due: kept, they are what the log goes on with, and no new one has to be filled with zeros, which commits feel.
+/// Maximum number of retired segments kept for recycling; the rest are removed. A snapshot frees about
+/// [`SNAPSHOT_SEGMENTS`] at once. Reusing them avoids zero-filling new segments, which adds commit latency.
 pub const RETIRED_SEGMENTS_MAX: usize = 6;
 
-/// The most staged bytes; beyond it `append` refuses. Above what all cells of a shard may have on its way while a
-/// disk stands still: 64 cells that follow with 4 MiB each, or that lead with what their admission takes.
+/// Maximum number of staged bytes before `append` fails. Exceeds the total that a shard can have in flight
+/// during a disk stall: 64 cells, each with 4 MiB as a follower or its admission limit as a leader.
 pub const STAGED_BYTES_MAX: usize = 512 * 1024 * 1024;
 
-/// The most reads waiting for their turn.
+/// Maximum number of queued reads.
 pub const READS_MAX: usize = 64;
 
-/// From one piece of a snapshot to the next in its file.
+/// Distance between consecutive chunks in a snapshot file.
 pub const SNAPSHOT_STRIDE_BYTES: usize = 128 * 1024;
 
-/// Pieces of a snapshot are written together, up to so many bytes: commits feel each write to the same disk, and hardly
-/// how long it is.
+/// Maximum size of a snapshot write. Chunks are coalesced because commit latency depends much more on the
+/// number of competing writes than on their size.
 pub const SNAPSHOT_WRITE_BYTES_MAX: usize = 8 * SNAPSHOT_STRIDE_BYTES;
 
-/// Bytes of a piece before its payload.
+/// Size of a snapshot chunk header.
 pub const SNAPSHOT_HEADER_BYTES: usize = 64;
 
-/// S: a cell is due for a snapshot when this many segments have been begun since an entry that none covers.
-/// Every commit takes a whole block, so that a log of 64 MiB segments is six of them further after half a minute of
-/// a few thousand commits a second; a snapshot of a hundred MiB that is written meanwhile is not felt.
+/// `S`: a cell is due for a snapshot when an uncovered entry is this many segments older than the tail.
+///
+/// Every commit uses at least one block, so a few thousand commits per second fill six 64 MiB segments in
+/// about 30 s. Writing a 100 MiB snapshot over that time has no noticeable impact.
 pub const SNAPSHOT_SEGMENTS: u64 = 6;
 
-/// A snapshot is due, too, when a shard has so many entries that none covers, unless its owner has it otherwise: as many as
-/// [`SNAPSHOT_SEGMENTS`] of the default size have blocks, 98,304. There are less than twice as many by the time that the snapshot counts,
-/// if it can be written while as many again come. A start applies them again, with a million locks in some four microseconds each:
-/// small entries take longer to apply than to read.
+/// Default number of uncovered entries per shard above which a snapshot is due: 98,304, the number of blocks
+/// in [`SNAPSHOT_SEGMENTS`] default-size segments.
+///
+/// This bounds replay time at startup, because small entries take longer to apply (about 4 µs each with 1M
+/// locks) than to read. If snapshots finish on time, fewer than twice this many entries are ever uncovered.
 pub const UNCOVERED_ENTRIES_MAX: u64 = SNAPSHOT_SEGMENTS * SEGMENT_BYTES_DEFAULT / BLOCK_BYTES as u64;
 
-/// The most live segments, those included that wait for recycling.
+/// Maximum number of live segments, including those awaiting recycling.
 pub const LIVE_SEGMENTS_MAX: u64 = 2 * SNAPSHOT_SEGMENTS + 1 + (RETIRED_SEGMENTS_MAX + SPARE_SEGMENTS) as u64;
 
-/// The most snapshot files of a cell.
+/// Maximum number of snapshot files per cell.
 pub const SNAPSHOT_FILES_MAX: usize = 4;
 
 const _: () = assert!(RETIRED_SEGMENTS_MAX as u64 >= SNAPSHOT_SEGMENTS);
 const _: () = assert!(BATCH_HEADER_BYTES + RECORD_HEADER_BYTES + PAYLOAD_BYTES_MAX <= BATCH_BYTES_MAX);
 const _: () = assert!((2 * BLOCK_BYTES + BATCH_BYTES_MAX) as u64 <= SEGMENT_BYTES_MIN);
-const _: () = assert!(SNAPSHOT_HEADER_BYTES + SNAPSHOT_PIECE_BYTES_MAX == SNAPSHOT_STRIDE_BYTES);
+const _: () = assert!(SNAPSHOT_HEADER_BYTES + SNAPSHOT_CHUNK_BYTES_MAX == SNAPSHOT_STRIDE_BYTES);
 const _: () =
     assert!(SNAPSHOT_STRIDE_BYTES.is_multiple_of(BLOCK_BYTES) && SNAPSHOT_STRIDE_BYTES <= READ_BYTES_MAX);
 const _: () =
-    assert!(BATCH_BYTES_MAX.is_multiple_of(BLOCK_BYTES) && ZERO_PIECE_BYTES.is_multiple_of(BLOCK_BYTES));
+    assert!(BATCH_BYTES_MAX.is_multiple_of(BLOCK_BYTES) && ZERO_CHUNK_BYTES.is_multiple_of(BLOCK_BYTES));

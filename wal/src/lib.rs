@@ -1,52 +1,57 @@
-//! The sans-io write-ahead log: append, group commit, segments, recovery (ARCHITECTURE section 6.1).
+//! A sans-io write-ahead log with group commit, segment recycling and crash recovery. See
+//! `docs/design/wal.md`.
 //!
-//! Invariant: a record reported durable is in every later recovery, in its place, and nothing else is.
-//! Deliberately absent: I/O, clocks, threads, randomness, and any meaning of a payload. What a disk must do
-//! for the log is in [`disk`]; where every byte lies is in [`layout`].
+//! Every record reported as durable is recovered in order, and recovery never invents records. Payloads are
+//! opaque. The crate uses no I/O, clocks, threads or randomness: [`disk`] defines the driver interface and
+//! [`layout`] the on-disk format.
 //!
-//! Life of a directory: [`format()`] once; at each start [`claim`], then [`Log::open`] per shard; then the shard
-//! loop appends, drives [`Log::poll_op`] and [`Log::on_disk_done`], and reads [`Log::durable`]. Now and then
-//! [`Log::snapshots_due`] asks for a snapshot: [`Log::begin_snapshot`], [`Log::write_snapshot`] as
-//! [`Log::poll_snapshot`] says, then its mark is appended. [`load_snapshot`] reads it at the next start. [`Log::restore`] has
-//! a cell begin with one, before the first start.
+//! # Usage
+//!
+//! 1. Call [`format()`] once. Optionally, use [`Log::restore`] to seed a cell from a snapshot before the
+//!    first start.
+//! 2. At each start, call [`lock_directory`], then [`Log::open`] per shard and [`load_snapshot`] per cell.
+//! 3. In the shard loop, append records, drive [`Log::poll_op`] and [`Log::on_disk_done`], and check
+//!    [`Log::durable`].
+//! 4. For each cell in [`Log::snapshots_due`], call [`Log::begin_snapshot`], pass chunks to
+//!    [`Log::write_snapshot`] as [`Log::poll_snapshot`] requests them, and then append the snapshot record.
 
 mod batch;
 mod bytes;
 mod catalog;
 mod catch_up;
-mod cell_use;
+mod cell_index;
+mod chunk;
 mod decision;
 pub mod disk;
+mod error;
 mod format;
 pub mod layout;
 mod log;
 pub mod memory;
-mod piece;
-mod preparation;
+mod preallocation;
 mod record;
+mod recovered;
 mod recovery;
-mod refusal;
 mod restore;
 mod retention;
 mod scan;
 mod snapshot;
-mod snapshot_reading;
+mod snapshot_read;
 mod superblock;
-mod survivors;
 
 pub use catch_up::{ReadDone, ReadId, ReadOutcome, ReadsFull};
+pub use chunk::{
+    SnapshotFileError, SnapshotInspection, encode_snapshot_chunk, inspect_snapshot, load_snapshot,
+    peek_snapshot_header,
+};
+pub use error::{Damage, RecordLocation, RecoveryError};
 pub use format::format;
 pub use lockstep_wire::{RecordKind, SnapshotId};
-pub use log::{AppendRefusal, Failure, Log};
-pub use piece::{
-    SnapshotInspection, SnapshotRefusal, claimed_snapshot, encode_snapshot_piece, inspect_snapshot,
-    load_snapshot,
-};
+pub use log::{AppendError, Failure, Log};
 pub use record::{CARRIED_KINDS, LoggedRecord, Lsn, Record};
-pub use recovery::{Inspection, SegmentInspection, SegmentState, claim, inspect, sealed_segments};
-pub use refusal::{Damage, RecordPlace, Refusal};
-pub use retention::ROOMY_SEGMENTS;
+pub use recovered::{RecoveredCells, RecoveredRecords};
+pub use recovery::{Inspection, SegmentInspection, SegmentState, inspect, lock_directory, sealed_segments};
+pub use retention::RECOMMENDED_SEGMENTS;
 pub use scan::Visitor;
 pub use snapshot::{SnapshotDone, SnapshotOutcome};
 pub use superblock::Superblock;
-pub use survivors::{CellSurvivors, Survivors};

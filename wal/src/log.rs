@@ -1,12 +1,11 @@
-//! The running log of one shard: append, group commit, rotation.
+//! A shard's running log: append, group commit and segment rotation.
 //!
-//! Invariant: records become durable in the order in which they were appended, and `durable` only moves when the
-//! disk has confirmed everything up to it. One batch write is in flight at a time; what is appended meanwhile
-//! rides the next. Any error of the disk is final. Deliberately absent: when space is tight, any say in which
-//! requests go on; the owner decides by [`Log::is_short_of_space`].
+//! Records become durable in append order, and `durable` advances only after the disk confirms the write. One
+//! batch is in flight at a time; records appended meanwhile go into the next batch. Disk errors are fatal.
+//! When space is low, the caller decides which requests to admit (see [`Log::is_low_on_space`]).
 //!
-//! Reading back is in `catch_up` and `snapshot_reading`, making and recycling segments in `preparation`, writing
-//! snapshots in `snapshot`, and what is kept for them in `retention`.
+//! The rest of `Log` is implemented in `catch_up`, `preallocation`, `retention`, `snapshot` and
+//! `snapshot_read`.
 
 use std::fmt;
 
@@ -14,57 +13,59 @@ use lockstep_wire::mutant::{self, Mutant};
 use lockstep_wire::{CellId, LogIndex, RecordKind, SnapshotId, Term};
 
 use crate::batch::{BatchHeader, prefix_that_fits};
-use crate::bytes::{blocks_up, length_u32};
+use crate::bytes::{length_u32, round_up_to_block};
 use crate::catalog::{Catalog, Position};
 use crate::catch_up::CatchUp;
 use crate::disk::{Action, DiskDone, DiskError, DiskOp, FileName, Lane, OpId, SegmentSequence, ShardId};
+use crate::error::Damage;
 use crate::layout::{BATCH_BYTES_MAX, BATCH_HEADER_BYTES, BLOCK_BYTES, PAYLOAD_BYTES_MAX, STAGED_BYTES_MAX};
-use crate::preparation::Preparation;
+use crate::preallocation::Preallocator;
 use crate::record::{Lsn, Record};
-use crate::refusal::Damage;
-use crate::retention::MARK_BYTES;
+use crate::retention::SNAPSHOT_RECORD_BYTES;
 use crate::snapshot::Snapshots;
 use crate::superblock::Superblock;
 
-/// Why a record was not taken. Nothing has changed.
+/// An error from [`Log::append`]. The log is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AppendRefusal {
+pub enum AppendError {
     /// The payload is longer than `PAYLOAD_BYTES_MAX`.
     PayloadTooLong {
-        /// Its length in bytes.
+        /// The payload length.
         bytes: usize,
     },
-    /// `STAGED_BYTES_MAX` wait for the disk already.
+    /// The staging buffer would exceed `STAGED_BYTES_MAX`.
     StagingFull,
     /// The log has failed.
     Failed,
 }
 
-impl fmt::Display for AppendRefusal {
+impl fmt::Display for AppendError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            AppendRefusal::PayloadTooLong { bytes } => {
-                write!(f, "a record of {bytes} bytes is longer than the permitted {PAYLOAD_BYTES_MAX}")
+            AppendError::PayloadTooLong { bytes } => {
+                write!(f, "record of {bytes} bytes exceeds the limit of {PAYLOAD_BYTES_MAX}")
             }
-            AppendRefusal::StagingFull => f.write_str("too much waits for the disk already"),
-            AppendRefusal::Failed => f.write_str("the log has failed"),
+            AppendError::StagingFull => {
+                f.write_str("the log's staging buffer is full: the disk is not keeping up")
+            }
+            AppendError::Failed => f.write_str("the log has failed"),
         }
     }
 }
 
-impl std::error::Error for AppendRefusal {}
+impl std::error::Error for AppendError {}
 
-/// Why the log stopped, for good.
+/// A fatal error that stopped the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// The disk reported an error.
     Disk {
-        /// On which file; `None` for the directory.
+        /// The affected file, or `None` for the directory.
         file: Option<FileName>,
-        /// Which.
+        /// The cause.
         error: DiskError,
     },
-    /// Bytes read back are not what was written.
+    /// A read found corrupt data.
     Damaged(Damage),
 }
 
@@ -78,7 +79,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Where the next batch goes, and what it continues.
+/// The position and chain state for the next batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tail {
     pub(crate) position: Position,
@@ -86,7 +87,7 @@ pub(crate) struct Tail {
     pub(crate) previous_checksum: u32,
 }
 
-/// The one write in flight on the commit lane.
+/// The in-flight write on the commit lane.
 #[derive(Clone, Copy, Debug)]
 struct Commit {
     op: OpId,
@@ -94,34 +95,34 @@ struct Commit {
     records: u32,
     record_bytes: usize,
     seals: Option<SegmentSequence>,
-    /// Set by `fill`: the checksum, and the oldest needed segment that it announced.
+    /// The batch's checksum and `oldest_needed`, set by `fill`.
     filled: Option<(u32, SegmentSequence)>,
 }
 
-/// The log of one shard. See the module; [`Log::open`] makes one.
+/// The write-ahead log of one shard, created by [`Log::open`].
 #[derive(Debug)]
 pub struct Log {
     pub(crate) superblock: Superblock,
     pub(crate) shard: ShardId,
     salt: u64,
     pub(crate) catalog: Catalog,
-    /// Encoded records; those before `taken` are in a batch already.
+    /// Encoded records. The first `consumed` bytes are already in a batch.
     staged: Vec<u8>,
-    taken: usize,
+    consumed: usize,
     appended: Lsn,
     pub(crate) durable: Lsn,
     pub(crate) tail: Tail,
     commit: Option<Commit>,
-    /// The newest durable batch says that segments before this one may be gone.
+    /// `oldest_needed` of the newest durable batch. Earlier segments may be removed.
     pub(crate) announced_oldest: SegmentSequence,
-    pub(crate) preparation: Preparation,
+    pub(crate) preallocator: Preallocator,
     pub(crate) catch_up: CatchUp,
     pub(crate) snapshots: Snapshots,
-    ops: u64,
+    last_op_id: u64,
     failure: Option<Failure>,
 }
 
-/// What recovery found, from which a log goes on.
+/// The recovered state from which a log resumes.
 pub(crate) struct Recovered {
     pub(crate) catalog: Catalog,
     pub(crate) tail: Tail,
@@ -132,37 +133,48 @@ pub(crate) struct Recovered {
 }
 
 impl Log {
-    pub(crate) fn from_recovered(superblock: Superblock, shard: ShardId, salt: u64, found: Recovered) -> Log {
+    pub(crate) fn from_recovered(
+        superblock: Superblock,
+        shard: ShardId,
+        salt: u64,
+        recovered: Recovered,
+    ) -> Log {
         Log {
             superblock,
             shard,
             salt,
-            catalog: found.catalog,
+            catalog: recovered.catalog,
             staged: Vec::with_capacity(2 * BATCH_BYTES_MAX),
-            taken: 0,
-            appended: found.last_lsn,
-            durable: found.last_lsn,
-            tail: found.tail,
+            consumed: 0,
+            appended: recovered.last_lsn,
+            durable: recovered.last_lsn,
+            tail: recovered.tail,
             commit: None,
-            announced_oldest: found.announced_oldest,
-            preparation: Preparation::with_spares(found.spares),
+            announced_oldest: recovered.announced_oldest,
+            preallocator: Preallocator::with_spares(recovered.spares),
             catch_up: CatchUp::default(),
-            snapshots: found.snapshots,
-            ops: 0,
+            snapshots: recovered.snapshots,
+            last_op_id: 0,
             failure: None,
         }
     }
 
-    /// Appends a record and says which lsn it has; it is durable once [`Log::durable`] has reached that.
+    /// Appends a record and returns its LSN. The record is durable once [`Log::durable`] reaches that LSN.
     ///
-    /// A snapshot's mark comes without a payload, once the owner was told
-    /// [`Complete`](crate::SnapshotOutcome::Complete); the log puts into it what it needs. One that the cell's entries do
-    /// not match, as that of an installed snapshot, follows a truncation of them all. A truncation and the record after
-    /// it become durable together if both are appended before the next [`Log::poll_op`].
+    /// Append a snapshot record only after [`Complete`](crate::SnapshotOutcome::Complete), and with an empty
+    /// payload, which the log fills in. If the snapshot does not match the cell's entries, as when it is
+    /// installed from a leader, truncate all entries first. A truncation and the next record become durable
+    /// atomically if both are appended before the next [`Log::poll_op`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the payload is too long, the staging buffer is full or the log has failed.
     ///
     /// # Panics
-    /// When an entry's index does not follow the cell's last entry or its newest mark, a truncation cuts into what that
-    /// mark covers, or a mark goes back or names no complete snapshot: a defect of the caller.
+    ///
+    /// - An entry does not follow the cell's last entry or newest snapshot.
+    /// - A partial truncation removes entries that the newest snapshot covers.
+    /// - A snapshot record moves backwards or has no complete snapshot file.
     pub fn append(
         &mut self,
         cell: CellId,
@@ -170,90 +182,94 @@ impl Log {
         term: Term,
         index: LogIndex,
         payload: &[u8],
-    ) -> Result<Lsn, AppendRefusal> {
-        let mark;
-        let payload = if kind == RecordKind::SnapshotMark {
-            mark = self.mark_payload(cell, SnapshotId { index, term }, payload);
-            &mark
+    ) -> Result<Lsn, AppendError> {
+        let snapshot_payload;
+        let payload = if kind == RecordKind::Snapshot {
+            snapshot_payload = self.snapshot_record_payload(cell, SnapshotId { index, term }, payload);
+            &snapshot_payload
         } else {
             payload
         };
         let record = Record { cell, kind, term, index, payload };
         if self.failure.is_some() {
-            return Err(AppendRefusal::Failed);
+            return Err(AppendError::Failed);
         }
         if payload.len() > PAYLOAD_BYTES_MAX {
-            return Err(AppendRefusal::PayloadTooLong { bytes: payload.len() });
+            return Err(AppendError::PayloadTooLong { bytes: payload.len() });
         }
         if self.staged_bytes() + record.encoded_bytes() > STAGED_BYTES_MAX {
-            return Err(AppendRefusal::StagingFull);
+            return Err(AppendError::StagingFull);
         }
         let lsn = Lsn(self.appended.0 + 1);
         assert!(
             self.catalog.admit(lsn, &record).is_ok(),
             "{kind:?} {index} of cell {cell} does not follow {:?} and {:?}",
             self.catalog.entries(cell),
-            self.catalog.newest_mark(cell)
+            self.catalog.newest_snapshot_record(cell)
         );
         record.encode(&mut self.staged);
         self.appended = lsn;
         Ok(lsn)
     }
 
-    /// Everything through this lsn survives a loss of power.
+    /// The highest LSN that is guaranteed to survive a power loss.
     pub fn durable(&self) -> Lsn {
         self.durable
     }
 
-    /// The newest lsn handed out.
+    /// The LSN of the last appended record.
     pub fn appended(&self) -> Lsn {
         self.appended
     }
 
-    /// Bytes that wait for a batch. Bounded by `STAGED_BYTES_MAX`; the owner's admission should keep well below.
+    /// Number of bytes waiting for a batch. The caller's admission control should keep this well below
+    /// `STAGED_BYTES_MAX`.
     pub fn staged_bytes(&self) -> usize {
-        self.staged.len() - self.taken
+        self.staged.len() - self.consumed
     }
 
-    /// First and last index of a cell's entries, appended ones included; `None` if it has none.
+    /// First and last index of a cell's entries, including those not yet durable, or `None` if it has none.
     pub fn entries(&self, cell: CellId) -> Option<(LogIndex, LogIndex)> {
         self.catalog.entries(cell)
     }
 
-    /// Why the log stopped, if it has. A failed log takes nothing, asks for nothing and makes nothing durable.
+    /// The error that stopped the log, if any. A failed log rejects appends, issues no I/O and makes nothing
+    /// more durable.
     pub fn failure(&self) -> Option<Failure> {
         self.failure
     }
 
-    /// The next operation for the driver, if there is one now.
+    /// Returns the next operation for the driver to start, if any.
     pub fn poll_op(&mut self) -> Option<DiskOp> {
         if self.failure.is_some() {
             return None;
         }
         self.stage_carried();
         self.poll_commit()
-            .or_else(|| self.poll_preparation())
+            .or_else(|| self.poll_preallocation())
             .or_else(|| self.poll_catch_up())
             .or_else(|| self.poll_snapshot_op())
     }
 
-    /// Puts the bytes of an [`Action::Write`] or [`Action::Extend`] into `bytes`, which is exactly as long as the
-    /// operation says.
+    /// Copies the data for an [`Action::Write`] or [`Action::Extend`] into `bytes`, which must have the
+    /// operation's length.
     ///
     /// # Panics
-    /// When the operation is no write in flight, or was filled already.
+    ///
+    /// If `op` is not an in-flight write or was already filled.
     pub fn fill(&mut self, op: OpId, bytes: &mut [u8]) {
         match self.commit {
             Some(commit) if commit.op == op => self.fill_commit(commit, bytes),
-            _ if self.snapshots.awaits(op) => self.fill_snapshot(bytes),
-            _ => self.fill_preparation(op, bytes),
+            _ if self.snapshots.is_in_flight(op) => self.fill_snapshot(bytes),
+            _ => self.fill_segment_header(op, bytes),
         }
     }
 
-    /// Takes the answer to an operation.
+    /// Handles the completion of a disk operation.
     ///
     /// # Panics
-    /// When the operation is not in flight.
+    ///
+    /// If the operation is not in flight.
     pub fn on_disk_done(&mut self, done: DiskDone<'_>) {
         if self.failure.is_some() {
             return;
@@ -261,12 +277,14 @@ impl Log {
         match self.commit {
             Some(commit) if commit.op == done.op => match done.result {
                 Ok(_) => self.on_committed(commit),
-                Err(_) if mutant::is(Mutant::GoOnAfterFailedSync) => self.on_committed(commit),
+                Err(_) if mutant::is(Mutant::ContinueAfterFailedSync) => self.on_committed(commit),
                 Err(error) => self
                     .fail(Failure::Disk { file: Some(self.segment_file(self.tail.position.segment)), error }),
             },
-            _ if self.preparation.awaits(done.op) => self.on_preparation_done(done.result.map(|_| ())),
-            _ if self.snapshots.awaits(done.op) => self.on_snapshot_done(done.result.map(|_| ())),
+            _ if self.preallocator.is_in_flight(done.op) => {
+                self.on_preallocation_done(done.result.map(|_| ()))
+            }
+            _ if self.snapshots.is_in_flight(done.op) => self.on_snapshot_done(done.result.map(|_| ())),
             _ => self.on_catch_up_done(done),
         }
     }
@@ -279,19 +297,24 @@ impl Log {
         FileName::Segment { shard: self.shard, sequence }
     }
 
-    fn mark_payload(&self, cell: CellId, id: SnapshotId, payload: &[u8]) -> [u8; MARK_BYTES] {
-        assert!(payload.is_empty(), "the log itself says what stands in a mark");
-        let is_complete = self.snapshots.bytes_of(cell, id.index).is_some();
-        assert!(is_complete, "the mark {} of cell {cell} names no complete snapshot", id.index);
-        self.catalog.mark_after(cell, id).payload()
+    fn snapshot_record_payload(
+        &self,
+        cell: CellId,
+        id: SnapshotId,
+        payload: &[u8],
+    ) -> [u8; SNAPSHOT_RECORD_BYTES] {
+        assert!(payload.is_empty(), "snapshot records must be appended without a payload");
+        let is_complete = self.snapshots.file_size(cell, id.index).is_some();
+        assert!(is_complete, "snapshot record {} of cell {cell} has no complete snapshot file", id.index);
+        self.catalog.next_snapshot_record(cell, id).payload()
     }
 
     pub(crate) fn next_op(&mut self, lane: Lane, action: Action) -> DiskOp {
-        self.ops += 1;
-        DiskOp { id: OpId(self.ops), lane, action }
+        self.last_op_id += 1;
+        DiskOp { id: OpId(self.last_op_id), lane, action }
     }
 
-    /// Stages carried records again if they keep the oldest segment from being recycled.
+    /// Restages any carried records that prevent the oldest segment from being recycled.
     fn stage_carried(&mut self) {
         if let Some(segment) = self.segment_to_vacate() {
             let before = self.staged.len();
@@ -307,15 +330,15 @@ impl Log {
         if self.commit.is_some() {
             return None;
         }
-        let (records, record_bytes) = prefix_that_fits(&self.staged[self.taken..]);
-        if records == 0 && !self.wants_announcement() {
+        let (records, record_bytes) = prefix_that_fits(&self.staged[self.consumed..]);
+        if records == 0 && !self.needs_announcement() {
             return None;
         }
-        let batch_bytes = blocks_up(BATCH_HEADER_BYTES + record_bytes);
+        let batch_bytes = round_up_to_block(BATCH_HEADER_BYTES + record_bytes);
         let Position { segment, offset } = self.tail.position;
-        // A block stays free for the seal.
+        // Reserve one block for the seal.
         let fits = offset + (batch_bytes + BLOCK_BYTES) as u64 <= self.superblock.segment_bytes;
-        if !fits && self.preparation.spares() == 0 {
+        if !fits && self.preallocator.spares() == 0 {
             return None;
         }
         let extent_bytes = if fits { batch_bytes } else { BLOCK_BYTES };
@@ -335,17 +358,17 @@ impl Log {
     }
 
     fn fill_commit(&mut self, commit: Commit, bytes: &mut [u8]) {
-        assert_eq!(bytes.len(), commit.extent_bytes, "the driver lends as much as the operation says");
-        assert!(commit.filled.is_none(), "a write is filled once");
-        let records = &self.staged[self.taken..self.taken + commit.record_bytes];
+        assert_eq!(bytes.len(), commit.extent_bytes, "buffer length must match the operation");
+        assert!(commit.filled.is_none(), "write was already filled");
+        let records = &self.staged[self.consumed..self.consumed + commit.record_bytes];
         bytes[BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + records.len()].copy_from_slice(records);
         let first_lsn = Lsn(self.durable.0 + 1);
         let mut lsn = first_lsn;
         let mut rest = records;
-        while let Some((record, behind)) = Record::decode(rest) {
+        while let Some((record, remainder)) = Record::decode(rest) {
             self.catalog.place(self.tail.position, lsn, &record);
             lsn = Lsn(lsn.0 + 1);
-            rest = behind;
+            rest = remainder;
         }
         let oldest_needed = self.catalog.oldest_needed();
         let header = BatchHeader {
@@ -361,24 +384,24 @@ impl Log {
         };
         let checksum = header.encode(bytes);
         self.commit = Some(Commit { filled: Some((checksum, oldest_needed)), ..commit });
-        self.drop_taken(commit.record_bytes);
+        self.consume_staged(commit.record_bytes);
     }
 
-    /// What the batch that is being written says of the oldest segment that is needed.
-    pub(crate) fn announcing_oldest(&self) -> SegmentSequence {
+    /// `oldest_needed` of the in-flight batch, or the maximum if none has been filled.
+    pub(crate) fn in_flight_oldest(&self) -> SegmentSequence {
         let filled = self.commit.and_then(|commit| commit.filled);
         filled.map_or(SegmentSequence(u64::MAX), |(_, oldest)| oldest)
     }
 
-    /// Forgets staged bytes that are in a batch now; the buffer keeps its capacity.
-    fn drop_taken(&mut self, record_bytes: usize) {
-        self.taken += record_bytes;
-        if self.taken == self.staged.len() {
+    /// Discards staged bytes that were copied into a batch, keeping the buffer's capacity.
+    fn consume_staged(&mut self, record_bytes: usize) {
+        self.consumed += record_bytes;
+        if self.consumed == self.staged.len() {
             self.staged.clear();
-            self.taken = 0;
-        } else if self.taken > self.staged.len() / 2 {
-            self.staged.drain(..self.taken);
-            self.taken = 0;
+            self.consumed = 0;
+        } else if self.consumed > self.staged.len() / 2 {
+            self.staged.drain(..self.consumed);
+            self.consumed = 0;
         }
     }
 
@@ -386,8 +409,8 @@ impl Log {
         let (checksum, oldest_needed) = commit.filled.expect("a write is filled before it is done");
         self.commit = None;
         self.durable = Lsn(self.durable.0 + u64::from(commit.records));
-        if self.catalog.settle(self.durable) {
-            self.snapshots.sweep_later();
+        if self.catalog.apply_durable(self.durable) {
+            self.snapshots.schedule_sweep();
         }
         self.announced_oldest = oldest_needed;
         self.tail.position.offset += commit.extent_bytes as u64;
@@ -395,8 +418,8 @@ impl Log {
         self.tail.previous_checksum = checksum;
         self.catalog.advance(self.tail.position.offset);
         if let Some(next) = commit.seals {
-            // The header of the spare became durable, its directory synced, before it counted as a spare.
-            self.preparation.take_spare();
+            // A spare's header and directory entry are already durable.
+            self.preallocator.take_spare();
             self.tail.position = Position { segment: next, offset: BLOCK_BYTES as u64 };
             self.catalog.open_segment(next, BLOCK_BYTES as u64, Lsn(self.durable.0 + 1));
         }

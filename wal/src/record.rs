@@ -1,7 +1,6 @@
-//! One record of the log and its bytes.
+//! Log records and their encoding.
 //!
-//! Invariant: a record is bounded by `PAYLOAD_BYTES_MAX`, and what was encoded decodes to the same record.
-//! Deliberately absent: checksums (the batch has one) and any meaning of a payload.
+//! Payloads are opaque and at most `PAYLOAD_BYTES_MAX` long. Records are covered by their batch's checksum.
 
 use std::fmt;
 
@@ -10,7 +9,8 @@ use lockstep_wire::{CellId, LogIndex, RecordKind, Term};
 use crate::bytes::{get_u16, get_u32, get_u64, length_u32};
 use crate::layout::{PAYLOAD_BYTES_MAX, RECORD_HEADER_BYTES};
 
-/// A position in a shard's log: its records counted from 1, over all cells and restarts. 0 is before the first.
+/// A log sequence number. Counts a shard's records from 1, across all cells and restarts. 0 precedes the
+/// first record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lsn(pub u64);
 
@@ -20,41 +20,41 @@ impl fmt::Display for Lsn {
     }
 }
 
-/// Carried kinds: the newest of each per cell is written again before the segment that holds it is recycled.
+/// Record kinds that are *carried* forward: a cell's newest record of each kind is rewritten before its
+/// segment is recycled.
 pub const CARRIED_KINDS: [RecordKind; 4] =
-    [RecordKind::HardState, RecordKind::SnapshotMark, RecordKind::Manifest, RecordKind::Born];
+    [RecordKind::HardState, RecordKind::Snapshot, RecordKind::Manifest, RecordKind::Bootstrapped];
 
-/// The position in [`CARRIED_KINDS`] of a kind that is carried.
+/// The index of `kind` in [`CARRIED_KINDS`].
 pub(crate) fn carried_slot(kind: RecordKind) -> Option<usize> {
     match kind {
         RecordKind::Entry | RecordKind::Truncate => None,
         RecordKind::HardState => Some(0),
-        RecordKind::SnapshotMark => Some(1),
+        RecordKind::Snapshot => Some(1),
         RecordKind::Manifest => Some(2),
-        RecordKind::Born => Some(3),
+        RecordKind::Bootstrapped => Some(3),
     }
 }
 
-/// One record, its payload borrowed.
+/// A log record with a borrowed payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// Whose it is.
+    /// The owning cell.
     pub cell: CellId,
-    /// What it is about.
+    /// The record type.
     pub kind: RecordKind,
-    /// The entry's or mark's term; free for the owner's use in other kinds.
+    /// The term of an entry or snapshot. Caller-defined for other kinds.
     pub term: Term,
-    /// The entry's or mark's index, the first index truncated; free for the owner's use in other kinds.
+    /// The index of an entry or snapshot, or the first truncated index. Caller-defined for other kinds.
     pub index: LogIndex,
-    /// Bytes that only the owner understands; at most `PAYLOAD_BYTES_MAX`.
+    /// Opaque data, at most `PAYLOAD_BYTES_MAX` long.
     pub payload: &'a [u8],
 }
 
-/// Where a record's kind stands in its header.
-pub(crate) const KIND_AT: usize = 6;
+/// Offset of the kind in the record header.
+pub(crate) const KIND_OFFSET: usize = 6;
 
 impl Record<'_> {
-    /// How many bytes the record takes in a batch.
     pub(crate) fn encoded_bytes(&self) -> usize {
         RECORD_HEADER_BYTES + self.payload.len()
     }
@@ -69,7 +69,8 @@ impl Record<'_> {
         out.extend_from_slice(self.payload);
     }
 
-    /// The first record of `bytes` and what follows it; `None` if there is no whole, well-formed one.
+    /// Decodes the first record and returns it with the remaining bytes. Returns `None` if it is incomplete
+    /// or malformed.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Record<'_>, &[u8])> {
         let (header, rest) = bytes.split_at_checked(RECORD_HEADER_BYTES)?;
         let len = get_u32(header, 0) as usize;
@@ -79,7 +80,7 @@ impl Record<'_> {
         let (payload, rest) = rest.split_at_checked(len)?;
         let record = Record {
             cell: CellId(get_u16(header, 4)),
-            kind: RecordKind::from_code(header[KIND_AT])?,
+            kind: RecordKind::from_code(header[KIND_OFFSET])?,
             term: Term(get_u64(header, 8)),
             index: LogIndex(get_u64(header, 16)),
             payload,
@@ -88,21 +89,21 @@ impl Record<'_> {
     }
 }
 
-/// A record taken out of the log, with a payload of its own. Cell and kind are known from where it is kept.
+/// A record with an owned payload. Its cell and kind are implied by its container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoggedRecord {
-    /// Its position in the shard's log.
+    /// The record's position in the shard's log.
     pub lsn: Lsn,
-    /// Its term.
+    /// See [`Record::term`].
     pub term: Term,
-    /// Its index.
+    /// See [`Record::index`].
     pub index: LogIndex,
-    /// Its payload.
+    /// See [`Record::payload`].
     pub payload: Vec<u8>,
 }
 
 impl LoggedRecord {
-    pub(crate) fn of(lsn: Lsn, record: &Record<'_>) -> LoggedRecord {
+    pub(crate) fn new(lsn: Lsn, record: &Record<'_>) -> LoggedRecord {
         LoggedRecord { lsn, term: record.term, index: record.index, payload: record.payload.to_vec() }
     }
 }

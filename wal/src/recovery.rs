@@ -1,8 +1,8 @@
-//! Taking a data directory into use: claim, inspect, open.
+//! Locking, inspecting and recovering a data directory.
 //!
-//! Invariant: nothing is changed before the whole log has been read and found good, and what is written then
-//! (blanking behind the tail, headers of spares, removal of leftovers and of snapshots that do not count) can be
-//! interrupted anywhere and done again. Needs no free space. Deliberately absent: judgement, which is in `decision`.
+//! Recovery modifies nothing until the whole log has been verified. It then zeroes any torn write, repairs
+//! the headers of spares, and removes staging files and unretained snapshots. These steps are idempotent and
+//! need no free space. `decision` classifies damage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,66 +11,67 @@ use lockstep_wire::{CellId, SnapshotId};
 use crate::batch::claimed_extent_bytes;
 use crate::catalog::Catalog;
 use crate::disk::{DiskError, FileName, SegmentSequence, ShardId, Storage, StorageRead};
+use crate::error::RecoveryError;
 use crate::layout::{BATCH_BYTES_MAX, BLOCK_BYTES};
 use crate::log::{Log, Recovered};
 use crate::record::Lsn;
-use crate::refusal::Refusal;
 use crate::scan::{Scan, Visitor, scan};
-use crate::snapshot::{Snapshots, Stored};
+use crate::snapshot::{Snapshots, StoredSnapshot};
 use crate::superblock::{SegmentHeader, Superblock};
 
-/// A shard's log as it lies on disk.
+/// Summary of a shard's on-disk log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inspection {
     /// The oldest segment.
     pub oldest: SegmentSequence,
-    /// The segment that is written to.
+    /// The tail segment.
     pub newest: SegmentSequence,
-    /// Where its valid batches end, in bytes.
+    /// End offset of the valid batches in the tail segment.
     pub end_offset: u64,
-    /// The last record; 0 if there is none.
+    /// LSN of the last record, or 0 if there is none.
     pub last_lsn: Lsn,
-    /// Segments ready or half ready behind the newest.
+    /// Number of fully or partly prepared segments after the tail.
     pub spares: usize,
-    /// The last write was torn; opening cuts it. (A torn write may also leave no sign.)
+    /// Whether a torn last write was detected, which opening the log discards. Not every torn write is
+    /// detectable.
     pub is_torn: bool,
-    /// Every segment that is there, the oldest first.
+    /// All segments, oldest first.
     pub segments: Vec<SegmentInspection>,
-    /// Which snapshots of which cell count, the newest first. Whether their files are there was not looked at.
+    /// Each cell's retained snapshots, newest first. Their files are not checked.
     pub snapshots: BTreeMap<CellId, Vec<SnapshotId>>,
 }
 
-/// A segment as it lies on disk.
+/// Summary of an on-disk segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentInspection {
-    /// Which.
+    /// The sequence number.
     pub sequence: SegmentSequence,
-    /// What it is for.
+    /// The lifecycle state.
     pub state: SegmentState,
-    /// Where its batches end, in bytes.
+    /// End offset of the batches.
     pub end_offset: u64,
-    /// How many batches it holds, its seal included.
+    /// Number of batches, including the seal.
     pub batches: u64,
-    /// How many records they hold.
+    /// Number of records.
     pub records: u64,
 }
 
-/// What a segment is for.
+/// The lifecycle state of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SegmentState {
-    /// Sealed, and the log has said that it may be gone.
+    /// Sealed and no longer needed.
     Retired,
-    /// Nothing is written into it any more.
+    /// Closed to writes but still needed.
     Sealed,
-    /// The one that is written to.
+    /// Currently being appended to.
     Tail,
-    /// Ready, or half ready, to be written to.
+    /// Fully or partly prepared for future use.
     Spare,
 }
 
 impl Inspection {
-    fn of(scan: &Scan) -> Inspection {
-        let counting = |cell: CellId| scan.catalog.kept(cell).newest_first().collect();
+    fn from_scan(scan: &Scan) -> Inspection {
+        let retained = |cell: CellId| scan.catalog.retained(cell).newest_first().collect();
         Inspection {
             oldest: scan.catalog.oldest(),
             newest: scan.tail.position.segment,
@@ -79,39 +80,53 @@ impl Inspection {
             spares: scan.spares.len(),
             is_torn: scan.is_torn,
             segments: scan.segments.clone(),
-            snapshots: scan.catalog.cells().map(|cell| (cell, counting(cell))).collect(),
+            snapshots: scan.catalog.cells().map(|cell| (cell, retained(cell))).collect(),
         }
     }
 }
 
-/// Locks a formatted directory for this process and says whose it is. Comes before [`Log::open`].
-pub fn claim(storage: &mut dyn Storage) -> Result<Superblock, Refusal> {
-    storage.lock().map_err(Refusal::disk(None))?;
+/// Locks a formatted directory and returns its superblock. Call before [`Log::open`].
+///
+/// # Errors
+///
+/// Fails if the directory is in use or has no valid superblock, or on an I/O error.
+pub fn lock_directory(storage: &mut dyn Storage) -> Result<Superblock, RecoveryError> {
+    storage.lock().map_err(RecoveryError::disk(None))?;
     let superblock = Superblock::load(storage)?;
-    // Formatting was interrupted after its last step but one. The mark would let it begin again.
-    let files = storage.list().map_err(Refusal::disk(None))?;
-    if files.iter().any(|(file, _)| *file == FileName::FormatMark) {
-        storage.remove(FileName::FormatMark).map_err(Refusal::disk(Some(FileName::FormatMark)))?;
-        storage.sync_directory().map_err(Refusal::disk(None))?;
+    // Remove a marker left by a format that was interrupted before its last step. It could otherwise permit
+    // reformatting.
+    let files = storage.list().map_err(RecoveryError::disk(None))?;
+    if files.iter().any(|(file, _)| *file == FileName::FormatMarker) {
+        storage.remove(FileName::FormatMarker).map_err(RecoveryError::disk(Some(FileName::FormatMarker)))?;
+        storage.sync_directory().map_err(RecoveryError::disk(None))?;
     }
     Ok(superblock)
 }
 
-/// Reads a shard's whole log, verifies it and shows every record to the visitor. Writes nothing.
+/// Verifies a shard's whole log and passes every record to `visitor`, without writing.
+///
+/// # Errors
+///
+/// Fails if the log is corrupt, incomplete or unreadable.
 pub fn inspect(
     storage: &mut dyn StorageRead,
     superblock: &Superblock,
     shard: ShardId,
     visitor: &mut Visitor<'_>,
-) -> Result<Inspection, Refusal> {
-    Ok(Inspection::of(&scan(storage, superblock, shard, visitor)?))
+) -> Result<Inspection, RecoveryError> {
+    Ok(Inspection::from_scan(&scan(storage, superblock, shard, visitor)?))
 }
 
-/// The files of the shard's segments into which nothing is written any more: a later one has been begun, and that
-/// happens only once the seal before it is durable. Errs on the safe side where bytes are damaged.
+/// Lists the shard's segments that precede one with a batch. They are sealed, because a segment's first batch
+/// is written only after the previous seal is durable. May omit sealed segments if the log is damaged.
+///
+/// # Errors
+///
+/// Fails if the directory or a segment cannot be read.
 pub fn sealed_segments(storage: &mut dyn StorageRead, shard: ShardId) -> Result<Vec<FileName>, DiskError> {
-    let is_of_shard = |file: &FileName| matches!(file, FileName::Segment { shard: of, .. } if *of == shard);
-    let mut segments: Vec<_> = storage.list()?.into_iter().filter(|(file, _)| is_of_shard(file)).collect();
+    let is_own_segment =
+        |file: &FileName| matches!(file, FileName::Segment { shard: owner, .. } if *owner == shard);
+    let mut segments: Vec<_> = storage.list()?.into_iter().filter(|(file, _)| is_own_segment(file)).collect();
     segments.sort_unstable();
     let mut block = [0; BLOCK_BYTES];
     while let Some((file, bytes)) = segments.pop() {
@@ -128,22 +143,28 @@ pub fn sealed_segments(storage: &mut dyn StorageRead, shard: ShardId) -> Result<
 }
 
 impl Log {
-    /// Recovers a shard's log and opens it for appending. Every surviving record goes to the visitor in order;
-    /// truncations are among them and are the visitor's to carry out on what it has kept. When this fails, what
-    /// the visitor saw does not count. `salt` is drawn at random for this start.
+    /// Recovers a shard's log and opens it for appending.
+    ///
+    /// `visitor` receives all records in order, including truncations, which it must apply itself. `salt`
+    /// must be a fresh random value for each start.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log is corrupt or incomplete, or on an I/O error. The caller must then discard the
+    /// records already visited.
     pub fn open(
         storage: &mut dyn Storage,
         superblock: &Superblock,
         shard: ShardId,
         salt: u64,
         visitor: &mut Visitor<'_>,
-    ) -> Result<(Log, Inspection), Refusal> {
+    ) -> Result<(Log, Inspection), RecoveryError> {
         sync_before_reading(storage, shard)?;
         let mut scan = scan(storage, superblock, shard, visitor)?;
-        let inspection = Inspection::of(&scan);
-        blank_behind_tail(storage, superblock, shard, &scan)?;
-        let spares = mend_spares(storage, superblock, shard, &scan)?;
-        let stored = keep_snapshots(storage, &mut scan.catalog)?;
+        let inspection = Inspection::from_scan(&scan);
+        zero_after_tail(storage, superblock, shard, &scan)?;
+        let spares = repair_spares(storage, superblock, shard, &scan)?;
+        let stored = prune_snapshots(storage, &mut scan.catalog)?;
         let recovered = Recovered {
             catalog: scan.catalog,
             tail: scan.tail,
@@ -153,18 +174,18 @@ impl Log {
             snapshots: Snapshots::with_stored(stored),
         };
         let mut log = Log::from_recovered(*superblock, shard, salt, recovered);
-        log.plan_snapshots(storage.free_bytes().map_err(Refusal::disk(None))?);
+        log.update_snapshot_interval(storage.free_bytes().map_err(RecoveryError::disk(None))?);
         Ok((log, inspection))
     }
 }
 
-/// After a kill the kernel may show a batch, or a name, that a loss of power would take back. What recovery reads
-/// it promises, so it has to be durable first.
-fn sync_before_reading(storage: &mut dyn Storage, shard: ShardId) -> Result<(), Refusal> {
-    for (file, _) in storage.list().map_err(Refusal::disk(None))? {
+/// After a kill, batches and directory entries may be visible without being durable. Sync them first, because
+/// recovery reports everything it reads as durable.
+fn sync_before_reading(storage: &mut dyn Storage, shard: ShardId) -> Result<(), RecoveryError> {
+    for (file, _) in storage.list().map_err(RecoveryError::disk(None))? {
         match file {
-            FileName::Segment { shard: of, .. } if of == shard => {
-                storage.sync(file).map_err(Refusal::disk(Some(file)))?;
+            FileName::Segment { shard: owner, .. } if owner == shard => {
+                storage.sync(file).map_err(RecoveryError::disk(Some(file)))?;
             }
             FileName::Segment { .. }
             | FileName::Staging { .. }
@@ -172,100 +193,102 @@ fn sync_before_reading(storage: &mut dyn Storage, shard: ShardId) -> Result<(), 
             | FileName::SnapshotStaging { .. }
             | FileName::Superblock
             | FileName::SuperblockStaging
-            | FileName::FormatMark => {}
+            | FileName::FormatMarker => {}
         }
     }
-    storage.sync_directory().map_err(Refusal::disk(None))
+    storage.sync_directory().map_err(RecoveryError::disk(None))
 }
 
-/// Blanks the largest extent that a torn batch can have, so that no part of it is ever taken for a later batch.
-fn blank_behind_tail(
+/// Zeroes the largest range that a torn batch can occupy, so that its remains cannot be mistaken for a later
+/// batch.
+fn zero_after_tail(
     storage: &mut dyn Storage,
     superblock: &Superblock,
     shard: ShardId,
     scan: &Scan,
-) -> Result<(), Refusal> {
+) -> Result<(), RecoveryError> {
     let file = FileName::Segment { shard, sequence: scan.tail.position.segment };
     let offset = scan.tail.position.offset;
     let left = superblock.segment_bytes - offset;
     let mut extent = vec![0; usize::try_from(left).map_or(BATCH_BYTES_MAX, |left| left.min(BATCH_BYTES_MAX))];
-    storage.read(file, offset, &mut extent).map_err(Refusal::disk(Some(file)))?;
+    storage.read(file, offset, &mut extent).map_err(RecoveryError::disk(Some(file)))?;
     if extent.iter().any(|byte| *byte != 0) {
         extent.fill(0);
-        storage.write_durable(file, offset, &extent).map_err(Refusal::disk(Some(file)))?;
+        storage.write_durable(file, offset, &extent).map_err(RecoveryError::disk(Some(file)))?;
     }
     Ok(())
 }
 
-/// Makes spares of what stands behind the tail, removes what cannot be one; says how many there are.
-fn mend_spares(
+/// Turns the segments after the tail into spares and removes unusable ones. Returns the number of spares.
+fn repair_spares(
     storage: &mut dyn Storage,
     superblock: &Superblock,
     shard: ShardId,
     scan: &Scan,
-) -> Result<usize, Refusal> {
+) -> Result<usize, RecoveryError> {
     let mut ready = 0;
     let mut expected = scan.tail.position.segment.next();
-    let mut removes = scan.has_staging;
+    let mut removed_any = scan.has_staging;
     for spare in &scan.spares {
         let file = FileName::Segment { shard, sequence: spare.sequence };
         if spare.sequence != expected || spare.bytes != superblock.segment_bytes {
-            storage.remove(file).map_err(Refusal::disk(Some(file)))?;
-            removes = true;
+            storage.remove(file).map_err(RecoveryError::disk(Some(file)))?;
+            removed_any = true;
             continue;
         }
         if !spare.has_header {
             let mut block = [0; BLOCK_BYTES];
-            SegmentHeader::of(superblock, shard, spare.sequence).encode(&mut block);
-            storage.write_durable(file, 0, &block).map_err(Refusal::disk(Some(file)))?;
+            SegmentHeader::new(superblock, shard, spare.sequence).encode(&mut block);
+            storage.write_durable(file, 0, &block).map_err(RecoveryError::disk(Some(file)))?;
         }
         ready += 1;
         expected = expected.next();
     }
     if scan.has_staging {
         let file = FileName::Staging { shard };
-        storage.remove(file).map_err(Refusal::disk(Some(file)))?;
+        storage.remove(file).map_err(RecoveryError::disk(Some(file)))?;
     }
-    if removes {
-        storage.sync_directory().map_err(Refusal::disk(None))?;
+    if removed_any {
+        storage.sync_directory().map_err(RecoveryError::disk(None))?;
     }
     Ok(ready)
 }
 
-/// Removes snapshots that do not count and what was left half-written, of the cells that have records in this log; says
-/// which are there. A newest one that is missing is for its owner to find; an older one has been given up.
-fn keep_snapshots(
+/// Removes unretained and partly written snapshots of this log's cells, and returns the remaining files. A
+/// missing previous snapshot is dropped from the catalog. A missing newest snapshot is reported when the
+/// caller loads it.
+fn prune_snapshots(
     storage: &mut dyn Storage,
     catalog: &mut Catalog,
-) -> Result<BTreeMap<CellId, Vec<Stored>>, Refusal> {
+) -> Result<BTreeMap<CellId, Vec<StoredSnapshot>>, RecoveryError> {
     let cells: BTreeSet<CellId> = catalog.cells().collect();
-    let mut stored = BTreeMap::<CellId, Vec<Stored>>::new();
-    let mut removes = false;
-    for (file, bytes) in storage.list().map_err(Refusal::disk(None))? {
+    let mut stored = BTreeMap::<CellId, Vec<StoredSnapshot>>::new();
+    let mut removed_any = false;
+    for (file, bytes) in storage.list().map_err(RecoveryError::disk(None))? {
         match file {
-            FileName::Snapshot { cell, index } if catalog.kept(cell).is_kept(index) => {
-                stored.entry(cell).or_default().push(Stored { index, bytes });
+            FileName::Snapshot { cell, index } if catalog.retained(cell).contains(index) => {
+                stored.entry(cell).or_default().push(StoredSnapshot { index, bytes });
             }
             FileName::Snapshot { cell, .. } | FileName::SnapshotStaging { cell } if cells.contains(&cell) => {
-                storage.remove(file).map_err(Refusal::disk(Some(file)))?;
-                removes = true;
+                storage.remove(file).map_err(RecoveryError::disk(Some(file)))?;
+                removed_any = true;
             }
-            // Another shard's log has the cell's records, or none has.
+            // The cell belongs to another shard or has no records.
             FileName::Snapshot { .. } | FileName::SnapshotStaging { .. } => {}
             FileName::Segment { .. }
             | FileName::Staging { .. }
             | FileName::Superblock
             | FileName::SuperblockStaging
-            | FileName::FormatMark => {}
+            | FileName::FormatMarker => {}
         }
     }
-    if removes {
-        storage.sync_directory().map_err(Refusal::disk(None))?;
+    if removed_any {
+        storage.sync_directory().map_err(RecoveryError::disk(None))?;
     }
     for cell in cells {
-        let of_cell = stored.get(&cell);
-        catalog.forget_older_unless(cell, |index| {
-            of_cell.is_some_and(|stored| stored.iter().any(|stored| stored.index == index))
+        let cell_files = stored.get(&cell);
+        catalog.retain_previous_if(cell, |index| {
+            cell_files.is_some_and(|stored| stored.iter().any(|stored| stored.index == index))
         });
     }
     Ok(stored)

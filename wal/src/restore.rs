@@ -1,86 +1,89 @@
-//! A cell that begins with a snapshot, written into the log of a node that does not run.
+//! Offline restore of a cell from a snapshot.
 //!
-//! Invariant: the cell begins with the whole snapshot, and nothing else, or has no record; what was interrupted can be
-//! done again from its beginning, with the same snapshot or another one. Deliberately absent: where the state comes from,
-//! and preparing segments ahead, which is left to the node's first start unless there is no room without it.
+//! The restore is atomic: the cell ends up with either the complete snapshot or no records. An interrupted
+//! restore can be retried with any snapshot. Segment preallocation is left to the node's first start, unless
+//! the records need a new segment.
 
 use lockstep_wire::{CellId, LogIndex, RecordKind, SnapshotId};
 
 use crate::disk::{Action, DiskDone, DiskError, DiskOp, FileName, Lane, Storage};
-use crate::log::{AppendRefusal, Failure, Log};
+use crate::log::{AppendError, Failure, Log};
 use crate::snapshot::SnapshotOutcome;
 
-/// Carries out a log's operations one by one.
+/// Executes a log's operations synchronously.
 struct BlockingDisk<'a> {
     storage: &'a mut dyn Storage,
-    /// Work on segments ahead, which nobody waits for yet.
-    ahead: Option<DiskOp>,
+    /// A background operation, deferred until a commit depends on it.
+    deferred: Option<DiskOp>,
 }
 
 impl Log {
-    /// Writes a snapshot of a cell that has no record, and has the cell begin with it. `next_piece` appends the next
-    /// piece, as long as [`Log::write_snapshot`] wants it, and says whether it was the last. When this succeeds, all of it
-    /// is durable.
+    /// Durably initializes an empty cell from a snapshot.
+    ///
+    /// `next_chunk` appends the next chunk to its argument, sized as [`Log::write_snapshot`] requires, and
+    /// returns whether it is the last.
     ///
     /// # Errors
-    /// When the disk fails or is full; it can be tried again after the log was opened anew.
+    ///
+    /// Fails if the disk is full or on an I/O error. Reopen the log before retrying.
     ///
     /// # Panics
-    /// When the cell has entries or a mark: a defect of the caller, who has seen its records.
+    ///
+    /// If the cell already has entries or a snapshot.
     pub fn restore(
         &mut self,
         storage: &mut dyn Storage,
         cell: CellId,
         id: SnapshotId,
-        next_piece: &mut dyn FnMut(&mut Vec<u8>) -> bool,
+        next_chunk: &mut dyn FnMut(&mut Vec<u8>) -> bool,
     ) -> Result<(), Failure> {
         let has_state = self.entries(cell).is_some() || self.snapshots(cell).next().is_some();
-        assert!(!has_state, "cell {cell} has a state already");
+        assert!(!has_state, "cell {cell} is not empty");
         let no_space = |file| Failure::Disk { file, error: DiskError::NoSpace };
-        let mut disk = BlockingDisk { storage, ahead: None };
+        let mut disk = BlockingDisk { storage, deferred: None };
         self.begin_snapshot(cell, id);
         let mut bytes = Vec::new();
-        for piece in 0.. {
+        for chunk in 0.. {
             bytes.clear();
-            let is_last = next_piece(&mut bytes);
-            self.write_snapshot(cell, piece, is_last, &bytes);
+            let is_last = next_chunk(&mut bytes);
+            self.write_snapshot(cell, chunk, is_last, &bytes);
             disk.run(self)?;
-            match self.poll_snapshot().expect("a piece that was carried out has its outcome").outcome {
+            match self.poll_snapshot().expect("a written chunk has an outcome").outcome {
                 SnapshotOutcome::Staged { .. } => {}
                 SnapshotOutcome::Complete => break,
                 SnapshotOutcome::NoSpace => return Err(no_space(Some(FileName::SnapshotStaging { cell }))),
             }
         }
-        let fits = |refusal: AppendRefusal| unreachable!("two records: {refusal}");
-        self.append(cell, RecordKind::Truncate, id.term, LogIndex(1), b"").unwrap_or_else(fits);
-        self.append(cell, RecordKind::SnapshotMark, id.term, id.index, b"").unwrap_or_else(fits);
+        let on_append_error = |error: AppendError| unreachable!("failed to append restore records: {error}");
+        self.append(cell, RecordKind::Truncate, id.term, LogIndex(1), b"").unwrap_or_else(on_append_error);
+        self.append(cell, RecordKind::Snapshot, id.term, id.index, b"").unwrap_or_else(on_append_error);
         disk.run(self)?;
         if self.durable() < self.appended() { Err(no_space(None)) } else { Ok(()) }
     }
 }
 
 impl BlockingDisk<'_> {
-    /// Carries out what the log wants, until everything that was appended is durable.
+    /// Executes the log's operations until all appended records are durable or no progress is possible.
     fn run(&mut self, log: &mut Log) -> Result<(), Failure> {
         loop {
             let op = match log.poll_op() {
                 Some(op) if op.lane == Lane::Background => {
-                    self.ahead = Some(op);
+                    self.deferred = Some(op);
                     continue;
                 }
                 Some(op) => op,
-                None => match self.ahead.take_if(|_| log.durable() < log.appended()) {
+                None => match self.deferred.take_if(|_| log.durable() < log.appended()) {
                     Some(op) => op,
                     None => break,
                 },
             };
-            let result = self.carry_out(log, op);
+            let result = self.execute(log, op);
             log.on_disk_done(DiskDone { op: op.id, result: result.as_deref().map_err(|error| *error) });
         }
         log.failure().map_or(Ok(()), Err)
     }
 
-    fn carry_out(&mut self, log: &mut Log, op: DiskOp) -> Result<Vec<u8>, DiskError> {
+    fn execute(&mut self, log: &mut Log, op: DiskOp) -> Result<Vec<u8>, DiskError> {
         let storage = &mut *self.storage;
         match op.action {
             Action::Write { file, offset, len } | Action::Extend { file, offset, len } => {

@@ -1,26 +1,26 @@
-//! The walk over a shard's segments that recovery and inspection share.
+//! The read-only log scan shared by recovery and inspection.
 //!
-//! Invariant: reads only, and hands every surviving record to the visitor in order, exactly once. Deliberately
-//! absent: the judgement about damage (`decision`) and repair (`recovery`).
+//! The visitor receives every record exactly once, in order. `decision` classifies damage, and `recovery`
+//! makes repairs.
 
 use crate::batch::{Batch, claimed_batch, claimed_extent_bytes};
-use crate::catalog::{Catalog, Position, Stray};
+use crate::catalog::{Catalog, Position, SnapshotGap};
 use crate::decision::{Decision, End, Evidence, NextHeader, decide};
 use crate::disk::{FileName, SegmentSequence, ShardId, StorageRead};
+use crate::error::{Damage, RecordLocation, RecoveryError};
 use crate::layout::{BATCH_BYTES_MAX, BLOCK_BYTES};
 use crate::log::Tail;
 use crate::record::{Lsn, Record};
 use crate::recovery::{SegmentInspection, SegmentState};
-use crate::refusal::{Damage, RecordPlace, Refusal};
 use crate::superblock::{SegmentHeader, Superblock};
 
-/// Takes the surviving records in order. What it has seen counts only if the scan ends well.
+/// Callback that receives the recovered records in order. They are valid only if the scan succeeds.
 pub type Visitor<'a> = dyn FnMut(Lsn, Record<'_>) + 'a;
 
-/// How much is read at once; several batches of the largest size.
+/// Size of the read buffer.
 const WINDOW_BYTES: usize = 4 * BATCH_BYTES_MAX;
 
-/// A segment behind the tail.
+/// A segment after the tail.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Spare {
     pub(crate) sequence: SegmentSequence,
@@ -28,7 +28,7 @@ pub(crate) struct Spare {
     pub(crate) has_header: bool,
 }
 
-/// What the walk found.
+/// The result of a scan.
 #[derive(Debug)]
 pub(crate) struct Scan {
     pub(crate) catalog: Catalog,
@@ -38,36 +38,38 @@ pub(crate) struct Scan {
     pub(crate) spares: Vec<Spare>,
     pub(crate) segments: Vec<SegmentInspection>,
     pub(crate) has_staging: bool,
-    /// Bytes at the tail claim to be a batch of this segment but do not verify.
+    /// The tail has a batch header for this segment, but the batch does not verify.
     pub(crate) is_torn: bool,
 }
 
-/// Walks all segments of the shard.
+/// Scans all segments of the shard.
 pub(crate) fn scan(
     storage: &mut dyn StorageRead,
     superblock: &Superblock,
     shard: ShardId,
     visitor: &mut Visitor<'_>,
-) -> Result<Scan, Refusal> {
+) -> Result<Scan, RecoveryError> {
     let mut segments = Vec::new();
     let mut has_staging = false;
-    for (file, bytes) in storage.list().map_err(Refusal::disk(None))? {
+    for (file, bytes) in storage.list().map_err(RecoveryError::disk(None))? {
         match file {
-            FileName::Segment { shard: of, sequence } if of == shard => segments.push((sequence, bytes)),
-            FileName::Staging { shard: of } => has_staging |= of == shard,
+            FileName::Segment { shard: owner, sequence } if owner == shard => {
+                segments.push((sequence, bytes))
+            }
+            FileName::Staging { shard: owner } => has_staging |= owner == shard,
             FileName::Segment { .. }
             | FileName::Snapshot { .. }
             | FileName::SnapshotStaging { .. }
             | FileName::Superblock
             | FileName::SuperblockStaging
-            | FileName::FormatMark => {}
+            | FileName::FormatMarker => {}
         }
     }
     segments.sort_unstable();
     let &[(first, _), ..] = segments.as_slice() else {
-        return Err(Refusal::NoSegments { shard });
+        return Err(RecoveryError::NoSegments { shard });
     };
-    let mut walk = Walk {
+    let mut scanner = Scanner {
         storage,
         superblock,
         shard,
@@ -82,73 +84,76 @@ pub(crate) fn scan(
         last: None,
         segments: Vec::with_capacity(segments.len()),
     };
-    if !walk.has_header(first, segments[0].1)? {
-        return Err(Refusal::SegmentHeaderless { file: walk.file(first) });
+    if !scanner.has_header(first, segments[0].1)? {
+        return Err(RecoveryError::BadSegmentHeader { file: scanner.file(first) });
     }
     for (at, &(sequence, bytes)) in segments.iter().enumerate() {
         if bytes != superblock.segment_bytes {
-            return Err(Refusal::SegmentLength { file: walk.file(sequence), bytes });
+            return Err(RecoveryError::SegmentLength { file: scanner.file(sequence), bytes });
         }
-        if let Some(tail) = walk.segment(sequence, &segments[at + 1..], visitor)? {
-            let is_torn = walk.is_torn_at(tail.position)?;
-            let spares = walk.spares(&segments[at + 1..])?;
-            return walk.finish(first, tail, spares, has_staging, is_torn);
+        if let Some(tail) = scanner.scan_segment(sequence, &segments[at + 1..], visitor)? {
+            let is_torn = scanner.is_torn_at(tail.position)?;
+            let spares = scanner.spares(&segments[at + 1..])?;
+            return scanner.finish(first, tail, spares, has_staging, is_torn);
         }
     }
-    // The last segment cannot be sealed with its successor's header in place: that would be the last one.
-    unreachable!("a segment is left only for one that is in the list")
+    // The scan advances only if the next segment exists, so the last segment always returns above.
+    unreachable!("scan advanced past the last segment")
 }
 
-/// What the next batch must say.
+/// The header values expected in the next batch.
 #[derive(Clone, Copy, Debug)]
 struct Chain {
     batch_sequence: u64,
     checksum: u32,
     lsn: Lsn,
-    /// Of the start that wrote the last one.
+    /// Salt of the previous batch.
     salt: Option<u64>,
 }
 
 impl Chain {
-    /// What a batch behind the next one says of itself, even if it is damaged as well: only one write is in flight, so a later
-    /// one proves that the next one was whole once. `bytes` are those at its place.
-    fn followers(&self, bytes: &[u8], segment: SegmentSequence) -> Followers {
-        let begun = claimed_batch(bytes, segment).filter(|(sequence, _)| *sequence == self.batch_sequence);
-        let salts = begun.map(|(_, salt)| salt).into_iter().chain(self.salt).collect();
-        Followers { after: self.batch_sequence, salts }
+    /// Returns a matcher for the headers of batches written after the expected one, whose position holds
+    /// `bytes`.
+    ///
+    /// Only one write is in flight, so any later batch, even a damaged one, proves that the expected batch
+    /// was fully written.
+    fn successors(&self, bytes: &[u8], segment: SegmentSequence) -> Successors {
+        let header = claimed_batch(bytes, segment).filter(|(sequence, _)| *sequence == self.batch_sequence);
+        let salts = header.map(|(_, salt)| salt).into_iter().chain(self.salt).collect();
+        Successors { after: self.batch_sequence, salts }
     }
 }
 
-struct Walk<'a> {
+struct Scanner<'a> {
     storage: &'a mut dyn StorageRead,
     superblock: &'a Superblock,
     shard: ShardId,
     catalog: Catalog,
-    /// `None` before the first batch of a log whose first segments are gone.
+    /// `None` until the first batch, if earlier segments were removed.
     chain: Option<Chain>,
     announced_oldest: SegmentSequence,
-    last: Option<RecordPlace>,
-    /// Those walked so far; what each is for is known at the end.
+    last: Option<RecordLocation>,
+    /// The segments scanned so far. `finish` assigns their states.
     segments: Vec<SegmentInspection>,
 }
 
-impl Walk<'_> {
+impl Scanner<'_> {
     fn file(&self, sequence: SegmentSequence) -> FileName {
         FileName::Segment { shard: self.shard, sequence }
     }
 
-    /// Walks one segment; `None` if the log goes on in the next one.
-    fn segment(
+    /// Returns the tail, or `None` if the log continues in the next segment.
+    fn scan_segment(
         &mut self,
         sequence: SegmentSequence,
         later: &[(SegmentSequence, u64)],
         visitor: &mut Visitor<'_>,
-    ) -> Result<Option<Tail>, Refusal> {
+    ) -> Result<Option<Tail>, RecoveryError> {
         let mut window = Window::new(self.file(sequence), self.superblock.segment_bytes);
         let mut offset = BLOCK_BYTES as u64;
         let first_lsn = self.chain.map_or(Lsn(0), |chain| chain.lsn);
         self.catalog.open_segment(sequence, offset, first_lsn);
-        let mut walked = SegmentInspection {
+        let mut summary = SegmentInspection {
             sequence,
             state: SegmentState::Tail,
             end_offset: offset,
@@ -157,7 +162,7 @@ impl Walk<'_> {
         };
         let end = loop {
             let Some(batch) = Batch::verify(window.at(self.storage, offset)?, sequence) else {
-                break if self.chain.is_none() { End::Blind } else { End::Open };
+                break if self.chain.is_none() { End::NoFirstBatch } else { End::Open };
             };
             let continues = self.chain.is_none_or(|chain| {
                 batch.header.sequence == chain.batch_sequence
@@ -167,45 +172,45 @@ impl Walk<'_> {
             if !continues {
                 break End::Foreign;
             }
-            self.batch(Position { segment: sequence, offset }, &batch, visitor)?;
+            self.apply_batch(Position { segment: sequence, offset }, &batch, visitor)?;
             offset += batch.extent_bytes as u64;
             self.catalog.advance(offset);
-            walked.end_offset = offset;
-            walked.batches += 1;
-            walked.records += u64::from(batch.header.record_count);
+            summary.end_offset = offset;
+            summary.batches += 1;
+            summary.records += u64::from(batch.header.record_count);
             match batch.header.seals {
                 Some(next) if next == sequence.next() => break End::Sealed,
-                Some(_) => return Err(Refusal::Contradiction(self.damage(sequence, offset, None))),
+                Some(_) => return Err(RecoveryError::Inconsistent(self.damage(sequence, offset, None))),
                 None => {}
             }
         };
-        self.segments.push(walked);
-        self.judge(end, Position { segment: sequence, offset }, window, later)
+        self.segments.push(summary);
+        self.classify_end(end, Position { segment: sequence, offset }, window, later)
     }
 
-    fn batch(
+    fn apply_batch(
         &mut self,
         position: Position,
         batch: &Batch<'_>,
         visitor: &mut Visitor<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RecoveryError> {
         let next_lsn = batch.header.first_lsn.0.checked_add(u64::from(batch.header.record_count));
         let next_sequence = batch.header.sequence.checked_add(1);
         let (Some(next_lsn), Some(next_sequence), true) = (next_lsn, next_sequence, batch.is_well_formed())
         else {
-            return Err(Refusal::Contradiction(self.damage(position.segment, position.offset, None)));
+            return Err(RecoveryError::Inconsistent(self.damage(position.segment, position.offset, None)));
         };
         for (lsn, record) in batch.records() {
             if self.catalog.admit(lsn, &record).is_err() {
-                let here = RecordPlace::of(lsn, &record);
-                return Err(Refusal::Contradiction(self.damage(
+                let location = RecordLocation::new(lsn, &record);
+                return Err(RecoveryError::Inconsistent(self.damage(
                     position.segment,
                     position.offset,
-                    Some(here),
+                    Some(location),
                 )));
             }
             self.catalog.place(position, lsn, &record);
-            self.last = Some(RecordPlace::of(lsn, &record));
+            self.last = Some(RecordLocation::new(lsn, &record));
             visitor(lsn, record);
         }
         self.announced_oldest = batch.header.oldest_needed;
@@ -218,24 +223,24 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Collects the evidence around the end of a segment's batches and acts on the decision.
-    fn judge(
+    /// Gathers the evidence at the end of a segment's valid batches and applies the decision table.
+    fn classify_end(
         &mut self,
         end: End,
         position: Position,
         mut window: Window,
         later: &[(SegmentSequence, u64)],
-    ) -> Result<Option<Tail>, Refusal> {
+    ) -> Result<Option<Tail>, RecoveryError> {
         let Position { segment, offset } = position;
-        // At an open end the damaged block itself is known not to verify.
-        let behind = if end == End::Sealed { offset } else { offset + BLOCK_BYTES as u64 };
+        // Unless the segment is sealed, skip the block that stopped the scan.
+        let search_from = if end == End::Sealed { offset } else { offset + BLOCK_BYTES as u64 };
         let chain = self.chain.filter(|_| end == End::Open);
-        let followers = match chain {
-            Some(chain) => chain.followers(window.at(self.storage, offset)?, segment),
-            None => Followers::default(),
+        let successors = match chain {
+            Some(chain) => chain.successors(window.at(self.storage, offset)?, segment),
+            None => Successors::default(),
         };
-        let mut witness = window.find_batch(self.storage, segment, behind, &followers)?;
-        let later_here = witness.is_some();
+        let mut later_batch = window.find_batch(self.storage, segment, search_from, &successors)?;
+        let has_later_batch = later_batch.is_some();
         let next = later.first().filter(|(sequence, _)| *sequence == segment.next());
         let next_header = match next {
             None => NextHeader::Absent,
@@ -249,58 +254,58 @@ impl Walk<'_> {
                     self.storage,
                     sequence,
                     BLOCK_BYTES as u64,
-                    &Followers::default(),
+                    &Successors::default(),
                 )?;
                 later_segments_written |= found.is_some();
-                witness = witness.or(found);
+                later_batch = later_batch.or(found);
             }
         }
-        let is_bare = end == End::Blind
-            && witness.is_none()
+        let is_spare = end == End::NoFirstBatch
+            && later_batch.is_none()
             && claimed_extent_bytes(window.at(self.storage, offset)?, segment).is_none();
-        let before = witness.flatten();
-        match decide(Evidence { end, later_here, next_header, later_segments_written }) {
+        let before = later_batch.flatten();
+        match decide(Evidence { end, has_later_batch, next_header, later_segments_written }) {
             Decision::Advance => Ok(None),
             Decision::Tail => {
-                let chain = self.chain.expect("a blind end is refused");
+                let chain = self.chain.expect("End::NoFirstBatch is always an error");
                 Ok(Some(Tail {
                     position,
                     batch_sequence: chain.batch_sequence,
                     previous_checksum: chain.checksum,
                 }))
             }
-            // Nothing but spares is left: what was written was before them.
-            Decision::RefuseRot if is_bare => {
-                Err(Refusal::segment_missing(self.shard, SegmentSequence(segment.0 - 1)))
+            // Only spares remain, so the segment before them is missing.
+            Decision::Corrupt if is_spare => {
+                Err(RecoveryError::segment_missing(self.shard, SegmentSequence(segment.0 - 1)))
             }
-            Decision::RefuseRot => Err(Refusal::Rot(self.damage(segment, offset, before))),
-            Decision::RefuseForeign => Err(Refusal::Foreign(self.damage(segment, offset, before))),
-            Decision::RefuseHeaderless => Err(Refusal::SegmentHeaderless { file: self.file(segment.next()) }),
-            Decision::RefuseMissing => Err(Refusal::segment_missing(self.shard, segment.next())),
+            Decision::Corrupt => Err(RecoveryError::Corrupt(self.damage(segment, offset, before))),
+            Decision::ForeignBatch => Err(RecoveryError::Foreign(self.damage(segment, offset, before))),
+            Decision::BadHeader => Err(RecoveryError::BadSegmentHeader { file: self.file(segment.next()) }),
+            Decision::MissingSegment => Err(RecoveryError::segment_missing(self.shard, segment.next())),
         }
     }
 
-    fn damage(&self, segment: SegmentSequence, offset: u64, before: Option<RecordPlace>) -> Damage {
+    fn damage(&self, segment: SegmentSequence, offset: u64, before: Option<RecordLocation>) -> Damage {
         Damage { file: self.file(segment), offset, after: self.last, before }
     }
 
-    fn has_header(&mut self, sequence: SegmentSequence, bytes: u64) -> Result<bool, Refusal> {
+    fn has_header(&mut self, sequence: SegmentSequence, bytes: u64) -> Result<bool, RecoveryError> {
         let file = self.file(sequence);
         let mut block = [0; BLOCK_BYTES];
         if bytes < BLOCK_BYTES as u64 {
             return Ok(false);
         }
-        self.storage.read(file, 0, &mut block).map_err(Refusal::disk(Some(file)))?;
-        Ok(SegmentHeader::of(self.superblock, self.shard, sequence).matches(&block))
+        self.storage.read(file, 0, &mut block).map_err(RecoveryError::disk(Some(file)))?;
+        Ok(SegmentHeader::new(self.superblock, self.shard, sequence).matches(&block))
     }
 
-    fn is_torn_at(&mut self, position: Position) -> Result<bool, Refusal> {
+    fn is_torn_at(&mut self, position: Position) -> Result<bool, RecoveryError> {
         let mut window = Window::new(self.file(position.segment), self.superblock.segment_bytes);
         let bytes = window.at(self.storage, position.offset)?;
         Ok(claimed_extent_bytes(bytes, position.segment).is_some())
     }
 
-    fn spares(&mut self, later: &[(SegmentSequence, u64)]) -> Result<Vec<Spare>, Refusal> {
+    fn spares(&mut self, later: &[(SegmentSequence, u64)]) -> Result<Vec<Spare>, RecoveryError> {
         let mut spares = Vec::with_capacity(later.len());
         for &(sequence, bytes) in later {
             spares.push(Spare { sequence, bytes, has_header: self.has_header(sequence, bytes)? });
@@ -315,24 +320,24 @@ impl Walk<'_> {
         spares: Vec<Spare>,
         has_staging: bool,
         is_torn: bool,
-    ) -> Result<Scan, Refusal> {
-        // A segment goes only after a durable batch has said that it may.
+    ) -> Result<Scan, RecoveryError> {
+        // A segment is removed only after a durable batch announces that it is no longer needed.
         if first > self.announced_oldest {
-            return Err(Refusal::segment_missing(self.shard, self.announced_oldest));
+            return Err(RecoveryError::segment_missing(self.shard, self.announced_oldest));
         }
-        let chain = self.chain.expect("a log that ends has a chain");
+        let chain = self.chain.expect("a log with a tail has a chain");
         let last_lsn = Lsn(chain.lsn.0.saturating_sub(1));
-        if let Err(Stray { cell, index, lsn, position }) = self.catalog.finish_recovery(last_lsn) {
-            return Err(Refusal::Contradiction(Damage {
+        if let Err(SnapshotGap { cell, index, lsn, position }) = self.catalog.finish_recovery(last_lsn) {
+            return Err(RecoveryError::Inconsistent(Damage {
                 file: self.file(position.segment),
                 offset: position.offset,
                 after: None,
-                before: Some(RecordPlace { lsn, cell, index }),
+                before: Some(RecordLocation { lsn, cell, index }),
             }));
         }
         let mut segments = self.segments;
-        for walked in &mut segments {
-            walked.state = match walked.sequence {
+        for summary in &mut segments {
+            summary.state = match summary.sequence {
                 sequence if sequence == tail.position.segment => SegmentState::Tail,
                 sequence if sequence < self.announced_oldest => SegmentState::Retired,
                 _ => SegmentState::Sealed,
@@ -358,24 +363,25 @@ impl Walk<'_> {
     }
 }
 
-/// Batches behind a damaged one, by their headers.
+/// Recognizes batches written after a damaged batch, by their headers alone.
 #[derive(Debug, Default)]
-struct Followers {
-    /// Their sequences are greater.
+struct Successors {
+    /// Sequence number of the damaged batch.
     after: u64,
-    /// Of the starts that may have written them. Nobody outside knows these, so that no client can forge such a header.
+    /// Salts of the runs that could have written them. Clients do not know the salts, so they cannot forge a
+    /// match.
     salts: Vec<u64>,
 }
 
-impl Followers {
-    fn has(&self, bytes: &[u8], segment: SegmentSequence) -> bool {
+impl Successors {
+    fn matches(&self, bytes: &[u8], segment: SegmentSequence) -> bool {
         !self.salts.is_empty()
             && claimed_batch(bytes, segment)
                 .is_some_and(|(sequence, salt)| sequence > self.after && self.salts.contains(&salt))
     }
 }
 
-/// A part of a file in memory that moves forward with whoever reads it.
+/// A sliding read buffer over a file.
 struct Window {
     file: FileName,
     file_bytes: u64,
@@ -388,34 +394,36 @@ impl Window {
         Window { file, file_bytes: file_bytes - file_bytes % BLOCK_BYTES as u64, start: 0, bytes: Vec::new() }
     }
 
-    /// The bytes at `offset`: a whole largest batch, or up to the end of the file.
-    fn at(&mut self, storage: &mut dyn StorageRead, offset: u64) -> Result<&[u8], Refusal> {
+    /// Returns at least `BATCH_BYTES_MAX` bytes at `offset`, or the rest of the file.
+    fn at(&mut self, storage: &mut dyn StorageRead, offset: u64) -> Result<&[u8], RecoveryError> {
         let wanted = self.file_bytes.saturating_sub(offset).min(BATCH_BYTES_MAX as u64);
-        let holds = offset >= self.start && offset + wanted <= self.start + self.bytes.len() as u64;
-        if !holds {
+        let is_buffered = offset >= self.start && offset + wanted <= self.start + self.bytes.len() as u64;
+        if !is_buffered {
             let left = self.file_bytes - offset;
             self.bytes.resize(usize::try_from(left).map_or(WINDOW_BYTES, |left| left.min(WINDOW_BYTES)), 0);
             self.start = offset;
-            storage.read(self.file, offset, &mut self.bytes).map_err(Refusal::disk(Some(self.file)))?;
+            storage.read(self.file, offset, &mut self.bytes).map_err(RecoveryError::disk(Some(self.file)))?;
         }
         let at = usize::try_from(offset - self.start).expect("the offset lies in the window");
         Ok(&self.bytes[at..])
     }
 
-    /// Looks in every block from `offset` on for a batch of `segment` that verifies, or is one of the followers; tells its first
-    /// record, if that can be read.
+    /// Searches each block from `offset` for a batch of `segment` that verifies or matches `successors`. If
+    /// one is found, the inner option holds its first record, if readable.
     fn find_batch(
         &mut self,
         storage: &mut dyn StorageRead,
         segment: SegmentSequence,
         mut offset: u64,
-        followers: &Followers,
-    ) -> Result<Option<Option<RecordPlace>>, Refusal> {
+        successors: &Successors,
+    ) -> Result<Option<Option<RecordLocation>>, RecoveryError> {
         while offset < self.file_bytes {
             if let Some(batch) = Batch::verify(self.at(storage, offset)?, segment) {
-                return Ok(Some(batch.records().next().map(|(lsn, record)| RecordPlace::of(lsn, &record))));
+                return Ok(Some(
+                    batch.records().next().map(|(lsn, record)| RecordLocation::new(lsn, &record)),
+                ));
             }
-            if followers.has(self.at(storage, offset)?, segment) {
+            if successors.matches(self.at(storage, offset)?, segment) {
                 return Ok(Some(None));
             }
             offset += BLOCK_BYTES as u64;

@@ -1,164 +1,164 @@
-//! Writing snapshots, and removing those that no longer count.
+//! Writes snapshot files and removes obsolete ones.
 //!
-//! Invariant: a file has its snapshot's name only when all of it is durable, and the owner is told that it is complete
-//! only when that name is, too. What a durable mark names is removed only after the mark that replaces it is durable, and
-//! never while a piece of it is being read. One operation is in flight; cells take turns, and removals go first.
-//! Deliberately absent: what a snapshot says, and when one is taken; [`Log::snapshots_due`] tells the owner when.
+//! The steps are: create a staging file, write the chunks, sync, rename, sync the directory. A file therefore
+//! gets its final name only when its contents are durable, and is reported complete only when the name is
+//! durable too. The caller then appends the snapshot record.
 //!
-//! Written: create staging, pieces (several together), sync, rename, sync directory; then the owner appends the mark.
+//! A recorded snapshot is removed only after the record that supersedes it is durable, and never during a
+//! read. One operation is in flight at a time. Removals go first, and cells are served round-robin.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use lockstep_wire::{CellId, LogIndex, SnapshotId};
 
+use crate::chunk::{encode_snapshot_chunk, snapshot_file};
 use crate::disk::{Action, DiskError, DiskOp, FileName, Lane, OpId};
 use crate::layout::SNAPSHOT_WRITE_BYTES_MAX;
 use crate::log::{Failure, Log};
-use crate::piece::{encode_snapshot_piece, snapshot_file};
-use lockstep_wire::limit::SNAPSHOT_PIECE_BYTES_MAX;
+use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::mutant::{self, Mutant};
 
-/// What became of a step of writing a snapshot.
+/// The progress of a snapshot write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotOutcome {
-    /// The next piece is wanted: this one is written, or kept for those behind it. It is not told of the last piece.
+    /// The chunk was written or buffered, and the caller can send the next. Not reported for the last chunk.
     Staged {
-        /// Which.
-        piece: u32,
+        /// The number of the accepted chunk.
+        chunk: u32,
     },
-    /// The last piece is written, and everything is durable. It counts when its mark is, too.
+    /// The whole file is durable. The snapshot takes effect once its snapshot record is durable too.
     Complete,
-    /// The disk had no room. What was written is removed; the owner may begin again.
+    /// The disk is full and the partial file was removed. The caller may start over.
     NoSpace,
 }
 
-/// Tells the owner how writing a snapshot goes on.
+/// A progress event from [`Log::poll_snapshot`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotDone {
-    /// Of which cell.
+    /// The owning cell.
     pub cell: CellId,
-    /// Which snapshot.
+    /// The snapshot being written.
     pub id: SnapshotId,
-    /// What became of it.
+    /// The progress made.
     pub outcome: SnapshotOutcome,
 }
 
-/// A whole snapshot on the disk, marked or not.
+/// A complete snapshot file, with or without a snapshot record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stored {
+pub(crate) struct StoredSnapshot {
     pub(crate) index: LogIndex,
     pub(crate) bytes: u64,
 }
 
-/// The next thing to do for a snapshot that is being written.
+/// The next step in writing a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Create,
-    /// What the owner has sent, as soon as that is a write's worth or all of it.
+    /// Flush the buffered chunks when the buffer is full or holds the last chunk.
     Write,
     Sync,
     Rename,
     SyncDirectory,
-    /// The disk is full: give back what was written.
+    /// The disk is full, so remove the partial file.
     RemoveStaging,
 }
 
 #[derive(Debug)]
-struct Writing {
-    /// Never used twice, so that an answer that comes too late is told from one to a later snapshot's operation.
-    number: u64,
+struct SnapshotWriter {
+    /// Unique per writer, so that late completions for an abandoned snapshot can be recognized.
+    generation: u64,
     id: SnapshotId,
     step: Step,
-    /// The piece that is due next.
-    piece: u32,
-    /// There is none: the last one has come.
+    /// Number of the next expected chunk.
+    chunk: u32,
+    /// Whether the last chunk has been received.
     is_last: bool,
-    /// Pieces as they stand in the file, until they are written.
+    /// Encoded chunks waiting to be written.
     extents: Vec<u8>,
-    /// No further one is taken before these are written.
-    is_to_write: bool,
-    /// How long the file is.
+    /// If set, no chunk is accepted until `extents` has been written.
+    needs_flush: bool,
+    /// Current file size.
     bytes: u64,
 }
 
-impl Writing {
+impl SnapshotWriter {
     fn has_work(&self) -> bool {
-        self.step != Step::Write || self.is_to_write
+        self.step != Step::Write || self.needs_flush
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Job {
-    Step { cell: CellId, number: u64, step: Step, id: SnapshotId, bytes: u64 },
+    Step { cell: CellId, generation: u64, step: Step, id: SnapshotId, bytes: u64 },
     Remove(FileName),
     SyncRemovals,
 }
 
-/// What the snapshot lane is doing.
+/// State of the snapshot lane.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshots {
-    writings: BTreeMap<CellId, Writing>,
-    numbers: u64,
-    /// Whose turn it was.
-    turn: CellId,
-    stored: BTreeMap<CellId, Vec<Stored>>,
-    /// A mark became durable or a snapshot stopped counting: look for files that may go.
-    is_to_sweep: bool,
+    writers: BTreeMap<CellId, SnapshotWriter>,
+    last_generation: u64,
+    /// Round-robin cursor.
+    last_served: CellId,
+    stored: BTreeMap<CellId, Vec<StoredSnapshot>>,
+    /// Set when the retained snapshots change, so files may have become obsolete.
+    needs_sweep: bool,
     removals: VecDeque<FileName>,
     has_unsynced_removals: bool,
     in_flight: Option<(OpId, Job)>,
-    /// The pieces that are written, kept here whatever becomes of their snapshot meanwhile.
-    filling: Vec<u8>,
-    /// For the next pieces: memory that was touched before costs a turn less than new memory.
-    spare: Vec<u8>,
+    /// Data for the in-flight write. Kept here because its writer may be abandoned before `fill`.
+    in_flight_buffer: Vec<u8>,
+    /// Reused to avoid page faults on fresh memory in the event loop.
+    spare_buffer: Vec<u8>,
     finished: VecDeque<SnapshotDone>,
 }
 
 impl Snapshots {
-    pub(crate) fn with_stored(stored: BTreeMap<CellId, Vec<Stored>>) -> Snapshots {
+    pub(crate) fn with_stored(stored: BTreeMap<CellId, Vec<StoredSnapshot>>) -> Snapshots {
         Snapshots { stored, ..Snapshots::default() }
     }
 
-    pub(crate) fn awaits(&self, op: OpId) -> bool {
+    pub(crate) fn is_in_flight(&self, op: OpId) -> bool {
         self.in_flight.is_some_and(|(id, _)| id == op)
     }
 
-    pub(crate) fn sweep_later(&mut self) {
-        self.is_to_sweep = true;
+    pub(crate) fn schedule_sweep(&mut self) {
+        self.needs_sweep = true;
     }
 
-    /// The newest snapshot of the cell that is being written, or is whole and newer than what is marked.
-    pub(crate) fn newest_unmarked(&self, cell: CellId, marked: LogIndex) -> Option<LogIndex> {
+    /// The cell's newest snapshot that is in progress, or complete and newer than `recorded`.
+    pub(crate) fn newest_unrecorded(&self, cell: CellId, recorded: LogIndex) -> Option<LogIndex> {
         let stored = self.stored.get(&cell).into_iter().flatten().map(|stored| stored.index);
-        let writing = self.writings.get(&cell).map(|writing| writing.id.index);
-        stored.filter(|index| *index > marked).max().max(writing)
+        let writer = self.writers.get(&cell).map(|writer| writer.id.index);
+        stored.filter(|index| *index > recorded).max().max(writer)
     }
 
-    /// The cells that snapshots are being written of.
-    pub(crate) fn being_written(&self) -> impl Iterator<Item = CellId> + '_ {
-        self.writings.keys().copied()
+    /// The cells with a snapshot in progress.
+    pub(crate) fn in_progress(&self) -> impl Iterator<Item = CellId> + '_ {
+        self.writers.keys().copied()
     }
 
-    /// How long the file of a whole snapshot is.
-    pub(crate) fn bytes_of(&self, cell: CellId, index: LogIndex) -> Option<u64> {
+    /// Size of a complete snapshot file.
+    pub(crate) fn file_size(&self, cell: CellId, index: LogIndex) -> Option<u64> {
         let stored = self.stored.get(&cell)?.iter().find(|stored| stored.index == index);
         stored.map(|stored| stored.bytes)
     }
 
-    /// How much all of them take.
+    /// Total size of complete and in-progress snapshots.
     fn disk_bytes(&self) -> u64 {
         let stored = self.stored.values().flatten().map(|stored| stored.bytes);
-        stored.chain(self.writings.values().map(|writing| writing.bytes)).sum()
+        stored.chain(self.writers.values().map(|writer| writer.bytes)).sum()
     }
 
-    fn store(&mut self, cell: CellId, stored: Stored) {
-        let of_cell = self.stored.entry(cell).or_default();
-        of_cell.retain(|other| other.index != stored.index);
-        of_cell.push(stored);
+    fn store(&mut self, cell: CellId, stored: StoredSnapshot) {
+        let cell_files = self.stored.entry(cell).or_default();
+        cell_files.retain(|other| other.index != stored.index);
+        cell_files.push(stored);
     }
 
-    fn remove_later(&mut self, file: FileName) {
+    fn schedule_removal(&mut self, file: FileName) {
         if let FileName::Snapshot { cell, index } = file
             && let Some(stored) = self.stored.get_mut(&cell)
         {
@@ -169,122 +169,126 @@ impl Snapshots {
         }
     }
 
-    fn keep(&mut self, file: FileName) {
+    fn cancel_removal(&mut self, file: FileName) {
         self.removals.retain(|other| *other != file);
     }
 
-    /// The cell whose turn it is, if any has something to do.
-    fn next_in_turn(&self) -> Option<CellId> {
-        let later = self.writings.range((Bound::Excluded(self.turn), Bound::Unbounded));
-        let mut round = later.chain(self.writings.range(..=self.turn));
-        round.find(|(_, writing)| writing.has_work()).map(|(cell, _)| *cell)
+    /// The next cell with pending work, in round-robin order.
+    fn next_ready_cell(&self) -> Option<CellId> {
+        let later = self.writers.range((Bound::Excluded(self.last_served), Bound::Unbounded));
+        let mut round = later.chain(self.writers.range(..=self.last_served));
+        round.find(|(_, writer)| writer.has_work()).map(|(cell, _)| *cell)
     }
 }
 
 impl Log {
-    /// How many bytes of the disk the log takes, and how many its cells' snapshots.
+    /// Returns the disk usage in bytes as `(segments, snapshots)`.
     pub fn disk_bytes(&self) -> (u64, u64) {
         (self.segments() * self.superblock.segment_bytes, self.snapshots.disk_bytes())
     }
 
-    /// Begins to write a snapshot of the cell. One that was being written is abandoned.
+    /// Starts writing a snapshot of the cell, abandoning any that is in progress.
     pub fn begin_snapshot(&mut self, cell: CellId, id: SnapshotId) {
         self.abandon_snapshot(cell);
-        self.snapshots.numbers += 1;
-        let writing = Writing {
-            number: self.snapshots.numbers,
+        self.snapshots.last_generation += 1;
+        let writer = SnapshotWriter {
+            generation: self.snapshots.last_generation,
             id,
             step: Step::Create,
-            piece: 0,
+            chunk: 0,
             is_last: false,
-            extents: std::mem::take(&mut self.snapshots.spare),
-            is_to_write: false,
+            extents: std::mem::take(&mut self.snapshots.spare_buffer),
+            needs_flush: false,
             bytes: 0,
         };
-        self.snapshots.writings.insert(cell, writing);
+        self.snapshots.writers.insert(cell, writer);
     }
 
-    /// Takes a copy of the snapshot's next piece. The one behind it is due when [`Log::poll_snapshot`] says so, which may
-    /// be at once: up to `SNAPSHOT_WRITE_BYTES_MAX` are written together. Does nothing if no snapshot of the cell is being
-    /// written, as after `NoSpace` that is not yet polled.
+    /// Buffers a copy of the snapshot's next chunk.
+    ///
+    /// Wait for [`Log::poll_snapshot`] before sending another. It may report immediately, because chunks are
+    /// coalesced up to `SNAPSHOT_WRITE_BYTES_MAX`. Does nothing if the cell has no snapshot in progress, for
+    /// example after a `NoSpace` that has not been polled.
     ///
     /// # Panics
-    /// When it is not the piece that is due, or one that is not the last is not `SNAPSHOT_PIECE_BYTES_MAX` long, or
-    /// the last one is longer: a defect of the caller.
-    pub fn write_snapshot(&mut self, cell: CellId, piece: u32, is_last: bool, bytes: &[u8]) {
-        let Some(writing) = self.snapshots.writings.get_mut(&cell) else {
+    ///
+    /// If the chunk is early or out of order, is longer than `SNAPSHOT_CHUNK_BYTES_MAX`, or is shorter
+    /// without being the last.
+    pub fn write_snapshot(&mut self, cell: CellId, chunk: u32, is_last: bool, bytes: &[u8]) {
+        let Some(writer) = self.snapshots.writers.get_mut(&cell) else {
             return;
         };
-        match writing.step {
+        match writer.step {
             Step::Create | Step::Write => {}
             Step::RemoveStaging => return,
             Step::Sync | Step::Rename | Step::SyncDirectory => {
-                panic!("nothing follows the last piece of a snapshot of cell {cell}")
+                panic!("snapshot chunk after the last one for cell {cell}")
             }
         }
-        let is_due = piece == writing.piece && !writing.is_to_write;
-        assert!(is_due, "piece {piece} of a snapshot of cell {cell} is not due");
-        let is_whole = bytes.len() == SNAPSHOT_PIECE_BYTES_MAX;
+        let is_expected = chunk == writer.chunk && !writer.needs_flush;
+        assert!(is_expected, "unexpected snapshot chunk {chunk} for cell {cell}");
+        let is_full = bytes.len() == SNAPSHOT_CHUNK_BYTES_MAX;
         assert!(
-            is_whole || (is_last && bytes.len() < SNAPSHOT_PIECE_BYTES_MAX),
-            "a piece of {} bytes",
+            is_full || (is_last && bytes.len() < SNAPSHOT_CHUNK_BYTES_MAX),
+            "invalid snapshot chunk size: {} bytes",
             bytes.len()
         );
-        let id = writing.id;
-        encode_snapshot_piece(cell, id, piece, is_last, bytes, &mut writing.extents);
-        writing.is_last = is_last;
-        writing.is_to_write = is_last || writing.extents.len() == SNAPSHOT_WRITE_BYTES_MAX;
-        if !writing.is_to_write {
-            writing.piece += 1;
-            let outcome = SnapshotOutcome::Staged { piece };
+        let id = writer.id;
+        encode_snapshot_chunk(cell, id, chunk, is_last, bytes, &mut writer.extents);
+        writer.is_last = is_last;
+        writer.needs_flush = is_last || writer.extents.len() == SNAPSHOT_WRITE_BYTES_MAX;
+        if !writer.needs_flush {
+            writer.chunk += 1;
+            let outcome = SnapshotOutcome::Staged { chunk };
             self.snapshots.finished.push_back(SnapshotDone { cell, id, outcome });
         }
     }
 
-    /// Gives up the snapshot of the cell that is being written or was completed and has no mark. Nothing more is told
-    /// of it.
+    /// Discards the cell's in-progress snapshot and any complete one without a record. No further events are
+    /// reported for them.
     pub fn abandon_snapshot(&mut self, cell: CellId) {
         self.snapshots.finished.retain(|done| done.cell != cell);
-        if let Some(writing) = self.snapshots.writings.remove(&cell) {
-            match writing.step {
-                Step::SyncDirectory => self.remove_unmarked(cell, writing.id.index),
+        if let Some(writer) = self.snapshots.writers.remove(&cell) {
+            match writer.step {
+                Step::SyncDirectory => self.remove_unrecorded(cell, writer.id.index),
                 Step::Create | Step::Write | Step::Sync | Step::Rename | Step::RemoveStaging => {
-                    self.snapshots.remove_later(FileName::SnapshotStaging { cell })
+                    self.snapshots.schedule_removal(FileName::SnapshotStaging { cell })
                 }
             }
         }
-        let stored: Vec<Stored> = self.snapshots.stored.get(&cell).cloned().unwrap_or_default();
-        for Stored { index, .. } in stored {
-            self.remove_unmarked(cell, index);
+        let stored: Vec<StoredSnapshot> = self.snapshots.stored.get(&cell).cloned().unwrap_or_default();
+        for StoredSnapshot { index, .. } in stored {
+            self.remove_unrecorded(cell, index);
         }
     }
 
-    /// What became of snapshots that are being written, in order.
+    /// Returns the next snapshot progress event.
     pub fn poll_snapshot(&mut self) -> Option<SnapshotDone> {
         self.snapshots.finished.pop_front()
     }
 
-    /// Removes a whole snapshot's file if it is newer than any mark.
-    fn remove_unmarked(&mut self, cell: CellId, index: LogIndex) {
-        if self.catalog.newest_mark(cell).is_none_or(|mark| mark.id.index < index) {
-            self.snapshots.remove_later(FileName::Snapshot { cell, index });
+    /// Removes a complete snapshot file if it is newer than every snapshot record.
+    fn remove_unrecorded(&mut self, cell: CellId, index: LogIndex) {
+        if self.catalog.newest_snapshot_record(cell).is_none_or(|record| record.id.index < index) {
+            self.snapshots.schedule_removal(FileName::Snapshot { cell, index });
         }
     }
 
-    /// Finds the files that no longer count.
+    /// Schedules the removal of files that are no longer retained.
     fn sweep_snapshots(&mut self) {
-        if !std::mem::take(&mut self.snapshots.is_to_sweep) {
+        if !std::mem::take(&mut self.snapshots.needs_sweep) {
             return;
         }
         let mut obsolete = Vec::new();
         for (&cell, stored) in &self.snapshots.stored {
-            let kept = self.catalog.kept(cell);
-            let older = stored.iter().filter(|stored| kept.newest.is_some_and(|id| stored.index < id.index));
-            let older = older.filter(|stored| !kept.is_kept(stored.index));
+            let retained = self.catalog.retained(cell);
+            let older =
+                stored.iter().filter(|stored| retained.newest.is_some_and(|id| stored.index < id.index));
+            let older = older.filter(|stored| !retained.contains(stored.index));
             obsolete.extend(older.map(|stored| FileName::Snapshot { cell, index: stored.index }));
         }
         for file in obsolete {
-            self.snapshots.remove_later(file);
+            self.snapshots.schedule_removal(file);
         }
     }
 
@@ -293,13 +297,13 @@ impl Log {
             return None;
         }
         self.sweep_snapshots();
-        let (job, action) = self.removal().or_else(|| self.writing_step())?;
+        let (job, action) = self.next_removal().or_else(|| self.next_write_step())?;
         let op = self.next_op(Lane::Snapshot, action);
         self.snapshots.in_flight = Some((op.id, job));
         Some(op)
     }
 
-    fn removal(&mut self) -> Option<(Job, Action)> {
+    fn next_removal(&mut self) -> Option<(Job, Action)> {
         let read = self.catch_up.snapshot_being_read();
         if let Some(at) = self.snapshots.removals.iter().position(|file| Some(*file) != read) {
             let file = self.snapshots.removals.remove(at).expect("the position was just found");
@@ -308,46 +312,47 @@ impl Log {
         self.snapshots.has_unsynced_removals.then_some((Job::SyncRemovals, Action::SyncDirectory))
     }
 
-    fn writing_step(&mut self) -> Option<(Job, Action)> {
-        let cell = self.snapshots.next_in_turn()?;
-        self.snapshots.turn = cell;
-        let writing = self.snapshots.writings.get_mut(&cell).expect("it is among those whose turn comes");
+    fn next_write_step(&mut self) -> Option<(Job, Action)> {
+        let cell = self.snapshots.next_ready_cell()?;
+        self.snapshots.last_served = cell;
+        let writer = self.snapshots.writers.get_mut(&cell).expect("a ready cell has a writer");
         let staging = FileName::SnapshotStaging { cell };
-        let mut bytes = writing.bytes;
-        let action = match writing.step {
+        let mut bytes = writer.bytes;
+        let action = match writer.step {
             Step::Create => Action::Create { file: staging },
             Step::Write => {
-                let (offset, len) = (writing.bytes, writing.extents.len());
+                let (offset, len) = (writer.bytes, writer.extents.len());
                 bytes = offset + len as u64;
-                self.snapshots.filling = std::mem::take(&mut writing.extents);
+                self.snapshots.in_flight_buffer = std::mem::take(&mut writer.extents);
                 Action::Extend { file: staging, offset, len }
             }
             Step::Sync => Action::Sync { file: staging },
-            Step::Rename => Action::Rename { from: staging, to: snapshot_file(cell, writing.id) },
+            Step::Rename => Action::Rename { from: staging, to: snapshot_file(cell, writer.id) },
             Step::SyncDirectory => Action::SyncDirectory,
             Step::RemoveStaging => Action::Remove { file: staging },
         };
-        let Writing { number, id, step, .. } = *writing;
-        Some((Job::Step { cell, number, step, id, bytes }, action))
+        let SnapshotWriter { generation, id, step, .. } = *writer;
+        Some((Job::Step { cell, generation, step, id, bytes }, action))
     }
 
     pub(crate) fn fill_snapshot(&mut self, bytes: &mut [u8]) {
-        let mut extents = std::mem::take(&mut self.snapshots.filling);
+        let mut extents = std::mem::take(&mut self.snapshots.in_flight_buffer);
         bytes.copy_from_slice(&extents);
         extents.clear();
-        self.snapshots.spare = extents;
+        self.snapshots.spare_buffer = extents;
     }
 
     pub(crate) fn on_snapshot_done(&mut self, result: Result<(), DiskError>) {
-        let (_, job) = self.snapshots.in_flight.take().expect("only operations in flight are answered");
+        let (_, job) =
+            self.snapshots.in_flight.take().expect("completion for an operation that is not in flight");
         match (job, result) {
-            (Job::Step { cell, number, step, id, .. }, Err(error)) => {
-                self.on_snapshot_error(cell, number, step, id, error);
+            (Job::Step { cell, generation, step, id, .. }, Err(error)) => {
+                self.on_snapshot_error(cell, generation, step, id, error);
             }
-            (Job::Step { cell, number, step, id, bytes }, Ok(())) => {
-                self.on_step_done(cell, number, step, id, bytes);
+            (Job::Step { cell, generation, step, id, bytes }, Ok(())) => {
+                self.on_step_done(cell, generation, step, id, bytes);
             }
-            // What was abandoned may not have been created yet.
+            // An abandoned snapshot may never have created its file.
             (Job::Remove(FileName::SnapshotStaging { .. }), Err(DiskError::NotFound)) => {}
             (Job::Remove(file), Err(error)) => self.fail(Failure::Disk { file: Some(file), error }),
             (Job::Remove(_), Ok(())) => self.snapshots.has_unsynced_removals = true,
@@ -356,65 +361,72 @@ impl Log {
         }
     }
 
-    fn on_step_done(&mut self, cell: CellId, number: u64, step: Step, id: SnapshotId, bytes: u64) {
+    fn on_step_done(&mut self, cell: CellId, generation: u64, step: Step, id: SnapshotId, bytes: u64) {
         let snapshots = &mut self.snapshots;
-        let Some(writing) = snapshots.writings.get_mut(&cell).filter(|writing| writing.number == number)
+        let Some(writer) = snapshots.writers.get_mut(&cell).filter(|writer| writer.generation == generation)
         else {
-            // Abandoned meanwhile; nobody else knows that there is a file of that name now.
+            // The snapshot was abandoned during this step. A rename leaves an untracked file, so remove it.
             if step == Step::Rename {
-                self.remove_unmarked(cell, id.index);
+                self.remove_unrecorded(cell, id.index);
             }
             return;
         };
         match step {
-            Step::Create => writing.step = Step::Write,
-            Step::Write if writing.is_last => {
-                writing.bytes = bytes;
-                writing.step = match mutant::is(Mutant::SnapshotMarkedUnsynced) {
+            Step::Create => writer.step = Step::Write,
+            Step::Write if writer.is_last => {
+                writer.bytes = bytes;
+                writer.step = match mutant::is(Mutant::SnapshotRecordedBeforeSync) {
                     true => Step::Rename,
                     false => Step::Sync,
                 };
             }
             Step::Write => {
-                writing.bytes = bytes;
-                writing.is_to_write = false;
-                writing.extents = std::mem::take(&mut snapshots.spare);
-                let outcome = SnapshotOutcome::Staged { piece: writing.piece };
-                writing.piece += 1;
+                writer.bytes = bytes;
+                writer.needs_flush = false;
+                writer.extents = std::mem::take(&mut snapshots.spare_buffer);
+                let outcome = SnapshotOutcome::Staged { chunk: writer.chunk };
+                writer.chunk += 1;
                 snapshots.finished.push_back(SnapshotDone { cell, id, outcome });
             }
-            Step::Sync => writing.step = Step::Rename,
+            Step::Sync => writer.step = Step::Rename,
             Step::Rename => {
-                writing.step = Step::SyncDirectory;
-                snapshots.keep(snapshot_file(cell, id));
+                writer.step = Step::SyncDirectory;
+                snapshots.cancel_removal(snapshot_file(cell, id));
             }
             Step::SyncDirectory => {
-                let stored = Stored { index: id.index, bytes: writing.bytes };
-                snapshots.writings.remove(&cell);
+                let stored = StoredSnapshot { index: id.index, bytes: writer.bytes };
+                snapshots.writers.remove(&cell);
                 snapshots.store(cell, stored);
                 snapshots.finished.push_back(SnapshotDone { cell, id, outcome: SnapshotOutcome::Complete });
             }
             Step::RemoveStaging => {
-                snapshots.writings.remove(&cell);
+                snapshots.writers.remove(&cell);
                 snapshots.finished.push_back(SnapshotDone { cell, id, outcome: SnapshotOutcome::NoSpace });
             }
         }
     }
 
-    /// A full disk is a state while a snapshot is being written. Everything else is final.
-    fn on_snapshot_error(&mut self, cell: CellId, number: u64, step: Step, id: SnapshotId, error: DiskError) {
+    /// ENOSPC only aborts the snapshot. All other errors are fatal.
+    fn on_snapshot_error(
+        &mut self,
+        cell: CellId,
+        generation: u64,
+        step: Step,
+        id: SnapshotId,
+        error: DiskError,
+    ) {
         let file = match step {
-            // Late allocation shows at the sync, a directory that must grow at the rename; what was written is given up.
+            // ENOSPC can also occur at the sync (delayed allocation) or the rename (directory growth).
             Step::Create | Step::Write | Step::Sync | Step::Rename if error == DiskError::NoSpace => {
-                let writing = self.snapshots.writings.get_mut(&cell);
-                if let Some(writing) = writing.filter(|writing| writing.number == number) {
-                    writing.step = Step::RemoveStaging;
+                let writer = self.snapshots.writers.get_mut(&cell);
+                if let Some(writer) = writer.filter(|writer| writer.generation == generation) {
+                    writer.step = Step::RemoveStaging;
                 }
                 return;
             }
-            // Creating it may have failed for want of space, so that there is nothing to remove.
+            // The file does not exist if its creation failed with ENOSPC.
             Step::RemoveStaging if error == DiskError::NotFound => {
-                self.on_step_done(cell, number, step, id, 0);
+                self.on_step_done(cell, generation, step, id, 0);
                 return;
             }
             Step::Create | Step::Write | Step::Sync | Step::Rename | Step::RemoveStaging => {

@@ -1,48 +1,49 @@
-//! Who a data directory belongs to, and the header of a segment.
+//! The superblock and segment headers.
 //!
-//! Invariant: a superblock never changes after birth; one good copy of the two is enough, two good ones that
-//! differ are a contradiction. Deliberately absent: anything that changes while a node runs.
+//! The superblock is immutable after formatting and is stored twice. One valid copy is enough. Two valid
+//! copies that differ is an error.
 
 use lockstep_wire::limit::CELLS_MAX;
 use lockstep_wire::{ClusterId, Incarnation, NodeId};
 
-use crate::bytes::{array, checksum_around, get_u16, get_u32, get_u64, put};
+use crate::bytes::{array, checksum_excluding, get_u16, get_u32, get_u64, put};
 use crate::disk::{FileName, SegmentSequence, ShardId, StorageRead};
+use crate::error::RecoveryError;
 use crate::layout::{
     BLOCK_BYTES, FORMAT_VERSION, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SEGMENT_MAGIC, SUPERBLOCK_COPIES,
     SUPERBLOCK_MAGIC,
 };
-use crate::refusal::Refusal;
 
-/// Where the checksum stands in both blocks.
-const CHECKSUM_AT: usize = 12;
+/// Offset of the checksum in both block types.
+const CHECKSUM_OFFSET: usize = 12;
 
 /// The identity of a data directory, fixed when it is formatted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Superblock {
-    /// The cluster it belongs to.
+    /// The owning cluster.
     pub cluster: ClusterId,
-    /// The node it belongs to.
+    /// The owning node.
     pub node: NodeId,
-    /// This life of the directory (ARCHITECTURE section 4.1).
+    /// Distinguishes this directory from other incarnations of the same node. See
+    /// `docs/design/membership.md`.
     pub incarnation: Incarnation,
-    /// How many shards, each with a log of its own; the layout of cells over shards is fixed with it.
+    /// Number of shards, each with its own log. Determines the assignment of cells to shards.
     pub shards: u16,
-    /// How many cells the cluster has; where each namespace has its home follows from it, for ever.
+    /// Number of cells in the cluster. Permanently determines which cell owns each namespace.
     pub cells: u16,
     /// The size of every segment: a multiple of `BLOCK_BYTES` within the limits of `layout`.
     pub segment_bytes: u64,
 }
 
 impl Superblock {
-    /// Why these values cannot be formatted, if so.
-    pub fn objection(&self) -> Option<&'static str> {
+    /// Returns the first violated constraint, or `None` if the values are valid.
+    pub fn validation_error(&self) -> Option<&'static str> {
         if self.shards == 0 {
             Some("a node needs at least one shard")
         } else if self.cells == 0 || usize::from(self.cells) > CELLS_MAX {
-            Some("a cluster has 1 to 64 cells")
+            Some("the cell count must be between 1 and 64")
         } else if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&self.segment_bytes) {
-            Some("the segment size must lie between 512 KiB and 1 GiB")
+            Some("the segment size must be between 512 KiB and 1 GiB")
         } else if !self.segment_bytes.is_multiple_of(BLOCK_BYTES as u64) {
             Some("the segment size must be a multiple of 4096 bytes")
         } else {
@@ -50,24 +51,36 @@ impl Superblock {
         }
     }
 
-    /// Reads both copies and decides. Writes nothing.
-    pub fn load(storage: &mut dyn StorageRead) -> Result<Superblock, Refusal> {
-        match Superblock::copies(storage)? {
-            [Some(first), Some(second)] if first != second => Err(Refusal::SuperblocksDiffer),
-            [Some(found), _] | [None, Some(found)] => Ok(found),
-            [None, None] => Err(Refusal::SuperblockDamaged),
+    /// Reads the superblock, tolerating one damaged copy. Does not write.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory is unreadable or not formatted, both copies are damaged, the copies differ, or
+    /// a copy has an unsupported version or invalid values.
+    pub fn load(storage: &mut dyn StorageRead) -> Result<Superblock, RecoveryError> {
+        match Superblock::read_copies(storage)? {
+            [Some(first), Some(second)] if first != second => Err(RecoveryError::SuperblocksDiffer),
+            [Some(superblock), _] | [None, Some(superblock)] => Ok(superblock),
+            [None, None] => Err(RecoveryError::SuperblockDamaged),
         }
     }
 
-    /// Which of the copies is damaged, counted from 0, when the other one is not: nothing is lost yet.
-    pub fn damaged_copy(storage: &mut dyn StorageRead) -> Result<Option<usize>, Refusal> {
-        Ok(Superblock::copies(storage)?.iter().position(Option::is_none))
+    /// Returns the zero-based index of the first damaged copy, if any.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory is unreadable or not formatted, or a copy has an unsupported version or invalid
+    /// values.
+    pub fn damaged_copy(storage: &mut dyn StorageRead) -> Result<Option<usize>, RecoveryError> {
+        Ok(Superblock::read_copies(storage)?.iter().position(Option::is_none))
     }
 
-    fn copies(storage: &mut dyn StorageRead) -> Result<[Option<Superblock>; SUPERBLOCK_COPIES], Refusal> {
-        let files = storage.list().map_err(Refusal::disk(None))?;
+    fn read_copies(
+        storage: &mut dyn StorageRead,
+    ) -> Result<[Option<Superblock>; SUPERBLOCK_COPIES], RecoveryError> {
+        let files = storage.list().map_err(RecoveryError::disk(None))?;
         let Some(&(file, len)) = files.iter().find(|(file, _)| *file == FileName::Superblock) else {
-            return Err(Refusal::NotFormatted);
+            return Err(RecoveryError::NotFormatted);
         };
         let mut copies: [Option<Superblock>; SUPERBLOCK_COPIES] = [None; SUPERBLOCK_COPIES];
         let mut block = [0; BLOCK_BYTES];
@@ -76,7 +89,7 @@ impl Superblock {
             if offset + BLOCK_BYTES as u64 > len {
                 continue;
             }
-            // A copy that the disk cannot read is as good as a damaged one: the other decides.
+            // Treat an unreadable copy as damaged.
             if storage.read(file, offset, &mut block).is_ok() {
                 *copy = Superblock::decode(&block)?;
             }
@@ -84,7 +97,7 @@ impl Superblock {
         Ok(copies)
     }
 
-    /// Both copies, as they stand in the file.
+    /// Encodes the whole file, with both copies.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut block = [0; BLOCK_BYTES];
         put(&mut block, 0, &SUPERBLOCK_MAGIC.to_le_bytes());
@@ -95,23 +108,24 @@ impl Superblock {
         put(&mut block, 50, &self.shards.to_le_bytes());
         put(&mut block, 52, &self.cells.to_le_bytes());
         put(&mut block, 56, &self.segment_bytes.to_le_bytes());
-        let checksum = checksum_around(&block, CHECKSUM_AT);
-        put(&mut block, CHECKSUM_AT, &checksum.to_le_bytes());
+        let checksum = checksum_excluding(&block, CHECKSUM_OFFSET);
+        put(&mut block, CHECKSUM_OFFSET, &checksum.to_le_bytes());
         block.repeat(SUPERBLOCK_COPIES)
     }
 
-    /// `None` for a damaged copy; an intact one of another version, or with impossible values, is refused.
-    fn decode(block: &[u8; BLOCK_BYTES]) -> Result<Option<Superblock>, Refusal> {
+    /// Returns `None` for a damaged copy, and an error for an intact copy with another version or invalid
+    /// values.
+    fn decode(block: &[u8; BLOCK_BYTES]) -> Result<Option<Superblock>, RecoveryError> {
         let intact = get_u64(block, 0) == SUPERBLOCK_MAGIC
-            && get_u32(block, CHECKSUM_AT) == checksum_around(block, CHECKSUM_AT);
+            && get_u32(block, CHECKSUM_OFFSET) == checksum_excluding(block, CHECKSUM_OFFSET);
         if !intact {
             return Ok(None);
         }
         let version = get_u32(block, 8);
         if version != FORMAT_VERSION {
-            return Err(Refusal::OtherVersion { file: FileName::Superblock, version });
+            return Err(RecoveryError::UnsupportedVersion { file: FileName::Superblock, version });
         }
-        let found = Superblock {
+        let superblock = Superblock {
             cluster: ClusterId(array(block, 16)),
             incarnation: Incarnation(array(block, 32)),
             node: NodeId(get_u16(block, 48)),
@@ -119,9 +133,9 @@ impl Superblock {
             cells: get_u16(block, 52),
             segment_bytes: get_u64(block, 56),
         };
-        match found.objection() {
-            Some(why) => Err(Refusal::BadGeometry { why }),
-            None => Ok(Some(found)),
+        match superblock.validation_error() {
+            Some(reason) => Err(RecoveryError::BadGeometry { reason }),
+            None => Ok(Some(superblock)),
         }
     }
 }
@@ -136,7 +150,7 @@ pub(crate) struct SegmentHeader {
 }
 
 impl SegmentHeader {
-    pub(crate) fn of(superblock: &Superblock, shard: ShardId, sequence: SegmentSequence) -> SegmentHeader {
+    pub(crate) fn new(superblock: &Superblock, shard: ShardId, sequence: SegmentSequence) -> SegmentHeader {
         SegmentHeader {
             sequence,
             shard,
@@ -155,11 +169,11 @@ impl SegmentHeader {
         put(block, 32, &self.incarnation.0);
         put(block, 48, &self.shard.0.to_le_bytes());
         put(block, 56, &self.segment_bytes.to_le_bytes());
-        let checksum = checksum_around(block, CHECKSUM_AT);
-        put(block, CHECKSUM_AT, &checksum.to_le_bytes());
+        let checksum = checksum_excluding(block, CHECKSUM_OFFSET);
+        put(block, CHECKSUM_OFFSET, &checksum.to_le_bytes());
     }
 
-    /// Whether `block` is exactly this header. A recycled segment that still shows its former header is not.
+    /// Whether `block` is exactly this header. The stale header of a recycled segment does not match.
     pub(crate) fn matches(&self, block: &[u8]) -> bool {
         let mut expected = [0; BLOCK_BYTES];
         self.encode(&mut expected);
@@ -192,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_superblock_are_pinned() {
+    fn superblock_encoding_is_stable() {
         let bytes = superblock().encode();
         expect![[r#"
             4c4b535450535550010000004c894708
@@ -201,13 +215,13 @@ mod tests {
             33225500180000000000080000000000
         "#]]
         .assert_eq(&lines(&bytes[..64]));
-        assert!(bytes[64..BLOCK_BYTES].iter().all(|byte| *byte == 0), "the rest of the block is blank");
+        assert!(bytes[64..BLOCK_BYTES].iter().all(|byte| *byte == 0), "padding is zeroed");
         assert_eq!(bytes[..BLOCK_BYTES], bytes[BLOCK_BYTES..], "there are two equal copies");
     }
 
     #[test]
-    fn the_bytes_of_a_segment_header_are_pinned() {
-        let header = SegmentHeader::of(&superblock(), ShardId(6), SegmentSequence(7));
+    fn segment_header_encoding_is_stable() {
+        let header = SegmentHeader::new(&superblock(), ShardId(6), SegmentSequence(7));
         let mut block = [0xee; BLOCK_BYTES];
         header.encode(&mut block);
         expect![[r#"
@@ -217,13 +231,13 @@ mod tests {
             06000000000000000000080000000000
         "#]]
         .assert_eq(&lines(&block[..64]));
-        assert!(block[64..].iter().all(|byte| *byte == 0), "the rest of the block is blank");
+        assert!(block[64..].iter().all(|byte| *byte == 0), "padding is zeroed");
         assert!(header.matches(&block));
     }
 
     #[test]
-    fn a_header_of_another_number_shard_or_life_does_not_match() {
-        let header = SegmentHeader::of(&superblock(), ShardId(6), SegmentSequence(7));
+    fn header_must_match_sequence_shard_and_incarnation() {
+        let header = SegmentHeader::new(&superblock(), ShardId(6), SegmentSequence(7));
         let mut block = [0; BLOCK_BYTES];
         header.encode(&mut block);
         let others = [

@@ -1,40 +1,39 @@
-//! Reading and writing fixed little-endian layouts.
+//! Primitives for reading and writing little-endian fields.
 //!
-//! Invariant: a read past the end is a typed error, never a panic, and nothing is allocated by a
-//! length that came from outside. Deliberately absent: what the fields mean.
+//! Reading never panics or allocates. Each read takes a field name for use in errors.
 
 use std::fmt;
 
-/// Why bytes are not the message that they claim to be.
+/// An error from decoding a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecodeError {
-    /// The bytes end inside this field.
+    /// The input ends inside the named field.
     Truncated(&'static str),
-    /// Bytes are left over behind the last field.
+    /// There are bytes after the last field.
     Trailing {
-        /// How many.
+        /// Number of extra bytes.
         bytes: usize,
     },
-    /// The field has a value that its layout does not allow.
+    /// The named field has an invalid value.
     Invalid(&'static str),
-    /// The field is larger than its limit.
+    /// The named field exceeds its limit.
     TooLarge(&'static str),
-    /// No message has this kind.
+    /// The message kind is unknown.
     UnknownKind(u16),
-    /// The bytes were written for a feature level that this build does not know.
+    /// This build does not support the feature level.
     UnknownLevel(u16),
 }
 
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DecodeError::Truncated(field) => write!(f, "the message ends inside `{field}`"),
-            DecodeError::Trailing { bytes } => write!(f, "{bytes} bytes are left over behind the message"),
-            DecodeError::Invalid(field) => write!(f, "`{field}` has a value that it cannot have"),
-            DecodeError::TooLarge(field) => write!(f, "`{field}` is over its limit"),
-            DecodeError::UnknownKind(kind) => write!(f, "no message has kind {kind:#06x}"),
+            DecodeError::Truncated(field) => write!(f, "message truncated in field `{field}`"),
+            DecodeError::Trailing { bytes } => write!(f, "{bytes} trailing bytes after the message"),
+            DecodeError::Invalid(field) => write!(f, "invalid value in field `{field}`"),
+            DecodeError::TooLarge(field) => write!(f, "field `{field}` exceeds its limit"),
+            DecodeError::UnknownKind(kind) => write!(f, "unknown message kind {kind:#06x}"),
             DecodeError::UnknownLevel(level) => {
-                write!(f, "feature level {level} is not known to this build; upgrade it first")
+                write!(f, "unsupported feature level {level}; upgrade this build")
             }
         }
     }
@@ -43,96 +42,120 @@ impl fmt::Display for DecodeError {
 impl std::error::Error for DecodeError {}
 
 /// The result of decoding.
-pub type Decoded<T> = Result<T, DecodeError>;
+pub type DecodeResult<T> = Result<T, DecodeError>;
 
-/// A position in borrowed bytes.
+/// A read cursor over a byte slice.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
-    /// Starts at the first byte.
+    /// Creates a reader at the start of `bytes`.
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Reader<'a> {
         Reader { rest: bytes }
     }
 
-    /// Ends the message: anything left over is refused.
+    /// Checks that the input was fully consumed.
+    ///
+    /// # Errors
+    /// Fails if any bytes remain.
     #[inline]
-    pub fn finish(self) -> Decoded<()> {
+    pub fn finish(self) -> DecodeResult<()> {
         match self.rest.len() {
             0 => Ok(()),
             bytes => Err(DecodeError::Trailing { bytes }),
         }
     }
 
-    /// Whether every byte was read.
+    /// Returns whether all bytes have been read.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// How many bytes are left.
+    /// Returns the number of unread bytes.
     #[inline]
     pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    /// The next `count` bytes.
+    /// Reads `count` bytes.
+    ///
+    /// # Errors
+    /// Fails if the input is too short.
     #[inline]
-    pub fn take(&mut self, count: usize, field: &'static str) -> Decoded<&'a [u8]> {
+    pub fn take(&mut self, count: usize, field: &'static str) -> DecodeResult<&'a [u8]> {
         let (head, rest) = self.rest.split_at_checked(count).ok_or(DecodeError::Truncated(field))?;
         self.rest = rest;
         Ok(head)
     }
 
-    /// All that is left.
+    /// Reads all remaining bytes.
     #[inline]
     pub fn take_rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.rest)
     }
 
     #[inline]
-    fn array<const N: usize>(&mut self, field: &'static str) -> Decoded<[u8; N]> {
+    fn array<const N: usize>(&mut self, field: &'static str) -> DecodeResult<[u8; N]> {
         let (head, rest) = self.rest.split_first_chunk::<N>().ok_or(DecodeError::Truncated(field))?;
         self.rest = rest;
         Ok(*head)
     }
 
-    /// One byte.
+    /// Reads a byte.
+    ///
+    /// # Errors
+    /// Fails if the input is too short.
     #[inline]
-    pub fn u8(&mut self, field: &'static str) -> Decoded<u8> {
+    pub fn u8(&mut self, field: &'static str) -> DecodeResult<u8> {
         Ok(self.array::<1>(field)?[0])
     }
 
-    /// Two bytes, little-endian.
+    /// Reads a little-endian `u16`.
+    ///
+    /// # Errors
+    /// Fails if the input is too short.
     #[inline]
-    pub fn u16(&mut self, field: &'static str) -> Decoded<u16> {
+    pub fn u16(&mut self, field: &'static str) -> DecodeResult<u16> {
         self.array(field).map(u16::from_le_bytes)
     }
 
-    /// Four bytes, little-endian.
+    /// Reads a little-endian `u32`.
+    ///
+    /// # Errors
+    /// Fails if the input is too short.
     #[inline]
-    pub fn u32(&mut self, field: &'static str) -> Decoded<u32> {
+    pub fn u32(&mut self, field: &'static str) -> DecodeResult<u32> {
         self.array(field).map(u32::from_le_bytes)
     }
 
-    /// Eight bytes, little-endian.
+    /// Reads a little-endian `u64`.
+    ///
+    /// # Errors
+    /// Fails if the input is too short.
     #[inline]
-    pub fn u64(&mut self, field: &'static str) -> Decoded<u64> {
+    pub fn u64(&mut self, field: &'static str) -> DecodeResult<u64> {
         self.array(field).map(u64::from_le_bytes)
     }
 
-    /// Sixteen bytes as they are.
+    /// Reads 16 raw bytes.
+    ///
+    /// # Errors
+    /// Fails if the input is too short.
     #[inline]
-    pub fn random(&mut self, field: &'static str) -> Decoded<[u8; 16]> {
+    pub fn bytes16(&mut self, field: &'static str) -> DecodeResult<[u8; 16]> {
         self.array(field)
     }
 
-    /// One byte that must be 0 or 1.
+    /// Reads a one-byte boolean.
+    ///
+    /// # Errors
+    /// Fails if the byte is missing or is neither 0 nor 1.
     #[inline]
-    pub fn bool(&mut self, field: &'static str) -> Decoded<bool> {
+    pub fn bool(&mut self, field: &'static str) -> DecodeResult<bool> {
         match self.u8(field)? {
             0 => Ok(false),
             1 => Ok(true),
@@ -140,9 +163,12 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Bytes behind their length in two bytes, at most `limit` of them.
+    /// Reads a byte string with a `u16` length prefix.
+    ///
+    /// # Errors
+    /// Fails if the length exceeds `limit` or the input is too short.
     #[inline]
-    pub fn bytes(&mut self, limit: usize, field: &'static str) -> Decoded<&'a [u8]> {
+    pub fn bytes(&mut self, limit: usize, field: &'static str) -> DecodeResult<&'a [u8]> {
         let count = usize::from(self.u16(field)?);
         if count > limit {
             return Err(DecodeError::TooLarge(field));
@@ -150,33 +176,36 @@ impl<'a> Reader<'a> {
         self.take(count, field)
     }
 
-    /// UTF-8 behind its length in two bytes, at most `limit` bytes of it.
+    /// Reads a string with a `u16` length prefix.
+    ///
+    /// # Errors
+    /// Fails like [`Reader::bytes`], or if the string is not valid UTF-8.
     #[inline]
-    pub fn text(&mut self, limit: usize, field: &'static str) -> Decoded<&'a str> {
+    pub fn text(&mut self, limit: usize, field: &'static str) -> DecodeResult<&'a str> {
         std::str::from_utf8(self.bytes(limit, field)?).map_err(|_| DecodeError::Invalid(field))
     }
 }
 
-/// Appends fixed little-endian layouts to a buffer.
+/// Appends little-endian fields to a buffer.
 pub trait Writer {
-    /// One byte.
+    /// Appends a byte.
     fn put_u8(&mut self, value: u8);
-    /// Two bytes.
+    /// Appends a `u16`.
     fn put_u16(&mut self, value: u16);
-    /// Four bytes.
+    /// Appends a `u32`.
     fn put_u32(&mut self, value: u32);
-    /// Eight bytes.
+    /// Appends a `u64`.
     fn put_u64(&mut self, value: u64);
-    /// Bytes as they are.
+    /// Appends raw bytes.
     fn put(&mut self, bytes: &[u8]);
-    /// One byte, 0 or 1.
+    /// Appends a boolean as one byte.
     fn put_bool(&mut self, value: bool) {
         self.put_u8(u8::from(value));
     }
-    /// Bytes behind their length in two bytes.
+    /// Appends a byte string with a `u16` length prefix.
     ///
     /// # Panics
-    /// When there are more than 65,535: whoever encodes has checked the field's limit.
+    /// Panics if the length exceeds `u16::MAX`. Callers must enforce the field's limit.
     fn put_bytes(&mut self, bytes: &[u8]) {
         self.put_u16(u16::try_from(bytes.len()).expect("a length-prefixed field fits its limit"));
         self.put(bytes);

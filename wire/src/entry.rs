@@ -1,42 +1,41 @@
-//! The payload of a log entry: one command to the lock table (docs/SEMANTICS.md).
+//! Log entry payloads, each holding one command for the lock table (`docs/SEMANTICS.md`).
 //!
-//! A payload is the feature level (u16), the kind (u16) and the kind's fixed layout. Invariant: a payload that
-//! decodes means the same to every build that knows its level, for ever; anything else is refused with a typed
-//! error before apply sees it. Deliberately absent: what a command does, and whether the cell's limits allow it.
+//! A payload is a feature level (`u16`), a kind (`u16`) and the fields of that kind. Its meaning never
+//! changes within a feature level. Unknown levels and kinds fail to decode, so they never reach the table.
 
-use crate::cursor::{DecodeError, Decoded, Reader, Writer};
+use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::frame::LEVEL;
-use crate::limit::{CLIENT_ID_BYTES_MAX, DATA_BYTES_MAX, NAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX};
+use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX, VALUE_BYTES_MAX};
 use crate::membership::Members;
 use crate::reply::EndReason;
 use crate::request::{Acquire, Mutation};
 use crate::rows::{Row, Rows};
 use crate::{FencingToken, Nonce, RequestId, SessionId};
 
-/// The kinds of commands; the gaps are the places of those that come later.
+/// Command kind codes. Gaps are reserved for future commands.
 pub mod kind {
-    /// [`super::Command::Blank`].
-    pub const BLANK: u16 = 0x0000;
+    /// [`super::Command::Noop`].
+    pub const NOOP: u16 = 0x0000;
     /// [`super::Command::OpenSession`].
     pub const OPEN_SESSION: u16 = 0x0001;
-    // 0x0002 SetTtl
+    // Reserved: 0x0002 SetTtl
     /// [`super::Command::Acquire`].
     pub const ACQUIRE: u16 = 0x0010;
     /// [`super::Command::Cancel`].
     pub const CANCEL: u16 = 0x0011;
     /// [`super::Command::Release`].
     pub const RELEASE: u16 = 0x0012;
-    // 0x0013 Downgrade, 0x0014 Upgrade
-    /// [`super::Command::SetData`].
-    pub const SET_DATA: u16 = 0x0015;
-    // 0x0016 asking a holder to give back
+    // Reserved: 0x0013 Downgrade, 0x0014 Upgrade
+    /// [`super::Command::SetValue`].
+    pub const SET_VALUE: u16 = 0x0015;
+    // Reserved: 0x0016 request that a holder releases
     /// [`super::Command::CancelWait`].
     pub const CANCEL_WAIT: u16 = 0x0020;
     /// [`super::Command::EndSessions`].
     pub const END_SESSIONS: u16 = 0x0021;
     /// [`super::Command::Reap`].
     pub const REAP: u16 = 0x0022;
-    // 0x0023 EndLockDelay
+    // Reserved: 0x0023 EndLockDelay
     /// [`super::Command::EndHold`].
     pub const END_HOLD: u16 = 0x0024;
     /// [`super::Command::SessionsSilent`].
@@ -45,20 +44,20 @@ pub mod kind {
     pub const SESSIONS_RETURNED: u16 = 0x0026;
     /// [`super::Command::Clock`].
     pub const CLOCK: u16 = 0x0027;
-    /// [`super::Command::EndQuiet`].
-    pub const END_QUIET: u16 = 0x0028;
-    // 0x0040 ChangeConfig
+    /// [`super::Command::EndGracePeriod`].
+    pub const END_GRACE_PERIOD: u16 = 0x0028;
+    // Reserved: 0x0040 ChangeConfig
     /// [`super::Command::Members`].
     pub const MEMBERS: u16 = 0x0041;
-    // 0x0042 routing rows
+    // Reserved: 0x0042 routing table
 }
 
-/// For how much longer a leader has not heard of a session than was logged before.
+/// An increment to a session's logged time without keep-alives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Silence {
     /// The session.
     pub session: SessionId,
-    /// How long, in ms.
+    /// Milliseconds to add.
     pub ms: u32,
 }
 
@@ -67,37 +66,37 @@ impl Row<'_> for Silence {
         out.put_u64(self.session.0);
         out.put_u32(self.ms);
     }
-    fn read(reader: &mut Reader<'_>) -> Decoded<Silence> {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<Silence> {
         Ok(Silence { session: SessionId(reader.u64("session")?), ms: reader.u32("ms")? })
     }
 }
 
-/// What one log entry asks of the lock table.
+/// A replicated command for the lock table.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Command<'a> {
-    /// The first entry of a leader's term; changes nothing.
-    Blank,
-    /// Opens a session, or finds the one that this nonce has opened.
+    /// The no-op entry that starts a leader's term.
+    Noop,
+    /// Opens a session, or returns the one already opened with this nonce.
     OpenSession {
-        /// What people see of the client.
+        /// Human-readable client name.
         client_id: &'a str,
-        /// The TTL it wishes, in ms.
+        /// The requested TTL.
         ttl_ms: u32,
         /// Makes the call idempotent.
         nonce: Nonce,
     },
-    /// Asks for a lock.
+    /// Acquires a lock.
     Acquire(Acquire<'a>),
-    /// Withdraws an acquire, wherever it is.
+    /// Cancels an acquire, whether it is queued, granted or not yet applied.
     Cancel {
-        /// Which mutation this is.
+        /// Identifies this request.
         mutation: Mutation<'a>,
         /// The request id of the acquire.
         acquire_id: RequestId,
     },
-    /// Gives a hold back.
+    /// Releases a hold.
     Release {
-        /// Which mutation this is.
+        /// Identifies this request.
         mutation: Mutation<'a>,
         /// The request id of the acquire.
         acquire_id: RequestId,
@@ -106,73 +105,73 @@ pub enum Command<'a> {
         /// The token of the hold.
         token: FencingToken,
     },
-    /// Replaces what an acquire shows.
-    SetData {
-        /// Which mutation this is.
+    /// Replaces the value of a hold or wait.
+    SetValue {
+        /// Identifies this request.
         mutation: Mutation<'a>,
         /// The request id of the acquire.
         acquire_id: RequestId,
-        /// What it shows from now on.
-        data: &'a [u8],
+        /// The new value.
+        value: &'a [u8],
     },
-    /// The leader's timer of a wait ran out.
+    /// Removes a wait that timed out on the leader.
     CancelWait {
-        /// The session that waits.
+        /// The waiting session.
         session: SessionId,
         /// The request id of its acquire.
         acquire_id: RequestId,
     },
-    /// Ends sessions, irrevocably and at once.
+    /// Ends sessions immediately and irrevocably.
     EndSessions {
-        /// Why: expired, closed or revoked.
+        /// Must be `Expired`, `Closed` or `Revoked`.
         reason: EndReason,
-        /// Which, in the order in which they are reaped.
+        /// The sessions, in reap order.
         sessions: Rows<'a, SessionId>,
     },
-    /// Takes away the next slice of what ended sessions left.
+    /// Runs the next slice of reaping and pending promotions.
     Reap,
-    /// Ends a hold, whoever believes in it.
+    /// Ends a hold, even if the holder still considers its lease valid.
     EndHold {
-        /// Whose.
+        /// The holder's session.
         session: SessionId,
         /// The request id of the acquire that made the hold.
         acquire_id: RequestId,
         /// The lock.
         name: &'a str,
-        /// Why: revoked.
+        /// Must be `Revoked`.
         reason: EndReason,
     },
-    /// The leader has not heard of these sessions.
+    /// Records time during which the leader received no keep-alives from these sessions.
     SessionsSilent {
-        /// Which, and for how long.
+        /// The increment for each session.
         silences: Rows<'a, Silence>,
     },
-    /// The leader has heard of these sessions again.
+    /// Resets the logged silence of sessions whose keep-alives have resumed.
     SessionsReturned {
-        /// Which.
+        /// The sessions.
         sessions: Rows<'a, SessionId>,
     },
-    /// What the wall clock of the leader shows, for people alone: nothing is ever decided by it.
+    /// Records the leader's wall clock. Used only for display, never for decisions.
     Clock {
-        /// In ms since 1970 began.
+        /// Unix time in milliseconds.
         wall_ms: u64,
     },
-    /// What anybody could believe from before the cell was restored is over.
-    EndQuiet,
-    /// Who the members of the cell are; counts for majorities from its append on.
+    /// Ends the post-restore grace period, once all earlier leases must have expired.
+    EndGracePeriod,
+    /// Sets the cell's membership. It takes effect for quorums as soon as it is appended.
     Members(Members<'a>),
 }
 
 impl<'a> Command<'a> {
-    /// The kind in the payload's head.
+    /// Returns the command's kind code.
     pub fn kind(&self) -> u16 {
         match self {
-            Command::Blank => kind::BLANK,
+            Command::Noop => kind::NOOP,
             Command::OpenSession { .. } => kind::OPEN_SESSION,
             Command::Acquire(_) => kind::ACQUIRE,
             Command::Cancel { .. } => kind::CANCEL,
             Command::Release { .. } => kind::RELEASE,
-            Command::SetData { .. } => kind::SET_DATA,
+            Command::SetValue { .. } => kind::SET_VALUE,
             Command::CancelWait { .. } => kind::CANCEL_WAIT,
             Command::EndSessions { .. } => kind::END_SESSIONS,
             Command::Reap => kind::REAP,
@@ -180,23 +179,22 @@ impl<'a> Command<'a> {
             Command::Clock { .. } => kind::CLOCK,
             Command::SessionsSilent { .. } => kind::SESSIONS_SILENT,
             Command::SessionsReturned { .. } => kind::SESSIONS_RETURNED,
-            Command::EndQuiet => kind::END_QUIET,
+            Command::EndGracePeriod => kind::END_GRACE_PERIOD,
             Command::Members(_) => kind::MEMBERS,
         }
     }
 
-    /// Appends the payload.
+    /// Appends the encoded payload to `out`.
     ///
     /// # Panics
-    /// When a field is over its hard limit or `EndSessions` has a reason that does not end sessions: whoever
-    /// proposes has checked.
+    /// Panics if a field exceeds its hard limit or a reason is not valid for the command.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16(LEVEL.0);
         out.put_u16(self.kind());
         match self {
-            Command::Blank | Command::Reap | Command::EndQuiet => {}
+            Command::Noop | Command::Reap | Command::EndGracePeriod => {}
             Command::OpenSession { client_id, ttl_ms, nonce } => {
-                assert!(client_id.len() <= CLIENT_ID_BYTES_MAX, "a client id is within its limit");
+                assert!(client_id.len() <= CLIENT_ID_BYTES_MAX, "client id too long");
                 out.put_bytes(client_id.as_bytes());
                 out.put_u32(*ttl_ms);
                 out.put(&nonce.0);
@@ -207,17 +205,17 @@ impl<'a> Command<'a> {
                 out.put_u64(acquire_id.0);
             }
             Command::Release { mutation, acquire_id, name, token } => {
-                assert!(name.len() <= NAME_BYTES_MAX, "a name is within its limit");
+                assert!(name.len() <= NAME_BYTES_MAX, "name too long");
                 mutation.put(out);
                 out.put_u64(acquire_id.0);
                 out.put_bytes(name.as_bytes());
                 out.put_u64(token.0);
             }
-            Command::SetData { mutation, acquire_id, data } => {
-                assert!(data.len() <= DATA_BYTES_MAX, "data is within its limit");
+            Command::SetValue { mutation, acquire_id, value } => {
+                assert!(value.len() <= VALUE_BYTES_MAX, "value too long");
                 mutation.put(out);
                 out.put_u64(acquire_id.0);
-                out.put_bytes(data);
+                out.put_bytes(value);
             }
             Command::CancelWait { session, acquire_id } => {
                 out.put_u64(session.0);
@@ -225,13 +223,13 @@ impl<'a> Command<'a> {
             }
             Command::EndSessions { reason, sessions } => {
                 assert!(ends_sessions(*reason), "{} does not end a session", reason.name());
-                assert!(sessions.len() <= SESSIONS_PER_BATCH_MAX, "a batch of sessions is within its limit");
+                assert!(sessions.len() <= SESSIONS_PER_BATCH_MAX, "too many sessions in batch");
                 out.put_u8(*reason as u8);
                 sessions.put(out);
             }
             Command::EndHold { session, acquire_id, name, reason } => {
-                assert!(name.len() <= NAME_BYTES_MAX, "a name is within its limit");
-                assert!(ends_holds(*reason), "{} does not end a hold from outside", reason.name());
+                assert!(name.len() <= NAME_BYTES_MAX, "name too long");
+                assert!(ends_holds(*reason), "{} is not a valid reason for EndHold", reason.name());
                 out.put_u64(session.0);
                 out.put_u64(acquire_id.0);
                 out.put_bytes(name.as_bytes());
@@ -239,19 +237,22 @@ impl<'a> Command<'a> {
             }
             Command::Clock { wall_ms } => out.put_u64(*wall_ms),
             Command::SessionsSilent { silences } => {
-                assert!(silences.len() <= SESSIONS_PER_BATCH_MAX, "a batch of sessions is within its limit");
+                assert!(silences.len() <= SESSIONS_PER_BATCH_MAX, "too many sessions in batch");
                 silences.put(out);
             }
             Command::SessionsReturned { sessions } => {
-                assert!(sessions.len() <= SESSIONS_PER_BATCH_MAX, "a batch of sessions is within its limit");
+                assert!(sessions.len() <= SESSIONS_PER_BATCH_MAX, "too many sessions in batch");
                 sessions.put(out);
             }
             Command::Members(members) => members.put(out),
         }
     }
 
-    /// Reads a payload.
-    pub fn decode(payload: &'a [u8]) -> Decoded<Command<'a>> {
+    /// Decodes a payload.
+    ///
+    /// # Errors
+    /// Fails if the feature level or kind is unknown, or the fields are malformed.
+    pub fn decode(payload: &'a [u8]) -> DecodeResult<Command<'a>> {
         let mut reader = Reader::new(payload);
         let level = reader.u16("feature_level")?;
         if level != LEVEL.0 {
@@ -263,13 +264,13 @@ impl<'a> Command<'a> {
         Ok(command)
     }
 
-    fn read(kind: u16, reader: &mut Reader<'a>) -> Decoded<Command<'a>> {
+    fn read(kind: u16, reader: &mut Reader<'a>) -> DecodeResult<Command<'a>> {
         Ok(match kind {
-            kind::BLANK => Command::Blank,
+            kind::NOOP => Command::Noop,
             kind::OPEN_SESSION => Command::OpenSession {
                 client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
                 ttl_ms: reader.u32("ttl_ms")?,
-                nonce: Nonce(reader.random("nonce")?),
+                nonce: Nonce(reader.bytes16("nonce")?),
             },
             kind::ACQUIRE => Command::Acquire(Acquire::read(reader)?),
             kind::CANCEL => Command::Cancel {
@@ -282,10 +283,10 @@ impl<'a> Command<'a> {
                 name: reader.text(NAME_BYTES_MAX, "name")?,
                 token: FencingToken(reader.u64("token")?),
             },
-            kind::SET_DATA => Command::SetData {
+            kind::SET_VALUE => Command::SetValue {
                 mutation: Mutation::read(reader)?,
                 acquire_id: RequestId(reader.u64("acquire_id")?),
-                data: reader.bytes(DATA_BYTES_MAX, "data")?,
+                value: reader.bytes(VALUE_BYTES_MAX, "value")?,
             },
             kind::CANCEL_WAIT => Command::CancelWait {
                 session: SessionId(reader.u64("session")?),
@@ -317,7 +318,7 @@ impl<'a> Command<'a> {
             kind::SESSIONS_RETURNED => Command::SessionsReturned {
                 sessions: Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?,
             },
-            kind::END_QUIET => Command::EndQuiet,
+            kind::END_GRACE_PERIOD => Command::EndGracePeriod,
             kind::MEMBERS => Command::Members(Members::read(reader)?),
             unknown => return Err(DecodeError::UnknownKind(unknown)),
         })

@@ -1,55 +1,55 @@
-//! The first message of a connection in each direction (ARCHITECTURE section 3, `Hello`).
+//! The handshake messages (`docs/PROTOCOL.md`, `Hello`).
 //!
-//! Invariant: nothing else is understood before a valid Hello, and a connection serves the cell named
-//! in it. Deliberately absent: the decision whether to welcome; that is `core::hello`.
+//! A connection accepts no other message before a valid Hello, and serves the cell named in it.
+//! `lockstep-core` decides whether to accept a Hello.
 
-use crate::cursor::{DecodeError, Decoded, Reader, Writer};
+use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::limit::{ADDRESS_BYTES_MAX, CREDENTIALS_BYTES_MAX, MEMBERS_MAX};
 use crate::reply::{DETAIL_BYTES_MAX, put_detail};
 use crate::rows::{Row, Rows};
 use crate::{ClusterId, Incarnation, NodeId, Status};
 
-/// The protocol versions that this build speaks, first and last.
+/// The minimum and maximum protocol version that this build supports.
 pub const PROTOCOL: (u16, u16) = (1, 1);
 
-/// Who speaks on a connection.
+/// The role of the connecting side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// A client of the cell named in the head.
+    /// A client of the cell named in the frame header.
     Client,
-    /// Another member, with votes, beats and replies: small and never behind bulk.
+    /// A peer's control lane: votes, heartbeats and replies, which must not queue behind bulk data.
     PeerControl(PeerIdentity),
-    /// Another member, with entries.
+    /// A peer's bulk lane, which carries entries.
     PeerBulk(PeerIdentity),
 }
 
-/// Which node and which shard of it speaks.
+/// The identity and configuration of a connecting peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
     /// The node that opened the connection.
     pub node: NodeId,
-    /// The node it means to reach.
+    /// The intended recipient.
     pub to: NodeId,
-    /// The shard of both whose cells the connection carries.
+    /// The shard that the connection serves on both nodes.
     pub shard: u16,
-    /// The life of the data directory of `node`.
+    /// The incarnation of the sender's data directory.
     pub incarnation: Incarnation,
-    /// How many cells the cluster of `node` has.
+    /// Number of cells in the sender's cluster.
     pub cells: u16,
-    /// How many shards `node` was formatted with.
+    /// Number of shards that the sender was formatted with.
     pub shards: u16,
-    /// How patient `node` is.
+    /// The sender's Raft timing.
     pub timing: Timing,
 }
 
-/// How often a leader is heard, and for how long a member waits for one before it campaigns.
+/// Raft heartbeat interval and election timeout range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Timing {
-    /// Between two heartbeats of a leader, in ms.
+    /// Heartbeat interval.
     pub heartbeat_ms: u32,
-    /// The shortest silence after which the member campaigns, in ms.
+    /// Minimum election timeout.
     pub election_ms_min: u32,
-    /// The longest one, in ms.
+    /// Maximum election timeout.
     pub election_ms_max: u32,
 }
 
@@ -60,7 +60,7 @@ impl Timing {
         out.put_u32(self.election_ms_max);
     }
 
-    fn read(reader: &mut Reader<'_>) -> Decoded<Timing> {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<Timing> {
         Ok(Timing {
             heartbeat_ms: reader.u32("heartbeat_ms")?,
             election_ms_min: reader.u32("election_ms_min")?,
@@ -69,7 +69,7 @@ impl Timing {
     }
 }
 
-/// Where a member serves clients, `host:port`.
+/// A member's client address, as `host:port`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endpoint<'a>(pub &'a str);
 
@@ -77,61 +77,61 @@ impl<'a> Row<'a> for Endpoint<'a> {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_bytes(self.0.as_bytes());
     }
-    fn read(reader: &mut Reader<'a>) -> Decoded<Endpoint<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<Endpoint<'a>> {
         reader.text(ADDRESS_BYTES_MAX, "address").map(Endpoint)
     }
 }
 
-/// What whoever connects says first.
+/// The first message sent by the connecting side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello<'a> {
-    /// The first protocol version it speaks.
+    /// Lowest supported protocol version.
     pub protocol_min: u16,
-    /// The last one.
+    /// Highest supported protocol version.
     pub protocol_max: u16,
-    /// The cluster it means; all zero for a client that does not know it yet.
+    /// The expected cluster, or all zeros if a client does not know it yet.
     pub cluster: ClusterId,
-    /// Who it is.
+    /// The sender's role.
     pub role: Role,
-    /// Where a member serves members, `host:port`; not sent by a client.
+    /// The sender's peer address, as `host:port`. Not encoded for clients.
     pub peer_address: &'a str,
-    /// What it proves its identity with; empty until there is a policy.
+    /// Reserved for authentication. Currently empty.
     pub credentials: &'a [u8],
 }
 
-/// The answer of whoever was connected to.
+/// The reply to a [`Hello`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct HelloReply<'a> {
-    /// `OK`, or why the connection is about to be closed.
+    /// `OK`, or the reason why the connection will be closed.
     pub status: Status,
-    /// What to know about the refusal; empty on a welcome.
+    /// Human-readable reason for a rejection. Empty on success.
     pub detail: &'a str,
-    /// The protocol version of the connection.
+    /// The negotiated protocol version.
     pub protocol: u16,
-    /// The node that answers.
+    /// The replying node.
     pub node: NodeId,
-    /// Its cluster.
+    /// The node's cluster.
     pub cluster: ClusterId,
-    /// The life of its data directory.
+    /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
-    /// The shortest TTL the cell grants, in ms.
+    /// Minimum TTL that the cell grants.
     pub ttl_ms_min: u32,
-    /// The longest TTL the cell grants, in ms.
+    /// Maximum TTL that the cell grants.
     pub ttl_ms_max: u32,
-    /// The cell's leader as far as the node knows; 0 for none.
+    /// The current leader, or 0 if unknown.
     pub leader: NodeId,
-    /// Where that leader serves clients; empty when not known.
+    /// The leader's client address, or empty if unknown.
     pub leader_address: &'a str,
-    /// How many cells the cluster has; see [`crate::home_of`].
+    /// Number of cells in the cluster. See [`crate::cell_of`].
     pub cells: u16,
-    /// How patient the node is.
+    /// The node's Raft timing.
     pub timing: Timing,
-    /// Where the cell's members serve clients, as far as the node knows.
+    /// Client addresses of the members known to the node.
     pub members: Rows<'a, Endpoint<'a>>,
 }
 
 impl<'a> Hello<'a> {
-    /// Appends the body.
+    /// Appends the encoding to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
         out.put_u16(self.protocol_min);
         out.put_u16(self.protocol_max);
@@ -155,15 +155,18 @@ impl<'a> Hello<'a> {
         out.put_bytes(self.credentials);
     }
 
-    /// Reads the body.
-    pub fn decode(body: &'a [u8]) -> Decoded<Hello<'a>> {
+    /// Decodes the message body.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    pub fn decode(body: &'a [u8]) -> DecodeResult<Hello<'a>> {
         let mut reader = Reader::new(body);
         let protocol_min = reader.u16("protocol_min")?;
         let protocol_max = reader.u16("protocol_max")?;
         if protocol_max < protocol_min {
             return Err(DecodeError::Invalid("protocol_max"));
         }
-        let cluster = ClusterId(reader.random("cluster")?);
+        let cluster = ClusterId(reader.bytes16("cluster")?);
         let code = reader.u8("role")?;
         let mut peer_address = "";
         let role = match code {
@@ -173,7 +176,7 @@ impl<'a> Hello<'a> {
                     node: NodeId(reader.u16("node")?),
                     to: NodeId(reader.u16("to")?),
                     shard: reader.u16("shard")?,
-                    incarnation: Incarnation(reader.random("incarnation")?),
+                    incarnation: Incarnation(reader.bytes16("incarnation")?),
                     cells: reader.u16("cells")?,
                     shards: reader.u16("shards")?,
                     timing: Timing::read(&mut reader)?,
@@ -190,7 +193,7 @@ impl<'a> Hello<'a> {
 }
 
 impl<'a> HelloReply<'a> {
-    /// Appends the body.
+    /// Appends the encoding to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
         out.put_u8(self.status as u8);
         put_detail(self.detail, out);
@@ -207,16 +210,19 @@ impl<'a> HelloReply<'a> {
         self.members.put(out);
     }
 
-    /// Reads the body.
-    pub fn decode(body: &'a [u8]) -> Decoded<HelloReply<'a>> {
+    /// Decodes the message body.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    pub fn decode(body: &'a [u8]) -> DecodeResult<HelloReply<'a>> {
         let mut reader = Reader::new(body);
         let reply = HelloReply {
             status: Status::from_code(reader.u8("status")?)?,
             detail: reader.text(DETAIL_BYTES_MAX, "detail")?,
             protocol: reader.u16("protocol")?,
             node: NodeId(reader.u16("node")?),
-            cluster: ClusterId(reader.random("cluster")?),
-            incarnation: Incarnation(reader.random("incarnation")?),
+            cluster: ClusterId(reader.bytes16("cluster")?),
+            incarnation: Incarnation(reader.bytes16("incarnation")?),
             ttl_ms_min: reader.u32("ttl_ms_min")?,
             ttl_ms_max: reader.u32("ttl_ms_max")?,
             leader: NodeId(reader.u16("leader")?),

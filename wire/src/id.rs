@@ -1,7 +1,4 @@
-//! The identifiers of the system, one newtype per idea.
-//!
-//! Invariant: numbers of different kinds never meet by accident. Deliberately absent: how any of
-//! them is drawn or advanced; that belongs to the part that owns them.
+//! Newtypes for identifiers, so that different kinds cannot be mixed up.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,7 +18,7 @@ macro_rules! number {
 }
 
 number!(
-    /// A member of a cell; never reused within a cluster. 0 is nobody.
+    /// A node id, never reused within a cluster. 0 means none.
     NodeId, u16
 );
 number!(
@@ -33,32 +30,32 @@ number!(
     Term, u64
 );
 number!(
-    /// A position in a cell's log; the first entry is 1, 0 is before it. Below 2^48.
+    /// A 1-based log position, below 2^48. 0 precedes the first entry.
     LogIndex, u64
 );
 number!(
-    /// A session: (epoch << 48) | the index of the entry that opened it.
+    /// A session id: `(epoch << 48) | index` of the entry that opened the session.
     SessionId, u64
 );
 number!(
-    /// A fencing token: (epoch << 48) | the index of the entry that granted (ARCHITECTURE section 2).
+    /// A fencing token: `(epoch << 48) | index` of the granting entry (`docs/design/lock-table.md`).
     FencingToken, u64
 );
 number!(
-    /// A revision of a cell's state: (epoch << 48) | the index of the entry that changed it.
+    /// A revision of a cell's state: `(epoch << 48) | index` of the last applied entry.
     Revision, u64
 );
 number!(
-    /// The number of a mutation within its session; increases, starts at 1. An acquire's request id
-    /// also names the hold or the wait that the acquire has made.
+    /// A session's sequence number for mutations, starting at 1. An acquire's request id also identifies its
+    /// hold or wait.
     RequestId, u64
 );
 number!(
-    /// Ties a reply to its request on one connection; chosen by whoever asks. 0 marks what nobody asked for.
+    /// Matches a reply to its request on one connection. Chosen by the requester; 0 for unsolicited messages.
     Correlation, u64
 );
 number!(
-    /// What a cell's numbers start above; raised from outside whenever a cell is restored. Below 0x8000.
+    /// The upper bits of tokens, revisions and session ids. Raised on every restore. Below 0x8000.
     Epoch, u16
 );
 number!(
@@ -66,16 +63,16 @@ number!(
     FeatureLevel, u16
 );
 number!(
-    /// One read round of a leader (ARCHITECTURE section 4.2); unique within its term.
+    /// Identifies a ReadIndex round within a term (`docs/design/raft.md`).
     RoundId, u64
 );
 
-/// A session as people and programs see it, `CELL:ID`: each cell numbers its own.
+/// A cluster-wide session name, written `CELL:ID`. Session ids are unique only within a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionName {
-    /// The cell that has it.
+    /// The owning cell.
     pub cell: CellId,
-    /// Its id there.
+    /// The session id within that cell.
     pub id: SessionId,
 }
 
@@ -84,7 +81,7 @@ impl FromStr for SessionName {
 
     fn from_str(text: &str) -> Result<SessionName, &'static str> {
         let parts = text.split_once(':').and_then(|(cell, id)| Some((cell.parse().ok()?, id.parse().ok()?)));
-        let (cell, id) = parts.ok_or("a session is named by its cell and its id, as in 3:42")?;
+        let (cell, id) = parts.ok_or("expected a session as CELL:ID, for example 3:42")?;
         Ok(SessionName { cell: CellId(cell), id: SessionId(id) })
     }
 }
@@ -96,38 +93,38 @@ impl fmt::Display for SessionName {
 }
 
 impl LogIndex {
-    /// The index after this one.
+    /// Returns the next index.
     pub fn next(self) -> LogIndex {
         LogIndex(self.0 + 1)
     }
 
-    /// The index before this one; 0 stays 0.
+    /// Returns the previous index, saturating at 0.
     pub fn prev(self) -> LogIndex {
         LogIndex(self.0.saturating_sub(1))
     }
 }
 
 impl Epoch {
-    /// One above the largest epoch: a token must fit a signed 64-bit column.
+    /// Exclusive upper bound, chosen so that tokens fit a signed 64-bit database column.
     pub const LIMIT: u16 = 0x8000;
 
-    /// The epoch and the index in one number, as tokens, revisions and session ids carry them.
+    /// Returns `(epoch << 48) | index`, as used in tokens, revisions and session ids.
     ///
     /// # Panics
-    /// When the index does not fit its 48 bits: a cell has failed long before.
-    pub fn with(self, index: LogIndex) -> u64 {
+    /// Panics if `index` does not fit in 48 bits.
+    pub fn with_index(self, index: LogIndex) -> u64 {
         assert!(index.0 < 1 << 48, "log index {index} does not fit 48 bits");
         (u64::from(self.0) << 48) | index.0
     }
 }
 
 impl FencingToken {
-    /// The index of the granting entry.
+    /// Returns the index of the granting entry.
     pub fn index(self) -> LogIndex {
         LogIndex(self.0 & ((1 << 48) - 1))
     }
 
-    /// The epoch that it was granted in.
+    /// Returns the epoch of the grant.
     pub fn epoch(self) -> Epoch {
         Epoch(u16::try_from(self.0 >> 48).expect("16 bits are left"))
     }
@@ -148,19 +145,20 @@ macro_rules! random {
 }
 
 random!(
-    /// 128 random bits that name one cluster; drawn when its first node is formatted.
+    /// A random 128-bit cluster id, generated when the first node is formatted.
     ClusterId
 );
 random!(
-    /// 128 random bits that name one life of a data directory; drawn by formatting (ARCHITECTURE section 4.1).
+    /// A random 128-bit id, generated each time a data directory is formatted (`docs/design/membership.md`).
     Incarnation
 );
 random!(
-    /// 128 random bits that name the birth of a cell (ARCHITECTURE section 4.1).
-    BirthId
+    /// A random 128-bit id of a cell's bootstrap (`docs/design/membership.md`).
+    BootstrapId
 );
-/// 128 random bits that make opening a session idempotent and prove its owner. A secret: it has no
-/// `Display`, and its `Debug` shows nothing of it.
+/// A random 128-bit secret that makes opening a session idempotent and proves ownership of it.
+///
+/// It has no `Display` implementation, and its `Debug` output is redacted.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Nonce(pub [u8; 16]);
 

@@ -1,8 +1,7 @@
-//! Bytes to messages and back: the frame, the requests, the peer messages and the log entries.
+//! Wire formats for Lockstep: frames, client and peer messages, and log entries.
 //!
-//! Invariant: decoding any bytes never panics, never allocates by a length it has not checked, borrows
-//! instead of copying, and refuses what is left over. Deliberately absent: I/O, clocks, and any meaning
-//! of what is carried.
+//! Decoders borrow from their input, never panic, never allocate based on an unchecked length, and reject
+//! trailing bytes. The crate performs no I/O and reads no clock.
 
 pub mod cursor;
 pub mod entry;
@@ -25,11 +24,11 @@ mod status;
 mod tests;
 pub mod watch;
 
-pub use cursor::{DecodeError, Decoded};
+pub use cursor::{DecodeError, DecodeResult};
 pub use id::*;
 pub use membership::{MemberChange, MemberRow, Members};
-pub use name::{Name, NameError, home_of, name_at, namespace_at_home};
+pub use name::{Name, NameError, cell_of, namespace_in_cell, routing_name};
 pub use record::RecordKind;
 pub use rows::{Row, Rows, RowsIter};
-pub use snapshot::{SavedPiece, SnapshotAnswer, SnapshotId, SnapshotPiece, SnapshotReply};
+pub use snapshot::{BackupChunk, SnapshotChunk, SnapshotId, SnapshotOutcome, SnapshotReply};
 pub use status::{Retry, Status};

@@ -1,55 +1,55 @@
-//! The hard limits of the protocol: no configuration raises them, and no decoder reads past them.
+//! Hard protocol limits, which no configuration can raise.
 //!
-//! Invariant: whatever is within these limits fits its frame, its log record and its replay (ARCHITECTURE
-//! section 2, "What is accepted always replays"). The softer limits of a cell live in its replicated config.
+//! A request within these limits always fits in a frame and a log record, so it can always be replayed
+//! (`docs/design/lock-table.md`). A cell's replicated configuration may set lower limits.
 
-/// A lock name, in bytes of UTF-8.
+/// Maximum length of a lock name.
 pub const NAME_BYTES_MAX: usize = 512;
-/// A client id, in bytes of UTF-8.
+/// Maximum length of a client id.
 pub const CLIENT_ID_BYTES_MAX: usize = 128;
-/// The data of an acquire, in bytes.
-pub const DATA_BYTES_MAX: usize = 1024;
-/// Credentials in a Hello, in bytes.
+/// Maximum length of a hold's value.
+pub const VALUE_BYTES_MAX: usize = 1024;
+/// Maximum length of the credentials in a Hello.
 pub const CREDENTIALS_BYTES_MAX: usize = 2048;
-/// An address `host:port`, in bytes.
+/// Maximum length of a `host:port` address.
 pub const ADDRESS_BYTES_MAX: usize = 255;
-/// Outcomes that a session has not yet said it has seen, and request ids below the highest not yet seen.
+/// Maximum number of unacknowledged results, and of request id gaps, per session.
 pub const REQUEST_WINDOW_MAX: usize = 64;
-/// Sessions in one batch: attach, keep-alive, an entry that ends sessions.
+/// Maximum number of sessions in one attach, keep-alive or log entry.
 pub const SESSIONS_PER_BATCH_MAX: usize = 1024;
-/// Holders or waiters in one view of a lock; a view of more says so.
+/// Maximum number of rows in a view. Views also report the untruncated total.
 pub const VIEW_ROWS_MAX: usize = 128;
-/// Changes in one part of what a watcher is told.
+/// Maximum number of changes in one watch reply.
 pub const WATCH_ROWS_MAX: usize = 1_024;
-/// Watches of one connection.
+/// Maximum number of watches per connection.
 pub const WATCHES_PER_CONNECTION_MAX: usize = 4_096;
-/// Members of a cell.
+/// Maximum number of members per cell.
 pub const MEMBERS_MAX: usize = 15;
-/// Cells of a cluster.
+/// Maximum number of cells per cluster.
 pub const CELLS_MAX: usize = 64;
 
-/// The shortest and the longest TTL of a session, in ms.
+/// Minimum session TTL.
 pub const TTL_MS_MIN: u32 = 1_000;
-/// See [`TTL_MS_MIN`].
+/// Maximum session TTL.
 pub const TTL_MS_MAX: u32 = 60_000;
-/// The longest wait of an acquire, in ms: a day.
+/// Maximum wait timeout of an acquire (24 hours).
 pub const WAIT_MS_MAX: u32 = 86_400_000;
-/// Request ids are from 1 to below this, so that the next one always exists.
+/// Exclusive upper bound of request ids, so that the next id never overflows.
 pub const REQUEST_ID_LIMIT: u64 = 1 << 63;
-/// The longest lock-delay, in ms.
+/// Maximum lock delay.
 pub const LOCK_DELAY_MS_MAX: u32 = 60_000;
 
-/// A frame before a valid Hello, in bytes behind the length and checksum fields.
+/// Maximum frame length before a valid Hello. Frame limits exclude the length and checksum fields.
 pub const FIRST_FRAME_BYTES_MAX: usize = 4 * 1024;
-/// A frame from a client, likewise.
+/// Maximum length of a frame from a client.
 pub const CLIENT_FRAME_BYTES_MAX: usize = 64 * 1024;
-/// A frame from a server to a client, likewise.
+/// Maximum length of a frame to a client.
 pub const REPLY_FRAME_BYTES_MAX: usize = 1024 * 1024;
-/// A frame between members, likewise.
+/// Maximum length of a frame between peers.
 pub const PEER_FRAME_BYTES_MAX: usize = 1024 * 1024;
-/// The payload of one log entry, in bytes.
+/// Maximum payload size of a log entry.
 pub const ENTRY_BYTES_MAX: usize = 32 * 1024;
-/// Payload and heads of the entries in one append message, in bytes; one entry always fits.
+/// Maximum total size of the entries in an append, including their headers. One entry always fits.
 pub const APPEND_BYTES_MAX: usize = 256 * 1024;
-/// The bytes of one piece of a snapshot: with its head in a file it takes 128 KiB.
-pub const SNAPSHOT_PIECE_BYTES_MAX: usize = 128 * 1024 - 64;
+/// Maximum size of a snapshot chunk. With its on-disk header, a chunk takes 128 KiB.
+pub const SNAPSHOT_CHUNK_BYTES_MAX: usize = 128 * 1024 - 64;

@@ -1,72 +1,72 @@
-//! Lists that may be long, in pages (PROTOCOL, section 4.3).
+//! Paginated listings (`docs/PROTOCOL.md`, section 4.3).
 //!
-//! Invariant: whoever asks on with what the page before named as `next` is shown everything that is there all the while, once.
-//! Deliberately absent: what `next` is made of. It is the cell's, and is given back as it came.
+//! A client passes each page's opaque `next` cursor to the following request. An item that exists for the
+//! whole listing is returned exactly once.
 
-use crate::cursor::{DecodeError, Decoded, Reader, Writer};
+use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, VIEW_ROWS_MAX};
 use crate::reply::{ClaimView, HolderView, WaiterView};
 use crate::request::Mode;
 use crate::rows::{Row, Rows};
 use crate::{FencingToken, Revision, SessionId};
 
-/// The longest [`Page::next`]: it may be a name.
-pub const PLACE_BYTES_MAX: usize = NAME_BYTES_MAX;
+/// Maximum length of [`Page::next`], which may contain a lock name.
+pub const CURSOR_BYTES_MAX: usize = NAME_BYTES_MAX;
 
-/// What is to be listed.
+/// The collection to list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ListOf<'a> {
-    /// The lock of this name and all locks below it, by name; all of the cell for an empty path.
+pub enum ListTarget<'a> {
+    /// The locks at or below a path, in name order. An empty path lists the whole cell.
     Locks {
-        /// `/ls/shop` for example.
+        /// A path such as `/ls/shop`.
         path: &'a str,
     },
-    /// Who holds a lock, in the order of the grants.
+    /// The holders of a lock, in grant order.
     Holders {
         /// The lock.
         name: &'a str,
     },
-    /// Who waits for a lock, in line.
+    /// The waiters of a lock, in queue order.
     Waiters {
         /// The lock.
         name: &'a str,
     },
     /// The sessions of the cell, by id.
     Sessions,
-    /// What a session holds and waits for, by request id.
+    /// The holds and waits of a session, by request id.
     Claims {
         /// The session.
         session: SessionId,
     },
 }
 
-/// Asks for a page of a list.
+/// A request for one page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct List<'a> {
-    /// Of which list.
-    pub of: ListOf<'a>,
-    /// [`Page::next`] of the page before; empty for the first page.
+    /// The collection to list.
+    pub target: ListTarget<'a>,
+    /// [`Page::next`] of the previous page, or empty for the first page.
     pub after: &'a [u8],
 }
 
 impl<'a> List<'a> {
-    /// Appends the body.
+    /// Appends the encoding to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
-        match self.of {
-            ListOf::Locks { path } => {
+        match self.target {
+            ListTarget::Locks { path } => {
                 out.put_u8(1);
                 out.put_bytes(path.as_bytes());
             }
-            ListOf::Holders { name } => {
+            ListTarget::Holders { name } => {
                 out.put_u8(2);
                 out.put_bytes(name.as_bytes());
             }
-            ListOf::Waiters { name } => {
+            ListTarget::Waiters { name } => {
                 out.put_u8(3);
                 out.put_bytes(name.as_bytes());
             }
-            ListOf::Sessions => out.put_u8(4),
-            ListOf::Claims { session } => {
+            ListTarget::Sessions => out.put_u8(4),
+            ListTarget::Claims { session } => {
                 out.put_u8(5);
                 out.put_u64(session.0);
             }
@@ -74,17 +74,20 @@ impl<'a> List<'a> {
         out.put_bytes(self.after);
     }
 
-    /// Reads the body.
-    pub fn read(reader: &mut Reader<'a>) -> Decoded<List<'a>> {
-        let of = match reader.u8("list")? {
-            1 => ListOf::Locks { path: reader.text(NAME_BYTES_MAX, "path")? },
-            2 => ListOf::Holders { name: reader.text(NAME_BYTES_MAX, "name")? },
-            3 => ListOf::Waiters { name: reader.text(NAME_BYTES_MAX, "name")? },
-            4 => ListOf::Sessions,
-            5 => ListOf::Claims { session: SessionId(reader.u64("session")?) },
+    /// Decodes the message body.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    pub fn read(reader: &mut Reader<'a>) -> DecodeResult<List<'a>> {
+        let target = match reader.u8("list")? {
+            1 => ListTarget::Locks { path: reader.text(NAME_BYTES_MAX, "path")? },
+            2 => ListTarget::Holders { name: reader.text(NAME_BYTES_MAX, "name")? },
+            3 => ListTarget::Waiters { name: reader.text(NAME_BYTES_MAX, "name")? },
+            4 => ListTarget::Sessions,
+            5 => ListTarget::Claims { session: SessionId(reader.u64("session")?) },
             _ => return Err(DecodeError::Invalid("list")),
         };
-        Ok(List { of, after: reader.bytes(PLACE_BYTES_MAX, "after")? })
+        Ok(List { target, after: reader.bytes(CURSOR_BYTES_MAX, "after")? })
     }
 }
 
@@ -93,19 +96,19 @@ impl<'a> List<'a> {
 pub struct LockRow<'a> {
     /// The lock.
     pub name: &'a str,
-    /// How it is held, as in [`crate::reply::LockView`]; meaningless without a holder.
+    /// See [`crate::reply::LockView::mode`]. Unspecified without a holder.
     pub mode: Mode,
-    /// How many hold it.
+    /// Number of holders.
     pub holders: u32,
-    /// How many wait for it.
+    /// Number of waiters.
     pub waiters: u32,
-    /// The session that has held it for longest; 0 without a holder, and so is all that follows.
+    /// Session of the oldest hold. Without a holder, this and the following fields are 0 or empty.
     pub session: SessionId,
-    /// The token of that hold.
+    /// Token of the oldest hold.
     pub token: FencingToken,
-    /// Since when, as in [`HolderView`].
+    /// Grant time of the oldest hold. See [`HolderView::since_ms`].
     pub since_ms: u64,
-    /// What people see of its client.
+    /// Client name of the oldest holder.
     pub client_id: &'a str,
 }
 
@@ -120,7 +123,7 @@ impl<'a> Row<'a> for LockRow<'a> {
         out.put_u64(self.since_ms);
         out.put_bytes(self.client_id.as_bytes());
     }
-    fn read(reader: &mut Reader<'a>) -> Decoded<LockRow<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<LockRow<'a>> {
         Ok(LockRow {
             name: reader.text(NAME_BYTES_MAX, "name")?,
             mode: Mode::read(reader)?,
@@ -139,15 +142,16 @@ impl<'a> Row<'a> for LockRow<'a> {
 pub struct SessionRow<'a> {
     /// The session.
     pub session: SessionId,
-    /// Its TTL, in ms.
+    /// The session's TTL.
     pub ttl_ms: u32,
-    /// For how long no leader has heard of it, in ms, as far as the present one knows. It ends when this comes to its TTL.
+    /// Time without keep-alives, as known to the current leader. The session expires when this reaches its
+    /// TTL.
     pub silence_ms: u32,
-    /// How many locks it holds.
+    /// Number of holds.
     pub holds: u32,
-    /// How many it waits for.
+    /// Number of waits.
     pub waits: u32,
-    /// What people see of its client.
+    /// Human-readable client name.
     pub client_id: &'a str,
 }
 
@@ -160,7 +164,7 @@ impl<'a> Row<'a> for SessionRow<'a> {
         out.put_u32(self.waits);
         out.put_bytes(self.client_id.as_bytes());
     }
-    fn read(reader: &mut Reader<'a>) -> Decoded<SessionRow<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<SessionRow<'a>> {
         Ok(SessionRow {
             session: SessionId(reader.u64("session")?),
             ttl_ms: reader.u32("ttl_ms")?,
@@ -172,27 +176,27 @@ impl<'a> Row<'a> for SessionRow<'a> {
     }
 }
 
-/// What a page has, by the list that it is of.
+/// The rows of a page.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ListRows<'a> {
-    /// [`ListOf::Locks`].
+    /// [`ListTarget::Locks`].
     Locks(Rows<'a, LockRow<'a>>),
-    /// [`ListOf::Holders`].
+    /// [`ListTarget::Holders`].
     Holders(Rows<'a, HolderView<'a>>),
-    /// [`ListOf::Waiters`].
+    /// [`ListTarget::Waiters`].
     Waiters(Rows<'a, WaiterView<'a>>),
-    /// [`ListOf::Sessions`].
+    /// [`ListTarget::Sessions`].
     Sessions(Rows<'a, SessionRow<'a>>),
-    /// [`ListOf::Claims`].
+    /// [`ListTarget::Claims`].
     Claims(Rows<'a, ClaimView<'a>>),
 }
 
-/// A page of a list, as it was at one revision.
+/// One page of a listing.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Page<'a> {
-    /// At which revision. The next page may be of a later one.
+    /// The revision of this page. Later pages may have later revisions.
     pub revision: Revision,
-    /// Where the next page begins; empty when there is none. A page may be short, or empty, without being the last.
+    /// Cursor for the next page, or empty on the last page. Any page may be short or have no rows.
     pub next: &'a [u8],
     /// At most [`VIEW_ROWS_MAX`].
     pub rows: ListRows<'a>,
@@ -211,9 +215,9 @@ impl<'a> Page<'a> {
         }
     }
 
-    pub(crate) fn read(reader: &mut Reader<'a>) -> Decoded<Page<'a>> {
+    pub(crate) fn read(reader: &mut Reader<'a>) -> DecodeResult<Page<'a>> {
         let revision = Revision(reader.u64("revision")?);
-        let next = reader.bytes(PLACE_BYTES_MAX, "next")?;
+        let next = reader.bytes(CURSOR_BYTES_MAX, "next")?;
         let rows = match reader.u8("list")? {
             1 => ListRows::Locks(Rows::read(reader, VIEW_ROWS_MAX, "locks")?),
             2 => ListRows::Holders(Rows::read(reader, VIEW_ROWS_MAX, "holders")?),

@@ -1,27 +1,26 @@
-//! Who the members of a cell are, and how that changes (ARCHITECTURE section 4.1, "Membership").
+//! Cell membership and membership changes (`docs/design/membership.md`).
 //!
-//! Invariant: members come by rising id, each once, and no id is above the highest one that was ever given: a list has
-//! one encoding, and an id that is not in it and not above that was a member's once and is nobody's for ever.
-//! Deliberately absent: which change is allowed, which is the leader's to say.
+//! Member ids are strictly increasing and at most `node_max`, so a membership has exactly one encoding. An id
+//! up to `node_max` that is not listed is retired permanently.
 
-use crate::cursor::{DecodeError, Decoded, Reader, Writer};
+use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::entry::{self, Command};
 use crate::limit::{ADDRESS_BYTES_MAX, MEMBERS_MAX};
 use crate::rows::{Row, Rows};
 use crate::{Incarnation, NodeId};
 
-/// A member as the log says.
+/// A member as recorded in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberRow<'a> {
     /// The node.
     pub node: NodeId,
-    /// The life of its data directory; another one under this id is not the member.
+    /// The incarnation of its data directory. A node with a different one is not this member.
     pub incarnation: Incarnation,
-    /// Whether it votes and counts for a majority; a learner only gets the log.
+    /// Whether the member is a voter rather than a learner.
     pub is_voter: bool,
-    /// Where it serves members; empty: as each node's own configuration says.
+    /// Peer address. If empty, each node uses its own configuration.
     pub peer_address: &'a str,
-    /// Where it serves clients; empty likewise.
+    /// Client address. If empty, each node uses its own configuration.
     pub client_address: &'a str,
 }
 
@@ -33,10 +32,10 @@ impl<'a> Row<'a> for MemberRow<'a> {
         out.put_bytes(self.peer_address.as_bytes());
         out.put_bytes(self.client_address.as_bytes());
     }
-    fn read(reader: &mut Reader<'a>) -> Decoded<MemberRow<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<MemberRow<'a>> {
         Ok(MemberRow {
             node: NodeId(reader.u16("node")?),
-            incarnation: Incarnation(reader.random("incarnation")?),
+            incarnation: Incarnation(reader.bytes16("incarnation")?),
             is_voter: reader.bool("is_voter")?,
             peer_address: reader.text(ADDRESS_BYTES_MAX, "peer_address")?,
             client_address: reader.text(ADDRESS_BYTES_MAX, "client_address")?,
@@ -44,24 +43,27 @@ impl<'a> Row<'a> for MemberRow<'a> {
     }
 }
 
-/// The members of a cell from one entry of its log on.
+/// A cell's membership.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Members<'a> {
-    /// The highest id that any member ever had.
+    /// The highest node id ever used.
     pub node_max: NodeId,
     /// The members, by id.
     pub members: Rows<'a, MemberRow<'a>>,
 }
 
 impl<'a> Members<'a> {
-    /// Appends the list.
+    /// Appends the encoding to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
         out.put_u16(self.node_max.0);
         self.members.put(out);
     }
 
-    /// Reads a list.
-    pub fn read(reader: &mut Reader<'a>) -> Decoded<Members<'a>> {
+    /// Decodes a membership.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed, the ids are out of order or out of range, or there is no voter.
+    pub fn read(reader: &mut Reader<'a>) -> DecodeResult<Members<'a>> {
         let node_max = NodeId(reader.u16("node_max")?);
         let members: Rows<'a, MemberRow<'a>> = Rows::read(reader, MEMBERS_MAX, "members")?;
         let mut last = NodeId(0);
@@ -71,16 +73,16 @@ impl<'a> Members<'a> {
             }
             last = member.node;
         }
-        // Without a voter nobody could ever commit another list.
+        // Without a voter, no further change could ever commit.
         if !members.iter().any(|member| member.is_voter) {
             return Err(DecodeError::Invalid("members"));
         }
         Ok(Members { node_max, members })
     }
 
-    /// The list in the payload of an entry, if that is what the entry is about. It counts from its append on, so it is
-    /// looked for long before the entry is applied.
-    pub fn in_entry(payload: &'a [u8]) -> Option<Decoded<Members<'a>>> {
+    /// Decodes `payload` if it is a membership entry. Raft needs this at append time, before the entry is
+    /// applied.
+    pub fn in_entry(payload: &'a [u8]) -> Option<DecodeResult<Members<'a>>> {
         let kind = payload.get(2..4)?;
         (kind == entry::kind::MEMBERS.to_le_bytes()).then(|| match Command::decode(payload)? {
             Command::Members(members) => Ok(members),
@@ -89,43 +91,43 @@ impl<'a> Members<'a> {
     }
 }
 
-/// One change of the members; one voter at a time (Raft dissertation, section 4.1).
+/// A single-server membership change (Raft dissertation, section 4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange<'a> {
-    /// Adds a node that gets the log and has no vote.
+    /// Adds a non-voting member.
     AddLearner {
-        /// The node; its id is above every one that a member ever had.
+        /// The new node. Its id must be greater than all ids ever used.
         node: NodeId,
-        /// The life of its data directory.
+        /// The incarnation of its data directory.
         incarnation: Incarnation,
-        /// Where it serves members.
+        /// Its peer address.
         peer_address: &'a str,
-        /// Where it serves clients.
+        /// Its client address.
         client_address: &'a str,
     },
-    /// Gives a learner that has caught up its vote.
+    /// Promotes a caught-up learner to voter.
     Promote {
         /// The learner.
         node: NodeId,
     },
-    /// Takes a member out, for ever.
+    /// Removes a member permanently.
     Remove {
         /// The member.
         node: NodeId,
     },
-    /// Says where a member serves from now on.
+    /// Changes a member's addresses.
     SetAddresses {
         /// The member.
         node: NodeId,
-        /// Where it serves members.
+        /// The new peer address.
         peer_address: &'a str,
-        /// Where it serves clients.
+        /// The new client address.
         client_address: &'a str,
     },
 }
 
 impl<'a> MemberChange<'a> {
-    /// Whom it is about.
+    /// Returns the affected node.
     pub fn node(&self) -> NodeId {
         match self {
             MemberChange::AddLearner { node, .. }
@@ -151,16 +153,16 @@ impl<'a> MemberChange<'a> {
         }
     }
 
-    pub(crate) fn read_add_learner(reader: &mut Reader<'a>) -> Decoded<MemberChange<'a>> {
+    pub(crate) fn read_add_learner(reader: &mut Reader<'a>) -> DecodeResult<MemberChange<'a>> {
         Ok(MemberChange::AddLearner {
             node: NodeId(reader.u16("node")?),
-            incarnation: Incarnation(reader.random("incarnation")?),
+            incarnation: Incarnation(reader.bytes16("incarnation")?),
             peer_address: reader.text(ADDRESS_BYTES_MAX, "peer_address")?,
             client_address: reader.text(ADDRESS_BYTES_MAX, "client_address")?,
         })
     }
 
-    pub(crate) fn read_set_addresses(reader: &mut Reader<'a>) -> Decoded<MemberChange<'a>> {
+    pub(crate) fn read_set_addresses(reader: &mut Reader<'a>) -> DecodeResult<MemberChange<'a>> {
         Ok(MemberChange::SetAddresses {
             node: NodeId(reader.u16("node")?),
             peer_address: reader.text(ADDRESS_BYTES_MAX, "peer_address")?,

@@ -1,52 +1,50 @@
-//! Names of locks: absolute paths, parsed once (ARCHITECTURE section 2, "Names").
+//! Lock names and their routing to cells (`docs/design/lock-table.md`).
 //!
-//! Invariant: a [`Name`] is `/ls/<namespace>/...`, UTF-8, without an empty segment or a control
-//! character, of at most 512 bytes. Names are compared as bytes: `job`, `job1` and `job/1` are unrelated.
+//! A [`Name`] is a UTF-8 path `/ls/<namespace>/...` of at most 512 bytes, without empty segments or control
+//! characters. Names are compared bytewise, so `job`, `job1` and `job/1` are unrelated locks.
 
 use std::fmt;
 
 use crate::CellId;
 use crate::limit::NAME_BYTES_MAX;
 
-/// A lock's name that has been checked.
+/// A validated lock name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name<'a>(&'a str);
 
-/// Why a text is not a lock's name.
+/// An error from parsing a lock name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameError {
-    /// More than 512 bytes.
+    /// The name is longer than 512 bytes.
     TooLong {
-        /// How many there are.
+        /// The actual length.
         bytes: usize,
     },
-    /// It does not begin with `/ls/`.
+    /// The name does not start with `/ls/`.
     NotAbsolute,
-    /// Nothing follows the namespace.
-    NoLock,
-    /// Two slashes meet, or the last byte is one.
+    /// No segment follows the namespace.
+    NamespaceOnly,
+    /// The name contains `//` or ends with `/`.
     EmptySegment,
-    /// A control character, a newline for example.
+    /// The name contains a control character, such as a newline.
     ControlCharacter,
-    /// Not UTF-8.
-    NotText,
+    /// The name is not valid UTF-8.
+    NotUtf8,
 }
 
 impl fmt::Display for NameError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             NameError::TooLong { bytes } => {
-                write!(f, "a lock's name has at most {NAME_BYTES_MAX} bytes, this one has {bytes}")
+                write!(f, "lock name must be at most {NAME_BYTES_MAX} bytes long, got {bytes}")
             }
-            NameError::NotAbsolute => f.write_str("a lock's name begins with /ls/, as in /ls/demo/job"),
-            NameError::NoLock => {
-                f.write_str("a lock's name has a namespace and at least one more segment, as in /ls/demo/job")
-            }
-            NameError::EmptySegment => {
-                f.write_str("a lock's name has no empty segment: no // inside and no / at its end")
-            }
-            NameError::ControlCharacter => f.write_str("a lock's name has no control characters"),
-            NameError::NotText => f.write_str("a lock's name is UTF-8"),
+            NameError::NotAbsolute => f.write_str("lock name must start with /ls/, as in /ls/demo/job"),
+            NameError::NamespaceOnly => f.write_str(
+                "lock name must have a namespace and at least one more segment, as in /ls/demo/job",
+            ),
+            NameError::EmptySegment => f.write_str("lock name must not contain // or end with /"),
+            NameError::ControlCharacter => f.write_str("lock name must not contain control characters"),
+            NameError::NotUtf8 => f.write_str("lock name must be valid UTF-8"),
         }
     }
 }
@@ -54,7 +52,10 @@ impl fmt::Display for NameError {
 impl std::error::Error for NameError {}
 
 impl<'a> Name<'a> {
-    /// Checks a text.
+    /// Validates a lock name.
+    ///
+    /// # Errors
+    /// Returns the first rule that the name violates.
     pub fn parse(text: &'a str) -> Result<Name<'a>, NameError> {
         if text.len() > NAME_BYTES_MAX {
             return Err(NameError::TooLong { bytes: text.len() });
@@ -64,7 +65,7 @@ impl<'a> Name<'a> {
             return Err(NameError::EmptySegment);
         }
         if !path.contains('/') {
-            return Err(NameError::NoLock);
+            return Err(NameError::NamespaceOnly);
         }
         if path.chars().any(char::is_control) {
             return Err(NameError::ControlCharacter);
@@ -72,41 +73,46 @@ impl<'a> Name<'a> {
         Ok(Name(text))
     }
 
-    /// Checks bytes.
+    /// Validates a lock name given as bytes.
+    ///
+    /// # Errors
+    /// Fails like [`Name::parse`], or if the bytes are not valid UTF-8.
     pub fn parse_bytes(bytes: &'a [u8]) -> Result<Name<'a>, NameError> {
-        Name::parse(std::str::from_utf8(bytes).map_err(|_| NameError::NotText)?)
+        Name::parse(std::str::from_utf8(bytes).map_err(|_| NameError::NotUtf8)?)
     }
 
-    /// The whole path.
+    /// Returns the full path.
     pub fn as_str(self) -> &'a str {
         self.0
     }
 
-    /// What homes, quotas and permissions go by: the segment behind `/ls/`.
+    /// Returns the segment after `/ls/`, the unit of routing, quotas and permissions.
     pub fn namespace(self) -> &'a str {
         self.0["/ls/".len()..].split('/').next().expect("a parsed name has a namespace")
     }
 
-    /// The cell that has this lock, in a cluster of so many.
-    pub fn home(self, cells: u16) -> CellId {
-        home_of(self.namespace(), cells)
+    /// Returns the cell that owns this lock in a cluster of `cells` cells.
+    pub fn cell(self, cells: u16) -> CellId {
+        cell_of(self.namespace(), cells)
     }
 }
 
-/// A name that lies where a path is, so that both have one home: the path itself if it is a lock's name, else one below it. A
-/// namespace alone is a path, and no lock's name.
-pub fn name_at(path: &str) -> String {
+/// Returns a lock name that routes to the same cell as `path`.
+///
+/// This is `path` itself if it is a valid name. For a bare namespace it is a name inside the namespace.
+pub fn routing_name(path: &str) -> String {
     if Name::parse(path).is_ok() { path.to_owned() } else { format!("{path}/x") }
 }
 
-/// The one cell that has the locks of a namespace, in a cluster of so many cells. Every node and every client computes
-/// the same, so that there is no table which could differ.
+/// Returns the cell that owns a namespace: `crc32(namespace) % cells`.
+///
+/// Nodes and clients all compute this, so there is no routing table to keep in sync.
 ///
 /// # Panics
-/// Without a cell.
-pub fn home_of(namespace: &str, cells: u16) -> CellId {
-    let home = crc32fast::hash(namespace.as_bytes()) % u32::from(cells);
-    CellId(u16::try_from(home).expect("a remainder is below its divisor"))
+/// Panics if `cells` is 0.
+pub fn cell_of(namespace: &str, cells: u16) -> CellId {
+    let cell = crc32fast::hash(namespace.as_bytes()) % u32::from(cells);
+    CellId(u16::try_from(cell).expect("a remainder is below its divisor"))
 }
 
 impl fmt::Display for Name<'_> {
@@ -115,17 +121,17 @@ impl fmt::Display for Name<'_> {
     }
 }
 
-/// A namespace that has its home in this cell, in a cluster of so many: for whoever spreads work over the cells by hand.
-/// It begins with `prefix`, and is `prefix` itself where that will do.
+/// Finds a namespace owned by `cell`, for callers that distribute load manually. The result is `prefix`, with
+/// a number appended if necessary.
 ///
 /// # Panics
-/// When there is no such cell.
-pub fn namespace_at_home(prefix: &str, cell: CellId, cells: u16) -> String {
-    assert!(cell.0 < cells, "there is no cell {cell} among {cells}");
+/// Panics if `cell` is out of range.
+pub fn namespace_in_cell(prefix: &str, cell: CellId, cells: u16) -> String {
+    assert!(cell.0 < cells, "cell {cell} is out of range for {cells} cells");
     let candidates =
         std::iter::once(prefix.to_owned()).chain((0..).map(|number| format!("{prefix}{number}")));
-    let mut at_home = candidates.filter(|namespace| home_of(namespace, cells) == cell);
-    at_home.next().expect("every cell is somebody's home")
+    let mut matching = candidates.filter(|namespace| cell_of(namespace, cells) == cell);
+    matching.next().expect("every cell owns some namespace")
 }
 
 #[cfg(test)]
@@ -133,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_are_paths_with_a_namespace_are_accepted() {
+    fn valid_names_are_accepted() {
         for text in ["/ls/demo/job", "/ls/demo/job1", "/ls/demo/job/1", "/ls/ä/ö", "/ls/a/b c"] {
             assert_eq!(Name::parse(text).map(Name::as_str), Ok(text));
         }
@@ -144,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_not_are_refused_with_the_reason() {
+    fn invalid_names_are_rejected() {
         let long = format!("/ls/n/{}", "x".repeat(NAME_BYTES_MAX - 5));
         for (text, error) in [
             ("", NameError::NotAbsolute),
             ("job", NameError::NotAbsolute),
             ("/ls", NameError::NotAbsolute),
             ("/ls/", NameError::EmptySegment),
-            ("/ls/demo", NameError::NoLock),
+            ("/ls/demo", NameError::NamespaceOnly),
             ("/ls/demo/", NameError::EmptySegment),
             ("/ls//job", NameError::EmptySegment),
             ("/ls/demo//job", NameError::EmptySegment),
@@ -161,25 +167,25 @@ mod tests {
         ] {
             assert_eq!(Name::parse(text), Err(error), "{text:?}");
         }
-        assert_eq!(Name::parse_bytes(b"/ls/demo/\xff"), Err(NameError::NotText));
+        assert_eq!(Name::parse_bytes(b"/ls/demo/\xff"), Err(NameError::NotUtf8));
     }
 
-    /// Never to change: a client in another language computes the same, and so does every log that exists.
+    /// Routing must never change: existing logs and clients in other languages depend on it.
     #[test]
-    fn the_home_of_a_namespace_is_pinned() {
-        let homes = ["demo", "pay", "shop", "ä"].map(|namespace| home_of(namespace, 8).0);
-        assert_eq!(homes, [0, 4, 2, 3]);
-        assert_eq!(Name::parse("/ls/pay/ledger/7").unwrap().home(8), home_of("pay", 8));
-        assert_eq!(home_of("pay", 1), CellId(0));
+    fn namespace_routing_is_stable() {
+        let cells = ["demo", "pay", "shop", "ä"].map(|namespace| cell_of(namespace, 8).0);
+        assert_eq!(cells, [0, 4, 2, 3]);
+        assert_eq!(Name::parse("/ls/pay/ledger/7").unwrap().cell(8), cell_of("pay", 8));
+        assert_eq!(cell_of("pay", 1), CellId(0));
     }
 
     #[test]
-    fn every_cell_is_the_home_of_some_namespace() {
-        assert_eq!(namespace_at_home("load", CellId(0), 1), "load");
+    fn every_cell_owns_a_namespace() {
+        assert_eq!(namespace_in_cell("load", CellId(0), 1), "load");
         for cells in [2, 8, 64] {
             for cell in (0..cells).map(CellId) {
-                let namespace = namespace_at_home("load", cell, cells);
-                assert!(home_of(&namespace, cells) == cell && namespace.starts_with("load"), "{namespace}");
+                let namespace = namespace_in_cell("load", cell, cells);
+                assert!(cell_of(&namespace, cells) == cell && namespace.starts_with("load"), "{namespace}");
             }
         }
     }
@@ -189,7 +195,7 @@ mod tests {
         for pattern in ["team-", "svc", "shop-eu-"] {
             let mut counts = [0; 8];
             for number in 0..800 {
-                counts[usize::from(home_of(&format!("{pattern}{number}"), 8).0)] += 1;
+                counts[usize::from(cell_of(&format!("{pattern}{number}"), 8).0)] += 1;
             }
             assert!(counts.iter().all(|count| (50..=150).contains(count)), "{pattern}: {counts:?}");
         }

@@ -1,69 +1,68 @@
-//! What the members of a cell say to each other: birth, elections, entries, beats.
+//! Peer messages for bootstrap, elections, replication and heartbeats.
 //!
-//! Invariant: every message about the log carries its sender's term (Raft, section 5.1), and an answer
-//! to a beat is separate from an acknowledgement of entries (ARCHITECTURE section 4.2). Kinds are numbered
-//! once; the gaps are the places of membership.
+//! Every Raft message carries the sender's term (Raft, section 5.1). Heartbeat responses are separate from
+//! append acknowledgements (`docs/design/raft.md`). Kind codes are never reused.
 
-use crate::cursor::{DecodeError, Decoded, Reader, Writer};
-use crate::frame::{self, Frame, Head};
+use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
+use crate::frame::{self, Frame, Header};
 use crate::limit::{CELLS_MAX, ENTRY_BYTES_MAX, MEMBERS_MAX};
 use crate::rows::{Row, Rows};
-use crate::snapshot::{SnapshotPiece, SnapshotReply};
-use crate::{BirthId, CellId, Correlation, Incarnation, LogIndex, NodeId, RoundId, Term};
+use crate::snapshot::{SnapshotChunk, SnapshotReply};
+use crate::{BootstrapId, CellId, Correlation, Incarnation, LogIndex, NodeId, RoundId, Term};
 
-/// The kinds of frames between members.
+/// Frame kinds of peer messages.
 pub mod kind {
     /// [`super::CellHello`].
     pub const CELL_HELLO: u16 = 0x0201;
-    /// [`super::PeerMessage::Refused`].
-    pub const REFUSED: u16 = 0x0202;
+    /// [`super::PeerMessage::Rejected`].
+    pub const REJECTED: u16 = 0x0202;
     /// [`super::Manifest`].
     pub const MANIFEST: u16 = 0x0203;
     /// [`super::PeerMessage::ManifestStored`].
     pub const MANIFEST_STORED: u16 = 0x0204;
-    /// [`super::PeerMessage::Born`].
-    pub const BORN: u16 = 0x0205;
+    /// [`super::PeerMessage::Bootstrapped`].
+    pub const BOOTSTRAPPED: u16 = 0x0205;
     /// [`super::PeerMessage::Vote`].
     pub const VOTE: u16 = 0x0210;
     /// [`super::PeerMessage::VoteReply`].
     pub const VOTE_REPLY: u16 = 0x0211;
-    /// [`super::PeerMessage::TakeOver`].
-    pub const TAKE_OVER: u16 = 0x0212;
+    /// [`super::PeerMessage::TimeoutNow`].
+    pub const TIMEOUT_NOW: u16 = 0x0212;
     /// [`super::Append`].
     pub const APPEND: u16 = 0x0220;
     /// [`super::PeerMessage::AppendReply`].
     pub const APPEND_REPLY: u16 = 0x0221;
-    /// [`super::SnapshotPiece`].
-    pub const SNAPSHOT_PIECE: u16 = 0x0222;
+    /// [`super::SnapshotChunk`].
+    pub const SNAPSHOT_CHUNK: u16 = 0x0222;
     /// [`super::SnapshotReply`].
     pub const SNAPSHOT_REPLY: u16 = 0x0223;
-    /// A list of [`super::Beat`]s of all cells between two nodes.
-    pub const BEATS: u16 = 0x0230;
+    /// A batch of [`super::Heartbeat`]s for all cells shared by two nodes.
+    pub const HEARTBEATS: u16 = 0x0230;
     /// [`super::PeerMessage::Digest`].
     pub const DIGEST: u16 = 0x0240;
-    /// [`super::PeerMessage::DigestDisagrees`].
-    pub const DIGEST_DISAGREES: u16 = 0x0241;
+    /// [`super::PeerMessage::DigestMismatch`].
+    pub const DIGEST_MISMATCH: u16 = 0x0241;
 }
 
-/// What a member says of itself about one cell when a link comes up.
+/// A member's identity in one cell, sent when a link comes up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CellHello {
-    /// The life of its data directory.
+    /// The incarnation of the sender's data directory.
     pub incarnation: Incarnation,
-    /// A hash of the ids in its list of members, so that two different configurations are noticed.
+    /// Hash of the sender's member ids, to detect configuration mismatches.
     pub members_hash: u64,
-    /// The birth that it has stored a manifest of, if any.
-    pub birth: Option<BirthId>,
-    /// Whether it knows that every member has confirmed that manifest.
-    pub is_born: bool,
+    /// Id of the manifest that the sender has stored, if any.
+    pub bootstrap_id: Option<BootstrapId>,
+    /// Whether the sender knows that all members have stored that manifest.
+    pub is_bootstrapped: bool,
 }
 
-/// A member and the life of its data directory.
+/// A node id with its incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberIncarnation {
     /// The member.
     pub node: NodeId,
-    /// Its life.
+    /// The incarnation of its data directory.
     pub incarnation: Incarnation,
 }
 
@@ -72,98 +71,101 @@ impl Row<'_> for MemberIncarnation {
         out.put_u16(self.node.0);
         out.put(&self.incarnation.0);
     }
-    fn read(reader: &mut Reader<'_>) -> Decoded<MemberIncarnation> {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<MemberIncarnation> {
         Ok(MemberIncarnation {
             node: NodeId(reader.u16("node")?),
-            incarnation: Incarnation(reader.random("incarnation")?),
+            incarnation: Incarnation(reader.bytes16("incarnation")?),
         })
     }
 }
 
-/// Who the members of a cell are at its birth (ARCHITECTURE section 4.1).
+/// The initial membership of a cell (`docs/design/membership.md`).
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Manifest<'a> {
-    /// The birth.
-    pub birth: BirthId,
-    /// Every member, by id, each once.
+    /// Identifies this bootstrap.
+    pub bootstrap_id: BootstrapId,
+    /// The members, in strictly increasing id order.
     pub members: Rows<'a, MemberIncarnation>,
 }
 
 impl<'a> Manifest<'a> {
-    /// Appends the body; the log's record of it has the same layout.
+    /// Appends the encoding to `out`. The WAL's manifest record uses the same layout.
     pub fn put(&self, out: &mut Vec<u8>) {
-        out.put(&self.birth.0);
+        out.put(&self.bootstrap_id.0);
         self.members.put(out);
     }
 
-    /// Reads the body.
-    pub fn decode(body: &'a [u8]) -> Decoded<Manifest<'a>> {
+    /// Decodes the message body.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    pub fn decode(body: &'a [u8]) -> DecodeResult<Manifest<'a>> {
         let mut reader = Reader::new(body);
-        let birth = BirthId(reader.random("birth")?);
+        let bootstrap_id = BootstrapId(reader.bytes16("bootstrap_id")?);
         let members: Rows<'a, MemberIncarnation> = Rows::read(&mut reader, MEMBERS_MAX, "members")?;
         reader.finish()?;
-        // Members in another order, or one of them twice, would be a second encoding of the same birth.
-        if !members.iter().zip(members.iter().skip(1)).all(|(one, next)| one.node < next.node) {
+        // Require strict ordering so that the encoding is canonical.
+        if !members.iter().zip(members.iter().skip(1)).all(|(prev, next)| prev.node < next.node) {
             return Err(DecodeError::Invalid("members"));
         }
-        Ok(Manifest { birth, members })
+        Ok(Manifest { bootstrap_id, members })
     }
 }
 
-/// Why a member will not talk to another about a cell.
+/// The reason for rejecting a peer in a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum PeerRefusal {
-    /// The cell knows this id under another incarnation: it was wiped and formatted again.
-    OtherIncarnation = 1,
-    /// Their lists of members differ.
-    OtherMembers = 2,
-    /// They were born in different births.
-    OtherBirth = 3,
-    /// A member was wiped before the birth was complete; nothing was ever acknowledged.
-    Unborn = 4,
-    /// The id is not in the cell.
+pub enum PeerRejection {
+    /// The node id has a different incarnation, because its data directory was reformatted.
+    IncarnationMismatch = 1,
+    /// The member lists differ.
+    MembersMismatch = 2,
+    /// The bootstrap ids differ.
+    BootstrapMismatch = 3,
+    /// A member was wiped before bootstrap completed. No write was ever acknowledged.
+    NotBootstrapped = 4,
+    /// The node is not a member.
     NotMember = 5,
-    /// The id was in the cell, and was removed for ever.
+    /// The node was removed permanently.
     Removed = 6,
-    /// Before the birth: they begin with different states.
-    OtherOrigin = 7,
+    /// The nodes are trying to bootstrap from different initial states.
+    InitialStateMismatch = 7,
 }
 
-impl PeerRefusal {
-    fn read(reader: &mut Reader<'_>) -> Decoded<PeerRefusal> {
+impl PeerRejection {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<PeerRejection> {
         Ok(match reader.u8("reason")? {
-            1 => PeerRefusal::OtherIncarnation,
-            2 => PeerRefusal::OtherMembers,
-            3 => PeerRefusal::OtherBirth,
-            4 => PeerRefusal::Unborn,
-            5 => PeerRefusal::NotMember,
-            6 => PeerRefusal::Removed,
-            7 => PeerRefusal::OtherOrigin,
+            1 => PeerRejection::IncarnationMismatch,
+            2 => PeerRejection::MembersMismatch,
+            3 => PeerRejection::BootstrapMismatch,
+            4 => PeerRejection::NotBootstrapped,
+            5 => PeerRejection::NotMember,
+            6 => PeerRejection::Removed,
+            7 => PeerRejection::InitialStateMismatch,
             _ => return Err(DecodeError::Invalid("reason")),
         })
     }
 }
 
-/// Which vote is asked for (Raft, section 9.6 of the dissertation for the pre-vote).
+/// The kind of a vote request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Ballot {
-    /// Would you vote for me? Changes nothing.
-    Pre = 0,
-    /// Vote for me.
-    Real = 1,
-    /// Vote for me although you hear the leader: it told me to take over.
-    TakeOver = 2,
+pub enum VoteKind {
+    /// A pre-vote, which changes no state (Raft dissertation, section 9.6).
+    PreVote = 0,
+    /// A regular vote.
+    Vote = 1,
+    /// A vote for a leadership transfer, which may be granted despite recent leader contact.
+    Transfer = 2,
 }
 
-impl Ballot {
-    fn read(reader: &mut Reader<'_>) -> Decoded<Ballot> {
-        Ok(match reader.u8("ballot")? {
-            0 => Ballot::Pre,
-            1 => Ballot::Real,
-            2 => Ballot::TakeOver,
-            _ => return Err(DecodeError::Invalid("ballot")),
+impl VoteKind {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<VoteKind> {
+        Ok(match reader.u8("vote_kind")? {
+            0 => VoteKind::PreVote,
+            1 => VoteKind::Vote,
+            2 => VoteKind::Transfer,
+            _ => return Err(DecodeError::Invalid("vote_kind")),
         })
     }
 }
@@ -171,7 +173,7 @@ impl Ballot {
 /// One entry of an append message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryRow<'a> {
-    /// The term of the leader that made it.
+    /// The term in which the entry was created.
     pub term: Term,
     /// The command.
     pub payload: &'a [u8],
@@ -182,7 +184,7 @@ impl<'a> Row<'a> for EntryRow<'a> {
         out.put_u64(self.term.0);
         out.put_bytes(self.payload);
     }
-    fn read(reader: &mut Reader<'a>) -> Decoded<EntryRow<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<EntryRow<'a>> {
         Ok(EntryRow {
             term: Term(reader.u64("entry.term")?),
             payload: reader.bytes(ENTRY_BYTES_MAX, "entry.payload")?,
@@ -190,145 +192,147 @@ impl<'a> Row<'a> for EntryRow<'a> {
     }
 }
 
-/// Entries for a follower (Raft, figure 2).
+/// Raft's `AppendEntries` request (Raft, figure 2).
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Append<'a> {
     /// The leader's term.
     pub term: Term,
-    /// The index in front of the first entry.
+    /// The index preceding the first entry.
     pub prev_index: LogIndex,
-    /// The term of the entry there.
+    /// The term of the entry at `prev_index`.
     pub prev_term: Term,
-    /// How far the leader knows the log to be committed.
+    /// The leader's commit index.
     pub committed: LogIndex,
-    /// The entries from `prev_index + 1` on; none when only the match is probed.
+    /// The entries starting at `prev_index + 1`. Empty for a probe.
     pub entries: Rows<'a, EntryRow<'a>>,
 }
 
-/// What became of an append.
+/// The result of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendOutcome {
-    /// The follower's disk has the leader's log through here.
+    /// The follower has durably stored a prefix of the leader's log.
     Durable {
-        /// Its index.
+        /// The last index of that prefix.
         through: LogIndex,
     },
     /// The follower's log does not match at `prev_index`.
     Conflict {
         /// The `prev_index` that did not match.
         prev_index: LogIndex,
-        /// Where the leader should try next: the follower has nothing that conflicts below it that it
-        /// knows of (Raft, section 5.3, fast backtracking).
+        /// The index to probe next. The follower knows of no conflict below it (Raft, section 5.3, fast
+        /// backtracking).
         hint: LogIndex,
-        /// The term of the follower's entry at `hint`; 0 when it has none there.
+        /// The term of the follower's entry at `hint`, or 0 if it has none.
         hint_term: Term,
     },
 }
 
-/// Whether a beat asks or answers.
+/// Distinguishes heartbeat requests from responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum BeatKind {
-    /// From the leader: I lead; confirm this round.
-    Ask = 0,
-    /// From a follower: I know no newer term; the round is confirmed by me.
-    Answer = 1,
-    /// From a member that knows a newer term, which is the beat's.
-    Deposed = 2,
+pub enum HeartbeatKind {
+    /// The leader requests confirmation of a round.
+    Request = 0,
+    /// A follower confirms the round: it has seen no higher term.
+    Response = 1,
+    /// The sender has seen a higher term, given in `term`.
+    HigherTerm = 2,
 }
 
-/// A leader's heartbeat and read round in one, or the answer to it (ARCHITECTURE section 4.2).
+/// A heartbeat or its response. Heartbeats also carry ReadIndex rounds (`docs/design/raft.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Beat {
-    /// The cell it is about.
+pub struct Heartbeat {
+    /// The cell.
     pub cell: CellId,
-    /// Whether it asks or answers.
-    pub kind: BeatKind,
+    /// Request or response.
+    pub kind: HeartbeatKind,
     /// The sender's term.
     pub term: Term,
-    /// The newest round that had begun when it was asked.
+    /// The latest round that had started when the request was sent.
     pub round: RoundId,
-    /// How far the log is known to be committed *and* to match at the receiver; 0 in an answer.
+    /// The commit index, capped at the receiver's match index. 0 in responses.
     pub committed: LogIndex,
-    /// In an answer: the follower's disk has no room for the next segment of its log. Otherwise false.
-    pub is_short_of_space: bool,
+    /// Set in a response if the follower has no disk space for another log segment.
+    pub is_low_on_space: bool,
 }
 
-impl Row<'_> for Beat {
+impl Row<'_> for Heartbeat {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u16(self.cell.0);
         out.put_u8(self.kind as u8);
         out.put_u64(self.term.0);
         out.put_u64(self.round.0);
         out.put_u64(self.committed.0);
-        out.put_bool(self.is_short_of_space);
+        out.put_bool(self.is_low_on_space);
     }
-    fn read(reader: &mut Reader<'_>) -> Decoded<Beat> {
-        Ok(Beat {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<Heartbeat> {
+        Ok(Heartbeat {
             cell: CellId(reader.u16("cell")?),
-            kind: match reader.u8("beat")? {
-                0 => BeatKind::Ask,
-                1 => BeatKind::Answer,
-                2 => BeatKind::Deposed,
-                _ => return Err(DecodeError::Invalid("beat")),
+            kind: match reader.u8("heartbeat_kind")? {
+                0 => HeartbeatKind::Request,
+                1 => HeartbeatKind::Response,
+                2 => HeartbeatKind::HigherTerm,
+                _ => return Err(DecodeError::Invalid("heartbeat_kind")),
             },
             term: Term(reader.u64("term")?),
             round: RoundId(reader.u64("round")?),
             committed: LogIndex(reader.u64("committed")?),
-            is_short_of_space: reader.bool("is_short_of_space")?,
+            is_low_on_space: reader.bool("is_low_on_space")?,
         })
     }
 }
 
-/// Beats in one frame: some turns of a loop give a cell more than one for the same node.
-pub const BEATS_PER_FRAME_MAX: usize = CELLS_MAX * 4;
+/// Maximum heartbeats per frame. One loop iteration can produce several for the same cell and peer.
+pub const HEARTBEATS_PER_FRAME_MAX: usize = CELLS_MAX * 4;
 
-/// Appends the frame that carries the beats of all cells between two nodes; more than one frame when
-/// they do not fit, and none without a beat.
-pub fn encode_beats(beats: &[Beat], out: &mut Vec<u8>) {
-    let head = Head { kind: kind::BEATS, cell: CellId(0), correlation: Correlation(0) };
-    for beats in beats.chunks(BEATS_PER_FRAME_MAX) {
-        frame::encode(out, head, |out| Rows::Slice(beats).put(out));
+/// Appends `heartbeats` in as few frames as possible. Appends nothing if there are none.
+pub fn encode_heartbeats(heartbeats: &[Heartbeat], out: &mut Vec<u8>) {
+    let header = Header { kind: kind::HEARTBEATS, cell: CellId(0), correlation: Correlation(0) };
+    for heartbeats in heartbeats.chunks(HEARTBEATS_PER_FRAME_MAX) {
+        frame::encode(out, header, |out| Rows::Slice(heartbeats).put(out));
     }
 }
 
-/// Reads the beats out of their frame.
-pub fn decode_beats<'a>(frame: &Frame<'a>) -> Decoded<Rows<'a, Beat>> {
-    if frame.head.kind != kind::BEATS {
-        return Err(DecodeError::UnknownKind(frame.head.kind));
+/// Decodes a heartbeat frame.
+///
+/// # Errors
+/// Fails if the frame has a different kind or a malformed body.
+pub fn decode_heartbeats<'a>(frame: &Frame<'a>) -> DecodeResult<Rows<'a, Heartbeat>> {
+    if frame.header.kind != kind::HEARTBEATS {
+        return Err(DecodeError::UnknownKind(frame.header.kind));
     }
     let mut reader = Reader::new(frame.body);
-    let beats = Rows::read(&mut reader, BEATS_PER_FRAME_MAX, "beats")?;
+    let heartbeats = Rows::read(&mut reader, HEARTBEATS_PER_FRAME_MAX, "heartbeats")?;
     reader.finish()?;
-    Ok(beats)
+    Ok(heartbeats)
 }
 
-/// What one member says to another about one cell.
+/// A message between two members of a cell.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum PeerMessage<'a> {
-    /// Who I am in this cell.
+    /// Identifies the sender.
     CellHello(CellHello),
-    /// I will not talk to you about this cell.
-    Refused {
-        /// Why.
-        reason: PeerRefusal,
+    /// The sender rejects the receiver as a peer in this cell.
+    Rejected {
+        /// The reason for the rejection.
+        reason: PeerRejection,
     },
-    /// Store this: who the members are.
+    /// Requests that the receiver store the manifest.
     Manifest(Manifest<'a>),
-    /// My disk has the manifest.
+    /// The sender has durably stored the manifest.
     ManifestStored {
-        /// Of which birth.
-        birth: BirthId,
+        /// The manifest's id.
+        bootstrap_id: BootstrapId,
     },
-    /// Every member has confirmed the manifest: you may vote from now on.
-    Born {
-        /// Of which birth.
-        birth: BirthId,
+    /// All members have stored the manifest, so the receiver may vote.
+    Bootstrapped {
+        /// The manifest's id.
+        bootstrap_id: BootstrapId,
     },
-    /// Asks for a vote, or whether it would be given.
+    /// Requests a vote or pre-vote.
     Vote {
-        /// Which of them.
-        ballot: Ballot,
+        /// The kind of vote.
+        vote_kind: VoteKind,
         /// The candidate's term; for a pre-vote the term that it would campaign in.
         term: Term,
         /// The index of its last entry.
@@ -336,98 +340,99 @@ pub enum PeerMessage<'a> {
         /// The term of its last entry.
         last_term: Term,
     },
-    /// The answer.
+    /// The reply to a vote request.
     VoteReply {
-        /// To which ballot.
-        ballot: Ballot,
-        /// The term that was voted in; when refused, the voter's own.
+        /// The kind of vote that was requested.
+        vote_kind: VoteKind,
+        /// The requested term if granted, otherwise the voter's term.
         term: Term,
-        /// Whether the vote is given.
+        /// Whether the vote is granted.
         is_granted: bool,
     },
-    /// From a leader that wishes to go: campaign at once.
-    TakeOver {
+    /// Transfers leadership by making the receiver campaign immediately.
+    TimeoutNow {
         /// The leader's term.
         term: Term,
-        /// An operator wished it: it is to stay there.
-        is_wished: bool,
+        /// An operator requested the transfer, so leader rebalancing must not undo it.
+        is_requested: bool,
     },
-    /// Entries.
+    /// Replicates entries.
     Append(Append<'a>),
-    /// What became of them.
+    /// The reply to an append.
     AppendReply {
         /// The follower's term.
         term: Term,
-        /// What became of them.
+        /// The result of the append.
         outcome: AppendOutcome,
     },
-    /// A piece of a snapshot, for a follower whose entries are gone.
-    SnapshotPiece(SnapshotPiece<'a>),
-    /// What became of it.
+    /// A snapshot chunk, for a follower that needs compacted entries.
+    SnapshotChunk(SnapshotChunk<'a>),
+    /// The reply to a snapshot chunk.
     SnapshotReply(SnapshotReply),
-    /// The digest of my state, for the leader to compare.
+    /// Reports the sender's state digest to the leader for comparison.
     Digest {
-        /// After this entry.
+        /// The applied index of the digest.
         index: LogIndex,
         /// The digest.
         digest: u64,
     },
-    /// From the leader: a majority has another digest than you; stop.
-    DigestDisagrees {
-        /// After this entry.
+    /// From the leader: the receiver's digest differs from the majority's, so it must halt.
+    DigestMismatch {
+        /// The applied index of the digest.
         index: LogIndex,
-        /// The majority's.
+        /// The majority's digest.
         digest: u64,
     },
 }
 
 impl<'a> PeerMessage<'a> {
-    /// The kind in the frame's head.
+    /// Returns the frame kind.
     pub fn kind(&self) -> u16 {
         match self {
             PeerMessage::CellHello(_) => kind::CELL_HELLO,
-            PeerMessage::Refused { .. } => kind::REFUSED,
+            PeerMessage::Rejected { .. } => kind::REJECTED,
             PeerMessage::Manifest(_) => kind::MANIFEST,
             PeerMessage::ManifestStored { .. } => kind::MANIFEST_STORED,
-            PeerMessage::Born { .. } => kind::BORN,
+            PeerMessage::Bootstrapped { .. } => kind::BOOTSTRAPPED,
             PeerMessage::Vote { .. } => kind::VOTE,
             PeerMessage::VoteReply { .. } => kind::VOTE_REPLY,
-            PeerMessage::TakeOver { .. } => kind::TAKE_OVER,
+            PeerMessage::TimeoutNow { .. } => kind::TIMEOUT_NOW,
             PeerMessage::Append(_) => kind::APPEND,
             PeerMessage::AppendReply { .. } => kind::APPEND_REPLY,
-            PeerMessage::SnapshotPiece(_) => kind::SNAPSHOT_PIECE,
+            PeerMessage::SnapshotChunk(_) => kind::SNAPSHOT_CHUNK,
             PeerMessage::SnapshotReply(_) => kind::SNAPSHOT_REPLY,
             PeerMessage::Digest { .. } => kind::DIGEST,
-            PeerMessage::DigestDisagrees { .. } => kind::DIGEST_DISAGREES,
+            PeerMessage::DigestMismatch { .. } => kind::DIGEST_MISMATCH,
         }
     }
 
-    /// The term that whoever hears this goes on in if its own is older; none for what changes no term.
+    /// Returns the term that a receiver with a lower term must adopt, or `None` if the message does not
+    /// affect terms.
     pub fn term(&self) -> Option<Term> {
         match self {
-            PeerMessage::Vote { ballot: Ballot::Pre, .. }
-            | PeerMessage::VoteReply { ballot: Ballot::Pre, .. } => None,
+            PeerMessage::Vote { vote_kind: VoteKind::PreVote, .. }
+            | PeerMessage::VoteReply { vote_kind: VoteKind::PreVote, .. } => None,
             PeerMessage::Vote { term, .. }
             | PeerMessage::VoteReply { term, .. }
-            | PeerMessage::TakeOver { term, .. }
+            | PeerMessage::TimeoutNow { term, .. }
             | PeerMessage::AppendReply { term, .. } => Some(*term),
             PeerMessage::Append(append) => Some(append.term),
-            PeerMessage::SnapshotPiece(piece) => Some(piece.term),
+            PeerMessage::SnapshotChunk(chunk) => Some(chunk.term),
             PeerMessage::SnapshotReply(reply) => Some(reply.term),
             PeerMessage::CellHello(_)
-            | PeerMessage::Refused { .. }
+            | PeerMessage::Rejected { .. }
             | PeerMessage::Manifest(_)
             | PeerMessage::ManifestStored { .. }
-            | PeerMessage::Born { .. }
+            | PeerMessage::Bootstrapped { .. }
             | PeerMessage::Digest { .. }
-            | PeerMessage::DigestDisagrees { .. } => None,
+            | PeerMessage::DigestMismatch { .. } => None,
         }
     }
 
-    /// Appends the whole frame.
+    /// Appends the message to `out` as a frame.
     pub fn encode(&self, cell: CellId, out: &mut Vec<u8>) {
-        let head = Head { kind: self.kind(), cell, correlation: Correlation(0) };
-        frame::encode(out, head, |out| self.put(out));
+        let header = Header { kind: self.kind(), cell, correlation: Correlation(0) };
+        frame::encode(out, header, |out| self.put(out));
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -435,27 +440,29 @@ impl<'a> PeerMessage<'a> {
             PeerMessage::CellHello(hello) => {
                 out.put(&hello.incarnation.0);
                 out.put_u64(hello.members_hash);
-                out.put_bool(hello.birth.is_some());
-                out.put(&hello.birth.unwrap_or_default().0);
-                out.put_bool(hello.is_born);
+                out.put_bool(hello.bootstrap_id.is_some());
+                out.put(&hello.bootstrap_id.unwrap_or_default().0);
+                out.put_bool(hello.is_bootstrapped);
             }
-            PeerMessage::Refused { reason } => out.put_u8(*reason as u8),
+            PeerMessage::Rejected { reason } => out.put_u8(*reason as u8),
             PeerMessage::Manifest(manifest) => manifest.put(out),
-            PeerMessage::ManifestStored { birth } | PeerMessage::Born { birth } => out.put(&birth.0),
-            PeerMessage::Vote { ballot, term, last_index, last_term } => {
-                out.put_u8(*ballot as u8);
+            PeerMessage::ManifestStored { bootstrap_id } | PeerMessage::Bootstrapped { bootstrap_id } => {
+                out.put(&bootstrap_id.0)
+            }
+            PeerMessage::Vote { vote_kind, term, last_index, last_term } => {
+                out.put_u8(*vote_kind as u8);
                 out.put_u64(term.0);
                 out.put_u64(last_index.0);
                 out.put_u64(last_term.0);
             }
-            PeerMessage::VoteReply { ballot, term, is_granted } => {
-                out.put_u8(*ballot as u8);
+            PeerMessage::VoteReply { vote_kind, term, is_granted } => {
+                out.put_u8(*vote_kind as u8);
                 out.put_u64(term.0);
                 out.put_bool(*is_granted);
             }
-            PeerMessage::TakeOver { term, is_wished } => {
+            PeerMessage::TimeoutNow { term, is_requested } => {
                 out.put_u64(term.0);
-                out.put_bool(*is_wished);
+                out.put_bool(*is_requested);
             }
             PeerMessage::Append(append) => {
                 out.put_u64(append.term.0);
@@ -479,38 +486,45 @@ impl<'a> PeerMessage<'a> {
                     }
                 }
             }
-            PeerMessage::SnapshotPiece(piece) => piece.put(out),
+            PeerMessage::SnapshotChunk(chunk) => chunk.put(out),
             PeerMessage::SnapshotReply(reply) => reply.put(out),
-            PeerMessage::Digest { index, digest } | PeerMessage::DigestDisagrees { index, digest } => {
+            PeerMessage::Digest { index, digest } | PeerMessage::DigestMismatch { index, digest } => {
                 out.put_u64(index.0);
                 out.put_u64(*digest);
             }
         }
     }
 
-    /// Reads a message out of its frame. Beats have a frame of their own: [`decode_beats`].
-    pub fn decode(frame: &Frame<'a>) -> Decoded<PeerMessage<'a>> {
+    /// Decodes a peer message. For heartbeats, use [`decode_heartbeats`].
+    ///
+    /// # Errors
+    /// Fails if the frame has a different kind or a malformed body.
+    pub fn decode(frame: &Frame<'a>) -> DecodeResult<PeerMessage<'a>> {
         let mut reader = Reader::new(frame.body);
-        let message = match frame.head.kind {
+        let message = match frame.header.kind {
             kind::CELL_HELLO => PeerMessage::CellHello(CellHello::read(&mut reader)?),
-            kind::REFUSED => PeerMessage::Refused { reason: PeerRefusal::read(&mut reader)? },
+            kind::REJECTED => PeerMessage::Rejected { reason: PeerRejection::read(&mut reader)? },
             kind::MANIFEST => PeerMessage::Manifest(Manifest::decode(reader.take_rest())?),
-            kind::MANIFEST_STORED => PeerMessage::ManifestStored { birth: BirthId(reader.random("birth")?) },
-            kind::BORN => PeerMessage::Born { birth: BirthId(reader.random("birth")?) },
+            kind::MANIFEST_STORED => {
+                PeerMessage::ManifestStored { bootstrap_id: BootstrapId(reader.bytes16("bootstrap_id")?) }
+            }
+            kind::BOOTSTRAPPED => {
+                PeerMessage::Bootstrapped { bootstrap_id: BootstrapId(reader.bytes16("bootstrap_id")?) }
+            }
             kind::VOTE => PeerMessage::Vote {
-                ballot: Ballot::read(&mut reader)?,
+                vote_kind: VoteKind::read(&mut reader)?,
                 term: Term(reader.u64("term")?),
                 last_index: LogIndex(reader.u64("last_index")?),
                 last_term: Term(reader.u64("last_term")?),
             },
             kind::VOTE_REPLY => PeerMessage::VoteReply {
-                ballot: Ballot::read(&mut reader)?,
+                vote_kind: VoteKind::read(&mut reader)?,
                 term: Term(reader.u64("term")?),
                 is_granted: reader.bool("is_granted")?,
             },
-            kind::TAKE_OVER => PeerMessage::TakeOver {
+            kind::TIMEOUT_NOW => PeerMessage::TimeoutNow {
                 term: Term(reader.u64("term")?),
-                is_wished: reader.bool("is_wished")?,
+                is_requested: reader.bool("is_requested")?,
             },
             kind::APPEND => PeerMessage::Append(Append {
                 term: Term(reader.u64("term")?),
@@ -523,12 +537,12 @@ impl<'a> PeerMessage<'a> {
                 term: Term(reader.u64("term")?),
                 outcome: AppendOutcome::read(&mut reader)?,
             },
-            kind::SNAPSHOT_PIECE => PeerMessage::SnapshotPiece(SnapshotPiece::read(&mut reader)?),
+            kind::SNAPSHOT_CHUNK => PeerMessage::SnapshotChunk(SnapshotChunk::read(&mut reader)?),
             kind::SNAPSHOT_REPLY => PeerMessage::SnapshotReply(SnapshotReply::read(&mut reader)?),
             kind::DIGEST => {
                 PeerMessage::Digest { index: LogIndex(reader.u64("index")?), digest: reader.u64("digest")? }
             }
-            kind::DIGEST_DISAGREES => PeerMessage::DigestDisagrees {
+            kind::DIGEST_MISMATCH => PeerMessage::DigestMismatch {
                 index: LogIndex(reader.u64("index")?),
                 digest: reader.u64("digest")?,
             },
@@ -540,22 +554,27 @@ impl<'a> PeerMessage<'a> {
 }
 
 impl CellHello {
-    fn read(reader: &mut Reader<'_>) -> Decoded<CellHello> {
-        let incarnation = Incarnation(reader.random("incarnation")?);
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<CellHello> {
+        let incarnation = Incarnation(reader.bytes16("incarnation")?);
         let members_hash = reader.u64("members_hash")?;
-        let has_birth = reader.bool("has_birth")?;
-        let birth = BirthId(reader.random("birth")?);
-        let is_born = reader.bool("is_born")?;
-        // Without a birth its field is zero: one value has one encoding.
-        if !has_birth && birth != BirthId::default() {
-            return Err(DecodeError::Invalid("birth"));
+        let has_bootstrap_id = reader.bool("has_bootstrap_id")?;
+        let bootstrap_id = BootstrapId(reader.bytes16("bootstrap_id")?);
+        let is_bootstrapped = reader.bool("is_bootstrapped")?;
+        // An absent id must be zero so that the encoding is canonical.
+        if !has_bootstrap_id && bootstrap_id != BootstrapId::default() {
+            return Err(DecodeError::Invalid("bootstrap_id"));
         }
-        Ok(CellHello { incarnation, members_hash, birth: has_birth.then_some(birth), is_born })
+        Ok(CellHello {
+            incarnation,
+            members_hash,
+            bootstrap_id: has_bootstrap_id.then_some(bootstrap_id),
+            is_bootstrapped,
+        })
     }
 }
 
 impl AppendOutcome {
-    fn read(reader: &mut Reader<'_>) -> Decoded<AppendOutcome> {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<AppendOutcome> {
         Ok(match reader.u8("outcome")? {
             0 => AppendOutcome::Durable { through: LogIndex(reader.u64("through")?) },
             1 => AppendOutcome::Conflict {

@@ -1,48 +1,48 @@
-//! What a record of a replica's log is about: the one word that whoever writes the records (the core), whoever keeps
-//! them (the log) and whoever drives the two have in common.
+//! WAL record kinds, shared by the core, the WAL and the shard.
 //!
-//! Invariant: the numbers are part of the log's format. Deliberately absent: the record itself; see `lockstep-wal`.
+//! The codes are part of the on-disk format. The record layout is defined in `lockstep-wal`.
 
-/// What a record is about.
+/// The kind of a WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RecordKind {
-    /// A Raft entry at (term, index): the command. Indexes of a cell are contiguous.
+    /// A Raft entry at `(term, index)`. A cell's indexes are contiguous.
     Entry,
-    /// The cell's term and the vote in it: `term`, and the node in two bytes, 0 for none. The newest counts.
+    /// The current term and vote (a `u16` node id, or 0 for none). The latest record wins.
     HardState,
-    /// The cell's entries from `index` on are gone. Nothing else truncates. At or below the first
-    /// entry it empties the cell's log; the mark of an installed snapshot may follow.
+    /// Discards the cell's entries from `index` on. No other record truncates. An index at or below the first
+    /// entry empties the log, and an installed snapshot's record may follow.
     Truncate,
-    /// A durable snapshot covers the cell through (term, index); the newest counts, and the one before is kept.
-    SnapshotMark,
-    /// Who the members were at the cell's birth, once ever: [`crate::peer::Manifest`].
+    /// A durable snapshot covers the log through `(term, index)`. The latest record wins, and the previous
+    /// snapshot is retained.
+    Snapshot,
+    /// The initial membership, written once. See [`crate::peer::Manifest`].
     Manifest,
     /// Every member has confirmed the manifest.
-    Born,
+    Bootstrapped,
 }
 
 impl RecordKind {
-    /// Its number on disk.
+    /// Returns the on-disk code.
     pub fn code(self) -> u8 {
         match self {
             RecordKind::Entry => 1,
             RecordKind::HardState => 2,
             RecordKind::Truncate => 3,
-            RecordKind::SnapshotMark => 4,
+            RecordKind::Snapshot => 4,
             RecordKind::Manifest => 5,
-            RecordKind::Born => 6,
+            RecordKind::Bootstrapped => 6,
         }
     }
 
-    /// The kind that has this number, if there is one.
+    /// Returns the kind with this code, if any.
     pub fn from_code(code: u8) -> Option<RecordKind> {
         match code {
             1 => Some(RecordKind::Entry),
             2 => Some(RecordKind::HardState),
             3 => Some(RecordKind::Truncate),
-            4 => Some(RecordKind::SnapshotMark),
+            4 => Some(RecordKind::Snapshot),
             5 => Some(RecordKind::Manifest),
-            6 => Some(RecordKind::Born),
+            6 => Some(RecordKind::Bootstrapped),
             _ => None,
         }
     }

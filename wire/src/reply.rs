@@ -1,16 +1,15 @@
-//! What a cell answers, and what it tells a session unasked (ARCHITECTURE section 3).
+//! Replies and unsolicited events sent to clients (`docs/PROTOCOL.md`).
 //!
-//! Invariant: a reply starts with its status; a status that refuses has the one layout of [`Refusal`],
-//! whatever was asked. Deliberately absent: which status a situation calls for.
+//! Every reply starts with a status. Rejections use the layout of [`Rejection`] for all request kinds.
 
 mod codec;
 
-use crate::cursor::{DecodeError, Decoded, Reader, Writer};
-use crate::frame::{self, Frame, Head};
+use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
+use crate::frame::{self, Frame, Header};
 use crate::hello::Endpoint;
 use crate::limit::{
-    ADDRESS_BYTES_MAX, CLIENT_ID_BYTES_MAX, DATA_BYTES_MAX, MEMBERS_MAX, NAME_BYTES_MAX,
-    SESSIONS_PER_BATCH_MAX, VIEW_ROWS_MAX,
+    ADDRESS_BYTES_MAX, CLIENT_ID_BYTES_MAX, MEMBERS_MAX, NAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX,
+    VALUE_BYTES_MAX, VIEW_ROWS_MAX,
 };
 use crate::list::Page;
 use crate::membership::MemberRow;
@@ -18,15 +17,15 @@ use crate::request::{Kind, Mode, kind};
 use crate::rows::{Row, Rows};
 use crate::watch::Changes;
 use crate::{
-    CellId, Correlation, FencingToken, Incarnation, LogIndex, NodeId, RequestId, Retry, Revision, SavedPiece,
-    SessionId, Status, Term,
+    BackupChunk, CellId, Correlation, FencingToken, Incarnation, LogIndex, NodeId, RequestId, Retry,
+    Revision, SessionId, Status, Term,
 };
 
-/// The text of a refusal, in bytes; what is longer is cut when it is sent.
+/// Maximum length of a rejection's detail text. Longer text is truncated when encoded.
 pub const DETAIL_BYTES_MAX: usize = 512;
 
-/// Appends words for a person, cut to what the other side reads. They may quote what came from outside,
-/// and a reply that its receiver refuses would be worse than one that ends early.
+/// Appends a detail text, truncated to [`DETAIL_BYTES_MAX`]. The text may quote client input, and an
+/// oversized one would make the whole reply undecodable.
 pub(crate) fn put_detail(detail: &str, out: &mut Vec<u8>) {
     let mut end = detail.len().min(DETAIL_BYTES_MAX);
     while !detail.is_char_boundary(end) {
@@ -35,7 +34,7 @@ pub(crate) fn put_detail(detail: &str, out: &mut Vec<u8>) {
     out.put_bytes(&detail.as_bytes()[..end]);
 }
 
-/// Why a hold ended (ARCHITECTURE section 2, "Reasons").
+/// Why a hold or session ended (`docs/design/lock-table.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum EndReason {
@@ -47,16 +46,16 @@ pub enum EndReason {
     Expired = 2,
     /// Its session was closed.
     Closed = 3,
-    /// Somebody revoked it.
+    /// An operator revoked it.
     Revoked = 4,
-    /// It had lasted for the longest time that its acquire allowed.
+    /// It reached the acquire's `max_hold_ms`.
     MaxHold = 5,
     /// The cell was restored.
     CellRestored = 6,
 }
 
 impl EndReason {
-    /// All of them, in the order of their numbers.
+    /// All reasons, in code order.
     pub const ALL: [EndReason; 7] = [
         EndReason::Released,
         EndReason::Cancelled,
@@ -67,8 +66,11 @@ impl EndReason {
         EndReason::CellRestored,
     ];
 
-    /// Reads a reason.
-    pub fn read(reader: &mut Reader<'_>) -> Decoded<EndReason> {
+    /// Decodes a reason.
+    ///
+    /// # Errors
+    /// Fails if the code is missing or unknown.
+    pub fn read(reader: &mut Reader<'_>) -> DecodeResult<EndReason> {
         Ok(match reader.u8("reason")? {
             0 => EndReason::Released,
             1 => EndReason::Cancelled,
@@ -81,7 +83,7 @@ impl EndReason {
         })
     }
 
-    /// As documents and tools print it.
+    /// Returns the name used by tools and documentation.
     pub fn name(self) -> &'static str {
         match self {
             EndReason::Released => "released",
@@ -95,37 +97,46 @@ impl EndReason {
     }
 }
 
-/// A request that was not done, or whose outcome is not known.
+/// The reply to a request that was not executed or whose outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Refusal<'a> {
-    /// Why.
+pub struct Rejection<'a> {
+    /// The reason for the rejection.
     pub status: Status,
-    /// When to try again at the earliest, in ms; with `OVERLOADED` and `NO_SPACE`.
+    /// Minimum delay before a retry. Set for `OVERLOADED` and `NO_SPACE`.
     pub retry_after_ms: u32,
-    /// Where to ask instead; 0 when not known.
+    /// Leader hint, or 0 if unknown.
     pub leader: NodeId,
-    /// Where that node serves clients; empty when not known.
+    /// The leader's client address, or empty if unknown.
     pub leader_address: &'a str,
-    /// With `WRONG_CELL`: the cell to ask instead; otherwise 0.
+    /// The owning cell for `WRONG_CELL`, otherwise 0.
     pub cell: CellId,
-    /// Which field, limit or cell, for a person.
+    /// Human-readable detail, such as the offending field or limit.
     pub detail: &'a str,
 }
 
-impl<'a> Refusal<'a> {
-    /// A refusal that says no more than its status and a word for people.
-    pub fn new(status: Status, detail: &'a str) -> Refusal<'a> {
-        Refusal { status, retry_after_ms: 0, leader: NodeId(0), leader_address: "", cell: CellId(0), detail }
+impl<'a> Rejection<'a> {
+    /// Creates a rejection without hints.
+    pub fn new(status: Status, detail: &'a str) -> Rejection<'a> {
+        Rejection {
+            status,
+            retry_after_ms: 0,
+            leader: NodeId(0),
+            leader_address: "",
+            cell: CellId(0),
+            detail,
+        }
     }
 
-    /// Whether a status has the layout of a refusal: exactly those that leave something to retry or that
-    /// say that retrying is of no use.
-    fn is_possible(status: Status) -> bool {
+    fn is_rejection_status(status: Status) -> bool {
         status.retry() != Retry::Done
     }
 
     fn put(&self, out: &mut Vec<u8>) {
-        assert!(Refusal::is_possible(self.status), "{} is not a refusal", self.status.name());
+        assert!(
+            Rejection::is_rejection_status(self.status),
+            "{} is not a rejection status",
+            self.status.name()
+        );
         out.put_u32(self.retry_after_ms);
         out.put_u16(self.leader.0);
         out.put_bytes(self.leader_address.as_bytes());
@@ -133,8 +144,8 @@ impl<'a> Refusal<'a> {
         put_detail(self.detail, out);
     }
 
-    fn read(status: Status, reader: &mut Reader<'a>) -> Decoded<Refusal<'a>> {
-        Ok(Refusal {
+    fn read(status: Status, reader: &mut Reader<'a>) -> DecodeResult<Rejection<'a>> {
+        Ok(Rejection {
             status,
             retry_after_ms: reader.u32("retry_after_ms")?,
             leader: NodeId(reader.u16("leader")?),
@@ -148,295 +159,297 @@ impl<'a> Refusal<'a> {
 /// A lock that was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// The fencing token: grows with every grant of the name, for ever.
+    /// The fencing token, which increases monotonically over the lock's grants.
     pub token: FencingToken,
-    /// What to present to a resource (ARCHITECTURE section 2, "Fence").
+    /// The value to present to the protected resource (`docs/design/lock-table.md`).
     pub fence: FencingToken,
-    /// Which place of a semaphore: the resource keeps one fence for each; 0 otherwise.
+    /// Semaphore slot, or 0 in other modes. The resource tracks one fence per slot.
     pub slot: u16,
-    /// What is left of a max-hold, in ms; 0 when there is none.
+    /// Time remaining of `max_hold_ms`, or 0 if unlimited.
     pub hold_left_ms: u32,
-    /// How many hold the lock now, this one included.
+    /// Current number of holders, including this one.
     pub holders: u32,
 }
 
-/// One session's answer to an attach.
+/// The result of attaching one session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attached {
     /// The session.
     pub session: SessionId,
-    /// `OK`; `DENIED` for a wrong nonce; `SESSION_EXPIRED`; `SESSION_UNKNOWN`; `OUTCOME_UNKNOWN` for one
-    /// whose end is on its way.
+    /// `OK`, `DENIED` (wrong nonce), `SESSION_EXPIRED`, `SESSION_UNKNOWN`, or `OUTCOME_UNKNOWN` if the
+    /// session's end has been proposed.
     pub status: Status,
-    /// What it believes from the send of the attach on, in ms; with `OK`.
+    /// Lease duration, measured from when the request was sent. Valid with `OK`.
     pub ttl_ms: u32,
-    /// The lowest request id it has not used; with `OK`.
+    /// The next unused request id. Valid with `OK`.
     pub next_request_id: RequestId,
 }
 
 impl Attached {
-    /// A session that was not attached.
-    pub fn refused(session: SessionId, status: Status) -> Attached {
+    /// Creates the result of a failed attach.
+    pub fn rejected(session: SessionId, status: Status) -> Attached {
         Attached { session, status, ttl_ms: 0, next_request_id: RequestId(0) }
     }
 }
 
-/// One session's answer to a keep-alive.
+/// The result of a keep-alive for one session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeptAlive {
     /// The session.
     pub session: SessionId,
     /// `OK`, `SESSION_EXPIRED`, `SESSION_UNKNOWN` or `NOT_ATTACHED`.
     pub status: Status,
-    /// What it believes from the send of the keep-alive on, in ms; with `OK`.
+    /// Lease duration, measured from when the request was sent. Valid with `OK`.
     pub ttl_ms: u32,
 }
 
-/// Who holds a lock.
+/// A holder of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HolderView<'a> {
     /// The session.
     pub session: SessionId,
     /// The request id of the acquire that made the hold.
     pub acquire_id: RequestId,
-    /// Its token.
+    /// The hold's token.
     pub token: FencingToken,
-    /// Its fence.
+    /// The hold's fence.
     pub fence: FencingToken,
-    /// Which place of a semaphore it has; 0 otherwise.
+    /// Semaphore slot, or 0 in other modes.
     pub slot: u16,
-    /// Since when, by the wall clock of the leader of then: ms since 1970 began, for people alone; 0 when no clock was known.
+    /// Grant time in Unix milliseconds, from the granting leader's clock, or 0 if unknown. Informational
+    /// only.
     pub since_ms: u64,
-    /// What people see of the client.
+    /// Human-readable client name.
     pub client_id: &'a str,
-    /// What the holder shows.
-    pub data: &'a [u8],
+    /// The holder's value.
+    pub value: &'a [u8],
 }
 
-/// Who waits for a lock.
+/// A waiter for a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WaiterView<'a> {
     /// The session.
     pub session: SessionId,
     /// The request id of its acquire.
     pub acquire_id: RequestId,
-    /// How it wishes to hold.
+    /// The requested mode.
     pub mode: Mode,
-    /// Its place in the line, from 1.
+    /// 1-based queue position.
     pub position: u32,
-    /// Since when, as in [`HolderView`].
+    /// Enqueue time, in the format of [`HolderView::since_ms`].
     pub since_ms: u64,
-    /// What people see of the client.
+    /// Human-readable client name.
     pub client_id: &'a str,
 }
 
-/// A lock as it is at one revision.
+/// The state of a lock.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LockView<'a> {
-    /// At which revision.
+    /// The revision at which it was read.
     pub revision: Revision,
     /// Whether the lock has a record: a holder, a waiter or a delay.
     pub exists: bool,
-    /// How it is held: as the holder wishes who leaves least room to others; meaningless without a holder.
+    /// The most restrictive mode among the holders. Unspecified without a holder.
     pub mode: Mode,
-    /// What every token granted so far is at most, and every later one is above; for an absent record.
+    /// If the lock is vacant, at least every past token and below every future one.
     pub fence_floor: FencingToken,
-    /// The cell was restored, and grants nothing yet.
-    pub is_quiet: bool,
-    /// How many hold it; the list may be shorter.
+    /// Whether grants are suspended after a restore.
+    pub in_grace_period: bool,
+    /// Number of holders. May exceed the length of `holders`.
     pub holders_total: u32,
-    /// How many wait; the list may be shorter.
+    /// Number of waiters. May exceed the length of `waiters`.
     pub waiters_total: u32,
-    /// Who holds it, in the order of the grants.
+    /// The holders, in grant order.
     pub holders: Rows<'a, HolderView<'a>>,
-    /// Who waits, in line.
+    /// The waiters, in queue order.
     pub waiters: Rows<'a, WaiterView<'a>>,
 }
 
-/// What a session holds or waits for.
+/// A hold or wait of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClaimView<'a> {
     /// The request id of the acquire.
     pub acquire_id: RequestId,
-    /// How.
+    /// The lock mode.
     pub mode: Mode,
     /// The token of the hold; 0 while it waits.
     pub token: FencingToken,
     /// The fence of the hold; 0 while it waits.
     pub fence: FencingToken,
-    /// Since when it holds, or waits, as in [`HolderView`].
+    /// Grant or enqueue time, in the format of [`HolderView::since_ms`].
     pub since_ms: u64,
     /// The lock.
     pub name: &'a str,
 }
 
-/// A session as it is at one revision.
+/// The state of a session.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct SessionView<'a> {
-    /// At which revision.
+    /// The revision at which it was read.
     pub revision: Revision,
-    /// Its TTL, in ms.
+    /// The session's TTL.
     pub ttl_ms: u32,
-    /// What people see of the client.
+    /// Human-readable client name.
     pub client_id: &'a str,
-    /// How many holds and waits it has; the list may be shorter.
+    /// Number of holds and waits. May exceed the length of `claims`.
     pub claims_total: u32,
-    /// What it holds and waits for, by request id.
+    /// The holds and waits, by request id.
     pub claims: Rows<'a, ClaimView<'a>>,
 }
 
-/// A member of a cell as the node that was asked knows it.
+/// A member as seen by the replying node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberView<'a> {
     /// The node.
     pub node: NodeId,
-    /// Whether it votes; a learner only gets the log.
+    /// Whether the member is a voter rather than a learner.
     pub is_voter: bool,
-    /// Whether it is the node that was asked or linked with it and, if that one leads, was heard in its term and within an
-    /// election timeout.
-    pub is_heard: bool,
-    /// How far its log is known to match; only a leader knows.
+    /// Whether the member is the replying node or has a link to it. A leader also requires contact in its
+    /// term and within an election timeout.
+    pub is_reachable: bool,
+    /// The member's match index. Known only to the leader.
     pub matched: LogIndex,
-    /// Where it serves clients.
+    /// The member's client address.
     pub address: &'a str,
 }
 
-/// A cell as the node that was asked knows it.
+/// A cell's status as seen by the replying node.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct StatusView<'a> {
-    /// The node that answers.
+    /// The replying node.
     pub node: NodeId,
-    /// What it is: `leader`, `follower`, `learner`, `pre-candidate`, `candidate`, `unborn`, `joining` or `removed`.
+    /// One of `leader`, `follower`, `learner`, `pre-candidate`, `candidate`, `bootstrapping`, `joining` or
+    /// `removed`.
     pub role: &'a str,
-    /// Its term.
+    /// The current term.
     pub term: Term,
-    /// The leader it knows; 0 for none.
+    /// The current leader, or 0 if unknown.
     pub leader: NodeId,
-    /// Where that leader serves clients; empty when not known.
+    /// The leader's client address, or empty if unknown.
     pub leader_address: &'a str,
-    /// How far it knows the log to be committed.
+    /// The commit index.
     pub committed: LogIndex,
-    /// How far it has applied the log.
+    /// The applied index.
     pub applied: LogIndex,
-    /// How far its own disk has the log.
+    /// The last index that is durable on this node.
     pub durable: LogIndex,
-    /// Sessions that have not ended.
+    /// Number of live sessions.
     pub sessions: u64,
-    /// Locks that have a record.
+    /// Number of locks.
     pub locks: u64,
     /// The digest of its replicated state at `applied`.
     pub digest: u64,
-    /// Its disk has no room for the next segment of its log.
-    pub is_short_of_space: bool,
-    /// The cell was restored, and grants nothing yet.
-    pub is_quiet: bool,
-    /// For how long that stays so, in ms; 0 unless the leader was asked.
-    pub quiet_left_ms: u32,
-    /// A member that two processes run as, each on a copy of its data directory; 0 if none is known.
-    pub copied: NodeId,
+    /// Whether the node has no disk space for another log segment.
+    pub is_low_on_space: bool,
+    /// Whether grants are suspended after a restore.
+    pub in_grace_period: bool,
+    /// Time remaining in the grace period. Always 0 on non-leaders.
+    pub grace_left_ms: u32,
+    /// A node id in use by two processes with copies of one data directory, or 0 if none was detected.
+    pub duplicate_node: NodeId,
     /// The cell's members.
     pub members: Rows<'a, MemberView<'a>>,
 }
 
-/// A member of a cell, and how it gets on, as the node that was asked knows it.
+/// A member and its replication progress, as seen by the replying node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberProgress<'a> {
-    /// The member as the log says, with the addresses that the node that was asked would use.
+    /// The member, with the addresses that the replying node would use.
     pub member: MemberRow<'a>,
-    /// Whether it is the node that was asked or linked with it and, if that one leads, was heard in its term and within an
-    /// election timeout.
-    pub is_heard: bool,
-    /// How far its log is known to match; 0 unless the leader was asked.
+    /// See [`MemberView::is_reachable`].
+    pub is_reachable: bool,
+    /// The member's match index. Always 0 on non-leaders.
     pub matched: LogIndex,
 }
 
-/// Who the members of a cell are, as the node that was asked knows it.
+/// A cell's membership as seen by the replying node.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct MembersView<'a> {
-    /// The node that answers.
+    /// The replying node.
     pub node: NodeId,
-    /// The life of its data directory: what it is to be added under.
+    /// The node's incarnation, which is needed to add it as a member.
     pub incarnation: Incarnation,
-    /// Where it serves members, as its own configuration says.
+    /// The node's configured peer address.
     pub peer_address: &'a str,
-    /// Where it serves clients, likewise.
+    /// The node's configured client address.
     pub client_address: &'a str,
-    /// How many cells the cluster has, from 0 on.
+    /// Number of cells in the cluster. Cell ids start at 0.
     pub cells: u16,
-    /// How many shards the node that answers was formatted with.
+    /// Number of shards that the node was formatted with.
     pub shards: u16,
-    /// The leader it knows; 0 for none.
+    /// The current leader, or 0 if unknown.
     pub leader: NodeId,
-    /// Where that leader serves clients; empty when not known.
+    /// The leader's client address, or empty if unknown.
     pub leader_address: &'a str,
-    /// The last entry of its log.
+    /// The node's last log index.
     pub last: LogIndex,
-    /// The last change of the members is not known to be committed.
+    /// Whether the latest membership change may still be uncommitted.
     pub is_changing: bool,
-    /// The highest id that any member ever had.
+    /// The highest node id ever used.
     pub node_max: NodeId,
-    /// The members, by id; none when the node is not one yet.
+    /// The members, by id. Empty if the node has not joined yet.
     pub members: Rows<'a, MemberProgress<'a>>,
 }
 
-/// The answer to a request.
+/// A reply to a client request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Reply<'a> {
-    /// Not done, or not known to be done.
-    Refused(Refusal<'a>),
-    /// The session that is open now.
+    /// The request was not executed, or its outcome is unknown.
+    Rejected(Rejection<'a>),
+    /// The session is open.
     Opened {
-        /// Its id.
+        /// The session id.
         session: SessionId,
-        /// What it believes from the send of the request on, in ms.
+        /// Lease duration, measured from when the request was sent.
         ttl_ms: u32,
-        /// The lowest request id it has not used.
+        /// The next unused request id.
         next_request_id: RequestId,
     },
-    /// What became of each attach.
+    /// The attach result for each session.
     Attached(Rows<'a, Attached>),
-    /// What became of each keep-alive; a session whose end is on its way has no row.
+    /// The keep-alive result for each session. Omits sessions whose end has been proposed.
     KeptAlive(Rows<'a, KeptAlive>),
     /// The session has ended.
     Closed {
-        /// How many holds it had; all of them are free.
+        /// Number of holds released.
         released_total: u32,
-        /// The names of some of them.
+        /// Names of the released locks. May be truncated.
         released: Rows<'a, &'a str>,
     },
-    /// The acquire holds the lock.
+    /// The lock was granted.
     Granted(Grant),
-    /// The acquire waits in line; its final reply follows under the same correlation id.
+    /// The acquire is queued. The final reply follows with the same correlation id.
     Queued {
-        /// Its place in the line, from 1.
+        /// 1-based queue position.
         position: u32,
     },
-    /// The acquire waited as long as it asked to, and holds nothing.
+    /// The lock was not granted within `wait_ms`.
     TimedOut,
-    /// The acquire was cancelled, and holds nothing.
+    /// The acquire was cancelled.
     Cancelled,
-    /// The acquire had been granted, and that hold has ended since.
+    /// The acquire was granted, but the hold has since ended.
     Lost {
-        /// The token that it had.
+        /// Token of the ended hold.
         token: FencingToken,
         /// Why it ended.
         reason: EndReason,
     },
-    /// The cancel, the release, the change of the members or the like was done.
+    /// The request succeeded and has no result.
     Done,
-    /// The token or the acquire id does not name a live hold; nothing changed.
+    /// The token or acquire id does not match a live hold. The request had no effect.
     StaleToken,
-    /// What has become of locks that are watched; more follows under the same correlation id.
+    /// Changes to watched locks. Further replies follow with the same correlation id.
     Changes(Changes<'a>),
-    /// Changes since then are not kept any more: the watch has ended, and has to begin with the state.
-    ChangesGone,
-    /// What is known of a token.
+    /// The requested changes are no longer retained. The watch has ended and must restart from the initial
+    /// state.
+    Compacted,
+    /// The result of a token check.
     Checked {
-        /// Whether it names a live hold.
+        /// Whether the token belongs to a live hold.
         is_current: bool,
-        /// The newest token of the name; 0 for an absent record.
+        /// Highest token among the live holds, or 0 if there are none.
         latest_token: FencingToken,
-        /// What every token granted so far is at most, and every later one is above.
+        /// See [`LockView::fence_floor`].
         fence_floor: FencingToken,
     },
     /// A lock.
@@ -445,33 +458,33 @@ pub enum Reply<'a> {
     Session(SessionView<'a>),
     /// A page of a list.
     Page(Page<'a>),
-    /// The cell.
+    /// The cell's status.
     Status(StatusView<'a>),
     /// The members.
     Members(MembersView<'a>),
-    /// Leadership has moved.
+    /// Leadership was transferred.
     Transferred {
-        /// Who leads now: the member that was asked for, unless another one was quicker.
+        /// The new leader. Differs from the target if another member won the election.
         leader: NodeId,
-        /// In which term.
+        /// The new leader's term.
         term: Term,
     },
-    /// A piece of a snapshot.
-    SavedPiece(SavedPiece<'a>),
-    /// The snapshot is not kept any more: another one must be begun with.
-    SnapshotGone,
+    /// A snapshot chunk for a backup.
+    BackupChunk(BackupChunk<'a>),
+    /// The snapshot is no longer retained, so the backup must restart.
+    SnapshotCompacted,
 }
 
-/// What a cell tells a client unasked.
+/// An unsolicited message to a client.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Event<'a> {
-    /// A hold has ended otherwise than by its client's own request.
+    /// A hold ended without a request from its client.
     HoldEnded {
         /// The session.
         session: SessionId,
         /// The request id of the acquire.
         acquire_id: RequestId,
-        /// The token that it had.
+        /// Token of the ended hold.
         token: FencingToken,
         /// Why it ended.
         reason: EndReason,
@@ -482,19 +495,19 @@ pub enum Event<'a> {
     SessionEnded {
         /// The session.
         session: SessionId,
-        /// Why: expired, closed or cell restored.
+        /// Why the session ended.
         reason: EndReason,
     },
-    /// The node is stopping; go to the leader named here, or to any other member.
+    /// The node is stopping. The client should reconnect to the leader or any other member.
     ShuttingDown {
-        /// The leader to go to; 0 for none.
+        /// The current leader, or 0 if unknown.
         leader: NodeId,
-        /// Where it serves clients; empty when not known.
+        /// The leader's client address, or empty if unknown.
         leader_address: &'a str,
     },
-    /// The members of the cell have changed, or serve elsewhere.
+    /// The cell's members or their addresses changed.
     MembersChanged {
-        /// Where they serve clients from now on.
+        /// The new client addresses.
         members: Rows<'a, Endpoint<'a>>,
     },
 }

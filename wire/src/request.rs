@@ -1,13 +1,12 @@
-//! What a client asks of a cell (ARCHITECTURE section 3).
+//! Client requests (`docs/PROTOCOL.md`).
 //!
-//! Invariant: kinds are numbered once; the gaps are the places of the calls that come later. In a decoded
-//! request every size is within its hard limit. Deliberately absent: whether a name is well formed, whether a
-//! time is within its bounds, and what the cell's own limits allow; the cell answers those in words.
+//! Decoding enforces the hard size limits. The cell validates names, durations and its own limits, so that it
+//! can reply with a descriptive error. Kind codes are never reused.
 
-use crate::cursor::{DecodeError, Decoded, Reader, Writer};
-use crate::frame::{self, Frame, Head};
+use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
+use crate::frame::{self, Frame, Header};
 use crate::limit::{
-    CLIENT_ID_BYTES_MAX, DATA_BYTES_MAX, NAME_BYTES_MAX, REQUEST_WINDOW_MAX, SESSIONS_PER_BATCH_MAX,
+    CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, REQUEST_WINDOW_MAX, SESSIONS_PER_BATCH_MAX, VALUE_BYTES_MAX,
 };
 use crate::list::List;
 use crate::membership::MemberChange;
@@ -17,8 +16,8 @@ use crate::{CellId, Correlation, FencingToken, NodeId, Nonce, RequestId, Session
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident $constant:ident = $code:literal,)+) => {
-        /// What is asked, as the head of a frame says it. Both decoders match on it, so that a kind which one of them forgets does
-        /// not compile.
+        /// The kind of a request. The request and reply decoders match on it exhaustively, so neither can
+        /// miss a new kind.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[repr(u16)]
         pub enum Kind {
@@ -26,21 +25,21 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// All of them.
+            /// All request kinds.
             pub const ALL: &'static [Kind] = &[$(Kind::$kind,)+];
 
-            /// As metrics call it, such as `open_session`.
+            /// Returns the metrics label, such as `open_session`.
             pub fn name(self) -> String {
                 match self {
                     $(Kind::$kind => stringify!($constant).to_ascii_lowercase(),)+
                 }
             }
 
-            /// The kind of this number.
+            /// Returns the kind with this code.
             ///
             /// # Errors
-            /// There is none, in this build.
-            pub fn from_code(code: u16) -> Decoded<Kind> {
+            /// Fails if this build does not know the code.
+            pub fn from_code(code: u16) -> DecodeResult<Kind> {
                 match code {
                     $($code => Ok(Kind::$kind),)+
                     unknown => Err(DecodeError::UnknownKind(unknown)),
@@ -48,12 +47,12 @@ macro_rules! kinds {
             }
         }
 
-        /// The kinds of frames from a client, as numbers; a reply has its request's kind with [`kind::REPLY`] set.
+        /// Frame kinds of client messages. A reply has the request's kind with [`kind::REPLY`] set.
         pub mod kind {
             /// The first frame of a connection.
             pub const HELLO: u16 = 0x0001;
             $($(#[$doc])* pub const $constant: u16 = $code;)+
-            /// [`crate::reply::Event`], which nobody asked for.
+            /// An unsolicited [`crate::reply::Event`].
             pub const EVENT: u16 = 0x0180;
             /// Set in the kind of a reply.
             pub const REPLY: u16 = 0x8000;
@@ -61,7 +60,7 @@ macro_rules! kinds {
     };
 }
 
-// The gaps are places of calls that come later: 0x0105 SetTtl, 0x0113 Downgrade, 0x0114 Upgrade.
+// Reserved: 0x0105 SetTtl, 0x0113 Downgrade, 0x0114 Upgrade.
 kinds! {
     /// [`Request::OpenSession`](crate::request::Request::OpenSession).
     OpenSession OPEN_SESSION = 0x0101,
@@ -79,8 +78,8 @@ kinds! {
     Cancel CANCEL = 0x0111,
     /// [`Request::Release`](crate::request::Request::Release).
     Release RELEASE = 0x0112,
-    /// [`Request::SetData`](crate::request::Request::SetData).
-    SetData SET_DATA = 0x0115,
+    /// [`Request::SetValue`](crate::request::Request::SetValue).
+    SetValue SET_VALUE = 0x0115,
     /// [`Request::CheckToken`](crate::request::Request::CheckToken).
     CheckToken CHECK_TOKEN = 0x0120,
     /// [`Request::GetLock`](crate::request::Request::GetLock).
@@ -113,20 +112,20 @@ kinds! {
     SetAddresses SET_ADDRESSES = 0x0158,
 }
 
-/// How a lock is held: how many acquires may do so at once.
+/// The lock mode, which limits the number of concurrent holders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mode {
-    /// By one acquire alone.
+    /// A single holder.
     Exclusive,
-    /// By any number of acquires together, under one fence.
+    /// Any number of holders, all with the same fence.
     Shared,
-    /// By so many acquires at once, two at least, each under a fence of its own: a semaphore. See [`Mode::of_permits`].
+    /// A semaphore with at least two permits. Each holder has its own fence. See [`Mode::from_permits`].
     Permits(u16),
 }
 
 impl Mode {
-    /// The mode in which so many may hold at once; 0 for any number, under one fence.
-    pub fn of_permits(permits: u16) -> Mode {
+    /// Converts a permit count: 0 is shared, 1 is exclusive, and more is a semaphore.
+    pub fn from_permits(permits: u16) -> Mode {
         match permits {
             0 => Mode::Shared,
             1 => Mode::Exclusive,
@@ -134,7 +133,7 @@ impl Mode {
         }
     }
 
-    /// How many may hold at once; 0 for any number, under one fence.
+    /// Returns the maximum number of holders, or 0 for shared mode.
     pub fn permits(self) -> u16 {
         match self {
             Mode::Shared => 0,
@@ -143,17 +142,20 @@ impl Mode {
         }
     }
 
-    /// Appends it.
+    /// Appends the encoding to `out`.
     pub fn put(self, out: &mut Vec<u8>) {
         out.put_u16(self.permits());
     }
 
-    /// Reads a mode.
-    pub fn read(reader: &mut Reader<'_>) -> Decoded<Mode> {
-        reader.u16("permits").map(Mode::of_permits)
+    /// Decodes a mode.
+    ///
+    /// # Errors
+    /// Fails if the input is too short.
+    pub fn read(reader: &mut Reader<'_>) -> DecodeResult<Mode> {
+        reader.u16("permits").map(Mode::from_permits)
     }
 
-    /// As documents and tools print it.
+    /// Returns the name used by tools and documentation.
     pub fn name(self) -> &'static str {
         match self {
             Mode::Exclusive => "exclusive",
@@ -163,7 +165,7 @@ impl Mode {
     }
 }
 
-/// A session and the secret that proves its owner.
+/// A session id and the secret that proves ownership of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionProof {
     /// The session.
@@ -177,8 +179,11 @@ impl Row<'_> for SessionProof {
         out.put_u64(self.session.0);
         out.put(&self.nonce.0);
     }
-    fn read(reader: &mut Reader<'_>) -> Decoded<SessionProof> {
-        Ok(SessionProof { session: SessionId(reader.u64("session")?), nonce: Nonce(reader.random("nonce")?) })
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<SessionProof> {
+        Ok(SessionProof {
+            session: SessionId(reader.u64("session")?),
+            nonce: Nonce(reader.bytes16("nonce")?),
+        })
     }
 }
 
@@ -186,7 +191,7 @@ impl Row<'_> for SessionId {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u64(self.0);
     }
-    fn read(reader: &mut Reader<'_>) -> Decoded<SessionId> {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<SessionId> {
         reader.u64("session").map(SessionId)
     }
 }
@@ -195,29 +200,29 @@ impl Row<'_> for RequestId {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u64(self.0);
     }
-    fn read(reader: &mut Reader<'_>) -> Decoded<RequestId> {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<RequestId> {
         reader.u64("request_id").map(RequestId)
     }
 }
 
-/// A name inside a list; what it must look like is checked by [`crate::Name`].
+/// A lock name in a list. Use [`crate::Name`] to validate it.
 impl<'a> Row<'a> for &'a str {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_bytes(self.as_bytes());
     }
-    fn read(reader: &mut Reader<'a>) -> Decoded<&'a str> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<&'a str> {
         reader.text(NAME_BYTES_MAX, "name")
     }
 }
 
-/// Which mutation of a session this is, and which outcomes its client has seen.
+/// The deduplication fields common to all mutating requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Mutation<'a> {
-    /// The session that acts.
+    /// The requesting session.
     pub session: SessionId,
-    /// The number of this mutation within the session; increases.
+    /// The session's sequence number for this request.
     pub request_id: RequestId,
-    /// Request ids whose final outcomes the client has seen, so that they need not be kept.
+    /// Requests whose final replies the client has received. The cell may discard their results.
     pub seen: Rows<'a, RequestId>,
 }
 
@@ -228,7 +233,7 @@ impl<'a> Mutation<'a> {
         self.seen.put(out);
     }
 
-    pub(crate) fn read(reader: &mut Reader<'a>) -> Decoded<Mutation<'a>> {
+    pub(crate) fn read(reader: &mut Reader<'a>) -> DecodeResult<Mutation<'a>> {
         Ok(Mutation {
             session: SessionId(reader.u64("session")?),
             request_id: RequestId(reader.u64("request_id")?),
@@ -237,27 +242,27 @@ impl<'a> Mutation<'a> {
     }
 }
 
-/// Asks for a lock.
+/// A request to acquire a lock.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Acquire<'a> {
-    /// Which mutation it is; its request id names the hold or the wait that it makes.
+    /// Identifies the request. Its request id also identifies the resulting hold or wait.
     pub mutation: Mutation<'a>,
-    /// How the lock is to be held.
+    /// The requested mode.
     pub mode: Mode,
-    /// How long to wait, in ms; 0 is a try. A re-send carries what remains.
+    /// Wait timeout, or 0 for a try-lock. A retry carries the remaining time.
     pub wait_ms: u32,
-    /// For how long nobody gets the lock after the session expired while holding, in ms.
+    /// How long the lock stays unavailable after the holder's session expires.
     pub lock_delay_ms: u32,
-    /// After how long the hold ends by itself, in ms; 0 for never.
+    /// Maximum duration of the hold, or 0 for unlimited.
     pub max_hold_ms: u32,
     /// The lock.
     pub name: &'a str,
-    /// What the holder shows to whoever looks at the lock.
-    pub data: &'a [u8],
+    /// Opaque bytes visible to readers and watchers of the lock.
+    pub value: &'a [u8],
 }
 
 impl<'a> Acquire<'a> {
-    /// A try to hold a lock alone until it is released.
+    /// Creates an exclusive try-lock with no value and no hold limit.
     pub fn exclusive(mutation: Mutation<'a>, name: &'a str) -> Acquire<'a> {
         Acquire {
             mutation,
@@ -266,125 +271,125 @@ impl<'a> Acquire<'a> {
             lock_delay_ms: 0,
             max_hold_ms: 0,
             name,
-            data: b"",
+            value: b"",
         }
     }
 }
 
-/// What a client asks.
+/// A client request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Request<'a> {
-    /// Opens a session, or finds the one that this nonce has opened.
+    /// Opens a session, or returns the one already opened with this nonce.
     OpenSession {
-        /// What people see of the client, a host and process for example.
+        /// Human-readable client name, such as host and PID.
         client_id: &'a str,
-        /// The TTL it wishes, in ms; the reply says what it gets.
+        /// The requested TTL. The reply contains the granted one.
         ttl_ms: u32,
-        /// Makes the call idempotent, and proves the owner later.
+        /// Makes the request idempotent, and later proves ownership.
         nonce: Nonce,
     },
-    /// Ties sessions to this connection; the newest attachment wins.
+    /// Attaches sessions to this connection, replacing earlier attachments.
     AttachSessions(Rows<'a, SessionProof>),
-    /// Says that the owners of these sessions live.
+    /// Renews the leases of these sessions.
     KeepAlive(Rows<'a, SessionId>),
-    /// Ends a session and frees all that it holds.
+    /// Ends the caller's session and releases its locks.
     CloseSession {
         /// The session.
         session: SessionId,
     },
-    /// Ends anybody's session and frees all that it holds: for operators.
+    /// Ends any session and releases its locks. Intended for operators.
     EndSession {
         /// The session.
         session: SessionId,
     },
-    /// Asks for a lock.
+    /// Acquires a lock.
     Acquire(Acquire<'a>),
-    /// Withdraws an acquire, wherever it is.
+    /// Cancels an acquire, whether it is queued, granted or not yet applied.
     Cancel {
-        /// Which mutation this is.
+        /// Identifies this request.
         mutation: Mutation<'a>,
         /// The request id of the acquire.
         acquire_id: RequestId,
     },
-    /// Gives a hold back.
+    /// Releases a hold.
     Release {
-        /// Which mutation this is.
+        /// Identifies this request.
         mutation: Mutation<'a>,
         /// The request id of the acquire.
         acquire_id: RequestId,
         /// The lock.
         name: &'a str,
-        /// The token of the hold; another one changes nothing.
+        /// The hold's token. If it does not match, the release has no effect.
         token: FencingToken,
     },
-    /// Replaces what an acquire shows, whether it waits or holds.
-    SetData {
-        /// Which mutation this is.
+    /// Replaces the value of a hold or wait.
+    SetValue {
+        /// Identifies this request.
         mutation: Mutation<'a>,
         /// The request id of the acquire.
         acquire_id: RequestId,
-        /// What it shows from now on.
-        data: &'a [u8],
+        /// The new value.
+        value: &'a [u8],
     },
-    /// Asks whether a token is still the current one.
+    /// Checks whether a token belongs to a live hold.
     CheckToken {
         /// The lock.
         name: &'a str,
         /// The token.
         token: FencingToken,
-        /// Whose hold it should be; 0 for anybody's.
+        /// The expected holder, or 0 for any session.
         session: SessionId,
     },
-    /// Asks who holds a lock and who waits.
+    /// Reads a lock's holders and waiters.
     GetLock {
         /// The lock.
         name: &'a str,
     },
-    /// Asks for a page of a list.
+    /// Reads one page of a listing.
     List(List<'a>),
-    /// Asks what a session holds and waits for.
+    /// Reads a session's holds and waits.
     GetSession {
         /// The session.
         session: SessionId,
     },
-    /// Asks to be told what becomes of locks; the answers keep coming under the same correlation id.
+    /// Subscribes to changes. Replies stream with the same correlation id.
     Watch(Watch<'a>),
     /// Ends a watch of this connection.
     Unwatch {
-        /// The correlation id that it was asked for under.
+        /// The correlation id of the `Watch` request.
         watch: Correlation,
     },
-    /// Ends anybody's hold, whoever believes in it: for operators.
+    /// Ends any hold, even if the holder still considers its lease valid. Intended for operators.
     Revoke {
         /// The lock.
         name: &'a str,
-        /// Whose hold it is.
+        /// The holder's session.
         session: SessionId,
         /// The request id of the acquire that made the hold.
         acquire_id: RequestId,
     },
-    /// Asks how the cell is, as the node that is asked knows it.
+    /// Reads the receiving node's view of the cell's status.
     Status,
-    /// Asks who the members are, as the node that is asked knows it.
+    /// Reads the receiving node's view of the membership.
     Members,
-    /// Asks the leader to change who the members are.
+    /// Changes the membership. Must be sent to the leader.
     ChangeMembers(MemberChange<'a>),
-    /// Asks the leader to hand its office over.
+    /// Transfers leadership. Must be sent to the leader.
     TransferLeader {
-        /// To which member; 0 for the one whose disk has most of the log.
+        /// The target, or 0 for the most up-to-date member.
         to: NodeId,
     },
-    /// Asks the leader for a piece of a snapshot, for a backup.
+    /// Fetches a snapshot chunk from the leader for a backup.
     SaveSnapshot {
-        /// Of which; index 0 for one that has all that was applied when this was asked.
+        /// The snapshot to read. Index 0 selects one that covers all entries applied so far.
         snapshot: SnapshotId,
-        /// Which piece, from 0 on and in their order.
-        piece: u32,
+        /// Zero-based chunk number. Chunks must be requested in order.
+        chunk: u32,
     },
 }
 
 impl<'a> Request<'a> {
-    /// The kind in the frame's head.
+    /// Returns the frame kind.
     pub fn kind(&self) -> u16 {
         let kind = match self {
             Request::OpenSession { .. } => Kind::OpenSession,
@@ -395,7 +400,7 @@ impl<'a> Request<'a> {
             Request::Acquire(_) => Kind::Acquire,
             Request::Cancel { .. } => Kind::Cancel,
             Request::Release { .. } => Kind::Release,
-            Request::SetData { .. } => Kind::SetData,
+            Request::SetValue { .. } => Kind::SetValue,
             Request::CheckToken { .. } => Kind::CheckToken,
             Request::GetLock { .. } => Kind::GetLock,
             Request::List(_) => Kind::List,
@@ -415,9 +420,9 @@ impl<'a> Request<'a> {
         kind as u16
     }
 
-    /// Appends the whole frame.
+    /// Appends the request to `out` as a frame.
     pub fn encode(&self, cell: CellId, correlation: Correlation, out: &mut Vec<u8>) {
-        frame::encode(out, Head { kind: self.kind(), cell, correlation }, |out| self.put(out));
+        frame::encode(out, Header { kind: self.kind(), cell, correlation }, |out| self.put(out));
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -443,10 +448,10 @@ impl<'a> Request<'a> {
                 out.put_bytes(name.as_bytes());
                 out.put_u64(token.0);
             }
-            Request::SetData { mutation, acquire_id, data } => {
+            Request::SetValue { mutation, acquire_id, value } => {
                 mutation.put(out);
                 out.put_u64(acquire_id.0);
-                out.put_bytes(data);
+                out.put_bytes(value);
             }
             Request::CheckToken { name, token, session } => {
                 out.put_bytes(name.as_bytes());
@@ -462,9 +467,9 @@ impl<'a> Request<'a> {
             }
             Request::TransferLeader { to } => out.put_u16(to.0),
             Request::ChangeMembers(change) => change.put(out),
-            Request::SaveSnapshot { snapshot, piece } => {
+            Request::SaveSnapshot { snapshot, chunk } => {
                 snapshot.put(out);
-                out.put_u32(*piece);
+                out.put_u32(*chunk);
             }
             Request::Watch(watch) => watch.put(out),
             Request::Unwatch { watch } => out.put_u64(watch.0),
@@ -472,14 +477,17 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Reads a request out of its frame.
-    pub fn decode(frame: &Frame<'a>) -> Decoded<Request<'a>> {
+    /// Decodes a request.
+    ///
+    /// # Errors
+    /// Fails if the frame has a different kind or a malformed body.
+    pub fn decode(frame: &Frame<'a>) -> DecodeResult<Request<'a>> {
         let mut reader = Reader::new(frame.body);
-        let request = match Kind::from_code(frame.head.kind)? {
+        let request = match Kind::from_code(frame.header.kind)? {
             Kind::OpenSession => Request::OpenSession {
                 client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
                 ttl_ms: reader.u32("ttl_ms")?,
-                nonce: Nonce(reader.random("nonce")?),
+                nonce: Nonce(reader.bytes16("nonce")?),
             },
             Kind::AttachSessions => {
                 Request::AttachSessions(Rows::read(&mut reader, SESSIONS_PER_BATCH_MAX, "sessions")?)
@@ -500,10 +508,10 @@ impl<'a> Request<'a> {
                 name: reader.text(NAME_BYTES_MAX, "name")?,
                 token: FencingToken(reader.u64("token")?),
             },
-            Kind::SetData => Request::SetData {
+            Kind::SetValue => Request::SetValue {
                 mutation: Mutation::read(&mut reader)?,
                 acquire_id: RequestId(reader.u64("acquire_id")?),
-                data: reader.bytes(DATA_BYTES_MAX, "data")?,
+                value: reader.bytes(VALUE_BYTES_MAX, "value")?,
             },
             Kind::CheckToken => Request::CheckToken {
                 name: reader.text(NAME_BYTES_MAX, "name")?,
@@ -533,7 +541,7 @@ impl<'a> Request<'a> {
             Kind::TransferLeader => Request::TransferLeader { to: NodeId(reader.u16("to")?) },
             Kind::SaveSnapshot => Request::SaveSnapshot {
                 snapshot: SnapshotId::read(&mut reader)?,
-                piece: reader.u32("piece")?,
+                chunk: reader.u32("chunk")?,
             },
         };
         reader.finish()?;
@@ -542,7 +550,7 @@ impl<'a> Request<'a> {
 }
 
 impl<'a> Acquire<'a> {
-    /// Appends the body; a log entry carries it in the same layout.
+    /// Appends the encoding to `out`. Log entries use the same layout.
     pub fn put(&self, out: &mut Vec<u8>) {
         self.mutation.put(out);
         self.mode.put(out);
@@ -550,11 +558,14 @@ impl<'a> Acquire<'a> {
         out.put_u32(self.lock_delay_ms);
         out.put_u32(self.max_hold_ms);
         out.put_bytes(self.name.as_bytes());
-        out.put_bytes(self.data);
+        out.put_bytes(self.value);
     }
 
-    /// Reads the body.
-    pub fn read(reader: &mut Reader<'a>) -> Decoded<Acquire<'a>> {
+    /// Decodes the message body.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    pub fn read(reader: &mut Reader<'a>) -> DecodeResult<Acquire<'a>> {
         Ok(Acquire {
             mutation: Mutation::read(reader)?,
             mode: Mode::read(reader)?,
@@ -562,7 +573,7 @@ impl<'a> Acquire<'a> {
             lock_delay_ms: reader.u32("lock_delay_ms")?,
             max_hold_ms: reader.u32("max_hold_ms")?,
             name: reader.text(NAME_BYTES_MAX, "name")?,
-            data: reader.bytes(DATA_BYTES_MAX, "data")?,
+            value: reader.bytes(VALUE_BYTES_MAX, "value")?,
         })
     }
 }

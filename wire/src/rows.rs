@@ -1,31 +1,33 @@
-//! Lists inside messages: a count in two bytes, then the rows.
+//! Zero-copy lists in messages, encoded as a `u16` count followed by the rows.
 //!
-//! Invariant: a list that was decoded has had every row read once, so that iterating cannot fail; and a
-//! list is never copied. Deliberately absent: any order or uniqueness of the rows.
+//! Decoding validates every row, so iteration cannot fail. Order and uniqueness are not checked.
 
 use std::fmt;
 
-use crate::cursor::{DecodeError, Decoded, Reader, Writer};
+use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 
 /// One row of a list.
 pub trait Row<'a>: Copy + fmt::Debug + PartialEq {
-    /// Appends the row.
+    /// Appends the encoding to `out`.
     fn put(&self, out: &mut Vec<u8>);
-    /// Reads a row.
-    fn read(reader: &mut Reader<'a>) -> Decoded<Self>;
+    /// Decodes one row.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<Self>;
 }
 
-/// A borrowed list, as its maker holds it or as it came over the wire.
+/// A borrowed list, in decoded or encoded form.
 #[derive(Clone, Copy)]
 pub enum Rows<'a, T> {
-    /// As its maker holds it.
+    /// Rows supplied by the sender.
     Slice(&'a [T]),
-    /// As it came over the wire: this many rows in these bytes, all of them read once already.
+    /// A row count and the validated encoding of the rows.
     Encoded(u16, &'a [u8]),
 }
 
 impl<'a, T: Row<'a>> Rows<'a, T> {
-    /// How many rows there are.
+    /// Returns the number of rows.
     pub fn len(&self) -> usize {
         match self {
             Rows::Slice(rows) => rows.len(),
@@ -33,12 +35,12 @@ impl<'a, T: Row<'a>> Rows<'a, T> {
         }
     }
 
-    /// Whether there are none.
+    /// Returns whether the list is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The rows in their order.
+    /// Iterates over the rows.
     pub fn iter(&self) -> RowsIter<'a, T> {
         match *self {
             Rows::Slice(rows) => RowsIter::Slice(rows.iter()),
@@ -46,10 +48,10 @@ impl<'a, T: Row<'a>> Rows<'a, T> {
         }
     }
 
-    /// Appends the list.
+    /// Appends the encoding to `out`.
     ///
     /// # Panics
-    /// When there are more than 65,535 rows: whoever encodes keeps to the list's limit.
+    /// Panics if there are more than `u16::MAX` rows. Callers must enforce the list's limit.
     pub fn put(&self, out: &mut Vec<u8>) {
         out.put_u16(u16::try_from(self.len()).expect("a list fits its limit"));
         match self {
@@ -58,17 +60,20 @@ impl<'a, T: Row<'a>> Rows<'a, T> {
         }
     }
 
-    /// Reads a list of at most `limit` rows.
-    pub fn read(reader: &mut Reader<'a>, limit: usize, field: &'static str) -> Decoded<Rows<'a, T>> {
+    /// Decodes and validates a list.
+    ///
+    /// # Errors
+    /// Fails if there are more than `limit` rows or a row is malformed.
+    pub fn read(reader: &mut Reader<'a>, limit: usize, field: &'static str) -> DecodeResult<Rows<'a, T>> {
         let count = reader.u16(field)?;
         if usize::from(count) > limit {
             return Err(DecodeError::TooLarge(field));
         }
-        let mut ahead = *reader;
+        let mut probe = *reader;
         for _ in 0..count {
-            T::read(&mut ahead)?;
+            T::read(&mut probe)?;
         }
-        let bytes = reader.take(reader.remaining() - ahead.remaining(), field)?;
+        let bytes = reader.take(reader.remaining() - probe.remaining(), field)?;
         Ok(Rows::Encoded(count, bytes))
     }
 }
@@ -85,12 +90,12 @@ impl<'a, T: Row<'a>> fmt::Debug for Rows<'a, T> {
     }
 }
 
-/// The rows of a list, one after the other.
+/// An iterator over [`Rows`].
 #[derive(Clone, Debug)]
 pub enum RowsIter<'a, T> {
-    /// Of a list as its maker holds it.
+    /// Iterates over [`Rows::Slice`].
     Slice(std::slice::Iter<'a, T>),
-    /// Of a list as it came over the wire.
+    /// Iterates over [`Rows::Encoded`].
     Encoded(u16, Reader<'a>),
 }
 
@@ -101,9 +106,9 @@ impl<'a, T: Row<'a>> Iterator for RowsIter<'a, T> {
         match self {
             RowsIter::Slice(rows) => rows.next().copied(),
             RowsIter::Encoded(0, _) => None,
-            RowsIter::Encoded(left, reader) => {
-                *left -= 1;
-                Some(T::read(reader).expect("the rows were read when the list was"))
+            RowsIter::Encoded(remaining, reader) => {
+                *remaining -= 1;
+                Some(T::read(reader).expect("rows were validated during decoding"))
             }
         }
     }

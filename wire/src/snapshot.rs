@@ -1,19 +1,18 @@
-//! A snapshot's name, and its pieces on their way from a leader to a follower whose entries are gone, or to whoever makes
-//! a backup (ARCHITECTURE section 4.5).
+//! Messages that transfer snapshots to followers and backup clients (`docs/design/snapshots.md`).
 //!
-//! Invariant: a snapshot of the same index and term has the same bytes, whoever took it, so that its pieces may come
-//! from one member and then another. Deliberately absent: what the bytes say, and how a disk keeps them.
+//! Snapshots with the same index and term are byte-identical on all members, so a transfer can resume from a
+//! different member.
 
 use std::fmt;
 
-use crate::cursor::{DecodeError, Decoded, Reader, Writer};
-use crate::limit::SNAPSHOT_PIECE_BYTES_MAX;
+use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
+use crate::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use crate::{LogIndex, Term};
 
-/// A snapshot of a cell: the state after the entry at `index`, which was made in `term`.
+/// Identifies a snapshot by its last included entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotId {
-    /// The last entry that is in it.
+    /// The last included index.
     pub index: LogIndex,
     /// That entry's term.
     pub term: Term,
@@ -31,7 +30,7 @@ impl SnapshotId {
         out.put_u64(self.term.0);
     }
 
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Decoded<SnapshotId> {
+    pub(crate) fn read(reader: &mut Reader<'_>) -> DecodeResult<SnapshotId> {
         Ok(SnapshotId {
             index: LogIndex(reader.u64("snapshot.index")?),
             term: Term(reader.u64("snapshot.term")?),
@@ -39,125 +38,125 @@ impl SnapshotId {
     }
 }
 
-/// One piece of a snapshot.
+/// A snapshot chunk sent to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotPiece<'a> {
+pub struct SnapshotChunk<'a> {
     /// The leader's term.
     pub term: Term,
-    /// Of which snapshot.
+    /// The snapshot.
     pub snapshot: SnapshotId,
-    /// Its number, from 0 on.
-    pub piece: u32,
-    /// Whether the snapshot ends with it.
+    /// Zero-based chunk number.
+    pub chunk: u32,
+    /// Whether this is the last chunk.
     pub is_last: bool,
-    /// Its bytes; as many as fit, unless it is the last.
+    /// The contents. Every chunk except the last has the maximum size.
     pub bytes: &'a [u8],
 }
 
-impl<'a> SnapshotPiece<'a> {
+impl<'a> SnapshotChunk<'a> {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         out.put_u64(self.term.0);
-        let SnapshotPiece { snapshot, piece, is_last, bytes, .. } = *self;
-        SavedPiece { snapshot, piece, is_last, bytes }.put(out);
+        let SnapshotChunk { snapshot, chunk, is_last, bytes, .. } = *self;
+        BackupChunk { snapshot, chunk, is_last, bytes }.put(out);
     }
 
-    pub(crate) fn read(reader: &mut Reader<'a>) -> Decoded<SnapshotPiece<'a>> {
+    pub(crate) fn read(reader: &mut Reader<'a>) -> DecodeResult<SnapshotChunk<'a>> {
         let term = Term(reader.u64("term")?);
-        let SavedPiece { snapshot, piece, is_last, bytes } = SavedPiece::read(reader)?;
-        Ok(SnapshotPiece { term, snapshot, piece, is_last, bytes })
+        let BackupChunk { snapshot, chunk, is_last, bytes } = BackupChunk::read(reader)?;
+        Ok(SnapshotChunk { term, snapshot, chunk, is_last, bytes })
     }
 }
 
-/// One piece of a snapshot on its way to whoever saves it.
+/// A snapshot chunk sent to a backup client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SavedPiece<'a> {
-    /// Of which snapshot.
+pub struct BackupChunk<'a> {
+    /// The snapshot.
     pub snapshot: SnapshotId,
-    /// Its number, from 0 on.
-    pub piece: u32,
-    /// Whether the snapshot ends with it.
+    /// Zero-based chunk number.
+    pub chunk: u32,
+    /// Whether this is the last chunk.
     pub is_last: bool,
-    /// Its bytes; as many as fit, unless it is the last.
+    /// The contents. Every chunk except the last has the maximum size.
     pub bytes: &'a [u8],
 }
 
-impl<'a> SavedPiece<'a> {
+impl<'a> BackupChunk<'a> {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         self.snapshot.put(out);
-        out.put_u32(self.piece);
+        out.put_u32(self.chunk);
         out.put_bool(self.is_last);
-        out.put_u32(u32::try_from(self.bytes.len()).expect("a piece is within its limit"));
+        out.put_u32(u32::try_from(self.bytes.len()).expect("chunk length fits in u32"));
         out.put(self.bytes);
     }
 
-    pub(crate) fn read(reader: &mut Reader<'a>) -> Decoded<SavedPiece<'a>> {
+    pub(crate) fn read(reader: &mut Reader<'a>) -> DecodeResult<BackupChunk<'a>> {
         let snapshot = SnapshotId::read(reader)?;
-        let piece = reader.u32("piece")?;
+        let chunk = reader.u32("chunk")?;
         let is_last = reader.bool("is_last")?;
-        // More than a length in two bytes can say.
+        // Chunks are too large for the usual `u16` length prefix.
         let count = reader.u32("bytes")? as usize;
-        if count > SNAPSHOT_PIECE_BYTES_MAX {
+        if count > SNAPSHOT_CHUNK_BYTES_MAX {
             return Err(DecodeError::TooLarge("bytes"));
         }
-        if !is_last && count < SNAPSHOT_PIECE_BYTES_MAX {
+        if !is_last && count < SNAPSHOT_CHUNK_BYTES_MAX {
             return Err(DecodeError::Invalid("bytes"));
         }
-        Ok(SavedPiece { snapshot, piece, is_last, bytes: reader.take(count, "bytes")? })
+        Ok(BackupChunk { snapshot, chunk, is_last, bytes: reader.take(count, "bytes")? })
     }
 }
 
-/// What a follower says about a snapshot.
+/// A follower's state in a snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SnapshotAnswer {
-    /// It has taken the pieces before this one: go on here. After it was started again that is the first one.
-    Wanted {
-        /// The number of the next piece.
-        piece: u32,
+pub enum SnapshotOutcome {
+    /// The follower has all chunks before `chunk`. After a restart it starts again at 0.
+    NeedChunk {
+        /// The next chunk to send.
+        chunk: u32,
     },
-    /// It has all that is in it, or knows all of it to be committed.
+    /// The follower installed the snapshot, or has already committed all entries that it covers.
     Installed,
-    /// It cannot take it now: its disk is full, or the bytes are none that it understands. Try again later.
-    Refused,
-    /// Its own copy of this snapshot is damaged: send this one or a newer one.
+    /// The follower's disk is full or it cannot load the snapshot. The leader should retry later.
+    Rejected,
+    /// The follower's copy of this snapshot is corrupt. It needs this snapshot or a newer one.
     Missing,
 }
 
-/// A follower's word about a snapshot.
+/// A follower's reply in a snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotReply {
     /// The follower's term.
     pub term: Term,
-    /// About which snapshot.
+    /// The snapshot.
     pub snapshot: SnapshotId,
-    /// What it says.
-    pub answer: SnapshotAnswer,
+    /// The state of the transfer.
+    pub outcome: SnapshotOutcome,
 }
 
 impl SnapshotReply {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         out.put_u64(self.term.0);
         self.snapshot.put(out);
-        match self.answer {
-            SnapshotAnswer::Wanted { piece } => {
+        match self.outcome {
+            SnapshotOutcome::NeedChunk { chunk } => {
                 out.put_u8(0);
-                out.put_u32(piece);
+                out.put_u32(chunk);
             }
-            SnapshotAnswer::Installed => out.put_u8(1),
-            SnapshotAnswer::Refused => out.put_u8(2),
-            SnapshotAnswer::Missing => out.put_u8(3),
+            SnapshotOutcome::Installed => out.put_u8(1),
+            SnapshotOutcome::Rejected => out.put_u8(2),
+            SnapshotOutcome::Missing => out.put_u8(3),
         }
     }
 
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Decoded<SnapshotReply> {
+    pub(crate) fn read(reader: &mut Reader<'_>) -> DecodeResult<SnapshotReply> {
         Ok(SnapshotReply {
             term: Term(reader.u64("term")?),
             snapshot: SnapshotId::read(reader)?,
-            answer: match reader.u8("answer")? {
-                0 => SnapshotAnswer::Wanted { piece: reader.u32("piece")? },
-                1 => SnapshotAnswer::Installed,
-                2 => SnapshotAnswer::Refused,
-                3 => SnapshotAnswer::Missing,
-                _ => return Err(DecodeError::Invalid("answer")),
+            outcome: match reader.u8("outcome")? {
+                0 => SnapshotOutcome::NeedChunk { chunk: reader.u32("chunk")? },
+                1 => SnapshotOutcome::Installed,
+                2 => SnapshotOutcome::Rejected,
+                3 => SnapshotOutcome::Missing,
+                _ => return Err(DecodeError::Invalid("outcome")),
             },
         })
     }

@@ -1,26 +1,25 @@
-//! The closed set of status codes, each with one meaning and one retry class (ARCHITECTURE section 3).
+//! Status codes and their retry classes (`docs/PROTOCOL.md`).
 //!
-//! Invariant: a code says whether the request was executed; nobody has to guess. Deliberately absent:
-//! the details that some codes carry (a hint, a delay), which are fields of the reply.
+//! Each code specifies whether the request was executed, was not executed, or has an unknown outcome.
 
-use crate::cursor::{DecodeError, Decoded};
+use crate::cursor::{DecodeError, DecodeResult};
 
-/// What a client may do after a status.
+/// The retry class of a status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// It was executed (or answered); there is nothing to retry.
+    /// The request was executed and needs no retry.
     Done,
-    /// It was not executed; it may be sent again anywhere.
+    /// The request was not executed and may be retried on any node.
     Anywhere,
-    /// Whether it was executed is not known; it may be sent again with the same request id only.
+    /// The outcome is unknown. A retry must use the same request id.
     SameRequestId,
-    /// It was not executed and never will be as it stands.
+    /// The request was not executed, and retrying it unchanged will not help.
     Never,
 }
 
 macro_rules! statuses {
     ($($(#[$doc:meta])* $code:literal $name:ident $text:literal $retry:ident;)*) => {
-        /// The outcome of a request in one word.
+        /// The status code of a reply.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u8)]
         pub enum Status {
@@ -28,25 +27,28 @@ macro_rules! statuses {
         }
 
         impl Status {
-            /// Every status there is, in the order of the codes.
+            /// All statuses, in code order.
             pub const ALL: &[Status] = &[$(Status::$name,)*];
 
-            /// Reads a code.
-            pub fn from_code(code: u8) -> Decoded<Status> {
+            /// Returns the status with this code.
+            ///
+            /// # Errors
+            /// Fails if the code is unknown.
+            pub fn from_code(code: u8) -> DecodeResult<Status> {
                 match code {
                     $($code => Ok(Status::$name),)*
                     _ => Err(DecodeError::Invalid("status")),
                 }
             }
 
-            /// The name as documents and tools print it.
+            /// Returns the name used by tools and documentation.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Status::$name => $text,)*
                 }
             }
 
-            /// What a client may do next.
+            /// Returns the retry class.
             pub fn retry(self) -> Retry {
                 match self {
                     $(Status::$name => Retry::$retry,)*
@@ -59,17 +61,17 @@ macro_rules! statuses {
 statuses! {
     /// Executed.
     0 Ok "OK" Done;
-    /// Executed: the acquire waits in line; its final reply follows.
+    /// Executed: the acquire is queued, and a final reply follows.
     1 Queued "QUEUED" Done;
-    /// Executed: the acquire waited as long as it asked to (at once, for a try) and holds nothing.
+    /// Executed: the lock was not granted within `wait_ms`.
     2 TimedOut "TIMED_OUT" Done;
-    /// Not executed: the request contradicts the state of the lock or of the cell.
+    /// Not executed: the request conflicts with the state of the lock or cell.
     3 Conflict "CONFLICT" Never;
-    /// Executed earlier: it had been granted, and that hold has ended since.
+    /// Executed earlier: the acquire was granted, but the hold has since ended.
     4 Lost "LOST" Done;
     /// Executed: the acquire was cancelled and holds nothing.
     5 Cancelled "CANCELLED" Done;
-    /// Executed, nothing changed: the token or the acquire id does not name a live hold.
+    /// Executed without effect: the token or acquire id does not match a live hold.
     6 StaleToken "STALE_TOKEN" Done;
     /// Not executed: the request id is below the session's window, so its outcome is no longer known.
     7 StaleRequest "STALE_REQUEST" Never;
@@ -79,29 +81,29 @@ statuses! {
     9 SessionUnknown "SESSION_UNKNOWN" Never;
     /// Not executed: the session is not attached to this connection; attach it first.
     10 NotAttached "NOT_ATTACHED" Anywhere;
-    /// Not executed: ask the leader; the reply may carry a hint.
+    /// Not executed: this node is not the leader. The reply may include a leader hint.
     11 NotLeader "NOT_LEADER" Anywhere;
-    /// Not executed: the name, or the frame, belongs to another cell; the reply says which.
+    /// Not executed: the name or frame belongs to the cell given in the reply.
     12 WrongCell "WRONG_CELL" Never;
     /// Not executed: the leader has no contact with a majority, or its commits stall.
     13 NoQuorum "NO_QUORUM" Anywhere;
-    /// The leader lost its office while the request was on its way to a majority.
+    /// Leadership was lost while the request was being replicated.
     14 OutcomeUnknown "OUTCOME_UNKNOWN" SameRequestId;
     /// Not executed: a queue is full; try again after the delay in the reply.
     15 Overloaded "OVERLOADED" Anywhere;
-    /// Not executed: over one of the cell's limits; the reply says which.
+    /// Not executed: the request exceeds the limit named in the reply.
     16 Limit "LIMIT" Never;
-    /// Not executed: a field has a value that it cannot have; the reply says which.
+    /// Not executed: the field named in the reply is invalid.
     17 Invalid "INVALID" Never;
-    /// Not executed: this identity may not do that.
+    /// Not executed: permission denied.
     18 Denied "DENIED" Never;
-    /// Not executed: the disks are full; reads, keep-alives and releases go on.
+    /// Not executed: out of disk space. Reads, keep-alives and releases still work.
     19 NoSpace "NO_SPACE" Anywhere;
-    /// What was asked for is no longer kept: changes since a revision, or a snapshot. It begins anew.
+    /// The requested changes or snapshot are no longer retained. Restart the watch or backup.
     20 Compacted "COMPACTED" Done;
-    /// Not executed: this node is stopping; another member serves.
+    /// Not executed: this node is stopping. Retry on another member.
     21 ShuttingDown "SHUTTING_DOWN" Anywhere;
-    /// Not executed: this build or feature level does not have that call.
+    /// Not executed: this build or feature level does not support the request.
     22 Unsupported "UNSUPPORTED" Never;
 }
 
@@ -110,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_is_its_own_and_survives_the_wire() {
+    fn codes_are_contiguous_and_round_trip() {
         for (code, status) in Status::ALL.iter().enumerate() {
             assert_eq!(*status as usize, code);
             assert_eq!(Status::from_code(*status as u8), Ok(*status));

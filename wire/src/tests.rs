@@ -1,12 +1,10 @@
-//! What holds for every message alike: its bytes are pinned, it survives the wire, and nothing that is not
-//! a message passes for one.
+//! Tests that cover all messages: golden encodings, round trips and rejection of malformed input.
 //!
-//! Invariant: a message kind that [`message::Message`] does not know is a failing test. Deliberately absent: the
-//! frame's own tests, which stand beside it, and the proof that decoding allocates nothing, which needs
-//! an allocator of its own: `tests/allocation.rs`.
+//! Every message kind must be added to [`message::Message`]. Allocation tests are in `tests/allocation.rs`,
+//! because they need their own global allocator.
 
 mod document;
 mod golden;
-mod hostile;
-mod identity;
+mod malformed;
 mod message;
+mod round_trip;

@@ -1,26 +1,26 @@
-//! Watching locks: what becomes of holds, in the order in which it happens (ARCHITECTURE section 3.1).
+//! Watches: ordered streams of changes to holds (`docs/design/watches.md`).
 //!
-//! Invariant: a client that applies whole batches in the order in which they come always has the state at the revision of the last one.
-//! Deliberately absent: waits; who wants to know those asks for the lock.
+//! A client that applies complete batches in order has the state at the last batch's revision. Waits are not
+//! reported; use `GetLock` to read them.
 
-use crate::cursor::{DecodeError, Decoded, Reader, Writer};
-use crate::limit::{CLIENT_ID_BYTES_MAX, DATA_BYTES_MAX, NAME_BYTES_MAX, WATCH_ROWS_MAX};
+use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
+use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, VALUE_BYTES_MAX, WATCH_ROWS_MAX};
 use crate::reply::EndReason;
 use crate::request::Mode;
 use crate::rows::{Row, Rows};
 use crate::{FencingToken, RequestId, Revision, SessionId};
 
-/// Asks to be told what becomes of locks, from now on.
+/// A request to watch a lock or a subtree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Watch<'a> {
-    /// A lock, or with `is_prefix` every lock below this path: `/ls/shop/workers` means `/ls/shop/workers/1` and not
-    /// `/ls/shop/workers-old`.
+    /// A lock name, or a path prefix if `is_prefix` is set. Prefixes match whole segments: `/ls/shop/workers`
+    /// matches `/ls/shop/workers/1` but not `/ls/shop/workers-old`.
     pub path: &'a str,
-    /// Whether the path stands for all locks below it.
+    /// Whether to watch all locks below `path`.
     pub is_prefix: bool,
-    /// Goes on behind this revision; 0 begins with the state.
+    /// The revision to resume after, or 0 to start with the initial state.
     pub since: Revision,
-    /// Says nothing before the replica is as new as this.
+    /// The replica sends nothing until it has reached this revision.
     pub at_least: Revision,
 }
 
@@ -32,7 +32,7 @@ impl<'a> Watch<'a> {
         out.put_u64(self.at_least.0);
     }
 
-    pub(crate) fn read(reader: &mut Reader<'a>) -> Decoded<Watch<'a>> {
+    pub(crate) fn read(reader: &mut Reader<'a>) -> DecodeResult<Watch<'a>> {
         Ok(Watch {
             path: reader.text(NAME_BYTES_MAX, "path")?,
             is_prefix: reader.bool("is_prefix")?,
@@ -42,10 +42,10 @@ impl<'a> Watch<'a> {
     }
 }
 
-/// What became of a hold.
+/// A change to a hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change<'a> {
-    /// Somebody holds the lock, or shows something else than before; in a state: holds it all the while.
+    /// A hold was granted or its value changed. In the initial state, an existing hold.
     Held {
         /// The lock.
         name: &'a str,
@@ -53,20 +53,20 @@ pub enum Change<'a> {
         session: SessionId,
         /// The request id of the acquire that made the hold.
         acquire_id: RequestId,
-        /// How.
+        /// The lock mode.
         mode: Mode,
-        /// Which place of a semaphore; 0 otherwise.
+        /// Semaphore slot, or 0 in other modes.
         slot: u16,
-        /// Its token.
+        /// The hold's token.
         token: FencingToken,
-        /// Its fence.
+        /// The hold's fence.
         fence: FencingToken,
-        /// Since when, as in [`crate::reply::HolderView`].
+        /// See [`crate::reply::HolderView::since_ms`].
         since_ms: u64,
-        /// What people see of the client.
+        /// Human-readable client name.
         client_id: &'a str,
-        /// What the holder shows.
-        data: &'a [u8],
+        /// The holder's value.
+        value: &'a [u8],
     },
     /// A hold has ended.
     Ended {
@@ -76,25 +76,25 @@ pub enum Change<'a> {
         session: SessionId,
         /// The request id of the acquire that had made the hold.
         acquire_id: RequestId,
-        /// The token that it had.
+        /// Token of the ended hold.
         token: FencingToken,
-        /// Why.
+        /// Why the hold ended.
         reason: EndReason,
     },
 }
 
 impl<'a> Change<'a> {
-    /// The lock.
+    /// Returns the lock name.
     pub fn name(&self) -> &'a str {
         match self {
             Change::Held { name, .. } | Change::Ended { name, .. } => name,
         }
     }
 
-    /// What its texts take, in bytes.
-    pub fn texts_len(&self) -> usize {
+    /// Returns the total size of the variable-length fields in bytes.
+    pub fn variable_len(&self) -> usize {
         match self {
-            Change::Held { name, client_id, data, .. } => name.len() + client_id.len() + data.len(),
+            Change::Held { name, client_id, value, .. } => name.len() + client_id.len() + value.len(),
             Change::Ended { name, .. } => name.len(),
         }
     }
@@ -113,7 +113,7 @@ impl<'a> Row<'a> for Change<'a> {
                 fence,
                 since_ms,
                 client_id,
-                data,
+                value,
             } => {
                 out.put_u8(1);
                 out.put_bytes(name.as_bytes());
@@ -125,7 +125,7 @@ impl<'a> Row<'a> for Change<'a> {
                 out.put_u64(fence.0);
                 out.put_u64(since_ms);
                 out.put_bytes(client_id.as_bytes());
-                out.put_bytes(data);
+                out.put_bytes(value);
             }
             Change::Ended { name, session, acquire_id, token, reason } => {
                 out.put_u8(2);
@@ -138,7 +138,7 @@ impl<'a> Row<'a> for Change<'a> {
         }
     }
 
-    fn read(reader: &mut Reader<'a>) -> Decoded<Change<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<Change<'a>> {
         let code = reader.u8("change")?;
         let name = reader.text(NAME_BYTES_MAX, "name")?;
         let (session, acquire_id) = (SessionId(reader.u64("session")?), RequestId(reader.u64("acquire_id")?));
@@ -153,7 +153,7 @@ impl<'a> Row<'a> for Change<'a> {
                 fence: FencingToken(reader.u64("fence")?),
                 since_ms: reader.u64("since_ms")?,
                 client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
-                data: reader.bytes(DATA_BYTES_MAX, "data")?,
+                value: reader.bytes(VALUE_BYTES_MAX, "value")?,
             }),
             2 => Ok(Change::Ended {
                 name,
@@ -167,31 +167,31 @@ impl<'a> Row<'a> for Change<'a> {
     }
 }
 
-/// A part of a batch of changes.
+/// One part of a batch of changes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Changes<'a> {
-    /// Once the batch is complete, its reader has everything until here.
+    /// The revision that the watcher reaches once the batch is complete.
     pub revision: Revision,
-    /// Whether the batch is the whole state: whatever its reader had is to be forgotten.
-    pub is_state: bool,
-    /// Whether the batch ends with this part. A batch that is cut off counts for nothing.
+    /// Whether the batch is a full state that replaces the watcher's current one.
+    pub is_initial_state: bool,
+    /// Whether this is the last part. An incomplete batch must be discarded.
     pub is_complete: bool,
-    /// In the order in which it happened; none in a word that only says how new the replica is.
+    /// The changes, in order. Empty in a progress notification.
     pub rows: Rows<'a, Change<'a>>,
 }
 
 impl<'a> Changes<'a> {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         out.put_u64(self.revision.0);
-        out.put_bool(self.is_state);
+        out.put_bool(self.is_initial_state);
         out.put_bool(self.is_complete);
         self.rows.put(out);
     }
 
-    pub(crate) fn read(reader: &mut Reader<'a>) -> Decoded<Changes<'a>> {
+    pub(crate) fn read(reader: &mut Reader<'a>) -> DecodeResult<Changes<'a>> {
         Ok(Changes {
             revision: Revision(reader.u64("revision")?),
-            is_state: reader.bool("is_state")?,
+            is_initial_state: reader.bool("is_initial_state")?,
             is_complete: reader.bool("is_complete")?,
             rows: Rows::read(reader, WATCH_ROWS_MAX, "changes")?,
         })

@@ -1,19 +1,19 @@
-//! Proof that decoding allocates nothing, whatever comes, and that the assembler keeps no more than came.
+//! Checks that decoding never allocates and that the assembler buffers only the bytes received.
 //!
-//! Invariant: measured by an allocator that counts, per thread, in a binary of its own. The frames are those of
-//! `golden.txt`, whole, damaged, and claiming to be more than they are.
+//! This is a separate binary because it installs a counting allocator. The inputs are the frames of
+//! `golden.txt`, both intact and corrupted, and random bytes.
 
 use std::fmt::{self, Write as _};
 
 use allocation_counter::measure;
 use lockstep_wire::entry::Command;
-use lockstep_wire::frame::{self, Assembler, Frame, HEAD_BYTES, Head};
+use lockstep_wire::frame::{self, Assembler, Frame, HEADER_BYTES, Header};
 use lockstep_wire::hello::{Hello, HelloReply};
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::peer::{self, Manifest, PeerMessage};
 use lockstep_wire::reply::{Event, Reply};
 use lockstep_wire::request::Request;
-use lockstep_wire::{CellId, Correlation, Decoded};
+use lockstep_wire::{CellId, Correlation, DecodeResult};
 use proptest::prelude::*;
 
 /// The frames of `golden.txt`.
@@ -32,7 +32,7 @@ fn golden() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Somewhere to write that keeps nothing.
+/// A writer that counts and discards its input.
 struct Sink {
     bytes: usize,
 }
@@ -44,14 +44,14 @@ impl fmt::Write for Sink {
     }
 }
 
-/// Reads the frame as everything that a frame can be, and every value to its last row.
-fn read_as_everything(frame: &Frame<'_>, sink: &mut Sink) {
-    fn visit<T: fmt::Debug>(sink: &mut Sink, decoded: Decoded<T>) {
+/// Runs every decoder on the frame, and formats the results to visit all rows.
+fn run_all_decoders(frame: &Frame<'_>, sink: &mut Sink) {
+    fn visit<T: fmt::Debug>(sink: &mut Sink, decoded: DecodeResult<T>) {
         match decoded {
             Ok(value) => write!(sink, "{value:?}"),
             Err(error) => write!(sink, "{error}"),
         }
-        .expect("a sink takes everything");
+        .expect("Sink never fails");
     }
     visit(sink, Hello::decode(frame.body));
     visit(sink, HelloReply::decode(frame.body));
@@ -61,14 +61,14 @@ fn read_as_everything(frame: &Frame<'_>, sink: &mut Sink) {
     visit(sink, Reply::decode(frame));
     visit(sink, Event::decode(frame));
     visit(sink, PeerMessage::decode(frame));
-    visit(sink, peer::decode_beats(frame));
+    visit(sink, peer::decode_heartbeats(frame));
 }
 
-/// Takes a stream apart and gives how many frames there were.
+/// Decodes all frames in `stream` and returns their number.
 fn read_stream(stream: &[u8], sink: &mut Sink) -> usize {
     let (mut assembler, mut input, mut frames) = (Assembler::default(), stream, 0);
     while let Ok(Some(frame)) = assembler.next(&mut input, PEER_FRAME_BYTES_MAX) {
-        read_as_everything(&frame, sink);
+        run_all_decoders(&frame, sink);
         frames += 1;
     }
     frames
@@ -81,52 +81,52 @@ fn decoding_whole_frames_allocates_nothing() {
     let (mut sink, mut count) = (Sink { bytes: 0 }, 0);
     let info = measure(|| count = read_stream(&stream, &mut sink));
     assert_eq!(count, frames.len());
-    assert!(sink.bytes > stream.len(), "everything was looked at");
+    assert!(sink.bytes > stream.len(), "all messages were formatted");
     assert_eq!(info.count_total, 0, "{info:?}");
 }
 
 #[test]
-fn a_count_or_a_length_that_lies_makes_nobody_allocate() {
+fn bogus_lengths_allocate_nothing() {
     let mut sink = Sink { bytes: 0 };
     for frame in golden() {
-        let head = Head {
+        let header = Header {
             kind: u16::from_le_bytes([frame[8], frame[9]]),
             cell: CellId(0),
             correlation: Correlation(0),
         };
-        let mut body = frame[HEAD_BYTES..].to_vec();
-        for at in 0..body.len().saturating_sub(1) {
-            let kept = [body[at], body[at + 1]];
-            body[at..at + 2].fill(0xff);
-            let info = measure(|| read_as_everything(&Frame { head, body: &body }, &mut sink));
-            assert_eq!(info.count_total, 0, "kind {:#06x}, byte {at}: {info:?}", head.kind);
-            body[at..at + 2].copy_from_slice(&kept);
+        let mut body = frame[HEADER_BYTES..].to_vec();
+        for offset in 0..body.len().saturating_sub(1) {
+            let original = [body[offset], body[offset + 1]];
+            body[offset..offset + 2].fill(0xff);
+            let info = measure(|| run_all_decoders(&Frame { header, body: &body }, &mut sink));
+            assert_eq!(info.count_total, 0, "kind {:#06x}, byte {offset}: {info:?}", header.kind);
+            body[offset..offset + 2].copy_from_slice(&original);
         }
     }
 }
 
 #[test]
-fn the_assembler_keeps_no_more_than_came_however_long_a_frame_claims_to_be() {
-    // A Vec that grows holds at most twice what is in it, and its old room while it moves.
+fn assembler_memory_is_bounded_by_bytes_received() {
+    // A growing `Vec` has up to 2x capacity, plus the old buffer during reallocation.
     const FACTOR: u64 = 3;
-    let claim = u32::try_from(PEER_FRAME_BYTES_MAX).unwrap().to_le_bytes();
-    let piece = [0x5a; 100];
+    let length = u32::try_from(PEER_FRAME_BYTES_MAX).unwrap().to_le_bytes();
+    let chunk = [0x5a; 100];
     let mut assembler = Assembler::default();
-    let mut came = 0;
+    let mut received = 0;
     let info = measure(|| {
-        for piece in std::iter::once(&claim[..]).chain(std::iter::repeat_n(&piece[..], 40)) {
-            let mut input = piece;
+        for chunk in std::iter::once(&length[..]).chain(std::iter::repeat_n(&chunk[..], 40)) {
+            let mut input = chunk;
             assert_eq!(assembler.next(&mut input, PEER_FRAME_BYTES_MAX), Ok(None));
-            came += piece.len() as u64;
+            received += chunk.len() as u64;
         }
     });
-    assert!(assembler.is_inside_a_frame());
-    assert!(info.bytes_max >= came, "the counter counts");
-    assert!(info.bytes_max <= FACTOR * came, "{info:?} for {came} bytes");
+    assert!(assembler.has_partial_frame());
+    assert!(info.bytes_max >= received, "allocations are being counted");
+    assert!(info.bytes_max <= FACTOR * received, "{info:?} for {received} bytes");
 }
 
 #[test]
-fn a_length_over_the_limit_stores_nothing() {
+fn oversized_frame_is_not_buffered() {
     let mut assembler = Assembler::default();
     let info = measure(|| {
         let mut input = &[0xff; 1000][..];
@@ -144,8 +144,8 @@ proptest! {
         body in prop::collection::vec(prop_oneof![3 => 0u8..4, 1 => any::<u8>()], 0..300),
     ) {
         let mut stream = Vec::new();
-        let head = Head { kind, cell: CellId(1), correlation: Correlation(1) };
-        frame::encode(&mut stream, head, |out| out.extend_from_slice(&body));
+        let header = Header { kind, cell: CellId(1), correlation: Correlation(1) };
+        frame::encode(&mut stream, header, |out| out.extend_from_slice(&body));
         let (mut sink, mut count) = (Sink { bytes: 0 }, 0);
         let info = measure(|| count = read_stream(&stream, &mut sink));
         prop_assert_eq!(count, 1);
@@ -161,8 +161,8 @@ proptest! {
         payload.extend(fields);
         let mut sink = Sink { bytes: 0 };
         let info = measure(|| match Command::decode(&payload) {
-            Ok(command) => write!(sink, "{command:?}").expect("a sink takes everything"),
-            Err(error) => write!(sink, "{error}").expect("a sink takes everything"),
+            Ok(command) => write!(sink, "{command:?}").expect("Sink never fails"),
+            Err(error) => write!(sink, "{error}").expect("Sink never fails"),
         });
         prop_assert!(sink.bytes > 0);
         prop_assert_eq!(info.count_total, 0, "{:?}", info);

@@ -1,8 +1,7 @@
-//! The quick comparison: a cell of five replicas and the ceiling, driven by the same client in one run.
+//! Compares a five-replica cell with the I/O baseline, using the same client.
 //!
-//! Invariant: the sides take turns, each alone while it is measured and each with fresh files, and what is
-//! printed is the median of the runs. Deliberately absent: absolute verdicts; only ratios within one run mean
-//! anything (ARCHITECTURE section 7).
+//! The two run alternately, each with fresh files, and the median is reported. Only ratios within one
+//! invocation are meaningful (see `docs/TESTING.md`).
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -10,87 +9,87 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-use lockstep_benches::ceiling::{self, Ceiling, NodeArguments, Processes};
-use lockstep_benches::client::{Figures, Load, drive};
-use lockstep_benches::machine;
-use lockstep_benches::question::find_leader;
-use lockstep_loadgen::own;
-use lockstep_server::dev::{DevCluster, Shape};
+use lockstep_benches::baseline::{self, Baseline, NodeArguments, Processes};
+use lockstep_benches::client::{Load, Measurement, drive};
+use lockstep_benches::describe_machine;
+use lockstep_benches::setup::find_leader;
+use lockstep_loadgen::local_cluster;
+use lockstep_server::dev::{DevCluster, Topology};
 
-/// Compares a cell of five replicas with the ceiling: the same bytes and durable writes without consensus and
-/// locks.
+/// Compare a five-replica cell with the I/O baseline (the same network and disk I/O, without consensus or
+/// locks).
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Measured seconds of each cell of the table.
+    /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 4.0)]
     seconds: f64,
-    /// Runs, of which the median is printed.
+    /// Number of runs; the median is reported.
     #[arg(long, default_value_t = 3)]
     runs: usize,
-    /// Each node in a process of its own, as in production: five `lockstep serve`, and five of the ceiling.
+    /// Run each node in its own process, as in production.
     #[arg(long)]
     processes: bool,
-    /// Where the files go: a directory on a real disk. A new one beside this program by default.
+    /// Data directory on a real disk [default: next to this executable].
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     #[command(subcommand)]
-    part: Option<Part>,
+    command: Option<InternalCommand>,
 }
 
-/// What this program runs of itself.
+/// Subcommands that this program uses to spawn itself.
 #[derive(Debug, Subcommand)]
-enum Part {
+enum InternalCommand {
     #[command(hide = true)]
     Node(NodeArguments),
 }
 
-/// How long a cell may take to elect its first leader.
-const ELECTION_MAX: Duration = Duration::from_secs(20);
+/// Timeout for the first leader election.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Connections and depth of each load.
+/// Connection count and pipeline depth of each load.
 const LOADS: [(usize, usize); 3] = [(1, 1), (64, 1), (64, 16)];
 
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    if let Some(Part::Node(node)) = &arguments.part {
-        return ceiling::run_node(node);
+    if let Some(InternalCommand::Node(node)) = &arguments.command {
+        return baseline::run_node(node);
     }
-    anyhow::ensure!(arguments.runs > 0 && arguments.seconds > 0.0, "there must be something to measure");
-    let beside = match &arguments.data {
+    anyhow::ensure!(arguments.runs > 0 && arguments.seconds > 0.0, "--runs and --seconds must be positive");
+    let parent_dir = match &arguments.data {
         Some(directory) => directory.clone(),
-        None => std::env::current_exe()?.parent().context("a program lies in a directory")?.to_owned(),
+        None => std::env::current_exe()?.parent().context("executable has no parent directory")?.to_owned(),
     };
-    std::fs::create_dir_all(&beside).with_context(|| format!("{}", beside.display()))?;
-    println!("{}", machine(&beside));
+    std::fs::create_dir_all(&parent_dir).with_context(|| format!("{}", parent_dir.display()))?;
+    println!("{}", describe_machine(&parent_dir));
     let mut cells = Samples::default();
-    let mut ceilings = Samples::default();
+    let mut baselines = Samples::default();
     for run in 0..arguments.runs {
-        // Whoever goes second finds caches and disk as the first has left them: take turns in that, too.
+        // Alternate the order, because the second system inherits cache and disk state from the first.
         if run % 2 == 0 {
-            ceilings.add(measure_ceiling(&beside, &arguments)?);
-            cells.add(measure_cell(&beside, &arguments)?);
+            baselines.add(measure_baseline(&parent_dir, &arguments)?);
+            cells.add(measure_cell(&parent_dir, &arguments)?);
         } else {
-            cells.add(measure_cell(&beside, &arguments)?);
-            ceilings.add(measure_ceiling(&beside, &arguments)?);
+            cells.add(measure_cell(&parent_dir, &arguments)?);
+            baselines.add(measure_baseline(&parent_dir, &arguments)?);
         }
         eprintln!("run {} of {} done", run + 1, arguments.runs);
     }
-    print_table(&cells, &ceilings, &arguments);
+    print_table(&cells, &baselines, &arguments);
     Ok(())
 }
 
-/// The figures of each load, run by run.
+/// Measurements indexed by run, then by load.
 #[derive(Default)]
-struct Samples(Vec<Vec<Figures>>);
+struct Samples(Vec<Vec<Measurement>>);
 
 impl Samples {
-    fn add(&mut self, figures: Vec<Figures>) {
-        self.0.push(figures);
+    fn add(&mut self, measurement: Vec<Measurement>) {
+        self.0.push(measurement);
     }
 
-    /// The median over the runs of what `of` says about a load.
-    fn median(&self, load: usize, of: impl Fn(&Figures) -> f64) -> f64 {
-        let mut values: Vec<f64> = self.0.iter().map(|run| of(&run[load])).collect();
+    /// Returns the median of `metric` for one load across all runs.
+    fn median(&self, load: usize, metric: impl Fn(&Measurement) -> f64) -> f64 {
+        let mut values: Vec<f64> = self.0.iter().map(|run| metric(&run[load])).collect();
         values.sort_by(f64::total_cmp);
         let middle = values.len() / 2;
         if values.len().is_multiple_of(2) {
@@ -101,62 +100,65 @@ impl Samples {
     }
 }
 
-fn measure_cell(beside: &Path, arguments: &Arguments) -> anyhow::Result<Vec<Figures>> {
+fn measure_cell(parent_dir: &Path, arguments: &Arguments) -> anyhow::Result<Vec<Measurement>> {
     if arguments.processes {
-        let cluster =
-            own::start(&own::Options { cells: Some(1), shards: None, disk: Some(beside.to_owned()) })?;
-        return measure(&cluster.endpoints(), arguments).context("the cell");
+        let cluster = local_cluster::start(&local_cluster::Options {
+            cells: Some(1),
+            shards: None,
+            disk: Some(parent_dir.to_owned()),
+        })?;
+        return measure(&cluster.endpoints(), arguments).context("measuring the cell");
     }
-    let directory = tempfile::Builder::new().prefix("quick-cell-").tempdir_in(beside)?;
-    let anywhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let shape = Shape { replicas: u16::try_from(ceiling::NODES)?, cells: 1 };
-    let cluster = DevCluster::start(directory.path(), shape, anywhere)?;
-    let figures = measure(&cluster.endpoints, arguments).context("the cell")?;
+    let directory = tempfile::Builder::new().prefix("quick-cell-").tempdir_in(parent_dir)?;
+    let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let shape = Topology { replicas: u16::try_from(baseline::NODES)?, cells: 1 };
+    let cluster = DevCluster::start(directory.path(), shape, any_port)?;
+    let measurement = measure(&cluster.endpoints, arguments).context("measuring the cell")?;
     for node in &cluster.nodes {
-        node.stopper().stop();
+        node.stop_handle().stop();
     }
     for node in cluster.nodes {
         node.wait()?;
     }
-    Ok(figures)
+    Ok(measurement)
 }
 
-fn measure_ceiling(beside: &Path, arguments: &Arguments) -> anyhow::Result<Vec<Figures>> {
-    let directory = tempfile::Builder::new().prefix("quick-ceiling-").tempdir_in(beside)?;
+fn measure_baseline(parent_dir: &Path, arguments: &Arguments) -> anyhow::Result<Vec<Measurement>> {
+    let directory = tempfile::Builder::new().prefix("quick-baseline-").tempdir_in(parent_dir)?;
     if arguments.processes {
-        let ceiling = Processes::start(&std::env::current_exe()?, directory.path())?;
-        return measure(&[ceiling.address], arguments).context("the ceiling");
+        let baseline = Processes::start(&std::env::current_exe()?, directory.path())?;
+        return measure(&[baseline.address], arguments).context("measuring the baseline");
     }
-    let ceiling = Ceiling::start(directory.path())?;
-    let figures = measure(&[ceiling.address], arguments).context("the ceiling")?;
-    ceiling.stop()?;
-    Ok(figures)
+    let baseline = Baseline::start(directory.path())?;
+    let measurement = measure(&[baseline.address], arguments).context("measuring the baseline")?;
+    baseline.stop()?;
+    Ok(measurement)
 }
 
-fn measure(members: &[SocketAddr], arguments: &Arguments) -> anyhow::Result<Vec<Figures>> {
+fn measure(members: &[SocketAddr], arguments: &Arguments) -> anyhow::Result<Vec<Measurement>> {
     let measured = Duration::from_secs_f64(arguments.seconds);
     let warm_up = measured / 4;
     LOADS
         .iter()
         .map(|(connections, depth)| {
             let load = Load { connections: *connections, depth: *depth, warm_up, measured };
-            drive(find_leader(members, ELECTION_MAX)?, &load)
+            drive(find_leader(members, ELECTION_TIMEOUT)?, &load)
         })
         .collect()
 }
 
-fn print_table(cells: &Samples, ceilings: &Samples, arguments: &Arguments) {
+fn print_table(cells: &Samples, baselines: &Samples, arguments: &Arguments) {
     println!(
         "medians of {} runs of {} s; every write is durable on three of five disks",
         arguments.runs, arguments.seconds
     );
     println!();
     println!("clients x depth          writes/s    pairs/s   acquire p50   acquire p99");
-    for (at, (connections, depth)) in LOADS.iter().enumerate() {
-        let writes = |samples: &Samples| samples.median(at, Figures::writes_per_second);
-        let p50 = |samples: &Samples| samples.median(at, |figures| figures.acquire_us(0.50));
-        let p99 = |samples: &Samples| samples.median(at, |figures| figures.acquire_us(0.99));
-        for (side, samples) in [("cell", cells), ("ceiling", ceilings)] {
+    for (index, (connections, depth)) in LOADS.iter().enumerate() {
+        let writes = |samples: &Samples| samples.median(index, Measurement::writes_per_second);
+        let p50 = |samples: &Samples| samples.median(index, |measurement| measurement.acquire_us(0.50));
+        let p99 = |samples: &Samples| samples.median(index, |measurement| measurement.acquire_us(0.99));
+        for (side, samples) in [("cell", cells), ("baseline", baselines)] {
             println!(
                 "{connections:>7} x {depth:<3} {side:<9} {:>10.0} {:>10.0} {:>10.0} us {:>10.0} us",
                 writes(samples),
@@ -169,17 +171,17 @@ fn print_table(cells: &Samples, ceilings: &Samples, arguments: &Arguments) {
             "{:>13} {:<9} {:>9.0}% {:>10} {:>11.2} x {:>11.2} x",
             "",
             "ratio",
-            100.0 * writes(cells) / writes(ceilings),
+            100.0 * writes(cells) / writes(baselines),
             "",
-            p50(cells) / p50(ceilings),
-            p99(cells) / p99(ceilings),
+            p50(cells) / p50(baselines),
+            p99(cells) / p99(baselines),
         );
     }
     println!();
-    let busy =
-        100.0 * cells.median(1, Figures::writes_per_second) / ceilings.median(1, Figures::writes_per_second);
-    let lone = cells.median(0, |figures| figures.acquire_us(0.50))
-        / ceilings.median(0, |figures| figures.acquire_us(0.50));
-    println!("64 clients at depth 1: {busy:.0} % of the ceiling's writes/s (target: at least 40 %)");
-    println!("one client: acquire p50 is {lone:.2} x the ceiling's (target: at most 2 x)");
+    let throughput_percent = 100.0 * cells.median(1, Measurement::writes_per_second)
+        / baselines.median(1, Measurement::writes_per_second);
+    let latency_ratio = cells.median(0, |measurement| measurement.acquire_us(0.50))
+        / baselines.median(0, |measurement| measurement.acquire_us(0.50));
+    println!("64 clients at depth 1: {throughput_percent:.0} % of baseline writes/s (target: at least 40 %)");
+    println!("one client: acquire p50 is {latency_ratio:.2} x baseline (target: at most 2 x)");
 }

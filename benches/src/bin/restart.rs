@@ -1,7 +1,7 @@
-//! How long a node with a large state takes to start, and what its snapshots cost it while it runs.
+//! Measures the startup time of a node with a large state.
 //!
-//! Invariant: a start is a process of its own over real files, timed from its spawn to its own word that it serves, and on
-//! to the first session that it opens. Deliberately absent: other members; a start waits for none.
+//! Each start is a separate single-node process on real files. It is timed from spawn until it logs that it
+//! is serving, and until it opens its first session.
 
 use std::hint::black_box;
 use std::net::SocketAddr;
@@ -12,33 +12,32 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::Parser;
 use hdrhistogram::Histogram;
-use lockstep_benches::large::{Clients, Large};
-use lockstep_benches::machine;
+use lockstep_benches::cpu::{cpu_time, keep_apart};
+use lockstep_benches::describe_machine;
+use lockstep_benches::large_state::{Clients, LargeState};
 use lockstep_benches::pace::{Course, Pace, Rate, Sample, drive};
-use lockstep_benches::processor::{keep_apart, worked};
-use lockstep_benches::question::{CELL, find_leader};
+use lockstep_benches::setup::{CELL, find_leader};
 use lockstep_benches::table::{Bench, Client, Hold};
 use lockstep_benches::windows::{Kind, Seen, Watch, Window, above_percent, neighbours};
 use lockstep_core::SNAPSHOT_SLICE_BYTES;
 use lockstep_core::table::{Limits, TableLoader};
-use lockstep_local::cluster::{Place, config, free_port};
+use lockstep_local::cleanup;
+use lockstep_local::cluster::{NodeSpec, config, free_port};
 use lockstep_local::connection::Connection;
-use lockstep_local::interruption;
-use lockstep_local::process::{ONE, Process, format};
+use lockstep_local::process::{Process, SINGLE_CELL, format};
 use lockstep_ring::storage::{DataDirectory, ReadOnlyDirectory};
 use lockstep_wal::disk::{FileName, StorageRead};
 use lockstep_wal::layout::SNAPSHOT_WRITE_BYTES_MAX;
-use lockstep_wal::{SnapshotId, encode_snapshot_piece, load_snapshot};
+use lockstep_wal::{SnapshotId, encode_snapshot_chunk, load_snapshot};
 use lockstep_wire::LogIndex;
-use lockstep_wire::limit::SNAPSHOT_PIECE_BYTES_MAX;
+use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use rustix::time::{ClockId, clock_gettime};
 
 const NODE: u16 = 1;
-/// Between two looks whether a node serves; it is what the time of a start is known to.
-const SERVING_LOOK: Duration = Duration::from_micros(200);
-/// How long a start may take before it counts as none.
-const START_MAX: Duration = Duration::from_secs(60);
-/// Snapshots that a log has seen when it is as long as it ever gets.
+/// Interval between checks for a serving node, and thus the resolution of the measurement.
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of snapshots after which the log has reached its steady-state length.
 const SNAPSHOTS: usize = 3;
 /// Snapshots whose slices are timed.
 const SNAPSHOTS_SLICED: usize = 5;
@@ -70,19 +69,19 @@ const PLACES: u32 = 1 << 26;
 /// Pairs of entries between two slices: a thousand a piece are what a busy cell applies while the disk takes one.
 const BETWEEN_SLICES: usize = 500;
 
-/// Times restarts of a node with many sessions and locks, and what a snapshot adds to a turn and to an entry.
+/// Measure restarts of a node with many sessions and locks.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Starts of each kind.
+    /// Number of starts per scenario.
     #[arg(long, default_value_t = 5)]
     runs: usize,
-    /// Sessions.
+    /// Number of sessions.
     #[arg(long, default_value_t = 200_000)]
     sessions: u64,
-    /// Locks that each of them holds.
+    /// Locks held by each session.
     #[arg(long, default_value_t = 5)]
     locks_each: u64,
-    /// The size of a segment, in MiB.
+    /// WAL segment size in MiB.
     #[arg(long, default_value_t = 64)]
     segment_mib: u64,
     /// Windows of a node under load with a snapshot under way, and as many without one; 0 for no load.
@@ -94,7 +93,7 @@ struct Arguments {
     /// The load as a part of what the node reaches, instead.
     #[arg(long, conflicts_with = "rate", value_parser = share)]
     share: Option<f64>,
-    /// Where the files go: a directory on a real disk. A new one beside this program by default.
+    /// Data directory on a real disk [default: next to this executable].
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
 }
@@ -106,20 +105,23 @@ fn share(text: &str) -> Result<f64, String> {
 
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    interruption::clean_up();
-    ensure!(arguments.runs > 0 && arguments.sessions > 0 && arguments.locks_each > 0, "nothing to measure");
-    let beside = match &arguments.data {
+    cleanup::install_signal_handler();
+    ensure!(
+        arguments.runs > 0 && arguments.sessions > 0 && arguments.locks_each > 0,
+        "--runs, --sessions and --locks-each must be positive"
+    );
+    let parent_dir = match &arguments.data {
         Some(directory) => directory.clone(),
-        None => std::env::current_exe()?.parent().context("a program lies in a directory")?.to_owned(),
+        None => std::env::current_exe()?.parent().context("executable has no parent directory")?.to_owned(),
     };
-    std::fs::create_dir_all(&beside).with_context(|| format!("{}", beside.display()))?;
-    let directory = tempfile::Builder::new().prefix("restart-").tempdir_in(&beside)?;
-    interruption::will_remove(directory.path().to_owned());
-    println!("{}", machine(&beside));
+    std::fs::create_dir_all(&parent_dir).with_context(|| format!("{}", parent_dir.display()))?;
+    let directory = tempfile::Builder::new().prefix("restart-").tempdir_in(&parent_dir)?;
+    cleanup::register_directory(directory.path().to_owned());
+    println!("{}", describe_machine(&parent_dir));
     let Prepared { fresh, holders, late, snapshot, mut bench, mut clients } =
         prepare(directory.path(), &arguments)?;
     println!(
-        "{} sessions, {} locks; {} entries ever, the newest snapshot through {}",
+        "{} sessions, {} locks, {} entries; latest snapshot at index {}",
         bench.table.sessions_len(),
         bench.table.locks_len(),
         bench.index,
@@ -128,26 +130,27 @@ fn main() -> anyhow::Result<()> {
     println!();
     slices(&mut bench, &mut clients, snapshot);
     windows(&mut bench, &mut clients)?;
-    // Whoever starts has the machine's memory.
+    // Free this memory for the node under test.
     drop((bench, clients));
-    loads(&late, snapshot, arguments.runs)?;
+    measure_snapshot_load(&late, snapshot, arguments.runs)?;
     println!();
-    println!("start of a node                        p50       worst");
-    for (what, data) in [("right after a snapshot", &fresh), ("right before the next counts", &late)] {
+    println!("node startup                           p50       worst");
+    for (label, data) in [("shortest replay", &fresh), ("longest replay", &late)] {
         let mut starts = Vec::new();
         for _ in 0..arguments.runs {
-            starts.push(Started::new(data)?);
-            // A small state is written before the node is killed, and then another start has less to do.
+            starts.push(StartupTimes::measure(data)?);
+            // With a small state, the node may finish a snapshot before it is killed, which would shorten the
+            // next start.
             if newest_snapshot(data)? != Some(snapshot.index) {
-                println!("  (no further start: the next snapshot was written in this one)");
+                println!("  (skipping remaining runs: the node wrote a new snapshot)");
                 break;
             }
         }
-        let times = |time: fn(&Started) -> Duration| starts.iter().map(time).collect::<Vec<_>>();
-        print_times(&format!("{what}: it serves"), &mut times(|start| start.serving));
-        print_times("  of work", &mut times(|start| start.serving_work));
-        print_times(&format!("{what}: it grants"), &mut times(|start| start.granting));
-        print_times("  of work", &mut times(|start| start.granting_work));
+        let times = |time: fn(&StartupTimes) -> Duration| starts.iter().map(time).collect::<Vec<_>>();
+        print_times(&format!("{label}: serving"), &mut times(|start| start.serving));
+        print_times("  CPU time", &mut times(|start| start.serving_cpu));
+        print_times(&format!("{label}: first session"), &mut times(|start| start.granting));
+        print_times("  CPU time", &mut times(|start| start.granting_cpu));
     }
     println!();
     if arguments.windows > 0 {
@@ -156,15 +159,15 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What is measured.
+/// The data directories and state under test.
 struct Prepared {
-    /// A data directory right after a snapshot.
+    /// A data directory just after a snapshot.
     fresh: PathBuf,
-    /// Who holds what there.
+    /// The clients and their holds in `fresh`.
     holders: Vec<(Client, Vec<Hold>)>,
-    /// The same right before the next one, which is being written, would count: no start has more to replay.
+    /// The same directory just before the next snapshot completes: the worst case for replay.
     late: PathBuf,
-    /// The newest snapshot of both.
+    /// The latest snapshot in both directories.
     snapshot: SnapshotId,
     bench: Bench,
     clients: Clients,
@@ -172,12 +175,12 @@ struct Prepared {
 
 fn prepare(directory: &Path, arguments: &Arguments) -> anyhow::Result<Prepared> {
     let (fresh, late) = (directory.join("fresh"), directory.join("late"));
-    format(&late, NODE, None, ONE, arguments.segment_mib);
-    Started::new(&late).context("the birth of a node")?;
-    let mut large = Large::fill(&late, arguments.sessions, arguments.locks_each)?;
+    format(&late, NODE, None, SINGLE_CELL, arguments.segment_mib);
+    StartupTimes::measure(&late).context("bootstrapping the node")?;
+    let mut large = LargeState::fill(&late, arguments.sessions, arguments.locks_each)?;
     let mut snapshot = large.take_snapshot()?;
     for _ in 1..SNAPSHOTS {
-        large.work_until_due()?;
+        large.churn_until_snapshot_due()?;
         snapshot = large.take_snapshot()?;
     }
     std::fs::create_dir(&fresh)?;
@@ -185,16 +188,16 @@ fn prepare(directory: &Path, arguments: &Arguments) -> anyhow::Result<Prepared> 
         let entry = entry?;
         let copy = fresh.join(entry.file_name());
         std::fs::copy(entry.path(), &copy)?;
-        // As if the node itself had written it: nothing of it is in the kernel's cache.
+        // Evict the copy from the page cache, as if the node had written it with `O_DIRECT`.
         let copy = std::fs::File::open(copy)?;
         copy.sync_all()?;
         rustix::fs::fadvise(&copy, 0, None, rustix::fs::Advice::DontNeed)?;
     }
     let holders = large.clients.holders();
-    large.work_until_due()?;
-    large.work_until_counted(snapshot.index)?;
-    let Large { mut bench, clients, .. } = large;
-    bench.keep_entries(false);
+    large.churn_until_snapshot_due()?;
+    large.churn_until_snapshot_done(snapshot.index)?;
+    let LargeState { mut bench, clients, .. } = large;
+    bench.record_entries(false);
     Ok(Prepared { fresh, holders, late, snapshot, bench, clients })
 }
 
@@ -218,7 +221,7 @@ fn slices(bench: &mut Bench, clients: &mut Clients, snapshot: SnapshotId) {
     print_slices("of work", &of_work);
     print_slices("constant work between them, by the clock", &of(|it| &it.constant));
     print_slices("constant reads between them, by the clock", &of(|it| &it.reading));
-    for (what, times) in [("by the clock", by_the_clock), ("of work", of_work)] {
+    for (label, times) in [("by the clock", by_the_clock), ("of work", of_work)] {
         let judged = [
             ("the median over snapshots", median_longest(&times)),
             ("each slice as the median of its times", longest_median(&times)),
@@ -226,7 +229,7 @@ fn slices(bench: &mut Bench, clients: &mut Clients, snapshot: SnapshotId) {
         for (how, longest) in judged {
             verdict(
                 &format!(
-                    "the longest slice adds less than {SLICE_MAX:?} to a turn, {what}, {how}: {} us",
+                    "the longest slice adds less than {SLICE_MAX:?} to a turn, {label}, {how}: {} us",
                     longest.as_micros()
                 ),
                 longest < SLICE_MAX,
@@ -236,13 +239,13 @@ fn slices(bench: &mut Bench, clients: &mut Clients, snapshot: SnapshotId) {
 }
 
 /// Prints what the slices of each snapshot took, or what stands beside them.
-fn print_slices(what: &str, snapshots: &[&[Duration]]) {
+fn print_slices(label: &str, snapshots: &[&[Duration]]) {
     let mut all = snapshots.concat();
     all.sort_unstable();
     let longest: Vec<u128> =
         snapshots.iter().filter_map(|times| times.iter().max()).map(Duration::as_micros).collect();
     println!(
-        "  {what}: p50 {} us, p99 {} us, the longest of each snapshot {longest:?} us, {} not below {SLICE_MAX:?}",
+        "  {label}: p50 {} us, p99 {} us, the longest of each snapshot {longest:?} us, {} not below {SLICE_MAX:?}",
         all[all.len() / 2].as_micros(),
         all[all.len() * 99 / 100].as_micros(),
         all.iter().filter(|time| **time >= SLICE_MAX).count()
@@ -281,23 +284,23 @@ struct Sliced {
 
 fn write_in_slices(bench: &mut Bench, clients: &mut Clients, snapshot: SnapshotId, memory: &[u32]) -> Sliced {
     let Sliced { mut elapsed, mut worked, mut constant, mut reading } = Sliced::default();
-    let (mut piece, mut extents) = (Vec::new(), Vec::new());
+    let (mut chunk, mut extents) = (Vec::new(), Vec::new());
     let mut buffer = vec![1; SNAPSHOT_WRITE_BYTES_MAX];
     bench.table.begin_snapshot();
     let (mut number, mut place) = (0, 0);
     loop {
-        let begun = Instant::now();
+        let started = Instant::now();
         constant_work();
-        constant.push(begun.elapsed());
-        let begun = Instant::now();
+        constant.push(started.elapsed());
+        let started = Instant::now();
         place = constant_reads(memory, place);
-        reading.push(begun.elapsed());
-        let (begun, work_begun) = (Instant::now(), worked_so_far());
-        let room = SNAPSHOT_PIECE_BYTES_MAX - piece.len();
-        let is_last = bench.table.write_snapshot(&mut piece, room.min(SNAPSHOT_SLICE_BYTES));
-        if is_last || piece.len() == SNAPSHOT_PIECE_BYTES_MAX {
-            encode_snapshot_piece(CELL, snapshot, number, is_last, &piece, &mut extents);
-            piece.clear();
+        reading.push(started.elapsed());
+        let (started, work_begun) = (Instant::now(), worked_so_far());
+        let room = SNAPSHOT_CHUNK_BYTES_MAX - chunk.len();
+        let is_last = bench.table.write_snapshot(&mut chunk, room.min(SNAPSHOT_SLICE_BYTES));
+        if is_last || chunk.len() == SNAPSHOT_CHUNK_BYTES_MAX {
+            encode_snapshot_chunk(CELL, snapshot, number, is_last, &chunk, &mut extents);
+            chunk.clear();
             number += 1;
         }
         if is_last || extents.len() == SNAPSHOT_WRITE_BYTES_MAX {
@@ -305,16 +308,16 @@ fn write_in_slices(bench: &mut Bench, clients: &mut Clients, snapshot: SnapshotI
             extents.clear();
         }
         worked.push(worked_so_far() - work_begun);
-        elapsed.push(begun.elapsed());
+        elapsed.push(started.elapsed());
         if is_last {
             break;
         }
         for _ in 0..BETWEEN_SLICES {
             let (client, name, hold) = clients.next_hold();
-            bench.retake(client, &name, hold);
+            bench.reacquire(client, &name, hold);
         }
     }
-    while bench.table.free_some() {}
+    while bench.table.free_garbage_slice() {}
     Sliced { elapsed, worked, constant, reading }
 }
 
@@ -353,11 +356,11 @@ fn windows(bench: &mut Bench, clients: &mut Clients) -> anyhow::Result<()> {
         bench.table.begin_snapshot();
         window(bench, clients, &mut meanwhile);
         bench.table.abandon_snapshot();
-        while bench.table.free_some() {}
+        while bench.table.free_garbage_slice() {}
     }
-    for (what, times) in [("without a snapshot", &without), ("while one is written", &meanwhile)] {
+    for (label, times) in [("without a snapshot", &without), ("while one is written", &meanwhile)] {
         println!(
-            "an entry {what}: p50 {} ns, p99 {} ns",
+            "an entry {label}: p50 {} ns, p99 {} ns",
             times.value_at_quantile(0.5),
             times.value_at_quantile(0.99)
         );
@@ -369,10 +372,10 @@ fn windows(bench: &mut Bench, clients: &mut Clients) -> anyhow::Result<()> {
 fn window(bench: &mut Bench, clients: &mut Clients, times: &mut Histogram<u64>) {
     for _ in 0..WINDOW {
         let (client, name, hold) = clients.next_hold();
-        let begun = Instant::now();
-        bench.retake(client, black_box(&name), hold);
+        let started = Instant::now();
+        bench.reacquire(client, black_box(&name), hold);
         // Two entries.
-        times.saturating_record(u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX) / 2);
+        times.saturating_record(u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX) / 2);
     }
 }
 
@@ -384,7 +387,7 @@ fn under_load(data: &Path, holders: Vec<(Client, Vec<Hold>)>, arguments: &Argume
         None => Rate::PerSecond(f64::from(arguments.rate)),
     };
     let (process, address) = spawn(data)?;
-    let leader = find_leader(&[address], START_MAX)?;
+    let leader = find_leader(&[address], START_TIMEOUT)?;
     let locks = Connection::open(leader, CELL)?.status()?.locks;
     // Else windows differ by where the kernel puts node and driver, and by more than what is looked for.
     let apart = if keep_apart(process.id())? { ", driven from another processor" } else { "" };
@@ -415,11 +418,11 @@ fn report(samples: &[Sample], windows: &[Window]) -> anyhow::Result<()> {
     let of = |kind| Seen::of(samples, windows, &|_, found| found == kind);
     let (without, meanwhile, after) = (of(Kind::Without)?, of(Kind::Meanwhile)?, of(Kind::After)?);
     println!("                     windows  seconds  writes/s  node busy        p50        p99      p99.9");
-    for (what, seen) in
+    for (label, seen) in
         [("without a snapshot", &without), ("while it writes one", &meanwhile), ("just after one", &after)]
     {
         println!(
-            "  {what:<19} {:>6} {:>8.1} {:>9.0} {:>8.0} % {:>7.0} us {:>7.0} us {:>7.0} us",
+            "  {label:<19} {:>6} {:>8.1} {:>9.0} {:>8.0} % {:>7.0} us {:>7.0} us {:>7.0} us",
             seen.windows,
             seen.elapsed.as_secs_f64(),
             seen.writes_per_second(),
@@ -481,8 +484,8 @@ fn median(values: &mut [f64]) -> Option<f64> {
     Some(low.midpoint(*high))
 }
 
-fn verdict(what: &str, holds: bool) {
-    println!("  {}: {what}", if holds { "holds" } else { "does not hold" });
+fn verdict(label: &str, holds: bool) {
+    println!("  {}: {label}", if holds { "holds" } else { "does not hold" });
 }
 
 #[expect(clippy::cast_precision_loss, reason = "nanoseconds of an entry are few")]
@@ -490,8 +493,8 @@ fn ratio(one: u64, other: u64) -> f64 {
     one as f64 / other as f64
 }
 
-/// Loads the snapshot as a start does, and through a map, in turns, each with nothing in the kernel's cache.
-fn loads(data: &Path, snapshot: SnapshotId, runs: usize) -> anyhow::Result<()> {
+/// Times loading the snapshot with reads (as at startup) and with `mmap`, each from a cold page cache.
+fn measure_snapshot_load(data: &Path, snapshot: SnapshotId, runs: usize) -> anyhow::Result<()> {
     let file = FileName::Snapshot { cell: CELL, index: snapshot.index };
     let cached = std::fs::File::open(data.join(file.to_string()))?;
     let (mut read, mut mapped) = (Vec::new(), Vec::new());
@@ -499,7 +502,7 @@ fn loads(data: &Path, snapshot: SnapshotId, runs: usize) -> anyhow::Result<()> {
     for _ in 0..runs {
         for (is_mapped, times) in &mut times {
             rustix::fs::fadvise(&cached, 0, None, rustix::fs::Advice::DontNeed)?;
-            let begun = Instant::now();
+            let started = Instant::now();
             if *is_mapped {
                 let mut directory = ReadOnlyDirectory::open(data)?;
                 let frozen = directory.freeze_snapshot(CELL, snapshot.index);
@@ -508,7 +511,7 @@ fn loads(data: &Path, snapshot: SnapshotId, runs: usize) -> anyhow::Result<()> {
             } else {
                 load(&mut DataDirectory::open(data)?, snapshot)?;
             }
-            times.push(begun.elapsed());
+            times.push(started.elapsed());
         }
     }
     println!();
@@ -525,36 +528,40 @@ fn load(storage: &mut dyn StorageRead, snapshot: SnapshotId) -> anyhow::Result<(
     if let Some(error) = failed {
         return Err(error.into());
     }
-    // Freeing it is not part of loading; a node never does.
+    // Exclude deallocation from the timing.
     std::mem::forget(black_box(loader.finish()?));
     Ok(())
 }
 
-/// A node that was started, until it is killed.
-struct Started {
-    /// From its spawn to its word that it serves.
+/// Timings of one node start.
+struct StartupTimes {
+    /// Time from spawn until the node logs that it is serving.
     serving: Duration,
-    /// How long it had a processor until then.
-    serving_work: Duration,
-    /// From its spawn to the first session that it opened.
+    /// CPU time used during `serving`.
+    serving_cpu: Duration,
+    /// Time from spawn until the first session is open.
     granting: Duration,
-    /// How long it had a processor until then.
-    granting_work: Duration,
+    /// CPU time used during `granting`.
+    granting_cpu: Duration,
 }
 
-impl Started {
-    /// Starts a node as a process of its own, which is killed when both are known.
-    fn new(data: &Path) -> anyhow::Result<Started> {
-        let begun = Instant::now();
+impl StartupTimes {
+    /// Starts a node process, times it, and kills it.
+    fn measure(data: &Path) -> anyhow::Result<StartupTimes> {
+        let started = Instant::now();
         let (process, address) = spawn(data)?;
-        let serving = begun.elapsed();
-        let serving_work = worked(process.id())?;
-        find_leader(&[address], START_MAX)?;
-        Ok(Started { serving, serving_work, granting: begun.elapsed(), granting_work: worked(process.id())? })
+        let serving = started.elapsed();
+        let serving_cpu = cpu_time(process.id())?;
+        find_leader(&[address], START_TIMEOUT)?;
+        Ok(StartupTimes {
+            serving,
+            serving_cpu,
+            granting: started.elapsed(),
+            granting_cpu: cpu_time(process.id())?,
+        })
     }
 }
 
-/// The newest snapshot in a data directory.
 fn newest_snapshot(data: &Path) -> anyhow::Result<Option<LogIndex>> {
     let files = ReadOnlyDirectory::open(data)?.list();
     let files = files.map_err(|error| anyhow::anyhow!("{}: {error}", data.display()))?;
@@ -565,21 +572,22 @@ fn newest_snapshot(data: &Path) -> anyhow::Result<Option<LogIndex>> {
     Ok(files.into_iter().filter_map(index).max())
 }
 
-/// Starts a node as a process of its own; tells where it serves, once it does.
+/// Spawns a node, waits until it is serving, and returns it with its client address.
 fn spawn(data: &Path) -> anyhow::Result<(Process, SocketAddr)> {
     let (client, peer) = (free_port(), free_port());
-    let place = Place { id: NODE, data: data.to_owned(), config: data.with_extension("toml"), client, peer };
-    std::fs::write(&place.config, config(&place, std::slice::from_ref(&place), ""))?;
-    let mut process = Process::start(["serve".as_ref(), "--config".as_ref(), place.config.as_os_str()]);
-    while !process.complained().contains(" serving ") {
-        ensure!(process.is_running(), "the node has ended: {}", process.complained());
-        thread::sleep(SERVING_LOOK);
+    let node =
+        NodeSpec { id: NODE, data: data.to_owned(), config: data.with_extension("toml"), client, peer };
+    std::fs::write(&node.config, config(&node, std::slice::from_ref(&node), ""))?;
+    let mut process = Process::start(["serve".as_ref(), "--config".as_ref(), node.config.as_os_str()]);
+    while !process.stderr().contains(" serving ") {
+        ensure!(process.is_running(), "node exited: {}", process.stderr());
+        thread::sleep(POLL_INTERVAL);
     }
     Ok((process, client))
 }
 
-fn print_times(what: &str, times: &mut [Duration]) {
+fn print_times(label: &str, times: &mut [Duration]) {
     times.sort_unstable();
     let ms = |at: usize| times[at].as_millis();
-    println!("  {what:<36} {:>5} ms    {:>5} ms", ms(times.len() / 2), ms(times.len() - 1));
+    println!("  {label:<36} {:>5} ms    {:>5} ms", ms(times.len() / 2), ms(times.len() - 1));
 }

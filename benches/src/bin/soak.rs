@@ -12,16 +12,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
-use lockstep_benches::machine;
-use lockstep_benches::question::CELL;
+use lockstep_benches::describe_machine;
+use lockstep_benches::setup::CELL;
 use lockstep_benches::soak::{Directory, DiskUse, MemoryUse, Mib, Verdict};
 use lockstep_loadgen::fleet;
 use lockstep_loadgen::profile::soak;
-use lockstep_loadgen::report::Findings as _;
+use lockstep_loadgen::report::ProfileReport as _;
 use lockstep_local::cluster::{Cluster, free_port};
-use lockstep_local::connection::Known;
-use lockstep_local::process::{ONE, Signal};
-use lockstep_local::{PATIENCE, interruption};
+use lockstep_local::connection::NodeStatus;
+use lockstep_local::process::{SINGLE_CELL, Signal};
+use lockstep_local::{WAIT_TIMEOUT, cleanup};
 use lockstep_wire::LogIndex;
 use tempfile::TempDir;
 
@@ -84,14 +84,14 @@ enum End {
 
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
-    interruption::clean_up();
+    cleanup::install_signal_handler();
     let beside = match &arguments.data {
         Some(directory) => directory.clone(),
         None => std::env::current_exe()?.parent().context("a program lies in a directory")?.to_owned(),
     };
     std::fs::create_dir_all(&beside).with_context(|| format!("{}", beside.display()))?;
     let directory = tempfile::Builder::new().prefix("soak-").tempdir_in(&beside)?;
-    println!("{}", machine(&beside));
+    println!("{}", describe_machine(&beside));
     let verdicts = run(&arguments, directory)?;
     println!();
     verdicts.iter().for_each(|verdict| println!("{verdict}"));
@@ -102,17 +102,17 @@ fn main() -> anyhow::Result<ExitCode> {
 fn run(arguments: &Arguments, directory: TempDir) -> anyhow::Result<Vec<Verdict>> {
     let segment_bytes = arguments.segment_mib << 20;
     let addresses = [(); NODES].map(|()| (free_port(), free_port()));
-    let mut nodes = Cluster::format_at(directory, &addresses, ONE, arguments.segment_mib, "");
+    let mut nodes = Cluster::format_at(directory, &addresses, SINGLE_CELL, arguments.segment_mib, "");
     nodes.start_all();
     nodes.leader(CELL);
     let options = options(arguments, &nodes);
     let clients = u64::from(options.fleet.clients);
-    let data: Vec<PathBuf> = nodes.places.iter().map(|place| place.data.clone()).collect();
+    let data: Vec<PathBuf> = nodes.nodes.iter().map(|place| place.data.clone()).collect();
     let mut course = Course::new(arguments, nodes);
     let is_over = AtomicBool::new(false);
     let (report, disks) = thread::scope(|scope| {
         let looking = scope.spawn(|| watch_disks(&data, &is_over));
-        let report = soak::run_watched(&options, |progress| course.on_second(progress));
+        let report = soak::run_with_callback(&options, |progress| course.on_second(progress));
         is_over.store(true, Ordering::Relaxed);
         let disks = looking.join().expect("looking does not panic").context("looking into a data directory");
         anyhow::Ok((report?, disks?))
@@ -131,10 +131,10 @@ fn run(arguments: &Arguments, directory: TempDir) -> anyhow::Result<Vec<Verdict>
         ),
     }];
     verdicts.push(Verdict {
-        is_held: report.names_new > 0 && report.names_again > 0,
+        is_held: report.names_new > 0 && report.names_reused > 0,
         text: format!(
             "tokens: {} distinct names, {} times one came again and had a greater token",
-            report.names_new, report.names_again
+            report.names_new, report.names_reused
         ),
     });
     verdicts.push(course.catching_up.verdict(arguments));
@@ -157,7 +157,7 @@ fn take_away(nodes: &mut Cluster, at: usize, how: End) -> anyhow::Result<()> {
         End::Kill => drop(nodes.kill(at)),
         End::Term => {
             nodes.process(at).signal(Signal::TERM);
-            let (status, said) = nodes.wait(at, PATIENCE);
+            let (status, said) = nodes.wait(at, WAIT_TIMEOUT);
             ensure!(status.success(), "node {} stopped with {status}: {said}", at + 1);
         }
     }
@@ -298,14 +298,14 @@ impl Course {
     fn go_on(&mut self, progress: soak::Progress) -> anyhow::Result<()> {
         for (at, process) in self.nodes.processes.iter_mut().enumerate() {
             let Some(process) = process else { continue };
-            ensure!(process.is_running(), "node {} has ended by itself: {}", at + 1, process.complained());
+            ensure!(process.is_running(), "node {} has ended by itself: {}", at + 1, process.stderr());
         }
         self.look_at_memory(progress.second);
-        if progress.is_enough {
+        if progress.is_draining {
             return Ok(());
         }
         let leader = self.nodes.leader_among(&[0, 1, 2], CELL);
-        let leader = leader.and_then(|at| Some((at, self.nodes.known(at, CELL)?)));
+        let leader = leader.and_then(|at| Some((at, self.nodes.node_status(at, CELL)?)));
         if let Some((_, leader)) = &leader
             && (progress.held == self.locks || self.loaded.is_some())
         {
@@ -329,7 +329,11 @@ impl Course {
         }
     }
 
-    fn catch_up(&mut self, progress: soak::Progress, leader: Option<(usize, Known)>) -> anyhow::Result<()> {
+    fn catch_up(
+        &mut self,
+        progress: soak::Progress,
+        leader: Option<(usize, NodeStatus)>,
+    ) -> anyhow::Result<()> {
         let soak::Progress { second, writes, .. } = progress;
         match self.catching_up {
             CatchingUp::NotAway if writes >= self.writes / 3 => {
@@ -350,9 +354,9 @@ impl Course {
             CatchingUp::Behind { at, since } => {
                 // The leader was asked first: whoever has applied that much now is not behind.
                 let Some((_, leader)) = leader else { return Ok(()) };
-                let own = self.nodes.known(at, CELL);
+                let own = self.nodes.node_status(at, CELL);
                 if own.is_some_and(|own| own.applied >= leader.committed && leader.committed > 0) {
-                    let said = self.nodes.process(at).complained();
+                    let said = self.nodes.process(at).stderr();
                     let installed = said.lines().find(|line| line.contains(INSTALLED)).map(str::to_owned);
                     let after = since.elapsed();
                     println!("node {} is level {after:.1?} after its start, after {writes} writes", at + 1);
@@ -369,7 +373,7 @@ impl Course {
 fn agreement(nodes: &Cluster) -> anyhow::Result<Verdict> {
     let deadline = Instant::now() + AGREEMENT_MAX;
     loop {
-        let all: Option<Vec<Known>> = (0..NODES).map(|at| nodes.known(at, CELL)).collect();
+        let all: Option<Vec<NodeStatus>> = (0..NODES).map(|at| nodes.node_status(at, CELL)).collect();
         let all = all.context("a node does not answer")?;
         let first = &all[0];
         let is_same = all.iter().all(|own| own.applied == first.applied && own.digest == first.digest);

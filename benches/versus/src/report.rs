@@ -1,82 +1,75 @@
-//! The result, for people and for programs.
-//!
-//! Invariant: a figure is the median of its rounds, a ratio that of two such figures, and what failed or was left out is
-//! named. Deliberately absent: verdicts.
+//! Text and JSON reports. Each result is the median of its rounds; failed and skipped measurements are
+//! listed.
 
 use std::fmt;
 
 use serde::Serialize;
 
-use crate::load::Window;
+use crate::load::Measurement;
 use crate::system::System;
 use crate::workload::{Work, Workload};
 
-/// Why Redis has no figure for handovers.
-const NO_LINE: &str =
-    "Redis has no line of waiters: clients poll, and handovers/s would be how often they do.";
-/// Widths of the columns: what was measured, the systems, the ratios.
-const WORKLOAD: usize = 42;
-const SYSTEM: usize = 17;
-const RATIO: usize = 10;
-/// Width of a line of text.
-const LINE: usize = 118;
-/// Other programs that keep more of the processors busy than this make figures worthless.
+const NO_WAIT_QUEUE: &str =
+    "Redis has no wait queue: clients must poll, so handoffs/s would only measure the polling rate.";
+/// Column widths.
+const WORKLOAD_WIDTH: usize = 42;
+const SYSTEM_WIDTH: usize = 17;
+const RATIO_WIDTH: usize = 10;
+const LINE_WIDTH: usize = 118;
+/// Fraction of CPUs that other processes may use before the report warns of noise.
 const OTHERS_MAX: f64 = 0.1;
 
-/// Everything that a run came to.
 #[derive(Debug, Serialize)]
 pub(crate) struct Report {
     pub(crate) machine: Machine,
-    pub(crate) systems: Vec<Side>,
-    /// How long each measurement lasted.
+    pub(crate) systems: Vec<SystemInfo>,
+    /// Duration of each measurement.
     pub(crate) seconds: u32,
     pub(crate) workloads: Vec<Row>,
 }
 
-/// Where it ran.
 #[derive(Debug, Serialize)]
 pub(crate) struct Machine {
     pub(crate) kernel: String,
-    pub(crate) processors: usize,
-    /// Whether each session of processes has a scheduler group of its own; none where the kernel does not know that.
+    pub(crate) cpus: usize,
+    /// Whether the scheduler groups processes by session. `None` if the kernel lacks the feature.
     pub(crate) sched_autogroup_enabled: Option<bool>,
-    /// Where all systems had their files.
+    /// The data directory used by all systems.
     pub(crate) data: String,
 }
 
-/// A system that took part.
 #[derive(Debug, Serialize)]
-pub(crate) struct Side {
+pub(crate) struct SystemInfo {
     pub(crate) system: System,
     pub(crate) version: String,
     pub(crate) usage: &'static str,
 }
 
-/// A workload.
+/// Results of one workload.
 #[derive(Debug, Serialize)]
 pub(crate) struct Row {
     pub(crate) workload: Workload,
     title: &'static str,
     clients: u32,
     connections: u32,
-    /// In the order of the systems.
+    /// One per system, in order.
     pub(crate) cells: Vec<Cell>,
-    /// What Lockstep does for each that the other system does.
+    /// Lockstep's median divided by each other system's.
     ratios: Vec<Ratio>,
 }
 
-/// What a system did in a workload.
+/// Results of one system on one workload.
 #[derive(Debug, Serialize)]
 pub(crate) struct Cell {
     pub(crate) system: System,
-    /// In the unit of the workload; none when it was left out or every round has failed.
+    /// In the workload's unit. `None` if skipped or if every round failed.
     median: Option<f64>,
-    /// Processors that the clients kept busy, on average; the median of the rounds.
-    clients_processors: Option<f64>,
-    /// Processors that the servers kept busy.
-    servers_processors: Option<f64>,
-    pub(crate) rounds: Vec<Window>,
-    /// Why rounds have failed.
+    /// Average number of CPUs used by the clients (median of the rounds).
+    client_cpus: Option<f64>,
+    /// The same for the servers.
+    server_cpus: Option<f64>,
+    pub(crate) rounds: Vec<Measurement>,
+    /// Errors of failed rounds.
     pub(crate) failures: Vec<String>,
 }
 
@@ -91,8 +84,8 @@ impl Row {
         let cell = |system| Cell {
             system,
             median: None,
-            clients_processors: None,
-            servers_processors: None,
+            client_cpus: None,
+            server_cpus: None,
             rounds: Vec::new(),
             failures: Vec::new(),
         };
@@ -106,17 +99,17 @@ impl Row {
         }
     }
 
-    /// Takes what one more round came to.
-    pub(crate) fn add(&mut self, system: System, outcome: anyhow::Result<Window>) {
-        let cell = self.cells.iter_mut().find(|cell| cell.system == system).expect("it takes part");
+    /// Records one round and updates the medians and ratios.
+    pub(crate) fn add(&mut self, system: System, outcome: anyhow::Result<Measurement>) {
+        let cell = self.cells.iter_mut().find(|cell| cell.system == system).expect("system is included");
         match outcome {
-            Ok(window) => cell.rounds.push(window),
+            Ok(measurement) => cell.rounds.push(measurement),
             Err(error) => cell.failures.push(format!("{error:#}")),
         }
-        let median = |of: &dyn Fn(&Window) -> f64| median(cell.rounds.iter().map(of).collect());
-        cell.median = median(&|window| figure(self.workload, window));
-        cell.clients_processors = median(&|window| window.clients_cpu_seconds / window.seconds);
-        cell.servers_processors = median(&|window| window.servers_cpu_seconds / window.seconds);
+let median = |metric: &dyn Fn(&Measurement) -> f64| median(cell.rounds.iter().map(metric).collect());
+        cell.median = median(&|measurement| score(self.workload, measurement));
+        cell.client_cpus = median(&|measurement| measurement.clients_cpu_seconds / measurement.seconds);
+        cell.server_cpus = median(&|measurement| measurement.servers_cpu_seconds / measurement.seconds);
         let median_of =
             |system| self.cells.iter().find(|cell| cell.system == system).and_then(|cell| cell.median);
         let own = median_of(System::Lockstep);
@@ -125,22 +118,21 @@ impl Row {
     }
 }
 
-/// What a workload counts.
-#[allow(clippy::cast_precision_loss, reason = "a rate is no count")]
-pub(crate) fn figure(workload: Workload, window: &Window) -> f64 {
-    let count = window.count as f64;
+/// Returns a round's result in the workload's unit.
+#[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
+pub(crate) fn score(workload: Workload, measurement: &Measurement) -> f64 {
+    let count = measurement.count as f64;
     match workload.work() {
-        Work::Pairs | Work::Handovers => count / window.seconds,
-        // What is less than a millisecond is lost in what the servers do anyway.
+        Work::Pairs | Work::Handoffs => count / measurement.seconds,
+        // A difference below 1 ms is noise.
         Work::KeepAlives => {
-            count / (window.servers_cpu_seconds - window.idle_cpu_seconds.unwrap_or(0.0)).max(0.001)
+            count / (measurement.servers_cpu_seconds - measurement.idle_cpu_seconds.unwrap_or(0.0)).max(0.001)
         }
     }
 }
 
-/// Whether a system can do a workload at all.
-pub(crate) fn fits(workload: Workload, system: System) -> bool {
-    !(workload.work() == Work::Handovers && system == System::Redis)
+pub(crate) fn is_supported(workload: Workload, system: System) -> bool {
+    !(workload.work() == Work::Handoffs && system == System::Redis)
 }
 
 fn median(mut values: Vec<f64>) -> Option<f64> {
@@ -149,14 +141,14 @@ fn median(mut values: Vec<f64>) -> Option<f64> {
     Some(f64::midpoint(*low, *high))
 }
 
-/// How far the rounds lie from their median at most, in percent of it.
+/// Returns the largest deviation of a round from the median, in percent.
 fn spread(workload: Workload, cell: &Cell) -> Option<f64> {
     let median = cell.median?;
-    let all = cell.rounds.iter().map(|window| (figure(workload, window) - median).abs() / median);
+    let all = cell.rounds.iter().map(|measurement| (score(workload, measurement) - median).abs() / median);
     all.reduce(f64::max).map(|most| 100.0 * most)
 }
 
-/// A number with a comma for each thousand.
+/// Formats a number with thousands separators.
 fn grouped(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut text = String::new();
@@ -170,12 +162,11 @@ fn grouped(value: f64) -> String {
 }
 
 impl Report {
-    /// Whether anything has failed that should not have.
     pub(crate) fn has_failures(&self) -> bool {
         self.workloads.iter().flat_map(|row| &row.cells).any(|cell| !cell.failures.is_empty())
     }
 
-    /// A line for each workload, with a column for each system, and behind them what `more` has to say.
+    /// Writes one row per workload and one column per system, followed by the columns in `more`.
     fn table(
         &self,
         f: &mut fmt::Formatter<'_>,
@@ -183,16 +174,16 @@ impl Report {
         cell: impl Fn(&Row, &Cell) -> Option<String>,
         rest: impl Fn(&Row) -> Vec<String>,
     ) -> fmt::Result {
-        let systems = self.systems.iter().map(|side| format!("{} {}", side.system.title(), side.version));
+        let systems = self.systems.iter().map(|info| format!("{} {}", info.system.title(), info.version));
         let mut lines = vec![(title.to_owned(), systems.chain(more.iter().cloned()).collect::<Vec<_>>())];
         for row in &self.workloads {
             let cells = row.cells.iter().map(|each| cell(row, each).unwrap_or("-".to_owned()));
             lines.push((row.title.to_owned(), cells.chain(rest(row)).collect()));
         }
         for (mut line, cells) in lines {
-            line = format!("{line:<WORKLOAD$}");
+            line = format!("{line:<WORKLOAD_WIDTH$}");
             for (at, cell) in cells.iter().enumerate() {
-                let width = if at < self.systems.len() { SYSTEM } else { RATIO };
+                let width = if at < self.systems.len() { SYSTEM_WIDTH } else { RATIO_WIDTH };
                 line += &format!("{cell:>width$}");
             }
             writeln!(f, "{line}")?;
@@ -205,11 +196,11 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rounds = self.workloads.iter().flat_map(|row| &row.cells).map(|cell| cell.rounds.len()).max();
         let heading =
-            format!("medians of {} x {} s, and how far they vary", rounds.unwrap_or(0), self.seconds);
-        let has = |system| self.systems.iter().any(|side| side.system == system);
+            format!("median of {} x {} s, ± max deviation", rounds.unwrap_or(0), self.seconds);
+        let has = |system| self.systems.iter().any(|info| info.system == system);
         let others = [System::Etcd, System::Redis].into_iter();
         let others: Vec<System> = others.filter(|other| has(*other) && has(System::Lockstep)).collect();
-        let ratios: Vec<String> = others.iter().map(|other| format!("to {}", other.title())).collect();
+        let ratios: Vec<String> = others.iter().map(|other| format!("vs {}", other.title())).collect();
         self.table(
             f,
             (&heading, &ratios),
@@ -228,88 +219,89 @@ impl fmt::Display for Report {
         writeln!(f)?;
         self.table(
             f,
-            ("processors busy with clients + servers", &[]),
-            |_, cell| Some(format!("{:.2} + {:.2}", cell.clients_processors?, cell.servers_processors?)),
+            ("CPUs used (clients + servers)", &[]),
+            |_, cell| Some(format!("{:.2} + {:.2}", cell.client_cpus?, cell.server_cpus?)),
             |_| Vec::new(),
         )?;
         writeln!(f)?;
-        self.explain(f)
+        self.write_notes(f)
     }
 }
 
 impl Report {
-    /// What went wrong, what was left out, and how it was measured.
-    fn explain(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Writes notes on failures, skipped measurements and methodology.
+    fn write_notes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for row in &self.workloads {
             for cell in &row.cells {
                 let about = format!("{}, {}", cell.system.title(), row.title);
-                let errors: u64 = cell.rounds.iter().map(|window| window.errors).sum();
-                let last = cell.rounds.iter().rev().find_map(|window| window.last_error.as_deref());
+                let errors: u64 = cell.rounds.iter().map(|measurement| measurement.errors).sum();
+                let last = cell.rounds.iter().rev().find_map(|measurement| measurement.last_error.as_deref());
                 if errors > 0 {
                     let last = last.unwrap_or_default();
-                    note(f, &format!("{about}: {errors} calls have failed, the last one with: {last}"))?;
+                    note(f, &format!("{about}: {errors} calls failed; last error: {last}"))?;
                 }
                 for failure in &cell.failures {
-                    note(f, &format!("{about}: a round has FAILED: {failure}"))?;
+                    note(f, &format!("{about}: round FAILED: {failure}"))?;
                 }
-                if !fits(row.workload, cell.system) {
-                    note(f, NO_LINE)?;
+                if !is_supported(row.workload, cell.system) {
+                    note(f, NO_WAIT_QUEUE)?;
                 }
             }
         }
-        for side in &self.systems {
-            note(f, &format!("{}: {}.", side.system.title(), side.usage))?;
+        for info in &self.systems {
+            note(f, &format!("{}: {}.", info.system.title(), info.usage))?;
         }
-        let Machine { kernel, processors, sched_autogroup_enabled, data } = &self.machine;
+        let Machine { kernel, cpus, sched_autogroup_enabled, data } = &self.machine;
         note(
             f,
-            &format!("Linux {kernel}, {processors} processors for clients and servers; all files in {data}."),
+            &format!("Linux {kernel}, {cpus} CPUs shared by clients and servers; data in {data}."),
         )?;
         note(
             f,
-            "Each measurement has a system to itself: started anew with empty directories, and ended before the next one.",
+            "Each measurement starts one system with empty directories and stops it afterwards.",
         )?;
         note(
             f,
             match sched_autogroup_enabled {
                 Some(true) => {
-                    "sched_autogroup_enabled is 1: all ran in one session of processes, and so in one scheduler group."
+                    "sched_autogroup_enabled is 1: all processes ran in one session, and thus in one \
+                     scheduler group."
                 }
                 Some(false) => {
-                    "sched_autogroup_enabled is 0: no session of processes has a scheduler group of its own."
+                    "sched_autogroup_enabled is 0: the scheduler does not group processes by session."
                 }
-                None => "This kernel has no scheduler groups for sessions of processes.",
+                None => "This kernel does not support scheduler autogroups.",
             },
         )?;
         let others = self.others();
-        #[allow(clippy::cast_precision_loss, reason = "processors are few")]
-        if others > OTHERS_MAX * *processors as f64 {
+        #[allow(clippy::cast_precision_loss, reason = "CPU counts are small")]
+        if others > OTHERS_MAX * *cpus as f64 {
             note(
                 f,
                 &format!(
-                    "OTHER PROGRAMS kept {others:.1} processors busy meanwhile: these figures say little. Repeat this on a machine \
-                 that does nothing else."
+                    "WARNING: other processes used {others:.1} CPUs, so these results are unreliable. \
+                     Rerun on an idle machine."
                 ),
             )?;
         }
         Ok(())
     }
 
-    /// Processors that everything else kept busy, on average.
+    /// Returns the average number of CPUs used by other processes.
     fn others(&self) -> f64 {
-        let windows = || self.workloads.iter().flat_map(|row| &row.cells).flat_map(|cell| &cell.rounds);
-        let seconds: f64 = windows().map(|window| window.seconds).sum();
-        let others: f64 = windows().map(|window| window.others_cpu_seconds).sum();
+        let measurements = || self.workloads.iter().flat_map(|row| &row.cells).flat_map(|cell| &cell.rounds);
+        let seconds: f64 = measurements().map(|measurement| measurement.seconds).sum();
+        let others: f64 = measurements().map(|measurement| measurement.others_cpu_seconds).sum();
         if seconds > 0.0 { others / seconds } else { 0.0 }
     }
 }
 
-/// Writes a paragraph whose later lines are indented.
+/// Writes a wrapped paragraph with a hanging indent.
 fn note(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
     let mut column = 0;
     for word in text.split_whitespace() {
         let length = word.chars().count();
-        if column > 0 && column + 1 + length > LINE {
+        if column > 0 && column + 1 + length > LINE_WIDTH {
             write!(f, "\n  ")?;
             column = 2;
         } else if column > 0 {
@@ -326,9 +318,9 @@ fn note(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
 mod tests {
     use super::*;
 
-    fn window(count: u64, servers_cpu_seconds: f64) -> Window {
+    fn measurement(count: u64, servers_cpu_seconds: f64) -> Measurement {
         let (seconds, clients_cpu_seconds) = (2.0, 0.5);
-        Window {
+        Measurement {
             count,
             seconds,
             clients_cpu_seconds,
@@ -344,21 +336,21 @@ mod tests {
         let systems = [System::Etcd, System::Lockstep];
         let mut row = Row::new(workload, systems.into_iter());
         for (etcd, lockstep) in rounds {
-            row.add(System::Etcd, Ok(window(etcd, 1.0)));
-            row.add(System::Lockstep, Ok(window(lockstep, 0.5)));
+            row.add(System::Etcd, Ok(measurement(etcd, 1.0)));
+            row.add(System::Lockstep, Ok(measurement(lockstep, 0.5)));
         }
-        let side = |system| Side { system, version: "1.2.3".to_owned(), usage: "used" };
+        let info = |system| SystemInfo { system, version: "1.2.3".to_owned(), usage: "used" };
         let machine = Machine {
             kernel: "6".to_owned(),
-            processors: 2,
+            cpus: 2,
             sched_autogroup_enabled: Some(true),
             data: "/data".to_owned(),
         };
-        Report { machine, systems: systems.map(side).into(), seconds: 2, workloads: vec![row] }
+        Report { machine, systems: systems.map(info).into(), seconds: 2, workloads: vec![row] }
     }
 
     #[test]
-    fn figures_are_medians_and_ratios_are_theirs() {
+    fn reports_medians_and_their_ratios() {
         let text = report(Workload::One, [(2_000, 9_000), (9_000, 5_000), (2_200, 4_400)]).to_string();
         let line = text.lines().nth(1).expect("a workload");
         let words: Vec<&str> = line.split_whitespace().skip(4).collect();
@@ -367,14 +359,14 @@ mod tests {
     }
 
     #[test]
-    fn keep_alives_count_by_the_processor_time_that_they_add() {
+    fn keep_alives_are_scored_by_added_cpu_time() {
         let report = report(Workload::KeepAlives, [(1_000, 1_000); 3]);
         let medians: Vec<_> = report.workloads[0].cells.iter().map(|cell| cell.median).collect();
-        assert_eq!(medians, [Some(1_000.0 / 0.75), Some(4_000.0)], "but for what idle servers take");
+        assert_eq!(medians, [Some(1_000.0 / 0.75), Some(4_000.0)], "idle CPU time is subtracted");
     }
 
     #[test]
-    fn a_failed_round_is_named_and_its_cell_stays_empty() {
+    fn failed_round_is_reported() {
         let mut report = report(Workload::One, [(1, 1); 3]);
         assert!(!report.has_failures());
         let systems = [System::Etcd, System::Lockstep];
@@ -382,11 +374,11 @@ mod tests {
         report.workloads[0].add(System::Etcd, Err(anyhow::anyhow!("no leader")));
         assert!(report.has_failures());
         let text = report.to_string();
-        assert!(text.contains("a round has FAILED: no leader"), "{text}");
+        assert!(text.contains("round FAILED: no leader"), "{text}");
     }
 
     #[test]
-    fn an_even_number_of_rounds_has_its_median_in_the_middle() {
+    fn median_of_even_count_is_the_midpoint() {
         assert_eq!(median(vec![4.0, 1.0, 2.0, 8.0]), Some(3.0));
         assert_eq!(median(vec![]), None);
         assert_eq!((grouped(999.6), grouped(1_234_567.0)), ("1,000".to_owned(), "1,234,567".to_owned()));

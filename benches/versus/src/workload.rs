@@ -1,44 +1,41 @@
-//! What is measured, the same for every system.
-//!
-//! Deliberately absent: how a system does it.
+//! System-independent workload definitions.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// How often a session that only lives is kept alive.
-pub(crate) const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(1);
+/// Interval used by the keep-alive workload.
+pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a client lives that is not heard of: so long that none is lost on a busy machine.
+/// Long enough that no lease expires on a busy machine.
 pub(crate) const TTL: Duration = Duration::from_secs(30);
 
-/// A workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Workload {
-    /// 1 client acquires and releases a lock of its own, over and over
+    /// 1 client acquires and releases one lock in a loop
     One,
-    /// 64 clients on 10 connections, each with a lock of its own
+    /// 64 clients on 10 connections, one lock each
     Shared,
-    /// 64 clients with a connection each, each with a lock of its own
+    /// 64 clients on 64 connections, one lock each
     Own,
-    /// 1,024 clients on 10 connections, each with a lock of its own
+    /// 1,024 clients on 10 connections, one lock each
     Many,
-    /// 100 clients on 10 connections stand in line for one lock
-    Handovers,
-    /// 10,000 clients on 10 connections that only live, each kept alive once a second
+    /// 100 clients on 10 connections contend for one lock
+    Handoffs,
+    /// 10,000 idle clients on 10 connections, each sending one keep-alive per second
     KeepAlives,
 }
 
-/// What the clients do.
+/// The operation that each client repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Work {
-    /// Each acquires and releases a lock of its own.
+    /// Acquire and release an uncontended lock.
     Pairs,
-    /// Each acquires and releases the same lock.
-    Handovers,
-    /// Each is kept alive.
+    /// Acquire and release a lock that all clients contend for.
+    Handoffs,
+    /// Send a keep-alive.
     KeepAlives,
 }
 
@@ -46,7 +43,7 @@ impl Workload {
     pub(crate) fn work(self) -> Work {
         match self {
             Workload::One | Workload::Shared | Workload::Own | Workload::Many => Work::Pairs,
-            Workload::Handovers => Work::Handovers,
+            Workload::Handoffs => Work::Handoffs,
             Workload::KeepAlives => Work::KeepAlives,
         }
     }
@@ -56,7 +53,7 @@ impl Workload {
             Workload::One => 1,
             Workload::Shared | Workload::Own => 64,
             Workload::Many => 1_024,
-            Workload::Handovers => 100,
+            Workload::Handoffs => 100,
             Workload::KeepAlives => 10_000,
         }
     }
@@ -65,29 +62,29 @@ impl Workload {
         match self {
             Workload::One => 1,
             Workload::Own => 64,
-            Workload::Shared | Workload::Many | Workload::Handovers | Workload::KeepAlives => 10,
+            Workload::Shared | Workload::Many | Workload::Handoffs | Workload::KeepAlives => 10,
         }
     }
 
-    /// The lock of a client. The clients of a connection are a team, and a team's locks have a common prefix.
+    /// Returns a client's lock name. Clients on one connection form a team and share a prefix.
     pub(crate) fn lock(self, client: u32) -> String {
         match self.work() {
-            Work::Handovers => "/ls/team-0/job".to_owned(),
+            Work::Handoffs => "/ls/team-0/job".to_owned(),
             Work::Pairs | Work::KeepAlives => {
                 format!("/ls/team-{}/job-{client}", client % self.connections())
             }
         }
     }
 
-    /// What the table calls it.
+    /// Returns the row label for the report.
     pub(crate) fn title(self) -> &'static str {
         match self {
             Workload::One => "1 client, lock pairs/s",
             Workload::Shared => "64 clients on 10 connections, pairs/s",
             Workload::Own => "64 clients, a connection each, pairs/s",
             Workload::Many => "1,024 clients on 10 connections, pairs/s",
-            Workload::Handovers => "one lock, 100 waiters, handovers/s",
-            Workload::KeepAlives => "keep-alives per CPU-second that they add",
+            Workload::Handoffs => "one lock, 100 waiters, handoffs/s",
+            Workload::KeepAlives => "keep-alives per added CPU-second",
         }
     }
 }
@@ -97,12 +94,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiters_share_one_lock_and_all_others_have_their_own() {
+    fn only_the_handoff_workload_shares_a_lock() {
         for workload in Workload::value_variants() {
             let mut locks: Vec<_> = (0..workload.clients()).map(|client| workload.lock(client)).collect();
             locks.sort();
             locks.dedup();
-            let expected = if *workload == Workload::Handovers { 1 } else { workload.clients() as usize };
+            let expected = if *workload == Workload::Handoffs { 1 } else { workload.clients() as usize };
             assert_eq!(locks.len(), expected, "{workload:?}");
         }
     }

@@ -1,7 +1,6 @@
-//! What was asked for and has no outcome yet.
+//! Pending calls.
 //!
-//! Invariant: a call is sent again with the same content, the remaining wait aside, and with the same
-//! request id when it has one.
+//! A retry has the same request id and content as the original, except for the remaining wait time.
 
 use std::sync::Arc;
 
@@ -9,62 +8,62 @@ use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, Incarnation, MemberChange, NodeId, RequestId};
 
 use super::outcome::{CallId, SessionKey};
-use super::question::Question;
+use super::query::Query;
 use super::time::Time;
 
-/// How an acquire is to be made.
+/// Parameters of an acquire.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcquireOptions {
-    /// The lock, `/ls/<namespace>/...`.
+    /// Lock name: `/ls/<namespace>/...`.
     pub name: String,
-    /// How.
+    /// Lock mode.
     pub mode: Mode,
-    /// How long to stand in line, in ms; 0 is a try. A day at most.
+    /// Maximum time in the wait queue, up to one day. Zero tries once.
     pub wait_ms: u32,
-    /// What others see on the lock; 1 KiB at most.
-    pub data: Vec<u8>,
+    /// Value that other clients see on the hold, up to 1 KiB.
+    pub value: Vec<u8>,
 }
 
-/// How the members of a cell are to change.
+/// An owned version of [`MemberChange`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberWish {
-    /// Adds a node that gets the log and has no vote.
+pub enum MembershipChange {
+    /// Adds a non-voting member.
     AddLearner {
-        /// The node.
+        /// The node to add.
         node: NodeId,
-        /// The life of its data directory.
+        /// Incarnation of its data directory.
         incarnation: Incarnation,
-        /// Where it serves members.
+        /// Its address for peer connections.
         peer_address: String,
-        /// Where it serves clients.
+        /// Its address for client connections.
         client_address: String,
     },
-    /// Gives a learner that has caught up its vote.
+    /// Promotes a caught-up learner to voter.
     Promote {
         /// The learner.
         node: NodeId,
     },
-    /// Takes a member out, for ever.
+    /// Removes a member permanently.
     Remove {
         /// The member.
         node: NodeId,
     },
-    /// Says where a member serves from now on.
+    /// Changes a member's addresses.
     SetAddresses {
         /// The member.
         node: NodeId,
-        /// Where it serves members.
+        /// New address for peer connections.
         peer_address: String,
-        /// Where it serves clients.
+        /// New address for client connections.
         client_address: String,
     },
 }
 
-impl MemberWish {
-    /// As a request carries it.
+impl MembershipChange {
+    /// Returns the borrowed wire representation.
     pub fn as_change(&self) -> MemberChange<'_> {
         match self {
-            MemberWish::AddLearner { node, incarnation, peer_address, client_address } => {
+            MembershipChange::AddLearner { node, incarnation, peer_address, client_address } => {
                 MemberChange::AddLearner {
                     node: *node,
                     incarnation: *incarnation,
@@ -72,9 +71,9 @@ impl MemberWish {
                     client_address,
                 }
             }
-            MemberWish::Promote { node } => MemberChange::Promote { node: *node },
-            MemberWish::Remove { node } => MemberChange::Remove { node: *node },
-            MemberWish::SetAddresses { node, peer_address, client_address } => {
+            MembershipChange::Promote { node } => MemberChange::Promote { node: *node },
+            MembershipChange::Remove { node } => MemberChange::Remove { node: *node },
+            MembershipChange::SetAddresses { node, peer_address, client_address } => {
                 MemberChange::SetAddresses { node: *node, peer_address, client_address }
             }
         }
@@ -97,17 +96,16 @@ pub(super) enum Body {
         options: Arc<AcquireOptions>,
         token: FencingToken,
     },
-    /// What an acquire is to show from now on.
-    SetData {
+    SetValue {
         acquire_id: RequestId,
-        data: Arc<[u8]>,
+        value: Arc<[u8]>,
     },
-    Ask(Question),
-    /// The core's own look at what its session holds; grants up to this one can be missed.
+    Query(Query),
+    /// Internal query of the session's holds. Only grants up to `granted_max` are compared with the reply.
     Reconcile {
         granted_max: u64,
     },
-    /// The core's own look at one hold that did not fit the view of the session.
+    /// Internal check of one hold that a truncated `Reconcile` reply did not cover.
     Verify {
         acquire: CallId,
         options: Arc<AcquireOptions>,
@@ -116,96 +114,96 @@ pub(super) enum Body {
 }
 
 impl Body {
-    /// Whether its outcome is kept by the cell, under a request id.
+    /// Whether the cell retains the outcome under a request id.
     pub(super) fn is_mutation(&self) -> bool {
         match self {
-            Body::Acquire { .. } | Body::Cancel { .. } | Body::Release { .. } | Body::SetData { .. } => true,
-            Body::Open | Body::Close | Body::Ask(_) | Body::Reconcile { .. } | Body::Verify { .. } => false,
+            Body::Acquire { .. } | Body::Cancel { .. } | Body::Release { .. } | Body::SetValue { .. } => true,
+            Body::Open | Body::Close | Body::Query(_) | Body::Reconcile { .. } | Body::Verify { .. } => false,
         }
     }
 
-    /// Whether it is for whoever asked to say if it is asked again: another member may be the one to ask by then.
-    pub(super) fn is_asked_once(&self) -> bool {
-        matches!(self, Body::Ask(question) if !question.is_read())
+    /// Whether retrying a rejection is left to the caller, who may need to pick another member.
+    pub(super) fn is_single_attempt(&self) -> bool {
+        matches!(self, Body::Query(query) if !query.is_read())
     }
 
-    /// Whether its answer comes with an entry of the log, and so no sooner than disks allow.
-    pub(super) fn is_entry(&self) -> bool {
+    /// Whether the reply waits for a log entry, and thus for disk writes.
+    pub(super) fn is_logged(&self) -> bool {
         self.is_mutation() || matches!(self, Body::Open | Body::Close)
     }
 
-    /// Whether asking twice is the same as asking once, so that a lost reply leaves no doubt.
+    /// Whether the call is idempotent, so that a lost reply leaves no doubt.
     pub(super) fn is_read(&self) -> bool {
         match self {
-            Body::Ask(question) => question.is_read(),
+            Body::Query(query) => query.is_read(),
             Body::Reconcile { .. } | Body::Verify { .. } => true,
             Body::Open
             | Body::Close
             | Body::Acquire { .. }
             | Body::Cancel { .. }
             | Body::Release { .. }
-            | Body::SetData { .. } => false,
+            | Body::SetValue { .. } => false,
         }
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Call {
-    /// The session it acts for.
     pub(super) session: Option<SessionKey>,
     pub(super) body: Body,
-    /// Its number within the session, from its first send on.
+    /// Assigned on the first send.
     pub(super) request_id: Option<RequestId>,
-    /// What the last send told the cell to forget.
+    /// Outcomes acknowledged by the latest send.
     pub(super) seen: Vec<RequestId>,
-    /// The correlation under which it is under way on this connection.
-    pub(super) flight: Option<u64>,
-    /// A send of it was lost with its connection, or the cell could not say what became of it.
+    /// Correlation id, while in flight on the current connection.
+    pub(super) in_flight: Option<u64>,
+    /// An earlier attempt may have executed: its connection was lost, or the cell reported an unknown
+    /// outcome.
     pub(super) is_in_doubt: bool,
-    /// Nobody waits for its outcome.
-    pub(super) is_silent: bool,
-    /// An acquire that the user has withdrawn; it is not sent again, its cancel is.
+    /// The outcome is not reported to the user.
+    pub(super) is_background: bool,
+    /// The user cancelled this acquire. Only its cancel is retried.
     pub(super) is_cancelled: bool,
-    /// When its user is told that it was not carried out.
-    pub(super) give_up: Time,
-    /// When it may be sent again.
+    /// When the call times out.
+    pub(super) deadline: Time,
+    /// Earliest time for a retry.
     pub(super) not_before: Time,
-    /// Since when the cell has refused it because its disks are full.
+    /// Time of the first `NoSpace` rejection.
     pub(super) no_space_since: Option<Time>,
 }
 
 impl Call {
-    pub(super) fn new(session: Option<SessionKey>, body: Body, give_up: Time) -> Call {
+    pub(super) fn new(session: Option<SessionKey>, body: Body, deadline: Time) -> Call {
         Call {
             session,
             body,
             request_id: None,
             seen: Vec::new(),
-            flight: None,
+            in_flight: None,
             is_in_doubt: false,
-            is_silent: false,
+            is_background: false,
             is_cancelled: false,
-            give_up,
+            deadline,
             not_before: Time(0),
             no_space_since: None,
         }
     }
 }
 
-/// What is under way on the connection under one correlation.
+/// A request awaiting its reply on the current connection.
 #[derive(Debug)]
-pub(super) struct Flight {
-    /// The kind of the request's frame.
+pub(super) struct InFlight {
+    /// Frame kind of the request.
     pub(super) kind: u16,
     pub(super) sent_at: Time,
-    /// When the try began that runs at the moment: a member that proves meanwhile that it leads is given another one.
-    pub(super) try_began: Time,
-    pub(super) what: Errand,
+    /// Start of the current attempt timeout. Reset when the member proves that it is still the leader.
+    pub(super) attempt_started: Time,
+    pub(super) purpose: Purpose,
 }
 
 #[derive(Debug)]
-pub(super) enum Errand {
+pub(super) enum Purpose {
     Call(CallId),
-    /// Attaches sessions, or keeps them alive.
-    Beat(Vec<SessionKey>),
+    /// A batch of attaches or keep-alives.
+    KeepAlive(Vec<SessionKey>),
 }

@@ -1,6 +1,6 @@
-//! What comes out of the session core: actions for its driver, events for its user.
+//! Outputs of the core: actions for the driver and events for the user.
 //!
-//! Invariant: a failure says whether the request may have been executed; nobody has to guess.
+//! Every failure states whether the request may have executed.
 
 use std::fmt;
 
@@ -8,227 +8,228 @@ use lockstep_wire::reply::{EndReason, Grant};
 use lockstep_wire::{FencingToken, NodeId, Status, Term};
 
 use super::time::Time;
-use super::view::{LockInfo, MembersInfo, PageInfo, PieceInfo, SessionInfo, StatusInfo};
+use super::view::{ChunkInfo, LockInfo, MembersInfo, PageInfo, SessionInfo, StatusInfo};
 
-/// A connection, as the core numbers them; never reused.
+/// Identifies a connection within a core. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
-/// A session within one core, known before its cell has named it.
+/// Identifies a session within a core, even before the server assigns its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionKey(pub u64);
 
-/// Something that was asked for; an acquire's call also names the hold that it makes.
+/// Identifies a call. The id of an acquire also identifies its hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
 
-/// What the driver is to do next.
+/// I/O for the driver to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Connect, and say `on_connected` or `on_connect_failed`.
+    /// Connect, then call `on_connected` or `on_connect_failed`.
     Connect {
-        /// Under this number.
+        /// Id of the new connection.
         connection: ConnectionId,
-        /// To this `host:port`.
+        /// Address as `host:port`.
         endpoint: String,
     },
-    /// Send these bytes.
+    /// Send bytes.
     Send {
-        /// On this connection.
+        /// The connection to send on.
         connection: ConnectionId,
-        /// Whole frames.
+        /// Complete frames.
         bytes: Vec<u8>,
     },
-    /// Close the connection, or stop connecting. Nothing about it needs to be said afterwards.
+    /// Close the connection or abort connecting. No callback is expected.
     Disconnect {
-        /// Which.
+        /// The connection to close.
         connection: ConnectionId,
     },
 }
 
-/// What the user is to know.
+/// A notification for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The acquire stands in line; its outcome follows.
+    /// An acquire joined the wait queue. Its outcome follows later.
     Queued {
-        /// Which.
+        /// The acquire.
         call: CallId,
-        /// Its place, from 1.
+        /// Queue position, starting at 1.
         position: u32,
     },
-    /// What was asked for has its outcome; comes once for each call that was not cancelled.
+    /// A call completed. Emitted once per call that was not cancelled.
     Finished {
-        /// Which.
+        /// The call.
         call: CallId,
-        /// What became of it.
+        /// Its result.
         outcome: Outcome,
     },
-    /// The session's condition is another one now. `Ended` comes once and is the last.
+    /// A session's condition changed. `Ended` is emitted once and is final.
     SessionChanged {
-        /// Which.
+        /// The session.
         session: SessionKey,
-        /// What it is now.
+        /// The new condition.
         condition: Condition,
     },
-    /// The cell has confirmed that it keeps sessions, in answer to a beat or an attach.
+    /// The cell acknowledged a keep-alive or attach.
     Confirmed {
-        /// How many.
+        /// Number of sessions confirmed.
         sessions: u32,
-        /// When the beat was sent.
-        since: Time,
+        /// When the request was sent.
+        sent_at: Time,
     },
-    /// The cell has said where its members serve clients, and that is news.
+    /// The member list changed.
     MembersLearned {
-        /// Where, as `host:port`.
+        /// Client addresses as `host:port`.
         members: Vec<String>,
     },
-    /// A hold that was granted is gone, otherwise than by the user's own release or cancel; comes once.
+    /// A hold ended without the user releasing or cancelling it. Emitted once per hold.
     HoldLost {
-        /// Whose.
+        /// The session that held the lock.
         session: SessionKey,
-        /// The acquire that made the hold.
+        /// The acquire that created the hold.
         acquire: CallId,
-        /// Why.
-        reason: Loss,
+        /// Why the hold ended.
+        reason: LossReason,
     },
 }
 
-/// What a client may believe of its session (ARCHITECTURE section 5).
+/// The client's view of a session (see `docs/design/client.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// It has been asked for and is not open yet.
+    /// The open request is pending.
     Opening,
-    /// The cell has promised to keep it at least until the deadline.
+    /// The lease is valid: the cell will not expire the session before the deadline.
     Safe,
-    /// The deadline has passed and nothing is known: tokens are withheld.
+    /// The lease deadline passed without confirmation. Tokens are withheld.
     Jeopardy,
-    /// It is over, and nothing of it is valid any more.
-    Ended(Loss),
+    /// The session ended, and all its holds are invalid.
+    Ended(LossReason),
 }
 
-/// Why a hold or a session is over.
+/// Why a hold or session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
-    /// The cell has said so, and why.
+pub enum LossReason {
+    /// The cell reported the end.
     Ended(EndReason),
-    /// The cell could not be asked from the deadline on until the grace period was over.
+    /// The grace period passed without confirmation from the cell.
     Unconfirmed,
-    /// The cell does not know it (any more).
+    /// The cell has no record of it.
     Unknown,
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for LossReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Loss::Ended(reason) => f.write_str(reason.name()),
-            Loss::Unconfirmed => f.write_str("not confirmed by its cell for too long"),
-            Loss::Unknown => f.write_str("not known to its cell any more"),
+            LossReason::Ended(reason) => f.write_str(reason.name()),
+            LossReason::Unconfirmed => f.write_str("not confirmed by the cell in time"),
+            LossReason::Unknown => f.write_str("unknown to the cell"),
         }
     }
 }
 
-/// What became of a call.
+/// The result of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The session is open.
     Opened {
-        /// The TTL that the cell gave it, in ms.
+        /// The TTL granted by the cell.
         ttl_ms: u32,
     },
     /// The lock is held.
     Granted(Grant),
-    /// The acquire waited as long as it asked to (at once, for a try) and holds nothing.
+    /// The lock was not granted within the wait time, which may be zero.
     TimedOut,
-    /// The acquire had been granted, and that hold ended before its client heard of it.
+    /// The lock was granted, but the hold ended before the client learned of it.
     Lost {
-        /// The token that it had.
+        /// Token of the ended hold.
         token: FencingToken,
         /// Why it ended.
         reason: EndReason,
     },
-    /// The hold has been released.
+    /// The hold was released.
     Released,
-    /// The acquire shows what it was to show.
-    DataSet,
-    /// The hold was gone already; nothing changed.
+    /// The value was updated.
+    ValueSet,
+    /// The hold had already ended. Nothing changed.
     StaleToken,
-    /// The session has ended and holds nothing.
+    /// The session was closed.
     Closed {
-        /// How many holds it had.
+        /// Number of holds released.
         released_total: u32,
-        /// The names of some of them.
+        /// Names of the released locks; may be truncated.
         released: Vec<String>,
     },
-    /// What is known of a token.
+    /// The result of a token check.
     Checked {
-        /// Whether it names a live hold.
+        /// Whether the token belongs to a current hold.
         is_current: bool,
-        /// The newest token of the name; 0 when nobody holds it.
+        /// The lock's latest token, or 0 if it is free.
         latest_token: FencingToken,
-        /// What every token granted so far is at most, and every later one is above; 0 while somebody holds it.
+        /// All past tokens are at most this value, and all future tokens are greater. 0 while the lock is
+        /// held.
         fence_floor: FencingToken,
     },
-    /// A lock.
+    /// The state of a lock.
     Lock(LockInfo),
-    /// A session.
+    /// The state of a session.
     Session(SessionInfo),
     /// A page of a list.
     Page(PageInfo),
-    /// The hold has ended, if it had not before.
+    /// The revoke completed.
     Revoked {
-        /// Whether it had not.
+        /// `false` if the hold had already ended.
         was_held: bool,
     },
-    /// The cell.
+    /// The cell's status.
     Status(StatusInfo),
-    /// The members.
+    /// The cell's membership.
     Members(MembersInfo),
-    /// The members are as they were to be.
+    /// The membership change is in effect.
     MembersChanged,
-    /// Leadership has moved.
+    /// Leadership was transferred.
     Transferred {
-        /// Who leads now.
+        /// The new leader.
         leader: NodeId,
-        /// In which term.
+        /// Its term.
         term: Term,
     },
-    /// A piece of a snapshot.
-    Piece(PieceInfo),
-    /// The snapshot is not kept any more, or the member knows nothing of this save: it must begin again.
+    /// A snapshot chunk.
+    Chunk(ChunkInfo),
+    /// The member no longer has the snapshot or does not know this download. Restart the download.
     SnapshotGone,
-    /// None of these.
+    /// The call failed.
     Failed(Failure),
 }
 
-/// Why a call has failed.
+/// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// It cannot be asked for like this; nothing was sent.
+    /// The arguments are invalid. Nothing was sent.
     Invalid {
-        /// What is wrong with it.
+        /// The validation error.
         detail: String,
     },
-    /// The cell refused it for good; not executed.
-    Refused {
-        /// The cell's word.
+    /// The cell rejected the call permanently. It was not executed.
+    Rejected {
+        /// The status code.
         status: Status,
         /// The cell's explanation.
         detail: String,
     },
-    /// Its session is over. An acquire of it holds nothing.
-    SessionEnded(Loss),
-    /// No member could carry it out in time; not executed.
+    /// The session ended. An acquire that fails this way holds nothing.
+    SessionEnded(LossReason),
+    /// The call timed out and was not executed.
     NotExecuted {
-        /// The last thing that went wrong.
-        trouble: String,
+        /// The latest underlying failure.
+        last_error: String,
     },
-    /// No member confirmed it in time, and it may have been executed. An acquire has been withdrawn.
+    /// The call timed out and may have executed. An acquire is cancelled automatically.
     OutcomeUnknown {
-        /// The last thing that went wrong.
-        trouble: String,
+        /// The latest underlying failure.
+        last_error: String,
     },
-    /// The cell's disks were full for longer than this client waits for that to pass; not executed.
+    /// The cell's disks stayed full throughout the retry period. The call was not executed.
     NoSpace,
-    /// Too many calls wait in this client; not executed.
+    /// This client has too many pending calls. The call was not executed.
     Backlog,
 }

@@ -1,45 +1,48 @@
-//! What comes in, and what it means for whatever was asked.
+//! Handling of replies and server events.
 //!
-//! Invariant: a reply counts only for a request that is under way on the connection it came on. What a server may
-//! not say closes the connection; nothing it says makes the core panic.
+//! A reply is accepted only for a request in flight on the same connection. A protocol violation closes the
+//! connection and never causes a panic.
 
 use std::sync::Arc;
 
 use lockstep_wire::frame::Frame;
 use lockstep_wire::hello::{Endpoint, HelloReply};
-use lockstep_wire::reply::{EndReason, Event as Told, Grant, Refusal, Reply};
+use lockstep_wire::reply::{EndReason, Event as ServerEvent, Grant, Rejection, Reply};
 use lockstep_wire::request::kind;
 use lockstep_wire::{ClusterId, NodeId, Retry, Rows, Status};
 
-use super::call::{Body, Errand, Flight};
+use super::call::{Body, InFlight, Purpose};
 use super::link::Phase;
-use super::outcome::{CallId, Event, Failure, Loss, Outcome, SessionKey};
+use super::outcome::{CallId, Event, Failure, LossReason, Outcome, SessionKey};
 use super::session::Hold;
-use super::view::{Claim, SessionInfo};
-use super::{ClientCore, Due};
+use super::view::{ClaimInfo, SessionInfo};
+use super::{ClientCore, Timer};
 
-/// The pause before something that the cell did not execute, and named no delay for, is sent again, in ms.
-const AGAIN_MS: u64 = 20;
-/// The longest pause that a server may ask for, in ms.
+/// Minimum retry delay, also used when the server gives none.
+const RETRY_MS: u64 = 20;
+/// Upper bound on a server-requested retry delay.
 const RETRY_AFTER_MS_MAX: u64 = 5_000;
-/// For how long full disks are waited for, in ms. What recycles a segment is over in a second; what lasts longer wants an
-/// operator, and whoever asked had better know.
+/// How long to retry on `NoSpace`. Recycling a segment takes about 1 s; a longer shortage needs an operator,
+/// so it is reported to the caller.
 const NO_SPACE_MS_MAX: u64 = 3_000;
 
 impl ClientCore {
     pub(super) fn on_frame(&mut self, frame: &Frame<'_>) {
-        match (self.link.phase, frame.head.kind) {
-            (Phase::Greeting(..), kind) if kind == kind::HELLO | kind::REPLY => self.on_hello(frame),
-            (Phase::Ready(_), _) if frame.head.cell != self.config.cell => {
-                self.leave("spoke for another cell", "");
+        match (self.link.phase, frame.header.kind) {
+            (Phase::Handshaking(..), kind) if kind == kind::HELLO | kind::REPLY => self.on_hello(frame),
+            (Phase::Ready(_), _) if frame.header.cell != self.config.cell => {
+                self.fail_over("received a frame for another cell", "");
             }
-            (Phase::Ready(_), kind::EVENT) => match Told::decode(frame) {
-                Ok(event) => self.on_told(&event),
-                Err(error) => self.leave(&error.to_string(), ""),
+            (Phase::Ready(_), kind::EVENT) => match ServerEvent::decode(frame) {
+                Ok(event) => self.on_server_event(&event),
+                Err(error) => self.fail_over(&error.to_string(), ""),
             },
             (Phase::Ready(_), _) => self.on_reply(frame),
-            (Phase::Greeting(..) | Phase::Idle | Phase::Pausing(_) | Phase::Connecting(..), _) => {
-                self.leave("spoke before it answered Hello; this may not be a Lockstep server", "");
+            (Phase::Handshaking(..) | Phase::Idle | Phase::Backoff(_) | Phase::Connecting(..), _) => {
+                self.fail_over(
+                    "unexpected frame before the Hello reply; this may not be a Lockstep server",
+                    "",
+                );
             }
         }
     }
@@ -47,97 +50,97 @@ impl ClientCore {
     fn on_hello(&mut self, frame: &Frame<'_>) {
         let hello = match HelloReply::decode(frame.body) {
             Ok(hello) => hello,
-            Err(error) => return self.leave(&error.to_string(), ""),
+            Err(error) => return self.fail_over(&error.to_string(), ""),
         };
         if hello.status != Status::Ok {
-            let trouble = explain(hello.status, hello.detail);
-            self.leave(&trouble, hello.leader_address);
+            let reason = describe_rejection(hello.status, hello.detail);
+            self.fail_over(&reason, hello.leader_address);
             if self.config.is_pinned {
-                self.refuse_all(hello.status, hello.detail);
+                self.reject_all(hello.status, hello.detail);
             }
             return;
         }
         let is_foreign = self.config.cluster != ClusterId::default() && self.config.cluster != hello.cluster;
         if is_foreign {
-            let trouble = format!("belongs to cluster {}, wanted is {}", hello.cluster, self.config.cluster);
-            return self.leave(&trouble, "");
+            let reason = format!("belongs to cluster {}, expected {}", hello.cluster, self.config.cluster);
+            return self.fail_over(&reason, "");
         }
         self.config.cluster = hello.cluster;
         self.on_members(&hello.members);
         if hello.leader != hello.node && !self.config.is_pinned {
-            let trouble = if hello.leader == NodeId(0) { "knows no leader" } else { "does not lead" };
-            return self.leave(trouble, hello.leader_address);
+            let reason = if hello.leader == NodeId(0) { "no known leader" } else { "not the leader" };
+            return self.fail_over(reason, hello.leader_address);
         }
-        let connection = self.link.connection().expect("a frame comes on a connection");
+        let connection = self.link.connection().expect("a frame implies a connection");
         self.link.phase = Phase::Ready(connection);
         let waiting: Vec<SessionKey> =
             self.sessions.iter().filter(|(_, session)| session.id.is_some()).map(|(key, _)| *key).collect();
         for key in waiting {
-            self.beats.set(key, self.now);
+            self.keep_alives.set(key, self.now);
         }
     }
 
     fn on_members(&mut self, members: &Rows<'_, Endpoint<'_>>) {
         let members = || members.iter().map(|member| member.0);
-        if !self.config.is_pinned && self.link.learn(members(), &mut self.chance) {
+        if !self.config.is_pinned && self.link.learn(members(), &mut self.rng) {
             self.events.push_back(Event::MembersLearned { members: members().map(str::to_owned).collect() });
         }
     }
 
-    fn on_told(&mut self, event: &Told<'_>) {
+    fn on_server_event(&mut self, event: &ServerEvent<'_>) {
         match event {
-            Told::HoldEnded { session, acquire_id, token, reason, name: _ } => {
+            ServerEvent::HoldEnded { session, acquire_id, token, reason, name: _ } => {
                 let session = self.by_id.get(session).and_then(|key| self.sessions.get(key));
                 let Some(session) = session else { return };
                 if let Some(acquire) = session.call_of_hold(*acquire_id, *token) {
-                    self.lose_hold(acquire, Loss::Ended(*reason));
+                    self.lose_hold(acquire, LossReason::Ended(*reason));
                 }
             }
-            Told::SessionEnded { session, reason } => {
+            ServerEvent::SessionEnded { session, reason } => {
                 if let Some(key) = self.by_id.get(session) {
-                    self.end_session(*key, Loss::Ended(*reason));
+                    self.end_session(*key, LossReason::Ended(*reason));
                 }
             }
-            Told::ShuttingDown { leader: _, leader_address } => {
-                self.leave("is shutting down", leader_address);
+            ServerEvent::ShuttingDown { leader: _, leader_address } => {
+                self.fail_over("shutting down", leader_address);
             }
-            Told::MembersChanged { members } => self.on_members(members),
+            ServerEvent::MembersChanged { members } => self.on_members(members),
         }
     }
 
     fn on_reply(&mut self, frame: &Frame<'_>) {
-        let correlation = frame.head.correlation.0;
-        // Without a flight it was for something that was withdrawn meanwhile.
-        let Some(flight) = self.flights.get(&correlation) else { return };
-        if frame.head.kind != flight.kind | kind::REPLY {
-            return self.leave("answered another question than was asked", "");
+        let correlation = frame.header.correlation.0;
+        // Ignore replies to cancelled calls.
+        let Some(request) = self.in_flight.get(&correlation) else { return };
+        if frame.header.kind != request.kind | kind::REPLY {
+            return self.fail_over("reply kind does not match the request", "");
         }
         let reply = match Reply::decode(frame) {
             Ok(reply) => reply,
-            Err(error) => return self.leave(&error.to_string(), ""),
+            Err(error) => return self.fail_over(&error.to_string(), ""),
         };
-        self.timers.clear(Due::Flight(correlation));
-        if let (Reply::Queued { position }, Errand::Call(call)) = (&reply, &flight.what) {
+        self.timers.clear(Timer::Attempt(correlation));
+        if let (Reply::Queued { position }, Purpose::Call(call)) = (&reply, &request.purpose) {
             let call = *call;
             return self.on_queued(call, *position);
         }
-        let Some(flight) = self.flights.remove(&correlation) else { return };
-        match (reply, flight) {
-            (Reply::Refused(refusal), Flight { what: Errand::Beat(keys), .. }) => {
-                self.on_batch_refused(&refusal, &keys);
+        let Some(request) = self.in_flight.remove(&correlation) else { return };
+        match (reply, request) {
+            (Reply::Rejected(rejection), InFlight { purpose: Purpose::KeepAlive(keys), .. }) => {
+                self.on_batch_rejected(&rejection, &keys);
             }
-            (Reply::Attached(rows), Flight { what: Errand::Beat(keys), sent_at, .. }) => {
+            (Reply::Attached(rows), InFlight { purpose: Purpose::KeepAlive(keys), sent_at, .. }) => {
                 self.on_attached(rows, &keys, sent_at);
             }
-            (Reply::KeptAlive(rows), Flight { what: Errand::Beat(keys), sent_at, .. }) => {
+            (Reply::KeptAlive(rows), InFlight { purpose: Purpose::KeepAlive(keys), sent_at, .. }) => {
                 self.on_kept_alive(rows, &keys, sent_at);
             }
-            (_, Flight { what: Errand::Beat(_), .. }) => self.leave("gave an answer of the wrong shape", ""),
-            (reply, Flight { what: Errand::Call(call), sent_at, .. }) => {
+            (_, InFlight { purpose: Purpose::KeepAlive(_), .. }) => self.fail_over("unexpected reply", ""),
+            (reply, InFlight { purpose: Purpose::Call(call), sent_at, .. }) => {
                 let Some(state) = self.calls.get_mut(&call) else { return };
-                state.flight = None;
+                state.in_flight = None;
                 match reply {
-                    Reply::Refused(refusal) => self.on_refused(call, &refusal),
+                    Reply::Rejected(rejection) => self.on_rejected(call, &rejection),
                     Reply::Opened { session, ttl_ms, next_request_id } => {
                         let Some(key) = state.session else { return };
                         if let Some(opened) = self.sessions.get_mut(&key) {
@@ -147,49 +150,49 @@ impl ClientCore {
                             opened.skip_to(next_request_id);
                             self.by_id.insert(session, key);
                             self.dirty.insert(key);
-                            self.try_timeout_ms = self.try_timeout_ms.min(u64::from(ttl_ms / 4).max(1));
+                            self.attempt_timeout_ms =
+                                self.attempt_timeout_ms.min(u64::from(ttl_ms / 4).max(1));
                         }
                         self.confirm(key, sent_at, ttl_ms);
-                        self.beat_after(key, sent_at, ttl_ms);
+                        self.schedule_keep_alive(key, sent_at, ttl_ms);
                         self.finish(call, Outcome::Opened { ttl_ms });
                     }
-                    reply => self.on_answer(call, &reply),
+                    reply => self.on_executed(call, &reply),
                 }
             }
         }
     }
 
     fn on_queued(&mut self, call: CallId, position: u32) {
-        self.processed(call);
+        self.mark_processed(call);
         let Some(state) = self.calls.get_mut(&call) else { return };
         state.no_space_since = None;
-        if !state.is_silent {
+        if !state.is_background {
             self.events.push_back(Event::Queued { call, position });
         }
     }
 
-    /// The cell has processed a mutation: it has forgotten what that told it to, and knows its request id.
-    fn processed(&mut self, call: CallId) {
+    /// Records that the cell has processed a mutation's request id and `seen` list.
+    fn mark_processed(&mut self, call: CallId) {
         if let Some(state) = self.calls.get(&call)
             && let (Some(key), Some(id)) = (state.session, state.request_id)
             && let Some(session) = self.sessions.get_mut(&key)
         {
-            session.unanswered.remove(&id);
+            session.unprocessed.remove(&id);
             session.forget_seen(&state.seen);
             self.dirty.insert(key);
         }
     }
 
-    /// A call was carried out.
-    fn on_answer(&mut self, call: CallId, reply: &Reply<'_>) {
-        self.processed(call);
+    fn on_executed(&mut self, call: CallId, reply: &Reply<'_>) {
+        self.mark_processed(call);
         let Some(state) = self.calls.get(&call) else { return };
         let body = state.body.clone();
         if state.session.is_none() {
-            self.link.confirm();
+            self.link.reset_backoff();
         }
-        if let Body::Ask(question) = &body
-            && let Some(outcome) = question.answer((self.config.cluster, self.config.cell), reply)
+        if let Body::Query(query) = &body
+            && let Some(outcome) = query.outcome((self.config.cluster, self.config.cell), reply)
         {
             return self.finish(call, outcome);
         }
@@ -197,7 +200,7 @@ impl ClientCore {
             (Body::Acquire { .. }, Reply::Granted(grant)) => self.on_granted(call, *grant),
             (Body::Acquire { .. }, Reply::TimedOut) => self.finish_mutation(call, Outcome::TimedOut, true),
             (Body::Acquire { .. }, Reply::Cancelled) => {
-                let failure = Failure::Refused { status: Status::Cancelled, detail: String::new() };
+                let failure = Failure::Rejected { status: Status::Cancelled, detail: String::new() };
                 self.finish_mutation(call, Outcome::Failed(failure), true);
             }
             (Body::Acquire { .. }, Reply::Lost { token, reason }) => {
@@ -208,8 +211,8 @@ impl ClientCore {
             (Body::Release { .. }, Reply::StaleToken) => {
                 self.finish_mutation(call, Outcome::StaleToken, true);
             }
-            (Body::SetData { .. }, Reply::Done) => self.finish_mutation(call, Outcome::DataSet, true),
-            (Body::SetData { .. }, Reply::StaleToken) => {
+            (Body::SetValue { .. }, Reply::Done) => self.finish_mutation(call, Outcome::ValueSet, true),
+            (Body::SetValue { .. }, Reply::StaleToken) => {
                 self.finish_mutation(call, Outcome::StaleToken, true);
             }
             (Body::Cancel { .. }, Reply::Done) => self.on_cancelled(call),
@@ -220,18 +223,18 @@ impl ClientCore {
             (Body::Verify { acquire, .. }, Reply::Checked { is_current, .. }) => {
                 self.finish(call, Outcome::Released);
                 if !is_current {
-                    self.lose_hold(acquire, Loss::Unknown);
+                    self.lose_hold(acquire, LossReason::Unknown);
                 }
             }
             (Body::Reconcile { granted_max }, Reply::Session(view)) => {
                 self.on_reconciled(call, &SessionInfo::from(*view), granted_max);
             }
             (_, _) => {
-                // What became of it is as unknown as if nothing had come.
+                // Treat it like a lost reply.
                 if let Some(state) = self.calls.get_mut(&call) {
                     state.is_in_doubt = true;
                 }
-                self.leave("gave an answer of the wrong shape", "");
+                self.fail_over("unexpected reply", "");
                 self.requeue(call);
             }
         }
@@ -244,23 +247,23 @@ impl ClientCore {
         else {
             return;
         };
-        if state.is_silent {
-            // Withdrawn meanwhile; its cancel is on its way and gives the hold back.
+        if state.is_background {
+            // The acquire was cancelled. The pending cancel releases the hold.
             return self.finish_mutation(call, Outcome::Granted(grant), true);
         }
         let Some(session) = self.sessions.get_mut(&key) else { return };
         self.grants += 1;
         let is_withheld = !session.is_safe(self.now);
-        let (options, granted) = (Arc::clone(options), self.grants);
-        session.holds.insert(call, Hold { options, acquire_id, grant, granted, is_withheld });
+        let (options, grant_sequence) = (Arc::clone(options), self.grants);
+        session.holds.insert(call, Hold { options, acquire_id, grant, grant_sequence, is_withheld });
         self.holds.insert(call, key);
         if is_withheld && let Some(state) = self.calls.get_mut(&call) {
-            state.is_silent = true;
+            state.is_background = true;
         }
         self.finish_mutation(call, Outcome::Granted(grant), true);
     }
 
-    /// A cancel was carried out: the acquire neither holds nor waits, whatever else is known of it.
+    /// Completes a cancel and its acquire, which now neither holds nor waits.
     fn on_cancelled(&mut self, call: CallId) {
         let Some(state) = self.calls.get(&call) else { return };
         let acquire = match (&state.body, state.session) {
@@ -270,7 +273,7 @@ impl ClientCore {
             (_, _) => None,
         };
         let outcome =
-            || Outcome::Failed(Failure::Refused { status: Status::Cancelled, detail: String::new() });
+            || Outcome::Failed(Failure::Rejected { status: Status::Cancelled, detail: String::new() });
         if let Some(acquire) = acquire {
             self.finish_mutation(acquire, outcome(), true);
         }
@@ -281,67 +284,70 @@ impl ClientCore {
         let key = self.calls.get(&call).and_then(|state| state.session);
         self.finish(call, outcome);
         if let Some(key) = key {
-            self.end_session(key, Loss::Ended(EndReason::Closed));
+            self.end_session(key, LossReason::Ended(EndReason::Closed));
         }
     }
 
-    /// What the session held when this was asked, and does not hold in the cell's eyes, is lost.
+    /// Loses holds that were granted before the query but are missing from the cell's reply.
     fn on_reconciled(&mut self, call: CallId, view: &SessionInfo, granted_max: u64) {
         let key = self.calls.get(&call).and_then(|state| state.session);
         self.finish(call, Outcome::Released);
         let Some((key, session)) = key.and_then(|key| Some((key, self.sessions.get(&key)?))) else { return };
-        let is_whole = view.claims.len() as u64 >= u64::from(view.claims_total);
+        let is_complete = view.claims.len() as u64 >= u64::from(view.claims_total);
         let listed_max = view.claims.iter().map(|claim| claim.acquire_id).max();
-        let (mut lost, mut unclear) = (Vec::new(), Vec::new());
-        for (acquire, hold) in session.holds.iter().filter(|(_, hold)| hold.granted <= granted_max) {
-            let is_it =
-                |claim: &Claim| (claim.acquire_id, claim.token) == (hold.acquire_id, hold.grant.token);
-            if view.claims.iter().any(is_it) {
+        let (mut lost, mut unverified) = (Vec::new(), Vec::new());
+        for (acquire, hold) in session.holds.iter().filter(|(_, hold)| hold.grant_sequence <= granted_max) {
+            let matches_hold =
+                |claim: &ClaimInfo| (claim.acquire_id, claim.token) == (hold.acquire_id, hold.grant.token);
+            if view.claims.iter().any(matches_hold) {
                 continue;
             }
-            if is_whole || listed_max.is_some_and(|max| hold.acquire_id <= max) {
+            if is_complete || listed_max.is_some_and(|max| hold.acquire_id <= max) {
                 lost.push(*acquire);
             } else {
-                unclear.push((*acquire, Arc::clone(&hold.options), hold.grant.token));
+                unverified.push((*acquire, Arc::clone(&hold.options), hold.grant.token));
             }
         }
         for acquire in lost {
-            self.lose_hold(acquire, Loss::Unknown);
+            self.lose_hold(acquire, LossReason::Unknown);
         }
-        for (acquire, options, token) in unclear {
-            let verify = self.call(Some(key), Body::Verify { acquire, options, token });
-            self.make_silent(verify);
+        for (acquire, options, token) in unverified {
+            let verify = self.new_call(Some(key), Body::Verify { acquire, options, token });
+            self.move_to_background(verify);
             self.requeue(verify);
         }
     }
 
-    /// A batch of attaches or beats was not executed.
-    fn on_batch_refused(&mut self, refusal: &Refusal<'_>, keys: &[SessionKey]) {
-        match refusal.status {
+    /// Handles a rejected batch of attaches or keep-alives.
+    fn on_batch_rejected(&mut self, rejection: &Rejection<'_>, keys: &[SessionKey]) {
+        match rejection.status {
             Status::Overloaded | Status::NoSpace | Status::OutcomeUnknown | Status::NotAttached => {
-                let ms = u64::from(refusal.retry_after_ms).clamp(AGAIN_MS, RETRY_AFTER_MS_MAX);
-                self.beat_again(keys, ms);
+                let ms = u64::from(rejection.retry_after_ms).clamp(RETRY_MS, RETRY_AFTER_MS_MAX);
+                self.retry_keep_alives(keys, ms);
             }
-            _ => self.leave(&explain(refusal.status, refusal.detail), refusal.leader_address),
+            _ => self
+                .fail_over(&describe_rejection(rejection.status, rejection.detail), rejection.leader_address),
         }
     }
 
-    fn on_refused(&mut self, call: CallId, refusal: &Refusal<'_>) {
+    fn on_rejected(&mut self, call: CallId, rejection: &Rejection<'_>) {
         let Some(state) = self.calls.get_mut(&call) else { return };
-        let (session, status) = (state.session, refusal.status);
-        if state.body.is_asked_once() {
-            return self.on_refused_once(call, refusal);
+        let (session, status) = (state.session, rejection.status);
+        if state.body.is_single_attempt() {
+            return self.on_single_attempt_rejected(call, rejection);
         }
         match (status.retry(), status) {
             (Retry::Anywhere, Status::Overloaded | Status::NoSpace) => {
-                let ms = u64::from(refusal.retry_after_ms).clamp(AGAIN_MS, RETRY_AFTER_MS_MAX);
-                self.link.trouble = format!("{}: {}", self.link.address, explain(status, refusal.detail));
+                let ms = u64::from(rejection.retry_after_ms).clamp(RETRY_MS, RETRY_AFTER_MS_MAX);
+                self.link.last_error =
+                    format!("{}: {}", self.link.address, describe_rejection(status, rejection.detail));
                 let is_full = status == Status::NoSpace;
                 let since = is_full.then(|| *state.no_space_since.get_or_insert(self.now));
                 if since.is_some_and(|since| since.plus_ms(NO_SPACE_MS_MAX) <= self.now) {
-                    self.give_up(call);
+                    self.time_out(call);
                 }
-                // An acquire that was given up is withdrawn. What else has a request id goes on unheard: the id must not stay a gap.
+                // A timed-out acquire is cancelled. Other mutations retry in the background, so that their
+                // request ids do not remain gaps.
                 if self.calls.get(&call).is_some_and(|state| !state.is_cancelled) {
                     self.delay(call, ms);
                 }
@@ -353,49 +359,49 @@ impl ClientCore {
                 self.requeue(call);
             }
             (Retry::Anywhere, _) => {
-                self.leave(&explain(status, refusal.detail), refusal.leader_address);
+                self.fail_over(&describe_rejection(status, rejection.detail), rejection.leader_address);
                 self.requeue(call);
             }
             (Retry::SameRequestId, _) => {
                 state.is_in_doubt = true;
-                self.delay(call, AGAIN_MS);
+                self.delay(call, RETRY_MS);
             }
             (Retry::Done | Retry::Never, Status::SessionExpired | Status::SessionUnknown) => {
                 let loss = match status {
-                    Status::SessionExpired => Loss::Ended(EndReason::Expired),
-                    _ => Loss::Unknown,
+                    Status::SessionExpired => LossReason::Ended(EndReason::Expired),
+                    _ => LossReason::Unknown,
                 };
                 match session {
                     Some(key) => self.end_session(key, loss),
                     None => self.finish(call, Outcome::Failed(Failure::SessionEnded(loss))),
                 }
             }
-            (Retry::Done | Retry::Never, _) => self.on_refused_for_good(call, refusal),
+            (Retry::Done | Retry::Never, _) => self.on_permanently_rejected(call, rejection),
         }
     }
 
-    /// Whoever asked decides whether to ask again: by then another member may lead.
-    fn on_refused_once(&mut self, call: CallId, refusal: &Refusal<'_>) {
+    /// Leaves the retry to the caller, because the leader may have changed.
+    fn on_single_attempt_rejected(&mut self, call: CallId, rejection: &Rejection<'_>) {
         let was_sent_before = self.calls.get(&call).is_some_and(|state| state.is_in_doubt);
-        let failure = if was_sent_before || refusal.status.retry() == Retry::SameRequestId {
-            Failure::OutcomeUnknown { trouble: explain(refusal.status, refusal.detail) }
+        let failure = if was_sent_before || rejection.status.retry() == Retry::SameRequestId {
+            Failure::OutcomeUnknown { last_error: describe_rejection(rejection.status, rejection.detail) }
         } else {
-            Failure::Refused { status: refusal.status, detail: refusal.detail.to_owned() }
+            Failure::Rejected { status: rejection.status, detail: rejection.detail.to_owned() }
         };
         self.finish(call, Outcome::Failed(failure));
     }
 
-    fn on_refused_for_good(&mut self, call: CallId, refusal: &Refusal<'_>) {
+    fn on_permanently_rejected(&mut self, call: CallId, rejection: &Rejection<'_>) {
         let Some(state) = self.calls.get(&call) else { return };
-        let failure = Failure::Refused { status: refusal.status, detail: refusal.detail.to_owned() };
+        let failure = Failure::Rejected { status: rejection.status, detail: rejection.detail.to_owned() };
         match (&state.body, state.session) {
             (Body::Open, Some(key)) => {
                 self.finish(call, Outcome::Failed(failure));
-                self.end_session(key, Loss::Unknown);
+                self.end_session(key, LossReason::Unknown);
             }
             (Body::Close, Some(key)) => {
                 self.finish(call, Outcome::Failed(failure));
-                self.forget(key);
+                self.remove_session(key);
             }
             (Body::Cancel { .. }, _) => self.on_cancelled(call),
             (body, _) if body.is_mutation() => self.finish_mutation(call, Outcome::Failed(failure), false),
@@ -404,7 +410,6 @@ impl ClientCore {
     }
 }
 
-/// A refusal in words.
-fn explain(status: Status, detail: &str) -> String {
+fn describe_rejection(status: Status, detail: &str) -> String {
     if detail.is_empty() { status.name().to_owned() } else { format!("{}: {detail}", status.name()) }
 }

@@ -1,24 +1,23 @@
-//! What goes out, in which order, and again after what.
+//! Request ordering, sending and retries.
 //!
-//! Invariant: a session's mutations leave in the order of their request ids, on a connection that the
-//! session is attached to, within the cell's window (ARCHITECTURE section 2, "Request window"). Releases and cancels do
-//! not stand behind acquires.
+//! A session's mutations are sent in request id order, on an attached connection, and within the request
+//! window (see `docs/design/lock-table.md`). Releases and cancels never queue behind acquires.
 
-use lockstep_wire::frame::{self, Head};
+use lockstep_wire::frame::{self, Header};
 use lockstep_wire::hello::{self, Hello, Role};
 use lockstep_wire::request::{Acquire, Mutation, Request, kind};
 use lockstep_wire::{Correlation, RequestId, Rows, SessionId};
 
-use super::call::{Body, Call, Errand, Flight};
+use super::call::{Body, Call, InFlight, Purpose};
 use super::link::Phase;
 use super::outcome::{CallId, ConnectionId, SessionKey};
 use super::time::Time;
-use super::{ClientCore, Due};
+use super::{ClientCore, Timer};
 
 impl ClientCore {
-    pub(super) fn greet(&mut self, connection: ConnectionId) {
-        let until = self.now.plus_ms(self.try_timeout_ms);
-        self.link.phase = Phase::Greeting(connection, until);
+    pub(super) fn send_hello(&mut self, connection: ConnectionId) {
+        let until = self.now.plus_ms(self.attempt_timeout_ms);
+        self.link.phase = Phase::Handshaking(connection, until);
         let hello = Hello {
             protocol_min: hello::PROTOCOL.0,
             protocol_max: hello::PROTOCOL.1,
@@ -27,16 +26,19 @@ impl ClientCore {
             peer_address: "",
             credentials: b"",
         };
-        self.correlations += 1;
-        let head =
-            Head { kind: kind::HELLO, cell: self.config.cell, correlation: Correlation(self.correlations) };
+        self.last_correlation += 1;
+        let head = Header {
+            kind: kind::HELLO,
+            cell: self.config.cell,
+            correlation: Correlation(self.last_correlation),
+        };
         frame::encode(&mut self.out, head, |out| hello.put(out));
     }
 
-    /// Puts a call where it is sent from.
+    /// Adds a call to the appropriate send queue.
     pub(super) fn requeue(&mut self, call: CallId) {
         let Some(state) = self.calls.get(&call) else { return };
-        if state.is_cancelled || state.flight.is_some() || state.not_before > self.now {
+        if state.is_cancelled || state.in_flight.is_some() || state.not_before > self.now {
             return;
         }
         let key = state.session.filter(|_| !matches!(state.body, Body::Open));
@@ -50,55 +52,55 @@ impl ClientCore {
                 session.unsent.insert(id);
             }
             (Body::Acquire { .. }, None) => session.acquires.push_back(call),
-            (Body::SetData { .. }, None) => session.showing.push_back(call),
-            (body, None) if body.is_mutation() => session.endings.push_back(call),
+            (Body::SetValue { .. }, None) => session.value_updates.push_back(call),
+            (body, None) if body.is_mutation() => session.releases.push_back(call),
             (_, None) => {
-                session.errands.insert(call);
+                session.other_calls.insert(call);
             }
         }
         self.dirty.insert(key);
     }
 
-    /// Lets a call rest, after the cell asked for it.
+    /// Delays a call's retry by `ms` plus jitter.
     pub(super) fn delay(&mut self, call: CallId, ms: u64) {
-        let ms = ms + self.chance.below(ms / 2 + 1);
+        let ms = ms + self.rng.below(ms / 2 + 1);
         let until = self.now.plus_ms(ms);
         if let Some(state) = self.calls.get_mut(&call) {
             state.not_before = until;
         }
-        self.arm(call);
+        self.arm_call_timer(call);
     }
 
-    /// Has a call looked at when it has rested, or when its user has waited long enough.
-    pub(super) fn arm(&mut self, call: CallId) {
+    /// Sets a call's timer to its retry time or deadline, whichever comes first.
+    pub(super) fn arm_call_timer(&mut self, call: CallId) {
         if let Some(state) = self.calls.get(&call) {
-            let rests = state.not_before > self.now;
-            let due = if rests { state.not_before.min(state.give_up) } else { state.give_up };
-            self.timers.set(Due::Call(call), due);
+            let is_delayed = state.not_before > self.now;
+            let due = if is_delayed { state.not_before.min(state.deadline) } else { state.deadline };
+            self.timers.set(Timer::Call(call), due);
         }
     }
 
-    /// Sends everything that may be sent now.
+    /// Sends all requests that are ready.
     pub(super) fn send_due(&mut self) {
-        self.send_beats();
+        self.send_keep_alives();
         for call in std::mem::take(&mut self.unsent) {
             self.send(call);
         }
         for key in std::mem::take(&mut self.dirty) {
-            self.send_of_session(key);
+            self.send_session_calls(key);
         }
     }
 
-    fn send_of_session(&mut self, key: SessionKey) {
+    fn send_session_calls(&mut self, key: SessionKey) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         if !session.is_attached {
-            // It is looked at again as soon as it is attached.
+            // Attaching marks the session dirty again.
             return;
         }
-        for call in std::mem::take(&mut session.errands) {
+        for call in std::mem::take(&mut session.other_calls) {
             self.send(call);
         }
-        self.number(key);
+        self.assign_request_ids(key);
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let due: Vec<CallId> = std::mem::take(&mut session.unsent)
             .into_iter()
@@ -109,29 +111,29 @@ impl ClientCore {
         }
     }
 
-    /// Gives request ids to calls as far as the window allows.
-    fn number(&mut self, key: SessionKey) {
+    /// Assigns request ids to queued mutations while the window has capacity.
+    fn assign_request_ids(&mut self, key: SessionKey) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        while session.admits_ending()
-            && let Some(call) = session.endings.pop_front()
+        while session.admits_release()
+            && let Some(call) = session.releases.pop_front()
         {
             if let Some(state) = self.calls.get_mut(&call) {
-                state.request_id = Some(session.number(call));
+                state.request_id = Some(session.assign_request_id(call));
             }
         }
-        while session.admits_showing()
-            && let Some(call) = session.showing.pop_front()
+        while session.admits_value_update()
+            && let Some(call) = session.value_updates.pop_front()
         {
             if let Some(state) = self.calls.get_mut(&call) {
-                state.request_id = Some(session.number(call));
-                session.shown_next = Some(call);
+                state.request_id = Some(session.assign_request_id(call));
+                session.active_value_update = Some(call);
             }
         }
         while session.admits_acquire()
             && let Some(call) = session.acquires.pop_front()
         {
             if let Some(state) = self.calls.get_mut(&call) {
-                state.request_id = Some(session.number(call));
+                state.request_id = Some(session.assign_request_id(call));
             }
         }
     }
@@ -144,8 +146,8 @@ impl ClientCore {
             (Some(session), Some(request_id)) => session.seen_below(request_id),
             (_, _) => Vec::new(),
         };
-        self.correlations += 1;
-        let correlation = self.correlations;
+        self.last_correlation += 1;
+        let correlation = self.last_correlation;
         let request = match (&state.body, session) {
             (Body::Open, Some(session)) => Request::OpenSession {
                 client_id: &self.config.client_id,
@@ -153,48 +155,53 @@ impl ClientCore {
                 nonce: session.nonce,
             },
             (Body::Acquire { .. }, _) => Request::Acquire(acquire(state, id, self.now)),
-            (body, _) => plain(body, id, mutation(state, id)),
+            (body, _) => simple_request(body, id, mutation(state, id)),
         };
         request.encode(self.config.cell, Correlation(correlation), &mut self.out);
         let kind = request.kind();
-        state.flight = Some(correlation);
-        let try_ms = if state.body.is_entry() { self.try_timeout_ms / 2 } else { self.try_timeout_ms };
-        self.timers.set(Due::Flight(correlation), self.now.plus_ms(try_ms));
-        let what = Errand::Call(call);
-        self.flights.insert(correlation, Flight { kind, sent_at: self.now, try_began: self.now, what });
-        self.arm(call);
+        state.in_flight = Some(correlation);
+        let timeout_ms =
+            if state.body.is_logged() { self.attempt_timeout_ms / 2 } else { self.attempt_timeout_ms };
+        self.timers.set(Timer::Attempt(correlation), self.now.plus_ms(timeout_ms));
+        let purpose = Purpose::Call(call);
+        self.in_flight
+            .insert(correlation, InFlight { kind, sent_at: self.now, attempt_started: self.now, purpose });
+        self.arm_call_timer(call);
     }
 
-    /// A request has got no answer. One that waits for an entry may have to wait for disks; half a try later the member is
-    /// asked whether it still leads, and left only if nothing since then has shown it: another member could do no better.
-    pub(super) fn on_flight_due(&mut self, correlation: u64) {
-        let Some(flight) = self.flights.get_mut(&correlation) else { return };
-        let end = flight.try_began.plus_ms(self.try_timeout_ms);
-        let half_ms = self.try_timeout_ms / 2;
-        let is_entry = match &flight.what {
-            Errand::Call(call) => self.calls.get(call).is_some_and(|state| state.body.is_entry()),
-            Errand::Beat(_) => false,
+    /// Handles a request that has no reply yet.
+    ///
+    /// A logged request may just be waiting for slow disks, in which case failing over would not help. So a
+    /// keep-alive probes the leader halfway through the timeout, and the client fails over only if leadership
+    /// has not been confirmed since.
+    pub(super) fn on_attempt_timeout(&mut self, correlation: u64) {
+        let Some(request) = self.in_flight.get_mut(&correlation) else { return };
+        let end = request.attempt_started.plus_ms(self.attempt_timeout_ms);
+        let half_ms = self.attempt_timeout_ms / 2;
+        let is_logged = match &request.purpose {
+            Purpose::Call(call) => self.calls.get(call).is_some_and(|state| state.body.is_logged()),
+            Purpose::KeepAlive(_) => false,
         };
-        if is_entry && self.now < end {
-            self.timers.set(Due::Flight(correlation), end);
-            self.beat_now();
-        } else if is_entry && self.led_at >= Some(flight.try_began.plus_ms(half_ms)) {
-            flight.try_began = self.now;
-            self.timers.set(Due::Flight(correlation), self.now.plus_ms(half_ms));
+        if is_logged && self.now < end {
+            self.timers.set(Timer::Attempt(correlation), end);
+            self.send_keep_alive_early();
+        } else if is_logged && self.leader_confirmed_at >= Some(request.attempt_started.plus_ms(half_ms)) {
+            request.attempt_started = self.now;
+            self.timers.set(Timer::Attempt(correlation), self.now.plus_ms(half_ms));
         } else {
-            self.leave_silent("gave no answer in time");
+            self.fail_over_unresponsive("request timed out");
         }
     }
 
-    /// Sends a batch about sessions.
+    /// Sends a batch of attaches or keep-alives.
     pub(super) fn send_batch(&mut self, request: &Request<'_>, keys: Vec<SessionKey>) {
-        self.correlations += 1;
-        let correlation = self.correlations;
+        self.last_correlation += 1;
+        let correlation = self.last_correlation;
         request.encode(self.config.cell, Correlation(correlation), &mut self.out);
-        self.timers.set(Due::Flight(correlation), self.now.plus_ms(self.try_timeout_ms));
-        let what = Errand::Beat(keys);
+        self.timers.set(Timer::Attempt(correlation), self.now.plus_ms(self.attempt_timeout_ms));
+        let purpose = Purpose::KeepAlive(keys);
         let (kind, sent_at) = (request.kind(), self.now);
-        self.flights.insert(correlation, Flight { kind, sent_at, try_began: sent_at, what });
+        self.in_flight.insert(correlation, InFlight { kind, sent_at, attempt_started: sent_at, purpose });
     }
 }
 
@@ -202,7 +209,7 @@ fn mutation(state: &Call, session: SessionId) -> Mutation<'_> {
     Mutation { session, request_id: state.request_id.unwrap_or(RequestId(0)), seen: Rows::Slice(&state.seen) }
 }
 
-/// An acquire with what remains of its wait.
+/// Builds an acquire request with the remaining wait time.
 fn acquire(state: &Call, session: SessionId, now: Time) -> Acquire<'_> {
     let Body::Acquire { options, wait_until } = &state.body else {
         unreachable!("only acquires are encoded here")
@@ -215,21 +222,23 @@ fn acquire(state: &Call, session: SessionId, now: Time) -> Acquire<'_> {
         lock_delay_ms: 0,
         max_hold_ms: 0,
         name: &options.name,
-        data: &options.data,
+        value: &options.value,
     }
 }
 
-/// A request whose body says all.
-fn plain<'a>(body: &'a Body, session: SessionId, mutation: Mutation<'a>) -> Request<'a> {
+/// Builds any request other than an open or acquire.
+fn simple_request<'a>(body: &'a Body, session: SessionId, mutation: Mutation<'a>) -> Request<'a> {
     match body {
-        Body::Open | Body::Acquire { .. } => unreachable!("they are encoded with their session"),
+        Body::Open | Body::Acquire { .. } => unreachable!("opens and acquires are encoded by the caller"),
         Body::Close => Request::CloseSession { session },
         Body::Cancel { acquire_id } => Request::Cancel { mutation, acquire_id: *acquire_id },
         Body::Release { acquire_id, options, token } => {
             Request::Release { mutation, acquire_id: *acquire_id, name: &options.name, token: *token }
         }
-        Body::SetData { acquire_id, data } => Request::SetData { mutation, acquire_id: *acquire_id, data },
-        Body::Ask(question) => question.request(),
+        Body::SetValue { acquire_id, value } => {
+            Request::SetValue { mutation, acquire_id: *acquire_id, value }
+        }
+        Body::Query(query) => query.request(),
         Body::Verify { options, token, .. } => {
             Request::CheckToken { name: &options.name, token: *token, session }
         }

@@ -1,7 +1,6 @@
-//! What the client knows of one session: its lease, its request window, its holds.
+//! Per-session state: lease, request window and holds.
 //!
-//! Invariant: `safe_until` never moves back; a hold is listed exactly while its user may believe in it
-//! (the lease permitting). Deliberately absent: sending; that is `sending`.
+//! `safe_until` never decreases. A hold is listed exactly as long as it is valid, subject to the lease.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -14,69 +13,67 @@ use super::call::AcquireOptions;
 use super::outcome::{CallId, Condition};
 use super::time::Time;
 
-/// Acquires under way at the cell; the rest of the window is kept for cancels and releases.
-const ACQUIRES_UNDER_WAY_MAX: usize = REQUEST_WINDOW_MAX - 16;
-/// Acquires that wait in the client for a place in the window; one more fails with `Backlog`.
+/// The rest of the request window is reserved for cancels and releases.
+const ACQUIRES_IN_FLIGHT_MAX: usize = REQUEST_WINDOW_MAX - 16;
+/// Maximum acquires queued locally for the window. Further ones fail with `Backlog`.
 pub(super) const BACKLOG_MAX: usize = 4_096;
 
-/// How long a promise of `ttl_ms` lasts for the client: less a drift of 1,000 ppm and 5 ms (ARCHITECTURE section 5).
+/// Returns the client-side lease: the TTL minus 1,000 ppm for clock drift, minus 5 ms (see
+/// `docs/design/client.md`).
 pub(super) fn lease_ns(ttl_ms: u32) -> u64 {
     let ttl_ms = u64::from(ttl_ms.min(TTL_MS_MAX));
     let margin_ns = ttl_ms * 1_000 + 5_000_000;
     (ttl_ms * 1_000_000).saturating_sub(margin_ns)
 }
 
-/// A lock that is held.
 #[derive(Clone, Debug)]
 pub(super) struct Hold {
-    /// As it was asked for.
     pub(super) options: Arc<AcquireOptions>,
     pub(super) acquire_id: RequestId,
     pub(super) grant: Grant,
-    /// Counts the grants of the core, so that a view of the session is only compared with older ones.
-    pub(super) granted: u64,
-    /// Not shown to the user yet, because the session was not safe when the grant came.
+    /// Orders grants within the core, so that reconciliation ignores grants newer than its query.
+    pub(super) grant_sequence: u64,
+    /// The grant arrived while the session was not safe, and has not been delivered yet.
     pub(super) is_withheld: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) nonce: Nonce,
-    /// The call that opens it, while it has no outcome.
+    /// The pending open call.
     pub(super) opening: Option<CallId>,
-    /// Known from `Opened` on.
+    /// Set once the session is open.
     pub(super) id: Option<SessionId>,
     pub(super) ttl_ms: u32,
     pub(super) condition: Condition,
-    /// The user has closed it; what is left to do is to tell the cell.
+    /// Closed locally; the cell may still need to be notified.
     pub(super) is_closing: bool,
     pub(super) safe_until: Time,
-    /// Attached to the connection that is there now.
+    /// Attached to the current connection.
     pub(super) is_attached: bool,
-    /// An attach or a keep-alive is under way on this connection.
-    pub(super) is_beating: bool,
-    /// Attaches and keep-alives that were answered without confirming it, since one did.
+    /// An attach or keep-alive is in flight.
+    pub(super) is_keep_alive_pending: bool,
+    /// Consecutive attach or keep-alive replies that did not confirm the session.
     pub(super) unconfirmed: u32,
     next_request_id: RequestId,
-    /// All its calls.
     pub(super) calls: BTreeSet<CallId>,
     /// Calls that have a request id and no final outcome.
     pub(super) unfinished: BTreeMap<RequestId, CallId>,
-    /// Those of them that must be sent (again).
+    /// Unfinished requests that need to be sent or resent.
     pub(super) unsent: BTreeSet<RequestId>,
-    /// Those of them that the cell may not have seen: what could become gaps of its window.
-    pub(super) unanswered: BTreeSet<RequestId>,
-    /// Request ids whose final outcome is known and of which the cell has not been told so.
+    /// Unfinished requests that the cell may not have received. They could become gaps in its window.
+    pub(super) unprocessed: BTreeSet<RequestId>,
+    /// Outcomes not yet acknowledged to the cell through `seen`.
     unseen: BTreeSet<RequestId>,
     /// Releases and cancels that have no request id yet.
-    pub(super) endings: VecDeque<CallId>,
-    /// What acquires are to show, where that has no request id yet. One at a time has, so that their order is kept.
-    pub(super) showing: VecDeque<CallId>,
-    pub(super) shown_next: Option<CallId>,
+    pub(super) releases: VecDeque<CallId>,
+    /// Value updates that have no request id yet. Only one is active at a time, to preserve their order.
+    pub(super) value_updates: VecDeque<CallId>,
+    pub(super) active_value_update: Option<CallId>,
     /// Acquires that have no request id yet.
     pub(super) acquires: VecDeque<CallId>,
-    /// Calls without a request id that need the session to be attached.
-    pub(super) errands: BTreeSet<CallId>,
+    /// Non-mutations waiting for the session to be attached.
+    pub(super) other_calls: BTreeSet<CallId>,
     pub(super) holds: BTreeMap<CallId, Hold>,
 }
 
@@ -91,97 +88,96 @@ impl Session {
             is_closing: false,
             safe_until: Time(0),
             is_attached: false,
-            is_beating: false,
+            is_keep_alive_pending: false,
             unconfirmed: 0,
             next_request_id: RequestId(1),
             calls: BTreeSet::from([opening]),
             unfinished: BTreeMap::new(),
             unsent: BTreeSet::new(),
-            unanswered: BTreeSet::new(),
+            unprocessed: BTreeSet::new(),
             unseen: BTreeSet::new(),
-            endings: VecDeque::new(),
-            showing: VecDeque::new(),
-            shown_next: None,
+            releases: VecDeque::new(),
+            value_updates: VecDeque::new(),
+            active_value_update: None,
             acquires: VecDeque::new(),
-            errands: BTreeSet::new(),
+            other_calls: BTreeSet::new(),
             holds: BTreeMap::new(),
         }
     }
 
-    /// Whether it is open and its user may still get something from it.
+    /// Whether the session is open and not closing.
     pub(super) fn is_live(&self) -> bool {
         !self.is_closing && matches!(self.condition, Condition::Safe | Condition::Jeopardy)
     }
 
-    /// Whether the cell's promise covers this moment.
+    /// Whether the lease is valid at `now`.
     pub(super) fn is_safe(&self, now: Time) -> bool {
         self.is_live() && now < self.safe_until
     }
 
-    /// Takes the next request id for a call.
-    pub(super) fn number(&mut self, call: CallId) -> RequestId {
+    pub(super) fn assign_request_id(&mut self, call: CallId) -> RequestId {
         let id = self.next_request_id;
         self.next_request_id = RequestId(id.0 + 1);
         self.unfinished.insert(id, call);
-        self.unanswered.insert(id);
+        self.unprocessed.insert(id);
         self.unsent.insert(id);
         id
     }
 
-    /// The cell says which request id it has not seen yet. One that no request can have says nothing.
+    /// Advances to the next request id reported by the cell. Ignores out-of-range values.
     pub(super) fn skip_to(&mut self, next: RequestId) {
         if next.0 < REQUEST_ID_LIMIT {
             self.next_request_id = self.next_request_id.max(next);
         }
     }
 
-    /// The ids below `id` that a mutation tells the cell to forget.
+    /// Returns the `seen` list for mutation `id`.
     pub(super) fn seen_below(&self, id: RequestId) -> Vec<RequestId> {
         self.unseen.range(..id).take(REQUEST_WINDOW_MAX).copied().collect()
     }
 
-    /// The cell has processed a mutation that carried these.
+    /// Drops acknowledgements that the cell has processed.
     pub(super) fn forget_seen(&mut self, seen: &[RequestId]) {
         for id in seen {
             self.unseen.remove(id);
         }
     }
 
-    /// What the next mutation could not tell the cell to forget.
-    fn left_over(&self) -> usize {
+    /// Number of acknowledgements that do not fit in the next `seen` list.
+    fn seen_overflow(&self) -> usize {
         self.unseen.len().saturating_sub(REQUEST_WINDOW_MAX)
     }
 
-    /// Whether one more acquire keeps within the cell's window whatever becomes of those under way.
+    /// Whether another acquire fits in the window, whatever happens to those in flight.
     pub(super) fn admits_acquire(&self) -> bool {
-        self.unfinished.is_empty() || self.left_over() + self.unfinished.len() < ACQUIRES_UNDER_WAY_MAX
+        self.unfinished.is_empty() || self.seen_overflow() + self.unfinished.len() < ACQUIRES_IN_FLIGHT_MAX
     }
 
-    /// Whether something more may be shown: the cell refuses it at the same load as an acquire.
-    pub(super) fn admits_showing(&self) -> bool {
-        let is_next = self.shown_next.is_none();
-        is_next && self.left_over() + self.unfinished.len() < REQUEST_WINDOW_MAX
+    /// Whether another value update fits. The cell applies the same limit as for acquires.
+    pub(super) fn admits_value_update(&self) -> bool {
+        let is_next = self.active_value_update.is_none();
+        is_next && self.seen_overflow() + self.unfinished.len() < REQUEST_WINDOW_MAX
     }
 
-    /// Whether one more release or cancel does.
-    pub(super) fn admits_ending(&self) -> bool {
-        self.unanswered.is_empty() || self.left_over() + self.unanswered.len() < REQUEST_WINDOW_MAX
+    /// Whether another release or cancel fits.
+    pub(super) fn admits_release(&self) -> bool {
+        self.unprocessed.is_empty() || self.seen_overflow() + self.unprocessed.len() < REQUEST_WINDOW_MAX
     }
 
-    /// The mutation has its final outcome; `is_retained` says that the cell keeps it until told otherwise.
+    /// Completes a mutation. `is_retained` means that the cell keeps the outcome until it is acknowledged.
     pub(super) fn finish(&mut self, id: RequestId, is_retained: bool) {
         let call = self.unfinished.remove(&id);
-        self.shown_next.take_if(|next| call == Some(*next));
-        self.unanswered.remove(&id);
+        self.active_value_update.take_if(|next| call == Some(*next));
+        self.unprocessed.remove(&id);
         self.unsent.remove(&id);
         if is_retained {
             self.unseen.insert(id);
         }
     }
 
-    /// The acquire's call that made this hold, while its user has it.
+    /// Finds the acquire call of a current hold.
     pub(super) fn call_of_hold(&self, acquire_id: RequestId, token: FencingToken) -> Option<CallId> {
-        let is_it = |hold: &Hold| hold.acquire_id == acquire_id && hold.grant.token == token;
-        self.holds.iter().find(|(_, hold)| is_it(hold)).map(|(call, _)| *call)
+        let is_match = |hold: &Hold| hold.acquire_id == acquire_id && hold.grant.token == token;
+        self.holds.iter().find(|(_, hold)| is_match(hold)).map(|(call, _)| *call)
     }
 }

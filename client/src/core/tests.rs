@@ -1,8 +1,8 @@
-//! The core against a cell in memory, over a network and a clock that the test moves.
+//! Tests of the core against a fake cell, with a manually driven network and clock.
 
+mod cancel;
 mod lease;
 mod link;
-mod withdraw;
 
 use std::collections::VecDeque;
 
@@ -14,39 +14,39 @@ use crate::fake::{CELL, FakeCell};
 
 const NAME: &str = "/ls/demo/job";
 
-/// A core, a cell, and what is on its way between them.
-struct Rig {
+/// A core, a fake cell, and the network between them.
+struct Harness {
     core: ClientCore,
     cell: FakeCell,
     now: Time,
-    /// Connections that the core asked for.
-    wanted: VecDeque<(ConnectionId, String)>,
-    /// Every endpoint it asked for.
+    /// Pending connection attempts.
+    connecting: VecDeque<(ConnectionId, String)>,
+    /// Every endpoint that the core tried, in order.
     tried: Vec<String>,
     connection: Option<ConnectionId>,
     to_cell: VecDeque<Vec<u8>>,
     events: Vec<Event>,
-    /// Connects are refused.
+    /// Refuse connection attempts.
     is_refusing: bool,
-    /// When the cell last took in something that it acknowledges a session by.
+    /// When the cell last received an open, attach or keep-alive.
     acknowledged_at: Time,
 }
 
-impl Rig {
-    fn new() -> Rig {
-        Rig::with(|_| {})
+impl Harness {
+    fn new() -> Harness {
+        Harness::with(|_| {})
     }
 
-    fn with(change: impl FnOnce(&mut ClientConfig)) -> Rig {
+    fn with(change: impl FnOnce(&mut ClientConfig)) -> Harness {
         let endpoints = ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec();
         let mut config = ClientConfig::new(CELL, endpoints, "test", 0);
         change(&mut config);
         let now = Time(1_000_000_000);
-        Rig {
+        Harness {
             core: ClientCore::new(config, now),
             cell: FakeCell::default(),
             now,
-            wanted: VecDeque::new(),
+            connecting: VecDeque::new(),
             tried: Vec::new(),
             connection: None,
             to_cell: VecDeque::new(),
@@ -56,19 +56,19 @@ impl Rig {
         }
     }
 
-    fn pull(&mut self) {
+    fn drain_outputs(&mut self) {
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Connect { connection, endpoint } => {
                     self.tried.push(endpoint.clone());
-                    self.wanted.push_back((connection, endpoint));
+                    self.connecting.push_back((connection, endpoint));
                 }
                 Action::Send { connection, bytes } => {
-                    assert_eq!(self.connection, Some(connection), "bytes for a connection that is not there");
+                    assert_eq!(self.connection, Some(connection), "send on a closed connection");
                     self.to_cell.push_back(bytes);
                 }
                 Action::Disconnect { connection } => {
-                    self.wanted.retain(|(wanted, _)| *wanted != connection);
+                    self.connecting.retain(|(connecting, _)| *connecting != connection);
                     if self.connection == Some(connection) {
                         self.drop_link();
                     }
@@ -88,19 +88,19 @@ impl Rig {
         self.cell.sent.clear();
     }
 
-    /// Cuts the connection, with all that is on its way.
-    fn cut(&mut self) {
+    /// Resets the connection, dropping all in-flight data.
+    fn disconnect(&mut self) {
         if let Some(connection) = self.connection {
             self.drop_link();
             self.core.on_disconnected(connection, "connection reset", self.now);
-            self.pull();
+            self.drain_outputs();
         }
     }
 
-    /// Lets one thing happen on the network; false when nothing is on its way.
+    /// Delivers one network event. Returns `false` if there is none.
     fn step(&mut self) -> bool {
-        self.pull();
-        if let Some((connection, _)) = self.wanted.pop_front() {
+        self.drain_outputs();
+        if let Some((connection, _)) = self.connecting.pop_front() {
             if self.is_refusing {
                 self.core.on_connect_failed(connection, "connection refused", self.now);
             } else {
@@ -108,11 +108,12 @@ impl Rig {
                 self.core.on_connected(connection, self.now);
             }
         } else if let (Some(connection), Some(bytes)) = (self.connection, self.to_cell.pop_front()) {
-            let heard = self.cell.heard.len();
+            let received = self.cell.received.len();
             self.cell.receive(connection.0, &bytes);
-            let is_beat =
-                |heard: &String| ["Open", "Attach", "KeepAlive"].iter().any(|kind| heard.starts_with(kind));
-            if self.cell.heard[heard..].iter().any(is_beat) {
+            let is_renewal = |received: &String| {
+                ["Open", "Attach", "KeepAlive"].iter().any(|kind| received.starts_with(kind))
+            };
+            if self.cell.received[received..].iter().any(is_renewal) {
                 self.acknowledged_at = self.now;
             }
         } else if !self.cell.sent.is_empty() {
@@ -121,21 +122,21 @@ impl Rig {
         } else {
             return false;
         }
-        self.pull();
+        self.drain_outputs();
         true
     }
 
-    /// Lets everything happen that takes no time.
+    /// Delivers all network events without advancing time.
     fn settle(&mut self) {
         let mut steps = 0;
         while self.step() {
             steps += 1;
-            assert!(steps < 10_000, "it never settles");
+            assert!(steps < 10_000, "network did not settle");
         }
     }
 
-    /// Lets time pass, tick by tick, with everything that happens in it.
-    fn pass_ms(&mut self, ms: u64) {
+    /// Advances time, firing timers and delivering network events.
+    fn advance_ms(&mut self, ms: u64) {
         let until = self.now.plus_ms(ms);
         let mut ticks = 0;
         self.settle();
@@ -144,7 +145,7 @@ impl Rig {
             self.core.on_tick(self.now);
             self.settle();
             ticks += 1;
-            assert!(ticks < 100_000, "its deadlines do not move on");
+            assert!(ticks < 100_000, "deadline does not advance");
         }
         self.now = until;
         self.core.on_tick(self.now);
@@ -161,7 +162,7 @@ impl Rig {
 
     fn acquire(&mut self, key: SessionKey, name: &str, wait_ms: u32) -> CallId {
         let options =
-            AcquireOptions { name: name.to_owned(), mode: Mode::Exclusive, wait_ms, data: Vec::new() };
+            AcquireOptions { name: name.to_owned(), mode: Mode::Exclusive, wait_ms, value: Vec::new() };
         self.core.acquire(key, options, self.now)
     }
 
@@ -172,9 +173,9 @@ impl Rig {
         call
     }
 
-    fn outcome(&self, of: CallId) -> Option<Outcome> {
+    fn outcome(&self, target: CallId) -> Option<Outcome> {
         let mut all = self.events.iter().filter_map(|event| match event {
-            Event::Finished { call, outcome } if *call == of => Some(outcome.clone()),
+            Event::Finished { call, outcome } if *call == target => Some(outcome.clone()),
             _ => None,
         });
         let first = all.next();
@@ -182,15 +183,15 @@ impl Rig {
         first
     }
 
-    fn conditions(&self, of: SessionKey) -> Vec<Condition> {
-        let of_it = |event: &Event| match event {
-            Event::SessionChanged { session, condition } if *session == of => Some(*condition),
+    fn conditions(&self, target: SessionKey) -> Vec<Condition> {
+        let condition_of = |event: &Event| match event {
+            Event::SessionChanged { session, condition } if *session == target => Some(*condition),
             _ => None,
         };
-        self.events.iter().filter_map(of_it).collect()
+        self.events.iter().filter_map(condition_of).collect()
     }
 
-    fn losses(&self) -> Vec<(CallId, Loss)> {
+    fn losses(&self) -> Vec<(CallId, LossReason)> {
         let loss = |event: &Event| match event {
             Event::HoldLost { acquire, reason, .. } => Some((*acquire, *reason)),
             _ => None,
@@ -204,18 +205,18 @@ impl Rig {
 }
 
 #[test]
-fn an_acquire_asked_for_before_the_session_is_open_is_granted_and_released() {
-    let mut rig = Rig::new();
-    let (key, _) = rig.core.open_session(10_000, Nonce([1; 16]), rig.now);
-    let call = rig.acquire(key, NAME, 0);
-    rig.settle();
-    assert!(matches!(rig.outcome(call), Some(Outcome::Granted(_))));
-    assert!(rig.is_held(call));
-    let release = rig.core.release(call, rig.now);
-    assert!(!rig.is_held(call), "a hold is invalid from the call of release on");
-    rig.settle();
-    assert_eq!(rig.outcome(release), Some(Outcome::Released));
-    assert_eq!(rig.cell.holder(NAME), None);
+fn acquire_before_session_opens_is_granted() {
+    let mut harness = Harness::new();
+    let (key, _) = harness.core.open_session(10_000, Nonce([1; 16]), harness.now);
+    let call = harness.acquire(key, NAME, 0);
+    harness.settle();
+    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
+    assert!(harness.is_held(call));
+    let release = harness.core.release(call, harness.now);
+    assert!(!harness.is_held(call), "release invalidates the hold immediately");
+    harness.settle();
+    assert_eq!(harness.outcome(release), Some(Outcome::Released));
+    assert_eq!(harness.cell.holder(NAME), None);
     expect_test::expect![[r#"
         [
             "Hello",
@@ -224,87 +225,87 @@ fn an_acquire_asked_for_before_the_session_is_open_is_granted_and_released() {
             "Release 2 of 1",
         ]
     "#]]
-    .assert_debug_eq(&rig.cell.heard);
+    .assert_debug_eq(&harness.cell.received);
 }
 
 #[test]
-fn a_waiter_hears_its_place_and_then_its_grant() {
-    let mut rig = Rig::new();
-    let intruder = rig.cell.intrude(NAME);
-    let key = rig.open(10_000);
-    let call = rig.acquire(key, NAME, 5_000);
-    rig.settle();
-    assert!(rig.events.contains(&Event::Queued { call, position: 1 }));
-    rig.pass_ms(3_000);
-    assert_eq!(rig.outcome(call), None);
-    rig.cell.leave(intruder);
-    rig.settle();
-    assert!(matches!(rig.outcome(call), Some(Outcome::Granted(_))));
+fn waiter_receives_position_then_grant() {
+    let mut harness = Harness::new();
+    let occupant = harness.cell.occupy(NAME);
+    let key = harness.open(10_000);
+    let call = harness.acquire(key, NAME, 5_000);
+    harness.settle();
+    assert!(harness.events.contains(&Event::Queued { call, position: 1 }));
+    harness.advance_ms(3_000);
+    assert_eq!(harness.outcome(call), None);
+    harness.cell.vacate(occupant);
+    harness.settle();
+    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
 }
 
 #[test]
-fn more_acquires_than_the_window_holds_wait_in_the_client_and_are_all_granted() {
-    let mut rig = Rig::new();
-    let key = rig.open(10_000);
+fn acquires_beyond_the_window_queue_locally() {
+    let mut harness = Harness::new();
+    let key = harness.open(10_000);
     let calls: Vec<CallId> =
-        (0..300).map(|number| rig.acquire(key, &format!("{NAME}{number}"), 1_000)).collect();
-    let under_way = rig.core.sessions[&key].unfinished.len();
-    assert!(under_way < lockstep_wire::limit::REQUEST_WINDOW_MAX, "{under_way} are under way");
-    rig.settle();
+        (0..300).map(|number| harness.acquire(key, &format!("{NAME}{number}"), 1_000)).collect();
+    let in_flight = harness.core.sessions[&key].unfinished.len();
+    assert!(in_flight < lockstep_wire::limit::REQUEST_WINDOW_MAX, "{in_flight} in flight");
+    harness.settle();
     for call in &calls {
-        assert!(rig.is_held(*call));
+        assert!(harness.is_held(*call));
     }
     for call in calls {
-        rig.core.release(call, rig.now);
+        harness.core.release(call, harness.now);
     }
-    rig.settle();
-    assert!(rig.cell.locks.is_empty());
-    assert!(rig.cell.runs.values().all(|runs| *runs == 1));
+    harness.settle();
+    assert!(harness.cell.locks.is_empty());
+    assert!(harness.cell.executions.values().all(|runs| *runs == 1));
 }
 
 #[test]
-fn waiters_that_fill_the_window_leave_room_for_releases_and_cancels() {
-    let mut rig = Rig::new();
-    rig.cell.intrude(NAME);
-    let key = rig.open(10_000);
-    let held = rig.hold(key, "/ls/demo/other");
-    let waiting: Vec<CallId> = (0..200).map(|_| rig.acquire(key, NAME, 60_000)).collect();
-    rig.settle();
-    let release = rig.core.release(held, rig.now);
-    rig.settle();
-    assert_eq!(rig.outcome(release), Some(Outcome::Released));
+fn waiters_do_not_block_releases_and_cancels() {
+    let mut harness = Harness::new();
+    harness.cell.occupy(NAME);
+    let key = harness.open(10_000);
+    let held = harness.hold(key, "/ls/demo/other");
+    let waiting: Vec<CallId> = (0..200).map(|_| harness.acquire(key, NAME, 60_000)).collect();
+    harness.settle();
+    let release = harness.core.release(held, harness.now);
+    harness.settle();
+    assert_eq!(harness.outcome(release), Some(Outcome::Released));
     for call in waiting {
-        rig.core.cancel(call, rig.now);
+        harness.core.cancel(call, harness.now);
     }
-    rig.settle();
-    assert_eq!(rig.cell.locks[NAME].len(), 1, "only the intruder is left");
+    harness.settle();
+    assert_eq!(harness.cell.locks[NAME].len(), 1, "only the occupant remains");
 }
 
 #[test]
 fn closing_a_session_ends_its_holds_and_fails_its_waits() {
-    let mut rig = Rig::new();
-    rig.cell.intrude(NAME);
-    let key = rig.open(10_000);
-    let held = rig.hold(key, "/ls/demo/other");
-    let waiting = rig.acquire(key, NAME, 60_000);
-    rig.settle();
-    let closed = rig.core.close_session(key, rig.now);
-    assert!(!rig.is_held(held));
-    rig.settle();
-    let over = Loss::Ended(lockstep_wire::reply::EndReason::Closed);
-    assert_eq!(rig.outcome(closed), Some(Outcome::Closed { released_total: 0, released: Vec::new() }));
-    assert_eq!(rig.outcome(waiting), Some(Outcome::Failed(Failure::SessionEnded(over))));
-    assert_eq!(rig.losses(), [(held, over)]);
-    assert!(rig.cell.session_ids().is_empty());
-    assert!(rig.core.is_idle());
+    let mut harness = Harness::new();
+    harness.cell.occupy(NAME);
+    let key = harness.open(10_000);
+    let held = harness.hold(key, "/ls/demo/other");
+    let waiting = harness.acquire(key, NAME, 60_000);
+    harness.settle();
+    let closed = harness.core.close_session(key, harness.now);
+    assert!(!harness.is_held(held));
+    harness.settle();
+    let reason = LossReason::Ended(lockstep_wire::reply::EndReason::Closed);
+    assert_eq!(harness.outcome(closed), Some(Outcome::Closed { released_total: 0, released: Vec::new() }));
+    assert_eq!(harness.outcome(waiting), Some(Outcome::Failed(Failure::SessionEnded(reason))));
+    assert_eq!(harness.losses(), [(held, reason)]);
+    assert!(harness.cell.session_ids().is_empty());
+    assert!(harness.core.is_idle());
 }
 
 #[test]
-fn an_acquire_that_cannot_be_is_refused_without_being_sent() {
-    let mut rig = Rig::new();
-    let key = rig.open(10_000);
-    let call = rig.acquire(key, "job", 0);
-    rig.settle();
+fn invalid_acquire_is_rejected_locally() {
+    let mut harness = Harness::new();
+    let key = harness.open(10_000);
+    let call = harness.acquire(key, "job", 0);
+    harness.settle();
     expect_test::expect![[r#"
         Some(
             Failed(
@@ -314,25 +315,31 @@ fn an_acquire_that_cannot_be_is_refused_without_being_sent() {
             ),
         )
     "#]]
-    .assert_debug_eq(&rig.outcome(call));
-    assert_eq!(rig.cell.heard, ["Hello", "Open 10000"]);
+    .assert_debug_eq(&harness.outcome(call));
+    assert_eq!(harness.cell.received, ["Hello", "Open 10000"]);
 }
 
 #[test]
-fn what_an_acquire_shows_is_replaced_in_the_order_of_asking_whatever_is_lost_on_the_way() {
-    let mut rig = Rig::new();
-    let key = rig.open(10_000);
-    let call = rig.hold(key, NAME);
-    let set = |rig: &mut Rig, data: &str| rig.core.set_data(call, data.as_bytes().to_vec(), rig.now);
-    let (first, second) = (set(&mut rig, "one"), set(&mut rig, "two"));
-    rig.pull();
-    rig.cut();
-    rig.settle();
-    assert_eq!((rig.outcome(first), rig.outcome(second)), (Some(Outcome::DataSet), Some(Outcome::DataSet)));
-    let heard: Vec<&String> = rig.cell.heard.iter().filter(|it| it.starts_with("SetData")).collect();
-    assert_eq!(heard, ["SetData 2 of 1: one", "SetData 3 of 1: two"]);
-    rig.core.release(call, rig.now);
-    let late = set(&mut rig, "late");
-    rig.settle();
-    assert_eq!(rig.outcome(late), Some(Outcome::StaleToken));
+fn value_updates_stay_ordered_across_reconnects() {
+    let mut harness = Harness::new();
+    let key = harness.open(10_000);
+    let call = harness.hold(key, NAME);
+    let set = |harness: &mut Harness, value: &str| {
+        harness.core.set_value(call, value.as_bytes().to_vec(), harness.now)
+    };
+    let (first, second) = (set(&mut harness, "one"), set(&mut harness, "two"));
+    harness.drain_outputs();
+    harness.disconnect();
+    harness.settle();
+    assert_eq!(
+        (harness.outcome(first), harness.outcome(second)),
+        (Some(Outcome::ValueSet), Some(Outcome::ValueSet))
+    );
+    let received: Vec<&String> =
+        harness.cell.received.iter().filter(|it| it.starts_with("SetData")).collect();
+    assert_eq!(received, ["SetData 2 of 1: one", "SetData 3 of 1: two"]);
+    harness.core.release(call, harness.now);
+    let late = set(&mut harness, "late");
+    harness.settle();
+    assert_eq!(harness.outcome(late), Some(Outcome::StaleToken));
 }

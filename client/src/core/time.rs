@@ -1,36 +1,32 @@
-//! Time as the session core sees it, and the timers it keeps.
-//!
-//! Invariant: the core compares and adds times that its driver brings along; it never asks for one.
-//! A key has at most one time in a [`Timers`].
+//! Time and timers. The driver supplies all timestamps; the core never reads a clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A moment on a clock that does not stop while the machine is suspended (CLOCK_BOOTTIME), in ns since an
-/// origin of the driver's choice.
+/// Nanoseconds since a driver-chosen origin, on a clock that keeps running during suspend (`CLOCK_BOOTTIME`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
 impl Time {
-    /// A moment that never comes.
+    /// A time that is never reached.
     pub const NEVER: Time = Time(u64::MAX);
 
-    /// So many ms later.
+    /// Adds milliseconds, saturating.
     pub fn plus_ms(self, ms: u64) -> Time {
         self.plus_ns(ms.saturating_mul(1_000_000))
     }
 
-    /// So many ns later.
+    /// Adds nanoseconds, saturating.
     pub fn plus_ns(self, ns: u64) -> Time {
         Time(self.0.saturating_add(ns))
     }
 
-    /// How many whole ms lie between `earlier` and this moment; 0 when it is not earlier.
+    /// Returns the whole milliseconds since `earlier`, saturating at 0.
     pub fn ms_since(self, earlier: Time) -> u64 {
         self.0.saturating_sub(earlier.0) / 1_000_000
     }
 }
 
-/// When something is due, by key.
+/// A timer queue with at most one deadline per key.
 #[derive(Debug)]
 pub(super) struct Timers<K> {
     by_time: BTreeSet<(Time, K)>,
@@ -42,7 +38,7 @@ impl<K: Copy + Ord> Timers<K> {
         Timers { by_time: BTreeSet::new(), by_key: BTreeMap::new() }
     }
 
-    /// Sets the key's time, in place of the one that it had.
+    /// Sets or replaces the deadline of `key`.
     pub(super) fn set(&mut self, key: K, at: Time) {
         self.clear(key);
         if at < Time::NEVER {
@@ -57,12 +53,12 @@ impl<K: Copy + Ord> Timers<K> {
         }
     }
 
-    /// The earliest time of all keys.
+    /// Returns the earliest deadline.
     pub(super) fn first(&self) -> Option<Time> {
         self.by_time.first().map(|(at, _)| *at)
     }
 
-    /// Takes the first key whose time is `until` or earlier.
+    /// Removes and returns the earliest key that is due by `until`.
     pub(super) fn take_due(&mut self, until: Time) -> Option<K> {
         let (at, key) = *self.by_time.first()?;
         if at > until {

@@ -1,132 +1,131 @@
-//! What a cell shows of its locks, sessions and members, in values that outlive the frame.
-//!
-//! Invariant: nothing is added to or left out of what came over the wire.
+//! Owned copies of the wire protocol's lock, session and member views.
 
 use lockstep_wire::list::{self, ListRows};
 use lockstep_wire::reply;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{
-    CellId, ClusterId, FencingToken, Incarnation, LogIndex, NodeId, RequestId, Revision, SavedPiece,
+    BackupChunk, CellId, ClusterId, FencingToken, Incarnation, LogIndex, NodeId, RequestId, Revision,
     SessionId, SessionName, SnapshotId, Term,
 };
 
-/// Who holds a lock.
+/// A holder of a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Holder {
+pub struct HolderInfo {
     /// The session.
     pub session: SessionName,
-    /// The request id of the acquire that made the hold.
+    /// Request id of the acquire.
     pub acquire_id: RequestId,
-    /// Its token.
+    /// The hold's fencing token.
     pub token: FencingToken,
-    /// Its fence.
+    /// The hold's fence.
     pub fence: FencingToken,
-    /// Which place of a semaphore it has; 0 otherwise.
+    /// Semaphore slot, or 0 for other locks.
     pub slot: u16,
-    /// Since when, by the wall clock of the leader of then: ms since 1970 began, to about a second; 0 when it had none.
+    /// Grant time in Unix milliseconds, from the granting leader's clock. Accurate to about 1 s; 0 if
+    /// unknown.
     pub since_ms: u64,
-    /// What people see of the client.
+    /// Human-readable client name.
     pub client_id: String,
-    /// What the holder shows.
-    pub data: Vec<u8>,
+    /// The hold's value.
+    pub value: Vec<u8>,
 }
 
-/// Who waits for a lock.
+/// A waiter for a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Waiter {
+pub struct WaiterInfo {
     /// The session.
     pub session: SessionName,
     /// The request id of its acquire.
     pub acquire_id: RequestId,
-    /// How it wishes to hold.
+    /// The requested mode.
     pub mode: Mode,
-    /// Its place in the line, from 1.
+    /// Queue position, starting at 1.
     pub position: u32,
-    /// Since when, as in [`Holder`].
+    /// Start of the wait, in the format of [`HolderInfo::since_ms`].
     pub since_ms: u64,
-    /// What people see of the client.
+    /// Human-readable client name.
     pub client_id: String,
 }
 
-/// A lock as it was at one revision.
+/// The state of a lock at one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockInfo {
-    /// At which revision.
+    /// Revision of the read.
     pub revision: Revision,
     /// Whether the lock has a record: a holder, a waiter or a delay.
     pub exists: bool,
-    /// How it is held: as the holder wishes who leaves least room to others; meaningless without a holder.
+    /// The most restrictive mode among the holders. Meaningless if there are none.
     pub mode: Mode,
-    /// What every token granted so far is at most, and every later one is above; 0 while somebody holds it.
+    /// All past tokens are at most this value, and all future tokens are greater. 0 while the lock is held.
     pub fence_floor: FencingToken,
-    /// The cell was restored, and grants nothing yet.
-    pub is_quiet: bool,
-    /// How many hold it; the list may be shorter.
+    /// The cell is in its post-restore grace period and grants no locks.
+    pub in_grace_period: bool,
+    /// Total number of holders. `holders` may be truncated.
     pub holders_total: u32,
-    /// How many wait; the list may be shorter.
+    /// Total number of waiters. `waiters` may be truncated.
     pub waiters_total: u32,
-    /// Who holds it, in the order of the grants.
-    pub holders: Vec<Holder>,
-    /// Who waits, in line.
-    pub waiters: Vec<Waiter>,
+    /// Holders in grant order.
+    pub holders: Vec<HolderInfo>,
+    /// Waiters in queue order.
+    pub waiters: Vec<WaiterInfo>,
 }
 
-/// What a session holds or waits for.
+/// A hold or wait of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
+pub struct ClaimInfo {
     /// The request id of the acquire.
     pub acquire_id: RequestId,
-    /// How.
+    /// The lock mode.
     pub mode: Mode,
-    /// The token of the hold; 0 while it waits.
+    /// The fencing token, or 0 while waiting.
     pub token: FencingToken,
-    /// The fence of the hold; 0 while it waits.
+    /// The fence, or 0 while waiting.
     pub fence: FencingToken,
-    /// Since when, as in [`Holder`].
+    /// Start of the hold or wait, in the format of [`HolderInfo::since_ms`].
     pub since_ms: u64,
     /// The lock.
     pub name: String,
 }
 
-/// A session as it was at one revision.
+/// The state of a session at one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionInfo {
-    /// At which revision.
+    /// Revision of the read.
     pub revision: Revision,
-    /// Its TTL, in ms.
+    /// The session TTL.
     pub ttl_ms: u32,
-    /// What people see of the client.
+    /// Human-readable client name.
     pub client_id: String,
-    /// How many holds and waits it has; the list may be shorter.
+    /// Total number of holds and waits. `claims` may be truncated.
     pub claims_total: u32,
-    /// What it holds and waits for, by request id.
-    pub claims: Vec<Claim>,
+    /// Holds and waits, ordered by request id.
+    pub claims: Vec<ClaimInfo>,
 }
 
-/// A list that a cell has.
+/// Selects a list to read from a cell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Listing {
-    /// The lock of this name and all locks below it, by name; all of the cell for an empty path.
+    /// Locks at or below a path, ordered by name.
     Locks {
-        /// `/ls/shop` for example.
+        /// A path such as `/ls/shop`, or empty for all locks in the cell.
         path: String,
     },
-    /// Who holds a lock, in the order of the grants.
+    /// A lock's holders, in grant order.
     Holders {
         /// The lock.
         name: String,
     },
-    /// Who waits for a lock, in line.
+    /// A lock's waiters, in queue order.
     Waiters {
         /// The lock.
         name: String,
     },
-    /// The sessions of the cell, by id.
+    /// The cell's sessions, ordered by id.
     Sessions,
-    /// What a session holds and waits for, by request id.
+    /// A session's holds and waits, ordered by request id.
     Claims {
         /// The session.
-        of: SessionId,
+        session: SessionId,
     },
 }
 
@@ -135,19 +134,19 @@ pub enum Listing {
 pub struct LockSummary {
     /// The lock.
     pub name: String,
-    /// How it is held, as in [`LockInfo`]; meaningless without a holder.
+    /// See [`LockInfo::mode`].
     pub mode: Mode,
-    /// How many hold it.
+    /// Number of holders.
     pub holders: u32,
-    /// How many wait for it.
+    /// Number of waiters.
     pub waiters: u32,
-    /// The session that has held it for longest; its id is 0 without a holder, and so is what follows.
+    /// Session of the oldest holder. If the lock is free, its id and the following fields are zero or empty.
     pub session: SessionName,
-    /// The token of that hold.
+    /// Token of the oldest holder.
     pub token: FencingToken,
-    /// Since when, as in [`Holder`].
+    /// Grant time of the oldest holder. See [`HolderInfo::since_ms`].
     pub since_ms: u64,
-    /// What people see of its client.
+    /// Client name of the oldest holder.
     pub client_id: String,
 }
 
@@ -156,181 +155,179 @@ pub struct LockSummary {
 pub struct SessionSummary {
     /// The session.
     pub session: SessionName,
-    /// Its TTL, in ms.
+    /// The session TTL.
     pub ttl_ms: u32,
-    /// For how long no leader has heard of it, in ms, as far as the present one knows.
+    /// Time without a keep-alive, as known to the current leader.
     pub silence_ms: u32,
-    /// How many locks it holds.
+    /// Number of holds.
     pub holds: u32,
-    /// How many it waits for.
+    /// Number of waits.
     pub waits: u32,
-    /// What people see of its client.
+    /// Human-readable client name.
     pub client_id: String,
 }
 
-/// What a page has, by the list that it is of.
+/// The rows of a page, by kind of list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PageRows {
     /// [`Listing::Locks`].
     Locks(Vec<LockSummary>),
     /// [`Listing::Holders`].
-    Holders(Vec<Holder>),
+    Holders(Vec<HolderInfo>),
     /// [`Listing::Waiters`].
-    Waiters(Vec<Waiter>),
+    Waiters(Vec<WaiterInfo>),
     /// [`Listing::Sessions`].
     Sessions(Vec<SessionSummary>),
     /// [`Listing::Claims`].
-    Claims(Vec<Claim>),
+    Claims(Vec<ClaimInfo>),
 }
 
-/// A page of a list, as it was at one revision.
+/// One page of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageInfo {
-    /// At which revision.
+    /// Revision of the read.
     pub revision: Revision,
-    /// Where the next page begins; empty when there is none.
+    /// Cursor for the next page; empty on the last page.
     pub next: Vec<u8>,
-    /// What there is.
+    /// The rows.
     pub rows: PageRows,
 }
 
-/// A member of a cell as the node that was asked knows it.
+/// A member in [`StatusInfo`], as seen by the responding node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
     /// The node.
     pub node: NodeId,
-    /// Whether it votes; a learner only gets the log.
+    /// `true` for a voter, `false` for a learner.
     pub is_voter: bool,
-    /// Whether it is the node that was asked or linked with it and, if that one leads, was heard in its term and within an
-    /// election timeout.
-    pub is_heard: bool,
-    /// How far its log is known to match; only a leader knows.
+    /// Whether the member is the responding node or is connected to it. A leader also requires contact in its
+    /// term, within an election timeout.
+    pub is_reachable: bool,
+    /// Raft match index. Known only to the leader.
     pub matched: LogIndex,
-    /// Where it serves clients.
+    /// Address for client connections.
     pub address: String,
 }
 
-/// A cell as the node that was asked knows it.
+/// A cell's status, as seen by the responding node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StatusInfo {
-    /// The node that answered.
+    /// The responding node.
     pub node: NodeId,
-    /// What it is: `leader`, `follower`, `learner`, `pre-candidate`, `candidate`, `unborn`, `joining` or `removed`.
+    /// Its role, such as `leader`, `follower`, `learner`, `candidate`, `joining` or `removed`.
     pub role: String,
     /// Its term.
     pub term: Term,
-    /// The leader it knows; 0 for none.
+    /// The known leader, or 0.
     pub leader: NodeId,
-    /// Where that leader serves clients; empty when not known.
+    /// The leader's client address; empty if unknown.
     pub leader_address: String,
-    /// How far it knows the log to be committed.
+    /// Commit index.
     pub committed: LogIndex,
-    /// How far it has applied the log.
+    /// Last applied index.
     pub applied: LogIndex,
-    /// How far its own disk has the log.
+    /// Last index that is durable on this node.
     pub durable: LogIndex,
-    /// Sessions that have not ended.
+    /// Number of live sessions.
     pub sessions: u64,
-    /// Locks that have a record.
+    /// Number of lock records.
     pub locks: u64,
     /// The digest of its replicated state at `applied`.
     pub digest: u64,
-    /// Its disk has no room for the next segment of its log.
-    pub is_short_of_space: bool,
-    /// The cell was restored, and grants nothing yet.
-    pub is_quiet: bool,
-    /// For how long that stays so, in ms; 0 unless the leader was asked.
-    pub quiet_left_ms: u32,
-    /// A member that two processes run as, each on a copy of its data directory; 0 if none is known.
-    pub copied: NodeId,
+    /// The disk lacks space for another WAL segment.
+    pub is_low_on_space: bool,
+    /// The cell is in its post-restore grace period and grants no locks.
+    pub in_grace_period: bool,
+    /// Remaining grace period. 0 unless the responding node is the leader.
+    pub grace_left_ms: u32,
+    /// A node id that two processes use, each with a copy of its data directory. 0 if none was detected.
+    pub duplicate_node: NodeId,
     /// The cell's members.
     pub members: Vec<MemberInfo>,
 }
 
-/// A member of a cell, and how it gets on, as the node that was asked knows it.
+/// A member in [`MembersInfo`], with its configuration and replication progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberState {
+pub struct MemberDetailInfo {
     /// The node.
     pub node: NodeId,
-    /// The life of its data directory.
+    /// Incarnation of its data directory.
     pub incarnation: Incarnation,
-    /// Whether it votes; a learner only gets the log.
+    /// `true` for a voter, `false` for a learner.
     pub is_voter: bool,
-    /// Where it serves members.
+    /// Address for peer connections.
     pub peer_address: String,
-    /// Where it serves clients.
+    /// Address for client connections.
     pub client_address: String,
-    /// Whether it is the node that was asked or linked with it and, if that one leads, was heard in its term and within an
-    /// election timeout.
-    pub is_heard: bool,
-    /// How far its log is known to match; 0 unless the leader was asked.
+    /// See [`MemberInfo::is_reachable`].
+    pub is_reachable: bool,
+    /// Raft match index. 0 unless the responding node is the leader.
     pub matched: LogIndex,
 }
 
-/// Who the members of a cell are, as the node that was asked knows it.
+/// A cell's membership, as seen by the responding node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MembersInfo {
-    /// The cluster of the node that answered.
+    /// The responding node's cluster.
     pub cluster: ClusterId,
-    /// The node that answered.
+    /// The responding node.
     pub node: NodeId,
-    /// The life of its data directory: what it is to be added under.
+    /// Incarnation of its data directory, which is needed to add it as a member.
     pub incarnation: Incarnation,
-    /// Where it serves members, as its own configuration says.
+    /// Its configured peer address.
     pub peer_address: String,
-    /// Where it serves clients, likewise.
+    /// Its configured client address.
     pub client_address: String,
-    /// How many cells the cluster has, from 0 on.
+    /// Number of cells in the cluster.
     pub cells: u16,
-    /// How many shards the node that answered was formatted with.
+    /// Number of shards that the node was formatted with.
     pub shards: u16,
-    /// The leader it knows; 0 for none.
+    /// The known leader, or 0.
     pub leader: NodeId,
-    /// Where that leader serves clients; empty when not known.
+    /// The leader's client address; empty if unknown.
     pub leader_address: String,
-    /// The last entry of its log.
+    /// The node's last log index.
     pub last: LogIndex,
-    /// The last change of the members is not known to be committed.
+    /// The latest membership change is not known to be committed.
     pub is_changing: bool,
-    /// The highest id that any member ever had.
+    /// The highest node id ever used.
     pub node_max: NodeId,
-    /// The members, by id; none when the node is not one yet.
-    pub members: Vec<MemberState>,
+    /// Members ordered by id. Empty if the node has not joined yet.
+    pub members: Vec<MemberDetailInfo>,
 }
 
-/// A piece of a snapshot.
+/// A chunk of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PieceInfo {
-    /// Of which snapshot.
+pub struct ChunkInfo {
+    /// The snapshot.
     pub snapshot: SnapshotId,
-    /// Which one, from 0.
-    pub piece: u32,
-    /// Whether the snapshot ends with it.
+    /// Chunk index, starting at 0.
+    pub chunk: u32,
+    /// Whether this is the final chunk.
     pub is_last: bool,
-    /// Its bytes.
+    /// The chunk's contents.
     pub bytes: Vec<u8>,
 }
 
 impl LockInfo {
-    /// What a cell has answered.
-    pub(super) fn of(cell: CellId, view: reply::LockView<'_>) -> LockInfo {
+    pub(super) fn from_wire(cell: CellId, view: reply::LockView<'_>) -> LockInfo {
         LockInfo {
             revision: view.revision,
             exists: view.exists,
             mode: view.mode,
             fence_floor: view.fence_floor,
-            is_quiet: view.is_quiet,
+            in_grace_period: view.in_grace_period,
             holders_total: view.holders_total,
             waiters_total: view.waiters_total,
-            holders: view.holders.iter().map(|row| Holder::of(cell, row)).collect(),
-            waiters: view.waiters.iter().map(|row| Waiter::of(cell, row)).collect(),
+            holders: view.holders.iter().map(|row| HolderInfo::from_wire(cell, row)).collect(),
+            waiters: view.waiters.iter().map(|row| WaiterInfo::from_wire(cell, row)).collect(),
         }
     }
 }
 
-impl Holder {
-    fn of(cell: CellId, row: reply::HolderView<'_>) -> Holder {
-        Holder {
+impl HolderInfo {
+    fn from_wire(cell: CellId, row: reply::HolderView<'_>) -> HolderInfo {
+        HolderInfo {
             session: SessionName { cell, id: row.session },
             acquire_id: row.acquire_id,
             token: row.token,
@@ -338,14 +335,14 @@ impl Holder {
             slot: row.slot,
             since_ms: row.since_ms,
             client_id: row.client_id.to_owned(),
-            data: row.data.to_owned(),
+            value: row.value.to_owned(),
         }
     }
 }
 
-impl Waiter {
-    fn of(cell: CellId, row: reply::WaiterView<'_>) -> Waiter {
-        Waiter {
+impl WaiterInfo {
+    fn from_wire(cell: CellId, row: reply::WaiterView<'_>) -> WaiterInfo {
+        WaiterInfo {
             session: SessionName { cell, id: row.session },
             acquire_id: row.acquire_id,
             mode: row.mode,
@@ -356,9 +353,9 @@ impl Waiter {
     }
 }
 
-impl From<reply::ClaimView<'_>> for Claim {
-    fn from(row: reply::ClaimView<'_>) -> Claim {
-        Claim {
+impl From<reply::ClaimView<'_>> for ClaimInfo {
+    fn from(row: reply::ClaimView<'_>) -> ClaimInfo {
+        ClaimInfo {
             acquire_id: row.acquire_id,
             mode: row.mode,
             token: row.token,
@@ -370,29 +367,28 @@ impl From<reply::ClaimView<'_>> for Claim {
 }
 
 impl PageInfo {
-    /// What a cell has answered.
-    pub(super) fn of(cell: CellId, page: list::Page<'_>) -> PageInfo {
+    pub(super) fn from_wire(cell: CellId, page: list::Page<'_>) -> PageInfo {
         let rows = match page.rows {
             ListRows::Locks(rows) => {
-                PageRows::Locks(rows.iter().map(|row| LockSummary::of(cell, row)).collect())
+                PageRows::Locks(rows.iter().map(|row| LockSummary::from_wire(cell, row)).collect())
             }
             ListRows::Holders(rows) => {
-                PageRows::Holders(rows.iter().map(|row| Holder::of(cell, row)).collect())
+                PageRows::Holders(rows.iter().map(|row| HolderInfo::from_wire(cell, row)).collect())
             }
             ListRows::Waiters(rows) => {
-                PageRows::Waiters(rows.iter().map(|row| Waiter::of(cell, row)).collect())
+                PageRows::Waiters(rows.iter().map(|row| WaiterInfo::from_wire(cell, row)).collect())
             }
             ListRows::Sessions(rows) => {
-                PageRows::Sessions(rows.iter().map(|row| SessionSummary::of(cell, row)).collect())
+                PageRows::Sessions(rows.iter().map(|row| SessionSummary::from_wire(cell, row)).collect())
             }
-            ListRows::Claims(rows) => PageRows::Claims(rows.iter().map(Claim::from).collect()),
+            ListRows::Claims(rows) => PageRows::Claims(rows.iter().map(ClaimInfo::from).collect()),
         };
         PageInfo { revision: page.revision, next: page.next.to_vec(), rows }
     }
 }
 
 impl LockSummary {
-    fn of(cell: CellId, row: list::LockRow<'_>) -> LockSummary {
+    fn from_wire(cell: CellId, row: list::LockRow<'_>) -> LockSummary {
         LockSummary {
             name: row.name.to_owned(),
             mode: row.mode,
@@ -407,7 +403,7 @@ impl LockSummary {
 }
 
 impl SessionSummary {
-    fn of(cell: CellId, row: list::SessionRow<'_>) -> SessionSummary {
+    fn from_wire(cell: CellId, row: list::SessionRow<'_>) -> SessionSummary {
         SessionSummary {
             session: SessionName { cell, id: row.session },
             ttl_ms: row.ttl_ms,
@@ -421,7 +417,7 @@ impl SessionSummary {
 
 impl From<reply::SessionView<'_>> for SessionInfo {
     fn from(view: reply::SessionView<'_>) -> SessionInfo {
-        let claims = view.claims.iter().map(Claim::from);
+        let claims = view.claims.iter().map(ClaimInfo::from);
         SessionInfo {
             revision: view.revision,
             ttl_ms: view.ttl_ms,
@@ -437,7 +433,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
         let members = view.members.iter().map(|row| MemberInfo {
             node: row.node,
             is_voter: row.is_voter,
-            is_heard: row.is_heard,
+            is_reachable: row.is_reachable,
             matched: row.matched,
             address: row.address.to_owned(),
         });
@@ -453,32 +449,31 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             sessions: view.sessions,
             locks: view.locks,
             digest: view.digest,
-            is_short_of_space: view.is_short_of_space,
-            is_quiet: view.is_quiet,
-            quiet_left_ms: view.quiet_left_ms,
-            copied: view.copied,
+            is_low_on_space: view.is_low_on_space,
+            in_grace_period: view.in_grace_period,
+            grace_left_ms: view.grace_left_ms,
+            duplicate_node: view.duplicate_node,
             members: members.collect(),
         }
     }
 }
 
-impl From<reply::MemberProgress<'_>> for MemberState {
-    fn from(row: reply::MemberProgress<'_>) -> MemberState {
-        MemberState {
+impl From<reply::MemberProgress<'_>> for MemberDetailInfo {
+    fn from(row: reply::MemberProgress<'_>) -> MemberDetailInfo {
+        MemberDetailInfo {
             node: row.member.node,
             incarnation: row.member.incarnation,
             is_voter: row.member.is_voter,
             peer_address: row.member.peer_address.to_owned(),
             client_address: row.member.client_address.to_owned(),
-            is_heard: row.is_heard,
+            is_reachable: row.is_reachable,
             matched: row.matched,
         }
     }
 }
 
 impl MembersInfo {
-    /// What a node of this cluster has answered.
-    pub(super) fn of(cluster: ClusterId, view: reply::MembersView<'_>) -> MembersInfo {
+    pub(super) fn from_wire(cluster: ClusterId, view: reply::MembersView<'_>) -> MembersInfo {
         MembersInfo {
             cluster,
             node: view.node,
@@ -492,14 +487,14 @@ impl MembersInfo {
             last: view.last,
             is_changing: view.is_changing,
             node_max: view.node_max,
-            members: view.members.iter().map(MemberState::from).collect(),
+            members: view.members.iter().map(MemberDetailInfo::from).collect(),
         }
     }
 }
 
-impl From<SavedPiece<'_>> for PieceInfo {
-    fn from(piece: SavedPiece<'_>) -> PieceInfo {
-        let SavedPiece { snapshot, piece, is_last, bytes } = piece;
-        PieceInfo { snapshot, piece, is_last, bytes: bytes.to_vec() }
+impl From<BackupChunk<'_>> for ChunkInfo {
+    fn from(chunk: BackupChunk<'_>) -> ChunkInfo {
+        let BackupChunk { snapshot, chunk, is_last, bytes } = chunk;
+        ChunkInfo { snapshot, chunk, is_last, bytes: bytes.to_vec() }
     }
 }

@@ -1,7 +1,7 @@
-//! What carries bytes and time to the replica in memory.
+//! In-memory connections and timers for the test replica.
 //!
-//! Invariant: the replica and its clients read one clock, the runtime's. The tasks end with the last cell and client.
-//! Deliberately absent: what the bytes mean.
+//! The replica and its clients share the runtime's clock. Tasks exit once the cell and all clients are
+//! dropped.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ use super::replica::{Output, Replica};
 use crate::core::Time;
 use crate::host::{Connecting, Host, Stream};
 
-/// What a connection holds in each direction.
+/// Buffer size of each direction of a connection.
 const PIPE_BYTES: usize = 64 * 1024;
 
 #[derive(Debug)]
@@ -30,10 +30,10 @@ pub(super) struct Network {
     origin: Instant,
     replica: Mutex<Replica>,
     clients: AtomicU64,
-    /// The replica has applied an entry.
+    /// Notified when the replica applies an entry.
     changed: Notify,
-    /// The replica wants its next tick earlier than it had said.
-    hurried: Arc<Notify>,
+    /// Notified when the replica's next tick moves earlier.
+    rescheduled: Arc<Notify>,
 }
 
 impl Network {
@@ -45,32 +45,32 @@ impl Network {
             replica: Mutex::new(Replica::serving()),
             clients: AtomicU64::new(0),
             changed: Notify::new(),
-            hurried: Arc::default(),
+            rescheduled: Arc::default(),
         });
-        runtime.spawn(tick(Arc::downgrade(&network), Arc::clone(&network.hurried)));
+        runtime.spawn(tick(Arc::downgrade(&network), Arc::clone(&network.rescheduled)));
         network
     }
 
-    /// Numbers the clients, from 1.
+    /// Returns the next client number, starting at 1.
     pub(super) fn next_client(&self) -> u64 {
         self.clients.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     pub(super) fn host_of(self: &Arc<Self>, client_id: &str) -> Arc<dyn Host> {
-        Arc::new(Machine { network: Arc::clone(self), client_id: client_id.to_owned() })
+        Arc::new(TestHost { network: Arc::clone(self), client_id: client_id.to_owned() })
     }
 
-    /// Does something to the replica, at the present time.
-    pub(super) fn with<T>(&self, act: impl FnOnce(&mut Replica) -> T) -> T {
+    /// Advances the replica's clock and runs `action` on it.
+    pub(super) fn with<T>(&self, action: impl FnOnce(&mut Replica) -> T) -> T {
         let mut replica = self.replica.lock().unwrap_or_else(PoisonError::into_inner);
-        replica.set_age(self.age());
-        let (applied, rest) = (replica.applied(), replica.rest());
-        let output = act(&mut replica);
+        replica.set_elapsed(self.elapsed_ns());
+        let (applied, next_tick) = (replica.applied(), replica.until_next_tick());
+        let output = action(&mut replica);
         if replica.applied() > applied {
             self.changed.notify_waiters();
         }
-        if replica.rest() < rest {
-            self.hurried.notify_one();
+        if replica.until_next_tick() < next_tick {
+            self.rescheduled.notify_one();
         }
         output
     }
@@ -84,13 +84,12 @@ impl Network {
         tokio::time::sleep(duration)
     }
 
-    /// The time since the start, in ns.
-    fn age(&self) -> u64 {
+    fn elapsed_ns(&self) -> u64 {
         let _entered = self.runtime.enter();
         u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Carries one connection until either side ends it.
+    /// Serves one connection until either side closes it.
     async fn serve(
         &self,
         id: ConnectionId,
@@ -103,7 +102,7 @@ impl Network {
             while let Ok(count @ 1..) = reader.read(&mut buffer).await {
                 let mut bytes = &buffer[..count];
                 while let Some(frame) =
-                    assembler.next(&mut bytes, CLIENT_FRAME_BYTES_MAX).expect("the client sends frames")
+                    assembler.next(&mut bytes, CLIENT_FRAME_BYTES_MAX).expect("client sends valid frames")
                 {
                     self.with(|replica| replica.on_frame(id, &frame));
                 }
@@ -112,9 +111,9 @@ impl Network {
         let writing = async {
             while let Some(output) = outputs.recv().await {
                 match output {
-                    // The reading side notices a client that is gone.
+                    // The read half detects disconnects.
                     Output::Frame(bytes) => drop(writer.write_all(&bytes).await),
-                    Output::AwaitRoom => self.with(|replica| replica.on_room(id)),
+                    Output::AwaitWritable => self.with(|replica| replica.on_writable(id)),
                 }
             }
         };
@@ -127,26 +126,26 @@ impl Network {
     }
 }
 
-async fn tick(network: Weak<Network>, hurried: Arc<Notify>) {
-    while let Some(rest) = network.upgrade().map(|network| network.with(Replica::on_tick)) {
-        let _ = tokio::time::timeout(rest, hurried.notified()).await;
+async fn tick(network: Weak<Network>, rescheduled: Arc<Notify>) {
+    while let Some(next_tick) = network.upgrade().map(|network| network.with(Replica::on_tick)) {
+        let _ = tokio::time::timeout(next_tick, rescheduled.notified()).await;
     }
 }
 
-/// Where one client runs.
+/// The environment of one test client.
 #[derive(Debug)]
-struct Machine {
+struct TestHost {
     network: Arc<Network>,
     client_id: String,
 }
 
-impl Host for Machine {
+impl Host for TestHost {
     fn runtime(&self) -> &Handle {
         &self.network.runtime
     }
 
     fn now(&self) -> Time {
-        Time(self.network.age())
+        Time(self.network.elapsed_ns())
     }
 
     fn connect(&self, _endpoint: String) -> Connecting {
@@ -154,14 +153,14 @@ impl Host for Machine {
         Box::pin(async move {
             let accepted = network.with(|replica| replica.accept(client_id));
             let (id, outputs) =
-                accepted.ok_or_else(|| io::Error::other("the test has cut this client off"))?;
-            let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-            tokio::spawn(async move { network.serve(id, theirs, outputs).await });
-            Ok(Box::new(ours) as Box<dyn Stream>)
+                accepted.ok_or_else(|| io::Error::other("client is partitioned by the test"))?;
+            let (client_end, server_end) = tokio::io::duplex(PIPE_BYTES);
+            tokio::spawn(async move { network.serve(id, server_end, outputs).await });
+            Ok(Box::new(client_end) as Box<dyn Stream>)
         })
     }
 
-    fn runs_elsewhere(&self) -> bool {
+    fn runs_on_other_thread(&self) -> bool {
         false
     }
 }

@@ -1,7 +1,6 @@
-//! The server's replica of a cell, as its only member, with a disk that confirms at once and keeps nothing.
+//! A single-member cell whose disk confirms writes immediately and stores nothing.
 //!
-//! Invariant: a test changes locks only by requests that an operator or another client could send. Deliberately absent: every
-//! rule about locks and sessions; those are the core's.
+//! Tests change locks only through requests that a real client or operator could send.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -10,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use lockstep_core::hello::{self, Identity};
 use lockstep_core::table::Limits;
 use lockstep_core::{
-    APPLY_PER_TURN, Cell, CellConfig, ConnectionId, Effect, Effects, Input, Member, Restore,
+    APPLY_PER_ITERATION, Cell, CellConfig, ConnectionId, Effect, Effects, Input, Member, Restore,
     SNAPSHOT_SLICE_BYTES, Span, Time,
 };
 use lockstep_wire::frame::Frame;
@@ -18,8 +17,8 @@ use lockstep_wire::hello::Timing;
 use lockstep_wire::limit::{TTL_MS_MAX, WAIT_MS_MAX};
 use lockstep_wire::request::{Acquire, Mutation, Request, kind};
 use lockstep_wire::{
-    BirthId, CellId, ClusterId, Correlation, Epoch, Incarnation, LogIndex, NodeId, Nonce, RequestId, Rows,
-    SessionId, Status,
+    BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, LogIndex, NodeId, Nonce, RequestId,
+    Rows, SessionId, Status,
 };
 use tokio::sync::mpsc;
 
@@ -34,16 +33,16 @@ const IDENTITY: Identity = Identity {
     shards: 1,
     timing: Timing { heartbeat_ms: 100, election_ms_min: 500, election_ms_max: 1_000 },
 };
-/// The connection on which the test itself asks. Nobody reads its answers.
-const TEST: ConnectionId = ConnectionId(0);
-/// Between two heartbeats of the sessions that occupy locks.
-const BEAT: Span = Span::from_ms(5_000);
+/// Carries the test's own requests. Replies are discarded.
+const TEST_CONNECTION: ConnectionId = ConnectionId(0);
+/// For sessions created by `occupy`.
+const KEEP_ALIVE_INTERVAL: Span = Span::from_ms(5_000);
 
-/// What the replica wants of a connection.
+/// Output for one connection.
 pub(super) enum Output {
     Frame(Vec<u8>),
-    /// Call [`Replica::on_room`] when the frames before have been sent.
-    AwaitRoom,
+    /// Call [`Replica::on_writable`] once the preceding frames are sent.
+    AwaitWritable,
 }
 
 struct Connection {
@@ -53,15 +52,15 @@ struct Connection {
 
 pub(super) struct Replica {
     cell: Cell,
-    /// When the replica began to serve.
+    /// When the replica started serving.
     origin: Time,
     now: Time,
     connections: BTreeMap<ConnectionId, Connection>,
-    /// By their ids.
-    cut_off: BTreeSet<String>,
+    /// Ids of partitioned clients.
+    partitioned: BTreeSet<String>,
     occupants: BTreeSet<SessionId>,
-    beat_at: Time,
-    /// Counts connections, nonces and the test's requests.
+    next_keep_alive: Time,
+    /// Source of connection ids, nonces and correlation ids.
     serial: u64,
 }
 
@@ -72,30 +71,30 @@ impl fmt::Debug for Replica {
 }
 
 impl Replica {
-    /// A replica that has elected itself, without any of the test's time.
+    /// Creates a replica that is already the leader, without advancing the test's clock.
     pub(super) fn serving() -> Replica {
         let mut replica = Replica {
             cell: Cell::new(config(), Restore::new(), Time(0)),
             origin: Time(0),
             now: Time(0),
             connections: BTreeMap::new(),
-            cut_off: BTreeSet::new(),
+            partitioned: BTreeSet::new(),
             occupants: BTreeSet::new(),
-            beat_at: Time(0),
+            next_keep_alive: Time(0),
             serial: 0,
         };
         while !replica.cell.raft().is_serving() {
             replica.now = replica.now.max(replica.cell.deadline());
-            replica.turn(Input::Tick);
+            replica.step(Input::Tick);
         }
         replica.origin = replica.now;
         let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        replica.turn(Input::WallClock { ms: u64::try_from(wall.as_millis()).unwrap_or(0) });
+        replica.step(Input::WallClock { ms: u64::try_from(wall.as_millis()).unwrap_or(0) });
         replica
     }
 
-    /// The replica has served for so long.
-    pub(super) fn set_age(&mut self, ns: u64) {
+    /// Advances the clock to `ns` after `origin`.
+    pub(super) fn set_elapsed(&mut self, ns: u64) {
         self.now = self.now.max(self.origin + Span(ns));
     }
 
@@ -103,29 +102,28 @@ impl Replica {
         self.cell.applied()
     }
 
-    /// How long it is until the next tick.
-    pub(super) fn rest(&self) -> Duration {
-        Duration::from_nanos(self.cell.deadline().min(self.beat_at).0.saturating_sub(self.now.0))
+    pub(super) fn until_next_tick(&self) -> Duration {
+        Duration::from_nanos(self.cell.deadline().min(self.next_keep_alive).0.saturating_sub(self.now.0))
     }
 
-    /// Says how long it is until the next tick.
+    /// Fires timers and returns the time until the next tick.
     pub(super) fn on_tick(&mut self) -> Duration {
-        if self.beat_at <= self.now {
-            self.beat_at = self.now + BEAT;
+        if self.next_keep_alive <= self.now {
+            self.next_keep_alive = self.now + KEEP_ALIVE_INTERVAL;
             for session in self.occupants.clone() {
-                self.ask(Request::KeepAlive(Rows::Slice(&[session])));
+                self.submit(Request::KeepAlive(Rows::Slice(&[session])));
             }
         }
-        self.turn(Input::Tick);
-        self.rest()
+        self.step(Input::Tick);
+        self.until_next_tick()
     }
 
-    /// A new connection of this client; none while the client is cut off.
+    /// Accepts a connection, unless the client is partitioned.
     pub(super) fn accept(
         &mut self,
         client_id: String,
     ) -> Option<(ConnectionId, mpsc::UnboundedReceiver<Output>)> {
-        if self.cut_off.contains(&client_id) {
+        if self.partitioned.contains(&client_id) {
             return None;
         }
         let (id, (outputs, receiver)) = (ConnectionId(self.next_serial()), mpsc::unbounded_channel());
@@ -137,62 +135,61 @@ impl Replica {
         if !self.connections.contains_key(&connection) {
             return;
         }
-        if frame.head.kind == kind::HELLO {
-            let mut welcome = Vec::new();
-            hello::answer(&IDENTITY, Some(&self.cell), frame.head, (Status::Ok, ""), &mut welcome);
-            return self.send(connection, Output::Frame(welcome));
+        if frame.header.kind == kind::HELLO {
+            let mut reply = Vec::new();
+            hello::encode_reply(&IDENTITY, Some(&self.cell), frame.header, (Status::Ok, ""), &mut reply);
+            return self.send(connection, Output::Frame(reply));
         }
-        self.turn(match Request::decode(frame) {
-            Ok(request) => Input::Request { connection, correlation: frame.head.correlation, request },
-            Err(error) => Input::Malformed { connection, head: frame.head, error: Some(error) },
+        self.step(match Request::decode(frame) {
+            Ok(request) => Input::Request { connection, correlation: frame.header.correlation, request },
+            Err(error) => Input::Malformed { connection, head: frame.header, error: Some(error) },
         });
     }
 
-    pub(super) fn on_room(&mut self, connection: ConnectionId) {
+    pub(super) fn on_writable(&mut self, connection: ConnectionId) {
         if self.connections.contains_key(&connection) {
-            self.turn(Input::Room { connection });
+            self.step(Input::Writable { connection });
         }
     }
 
     pub(super) fn disconnect(&mut self, connection: ConnectionId) {
         if self.connections.remove(&connection).is_some() {
-            self.turn(Input::Disconnected { connection });
+            self.step(Input::Disconnected { connection });
         }
     }
 
-    pub(super) fn cut_off(&mut self, client_id: &str) {
-        self.cut_off.insert(client_id.to_owned());
-        let own = self.connections.iter().filter(|(_, connection)| connection.client_id == client_id);
-        for id in own.map(|(id, _)| *id).collect::<Vec<_>>() {
+    pub(super) fn partition(&mut self, client_id: &str) {
+        self.partitioned.insert(client_id.to_owned());
+        let matching = self.connections.iter().filter(|(_, connection)| connection.client_id == client_id);
+        for id in matching.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.disconnect(id);
         }
     }
 
-    pub(super) fn let_in(&mut self, client_id: &str) {
-        self.cut_off.remove(client_id);
+    pub(super) fn heal(&mut self, client_id: &str) {
+        self.partitioned.remove(client_id);
     }
 
     pub(super) fn is_held(&self, name: &str) -> bool {
         self.cell.table().lock(name).holders_total() > 0
     }
 
-    /// Ends the present holds of a lock.
+    /// Revokes all current holds of a lock.
     pub(super) fn revoke(&mut self, name: &str) {
         let holds = self.cell.table().lock(name).holders().map(|holder| (holder.session, holder.acquire_id));
         for (session, acquire_id) in holds.collect::<Vec<_>>() {
-            self.ask(Request::Revoke { name, session, acquire_id });
+            self.submit(Request::Revoke { name, session, acquire_id });
         }
     }
 
-    /// A new session lines up for the lock, and everybody ahead is revoked.
+    /// Queues a new session for the lock and revokes every claim ahead of it.
     pub(super) fn occupy(&mut self, name: &str) -> SessionId {
         let nonce = Nonce(u128::from(self.next_serial()).to_le_bytes());
-        self.ask(Request::OpenSession { client_id: "somebody else", ttl_ms: TTL_MS_MAX, nonce });
-        let session =
-            self.cell.table().session_by_nonce(&nonce).expect("the cell has room for a session").id();
+        self.submit(Request::OpenSession { client_id: "occupant", ttl_ms: TTL_MS_MAX, nonce });
+        let session = self.cell.table().session_by_nonce(&nonce).expect("session limit not reached").id();
         self.occupants.insert(session);
         let mutation = Mutation { session, request_id: RequestId(1), seen: Rows::Slice(&[]) };
-        self.ask(Request::Acquire(Acquire { wait_ms: WAIT_MS_MAX, ..Acquire::exclusive(mutation, name) }));
+        self.submit(Request::Acquire(Acquire { wait_ms: WAIT_MS_MAX, ..Acquire::exclusive(mutation, name) }));
         while self.is_held(name) && self.cell.table().held(session, mutation.request_id).is_none() {
             self.revoke(name);
         }
@@ -201,12 +198,12 @@ impl Replica {
 
     pub(super) fn vacate(&mut self, session: SessionId) {
         self.occupants.remove(&session);
-        self.ask(Request::EndSession { session });
+        self.submit(Request::EndSession { session });
     }
 
-    fn ask(&mut self, request: Request<'_>) {
+    fn submit(&mut self, request: Request<'_>) {
         let correlation = Correlation(self.next_serial());
-        self.turn(Input::Request { connection: TEST, correlation, request });
+        self.step(Input::Request { connection: TEST_CONNECTION, correlation, request });
     }
 
     fn next_serial(&mut self) -> u64 {
@@ -220,38 +217,40 @@ impl Replica {
         }
     }
 
-    /// Gives the cell an input, and all that follows from it.
-    fn turn(&mut self, input: Input<'_>) {
+    /// Feeds `input` to the cell, followed by all inputs that its effects produce.
+    fn step(&mut self, input: Input<'_>) {
         let (mut inputs, mut effects) = (VecDeque::from([input]), Effects::new());
         while let Some(input) = inputs.pop_front() {
             effects.clear();
             self.cell.step(self.now, input, &mut effects);
-            inputs.extend(effects.list().iter().filter_map(|effect| self.carry_out(effect, effects.bytes())));
-            if inputs.is_empty() && !matches!(input, Input::EndOfTurn) {
-                inputs.push_back(Input::EndOfTurn);
+            inputs.extend(effects.list().iter().filter_map(|effect| self.execute(effect, effects.bytes())));
+            if inputs.is_empty() && !matches!(input, Input::EndOfIteration) {
+                inputs.push_back(Input::EndOfIteration);
             }
         }
     }
 
-    /// Gives the answer, if the effect has one.
-    fn carry_out<'a>(&self, effect: &Effect, bytes: &[u8]) -> Option<Input<'a>> {
+    /// Executes an effect and returns its completion, if any.
+    fn execute<'a>(&self, effect: &Effect, bytes: &[u8]) -> Option<Input<'a>> {
         match effect {
             Effect::Append { append, .. } => return Some(Input::Durable(*append)),
             Effect::Drain(drain) => return Some(Input::Drained(*drain)),
             Effect::Reply { connection, frame, .. } => {
                 self.send(*connection, Output::Frame(bytes[frame.clone()].to_vec()));
             }
-            Effect::AwaitRoom { connection } => self.send(*connection, Output::AwaitRoom),
+            Effect::AwaitWritable { connection } => self.send(*connection, Output::AwaitWritable),
             Effect::PeersChanged | Effect::Report(_) => {}
             Effect::Send { .. }
-            | Effect::Beat { .. }
+            | Effect::Heartbeat { .. }
             | Effect::ReadLog { .. }
             | Effect::StageSnapshot { .. }
             | Effect::DropSnapshot
             | Effect::ReadSnapshot { .. }
             | Effect::Removed
             | Effect::Stopped
-            | Effect::Halt(_) => unreachable!("a lone member that takes no snapshots wants {effect:?}"),
+            | Effect::Halt(_) => {
+                unreachable!("unexpected effect from a single member without snapshots: {effect:?}")
+            }
         }
         None
     }
@@ -271,16 +270,16 @@ fn config() -> CellConfig {
         }],
         is_joining: false,
         incarnation,
-        birth_id: BirthId([3; 16]),
+        bootstrap_id: BootstrapId([3; 16]),
         epoch: Epoch(0),
         limits: Limits::default(),
         heartbeat: Span::from_ms(timing.heartbeat_ms.into()),
         election_min: Span::from_ms(timing.election_ms_min.into()),
         election_max: Span::from_ms(timing.election_ms_max.into()),
-        round_pace: Span(0),
-        preference: Span(0),
+        round_interval: Span(0),
+        rebalance_delay: Span(0),
         cache_bytes_max: 0,
-        apply_per_turn: APPLY_PER_TURN,
+        apply_per_iteration: APPLY_PER_ITERATION,
         snapshot_slice_bytes: SNAPSHOT_SLICE_BYTES,
         seed: 1,
     }

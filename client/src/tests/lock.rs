@@ -1,5 +1,4 @@
-//! Plans, and work under locks: what an application sees, against a cell in memory whose time is paused, and against a member that
-//! listens.
+//! Tests of the `Lock` API, against an in-memory cell with paused time and against a fake cell over TCP.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -20,98 +19,101 @@ async fn forever() -> Result<(), Error> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_runs_once_under_its_lock_which_is_free_afterwards() {
+async fn run_releases_the_lock_afterwards() {
     let cell = Cell::new();
     let (one, two) = (cell.client(), cell.client());
-    let fence = one.lock(NAME).run(async |held| held.fence()).await.unwrap();
-    let next = two.lock(NAME).within(Duration::ZERO).run(async |held| held.fence()).await.unwrap();
+    let fence = one.lock(NAME).run(async |handle| handle.fence()).await.unwrap();
+    let next = two.lock(NAME).wait(Duration::ZERO).run(async |handle| handle.fence()).await.unwrap();
     assert!(next > fence);
     let failed = one.lock(NAME).run(async |_| Err::<(), _>(Error::NotHeld { name: "mine".to_owned() })).await;
-    assert_eq!(failed, Err(Error::NotHeld { name: "mine".to_owned() }), "an error of the work is passed on");
+    assert_eq!(failed, Err(Error::NotHeld { name: "mine".to_owned() }), "the closure's error is propagated");
     assert!(!cell.is_held(NAME));
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_whose_lock_is_lost_is_dropped_and_its_fence_withheld() {
+async fn lost_lock_cancels_work_and_withholds_the_fence() {
     let cell = Cell::new();
     let client = cell.client();
     let guard = client.lock(NAME).acquire().await.unwrap();
-    let held = guard.held();
-    cell.take_away(NAME);
-    held.lost().await;
-    assert_eq!(held.fence().unwrap_err().kind(), ErrorKind::Lost);
+    let handle = guard.handle();
+    cell.revoke(NAME);
+    handle.lost().await;
+    assert_eq!(handle.fence().unwrap_err().kind(), ErrorKind::Lost);
     drop(guard);
     let working = {
         let client = client.clone();
         tokio::spawn(async move { client.lock(NAME).run(async |_| forever().await).await })
     };
-    cell.until_held(NAME).await;
+    cell.wait_until_held(NAME).await;
     let _other = cell.occupy(NAME);
     assert_eq!(working.await.unwrap().unwrap_err().kind(), ErrorKind::Lost);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_is_cut_off_stops_before_the_next_one_has_the_lock() {
+async fn partitioned_client_stops_before_the_next_grant() {
     let cell = Cell::new();
     let (one, two) = (cell.client(), cell.client());
     let guard = one.lock(NAME).acquire().await.unwrap();
-    let held = guard.held();
-    let began = tokio::time::Instant::now();
-    cell.cut_off(&one);
-    held.ends_in(Duration::from_secs(3)).await;
-    assert_eq!(began.elapsed().as_millis(), 10_000 - 3_000 - 15, "a TTL of 10 s has a margin of 15 ms");
-    assert!(held.is_held());
+    let handle = guard.handle();
+    let started = tokio::time::Instant::now();
+    cell.partition(&one);
+    handle.expires_within(Duration::from_secs(3)).await;
+    assert_eq!(started.elapsed().as_millis(), 10_000 - 3_000 - 15, "a TTL of 10 s has a margin of 15 ms");
+    assert!(handle.is_held());
     cell.reconnect(&one);
     sleep(TTL).await;
-    assert!(held.left() > TTL / 2, "it was heard in time");
-    cell.cut_off(&one);
+    assert!(handle.remaining() > TTL / 2, "the lease was renewed in time");
+    cell.partition(&one);
     let next = two.lock(NAME).acquire().await.unwrap();
-    assert!(!held.is_held() && next.is_held());
-    assert!(one.lock(NAME).within(Duration::from_secs(1)).acquire().await.is_err(), "nobody hears it");
+    assert!(!handle.is_held() && next.is_held());
+    assert!(
+        one.lock(NAME).wait(Duration::from_secs(1)).acquire().await.is_err(),
+        "the client is partitioned"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_loses_its_lock_stands_by_again_and_ends_when_its_work_does() {
+async fn lead_reacquires_a_lost_lock() {
     let cell = Cell::new();
     let client = cell.client();
-    let turns = Arc::new(AtomicU32::new(0));
+    let terms = Arc::new(AtomicU32::new(0));
     let leading = {
-        let turns = Arc::clone(&turns);
+        let terms = Arc::clone(&terms);
         tokio::spawn(async move {
-            let lock = client.lock(NAME).show("10.0.0.1:80");
-            lock.lead(async |_| match turns.fetch_add(1, Ordering::Relaxed) {
+            let lock = client.lock(NAME).value("10.0.0.1:80");
+            lock.lead(async |_| match terms.fetch_add(1, Ordering::Relaxed) {
                 0 => forever().await.map(|()| 0),
-                turn => Ok::<_, Error>(turn),
+                term => Ok::<_, Error>(term),
             })
             .await
         })
     };
-    cell.until_held(NAME).await;
+    cell.wait_until_held(NAME).await;
     let other = cell.occupy(NAME);
     sleep(Duration::from_secs(100)).await;
-    assert_eq!(turns.load(Ordering::Relaxed), 1, "somebody else leads");
+    assert_eq!(terms.load(Ordering::Relaxed), 1, "another client leads");
     drop(other);
     assert_eq!(leading.await.unwrap(), Ok(1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_gives_up_in_time_and_is_told_that_somebody_else_has_it() {
+async fn wait_times_out_as_busy() {
     let cell = Cell::new();
     let _other = cell.occupy(NAME);
-    for (within, most) in
+    for (wait, elapsed_ms_max) in
         [(Duration::ZERO, 1), (Duration::from_millis(7), 7), (Duration::from_secs(2), 2_000)]
     {
-        let began = tokio::time::Instant::now();
-        let busy = cell.client().lock(NAME).within(within).acquire().await.unwrap_err();
+        let started = tokio::time::Instant::now();
+        let busy = cell.client().lock(NAME).wait(wait).acquire().await.unwrap_err();
         assert_eq!(busy.kind(), ErrorKind::Busy, "{busy}");
-        assert!(began.elapsed() <= Duration::from_millis(most), "{:?}", began.elapsed());
+        assert!(started.elapsed() <= Duration::from_millis(elapsed_ms_max), "{:?}", started.elapsed());
     }
     let invalid = cell.client().lock("worker").acquire().await.unwrap_err();
-    assert_eq!(invalid.kind(), ErrorKind::Invalid, "no waiting mends that: {invalid}");
+    assert_eq!(invalid.kind(), ErrorKind::Invalid, "invalid names are not retried: {invalid}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn several_locks_are_all_held_or_none_whatever_order_they_are_named_in() {
+async fn multiple_locks_are_all_or_none_in_any_order() {
     let cell = Cell::new();
     let mut tasks = Vec::new();
     let client = cell.client();
@@ -119,10 +121,10 @@ async fn several_locks_are_all_held_or_none_whatever_order_they_are_named_in() {
         let client = client.clone();
         tasks.push(tokio::spawn(async move {
             let names = if task % 2 == 0 { [NAME, OTHER] } else { [OTHER, NAME] };
-            let work = async |held: crate::Held| {
+            let work = async |handle: crate::LockHandle| {
                 sleep(Duration::from_millis(10)).await;
-                assert_eq!(held.fence().unwrap_err().kind(), ErrorKind::Invalid);
-                Ok::<_, Error>((held.fence_of(NAME)?, held.fence_of(OTHER)?))
+                assert_eq!(handle.fence().unwrap_err().kind(), ErrorKind::Invalid);
+                Ok::<_, Error>((handle.fence_of(NAME)?, handle.fence_of(OTHER)?))
             };
             client.locks(names).run(work).await
         }));
@@ -131,54 +133,55 @@ async fn several_locks_are_all_held_or_none_whatever_order_they_are_named_in() {
         task.await.unwrap().unwrap();
     }
     let other = cell.occupy(OTHER);
-    assert!(cell.client().locks([OTHER, NAME]).within(Duration::from_secs(1)).acquire().await.is_err());
+    assert!(cell.client().locks([OTHER, NAME]).wait(Duration::from_secs(1)).acquire().await.is_err());
     sleep(Duration::from_millis(1)).await;
-    assert!(!cell.is_held(NAME), "none of them is kept");
+    assert!(!cell.is_held(NAME), "no lock stays held");
     drop(other);
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_hold_together_and_a_writer_waits_for_them() {
+async fn writer_waits_for_shared_holders() {
     let cell = Cell::new();
     let read = || cell.client().lock(NAME).shared();
     let (one, two) = (read().acquire().await.unwrap(), read().acquire().await.unwrap());
     let write = cell.client().lock(NAME);
     let writing = tokio::spawn(async move { write.acquire().await.map(|guard| guard.is_held()) });
     sleep(Duration::from_millis(1)).await;
-    let late = read().within(Duration::ZERO).acquire().await.unwrap_err();
+    let late = read().wait(Duration::ZERO).acquire().await.unwrap_err();
     assert_eq!(late.kind(), ErrorKind::Busy, "a writer is ahead");
     drop((one, two));
     assert_eq!(writing.await.unwrap(), Ok(true));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_semaphore_has_so_many_holders_each_in_the_lowest_free_slot() {
+async fn semaphore_limits_holders_and_reuses_the_lowest_slot() {
     let cell = Cell::new();
-    let plan = cell.client().lock(NAME).permits(3).within(Duration::ZERO);
+    let builder = cell.client().lock(NAME).permits(3).wait(Duration::ZERO);
     let mut guards = Vec::new();
     for slot in 0..3 {
-        guards.push(plan.acquire().await.unwrap());
+        guards.push(builder.acquire().await.unwrap());
         assert_eq!(guards.last().unwrap().slot(), Ok(slot));
     }
-    assert_eq!(plan.acquire().await.unwrap_err().kind(), ErrorKind::Busy);
+    assert_eq!(builder.acquire().await.unwrap_err().kind(), ErrorKind::Busy);
     let old = guards.remove(1).fence().unwrap();
-    let next = plan.acquire().await.unwrap();
+    let next = builder.acquire().await.unwrap();
     assert!(next.slot() == Ok(1) && next.fence().unwrap() > old);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_plan_that_cannot_work_is_refused_before_anything_is_waited_for() {
+async fn invalid_options_fail_before_waiting() {
     let cell = Cell::new();
     let (client, _other) = (cell.client(), cell.occupy(NAME));
     let lock = || client.lock(NAME);
-    for plan in [lock().permits(0), lock().permits(65_536), client.locks([NAME, "z"]), client.locks([""; 0])]
+    for builder in
+        [lock().permits(0), lock().permits(65_536), client.locks([NAME, "z"]), client.locks([""; 0])]
     {
-        assert_eq!(plan.within(TTL).acquire().await.unwrap_err().kind(), ErrorKind::Invalid);
+        assert_eq!(builder.wait(TTL).acquire().await.unwrap_err().kind(), ErrorKind::Invalid);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_takes_no_further_step_when_its_process_wakes_past_the_deadline() {
+async fn work_is_not_polled_after_the_deadline() {
     let (cell, steps) = (Cell::new(), AtomicU32::new(0));
     let outcome = cell.client().lock(NAME).run(async |_| {
         tokio::time::advance(TTL).await;
@@ -190,54 +193,54 @@ async fn work_takes_no_further_step_when_its_process_wakes_past_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_that_was_told_is_final_and_frees_the_lock_although_the_session_comes_back() {
+async fn reported_loss_is_final_even_if_the_session_recovers() {
     let cell = Cell::new();
     let guard = cell.client().lock(NAME).acquire().await.unwrap();
-    // The cell was suspended as well, and does not count that time against its sessions.
+    // The cell is suspended too, and does not count that time against sessions.
     tokio::time::advance(TTL).await;
     guard.lost().await;
-    timeout(TTL / 10, cell.until_free(NAME)).await.unwrap();
+    timeout(TTL / 10, cell.wait_until_free(NAME)).await.unwrap();
     sleep(2 * TTL).await;
     assert!(guard.fence().is_err());
     assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reentrant_lock_is_held_until_the_last_guard_of_its_owner_is_gone() {
+async fn reentrant_lock_is_released_with_its_last_guard() {
     let cell = Cell::new();
-    let lock = cell.client().lock(NAME).within(TTL);
+    let lock = cell.client().lock(NAME).wait(TTL);
     let mine = lock.clone().reentrant("mine");
     let outer = mine.acquire().await.unwrap();
-    assert_eq!(mine.clone().shared().run(async |held| held.fence()).await, outer.fence());
+    assert_eq!(mine.clone().shared().run(async |handle| handle.fence()).await, outer.fence());
     let inner = mine.acquire().await.unwrap();
     outer.release().await.unwrap();
-    for stranger in
-        [lock.clone(), lock.reentrant("yours"), cell.client().lock(NAME).within(TTL).reentrant("mine")]
+    for other_owner in
+        [lock.clone(), lock.reentrant("yours"), cell.client().lock(NAME).wait(TTL).reentrant("mine")]
     {
-        assert_eq!(stranger.acquire().await.unwrap_err().kind(), ErrorKind::Busy);
+        assert_eq!(other_owner.acquire().await.unwrap_err().kind(), ErrorKind::Busy);
     }
     let fence = inner.fence().unwrap();
     drop(inner);
     assert!(
         mine.acquire().await.unwrap().fence().unwrap() > fence,
-        "a hold that is being given back is not joined"
+        "a hold that is being released is not joined"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reentrant_acquire_joins_neither_a_wait_nor_a_weaker_nor_a_lost_hold() {
+async fn reentrant_acquire_rejects_pending_weaker_and_lost_holds() {
     let cell = Cell::new();
     let write = cell.client().lock(NAME).reentrant("mine");
     let read = write.clone().shared();
     let other = cell.occupy(NAME);
     let (first, ()) = tokio::join!(read.acquire(), async {
         sleep(TTL).await;
-        assert!(matches!(read.acquire().await, Err(Error::OwnerWaits { .. })));
+        assert!(matches!(read.acquire().await, Err(Error::OwnerWaiting { .. })));
         drop(other);
     });
     let first = first.unwrap();
     assert_eq!(write.acquire().await.unwrap_err().kind(), ErrorKind::Invalid);
-    cell.take_away(NAME);
+    cell.revoke(NAME);
     first.lost().await;
     assert_eq!(read.acquire().await.unwrap_err().kind(), ErrorKind::Lost);
     drop(first);
@@ -245,48 +248,48 @@ async fn a_reentrant_acquire_joins_neither_a_wait_nor_a_weaker_nor_a_lost_hold()
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_observer_sees_leaders_proclaim_resign_and_stand_again() {
+async fn observer_sees_leader_and_value_changes() {
     let cell = Cell::new();
-    let mut holder = cell.client().holder(NAME);
-    assert_eq!(holder.next().await, Ok(None));
+    let mut observer = cell.client().observe(NAME);
+    assert_eq!(observer.next().await, Ok(None));
     for name in ["a", "b"] {
         let ready = format!("{name} is ready");
-        tokio::spawn(cell.client().lock(NAME).show(name).lead(async move |held| {
-            held.show(&*ready).await?;
+        tokio::spawn(cell.client().lock(NAME).value(name).lead(async move |handle| {
+            handle.set_value(&*ready).await?;
             sleep(TTL).await;
-            held.resign();
+            handle.resign();
             forever().await
         }));
-        cell.until_held(NAME).await;
+        cell.wait_until_held(NAME).await;
     }
-    for shown in ["a", "a is ready", "b", "b is ready", "a"] {
-        assert_eq!(holder.next().await.unwrap().unwrap().data, shown.as_bytes());
-        assert!(!holder.is_after_gap());
+    for expected in ["a", "a is ready", "b", "b is ready", "a"] {
+        assert_eq!(observer.next().await.unwrap().unwrap().value, expected.as_bytes());
+        assert!(!observer.is_after_gap());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_observer_that_was_away_for_too_long_is_told_of_the_gap() {
+async fn observer_reports_a_gap_after_compaction() {
     let cell = Cell::new();
-    let (observer, busy) = (cell.client(), cell.client().lock(NAME).show([0; 1_024]));
-    let mut holder = observer.holder(NAME);
-    assert_eq!((holder.next().await, holder.is_after_gap()), (Ok(None), false));
-    cell.cut_off(&observer);
+    let (client, busy) = (cell.client(), cell.client().lock(NAME).value([0; 1_024]));
+    let mut observer = client.observe(NAME);
+    assert_eq!((observer.next().await, observer.is_after_gap()), (Ok(None), false));
+    cell.partition(&client);
     for _ in 0..10_000 {
         busy.acquire().await.unwrap().release().await.unwrap();
     }
-    cell.reconnect(&observer);
-    assert_eq!((holder.next().await, holder.is_after_gap()), (Ok(None), true));
+    cell.reconnect(&client);
+    assert_eq!((observer.next().await, observer.is_after_gap()), (Ok(None), true));
     let _guard = busy.acquire().await.unwrap();
-    assert!(holder.next().await.unwrap().is_some() && !holder.is_after_gap());
+    assert!(observer.next().await.unwrap().is_some() && !observer.is_after_gap());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_client_leads_and_waits_no_more() {
+async fn close_stops_leading_and_waiting() {
     let cell = Cell::new();
     let client = cell.client();
     let tasks = [(); 2].map(|()| tokio::spawn(client.lock(NAME).lead(async |_| forever().await)));
-    cell.until_held(NAME).await;
+    cell.wait_until_held(NAME).await;
     client.close().await;
     for task in tasks {
         assert!(matches!(timeout(TTL, task).await, Ok(Ok(Err(Error::Closed { .. })))));
@@ -295,57 +298,57 @@ async fn a_closed_client_leads_and_waits_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_holds_more_locks_than_a_session_may() {
+async fn client_can_exceed_the_per_session_hold_limit() {
     let names = (0..2_500).map(|at| format!("{NAME}/{at}"));
     assert!(Cell::new().client().locks(names).acquire().await.unwrap().is_held());
 }
 
 #[test]
-fn blocking_work_cannot_overlook_a_loss_and_a_blocking_leader_stands_by_again() {
+fn blocking_run_reports_loss_and_lead_reacquires() {
     let cell = Cell::new();
     let client = blocking::Client::from(cell.client());
-    let careless = client.lock(NAME).run(|_| {
-        cell.take_away(NAME);
+    let unchecked = client.lock(NAME).run(|_| {
+        cell.revoke(NAME);
         Ok::<_, Error>(())
     });
-    assert_eq!(careless.unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(unchecked.unwrap_err().kind(), ErrorKind::Lost);
     let mut terms = 0;
-    let seen = client.lock(NAME).lead(|held| {
+    let seen = client.lock(NAME).lead(|handle| {
         terms += 1;
         if terms == 1 {
-            cell.take_away(NAME);
-            held.blocking_lost();
+            cell.revoke(NAME);
+            handle.blocking_lost();
         }
-        held.blocking_show(format!("term {terms}"))?;
-        client.holder(NAME).next()
+        handle.blocking_set_value(format!("term {terms}"))?;
+        client.observe(NAME).next()
     });
-    assert_eq!(seen.unwrap().unwrap().data, b"term 2");
+    assert_eq!(seen.unwrap().unwrap().value, b"term 2");
 }
 
 #[test]
-fn limits_work_on_an_executor_without_timers() {
+fn timeouts_work_on_an_executor_without_timers() {
     let cell = Cell::new();
     let client = cell.client();
-    cell.cut_off(&client);
-    let plan = client.lock(NAME).within(Duration::from_millis(20));
+    cell.partition(&client);
+    let builder = client.lock(NAME).wait(Duration::from_millis(20));
     let bare = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    assert_eq!(bare.block_on(plan.acquire()).unwrap_err().kind(), ErrorKind::NotDone);
+    assert_eq!(bare.block_on(builder.acquire()).unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
 #[tokio::test]
-async fn a_limit_holds_also_when_the_members_are_silent() {
+async fn wait_times_out_when_members_are_unresponsive() {
     let server = Server::start().await;
     let client = server.client().await;
     let _opens_a_session = client.lock(OTHER).acquire().await.unwrap();
     server.with(|cell| cell.is_slow = true);
-    let began = Instant::now();
-    let error = client.lock(NAME).within(Duration::from_millis(300)).acquire().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
-    assert!(began.elapsed() < Duration::from_millis(900), "{:?}", began.elapsed());
+    let started = Instant::now();
+    let error = client.lock(NAME).wait(Duration::from_millis(300)).acquire().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+    assert!(started.elapsed() < Duration::from_millis(900), "{:?}", started.elapsed());
 }
 
 #[tokio::test]
-async fn an_ended_session_is_replaced_behind_the_users_back() {
+async fn ended_session_is_replaced_transparently() {
     let server = Server::start().await;
     let client = server.client().await;
     let guard = client.lock(NAME).acquire().await.unwrap();
@@ -356,29 +359,29 @@ async fn an_ended_session_is_replaced_behind_the_users_back() {
     assert!(client.lock(NAME).acquire().await.unwrap().is_held());
 }
 
-/// More tasks than a session may have acquires under way.
+/// Uses more tasks than one session's limit on pending acquires.
 #[tokio::test]
-async fn a_crowd_that_waits_for_one_lock_keeps_nobody_from_another() {
+async fn many_waiters_do_not_block_other_locks() {
     let server = Server::start().await;
     let client = server.client().await;
     let first = client.lock(NAME).acquire().await.unwrap();
-    let crowd: Vec<_> = (0..100)
+    let waiters: Vec<_> = (0..100)
         .map(|_| {
             let client = client.clone();
-            tokio::spawn(async move { client.lock(NAME).run(async |held| held.fence()).await })
+            tokio::spawn(async move { client.lock(NAME).run(async |handle| handle.fence()).await })
         })
         .collect();
-    server.until("all of them stand in line", |cell| cell.locks[NAME].len() == 101).await;
-    let other = client.lock(OTHER).within(Duration::from_secs(5)).acquire().await.unwrap();
+    server.wait_until("all tasks are queued", |cell| cell.locks[NAME].len() == 101).await;
+    let other = client.lock(OTHER).wait(Duration::from_secs(5)).acquire().await.unwrap();
     drop((first, other));
-    for task in crowd {
+    for task in waiters {
         task.await.unwrap().unwrap();
     }
 }
 
-/// The process may end right after the last handle is dropped, with all its threads.
+/// The process may exit right after dropping the last handle.
 #[test]
-fn what_is_dropped_last_has_left_the_process() {
+fn dropping_the_last_handle_flushes_releases() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let server = runtime.block_on(Server::start());
     for _ in 0..20 {
@@ -386,9 +389,9 @@ fn what_is_dropped_last_has_left_the_process() {
         let guard = client.lock(NAME).acquire().unwrap();
         assert!(guard.fence().is_ok());
         drop((guard, client));
-        // Whatever is on its way is in the kernel by now: no thread of the client is needed any more.
-        let began = Instant::now();
-        runtime.block_on(server.until("the lock is free", |cell| cell.holder(NAME).is_none()));
-        assert!(began.elapsed() < Duration::from_millis(500));
+        // The release is already in the socket buffer, so it no longer depends on the client thread.
+        let started = Instant::now();
+        runtime.block_on(server.wait_until("the lock is free", |cell| cell.holder(NAME).is_none()));
+        assert!(started.elapsed() < Duration::from_millis(500));
     }
 }

@@ -1,7 +1,6 @@
-//! Several `lockstep serve` processes that make one cluster.
+//! A cluster of `lockstep serve` processes.
 //!
-//! Invariant: ports lie outside of the range from which the kernel takes those of outgoing connections, so that a node that
-//! comes back finds its own free.
+//! Ports are chosen outside the ephemeral range, so that a restarted node finds its ports free.
 
 use std::fmt::Write as _;
 use std::io;
@@ -14,77 +13,79 @@ use std::time::Duration;
 use lockstep_wire::CellId;
 use tempfile::TempDir;
 
-use crate::connection::{Connection, Known};
-use crate::process::{Layout, ONE, Process, format, try_format};
-use crate::{PATIENCE, directory, interruption, program, until};
+use crate::connection::{Connection, NodeStatus};
+use crate::process::{Layout, Process, SINGLE_CELL, format, try_format};
+use crate::{WAIT_TIMEOUT, cleanup, directory, program, wait_until};
 
-/// The size of a segment unless a test wants another one: small, so that logs go around.
+/// Default WAL segment size in tests. Small, so that segments get recycled.
 pub const SEGMENT_MIB: u64 = 1;
 
-/// Where a node is, and what it is told.
+/// The paths and addresses of a node.
 #[derive(Clone, Debug)]
-pub struct Place {
-    /// Its number, from 1 on.
+pub struct NodeSpec {
+    /// Node id, starting at 1.
     pub id: u16,
-    /// Its data directory.
+    /// Data directory.
     pub data: PathBuf,
-    /// Its configuration file.
+    /// Configuration file.
     pub config: PathBuf,
-    /// Where it serves clients.
+    /// Client listen address.
     pub client: SocketAddr,
-    /// Where it serves members.
+    /// Peer listen address.
     pub peer: SocketAddr,
 }
 
-/// A cluster; its directory goes with it.
+/// A local cluster. Dropping it kills the nodes and removes its directory.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The process of each node that runs. First, so that nobody writes into the directory any more when it goes.
+    /// The process of each running node. Declared first, so that the nodes are killed before the directory is
+    /// removed.
     pub processes: Vec<Option<Process>>,
-    /// Where everything of it lies.
+    /// Contains all data directories and configuration files.
     pub directory: TempDir,
     /// The cluster's id.
     pub id: String,
-    /// Its cells and shards.
+    /// Cell and shard counts.
     pub layout: Layout,
-    /// Every node.
-    pub places: Vec<Place>,
+    /// All nodes, running or not.
+    pub nodes: Vec<NodeSpec>,
 }
 
 impl Cluster {
-    /// Formats `nodes` nodes on loopback; nothing runs yet. `more` is added to each configuration, before its tables.
-    pub fn format(nodes: u16, layout: Layout, more: &str) -> Cluster {
+    /// Formats `nodes` nodes on loopback without starting them. `extra_config` is inserted into each
+    /// configuration file before the TOML tables.
+    pub fn format(nodes: u16, layout: Layout, extra_config: &str) -> Cluster {
         let addresses: Vec<_> = (0..nodes).map(|_| (free_port(), free_port())).collect();
-        Cluster::format_at(directory(), &addresses, layout, SEGMENT_MIB, more)
+        Cluster::format_at(directory(), &addresses, layout, SEGMENT_MIB, extra_config)
     }
 
-    /// Formats a node in the directory for each pair of addresses, those for clients and for members; nothing runs yet.
+    /// Formats one node per `(client, peer)` address pair without starting them.
     pub fn format_at(
         directory: TempDir,
         addresses: &[(SocketAddr, SocketAddr)],
         layout: Layout,
         segment_mib: u64,
-        more: &str,
+        extra_config: &str,
     ) -> Cluster {
-        Cluster::try_format_at(directory, addresses, layout, segment_mib, more)
-            .expect("the nodes can be formatted")
+        Cluster::try_format_at(directory, addresses, layout, segment_mib, extra_config)
+            .expect("failed to format the nodes")
     }
 
-    /// Like [`Cluster::format_at`], for a program that explains a failure to its user.
+    /// Fallible version of [`Cluster::format_at`].
     ///
     /// # Errors
-    /// When the disk does not take the nodes' files.
+    /// Fails if `lockstep format` fails or a configuration file cannot be written.
     pub fn try_format_at(
         directory: TempDir,
         addresses: &[(SocketAddr, SocketAddr)],
         layout: Layout,
         segment_mib: u64,
-        more: &str,
+        extra_config: &str,
     ) -> io::Result<Cluster> {
-        interruption::will_remove(directory.path().to_owned());
-        let places: Vec<Place> = (1..)
+        cleanup::register_directory(directory.path().to_owned());
+        let nodes: Vec<NodeSpec> = (1..)
             .zip(addresses)
-            .map(|(id, (client, peer))| Place {
+            .map(|(id, (client, peer))| NodeSpec {
                 id,
                 data: directory.path().join(format!("data-{id}")),
                 config: directory.path().join(format!("node-{id}.toml")),
@@ -93,169 +94,171 @@ impl Cluster {
             })
             .collect();
         let mut id: Option<String> = None;
-        for place in &places {
-            let drawn = try_format(&place.data, place.id, id.as_deref(), layout, segment_mib)?;
-            id.get_or_insert(drawn);
-            std::fs::write(&place.config, config(place, &places, more))?;
+        for node in &nodes {
+            let cluster_id = try_format(&node.data, node.id, id.as_deref(), layout, segment_mib)?;
+            id.get_or_insert(cluster_id);
+            std::fs::write(&node.config, config(node, &nodes, extra_config))?;
         }
-        let processes = places.iter().map(|_| None).collect();
+        let processes = nodes.iter().map(|_| None).collect();
         let id = id.expect("a cluster has nodes");
-        Ok(Cluster { directory, id, layout, places, processes })
+        Ok(Cluster { directory, id, layout, nodes, processes })
     }
 
     /// Formats and starts a cluster, and waits until every cell has a leader.
     #[track_caller]
     pub fn start(nodes: u16) -> Cluster {
-        let mut cluster = Cluster::format(nodes, ONE, "");
+        let mut cluster = Cluster::format(nodes, SINGLE_CELL, "");
         cluster.start_all();
         cluster.leader(CellId(0));
         cluster
     }
 
-    /// Formats one more node and starts it as one that waits to be added.
-    pub fn add_place(&mut self, more: &str) -> usize {
-        self.add_place_at(free_port(), free_port(), more)
+    /// Formats an additional node and starts it with `join = true`. Returns its index.
+    pub fn add_node(&mut self, extra_config: &str) -> usize {
+        self.add_node_at(free_port(), free_port(), extra_config)
     }
 
-    /// Likewise, at these addresses; whoever had them before is gone.
-    pub fn add_place_at(&mut self, client: SocketAddr, peer: SocketAddr, more: &str) -> usize {
-        let id = self.places.last().expect("a cluster has nodes").id + 1;
-        let place = Place {
+    /// Like [`Cluster::add_node`], at the given addresses. A previous node at that client address is left out
+    /// of the new configuration.
+    pub fn add_node_at(&mut self, client: SocketAddr, peer: SocketAddr, extra_config: &str) -> usize {
+        let id = self.nodes.last().expect("a cluster has nodes").id + 1;
+        let node = NodeSpec {
             id,
             data: self.directory.path().join(format!("data-{id}")),
             config: self.directory.path().join(format!("node-{id}.toml")),
             client,
             peer,
         };
-        format(&place.data, id, Some(&self.id), self.layout, SEGMENT_MIB);
-        let others = self.places.iter().filter(|other| other.client != client).cloned();
-        let listed: Vec<Place> = others.chain([place.clone()]).collect();
-        std::fs::write(&place.config, config(&place, &listed, &format!("join = true\n{more}")))
-            .expect("a file can be written");
-        self.places.push(place);
+        format(&node.data, id, Some(&self.id), self.layout, SEGMENT_MIB);
+        let others = self.nodes.iter().filter(|other| other.client != client).cloned();
+        let listed: Vec<NodeSpec> = others.chain([node.clone()]).collect();
+        std::fs::write(&node.config, config(&node, &listed, &format!("join = true\n{extra_config}")))
+            .expect("failed to write the config");
+        self.nodes.push(node);
         self.processes.push(None);
-        self.start_node(self.places.len() - 1);
-        self.places.len() - 1
+        self.start_node(self.nodes.len() - 1);
+        self.nodes.len() - 1
     }
 
-    /// Starts every node that does not run.
+    /// Starts every node that is not running.
     pub fn start_all(&mut self) {
-        for at in 0..self.places.len() {
-            if self.processes[at].is_none() {
-                self.start_node(at);
+        for index in 0..self.nodes.len() {
+            if self.processes[index].is_none() {
+                self.start_node(index);
             }
         }
     }
 
     /// Starts a node.
-    pub fn start_node(&mut self, at: usize) {
-        let config = self.places[at].config.display().to_string();
-        self.processes[at] = Some(Process::start(["serve", "--config", &config]));
+    pub fn start_node(&mut self, index: usize) {
+        let config = self.nodes[index].config.display().to_string();
+        self.processes[index] = Some(Process::start(["serve", "--config", &config]));
     }
 
-    /// Starts a node from a shell that sets a limit first, as `ulimit` says it.
-    pub fn start_limited(&mut self, at: usize, limit: &str) {
+    /// Starts a node under `ulimit <limit>`.
+    pub fn start_limited(&mut self, index: usize, limit: &str) {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("ulimit {limit} && exec \"$@\""), "sh"]);
-        command.arg(program()).args(["serve", "--config"]).arg(&self.places[at].config);
-        self.processes[at] = Some(Process::spawn(command));
+        command.arg(program()).args(["serve", "--config"]).arg(&self.nodes[index].config);
+        self.processes[index] = Some(Process::spawn(command));
     }
 
-    /// Ends a node as a loss of power would, and gives what it had said on stderr.
-    pub fn kill(&mut self, at: usize) -> String {
-        let mut process = self.processes[at].take().expect("the node runs");
+    /// Kills a node with SIGKILL and returns its stderr.
+    pub fn kill(&mut self, index: usize) -> String {
+        let mut process = self.processes[index].take().expect("node is not running");
         process.kill();
-        process.complained()
+        process.stderr()
     }
 
-    /// The process of a node that runs.
-    pub fn process(&mut self, at: usize) -> &mut Process {
-        self.processes[at].as_mut().expect("the node runs")
+    /// Returns the process of a running node.
+    pub fn process(&mut self, index: usize) -> &mut Process {
+        self.processes[index].as_mut().expect("node is not running")
     }
 
-    /// Where clients connect.
+    /// Returns the client addresses of all nodes.
     pub fn endpoints(&self) -> Vec<SocketAddr> {
-        self.places.iter().map(|place| place.client).collect()
+        self.nodes.iter().map(|node| node.client).collect()
     }
 
-    /// What a node says of a cell; none when it does not answer.
-    pub fn known(&self, at: usize, cell: CellId) -> Option<Known> {
-        self.processes[at].as_ref()?;
-        Connection::open(self.places[at].client, cell).ok()?.status().ok()
+    /// Returns a node's view of a cell, or `None` if the node is unreachable.
+    pub fn node_status(&self, index: usize, cell: CellId) -> Option<NodeStatus> {
+        self.processes[index].as_ref()?;
+        Connection::open(self.nodes[index].client, cell).ok()?.status().ok()
     }
 
-    /// The node that leads, looked for among those that are named.
+    /// Returns the leader with the highest term among `nodes`.
     pub fn leader_among(&self, nodes: &[usize], cell: CellId) -> Option<usize> {
-        let all = nodes.iter().filter_map(|at| self.known(*at, cell).map(|known| (*at, known)));
-        let leaders = all.filter(|(_, known)| known.role == "leader");
-        leaders.max_by_key(|(_, known)| known.term).map(|(at, _)| at)
+        let all =
+            nodes.iter().filter_map(|index| self.node_status(*index, cell).map(|status| (*index, status)));
+        let leaders = all.filter(|(_, status)| status.role == "leader");
+        leaders.max_by_key(|(_, status)| status.term).map(|(index, _)| index)
     }
 
-    /// The node that leads, once there is one.
+    /// Waits for a leader and returns its index.
     #[track_caller]
     pub fn leader(&self, cell: CellId) -> usize {
-        let all: Vec<usize> = (0..self.places.len()).collect();
-        until("a leader", PATIENCE, || self.leader_among(&all, cell))
+        let all: Vec<usize> = (0..self.nodes.len()).collect();
+        wait_until("a leader", WAIT_TIMEOUT, || self.leader_among(&all, cell))
     }
 
-    /// Waits until a node that came back has what the leader had committed when it did.
+    /// Waits until a node has applied everything that the other nodes have committed so far.
     #[track_caller]
-    pub fn await_caught_up(&self, at: usize, cell: CellId) {
-        let others: Vec<usize> = (0..self.places.len()).filter(|other| *other != at).collect();
+    pub fn await_caught_up(&self, index: usize, cell: CellId) {
+        let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != index).collect();
         let committed =
-            others.iter().filter_map(|other| self.known(*other, cell)).map(|known| known.committed);
-        let committed = committed.max().expect("another node answers");
-        until("a node that came back has caught up", PATIENCE, || {
-            self.known(at, cell).filter(|known| known.applied >= committed)
+            others.iter().filter_map(|other| self.node_status(*other, cell)).map(|status| status.committed);
+        let committed = committed.max().expect("no other node is reachable");
+        wait_until("the restarted node has caught up", WAIT_TIMEOUT, || {
+            self.node_status(index, cell).filter(|status| status.applied >= committed)
         });
     }
 
-    /// Waits until every node has applied the same entries, and holds their digests against each other.
+    /// Waits until all running nodes have the same applied index, then asserts that their digests match.
     #[track_caller]
-    pub fn agree(&self, cell: CellId) {
-        let running = (0..self.places.len()).filter(|at| self.processes[*at].is_some());
+    pub fn assert_converged(&self, cell: CellId) {
+        let running = (0..self.nodes.len()).filter(|index| self.processes[*index].is_some());
         let running: Vec<usize> = running.collect();
-        let states = until("every node has applied the same", PATIENCE, || {
-            let known: Option<Vec<_>> = running
+        let states = wait_until("all nodes have the same applied index", WAIT_TIMEOUT, || {
+            let status: Option<Vec<_>> = running
                 .iter()
-                .map(|at| self.known(*at, cell).map(|known| (known.applied, known.digest)))
+                .map(|index| self.node_status(*index, cell).map(|status| (status.applied, status.digest)))
                 .collect();
-            let known = known?;
-            known.iter().all(|(applied, _)| *applied == known[0].0).then_some(known)
+            let status = status?;
+            status.iter().all(|(applied, _)| *applied == status[0].0).then_some(status)
         });
         assert!(states.iter().all(|state| *state == states[0]), "the digests differ: {states:x?}");
     }
 
-    /// Waits for the end of a node that was told to stop, and says whether it ended well.
+    /// Waits for a node to exit. Returns its exit status and stderr.
     #[track_caller]
-    pub fn wait(&mut self, at: usize, patience: Duration) -> (std::process::ExitStatus, String) {
-        let mut process = self.processes[at].take().expect("the node runs");
-        let status = process.wait(patience).expect("the node ends");
-        (status, process.complained())
+    pub fn wait(&mut self, index: usize, timeout: Duration) -> (std::process::ExitStatus, String) {
+        let mut process = self.processes[index].take().expect("node is not running");
+        let status = process.wait(timeout).expect("node did not exit in time");
+        (status, process.stderr())
     }
 }
 
-/// The configuration of a node.
-pub fn config(place: &Place, places: &[Place], more: &str) -> String {
-    let mut text = format!("data = {:?}\nnode = {}\n{more}\n", place.data, place.id);
-    for Place { id, client, peer, .. } in places {
+/// Renders a node's configuration file.
+pub fn config(node: &NodeSpec, nodes: &[NodeSpec], extra_config: &str) -> String {
+    let mut text = format!("data = {:?}\nnode = {}\n{extra_config}\n", node.data, node.id);
+    for NodeSpec { id, client, peer, .. } in nodes {
         write!(text, "[[nodes]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\n")
-            .expect("a string takes everything");
+            .expect("writing to a String cannot fail");
     }
     text
 }
 
-/// A port of this machine that nobody has.
+/// Returns a loopback address with an unused port.
 #[track_caller]
 pub fn free_port() -> SocketAddr {
     const FIRST: u16 = 12_000;
     const COUNT: u16 = 18_000;
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Two runs at once begin at different places.
-    let own = u16::try_from(std::process::id() % 600).expect("less than 600") * 30;
-    until("a free port", PATIENCE, || {
-        let at = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = FIRST + own.wrapping_add(at) % COUNT;
+    // Concurrent test processes start at different offsets.
+    let offset = u16::try_from(std::process::id() % 600).expect("less than 600") * 30;
+    wait_until("a free port", WAIT_TIMEOUT, || {
+        let index = NEXT.fetch_add(1, Ordering::Relaxed);
+        let port = FIRST + offset.wrapping_add(index) % COUNT;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         TcpListener::bind(address).ok().map(|_| address)
     })

@@ -1,89 +1,90 @@
-//! The protocol by hand: one connection that says exactly what it is told and hides nothing of the answers.
+//! A raw, blocking protocol connection.
 //!
-//! Invariant: every frame that is read has a right checksum. Deliberately absent: retries, hints that are followed, and
-//! anything that a client library would do.
+//! It verifies frame checksums but, unlike the client library, never retries or follows leader hints.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use lockstep_wire::frame::{self, Assembler, Frame, Head};
+use lockstep_wire::frame::{self, Assembler, Frame, Header};
 use lockstep_wire::hello::{Hello, HelloReply, PROTOCOL, Role};
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Request, kind};
-use lockstep_wire::{CellId, ClusterId, Correlation, NodeId, Status, namespace_at_home};
+use lockstep_wire::{CellId, ClusterId, Correlation, NodeId, Status, namespace_in_cell};
 
-use crate::until;
+use crate::wait_until;
 
-/// How long an answer may take before the connection counts as dead.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A welcomed connection of a client.
+/// A client connection that has completed the handshake.
 #[derive(Debug)]
 pub struct Connection {
-    /// Its socket, for what no request can be.
+    /// The socket, for sending arbitrary bytes.
     pub stream: TcpStream,
     cell: CellId,
-    /// How many there are.
+    /// Number of cells in the cluster.
     pub cells: u16,
     correlation: u64,
-    /// Who answered.
+    /// The node at the other end.
     pub node: NodeId,
-    /// The leader that the node knew when it answered.
+    /// The leader reported in the handshake.
     pub leader: NodeId,
-    /// Where that leader is; none when not known.
+    /// That leader's client address, if known.
     pub leader_address: Option<SocketAddr>,
 }
 
-/// What came back.
+/// A received frame.
 #[derive(Clone, Debug)]
-pub struct Answer {
-    /// Its head.
-    pub head: Head,
-    /// Its body.
+pub struct Response {
+    /// Frame header.
+    pub head: Header,
+    /// Frame body.
     pub body: Vec<u8>,
 }
 
-/// A cell as one node knows it.
+/// One node's view of a cell.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
-    /// What the node is in it: "leader", or something else.
+pub struct NodeStatus {
+    /// The node's role, such as "leader".
     pub role: String,
-    /// The term that it is in.
+    /// Current term.
     pub term: u64,
-    /// The leader that it knows; 0 for none.
+    /// The leader's node id, or 0 if unknown.
     pub leader: u16,
-    /// The last entry that it knows to be committed.
+    /// Commit index.
     pub committed: u64,
-    /// The last entry that it has applied.
+    /// Applied index.
     pub applied: u64,
-    /// The digest of its state.
+    /// State digest.
     pub digest: u64,
-    /// Sessions in it.
+    /// Number of sessions.
     pub sessions: u64,
-    /// Locks in it.
+    /// Number of locks.
     pub locks: u64,
 }
 
-impl Answer {
-    /// As a reply.
+impl Response {
+    /// Decodes the frame as a reply.
     pub fn reply(&self) -> Reply<'_> {
-        let frame = Frame { head: self.head, body: &self.body };
-        Reply::decode(&frame).expect("a reply is what the protocol says")
+        let frame = Frame { header: self.head, body: &self.body };
+        Reply::decode(&frame).expect("malformed reply")
     }
 }
 
 impl Connection {
-    /// Connects and says Hello as a client of the cell.
+    /// Connects to a cell and performs the client handshake.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or if the node rejects the handshake.
     pub fn open(address: SocketAddr, cell: CellId) -> io::Result<Connection> {
         let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(2))?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(ANSWER_MAX))?;
-        stream.set_write_timeout(Some(ANSWER_MAX))?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.write_all(&hello(cell, ClusterId::default(), Role::Client))?;
-        let answer = read_frame(&mut stream)?;
-        let reply = HelloReply::decode(&answer.body).map_err(io::Error::other)?;
+        let response = read_frame(&mut stream)?;
+        let reply = HelloReply::decode(&response.body).map_err(io::Error::other)?;
         if reply.status != Status::Ok {
             return Err(io::Error::other(format!("{}: {}", reply.status.name(), reply.detail)));
         }
@@ -92,7 +93,10 @@ impl Connection {
         Ok(Connection { stream, cell, cells: reply.cells, correlation: 0, node, leader, leader_address })
     }
 
-    /// Sends a request and does not wait.
+    /// Sends a request without waiting for the response.
+    ///
+    /// # Errors
+    /// Fails if the socket write fails or times out.
     pub fn send(&mut self, request: &Request<'_>) -> io::Result<Correlation> {
         self.correlation += 1;
         let correlation = Correlation(self.correlation);
@@ -102,39 +106,53 @@ impl Connection {
         Ok(correlation)
     }
 
-    /// The next answer; events that nobody asked for are passed over.
-    pub fn receive(&mut self) -> io::Result<Answer> {
+    /// Reads the next response, skipping events.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, a timeout or an invalid frame.
+    pub fn receive(&mut self) -> io::Result<Response> {
         loop {
-            let answer = read_frame(&mut self.stream)?;
-            if answer.head.kind != kind::EVENT {
-                return Ok(answer);
+            let response = read_frame(&mut self.stream)?;
+            if response.head.kind != kind::EVENT {
+                return Ok(response);
             }
         }
     }
 
-    /// The final answer to this request; others are passed over.
-    pub fn receive_final(&mut self, correlation: Correlation) -> io::Result<Answer> {
-        let deadline = Instant::now() + ANSWER_MAX;
+    /// Reads the final response to a request, skipping all others.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, a timeout or an invalid frame.
+    pub fn receive_final(&mut self, correlation: Correlation) -> io::Result<Response> {
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         while Instant::now() < deadline {
-            let answer = self.receive()?;
-            if answer.head.correlation == correlation && answer.reply().status() != Status::Queued {
-                return Ok(answer);
+            let response = self.receive()?;
+            if response.head.correlation == correlation && response.reply().status() != Status::Queued {
+                return Ok(response);
             }
         }
         Err(io::ErrorKind::TimedOut.into())
     }
 
-    /// Sends a request and waits for its final answer.
-    pub fn call(&mut self, request: &Request<'_>) -> io::Result<Answer> {
+    /// Sends a request and waits for its final response.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, a timeout or an invalid frame.
+    pub fn call(&mut self, request: &Request<'_>) -> io::Result<Response> {
         let correlation = self.send(request)?;
         self.receive_final(correlation)
     }
 
-    /// What the node knows of the cell.
-    pub fn status(&mut self) -> io::Result<Known> {
-        let answer = self.call(&Request::Status)?;
-        let Reply::Status(status) = answer.reply() else { panic!("a status was answered {answer:?}") };
-        Ok(Known {
+    /// Queries the node's view of the cell.
+    ///
+    /// # Errors
+    /// See [`Connection::call`].
+    pub fn status(&mut self) -> io::Result<NodeStatus> {
+        let response = self.call(&Request::Status)?;
+        let Reply::Status(status) = response.reply() else {
+            panic!("unexpected reply to Status: {response:?}")
+        };
+        Ok(NodeStatus {
             role: status.role.to_owned(),
             term: status.term.0,
             leader: status.leader.0,
@@ -147,7 +165,7 @@ impl Connection {
     }
 }
 
-/// The bytes of a Hello.
+/// Encodes a Hello frame.
 pub fn hello(cell: CellId, cluster: ClusterId, role: Role) -> Vec<u8> {
     let hello = Hello {
         protocol_min: PROTOCOL.0,
@@ -158,13 +176,16 @@ pub fn hello(cell: CellId, cluster: ClusterId, role: Role) -> Vec<u8> {
         credentials: b"",
     };
     let mut bytes = Vec::new();
-    let head = Head { kind: kind::HELLO, cell, correlation: Correlation(0) };
+    let head = Header { kind: kind::HELLO, cell, correlation: Correlation(0) };
     frame::encode(&mut bytes, head, |out| hello.put(out));
     bytes
 }
 
-/// Reads one frame, and no byte more.
-pub fn read_frame(stream: &mut impl Read) -> io::Result<Answer> {
+/// Reads exactly one frame.
+///
+/// # Errors
+/// Fails on an I/O error or if the frame is oversized or corrupt.
+pub fn read_frame(stream: &mut impl Read) -> io::Result<Response> {
     let mut bytes = vec![0; 8];
     stream.read_exact(&mut bytes)?;
     let length = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize;
@@ -176,28 +197,28 @@ pub fn read_frame(stream: &mut impl Read) -> io::Result<Answer> {
     let mut assembler = Assembler::default();
     let mut rest = bytes.as_slice();
     match assembler.next(&mut rest, REPLY_FRAME_BYTES_MAX) {
-        Ok(Some(frame)) => Ok(Answer { head: frame.head, body: frame.body.to_vec() }),
+        Ok(Some(frame)) => Ok(Response { head: frame.header, body: frame.body.to_vec() }),
         Ok(None) => Err(io::ErrorKind::UnexpectedEof.into()),
         Err(error) => Err(io::Error::other(error.to_string())),
     }
 }
 
-/// A connection to the leader of the cell, once there is one that answers a linearizable read.
+/// Waits for a leader that serves a linearizable read, and returns the connection to it.
 #[track_caller]
-pub fn leader(endpoints: &[SocketAddr], cell: CellId, patience: Duration) -> Connection {
-    until("a leader serves the cell", patience, || {
+pub fn leader(endpoints: &[SocketAddr], cell: CellId, timeout: Duration) -> Connection {
+    wait_until("a leader serves the cell", timeout, || {
         endpoints.iter().find_map(|endpoint| try_leader(*endpoint, cell).ok().flatten())
     })
 }
 
-/// A connection to the leader if this member is it or knows it.
+/// Connects to the leader if `endpoint` is the leader or knows its address.
 fn try_leader(endpoint: SocketAddr, cell: CellId) -> io::Result<Option<Connection>> {
     let mut connection = Connection::open(endpoint, cell)?;
     if connection.leader != connection.node {
         let Some(address) = connection.leader_address else { return Ok(None) };
         connection = Connection::open(address, cell)?;
     }
-    let name = format!("/ls/{}/leader", namespace_at_home("probe", cell, connection.cells));
-    let answer = connection.call(&Request::GetLock { name: &name })?;
-    Ok(matches!(answer.reply(), Reply::Lock(_)).then_some(connection))
+    let name = format!("/ls/{}/leader", namespace_in_cell("probe", cell, connection.cells));
+    let response = connection.call(&Request::GetLock { name: &name })?;
+    Ok(matches!(response.reply(), Reply::Lock(_)).then_some(connection))
 }

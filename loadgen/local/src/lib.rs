@@ -1,12 +1,11 @@
-//! A cluster of real `lockstep serve` processes on this machine, for tests and for measurements.
+//! A local cluster of real `lockstep serve` processes, for tests and benchmarks.
 //!
-//! Invariant: only processes that were started here are ended, each by its pid, and at the latest when its value is
-//! dropped. Whatever cannot be done is a panic: nobody can go on without the cluster, and the panic ends its processes
-//! and shows what they have said. Deliberately absent: load.
+//! Only processes started by this crate are killed, by pid, at the latest when their handle is dropped. Most
+//! failures panic; unwinding then kills the nodes and prints their stderr.
 
+pub mod cleanup;
 pub mod cluster;
 pub mod connection;
-pub mod interruption;
 pub mod process;
 
 use std::path::PathBuf;
@@ -15,59 +14,59 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-/// Long enough for anything that happens at all on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// Default timeout, generous enough for a heavily loaded machine.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Looks again and again until there is something.
+/// Calls `poll` until it returns `Some`.
 ///
 /// # Panics
-/// When there is nothing in time.
+/// Panics on timeout.
 #[track_caller]
-pub fn until<T>(what: &str, patience: Duration, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + patience;
+pub fn wait_until<T>(condition: &str, timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + timeout;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < deadline, "not within {patience:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting for: {condition}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// What [`use_program`] was told.
-static CHOSEN: OnceLock<PathBuf> = OnceLock::new();
+static PROGRAM_OVERRIDE: OnceLock<PathBuf> = OnceLock::new();
 
-/// From now on [`program`] is this one, wherever it lies. The first call decides.
+/// Overrides the path that [`program`] returns. Only the first call has an effect.
 pub fn use_program(path: PathBuf) {
-    CHOSEN.get_or_init(|| path);
+    PROGRAM_OVERRIDE.get_or_init(|| path);
 }
 
-/// The built `lockstep` program: it lies beside the program that runs, or, as cargo puts tests, one directory above.
+/// Returns the path of the `lockstep` binary. Looks next to the current executable and, for Cargo's test
+/// binaries, one directory up.
 ///
 /// # Panics
-/// When it was not built.
+/// Panics if the binary has not been built.
 pub fn program() -> PathBuf {
-    if let Some(chosen) = CHOSEN.get() {
-        return chosen.clone();
+    if let Some(path) = PROGRAM_OVERRIDE.get() {
+        return path.clone();
     }
-    find_program().expect("a `lockstep` lies beside this program: build it first, with `cargo build`")
+    find_program().expect("`lockstep` not found next to this executable; run `cargo build` first")
 }
 
-/// Likewise; none when it was not built.
+/// Searches for the `lockstep` binary. Returns `None` if it has not been built.
 ///
 /// # Panics
-/// When the kernel does not say which program runs.
+/// Panics if the path of the current executable is unavailable.
 pub fn find_program() -> Option<PathBuf> {
-    let own = std::env::current_exe().expect("a process has a program");
-    let mut places = own.ancestors().skip(1).take(2).map(|directory| directory.join("lockstep"));
-    places.find(|place| place.is_file())
+    let current_exe = std::env::current_exe().expect("failed to locate the current executable");
+    let mut candidates = current_exe.ancestors().skip(1).take(2).map(|directory| directory.join("lockstep"));
+    candidates.find(|path| path.is_file())
 }
 
-/// A directory of its own beside the program, which is on a real disk.
+/// Creates a temporary directory next to the binary, so that it is on a real disk.
 ///
 /// # Panics
-/// When it cannot be made.
+/// Panics if the directory cannot be created.
 pub fn directory() -> TempDir {
-    let beside = program().parent().expect("a program lies in a directory").to_owned();
-    tempfile::Builder::new().prefix("cluster-").tempdir_in(beside).expect("a directory can be made")
+    let parent = program().parent().expect("the binary has a parent directory").to_owned();
+    tempfile::Builder::new().prefix("cluster-").tempdir_in(parent).expect("a directory can be made")
 }

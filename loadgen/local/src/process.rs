@@ -1,6 +1,4 @@
-//! A process of the built program: started, signalled, watched, and ended by its pid.
-//!
-//! Invariant: a process does not outlive its value, and whatever it wrote was read.
+//! Child processes with captured output.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -12,9 +10,9 @@ use std::time::{Duration, Instant};
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 
-use crate::{PATIENCE, interruption, program, until};
+use crate::{WAIT_TIMEOUT, cleanup, program, wait_until};
 
-/// A running process, or one that has ended.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
@@ -23,71 +21,71 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts the program with these arguments.
+    /// Starts `lockstep` with the given arguments.
     pub fn start<A: AsRef<std::ffi::OsStr>>(arguments: impl IntoIterator<Item = A>) -> Process {
         let mut command = Command::new(program());
         command.args(arguments);
         Process::spawn(command)
     }
 
-    /// Starts a command whose output is read.
+    /// Spawns a command and captures its stdout and stderr.
     pub fn spawn(mut command: Command) -> Process {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.env_remove("LOCKSTEP_LOG").env_remove("LOCKSTEP_ENDPOINTS");
         let mut child = start(command);
-        let out = Output::of(child.stdout.take().expect("its output is piped"));
-        let err = Output::of(child.stderr.take().expect("its errors are piped"));
+        let out = Output::capture(child.stdout.take().expect("its output is piped"));
+        let err = Output::capture(child.stderr.take().expect("its errors are piped"));
         Process { child, out, err }
     }
 
-    /// Starts a command that complains somewhere else.
-    pub fn complaining_to(stderr: Stdio, mut command: Command) -> Process {
+    /// Spawns a command with stderr redirected instead of captured.
+    pub fn spawn_with_stderr(stderr: Stdio, mut command: Command) -> Process {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(stderr);
         let mut child = start(command);
-        let out = Output::of(child.stdout.take().expect("its output is piped"));
-        Process { child, out, err: Output::of(io::empty()) }
+        let out = Output::capture(child.stdout.take().expect("its output is piped"));
+        Process { child, out, err: Output::capture(io::empty()) }
     }
 
-    /// Its process id.
+    /// Returns the pid.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("a process of ours takes a signal");
+        kill_process(Pid::from_child(&self.child), signal).expect("failed to signal the child");
     }
 
-    /// Stops it, and waits until none of its threads runs any more.
-    pub fn stand_still(&self) {
+    /// Sends SIGSTOP and waits until all threads have stopped.
+    pub fn freeze(&self) {
         self.signal(Signal::STOP);
-        until("every thread stands still", PATIENCE, || self.is_standing_still().then_some(()));
+        wait_until("all threads have stopped", WAIT_TIMEOUT, || self.is_frozen().then_some(()));
     }
 
-    fn is_standing_still(&self) -> bool {
+    fn is_frozen(&self) -> bool {
         let tasks = std::fs::read_dir(format!("/proc/{}/task", self.child.id())).expect("it has threads");
         tasks.filter_map(Result::ok).all(|task| {
-            // A thread that is gone meanwhile does not run either.
+            // The thread may have exited since the directory was read.
             let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
             stat.rsplit(')').next().is_none_or(|rest| rest.trim_start().starts_with('T'))
         })
     }
 
-    /// Ends it as a loss of power would, and waits until it is gone.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
-        interruption::end(Pid::from_child(&self.child), || {
-            self.child.kill().expect("a process of ours can be killed");
-            Some(self.child.wait().expect("a killed process ends"))
+        cleanup::reap(Pid::from_child(&self.child), || {
+            self.child.kill().expect("failed to kill the child");
+            Some(self.child.wait().expect("failed to wait for the child"))
         });
     }
 
-    /// Waits for its end; none when it goes on.
-    pub fn wait(&mut self, patience: Duration) -> Option<ExitStatus> {
-        let deadline = Instant::now() + patience;
+    /// Waits for the process to exit. Returns `None` on timeout.
+    pub fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        let deadline = Instant::now() + timeout;
         loop {
             let process = Pid::from_child(&self.child);
-            let look = || self.child.try_wait().expect("a process of ours can be waited for");
-            if let Some(status) = interruption::end(process, look) {
+            let try_wait = || self.child.try_wait().expect("failed to wait for the child");
+            if let Some(status) = cleanup::reap(process, try_wait) {
                 self.out.finish();
                 self.err.finish();
                 return Some(status);
@@ -99,30 +97,30 @@ impl Process {
         }
     }
 
-    /// Whether it runs.
+    /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         self.wait(Duration::ZERO).is_none()
     }
 
-    /// What it has said on stdout so far.
-    pub fn said(&self) -> String {
+    /// Returns the stdout captured so far.
+    pub fn stdout(&self) -> String {
         self.out.text()
     }
 
-    /// What it has said on stderr so far.
-    pub fn complained(&self) -> String {
+    /// Returns the stderr captured so far.
+    pub fn stderr(&self) -> String {
         self.err.text()
     }
 
-    /// How much memory it has, in KiB.
+    /// Returns the resident set size in KiB.
     pub fn memory_kib(&self) -> u64 {
-        memory_of(self.id()).expect("a running process has memory") >> 10
+        rss_bytes(self.id()).expect("a running process has memory") >> 10
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended by itself; either way it is waited for, so that its pid means nobody else.
+        // Also reaps and unregisters a process that has already exited.
         self.kill();
         if std::thread::panicking() {
             eprintln!("--- stderr of process {}:\n{}---", self.child.id(), self.err.text());
@@ -130,58 +128,59 @@ impl Drop for Process {
     }
 }
 
-/// The resident memory of a process, in bytes.
+/// Returns the resident set size of a process.
 ///
 /// # Errors
-/// When there is no such process.
-pub fn memory_of(process: u32) -> io::Result<u64> {
+/// Fails if the process has exited.
+pub fn rss_bytes(process: u32) -> io::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it has no memory"))
+    kib.map(|kib| kib << 10)
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no VmRSS in the process status"))
 }
 
 fn start(mut command: Command) -> Child {
-    interruption::start(|| {
+    cleanup::start(|| {
         let child = command.spawn().expect("the program can be started");
         (Pid::from_child(&child), child)
     })
 }
 
-/// Runs the program to its end, which must come soon, and gives what it said: status, stdout, stderr.
+/// Runs a short-lived `lockstep` command. Returns its exit status, stdout and stderr.
 #[track_caller]
 pub fn run<A: AsRef<std::ffi::OsStr>>(
     arguments: impl IntoIterator<Item = A>,
 ) -> (ExitStatus, String, String) {
     let mut process = Process::start(arguments);
-    let status = process.wait(PATIENCE).expect("the command comes to an end");
-    (status, process.said(), process.complained())
+    let status = process.wait(WAIT_TIMEOUT).expect("command did not exit in time");
+    (status, process.stdout(), process.stderr())
 }
 
-/// How many cells a cluster has, and over how many shards they are spread.
+/// Cell and shard counts of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// Cells; the same on every node.
+    /// Number of cells, the same on every node.
     pub cells: u16,
-    /// Shards, each with a log and a thread of its own.
+    /// Number of shards, each with its own WAL and thread.
     pub shards: u16,
 }
 
-/// One cell on one shard: enough where nothing depends on there being more.
-pub const ONE: Layout = layout(1, 1);
+/// One cell on one shard.
+pub const SINGLE_CELL: Layout = layout(1, 1);
 
-/// So many cells on so many shards.
+/// Creates a [`Layout`].
 pub const fn layout(cells: u16, shards: u16) -> Layout {
     Layout { cells, shards }
 }
 
-/// Formats a data directory and gives the cluster's id.
+/// Formats a data directory and returns the cluster id.
 #[track_caller]
 pub fn format(data: &Path, node: u16, cluster: Option<&str>, layout: Layout, segment_mib: u64) -> String {
     try_format(data, node, cluster, layout, segment_mib).expect("the directory can be formatted")
 }
 
-/// Like [`format`]; the error is what `lockstep format` has said.
+/// Fallible version of [`format`]. The error carries the message from `lockstep format`.
 pub(crate) fn try_format(
     data: &Path,
     node: u16,
@@ -201,24 +200,21 @@ pub(crate) fn try_format(
     if let Some(cluster) = cluster {
         arguments.extend(["--cluster".to_owned(), cluster.to_owned()]);
     }
-    let (status, said, complained) = run(arguments);
+    let (status, stdout, stderr) = run(arguments);
     if !status.success() {
-        return Err(io::Error::other(last_words(&complained).to_owned()));
+        return Err(io::Error::other(error_message(&stderr).to_owned()));
     }
-    let first = said.lines().next().expect("format says what it did");
+    let first = stdout.lines().next().expect("`lockstep format` printed nothing");
     Ok(first.rsplit(' ').next().expect("the cluster's id comes last").to_owned())
 }
 
-/// The reason that a failed `lockstep` gave on stderr.
-pub fn last_words(complained: &str) -> &str {
-    let bad_argument = complained.lines().find_map(|line| line.strip_prefix("error: "));
-    bad_argument
-        .or(complained.lines().last())
-        .unwrap_or("no reason was given")
-        .trim_start_matches("lockstep: ")
+/// Extracts the error message from the stderr of a failed `lockstep` command.
+pub fn error_message(stderr: &str) -> &str {
+    let bad_argument = stderr.lines().find_map(|line| line.strip_prefix("error: "));
+    bad_argument.or(stderr.lines().last()).unwrap_or("no error message").trim_start_matches("lockstep: ")
 }
 
-/// What came out of a pipe so far.
+/// Output collected from a pipe by a background thread.
 #[derive(Debug)]
 struct Output {
     bytes: Arc<Mutex<Vec<u8>>>,
@@ -226,13 +222,13 @@ struct Output {
 }
 
 impl Output {
-    fn of(mut pipe: impl Read + Send + 'static) -> Output {
+    fn capture(mut pipe: impl Read + Send + 'static) -> Output {
         let bytes = Arc::new(Mutex::new(Vec::new()));
         let shared = Arc::clone(&bytes);
         let reader = std::thread::spawn(move || {
-            let mut piece = [0; 4096];
-            while let Ok(count @ 1..) = pipe.read(&mut piece) {
-                shared.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(&piece[..count]);
+            let mut chunk = [0; 4096];
+            while let Ok(count @ 1..) = pipe.read(&mut chunk) {
+                shared.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(&chunk[..count]);
             }
         });
         Output { bytes, reader: Some(reader) }

@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use lockstep_local::cluster::{Cluster, free_port};
 use lockstep_local::process::layout;
-use lockstep_tuning::{Bystanders, kernel_time};
+use lockstep_tuning::{BackgroundLoad, kernel_time};
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 
-use crate::own;
+use crate::local_cluster;
 
 /// Between two looks.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -79,22 +79,22 @@ impl Bench {
     pub(super) fn start(nodes: u16, directory: TempDir) -> anyhow::Result<Bench> {
         // Who leads stays so: no node is preferred.
         let more = "timing.preference_ms = 0";
-        let mut cluster = own::format(directory, nodes, layout(own::CELLS, 1), more)?;
+        let mut cluster = local_cluster::format(directory, nodes, layout(local_cluster::CELLS, 1), more)?;
         let ports: Vec<SocketAddr> = (0..nodes).map(|_| free_port()).collect();
-        for (place, port) in cluster.places.iter().zip(&ports) {
+        for (place, port) in cluster.nodes.iter().zip(&ports) {
             let config = std::fs::read_to_string(&place.config).context("a configuration cannot be read")?;
             std::fs::write(&place.config, format!("listen.http = \"{port}\"\n{config}"))
                 .context("a configuration cannot be written")?;
         }
         cluster.start_all();
         let leader = 0;
-        own::prepare(&mut cluster, |_| leader)?;
+        local_cluster::prepare(&mut cluster, |_| leader)?;
         Ok(Bench { cluster, ports, leader })
     }
 
     /// Where clients connect.
     pub(super) fn endpoints(&self) -> Vec<String> {
-        own::endpoints(&self.cluster)
+        local_cluster::endpoints(&self.cluster)
     }
 
     /// Runs a load, and says what it took while as many sessions were open as it has clients.
@@ -103,7 +103,7 @@ impl Bench {
         clients: u32,
         load: impl FnOnce() -> anyhow::Result<T>,
     ) -> anyhow::Result<(T, Toll)> {
-        let (is_over, bystanders) = (AtomicBool::new(false), Bystanders::begin());
+        let (is_over, bystanders) = (AtomicBool::new(false), BackgroundLoad::start());
         let first = self.look()?;
         let (outcome, looks) = thread::scope(|scope| {
             let looking = scope.spawn(|| -> anyhow::Result<Vec<Look>> {
@@ -145,7 +145,7 @@ impl Bench {
         let at = Instant::now();
         let mut sessions = 0.0;
         let mut nodes = Vec::new();
-        for (place, process) in self.cluster.places.iter().zip(&self.cluster.processes) {
+        for (place, process) in self.cluster.nodes.iter().zip(&self.cluster.processes) {
             let metrics = ask(self.ports[usize::from(place.id) - 1])
                 .with_context(|| format!("node {} does not say what it uses", place.id))?;
             let sum = |name| metrics.get(name).copied().unwrap_or(0.0);
@@ -159,7 +159,7 @@ impl Bench {
                 turns: sum("lockstep_shard_turn_duration_seconds_count"),
                 records: sum("lockstep_log_records_total"),
                 disk_writes: sum("lockstep_log_write_duration_seconds_count"),
-                disk_bytes: own::written_bytes(id).unwrap_or(0.0),
+                disk_bytes: local_cluster::written_bytes(id).unwrap_or(0.0),
             });
         }
         let kernel_us = kernel_time().as_secs_f64() * 1e6;

@@ -4,7 +4,7 @@
 
 use lockstep_tuning::{Bucket, DurableWrites, Durations};
 
-use crate::chance::Chance;
+use crate::rng::Rng;
 
 /// Where durations come from.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ impl Draw {
         clippy::cast_precision_loss,
         reason = "durations are positive and short"
     )]
-    pub(super) fn next(&self, chance: &mut Chance) -> u64 {
+    pub(super) fn next(&self, chance: &mut Rng) -> u64 {
         let Some((total, _)) = self.buckets.last() else { return self.more_ns };
         let wanted = chance.next() % total;
         let at = self.buckets.partition_point(|(until, _)| *until <= wanted);
@@ -81,7 +81,7 @@ impl Disk {
 
     /// How long a write takes that is one of so many at once, in ns. What was not measured is like the next greater number that was,
     /// or like the greatest.
-    pub(super) fn next(&self, writers: u32, chance: &mut Chance) -> u64 {
+    pub(super) fn next(&self, writers: u32, chance: &mut Rng) -> u64 {
         let at = self.by_writers.partition_point(|(measured, _)| *measured < writers);
         let (_, draw) = &self.by_writers[at.min(self.by_writers.len() - 1)];
         draw.next(chance)
@@ -95,13 +95,13 @@ mod tests {
     use super::*;
 
     fn durations(us: &[u64]) -> Durations {
-        Durations::of(&us.iter().map(|us| Duration::from_micros(*us)).collect::<Vec<_>>())
+        Durations::from_samples(&us.iter().map(|us| Duration::from_micros(*us)).collect::<Vec<_>>())
     }
 
     #[test]
     fn durations_come_as_often_as_they_were_measured() {
         let draw = Draw::new(&durations(&[100, 100, 100, 5_000]));
-        let mut chance = Chance::new(1);
+        let mut chance = Rng::new(1);
         let long = (0..10_000).filter(|_| draw.next(&mut chance) > 1_000_000).count();
         assert!((2_300..2_700).contains(&long), "{long} of 10,000");
     }
@@ -110,7 +110,7 @@ mod tests {
     fn the_same_chance_gives_the_same_durations() {
         let draw = Draw::new(&durations(&[100, 200, 300]));
         let ten = |seed| {
-            let mut chance = Chance::new(seed);
+            let mut chance = Rng::new(seed);
             (0..10).map(|_| draw.next(&mut chance)).collect::<Vec<_>>()
         };
         assert_eq!(ten(5), ten(5));
@@ -121,7 +121,7 @@ mod tests {
     fn a_disk_is_as_slow_as_with_the_next_greater_number_of_writers_that_was_measured() {
         let measured = |writers, us| DurableWrites { writers, times: durations(&[us]) };
         let disk = Disk::new(&[measured(1, 150), measured(4, 1_500), measured(8, 15_000)]);
-        let mut chance = Chance::new(1);
+        let mut chance = Rng::new(1);
         let mut digits = |writers| disk.next(writers, &mut chance).ilog10();
         assert_eq!([1, 2, 4, 5, 8, 99].map(&mut digits), [5, 6, 6, 7, 7, 7]);
     }

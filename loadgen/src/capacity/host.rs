@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_tuning::Figures;
+use lockstep_tuning::Measurements;
 use serde::Deserialize;
 
 use super::verify::Verification;
@@ -18,11 +18,11 @@ const REFERENCE: &str = include_str!("reference.json");
 #[derive(Deserialize)]
 struct Checked {
     sufficient: bool,
-    figures: Option<Figures>,
+    figures: Option<Measurements>,
 }
 
 /// Reads the figures of a host.
-pub(super) fn read(file: &Path) -> anyhow::Result<Figures> {
+pub(super) fn read(file: &Path) -> anyhow::Result<Measurements> {
     let name = file.display();
     let text = std::fs::read_to_string(file).with_context(|| format!("{name} cannot be read"))?;
     parse(&text).with_context(|| {
@@ -33,7 +33,7 @@ pub(super) fn read(file: &Path) -> anyhow::Result<Figures> {
     })
 }
 
-fn parse(text: &str) -> anyhow::Result<Figures> {
+fn parse(text: &str) -> anyhow::Result<Measurements> {
     let checked: Checked = serde_json::from_str(text)?;
     let Some(figures) = checked.figures else {
         match checked.sufficient {
@@ -48,7 +48,7 @@ fn parse(text: &str) -> anyhow::Result<Figures> {
     let is_rising = figures.durable_writes.is_sorted_by(|one, next| one.writers < next.writers);
     ensure!(is_rising, "the writers in `durable_writes` do not rise");
     let all = figures.durable_writes.iter().map(|writes| &writes.times).chain([&figures.exchanges]);
-    if let Some(objection) = all.filter_map(lockstep_tuning::Durations::objection).next() {
+    if let Some(objection) = all.filter_map(lockstep_tuning::Durations::validation_error).next() {
         bail!("{objection}");
     }
     Ok(figures)

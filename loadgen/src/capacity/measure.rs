@@ -4,7 +4,7 @@
 
 use anyhow::Context;
 use clap::{Args, Parser};
-use lockstep_tuning::Figures;
+use lockstep_tuning::Measurements;
 use serde::{Deserialize, Serialize};
 
 use super::bench::{Bench, Toll, Used};
@@ -35,7 +35,7 @@ pub(super) struct Fitted {
     pub(super) version: String,
     /// Cores of the machine.
     pub(super) cores: u32,
-    /// As [`Figures::exchange_cpu_us`]: how fast its processors are.
+    /// As [`Measurements::exchange_cpu_us`]: how fast its processors are.
     pub(super) exchange_cpu_us: f64,
     /// The greatest part of its processors that others used during a run, from 0 to 1.
     pub(super) busy_elsewhere: Option<f64>,
@@ -68,7 +68,7 @@ pub(super) fn run_peak(bench: &Bench, rate: u32, seconds: u32) -> anyhow::Result
     let words = [
         ("--rate", rate),
         // What the cluster bears is predicted here, not measured first.
-        ("--knee", 0),
+        ("--saturation", 0),
         ("--seconds", seconds),
         ("--clients", clients),
         ("--sessions-per-connection", PACED.1),
@@ -79,7 +79,7 @@ pub(super) fn run_peak(bench: &Bench, rate: u32, seconds: u32) -> anyhow::Result
 }
 
 /// Measures what writes and heartbeats cost in a cluster of five on this machine.
-pub(super) fn costs(bench: &Bench, host: &Figures) -> anyhow::Result<Fitted> {
+pub(super) fn costs(bench: &Bench, host: &Measurements) -> anyhow::Result<Fitted> {
     let run = |clients| {
         progress(&format!("What a write costs: {clients} clients at once."));
         let words =

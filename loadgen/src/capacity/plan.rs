@@ -3,7 +3,7 @@
 //! Invariant: pure; the same wishes, host and costs give the same plan. A plan can lose nodes until only a majority is left, and then one
 //! node may lead everything: every figure is for that case. Deliberately absent: reading files and measuring.
 
-use lockstep_tuning::Figures;
+use lockstep_tuning::Measurements;
 use serde::Serialize;
 
 use super::costs::Costs;
@@ -101,7 +101,7 @@ pub(super) enum Refusal {
 }
 
 /// Finds the smallest cluster that does what is wished.
-pub(super) fn plan(wish: Wish, host: &Figures, costs: &Costs) -> Result<Plan, Refusal> {
+pub(super) fn plan(wish: Wish, host: &Measurements, costs: &Costs) -> Result<Plan, Refusal> {
     let site = Site { wish, host, costs };
     let may_have = |shards: &u32| *shards + CORES_APART <= host.cores.max(1 + CORES_APART);
     let choices = || (0..).map(|power| 1 << power).take_while(|shards: &u32| *shards <= SHARDS_MAX);
@@ -138,7 +138,7 @@ fn cells(shards: u32) -> u32 {
 /// What does not change from one choice to the next.
 struct Site<'s> {
     wish: Wish,
-    host: &'s Figures,
+    host: &'s Measurements,
     costs: &'s Costs,
 }
 
@@ -209,7 +209,7 @@ impl Site<'_> {
     clippy::cast_sign_loss,
     reason = "a round trip is positive and short"
 )]
-pub(super) fn one_way(host: &Figures, round_trip_us: f64) -> Draw {
+pub(super) fn one_way(host: &Measurements, round_trip_us: f64) -> Draw {
     Draw::half_of(&host.exchanges).and((round_trip_us * 500.0) as u64)
 }
 
@@ -235,14 +235,14 @@ pub(super) fn knee(scene: &Scene) -> f64 {
 
 /// Hosts for tests and examples.
 #[cfg(test)]
-pub(super) fn example(cores: u32, disk_us: u64) -> Figures {
+pub(super) fn example(cores: u32, disk_us: u64) -> Measurements {
     use std::time::Duration;
 
     use lockstep_tuning::{DurableWrites, Durations};
 
-    let times = |us| Durations::of(&[Duration::from_micros(us)]);
+    let times = |us| Durations::from_samples(&[Duration::from_micros(us)]);
     let writes = |writers| DurableWrites { writers, times: times(disk_us * u64::from(writers)) };
-    Figures {
+    Measurements {
         cores,
         busy_elsewhere: Some(0.0),
         exchange_cpu_us: 10.0,

@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use lockstep_tuning::Figures;
+use lockstep_tuning::Measurements;
 
 use super::measure::Fitted;
 use super::plan::{Limit, Plan, Refusal, Wish};
@@ -16,7 +16,7 @@ const ROUND_TRIP_US_MAX: f64 = 50_000.0;
 /// A plan and what it rests on.
 pub(super) struct Grounds<'p> {
     pub(super) plan: &'p Plan,
-    pub(super) host: &'p Figures,
+    pub(super) host: &'p Measurements,
     pub(super) verification: &'p Verification,
     /// How many times as long the host's processors need as those on which the costs were measured.
     pub(super) slower: f64,
@@ -158,7 +158,7 @@ impl Grounds<'_> {
 }
 
 /// Why an answer, be it a plan or a refusal, may be wrong.
-pub(super) fn cautions(wish: &Wish, host: &Figures, verification: &Verification) -> Vec<String> {
+pub(super) fn cautions(wish: &Wish, host: &Measurements, verification: &Verification) -> Vec<String> {
     let mut all = Vec::new();
     for (what, part, again) in [
         ("the host", host.busy_elsewhere, "lockstep check-host"),

@@ -13,7 +13,7 @@ use std::collections::{BinaryHeap, VecDeque};
 use super::costs::Costs;
 use super::draw::{Disk, Draw};
 use super::pauses::Pauses;
-use crate::chance::Chance;
+use crate::rng::Rng;
 
 /// The most nodes that can be simulated.
 pub(super) const NODES_MAX: usize = 7;
@@ -141,7 +141,7 @@ struct Write {
 
 struct World<'s> {
     scene: &'s Scene,
-    chance: Chance,
+    chance: Rng,
     now: u64,
     /// With a number that keeps their order when they happen at the same time.
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
@@ -176,7 +176,7 @@ fn run(scene: &Scene, acquires: usize, seed: u64) -> World<'_> {
     };
     let mut world = World {
         scene,
-        chance: Chance::new(seed),
+        chance: Rng::new(seed),
         now: 0,
         events: BinaryHeap::new(),
         made: 0,

@@ -23,7 +23,7 @@ use fuser::{
     ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs,
     ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
-use lockstep_local::interruption;
+use lockstep_local::cleanup;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::ReadWriteFlags;
 use rustix::mount::{MountPropagationFlags, mount_change};
@@ -48,7 +48,7 @@ pub(super) struct SlowDisk {
 impl SlowDisk {
     /// Mounts the slow disk in a directory, which also takes the files.
     pub(super) fn mount(place: TempDir) -> anyhow::Result<SlowDisk> {
-        interruption::will_remove(place.path().to_owned());
+        cleanup::register_directory(place.path().to_owned());
         let [beneath, mounted] = ["beneath", "mounted"].map(|name| place.path().join(name));
         std::fs::create_dir(&beneath).and_then(|()| std::fs::create_dir(&mounted)).context("no directory")?;
         enter_own_mounts().context(

@@ -7,8 +7,8 @@ use std::fs::File;
 use std::path::Path;
 
 use anyhow::Context;
-use lockstep_local::interruption;
-use lockstep_tuning::Figures;
+use lockstep_local::cleanup;
+use lockstep_tuning::Measurements;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
@@ -19,8 +19,8 @@ use super::measure::{self, Fitted};
 use super::plan::{knee, one_way};
 use super::simulation::{Outcome, Scene, Sharing, simulate};
 use super::slow_disk::SlowDisk;
+use crate::local_cluster::directory;
 use crate::output::{self, progress};
-use crate::own::directory;
 
 /// Parts of the knee at which is measured: where only the size of the cluster or its disk is new, and where the load is.
 const CALM: f64 = 0.25;
@@ -123,9 +123,9 @@ pub(super) fn run(file: &Path, disk: Option<&Path>) -> anyhow::Result<bool> {
         std::fs::remove_file(file).with_context(|| format!("{} cannot be written", file.display()))?;
     }
     let place = directory(disk)?;
-    interruption::will_remove(place.path().to_owned());
+    cleanup::register_directory(place.path().to_owned());
     progress("Measuring this host: three seconds.");
-    let host = Figures::measure(place.path()).context("this host could not be measured")?;
+    let host = Measurements::measure(place.path()).context("this host could not be measured")?;
     if let Some(part) = host.busy_elsewhere.filter(|part| *part > BUSY_MAX) {
         progress(&format!(
             "Others use {:.0} % of the processors of this machine: what follows will say little. Better begin again when it is quiet.",
@@ -243,7 +243,7 @@ fn measure_case(case: &mut Case, place: Place, disk: Option<&Path>) -> anyhow::R
             leader.thread_us / leader.records.max(1.0),
         ];
         case.figures.iter_mut().zip(measured).for_each(|(figure, measured)| figure.measured.push(measured));
-        case.late_runs += usize::from(report.is_void());
+        case.late_runs += usize::from(report.is_invalid());
         case.busy_elsewhere =
             [case.busy_elsewhere, toll.busy_elsewhere].into_iter().flatten().max_by(f64::total_cmp);
     }

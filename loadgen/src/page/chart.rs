@@ -1,7 +1,7 @@
-//! Charts over time as SVG: lines, an axis on each side, and marks.
+//! SVG time-series charts.
 //!
-//! Invariant: a chart has as many points as there are intervals, and a gap where there is no value. Deliberately absent: colours;
-//! those are the page's style sheet.
+//! A series has one point per interval, with gaps for missing values. Colours come from the page's style
+//! sheet.
 
 use std::fmt::Write as _;
 
@@ -14,12 +14,12 @@ const RIGHT: f64 = 12.0;
 const TOP: f64 = 26.0;
 const BOTTOM: f64 = 24.0;
 
-/// How values become heights.
+/// The scale of the y axis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scale {
-    /// From zero on.
+    /// Starts at zero.
     Linear,
-    /// By powers of ten.
+    /// Base 10.
     Logarithmic,
 }
 
@@ -27,22 +27,20 @@ pub(super) enum Scale {
 #[derive(Debug)]
 pub(super) struct Series {
     pub(super) name: &'static str,
-    /// One for each interval.
+    /// One value per interval.
     pub(super) values: Vec<Option<f64>>,
 }
 
-/// A chart over the time of a run.
 #[derive(Debug)]
 pub(super) struct Chart<'c> {
     pub(super) title: &'c str,
     pub(super) scale: Scale,
-    /// Shows a value with its unit.
-    pub(super) show: fn(f64) -> String,
-    /// The length of an interval, in s.
+    /// Formats a value with its unit.
+    pub(super) format_value: fn(f64) -> String,
     pub(super) interval_s: f64,
     pub(super) series: Vec<Series>,
-    /// Where something happened, in s since the beginning.
-    pub(super) marks: &'c [f64],
+    /// Positions of vertical markers, in seconds from the start.
+    pub(super) markers: &'c [f64],
 }
 
 impl Chart<'_> {
@@ -59,48 +57,49 @@ impl Chart<'_> {
             labels = escape(&self.labels(count).join("|")),
         );
         for (value, y) in axis.ticks() {
-            let (label, right) = ((self.show)(value), WIDTH - RIGHT);
-            put(
+            let (label, right) = ((self.format_value)(value), WIDTH - RIGHT);
+            append(
                 &mut svg,
                 format_args!("<line class='grid' x1='{LEFT}' x2='{right}' y1='{y:.1}' y2='{y:.1}'/>"),
             );
-            put(
+            append(
                 &mut svg,
                 format_args!("<text class='y' x='{:.1}' y='{:.1}'>{label}</text>", LEFT - 6.0, y + 4.0),
             );
         }
-        let step = step_of(seconds / 6.0).max(1.0);
+        let step = nice_step(seconds / 6.0).max(1.0);
         let mut at_s = 0.0;
         while at_s <= seconds {
-            let label = show_time(at_s);
-            put(
+            let label = format_time(at_s);
+            append(
                 &mut svg,
                 format_args!("<text class='x' x='{:.1}' y='{:.1}'>{label}</text>", x(at_s), HEIGHT - 6.0),
             );
             at_s += step;
         }
         let bottom = HEIGHT - BOTTOM;
-        for at_s in self.marks {
+        for at_s in self.markers {
             let at = x(*at_s);
-            put(
+            append(
                 &mut svg,
                 format_args!("<line class='mark' x1='{at:.1}' x2='{at:.1}' y1='{TOP}' y2='{bottom}'/>"),
             );
         }
         for (number, series) in self.series.iter().enumerate() {
             let mut path = String::new();
-            let mut is_down = false;
+            let mut is_pen_down = false;
             for (at, value) in series.values.iter().enumerate() {
                 let Some(value) = value else {
-                    is_down = false;
+                    is_pen_down = false;
                     continue;
                 };
-                let (command, at) = (if is_down { 'L' } else { 'M' }, x((index(at) + 0.5) * self.interval_s));
-                put(&mut path, format_args!("{command}{at:.1} {:.1}", axis.y(*value)));
-                is_down = true;
+                let (command, at) =
+                    (if is_pen_down { 'L' } else { 'M' }, x((index(at) + 0.5) * self.interval_s));
+                append(&mut path, format_args!("{command}{at:.1} {:.1}", axis.y(*value)));
+                is_pen_down = true;
             }
             // A single point has no line, but round ends make it visible.
-            put(
+            append(
                 &mut svg,
                 format_args!(
                     "<path class='line s{number}' d='{path}{}'/>",
@@ -108,28 +107,30 @@ impl Chart<'_> {
                 ),
             );
         }
-        self.draw_names(&mut svg);
+        self.draw_legend(&mut svg);
         svg + "<line class='cursor' y1='26' y2='216'/></svg>"
     }
 
-    /// The names of the lines, at the upper right.
-    fn draw_names(&self, svg: &mut String) {
+    fn draw_legend(&self, svg: &mut String) {
         let mut at = WIDTH - RIGHT;
         for (number, series) in self.series.iter().enumerate().rev().filter(|_| self.series.len() > 1) {
-            put(svg, format_args!("<text class='name n{number}' x='{at:.1}' y='13'>{}</text>", series.name));
+            append(
+                svg,
+                format_args!("<text class='name n{number}' x='{at:.1}' y='13'>{}</text>", series.name),
+            );
             at -= index(series.name.len()) * 7.0 + 16.0;
         }
     }
 
-    /// What the reader is told of each interval.
+    /// Returns the hover text of each interval.
     fn labels(&self, count: usize) -> Vec<String> {
         let label = |at: usize| {
-            let mut label = show_time(index(at) * self.interval_s);
+            let mut label = format_time(index(at) * self.interval_s);
             for series in &self.series {
                 let value = series.values.get(at).copied().flatten();
-                let value = value.map_or_else(|| "none".to_owned(), self.show);
+                let value = value.map_or_else(|| "none".to_owned(), self.format_value);
                 let name = if self.series.len() > 1 { series.name } else { "" };
-                put(&mut label, format_args!(" \u{b7} {name} {value}"));
+                append(&mut label, format_args!(" \u{b7} {name} {value}"));
             }
             label
         };
@@ -137,43 +138,43 @@ impl Chart<'_> {
     }
 }
 
-/// From values to heights.
+/// Maps values to y coordinates.
 #[derive(Clone, Copy, Debug)]
 struct Axis {
     scale: Scale,
-    /// The least and the greatest value that is shown.
+    /// The displayed range.
     from: f64,
     to: f64,
 }
 
 impl Axis {
     fn new<'v>(scale: Scale, values: impl Iterator<Item = &'v f64>) -> Axis {
-        let (least, greatest) = values
-            .fold((f64::MAX, 0.0_f64), |(least, greatest), value| (least.min(*value), greatest.max(*value)));
+        let (min, max) =
+            values.fold((f64::MAX, 0.0_f64), |(min, max), value| (min.min(*value), max.max(*value)));
         match scale {
             Scale::Linear => {
-                let step = step_of(greatest / 4.0);
-                Axis { scale, from: 0.0, to: (greatest / step).ceil().max(1.0) * step }
+                let step = nice_step(max / 4.0);
+                Axis { scale, from: 0.0, to: (max / step).ceil().max(1.0) * step }
             }
             Scale::Logarithmic => {
-                let from = 10_f64.powf(least.clamp(1e-3, 1e9).log10().floor());
-                let to = 10_f64.powf(greatest.max(from * 1.01).log10().ceil());
+                let from = 10_f64.powf(min.clamp(1e-3, 1e9).log10().floor());
+                let to = 10_f64.powf(max.max(from * 1.01).log10().ceil());
                 Axis { scale, from, to }
             }
         }
     }
 
     fn y(self, value: f64) -> f64 {
-        let part = match self.scale {
+        let fraction = match self.scale {
             Scale::Linear => value / self.to,
             Scale::Logarithmic => (value.max(self.from) / self.from).log10() / (self.to / self.from).log10(),
         };
-        HEIGHT - BOTTOM - part * (HEIGHT - TOP - BOTTOM)
+        HEIGHT - BOTTOM - fraction * (HEIGHT - TOP - BOTTOM)
     }
 
     fn ticks(self) -> Vec<(f64, f64)> {
         let (mut ticks, mut value) = (Vec::new(), self.from);
-        let step = step_of(self.to / 4.0);
+        let step = nice_step(self.to / 4.0);
         while value <= self.to * 1.000_001 {
             ticks.push((value, self.y(value)));
             value = if self.scale == Scale::Linear { value + step } else { value * 10.0 };
@@ -182,11 +183,11 @@ impl Axis {
     }
 }
 
-/// The next one of 1, 2, 5, 10, 20, 50 and so on.
-fn step_of(least: f64) -> f64 {
-    let power = 10_f64.powf(least.max(1e-6).log10().floor());
+/// Rounds up to the next value in the sequence 1, 2, 5, 10, 20, 50, ...
+fn nice_step(min: f64) -> f64 {
+    let power = 10_f64.powf(min.max(1e-6).log10().floor());
     let steps = [1.0, 2.0, 5.0].map(|part| part * power);
-    steps.into_iter().find(|step| *step >= least * 0.999_999).unwrap_or(10.0 * power)
+    steps.into_iter().find(|step| *step >= min * 0.999_999).unwrap_or(10.0 * power)
 }
 
 #[allow(clippy::cast_precision_loss, reason = "a run has a few hundred intervals")]
@@ -195,7 +196,7 @@ fn index(at: usize) -> f64 {
 }
 
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a run lasts a day at most")]
-pub(super) fn show_time(seconds: f64) -> String {
+pub(super) fn format_time(seconds: f64) -> String {
     let whole = seconds.round() as u64;
     match whole {
         0..120 => format!("{whole} s"),
@@ -204,8 +205,8 @@ pub(super) fn show_time(seconds: f64) -> String {
     }
 }
 
-pub(super) fn put(text: &mut String, what: std::fmt::Arguments<'_>) {
-    text.write_fmt(what).expect("a string takes everything");
+pub(super) fn append(text: &mut String, args: std::fmt::Arguments<'_>) {
+    text.write_fmt(args).expect("writing to a String cannot fail");
 }
 
 #[cfg(test)]
@@ -213,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_are_round_and_hold_all_values() {
+    fn ticks_are_round_and_cover_all_values() {
         let axis = Axis::new(Scale::Linear, [3.0, 87.0].iter());
         assert_eq!(axis.ticks().iter().map(|tick| tick.0).collect::<Vec<_>>(), [0.0, 50.0, 100.0]);
         let axis = Axis::new(Scale::Logarithmic, [0.4, 87.0].iter());
@@ -231,8 +232,9 @@ mod tests {
     fn a_gap_interrupts_the_line() {
         let values = vec![Some(1.0), None, Some(2.0), Some(3.0)];
         let series = vec![Series { name: "a", values }];
-        let (show, marks) = (|value: f64| value.to_string(), &[2.0][..]);
-        let chart = Chart { title: "<t>", scale: Scale::Linear, show, interval_s: 1.0, series, marks };
+        let (format_value, markers) = (|value: f64| value.to_string(), &[2.0][..]);
+        let chart =
+            Chart { title: "<t>", scale: Scale::Linear, format_value, interval_s: 1.0, series, markers };
         let svg = chart.draw();
         let path = svg.split("d='").nth(1).and_then(|rest| rest.split('\'').next()).expect("a path");
         assert_eq!((path.matches('M').count(), path.matches('L').count()), (2, 1), "{path}");
@@ -244,6 +246,6 @@ mod tests {
 
     #[test]
     fn steps_are_ones_twos_and_fives() {
-        assert_eq!([0.9, 1.0, 1.1, 2.1, 6.0, 60.0].map(step_of), [1.0, 1.0, 2.0, 5.0, 10.0, 100.0]);
+        assert_eq!([0.9, 1.0, 1.1, 2.1, 6.0, 60.0].map(nice_step), [1.0, 1.0, 2.0, 5.0, 10.0, 100.0]);
     }
 }

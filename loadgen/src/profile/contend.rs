@@ -1,8 +1,7 @@
-//! Contention: many clients that want one lock, for ever.
+//! The `contend` profile: many clients compete for one lock, using the `pairs` workload in a single cell.
 //!
-//! Shows how many times a second the lock goes from one client to the next, how long a client stands in line, and whether the line is
-//! one: who was told to stand in it before another one asked has to come first. Invariant: all clients are in the cell of the lock.
-//! Deliberately absent: the clients; those are `pairs`'s.
+//! It measures handoff rate and wait time, and checks FIFO order: a client that was queued before another
+//! sent its request must be granted first.
 
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
@@ -13,73 +12,72 @@ use serde::Serialize;
 
 use super::pairs;
 use crate::fleet;
-use crate::report::{Findings, Report as PairsReport};
+use crate::report::{ProfileReport, Report as PairsReport};
 use crate::timeline::Timeline;
 
-/// Handovers that are looked at for their order; later ones are not.
-const HANDOVERS_MAX: usize = 4_000_000;
+/// Later handoffs are not checked for order.
+const HANDOFFS_MAX: usize = 4_000_000;
 
-/// The options of the profile.
+/// Options of the `contend` profile.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Options {
-    /// Whom to load, and with how many.
+    /// Target cluster and clients.
     #[command(flatten)]
     pub fleet: fleet::Options,
-    /// How long a client keeps the lock, in ms.
+    /// Lock hold time in milliseconds.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     pub hold_ms: u32,
 }
 
 /// A grant, as its client saw it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Handover {
+pub(super) struct Handoff {
     pub(super) token: FencingToken,
-    /// When the client asked.
-    pub(super) asked: Time,
-    /// When the client was told that it stands in line.
+    /// When the client sent the acquire.
+    pub(super) requested: Time,
+    /// When the client learned that it was queued.
     pub(super) queued: Time,
 }
 
-/// The grants of the lock, in the order in which their clients heard of them.
+/// Collects grants to check that they follow queue order.
 #[derive(Debug, Default)]
-pub(super) struct Line(Mutex<Vec<Handover>>);
+pub(super) struct FifoChecker(Mutex<Vec<Handoff>>);
 
-impl Line {
-    pub(super) fn on_granted(&self, handover: Handover) {
-        let mut handovers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if handovers.len() < HANDOVERS_MAX {
-            handovers.push(handover);
+impl FifoChecker {
+    pub(super) fn on_granted(&self, handoff: Handoff) {
+        let mut handoffs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if handoffs.len() < HANDOFFS_MAX {
+            handoffs.push(handoff);
         }
     }
 
-    /// Grants that came before an earlier one in line: another client had been told that it stands in line before this one asked, and got
-    /// the lock after it.
-    fn passed_over(&self) -> u64 {
-        let mut handovers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        handovers.sort_unstable_by_key(|handover| handover.token);
+    /// Counts grants that overtook a waiter who was already queued when the request was sent.
+    fn out_of_order(&self) -> u64 {
+        let mut handoffs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        handoffs.sort_unstable_by_key(|handoff| handoff.token);
         let mut earliest = Time::NEVER;
-        let mut passed_over = 0;
-        for handover in handovers.iter().rev() {
-            passed_over += u64::from(earliest < handover.asked);
-            earliest = earliest.min(handover.queued);
+        let mut out_of_order = 0;
+        for handoff in handoffs.iter().rev() {
+            out_of_order += u64::from(earliest < handoff.requested);
+            earliest = earliest.min(handoff.queued);
         }
-        passed_over
+        out_of_order
     }
 }
 
-/// The end of a run.
+/// Results of a `contend` run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// How often the lock went to the next client, each second.
-    pub handovers_per_second: f64,
-    /// Grants that came before one that was earlier in line.
+    /// Lock handoffs per second.
+    pub handoffs_per_second: f64,
+    /// Grants that violated FIFO order.
     pub out_of_order: u64,
-    /// What the clients saw.
+    /// Results of the underlying workload.
     pub load: PairsReport,
 }
 
-impl Findings for Report {
+impl ProfileReport for Report {
     fn timeline(&self) -> &Timeline {
         &self.load.timeline
     }
@@ -101,49 +99,49 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "{:.0} handovers/s of one lock, that {} clients want",
-            self.handovers_per_second, self.load.clients
+            "{:.0} handoffs/s of one lock among {} clients",
+            self.handoffs_per_second, self.load.clients
         )?;
         match self.out_of_order {
-            0 => writeln!(f, "every client had its turn in the order of the line")?,
-            count => writeln!(f, "VIOLATION: {count} grants came before one that was earlier in line")?,
+            0 => writeln!(f, "all grants were in FIFO order")?,
+            count => writeln!(f, "VIOLATION: {count} grants were out of FIFO order")?,
         }
         self.load.fmt(f)
     }
 }
 
-/// Runs the profile, to its end.
+/// Runs the profile to completion.
 ///
 /// # Errors
-/// When it could not be run.
+/// Fails if the run cannot start or not all sessions open.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let Options { fleet, hold_ms } = options.clone();
     let pairs = pairs::Options { fleet, names: 1, contended: 1.0, hold_ms: Some(hold_ms) };
-    let line = std::sync::Arc::new(Line::default());
-    let load = pairs::run_in_line(&pairs, &line)?;
-    Ok(Report { handovers_per_second: load.pairs_per_second, out_of_order: line.passed_over(), load })
+    let checker = std::sync::Arc::new(FifoChecker::default());
+    let load = pairs::run_with_fifo_check(&pairs, &checker)?;
+    Ok(Report { handoffs_per_second: load.pairs_per_second, out_of_order: checker.out_of_order(), load })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn passed_over(handovers: &[(u64, u64, u64)]) -> u64 {
-        let line = Line::default();
-        for (token, asked, queued) in handovers {
-            line.on_granted(Handover {
+    fn out_of_order(handoffs: &[(u64, u64, u64)]) -> u64 {
+        let checker = FifoChecker::default();
+        for (token, requested, queued) in handoffs {
+            checker.on_granted(Handoff {
                 token: FencingToken(*token),
-                asked: Time(*asked),
+                requested: Time(*requested),
                 queued: Time(*queued),
             });
         }
-        line.passed_over()
+        checker.out_of_order()
     }
 
     #[test]
-    fn only_a_client_that_was_surely_earlier_can_be_passed_over() {
-        assert_eq!(passed_over(&[(3, 30, 35), (1, 10, 15), (2, 20, 25)]), 0);
-        assert_eq!(passed_over(&[(1, 20, 25), (2, 10, 22)]), 0, "both were on their way at the same time");
-        assert_eq!(passed_over(&[(1, 20, 25), (2, 10, 15), (3, 30, 35)]), 1);
+    fn only_provable_overtaking_is_counted() {
+        assert_eq!(out_of_order(&[(3, 30, 35), (1, 10, 15), (2, 20, 25)]), 0);
+        assert_eq!(out_of_order(&[(1, 20, 25), (2, 10, 22)]), 0, "the requests were concurrent");
+        assert_eq!(out_of_order(&[(1, 20, 25), (2, 10, 15), (3, 30, 35)]), 1);
     }
 }

@@ -1,7 +1,8 @@
-//! Leaders that fail or leave under load: how long their clients stand still, and whether the promises hold meanwhile.
+//! The `failover` profile: measures downtime and checks safety while leaders fail or step down under load. It
+//! needs a local cluster.
 //!
-//! Gaps are measured for each cell, because the clients of the other cells go on. Invariant: a fault begins only when all
-//! members run. Deliberately absent: clusters that were not started here.
+//! Gaps are measured per cell, because the other cells keep serving. A fault is injected only while all
+//! members are running.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -16,35 +17,35 @@ use serde::Serialize;
 use super::pairs;
 use crate::fleet::{self, Progress};
 use crate::output::progress;
-use crate::report::{Findings, Report as PairsReport};
-use crate::tally::{Gap, Pulse};
+use crate::report::{ProfileReport, Report as PairsReport};
+use crate::tally::{Gap, Monitor};
 use crate::timeline::{Operation, Timeline};
-use crate::{clock, own};
+use crate::{clock, local_cluster};
 
-/// The time that a run has for each fault, in seconds. The next fault comes as soon as the cluster is well.
+/// Time budget per fault. The next fault starts as soon as the cluster has recovered.
 const ROUND_S_MAX: u32 = 30;
-/// An answer that comes so soon after a fault may be one of the old leader, in ms.
+/// A reply this soon after a fault may still be from the old leader.
 const IN_FLIGHT_MS: u64 = 500;
-/// Locks that the clients of a cell share, and the part of the acquires that go to one of these.
+/// Contended locks per cell, and the fraction of acquires that use them.
 const NAMES: u32 = 4;
 const CONTENDED: f64 = 0.25;
 
-/// The options of the profile.
+/// Options of the `failover` profile.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Options {
-    /// Simulated clients, each with a session of its own; rounded up so that each cell has as many.
+    /// Number of simulated clients, each with its own session. Rounded up to a multiple of the cell count.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub clients: u32,
-    /// What happens to leaders, in this order.
-    #[arg(long, value_delimiter = ',', default_value = "kill,freeze,stop,hand-over")]
+    /// Faults to inject into leaders, in order.
+    #[arg(long, value_delimiter = ',', default_value = "kill,freeze,stop,transfer")]
     pub faults: Vec<Fault>,
-    /// How often each fault happens.
+    /// Number of times to inject each fault.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=500))]
     pub rounds: u32,
 }
 
-/// What happens to a node that leads.
+/// A fault injected into a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fault {
@@ -52,10 +53,10 @@ pub enum Fault {
     Kill,
     /// SIGSTOP: the node's connections stay open and silent.
     Freeze,
-    /// SIGTERM: the node hands its cells over and ends.
+    /// SIGTERM: the node transfers leadership and exits.
     Stop,
     /// `lockstep transfer-leader`, for one cell.
-    HandOver,
+    Transfer,
 }
 
 impl fmt::Display for Fault {
@@ -64,32 +65,32 @@ impl fmt::Display for Fault {
             Fault::Kill => "killed",
             Fault::Freeze => "frozen",
             Fault::Stop => "stopped",
-            Fault::HandOver => "handed over",
+            Fault::Transfer => "transferred",
         })
     }
 }
 
-/// What one kind of fault cost the clients.
+/// The downtime caused by one kind of fault.
 #[derive(Clone, Debug, Serialize)]
-pub struct Cost {
-    /// The kind.
+pub struct Downtime {
+    /// The injected fault.
     pub fault: Fault,
-    /// For each round the longest time in which some cell completed no pair, in ms.
+    /// For each round, the longest time in which some cell completed no pair.
     pub gaps_ms: Vec<u64>,
 }
 
-/// The end of a run.
+/// Results of a `failover` run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// In the order of `--faults`.
-    pub faults: Vec<Cost>,
-    /// Why the run ended before its last fault was over.
-    pub trouble: Option<String>,
-    /// What the clients saw over the whole run.
+    pub faults: Vec<Downtime>,
+    /// Why the run ended early, if it did.
+    pub abort_reason: Option<String>,
+    /// Results of the workload over the whole run.
     pub load: PairsReport,
 }
 
-impl Findings for Report {
+impl ProfileReport for Report {
     fn timeline(&self) -> &Timeline {
         &self.load.timeline
     }
@@ -98,9 +99,9 @@ impl Findings for Report {
         self.load.sessions_lost
     }
 
-    /// Whether every cell came back after every fault, and no session was lost.
+    /// Passes if every cell recovered from every fault and no session was lost.
     fn is_success(&self) -> bool {
-        self.load.is_success() && self.trouble.is_none()
+        self.load.is_success() && self.abort_reason.is_none()
     }
 
     fn has_violation(&self) -> bool {
@@ -110,26 +111,27 @@ impl Findings for Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Cost { fault, gaps_ms } in self.faults.iter().filter(|cost| !cost.gaps_ms.is_empty()) {
+        for Downtime { fault, gaps_ms } in self.faults.iter().filter(|downtime| !downtime.gaps_ms.is_empty())
+        {
             let gaps: Vec<String> = gaps_ms.iter().map(ToString::to_string).collect();
-            writeln!(f, "leader {fault:<11}  longest gap of a cell: {} ms", gaps.join(", "))?;
+            writeln!(f, "leader {fault:<11}  max downtime per cell: {} ms", gaps.join(", "))?;
         }
-        self.trouble.iter().try_for_each(|trouble| writeln!(f, "NOT GOOD: {trouble}"))?;
+        self.abort_reason.iter().try_for_each(|abort_reason| writeln!(f, "FAILED: {abort_reason}"))?;
         self.load.fmt(f)
     }
 }
 
-/// Runs the profile, to its end.
+/// Runs the profile to completion.
 ///
 /// # Errors
-/// When it could not be run.
+/// Fails if the run cannot start or not all sessions open.
 pub fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Report> {
     let total = options.faults.len() * options.rounds as usize;
     let cells = u32::from(cluster.layout.cells);
-    // One connection for each cell: a second one that is back early would hide the gap of the first.
+    // One connection per cell: a second one that recovers sooner would hide the gap of the first.
     let sessions_per_connection = options.clients.div_ceil(cells);
     let fleet = fleet::Options {
-        endpoints: own::endpoints(cluster),
+        endpoints: local_cluster::endpoints(cluster),
         clients: sessions_per_connection * cells,
         sessions_per_connection,
         seconds: u32::try_from(total)? * ROUND_S_MAX,
@@ -137,38 +139,39 @@ pub fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Report> {
         ttl_ms: 10_000,
     };
     let pairs = pairs::Options { fleet, names: NAMES, contended: CONTENDED, hold_ms: None };
-    let costs = options.faults.iter().map(|fault| Cost { fault: *fault, gaps_ms: Vec::new() }).collect();
-    let mut course = Course { cluster, costs, done: 0, struck: None };
+    let downtimes =
+        options.faults.iter().map(|fault| Downtime { fault: *fault, gaps_ms: Vec::new() }).collect();
+    let mut nemesis = Nemesis { cluster, downtimes, done: 0, active_fault: None };
     let mut line = Progress::new(Operation::Release);
-    let mut trouble = Some("the time was over before every cell served again".to_owned());
-    let load = pairs::run_watched(&pairs, |second, pulse, _| {
-        line.print_with(second, pulse, &format!("{} faults", total - course.done));
-        trouble = match course.on_second(pulse) {
-            Ok(()) if course.done < total => return ControlFlow::Continue(()),
+    let mut abort_reason = Some("timed out before all cells recovered".to_owned());
+    let load = pairs::run_with_callback(&pairs, |second, monitor, _| {
+        line.print_with(second, monitor, &format!("{} faults", total - nemesis.done));
+        abort_reason = match nemesis.on_second(monitor) {
+            Ok(()) if nemesis.done < total => return ControlFlow::Continue(()),
             Ok(()) => None,
             Err(error) => Some(format!("{error:#}")),
         };
         ControlFlow::Break(())
     })?;
-    Ok(Report { faults: course.costs, trouble, load })
+    Ok(Report { faults: nemesis.downtimes, abort_reason, load })
 }
 
-/// How far the faults have come.
-struct Course<'c> {
+/// Injects faults one at a time and records their downtime.
+struct Nemesis<'c> {
     cluster: &'c mut Cluster,
-    costs: Vec<Cost>,
-    /// Faults that are over.
+    downtimes: Vec<Downtime>,
+    /// Number of completed faults.
     done: usize,
-    /// The place of the node with the present fault, and when the fault began.
-    struck: Option<(usize, Time)>,
+    /// The affected node's index and the injection time.
+    active_fault: Option<(usize, Time)>,
 }
 
-impl Course<'_> {
-    fn on_second(&mut self, pulse: &Pulse) -> anyhow::Result<()> {
-        let kind = self.done % self.costs.len();
-        let (fault, now) = (self.costs[kind].fault, clock::now());
-        let Some((node, since)) = self.struck else { return self.strike(fault, pulse) };
-        let is_served = pulse.cell_gaps.iter().all(|gap| gap.last_success() > since.plus_ms(IN_FLIGHT_MS));
+impl Nemesis<'_> {
+    fn on_second(&mut self, monitor: &Monitor) -> anyhow::Result<()> {
+        let kind = self.done % self.downtimes.len();
+        let (fault, now) = (self.downtimes[kind].fault, clock::now());
+        let Some((node, since)) = self.active_fault else { return self.inject(fault, monitor) };
+        let is_served = monitor.cell_gaps.iter().all(|gap| gap.last_success() > since.plus_ms(IN_FLIGHT_MS));
         if !is_served || (fault == Fault::Stop && self.cluster.process(node).is_running()) {
             ensure!(
                 now.ms_since(since) < u64::from(ROUND_S_MAX) * 1_000,
@@ -176,34 +179,34 @@ impl Course<'_> {
             );
             return Ok(());
         }
-        let gap_ms = pulse.cell_gaps.iter().map(|gap| gap.ms_max(now)).max().unwrap_or(0);
-        progress(&format!("A leader was {fault}; a cell stood still for {gap_ms} ms."));
-        self.costs[kind].gaps_ms.push(gap_ms);
-        (self.done, self.struck) = (self.done + 1, None);
+        let gap_ms = monitor.cell_gaps.iter().map(|gap| gap.ms_max(now)).max().unwrap_or(0);
+        progress(&format!("Leader {fault}; a cell was unavailable for {gap_ms} ms."));
+        self.downtimes[kind].gaps_ms.push(gap_ms);
+        (self.done, self.active_fault) = (self.done + 1, None);
         match fault {
             Fault::Kill | Fault::Stop => self.cluster.start_node(node),
             Fault::Freeze => self.cluster.process(node).signal(Signal::CONT),
-            Fault::HandOver => {}
+            Fault::Transfer => {}
         }
         Ok(())
     }
 
-    /// Begins the next fault, unless a node is still on its way back. The cells take turns in losing their leader.
-    fn strike(&mut self, fault: Fault, pulse: &Pulse) -> anyhow::Result<()> {
-        let leaders = own::leaders(self.cluster)?;
-        let (cell, nodes) = (self.done % leaders.len(), self.cluster.places.len());
+    /// Injects the next fault, unless a node is still rejoining. Cells are targeted round-robin.
+    fn inject(&mut self, fault: Fault, monitor: &Monitor) -> anyhow::Result<()> {
+        let leaders = local_cluster::leaders(self.cluster)?;
+        let (cell, nodes) = (self.done % leaders.len(), self.cluster.nodes.len());
         let (id, node) = (CellId(u16::try_from(cell)?), leaders[cell]);
-        if (0..nodes).any(|node| self.cluster.known(node, id).is_none_or(|known| known.leader == 0)) {
+        if (0..nodes).any(|node| self.cluster.node_status(node, id).is_none_or(|status| status.leader == 0)) {
             return Ok(());
         }
-        pulse.cell_gaps.iter().for_each(Gap::forget);
+        monitor.cell_gaps.iter().for_each(Gap::reset_max);
         match fault {
             Fault::Kill => drop(self.cluster.kill(node)),
-            Fault::Freeze => self.cluster.process(node).stand_still(),
+            Fault::Freeze => self.cluster.process(node).freeze(),
             Fault::Stop => self.cluster.process(node).signal(Signal::TERM),
-            Fault::HandOver => own::hand_over(self.cluster, cell, (node + 1) % nodes)?,
+            Fault::Transfer => local_cluster::transfer_leader(self.cluster, cell, (node + 1) % nodes)?,
         }
-        self.struck = Some((node, clock::now()));
+        self.active_fault = Some((node, clock::now()));
         Ok(())
     }
 }

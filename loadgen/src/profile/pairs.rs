@@ -1,10 +1,7 @@
-//! Closed-loop pairs: each client acquires a lock, releases it, and begins again.
+//! The `pairs` profile: each client acquires and releases a lock in a closed loop.
 //!
-//! Every client has a session and a lock of its own; some acquires, as many as is asked for, go to locks that all clients
-//! share, and wait in line there.
-//!
-//! Invariant: a client has one request under way at most. After a failure it rests, so that a cell that refuses
-//! everything is not hammered.
+//! Every client has its own session and lock. A configurable fraction of acquires goes to contended locks
+//! instead. A client has at most one request in flight, and backs off after a failure.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap};
@@ -20,39 +17,40 @@ use lockstep_wire::FencingToken;
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
 
-use super::contend::{Handover, Line};
-use super::{Crowd, Leaving, failure, leave};
-use crate::chance::Chance;
-use crate::fleet::{self, Fleet, Homes, Progress};
-use crate::ledger::{Belief, ClientIndex, Ledger, NameIndex};
+use super::contend::{FifoChecker, Handoff};
+use super::{ClosingClient, Workload, close_sessions, failure};
+use crate::fleet::{self, Fleet, Progress, Routes};
+use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
 use crate::report::Report;
-use crate::tally::{Pulse, Tally};
+use crate::rng::Rng;
+use crate::tally::{Monitor, Tally};
 use crate::timeline::Operation;
 
-/// How long an acquire stands in line, in ms.
+/// Acquire timeout.
 const WAIT_MS: u32 = 10_000;
-/// How long a client rests after a failure, in ms; up to as much again by chance.
-const REST_MS: u64 = 10;
+/// Delay after a failure, plus up to 100% jitter.
+const BACKOFF_MS: u64 = 10;
 
-/// The options of the profile.
+/// Options of the `pairs` profile.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Options {
-    /// Whom to load, and with how many.
+    /// Target cluster and clients.
     #[command(flatten)]
     pub fleet: fleet::Options,
-    /// Locks that the clients of a cell share; contended acquires go to one of them.
+    /// Number of contended locks per cell.
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub names: u32,
-    /// The part of the acquires that go to a shared lock, from 0 to 1; the others go to a lock of the client's own.
-    #[arg(long, default_value_t = 0.0, value_parser = share)]
+    /// Fraction of acquires (0 to 1) that use a contended lock instead of the client's own.
+    #[arg(long, default_value_t = 0.0, value_parser = parse_fraction)]
     pub contended: f64,
-    /// How long a client keeps a lock before it releases it, in ms [default: 0, with --contended 1, so that holds could overlap]
+    /// Lock hold time in milliseconds [default: 0, or 1 with --contended so that overlapping holds are
+    /// detectable]
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     pub hold_ms: Option<u32>,
 }
 
-fn share(text: &str) -> Result<f64, String> {
+fn parse_fraction(text: &str) -> Result<f64, String> {
     let value: f64 = text.parse().map_err(|_| format!("`{text}` is not a number"))?;
     if (0.0..=1.0).contains(&value) { Ok(value) } else { Err(format!("{text} is not between 0 and 1")) }
 }
@@ -63,113 +61,116 @@ impl Options {
     }
 
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is between 0 and 1")]
-    fn contended_of_million(&self) -> u32 {
+    fn contended_ppm(&self) -> u32 {
         (self.contended * 1e6).round() as u32
     }
 }
 
-/// Runs the profile, to its end.
+/// Runs the profile to completion.
 ///
 /// # Errors
-/// When it could not be run at all, as without a cluster that answers.
+/// Fails if the run cannot start, for example because the cluster is unreachable.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let mut progress = Progress::new(Operation::Release);
-    run_watched(options, |second, pulse, at| progress.print(second, pulse, at))
+    run_with_callback(options, |second, monitor, at| progress.print(second, monitor, at))
 }
 
-/// Likewise; `on_second` is called after each measured second, and may end the load.
-pub(super) fn run_watched(
+/// Like [`run`], but calls `on_second` after each measured second. The callback can stop the load.
+pub(super) fn run_with_callback(
     options: &Options,
-    on_second: impl FnMut(u32, &Pulse, Time) -> ControlFlow<()>,
+    on_second: impl FnMut(u32, &Monitor, Time) -> ControlFlow<()>,
 ) -> anyhow::Result<Report> {
     run_fleet(options, Fleet::new(&options.fleet)?, None, on_second)
 }
 
-/// Likewise, with all clients in the first cell, and with a look at the order of their grants.
-pub(super) fn run_in_line(options: &Options, line: &Arc<Line>) -> anyhow::Result<Report> {
+/// Like [`run`], but puts all clients in the first cell and records the order of grants.
+pub(super) fn run_with_fifo_check(
+    options: &Options,
+    fifo_checker: &Arc<FifoChecker>,
+) -> anyhow::Result<Report> {
     let fleet = Fleet::new(&options.fleet)?.in_one_cell();
     let mut progress = Progress::new(fleet.counted());
-    run_fleet(options, fleet, Some(Arc::clone(line)), |second, pulse, at| progress.print(second, pulse, at))
+    run_fleet(options, fleet, Some(Arc::clone(fifo_checker)), |second, monitor, at| {
+        progress.print(second, monitor, at)
+    })
 }
 
 fn run_fleet(
     options: &Options,
     fleet: Fleet,
-    line: Option<Arc<Line>>,
-    on_second: impl FnMut(u32, &Pulse, Time) -> ControlFlow<()>,
+    fifo_checker: Option<Arc<FifoChecker>>,
+    on_second: impl FnMut(u32, &Monitor, Time) -> ControlFlow<()>,
 ) -> anyhow::Result<Report> {
-    let shared = options.names * fleet.homes.cells();
+    let shared = options.names * fleet.routes.cells();
     let ledger = Arc::new(Ledger::new(shared + options.fleet.clients));
     let plan = Arc::new(Plan {
-        run: fleet.seed,
+        run_id: fleet.seed,
         ttl_ms: options.fleet.ttl_ms,
-        homes: fleet.homes.clone(),
+        routes: fleet.routes.clone(),
         names: options.names,
-        contended_of_million: options.contended_of_million(),
+        contended_ppm: options.contended_ppm(),
         hold_ms: options.hold_ms(),
         ledger: ledger.clone(),
-        line,
+        fifo_checker,
     });
-    let make = move |clients, tally, pulse| Pairs::new(&plan, clients, tally, pulse);
-    let cells = fleet.homes.cells();
-    let sum = fleet.run_watched(make, on_second)?;
-    Ok(Report::new("pairs", &options.fleet, sum, cells, &ledger))
+    let make = move |clients, tally, monitor| Pairs::new(&plan, clients, tally, monitor);
+    let cells = fleet.routes.cells();
+    let result = fleet.run_with_callback(make, on_second)?;
+    Ok(Report::new("pairs", &options.fleet, result, cells, &ledger))
 }
 
-/// What all clients of the run have in common.
+/// Parameters shared by all clients of a run.
 #[derive(Debug)]
 struct Plan {
-    /// Tells the names of this run from those of any other.
-    run: u64,
-    homes: Homes,
+    /// Makes lock names unique to this run.
+    run_id: u64,
+    routes: Routes,
     ttl_ms: u32,
-    /// Shared names of each cell.
+    /// Contended locks per cell.
     names: u32,
-    contended_of_million: u32,
+    contended_ppm: u32,
     hold_ms: u32,
     ledger: Arc<Ledger>,
-    /// Where the order of grants is looked at.
-    line: Option<Arc<Line>>,
+    fifo_checker: Option<Arc<FifoChecker>>,
 }
 
 impl Plan {
     /// The shared names come first, cell by cell, then one for each client.
     fn name(&self, index: NameIndex) -> String {
-        let (cell, name) = match index.0.checked_sub(self.names * self.homes.cells()) {
+        let (cell, name) = match index.0.checked_sub(self.names * self.routes.cells()) {
             None => (index.0 / self.names, format!("shared-{}", index.0 % self.names)),
-            Some(client) => (self.homes.cell_of(client), format!("own-{client}")),
+            Some(client) => (self.routes.cell_of(client), format!("own-{client}")),
         };
-        format!("/ls/{}/{:016x}/{name}", self.homes.namespace(cell), self.run)
+        format!("/ls/{}/{:016x}/{name}", self.routes.namespace(cell), self.run_id)
     }
 
-    fn own(&self, client: ClientIndex) -> NameIndex {
-        NameIndex(self.names * self.homes.cells() + client.0)
+    fn private(&self, client: ClientIndex) -> NameIndex {
+        NameIndex(self.names * self.routes.cells() + client.0)
     }
 
-    /// One of the names that a client shares with others.
+    /// Returns one of the contended locks in the client's cell.
     fn shared(&self, client: ClientIndex, number: u32) -> NameIndex {
-        NameIndex(self.names * self.homes.cell_of(client.0) + number)
+        NameIndex(self.names * self.routes.cell_of(client.0) + number)
     }
 }
 
-/// What a client is at.
 #[derive(Clone, Copy, Debug)]
-enum Standing {
-    /// It has no session; it is due to open one.
-    Outside,
+enum State {
+    /// Waiting to open a session.
+    NoSession,
     Opening {
         call: CallId,
     },
-    /// It has a session and is due to acquire.
+    /// Waiting to start the next acquire.
     Ready,
     Acquiring {
         call: CallId,
         name: NameIndex,
         since: Time,
-        /// When it was told that it stands in line.
+        /// When the client learned that it was queued.
         queued: Option<Time>,
     },
-    /// It is due to release.
+    /// Waiting for the hold time to pass.
     Holding {
         acquire: CallId,
         name: NameIndex,
@@ -181,21 +182,21 @@ enum Standing {
     },
 }
 
-impl Standing {
+impl State {
     fn call(&self) -> Option<CallId> {
         match self {
-            Standing::Outside | Standing::Ready | Standing::Holding { .. } => None,
-            Standing::Opening { call }
-            | Standing::Acquiring { call, .. }
-            | Standing::Releasing { call, .. } => Some(*call),
+            State::NoSession | State::Ready | State::Holding { .. } => None,
+            State::Opening { call } | State::Acquiring { call, .. } | State::Releasing { call, .. } => {
+                Some(*call)
+            }
         }
     }
 
-    /// Since when it waits for an answer about a lock.
+    /// Returns the start time of the pending acquire or release.
     fn since(&self) -> Option<Time> {
         match self {
-            Standing::Outside | Standing::Opening { .. } | Standing::Ready | Standing::Holding { .. } => None,
-            Standing::Acquiring { since, .. } | Standing::Releasing { since, .. } => Some(*since),
+            State::NoSession | State::Opening { .. } | State::Ready | State::Holding { .. } => None,
+            State::Acquiring { since, .. } | State::Releasing { since, .. } => Some(*since),
         }
     }
 }
@@ -204,8 +205,8 @@ impl Standing {
 struct Client {
     index: ClientIndex,
     session: Option<SessionKey>,
-    standing: Standing,
-    /// When it goes on, if that is up to itself.
+    state: State,
+    /// Time of the next step. `None` while a call is pending.
     due: Option<Time>,
 }
 
@@ -216,109 +217,109 @@ pub(crate) struct Pairs {
     due: BTreeSet<(Time, usize)>,
     by_call: HashMap<CallId, usize>,
     by_session: HashMap<SessionKey, usize>,
-    chance: Chance,
+    rng: Rng,
     is_closing: bool,
     tally: Rc<RefCell<Tally>>,
-    pulse: Arc<Pulse>,
+    monitor: Arc<Monitor>,
 }
 
 impl Pairs {
-    fn new(plan: &Arc<Plan>, clients: Range<u32>, tally: Rc<RefCell<Tally>>, pulse: Arc<Pulse>) -> Pairs {
-        let seed = plan.run ^ (u64::from(clients.start) << 32);
-        let outside = |index| Client {
+    fn new(plan: &Arc<Plan>, clients: Range<u32>, tally: Rc<RefCell<Tally>>, monitor: Arc<Monitor>) -> Pairs {
+        let seed = plan.run_id ^ (u64::from(clients.start) << 32);
+        let new_client = |index| Client {
             index: ClientIndex(index),
             session: None,
-            standing: Standing::Outside,
+            state: State::NoSession,
             due: Some(Time(0)),
         };
-        let clients: Vec<Client> = clients.map(outside).collect();
+        let clients: Vec<Client> = clients.map(new_client).collect();
         Pairs {
             plan: Arc::clone(plan),
             due: (0..clients.len()).map(|at| (Time(0), at)).collect(),
             clients,
             by_call: HashMap::new(),
             by_session: HashMap::new(),
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
             is_closing: false,
             tally,
-            pulse,
+            monitor,
         }
     }
 
     fn open(&mut self, at: usize, core: &mut ClientCore, now: Time) {
-        let nonce = self.chance.nonce();
+        let nonce = self.rng.nonce();
         let (session, call) = core.open_session(self.plan.ttl_ms, nonce, now);
         self.clients[at].session = Some(session);
         self.by_session.insert(session, at);
         self.by_call.insert(call, at);
-        self.stand(at, Standing::Opening { call }, None);
+        self.set_state(at, State::Opening { call }, None);
     }
 
     fn acquire(&mut self, at: usize, core: &mut ClientCore, now: Time) {
         let Some(session) = self.clients[at].session else { return };
-        let name = if self.chance.is_one_of_million(self.plan.contended_of_million) {
-            let number = self.chance.below(self.plan.names);
+        let name = if self.rng.chance_ppm(self.plan.contended_ppm) {
+            let number = self.rng.below(self.plan.names);
             self.plan.shared(self.clients[at].index, number)
         } else {
-            self.plan.own(self.clients[at].index)
+            self.plan.private(self.clients[at].index)
         };
         let options = AcquireOptions {
             name: self.plan.name(name),
             mode: Mode::Exclusive,
             wait_ms: WAIT_MS,
-            data: Vec::new(),
+            value: Vec::new(),
         };
         let call = core.acquire(session, options, now);
         self.by_call.insert(call, at);
-        self.stand(at, Standing::Acquiring { call, name, since: now, queued: None }, None);
+        self.set_state(at, State::Acquiring { call, name, since: now, queued: None }, None);
     }
 
     fn release(&mut self, at: usize, acquire: CallId, core: &mut ClientCore, now: Time) {
-        self.give_up(at);
+        self.end_lease(at);
         let call = core.release(acquire, now);
         self.by_call.insert(call, at);
-        self.stand(at, Standing::Releasing { call, since: now }, None);
+        self.set_state(at, State::Releasing { call, since: now }, None);
     }
 
     fn on_finished(&mut self, at: usize, outcome: Outcome, core: &mut ClientCore, now: Time) {
-        match (self.clients[at].standing, outcome) {
-            (Standing::Opening { .. }, Outcome::Opened { .. }) => {
-                self.pulse.sessions.fetch_add(1, Ordering::Relaxed);
+        match (self.clients[at].state, outcome) {
+            (State::Opening { .. }, Outcome::Opened { .. }) => {
+                self.monitor.sessions.fetch_add(1, Ordering::Relaxed);
                 self.acquire(at, core, now);
             }
-            (Standing::Opening { .. }, outcome) => {
-                self.pulse.opens_failed.fetch_add(1, Ordering::Relaxed);
+            (State::Opening { .. }, outcome) => {
+                self.monitor.opens_failed.fetch_add(1, Ordering::Relaxed);
                 self.on_error(&outcome, now);
-                self.leave(at, now);
+                self.schedule_reopen(at, now);
             }
-            (Standing::Acquiring { call, name, since, queued }, Outcome::Granted(grant)) => {
-                if let Some(line) = &self.plan.line {
-                    line.on_granted(Handover {
+            (State::Acquiring { call, name, since, queued }, Outcome::Granted(grant)) => {
+                if let Some(fifo_checker) = &self.plan.fifo_checker {
+                    fifo_checker.on_granted(Handoff {
                         token: grant.token,
-                        asked: since,
+                        requested: since,
                         queued: queued.unwrap_or(now),
                     });
                 }
                 self.on_granted(at, call, name, grant, core, now);
-                self.tally.borrow_mut().on_success(Operation::Acquire, since, now, &self.pulse);
+                self.tally.borrow_mut().on_success(Operation::Acquire, since, now, &self.monitor);
                 if self.plan.hold_ms == 0 {
                     self.release(at, call, core, now);
                 }
             }
-            (Standing::Releasing { since, .. }, Outcome::Released) => {
-                let cell = self.plan.homes.cell_of(self.clients[at].index.0);
+            (State::Releasing { since, .. }, Outcome::Released) => {
+                let cell = self.plan.routes.cell_of(self.clients[at].index.0);
                 let mut tally = self.tally.borrow_mut();
-                tally.on_success(Operation::Release, since, now, &self.pulse);
-                tally.on_done(cell, 1, now, &self.pulse);
+                tally.on_success(Operation::Release, since, now, &self.monitor);
+                tally.on_done(cell, 1, now, &self.monitor);
                 drop(tally);
                 self.acquire(at, core, now);
             }
-            (Standing::Acquiring { .. } | Standing::Releasing { .. }, outcome) => {
+            (State::Acquiring { .. } | State::Releasing { .. }, outcome) => {
                 self.on_error(&outcome, now);
-                self.rest(at, now);
+                self.back_off(at, now);
             }
-            (Standing::Outside | Standing::Ready | Standing::Holding { .. }, _) => {
-                unreachable!("a call is on the books only while its client waits for it")
+            (State::NoSession | State::Ready | State::Holding { .. }, _) => {
+                unreachable!("`by_call` contains only pending calls")
             }
         }
     }
@@ -333,83 +334,83 @@ impl Pairs {
         now: Time,
     ) {
         let token = grant.token;
-        // Without a deadline the hold is gone already: there is nothing to believe, but the token has been seen.
+        // No deadline means that the hold is already lost. Its token is still checked.
         let until = core.safe_until(acquire).unwrap_or(Time(0));
-        self.plan.ledger.on_granted(name, Belief { client: self.clients[at].index, token, until }, now);
+        self.plan.ledger.on_granted(name, Lease { client: self.clients[at].index, token, until }, now);
         let due = now.plus_ms(u64::from(self.plan.hold_ms));
-        self.stand(at, Standing::Holding { acquire, name, token }, Some(due));
+        self.set_state(at, State::Holding { acquire, name, token }, Some(due));
     }
 
-    /// The session is over, without the client having closed it.
+    /// Handles a session that ended without being closed.
     fn on_session_ended(&mut self, session: SessionKey, now: Time) {
         let Some(at) = self.by_session.get(&session).copied() else { return };
-        match self.clients[at].standing {
-            Standing::Opening { .. } => {
-                self.pulse.opens_failed.fetch_add(1, Ordering::Relaxed);
+        match self.clients[at].state {
+            State::Opening { .. } => {
+                self.monitor.opens_failed.fetch_add(1, Ordering::Relaxed);
             }
-            Standing::Outside
-            | Standing::Ready
-            | Standing::Acquiring { .. }
-            | Standing::Holding { .. }
-            | Standing::Releasing { .. } => {
-                self.pulse.sessions.fetch_sub(1, Ordering::Relaxed);
+            State::NoSession
+            | State::Ready
+            | State::Acquiring { .. }
+            | State::Holding { .. }
+            | State::Releasing { .. } => {
+                self.monitor.sessions.fetch_sub(1, Ordering::Relaxed);
                 self.tally.borrow_mut().sessions_lost += 1;
             }
         }
-        self.give_up(at);
-        self.leave(at, now);
+        self.end_lease(at);
+        self.schedule_reopen(at, now);
     }
 
     fn on_hold_lost(&mut self, session: SessionKey, lost: CallId, now: Time) {
         let Some(at) = self.by_session.get(&session).copied() else { return };
-        if matches!(self.clients[at].standing, Standing::Holding { acquire, .. } if acquire == lost) {
-            self.give_up(at);
-            self.tally.borrow_mut().on_error("HOLD_LOST", "", now, &self.pulse);
-            self.rest(at, now);
+        if matches!(self.clients[at].state, State::Holding { acquire, .. } if acquire == lost) {
+            self.end_lease(at);
+            self.tally.borrow_mut().on_error("HOLD_LOST", "", now, &self.monitor);
+            self.back_off(at, now);
         }
     }
 
     fn on_error(&mut self, outcome: &Outcome, now: Time) {
-        let (status, trouble) = failure::describe(outcome);
-        self.tally.borrow_mut().on_error(status, &trouble, now, &self.pulse);
+        let (status, detail) = failure::describe(outcome);
+        self.tally.borrow_mut().on_error(status, &detail, now, &self.monitor);
     }
 
-    /// The client does not believe in its hold any more.
-    fn give_up(&self, at: usize) {
+    /// Removes the client's hold from the ledger.
+    fn end_lease(&self, at: usize) {
         let client = &self.clients[at];
-        if let Standing::Holding { name, token, .. } = client.standing {
-            self.plan.ledger.on_given_up(name, client.index, token);
+        if let State::Holding { name, token, .. } = client.state {
+            self.plan.ledger.on_released(name, client.index, token);
         }
     }
 
-    /// The client has no session any more, and opens another one after a rest.
-    fn leave(&mut self, at: usize, now: Time) {
+    /// Forgets the client's session and opens a new one after a backoff.
+    fn schedule_reopen(&mut self, at: usize, now: Time) {
         if let Some(session) = self.clients[at].session.take() {
             self.by_session.remove(&session);
         }
-        let due = self.after_rest(now);
-        self.stand(at, Standing::Outside, Some(due));
+        let due = self.backoff_deadline(now);
+        self.set_state(at, State::NoSession, Some(due));
     }
 
-    /// The client begins its next pair after a rest.
-    fn rest(&mut self, at: usize, now: Time) {
-        let due = self.after_rest(now);
-        self.stand(at, Standing::Ready, Some(due));
+    /// Starts the client's next pair after a backoff.
+    fn back_off(&mut self, at: usize, now: Time) {
+        let due = self.backoff_deadline(now);
+        self.set_state(at, State::Ready, Some(due));
     }
 
-    fn after_rest(&mut self, now: Time) -> Time {
-        now.plus_ms(REST_MS + u64::from(self.chance.below(10)) * REST_MS / 10)
+    fn backoff_deadline(&mut self, now: Time) -> Time {
+        now.plus_ms(BACKOFF_MS + u64::from(self.rng.below(10)) * BACKOFF_MS / 10)
     }
 
-    fn stand(&mut self, at: usize, standing: Standing, due: Option<Time>) {
+    fn set_state(&mut self, at: usize, state: State, due: Option<Time>) {
         let client = &mut self.clients[at];
-        if let Some(old) = client.standing.call().filter(|old| standing.call() != Some(*old)) {
+        if let Some(old) = client.state.call().filter(|old| state.call() != Some(*old)) {
             self.by_call.remove(&old);
         }
         if let Some(old) = client.due {
             self.due.remove(&(old, at));
         }
-        client.standing = standing;
+        client.state = state;
         client.due = due;
         if let Some(due) = due {
             self.due.insert((due, at));
@@ -417,7 +418,7 @@ impl Pairs {
     }
 }
 
-impl Crowd for Pairs {
+impl Workload for Pairs {
     fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
         if self.is_closing {
             return;
@@ -425,8 +426,7 @@ impl Crowd for Pairs {
         match event {
             Event::Queued { call, .. } => {
                 let at = self.by_call.get(&call).copied();
-                if let Some(Standing::Acquiring { queued, .. }) = at.map(|at| &mut self.clients[at].standing)
-                {
+                if let Some(State::Acquiring { queued, .. }) = at.map(|at| &mut self.clients[at].state) {
                     queued.get_or_insert(now);
                 }
             }
@@ -448,12 +448,12 @@ impl Crowd for Pairs {
         while let Some((due, at)) = self.due.first().copied()
             && due <= now
         {
-            match self.clients[at].standing {
-                Standing::Outside => self.open(at, core, now),
-                Standing::Ready => self.acquire(at, core, now),
-                Standing::Holding { acquire, .. } => self.release(at, acquire, core, now),
-                Standing::Opening { .. } | Standing::Acquiring { .. } | Standing::Releasing { .. } => {
-                    unreachable!("whoever waits for an answer is not due")
+            match self.clients[at].state {
+                State::NoSession => self.open(at, core, now),
+                State::Ready => self.acquire(at, core, now),
+                State::Holding { acquire, .. } => self.release(at, acquire, core, now),
+                State::Opening { .. } | State::Acquiring { .. } | State::Releasing { .. } => {
+                    unreachable!("a client with a pending call has no timer")
                 }
             }
         }
@@ -466,12 +466,12 @@ impl Crowd for Pairs {
     fn close(&mut self, core: &mut ClientCore, now: Time) {
         self.is_closing = true;
         self.due.clear();
-        (0..self.clients.len()).for_each(|at| self.give_up(at));
-        let leaving = self
+        (0..self.clients.len()).for_each(|at| self.end_lease(at));
+        let closing = self
             .clients
             .iter_mut()
-            .map(|client| Leaving { session: client.session.take(), since: client.standing.since() });
-        leave(leaving, &mut self.tally.borrow_mut(), core, now);
+            .map(|client| ClosingClient { session: client.session.take(), since: client.state.since() });
+        close_sessions(closing, &mut self.tally.borrow_mut(), core, now);
     }
 }
 

@@ -1,7 +1,8 @@
-//! Peak: so many writes a second, whatever the cluster makes of it; `day` is the same with fewer writes, many sessions, and reads.
+//! The `peak` profile: an open-loop, fixed write rate. `day` is the same with fewer writes, more sessions,
+//! and reads.
 //!
-//! What the cluster can bear, the knee, is measured first: the closed-loop maximum of `pairs`. Invariant: if the load generator itself is
-//! late, the run says so and does not count. Deliberately absent: the clients; those are `paced`'s.
+//! The saturation point (the closed-loop throughput of `pairs`) is measured first. A run is invalid if the
+//! load generator itself falls behind schedule.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,128 +12,128 @@ use serde::Serialize;
 
 use super::paced::{Paced, Phase, Plan};
 use super::pairs;
-use crate::fleet::{self, Fleet, Sum};
+use crate::fleet::{self, Fleet, RunResult};
 use crate::ledger::Ledger;
 use crate::output::progress;
-use crate::report::{Cells, Check, Findings, Latency, rounded};
-use crate::tally::lateness;
+use crate::report::{CellRates, Latency, ProfileReport, SafetyCheck, rounded};
+use crate::tally::lag_warning;
 use crate::timeline::{Operation, Timeline};
 
-/// The part of the wanted rate that has to be reached.
-const REACHED: f64 = 0.98;
-/// The clients that measure the knee, and for how long at most, in seconds.
-const KNEE_CLIENTS: u32 = 1_024;
-const KNEE_SESSIONS_PER_CONNECTION: u32 = 16;
-const KNEE_S_MAX: u32 = 5;
-/// The part of the knee up to which latency is worth planning with.
-const COMFORT: f64 = 0.7;
+/// The fraction of the target rate that is needed to pass.
+const TARGET_RATIO_MIN: f64 = 0.98;
+/// Parameters of the saturation measurement.
+const SATURATION_CLIENTS: u32 = 1_024;
+const SATURATION_SESSIONS_PER_CONNECTION: u32 = 16;
+const SATURATION_S_MAX: u32 = 5;
+/// The highest fraction of the saturation point at which latency is useful for planning.
+const REDUCED_LOAD: f64 = 0.7;
 
-/// The options of the profile.
+/// Options of the `peak` and `day` profiles.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Options {
-    /// Whom to load, and with how many.
+    /// Target cluster and clients.
     #[command(flatten)]
     pub fleet: fleet::Options,
-    /// Writes a second: two for each pair of an acquire and its release.
+    /// Writes per second. An acquire and its release count as two.
     #[arg(long, default_value_t = 33_000, value_parser = clap::value_parser!(u32).range(2..=10_000_000))]
     pub rate: u32,
-    /// Questions a second about who holds a lock.
+    /// Lock reads per second.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=10_000_000))]
     pub reads: u32,
-    /// Writes a second that the cluster bears at most; measured first unless it is given, 0 for unknown.
+    /// The cluster's maximum throughput in writes/s. Measured first if omitted; 0 skips the measurement.
     #[arg(long)]
-    pub knee: Option<u32>,
+    pub saturation: Option<u32>,
 }
 
-/// The end of a run.
+/// Results of a `peak` or `day` run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Simulated clients, each with a session.
     pub clients: u64,
-    /// How long was measured, in seconds.
+    /// Measurement duration in seconds.
     pub measured_s: u32,
-    /// Writes a second that were wanted.
-    pub wanted_per_second: u32,
-    /// Writes a second that were carried out.
+    /// Offered writes per second.
+    pub target_per_second: u32,
+    /// Completed writes per second.
     pub writes_per_second: f64,
-    /// Questions a second that were answered.
+    /// Completed reads per second.
     pub reads_per_second: f64,
-    /// Sessions a second that were confirmed.
+    /// Session renewals per second.
     pub heartbeats_per_second: f64,
-    /// Pairs a second by cell, in their order.
-    pub cells: Cells,
-    /// Writes a second that the cluster bears at most, if that is known.
-    pub knee_per_second: Option<u32>,
-    /// From when an acquire was due to its grant.
+    /// Pairs per second by cell.
+    pub cells: CellRates,
+    /// Maximum throughput in writes per second, if known.
+    pub saturation_per_second: Option<u32>,
+    /// Acquire latency, from the scheduled time.
     pub acquire: Latency,
-    /// From asking for a release to its answer.
+    /// Release latency.
     pub release: Latency,
-    /// From when a question was due to its answer.
+    /// Read latency, from the scheduled time.
     pub read: Latency,
-    /// From sending a heartbeat to its answer.
+    /// Keep-alive latency.
     pub heartbeat: Latency,
-    /// How late the load generator was with what it could have sent.
-    pub late: Latency,
+    /// How far the load generator itself fell behind schedule.
+    pub send_lag: Latency,
     /// The longest time without any success, in ms.
     pub gap_ms_max: u64,
-    /// The age of the oldest pair that was due and not begun at the end, in ms.
+    /// Age of the oldest pair in the backlog at the end.
     pub waiting_ms_max: u64,
     /// Sessions that were lost.
     pub sessions_lost: u64,
-    /// How often what went wrong, by status.
+    /// Error counts by status.
     pub errors: BTreeMap<&'static str, u64>,
-    /// The same at 70 % of the knee, if more than the knee was wanted.
-    pub at_comfort: Option<Box<Report>>,
-    /// What was wrong with grants.
-    pub check: Check,
-    /// What happened when.
+    /// A second run at 70% of the saturation point, if the target exceeded that point.
+    pub at_reduced_load: Option<Box<Report>>,
+    /// Results of the safety check.
+    pub check: SafetyCheck,
+    /// Per-interval results.
     #[serde(skip)]
     pub timeline: Timeline,
 }
 
 impl Report {
-    #[allow(clippy::cast_precision_loss, reason = "a rate is no count")]
-    fn new(options: &Options, sum: Sum, cells: u32, check: Check) -> Report {
-        let each_second = |count: u64| count as f64 / f64::from(sum.measured_s.max(1));
-        let latency = |operation| Latency::new(sum.tally.of(operation));
+    #[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
+    fn new(options: &Options, result: RunResult, cells: u32, check: SafetyCheck) -> Report {
+        let per_second = |count: u64| count as f64 / f64::from(result.measured_s.max(1));
+        let latency = |operation| Latency::new(result.tally.histogram(operation));
         let [acquire, release, read, heartbeat] =
             [Operation::Acquire, Operation::Release, Operation::Read, Operation::Heartbeat].map(latency);
         Report {
-            clients: sum.sessions,
-            measured_s: sum.measured_s,
-            wanted_per_second: options.rate,
-            writes_per_second: each_second(2 * release.count),
-            reads_per_second: each_second(read.count),
-            heartbeats_per_second: each_second(heartbeat.count),
-            cells: Cells::new(&sum, cells),
-            knee_per_second: options.knee.filter(|knee| *knee > 0),
+            clients: result.sessions,
+            measured_s: result.measured_s,
+            target_per_second: options.rate,
+            writes_per_second: per_second(2 * release.count),
+            reads_per_second: per_second(read.count),
+            heartbeats_per_second: per_second(heartbeat.count),
+            cells: CellRates::new(&result, cells),
+            saturation_per_second: options.saturation.filter(|saturation| *saturation > 0),
             acquire,
             release,
             read,
             heartbeat,
-            late: Latency::new(&sum.tally.late_us),
-            gap_ms_max: sum.gap_ms_max,
-            waiting_ms_max: sum.tally.unanswered_ms_max,
-            sessions_lost: sum.tally.sessions_lost,
+            send_lag: Latency::new(&result.tally.send_lag_us),
+            gap_ms_max: result.gap_ms_max,
+            waiting_ms_max: result.tally.pending_ms_max,
+            sessions_lost: result.tally.sessions_lost,
             check,
-            errors: sum.tally.errors,
-            at_comfort: None,
-            timeline: sum.tally.timeline,
+            errors: result.tally.errors,
+            at_reduced_load: None,
+            timeline: result.tally.timeline,
         }
     }
 
-    /// Whether the load generator was late itself, so that the run says nothing about the cluster.
-    pub fn is_void(&self) -> bool {
-        lateness(self.late.p99_us).is_some()
+    /// Returns whether the load generator fell too far behind schedule for the results to be meaningful.
+    pub fn is_invalid(&self) -> bool {
+        lag_warning(self.send_lag.p99_us).is_some()
     }
 
-    fn is_above_knee(&self) -> bool {
-        self.knee_per_second.is_some_and(|knee| self.wanted_per_second > knee)
+    fn is_above_saturation(&self) -> bool {
+        self.saturation_per_second.is_some_and(|saturation| self.target_per_second > saturation)
     }
 }
 
-impl Findings for Report {
+impl ProfileReport for Report {
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -145,18 +146,18 @@ impl Findings for Report {
         self.sessions_lost
     }
 
-    /// Whether the cluster bore the load.
+    /// Passes if the cluster sustained the target rate without errors.
     fn is_success(&self) -> bool {
-        let is_reached = self.writes_per_second >= REACHED * f64::from(self.wanted_per_second);
-        is_reached && !self.is_void() && self.sessions_lost == 0 && self.errors.is_empty()
+        let is_reached = self.writes_per_second >= TARGET_RATIO_MIN * f64::from(self.target_per_second);
+        is_reached && !self.is_invalid() && self.sessions_lost == 0 && self.errors.is_empty()
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (clients, seconds) = (self.clients, self.measured_s);
-        let (done, wanted) = (self.writes_per_second, self.wanted_per_second);
-        writeln!(f, "{done:.0} writes/s of {wanted} wanted, by {clients} clients for {seconds} s")?;
+        let (done, target) = (self.writes_per_second, self.target_per_second);
+        writeln!(f, "{done:.0} writes/s (target {target}), {clients} clients, {seconds} s")?;
         writeln!(f, "pairs/s    {:.0}", done / 2.0)?;
         write!(f, "{}", self.cells)?;
         for (name, latency) in [
@@ -177,58 +178,60 @@ impl fmt::Display for Report {
             )?;
         }
         let (gap, waiting, lost) = (self.gap_ms_max, self.waiting_ms_max, self.sessions_lost);
-        writeln!(
-            f,
-            "longest time without success {gap} ms; waiting at the end {waiting} ms; sessions lost {lost}"
-        )?;
-        if let Some(lateness) = lateness(self.late.p99_us) {
-            writeln!(f, "THIS RUN DOES NOT COUNT: {lateness}")?;
+        writeln!(f, "max gap {gap} ms; final backlog {waiting} ms; sessions lost {lost}")?;
+        if let Some(lateness) = lag_warning(self.send_lag.p99_us) {
+            writeln!(f, "INVALID RUN: {lateness}")?;
         }
         write!(f, "{}", self.check)?;
         self.errors.iter().try_for_each(|(status, count)| writeln!(f, "{status} {count}"))?;
-        match (self.knee_per_second, &self.at_comfort) {
-            (Some(knee), Some(comfort)) => {
+        match (self.saturation_per_second, &self.at_reduced_load) {
+            (Some(saturation), Some(reduced)) => {
                 write!(
                     f,
-                    "{wanted} writes/s are more than the {knee} that this cluster bears. At 70 % of that:\n{comfort}"
+                    "the target of {target} writes/s exceeds the max throughput of {saturation}. At \
+                     70% of the maximum:\n\
+                     {reduced}"
                 )
             }
-            (Some(knee), None) => writeln!(f, "the cluster bears {knee} writes/s at most"),
+            (Some(saturation), None) => writeln!(f, "max throughput: {saturation} writes/s"),
             (None, _) => Ok(()),
         }
     }
 }
 
-/// Runs the profile, to its end.
+/// Runs the profile to completion.
 ///
 /// # Errors
-/// When it could not be run, or not all sessions could be opened.
+/// Fails if the run cannot start or not all sessions open.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
-    let (knee, check) = knee(options.knee, &options.fleet)?;
-    let options = Options { knee: Some(knee), ..options.clone() };
+    let (saturation, check) = find_saturation(options.saturation, &options.fleet)?;
+    let options = Options { saturation: Some(saturation), ..options.clone() };
     let mut report = run_at(&options)?;
     report.check.add(&check);
-    if report.is_above_knee() {
-        progress("More was wanted than the cluster bears: once more, at 70 % of that.");
-        let comfort = Options { rate: rounded(f64::from(knee) * COMFORT).max(2), ..options };
-        let comfort = run_at(&comfort)?;
-        report.check.add(&comfort.check);
-        report.sessions_lost += comfort.sessions_lost;
-        report.at_comfort = Some(Box::new(comfort));
+    if report.is_above_saturation() {
+        progress("The target exceeds max throughput; repeating at 70% of the maximum.");
+        let reduced = Options { rate: rounded(f64::from(saturation) * REDUCED_LOAD).max(2), ..options };
+        let reduced = run_at(&reduced)?;
+        report.check.add(&reduced.check);
+        report.sessions_lost += reduced.sessions_lost;
+        report.at_reduced_load = Some(Box::new(reduced));
     }
     Ok(report)
 }
 
-/// The knee in writes a second: the given one, or else the rate of clients that begin again as soon as they have an answer.
-pub(super) fn knee(given: Option<u32>, fleet: &fleet::Options) -> anyhow::Result<(u32, Check)> {
-    if let Some(knee) = given {
-        return Ok((knee, Check::default()));
+/// Returns the saturation point in writes per second: `given`, or else the measured closed-loop throughput.
+pub(super) fn find_saturation(
+    given: Option<u32>,
+    fleet: &fleet::Options,
+) -> anyhow::Result<(u32, SafetyCheck)> {
+    if let Some(saturation) = given {
+        return Ok((saturation, SafetyCheck::default()));
     }
-    progress("What the cluster bears at most is measured first.");
+    progress("Measuring max throughput.");
     let fleet = fleet::Options {
-        clients: KNEE_CLIENTS,
-        sessions_per_connection: KNEE_SESSIONS_PER_CONNECTION,
-        seconds: fleet.seconds.min(KNEE_S_MAX),
+        clients: SATURATION_CLIENTS,
+        sessions_per_connection: SATURATION_SESSIONS_PER_CONNECTION,
+        seconds: fleet.seconds.min(SATURATION_S_MAX),
         ..fleet.clone()
     };
     let pairs = pairs::Options { fleet, names: 1, contended: 0.0, hold_ms: None };
@@ -238,18 +241,18 @@ pub(super) fn knee(given: Option<u32>, fleet: &fleet::Options) -> anyhow::Result
 
 fn run_at(options: &Options) -> anyhow::Result<Report> {
     let fleet = Fleet::new(&options.fleet)?;
-    let cells = fleet.homes.cells();
+    let cells = fleet.routes.cells();
     let connections = f64::from(options.fleet.connections());
     let ledger = Arc::new(Ledger::new(options.fleet.clients));
     let plan = Arc::new(Plan {
-        run: fleet.seed,
+        run_id: fleet.seed,
         ledger: Arc::clone(&ledger),
-        homes: fleet.homes.clone(),
+        routes: fleet.routes.clone(),
         ttl_ms: options.fleet.ttl_ms,
         phases: vec![Phase { until_ms: u64::MAX, pairs: f64::from(options.rate) / 2.0 / connections }],
         reads: f64::from(options.reads) / connections,
-        patience_ms: u64::MAX,
+        backlog_timeout_ms: u64::MAX,
     });
-    let sum = fleet.run(move |clients, tally, pulse| Paced::new(&plan, clients, tally, pulse))?;
-    Ok(Report::new(options, sum, cells, Check::new(&ledger)))
+    let result = fleet.run(move |clients, tally, monitor| Paced::new(&plan, clients, tally, monitor))?;
+    Ok(Report::new(options, result, cells, SafetyCheck::new(&ledger)))
 }

@@ -1,6 +1,6 @@
-//! The scorecard: the figures that people compare, one short run after the other.
+//! The `scorecard` profile: a series of short benchmarks.
 //!
-//! Invariant: each figure is that of the profile which anybody can run alone, with the same options. Deliberately absent: other systems.
+//! Each result can be reproduced by running its profile alone with the same options.
 
 use std::fmt;
 
@@ -10,60 +10,60 @@ use serde::Serialize;
 use super::{contend, heartbeats, pairs, peak, storm};
 use crate::fleet;
 use crate::output::progress;
-use crate::report::{Findings, Latency};
+use crate::report::{Latency, ProfileReport};
 use crate::timeline::Timeline;
 
-/// Lock pairs: clients, and how many of them share a connection.
+/// `(clients, sessions per connection)` of the `pairs` runs.
 const PAIRS: [(u32, u32); 3] = [(1, 1), (64, 8), (1_024, 64)];
-/// Clients that want one lock.
+/// Clients in the `contend` run.
 const WAITERS: u32 = 100;
-/// Clients that write at a given rate, and how many of them share a connection.
+/// `(clients, sessions per connection)` of the `peak` run.
 const PEAK: (u32, u32) = (1_024, 16);
-/// Sessions on a connection when there are no proxies: 200,000 sessions have 4,000 connections.
+/// Sessions per connection without proxies: 200,000 sessions use 4,000 connections.
 const SESSIONS_PER_PROCESS: u32 = 50;
-/// A storm is over after so many seconds. The run lasts one TTL longer, so that a lost session shows.
+/// Duration of the storm. The run lasts one TTL longer to detect lost sessions.
 const STORM_S: u32 = 2;
 
-/// The options of the profile.
+/// Options of the `scorecard` profile.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Options {
-    /// Whom to load, and how many sessions are kept alive.
+    /// Target cluster and the number of sessions to keep alive.
     #[command(flatten)]
     pub fleet: fleet::Options,
-    /// Writes a second of the run with a given rate.
+    /// Writes per second in the fixed-rate run.
     #[arg(long, default_value_t = 33_000, value_parser = clap::value_parser!(u32).range(2..=10_000_000))]
     pub rate: u32,
 }
 
-/// One figure.
+/// The result of one benchmark.
 #[derive(Clone, Debug, Serialize)]
-pub struct Line {
-    /// What was done.
-    pub work: String,
-    /// What came of it, with its unit.
+pub struct Row {
+    /// Description of the benchmark.
+    pub workload: String,
+    /// The result, with its unit.
     pub result: String,
-    /// How long one took, where that was measured.
+    /// Latency, if measured.
     pub latency: Option<Latency>,
 }
 
-/// The end of a run.
+/// Results of a `scorecard` run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// In the order of their runs.
-    pub lines: Vec<Line>,
-    /// What was not as it should be.
-    pub faults: Vec<String>,
-    /// Sessions that were lost in all runs together.
+    /// One row per benchmark, in order.
+    pub lines: Vec<Row>,
+    /// Summaries of the benchmarks that failed.
+    pub failures: Vec<String>,
+    /// Sessions lost across all benchmarks.
     pub sessions_lost: u64,
-    /// Whether any run saw a broken promise.
+    /// Whether any benchmark detected a safety violation.
     pub has_violation: bool,
     #[serde(skip)]
     timeline: Timeline,
 }
 
-impl Findings for Report {
-    /// Each figure has had one of its own.
+impl ProfileReport for Report {
+    /// Contains only flaws, because each benchmark has its own timeline.
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -77,35 +77,35 @@ impl Findings for Report {
     }
 
     fn is_success(&self) -> bool {
-        self.faults.is_empty() && self.timeline.flaws.is_empty()
+        self.failures.is_empty() && self.timeline.flaws.is_empty()
     }
 }
 
 impl fmt::Display for Report {
-    /// A table in Markdown.
+    /// Formats a Markdown table.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "| work | result | p50 | p99 |\n|---|---|---|---|")?;
-        for Line { work, result, latency } in &self.lines {
+        writeln!(f, "| workload | result | p50 | p99 |\n|---|---|---|---|")?;
+        for Row { workload, result, latency } in &self.lines {
             let ms = |us: Option<u64>| {
                 us.map_or_else(|| "-".to_owned(), |us| format!("{}.{} ms", us / 1_000, us % 1_000 / 100))
             };
-            let (p50, p99) = (latency.as_ref().map(|of| of.p50_us), latency.as_ref().map(|of| of.p99_us));
-            writeln!(f, "| {work} | {result} | {} | {} |", ms(p50), ms(p99))?;
+            let (p50, p99) = (
+                latency.as_ref().map(|summary| summary.p50_us),
+                latency.as_ref().map(|summary| summary.p99_us),
+            );
+            writeln!(f, "| {workload} | {result} | {} | {} |", ms(p50), ms(p99))?;
         }
-        let promises = if self.has_violation {
-            "A PROMISE WAS BROKEN"
-        } else {
-            "Tokens grew, and no name was held twice"
-        };
-        writeln!(f, "\n{promises}; {} sessions were lost.", self.sessions_lost)?;
-        self.faults.iter().try_for_each(|fault| writeln!(f, "\nNOT GOOD: {fault}"))
+        let safety =
+            if self.has_violation { "SAFETY VIOLATION" } else { "Tokens increased and no holds overlapped" };
+        writeln!(f, "\n{safety}; {} sessions were lost.", self.sessions_lost)?;
+        self.failures.iter().try_for_each(|failure| writeln!(f, "\nFAILED: {failure}"))
     }
 }
 
-/// Runs the profile, to its end.
+/// Runs all benchmarks.
 ///
 /// # Errors
-/// When one of its parts could not be run.
+/// Fails if any of them cannot run.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let mut report = Report::default();
     let fleet = |clients, sessions_per_connection| fleet::Options {
@@ -114,66 +114,73 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         cores: options.fleet.cores.min(u32::div_ceil(clients, sessions_per_connection)),
         ..options.fleet.clone()
     };
-    for (clients, each) in PAIRS {
-        let connections = clients.div_ceil(each);
-        let work = match clients {
-            1 => "locks taken and released by 1 client".to_owned(),
-            _ => format!("locks taken and released by {clients} clients on {connections} connections"),
+    for (clients, per_connection) in PAIRS {
+        let connections = clients.div_ceil(per_connection);
+        let workload = match clients {
+            1 => "acquire and release, 1 client".to_owned(),
+            _ => format!("acquire and release, {clients} clients on {connections} connections"),
         };
-        let fleet = fleet(clients, each);
+        let fleet = fleet(clients, per_connection);
         let pairs = pairs::Options { fleet, names: 1, contended: 0.0, hold_ms: Some(0) };
-        let run = report.begin(&work, || pairs::run(&pairs))?;
-        report.end(work, format!("{:.0} pairs/s", run.pairs_per_second), Some(run.acquire.clone()), &run);
+        let run = report.begin(&workload, || pairs::run(&pairs))?;
+        report.end(workload, format!("{:.0} pairs/s", run.pairs_per_second), Some(run.acquire.clone()), &run);
     }
-    let work = format!("{} writes/s, timed from when they are due", options.rate);
-    let peak = peak::Options { fleet: fleet(PEAK.0, PEAK.1), rate: options.rate, reads: 0, knee: Some(0) };
-    let run = report.begin(&work, || peak::run(&peak))?;
-    let void = if run.is_void() { " (sent late: does not count)" } else { "" };
-    report.end(work, format!("{:.0} writes/s{void}", run.writes_per_second), Some(run.acquire.clone()), &run);
+    let workload = format!("{} writes/s, open loop", options.rate);
+    let peak =
+        peak::Options { fleet: fleet(PEAK.0, PEAK.1), rate: options.rate, reads: 0, saturation: Some(0) };
+    let run = report.begin(&workload, || peak::run(&peak))?;
+    let caveat = if run.is_invalid() { " (invalid: load generator lagged)" } else { "" };
+    report.end(
+        workload,
+        format!("{:.0} writes/s{caveat}", run.writes_per_second),
+        Some(run.acquire.clone()),
+        &run,
+    );
 
-    let work = format!("one lock that {WAITERS} clients want");
+    let workload = format!("{WAITERS} clients contending for one lock");
     let contend = contend::Options { fleet: fleet(WAITERS, 10), hold_ms: 0 };
-    let run = report.begin(&work, || contend::run(&contend))?;
-    report.end(work, format!("{:.0} handovers/s", run.handovers_per_second), None, &run);
+    let run = report.begin(&workload, || contend::run(&contend))?;
+    report.end(workload, format!("{:.0} handoffs/s", run.handoffs_per_second), None, &run);
 
     let sessions = options.fleet.clients;
-    for each in [options.fleet.sessions_per_connection, SESSIONS_PER_PROCESS] {
-        let mut fleet = fleet(sessions, each);
+    for per_connection in [options.fleet.sessions_per_connection, SESSIONS_PER_PROCESS] {
+        let mut fleet = fleet(sessions, per_connection);
         let limit = fleet.fit_to_open_files().map_or_else(String::new, |limit| format!(" ({limit})"));
-        let work = format!("{sessions} sessions kept alive on {} connections{limit}", fleet.connections());
-        let run = report.begin(&work, || heartbeats::run(&heartbeats::Options { fleet }))?;
+        let workload =
+            format!("{sessions} sessions kept alive on {} connections{limit}", fleet.connections());
+        let run = report.begin(&workload, || heartbeats::run(&heartbeats::Options { fleet }))?;
         let result =
             format!("{:.0} heartbeats/s in {:.0} frames/s", run.heartbeats_per_second, run.frames_per_second);
-        report.end(work, result, Some(run.latency.clone()), &run);
+        report.end(workload, result, Some(run.latency.clone()), &run);
     }
 
     let clients = sessions.div_ceil(10);
-    let work = format!("{clients} clients lose their connections and return within 1 s");
+    let workload = format!("{clients} clients reconnecting within 1 s");
     let fleet =
         fleet::Options { seconds: STORM_S + options.fleet.ttl_ms.div_ceil(1_000), ..fleet(clients, 100) };
     let storm = storm::Options { fleet, window_ms: 1_000, restart: false };
-    let run = report.begin(&work, || storm::run(&storm))?;
+    let run = report.begin(&workload, || storm::run(&storm))?;
     let back = run
-        .all_back_ms
-        .map_or_else(|| "not all were back".to_owned(), |ms| format!("all back after {ms} ms"));
-    report.end(work, back, None, &run);
+        .all_recovered_ms
+        .map_or_else(|| "not all recovered".to_owned(), |ms| format!("all recovered after {ms} ms"));
+    report.end(workload, back, None, &run);
     Ok(report)
 }
 
 impl Report {
-    fn begin<T>(&self, work: &str, run: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
-        progress(&format!("{}: {work}", self.lines.len() + 1));
-        run().with_context(|| work.to_owned())
+    fn begin<T>(&self, workload: &str, run: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        progress(&format!("{}: {workload}", self.lines.len() + 1));
+        run().with_context(|| workload.to_owned())
     }
 
-    fn end(&mut self, work: String, result: String, latency: Option<Latency>, findings: &impl Findings) {
-        if !findings.is_success() || findings.has_violation() {
-            self.faults.push(format!("{work}: {findings}"));
+    fn end(&mut self, workload: String, result: String, latency: Option<Latency>, run: &impl ProfileReport) {
+        if !run.is_success() || run.has_violation() {
+            self.failures.push(format!("{workload}: {run}"));
         }
-        self.timeline.flaws.extend_from_slice(&findings.timeline().flaws);
-        self.sessions_lost += findings.sessions_lost();
-        self.has_violation |= findings.has_violation();
-        self.lines.push(Line { work, result, latency });
+        self.timeline.flaws.extend_from_slice(&run.timeline().flaws);
+        self.sessions_lost += run.sessions_lost();
+        self.has_violation |= run.has_violation();
+        self.lines.push(Row { workload, result, latency });
     }
 }
 
@@ -182,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_good_run_does_not_hide_what_an_earlier_run_saw() {
+    fn later_success_does_not_hide_earlier_failure() {
         let mut report = Report::default();
         for run in [Report { sessions_lost: 2, has_violation: true, ..Report::default() }, Report::default()]
         {

@@ -1,11 +1,11 @@
-//! A soak: many locks that are held for the whole run, and under them millions of writes over ever new names.
+//! The `soak` profile: long-lived locks plus millions of uncontended writes.
 //!
-//! Each client has a session. It takes its share of the lasting locks first, then acquires and releases others, one after
-//! the other: in turns one of a few names of its own, under a greater token each time, and one that nobody has ever used. When
-//! there were writes enough, or the time is over, it gives the lasting locks back, each of which must still be its own.
+//! Each client first acquires its share of the long-lived locks. It then acquires and releases short-lived
+//! locks, alternating between a reused name, whose token must increase, and a fresh name. At the write or
+//! time limit it releases the long-lived locks, all of which it must still hold.
 //!
-//! Invariant: a client has one request under way at most. The first call that fails ends the run. Deliberately absent:
-//! contention, and faults; whoever wants them makes them while it runs.
+//! A client has at most one request in flight. The first failed call ends the run. The profile injects no
+//! faults itself.
 
 mod plan;
 mod report;
@@ -25,148 +25,151 @@ use lockstep_client::core::{
 use lockstep_wire::FencingToken;
 use lockstep_wire::request::Mode;
 
-use self::plan::{Course, Plan};
-use self::report::{Gauges, Line};
-use super::{Crowd, Leaving, failure, leave};
-use crate::chance::Chance;
+use self::plan::{Counters, Plan};
+use self::report::{Gauges, ProgressLine};
+use super::{ClosingClient, Workload, close_sessions, failure};
 use crate::fleet::{self, Fleet};
-use crate::tally::{Pulse, Tally};
+use crate::rng::Rng;
+use crate::tally::{Monitor, Tally};
 use crate::timeline::Operation;
 
 pub use report::Report;
 
-/// How long an acquire stands in line, in ms: nobody is in the way.
+/// Acquire timeout. The locks are uncontended.
 const WAIT_MS: u32 = 10_000;
-/// Lasting locks of one client: a cell lets a session have 1,024 locks.
-const LASTING_PER_CLIENT_MAX: u32 = 1_000;
-/// How long giving the lasting locks back may take, in seconds, once the time is over.
-const RETURN_S: u32 = 60;
+/// Stays below the server's limit of 1,024 locks per session.
+const LONG_LIVED_PER_CLIENT_MAX: u32 = 1_000;
+/// Extra time for releasing the long-lived locks after the time limit.
+const DRAIN_TIMEOUT_S: u32 = 60;
 
-/// The options of the profile.
+/// Options of the `soak` profile.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Options {
-    /// Whom to load, and with how many.
+    /// Target cluster and clients.
     #[command(flatten)]
     pub fleet: fleet::Options,
-    /// Locks that are held for the whole run; the clients share them out.
+    /// Total number of locks held for the whole run.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     pub live: u32,
-    /// How many acquires and releases are enough; the run ends earlier when the time is over.
+    /// Stop after this many acquires and releases, or after --seconds if that comes first.
     #[arg(long, default_value_t = 20_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub writes: u64,
-    /// Names that come again and again; every other acquire is of a name that is new.
+    /// Number of reused lock names. Every second acquire uses a fresh name.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub names: u32,
-    /// Processes of nodes on this machine, whose memory is shown.
+    /// PIDs of local nodes whose memory usage to report.
     #[arg(long, value_delimiter = ',', value_name = "PID,...")]
     pub pids: Vec<u32>,
-    /// Data directories of nodes on this machine, whose size is shown.
+    /// Data directories of local nodes whose disk usage to report.
     #[arg(long, value_delimiter = ',', value_name = "DIR,...")]
     pub data: Vec<PathBuf>,
-    /// How often a line is printed, in seconds.
+    /// Seconds between progress lines.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=3_600))]
     pub every: u32,
 }
 
-/// How far a run has come.
+/// The progress of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Progress {
     /// Seconds since all sessions were open.
     pub second: u32,
     /// Acquires and releases that have succeeded.
     pub writes: u64,
-    /// Lasting locks that are held.
+    /// Long-lived locks currently held.
     pub held: u64,
-    /// Whether lasting locks are being given back.
-    pub is_enough: bool,
+    /// Whether the long-lived locks are being released.
+    pub is_draining: bool,
 }
 
-/// Runs the profile, to its end.
+/// Runs the profile to completion.
 ///
 /// # Errors
-/// When it could not be run at all; calls that fail are in the report.
+/// Fails if the run cannot start. Failed calls are recorded in the report instead.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
-    run_watched(options, |_| ControlFlow::Continue(()))
+    run_with_callback(options, |_| ControlFlow::Continue(()))
 }
 
-/// Likewise; `watch` is called after each second, and may end the run.
+/// Like [`run`], but calls `on_second` every second. The callback can stop the run.
 ///
 /// # Errors
-/// When it could not be run at all; calls that fail are in the report.
-pub fn run_watched(
+/// See [`run`].
+pub fn run_with_callback(
     options: &Options,
-    mut watch: impl FnMut(Progress) -> ControlFlow<()>,
+    mut on_second: impl FnMut(Progress) -> ControlFlow<()>,
 ) -> anyhow::Result<Report> {
     let clients = options.fleet.clients;
     ensure!(
-        options.live.div_ceil(clients) <= LASTING_PER_CLIENT_MAX,
-        "{} lasting locks are more than {LASTING_PER_CLIENT_MAX} for each of {clients} clients: take more --clients",
+        options.live.div_ceil(clients) <= LONG_LIVED_PER_CLIENT_MAX,
+        "{} long-lived locks over {clients} clients exceeds {LONG_LIVED_PER_CLIENT_MAX} per client; \
+         increase --clients",
         options.live
     );
     let mut gauges = Gauges::new(options)?;
     let seconds = options.fleet.seconds;
-    let fleet = Fleet::new(&fleet::Options { seconds: seconds + RETURN_S, ..options.fleet.clone() })?;
+    let fleet = Fleet::new(&fleet::Options { seconds: seconds + DRAIN_TIMEOUT_S, ..options.fleet.clone() })?;
     let plan = Arc::new(Plan {
-        run: fleet.seed,
-        homes: fleet.homes.clone(),
+        run_id: fleet.seed,
+        routes: fleet.routes.clone(),
         ttl_ms: options.fleet.ttl_ms,
         clients,
         live: options.live,
-        writes_enough: options.writes,
-        names_each: (options.names / clients).max(1),
-        course: Course::default(),
+        writes_target: options.writes,
+        names_per_client: (options.names / clients).max(1),
+        counters: Counters::default(),
     });
-    let (watched, mut line) = (Arc::clone(&plan), Line::new(options));
+    let (watched, mut line) = (Arc::clone(&plan), ProgressLine::new(options));
     let make = {
         let plan = Arc::clone(&plan);
-        move |clients, tally, pulse| Soak::new(&plan, clients, tally, pulse)
+        move |clients, tally, monitor| Soak::new(&plan, clients, tally, monitor)
     };
-    let sum = fleet.run_watched(make, |second, _, _| {
-        let course = &watched.course;
-        let is_over = course.has_failed() || course.is_returned();
+    let result = fleet.run_with_callback(make, |second, _, _| {
+        let counters = &watched.counters;
+        let is_over = counters.has_failed() || counters.is_drained();
         if second >= seconds {
-            course.is_enough.store(true, Ordering::Relaxed);
+            counters.is_draining.store(true, Ordering::Relaxed);
         }
-        gauges.look(course.held.load(Ordering::Relaxed) == u64::from(options.live));
+        gauges.sample(counters.held.load(Ordering::Relaxed) == u64::from(options.live));
         if is_over || second.is_multiple_of(options.every) {
-            line.print(second, course, &gauges);
+            line.print(second, counters, &gauges);
         }
         let progress = Progress {
             second,
-            writes: course.writes.load(Ordering::Relaxed),
-            held: course.held.load(Ordering::Relaxed),
-            is_enough: course.is_enough.load(Ordering::Relaxed),
+            writes: counters.writes.load(Ordering::Relaxed),
+            held: counters.held.load(Ordering::Relaxed),
+            is_draining: counters.is_draining.load(Ordering::Relaxed),
         };
-        if watch(progress).is_break() || is_over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if on_second(progress).is_break() || is_over {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     })?;
-    Ok(Report::new(options, sum, &plan.course, gauges))
+    Ok(Report::new(options, result, &plan.counters, gauges))
 }
 
-/// What a client is at.
 #[derive(Clone, Copy, Debug)]
-enum Standing {
-    /// It has no session; it is due to open one.
-    Outside,
+enum State {
+    NoSession,
     Opening,
     Acquiring {
-        is_lasting: bool,
+        is_long_lived: bool,
         since: Time,
     },
     Releasing {
-        is_lasting: bool,
+        is_long_lived: bool,
         since: Time,
     },
-    /// It asks for nothing more: all is done, or something has failed.
-    Resting,
+    /// Finished or failed.
+    Stopped,
 }
 
-impl Standing {
-    /// Since when it waits for an answer about a lock.
+impl State {
+    /// Returns the start time of the pending acquire or release.
     fn since(&self) -> Option<Time> {
         match self {
-            Standing::Outside | Standing::Opening | Standing::Resting => None,
-            Standing::Acquiring { since, .. } | Standing::Releasing { since, .. } => Some(*since),
+            State::NoSession | State::Opening | State::Stopped => None,
+            State::Acquiring { since, .. } | State::Releasing { since, .. } => Some(*since),
         }
     }
 }
@@ -175,12 +178,12 @@ impl Standing {
 struct Client {
     number: u32,
     session: Option<SessionKey>,
-    standing: Standing,
-    /// The acquires of its lasting locks.
-    lasting: Vec<CallId>,
-    /// Pairs that it has begun.
+    state: State,
+    /// The acquire calls of its long-lived locks.
+    long_lived: Vec<CallId>,
+    /// Number of pairs started.
     pairs: u64,
-    /// The last token of each name that comes again.
+    /// The latest token of each reused name.
     tokens: Vec<FencingToken>,
 }
 
@@ -190,160 +193,161 @@ struct Soak {
     clients: Vec<Client>,
     by_call: HashMap<CallId, usize>,
     by_session: HashMap<SessionKey, usize>,
-    chance: Chance,
-    /// The clients have begun to open their sessions.
-    has_begun: bool,
+    rng: Rng,
+    /// Whether the clients have started opening sessions.
+    has_started: bool,
     is_closing: bool,
     tally: Rc<RefCell<Tally>>,
-    pulse: Arc<Pulse>,
+    monitor: Arc<Monitor>,
 }
 
 impl Soak {
-    fn new(plan: &Arc<Plan>, clients: Range<u32>, tally: Rc<RefCell<Tally>>, pulse: Arc<Pulse>) -> Soak {
-        let seed = plan.run ^ (u64::from(clients.start) << 32);
-        let (session, standing) = (None, Standing::Outside);
-        let tokens = vec![FencingToken::default(); plan.names_each as usize];
-        let outside = |number| {
-            let (lasting, tokens) = (Vec::new(), tokens.clone());
-            Client { number, session, standing, lasting, pairs: 0, tokens }
+    fn new(plan: &Arc<Plan>, clients: Range<u32>, tally: Rc<RefCell<Tally>>, monitor: Arc<Monitor>) -> Soak {
+        let seed = plan.run_id ^ (u64::from(clients.start) << 32);
+        let (session, state) = (None, State::NoSession);
+        let tokens = vec![FencingToken::default(); plan.names_per_client as usize];
+        let new_client = |number| {
+            let (long_lived, tokens) = (Vec::new(), tokens.clone());
+            Client { number, session, state, long_lived, pairs: 0, tokens }
         };
         Soak {
             plan: Arc::clone(plan),
-            clients: clients.map(outside).collect(),
+            clients: clients.map(new_client).collect(),
             by_call: HashMap::new(),
             by_session: HashMap::new(),
-            chance: Chance::new(seed),
-            has_begun: false,
+            rng: Rng::new(seed),
+            has_started: false,
             is_closing: false,
             tally,
-            pulse,
+            monitor,
         }
     }
 
     fn open(&mut self, at: usize, core: &mut ClientCore, now: Time) {
-        let nonce = self.chance.nonce();
+        let nonce = self.rng.nonce();
         let (session, call) = core.open_session(self.plan.ttl_ms, nonce, now);
         self.clients[at].session = Some(session);
-        self.clients[at].standing = Standing::Opening;
+        self.clients[at].state = State::Opening;
         self.by_session.insert(session, at);
         self.by_call.insert(call, at);
     }
 
-    /// The client does what comes next.
-    fn go_on(&mut self, at: usize, core: &mut ClientCore, now: Time) {
+    /// Issues the client's next request.
+    fn advance(&mut self, at: usize, core: &mut ClientCore, now: Time) {
         let plan = Arc::clone(&self.plan);
         let client = &mut self.clients[at];
         let number = client.number;
-        if plan.is_enough() {
-            return match client.lasting.pop() {
+        if plan.is_draining() {
+            return match client.long_lived.pop() {
                 Some(acquire) => self.release(at, acquire, true, core, now),
                 None => {
-                    client.standing = Standing::Resting;
-                    plan.course.clients_done.fetch_add(1, Ordering::Relaxed);
+                    client.state = State::Stopped;
+                    plan.counters.clients_done.fetch_add(1, Ordering::Relaxed);
                 }
             };
         }
-        let held = client.lasting.len();
+        let held = client.long_lived.len();
         if held < plan.share(number) {
             return self.acquire(at, plan.name(number, "lasting", held as u64), true, core, now);
         }
-        let name = plan.passing_name(number, client.pairs);
+        let name = plan.short_lived_name(number, client.pairs);
         client.pairs += 1;
         self.acquire(at, name, false, core, now);
     }
 
-    fn acquire(&mut self, at: usize, name: String, is_lasting: bool, core: &mut ClientCore, now: Time) {
+    fn acquire(&mut self, at: usize, name: String, is_long_lived: bool, core: &mut ClientCore, now: Time) {
         let Some(session) = self.clients[at].session else { return };
-        let options = AcquireOptions { name, mode: Mode::Exclusive, wait_ms: WAIT_MS, data: Vec::new() };
+        let options = AcquireOptions { name, mode: Mode::Exclusive, wait_ms: WAIT_MS, value: Vec::new() };
         let call = core.acquire(session, options, now);
         self.by_call.insert(call, at);
-        self.clients[at].standing = Standing::Acquiring { is_lasting, since: now };
+        self.clients[at].state = State::Acquiring { is_long_lived, since: now };
     }
 
-    fn release(&mut self, at: usize, acquire: CallId, is_lasting: bool, core: &mut ClientCore, now: Time) {
+    fn release(&mut self, at: usize, acquire: CallId, is_long_lived: bool, core: &mut ClientCore, now: Time) {
         let call = core.release(acquire, now);
         self.by_call.insert(call, at);
-        self.clients[at].standing = Standing::Releasing { is_lasting, since: now };
+        self.clients[at].state = State::Releasing { is_long_lived, since: now };
     }
 
     fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut ClientCore, now: Time) {
         let Some(at) = self.by_call.remove(&call) else { return };
-        match (self.clients[at].standing, outcome) {
-            (Standing::Opening, Outcome::Opened { .. }) => {
-                self.pulse.sessions.fetch_add(1, Ordering::Relaxed);
-                self.go_on(at, core, now);
+        match (self.clients[at].state, outcome) {
+            (State::Opening, Outcome::Opened { .. }) => {
+                self.monitor.sessions.fetch_add(1, Ordering::Relaxed);
+                self.advance(at, core, now);
             }
-            (Standing::Acquiring { is_lasting, since }, Outcome::Granted(grant)) => {
+            (State::Acquiring { is_long_lived, since }, Outcome::Granted(grant)) => {
                 self.on_write(Operation::Acquire, since, now);
-                if is_lasting {
-                    self.clients[at].lasting.push(call);
-                    self.plan.course.held.fetch_add(1, Ordering::Relaxed);
-                    self.go_on(at, core, now);
-                } else if let Err(trouble) = self.on_passing(at, grant.token) {
-                    self.fail(at, "TOKEN_NOT_GREATER", &trouble, now);
+                if is_long_lived {
+                    self.clients[at].long_lived.push(call);
+                    self.plan.counters.held.fetch_add(1, Ordering::Relaxed);
+                    self.advance(at, core, now);
+                } else if let Err(detail) = self.check_token(at, grant.token) {
+                    self.fail(at, "TOKEN_NOT_GREATER", &detail, now);
                 } else {
                     self.release(at, call, false, core, now);
                 }
             }
-            (Standing::Releasing { is_lasting, since }, Outcome::Released) => {
+            (State::Releasing { is_long_lived, since }, Outcome::Released) => {
                 self.on_write(Operation::Release, since, now);
-                if is_lasting {
-                    self.plan.course.held.fetch_sub(1, Ordering::Relaxed);
+                if is_long_lived {
+                    self.plan.counters.held.fetch_sub(1, Ordering::Relaxed);
                 }
-                self.go_on(at, core, now);
+                self.advance(at, core, now);
             }
-            (standing, outcome) => {
-                if matches!(standing, Standing::Opening) {
-                    self.pulse.opens_failed.fetch_add(1, Ordering::Relaxed);
+            (state, outcome) => {
+                if matches!(state, State::Opening) {
+                    self.monitor.opens_failed.fetch_add(1, Ordering::Relaxed);
                 }
-                let (status, trouble) = failure::describe(outcome);
-                self.fail(at, status, &trouble, now);
+                let (status, detail) = failure::describe(outcome);
+                self.fail(at, status, &detail, now);
             }
         }
     }
 
-    /// Holds the token of a name that comes again against the one before; the name's record is gone in between.
-    fn on_passing(&mut self, at: usize, token: FencingToken) -> Result<(), String> {
+    /// Checks that a reused name's token has increased, even though the server dropped the lock's record in
+    /// between.
+    fn check_token(&mut self, at: usize, token: FencingToken) -> Result<(), String> {
         let client = &mut self.clients[at];
         let pair = client.pairs - 1;
-        let Some(number) = self.plan.name_again(pair) else {
-            self.plan.course.names_new.fetch_add(1, Ordering::Relaxed);
+        let Some(number) = self.plan.reused_index(pair) else {
+            self.plan.counters.names_new.fetch_add(1, Ordering::Relaxed);
             return Ok(());
         };
         let before = std::mem::replace(&mut client.tokens[number as usize], token);
         if token <= before {
-            let name = self.plan.passing_name(client.number, pair);
-            return Err(format!("{name} was granted under {before}, and then under {token}"));
+            let name = self.plan.short_lived_name(client.number, pair);
+            return Err(format!("{name} was granted with token {before}, then with token {token}"));
         }
         let is_new = before == FencingToken::default();
-        let course = &self.plan.course;
-        let names = if is_new { &course.names_new } else { &course.names_again };
+        let counters = &self.plan.counters;
+        let names = if is_new { &counters.names_new } else { &counters.names_reused };
         names.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    fn on_write(&mut self, step: Operation, since: Time, now: Time) {
+    fn on_write(&mut self, operation: Operation, since: Time, now: Time) {
         self.plan.on_write();
-        self.tally.borrow_mut().on_success(step, since, now, &self.pulse);
+        self.tally.borrow_mut().on_success(operation, since, now, &self.monitor);
     }
 
-    fn fail(&mut self, at: usize, status: &'static str, trouble: &str, now: Time) {
-        self.clients[at].standing = Standing::Resting;
-        self.plan.course.failures.fetch_add(1, Ordering::Relaxed);
-        self.tally.borrow_mut().on_error(status, trouble, now, &self.pulse);
+    fn fail(&mut self, at: usize, status: &'static str, detail: &str, now: Time) {
+        self.clients[at].state = State::Stopped;
+        self.plan.counters.failures.fetch_add(1, Ordering::Relaxed);
+        self.tally.borrow_mut().on_error(status, detail, now, &self.monitor);
     }
 
-    /// The session is over, without the client having closed it.
-    fn on_session_ended(&mut self, session: SessionKey, why: &str, now: Time) {
+    /// Handles a session that ended without being closed.
+    fn on_session_ended(&mut self, session: SessionKey, reason: &str, now: Time) {
         let Some(at) = self.by_session.remove(&session) else { return };
         self.clients[at].session = None;
-        self.pulse.sessions.fetch_sub(1, Ordering::Relaxed);
+        self.monitor.sessions.fetch_sub(1, Ordering::Relaxed);
         self.tally.borrow_mut().sessions_lost += 1;
-        self.fail(at, "SESSION_ENDED", why, now);
+        self.fail(at, "SESSION_ENDED", reason, now);
     }
 }
 
-impl Crowd for Soak {
+impl Workload for Soak {
     fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
         if self.is_closing {
             return;
@@ -364,8 +368,8 @@ impl Crowd for Soak {
     }
 
     fn on_tick(&mut self, core: &mut ClientCore, now: Time) {
-        if !std::mem::replace(&mut self.has_begun, true) {
-            self.plan.course.clients.fetch_add(self.clients.len() as u64, Ordering::Relaxed);
+        if !std::mem::replace(&mut self.has_started, true) {
+            self.plan.counters.clients.fetch_add(self.clients.len() as u64, Ordering::Relaxed);
             for at in 0..self.clients.len() {
                 self.open(at, core, now);
             }
@@ -373,16 +377,16 @@ impl Crowd for Soak {
     }
 
     fn deadline(&self) -> Option<Time> {
-        (!self.has_begun).then_some(Time(0))
+        (!self.has_started).then_some(Time(0))
     }
 
     fn close(&mut self, core: &mut ClientCore, now: Time) {
         self.is_closing = true;
-        let leaving = self
+        let closing = self
             .clients
             .iter_mut()
-            .map(|client| Leaving { session: client.session.take(), since: client.standing.since() });
-        leave(leaving, &mut self.tally.borrow_mut(), core, now);
+            .map(|client| ClosingClient { session: client.session.take(), since: client.state.since() });
+        close_sessions(closing, &mut self.tally.borrow_mut(), core, now);
     }
 }
 

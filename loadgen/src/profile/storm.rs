@@ -1,8 +1,8 @@
-//! A reconnect storm: every connection breaks at one moment, and all clients are back within a window.
+//! The `storm` profile: all connections drop at once and reconnect within a window.
 //!
-//! Each client holds a lock. After a broken link the clients keep their sessions and locks, if the cluster takes them back within
-//! the TTL. After a deploy (`--restart`) they are new processes, which get their locks when the old sessions have expired.
-//! Invariant: the storm comes when all clients have their locks. Deliberately absent: failing nodes.
+//! The storm starts once every client holds a lock. Clients keep their sessions and locks if they reconnect
+//! within the TTL. With `--restart`, which models a deploy, they open new sessions and get their locks once
+//! the old sessions expire.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,74 +10,75 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::living::{Living, Plan, Storm};
+use super::idle::{IdleClients, Plan, Storm};
 use crate::clock;
-use crate::fleet::{self, Fleet, Sum};
+use crate::fleet::{self, Fleet, RunResult};
 use crate::ledger::Ledger;
-use crate::report::{Check, Findings, Latency};
+use crate::report::{Latency, ProfileReport, SafetyCheck};
 use crate::timeline::{Operation, Timeline};
 
-/// How long all is well before the storm, in ms.
-const CALM_MS: u64 = 1_000;
+/// Time from the start of the measurement to the storm.
+const STORM_DELAY_MS: u64 = 1_000;
 
-/// The options of the profile.
+/// Options of the `storm` profile.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Options {
-    /// Whom to load, and with how many.
+    /// Target cluster and clients.
     #[command(flatten)]
     pub fleet: fleet::Options,
-    /// The clients come back spread over this time, in ms.
+    /// Spread reconnects over this many milliseconds.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=60_000))]
     pub window_ms: u32,
-    /// They come back as new processes, without their old sessions.
+    /// Simulate client restarts: reconnect without the old sessions.
     #[arg(long)]
     pub restart: bool,
 }
 
-/// The end of a run.
+/// Results of a `storm` run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Clients, each with a lock.
     pub clients: u64,
     /// Connections that broke.
     pub connections: u32,
-    /// Whether the clients came back as new processes.
+    /// Whether the clients restarted.
     pub is_restart: bool,
-    /// From when a client's connection could be made again until it had its session, and its lock.
-    pub back: Latency,
-    /// From the storm until the last client had its lock again, in ms; nothing if some never had.
-    pub all_back_ms: Option<u64>,
-    /// Sessions that were lost although their clients were there.
+    /// Time from the end of a client's outage until it had its session and lock.
+    pub recovery: Latency,
+    /// Time from the storm until the last client recovered. `None` if some never did.
+    pub all_recovered_ms: Option<u64>,
+    /// Sessions lost by running clients.
     pub sessions_lost: u64,
-    /// How often what went wrong, by status.
+    /// Error counts by status.
     pub errors: BTreeMap<&'static str, u64>,
-    /// What was wrong with grants.
-    pub check: Check,
-    /// What happened when.
+    /// Results of the safety check.
+    pub check: SafetyCheck,
+    /// Per-interval results.
     #[serde(skip)]
     pub timeline: Timeline,
 }
 
 impl Report {
-    fn new(options: &Options, sum: Sum, check: Check) -> Report {
-        let back = Latency::new(sum.tally.of(Operation::Return));
-        let all_back_ms = (back.count == sum.sessions).then(|| sum.last_return_ms.saturating_sub(CALM_MS));
+    fn new(options: &Options, result: RunResult, check: SafetyCheck) -> Report {
+        let recovery = Latency::new(result.tally.histogram(Operation::Return));
+        let all_recovered_ms =
+            (recovery.count == result.sessions).then(|| result.last_return_ms.saturating_sub(STORM_DELAY_MS));
         Report {
-            clients: sum.sessions,
+            clients: result.sessions,
             connections: options.fleet.connections(),
             is_restart: options.restart,
-            back,
-            all_back_ms,
-            sessions_lost: sum.tally.sessions_lost,
+            recovery,
+            all_recovered_ms,
+            sessions_lost: result.tally.sessions_lost,
             check,
-            errors: sum.tally.errors,
-            timeline: sum.tally.timeline,
+            errors: result.tally.errors,
+            timeline: result.tally.timeline,
         }
     }
 }
 
-impl Findings for Report {
+impl ProfileReport for Report {
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -90,25 +91,25 @@ impl Findings for Report {
         self.sessions_lost
     }
 
-    /// Whether every client has its lock again, and no session was lost on the way.
+    /// Passes if every client recovered and no session or hold was lost.
     fn is_success(&self) -> bool {
-        self.all_back_ms.is_some() && self.sessions_lost == 0 && !self.errors.contains_key("HOLD_LOST")
+        self.all_recovered_ms.is_some() && self.sessions_lost == 0 && !self.errors.contains_key("HOLD_LOST")
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Latency { count, p50_us, p99_us, max_us, .. } = self.back;
+        let Latency { count, p50_us, p99_us, max_us, .. } = self.recovery;
         let how = if self.is_restart { "as new processes" } else { "with their sessions" };
         let connections = self.connections;
         writeln!(f, "{} clients, each with a lock; {connections} connections broke at once", self.clients)?;
-        match self.all_back_ms {
-            Some(ms) => writeln!(f, "all were back {how} after {ms} ms")?,
-            None => writeln!(f, "only {count} were back {how} at the end")?,
+        match self.all_recovered_ms {
+            Some(ms) => writeln!(f, "all recovered {how} after {ms} ms")?,
+            None => writeln!(f, "only {count} recovered {how}")?,
         }
         writeln!(
             f,
-            "from connecting to the lock  p50 {} ms  p99 {} ms  max {} ms; sessions lost {}",
+            "recovery time  p50 {} ms  p99 {} ms  max {} ms; sessions lost {}",
             p50_us / 1_000,
             p99_us / 1_000,
             max_us / 1_000,
@@ -119,22 +120,27 @@ impl fmt::Display for Report {
     }
 }
 
-/// Runs the profile, to its end.
+/// Runs the profile to completion.
 ///
 /// # Errors
-/// When it could not be run, or not all clients got their locks at the beginning.
+/// Fails if the run cannot start or not all clients acquire their initial locks.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let fleet = Fleet::new(&options.fleet)?.counting(Operation::Heartbeat);
     let ledger = Arc::new(Ledger::new(options.fleet.clients));
     let plan = Arc::new(Plan {
-        run: fleet.seed,
+        run_id: fleet.seed,
         ledger: Arc::clone(&ledger),
-        homes: fleet.homes.clone(),
+        routes: fleet.routes.clone(),
         ttl_ms: options.fleet.ttl_ms,
         has_locks: true,
         arrivals: (clock::now(), 0),
-        storm: Some(Storm { after_ms: CALM_MS, window_ms: options.window_ms, is_restart: options.restart }),
+        storm: Some(Storm {
+            after_ms: STORM_DELAY_MS,
+            window_ms: options.window_ms,
+            is_restart: options.restart,
+        }),
     });
-    let sum = fleet.run(move |clients, tally, pulse| Living::new(&plan, clients, tally, pulse))?;
-    Ok(Report::new(options, sum, Check::new(&ledger)))
+    let result =
+        fleet.run(move |clients, tally, monitor| IdleClients::new(&plan, clients, tally, monitor))?;
+    Ok(Report::new(options, result, SafetyCheck::new(&ledger)))
 }

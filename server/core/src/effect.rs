@@ -1,236 +1,239 @@
-//! What a cell wants done, gathered in a buffer that its driver owns and reuses.
+//! The outputs of a cell, collected in a buffer that the driver owns and reuses.
 //!
-//! Invariant: every effect here is safe to carry out at once; whatever had to wait for the disk has
-//! waited inside the core. Frames and records are encoded here already, so a driver copies bytes and
-//! understands none of them. Deliberately absent: sockets, files, and any answer to an effect.
+//! Every effect is safe to execute immediately: the core holds back effects that depend on durability. Frames
+//! and records are already encoded, so the driver treats them as opaque bytes.
 
 use std::ops::Range;
 
-use lockstep_wire::peer::{Beat, PeerMessage};
+use lockstep_wire::peer::{Heartbeat, PeerMessage};
 use lockstep_wire::reply::{Event, Reply};
 use lockstep_wire::{CellId, Correlation, LogIndex, NodeId, RecordKind, SnapshotId, Term, frame};
 
 use crate::time::{Span, Time};
 
-/// A client's connection, as its driver numbers them; never reused within a life of the process.
+/// Identifies a client connection. Assigned by the driver and never reused within a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
-/// One append of this cell to its shard's log, counted from 1 in each life of the process.
+/// Sequence number of a cell's append to the shard's log. Restarts at 1 with the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AppendId(pub u64);
 
-/// One wish to have the sockets drained.
+/// Identifies an [`Effect::Drain`] request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DrainId(pub u64);
 
-/// Which of the two links to a member a frame takes, so that votes never queue behind entries.
+/// Selects one of the two links to a peer, so that votes never queue behind entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// Small frames that must not wait.
+    /// Small, latency-sensitive frames.
     Control,
-    /// Entries.
+    /// Log entries and snapshot chunks.
     Bulk,
 }
 
-/// The head of a record.
+/// The header of a log record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordHead {
-    /// What it is.
+    /// The record type.
     pub kind: RecordKind,
-    /// The term it was made in, or that it sets.
+    /// The term that the record was created in, or that it sets.
     pub term: Term,
-    /// The entry it is about; 0 when it is about none.
+    /// The entry that the record refers to, or 0.
     pub index: LogIndex,
 }
 
-/// Why a replica must not go on (ARCHITECTURE section 1, point 8).
+/// A fatal replica error (guarantee 8 of `docs/ARCHITECTURE.md`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Halt {
-    /// What happened, to what, and what to do next.
+    /// Error message for the operator.
     pub reason: String,
 }
 
-/// When a client asked for what it is told.
+/// The start time for measuring a reply's latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asked {
-    /// It did not.
-    Never,
-    /// Then.
+pub enum RequestTime {
+    /// There is no request to measure from.
+    Unsolicited,
+    /// The request arrived at this time.
     At(Time),
-    /// It was told then that it stands in line.
-    InLineSince(Time),
+    /// The client was notified at this time that it is queued.
+    QueuedSince(Time),
 }
 
-/// Something to do.
+/// An action for the driver to execute.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Append a record to the shard's log, and say [`crate::Input::Durable`] once the disk has it.
+    /// Append a record to the shard's log. Completes with [`crate::Input::Durable`].
     Append {
-        /// Its number.
+        /// The sequence number.
         append: AppendId,
-        /// Its head.
+        /// The record header.
         head: RecordHead,
-        /// Its payload, in [`Effects::bytes`].
+        /// The payload, as a range of [`Effects::bytes`].
         payload: Range<usize>,
     },
-    /// Send a frame to a member.
+    /// Send a frame to a peer.
     Send {
-        /// Whom.
+        /// The recipient.
         to: NodeId,
-        /// By which link.
+        /// The link to use.
         lane: Lane,
-        /// The frame, in [`Effects::bytes`].
+        /// The frame, as a range of [`Effects::bytes`].
         frame: Range<usize>,
     },
-    /// Send a beat to a member, in one frame with those of the other cells.
-    Beat {
-        /// Whom.
+    /// Send a heartbeat to a peer, batched in one frame with those of other cells.
+    Heartbeat {
+        /// The recipient.
         to: NodeId,
-        /// The beat.
-        beat: Beat,
+        /// The heartbeat.
+        heartbeat: Heartbeat,
     },
     /// Send a frame to a client.
     Reply {
-        /// On which connection.
+        /// The client connection.
         connection: ConnectionId,
-        /// The frame, in [`Effects::bytes`].
+        /// The frame, as a range of [`Effects::bytes`].
         frame: Range<usize>,
-        /// For metrics.
-        asked: Asked,
+        /// Used for latency metrics.
+        request_time: RequestTime,
     },
-    /// Say [`crate::Input::Room`] once a client's connection has sent what it was given; never if it is gone.
-    AwaitRoom {
-        /// Which.
+    /// Deliver [`crate::Input::Writable`] once the connection has flushed its output. Never completes if the
+    /// connection closes.
+    AwaitWritable {
+        /// The client connection.
         connection: ConnectionId,
     },
-    /// Read entries from the log for a follower that is behind what is kept in memory, and answer with
-    /// [`crate::Input::LogRead`]; at most one such read of a cell is under way.
+    /// Read entries that a lagging follower needs and that are no longer cached. Completes with
+    /// [`crate::Input::LogRead`]. At most one read per cell is in flight.
     ReadLog {
-        /// The first.
+        /// The first index.
         first: LogIndex,
-        /// The last.
+        /// The last index, inclusive.
         last: LogIndex,
-        /// Payload bytes to stop at, after at least one entry.
+        /// Limit on payload bytes. At least one entry is read.
         bytes_max: usize,
     },
-    /// Write the next piece of a snapshot beside what counts, and say [`crate::Input::SnapshotStaged`]; make it durable
-    /// under its name after the last one, and say [`crate::Input::SnapshotStored`]; or say
-    /// [`crate::Input::SnapshotDropped`]. Piece 0 begins anew, whatever was written before. One piece of a cell is under
-    /// way at a time.
+    /// Write the next snapshot chunk to the staging file. Chunk 0 discards any previously staged data. At
+    /// most one chunk per cell is in flight.
+    ///
+    /// Completes with [`crate::Input::SnapshotStaged`] or, for the last chunk, with
+    /// [`crate::Input::SnapshotStored`] once the file is durable under its final name. Fails with
+    /// [`crate::Input::SnapshotDropped`].
     StageSnapshot {
-        /// Of which snapshot.
+        /// The snapshot being written.
         snapshot: SnapshotId,
-        /// Which piece.
-        piece: u32,
-        /// Whether the snapshot ends with it.
+        /// The chunk number.
+        chunk: u32,
+        /// Whether this is the last chunk.
         is_last: bool,
-        /// Its bytes, in [`Effects::bytes`].
+        /// The chunk, as a range of [`Effects::bytes`].
         bytes: Range<usize>,
     },
-    /// Forget the pieces that were written, and answer nothing more about them.
+    /// Discard the staged chunks and their pending completions.
     DropSnapshot,
-    /// Read a piece of a snapshot that has its mark, and answer with [`crate::Input::SnapshotRead`]. An answer that
-    /// nobody waits for any more is ignored.
+    /// Read a chunk of a snapshot that has a snapshot record. Completes with [`crate::Input::SnapshotRead`];
+    /// stale completions are ignored.
     ReadSnapshot {
-        /// Of which snapshot.
+        /// The snapshot to read.
         snapshot: SnapshotId,
-        /// Which piece.
-        piece: u32,
+        /// The chunk number.
+        chunk: u32,
     },
-    /// Hand out all that has reached a socket by now, then say [`crate::Input::Drained`].
+    /// Deliver all data that has reached the sockets so far, then [`crate::Input::Drained`].
     Drain(DrainId),
-    /// There are other nodes to talk to, or they are elsewhere: see [`crate::Cell::peers`].
+    /// The peers or their addresses changed. See [`crate::Cell::peers`].
     PeersChanged,
-    /// This node was removed from the cell, for ever: there is nothing left for this replica to do.
+    /// This node was permanently removed from the cell.
     Removed,
-    /// Say this to whoever operates the node; rate-limited by the driver.
+    /// Log an event for the operator. The driver applies rate limiting.
     Report(Report),
-    /// The orderly stop is done: the cell leads no more and owes nothing.
+    /// Graceful shutdown is complete: this replica is not the leader and has no pending work.
     Stopped,
-    /// Stop the process, non-zero; acknowledge nothing more.
+    /// Exit with a non-zero status without acknowledging anything further.
     Halt(Halt),
 }
 
-/// What operators want to know when it happens.
+/// An event to log for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Report {
-    /// The cell was born.
-    Born,
-    /// This node knows the cell that it is to join, and has to be added to it.
-    WaitsToBeAdded {
-        /// Where it serves clients.
+    /// The cell was bootstrapped.
+    Bootstrapped,
+    /// This joining node has found its cell and is waiting to be added as a member.
+    WaitingToBeAdded {
+        /// This node's client address.
         client_address: String,
-        /// Where it serves members.
+        /// This node's peer address.
         peer_address: String,
     },
-    /// This node leads from now on.
+    /// This node became the leader.
     Leading {
-        /// In this term.
+        /// The leader's term.
         term: Term,
     },
-    /// The cell that this node leads was restored, and grants nothing yet.
-    Quiet {
-        /// For how long, if this leader stays.
+    /// This leader is in the post-restore grace period and grants no locks yet.
+    GracePeriod {
+        /// Time remaining, unless the leader changes.
         left: Span,
     },
-    /// The cell that this node leads was restored, and grants from now on.
-    QuietEnded,
-    /// This node has stopped leading.
-    Deposed {
-        /// In this term.
+    /// The post-restore grace period ended.
+    GracePeriodEnded,
+    /// This node is no longer the leader.
+    SteppedDown {
+        /// The term in which it led.
         term: Term,
-        /// Why.
+        /// Why it stepped down.
         reason: &'static str,
-        /// It had told another member to take over, or stops.
+        /// Whether the cause was a leadership transfer or a shutdown.
         is_planned: bool,
     },
-    /// This leader hands over to the member that should lead the cell when all are well.
-    GivingWay {
-        /// That member.
+    /// This leader is transferring leadership to the cell's preferred leader.
+    Rebalancing {
+        /// The preferred leader.
         to: NodeId,
     },
-    /// A client has asked this leader for another list of members, and the leader has appended the list.
-    MembersChange {
-        /// Who asked.
+    /// This leader appended a membership change.
+    MembershipChange {
+        /// The client that requested it.
         connection: ConnectionId,
-        /// What is to be different: a sentence.
+        /// Human-readable description.
         change: String,
     },
-    /// This node follows another leader than before.
+    /// This node follows a new leader.
     Following {
-        /// In this term.
+        /// The leader's term.
         term: Term,
-        /// Whom.
+        /// The new leader.
         leader: NodeId,
     },
-    /// A snapshot counts from now on.
+    /// A local snapshot became durable.
     SnapshotTaken {
-        /// Which.
+        /// The snapshot.
         snapshot: SnapshotId,
     },
-    /// A snapshot of the leader has replaced what this node had.
+    /// A snapshot from the leader replaced this node's state.
     SnapshotInstalled {
-        /// Which.
+        /// The snapshot.
         snapshot: SnapshotId,
     },
-    /// A member cannot take part, or this node cannot; for a person.
-    Refused {
-        /// The other member.
+    /// This node or a peer cannot participate in the cell.
+    Rejected {
+        /// The peer involved.
         peer: NodeId,
-        /// What happened, to what, and what to do next.
+        /// Message for the operator.
         reason: String,
     },
-    /// What a member stored or holds is not what it should be; for a person, who must not miss it among refusals.
-    Distrusted {
-        /// The member.
+    /// A member's log or state is inconsistent. Separate from `Rejected` so that rejections cannot drown it
+    /// out.
+    IntegrityFailure {
+        /// The affected member.
         peer: NodeId,
-        /// What happened, to what, and what to do next.
+        /// Message for the operator.
         reason: String,
     },
 }
 
-/// Effects in the order in which they were wished for, and the bytes they speak of.
+/// An ordered list of effects and the bytes that they refer to.
 #[derive(Debug, Default)]
 pub struct Effects {
     list: Vec<Effect>,
@@ -238,78 +241,81 @@ pub struct Effects {
 }
 
 impl Effects {
-    /// None yet.
+    /// Creates an empty buffer.
     pub fn new() -> Effects {
         Effects::default()
     }
 
-    /// Forgets everything and keeps the room.
+    /// Removes all effects, keeping the allocated capacity.
     pub fn clear(&mut self) {
         self.list.clear();
         self.bytes.clear();
     }
 
-    /// The effects in their order.
+    /// The effects, in emission order.
     pub fn list(&self) -> &[Effect] {
         &self.list
     }
 
-    /// What the ranges of the effects are ranges of.
+    /// The buffer that the effects' ranges index into.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Wishes for anything that carries no bytes.
+    /// Adds an effect that carries no bytes.
     pub fn push(&mut self, effect: Effect) {
         self.list.push(effect);
     }
 
-    /// Writes a piece of a snapshot.
-    pub fn stage(&mut self, snapshot: SnapshotId, piece: u32, is_last: bool, bytes: &[u8]) {
+    /// Stages a snapshot chunk.
+    pub fn stage(&mut self, snapshot: SnapshotId, chunk: u32, is_last: bool, bytes: &[u8]) {
         let bytes = self.encode(|out| out.extend_from_slice(bytes));
-        self.list.push(Effect::StageSnapshot { snapshot, piece, is_last, bytes });
+        self.list.push(Effect::StageSnapshot { snapshot, chunk, is_last, bytes });
     }
 
-    /// Appends a record whose payload `payload` appends.
+    /// Appends a record. The `payload` closure encodes its payload.
     pub fn append(&mut self, append: AppendId, head: RecordHead, payload: impl FnOnce(&mut Vec<u8>)) {
         let range = self.encode(payload);
         self.list.push(Effect::Append { append, head, payload: range });
     }
 
-    /// Sends a message to a member.
+    /// Sends a message to a peer.
     pub fn send(&mut self, to: NodeId, lane: Lane, cell: CellId, message: &PeerMessage<'_>) {
         let frame = self.encode(|out| message.encode(cell, out));
         self.list.push(Effect::Send { to, lane, frame });
     }
 
-    /// Answers a client's request of this kind.
+    /// Replies to a client request of the given kind.
     pub fn reply(
         &mut self,
-        (connection, asked): (ConnectionId, Asked),
+        (connection, request_time): (ConnectionId, RequestTime),
         cell: CellId,
         kind: u16,
         correlation: Correlation,
         reply: &Reply<'_>,
     ) {
         let frame = self.encode(|out| reply.encode(kind, cell, correlation, out));
-        self.list.push(Effect::Reply { connection, frame, asked });
+        self.list.push(Effect::Reply { connection, frame, request_time });
     }
 
-    /// Answers another request with the same words as the reply at this place of the list.
+    /// Replies to another request with a copy of the reply at `index` in the list.
     ///
     /// # Panics
-    /// When there is none.
-    pub fn reply_alike(&mut self, at: usize, connection: ConnectionId, correlation: Correlation) {
-        let Effect::Reply { frame, .. } = &self.list[at] else { panic!("no reply is repeated") };
-        let first = frame.clone();
-        let frame = self.encode(|out| frame::repeat(out, first, correlation));
-        self.list.push(Effect::Reply { connection, frame, asked: Asked::Never });
+    ///
+    /// Panics if that effect is not a reply.
+    pub fn repeat_reply(&mut self, index: usize, connection: ConnectionId, correlation: Correlation) {
+        let Effect::Reply { frame, .. } = &self.list[index] else {
+            panic!("the repeated effect must be a reply")
+        };
+        let original = frame.clone();
+        let frame = self.encode(|out| frame::duplicate(out, original, correlation));
+        self.list.push(Effect::Reply { connection, frame, request_time: RequestTime::Unsolicited });
     }
 
-    /// Tells a client something that it did not ask for.
-    pub fn tell(&mut self, connection: ConnectionId, cell: CellId, event: &Event<'_>) {
+    /// Sends an unsolicited event to a client.
+    pub fn notify(&mut self, connection: ConnectionId, cell: CellId, event: &Event<'_>) {
         let frame = self.encode(|out| event.encode(cell, out));
-        self.list.push(Effect::Reply { connection, frame, asked: Asked::Never });
+        self.list.push(Effect::Reply { connection, frame, request_time: RequestTime::Unsolicited });
     }
 
     pub(crate) fn encode(&mut self, body: impl FnOnce(&mut Vec<u8>)) -> Range<usize> {

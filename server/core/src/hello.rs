@@ -1,12 +1,11 @@
-//! The first words of a connection in both directions, and whether it is welcome (ARCHITECTURE sections 3 and 4.1).
+//! The Hello handshake (`docs/PROTOCOL.md`, `docs/design/raft.md`).
 //!
-//! Invariant: what has to be equal on all nodes is compared here and nowhere else. A wrong cluster, node, port or cell,
-//! and another number of cells or shards, are refused with a sentence that names both sides, before anything else is
-//! read; so is another directory under a member's id, on both ends of a link, because frames say the id alone. Another
-//! timing is let in, and told. Deliberately absent: which incarnation of its directory a member has; that is the cells'
-//! to know.
+//! All settings that must match across nodes are compared here, before any other frame is read. A wrong
+//! cluster, node, port, cell, cell count or shard count is rejected. Both ends of a peer link also check the
+//! data directory's incarnation, because later frames carry only the node id. A timing mismatch only causes a
+//! warning.
 
-use lockstep_wire::frame::{self, Head};
+use lockstep_wire::frame::{self, Header};
 use lockstep_wire::hello::{Endpoint, Hello, HelloReply, PROTOCOL, PeerIdentity, Role, Timing};
 use lockstep_wire::limit::{MEMBERS_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::request::kind;
@@ -17,88 +16,96 @@ use crate::cell::Cell;
 use crate::effect::Lane;
 use crate::time::Span;
 
-/// Which port the connection came in on.
+/// The port that a connection arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// The one for clients.
+    /// The client port.
     Client,
-    /// The one for members.
+    /// The peer port.
     Peer,
 }
 
-/// Who answers.
+/// The local node's identity and settings, as exchanged in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster id.
     pub cluster: ClusterId,
-    /// The node.
+    /// The node id.
     pub node: NodeId,
-    /// The life of its data directory.
+    /// The incarnation of the data directory.
     pub incarnation: Incarnation,
-    /// How many cells the cluster has, from 0 on.
+    /// Number of cells in the cluster.
     pub cells: u16,
-    /// How many shards the cells are spread over.
+    /// Number of shards.
     pub shards: u16,
-    /// How patient the node is.
+    /// Heartbeat interval and election timeouts.
     pub timing: Timing,
 }
 
-/// What a welcome connection is for.
+/// The role of an accepted connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Welcome {
-    /// Requests of clients of this cell.
+pub enum Accepted {
+    /// A client of the given cell.
     Client(CellId),
-    /// Frames from this node to the cells of a shard.
+    /// A peer that sends frames to the cells of one shard.
     Peer {
-        /// The node.
+        /// The peer's id.
         node: NodeId,
-        /// The incarnation of its directory.
+        /// The incarnation of the peer's data directory.
         incarnation: Incarnation,
-        /// The shard.
+        /// The target shard.
         shard: u16,
     },
 }
 
-/// Why a connection is not welcome.
+/// The reason for rejecting a Hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unwelcome {
-    /// The status of the answer.
+pub struct HelloRejection {
+    /// The status to reply with.
     pub status: Status,
-    /// What does not fit, and what to do next.
+    /// Human-readable explanation.
     pub detail: String,
 }
 
-/// The shard that serves a cell, by the layout that formatting fixed.
+/// Returns the shard that serves `cell`. The layout is fixed at format time.
 pub fn shard_of(cell: CellId, shards: u16) -> u16 {
     cell.0 % shards
 }
 
-/// Why the node that says it has this incarnation of its directory is not the member of that id, if one of these cells
-/// knows another incarnation for certain. One objection is enough, because ids are the cluster's; but only those who are
-/// asked object: for a connection the cells of the shard that accepts it and those of the shard that it is for.
-pub fn objection<'c>(
+/// Returns an error message if any of `cells` knows for certain that `node` has a different incarnation.
+///
+/// One cell suffices because node ids are cluster-wide. A connection is checked only against the cells of the
+/// accepting shard and of the target shard.
+pub fn incarnation_conflict<'c>(
     cells: impl IntoIterator<Item = &'c Cell>,
     node: NodeId,
     incarnation: Incarnation,
 ) -> Option<String> {
-    cells.into_iter().find_map(|cell| cell.objection_to(node, incarnation))
+    cells.into_iter().find_map(|cell| cell.incarnation_conflict(node, incarnation))
 }
 
-/// Appends the first frame on a connection to another member's shard of this number.
-pub fn introduce(us: &Identity, peer_address: &str, to: NodeId, shard: u16, lane: Lane, out: &mut Vec<u8>) {
+/// Encodes the Hello that opens a link to `shard` on node `to`.
+pub fn encode_peer_hello(
+    local: &Identity,
+    peer_address: &str,
+    to: NodeId,
+    shard: u16,
+    lane: Lane,
+    out: &mut Vec<u8>,
+) {
     let identity = PeerIdentity {
-        node: us.node,
+        node: local.node,
         to,
         shard,
-        incarnation: us.incarnation,
-        cells: us.cells,
-        shards: us.shards,
-        timing: us.timing,
+        incarnation: local.incarnation,
+        cells: local.cells,
+        shards: local.shards,
+        timing: local.timing,
     };
     let hello = Hello {
         protocol_min: PROTOCOL.0,
         protocol_max: PROTOCOL.1,
-        cluster: us.cluster,
+        cluster: local.cluster,
         role: match lane {
             Lane::Control => Role::PeerControl(identity),
             Lane::Bulk => Role::PeerBulk(identity),
@@ -106,16 +113,16 @@ pub fn introduce(us: &Identity, peer_address: &str, to: NodeId, shard: u16, lane
         peer_address,
         credentials: b"",
     };
-    let head = Head { kind: kind::HELLO, cell: CellId(0), correlation: Correlation(0) };
+    let head = Header { kind: kind::HELLO, cell: CellId(0), correlation: Correlation(0) };
     frame::encode(out, head, |out| hello.put(out));
 }
 
-/// Appends the answer to the Hello with this head; `cell` is the one that the connection is for, or any other that is
-/// here.
-pub fn answer(
-    us: &Identity,
+/// Encodes the reply to the Hello with header `head`. `cell` is the connection's cell, or any other local
+/// cell.
+pub fn encode_reply(
+    local: &Identity,
     cell: Option<&Cell>,
-    head: Head,
+    head: Header,
     (status, detail): (Status, &str),
     out: &mut Vec<u8>,
 ) {
@@ -126,64 +133,66 @@ pub fn answer(
         status,
         detail,
         protocol: PROTOCOL.1,
-        node: us.node,
-        cluster: us.cluster,
-        incarnation: us.incarnation,
+        node: local.node,
+        cluster: local.cluster,
+        incarnation: local.incarnation,
         ttl_ms_min: TTL_MS_MIN,
         ttl_ms_max: TTL_MS_MAX,
         leader,
         leader_address,
-        cells: us.cells,
-        timing: us.timing,
+        cells: local.cells,
+        timing: local.timing,
         members: Rows::Slice(&members),
     };
-    frame::encode(out, Head { kind: kind::HELLO | kind::REPLY, ..head }, |out| reply.put(out));
+    frame::encode(out, Header { kind: kind::HELLO | kind::REPLY, ..head }, |out| reply.put(out));
 }
 
-/// For how long a member waits at least for a leader's beat, by what it said of itself.
-pub fn patience(timing: &Timing) -> Span {
+/// The minimum election timeout that a peer advertised.
+pub fn election_timeout(timing: &Timing) -> Span {
     Span::from_ms(u64::from(timing.election_ms_min))
 }
 
-/// What to tell the operator of a member with another timing; none if it is the same. The link stays, so that the timing
-/// of a cluster can be changed node by node.
-pub fn timing_difference(us: &Identity, node: NodeId, theirs: &Timing) -> Option<String> {
-    let words = |timing: &Timing| {
+/// Returns a warning if the peer's timing differs from the local timing. The link stays up, so that timing
+/// can be changed in a rolling restart.
+pub fn timing_difference(local: &Identity, node: NodeId, remote: &Timing) -> Option<String> {
+    let describe = |timing: &Timing| {
         let Timing { heartbeat_ms, election_ms_min, election_ms_max } = timing;
         format!(
             "heartbeat_ms {heartbeat_ms}, election_ms_min {election_ms_min}, election_ms_max {election_ms_max}"
         )
     };
-    (us.timing != *theirs).then(|| {
+    (local.timing != *remote).then(|| {
         format!(
-            "node {} and node {node} have different timing: {} here, {} there; leaders beat as often as the most impatient \
-             member needs until all are the same",
-            us.node,
-            words(&us.timing),
-            words(theirs)
+            "node {} and node {node} have different timing (local: {}; peer: {}); until they match, \
+             leaders adapt their heartbeat interval to the shortest election timeout",
+            local.node,
+            describe(&local.timing),
+            describe(remote)
         )
     })
 }
 
-/// Why a member that was formatted otherwise can have no part in this cluster.
-fn other_layout(us: &Identity, peer: &PeerIdentity) -> Option<String> {
-    let differ = |what: &str, ours: u16, theirs: u16| {
-        (ours != theirs).then(|| {
+/// Returns an error message if the peer has a different cell or shard count.
+fn layout_mismatch(local: &Identity, peer: &PeerIdentity) -> Option<String> {
+    let compare = |flag: &str, local_count: u16, peer_count: u16| {
+        (local_count != peer_count).then(|| {
             format!(
-                "node {} was formatted with --{what} {ours}, node {} with --{what} {theirs}; all nodes of a cluster have the \
-                 same: format the new one again",
-                us.node, peer.node
+                "node {} was formatted with --{flag} {local_count}, node {} with --{flag} \
+                 {peer_count}; all nodes must use the same value, so reformat the new node",
+                local.node, peer.node
             )
         })
     };
-    differ("cells", us.cells, peer.cells).or_else(|| differ("shards", us.shards, peer.shards))
+    compare("cells", local.cells, peer.cells).or_else(|| compare("shards", local.shards, peer.shards))
 }
 
-/// Decides whether whoever was dialed as `node` is that, and lets us in, as far as these cells know.
+/// Validates the Hello reply on an outgoing link to `node`.
 ///
 /// # Errors
-/// Why not.
-pub fn recognize<'c>(
+///
+/// Fails if the peer rejected the Hello, is a different node, or has an incarnation that conflicts with one
+/// known to `cells`.
+pub fn validate_reply<'c>(
     cells: impl IntoIterator<Item = &'c Cell>,
     node: NodeId,
     reply: &HelloReply<'_>,
@@ -192,97 +201,101 @@ pub fn recognize<'c>(
         return Err(reply.detail.to_owned());
     }
     if reply.node != node {
-        return Err(format!("node {} answers there, not node {node}; check the addresses", reply.node));
+        return Err(format!(
+            "expected node {node} at this address but found node {}; check the configured addresses",
+            reply.node
+        ));
     }
-    objection(cells, node, reply.incarnation).map_or(Ok(()), Err)
+    incarnation_conflict(cells, node, reply.incarnation).map_or(Ok(()), Err)
 }
 
-/// Decides whether a connection is welcome, to a node that serves these cells.
+/// Validates the Hello of an incoming connection.
 ///
 /// # Errors
-/// Why not, and with which status to say so.
-pub fn welcome<'c>(
-    us: &Identity,
+///
+/// Fails if the credentials are invalid, or if the protocol, cluster, port, cell, node, layout or incarnation
+/// does not match.
+pub fn accept<'c>(
+    local: &Identity,
     cells: impl IntoIterator<Item = &'c Cell>,
     port: Port,
     cell: CellId,
     hello: &Hello<'_>,
-) -> Result<Welcome, Unwelcome> {
-    let refuse = |status, detail| Err(Unwelcome { status, detail });
+) -> Result<Accepted, HelloRejection> {
+    let reject = |status, detail| Err(HelloRejection { status, detail });
     let (first, last) = PROTOCOL;
     if hello.protocol_min > last || hello.protocol_max < first {
-        return refuse(
+        return reject(
             Status::Unsupported,
             format!(
-                "this node speaks protocol {first} to {last}, the other side {} to {}; upgrade the older one",
+                "protocol mismatch: this node supports versions {first} to {last}, the remote side {} \
+                 to {}; upgrade the older one",
                 hello.protocol_min, hello.protocol_max
             ),
         );
     }
-    let knows_no_cluster = hello.cluster == ClusterId::default() && hello.role == Role::Client;
-    if hello.cluster != us.cluster && !knows_no_cluster {
-        return refuse(
+    let is_cluster_unspecified = hello.cluster == ClusterId::default() && hello.role == Role::Client;
+    if hello.cluster != local.cluster && !is_cluster_unspecified {
+        return reject(
             Status::Denied,
             format!(
-                "this is node {} of cluster {}, not of cluster {}: an address leads to another cluster, or a directory was \
-                 formatted without --cluster",
-                us.node, us.cluster, hello.cluster
+                "node {} belongs to cluster {}, not cluster {}: an address points to another cluster, \
+                 or a data directory was formatted without --cluster",
+                local.node, local.cluster, hello.cluster
             ),
         );
     }
-    if !authorization::admits(hello.credentials) {
-        return refuse(Status::Denied, "these credentials prove no identity that may connect".to_owned());
+    if !authorization::may_connect(hello.credentials) {
+        return reject(Status::Denied, "invalid credentials".to_owned());
     }
     match (hello.role, port) {
-        (Role::Client, Port::Client) if cell.0 < us.cells => Ok(Welcome::Client(cell)),
-        (Role::Client, Port::Client) => refuse(
+        (Role::Client, Port::Client) if cell.0 < local.cells => Ok(Accepted::Client(cell)),
+        (Role::Client, Port::Client) => reject(
             Status::WrongCell,
-            match us.cells {
-                1 => format!("there is no cell {cell}: node {} serves cell 0 alone", us.node),
+            match local.cells {
+                1 => format!("there is no cell {cell}: node {} serves only cell 0", local.node),
                 cells => {
                     format!(
                         "there is no cell {cell}: node {} serves {cells} cells, 0 to {}",
-                        us.node,
+                        local.node,
                         cells - 1
                     )
                 }
             },
         ),
-        (Role::Client, Port::Peer) => refuse(
-            Status::Denied,
-            "this is the port for members of the cluster; clients have another one".to_owned(),
-        ),
-        (Role::PeerControl(_) | Role::PeerBulk(_), Port::Client) => refuse(
-            Status::Denied,
-            "this is the port for clients; members of the cluster have another one".to_owned(),
-        ),
+        (Role::Client, Port::Peer) => {
+            reject(Status::Denied, "this is the peer port; clients must use the client port".to_owned())
+        }
+        (Role::PeerControl(_) | Role::PeerBulk(_), Port::Client) => {
+            reject(Status::Denied, "this is the client port; peers must use the peer port".to_owned())
+        }
         (Role::PeerControl(peer) | Role::PeerBulk(peer), Port::Peer) => {
-            if peer.to != us.node {
-                return refuse(
+            if peer.to != local.node {
+                return reject(
                     Status::Denied,
                     format!(
                         "this is node {}, not node {}; check the addresses in the configuration",
-                        us.node, peer.to
+                        local.node, peer.to
                     ),
                 );
             }
-            if peer.node == us.node || peer.node == NodeId(0) {
-                return refuse(
+            if peer.node == local.node || peer.node == NodeId(0) {
+                return reject(
                     Status::Denied,
-                    format!("two nodes have the id {}; every id is used once", us.node),
+                    format!("two nodes have the id {}; node ids must be unique", local.node),
                 );
             }
-            if let Some(detail) = other_layout(us, &peer) {
-                return refuse(Status::Denied, detail);
+            if let Some(detail) = layout_mismatch(local, &peer) {
+                return reject(Status::Denied, detail);
             }
-            if peer.shard >= us.shards {
-                let detail = format!("node {} has no shard {}", us.node, peer.shard);
-                return refuse(Status::Denied, detail);
+            if peer.shard >= local.shards {
+                let detail = format!("node {} has no shard {}", local.node, peer.shard);
+                return reject(Status::Denied, detail);
             }
-            match objection(cells, peer.node, peer.incarnation) {
-                Some(detail) => refuse(Status::Denied, detail),
+            match incarnation_conflict(cells, peer.node, peer.incarnation) {
+                Some(detail) => reject(Status::Denied, detail),
                 None => {
-                    Ok(Welcome::Peer { node: peer.node, incarnation: peer.incarnation, shard: peer.shard })
+                    Ok(Accepted::Peer { node: peer.node, incarnation: peer.incarnation, shard: peer.shard })
                 }
             }
         }
@@ -297,7 +310,7 @@ mod tests {
 
     const TIMING: Timing = Timing { heartbeat_ms: 50, election_ms_min: 500, election_ms_max: 1_000 };
 
-    fn us() -> Identity {
+    fn local_identity() -> Identity {
         Identity {
             cluster: ClusterId([7; 16]),
             node: NodeId(2),
@@ -312,7 +325,7 @@ mod tests {
         Hello {
             protocol_min: 1,
             protocol_max: 1,
-            cluster: us().cluster,
+            cluster: local_identity().cluster,
             role,
             peer_address: "",
             credentials: b"",
@@ -335,39 +348,39 @@ mod tests {
         Role::PeerControl(identity(node, to, shard))
     }
 
-    fn status(port: Port, cell: u16, hello: &Hello<'_>) -> Result<Welcome, Status> {
-        welcome(&us(), [], port, CellId(cell), hello).map_err(|unwelcome| unwelcome.status)
+    fn status(port: Port, cell: u16, hello: &Hello<'_>) -> Result<Accepted, Status> {
+        accept(&local_identity(), [], port, CellId(cell), hello).map_err(|rejection| rejection.status)
     }
 
     #[test]
-    fn clients_and_members_are_welcome_on_their_own_ports() {
+    fn clients_and_peers_are_accepted_only_on_their_ports() {
         let client = hello(Role::Client);
-        assert_eq!(status(Port::Client, 1, &client), Ok(Welcome::Client(CellId(1))));
+        assert_eq!(status(Port::Client, 1, &client), Ok(Accepted::Client(CellId(1))));
         assert_eq!(status(Port::Peer, 1, &client), Err(Status::Denied));
         let member = hello(peer(1, 2, 1));
-        let welcomed = Welcome::Peer { node: NodeId(1), incarnation: INCARNATION, shard: 1 };
-        assert_eq!(status(Port::Peer, 0, &member), Ok(welcomed));
+        let accepted = Accepted::Peer { node: NodeId(1), incarnation: INCARNATION, shard: 1 };
+        assert_eq!(status(Port::Peer, 0, &member), Ok(accepted));
         assert_eq!(status(Port::Client, 0, &member), Err(Status::Denied));
     }
 
     #[test]
-    fn another_cluster_node_cell_shard_or_protocol_is_refused() {
+    fn wrong_cluster_node_cell_shard_or_protocol_is_rejected() {
         let mut foreign = hello(peer(1, 2, 0));
         foreign.cluster = ClusterId([8; 16]);
         assert_eq!(status(Port::Peer, 0, &foreign), Err(Status::Denied));
         foreign.cluster = ClusterId::default();
-        assert_eq!(status(Port::Peer, 0, &foreign), Err(Status::Denied), "a member knows its cluster");
+        assert_eq!(status(Port::Peer, 0, &foreign), Err(Status::Denied), "peers must send the cluster id");
         for role in [peer(1, 3, 0), peer(2, 2, 0), peer(0, 2, 0), peer(1, 2, 2)] {
             assert_eq!(status(Port::Peer, 0, &hello(role)), Err(Status::Denied), "{role:?}");
         }
         assert_eq!(status(Port::Client, 2, &hello(Role::Client)), Err(Status::WrongCell));
-        for (cells, wanted) in
-            [(1, "there is no cell 2: node 2 serves cell 0 alone"), (2, "serves 2 cells, 0 to 1")]
+        for (cells, expected) in
+            [(1, "there is no cell 2: node 2 serves only cell 0"), (2, "serves 2 cells, 0 to 1")]
         {
-            let us = Identity { cells, ..us() };
-            let refused =
-                welcome(&us, [], Port::Client, CellId(2), &hello(Role::Client)).expect_err("no such cell");
-            assert!(refused.detail.ends_with(wanted), "{}", refused.detail);
+            let local = Identity { cells, ..local_identity() };
+            let rejection =
+                accept(&local, [], Port::Client, CellId(2), &hello(Role::Client)).expect_err("no such cell");
+            assert!(rejection.detail.ends_with(expected), "{}", rejection.detail);
         }
         let mut newer = hello(Role::Client);
         (newer.protocol_min, newer.protocol_max) = (2, 3);
@@ -375,17 +388,17 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_was_formatted_otherwise_is_refused_with_both_values() {
-        let refused = |identity| {
+    fn layout_mismatch_is_rejected_with_both_values() {
+        let rejection = |identity| {
             let hello = hello(Role::PeerControl(identity));
-            welcome(&us(), [], Port::Peer, CellId(0), &hello).expect_err("another layout").detail
+            accept(&local_identity(), [], Port::Peer, CellId(0), &hello).expect_err("layout mismatch").detail
         };
-        let cells = refused(PeerIdentity { cells: 8, ..identity(1, 2, 0) });
+        let cells = rejection(PeerIdentity { cells: 8, ..identity(1, 2, 0) });
         assert!(
             cells.starts_with("node 2 was formatted with --cells 2, node 1 with --cells 8; all nodes"),
             "{cells}"
         );
-        let shards = refused(PeerIdentity { shards: 1, ..identity(1, 2, 0) });
+        let shards = rejection(PeerIdentity { shards: 1, ..identity(1, 2, 0) });
         assert!(
             shards.starts_with("node 2 was formatted with --shards 2, node 1 with --shards 1; all nodes"),
             "{shards}"
@@ -393,21 +406,21 @@ mod tests {
     }
 
     #[test]
-    fn another_timing_is_let_in_and_told_with_both_values() {
+    fn timing_mismatch_is_accepted_with_warning() {
         let slower = Timing { heartbeat_ms: 600, election_ms_min: 5_000, election_ms_max: 9_000 };
         let member = hello(Role::PeerControl(PeerIdentity { timing: slower, ..identity(1, 2, 0) }));
         assert!(status(Port::Peer, 0, &member).is_ok());
-        assert_eq!(timing_difference(&us(), NodeId(1), &TIMING), None);
-        let told = timing_difference(&us(), NodeId(1), &slower).expect("they differ");
+        assert_eq!(timing_difference(&local_identity(), NodeId(1), &TIMING), None);
+        let warning = timing_difference(&local_identity(), NodeId(1), &slower).expect("timings differ");
         for value in ["node 2", "heartbeat_ms 50,", "election_ms_min 500,", "node 1", "heartbeat_ms 600,"] {
-            assert!(told.contains(value), "{value} is missing: {told}");
+            assert!(warning.contains(value), "{value} is missing: {warning}");
         }
     }
 
     #[test]
-    fn a_client_need_not_know_its_cluster() {
-        let mut newcomer = hello(Role::Client);
-        newcomer.cluster = ClusterId::default();
-        assert_eq!(status(Port::Client, 0, &newcomer), Ok(Welcome::Client(CellId(0))));
+    fn client_may_omit_cluster_id() {
+        let mut client = hello(Role::Client);
+        client.cluster = ClusterId::default();
+        assert_eq!(status(Port::Client, 0, &client), Ok(Accepted::Client(CellId(0))));
     }
 }

@@ -1,155 +1,154 @@
-//! What happens to a cell, as one closed enum (ARCHITECTURE section 6, "Data flows one way").
+//! The inputs of a cell (`docs/design/shard.md`).
 //!
-//! Invariant: everything a cell ever learns comes in through here, in the order in which it happened, and with a time
-//! that is not before it happened: a lease counts from the arrival of a beat, so a driver whose clock is older than what
-//! it hands in would end sessions early. A driver reads its clock, then hands in only what had arrived by then.
+//! Inputs must be delivered in order, with a timestamp no earlier than their arrival. Leases run from the
+//! arrival of a keep-alive, so a stale timestamp would expire sessions early. The driver therefore reads its
+//! clock first and delivers only inputs that had arrived by then.
 
-use lockstep_wire::frame::Head;
-use lockstep_wire::peer::{Beat, PeerMessage};
+use lockstep_wire::frame::Header;
+use lockstep_wire::peer::{Heartbeat, PeerMessage};
 use lockstep_wire::request::Request;
 use lockstep_wire::{Correlation, DecodeError, LogIndex, NodeId, SnapshotId, Term};
 
 use crate::effect::{AppendId, ConnectionId, DrainId};
 use crate::time::Span;
 
-/// Something that happened.
+/// An event delivered to a cell.
 #[derive(Clone, Copy, Debug)]
 pub enum Input<'a> {
-    /// Time has passed: deadlines are looked at. Comes at the latest when `Cell::deadline` is reached.
+    /// Check timers. Delivered no later than `Cell::deadline`.
     Tick,
-    /// A slice of a snapshot is due, see `Cell::slice_deadline`, and what came out before it is on its way: no answer waits for
-    /// the slice, and no commit but one that waits for another one's write.
+    /// The next slice of snapshot work is due (see `Cell::slice_deadline`). Earlier effects have been
+    /// submitted, so the slice delays no reply, and only those commits that are queued behind another write.
     SliceDue,
-    /// Every input that was at hand in this turn of the loop has been given: what was gathered for the
-    /// peers goes out.
-    EndOfTurn,
-    /// The answer to [`crate::Effect::Drain`]: whatever had reached a socket before that effect came out
-    /// has been given.
+    /// All inputs of this event-loop iteration were delivered. Flushes batched peer messages.
+    EndOfIteration,
+    /// Completes [`crate::Effect::Drain`]: all data that reached a socket before that effect has been
+    /// delivered.
     Drained(DrainId),
-    /// The disk has every append of this cell through this one.
+    /// All of this cell's appends up to and including this one are durable.
     Durable(AppendId),
-    /// Entries of the log that the cell asked for with [`crate::Effect::ReadLog`].
+    /// Completes [`crate::Effect::ReadLog`].
     LogRead(LogRead<'a>),
-    /// The log wishes to let go of old segments: a snapshot of this cell is due. May be said again while it is.
+    /// The log needs a snapshot of this cell to recycle old segments. May be repeated.
     SnapshotDue,
-    /// So much is used of the room that the log has until the snapshot that is being written must count. Comes again and
-    /// again from when its first piece was staged until it is stored or dropped.
-    RoomUsed {
-        /// More than a million when it is late.
+    /// Reports how much has been used of the log space available until the current snapshot must be durable.
+    /// Repeated from the first staged chunk until the snapshot is stored or dropped.
+    LogBudgetUsed {
+        /// The fraction used. Exceeds 1,000,000 if the snapshot is overdue.
         millionths: u64,
     },
-    /// The answer to [`crate::Effect::StageSnapshot`], the last piece's aside: the log has taken the piece.
+    /// Completes [`crate::Effect::StageSnapshot`] for any chunk but the last.
     SnapshotStaged {
-        /// Of which snapshot.
+        /// The snapshot being written.
         snapshot: SnapshotId,
-        /// Which piece.
-        piece: u32,
+        /// The chunk number.
+        chunk: u32,
     },
-    /// The answer to the last piece: all of the snapshot is durable under its name.
+    /// Completes the last chunk: the snapshot is durable under its final name.
     SnapshotStored {
-        /// Which.
+        /// The stored snapshot.
         snapshot: SnapshotId,
     },
-    /// The answer to any piece: the disk had no room, and what it had of the snapshot is gone.
+    /// Staging failed because the disk is full. The partial snapshot was discarded.
     SnapshotDropped {
-        /// Which.
+        /// The discarded snapshot.
         snapshot: SnapshotId,
     },
-    /// The answer to [`crate::Effect::ReadSnapshot`].
+    /// Completes [`crate::Effect::ReadSnapshot`].
     SnapshotRead(SnapshotRead<'a>),
-    /// A link to a member came up in both directions.
+    /// The link to a peer is up in both directions.
     LinkUp {
-        /// The member.
+        /// The peer.
         peer: NodeId,
-        /// For how long the member waits at least for a leader's beat before it campaigns.
-        patience: Span,
+        /// The peer's minimum election timeout.
+        election_timeout: Span,
     },
-    /// A link to a member broke.
+    /// The link to a peer went down.
     LinkDown {
-        /// The member.
+        /// The peer.
         peer: NodeId,
-        /// Whether an attempt to connect again was refused: its process is gone, not only a packet.
+        /// Whether reconnecting failed with "connection refused", which means that the process is down.
         is_refused: bool,
     },
-    /// A member said something.
+    /// A message from a peer.
     Peer {
-        /// Who.
+        /// The sender.
         from: NodeId,
-        /// What.
+        /// The message.
         message: PeerMessage<'a>,
     },
-    /// A member's beat.
-    Beat {
-        /// Who.
+    /// A heartbeat from a peer.
+    Heartbeat {
+        /// The sender.
         from: NodeId,
-        /// What.
-        beat: Beat,
+        /// The heartbeat.
+        heartbeat: Heartbeat,
     },
-    /// A client asked for something.
+    /// A client request.
     Request {
-        /// On which connection.
+        /// The client connection.
         connection: ConnectionId,
-        /// Under which number.
+        /// The id to echo in the reply.
         correlation: Correlation,
-        /// What.
+        /// The request.
         request: Request<'a>,
     },
-    /// A client sent a whole frame that is no request of this cell.
+    /// A client sent a complete frame that is not a valid request for this cell.
     Malformed {
-        /// On which connection.
+        /// The client connection.
         connection: ConnectionId,
-        /// The head of the frame.
-        head: Head,
-        /// Why it is none; nothing when it was meant for another cell.
+        /// The frame header.
+        head: Header,
+        /// The decoding error, or `None` if the frame was addressed to another cell.
         error: Option<DecodeError>,
     },
-    /// A client's connection is gone.
+    /// A client disconnected.
     Disconnected {
-        /// Which.
+        /// The closed connection.
         connection: ConnectionId,
     },
-    /// The answer to [`crate::Effect::AwaitRoom`]: the connection has sent all that it was given, or nearly.
-    Room {
-        /// Which.
+    /// Completes [`crate::Effect::AwaitWritable`]: the send buffer is empty or nearly so.
+    Writable {
+        /// The client connection.
         connection: ConnectionId,
     },
-    /// What the wall clock shows, for people: comes once a second or so.
+    /// The wall-clock time, for display only. Delivered about once per second.
     WallClock {
-        /// In ms since 1970 began.
+        /// Unix time in milliseconds.
         ms: u64,
     },
-    /// The disk has no room for the next segment of the log, or has room again. What was appended is not concerned.
-    Space {
-        /// Whether it has none.
-        is_short: bool,
+    /// The disk ran out of space for the next log segment, or has space again. Earlier appends are
+    /// unaffected.
+    DiskSpace {
+        /// Whether space is low.
+        is_low: bool,
     },
-    /// Two processes run as a member, each on a copy of its data directory, or none does any more: for whoever asks how the cell
-    /// is.
-    Copied {
-        /// Which; 0 for none.
+    /// Two processes were found running as one member on copies of its data directory, or the condition
+    /// cleared. Used for status reports.
+    DuplicateNode {
+        /// The duplicate node, or 0 if there is none.
         node: NodeId,
     },
-    /// The node is about to stop: leadership is handed over, new work is refused.
+    /// Begin a graceful shutdown: transfer leadership and reject new work.
     Stop,
 }
 
-/// A piece of the log as it came back from the disk.
+/// The result of a log read.
 #[derive(Clone, Copy, Debug)]
 pub struct LogRead<'a> {
     /// The index of the first entry.
     pub first: LogIndex,
-    /// The entries from there on, by term and payload, as far as they are durable; none when the log has recycled the
-    /// first.
+    /// Term and payload of the durable entries from `first` on, or `None` if `first` was compacted.
     pub entries: Option<&'a [(Term, &'a [u8])]>,
 }
 
-/// A piece of a snapshot as it came back from the disk.
+/// The result of reading a snapshot chunk.
 #[derive(Clone, Copy, Debug)]
 pub struct SnapshotRead<'a> {
-    /// Of which snapshot.
+    /// The snapshot.
     pub snapshot: SnapshotId,
-    /// Which piece.
-    pub piece: u32,
-    /// Its bytes, and whether the snapshot ends with them; none when the disk does not have it whole any more.
+    /// The chunk number.
+    pub chunk: u32,
+    /// The bytes and whether this is the last chunk, or `None` if the snapshot is missing or corrupt.
     pub found: Option<(&'a [u8], bool)>,
 }

@@ -1,7 +1,6 @@
-//! Who the members of a cell are, as a replica keeps it (ARCHITECTURE section 4.1, "Membership").
+//! Cell membership and validation of membership changes (`docs/design/membership.md`).
 //!
-//! Invariant: members come by rising id, each once, and an id is given once ever. Deliberately absent: from which entry
-//! on a list counts, and whether its voters can be reached; both are Raft's.
+//! Members are sorted by id. Ids are unique and never reused.
 
 use std::fmt;
 
@@ -9,41 +8,43 @@ use lockstep_wire::cursor::Reader;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::mutant::{self, Mutant};
 use lockstep_wire::peer::MemberIncarnation;
-use lockstep_wire::{Decoded, Incarnation, LogIndex, MemberChange, MemberRow, Members, NodeId, Rows};
+use lockstep_wire::{DecodeResult, Incarnation, LogIndex, MemberChange, MemberRow, Members, NodeId, Rows};
 
 use crate::cell::Member;
 
-/// How many ids a newcomer may leave out: as many as changes that only other cells have made.
+/// Maximum number of ids that a new member may skip. Gaps arise from changes that only other cells have
+/// applied.
 const ID_GAP_MAX: u32 = 16;
 
-/// The members of a cell from some entry of its log on.
+/// The members of a cell as of some log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
-    /// The highest id that any member ever had.
+    /// The highest id ever assigned.
     node_max: NodeId,
-    members: Vec<Listed>,
+    members: Vec<MemberInfo>,
 }
 
-/// A member in its list.
+/// One member of a [`Membership`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
-    /// The node.
+pub struct MemberInfo {
+    /// The node id.
     pub node: NodeId,
     /// The incarnation of its data directory.
     pub incarnation: Incarnation,
-    /// Whether it votes.
+    /// Whether it is a voter rather than a learner.
     pub is_voter: bool,
-    /// Where it serves members; empty: as each node's own configuration says.
+    /// The peer address. If empty, each node uses its own configuration.
     pub peer_address: String,
-    /// Where it serves clients; empty likewise.
+    /// The client address. If empty, each node uses its own configuration.
     pub client_address: String,
 }
 
-impl Listed {
-    /// Where it serves members and clients, as far as is known: the log before the configuration.
+impl MemberInfo {
+    /// Returns the peer and client addresses. The log takes precedence over the configuration.
     fn addresses<'a>(&'a self, configured: &'a [Member]) -> [&'a str; 2] {
         let configured = configured.iter().find(|member| member.node == self.node);
-        let [peer, client] = configured.map_or(["", ""], |it| [&it.peer_address, &it.client_address]);
+        let [peer, client] =
+            configured.map_or(["", ""], |member| [&member.peer_address, &member.client_address]);
         let or = |listed: &'a str, other| if listed.is_empty() { other } else { listed };
         [or(&self.peer_address, peer), or(&self.client_address, client)]
     }
@@ -59,151 +60,153 @@ impl Listed {
     }
 }
 
-/// Why the members are not changed as somebody wishes.
+/// The reason for rejecting a membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MemberObjection {
-    /// Node 0 is nobody.
-    Nobody,
-    /// The id is, or was once, that of another directory, or was left out.
+pub enum MembershipError {
+    /// Node id 0 is reserved.
+    ZeroId,
+    /// The id was already assigned to another data directory, or was skipped.
     IdTaken {
-        /// The id.
+        /// The requested id.
         node: NodeId,
-        /// The next one.
+        /// The next free id.
         next: u32,
     },
-    /// The id would leave many others out, which could never be given any more.
+    /// The id would skip too many ids, making them unusable.
     IdTooFar {
-        /// The id.
+        /// The requested id.
         node: NodeId,
-        /// The next one.
+        /// The next free id.
         next: u32,
     },
     /// An address is missing.
     NoAddress,
-    /// Another member serves at one of the addresses.
+    /// Another member uses one of the addresses.
     AddressTaken {
-        /// The node that was to serve there.
+        /// The node being added or updated.
         node: NodeId,
-        /// The one that does.
+        /// The member that uses the address.
         by: NodeId,
     },
-    /// The cell has as many members as a cell may have.
+    /// The cell has the maximum number of members.
     Full,
     /// The node is not a member.
     NotMember(NodeId),
     /// Another change is not committed yet.
-    ChangeUnderWay,
-    /// The learner's log is not where the leader's is.
+    ChangeInProgress,
+    /// The learner is too far behind the leader.
     NotCaughtUp {
         /// The learner.
         node: NodeId,
-        /// How many entries it lacks, as far as is known.
+        /// The last known lag, in entries.
         lag: u64,
     },
-    /// The learner has not said yet what it has.
-    NotAnswered(NodeId),
-    /// The node is not heard.
-    Silent(NodeId),
-    /// Nobody would have a vote any more.
+    /// The learner has not reported its log position yet.
+    ProgressUnknown(NodeId),
+    /// The node is unreachable.
+    Unreachable(NodeId),
+    /// The change would remove the last voter.
     LastVoter(NodeId),
-    /// Of the voters that there would be, too few are heard.
+    /// The new membership would have no reachable majority.
     NoMajority {
-        /// Those that are heard.
-        heard: usize,
-        /// All of them.
+        /// Reachable voters after the change.
+        reachable: usize,
+        /// Total voters after the change.
         voters: usize,
     },
-    /// The node leads.
-    Leads(NodeId),
+    /// The node is the leader.
+    IsLeader(NodeId),
 }
 
-impl MemberObjection {
-    /// Whether the request could never be granted as it stands: a field of it is wrong, not the moment.
-    pub(crate) fn is_about_request(self) -> bool {
+impl MembershipError {
+    /// Whether the request itself is invalid, so that retrying cannot succeed.
+    pub(crate) fn is_invalid_request(self) -> bool {
         match self {
-            MemberObjection::Nobody
-            | MemberObjection::IdTaken { .. }
-            | MemberObjection::IdTooFar { .. }
-            | MemberObjection::NoAddress
-            | MemberObjection::AddressTaken { .. }
-            | MemberObjection::NotMember(_) => true,
-            MemberObjection::Full
-            | MemberObjection::ChangeUnderWay
-            | MemberObjection::NotCaughtUp { .. }
-            | MemberObjection::NotAnswered(_)
-            | MemberObjection::Silent(_)
-            | MemberObjection::LastVoter(_)
-            | MemberObjection::NoMajority { .. }
-            | MemberObjection::Leads(_) => false,
+            MembershipError::ZeroId
+            | MembershipError::IdTaken { .. }
+            | MembershipError::IdTooFar { .. }
+            | MembershipError::NoAddress
+            | MembershipError::AddressTaken { .. }
+            | MembershipError::NotMember(_) => true,
+            MembershipError::Full
+            | MembershipError::ChangeInProgress
+            | MembershipError::NotCaughtUp { .. }
+            | MembershipError::ProgressUnknown(_)
+            | MembershipError::Unreachable(_)
+            | MembershipError::LastVoter(_)
+            | MembershipError::NoMajority { .. }
+            | MembershipError::IsLeader(_) => false,
         }
     }
 }
 
-impl fmt::Display for MemberObjection {
+impl fmt::Display for MembershipError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            MemberObjection::Nobody => f.write_str("there is no node 0"),
-            MemberObjection::IdTaken { node, next } => write!(
+            MembershipError::ZeroId => f.write_str("node id 0 is invalid"),
+            MembershipError::IdTaken { node, next } => write!(
                 f,
-                "the id {node} was given to another directory or left out, and ids are never used again, not even by the same \
-                 machine; format the node with the next one, {next}"
+                "node id {node} was already used or skipped, and ids are never reused, even on the \
+                 same machine; format the node with the next id, {next}"
             ),
-            MemberObjection::IdTooFar { node, next } => write!(
+            MembershipError::IdTooFar { node, next } => write!(
                 f,
-                "node {node} would leave ids out, which could not be given later; format the node with the next one, {next}"
+                "node id {node} would skip too many ids, making them unusable; format the node with \
+                 the next id, {next}"
             ),
-            MemberObjection::NoAddress => {
-                f.write_str("the addresses are missing: say where the node serves members and clients")
+            MembershipError::NoAddress => {
+                f.write_str("both a peer address and a client address are required")
             }
-            MemberObjection::AddressTaken { node, by } => write!(
+            MembershipError::AddressTaken { node, by } => write!(
                 f,
-                "node {by} serves at one of the addresses of node {node} already; correct that, or move node {by} first"
+                "node {by} already uses one of the addresses of node {node}; correct the address or \
+                 move node {by} first"
             ),
-            MemberObjection::Full => write!(f, "a cell has at most {MEMBERS_MAX} members; remove one first"),
-            MemberObjection::NotMember(node) => write!(f, "node {node} is no member of this cell"),
-            MemberObjection::ChangeUnderWay => {
-                f.write_str("the last change of the members is not committed yet; try again when it is")
+            MembershipError::Full => write!(f, "a cell has at most {MEMBERS_MAX} members; remove one first"),
+            MembershipError::NotMember(node) => write!(f, "node {node} is not a member of this cell"),
+            MembershipError::ChangeInProgress => {
+                f.write_str("the previous membership change is not committed yet; retry later")
             }
-            MemberObjection::NotCaughtUp { node, lag } => {
+            MembershipError::NotCaughtUp { node, lag } => {
                 let noun = if *lag == 1 { "entry" } else { "entries" };
-                write!(f, "node {node} lacks {lag} {noun}; promote it when it has caught up")
+                write!(f, "node {node} is {lag} {noun} behind; promote it when it has caught up")
             }
-            MemberObjection::NotAnswered(node) => {
-                write!(f, "node {node} has not said yet what it has; promote it when it has caught up")
-            }
-            MemberObjection::Silent(node) => write!(f, "node {node} is not heard; start it first"),
-            MemberObjection::LastVoter(node) => {
+            MembershipError::ProgressUnknown(node) => {
                 write!(
                     f,
-                    "node {node} is the last voter, and no cell can be without any; promote another one first"
+                    "node {node} has not reported its log position yet; promote it when it has caught up"
                 )
             }
-            MemberObjection::NoMajority { heard, voters } => write!(
+            MembershipError::Unreachable(node) => write!(f, "node {node} is unreachable; start it first"),
+            MembershipError::LastVoter(node) => {
+                write!(f, "node {node} is the last voter; promote another node first")
+            }
+            MembershipError::NoMajority { reachable, voters } => write!(
                 f,
-                "of the {voters} voters that there would be only {heard} are heard, which is no majority: the cell \
-                 would stand still; start others, or add and promote new ones first"
+                "the cell would lose quorum: only {reachable} of {voters} voters would be reachable; \
+                 start the others, or add and promote new nodes first"
             ),
-            MemberObjection::Leads(node) => {
-                write!(f, "node {node} leads the cell; have it hand over first (transfer-leader)")
+            MembershipError::IsLeader(node) => {
+                write!(f, "node {node} is the leader; move leadership with transfer-leader first")
             }
         }
     }
 }
 
 impl Membership {
-    /// These members, by rising id, and the highest id that any ever had.
-    pub fn new(node_max: NodeId, members: Vec<Listed>) -> Membership {
+    /// Creates a membership. `members` must be sorted by id; `node_max` is the highest id ever assigned.
+    pub fn new(node_max: NodeId, members: Vec<MemberInfo>) -> Membership {
         Membership { node_max, members }
     }
 
-    /// Nobody: what a node knows that has yet to join.
-    pub(crate) fn none() -> Membership {
+    /// The membership known to a node that has not joined yet.
+    pub(crate) fn empty() -> Membership {
         Membership { node_max: NodeId(0), members: Vec::new() }
     }
 
-    /// All of these as voters, at the addresses of each node's configuration.
-    pub(crate) fn of_birth(members: &[MemberIncarnation]) -> Membership {
-        let listed = |member: &MemberIncarnation| Listed {
+    /// The initial membership: all nodes are voters and use their configured addresses.
+    pub(crate) fn from_manifest(members: &[MemberIncarnation]) -> Membership {
+        let to_info = |member: &MemberIncarnation| MemberInfo {
             node: member.node,
             incarnation: member.incarnation,
             is_voter: true,
@@ -212,117 +215,119 @@ impl Membership {
         };
         Membership {
             node_max: members.last().map_or(NodeId(0), |member| member.node),
-            members: members.iter().map(listed).collect(),
+            members: members.iter().map(to_info).collect(),
         }
     }
 
-    pub(crate) fn of(members: &Members<'_>) -> Membership {
-        let listed = |row: MemberRow<'_>| Listed {
+    pub(crate) fn from_wire(members: &Members<'_>) -> Membership {
+        let to_info = |row: MemberRow<'_>| MemberInfo {
             node: row.node,
             incarnation: row.incarnation,
             is_voter: row.is_voter,
             peer_address: row.peer_address.to_owned(),
             client_address: row.client_address.to_owned(),
         };
-        Membership { node_max: members.node_max, members: members.members.iter().map(listed).collect() }
+        Membership { node_max: members.node_max, members: members.members.iter().map(to_info).collect() }
     }
 
-    /// Hands the list out as a message carries it.
-    pub(crate) fn with_rows<T>(&self, take: impl FnOnce(&Members<'_>) -> T) -> T {
-        let rows: Vec<MemberRow<'_>> = self.members.iter().map(Listed::row).collect();
-        take(&Members { node_max: self.node_max, members: Rows::Slice(&rows) })
+    /// Calls `f` with the wire representation.
+    pub(crate) fn with_rows<T>(&self, f: impl FnOnce(&Members<'_>) -> T) -> T {
+        let rows: Vec<MemberRow<'_>> = self.members.iter().map(MemberInfo::row).collect();
+        f(&Members { node_max: self.node_max, members: Rows::Slice(&rows) })
     }
 
-    /// Reads a list that [`Membership::with_rows`] has put.
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Decoded<Membership> {
-        Members::read(reader).map(|members| Membership::of(&members))
+    /// Decodes the wire representation produced by [`Membership::with_rows`].
+    pub(crate) fn read(reader: &mut Reader<'_>) -> DecodeResult<Membership> {
+        Members::read(reader).map(|members| Membership::from_wire(&members))
     }
 
-    /// The highest id that any member ever had.
+    /// The highest id ever assigned.
     pub fn node_max(&self) -> NodeId {
         self.node_max
     }
 
-    /// The members, by id.
-    pub fn members(&self) -> &[Listed] {
+    /// The members, sorted by id.
+    pub fn members(&self) -> &[MemberInfo] {
         &self.members
     }
 
-    /// A member, if the node is one.
-    pub fn get(&self, node: NodeId) -> Option<&Listed> {
-        let at = self.members.binary_search_by_key(&node, |member| member.node).ok()?;
-        Some(&self.members[at])
+    /// Looks up a member.
+    pub fn get(&self, node: NodeId) -> Option<&MemberInfo> {
+        let position = self.members.binary_search_by_key(&node, |member| member.node).ok()?;
+        Some(&self.members[position])
     }
 
-    /// Whether a node votes.
+    /// Whether `node` is a voter.
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.get(node).is_some_and(|member| member.is_voter)
     }
 
-    /// The voters, by id.
+    /// The voters, sorted by id.
     pub fn voters(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().filter(|member| member.is_voter).map(|member| member.node)
     }
 
-    /// How many voters are a majority.
+    /// The quorum size.
     pub fn majority(&self) -> usize {
         self.voters().count() / 2 + 1
     }
 
-    /// Whether the node was a member before, and is none for ever.
+    /// Whether `node` was removed or its id was skipped. Both are permanent.
     pub fn has_removed(&self, node: NodeId) -> bool {
         node <= self.node_max && self.get(node).is_none()
     }
 
-    /// The list after a change; the same one when there is nothing to change, so that a request may be sent again. Members
-    /// that are listed without addresses serve where they are `configured`.
+    /// Returns the membership after `change`. Changes are idempotent, so requests can be retried.
+    /// `configured` supplies the addresses of members that have none in the log.
     ///
     /// # Errors
-    /// When there can be no such list.
-    pub fn changed(
+    ///
+    /// Fails if the id or an address is invalid or taken, the node is not a member, the cell is full, or no
+    /// voter would remain.
+    pub fn with_change(
         &self,
         change: &MemberChange<'_>,
         configured: &[Member],
-    ) -> Result<Membership, MemberObjection> {
+    ) -> Result<Membership, MembershipError> {
         let node = change.node();
         if node == NodeId(0) {
-            return Err(MemberObjection::Nobody);
+            return Err(MembershipError::ZeroId);
         }
         let mut next = self.clone();
-        let at = self.members.binary_search_by_key(&node, |member| member.node);
-        match (change, at) {
-            (MemberChange::AddLearner { incarnation, peer_address, client_address, .. }, at) => {
-                // A member it is wherever it serves by now, and with a vote as without.
-                if at.is_ok_and(|at| self.members[at].incarnation == *incarnation) {
+        let position = self.members.binary_search_by_key(&node, |member| member.node);
+        match (change, position) {
+            (MemberChange::AddLearner { incarnation, peer_address, client_address, .. }, position) => {
+                // A retry succeeds even if the node has since moved or been promoted.
+                if position.is_ok_and(|position| self.members[position].incarnation == *incarnation) {
                     return Ok(next);
                 }
-                self.object_to_id(node)?;
-                self.object_to_addresses(node, [peer_address, client_address], configured)?;
+                self.validate_id(node)?;
+                self.validate_addresses(node, [peer_address, client_address], configured)?;
                 if self.members.len() >= MEMBERS_MAX {
-                    return Err(MemberObjection::Full);
+                    return Err(MembershipError::Full);
                 }
-                let learner = Listed {
+                let learner = MemberInfo {
                     node,
                     incarnation: *incarnation,
                     is_voter: false,
                     peer_address: (*peer_address).to_owned(),
                     client_address: (*client_address).to_owned(),
                 };
-                let at = self.members.partition_point(|member| member.node < node);
-                next.members.insert(at, learner);
+                let position = self.members.partition_point(|member| member.node < node);
+                next.members.insert(position, learner);
                 next.node_max = next.node_max.max(node);
             }
-            (MemberChange::Promote { .. }, Ok(at)) => next.members[at].is_voter = true,
-            (MemberChange::Remove { .. }, Ok(at)) => {
-                next.members.remove(at);
+            (MemberChange::Promote { .. }, Ok(position)) => next.members[position].is_voter = true,
+            (MemberChange::Remove { .. }, Ok(position)) => {
+                next.members.remove(position);
                 if next.voters().next().is_none() {
-                    return Err(MemberObjection::LastVoter(node));
+                    return Err(MembershipError::LastVoter(node));
                 }
             }
-            (MemberChange::SetAddresses { peer_address, client_address, .. }, Ok(at)) => {
-                self.object_to_addresses(node, [peer_address, client_address], configured)?;
-                (*peer_address).clone_into(&mut next.members[at].peer_address);
-                (*client_address).clone_into(&mut next.members[at].client_address);
+            (MemberChange::SetAddresses { peer_address, client_address, .. }, Ok(position)) => {
+                self.validate_addresses(node, [peer_address, client_address], configured)?;
+                (*peer_address).clone_into(&mut next.members[position].peer_address);
+                (*client_address).clone_into(&mut next.members[position].client_address);
             }
             (MemberChange::Remove { .. }, Err(_)) if self.has_removed(node) => {}
             (
@@ -330,120 +335,126 @@ impl Membership {
                 | MemberChange::Remove { .. }
                 | MemberChange::SetAddresses { .. },
                 Err(_),
-            ) => return Err(MemberObjection::NotMember(node)),
+            ) => return Err(MembershipError::NotMember(node)),
         }
         Ok(next)
     }
 
-    /// Why no node can be added under this id. Whoever is not above the highest one was removed, so that one which is left
-    /// out is lost.
-    fn object_to_id(&self, node: NodeId) -> Result<(), MemberObjection> {
+    /// Checks the id of a new member. Non-members up to `node_max` count as removed, so a skipped id can
+    /// never be used.
+    fn validate_id(&self, node: NodeId) -> Result<(), MembershipError> {
         let next = u32::from(self.node_max.0) + 1;
         let is_reused = node <= self.node_max && self.get(node).is_none() && mutant::is(Mutant::NodeIdReused);
         match u32::from(node.0) {
             _ if is_reused => Ok(()),
-            id if id < next => Err(MemberObjection::IdTaken { node, next }),
-            // A change that other cells have made and this one has not leaves a gap.
+            id if id < next => Err(MembershipError::IdTaken { node, next }),
+            // Allow for changes that other cells have applied and this one has not.
             id if id <= next + ID_GAP_MAX => Ok(()),
-            _ => Err(MemberObjection::IdTooFar { node, next }),
+            _ => Err(MembershipError::IdTooFar { node, next }),
         }
     }
 
-    /// Why a node cannot serve at these addresses.
-    fn object_to_addresses(
+    fn validate_addresses(
         &self,
         node: NodeId,
         addresses: [&str; 2],
         configured: &[Member],
-    ) -> Result<(), MemberObjection> {
+    ) -> Result<(), MembershipError> {
         if addresses.contains(&"") {
-            return Err(MemberObjection::NoAddress);
+            return Err(MembershipError::NoAddress);
         }
-        let has_one = |it: &&Listed| it.addresses(configured).iter().any(|held| addresses.contains(held));
+        let conflicts = |member: &&MemberInfo| {
+            member.addresses(configured).iter().any(|address| addresses.contains(address))
+        };
         let mut others = self.members.iter().filter(|member| member.node != node);
-        others.find(has_one).map_or(Ok(()), |it| Err(MemberObjection::AddressTaken { node, by: it.node }))
+        others
+            .find(conflicts)
+            .map_or(Ok(()), |member| Err(MembershipError::AddressTaken { node, by: member.node }))
     }
 
-    /// Why the cell would stand still if these were its members and only those could be heard of whom that is said.
+    /// Checks that this membership could make progress.
     ///
     /// # Errors
-    /// When they are no majority.
-    pub fn must_be_heard(&self, is_heard: impl Fn(NodeId) -> bool) -> Result<(), MemberObjection> {
+    ///
+    /// Fails unless a majority of voters is reachable.
+    pub fn check_quorum(&self, is_reachable: impl Fn(NodeId) -> bool) -> Result<(), MembershipError> {
         let voters = self.voters().count();
-        let heard = self.voters().filter(|node| is_heard(*node)).count();
-        match heard >= self.majority() {
+        let reachable = self.voters().filter(|node| is_reachable(*node)).count();
+        match reachable >= self.majority() {
             true => Ok(()),
-            false => Err(MemberObjection::NoMajority { heard, voters }),
+            false => Err(MembershipError::NoMajority { reachable, voters }),
         }
     }
 }
 
-/// The lists of a log: the one that is known to be committed, and those of the entries behind it, which count already.
+/// The committed membership and any later, uncommitted memberships in the log.
 #[derive(Clone, Debug)]
 pub(crate) struct MembershipHistory {
-    /// The list of the last entry that is known to be committed and has one; 0 for the birth.
+    /// The latest known committed membership and its index (0 for the initial one).
     committed: (LogIndex, Membership),
-    newer: Vec<(LogIndex, Membership)>,
+    uncommitted: Vec<(LogIndex, Membership)>,
 }
 
 impl MembershipHistory {
     pub(crate) fn new(committed: Membership) -> MembershipHistory {
-        MembershipHistory { committed: (LogIndex(0), committed), newer: Vec::new() }
+        MembershipHistory { committed: (LogIndex(0), committed), uncommitted: Vec::new() }
     }
 
-    /// The one that counts: the newest in the log, committed or not (Raft dissertation, section 4.1).
+    /// The effective membership: the latest in the log, committed or not (Raft dissertation, section 4.1).
     pub(crate) fn current(&self) -> &Membership {
-        &self.newer.last().unwrap_or(&self.committed).1
+        &self.uncommitted.last().unwrap_or(&self.committed).1
     }
 
     pub(crate) fn committed(&self) -> &Membership {
         &self.committed.1
     }
 
-    /// Whether the newest one is not known to be committed.
     pub(crate) fn is_changing(&self) -> bool {
-        !self.newer.is_empty()
+        !self.uncommitted.is_empty()
     }
 
-    /// All of them, the newest first.
+    /// Iterates from newest to oldest.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Membership> {
-        self.newer.iter().rev().chain(std::iter::once(&self.committed)).map(|(_, list)| list)
+        self.uncommitted
+            .iter()
+            .rev()
+            .chain(std::iter::once(&self.committed))
+            .map(|(_, membership)| membership)
     }
 
-    pub(crate) fn push(&mut self, index: LogIndex, list: Membership) {
-        self.newer.push((index, list));
+    pub(crate) fn push(&mut self, index: LogIndex, membership: Membership) {
+        self.uncommitted.push((index, membership));
     }
 
-    /// The entries from `first` on are gone. Says whether another list counts now.
+    /// Drops memberships at `first` and later. Returns whether the effective one changed.
     pub(crate) fn truncate_from(&mut self, first: LogIndex) -> bool {
-        let before = self.newer.len();
-        self.newer.retain(|(index, _)| *index < first);
-        self.newer.len() < before
+        let before = self.uncommitted.len();
+        self.uncommitted.retain(|(index, _)| *index < first);
+        self.uncommitted.len() < before
     }
 
-    /// The log is committed through here. Says whether that is news about a list.
+    /// Advances the commit index. Returns whether a membership became committed.
     pub(crate) fn commit(&mut self, through: LogIndex) -> bool {
-        let count = self.newer.partition_point(|(index, _)| *index <= through);
-        let Some(last) = self.newer.drain(..count).next_back() else { return false };
+        let count = self.uncommitted.partition_point(|(index, _)| *index <= through);
+        let Some(last) = self.uncommitted.drain(..count).next_back() else { return false };
         self.committed = last;
         true
     }
 
-    /// The state of a snapshot has replaced what the log said through its index; `is_log_kept` tells whether the log goes
-    /// on with the entries that it had.
-    pub(crate) fn install(&mut self, index: LogIndex, list: Option<Membership>, is_log_kept: bool) {
-        self.newer.retain(|(at, _)| is_log_kept && *at > index);
-        // Whoever lost its snapshot may know of more that is committed, and gets an older state than that.
+    /// Applies the membership of a snapshot at `index`. `is_log_kept` is true if later entries are retained.
+    pub(crate) fn install(&mut self, index: LogIndex, membership: Option<Membership>, is_log_kept: bool) {
+        self.uncommitted.retain(|(entry_index, _)| is_log_kept && *entry_index > index);
+        // A node that lost its snapshot may receive one that predates its committed membership.
         let is_behind = is_log_kept && self.committed.0 > index;
-        if let Some(list) = list.filter(|_| !is_behind) {
-            self.committed = (index, list);
+        if let Some(membership) = membership.filter(|_| !is_behind) {
+            self.committed = (index, membership);
         }
     }
 
-    /// The birth has said who the members are.
-    pub(crate) fn begin(&mut self, list: Membership) {
+    /// Sets the bootstrap membership, unless a later one is committed.
+    pub(crate) fn set_initial(&mut self, membership: Membership) {
         if self.committed.0 == LogIndex(0) {
-            self.committed.1 = list;
+            self.committed.1 = membership;
         }
     }
 }

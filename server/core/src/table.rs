@@ -1,41 +1,40 @@
-//! The replicated lock table: sessions, locks and lines of waiters, exactly as docs/SEMANTICS.md says.
+//! The replicated lock table: sessions, locks and wait queues, as specified in `docs/SEMANTICS.md`.
 //!
-//! Invariant: `apply` is a function of the state and the entry alone, so that every replica that applied the
-//! same entries has the same state, told the same outcomes and shows the same digest. Deliberately absent:
-//! clocks and deadlines, connections, Raft, and any memory of what was not replicated.
+//! `apply` depends only on the current state and the entry, so replicas that apply the same entries produce
+//! the same state, outcomes and digest. The table has no access to clocks, connections or Raft.
 
 mod acquire;
 mod apply;
-mod chain;
-mod data;
-mod departure;
 mod digest;
-mod freeing;
 mod limits;
-mod lookahead;
+mod list;
 mod mutants;
-mod names;
+mod name_map;
 mod outcome;
+mod prefetch;
 mod promotion;
 mod reaping;
 mod record;
-mod restoration;
+mod release;
+mod restore;
+mod scan;
 mod slab;
 mod snapshot;
 mod state;
+mod teardown;
+mod value;
 mod view;
-mod walk;
 mod window;
 
 #[cfg(test)]
 mod tests;
 
 pub use limits::{LimitKind, Limits};
-pub use lookahead::ENTRIES_AHEAD;
-pub use outcome::{Answer, Outcome, Outcomes};
+pub use outcome::{Outcome, Outcomes, Response};
+pub use prefetch::PREFETCH_ENTRIES;
 pub use record::SessionSlot;
-pub use restoration::RestoreError;
+pub use restore::RestoreError;
+pub use scan::{ScannedSession, ScannedWait};
 pub use snapshot::{LockLoader, SessionLoader, SnapshotError, TableLoader};
 pub use state::Table;
-pub use view::{Checked, Held, LockReading, SessionReading};
-pub use walk::{SessionStep, WaitStep};
+pub use view::{HoldRef, LockRef, SessionRef, TokenCheck};

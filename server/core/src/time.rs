@@ -1,35 +1,33 @@
-//! Time as the core sees it: a number that whoever drives it brings along.
-//!
-//! Invariant: the core compares and adds times; it never asks for one.
+//! Time types. The driver supplies the current time; the core never reads a clock.
 
 use std::fmt;
 use std::ops::Add;
 
-/// A moment on the driver's monotonic clock, in ns since an origin of its choice.
+/// An instant on the driver's monotonic clock, in nanoseconds from an arbitrary origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
-/// A length of time, in ns.
+/// A duration in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Span(pub u64);
 
 impl Time {
-    /// A moment that never comes.
+    /// A deadline that is never reached.
     pub const NEVER: Time = Time(u64::MAX);
 
-    /// How long ago `earlier` was; nothing when it is still ahead.
+    /// The time elapsed since `earlier`, saturating at zero.
     pub fn since(self, earlier: Time) -> Span {
         Span(self.0.saturating_sub(earlier.0))
     }
 }
 
 impl Span {
-    /// So many ms.
+    /// Creates a span from milliseconds.
     pub const fn from_ms(ms: u64) -> Span {
         Span(ms * 1_000_000)
     }
 
-    /// In whole ms, rounded down.
+    /// The span in milliseconds, rounded down.
     pub fn ms(self) -> u64 {
         self.0 / 1_000_000
     }

@@ -1,8 +1,7 @@
-//! Memory the kernel may read and write by address: page-aligned, zeroed, of fixed length, never moved.
+//! Page-aligned, zeroed, fixed-size memory for O_DIRECT and io_uring.
 //!
-//! Invariant: a region's address is fixed from allocation to drop and never dangles while the region lives.
-//! [`AlignedBuf`] is exclusively owned memory and hands out ordinary slices; [`Region`] is shared with the kernel and
-//! hands out pointers only. Deliberately absent: growth (a moved buffer is what O_DIRECT and io_uring cannot have).
+//! An allocation keeps its address until it is dropped, so buffers cannot grow. [`AlignedBuf`] is exclusively
+//! owned and derefs to a slice. [`Region`] may be shared with the kernel and exposes only raw pointers.
 #![allow(unsafe_code)]
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
@@ -10,20 +9,20 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 
-/// The alignment of every buffer here, in bytes: a page, and at least the logical block of any disk in use.
+/// Buffer alignment in bytes: one page, which is at least the logical block size of any supported disk.
 pub const ALIGNMENT: usize = 4096;
 
-/// Raw zeroed memory at a page boundary. The base of everything whose address the kernel learns.
+/// A raw, zeroed, page-aligned allocation whose address can be passed to the kernel.
 pub(crate) struct Region {
     base: NonNull<u8>,
     layout: Layout,
 }
 
 impl Region {
-    /// Allocates `len` zeroed bytes. An empty region still owns one byte, so that its address is real.
+    /// Allocates `len` zeroed bytes, but at least one so that the pointer never dangles.
     pub(crate) fn zeroed(len: usize) -> Self {
-        let layout = Layout::from_size_align(len.max(1), ALIGNMENT)
-            .expect("a buffer is smaller than the address space");
+        let layout =
+            Layout::from_size_align(len.max(1), ALIGNMENT).expect("buffer size overflows the address space");
         // SAFETY: the layout has a non-zero size (`max(1)` above).
         let base = unsafe { alloc_zeroed(layout) };
         let Some(base) = NonNull::new(base) else { handle_alloc_error(layout) };
@@ -37,20 +36,20 @@ impl Region {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        // SAFETY: `base` came from `alloc_zeroed` with this very layout and is freed once, here.
+        // SAFETY: `base` was returned by `alloc_zeroed` for this layout and is freed only here.
         unsafe { dealloc(self.base.as_ptr(), self.layout) }
     }
 }
 
-/// A heap buffer for O_DIRECT: 4,096-aligned, zeroed at birth, of fixed length.
+/// A fixed-size, zero-initialized heap buffer, aligned to 4,096 bytes for O_DIRECT.
 pub struct AlignedBuf {
     region: Region,
     len: usize,
 }
 
-// SAFETY: the region is plain memory owned by this value alone; no thread has a claim on it.
+// SAFETY: this value exclusively owns the region, which is not tied to a thread.
 unsafe impl Send for AlignedBuf {}
-// SAFETY: shared access gives `&[u8]` and nothing else; there is no interior mutability.
+// SAFETY: shared access only yields `&[u8]`; there is no interior mutability.
 unsafe impl Sync for AlignedBuf {}
 
 impl AlignedBuf {
@@ -68,8 +67,8 @@ impl Deref for AlignedBuf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: `len` bytes from the base are allocated and initialized (zeroed at birth), and `&self` keeps every
-        // writer away: the kernel writes only while the ring owns this value.
+        // SAFETY: `len` bytes at the base are allocated and zero-initialized. `&self` excludes writers,
+        // because the kernel only writes while the ring owns this value.
         unsafe { std::slice::from_raw_parts(self.region.base().as_ptr(), self.len) }
     }
 }
@@ -87,8 +86,8 @@ impl fmt::Debug for AlignedBuf {
     }
 }
 
-/// A value in its own heap cell, reached through a pointer alone, so that it may be moved about as a handle while
-/// the kernel reads or writes the cell.
+/// A heap value accessed only through a raw pointer, so the handle can move while the kernel reads or writes
+/// the value.
 pub(crate) struct Pinned<T>(NonNull<T>);
 
 impl<T> Pinned<T> {
@@ -96,7 +95,7 @@ impl<T> Pinned<T> {
         Self(NonNull::from(Box::leak(Box::new(value))))
     }
 
-    /// The cell's address: valid as long as this handle lives.
+    /// Returns a pointer that is valid for the lifetime of this handle.
     pub(crate) fn as_ptr(&self) -> *mut T {
         self.0.as_ptr()
     }
@@ -104,7 +103,7 @@ impl<T> Pinned<T> {
 
 impl<T> Drop for Pinned<T> {
     fn drop(&mut self) {
-        // SAFETY: the pointer came from a leaked box in `new` and is turned back once, here.
+        // SAFETY: the pointer comes from the box leaked in `new` and is reclaimed only here.
         drop(unsafe { Box::from_raw(self.0.as_ptr()) });
     }
 }
@@ -114,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffer_is_aligned_zeroed_and_of_the_length_asked_for() {
+    fn buffer_is_aligned_and_zeroed() {
         for len in [0, 1, 512, 4096, 12_288] {
             let mut buffer = AlignedBuf::zeroed(len);
             assert_eq!(buffer.len(), len);

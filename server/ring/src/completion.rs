@@ -1,8 +1,8 @@
-//! What comes back from a ring: one closed enum.
+//! Completion events returned by a ring.
 //!
-//! Invariant: every operation yields exactly one last completion (the one that says so for an accept or a receive that
-//! keeps going), whatever happens to it, and memory it was given comes back in that one.
-//! Deliberately absent: raw results; errors are `io::Error`, a cancelled operation's is `ECANCELED`.
+//! Every operation yields exactly one final completion, which returns any buffers it was given. For multishot
+//! operations, `is_armed` indicates whether more completions follow. Cancelled operations fail with
+//! `ECANCELED`.
 #![allow(unsafe_code)]
 
 use std::fmt;
@@ -15,13 +15,13 @@ use crate::aligned::AlignedBuf;
 use crate::doorbell::DoorbellId;
 use crate::ring::{GroupId, Ring};
 
-/// The caller's word for an operation, returned with each of its completions. The ring does not interpret it.
+/// An opaque, caller-chosen identifier that is returned with each completion of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Token(pub u64);
 
-/// Received bytes, in a buffer lent by the ring; dropping them gives the buffer back to the kernel.
+/// Received bytes in a provided buffer. Dropping the chunk returns the buffer to the kernel.
 ///
-/// Keep one no longer than the turn: while it lives its group is one buffer short.
+/// Drop it within the current event-loop iteration: until then, its group is short one buffer.
 pub struct Chunk<'r> {
     pub(crate) ring: &'r Ring,
     pub(crate) group: GroupId,
@@ -34,15 +34,16 @@ impl Deref for Chunk<'_> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the kernel filled `len` bytes of this buffer (zeroed at birth, so initialized in any case) and has
-        // given it up; it is lent again only in `drop`. The group's memory lives as long as the ring, borrowed here.
+        // SAFETY: the buffer is zero-initialized, and the kernel has written `len` bytes and released it. It
+        // is not provided again until `drop`. The group's memory lives as long as the ring, which `self`
+        // borrows.
         unsafe { std::slice::from_raw_parts(self.base.as_ptr(), self.len) }
     }
 }
 
 impl Drop for Chunk<'_> {
     fn drop(&mut self) {
-        self.ring.lend_again(self.group, self.buffer_id);
+        self.ring.recycle_buffer(self.group, self.buffer_id);
     }
 }
 
@@ -52,139 +53,140 @@ impl fmt::Debug for Chunk<'_> {
     }
 }
 
-/// One completion.
+/// The result of an operation, or a wake-up from another thread.
 #[derive(Debug)]
 pub enum Completion<'r> {
-    /// A connection came in. It is the caller's; [`Ring::adopt_socket`] takes it, options may be set before.
+    /// A connection was accepted. The caller owns it and may set options before calling
+    /// [`Ring::adopt_socket`].
     Accepted {
         /// The accept's token.
         token: Token,
         /// The connection, with the options inherited from its listener.
         fd: OwnedFd,
-        /// Whether the accept goes on; if not, and it was multishot, it must be armed again.
+        /// Whether the accept is still active. If not, it must be re-armed to accept more connections.
         is_armed: bool,
     },
-    /// The accept ended. With EMFILE, ENFILE, ENOMEM or ENOBUFS arm it again after a pause.
+    /// The accept failed. On EMFILE, ENFILE, ENOMEM or ENOBUFS, re-arm it after a delay.
     AcceptFailed {
         /// The accept's token.
         token: Token,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
-    /// Bytes arrived; never empty.
+    /// At least one byte was received.
     Received {
         /// The receive's token.
         token: Token,
-        /// The bytes.
+        /// The received data.
         bytes: Chunk<'r>,
-        /// Whether the receive goes on; if not it must be armed again to hear more.
+        /// Whether the receive is still active. If not, it must be re-armed to receive more data.
         is_armed: bool,
     },
-    /// The group had no buffer left; nothing is lost. Arm the receive again once chunks have been dropped.
+    /// The group ran out of buffers. No data is lost; re-arm the receive after dropping some chunks.
     ReceiveStarved {
         /// The receive's token.
         token: Token,
     },
-    /// The other side has closed or shut down its sending half; the receive has ended.
+    /// The peer closed the connection or shut down its write half. The receive is no longer armed.
     EndOfStream {
         /// The receive's token.
         token: Token,
     },
-    /// The receive ended with an error.
+    /// The receive failed and is no longer armed.
     ReceiveFailed {
         /// The receive's token.
         token: Token,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
-    /// A send ended: all bytes are with the kernel, or an error came after some of them.
+    /// A send completed. On error, some bytes may have been sent.
     Sent {
         /// The send's token.
         token: Token,
         /// The buffer, unchanged, for reuse.
         buffer: Vec<u8>,
-        /// Whether everything went out.
+        /// `Ok` if the kernel accepted all bytes.
         result: io::Result<()>,
     },
-    /// A gathered send ended: all bytes are with the kernel, or an error came after some of them.
+    /// A vectored send completed. On error, some bytes may have been sent.
     SentVectored {
         /// The send's token.
         token: Token,
         /// The buffers, unchanged, for reuse.
         buffers: Vec<Vec<u8>>,
-        /// Whether everything went out.
+        /// `Ok` if the kernel accepted all bytes.
         result: io::Result<()>,
     },
-    /// A connect ended.
+    /// A connect completed.
     Connected {
         /// The connect's token.
         token: Token,
-        /// Whether the socket is connected.
+        /// `Ok` if the socket is connected.
         result: io::Result<()>,
     },
-    /// A shutdown ended.
+    /// A shutdown completed.
     ShutDown {
         /// The shutdown's token.
         token: Token,
-        /// Whether it worked.
+        /// The result of the shutdown.
         result: io::Result<()>,
     },
-    /// A socket or file is closed. It comes after the last completion of every operation on it.
+    /// A socket or file was closed. Follows the final completion of every operation on it.
     Closed {
         /// The close's token.
         token: Token,
     },
-    /// A write ended.
+    /// A write completed.
     Written {
         /// The write's token.
         token: Token,
         /// The buffer.
         buffer: AlignedBuf,
-        /// Bytes written; may be fewer than asked for.
+        /// Number of bytes written. The write may be short.
         result: io::Result<usize>,
     },
-    /// A read ended.
+    /// A read completed.
     Read {
         /// The read's token.
         token: Token,
-        /// The buffer, filled from its start.
+        /// The buffer, filled from the start of the requested range.
         buffer: AlignedBuf,
-        /// Bytes read; fewer than asked for at the end of the file.
+        /// Number of bytes read. The read is short at end of file.
         result: io::Result<usize>,
     },
-    /// A sync ended.
+    /// A sync completed.
     Synced {
         /// The sync's token.
         token: Token,
-        /// Whether everything written before is durable.
+        /// `Ok` if all earlier writes are durable.
         result: io::Result<()>,
     },
-    /// An allocation of file space ended.
+    /// An `fallocate` completed.
     Allocated {
         /// The allocation's token.
         token: Token,
-        /// Whether the space is there.
+        /// The result of the call.
         result: io::Result<()>,
     },
-    /// An open ended.
+    /// An open completed.
     Opened {
         /// The open's token.
         token: Token,
-        /// The file; [`Ring::adopt_file`] takes it.
+        /// The opened file, to be passed to [`Ring::adopt_file`].
         result: io::Result<OwnedFd>,
     },
-    /// A rename ended.
+    /// A rename completed.
     Renamed {
         /// The rename's token.
         token: Token,
-        /// Whether it worked.
+        /// The result of the rename.
         result: io::Result<()>,
     },
-    /// A removal ended.
+    /// An unlink completed.
     Unlinked {
         /// The removal's token.
         token: Token,
-        /// Whether it worked.
+        /// The result of the unlink.
         result: io::Result<()>,
     },
     /// A timer fired.
@@ -199,22 +201,22 @@ pub enum Completion<'r> {
     },
     /// Another ring rang this ring's [`Doorbell`](crate::Doorbell).
     DoorbellRang {
-        /// What it said.
-        word: u32,
+        /// The value passed by the sender.
+        payload: u32,
     },
-    /// The kernel refused to ring another ring (it has no memory left, as a rule). Ring again.
+    /// Ringing another ring's doorbell failed, usually for lack of kernel memory. The caller should retry.
     DoorbellFailed {
-        /// Whose doorbell.
+        /// The target doorbell.
         doorbell: DoorbellId,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
-    /// A [`Waker`](crate::Waker) of this ring was used, once or more often, since the last time.
+    /// A [`Waker`](crate::Waker) was invoked at least once since the previous `Woken`.
     Woken,
 }
 
 impl Completion<'_> {
-    /// The token of the operation it belongs to; none for bells and wakers.
+    /// Returns the operation's token, or `None` for doorbell and waker events.
     pub fn token(&self) -> Option<Token> {
         match self {
             Self::Accepted { token, .. }

@@ -1,63 +1,60 @@
-//! The files and sockets a ring owns, and what is in flight on each.
+//! Bookkeeping for the files and sockets that a ring owns.
 //!
-//! Invariant: a descriptor number reaches the kernel only while its slot is open, and its slot is reused only after
-//! every operation on it has completed and it is closed, so no operation can ever hit somebody else's file.
-//! A handle of a closed descriptor is a defect of the caller and stops the program.
-//! Deliberately absent: anything that submits; this is bookkeeping.
+//! A descriptor is passed to the kernel only while its slot is open. A slot is reused only after all its
+//! operations have completed and it is closed, so an operation can never hit a reused descriptor number.
+//! Using a stale handle panics.
 
 use std::os::fd::OwnedFd;
 
 use crate::Token;
 
-/// A slot and the life of it that is meant.
+/// A generational index into the descriptor table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Key {
     pub(crate) index: u32,
     generation: u32,
 }
 
-/// A socket owned by a ring; meaningless for any other ring. Dead after `close` or `detach`.
+/// Handle to a socket. Valid only for the ring that owns it, until it is closed or detached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Socket(pub(crate) Key);
 
-/// A file owned by a ring; meaningless for any other ring. Dead after `close_file`.
+/// Handle to a file. Valid only for the ring that owns it, until `close_file`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct File(pub(crate) Key);
 
-/// What a slot holds.
 pub(crate) struct Descriptor {
     generation: u32,
     fd: Option<OwnedFd>,
-    /// Files have no arrivals to mark.
+    /// The receive barrier applies only to sockets.
     is_socket: bool,
-    /// Its place in the kernel's table of registered files, if it has one.
+    /// Index in the kernel's registered file table, if registered.
     pub(crate) registered: Option<u32>,
     ops_in_flight: u32,
     closing: Option<Token>,
     closes_left: u8,
     is_receiving: bool,
-    /// Bytes handed out so far.
+    /// Total bytes delivered to the caller.
     received: u64,
-    /// Where `received` must arrive before the marked arrivals are handed out.
-    mark: Option<u64>,
-    /// The turn in which the send in flight was queued.
-    send_turn: u64,
-    /// Whether the last send completed in the wait that submitted it.
-    sends_promptly: bool,
+    /// The value of `received` at which the receive barrier is reached.
+    barrier: Option<u64>,
+    /// The iteration in which the in-flight send was queued.
+    send_iteration: u64,
+    /// Whether the last send completed within the wait that submitted it.
+    sends_inline: bool,
 }
 
-/// All descriptors of one ring.
+/// The descriptor table of one ring.
 #[derive(Default)]
 pub(crate) struct Descriptors {
     slots: Vec<Descriptor>,
     free: Vec<u32>,
-    /// Places in the table of registered files that are free.
+    /// Free indexes in the registered file table.
     pub(crate) registered_free: Vec<u32>,
-    behind_mark: usize,
+    behind_barrier: usize,
 }
 
 impl Descriptors {
-    /// None yet, and this many places for registered files.
     pub(crate) fn new(registered_files: u32) -> Self {
         Self { registered_free: (0..registered_files).rev().collect(), ..Self::default() }
     }
@@ -83,9 +80,9 @@ impl Descriptors {
                 closes_left: 0,
                 is_receiving: false,
                 received: 0,
-                mark: None,
-                send_turn: 0,
-                sends_promptly: true,
+                barrier: None,
+                send_iteration: 0,
+                sends_inline: true,
             });
             index
         });
@@ -93,19 +90,19 @@ impl Descriptors {
         slot.fd = Some(fd);
         slot.is_socket = is_socket;
         slot.received = 0;
-        slot.sends_promptly = true;
+        slot.sends_inline = true;
         Key { index, generation: slot.generation }
     }
 
-    /// The descriptor, open or closing. Panics on a handle that has outlived it.
+    /// Returns an open or closing descriptor. Panics on a stale handle.
     fn slot(&mut self, key: Key) -> &mut Descriptor {
         let slot = &mut self.slots[key.index as usize];
         assert_eq!(slot.generation, key.generation, "a handle was used after its descriptor was closed");
         slot
     }
 
-    /// The descriptor of a handle that the caller may use: open and not closing.
-    pub(crate) fn open(&mut self, key: Key) -> &mut Descriptor {
+    /// Returns an open descriptor. Panics if it is closing or closed.
+    pub(crate) fn get_open(&mut self, key: Key) -> &mut Descriptor {
         let slot = self.slot(key);
         assert!(
             slot.fd.is_some() && slot.closing.is_none(),
@@ -123,7 +120,7 @@ impl Descriptors {
         self.slot(key).ops_in_flight += 1;
     }
 
-    /// Notes a final completion. True when the descriptor waits to be closed and this was the last operation.
+    /// Records a final completion. Returns `true` if a pending close can now proceed.
     pub(crate) fn op_ended(&mut self, key: Key) -> bool {
         let slot = self.slot(key);
         slot.ops_in_flight -= 1;
@@ -134,15 +131,16 @@ impl Descriptors {
         self.slot(key).closing.is_some()
     }
 
-    /// Marks it for closing; true when nothing is in flight on it, so that it can be closed at once.
+    /// Marks the descriptor as closing. Returns `true` if it is idle and can be closed immediately.
     pub(crate) fn begin_close(&mut self, key: Key, token: Token) -> bool {
-        self.clear_mark(key);
-        let slot = self.open(key);
+        self.clear_barrier(key);
+        let slot = self.get_open(key);
         slot.closing = Some(token);
         slot.ops_in_flight == 0
     }
 
-    /// Takes the descriptor out for the close operations, of which there are one or two.
+    /// Takes the descriptor out of its slot. A registered file needs two close operations, any other needs
+    /// one.
     pub(crate) fn take_for_close(&mut self, key: Key) -> (OwnedFd, Option<u32>) {
         let slot = self.slot(key);
         let fd = slot.fd.take().expect("a descriptor is closed once");
@@ -150,7 +148,7 @@ impl Descriptors {
         (fd, slot.registered)
     }
 
-    /// Notes one completed close; with the last one the slot is free and the caller's token comes back.
+    /// Records a completed close. After the last one, frees the slot and returns the caller's token.
     pub(crate) fn close_ended(&mut self, key: Key) -> Option<Token> {
         let slot = self.slot(key);
         slot.closes_left -= 1;
@@ -162,15 +160,15 @@ impl Descriptors {
         token
     }
 
-    /// Takes the descriptor out for another owner, unless something is in flight on it.
+    /// Releases ownership of the descriptor, unless it has operations in flight.
     pub(crate) fn detach(&mut self, key: Key) -> Option<OwnedFd> {
-        let slot = self.open(key);
+        let slot = self.get_open(key);
         if slot.ops_in_flight > 0 {
             return None;
         }
-        assert!(slot.registered.is_none(), "only files are registered, and those stay");
+        assert!(slot.registered.is_none(), "registered files cannot be detached");
         let fd = slot.fd.take();
-        self.clear_mark(key);
+        self.clear_barrier(key);
         self.free(key);
         fd
     }
@@ -183,68 +181,68 @@ impl Descriptors {
         self.free.push(key.index);
     }
 
-    /// Notes that a receive begins. A second one would be woken in vain by everything that arrives.
+    /// Records the start of a receive. A second concurrent receive is a bug: all incoming data would wake it
+    /// spuriously.
     pub(crate) fn receive_started(&mut self, key: Key) {
-        let was_receiving = std::mem::replace(&mut self.open(key).is_receiving, true);
-        assert!(!was_receiving, "a receive is in flight on the socket already");
+        let was_receiving = std::mem::replace(&mut self.get_open(key).is_receiving, true);
+        assert!(!was_receiving, "a receive is already in flight on this socket");
     }
 
     pub(crate) fn receive_ended(&mut self, key: Key) {
         self.slot(key).is_receiving = false;
     }
 
-    /// Counts bytes handed out.
-    pub(crate) fn received(&mut self, key: Key, len: usize) {
+    pub(crate) fn record_received(&mut self, key: Key, len: usize) {
         let slot = self.slot(key);
         slot.received += len as u64;
-        if slot.mark.is_some_and(|mark| slot.received >= mark) {
-            slot.mark = None;
-            self.behind_mark -= 1;
+        if slot.barrier.is_some_and(|barrier| slot.received >= barrier) {
+            slot.barrier = None;
+            self.behind_barrier -= 1;
         }
     }
 
-    /// Notes that a send is queued; says whether it is expected to complete in the wait that submits it.
-    pub(crate) fn send_queued(&mut self, key: Key, turn: u64) -> bool {
-        let slot = self.open(key);
-        slot.send_turn = turn;
-        slot.sends_promptly
+    /// Records a queued send. Returns whether it is expected to complete within the wait that submits it.
+    pub(crate) fn send_queued(&mut self, key: Key, iteration: u64) -> bool {
+        let slot = self.get_open(key);
+        slot.send_iteration = iteration;
+        slot.sends_inline
     }
 
-    /// Notes that a send ended, after `turn` waits.
-    pub(crate) fn send_ended(&mut self, key: Key, turn: u64) {
+    /// Records that a send completed in `iteration`.
+    pub(crate) fn send_ended(&mut self, key: Key, iteration: u64) {
         let slot = self.slot(key);
-        slot.sends_promptly = turn <= slot.send_turn + 1;
+        slot.sends_inline = iteration <= slot.send_iteration + 1;
     }
 
-    /// Nothing more will come from this socket.
-    pub(crate) fn clear_mark(&mut self, key: Key) {
-        if self.slot(key).mark.take().is_some() {
-            self.behind_mark -= 1;
+    /// Removes the barrier from a socket that will deliver no more data.
+    pub(crate) fn clear_barrier(&mut self, key: Key) {
+        if self.slot(key).barrier.take().is_some() {
+            self.behind_barrier -= 1;
         }
     }
 
-    /// Sets the mark of every socket to what has been handed out plus what `unread` says waits in it.
-    pub(crate) fn mark(&mut self, unread: impl Fn(&OwnedFd) -> u64) {
-        self.behind_mark = 0;
+    /// Sets each socket's barrier to the bytes delivered so far plus its `unread` bytes.
+    pub(crate) fn set_barrier(&mut self, unread: impl Fn(&OwnedFd) -> u64) {
+        self.behind_barrier = 0;
         for slot in &mut self.slots {
-            slot.mark = None;
+            slot.barrier = None;
             if let (Some(fd), None, true) = (&slot.fd, slot.closing, slot.is_socket) {
                 let waiting = unread(fd);
                 if waiting > 0 {
-                    slot.mark = Some(slot.received + waiting);
-                    self.behind_mark += 1;
+                    slot.barrier = Some(slot.received + waiting);
+                    self.behind_barrier += 1;
                 }
             }
         }
     }
 
-    /// Whether not all marked arrivals of this socket have been handed out.
-    pub(crate) fn is_behind_mark(&mut self, key: Key) -> bool {
-        self.slot(key).mark.is_some()
+    /// Whether the socket still has undelivered bytes from before the barrier.
+    pub(crate) fn is_behind_barrier(&mut self, key: Key) -> bool {
+        self.slot(key).barrier.is_some()
     }
 
-    /// Sockets whose marked arrivals have not all been handed out.
-    pub(crate) fn behind_mark(&self) -> usize {
-        self.behind_mark
+    /// Number of sockets with undelivered bytes from before the barrier.
+    pub(crate) fn behind_barrier(&self) -> usize {
+        self.behind_barrier
     }
 }

@@ -1,24 +1,24 @@
-//! How other threads reach a ring: a doorbell for threads that have a ring, a waker for those that have none.
+//! Cross-thread wake-ups: a doorbell for threads that own a ring, and a waker for other threads.
 //!
-//! Invariant: both keep alive the descriptor that they use, so neither can ever signal somebody else's.
-//! Deliberately absent: the messages themselves; they travel in a queue of the caller's, put there *before* the bell.
+//! Both keep their descriptor open, so they can never signal a reused descriptor number. Messages travel
+//! through a separate queue and must be enqueued *before* the wake-up.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-/// The bell of one ring, for other rings: hand it to their threads, let each [`connect`](crate::Ring::connect_doorbell)
-/// it once and [`ring`](crate::Ring::ring_doorbell) it at will.
+/// Lets other rings wake this ring. Each of them calls [`connect_doorbell`](crate::Ring::connect_doorbell)
+/// once, and then [`ring_doorbell`](crate::Ring::ring_doorbell) as needed.
 #[derive(Debug, Clone)]
 pub struct Doorbell {
     pub(crate) ring_fd: Arc<OwnedFd>,
 }
 
-/// A doorbell that a ring has connected.
+/// Identifies a doorbell connected to a ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct DoorbellId(pub(crate) u32);
 
-/// Wakes one ring from any thread, with one `write` to an eventfd: async-signal-safe, never blocks in practice.
+/// Wakes a ring from any thread by writing to an eventfd. Async-signal-safe, and does not block in practice.
 #[derive(Debug, Clone)]
 pub struct Waker {
     pub(crate) event: Arc<OwnedFd>,
@@ -26,6 +26,10 @@ pub struct Waker {
 
 impl Waker {
     /// Makes the ring return from its wait and yield [`Completion::Woken`](crate::Completion::Woken).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the write to the eventfd fails.
     pub fn wake(&self) -> io::Result<()> {
         loop {
             match rustix::io::write(&self.event, &1_u64.to_ne_bytes()) {
@@ -38,7 +42,7 @@ impl Waker {
 }
 
 impl AsFd for Waker {
-    /// The eventfd; writing a `u64` of 1 to it is what [`Waker::wake`] does.
+    /// Returns the eventfd. Writing `1u64` to it is equivalent to [`Waker::wake`].
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.event.as_fd()
     }

@@ -1,8 +1,7 @@
-//! Provided-buffer rings: memory lent to the kernel for receives, returned to it when the bytes have been read.
+//! Provided-buffer rings for receives.
 //!
-//! Invariant: each buffer is at any time either the kernel's (in the ring of free buffers or being filled) or
-//! exactly one [`Chunk`](crate::Chunk)'s. A chunk that is leaked costs one buffer and nothing else.
-//! Deliberately absent: partial consumption of a buffer; a receive uses a whole one.
+//! Each buffer is owned either by the kernel (free or being filled) or by exactly one
+//! [`Chunk`](crate::Chunk). Leaking a chunk only loses that buffer. Each receive consumes a whole buffer.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -11,7 +10,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use crate::aligned::Region;
 
-/// One slot of the ring of free buffers, as the kernel reads it. The last field of the first slot is the tail.
+/// The kernel's `io_uring_buf`. The last field of slot 0 holds the ring's tail.
 #[repr(C)]
 struct Slot {
     address: u64,
@@ -20,7 +19,7 @@ struct Slot {
     tail: u16,
 }
 
-/// One group of equal buffers and the ring through which they are lent.
+/// A group of equally sized buffers and the ring that provides them to the kernel.
 pub(crate) struct BufferGroup {
     slots: Region,
     buffers: Region,
@@ -31,10 +30,10 @@ pub(crate) struct BufferGroup {
 }
 
 impl BufferGroup {
-    /// Allocates `count` buffers of `size` bytes, none of them lent yet.
+    /// Allocates `count` buffers of `size` bytes, without providing them to the kernel.
     pub(crate) fn new(count: u16, size: u32) -> Self {
-        assert!(count.is_power_of_two(), "a buffer group holds a power of two of buffers, not {count}");
-        assert!(size > 0, "a buffer holds at least one byte");
+        assert!(count.is_power_of_two(), "buffer count must be a power of two, got {count}");
+        assert!(size > 0, "buffer size must be non-zero");
         Self {
             slots: Region::zeroed(usize::from(count) * size_of::<Slot>()),
             buffers: Region::zeroed(usize::from(count) * size as usize),
@@ -44,7 +43,7 @@ impl BufferGroup {
         }
     }
 
-    /// Where the ring of free buffers lies, for its registration.
+    /// Address of the buffer ring, for registration.
     pub(crate) fn slots_address(&self) -> u64 {
         self.slots.base().as_ptr() as u64
     }
@@ -53,15 +52,15 @@ impl BufferGroup {
         self.size
     }
 
-    /// Lends every buffer; called once, after the registration.
-    pub(crate) fn lend_all(&self) {
+    /// Provides all buffers to the kernel. Call once, after registration.
+    pub(crate) fn provide_all(&self) {
         for buffer_id in 0..self.count {
-            self.lend(buffer_id);
+            self.provide(buffer_id);
         }
     }
 
-    /// Gives one buffer (back) to the kernel. The caller holds no reference into it any more.
-    pub(crate) fn lend(&self, buffer_id: u16) {
+    /// Provides a buffer to the kernel. The caller must hold no references into it.
+    pub(crate) fn provide(&self, buffer_id: u16) {
         let tail = self.tail.get();
         let slots = self.slots.base().cast::<Slot>().as_ptr();
         // SAFETY: the index is masked to `count - 1` and the region holds `count` slots. The kernel reads only slots
@@ -82,9 +81,8 @@ impl BufferGroup {
         published.store(tail, Ordering::Release);
     }
 
-    /// The address of one buffer.
     pub(crate) fn buffer(&self, buffer_id: u16) -> NonNull<u8> {
-        assert!(buffer_id < self.count, "the kernel names a buffer of its group");
+        assert!(buffer_id < self.count, "buffer id out of range");
         // SAFETY: the offset is below `count * size`, the length of the allocation.
         unsafe { self.buffers.base().add(usize::from(buffer_id) * self.size as usize) }
     }

@@ -1,14 +1,16 @@
-//! The small safe layer over io_uring and aligned buffers: the one place with unsafe code.
+//! Safe wrapper around io_uring and aligned buffers. This is the only crate with unsafe code.
 //!
-//! [`Ring`] is one io_uring for one thread (ARCHITECTURE section 6, "Shard loop"): one system call a turn submits everything
-//! queued and waits; completions come back as a closed enum with the caller's [`Token`]. [`storage`] keeps a data
-//! directory with it, [`net`] sets up sockets, [`probe`] tells in words what a host lacks.
+//! - [`Ring`] is a single-threaded io_uring. One system call per event-loop iteration submits all queued
+//!   operations and waits. Completions carry the caller's [`Token`]. See `docs/design/shard.md`.
+//! - [`storage`] implements the WAL's disk interface.
+//! - [`net`] creates sockets.
+//! - [`probe`] checks that the host meets the server's requirements.
 //!
-//! **Invariant:** the public interface is safe. Memory given to the kernel belongs to the ring until the completion that
-//! gives it up has been taken; descriptors belong to it until they are closed or detached. Nothing that a caller does,
-//! dropping and forgetting included, lets the kernel touch memory or files that are somebody else's.
+//! The ring owns all memory passed to the kernel until the final completion is reaped, and owns descriptors
+//! until they are closed or detached. No use of the public API, including `drop` and `mem::forget`, lets the
+//! kernel access freed memory or a reused descriptor.
 //!
-//! Deliberately absent: an async runtime, protocol, policy (what to retry, when to give up).
+//! There is no async runtime. Retry and timeout policy is left to the caller.
 
 pub mod net;
 pub mod probe;
@@ -33,4 +35,4 @@ pub use doorbell::{Doorbell, DoorbellId, Waker};
 pub use files::{Durability, OpenMode};
 pub use op::OpId;
 pub use reap::Completions;
-pub use ring::{GroupId, Ring, RingConfig, Turn};
+pub use ring::{GroupId, Ring, RingConfig, WaitOutcome};

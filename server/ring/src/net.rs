@@ -1,8 +1,7 @@
-//! Sockets as this server wants them, made before a ring takes them.
+//! Creates and configures TCP sockets for use with a ring.
 //!
-//! Invariant: every socket made here is in blocking mode (the ring waits for it, nobody blocks on it), closes on exec,
-//! and sends small frames at once (TCP_NODELAY). Accepted connections inherit their listener's options, so
-//! accepting costs no further call. Deliberately absent: name resolution.
+//! All sockets are close-on-exec, use TCP_NODELAY and are in blocking mode (io_uring polls them, so no thread
+//! blocks). Accepted connections inherit their listener's options and need no further system calls.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
-/// Options of TCP sockets.
+/// TCP socket options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SocketOptions {
     /// Idle time before the first keep-alive probe, and between probes; `None` for no probing.
@@ -28,13 +27,17 @@ impl Default for SocketOptions {
     }
 }
 
-/// How long an address in use is asked for again: the kernel takes down the ring of a killed process, and the
-/// listeners in it, a moment after the process is gone.
-const BIND_WAIT: Duration = Duration::from_millis(1000);
-const BIND_PAUSE: Duration = Duration::from_millis(20);
+/// How long to retry on EADDRINUSE. The kernel tears down a killed process's ring, including its listeners,
+/// shortly after the process exits.
+const BIND_TIMEOUT: Duration = Duration::from_millis(1000);
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Listens on the address (SO_REUSEADDR). Blocks for up to a second while the address is in use. The kernel caps the
-/// backlog at `net.core.somaxconn`.
+/// Listens on `address` with SO_REUSEADDR. Blocks for up to 1 s while the address is in use. The kernel caps
+/// `backlog` at `net.core.somaxconn`.
+///
+/// # Errors
+///
+/// Fails if the socket cannot be created or bound, or if the address stays in use.
 pub fn listen(address: SocketAddr, backlog: u32, options: &SocketOptions) -> io::Result<OwnedFd> {
     let socket = new_socket(address, options)?;
     socket.set_reuse_address(true)?;
@@ -42,25 +45,28 @@ pub fn listen(address: SocketAddr, backlog: u32, options: &SocketOptions) -> io:
         socket.set_only_v6(true)?;
     }
     let backlog = i32::try_from(backlog).unwrap_or(i32::MAX);
-    let deadline = Instant::now() + BIND_WAIT;
-    while_in_use(deadline, || socket.bind(&address.into()))?;
-    while_in_use(deadline, || socket.listen(backlog))?;
+    let deadline = Instant::now() + BIND_TIMEOUT;
+    retry_while_in_use(deadline, || socket.bind(&address.into()))?;
+    retry_while_in_use(deadline, || socket.listen(backlog))?;
     Ok(socket.into())
 }
 
-/// Tries again until the deadline while the address is in use.
-fn while_in_use(deadline: Instant, mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+fn retry_while_in_use(deadline: Instant, mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     loop {
         match attempt() {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
-                std::thread::sleep(BIND_PAUSE);
+                std::thread::sleep(BIND_RETRY_DELAY);
             }
             outcome => return outcome,
         }
     }
 }
 
-/// A socket that can be connected to the address, perhaps from a given local one.
+/// Creates a socket for connecting to `address`, optionally bound to `local`.
+///
+/// # Errors
+///
+/// Fails if the socket cannot be created, configured or bound.
 pub fn outgoing(
     address: SocketAddr,
     local: Option<SocketAddr>,
@@ -84,12 +90,20 @@ fn new_socket(address: SocketAddr, options: &SocketOptions) -> io::Result<Socket
     Ok(socket)
 }
 
-/// The other side's address.
+/// Returns the socket's remote address.
+///
+/// # Errors
+///
+/// Fails if the socket is not connected or is not an IP socket.
 pub fn peer_address(socket: impl AsFd) -> io::Result<SocketAddr> {
     ip_address(SockRef::from(&socket).peer_addr()?)
 }
 
-/// This side's address; tells the port of a listener on port 0.
+/// Returns the socket's local address, including the assigned port if it was bound to port 0.
+///
+/// # Errors
+///
+/// Fails if `getsockname` fails or the socket is not an IP socket.
 pub fn local_address(socket: impl AsFd) -> io::Result<SocketAddr> {
     ip_address(SockRef::from(&socket).local_addr()?)
 }

@@ -1,9 +1,8 @@
-//! Operations in flight: what each one is, and the memory it has lent to the kernel.
+//! The table of in-flight operations.
 //!
-//! Invariant: an operation, with every buffer, path, address and time it points the kernel to, stays in this table
-//! from before its submission until its last completion has been taken. Nothing in it is reached by address except
-//! through heap memory that does not move when the table does.
-//! Deliberately absent: submission and translation of results.
+//! An operation owns every buffer, path, address and timespec that it passes to the kernel. It stays in the
+//! table from before submission until its final completion is reaped. The kernel only gets pointers to
+//! separate heap allocations, so the table itself may move.
 
 use std::ffi::CString;
 
@@ -15,30 +14,29 @@ use crate::aligned::{AlignedBuf, Pinned};
 use crate::descriptor::Key;
 use crate::vectored::Vectored;
 
-/// Names one operation in flight, so that it can be cancelled. Harmless once the operation has ended.
+/// Identifies an in-flight operation for cancellation. Using it after completion has no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct OpId {
     index: u32,
     generation: u32,
 }
 
-/// Generations stay below this, so that the top two bits of an operation's number in the kernel are zero.
+/// Limits generations to 30 bits, so that the top two bits of `user_data` are zero.
 const GENERATION_MASK: u32 = (1 << 30) - 1;
 
 impl OpId {
-    /// The number under which the kernel knows the operation.
     pub(crate) fn user_data(self) -> u64 {
         u64::from(self.generation) << 32 | u64::from(self.index)
     }
 
-    #[allow(clippy::cast_possible_truncation, reason = "the two halves of a word")]
+    #[allow(clippy::cast_possible_truncation, reason = "splits a u64 into its halves")]
     pub(crate) fn from_user_data(user_data: u64) -> Self {
         Self { index: user_data as u32, generation: (user_data >> 32) as u32 }
     }
 }
 
-/// What is in flight.
-#[expect(dead_code, reason = "some memory is only kept: the kernel alone reads it")]
+/// An in-flight operation and the memory it owns.
+#[expect(dead_code, reason = "some fields only keep memory alive for the kernel")]
 pub(crate) enum Op {
     Accept { token: Token, listener: Key },
     Receive { token: Token, socket: Key, group: u16 },
@@ -59,7 +57,7 @@ pub(crate) enum Op {
 }
 
 impl Op {
-    /// The descriptor that must stay open until the operation has ended.
+    /// The descriptor that must stay open until the operation completes.
     pub(crate) fn descriptor(&self) -> Option<Key> {
         match self {
             Self::Accept { listener: key, .. }
@@ -72,7 +70,7 @@ impl Op {
             | Self::Read { file: key, .. }
             | Self::Sync { file: key, .. }
             | Self::Allocate { file: key, .. } => Some(*key),
-            // A close has taken the descriptor out of its slot already and is counted there apart.
+            // A close has already taken the descriptor from its slot and is counted separately.
             Self::Close { .. }
             | Self::Open { .. }
             | Self::Rename { .. }
@@ -88,7 +86,6 @@ struct Slot {
     op: Option<Op>,
 }
 
-/// The table of operations in flight.
 #[derive(Default)]
 pub(crate) struct Ops {
     slots: Vec<Slot>,
@@ -113,11 +110,11 @@ impl Ops {
         if slot.generation == id.generation { slot.op.as_mut() } else { None }
     }
 
-    /// Takes an operation out after its last completion.
+    /// Removes an operation after its final completion.
     pub(crate) fn remove(&mut self, id: OpId) -> Op {
         let slot = &mut self.slots[id.index as usize];
-        assert_eq!(slot.generation, id.generation, "the kernel completes operations in flight, once");
-        let op = slot.op.take().expect("the kernel completes operations in flight, once");
+        assert_eq!(slot.generation, id.generation, "completion for an operation that is not in flight");
+        let op = slot.op.take().expect("completion for an operation that is not in flight");
         slot.generation = (slot.generation + 1) & GENERATION_MASK;
         self.free.push(id.index);
         op
@@ -132,18 +129,18 @@ impl Ops {
 mod tests {
     use super::*;
 
-    fn shutdown_op(ops: &mut Ops) -> OpId {
+    fn insert_timer(ops: &mut Ops) -> OpId {
         ops.insert(Op::Timer { token: Token(1), after: Pinned::new(Timespec::new()) })
     }
 
     #[test]
-    fn slot_is_reused_under_another_name() {
+    fn reused_slot_gets_a_new_id() {
         let mut ops = Ops::default();
-        let first = shutdown_op(&mut ops);
+        let first = insert_timer(&mut ops);
         assert_eq!(ops.in_flight(), 1);
         ops.remove(first);
         assert_eq!(ops.in_flight(), 0);
-        let second = shutdown_op(&mut ops);
+        let second = insert_timer(&mut ops);
         assert_ne!(first, second);
         assert!(ops.get_mut(first).is_none());
         assert!(ops.get_mut(second).is_some());

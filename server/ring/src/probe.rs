@@ -1,12 +1,10 @@
-//! What a host must have, tried before anything starts.
+//! Startup checks of host requirements.
 //!
-//! Each check really does what the server will do (a ring of these sizes, a durable direct write in this directory) and
-//! yields a [`Finding`]: what was seen, or a [`Shortage`] that says in one sentence which limit, what was seen and
-//! what is needed. Limits that may be raised without privileges are raised on the way.
-//!
-//! Invariant: nothing is left behind, not even when a check fails. Deliberately absent: fallbacks, and opinions about speed.
+//! Each check performs the real operation, such as creating the rings or making a durable O_DIRECT write in
+//! the data directory, and yields a [`CheckResult`]. Resource limits are raised where permitted. Checks clean
+//! up after themselves, even on failure, and do not measure performance.
 
-mod shortage;
+mod error;
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -17,68 +15,67 @@ use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub use shortage::Shortage;
+pub use error::ProbeError;
 
 use crate::aligned::AlignedBuf;
 use crate::ring::{Ring, RingConfig};
 
-/// What the server will ask of the host.
+/// The resources that the server requires from the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Needs {
-    /// The data directory; it exists.
+pub struct Requirements {
+    /// The data directory, which must exist.
     pub directory: PathBuf,
-    /// How many rings, one per shard.
+    /// Number of rings (one per shard).
     pub rings: u32,
-    /// The size of each.
+    /// Configuration of each ring.
     pub ring: RingConfig,
-    /// Receive buffers of each ring: count and size in bytes, per group.
+    /// Each ring's receive buffer groups, as `(count, size in bytes)`.
     pub buffer_groups: Vec<(u16, u32)>,
-    /// Descriptors: connections, peers, log files and a margin.
+    /// Number of file descriptors for clients, peers and log files, plus a margin.
     pub open_files: u64,
 }
 
-/// What a check is about.
+/// A host requirement to check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Subject {
-    /// Whether the kernel offers io_uring to this process at all.
+pub enum HostCheck {
+    /// io_uring is available to this process.
     IoUring,
-    /// Whether its io_uring can do what is used here.
-    RingAbilities,
-    /// The limit of open descriptors.
+    /// io_uring supports the required features and opcodes.
+    RingFeatures,
+    /// The open file limit is high enough.
     OpenFiles,
-    /// Whether rings and buffers of the sizes asked for can be made, which the memlock limit may forbid.
+    /// The rings and their buffers fit within the memlock limit.
     LockedMemory,
-    /// Whether the data directory takes durable direct writes.
+    /// The data directory supports durable O_DIRECT writes.
     DirectIo,
 }
 
-impl Subject {
-    /// Why a server needs it.
-    pub fn why(self) -> &'static str {
+impl HostCheck {
+    /// Explains why the server has this requirement.
+    pub fn rationale(self) -> &'static str {
         match self {
-            Self::IoUring => {
-                "all network and disk I/O of a server goes through io_uring; there is no other path"
-            }
-            Self::RingAbilities => {
+            Self::IoUring => "the server uses io_uring for all network and disk I/O and has no fallback",
+            Self::RingFeatures => {
                 "the shard loop relies on deferred task work, multishot receives, provided buffers and ring messages"
             }
             Self::LockedMemory => {
-                "kernels differ in whether the memory of rings counts against the user's memlock limit (6.18 counts it, except \
-                 for CAP_IPC_LOCK), so it is tried"
+                "some kernels count ring memory against the memlock limit (6.18 does, unless the \
+                 process has CAP_IPC_LOCK)"
             }
-            Self::OpenFiles => "every client connection, peer link and log segment is a descriptor",
+            Self::OpenFiles => "every client connection, peer link and log segment uses a file descriptor",
             Self::DirectIo => {
-                "a grant is acknowledged once its log write is durable: O_DIRECT with RWF_DSYNC, past the page cache"
+                "a grant is acknowledged only after its log write is durable, using O_DIRECT with \
+                 RWF_DSYNC"
             }
         }
     }
 }
 
-impl fmt::Display for Subject {
+impl fmt::Display for HostCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::IoUring => "io_uring",
-            Self::RingAbilities => "io_uring abilities",
+            Self::RingFeatures => "io_uring features",
             Self::LockedMemory => "locked memory",
             Self::OpenFiles => "open files",
             Self::DirectIo => "direct durable writes",
@@ -88,47 +85,57 @@ impl fmt::Display for Subject {
 
 /// The outcome of one check.
 #[derive(Debug)]
-pub struct Finding {
-    /// What was looked at.
-    pub subject: Subject,
-    /// What was seen, in words; or what is short.
-    pub outcome: Result<String, Shortage>,
+pub struct CheckResult {
+    /// The check that was run.
+    pub check: HostCheck,
+    /// A human-readable summary, or the unmet requirement.
+    pub outcome: Result<String, ProbeError>,
 }
 
-/// Runs every check, in the order of [`Subject`]. Checks that cannot be tried because io_uring itself is not there are left out.
-pub fn examine(needs: &Needs) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    let memory_needed = ring_bytes(needs);
-    raise(Resource::Memlock, memory_needed);
-    // The kernel makes no table of files that is larger than the limit.
-    let files_needed = needs.open_files.max(u64::from(needs.ring.registered_files));
+/// Runs all checks in [`HostCheck`] order. Checks that depend on io_uring are skipped if it is unavailable.
+pub fn run_checks(requirements: &Requirements) -> Vec<CheckResult> {
+    let mut results = Vec::new();
+    let memory_needed = ring_bytes(requirements);
+    raise_limit(Resource::Memlock, memory_needed);
+    // The kernel rejects a registered file table larger than RLIMIT_NOFILE.
+    let files_needed = requirements.open_files.max(u64::from(requirements.ring.registered_files));
     match small_ring(memory_needed) {
         Ok(uring) => {
             let version = format!("available, kernel {}", kernel_release());
-            findings.push(Finding { subject: Subject::IoUring, outcome: Ok(version) });
-            findings.push(Finding { subject: Subject::RingAbilities, outcome: abilities(&uring) });
+            results.push(CheckResult { check: HostCheck::IoUring, outcome: Ok(version) });
+            results.push(CheckResult { check: HostCheck::RingFeatures, outcome: check_features(&uring) });
             drop(uring);
-            // Descriptors first: a ring's table of files counts against their limit, and what it needs is said by it.
-            findings.push(Finding { subject: Subject::OpenFiles, outcome: open_files(files_needed) });
-            findings.push(Finding { subject: Subject::LockedMemory, outcome: locked_memory(needs) });
+            // Check RLIMIT_NOFILE first: the rings' file tables count against it, and this check gives the
+            // clearer error.
+            results
+                .push(CheckResult { check: HostCheck::OpenFiles, outcome: check_open_files(files_needed) });
+            results.push(CheckResult {
+                check: HostCheck::LockedMemory,
+                outcome: check_locked_memory(requirements),
+            });
         }
-        Err(shortage) => {
-            findings.push(Finding { subject: Subject::IoUring, outcome: Err(shortage) });
-            findings.push(Finding { subject: Subject::OpenFiles, outcome: open_files(files_needed) });
+        Err(error) => {
+            results.push(CheckResult { check: HostCheck::IoUring, outcome: Err(error) });
+            results
+                .push(CheckResult { check: HostCheck::OpenFiles, outcome: check_open_files(files_needed) });
         }
     }
-    findings.push(Finding { subject: Subject::DirectIo, outcome: direct_io(&needs.directory) });
-    findings
+    results.push(CheckResult { check: HostCheck::DirectIo, outcome: direct_io(&requirements.directory) });
+    results
 }
 
-/// Runs every check and returns the first shortage, with which no server should start.
-pub fn require(needs: &Needs) -> Result<(), Shortage> {
-    examine(needs).into_iter().try_for_each(|finding| finding.outcome.map(|_| ()))
+/// Verifies that the server can start on this host.
+///
+/// # Errors
+///
+/// Returns the first unmet requirement.
+pub fn require(requirements: &Requirements) -> Result<(), ProbeError> {
+    run_checks(requirements).into_iter().try_for_each(|result| result.outcome.map(|_| ()))
 }
 
-/// A ring with the flags that all rings here have.
-fn small_ring(memory_needed: u64) -> Result<IoUring, Shortage> {
-    let plain = IoUring::new(2).map_err(|error| no_ring(&error, memory_needed))?;
+/// Creates a minimal ring with the same setup flags as [`Ring`].
+fn small_ring(memory_needed: u64) -> Result<IoUring, ProbeError> {
+    let plain = IoUring::new(2).map_err(|error| ring_setup_error(&error, memory_needed))?;
     drop(plain);
     IoUring::builder()
         .setup_single_issuer()
@@ -137,32 +144,32 @@ fn small_ring(memory_needed: u64) -> Result<IoUring, Shortage> {
         .setup_submit_all()
         .build(2)
         .map_err(|error| match error.raw_os_error() {
-            Some(libc::EINVAL) => Shortage::KernelTooOld { release: kernel_release() },
-            _ => no_ring(&error, memory_needed),
+            Some(libc::EINVAL) => ProbeError::KernelTooOld { release: kernel_release() },
+            _ => ring_setup_error(&error, memory_needed),
         })
 }
 
-fn no_ring(error: &io::Error, memory_needed: u64) -> Shortage {
+fn ring_setup_error(error: &io::Error, memory_needed: u64) -> ProbeError {
     match error.raw_os_error() {
-        Some(libc::ENOSYS) => Shortage::IoUringMissing { release: kernel_release() },
+        Some(libc::ENOSYS) => ProbeError::IoUringMissing { release: kernel_release() },
         Some(libc::EPERM | libc::EACCES) => {
             let setting = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
             match setting.trim() {
-                level @ ("1" | "2") => Shortage::IoUringDisabled { level: level.to_owned() },
-                _ => Shortage::IoUringForbidden,
+                level @ ("1" | "2") => ProbeError::IoUringDisabled { level: level.to_owned() },
+                _ => ProbeError::IoUringForbidden,
             }
         }
         Some(libc::ENOMEM) => {
             let (soft, hard) = limit(Resource::Memlock);
-            Shortage::LockedMemory { soft, hard, needed: memory_needed }
+            ProbeError::LockedMemory { soft, hard, needed: memory_needed }
         }
-        _ => Shortage::RingFailed { error: error.to_string() },
+        _ => ProbeError::RingFailed { error: error.to_string() },
     }
 }
 
 const PAGE: u64 = 4096;
 
-fn abilities(uring: &IoUring) -> Result<String, Shortage> {
+fn check_features(uring: &IoUring) -> Result<String, ProbeError> {
     let parameters = uring.params();
     let features = [
         ("NODROP", parameters.is_feature_nodrop()),
@@ -175,8 +182,8 @@ fn abilities(uring: &IoUring) -> Result<String, Shortage> {
     uring
         .submitter()
         .register_probe(&mut operations)
-        .map_err(|error| Shortage::RingFailed { error: error.to_string() })?;
-    let wanted = [
+        .map_err(|error| ProbeError::RingFailed { error: error.to_string() })?;
+    let required = [
         ("ACCEPT", opcode::Accept::CODE),
         ("CONNECT", opcode::Connect::CODE),
         ("RECV", opcode::Recv::CODE),
@@ -197,38 +204,40 @@ fn abilities(uring: &IoUring) -> Result<String, Shortage> {
     ];
     let missing: Vec<&'static str> = features
         .into_iter()
-        .filter_map(|(name, is_there)| (!is_there).then_some(name))
-        .chain(wanted.into_iter().filter_map(|(name, code)| (!operations.is_supported(code)).then_some(name)))
+        .filter_map(|(name, is_supported)| (!is_supported).then_some(name))
+        .chain(
+            required.into_iter().filter_map(|(name, code)| (!operations.is_supported(code)).then_some(name)),
+        )
         .collect();
     if missing.is_empty() {
-        Ok(format!("all {} features and {} operations", features.len(), wanted.len()))
+        Ok(format!("all {} features and {} operations", features.len(), required.len()))
     } else {
-        Err(Shortage::AbilitiesMissing { missing, release: kernel_release() })
+        Err(ProbeError::FeaturesMissing { missing, release: kernel_release() })
     }
 }
 
-/// Makes all the rings at once, as the server will.
-fn locked_memory(needs: &Needs) -> Result<String, Shortage> {
-    let outcome = make_rings(needs);
+/// Creates all rings at the same time, as the server does.
+fn check_locked_memory(requirements: &Requirements) -> Result<String, ProbeError> {
+    let outcome = make_rings(requirements);
     let (soft, hard) = limit(Resource::Memlock);
     match outcome {
         Ok(()) => Ok(format!(
-            "{} ring(s) with their buffers could be made; memlock limit {}",
-            needs.rings,
-            shortage::bytes(soft)
+            "created {} ring(s) with their buffers; memlock limit {}",
+            requirements.rings,
+            error::format_limit(soft)
         )),
         Err(error) if error.raw_os_error() == Some(libc::ENOMEM) => {
-            Err(Shortage::LockedMemory { soft, hard, needed: ring_bytes(needs) })
+            Err(ProbeError::LockedMemory { soft, hard, needed: ring_bytes(requirements) })
         }
-        Err(error) => Err(Shortage::RingFailed { error: error.to_string() }),
+        Err(error) => Err(ProbeError::RingFailed { error: error.to_string() }),
     }
 }
 
-fn make_rings(needs: &Needs) -> io::Result<()> {
+fn make_rings(requirements: &Requirements) -> io::Result<()> {
     let mut rings = Vec::new();
-    for _ in 0..needs.rings {
-        let ring = Ring::new(needs.ring)?;
-        for (count, size) in &needs.buffer_groups {
+    for _ in 0..requirements.rings {
+        let ring = Ring::new(requirements.ring)?;
+        for (count, size) in &requirements.buffer_groups {
             ring.add_buffer_group(*count, *size)?;
         }
         rings.push(ring);
@@ -236,61 +245,67 @@ fn make_rings(needs: &Needs) -> io::Result<()> {
     Ok(())
 }
 
-/// What the kernel may count as locked: the queues and the rings of buffers, in pages. Buffers themselves are not.
-fn ring_bytes(needs: &Needs) -> u64 {
+/// Estimates the locked memory in bytes: queues and buffer rings, rounded up to pages. The buffers themselves
+/// are not locked.
+fn ring_bytes(requirements: &Requirements) -> u64 {
     let pages = |bytes: u64| bytes.next_multiple_of(PAGE);
-    let queues = pages(64 * u64::from(needs.ring.submission_entries))
+    let queues = pages(64 * u64::from(requirements.ring.submission_entries))
         + pages(
-            16 * u64::from(needs.ring.completion_entries)
-                + 4 * u64::from(needs.ring.submission_entries)
+            16 * u64::from(requirements.ring.completion_entries)
+                + 4 * u64::from(requirements.ring.submission_entries)
                 + 512,
         );
-    let groups: u64 = needs.buffer_groups.iter().map(|(count, _)| pages(16 * u64::from(*count))).sum();
-    // Rings that were closed a moment ago still count for a while, the ones of this probe too: hence twice.
-    2 * u64::from(needs.rings) * (queues + groups)
+    let groups: u64 = requirements.buffer_groups.iter().map(|(count, _)| pages(16 * u64::from(*count))).sum();
+    // Doubled, because recently closed rings (including the probe's) still count for a while.
+    2 * u64::from(requirements.rings) * (queues + groups)
 }
 
-fn open_files(needed: u64) -> Result<String, Shortage> {
+fn check_open_files(needed: u64) -> Result<String, ProbeError> {
     let (before, _) = limit(Resource::Nofile);
     if before.is_some_and(|soft| soft < needed) {
-        raise(Resource::Nofile, needed);
+        raise_limit(Resource::Nofile, needed);
     }
     let (soft, hard) = limit(Resource::Nofile);
     match soft {
-        Some(soft) if soft < needed => Err(Shortage::OpenFiles { soft, hard, needed }),
+        Some(soft) if soft < needed => Err(ProbeError::OpenFiles { soft, hard, needed }),
         Some(soft) if before != Some(soft) => Ok(format!(
-            "limit raised to {soft} of {}, {needed} needed",
-            hard.map_or("any".into(), |h| h.to_string())
+            "limit raised to {soft} (hard limit {}), {needed} needed",
+            hard.map_or("unlimited".into(), |h| h.to_string())
         )),
         Some(soft) => Ok(format!("limit {soft}, {needed} needed")),
         None => Ok(format!("no limit, {needed} needed")),
     }
 }
 
-/// The soft and the hard limit; `None` is unlimited.
+/// Returns `(soft, hard)`. `None` means unlimited.
 fn limit(resource: Resource) -> (Option<u64>, Option<u64>) {
     let limit = getrlimit(resource);
     (limit.current, limit.maximum)
 }
 
-/// Raises the soft limit as far towards `needed` as the hard one, or our privileges, allow.
-fn raise(resource: Resource, needed: u64) {
+/// Raises the soft limit towards `needed`, as far as the hard limit or the process's privileges allow.
+fn raise_limit(resource: Resource, needed: u64) {
     let Rlimit { current, maximum } = getrlimit(resource);
     if current.is_none_or(|soft| soft >= needed) {
         return;
     }
     let raised = maximum.map_or(needed, |hard| hard.min(needed));
-    // A refusal shows in the limit, which is read again afterwards.
+    // Errors are ignored because the caller reads the limit again.
     let _ = setrlimit(resource, Rlimit { current: Some(raised), maximum });
     if raised < needed {
         let _ = setrlimit(resource, Rlimit { current: Some(needed), maximum: Some(needed) });
     }
 }
 
-/// Writes one block durably into a new file in the directory, and removes it. Says what was seen, or what is short. A full
-/// disk is no shortage: a log that exists needs no room to start, and what it finds to be full it tries again.
-pub fn direct_io(directory: &Path) -> Result<String, Shortage> {
-    let unusable = |error: Errno| Shortage::DirectoryUnusable {
+/// Durably writes one block to a temporary file in `directory` and returns a human-readable summary.
+///
+/// A full disk is not an error: an existing log needs no free space to start, and retries allocation later.
+///
+/// # Errors
+///
+/// Fails if the directory is not writable or its file system rejects O_DIRECT or RWF_DSYNC.
+pub fn direct_io(directory: &Path) -> Result<String, ProbeError> {
+    let unusable = |error: Errno| ProbeError::DirectoryUnusable {
         directory: directory.to_owned(),
         error: io::Error::from(error).to_string(),
     };
@@ -300,8 +315,9 @@ pub fn direct_io(directory: &Path) -> Result<String, Shortage> {
         rustix::fs::fstatfs(&opened).map(|status| filesystem_name(status.f_type)).map_err(unusable)?;
     let name = format!(".probe-{}", std::process::id());
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::TRUNC | OFlags::CLOEXEC;
-    let full = || Ok(format!("{filesystem} has no room to try a write in; the log waits until it has"));
-    // Without O_DIRECT first: whether the directory can be written is another question than how.
+    let full =
+        || Ok(format!("test write skipped because {filesystem} is full; the log will wait for free space"));
+    // Open without O_DIRECT first, to distinguish an unwritable directory from missing O_DIRECT support.
     match rustix::fs::openat(&opened, &name, flags, Mode::RUSR | Mode::WUSR) {
         Ok(plain) => drop(plain),
         Err(Errno::NOSPC | Errno::DQUOT) => return full(),
@@ -312,14 +328,15 @@ pub fn direct_io(directory: &Path) -> Result<String, Shortage> {
     match outcome {
         Ok(()) => {
             removal.map_err(unusable)?;
-            Ok(format!("a 4,096-byte O_DIRECT write with RWF_DSYNC worked on {filesystem}"))
+            Ok(format!("a 4,096-byte O_DIRECT write with RWF_DSYNC succeeded on {filesystem}"))
         }
-        // The file could be opened with O_DIRECT, which is what file systems refuse; there is no more to learn now.
+        // Unsupported file systems reject O_DIRECT at open, which succeeded. Nothing more can be tested on a
+        // full disk.
         Err(Errno::NOSPC | Errno::DQUOT) => {
             removal.map_err(unusable)?;
             full()
         }
-        Err(error) => Err(Shortage::DirectIo {
+        Err(error) => Err(ProbeError::DirectIo {
             directory: directory.to_owned(),
             filesystem,
             error: io::Error::from(error).to_string(),
@@ -341,12 +358,16 @@ fn kernel_release() -> String {
     rustix::system::uname().release().to_string_lossy().into_owned()
 }
 
-/// The name of the file system that holds the path.
+/// Returns the type of the file system containing `path`.
+///
+/// # Errors
+///
+/// Fails if `statfs` fails.
 pub fn filesystem(path: &Path) -> io::Result<String> {
     Ok(filesystem_name(rustix::fs::statfs(path)?.f_type))
 }
 
-/// The name of a file system by its magic number, as `statfs` gives it.
+/// Maps a `statfs` magic number to a file system name.
 fn filesystem_name(magic: i64) -> String {
     let name = match magic {
         0xef53 => "ext4",

@@ -1,7 +1,7 @@
-//! Reaping: kernel completions become [`Completion`]s, and finished operations leave the table.
+//! Translates CQEs into [`Completion`]s, without waiting.
 //!
-//! Invariant: an operation is removed exactly when its last completion is translated, and its memory goes to the caller or
-//! is freed then, never before. Deliberately absent: any wait; what is not there yet is the next turn's.
+//! An operation leaves the table exactly when its final CQE is translated. Only then is its memory freed or
+//! returned to the caller.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -14,37 +14,38 @@ use crate::completion::{Chunk, Completion, Token};
 use crate::descriptor::Key;
 use crate::doorbell::DoorbellId;
 use crate::op::{Op, OpId};
-use crate::ring::{GroupId, KIND_IGNORED, KIND_MASK, KIND_RANG, KIND_RING_FAILED, Ring};
+use crate::ring::{GroupId, KIND_DOORBELL, KIND_DOORBELL_FAILED, KIND_IGNORED, KIND_MASK, Ring};
 use crate::sockets::Outgoing;
 use crate::vectored::Vectored;
 
-/// The iterator over the completions of a ring. It ends with what was there when it was made: what an operation that is
-/// started meanwhile completes at once is the next turn's, and so never newer than a clock read before.
+/// Iterator over the completions that were ready when it was created.
+///
+/// Later completions are deferred to the next event-loop iteration, so operations started while iterating
+/// cannot yield a completion that is newer than an earlier clock reading.
 pub struct Completions<'r> {
     ring: &'r Ring,
-    /// Entries of the kernel's queue that are still to be taken.
-    left: usize,
+    /// Number of CQEs left to reap.
+    remaining: usize,
 }
 
 impl<'r> Iterator for Completions<'r> {
     type Item = Completion<'r>;
 
     fn next(&mut self) -> Option<Completion<'r>> {
-        self.ring.take_completion(&mut self.left)
+        self.ring.take_completion(&mut self.remaining)
     }
 }
 
-/// Taking completions.
 impl Ring {
-    /// The completions that are there now, each taken as the iterator moves. Those that join while operations are started
-    /// wait for the next turn, as does what did not fit into the kernel's queue.
+    /// Returns an iterator that reaps the completions that are ready now. Completions that arrive later or
+    /// overflowed the queue are left for the next event-loop iteration.
     pub fn completions(&self) -> Completions<'_> {
-        Completions { ring: self, left: self.uring.borrow_mut().completion().len() }
+        Completions { ring: self, remaining: self.uring.borrow_mut().completion().len() }
     }
 
-    fn take_completion(&self, left: &mut usize) -> Option<Completion<'_>> {
-        while *left > 0 {
-            *left -= 1;
+    fn take_completion(&self, remaining: &mut usize) -> Option<Completion<'_>> {
+        while *remaining > 0 {
+            *remaining -= 1;
             let entry = self.uring.borrow_mut().completion().next()?;
             if let Some(completion) = self.translate(&entry) {
                 return Some(completion);
@@ -53,12 +54,12 @@ impl Ring {
         None
     }
 
-    #[allow(clippy::cast_possible_truncation, reason = "the word was put into the lower half")]
+    #[allow(clippy::cast_possible_truncation, reason = "the payload is in the low 32 bits")]
     fn translate(&self, entry: &cqueue::Entry) -> Option<Completion<'_>> {
         let user_data = entry.user_data();
         match user_data & KIND_MASK {
-            KIND_RANG => Some(Completion::DoorbellRang { word: user_data as u32 }),
-            KIND_RING_FAILED => {
+            KIND_DOORBELL => Some(Completion::DoorbellRang { payload: user_data as u32 }),
+            KIND_DOORBELL_FAILED => {
                 let error = io::Error::from_raw_os_error(-entry.result());
                 Some(Completion::DoorbellFailed { doorbell: DoorbellId(user_data as u32), error })
             }
@@ -74,10 +75,10 @@ impl Ring {
         }
     }
 
-    /// A completion of a multishot operation that goes on.
+    /// Translates a non-final CQE of a multishot operation.
     fn translate_more(&self, id: OpId, entry: &cqueue::Entry) -> Option<Completion<'_>> {
         let mut ops = self.ops.borrow_mut();
-        let op = ops.get_mut(id).expect("the kernel completes operations in flight");
+        let op = ops.get_mut(id).expect("completion for an operation that is not in flight");
         match *op {
             Op::Accept { token, .. } => {
                 drop(ops);
@@ -91,16 +92,16 @@ impl Ring {
         }
     }
 
-    /// The last completion of an operation, with which its memory comes back.
+    /// Translates an operation's final CQE and releases its memory.
     fn translate_last(&self, id: OpId, entry: &cqueue::Entry) -> Option<Completion<'_>> {
-        if self.continues_send(id, entry.result()) {
+        if self.try_continue_send(id, entry.result()) {
             return None;
         }
         let op = self.ops.borrow_mut().remove(id);
-        // What the completion says about the socket is noted before the slot may go.
+        // Update the socket's state before its slot can be freed.
         let descriptor = op.descriptor();
         if let Op::Send { socket, .. } | Op::SendVectored { socket, .. } = &op {
-            self.descriptors.borrow_mut().send_ended(*socket, self.turns.get());
+            self.descriptors.borrow_mut().send_ended(*socket, self.iterations.get());
         }
         if let Op::Receive { socket, .. } = &op {
             self.descriptors.borrow_mut().receive_ended(*socket);
@@ -137,7 +138,7 @@ impl Ring {
             Op::Timer { token, .. } => Some(Completion::TimerFired { token }),
             Op::Wake { .. } => {
                 if !self.is_dropping.get() {
-                    self.listen_for_wakers();
+                    self.arm_waker();
                 }
                 Some(Completion::Woken)
             }
@@ -175,12 +176,12 @@ impl Ring {
         });
         match (entry.result(), chunk) {
             (len, Some(bytes)) if len > 0 => {
-                self.descriptors.borrow_mut().received(socket, bytes.len);
+                self.descriptors.borrow_mut().record_received(socket, bytes.len);
                 Completion::Received { token, bytes, is_armed }
             }
             (error, _) if error == -libc::ENOBUFS => Completion::ReceiveStarved { token },
             (result, _) => {
-                self.descriptors.borrow_mut().clear_mark(socket);
+                self.descriptors.borrow_mut().clear_barrier(socket);
                 if result < 0 {
                     Completion::ReceiveFailed { token, error: io::Error::from_raw_os_error(-result) }
                 } else {
@@ -191,22 +192,25 @@ impl Ring {
     }
 
     fn sent_vectored(&self, token: Token, message: Pinned<Vectored>, result: i32) -> Completion<'_> {
-        // SAFETY: the operation has ended, so the kernel does not look at the cell, and this is its only handle.
-        let cell = unsafe { &mut *message.as_ptr() };
-        let result = sent_result(result, cell.is_sent());
-        let buffers = std::mem::take(&mut cell.buffers);
+        // SAFETY: the operation has completed, so the kernel no longer accesses the message, and this is its
+        // only handle.
+        let state = unsafe { &mut *message.as_ptr() };
+        let result = sent_result(result, state.is_sent());
+        let buffers = std::mem::take(&mut state.buffers);
         self.return_message(message);
         Completion::SentVectored { token, buffers, result }
     }
 
-    /// Counts what a send has sent, and sends the rest if there is one. False when it has ended, well or not.
-    fn continues_send(&self, id: OpId, result: i32) -> bool {
+    /// Records a send's progress and submits any remainder. Returns `false` if the operation has finished or
+    /// failed.
+    fn try_continue_send(&self, id: OpId, result: i32) -> bool {
         let len = usize::try_from(result).unwrap_or(0);
         if len == 0 {
             return false;
         }
         let mut ops = self.ops.borrow_mut();
-        let (socket, rest) = match ops.get_mut(id).expect("the kernel completes operations in flight") {
+        let (socket, rest) = match ops.get_mut(id).expect("completion for an operation that is not in flight")
+        {
             Op::Send { socket, buffer, sent, is_cancelled, .. } => {
                 *sent += len;
                 if *sent >= buffer.len() || *is_cancelled {
@@ -215,13 +219,14 @@ impl Ring {
                 (*socket, Outgoing::Bytes(buffer[*sent..].as_ptr(), buffer.len() - *sent))
             }
             Op::SendVectored { socket, message, is_cancelled, .. } => {
-                // SAFETY: the kernel has completed the call that used the cell, and the table holds its only handle.
-                let cell = unsafe { &mut *message.as_ptr() };
-                cell.advance(len);
-                if cell.is_sent() || *is_cancelled {
+                // SAFETY: the kernel has completed the call that used the message, and the table holds its
+                // only handle.
+                let state = unsafe { &mut *message.as_ptr() };
+                state.advance(len);
+                if state.is_sent() || *is_cancelled {
                     return false;
                 }
-                (*socket, Outgoing::Message(cell.describe()))
+                (*socket, Outgoing::Message(state.prepare_header()))
             }
             _ => return false,
         };
@@ -238,7 +243,7 @@ fn sent_result(result: i32, is_all_sent: bool) -> io::Result<()> {
     match result {
         ..0 => unit_result(result),
         _ if is_all_sent => Ok(()),
-        // The kernel took nothing of something, which it does not do; or a part, before it was told to stop.
+        // Zero bytes of a non-empty send should not happen. A partial send means that it was cancelled.
         0 => Err(io::ErrorKind::WriteZero.into()),
         1.. => Err(io::Error::from_raw_os_error(libc::ECANCELED)),
     }
@@ -256,6 +261,6 @@ fn fd_result(result: i32) -> io::Result<OwnedFd> {
     if result < 0 {
         return Err(io::Error::from_raw_os_error(-result));
     }
-    // SAFETY: a successful accept or open has made this descriptor for us and nobody else knows its number.
+    // SAFETY: a successful accept or open returned this descriptor, and it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(result) })
 }

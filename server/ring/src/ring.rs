@@ -1,9 +1,8 @@
-//! The ring: set-up, the one system call of a turn, completions, and the end.
+//! Ring setup, submission and teardown.
 //!
-//! Invariant: whatever the kernel may still touch is owned here until the completion that gives it up has been taken,
-//! however the caller behaves. Dropping the ring cancels everything and waits; what does not come back in time is leaked.
-//! A ring stays on the thread that made it (SINGLE_ISSUER), which its type enforces.
-//! Deliberately absent: retries of whole operations, protocol, time other than waits.
+//! The ring owns all memory that the kernel may access until the final completion is reaped. Dropping the
+//! ring cancels all operations and waits for them; on timeout, their memory is leaked. `Ring` is `!Send`
+//! because it uses SINGLE_ISSUER.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -26,32 +25,33 @@ use crate::group::BufferGroup;
 use crate::op::{Op, OpId, Ops};
 use crate::vectored::Vectored;
 
-/// The kind of a completion, in the two topmost bits of its number.
+/// The top two bits of `user_data` encode the kind of completion.
 pub(crate) const KIND_MASK: u64 = 0b11 << 62;
 pub(crate) const KIND_OP: u64 = 0b00 << 62;
-pub(crate) const KIND_RANG: u64 = 0b01 << 62;
-pub(crate) const KIND_RING_FAILED: u64 = 0b10 << 62;
+pub(crate) const KIND_DOORBELL: u64 = 0b01 << 62;
+pub(crate) const KIND_DOORBELL_FAILED: u64 = 0b10 << 62;
 pub(crate) const KIND_IGNORED: u64 = 0b11 << 62;
 
-/// How long the drop of a ring waits for its operations.
-const DROP_WAIT: Duration = Duration::from_secs(2);
-/// How often a ring is tried for while there is no memory, and the pause between.
+/// How long `drop` waits for in-flight operations.
+const DROP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of attempts to create a ring on ENOMEM.
 const SETUP_ATTEMPTS_MAX: u32 = 10;
-const SETUP_PAUSE: Duration = Duration::from_millis(20);
-/// How long the wait of a turn holds out, at most, for sends that were expected to complete at once.
+const SETUP_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Maximum time to hold back other completions for sends that were expected to complete inline.
 const SEND_WAIT_US: u32 = 1_000;
-/// Spare cells for gathered sends kept at most.
+/// Maximum number of pooled messages for vectored sends.
 const SPARE_MESSAGES_MAX: usize = 256;
 
-/// The sizes of a ring.
+/// Queue and table sizes of a ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RingConfig {
-    /// Entries of the submission queue, a power of two. More than these per turn cost further system calls.
+    /// Submission queue size, a power of two. Queueing more operations per iteration costs extra system
+    /// calls.
     pub submission_entries: u32,
-    /// Entries of the completion queue, a power of two. Beyond them the kernel keeps completions in a list of its own.
+    /// Completion queue size, a power of two. Excess completions go to the kernel's overflow list.
     pub completion_entries: u32,
-    /// Places in the kernel's table of registered files, for files that are open long (a little cheaper per
-    /// operation); 0 for none. Files beyond it work all the same.
+    /// Size of the registered file table, or 0 to disable it. Registration makes operations on long-lived
+    /// files slightly cheaper. Files that do not fit use plain descriptors.
     pub registered_files: u32,
 }
 
@@ -61,24 +61,24 @@ impl Default for RingConfig {
     }
 }
 
-/// A group of buffers for receives.
+/// Identifies a group of receive buffers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct GroupId(pub(crate) u16);
 
-/// What [`Ring::submit_and_wait`] found.
+/// The result of [`Ring::submit_and_wait`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Turn {
-    /// There are completions to take.
+pub enum WaitOutcome {
+    /// Completions are ready.
     Ready,
-    /// There are none: the time is up, or a signal came before it was. The clock tells.
+    /// No completions are ready: the wait timed out or was interrupted by a signal.
     Idle,
 }
 
-/// One io_uring with everything in flight on it.
+/// An io_uring instance and its in-flight operations.
 ///
-/// All methods take `&self`, so a completion's bytes can be held while operations are started; keep the ring beside
-/// the state that its completions change, not inside it. One turn is
-/// [`submit_and_wait`](Ring::submit_and_wait), then [`completions`](Ring::completions) until it is empty.
+/// All methods take `&self`, so operations can be started while a completion's bytes are borrowed. Store the
+/// ring next to the state that its completions modify, not inside it. Each event-loop iteration calls
+/// [`submit_and_wait`](Ring::submit_and_wait) and then drains [`completions`](Ring::completions).
 ///
 /// ```
 /// use std::time::Duration;
@@ -92,7 +92,7 @@ pub enum Turn {
 ///     for completion in ring.completions() {
 ///         match completion {
 ///             Completion::TimerFired { token: Token(7) } => fired += 1,
-///             other => panic!("nothing else was asked for: {other:?}"),
+///             other => panic!("unexpected completion: {other:?}"),
 ///         }
 ///     }
 /// }
@@ -103,36 +103,41 @@ pub struct Ring {
     pub(crate) ops: RefCell<ManuallyDrop<Ops>>,
     pub(crate) groups: RefCell<ManuallyDrop<Vec<BufferGroup>>>,
     pub(crate) descriptors: RefCell<Descriptors>,
-    /// Submissions that found the queue full, in order.
+    /// Entries that did not fit in the submission queue, in FIFO order.
     backlog: RefCell<VecDeque<squeue::Entry>>,
     doorbells: RefCell<Vec<Doorbell>>,
     spare_messages: RefCell<Vec<Pinned<Vectored>>>,
     event: Arc<OwnedFd>,
     own_doorbell: Doorbell,
     has_registered_files: bool,
-    /// Whether the kernel (6.12) can wait for several completions and settle for one after a while.
+    /// Whether the kernel supports `min_wait_usec` (6.12+): wait for several completions, but accept one
+    /// after a timeout.
     has_min_wait: bool,
-    /// Sends queued since the last wait that are expected to complete within it.
-    pub(crate) prompt_sends: Cell<u32>,
-    /// Waits so far.
-    pub(crate) turns: Cell<u64>,
+    /// Number of queued sends that are expected to complete within the next wait.
+    pub(crate) inline_sends: Cell<u32>,
+    /// Number of `submit_and_wait` calls so far.
+    pub(crate) iterations: Cell<u64>,
     pub(crate) is_dropping: Cell<bool>,
-    /// The kernel ties the ring to its thread; so does the type.
+    /// The kernel binds the ring to the thread that created it.
     not_send: PhantomData<*const ()>,
 }
 
 impl Ring {
-    /// Makes a ring for the calling thread.
+    /// Creates a ring for the calling thread.
     ///
-    /// Waits a moment if there is no memory: what the kernel counts for rings that were closed just now (the probe's, or
-    /// a killed process's) comes back late. Otherwise fails as the system calls do; [`probe`](crate::probe) tells why in words.
+    /// Retries briefly on ENOMEM, because the kernel is slow to release the memory of recently closed rings
+    /// (the probe's, or a killed process's).
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the failed system call. [`probe`](crate::probe) gives a detailed diagnosis.
     pub fn new(config: RingConfig) -> io::Result<Self> {
         let mut attempts = 1;
         let uring = loop {
             match Self::build(config) {
                 Err(error) if error.raw_os_error() == Some(libc::ENOMEM) && attempts < SETUP_ATTEMPTS_MAX => {
                     attempts += 1;
-                    std::thread::sleep(SETUP_PAUSE);
+                    std::thread::sleep(SETUP_RETRY_DELAY);
                 }
                 outcome => break outcome?,
             }
@@ -157,12 +162,12 @@ impl Ring {
             own_doorbell: Doorbell { ring_fd },
             has_registered_files: config.registered_files > 0,
             has_min_wait,
-            prompt_sends: Cell::new(0),
-            turns: Cell::new(0),
+            inline_sends: Cell::new(0),
+            iterations: Cell::new(0),
             is_dropping: Cell::new(false),
             not_send: PhantomData,
         };
-        ring.listen_for_wakers();
+        ring.arm_waker();
         Ok(ring)
     }
 
@@ -179,59 +184,64 @@ impl Ring {
     }
 
     /// Adds a group of `count` receive buffers (a power of two, at most 32,768) of `size` bytes each.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there are too many groups or the kernel rejects the registration.
     pub fn add_buffer_group(&self, count: u16, size: u32) -> io::Result<GroupId> {
         let group = BufferGroup::new(count, size);
         let mut groups = self.groups.borrow_mut();
         let id = u16::try_from(groups.len()).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
         let uring = self.uring.borrow();
-        // SAFETY: the slots are `count` entries at a page boundary; the group moves into the table below, its memory
-        // does not, and both live until the ring is gone (or are leaked with it).
+        // SAFETY: the slots are `count` page-aligned entries. Moving the group into the table does not move
+        // its memory, which lives until the ring is dropped (or is leaked with it).
         unsafe { uring.submitter().register_buf_ring_with_flags(group.slots_address(), count, id, 0)? };
-        group.lend_all();
+        group.provide_all();
         groups.push(group);
         Ok(GroupId(id))
     }
 
-    /// Takes a stream socket or a listener. It should be in blocking mode; the ring never blocks on it.
+    /// Takes ownership of a stream socket or listener. It should be in blocking mode; the ring never blocks
+    /// on it.
     ///
-    /// Sockets do not go into the table of registered files: when a process is killed the kernel empties that table
-    /// some 30 ms late (measured on 6.18), and by its sockets is how others learn that it is gone.
+    /// Sockets are not registered. When a process is killed, the kernel closes registered files about 30 ms
+    /// late (measured on 6.18), which would delay failure detection by its peers.
     pub fn adopt_socket(&self, fd: OwnedFd) -> Socket {
         self.descriptors.borrow_mut().insert_socket(fd)
     }
 
-    /// Takes a file or directory.
+    /// Takes ownership of a file or directory.
     pub fn adopt_file(&self, fd: OwnedFd) -> File {
         let raw = fd.as_raw_fd();
         let mut descriptors = self.descriptors.borrow_mut();
         let file = descriptors.insert_file(fd);
-        if let Some(place) = descriptors.registered_free.pop() {
-            // Registration is an economy: where it fails the plain descriptor does.
-            if self.uring.borrow().submitter().register_files_update(place, &[raw]).is_ok() {
-                descriptors.open(file.0).registered = Some(place);
+        if let Some(index) = descriptors.registered_free.pop() {
+            // Registration is only an optimization. Fall back to the plain descriptor.
+            if self.uring.borrow().submitter().register_files_update(index, &[raw]).is_ok() {
+                descriptors.get_open(file.0).registered = Some(index);
             } else {
-                descriptors.registered_free.push(place);
+                descriptors.registered_free.push(index);
             }
         }
         file
     }
 
-    /// Gives a socket up to another owner; `None` (and nothing changes) while an operation is in flight on it.
+    /// Releases ownership of a socket. Returns `None` and does nothing if it has an operation in flight.
     pub fn detach_socket(&self, socket: Socket) -> Option<OwnedFd> {
         self.descriptors.borrow_mut().detach(socket.0)
     }
 
-    /// Looks at a socket while the ring owns it: addresses, options. `None` once it is being closed. The closure must
-    /// not call the ring.
-    pub fn with_socket<R>(&self, socket: Socket, look: impl FnOnce(BorrowedFd<'_>) -> R) -> Option<R> {
-        self.descriptors.borrow().fd(socket.0).map(|fd| look(fd.as_fd()))
+    /// Calls `f` with the socket's descriptor, for example to read its address or options. Returns `None`
+    /// once the close has been submitted. `f` must not call into the ring.
+    pub fn with_socket<R>(&self, socket: Socket, f: impl FnOnce(BorrowedFd<'_>) -> R) -> Option<R> {
+        self.descriptors.borrow().fd(socket.0).map(|fd| f(fd.as_fd()))
     }
 
-    /// Cancels what is in flight on the socket, then closes it.
-    /// [`Completion::Closed`](crate::Completion::Closed) is its last completion.
+    /// Cancels the socket's in-flight operations and closes it. Its last completion is
+    /// [`Completion::Closed`](crate::Completion::Closed).
     ///
-    /// Bytes that the peer sent and nobody received make TCP answer with a reset, which may overtake what was sent
-    /// last; who wants it to arrive shuts down the sending half and reads to the end first.
+    /// Closing with unread data sends a TCP reset, which may discard the last bytes sent. To ensure delivery,
+    /// first shut down the write half and read to end of stream.
     pub fn close(&self, socket: Socket, token: Token) {
         if self.descriptors.borrow_mut().begin_close(socket.0, token) {
             self.start_close(socket.0);
@@ -240,7 +250,7 @@ impl Ring {
         }
     }
 
-    /// Closes the file once what is in flight on it has ended.
+    /// Closes the file after its in-flight operations complete.
     pub fn close_file(&self, file: File, token: Token) {
         if self.descriptors.borrow_mut().begin_close(file.0, token) {
             self.start_close(file.0);
@@ -249,13 +259,13 @@ impl Ring {
 
     pub(crate) fn start_close(&self, key: Key) {
         let (fd, registered) = self.descriptors.borrow_mut().take_for_close(key);
-        if let Some(place) = registered {
-            let close = opcode::Close::new(Fixed(place)).build();
+        if let Some(index) = registered {
+            let close = opcode::Close::new(Fixed(index)).build();
             // SAFETY: the entry refers to no memory.
             unsafe { self.start(Op::Close { descriptor: key }, close) };
         }
         let close = opcode::Close::new(Fd(std::os::fd::IntoRawFd::into_raw_fd(fd))).build();
-        // SAFETY: the entry refers to no memory; it owns the descriptor's number from here on.
+        // SAFETY: the entry refers to no memory, and it takes ownership of the descriptor.
         unsafe { self.start(Op::Close { descriptor: key }, close) };
     }
 
@@ -267,11 +277,11 @@ impl Ring {
         unsafe { self.push(cancel.user_data(KIND_IGNORED)) };
     }
 
-    /// Asks the kernel to end an operation early. Its last completion comes as always, with `ECANCELED` or, if it was
-    /// too late, with its outcome.
+    /// Requests cancellation of an operation. Its final completion carries `ECANCELED`, or the normal result
+    /// if it had already finished.
     pub fn cancel(&self, id: OpId) {
         if let Some(op) = self.ops.borrow_mut().get_mut(id) {
-            // A send that went out in part reports that part when it is cancelled; it must not be continued then.
+            // A cancelled partial send reports the bytes sent instead of ECANCELED, and must not be resumed.
             if let Op::Send { is_cancelled, .. } | Op::SendVectored { is_cancelled, .. } = op {
                 *is_cancelled = true;
             }
@@ -281,21 +291,21 @@ impl Ring {
         }
     }
 
-    /// Yields [`Completion::TimerFired`](crate::Completion::TimerFired) after this time. The timeout of the wait is
-    /// cheaper where one deadline will do.
+    /// Yields [`Completion::TimerFired`](crate::Completion::TimerFired) once `after` has elapsed. For a
+    /// single deadline, the wait timeout is cheaper.
     pub fn timer(&self, after: Duration, token: Token) -> OpId {
         let after = Pinned::new(timespec(after));
         let entry = opcode::Timeout::new(after.as_ptr()).build();
-        // SAFETY: the pinned time is the operation's.
+        // SAFETY: the operation owns the pinned timespec.
         unsafe { self.start(Op::Timer { token, after }, entry) }
     }
 
-    /// The bell of this ring, to be handed to the threads of other rings.
+    /// Returns this ring's doorbell, for use by other rings.
     pub fn doorbell(&self) -> Doorbell {
         self.own_doorbell.clone()
     }
 
-    /// Takes another ring's bell, for as long as this ring lives.
+    /// Registers another ring's doorbell for the lifetime of this ring.
     pub fn connect_doorbell(&self, doorbell: Doorbell) -> DoorbellId {
         let mut doorbells = self.doorbells.borrow_mut();
         let id = u32::try_from(doorbells.len()).expect("fewer doorbells than 2^32");
@@ -303,15 +313,17 @@ impl Ring {
         DoorbellId(id)
     }
 
-    /// Makes the other ring yield [`Completion::DoorbellRang`](crate::Completion::DoorbellRang) with this word.
+    /// Makes the target ring yield [`Completion::DoorbellRang`](crate::Completion::DoorbellRang) with
+    /// `payload`.
     ///
-    /// Rides the next submission and yields nothing here unless it fails. A ring that is gone hears nothing, and the
-    /// kernel does not say so: who needs to know learns it from the other thread's end.
-    pub fn ring_doorbell(&self, doorbell: DoorbellId, word: u32) {
+    /// The message is sent with the next submission and yields a local completion only on failure. If the
+    /// target ring has been dropped, the message is silently lost; watch for its thread's exit to detect
+    /// that.
+    pub fn ring_doorbell(&self, doorbell: DoorbellId, payload: u32) {
         let target = Fd(self.doorbells.borrow()[doorbell.0 as usize].ring_fd.as_raw_fd());
-        let entry = opcode::MsgRingData::new(target, 0, KIND_RANG | u64::from(word), None).build();
+        let entry = opcode::MsgRingData::new(target, 0, KIND_DOORBELL | u64::from(payload), None).build();
         let entry =
-            entry.flags(squeue::Flags::SKIP_SUCCESS).user_data(KIND_RING_FAILED | u64::from(doorbell.0));
+            entry.flags(squeue::Flags::SKIP_SUCCESS).user_data(KIND_DOORBELL_FAILED | u64::from(doorbell.0));
         // SAFETY: the entry refers to no memory, and the doorbell's descriptor is kept in the ring's table.
         unsafe { self.push(entry) };
     }
@@ -321,32 +333,35 @@ impl Ring {
         Waker { event: Arc::clone(&self.event) }
     }
 
-    pub(crate) fn listen_for_wakers(&self) {
+    pub(crate) fn arm_waker(&self) {
         let counter = Pinned::new(0_u64);
         let entry = opcode::Read::new(Fd(self.event.as_raw_fd()), counter.as_ptr().cast(), 8).build();
-        // SAFETY: the counter is the operation's, and has the eight bytes that are read.
+        // SAFETY: the operation owns the counter, which has space for the 8 bytes read.
         unsafe { self.start(Op::Wake { counter }, entry) };
     }
 
-    /// Submits everything queued and waits for one completion or until the timeout, in one system call.
+    /// Submits all queued operations and waits for a completion or the timeout, in one system call.
     ///
-    /// `None` waits without limit. It does not wait when completions are there already. Errors are the kernel's
-    /// refusal of the call itself and end the ring's usefulness.
+    /// A timeout of `None` waits indefinitely. The call does not wait if completions are already pending.
     ///
-    /// A send with room in its socket completes within this very call. That is news to nobody, so it does not end the
-    /// wait (with kernel 6.12 and later): the send would cost a turn of its own. A send that unexpectedly takes longer
-    /// holds other completions up by a millisecond at most, and its socket is not counted on again until a send of it
-    /// was prompt.
-    pub fn submit_and_wait(&self, timeout: Option<Duration>) -> io::Result<Turn> {
-        self.move_backlog();
+    /// A send completes inline if the socket buffer has space. On Linux 6.12+, such completions do not end
+    /// the wait, which saves an iteration. A send that unexpectedly blocks delays other completions by at
+    /// most 1 ms. Its socket is then excluded from this optimization until one of its sends completes inline
+    /// again.
+    ///
+    /// # Errors
+    ///
+    /// Returns fatal `io_uring_enter` errors, after which the ring is unusable.
+    pub fn submit_and_wait(&self, timeout: Option<Duration>) -> io::Result<WaitOutcome> {
+        self.flush_backlog();
         let has_completions = self.has_completions();
         let timeout = if has_completions { Some(Duration::ZERO) } else { timeout.map(|t| t.min(WAIT_MAX)) };
         let time = timespec(timeout.unwrap_or_default());
         let arguments = SubmitArgs::new();
         let arguments = if timeout.is_some() { arguments.timespec(&time) } else { arguments };
-        let sends = self.prompt_sends.take();
-        self.turns.set(self.turns.get() + 1);
-        // Never longer than the wait itself may be.
+        let sends = self.inline_sends.take();
+        self.iterations.set(self.iterations.get() + 1);
+        // Capped at the overall timeout.
         let send_wait_us = timeout.map_or(SEND_WAIT_US, |timeout| {
             u32::try_from(timeout.as_micros()).map_or(SEND_WAIT_US, |us| us.min(SEND_WAIT_US))
         });
@@ -356,21 +371,25 @@ impl Ring {
             (1, arguments)
         };
         let outcome = self.uring.borrow().submitter().submit_with_args(want, &arguments);
-        self.move_backlog();
+        self.flush_backlog();
         match outcome {
             Err(error) if is_fatal(&error) => Err(error),
-            _ if self.has_completions() => Ok(Turn::Ready),
-            _ => Ok(Turn::Idle),
+            _ if self.has_completions() => Ok(WaitOutcome::Ready),
+            _ => Ok(WaitOutcome::Idle),
         }
     }
 
-    /// Submits everything queued and waits for nothing: for whoever has something long to do before the next wait.
+    /// Submits all queued operations without waiting. Useful before a long computation.
     ///
-    /// Sends count as those of that wait, and what has completed is handed out after it. Errors are as there.
+    /// Submitted sends count towards the next wait, and completions are delivered after it.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Ring::submit_and_wait`].
     pub fn submit(&self) -> io::Result<()> {
-        self.move_backlog();
+        self.flush_backlog();
         let outcome = self.uring.borrow().submitter().submit();
-        self.move_backlog();
+        self.flush_backlog();
         match outcome {
             Err(error) if is_fatal(&error) => Err(error),
             _ => Ok(()),
@@ -382,35 +401,38 @@ impl Ring {
         !uring.completion().is_empty() || uring.submission().cq_overflow()
     }
 
-    /// Notes what waits in the sockets at this moment, so that [`Ring::marked_arrivals_are_handed_out`] can tell when
-    /// it has all been handed out. Replaces an earlier mark.
+    /// Records how much unread data each socket holds, so that [`Ring::receive_barrier_reached`] can report
+    /// when all of it has been delivered. Replaces any previous barrier.
     ///
-    /// Returns false, and marks nothing, while completions are waiting to be taken: call it after the turn's last.
-    /// Costs one `FIONREAD` per socket, so it is for when something is about to be decided by silence.
+    /// Returns `false` and does nothing if completions are pending, so drain them first. Costs one `FIONREAD`
+    /// per socket; use it only before acting on the absence of a message.
     #[must_use]
-    pub fn mark_arrivals(&self) -> bool {
-        // Why this is exact: the kernel moves bytes out of sockets only within a call of this thread (DEFER_TASKRUN), so with no
-        // completion left a byte is either counted as handed out or still unread in its socket.
+    pub fn set_receive_barrier(&self) -> bool {
+        // The barrier is exact. With DEFER_TASKRUN, the kernel reads from sockets only during this thread's
+        // system calls. With no completions pending, each byte is therefore either delivered or still in its
+        // socket.
         if self.has_completions() {
             return false;
         }
-        self.descriptors.borrow_mut().mark(|fd| rustix::io::ioctl_fionread(fd).unwrap_or(0));
+        self.descriptors.borrow_mut().set_barrier(|fd| rustix::io::ioctl_fionread(fd).unwrap_or(0));
         true
     }
 
-    /// Whether all bytes that had arrived at a socket by the last [`Ring::mark_arrivals`] have been returned by
-    /// [`Ring::completions`]. Sockets that ended or were given up since do not count; one whose receive waits to be
-    /// armed again does, until it has been and has delivered.
-    pub fn marked_arrivals_are_handed_out(&self) -> bool {
-        self.descriptors.borrow().behind_mark() == 0
+    /// Whether [`Ring::completions`] has delivered all bytes that arrived before the last
+    /// [`Ring::set_receive_barrier`].
+    ///
+    /// Sockets that have since ended, closed or been detached are ignored. A socket without an armed receive
+    /// holds back the barrier until it is re-armed and delivers its data.
+    pub fn receive_barrier_reached(&self) -> bool {
+        self.descriptors.borrow().behind_barrier() == 0
     }
 
-    /// The same for one socket: whether something that had arrived there by the last mark is still to be handed out.
-    pub fn is_behind_mark(&self, socket: Socket) -> bool {
-        self.descriptors.borrow_mut().is_behind_mark(socket.0)
+    /// Whether `socket` still has undelivered bytes from before the receive barrier.
+    pub fn is_behind_barrier(&self, socket: Socket) -> bool {
+        self.descriptors.borrow_mut().is_behind_barrier(socket.0)
     }
 
-    /// Operations in flight, the ring's own wait for its wakers included.
+    /// Number of in-flight operations, including the internal read on the waker's eventfd.
     pub fn ops_in_flight(&self) -> usize {
         self.ops.borrow().in_flight()
     }
@@ -431,7 +453,8 @@ impl Ring {
         id
     }
 
-    /// Queues an entry. A full queue is submitted; if the kernel does not take it the entry waits its turn.
+    /// Queues an entry. If the queue is full, submits it first, and falls back to the backlog if it is still
+    /// full.
     ///
     /// # Safety
     ///
@@ -440,13 +463,13 @@ impl Ring {
         let mut backlog = self.backlog.borrow_mut();
         if backlog.is_empty() {
             let mut uring = self.uring.borrow_mut();
-            // SAFETY: the caller's promise.
+            // SAFETY: guaranteed by the caller.
             if unsafe { uring.submission().push(&entry) }.is_ok() {
                 return;
             }
-            // An error here shows again, and is handled, at the turn's own submission.
+            // A persistent error is reported by the next `submit_and_wait`.
             let _ = uring.submit();
-            // SAFETY: the caller's promise.
+            // SAFETY: guaranteed by the caller.
             if unsafe { uring.submission().push(&entry) }.is_ok() {
                 return;
             }
@@ -454,11 +477,11 @@ impl Ring {
         backlog.push_back(entry);
     }
 
-    fn move_backlog(&self) {
+    fn flush_backlog(&self) {
         let mut backlog = self.backlog.borrow_mut();
         let mut uring = self.uring.borrow_mut();
         while let Some(entry) = backlog.front() {
-            // SAFETY: whoever put the entry into the backlog promised that its memory outlives the operation.
+            // SAFETY: the caller of `push` guaranteed that the entry's memory outlives the operation.
             if unsafe { uring.submission().push(entry) }.is_err() {
                 return;
             }
@@ -466,25 +489,24 @@ impl Ring {
         }
     }
 
-    /// The open descriptor in the form in which the kernel is to find it.
+    /// Resolves an open descriptor to its registered index or raw fd.
     pub(crate) fn target(&self, key: Key) -> Target {
         let mut descriptors = self.descriptors.borrow_mut();
-        if let Some(place) = descriptors.open(key).registered {
-            return Target::Registered(place);
+        if let Some(index) = descriptors.get_open(key).registered {
+            return Target::Registered(index);
         }
         Target::Plain(descriptors.fd(key).map_or(-1, AsRawFd::as_raw_fd))
     }
 
-    /// The same for an operation that has begun, whose descriptor may wait to be closed.
+    /// Like `target`, but for an in-flight operation, whose descriptor may have a close pending.
     pub(crate) fn target_of_op(&self, key: Key) -> Target {
         Target::Plain(self.descriptors.borrow().fd(key).map_or(-1, AsRawFd::as_raw_fd))
     }
 
-    pub(crate) fn lend_again(&self, group: GroupId, buffer_id: u16) {
-        self.groups.borrow()[usize::from(group.0)].lend(buffer_id);
+    pub(crate) fn recycle_buffer(&self, group: GroupId, buffer_id: u16) {
+        self.groups.borrow()[usize::from(group.0)].provide(buffer_id);
     }
 
-    /// The size of a group's buffers.
     pub(crate) fn group_buffer_size(&self, group: GroupId) -> u32 {
         self.groups.borrow()[usize::from(group.0)].size()
     }
@@ -501,16 +523,16 @@ impl Ring {
     }
 }
 
-/// The longest wait asked of the kernel; longer ones are not told apart from it.
+/// Longer timeouts are clamped to this value.
 const WAIT_MAX: Duration = Duration::from_secs(3600 * 24 * 365);
 
-/// A descriptor as an entry names it.
+/// How an SQE refers to a descriptor.
 pub(crate) enum Target {
     Plain(i32),
     Registered(u32),
 }
 
-/// Builds an entry for a [`Target`], whichever form it has.
+/// Builds an SQE for either kind of [`Target`].
 macro_rules! entry_on {
     ($target:expr, |$fd:ident| $entry:expr) => {
         match $target {
@@ -527,7 +549,8 @@ macro_rules! entry_on {
 }
 pub(crate) use entry_on;
 
-/// Whether `io_uring_enter` refused for good: not for the time, a signal, or resources that come back.
+/// Whether an `io_uring_enter` error is permanent. Timeouts, signals and temporary resource exhaustion are
+/// not.
 fn is_fatal(error: &io::Error) -> bool {
     !matches!(
         error.raw_os_error(),
@@ -542,15 +565,15 @@ fn timespec(duration: Duration) -> Timespec {
 impl Drop for Ring {
     fn drop(&mut self) {
         self.is_dropping.set(true);
-        let deadline = Instant::now() + DROP_WAIT;
+        let deadline = Instant::now() + DROP_TIMEOUT;
         while self.ops_in_flight() > 0 && Instant::now() < deadline {
-            // What is queued must be known to the kernel before it can be cancelled. It may run instead, as if the
-            // drop had come a moment later.
+            // Queued operations must be submitted before they can be cancelled. They may run instead, as if
+            // the drop had happened slightly later.
             if self.submit_and_wait(Some(Duration::ZERO)).is_err() {
                 break;
             }
             let pause = Timespec::new().nsec(10_000_000);
-            // Whatever it says, the completions decide.
+            // Ignore the result: only a completion proves that an operation has ended.
             let _ = self.uring.borrow().submitter().register_sync_cancel(Some(pause), CancelBuilder::any());
             for completion in self.completions() {
                 drop(completion);
@@ -560,18 +583,18 @@ impl Drop for Ring {
             }
         }
         if self.has_registered_files {
-            // Else the kernel closes them when it gets round to it; a failure means just that.
+            // Close registered files now. On failure, the kernel closes them later.
             let _ = self.uring.borrow().submitter().unregister_files();
         }
         if self.ops_in_flight() > 0 {
-            // The kernel may touch the memory of these at any later time: it must never be freed. Descriptors are
-            // released; the kernel holds its own references to the files.
+            // Leak the memory, because the kernel may still access it. Closing the descriptors is safe, since
+            // the kernel holds its own file references.
             return;
         }
         let mut groups = self.groups.borrow_mut();
         for id in 0..groups.len() {
             if let Ok(id) = u16::try_from(id) {
-                // No receive is in flight any more; failing to unregister an idle ring of buffers harms nothing.
+                // No receives are in flight, so a failure to unregister is harmless.
                 let _ = self.uring.borrow().submitter().unregister_buf_ring(id);
             }
         }

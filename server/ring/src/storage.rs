@@ -1,11 +1,11 @@
-//! A data directory on a real file system: the log's drivers.
+//! File system drivers for the WAL.
 //!
-//! [`DataDirectory`] blocks and serves start-up (format, recovery); [`LogDisk`] carries out a running log's operations
-//! through a [`Ring`](crate::Ring). [`ReadOnlyDirectory`] is for looking at what may be in use. The first two open files with
-//! O_DIRECT and make writes durable with RWF_DSYNC.
+//! - [`DataDirectory`] does blocking I/O for formatting and recovery.
+//! - [`LogDisk`] executes a running log's operations on a [`Ring`](crate::Ring).
+//! - [`ReadOnlyDirectory`] inspects a directory that may be in use.
 //!
-//! Invariant: an error that leaves here is final; interrupted calls and short transfers have been resumed already.
-//! Deliberately absent: any reading or judging of what the files say; that is the log's.
+//! The first two use O_DIRECT and make writes durable with RWF_DSYNC. Interrupted calls and short transfers
+//! are retried internally, so every returned error is final.
 
 mod directory;
 mod log_disk;
@@ -19,14 +19,13 @@ use std::io;
 
 use lockstep_wal::disk::DiskError;
 
-/// The disk's word for an errno.
 fn disk_error(error: &io::Error) -> DiskError {
     match error.raw_os_error() {
         Some(libc::ENOSPC | libc::EDQUOT) => DiskError::NoSpace,
         Some(libc::ENOENT) => DiskError::NotFound,
         Some(libc::EEXIST) => DiskError::AlreadyExists,
         Some(errno) => DiskError::Io(errno),
-        // Errors without a number are made here: a name with a NUL in it, nothing written of something.
+        // Errors without an errno originate in this crate, such as a NUL in a path or a zero-length write.
         None => DiskError::Io(libc::EIO),
     }
 }

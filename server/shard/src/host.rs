@@ -1,7 +1,7 @@
-//! What a shard has done for it, what it says, and who may look on.
+//! The interface between a shard and its environment.
 //!
-//! Invariant: a call begins something and never waits; what comes of it comes back as an [`crate::Event`]. A host carries out
-//! and decides nothing. Deliberately absent: the clock that anything is decided by; each turn of a shard is told the time.
+//! I/O methods start an operation and never block; completions arrive as [`crate::Event`]s. A host makes no
+//! policy decisions.
 
 use std::fmt::Debug;
 
@@ -12,215 +12,219 @@ use lockstep_wal::{Log, Lsn};
 use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, LogIndex, NodeId, SnapshotId};
 
-/// How much is read from a connection.
+/// How to read from a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reading {
-    /// At most so many bytes, once: the connection may yet go to another shard.
+pub enum ReadMode {
+    /// One read of at most this many bytes, because the connection may still migrate.
     Once(usize),
-    /// All that a client says.
+    /// Read continuously from a client.
     Client,
-    /// All that a member says.
-    Member,
+    /// Read continuously from a peer.
+    Peer,
 }
 
-/// A member that a shard connects to.
+/// A peer to connect to.
 #[derive(Clone, Copy, Debug)]
-pub struct Target<'a> {
-    /// Which.
+pub struct DialTarget<'a> {
+    /// The peer's id.
     pub node: NodeId,
-    /// Where it may serve members, host:port.
+    /// The address to try, as `host:port`.
     pub address: &'a str,
-    /// Attempts that have failed in a row; where a name leads to several addresses, the next one is due with each.
+    /// Consecutive failures. Used to rotate through the addresses that a name resolves to.
     pub failures: usize,
 }
 
-/// What a shard is surrounded by: the ring, or a simulated machine.
+/// A shard's I/O backend: io_uring or the simulator.
 pub trait Host {
-    /// A connection, as the host calls it.
+    /// The host's handle for a connection.
     type Socket: Copy + Debug;
 
-    /// Connects to a member, and says [`crate::Event::Connected`] or [`crate::Event::DialFailed`]. Gives back what is dialed, for
-    /// people.
+    /// Starts connecting to a peer. Returns the socket and the dialed address, for logging. Completes with
+    /// [`crate::Event::Connected`] or [`crate::Event::DialFailed`].
     ///
     /// # Errors
-    /// Why no attempt can be made at all now.
-    fn dial(&mut self, id: ConnectionId, target: Target<'_>) -> Result<(Self::Socket, String), String>;
+    ///
+    /// Returns a message if the attempt cannot be started.
+    fn dial(&mut self, id: ConnectionId, target: DialTarget<'_>) -> Result<(Self::Socket, String), String>;
 
-    /// Reads from a connection, and says [`crate::Event::Received`] or [`crate::Event::Ended`].
-    fn read(&mut self, id: ConnectionId, socket: Self::Socket, reading: Reading);
+    /// Starts reading. Produces [`crate::Event::Received`] or [`crate::Event::Disconnected`].
+    fn read(&mut self, id: ConnectionId, socket: Self::Socket, mode: ReadMode);
 
-    /// Sends, and gives the buffer back with [`crate::Event::Sent`]. One at a time on a connection.
+    /// Starts a send. [`crate::Event::Sent`] returns the buffer. At most one send per connection may be in
+    /// flight.
     fn send(&mut self, id: ConnectionId, socket: Self::Socket, bytes: Vec<u8>);
 
-    /// Nothing more will be sent; what was is read by the other end before it learns that.
-    fn finish(&mut self, socket: Self::Socket);
+    /// Shuts down the write half. The remote side reads all sent data, then EOF.
+    fn shutdown_write(&mut self, socket: Self::Socket);
 
-    /// Closes a connection whatever is under way on it, and says [`crate::Event::Closed`] as the last that is heard of it.
+    /// Closes a connection and cancels its operations. [`crate::Event::Closed`] is its last event.
     fn close(&mut self, id: ConnectionId, socket: Self::Socket);
 
-    /// Gives a connection, on which nothing is under way, to another shard with all that it has said. False when that one takes
-    /// no more.
-    fn hand_over(&mut self, socket: Self::Socket, shard: u16, port: Port, bytes: Vec<u8>) -> bool;
+    /// Moves a connection with no operation in flight to another shard, along with the bytes received so far.
+    /// Returns `false` if that shard cannot take it.
+    fn migrate(&mut self, socket: Self::Socket, shard: u16, port: Port, bytes: Vec<u8>) -> bool;
 
-    /// Accepts connections on a port, if this shard has the door, and says [`crate::Event::Accepted`] for each.
+    /// Starts accepting on `port` if this shard owns the listener. Produces [`crate::Event::Accepted`].
     fn accept(&mut self, port: Port);
 
-    /// Accepts nobody any more: whoever connects is refused at once.
+    /// Stops listening, so that new connections are refused.
     fn stop_accepting(&mut self);
 
-    /// Marks all that has reached a socket by now. False while that cannot be done.
-    fn mark_arrivals(&mut self) -> bool;
+    /// Sets a barrier after all data that has reached the sockets. Returns `false` if the caller must retry
+    /// later.
+    fn set_receive_barrier(&mut self) -> bool;
 
-    /// Whether all that was marked has been handed out.
-    fn are_marked_handed_out(&mut self) -> bool;
+    /// Whether all data before the barrier has been delivered.
+    fn is_receive_barrier_reached(&mut self) -> bool;
 
-    /// Begins what the log wants of its disk: [`Log::fill`] has the bytes. Tells [`crate::Shard::on_disk_done`].
-    fn start(&mut self, op: DiskOp, log: &mut Log);
+    /// Starts a disk operation, taking its data from [`Log::fill`]. Completes through
+    /// [`crate::Shard::on_disk_done`].
+    fn start_disk_op(&mut self, op: DiskOp, log: &mut Log);
 
-    /// How much room the disk has, if it says so.
+    /// Free disk space, if known.
     fn free_bytes(&mut self) -> Option<u64>;
 
-    /// What the wall clock shows, in ms since 1970 began: for people alone.
+    /// Unix time in milliseconds, for display only.
     fn wall_clock_ms(&mut self) -> u64;
 
-    /// Whether files that were removed still take room.
-    fn has_to_free(&self) -> bool {
+    /// Whether deleted files still occupy disk space.
+    fn has_space_to_reclaim(&self) -> bool {
         false
     }
 
-    /// Frees the next part of that.
-    fn free_part(&mut self) {}
+    /// Frees a bounded part of the space held by deleted files.
+    fn reclaim_step(&mut self) {}
 
-    /// One more cell of the node has removed it; says how many have by now, those of other shards included.
+    /// Records that a cell removed this node. Returns the total across all shards.
     fn count_removal(&mut self) -> u16;
 
-    /// Something that whoever operates the node may want to know. Comes in floods, if somebody wishes that.
-    fn tell(&mut self, news: News<'_, Self::Socket>);
+    /// Logs an event. Remote hosts can trigger floods of these, so rate-limit them.
+    fn log(&mut self, event: LogEvent<'_, Self::Socket>);
 
-    /// For judges: somebody was let in as a client of a cell.
+    /// Checker hook: a client completed the handshake.
     fn on_client(&mut self, _id: CellId, _socket: Self::Socket) {}
 
-    /// For judges: a cell is about to be asked something by a client.
+    /// Checker hook: a cell is about to handle a request.
     fn on_request(&mut self, _cell: &Cell, _id: CellId, _socket: Self::Socket, _request: &Request<'_>) {}
 
-    /// For judges: an effect of a cell is about to be carried out.
+    /// Checker hook: an effect is about to be executed.
     fn on_effect(&mut self, _cell: &Cell, _id: CellId, _effect: &Effect, _bytes: &[u8]) {}
 
-    /// For judges: a record of a cell was appended to the log.
+    /// Checker hook: a record was appended to the log.
     fn on_appended(&mut self, _cell: &Cell, _id: CellId, _lsn: Lsn, _head: RecordHead, _payload: &[u8]) {}
 
-    /// For judges: the disk has confirmed the log up to there, and the cells are about to hear of it.
+    /// Checker hook: the log is durable up to this LSN. Called before the cells are notified.
     fn on_durable(&mut self, _lsn: Lsn) {}
 
-    /// For judges: a cell has taken a step, and had applied its log up to `before`.
+    /// Checker hook: a cell took a step. `before` is its previous applied index.
     fn on_stepped(&mut self, _cell: &Cell, _id: CellId, _before: LogIndex) {}
 }
 
-/// What whoever operates a node may want to know. `S` is a connection.
+/// An event for the operator's log. `S` is the host's socket type.
 #[derive(Clone, Copy, Debug)]
-pub enum News<'a, S> {
-    /// Somebody sent bytes that are no frame, or a frame that does not belong there.
-    BadBytes {
-        /// On this connection, which is closed.
+pub enum LogEvent<'a, S> {
+    /// A connection sent a malformed, unexpected or incomplete frame.
+    ProtocolError {
+        /// The connection, which is being closed.
         from: S,
-        /// What is wrong with them.
+        /// The violation.
         reason: &'a str,
     },
-    /// Somebody said a Hello that does not fit here.
-    Unwelcome {
-        /// On this connection, which is closed.
+    /// An incoming Hello was rejected.
+    HelloRejected {
+        /// The connection, which is being closed.
         from: S,
-        /// What does not fit.
+        /// The reason.
         detail: &'a str,
     },
-    /// Somebody connected and said no Hello in time.
-    Silent {
-        /// On this connection, which is closed.
+    /// A connection sent no Hello in time.
+    HandshakeTimeout {
+        /// The connection, which is being closed.
         from: S,
     },
-    /// There are as many connections as there may be.
-    Full {
-        /// So many.
+    /// The connection limit was reached.
+    ConnectionLimit {
+        /// The limit.
         connections_max: usize,
     },
-    /// A client does not read its answers, or never ends a frame; it is closed.
-    Stuck {
-        /// On this connection.
+    /// A client is not reading its replies.
+    SlowClient {
+        /// The connection, which is being closed.
         from: S,
     },
-    /// A member does not welcome this node, or what answers for the member is not it.
-    NotWelcome {
-        /// The member.
+    /// A peer rejected this node's Hello or has the wrong identity.
+    PeerHandshakeFailed {
+        /// The peer.
         node: NodeId,
-        /// Why.
+        /// The reason.
         detail: &'a str,
     },
-    /// A member does not read what it is sent; the link is closed.
-    LinkOverflows {
-        /// The member.
+    /// A peer's send backlog overflowed, so its link is being closed.
+    LinkOverflow {
+        /// The peer.
         node: NodeId,
     },
-    /// A member cannot be reached. Told once, after a while.
-    Absent {
-        /// The member.
+    /// A peer has been unreachable for a while. Logged once per outage.
+    PeerUnreachable {
+        /// The peer.
         node: NodeId,
-        /// What came of the last attempt.
-        trouble: &'a str,
+        /// The error of the last connection attempt.
+        last_error: &'a str,
     },
-    /// It can be reached again.
-    Present {
-        /// The member.
+    /// A peer that was reported unreachable has reconnected.
+    PeerReachable {
+        /// The peer.
         node: NodeId,
     },
-    /// A member waits for leaders for another time than this node.
-    OtherTiming {
-        /// The member.
+    /// A peer has different heartbeat or election settings.
+    TimingMismatch {
+        /// The peer.
         node: NodeId,
-        /// Both, in a sentence.
+        /// A message with both sets of values.
         difference: &'a str,
     },
-    /// Two processes speak in the name of one member.
-    Twins {
-        /// The member.
+    /// Two processes are running as the same member.
+    DuplicateNode {
+        /// The duplicated node id.
         node: NodeId,
-        /// Their connections, and where each says that it serves members.
-        both: [(S, &'a str); 2],
+        /// The connection and advertised peer address of each process.
+        connections: [(S, &'a str); 2],
     },
-    /// The log has no room for its next segment.
+    /// There is no disk space for the next log segment.
     NoSpace {
-        /// Bytes that the shard's segments take.
+        /// Total size of the shard's segments.
         segment_bytes: u64,
-        /// Bytes that its snapshots take.
+        /// Total size of the shard's snapshots.
         snapshot_bytes: u64,
     },
-    /// It has again.
-    SpaceAgain,
-    /// There was no room for a snapshot, which will be tried again.
+    /// Disk space is available again.
+    SpaceAvailable,
+    /// A snapshot failed for lack of disk space and will be retried.
     NoSpaceForSnapshot {
-        /// Of this cell.
+        /// The cell.
         cell: CellId,
     },
-    /// A piece of a snapshot that counts cannot be read.
-    SnapshotDamaged {
-        /// Of this cell.
+    /// A chunk of a recorded snapshot is unreadable.
+    SnapshotCorrupt {
+        /// The cell.
         cell: CellId,
-        /// Which snapshot.
+        /// The snapshot.
         snapshot: SnapshotId,
-        /// What is wrong with it.
-        refusal: &'a str,
+        /// The read error.
+        error: &'a str,
     },
-    /// The node is a member of this cell no more.
+    /// This node was removed from a cell.
     Removed {
         /// The cell.
         cell: CellId,
     },
-    /// A cell has something to say.
+    /// A report from a cell.
     Report {
         /// The cell.
         cell: CellId,
-        /// What.
+        /// The report.
         report: &'a Report,
-        /// The client that brought it about, if one did and is still there.
-        asked_by: Option<S>,
+        /// The client that triggered it, if any and still connected.
+        requested_by: Option<S>,
     },
 }

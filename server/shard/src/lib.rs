@@ -1,24 +1,23 @@
-//! One shard of a node, without its surroundings: the cells, the log that they share, the connections of clients and members,
-//! and all rules by which these go together (ARCHITECTURE section 6).
+//! A sans-I/O shard: its cells, their shared log, and client and peer connections (`docs/design/shard.md`).
 //!
-//! Events go in, a [`Host`] carries out what follows: io_uring in a server, a simulated machine in the simulator. So what is
-//! simulated is what serves. Deliberately absent: clocks, sockets, files, threads, and what a message means; that is the core's.
+//! The shard consumes events and performs I/O through a [`Host`], which is io_uring in the server and a
+//! simulated machine in the simulator. The simulator therefore tests the production code.
 
-mod carrying;
 mod connections;
-mod door;
+mod effects;
 mod host;
 mod link;
+mod listener;
 mod log;
 mod metrics;
 mod peers;
-mod receiving;
+mod receive;
 mod recovery;
 mod shard;
 #[cfg(test)]
 mod tests;
 
-pub use host::{Host, News, Reading, Target};
-pub use metrics::{CellMetrics, CellStanding, ShardMetrics, ShardStanding};
-pub use recovery::{Complaint, Guess, Recovery, RecoveryError, load_guess};
-pub use shard::{End, Event, Shard, ShardConfig};
+pub use host::{DialTarget, Host, LogEvent, ReadMode};
+pub use metrics::{CellMetrics, CellStatus, ShardMetrics, ShardStatus};
+pub use recovery::{Recovery, ShardRecoveryError, SnapshotCandidate, UnusableSnapshot, load_candidate};
+pub use shard::{Event, Shard, ShardConfig, ShardExit};

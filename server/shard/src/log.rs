@@ -1,8 +1,6 @@
-//! The shard's log, shared by its cells: who waits for what of it, and when the disk may do what.
+//! Connects the shared WAL to the cells and schedules its disk operations (`docs/design/shard.md`).
 //!
-//! Invariant: each cell hears of its appends in the order in which it made them, once the log says that they are durable
-//! (ARCHITECTURE section 6, "by its own FIFO"). Work that can wait is spread over time, so that commits do not feel it.
-//! Deliberately absent: what the records say.
+//! Each cell is notified of durable appends in order. Background I/O is paced to protect commit latency.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -14,66 +12,59 @@ use lockstep_wal::{Log, LoggedRecord, Lsn, ReadDone, ReadId, ReadOutcome, ReadsF
 use lockstep_wire::mutant::{self, Mutant};
 use lockstep_wire::{CellId, LogIndex, SnapshotId};
 
-use crate::End;
-use crate::host::{Host, News};
+use crate::ShardExit;
+use crate::host::{Host, LogEvent};
 use crate::metrics::ShardMetrics;
 
-/// The pause before each piece of background work, from one piece of a snapshot to the next, and between those of what is freed,
-/// so that none crowds out commits.
+/// Delay before each background operation, snapshot chunk and reclaim step.
 const BACKGROUND_PAUSE: Span = Span::from_ms(2);
-/// Between two pieces of a segment that is being filled with zeros while another one is ready: 16 MiB/s, which commits hardly
-/// feel. A log that is faster takes the other one meanwhile, and then there is no pause.
-const ZEROS_PAUSE: Span = Span::from_ms(16);
+/// Delay between zero-fill writes while a spare segment is ready: 16 MiB/s, which barely affects commits.
+/// There is no delay once the spare is in use.
+const ZERO_FILL_PAUSE: Span = Span::from_ms(16);
 
-/// How often the log is asked about snapshots: its answers change with thousands of entries, and a turn may bring one.
-const QUESTION_PAUSE: Span = Span::from_ms(1);
+/// The result changes only over thousands of entries, so checking every iteration would waste CPU.
+const SNAPSHOT_CHECK_INTERVAL: Span = Span::from_ms(1);
 
-/// How often the log hears how much room its disk has, and tries again if there was none.
-const SPACE_PAUSE: Span = Span::from_ms(1_000);
+/// How often to check free disk space and retry after running out.
+const SPACE_CHECK_INTERVAL: Span = Span::from_ms(1_000);
 
-/// A read that a cell wants.
+/// A read requested by a cell.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Wish {
-    /// Entries of the log.
+pub(crate) enum ReadRequest {
     Entries { cell: CellId, first: LogIndex, last: LogIndex, bytes_max: usize },
-    /// A piece of a snapshot.
-    Piece { cell: CellId, snapshot: SnapshotId, piece: u32 },
+    Chunk { cell: CellId, snapshot: SnapshotId, chunk: u32 },
 }
 
-/// What came of it.
 #[derive(Debug)]
-pub(crate) enum Read {
-    /// Entries of the log from `first` on; none when the log has recycled them.
+pub(crate) enum ReadResult {
+    /// `entries` is `None` if they were compacted.
     Entries { cell: CellId, first: LogIndex, entries: Option<Vec<LoggedRecord>> },
-    /// A piece of a snapshot, and whether it is the last; none when it is not to be had any more.
-    Piece { cell: CellId, snapshot: SnapshotId, piece: u32, found: Option<(Vec<u8>, bool)> },
+    /// `found` is the chunk and whether it is the last, or `None` if it is unavailable.
+    Chunk { cell: CellId, snapshot: SnapshotId, chunk: u32, found: Option<(Vec<u8>, bool)> },
 }
 
-/// See the module.
+/// The WAL and its pending operations.
 #[derive(Debug)]
 pub(crate) struct ShardLog {
     log: Log,
-    /// Entries without a snapshot, of all cells together, that make one due.
+    /// A snapshot is due once this many entries, across all cells, are not covered by one.
     uncovered_entries_max: u64,
-    /// Appends that are not durable yet, in the order of the log.
+    /// Appends that are not durable yet, in LSN order.
     appended: VecDeque<(Lsn, CellId, AppendId)>,
-    /// The durable write under way, since when, and what was durable before.
+    /// The commit write in flight, its start time and the durable LSN before it.
     writing: Option<(OpId, Time, Lsn)>,
-    /// Work that waits for its moment.
+    /// Paced operations and their start times.
     deferred: Vec<(Time, DiskOp)>,
-    /// When the next pieces of a snapshot, whichever cell's, may be written.
-    pieces_due: Time,
-    /// When the log may be asked about snapshots again.
-    question_due: Time,
-    /// When the next part of what was removed may be freed.
-    free_due: Time,
-    /// When to look again how much room the disk has.
-    space_due: Time,
-    /// What the cells were last told of it.
-    is_short_of_space: bool,
-    /// The reads that the log works on, and those that it had no room for.
-    reads: BTreeMap<ReadId, Wish>,
-    refused_reads: VecDeque<Wish>,
+    /// Earliest time for the next snapshot write of any cell.
+    chunks_due: Time,
+    snapshot_check_due: Time,
+    reclaim_due: Time,
+    space_check_due: Time,
+    /// The value last reported to the cells.
+    is_low_on_space: bool,
+    /// Reads in flight. Those that exceed the WAL's limit wait in `queued_reads`.
+    reads: BTreeMap<ReadId, ReadRequest>,
+    queued_reads: VecDeque<ReadRequest>,
 }
 
 impl ShardLog {
@@ -84,22 +75,20 @@ impl ShardLog {
             appended: VecDeque::new(),
             writing: None,
             deferred: Vec::new(),
-            pieces_due: now,
-            question_due: now,
-            free_due: now,
-            space_due: now + SPACE_PAUSE,
-            is_short_of_space: false,
+            chunks_due: now,
+            snapshot_check_due: now,
+            reclaim_due: now,
+            space_check_due: now + SPACE_CHECK_INTERVAL,
+            is_low_on_space: false,
             reads: BTreeMap::new(),
-            refused_reads: VecDeque::new(),
+            queued_reads: VecDeque::new(),
         }
     }
 
-    /// The log itself, to look at.
     pub(crate) fn log(&self) -> &Log {
         &self.log
     }
 
-    /// The disk has finished something.
     pub(crate) fn on_disk_done(&mut self, done: DiskDone<'_>, now: Time, metrics: &mut ShardMetrics) {
         let written = self.writing.take_if(|(op, ..)| *op == done.op);
         self.log.on_disk_done(done);
@@ -109,30 +98,31 @@ impl ShardLog {
         }
     }
 
-    /// Whether the log goes on.
-    pub(crate) fn check(&self) -> Result<(), End> {
+    /// Returns an error if the WAL has failed.
+    pub(crate) fn check(&self) -> Result<(), ShardExit> {
         self.log.failure().map_or(Ok(()), |failure| {
-            Err(End::Failed(format!(
-                "the log has stopped: {failure}; nothing more is acknowledged. Mend the disk, then start again"
+            Err(ShardExit::Failed(format!(
+                "the log has stopped: {failure}; no further writes are acknowledged. Repair the disk, \
+                 then restart the node"
             )))
         })
     }
 
-    /// Appends a record of a cell.
     pub(crate) fn append(
         &mut self,
         cell: CellId,
         append: AppendId,
         head: RecordHead,
         payload: &[u8],
-    ) -> Result<Lsn, End> {
+    ) -> Result<Lsn, ShardExit> {
         let appended = self.log.append(cell, head.kind, head.term, head.index, payload);
-        let lsn = appended.map_err(|refusal| End::Failed(format!("the log refused a record: {refusal}")))?;
+        let lsn =
+            appended.map_err(|error| ShardExit::Failed(format!("the log rejected a record: {error}")))?;
         self.appended.push_back((lsn, cell, append));
         Ok(lsn)
     }
 
-    /// The next cell whose appends have become durable, and the last of them: it speaks for those before it.
+    /// Returns the next cell with newly durable appends, and the last of those appends.
     pub(crate) fn poll_durable(&mut self) -> Option<(CellId, AppendId)> {
         let durable = match mutant::is(Mutant::ReportBeforeWritten) {
             true => self.log.appended(),
@@ -149,110 +139,113 @@ impl ShardLog {
         done
     }
 
-    /// Whether the disk has no room for the next segment, if that is news.
+    /// Returns the low-space flag if it has changed.
     pub(crate) fn poll_space(&mut self) -> Option<bool> {
-        let is_short = self.log.is_short_of_space();
-        (mem::replace(&mut self.is_short_of_space, is_short) != is_short).then_some(is_short)
+        let is_low = self.log.is_low_on_space();
+        (mem::replace(&mut self.is_low_on_space, is_low) != is_low).then_some(is_low)
     }
 
-    /// Asks for entries, or for a piece of a snapshot.
-    pub(crate) fn ask(&mut self, wish: Wish) {
-        let asked = match wish {
-            Wish::Entries { cell, first, last, bytes_max } => self.log.read(cell, first, last, bytes_max),
-            Wish::Piece { cell, snapshot, piece } => self.log.read_snapshot(cell, snapshot, piece),
+    /// Starts a read, or queues it if the WAL is busy.
+    pub(crate) fn read(&mut self, request: ReadRequest) {
+        let result = match request {
+            ReadRequest::Entries { cell, first, last, bytes_max } => {
+                self.log.read(cell, first, last, bytes_max)
+            }
+            ReadRequest::Chunk { cell, snapshot, chunk } => self.log.read_snapshot(cell, snapshot, chunk),
         };
-        match asked {
+        match result {
             Ok(id) => {
-                self.reads.insert(id, wish);
+                self.reads.insert(id, request);
             }
-            Err(ReadsFull) => self.refused_reads.push_back(wish),
+            Err(ReadsFull) => self.queued_reads.push_back(request),
         }
     }
 
-    /// The next read that has come back.
-    pub(crate) fn poll_read(&mut self, host: &mut impl Host) -> Option<Read> {
+    /// Returns the next completed read.
+    pub(crate) fn poll_read(&mut self, host: &mut impl Host) -> Option<ReadResult> {
         let ReadDone { id, outcome, .. } = self.log.poll_read()?;
-        let wish = self.reads.remove(&id).expect("every read was asked for");
-        if let Some(wish) = self.refused_reads.pop_front() {
-            self.ask(wish);
+        let request = self.reads.remove(&id).expect("every completion has a request");
+        if let Some(request) = self.queued_reads.pop_front() {
+            self.read(request);
         }
-        Some(match wish {
-            Wish::Entries { cell, first, .. } => {
-                Read::Entries { cell, first, entries: outcome.into_entries() }
+        Some(match request {
+            ReadRequest::Entries { cell, first, .. } => {
+                ReadResult::Entries { cell, first, entries: outcome.into_entries() }
             }
-            Wish::Piece { cell, snapshot, piece } => {
-                if let ReadOutcome::BadPiece(refusal) = &outcome {
-                    let refusal = refusal.to_string();
-                    host.tell(News::SnapshotDamaged { cell, snapshot, refusal: &refusal });
+            ReadRequest::Chunk { cell, snapshot, chunk } => {
+                if let ReadOutcome::BadChunk(error) = &outcome {
+                    let error = error.to_string();
+                    host.log(LogEvent::SnapshotCorrupt { cell, snapshot, error: &error });
                 }
-                Read::Piece { cell, snapshot, piece, found: outcome.into_piece() }
+                ReadResult::Chunk { cell, snapshot, chunk, found: outcome.into_chunk() }
             }
         })
     }
 
-    /// Takes the next piece of a snapshot; the first one begins anew.
+    /// Stages a snapshot chunk. Chunk 0 starts a new snapshot.
     pub(crate) fn stage(
         &mut self,
         cell: CellId,
         snapshot: SnapshotId,
-        piece: u32,
+        chunk: u32,
         is_last: bool,
         bytes: &[u8],
     ) {
-        if piece == 0 {
+        if chunk == 0 {
             self.log.begin_snapshot(cell, snapshot);
         }
-        self.log.write_snapshot(cell, piece, is_last, bytes);
+        self.log.write_snapshot(cell, chunk, is_last, bytes);
     }
 
-    /// Forgets the snapshot of a cell that is being written.
+    /// Discards the cell's partially written snapshot.
     pub(crate) fn drop_snapshot(&mut self, cell: CellId) {
         self.log.abandon_snapshot(cell);
     }
 
-    /// What became of pieces that were staged, in order.
+    /// Returns the next result of staging a chunk.
     pub(crate) fn poll_snapshot(&mut self) -> Option<SnapshotDone> {
         self.log.poll_snapshot()
     }
 
-    /// Whether it is time to ask about snapshots. Once it is, the next time is a while off.
-    pub(crate) fn poll_question(&mut self, now: Time) -> bool {
-        let is_due = self.question_due <= now;
+    /// Returns `true` at most once per [`SNAPSHOT_CHECK_INTERVAL`].
+    pub(crate) fn poll_snapshot_check(&mut self, now: Time) -> bool {
+        let is_due = self.snapshot_check_due <= now;
         if is_due {
-            self.question_due = now + QUESTION_PAUSE;
+            self.snapshot_check_due = now + SNAPSHOT_CHECK_INTERVAL;
         }
         is_due
     }
 
-    /// The cells that a snapshot is due of.
+    /// The cells that need a snapshot.
     pub(crate) fn snapshots_due(&self) -> BTreeSet<CellId> {
         self.log.snapshots_due(self.uncovered_entries_max).collect()
     }
 
-    /// The cells whose snapshots are being written, each with how much of the log's room for it is used.
-    pub(crate) fn snapshots_written(&self) -> Vec<(CellId, u64)> {
-        self.log.snapshots_written(self.uncovered_entries_max).collect()
+    /// The cells that are writing a snapshot, each with its used log budget in millionths.
+    pub(crate) fn snapshots_in_progress(&self) -> Vec<(CellId, u64)> {
+        self.log.snapshot_budgets_used(self.uncovered_entries_max).collect()
     }
 
-    /// Starts whatever the log wants done now.
-    pub(crate) fn submit(&mut self, now: Time, host: &mut impl Host) -> Result<(), End> {
+    /// Starts all disk operations that are due.
+    pub(crate) fn submit(&mut self, now: Time, host: &mut impl Host) -> Result<(), ShardExit> {
         for (_, op) in self.deferred.extract_if(.., |(due, _)| *due <= now).collect::<Vec<_>>() {
-            host.start(op, &mut self.log);
+            host.start_disk_op(op, &mut self.log);
         }
-        if host.has_to_free() && self.free_due <= now {
-            host.free_part();
-            // Where there is no room it is wanted at once.
-            self.free_due = if self.is_short_of_space { now } else { now + BACKGROUND_PAUSE };
+        if host.has_space_to_reclaim() && self.reclaim_due <= now {
+            host.reclaim_step();
+            // Do not pace reclamation while the disk is full.
+            self.reclaim_due = if self.is_low_on_space { now } else { now + BACKGROUND_PAUSE };
         }
-        self.look_for_space(now, host);
+        self.check_space(now, host);
         while let Some(op) = self.log.poll_op() {
             let due = match op.lane {
-                // With no spare segment ready the next rotation would have to wait for this very work.
+                // Pace only while a spare segment is ready. Otherwise the next rotation would wait for this
+                // work.
                 Lane::Background if self.log.spare_segments() > 0 => match op.action {
-                    Action::WriteZeros { .. } => now + ZEROS_PAUSE,
+                    Action::WriteZeros { .. } => now + ZERO_FILL_PAUSE,
                     _ => now + BACKGROUND_PAUSE,
                 },
-                Lane::Snapshot => self.snapshot_due(op.action, now),
+                Lane::Snapshot => self.schedule_snapshot_op(op.action, now),
                 Lane::Background | Lane::Commit | Lane::Read => now,
             };
             if op.lane == Lane::Commit {
@@ -261,37 +254,37 @@ impl ShardLog {
             if due > now {
                 self.deferred.push((due, op));
             } else {
-                host.start(op, &mut self.log);
+                host.start_disk_op(op, &mut self.log);
             }
         }
         self.check()
     }
 
-    /// When a step of writing a snapshot may begin. The more pieces are written together the longer the next ones wait, so that
-    /// all cells together, and what leaders send them, write no faster than a piece each pause.
-    fn snapshot_due(&mut self, action: Action, now: Time) -> Time {
+    /// Returns the start time of a snapshot operation. Local and received snapshots of all cells share a rate
+    /// of one chunk per [`BACKGROUND_PAUSE`].
+    fn schedule_snapshot_op(&mut self, action: Action, now: Time) -> Time {
         let due = now + BACKGROUND_PAUSE;
         let Action::Extend { len, .. } = action else { return due };
-        let due = due.max(self.pieces_due);
-        self.pieces_due = due + Span(BACKGROUND_PAUSE.0 * len.div_ceil(SNAPSHOT_STRIDE_BYTES) as u64);
+        let due = due.max(self.chunks_due);
+        self.chunks_due = due + Span(BACKGROUND_PAUSE.0 * len.div_ceil(SNAPSHOT_STRIDE_BYTES) as u64);
         due
     }
 
-    /// Tells the log, which has no clock, every now and then how much room its disk has.
-    fn look_for_space(&mut self, now: Time, host: &mut impl Host) {
-        if self.space_due <= now {
-            self.space_due = now + SPACE_PAUSE;
+    /// Periodically reports free disk space to the WAL, which has no clock.
+    fn check_space(&mut self, now: Time, host: &mut impl Host) {
+        if self.space_check_due <= now {
+            self.space_check_due = now + SPACE_CHECK_INTERVAL;
             if let Some(free) = host.free_bytes() {
-                self.log.look_for_space(free);
+                self.log.update_free_space(free);
             }
         }
     }
 
-    /// When there is something to do although nothing has happened.
+    /// The earliest timer.
     pub(crate) fn deadline(&self, host: &impl Host) -> Time {
-        let freeing = host.has_to_free().then_some(self.free_due);
+        let freeing = host.has_space_to_reclaim().then_some(self.reclaim_due);
         let due = self.deferred.iter().map(|(due, _)| *due).chain(freeing).min();
-        due.unwrap_or(Time::NEVER).min(self.space_due)
+        due.unwrap_or(Time::NEVER).min(self.space_check_due)
     }
 }
 
@@ -302,55 +295,59 @@ mod tests {
     use lockstep_wal::layout::{SEGMENT_BYTES_MIN, SNAPSHOT_WRITE_BYTES_MAX};
 
     use super::*;
-    use crate::tests::{Notes, superblock};
+    use crate::tests::{MockHost, superblock};
 
     const NOW: Time = Time(5_000_000_000);
 
-    /// A log, just formatted, whose disk had no room for its next segment.
-    fn full(notes: &mut Notes) -> ShardLog {
-        format(&mut notes.disk, &superblock()).unwrap();
-        let (mut log, _) = Log::open(&mut notes.disk, &superblock(), ShardId(0), 7, &mut |_, _| {}).unwrap();
+    /// A fresh log that failed to create its next segment with `NoSpace`.
+    fn log_on_full_disk(host: &mut MockHost) -> ShardLog {
+        format(&mut host.disk, &superblock()).unwrap();
+        let (mut log, _) = Log::open(&mut host.disk, &superblock(), ShardId(0), 7, &mut |_, _| {}).unwrap();
         for (action, result) in [("Create", Err(DiskError::NoSpace)), ("Remove", Ok([].as_slice()))] {
             let op = log.poll_op().unwrap();
             assert!(format!("{:?}", op.action).starts_with(action), "{op:?}");
             log.on_disk_done(DiskDone { op: op.id, result });
         }
-        assert!(log.is_short_of_space());
+        assert!(log.is_low_on_space());
         ShardLog::new(log, 1_000, NOW)
     }
 
     #[test]
-    fn a_disk_that_was_full_is_tried_again_once_a_second() {
-        let mut notes = Notes::default();
-        notes.free_bytes = Some(10 * SEGMENT_BYTES_MIN);
-        let mut log = full(&mut notes);
-        log.look_for_space(NOW, &mut notes);
+    fn full_disk_is_retried_every_second() {
+        let mut host = MockHost::default();
+        host.free_bytes = Some(10 * SEGMENT_BYTES_MIN);
+        let mut log = log_on_full_disk(&mut host);
+        log.check_space(NOW, &mut host);
         assert_eq!(log.log.poll_op(), None);
-        log.look_for_space(NOW + SPACE_PAUSE, &mut notes);
+        log.check_space(NOW + SPACE_CHECK_INTERVAL, &mut host);
         let op = log.log.poll_op().unwrap();
         assert!(matches!(op.action, Action::Create { .. }), "{op:?}");
-        assert_eq!([log.poll_space(), log.poll_space()], [Some(true), None], "it is told once");
+        assert_eq!([log.poll_space(), log.poll_space()], [Some(true), None], "reported once");
     }
 
     #[test]
-    fn snapshots_of_all_cells_together_write_no_more_than_a_piece_each_pause() {
-        let mut log = full(&mut Notes::default());
+    fn snapshot_writes_are_paced_across_cells() {
+        let mut log = log_on_full_disk(&mut MockHost::default());
         let mut due = |cell, len| {
             let file = FileName::SnapshotStaging { cell: CellId(cell) };
-            log.snapshot_due(Action::Extend { file, offset: 0, len }, NOW).since(NOW)
+            log.schedule_snapshot_op(Action::Extend { file, offset: 0, len }, NOW).since(NOW)
         };
         let pauses = |count| Span(BACKGROUND_PAUSE.0 * count);
         assert_eq!(due(1, SNAPSHOT_WRITE_BYTES_MAX), pauses(1));
         assert_eq!(due(2, SNAPSHOT_STRIDE_BYTES), pauses(9));
         assert_eq!(due(1, SNAPSHOT_WRITE_BYTES_MAX), pauses(10));
         let file = FileName::SnapshotStaging { cell: CellId(1) };
-        assert_eq!(log.snapshot_due(Action::Sync { file }, NOW).since(NOW), pauses(1), "it has no pieces");
+        assert_eq!(
+            log.schedule_snapshot_op(Action::Sync { file }, NOW).since(NOW),
+            pauses(1),
+            "a sync does not wait for the chunk rate"
+        );
     }
 
     #[test]
-    fn the_log_is_asked_about_snapshots_once_a_millisecond() {
-        let mut log = full(&mut Notes::default());
-        let asked = [0, 999_999, 1_000_000, 1_500_000].map(|ns| log.poll_question(NOW + Span(ns)));
-        assert_eq!(asked, [true, false, true, false]);
+    fn snapshots_are_checked_every_millisecond() {
+        let mut log = log_on_full_disk(&mut MockHost::default());
+        let result = [0, 999_999, 1_000_000, 1_500_000].map(|ns| log.poll_snapshot_check(NOW + Span(ns)));
+        assert_eq!(result, [true, false, true, false]);
     }
 }

@@ -1,150 +1,146 @@
-//! What a shard counts of itself, and how it stands.
-//!
-//! Invariant: counting is an addition in memory that nobody else touches; whoever wants to know gets a copy. Deliberately
-//! absent: names and formats of metrics, and rates.
+//! Shard metrics and status. Counters are local to the shard and unsynchronized; readers get a copy.
 
 use std::collections::BTreeMap;
 
-use lockstep_core::{Asked, Cell, Counts, Histogram, Span, Time};
-use lockstep_wire::frame::HEAD_BYTES;
+use lockstep_core::{Cell, Histogram, LeaderStats, RequestTime, Span, Time};
+use lockstep_wire::frame::HEADER_BYTES;
 use lockstep_wire::request::kind;
 use lockstep_wire::{CellId, LogIndex, NodeId};
 
-/// The first bucket of times in line, which may be long: the last one has a quarter of an hour.
-const WAIT_FIRST: Span = Span::from_ms(4);
+/// First bucket bound for queue waits, which puts the last at about 17 minutes.
+const WAIT_FIRST_BOUND: Span = Span::from_ms(4);
 
-/// What a shard has counted since it began.
+/// A shard's counters since startup.
 #[derive(Clone, Debug, Default)]
 pub struct ShardMetrics {
-    /// How long the turns of its loop took; their number is that of the turns.
-    pub turns: Histogram,
-    /// How long the durable writes of its log took.
+    /// Duration of event-loop iterations.
+    pub iterations: Histogram,
+    /// Latency of durable log writes.
     pub log_writes: Histogram,
     /// Records that those writes made durable.
     pub log_records: u64,
-    /// By cell.
+    /// Per-cell counters.
     pub cells: BTreeMap<CellId, CellMetrics>,
 }
 
-/// What it has counted of one cell.
+/// The counters of one cell.
 #[derive(Clone, Debug, Default)]
 pub struct CellMetrics {
-    /// Replies to clients, by the kind of the request and the status.
+    /// Reply counts by request kind and status.
     pub replies: BTreeMap<(u16, u8), u64>,
-    /// From request to reply, by the kind of the request. An acquire that has to wait is answered when it stands in line.
+    /// Latency by request kind. A blocked acquire is measured up to its `Queued` reply.
     pub requests: BTreeMap<u16, Histogram>,
-    /// From then to its final reply, by the status of that.
+    /// Time from `Queued` to the final reply, by final status.
     pub waits: BTreeMap<u8, Histogram>,
-    /// From when this node, as the leader, appended an entry to when it was committed. One entry at a time is looked at.
+    /// Append-to-commit latency on the leader, sampled one entry at a time.
     pub commits: Histogram,
-    /// How often this node has taken office.
+    /// Number of elections won.
     pub elections: u64,
-    /// The entry that is looked at, and when it was appended.
-    watched: Option<(LogIndex, Time)>,
+    /// The entry being timed, and when it was appended.
+    commit_sample: Option<(LogIndex, Time)>,
 }
 
 impl CellMetrics {
-    /// A frame goes out to a client.
-    pub(crate) fn on_reply(&mut self, frame: &[u8], asked: Asked, now: Time) {
-        // The kind stands at a fixed place in the head, the status of a reply at the beginning of its body.
-        let (Some(head), Some(status)) = (frame.get(8..10), frame.get(HEAD_BYTES)) else { return };
+    pub(crate) fn on_reply(&mut self, frame: &[u8], request_time: RequestTime, now: Time) {
+        // The kind is at a fixed offset in the header. The status is the first byte of the body.
+        let (Some(head), Some(status)) = (frame.get(8..10), frame.get(HEADER_BYTES)) else { return };
         let kind = u16::from_le_bytes([head[0], head[1]]);
-        match asked {
-            Asked::Never => return,
-            Asked::At(since) => {
+        match request_time {
+            RequestTime::Unsolicited => return,
+            RequestTime::At(since) => {
                 self.requests.entry(kind & !kind::REPLY).or_default().observe(now.since(since))
             }
-            Asked::InLineSince(since) => self
+            RequestTime::QueuedSince(since) => self
                 .waits
                 .entry(*status)
-                .or_insert_with(|| Histogram::with_first(WAIT_FIRST))
+                .or_insert_with(|| Histogram::with_first_bound(WAIT_FIRST_BOUND))
                 .observe(now.since(since)),
         }
         *self.replies.entry((kind & !kind::REPLY, *status)).or_default() += 1;
     }
 
-    /// This node, which leads, has appended an entry.
+    /// Starts timing a leader's entry, unless one is already being timed.
     pub(crate) fn on_appended(&mut self, index: LogIndex, now: Time) {
-        self.watched.get_or_insert((index, now));
+        self.commit_sample.get_or_insert((index, now));
     }
 
-    /// So much is committed now, as far as a leader knows; `None`: this node does not lead.
+    /// `committed` is `None` if this node is not the leader.
     pub(crate) fn on_committed(&mut self, committed: Option<LogIndex>, now: Time) {
-        match (self.watched, committed) {
+        match (self.commit_sample, committed) {
             (Some((index, since)), Some(committed)) if index <= committed => {
                 self.commits.observe(now.since(since));
-                self.watched = None;
+                self.commit_sample = None;
             }
-            (Some(_), None) => self.watched = None,
+            (Some(_), None) => self.commit_sample = None,
             (_, _) => {}
         }
     }
 }
 
-/// How a cell stands, as its replica on this node knows it.
+/// The status of a cell, as seen by the local replica.
 #[derive(Clone, Debug)]
-pub struct CellStanding {
+pub struct CellStatus {
     /// The cell.
     pub cell: CellId,
     /// Whether this replica knows a leader.
     pub has_leader: bool,
     /// Whether it is the leader.
     pub is_leader: bool,
-    /// The other members, if this is the leader: whether they are heard, and how many entries they lack.
+    /// On the leader, each other member's id, reachability and lag in entries.
     pub members: Vec<(NodeId, bool, u64)>,
-    /// The cell was restored and grants nothing yet.
-    pub is_quiet: bool,
-    /// Locks that have a record.
+    /// Whether the cell is in its post-restore grace period.
+    pub in_grace_period: bool,
+    /// Number of lock records.
     pub locks: u64,
-    /// Places in lines.
+    /// Number of queued waits.
     pub waits: u64,
-    /// Sessions.
+    /// Number of sessions.
     pub sessions: u64,
-    /// What it has counted while it led.
-    pub counts: Counts,
+    /// Statistics collected as leader.
+    pub leader_stats: LeaderStats,
 }
 
-impl CellStanding {
-    pub(crate) fn of(id: CellId, cell: &Cell, now: Time) -> CellStanding {
+impl CellStatus {
+    pub(crate) fn new(id: CellId, cell: &Cell, now: Time) -> CellStatus {
         let (raft, table) = (cell.raft(), cell.table());
         let own = cell.leader().0;
         let last = raft.last_index();
         let others = raft.membership().members().iter().filter(|member| member.node != own);
-        let standing = |node: NodeId| {
-            let lacks = last.0.saturating_sub(raft.progress(node).unwrap_or_default().0);
-            (node, raft.is_heard(node, now), lacks)
+        let member_status = |node: NodeId| {
+            let lag = last.0.saturating_sub(raft.progress(node).unwrap_or_default().0);
+            (node, raft.is_reachable(node, now), lag)
         };
-        CellStanding {
+        CellStatus {
             cell: id,
             has_leader: raft.leader().is_some(),
             is_leader: raft.is_leader(),
             members: match raft.is_leader() {
-                true => others.map(|member| standing(member.node)).collect(),
+                true => others.map(|member| member_status(member.node)).collect(),
                 false => Vec::new(),
             },
-            is_quiet: table.is_quiet(),
+            in_grace_period: table.in_grace_period(),
             locks: table.locks_len() as u64,
             waits: table.waits_len() as u64,
             sessions: table.sessions_len() as u64,
-            counts: cell.counts().clone(),
+            leader_stats: cell.counts().clone(),
         }
     }
 }
 
-/// All that a shard says of itself.
+/// A copy of a shard's status and metrics.
 #[derive(Clone, Debug)]
-pub struct ShardStanding {
-    /// Its number.
+pub struct ShardStatus {
+    /// The shard number.
     pub shard: u16,
-    /// What it has counted.
+    /// Counters since startup.
     pub metrics: ShardMetrics,
-    /// Its cells.
-    pub cells: Vec<CellStanding>,
-    /// Connections of clients, and of members in both directions.
+    /// The status of each cell.
+    pub cells: Vec<CellStatus>,
+    /// Number of client connections, and of peer connections in either direction.
     pub connections: (u64, u64),
-    /// Whether its log has no room for the next segment.
-    pub is_short_of_space: bool,
-    /// Bytes that its log takes, and its snapshots.
+    /// Whether the disk lacks space for the next log segment.
+    pub is_low_on_space: bool,
+    /// Disk usage of the log and of snapshots.
     pub disk_bytes: (u64, u64),
 }
 
@@ -156,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_commit_at_a_time_is_timed_and_none_across_a_change_of_leader() {
+    fn commit_latency_is_sampled_within_one_leadership() {
         let mut metrics = CellMetrics::default();
         let at = |ms: u64| Time(ms * 1_000_000);
         metrics.on_appended(LogIndex(5), at(1));
@@ -171,16 +167,16 @@ mod tests {
     }
 
     #[test]
-    fn time_in_line_is_no_part_of_how_long_a_request_took() {
+    fn request_latency_excludes_queue_time() {
         let mut metrics = CellMetrics::default();
         let at = |ms: u64| Time(ms * 1_000_000);
-        let mut tell = |reply: Reply<'_>, asked, now| {
+        let mut record = |reply: Reply<'_>, request_time, now| {
             let mut frame = Vec::new();
             reply.encode(kind::ACQUIRE, CellId(0), Correlation(1), &mut frame);
-            metrics.on_reply(&frame, asked, now);
+            metrics.on_reply(&frame, request_time, now);
         };
-        tell(Reply::Queued { position: 1 }, Asked::At(at(1)), at(3));
-        tell(Reply::TimedOut, Asked::InLineSince(at(3)), at(5_003));
+        record(Reply::Queued { position: 1 }, RequestTime::At(at(1)), at(3));
+        record(Reply::TimedOut, RequestTime::QueuedSince(at(3)), at(5_003));
         assert_eq!(metrics.requests[&kind::ACQUIRE].sum(), Span::from_ms(2));
         assert_eq!(metrics.waits[&(Status::TimedOut as u8)].sum(), Span::from_ms(5_000));
         assert_eq!(metrics.replies.values().sum::<u64>(), 2);

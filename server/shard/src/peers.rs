@@ -1,13 +1,13 @@
-//! Which nodes this shard has links to, where it looks for them, and what becomes of that.
+//! Maintains the shard's peer links.
 //!
-//! Invariant: there is a link to every node that one of the cells talks to or that is connected here, and to no other; a
-//! node is looked for at the address that it said itself, at those that the cells know, one after the other, until one
-//! answers in its name and incarnation. Deliberately absent: who is a member; that is the cells'.
+//! There is a link to exactly those nodes that are a peer of some cell or have an incoming connection.
+//! Dialing tries the advertised address and then those known to the cells, until one has the expected node id
+//! and incarnation.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use lockstep_core::hello::{self, objection, patience, recognize, timing_difference};
+use lockstep_core::hello::{self, election_timeout, incarnation_conflict, timing_difference, validate_reply};
 use lockstep_core::{ConnectionId, Input, Lane, Span};
 use lockstep_wire::frame::Frame;
 use lockstep_wire::hello::HelloReply;
@@ -15,25 +15,24 @@ use lockstep_wire::request::kind;
 use lockstep_wire::{Incarnation, NodeId};
 
 use crate::connections::Stage;
-use crate::door::REFUSAL_BYTES_MAX;
-use crate::host::{Host, News, Target};
+use crate::host::{DialTarget, Host, LogEvent};
 use crate::link::Link;
-use crate::shard::{End, Shard};
+use crate::listener::HANDSHAKE_BACKLOG_BYTES_MAX;
+use crate::shard::{Shard, ShardExit};
 
-/// Links at which a node that no cell knows gets none: whoever connects on the port for members cannot have more made. Those
-/// that a cell knows, its members and its few guests, always get theirs.
+/// Beyond this many links, nodes unknown to the cells get none. This bounds the cost of arbitrary connections
+/// to the peer port. Members and guests are exempt.
 const LINKS_MAX: usize = 64;
 
-/// How often two processes in the name of one member are looked for.
-const TWINS_PAUSE: Span = Span::from_ms(2_000);
+const DUPLICATE_CHECK_INTERVAL: Span = Span::from_ms(2_000);
 
 impl<S: Copy + Debug> Shard<S> {
-    /// The cells talk to other nodes than before, or a node that nobody knows has gone: links come and go.
-    pub(crate) fn renew_links(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), End> {
+    /// Adds and removes links after the set of peers has changed.
+    pub(crate) fn reconcile_links(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         if !std::mem::take(&mut self.are_links_stale) {
             return Ok(());
         }
-        self.close_strays(host)?;
+        self.close_impostors(host)?;
         let mut wanted: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
         for (node, address) in self.cells.values().flat_map(|cell| cell.peers()) {
             let addresses = wanted.entry(node).or_default();
@@ -57,22 +56,22 @@ impl<S: Copy + Debug> Shard<S> {
         Ok(())
     }
 
-    /// Who was let in before a list came that names another directory is let in no longer. What it said may have been taken
-    /// for the member's word, so the link to the member is made anew, too.
-    fn close_strays(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), End> {
-        let objected = |(id, node, incarnation): (ConnectionId, NodeId, Incarnation)| {
-            Some((id, node, objection(self.cells.values(), node, incarnation)?))
+    /// Closes connections whose incarnation conflicts with a new membership. Their messages may have been
+    /// attributed to the real member, so its link is reset too.
+    fn close_impostors(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        let find_conflict = |(id, node, incarnation): (ConnectionId, NodeId, Incarnation)| {
+            Some((id, node, incarnation_conflict(self.cells.values(), node, incarnation)?))
         };
-        let strays: Vec<_> = self.connections.members().filter_map(objected).collect();
-        for (id, node, detail) in strays {
-            host.tell(News::NotWelcome { node, detail: &detail });
+        let impostors: Vec<_> = self.connections.peers().filter_map(find_conflict).collect();
+        for (id, node, detail) in impostors {
+            host.log(LogEvent::PeerHandshakeFailed { node, detail: &detail });
             self.close_connection(id, false, host)?;
             self.break_link(node, false, host)?;
         }
         Ok(())
     }
 
-    /// A node has connected here and said where it serves members.
+    /// Records an incoming peer connection and its advertised address.
     pub(crate) fn on_peer_connected(&mut self, node: NodeId, address: &str) {
         if !self.links.contains_key(&node) {
             if self.links.len() >= LINKS_MAX {
@@ -82,12 +81,11 @@ impl<S: Copy + Debug> Shard<S> {
         }
         if let Some(link) = self.links.get_mut(&node) {
             link.incoming += 1;
-            link.set_announced(address);
-            link.on_heard_of(self.now);
+            link.set_advertised(address);
+            link.on_incoming(self.now);
         }
     }
 
-    /// A node's connection to here is gone.
     pub(crate) fn on_peer_disconnected(&mut self, node: NodeId) {
         if let Some(link) = self.links.get_mut(&node) {
             link.incoming = link.incoming.saturating_sub(1);
@@ -95,26 +93,26 @@ impl<S: Copy + Debug> Shard<S> {
         }
     }
 
-    /// Two processes that run on copies of one directory are no fault that stops anything, and may cost the cluster its
-    /// promises at any time. Neither is stopped: strangers could have that done to a member.
-    pub(crate) fn look_for_twins(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), End> {
-        if self.now < self.twins_due {
+    /// Reports two processes running on copies of one data directory, which can break safety at any time.
+    /// Neither is stopped, because an attacker could use that to stop a member.
+    pub(crate) fn check_duplicates(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        if self.now < self.duplicate_check_due {
             return Ok(());
         }
-        self.twins_due = self.now + TWINS_PAUSE;
-        let mut copied = NodeId(0);
-        for (node, both) in self.connections.twins(self.now) {
-            host.tell(News::Twins { node, both });
-            copied = node;
+        self.duplicate_check_due = self.now + DUPLICATE_CHECK_INTERVAL;
+        let mut duplicate = NodeId(0);
+        for (node, connections) in self.connections.duplicates(self.now) {
+            host.log(LogEvent::DuplicateNode { node, connections });
+            duplicate = node;
         }
-        match std::mem::replace(&mut self.copied, copied) == copied {
+        match std::mem::replace(&mut self.duplicate_node, duplicate) == duplicate {
             true => Ok(()),
-            false => self.step_all(|_| Input::Copied { node: copied }, host),
+            false => self.step_all(|_| Input::DuplicateNode { node: duplicate }, host),
         }
     }
 
-    /// Dials the links whose time has come, and gives up attempts that take too long.
-    pub(crate) fn dial_due(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), End> {
+    /// Dials the links that are due and aborts attempts that have timed out.
+    pub(crate) fn dial_due(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         let now = self.now;
         let due = self.links.values().filter(|link| !link.is_up && link.due <= now);
         for node in due.map(|link| link.node).collect::<Vec<NodeId>>() {
@@ -127,18 +125,18 @@ impl<S: Copy + Debug> Shard<S> {
         Ok(())
     }
 
-    fn dial(&mut self, node: NodeId, host: &mut impl Host<Socket = S>) -> Result<(), End> {
+    fn dial(&mut self, node: NodeId, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         let now = self.now;
         let Some(link) = self.links.get_mut(&node) else { return Ok(()) };
-        // One shard speaks for all.
-        if !link.trouble.is_empty() && self.config.shard == 0 && link.is_to_tell(now) {
-            host.tell(News::Absent { node, trouble: &link.trouble });
+        // Only shard 0 logs outages, to avoid repeats.
+        if !link.last_error.is_empty() && self.config.shard == 0 && link.should_report_outage(now) {
+            host.log(LogEvent::PeerUnreachable { node, last_error: &link.last_error });
         }
         let Some(address) = link.address().map(str::to_owned) else {
-            link.on_no_attempt(now);
+            link.on_dial_not_started(now);
             return Ok(());
         };
-        let target = Target { node, address: &address, failures: link.failures };
+        let target = DialTarget { node, address: &address, failures: link.failures };
         for lane in [Lane::Control, Lane::Bulk] {
             let Some(link) = self.links.get_mut(&node) else { return Ok(()) };
             let mut dialed = String::new();
@@ -150,12 +148,12 @@ impl<S: Copy + Debug> Shard<S> {
                 });
             match connection {
                 Ok(id) => {
-                    link.trouble = format!("no answer from {dialed}");
+                    link.last_error = format!("no response from {dialed}");
                     link.on_dialed(lane, id, now);
                 }
-                Err(trouble) => {
-                    link.trouble = trouble;
-                    link.on_no_attempt(now);
+                Err(error) => {
+                    link.last_error = error;
+                    link.on_dial_not_started(now);
                     return self.break_link(node, false, host);
                 }
             }
@@ -163,55 +161,61 @@ impl<S: Copy + Debug> Shard<S> {
         Ok(())
     }
 
-    /// A connection to a member stands: it hears who we are.
+    /// Sends the Hello on a new outgoing connection.
     pub(crate) fn on_connected(&mut self, id: ConnectionId, host: &mut impl Host<Socket = S>) {
         let Some(connection) = self.connections.get(id) else { return };
         let Stage::Link { node, lane, .. } = connection.stage else { return };
         let config = &self.config;
         self.scratch.clear();
-        hello::introduce(&config.identity, &config.peer_address, node, config.shard, lane, &mut self.scratch);
-        self.connections.write(id, &self.scratch, REFUSAL_BYTES_MAX);
-        self.read_on(id, host);
+        hello::encode_peer_hello(
+            &config.identity,
+            &config.peer_address,
+            node,
+            config.shard,
+            lane,
+            &mut self.scratch,
+        );
+        self.connections.write(id, &self.scratch, HANDSHAKE_BACKLOG_BYTES_MAX);
+        self.resume_reading(id, host);
     }
 
-    /// It could not be made.
     pub(crate) fn on_dial_failed(
         &mut self,
         id: ConnectionId,
         error: &str,
         is_refused: bool,
         host: &mut impl Host<Socket = S>,
-    ) -> Result<(), End> {
+    ) -> Result<(), ShardExit> {
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
         let Stage::Link { node, .. } = connection.stage else { return Ok(()) };
         if let Some(link) = self.links.get_mut(&node) {
-            link.trouble = format!("{}: {error}", link.trouble);
+            link.last_error = format!("{}: {error}", link.last_error);
         }
         self.break_link(node, is_refused, host)
     }
 
-    /// The first and only frame that comes back on a link: whether we are welcome, and by whom.
-    pub(crate) fn on_welcome(
+    /// Handles the Hello reply, the only frame received on an outgoing link.
+    pub(crate) fn on_hello_reply(
         &mut self,
         id: ConnectionId,
         (node, lane): (NodeId, Lane),
         frame: &Frame<'_>,
         host: &mut impl Host<Socket = S>,
-    ) -> Result<(), End> {
-        let reply = match frame.head.kind {
+    ) -> Result<(), ShardExit> {
+        let reply = match frame.header.kind {
             kind if kind == (kind::HELLO | kind::REPLY) => HelloReply::decode(frame.body).ok(),
             _ => None,
         };
-        let recognized = match reply {
+        let validated = match reply {
             Some(reply) => {
-                recognize(self.cells.values(), node, &reply).map(|()| (reply.incarnation, reply.timing))
+                validate_reply(self.cells.values(), node, &reply).map(|()| (reply.incarnation, reply.timing))
             }
-            None => Err("what answers there is not a Lockstep member".to_owned()),
+            None => Err("the remote side is not a Lockstep node".to_owned()),
         };
-        let (incarnation, timing) = match recognized {
-            Ok(recognized) => recognized,
+        let (incarnation, timing) = match validated {
+            Ok(validated) => validated,
             Err(detail) => {
-                host.tell(News::NotWelcome { node, detail: &detail });
+                host.log(LogEvent::PeerHandshakeFailed { node, detail: &detail });
                 return self.break_link(node, false, host);
             }
         };
@@ -219,25 +223,25 @@ impl<S: Copy + Debug> Shard<S> {
             connection.stage = Stage::Link { node, lane, incarnation: Some(incarnation) };
         }
         let Some(link) = self.links.get_mut(&node) else { return Ok(()) };
-        if !link.on_welcome(lane, id) {
+        if !link.on_lane_up(lane, id) {
             return Ok(());
         }
         if link.on_up() {
-            host.tell(News::Present { node });
+            host.log(LogEvent::PeerReachable { node });
         }
         if let Some(difference) = timing_difference(&self.config.identity, node, &timing) {
-            host.tell(News::OtherTiming { node, difference: &difference });
+            host.log(LogEvent::TimingMismatch { node, difference: &difference });
         }
-        self.step_all(|_| Input::LinkUp { peer: node, patience: patience(&timing) }, host)
+        self.step_all(|_| Input::LinkUp { peer: node, election_timeout: election_timeout(&timing) }, host)
     }
 
-    /// A link broke, or could not be made.
+    /// Closes both connections of a link and schedules a redial.
     pub(crate) fn break_link(
         &mut self,
         node: NodeId,
         is_refused: bool,
         host: &mut impl Host<Socket = S>,
-    ) -> Result<(), End> {
+    ) -> Result<(), ShardExit> {
         let Some(link) = self.links.get_mut(&node) else { return Ok(()) };
         if link.is_idle() {
             return Ok(());

@@ -1,11 +1,8 @@
-//! What a shard goes on from: its log, and the snapshots of its cells.
+//! Recovers a shard from its log and its cells' snapshots.
 //!
-//! The log and the snapshots are two halves of the work, and the second need not wait for the first: the newest snapshot
-//! of a cell is most likely the one with the newest file. So whoever starts a shard may load these [`Recovery::guesses`] while the
-//! log is read.
-//!
-//! Invariant: the marks in the log decide. Where they name another snapshot, or the file is not whole, the log is read
-//! again, and all goes on as if there had been no guess. Deliberately absent: threads, and what records and snapshots say.
+//! A cell's newest snapshot file is usually the right one, so the caller may load these
+//! [`Recovery::candidates`] while the log is being read. The log's snapshot records are authoritative: if
+//! they name another snapshot, or the file is corrupt, the log is replayed again without the candidate.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,190 +11,206 @@ use lockstep_core::table::Limits;
 use lockstep_core::{CellConfig, LoadedSnapshot, RecordHead, Restore};
 use lockstep_wal::disk::{DiskError, FileName, ShardId, Storage, StorageRead};
 use lockstep_wal::{
-    Inspection, Log, Record, Refusal, SnapshotRefusal, Superblock, inspect, inspect_snapshot, load_snapshot,
+    Inspection, Log, Record, RecoveryError, SnapshotFileError, Superblock, inspect, inspect_snapshot,
+    load_snapshot,
 };
 use lockstep_wire::mutant::{self, Mutant};
 use lockstep_wire::{CellId, LogIndex, RecordKind};
 
-/// A snapshot that most likely is the newest of its cell.
+/// A cell's newest snapshot file, to be loaded speculatively.
 #[derive(Clone, Copy, Debug)]
-pub struct Guess {
+pub struct SnapshotCandidate {
     /// The cell.
     pub cell: CellId,
-    /// The last entry that the snapshot holds.
+    /// The last index that the snapshot covers.
     pub through: LogIndex,
-    /// What its table may hold.
+    /// The limits of the cell's lock table.
     pub limits: Limits,
 }
 
-/// A snapshot that counts and cannot be used.
+/// A recorded snapshot that failed to load.
 #[derive(Clone, Debug)]
-pub struct Complaint {
-    /// Its cell.
+pub struct UnusableSnapshot {
+    /// The cell.
     pub cell: CellId,
-    /// What is wrong with its file, if that is it.
-    pub refusal: Option<SnapshotRefusal>,
-    /// What is wrong, in words.
-    pub words: String,
+    /// The file error, if the file itself was at fault.
+    pub error: Option<SnapshotFileError>,
+    /// Human-readable description.
+    pub message: String,
 }
 
 /// Why a shard cannot start.
 #[derive(Clone, Debug)]
-pub enum RecoveryError {
-    /// The log or the directory refuses.
-    Refused(Refusal),
+pub enum ShardRecoveryError {
+    /// The WAL or data directory could not be recovered.
+    Wal(RecoveryError),
     /// The log holds records of a cell that the cluster does not have.
-    StrangeCell {
-        /// That cell.
+    UnknownCell {
+        /// The unknown cell.
         cell: CellId,
-        /// How many the cluster has.
+        /// Number of cells in the cluster.
         cells: u16,
     },
 }
 
-impl From<Refusal> for RecoveryError {
-    fn from(refusal: Refusal) -> RecoveryError {
-        RecoveryError::Refused(refusal)
+impl From<RecoveryError> for ShardRecoveryError {
+    fn from(error: RecoveryError) -> ShardRecoveryError {
+        ShardRecoveryError::Wal(error)
     }
 }
 
-impl fmt::Display for RecoveryError {
+impl fmt::Display for ShardRecoveryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            RecoveryError::Refused(refusal) => refusal.fmt(f),
-            RecoveryError::StrangeCell { cell, cells } => write!(
+            ShardRecoveryError::Wal(error) => error.fmt(f),
+            ShardRecoveryError::UnknownCell { cell, cells } => write!(
                 f,
-                "the log holds records of cell {cell}, and the cluster has {cells}, numbered from 0"
+                "the log holds records of cell {cell}, but the cluster has only {cells} cells, \
+                 numbered from 0"
             ),
         }
     }
 }
 
-/// A start under way.
+/// A shard recovery in progress.
 #[derive(Debug)]
 pub struct Recovery {
-    guesses: Vec<Guess>,
+    candidates: Vec<SnapshotCandidate>,
     restores: BTreeMap<CellId, Restore>,
     limits: BTreeMap<CellId, Limits>,
 }
 
 impl Recovery {
-    /// Looks at which snapshots there are.
+    /// Finds the newest snapshot file of each cell.
     ///
     /// # Errors
-    /// Why the directory cannot be read.
+    ///
+    /// Fails if the directory cannot be listed.
     pub fn new(cells: &[CellConfig], storage: &mut dyn StorageRead) -> Result<Recovery, DiskError> {
         let files = storage.list()?;
         let newest = |cell: CellId| {
-            let of_cell = files.iter().filter_map(|(file, _)| match *file {
-                FileName::Snapshot { cell: of, index } if of == cell => Some(index),
+            let indexes = files.iter().filter_map(|(file, _)| match *file {
+                FileName::Snapshot { cell: owner, index } if owner == cell => Some(index),
                 FileName::Snapshot { .. }
                 | FileName::SnapshotStaging { .. }
                 | FileName::Segment { .. }
                 | FileName::Staging { .. }
                 | FileName::Superblock
                 | FileName::SuperblockStaging
-                | FileName::FormatMark => None,
+                | FileName::FormatMarker => None,
             });
-            of_cell.max()
+            indexes.max()
         };
-        let guess = |config: &CellConfig| {
-            Some(Guess { cell: config.cell, through: newest(config.cell)?, limits: config.limits })
+        let candidate = |config: &CellConfig| {
+            Some(SnapshotCandidate {
+                cell: config.cell,
+                through: newest(config.cell)?,
+                limits: config.limits,
+            })
         };
-        let guesses: Vec<Guess> = cells.iter().filter_map(guess).collect();
+        let candidates: Vec<SnapshotCandidate> = cells.iter().filter_map(candidate).collect();
         let mut restores: BTreeMap<CellId, Restore> =
             cells.iter().map(|config| (config.cell, Restore::new())).collect();
-        restores.extend(guesses.iter().map(|guess| (guess.cell, Restore::behind(guess.through))));
+        restores.extend(
+            candidates.iter().map(|candidate| (candidate.cell, Restore::after_snapshot(candidate.through))),
+        );
         let limits = cells.iter().map(|config| (config.cell, config.limits)).collect();
-        Ok(Recovery { guesses, restores, limits })
+        Ok(Recovery { candidates, restores, limits })
     }
 
     /// Snapshots that may be loaded while the log is read.
-    pub fn guesses(&self) -> &[Guess] {
-        &self.guesses
+    pub fn candidates(&self) -> &[SnapshotCandidate] {
+        &self.candidates
     }
 
-    /// Reads the log, which goes on from there. `look` is shown every record.
+    /// Opens and replays the log, calling `visit` for every record.
     ///
     /// # Errors
-    /// Why there is no log to go on with.
+    ///
+    /// Fails if the log cannot be recovered or contains records of an unknown cell.
     pub fn read_log(
         &mut self,
         storage: &mut dyn Storage,
         superblock: &Superblock,
         (shard, salt): (ShardId, u64),
-        look: &mut dyn FnMut(&Record<'_>),
-    ) -> Result<(Log, Inspection), RecoveryError> {
-        let mut stranger = None;
+        visit: &mut dyn FnMut(&Record<'_>),
+    ) -> Result<(Log, Inspection), ShardRecoveryError> {
+        let mut unknown_cell = None;
         let opened = Log::open(storage, superblock, shard, salt, &mut |_, record| {
-            look(&record);
+            visit(&record);
             if !self.restores.contains_key(&record.cell) {
-                stranger.get_or_insert(record.cell);
+                unknown_cell.get_or_insert(record.cell);
             }
-            take(&mut self.restores, &record);
+            replay_record(&mut self.restores, &record);
         })?;
-        match stranger {
-            Some(cell) => Err(RecoveryError::StrangeCell { cell, cells: superblock.cells }),
+        match unknown_cell {
+            Some(cell) => Err(ShardRecoveryError::UnknownCell { cell, cells: superblock.cells }),
             None => Ok(opened),
         }
     }
 
-    /// Goes on from the snapshots that count, those that were loaded already if they are the right ones.
+    /// Restores each cell from its recorded snapshot, reusing the one in `loaded` if it matches.
     ///
     /// # Errors
-    /// Why the log cannot be read again.
+    ///
+    /// Fails if a second replay is needed and the log cannot be read.
     pub fn finish(
         mut self,
         storage: &mut dyn Storage,
         superblock: &Superblock,
         (shard, log): (ShardId, &mut Log),
         mut loaded: BTreeMap<CellId, LoadedSnapshot>,
-    ) -> Result<(BTreeMap<CellId, Restore>, Vec<Complaint>), RecoveryError> {
-        let is_wrong = |guess: &&Guess| {
+    ) -> Result<(BTreeMap<CellId, Restore>, Vec<UnusableSnapshot>), ShardRecoveryError> {
+        let is_wrong = |candidate: &&SnapshotCandidate| {
             let restore =
-                self.restores.get_mut(&guess.cell).expect("every guess is about a cell of the shard");
-            let newest = log.snapshots(guess.cell).next();
-            !loaded.remove(&guess.cell).is_some_and(|loaded| restore.go_on_from(loaded, newest))
+                self.restores.get_mut(&candidate.cell).expect("every candidate belongs to a local cell");
+            let newest = log.snapshots(candidate.cell).next();
+            !loaded.remove(&candidate.cell).is_some_and(|loaded| restore.resume_from(loaded, newest))
         };
-        let wrong = self.guesses.iter().filter(is_wrong);
-        let mut again: BTreeMap<CellId, Restore> = wrong.map(|guess| (guess.cell, Restore::new())).collect();
-        if !again.is_empty() {
-            inspect(storage, superblock, shard, &mut |_, record| take(&mut again, &record))?;
+        let wrong = self.candidates.iter().filter(is_wrong);
+        let mut replays: BTreeMap<CellId, Restore> =
+            wrong.map(|candidate| (candidate.cell, Restore::new())).collect();
+        if !replays.is_empty() {
+            inspect(storage, superblock, shard, &mut |_, record| replay_record(&mut replays, &record))?;
         }
-        self.restores.extend(again);
-        let mut complaints = Vec::new();
+        self.restores.extend(replays);
+        let mut unusable = Vec::new();
         for (cell, restore) in &mut self.restores {
             if restore.is_loaded() {
                 continue;
             }
             let cell = *cell;
-            let mut refusals = Vec::new();
-            let words = restore.load(self.limits[&cell], log.snapshots(cell), |snapshot, visit| {
+            let mut errors = Vec::new();
+            let messages = restore.load(self.limits[&cell], log.snapshots(cell), |snapshot, visit| {
                 let loaded = load_snapshot(storage, cell, snapshot, visit);
-                refusals.push(loaded.err());
-                loaded.map_err(|refusal| refusal.to_string())
+                errors.push(loaded.err());
+                loaded.map_err(|error| error.to_string())
             });
-            // One that is used is the last one that was read.
-            let new = words.into_iter().zip(refusals);
-            complaints.extend(new.map(|(words, refusal)| Complaint { cell, refusal, words }));
-            for damaged in log.snapshots(cell).filter(|snapshot| restore.does_without(*snapshot)) {
-                log.distrust_snapshot(cell, damaged);
+            // Only the last attempt can have succeeded, so the two lists align.
+            let failures = messages.into_iter().zip(errors);
+            unusable.extend(failures.map(|(message, error)| UnusableSnapshot { cell, error, message }));
+            for damaged in log.snapshots(cell).filter(|snapshot| restore.recovers_without(*snapshot)) {
+                log.mark_snapshot_damaged(cell, damaged);
             }
         }
-        Ok((self.restores, complaints))
+        Ok((self.restores, unusable))
     }
 }
 
-/// Loads what was guessed, if it is whole. If it is not and it counts, the second try says what is wrong.
-pub fn load_guess(storage: &mut dyn StorageRead, guess: &Guess) -> Option<LoadedSnapshot> {
-    let Guess { cell, through, limits } = *guess;
+/// Loads a candidate, or returns `None` on error. [`Recovery::finish`] retries and reports the error if the
+/// snapshot is needed.
+pub fn load_candidate(
+    storage: &mut dyn StorageRead,
+    candidate: &SnapshotCandidate,
+) -> Option<LoadedSnapshot> {
+    let SnapshotCandidate { cell, through, limits } = *candidate;
     let mut read = |visit: &mut dyn FnMut(&[u8])| inspect_snapshot(storage, cell, through, visit);
     LoadedSnapshot::load(limits, |visit| read(visit).map(|found| found.id).map_err(|error| error.to_string()))
         .ok()
 }
 
-/// Hands a record to its cell, if that is among these.
-fn take(restores: &mut BTreeMap<CellId, Restore>, record: &Record<'_>) {
+/// Replays a record if its cell is in `restores`.
+fn replay_record(restores: &mut BTreeMap<CellId, Restore>, record: &Record<'_>) {
     let Some(restore) = restores.get_mut(&record.cell) else { return };
     let head = RecordHead { kind: record.kind, term: record.term, index: record.index };
     if mutant::is(Mutant::HardStateForgotten) {
@@ -209,7 +222,8 @@ fn take(restores: &mut BTreeMap<CellId, Restore>, record: &Record<'_>) {
                     &[0, 0],
                 );
             }
-            RecordKind::Truncate | RecordKind::SnapshotMark | RecordKind::Manifest | RecordKind::Born => {}
+            RecordKind::Truncate | RecordKind::Snapshot | RecordKind::Manifest | RecordKind::Bootstrapped => {
+            }
         }
     }
     restore.on_record(head, record.payload);

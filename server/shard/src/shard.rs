@@ -1,8 +1,8 @@
-//! A shard, and the order in which a turn does things.
+//! The shard and its event-loop iteration.
 //!
-//! A turn: [`Shard::begin`] with the time, [`Shard::on_event`] for all that had come by then, [`Shard::end`]. Invariant: no
-//! event is newer than the time of its turn, so that nothing is taken for later than it was. Deliberately absent: what the
-//! cells' effects mean.
+//! An iteration calls [`Shard::begin_iteration`] with the time, [`Shard::on_event`] for each event that had
+//! arrived by then, and [`Shard::end_iteration`]. No event may be newer than the iteration's time, or leases
+//! would expire early.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,38 +16,38 @@ use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
 use lockstep_wire::{CellId, NodeId, Term};
 
 use crate::connections::{Connection, Connections};
-use crate::door::Door;
-use crate::host::{Host, News};
+use crate::host::{Host, LogEvent};
 use crate::link::Link;
-use crate::log::{Read, ShardLog};
-use crate::metrics::{CellMetrics, CellStanding, ShardMetrics, ShardStanding};
+use crate::listener::Listener;
+use crate::log::{ReadResult, ShardLog};
+use crate::metrics::{CellMetrics, CellStatus, ShardMetrics, ShardStatus};
 
-/// How long an orderly stop waits for the cells to hand over.
-const STOP_MAX: Span = Span::from_ms(3_000);
-/// How often the cells are told what the wall clock shows.
-const WALL_CLOCK_PAUSE: Span = Span::from_ms(1_000);
-/// How long the last answers may take to go out.
-const FAREWELL: Span = Span::from_ms(100);
+/// How long a graceful shutdown waits for leadership transfers.
+const STOP_TIMEOUT: Span = Span::from_ms(3_000);
+/// How often the cells receive the wall-clock time.
+const WALL_CLOCK_INTERVAL: Span = Span::from_ms(1_000);
+/// Time allowed for flushing final replies at shutdown.
+const LINGER: Span = Span::from_ms(100);
 
-/// What a shard is told at its start.
+/// The configuration of a shard.
 #[derive(Clone, Debug)]
 pub struct ShardConfig {
-    /// Its number.
+    /// The shard number.
     pub shard: u16,
-    /// The node.
+    /// The local node's identity.
     pub identity: Identity,
-    /// Where the node serves members, as it tells others; host:port.
+    /// The advertised peer address, as `host:port`.
     pub peer_address: String,
-    /// Connections that it takes at most.
+    /// The connection limit of this shard.
     pub connections_max: usize,
-    /// Entries without a snapshot, of all its cells together, that make one due.
+    /// A snapshot is due once this many entries, across all cells, are not covered by one.
     pub uncovered_entries_max: u64,
 }
 
-/// Why a shard ends otherwise than by an orderly stop. It must not be used any more.
+/// Why a shard exited other than by graceful shutdown. The shard must not be used afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
-    /// A replica must not go on, nor start again before somebody has looked after it.
+pub enum ShardExit {
+    /// A replica halted and must not restart without operator intervention.
     Halted(String),
     /// The disk has failed.
     Failed(String),
@@ -55,104 +55,102 @@ pub enum End {
     Removed,
 }
 
-/// Something that has happened. `S` is a connection, as the host calls it.
+/// A network event from the host. `S` is the host's socket type.
 #[derive(Debug)]
 pub enum Event<'a, S> {
-    /// Somebody has connected.
+    /// A connection was accepted.
     Accepted {
-        /// To this port.
+        /// The listening port.
         port: Port,
         /// The connection.
         socket: S,
     },
-    /// Nobody can be accepted on a port just now.
+    /// Accepting failed and should be retried later.
     AcceptFailed {
         /// The port.
         port: Port,
     },
-    /// Another shard has given a connection up to this one.
-    HandedOver {
-        /// The port that it came in on.
+    /// Another shard migrated a connection to this one.
+    Migrated {
+        /// The port that accepted it.
         port: Port,
         /// The connection.
         socket: S,
-        /// All that it has said.
+        /// The bytes received so far.
         bytes: Vec<u8>,
     },
-    /// A member has accepted a connection.
+    /// An outgoing connection was established.
     Connected {
         /// The connection.
         id: ConnectionId,
     },
-    /// A connection could not be made.
+    /// An outgoing connection attempt failed.
     DialFailed {
         /// The connection.
         id: ConnectionId,
-        /// Why, for people.
+        /// The error message.
         error: String,
-        /// Nobody listens there: the member's process is gone.
+        /// Whether the error was "connection refused", which means that the peer's process is down.
         is_refused: bool,
     },
-    /// Bytes have come.
+    /// Data was received.
     Received {
-        /// On this connection.
+        /// The connection.
         id: ConnectionId,
-        /// They.
+        /// The data.
         bytes: &'a [u8],
-        /// The host goes on reading by itself.
-        goes_on: bool,
+        /// Whether the host keeps reading without another call to [`Host::read`].
+        is_still_reading: bool,
     },
-    /// A send is over.
+    /// A send completed.
     Sent {
-        /// On this connection.
+        /// The connection.
         id: ConnectionId,
-        /// Its buffer.
+        /// The buffer, returned for reuse.
         buffer: Vec<u8>,
-        /// Whether all of it went out.
-        is_whole: bool,
+        /// Whether all bytes were sent.
+        is_complete: bool,
     },
-    /// The other end has hung up, or cannot be reached any more.
-    Ended {
+    /// The remote side closed the connection or became unreachable.
+    Disconnected {
         /// The connection.
         id: ConnectionId,
     },
-    /// A connection that was to be closed is.
+    /// A [`Host::close`] completed.
     Closed {
         /// The connection.
         id: ConnectionId,
     },
 }
 
-/// See the module.
+/// A group of cells that share one event loop, log and set of connections.
 pub struct Shard<S> {
     pub(crate) config: ShardConfig,
     pub(crate) cells: BTreeMap<CellId, Cell>,
     pub(crate) log: ShardLog,
     pub(crate) connections: Connections<S>,
-    pub(crate) door: Door,
+    pub(crate) listener: Listener,
     pub(crate) links: BTreeMap<NodeId, Link>,
-    /// The cells talk to other nodes than there are links to, perhaps.
+    /// `links` may no longer match the cells' peers.
     pub(crate) are_links_stale: bool,
-    /// When to look again for two processes in the name of one member.
-    pub(crate) twins_due: Time,
-    /// One that there are; 0 for none.
-    pub(crate) copied: NodeId,
+    pub(crate) duplicate_check_due: Time,
+    /// A node that is running twice, or 0 if there is none.
+    pub(crate) duplicate_node: NodeId,
     pub(crate) fx: Effects,
-    /// Room for one frame that is made here.
+    /// Reusable buffer for encoding a frame.
     pub(crate) scratch: Vec<u8>,
-    /// Connections over whose bounds effects have gone.
-    pub(crate) broken: Vec<ConnectionId>,
-    /// Connections that their cells are to look at, because they may have room for more.
-    pub(crate) awaiting_room: Vec<(CellId, ConnectionId)>,
-    /// Drains that were asked for and not marked yet, and those that the mark covers.
+    /// Connections to close for exceeding their send backlog limit.
+    pub(crate) overflowed: Vec<ConnectionId>,
+    /// Connections to check for writability on behalf of a cell.
+    pub(crate) awaiting_writable: Vec<(CellId, ConnectionId)>,
+    /// Drains waiting for a receive barrier. Those covered by the current one are in `barrier_drains`.
     pub(crate) drains: Vec<(CellId, DrainId)>,
-    marked_drains: Vec<(CellId, DrainId)>,
+    barrier_drains: Vec<(CellId, DrainId)>,
     pub(crate) stopped: usize,
     stop_deadline: Option<Time>,
-    /// When the cells are told again what the wall clock shows.
     wall_clock_due: Time,
-    /// The cells have stopped; until then the last answers go out.
-    farewell: Option<Time>,
+    /// Set once the cells have stopped. Final replies are flushed until this time.
+    linger_until: Option<Time>,
     pub(crate) metrics: ShardMetrics,
     pub(crate) now: Time,
 }
@@ -164,14 +162,14 @@ impl<S> fmt::Debug for Shard<S> {
 }
 
 impl<S: Copy + fmt::Debug> Shard<S> {
-    /// A shard that goes on from what a start has found.
+    /// Creates a shard from its recovered log and cell state.
     pub fn new(
         config: ShardConfig,
         (log, mut restores): (Log, BTreeMap<CellId, Restore>),
         cells: Vec<lockstep_core::CellConfig>,
         now: Time,
     ) -> Shard<S> {
-        let counted = cells.iter().map(|cell| (cell.cell, CellMetrics::default())).collect();
+        let cell_metrics = cells.iter().map(|cell| (cell.cell, CellMetrics::default())).collect();
         let cells = cells.into_iter().map(|cell| {
             let restore = restores.remove(&cell.cell).unwrap_or_default();
             (cell.cell, Cell::new(cell, restore, now))
@@ -181,106 +179,112 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             log: ShardLog::new(log, config.uncovered_entries_max, now),
             config,
             connections: Connections::new(),
-            door: Door::default(),
+            listener: Listener::default(),
             links: BTreeMap::new(),
             are_links_stale: true,
-            twins_due: now,
-            copied: NodeId(0),
+            duplicate_check_due: now,
+            duplicate_node: NodeId(0),
             fx: Effects::new(),
             scratch: Vec::new(),
-            broken: Vec::new(),
-            awaiting_room: Vec::new(),
+            overflowed: Vec::new(),
+            awaiting_writable: Vec::new(),
             drains: Vec::new(),
-            marked_drains: Vec::new(),
+            barrier_drains: Vec::new(),
             stopped: 0,
             stop_deadline: None,
             wall_clock_due: now,
-            farewell: None,
-            metrics: ShardMetrics { cells: counted, ..ShardMetrics::default() },
+            linger_until: None,
+            metrics: ShardMetrics { cells: cell_metrics, ..ShardMetrics::default() },
             now,
         }
     }
 
-    /// Lets clients and members in from now on.
-    pub fn open_door(&self, host: &mut impl Host<Socket = S>) {
+    /// Starts accepting client and peer connections.
+    pub fn start_accepting(&self, host: &mut impl Host<Socket = S>) {
         host.accept(Port::Client);
         host.accept(Port::Peer);
     }
 
-    /// The cells, to look at.
+    /// The shard's cells.
     pub fn cells(&self) -> &BTreeMap<CellId, Cell> {
         &self.cells
     }
 
-    /// The log, to look at.
+    /// The shard's WAL.
     pub fn log(&self) -> &Log {
         self.log.log()
     }
 
-    /// How the shard stands, and what it has counted.
-    pub fn standing(&self) -> ShardStanding {
-        ShardStanding {
+    /// Returns a copy of the shard's status and metrics.
+    pub fn status(&self) -> ShardStatus {
+        ShardStatus {
             shard: self.config.shard,
             metrics: self.metrics.clone(),
-            cells: self.cells.iter().map(|(id, cell)| CellStanding::of(*id, cell, self.now)).collect(),
+            cells: self.cells.iter().map(|(id, cell)| CellStatus::new(*id, cell, self.now)).collect(),
             connections: self.connections.counts(),
-            is_short_of_space: self.log.log().is_short_of_space(),
+            is_low_on_space: self.log.log().is_low_on_space(),
             disk_bytes: self.log.log().disk_bytes(),
         }
     }
 
-    /// The turn is over, by the host's clock.
-    pub fn rest(&mut self, now: Time) {
-        self.metrics.turns.observe(now.since(self.now));
+    /// Records the duration of the iteration that ended at `now`.
+    pub fn record_iteration(&mut self, now: Time) {
+        self.metrics.iterations.observe(now.since(self.now));
     }
 
-    /// Whether an orderly stop has begun.
+    /// Whether a graceful shutdown has started.
     pub fn is_stopping(&self) -> bool {
         self.stop_deadline.is_some()
     }
 
-    /// When there is something to do although nothing has happened.
+    /// When the next iteration must run even if no event arrives.
     pub fn deadline(&self, host: &impl Host<Socket = S>) -> Time {
-        if let Some(end) = self.farewell {
+        if let Some(end) = self.linger_until {
             return end;
         }
         let cells = self.cells.values().map(|cell| cell.deadline().min(cell.slice_deadline()));
         let links = self.links.values().filter(|link| !link.is_up).map(|link| link.due);
         let others =
-            [self.door.deadline(), self.log.deadline(host), self.stop_deadline.unwrap_or(Time::NEVER)];
+            [self.listener.deadline(), self.log.deadline(host), self.stop_deadline.unwrap_or(Time::NEVER)];
         cells.chain(links).chain(others).min().unwrap_or(Time::NEVER)
     }
 
-    /// Whether [`Shard::make_slice`] has something to do.
+    /// Whether [`Shard::run_slice`] has work to do.
     pub fn is_slice_due(&self, now: Time) -> bool {
-        self.farewell.is_none() && self.cells.values().any(|cell| cell.slice_deadline() <= now)
+        self.linger_until.is_none() && self.cells.values().any(|cell| cell.slice_deadline() <= now)
     }
 
-    /// Goes on with the snapshot that has waited longest, if it is time. Between two turns: what the last one said is on its way
-    /// then, and does not wait for this.
+    /// Runs the most overdue slice of snapshot work, if any. Call this between iterations, so that it does
+    /// not delay the previous iteration's output.
     ///
     /// # Errors
-    /// Why the shard ends.
-    pub fn make_slice(&mut self, now: Time, host: &mut impl Host<Socket = S>) -> Result<(), End> {
+    ///
+    /// See [`Shard::step`].
+    pub fn run_slice(&mut self, now: Time, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         self.now = now;
-        let next = self.cells.iter().map(|(cell, running)| (running.slice_deadline(), *cell)).min();
-        match next.filter(|(due, _)| *due <= now && self.farewell.is_none()) {
+        let next = self.cells.iter().map(|(cell, replica)| (replica.slice_deadline(), *cell)).min();
+        match next.filter(|(due, _)| *due <= now && self.linger_until.is_none()) {
             Some((_, cell)) => self.step(cell, Input::SliceDue, host),
             None => Ok(()),
         }
     }
 
-    /// Begins a turn, which handles what has come by now.
-    pub fn begin(&mut self, now: Time) {
+    /// Starts an iteration for the events that have arrived by `now`.
+    pub fn begin_iteration(&mut self, now: Time) {
         self.now = now;
     }
 
-    /// Handles something that has come.
+    /// Handles a network event.
     ///
     /// # Errors
-    /// Why the shard ends.
-    pub fn on_event(&mut self, event: Event<'_, S>, host: &mut impl Host<Socket = S>) -> Result<(), End> {
-        if self.farewell.is_some() {
+    ///
+    /// See [`Shard::step`].
+    pub fn on_event(
+        &mut self,
+        event: Event<'_, S>,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        if self.linger_until.is_some() {
             if let Event::Sent { id, buffer, .. } = event {
                 self.connections.on_sent(host, id, buffer);
             }
@@ -288,29 +292,29 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         }
         match event {
             Event::Accepted { port, socket } => self.on_accepted(port, socket, host),
-            Event::AcceptFailed { port } => self.door.pause(port, self.now),
-            Event::HandedOver { port, socket, bytes } => return self.take_in(port, socket, &bytes, host),
+            Event::AcceptFailed { port } => self.listener.pause(port, self.now),
+            Event::Migrated { port, socket, bytes } => return self.on_migrated(port, socket, &bytes, host),
             Event::Connected { id } => self.on_connected(id, host),
             Event::DialFailed { id, error, is_refused } => {
                 return self.on_dial_failed(id, &error, is_refused, host);
             }
-            Event::Received { id, bytes, goes_on } => {
-                // Whoever reads a Hello says what is read after it.
-                let is_greeting = self.connections.is_greeting(id);
+            Event::Received { id, bytes, is_still_reading } => {
+                // The handshake code issues its own next read.
+                let is_in_handshake = self.connections.is_in_handshake(id);
                 self.on_bytes(id, bytes, host)?;
-                if !goes_on && !is_greeting {
-                    self.read_on(id, host);
+                if !is_still_reading && !is_in_handshake {
+                    self.resume_reading(id, host);
                 }
             }
-            Event::Sent { id, buffer, is_whole } => {
-                let is_over = self.connections.on_sent(host, id, buffer);
-                if is_over || !is_whole {
+            Event::Sent { id, buffer, is_complete } => {
+                let should_close = self.connections.on_sent(host, id, buffer);
+                if should_close || !is_complete {
                     return self.close_connection(id, false, host);
                 }
-                let room = self.connections.get(id).and_then(Connection::take_room);
-                self.awaiting_room.extend(room.map(|cell| (cell, id)));
+                let writable = self.connections.get(id).and_then(Connection::take_writable);
+                self.awaiting_writable.extend(writable.map(|cell| (cell, id)));
             }
-            Event::Ended { id } => return self.close_connection(id, false, host),
+            Event::Disconnected { id } => return self.close_connection(id, false, host),
             Event::Closed { id } => {
                 self.connections.remove(id);
             }
@@ -318,67 +322,71 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         Ok(())
     }
 
-    /// The disk has done something that the log wanted.
+    /// Handles a completed disk operation.
     pub fn on_disk_done(&mut self, done: DiskDone<'_>) {
         self.log.on_disk_done(done, self.now, &mut self.metrics);
     }
 
-    /// Ends a turn: what has become durable, what the clock says, then everything goes out. Says whether the shard has ended, in
-    /// order.
+    /// Delivers disk completions, runs timers and flushes all output. Returns whether a graceful shutdown has
+    /// completed.
     ///
     /// # Errors
-    /// Why the shard ends otherwise.
-    pub fn end(&mut self, host: &mut impl Host<Socket = S>) -> Result<bool, End> {
-        if let Some(end) = self.farewell {
-            self.connections.finish(host);
+    ///
+    /// See [`Shard::step`].
+    pub fn end_iteration(&mut self, host: &mut impl Host<Socket = S>) -> Result<bool, ShardExit> {
+        if let Some(end) = self.linger_until {
+            self.connections.shutdown_idle(host);
             return Ok(self.now >= end);
         }
         self.deliver_durable(host)?;
         self.deliver_drained(host)?;
-        self.deliver_room(host)?;
-        self.keep_time(host)?;
+        self.deliver_writable(host)?;
+        self.run_timers(host)?;
         self.deliver_snapshots(host)?;
-        self.step_all(|_| Input::EndOfTurn, host)?;
-        self.flush_beats();
-        self.close_broken(host)?;
+        self.step_all(|_| Input::EndOfIteration, host)?;
+        self.flush_heartbeats();
+        self.close_overflowed(host)?;
         self.connections.flush(host);
         self.log.submit(self.now, host)?;
         let has_stopped = |deadline| self.stopped >= self.cells.len() || self.now >= deadline;
         if self.stop_deadline.is_some_and(has_stopped) {
-            self.farewell = Some(self.now + FAREWELL);
+            self.linger_until = Some(self.now + LINGER);
             host.stop_accepting();
-            self.connections.finish(host);
+            self.connections.shutdown_idle(host);
         }
         Ok(false)
     }
 
-    /// Begins an orderly stop: the cells hand over, then the shard ends.
+    /// Starts a graceful shutdown: the cells transfer leadership, then the shard exits.
     ///
     /// # Errors
-    /// Why the shard ends at once.
-    pub fn stop(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), End> {
+    ///
+    /// See [`Shard::step`].
+    pub fn stop(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         if self.stop_deadline.is_some() {
             return Ok(());
         }
-        self.stop_deadline = Some(self.now + STOP_MAX);
+        self.stop_deadline = Some(self.now + STOP_TIMEOUT);
         self.step_all(|_| Input::Stop, host)
     }
 
-    /// Steps one cell and carries its effects out.
+    /// Steps one cell and executes its effects.
     ///
     /// # Errors
-    /// Why the shard ends.
+    ///
+    /// Fails if a replica halted, the log failed, or every cell has removed this node. The shard must not be
+    /// used afterwards.
     pub fn step(
         &mut self,
         id: CellId,
         input: Input<'_>,
         host: &mut impl Host<Socket = S>,
-    ) -> Result<(), End> {
+    ) -> Result<(), ShardExit> {
         let Some(cell) = self.cells.get_mut(&id) else { return Ok(()) };
         let before = cell.applied();
         self.fx.clear();
         cell.step(self.now, input, &mut self.fx);
-        self.carry_out(id, host)?;
+        self.execute_effects(id, host)?;
         if let (Some(cell), Some(metrics)) = (self.cells.get(&id), self.metrics.cells.get_mut(&id)) {
             let raft = cell.raft();
             metrics.on_committed(raft.is_leader().then(|| raft.committed()), self.now);
@@ -390,13 +398,14 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     /// Steps every cell.
     ///
     /// # Errors
-    /// Why the shard ends.
+    ///
+    /// See [`Shard::step`].
     pub fn step_all<'a>(
         &mut self,
         input: impl Fn(CellId) -> Input<'a>,
         host: &mut impl Host<Socket = S>,
-    ) -> Result<(), End> {
-        // Cells are numbered from the shard's own number on, in steps of the number of shards.
+    ) -> Result<(), ShardExit> {
+        // This shard owns the cells with `cell % shards == shard`.
         let (first, step) = (self.config.shard, usize::from(self.config.identity.shards));
         for cell in (first..self.config.identity.cells).step_by(step).map(CellId) {
             self.step(cell, input(cell), host)?;
@@ -404,15 +413,15 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         Ok(())
     }
 
-    fn deliver_durable(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), End> {
+    fn deliver_durable(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         self.log.check()?;
-        if let Some(is_short) = self.log.poll_space() {
+        if let Some(is_low) = self.log.poll_space() {
             let (segment_bytes, snapshot_bytes) = self.log.log().disk_bytes();
-            host.tell(match is_short {
-                true => News::NoSpace { segment_bytes, snapshot_bytes },
-                false => News::SpaceAgain,
+            host.log(match is_low {
+                true => LogEvent::NoSpace { segment_bytes, snapshot_bytes },
+                false => LogEvent::SpaceAvailable,
             });
-            self.step_all(|_| Input::Space { is_short }, host)?;
+            self.step_all(|_| Input::DiskSpace { is_low }, host)?;
         }
         host.on_durable(self.log.log().durable());
         while let Some((cell, append)) = self.log.poll_durable() {
@@ -421,9 +430,9 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         while let Some(read) = self.log.poll_read(host) {
             self.deliver_read(&read, host)?;
         }
-        if self.log.poll_question(self.now) {
-            for (cell, millionths) in self.log.snapshots_written() {
-                self.step(cell, Input::RoomUsed { millionths }, host)?;
+        if self.log.poll_snapshot_check(self.now) {
+            for (cell, millionths) in self.log.snapshots_in_progress() {
+                self.step(cell, Input::LogBudgetUsed { millionths }, host)?;
             }
             for cell in self.log.snapshots_due() {
                 self.step(cell, Input::SnapshotDue, host)?;
@@ -432,32 +441,32 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         Ok(())
     }
 
-    fn deliver_read(&mut self, read: &Read, host: &mut impl Host<Socket = S>) -> Result<(), End> {
+    fn deliver_read(&mut self, read: &ReadResult, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         match read {
-            Read::Entries { cell, first, entries } => {
+            ReadResult::Entries { cell, first, entries } => {
                 let entries: Option<Vec<(Term, &[u8])>> = entries
                     .as_ref()
                     .map(|entries| entries.iter().map(|entry| (entry.term, &entry.payload[..])).collect());
                 let read = LogRead { first: *first, entries: entries.as_deref() };
                 self.step(*cell, Input::LogRead(read), host)
             }
-            Read::Piece { cell, snapshot, piece, found } => {
+            ReadResult::Chunk { cell, snapshot, chunk, found } => {
                 let found = found.as_ref().map(|(bytes, is_last)| (&bytes[..], *is_last));
-                let read = SnapshotRead { snapshot: *snapshot, piece: *piece, found };
+                let read = SnapshotRead { snapshot: *snapshot, chunk: *chunk, found };
                 self.step(*cell, Input::SnapshotRead(read), host)
             }
         }
     }
 
-    /// Says what became of snapshots, at once also of what was written in this turn: no event tells of a piece that the
-    /// log keeps for those behind it.
-    fn deliver_snapshots(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), End> {
+    /// Delivers snapshot results, including those of this iteration: a chunk that the WAL only buffers causes
+    /// no disk event to wake the loop.
+    fn deliver_snapshots(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         while let Some(SnapshotDone { cell, id: snapshot, outcome }) = self.log.poll_snapshot() {
             let input = match outcome {
-                SnapshotOutcome::Staged { piece } => Input::SnapshotStaged { snapshot, piece },
+                SnapshotOutcome::Staged { chunk } => Input::SnapshotStaged { snapshot, chunk },
                 SnapshotOutcome::Complete => Input::SnapshotStored { snapshot },
                 SnapshotOutcome::NoSpace => {
-                    host.tell(News::NoSpaceForSnapshot { cell });
+                    host.log(LogEvent::NoSpaceForSnapshot { cell });
                     Input::SnapshotDropped { snapshot }
                 }
             };
@@ -466,36 +475,35 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         Ok(())
     }
 
-    /// Answers the drains whose mark has been handed out, and marks those that came meanwhile.
-    fn deliver_drained(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), End> {
-        if !self.marked_drains.is_empty() && host.are_marked_handed_out() {
-            for (cell, drain) in std::mem::take(&mut self.marked_drains) {
+    /// Completes the drains whose barrier was reached, and sets a barrier for new ones.
+    fn deliver_drained(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        if !self.barrier_drains.is_empty() && host.is_receive_barrier_reached() {
+            for (cell, drain) in std::mem::take(&mut self.barrier_drains) {
                 self.step(cell, Input::Drained(drain), host)?;
             }
         }
-        if self.marked_drains.is_empty() && !self.drains.is_empty() && host.mark_arrivals() {
-            std::mem::swap(&mut self.drains, &mut self.marked_drains);
+        if self.barrier_drains.is_empty() && !self.drains.is_empty() && host.set_receive_barrier() {
+            std::mem::swap(&mut self.drains, &mut self.barrier_drains);
         }
         Ok(())
     }
 
-    /// Tells the cells of connections that have sent what they were given.
-    fn deliver_room(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), End> {
-        for (cell, connection) in std::mem::take(&mut self.awaiting_room) {
-            // Who has none is looked at again after its next send, and costs nothing until then.
-            let room = self.connections.get(connection).and_then(|it| it.await_room(cell));
-            if room.is_some() {
-                self.step(cell, Input::Room { connection }, host)?;
+    /// Notifies cells of connections that have become writable.
+    fn deliver_writable(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        for (cell, connection) in std::mem::take(&mut self.awaiting_writable) {
+            // If it is not writable, it is checked again when its send completes.
+            let writable = self.connections.get(connection).and_then(|it| it.await_writable(cell));
+            if writable.is_some() {
+                self.step(cell, Input::Writable { connection }, host)?;
             }
         }
         Ok(())
     }
 
-    /// Everything that is due by the clock.
-    fn keep_time(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), End> {
+    fn run_timers(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         let now = self.now;
         if now >= self.wall_clock_due {
-            self.wall_clock_due = now + WALL_CLOCK_PAUSE;
+            self.wall_clock_due = now + WALL_CLOCK_INTERVAL;
             let ms = host.wall_clock_ms();
             self.step_all(|_| Input::WallClock { ms }, host)?;
         }
@@ -503,9 +511,9 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         for cell in due.map(|(cell, _)| *cell).collect::<Vec<CellId>>() {
             self.step(cell, Input::Tick, host)?;
         }
-        self.close_silent(host)?;
-        self.renew_links(host)?;
-        self.look_for_twins(host)?;
+        self.close_timed_out(host)?;
+        self.reconcile_links(host)?;
+        self.check_duplicates(host)?;
         self.dial_due(host)
     }
 }

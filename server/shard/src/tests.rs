@@ -1,43 +1,42 @@
-//! A shard with nothing around it but notes of what it wanted done.
+//! Shard tests against a mock host.
 
 use lockstep_core::hello::{Identity, Port};
 use lockstep_core::table::Limits;
 use lockstep_core::{
-    APPLY_PER_TURN, CACHE_BYTES_MAX, CellConfig, ConnectionId, Member, SNAPSHOT_SLICE_BYTES, Span, Time,
+    APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, ConnectionId, Member, SNAPSHOT_SLICE_BYTES, Span, Time,
 };
 use lockstep_wal::disk::{DiskOp, ShardId};
 use lockstep_wal::layout::SEGMENT_BYTES_MIN;
-use lockstep_wal::memory::{MemoryDisk, Random};
+use lockstep_wal::memory::{MemoryDisk, Rng};
 use lockstep_wal::{Log, Superblock, format};
-use lockstep_wire::frame::{self, Assembler, Head};
+use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Hello, HelloReply, PROTOCOL, Role, Timing};
 use lockstep_wire::limit::CLIENT_FRAME_BYTES_MAX;
 use lockstep_wire::request::{Request, kind};
-use lockstep_wire::{BirthId, CellId, ClusterId, Correlation, Epoch, Incarnation, NodeId, Status};
+use lockstep_wire::{BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, NodeId, Status};
 
-use crate::{Event, Host, News, Reading, Recovery, Shard, ShardConfig, Target};
+use crate::{DialTarget, Event, Host, LogEvent, ReadMode, Recovery, Shard, ShardConfig};
 
-/// What a shard has had done with its connections; they are numbered from 0.
+/// Records the shard's calls. Sockets are numbered from 0.
 #[derive(Debug, Default)]
-pub(crate) struct Notes {
+pub(crate) struct MockHost {
     pub(crate) disk: MemoryDisk,
-    /// How much room the disk says that it has.
     pub(crate) free_bytes: Option<u64>,
     ids: Vec<ConnectionId>,
     sent: Vec<(usize, Vec<u8>)>,
     closed: Vec<usize>,
-    news: Vec<String>,
+    logged: Vec<String>,
     is_accepting: bool,
 }
 
-impl Host for Notes {
+impl Host for MockHost {
     type Socket = usize;
 
-    fn dial(&mut self, _: ConnectionId, _: Target<'_>) -> Result<(usize, String), String> {
-        Err("there is nobody else".to_owned())
+    fn dial(&mut self, _: ConnectionId, _: DialTarget<'_>) -> Result<(usize, String), String> {
+        Err("no peers in this test".to_owned())
     }
 
-    fn read(&mut self, id: ConnectionId, socket: usize, _: Reading) {
+    fn read(&mut self, id: ConnectionId, socket: usize, _: ReadMode) {
         if self.ids.len() == socket {
             self.ids.push(id);
         }
@@ -47,13 +46,13 @@ impl Host for Notes {
         self.sent.push((socket, bytes));
     }
 
-    fn finish(&mut self, _: usize) {}
+    fn shutdown_write(&mut self, _: usize) {}
 
     fn close(&mut self, _: ConnectionId, socket: usize) {
         self.closed.push(socket);
     }
 
-    fn hand_over(&mut self, _: usize, _: u16, _: Port, _: Vec<u8>) -> bool {
+    fn migrate(&mut self, _: usize, _: u16, _: Port, _: Vec<u8>) -> bool {
         false
     }
 
@@ -65,15 +64,15 @@ impl Host for Notes {
         self.is_accepting = false;
     }
 
-    fn mark_arrivals(&mut self) -> bool {
+    fn set_receive_barrier(&mut self) -> bool {
         true
     }
 
-    fn are_marked_handed_out(&mut self) -> bool {
+    fn is_receive_barrier_reached(&mut self) -> bool {
         true
     }
 
-    fn start(&mut self, op: DiskOp, log: &mut Log) {
+    fn start_disk_op(&mut self, op: DiskOp, log: &mut Log) {
         self.disk.submit(log, op);
     }
 
@@ -89,15 +88,15 @@ impl Host for Notes {
         1
     }
 
-    fn tell(&mut self, news: News<'_, usize>) {
-        self.news.push(format!("{news:?}"));
+    fn log(&mut self, event: LogEvent<'_, usize>) {
+        self.logged.push(format!("{event:?}"));
     }
 }
 
-/// A member alone in its cell, and its surroundings.
-struct Alone {
+/// A single-node shard and its host.
+struct Harness {
     shard: Shard<usize>,
-    notes: Notes,
+    host: MockHost,
     now: Time,
     accepted: usize,
 }
@@ -113,10 +112,10 @@ pub(crate) fn superblock() -> Superblock {
     }
 }
 
-impl Alone {
-    fn new() -> Alone {
-        let (superblock, shard, mut notes) = (superblock(), ShardId(0), Notes::default());
-        let disk = &mut notes.disk;
+impl Harness {
+    fn new() -> Harness {
+        let (superblock, shard, mut host) = (superblock(), ShardId(0), MockHost::default());
+        let disk = &mut host.disk;
         format(disk, &superblock).unwrap();
         let cells = vec![CellConfig {
             cell: CellId(0),
@@ -130,16 +129,16 @@ impl Alone {
             }],
             is_joining: false,
             incarnation: superblock.incarnation,
-            birth_id: BirthId([3; 16]),
+            bootstrap_id: BootstrapId([3; 16]),
             epoch: Epoch(0),
             limits: Limits::default(),
             heartbeat: Span::from_ms(50),
             election_min: Span::from_ms(500),
             election_max: Span::from_ms(1_000),
-            round_pace: Span::from_ms(3),
-            preference: Span::from_ms(0),
+            round_interval: Span::from_ms(3),
+            rebalance_delay: Span::from_ms(0),
             cache_bytes_max: CACHE_BYTES_MAX,
-            apply_per_turn: APPLY_PER_TURN,
+            apply_per_iteration: APPLY_PER_ITERATION,
             snapshot_slice_bytes: SNAPSHOT_SLICE_BYTES,
             seed: 1,
         }];
@@ -163,67 +162,66 @@ impl Alone {
         };
         let now = Time(1_000_000_000);
         let shard = Shard::new(config, (log, restores), cells, now);
-        shard.open_door(&mut notes);
-        let mut alone = Alone { shard, notes, now, accepted: 0 };
-        alone.pass(3_000);
-        alone
+        shard.start_accepting(&mut host);
+        let mut harness = Harness { shard, host, now, accepted: 0 };
+        harness.advance(3_000);
+        harness
     }
 
-    /// One turn, in which all this has come. Says whether the shard has ended.
-    fn turn(&mut self, events: Vec<Event<'_, usize>>) -> bool {
-        self.shard.begin(self.now);
+    /// Runs one iteration. Returns whether the shard has shut down.
+    fn iterate(&mut self, events: Vec<Event<'_, usize>>) -> bool {
+        self.shard.begin_iteration(self.now);
         for event in events {
-            self.shard.on_event(event, &mut self.notes).unwrap();
+            self.shard.on_event(event, &mut self.host).unwrap();
         }
-        let mut chance = Random::new(1);
-        let pending: Vec<_> = self.notes.disk.pending().collect();
+        let mut rng = Rng::new(1);
+        let pending: Vec<_> = self.host.disk.pending().collect();
         for (ticket, _) in pending {
-            let completion = self.notes.disk.complete(ticket, &mut chance);
+            let completion = self.host.disk.complete(ticket, &mut rng);
             self.shard.on_disk_done(completion.done());
         }
-        self.shard.end(&mut self.notes).unwrap()
+        self.shard.end_iteration(&mut self.host).unwrap()
     }
 
-    /// Time passes, with a turn whenever the shard wants one.
-    fn pass(&mut self, ms: u64) {
+    /// Advances time, running an iteration at each deadline.
+    fn advance(&mut self, ms: u64) {
         let end = self.now + Span::from_ms(ms);
         while self.now < end {
-            let next = self.shard.deadline(&self.notes).max(self.now + Span::from_ms(1));
+            let next = self.shard.deadline(&self.host).max(self.now + Span::from_ms(1));
             self.now = next.min(end);
-            self.turn(Vec::new());
+            self.iterate(Vec::new());
         }
     }
 
-    /// Somebody connects; gives the connection's number.
+    /// Opens a connection and returns its socket.
     fn connect(&mut self, port: Port) -> usize {
         let socket = self.accepted;
         self.accepted += 1;
-        self.turn(vec![Event::Accepted { port, socket }]);
+        self.iterate(vec![Event::Accepted { port, socket }]);
         socket
     }
 
-    fn say(&mut self, socket: usize, bytes: &[u8]) {
-        let id = self.notes.ids[socket];
-        self.turn(vec![Event::Received { id, bytes, goes_on: true }]);
+    fn send(&mut self, socket: usize, bytes: &[u8]) {
+        let id = self.host.ids[socket];
+        self.iterate(vec![Event::Received { id, bytes, is_still_reading: true }]);
     }
 
-    /// What was sent on a connection since it was last looked at; the sends are over then.
-    fn told(&mut self, socket: usize) -> Vec<u8> {
-        let (told, rest) =
-            std::mem::take(&mut self.notes.sent).into_iter().partition(|(to, _)| *to == socket);
-        self.notes.sent = rest;
-        let told: Vec<(usize, Vec<u8>)> = told;
-        let id = self.notes.ids[socket];
-        for _ in &told {
-            self.turn(vec![Event::Sent { id, buffer: Vec::new(), is_whole: true }]);
+    /// Returns the bytes sent on `socket` since the last call, and completes those sends.
+    fn take_sent(&mut self, socket: usize) -> Vec<u8> {
+        let (sent, rest) = std::mem::take(&mut self.host.sent).into_iter().partition(|(to, _)| *to == socket);
+        self.host.sent = rest;
+        let sent: Vec<(usize, Vec<u8>)> = sent;
+        let id = self.host.ids[socket];
+        for _ in &sent {
+            self.iterate(vec![Event::Sent { id, buffer: Vec::new(), is_complete: true }]);
         }
-        told.into_iter().flat_map(|(_, bytes)| bytes).collect()
+        sent.into_iter().flat_map(|(_, bytes)| bytes).collect()
     }
 
     fn client(&mut self) -> usize {
         let client = self.connect(Port::Client);
-        self.say(client, &hello(superblock().cluster));
-        assert_eq!(welcome(&self.told(client)), Status::Ok);
+        self.send(client, &hello(superblock().cluster));
+        assert_eq!(hello_status(&self.take_sent(client)), Status::Ok);
         client
     }
 }
@@ -238,77 +236,81 @@ fn hello(cluster: ClusterId) -> Vec<u8> {
         credentials: b"",
     };
     let mut bytes = Vec::new();
-    let head = Head { kind: kind::HELLO, cell: CellId(0), correlation: Correlation(0) };
+    let head = Header { kind: kind::HELLO, cell: CellId(0), correlation: Correlation(0) };
     frame::encode(&mut bytes, head, |out| hello.put(out));
     bytes
 }
 
-fn welcome(bytes: &[u8]) -> Status {
+fn hello_status(bytes: &[u8]) -> Status {
     let (mut rest, mut assembler) = (bytes, Assembler::default());
-    let frame = assembler.next(&mut rest, CLIENT_FRAME_BYTES_MAX).unwrap().expect("a whole answer");
+    let frame = assembler.next(&mut rest, CLIENT_FRAME_BYTES_MAX).unwrap().expect("a complete reply");
     HelloReply::decode(frame.body).unwrap().status
 }
 
-fn status() -> Vec<u8> {
+fn status_request() -> Vec<u8> {
     let mut bytes = Vec::new();
     Request::Status.encode(CellId(0), Correlation(1), &mut bytes);
     bytes
 }
 
 #[test]
-fn a_frame_that_was_begun_has_to_end_and_whoever_is_slow_with_many_is_served() {
-    let mut alone = Alone::new();
-    let [stuck, slow] = [alone.client(), alone.client()];
-    let frame = status();
+fn frame_timeout_applies_per_frame() {
+    let mut harness = Harness::new();
+    let [stuck, slow] = [harness.client(), harness.client()];
+    let frame = status_request();
     let (head, tail) = frame.split_at(frame.len() / 2);
-    alone.say(stuck, head);
-    alone.say(slow, head);
-    // The slow one always has a frame that is not whole, and never the same for long.
+    harness.send(stuck, head);
+    harness.send(slow, head);
+    // The slow client always has a partial frame, but finishes each one in time.
     for _ in 0..5 {
-        alone.pass(6_000);
-        alone.say(slow, &[tail, head].concat());
-        assert!(!alone.told(slow).is_empty());
+        harness.advance(6_000);
+        harness.send(slow, &[tail, head].concat());
+        assert!(!harness.take_sent(slow).is_empty());
     }
-    assert_eq!(alone.notes.closed, [stuck]);
-    assert!(alone.notes.news.iter().any(|news| news.contains("not ended in time")), "{:?}", alone.notes.news);
+    assert_eq!(harness.host.closed, [stuck]);
+    assert!(
+        harness.host.logged.iter().any(|event| event.contains("the rest of a frame")),
+        "{:?}",
+        harness.host.logged
+    );
 }
 
 #[test]
-fn whoever_is_refused_reads_why_before_the_connection_is_closed() {
-    let mut alone = Alone::new();
-    let stranger = alone.connect(Port::Client);
-    alone.say(stranger, &hello(ClusterId([9; 16])));
-    assert_eq!(alone.notes.closed, [0; 0]);
-    assert_eq!(welcome(&alone.told(stranger)), Status::Denied);
-    assert_eq!(alone.notes.closed, [stranger]);
+fn rejection_is_sent_before_close() {
+    let mut harness = Harness::new();
+    let foreign = harness.connect(Port::Client);
+    harness.send(foreign, &hello(ClusterId([9; 16])));
+    assert_eq!(harness.host.closed, [0; 0]);
+    assert_eq!(hello_status(&harness.take_sent(foreign)), Status::Denied);
+    assert_eq!(harness.host.closed, [foreign]);
 }
 
 #[test]
-fn clients_that_fill_a_shard_leave_room_for_members() {
-    let mut alone = Alone::new();
-    let clients: Vec<usize> = (0..4).map(|_| alone.connect(Port::Client)).collect();
-    alone.connect(Port::Peer);
-    assert_eq!(alone.notes.closed, [clients[3]]);
+fn peers_can_connect_at_client_limit() {
+    let mut harness = Harness::new();
+    let clients: Vec<usize> = (0..4).map(|_| harness.connect(Port::Client)).collect();
+    harness.connect(Port::Peer);
+    assert_eq!(harness.host.closed, [clients[3]]);
 }
 
 #[test]
-fn the_last_answers_go_out_before_a_shard_ends_and_nobody_comes_in() {
-    let mut alone = Alone::new();
-    let client = alone.client();
+fn shutdown_flushes_replies_and_stops_accepting() {
+    let mut harness = Harness::new();
+    let client = harness.client();
     let mut bytes = Vec::new();
     Request::GetLock { name: "/ls/a/b" }.encode(CellId(0), Correlation(1), &mut bytes);
-    alone.say(client, &bytes);
-    alone.pass(10);
-    assert!(!alone.told(client).is_empty() && alone.notes.is_accepting);
-    alone.shard.begin(alone.now);
-    alone.shard.stop(&mut alone.notes).unwrap();
+    harness.send(client, &bytes);
+    harness.advance(10);
+    assert!(!harness.take_sent(client).is_empty() && harness.host.is_accepting);
+    harness.shard.begin_iteration(harness.now);
+    harness.shard.stop(&mut harness.host).unwrap();
     assert!(
-        !alone.turn(Vec::new()) && !alone.notes.is_accepting,
-        "a member alone has nobody to hand over to"
+        !harness.iterate(Vec::new()) && !harness.host.is_accepting,
+        "a single node stops without a leadership transfer"
     );
-    assert!(!alone.told(client).is_empty(), "it hears that the node stops");
-    alone.now = alone.now + Span::from_ms(99);
-    assert!(!alone.turn(Vec::new()));
-    alone.now = alone.now + Span::from_ms(1);
-    assert!(alone.turn(Vec::new()));
+    assert!(!harness.take_sent(client).is_empty(), "the client is notified of the shutdown");
+    harness.now = harness.now + Span::from_ms(99);
+    assert!(!harness.iterate(Vec::new()));
+    harness.now = harness.now + Span::from_ms(1);
+    assert!(harness.iterate(Vec::new()));
 }

@@ -1,8 +1,7 @@
-//! Knobs: what can be turned on a plan by name, so that a run smaller than the one that a seed draws can be found, asked
-//! for, and given to somebody else.
+//! Named plan parameters, used to shrink a failing run and to reproduce the result.
 //!
-//! Invariant: a knob turned to a smaller value makes a run smaller, never larger. Deliberately absent: what has no order
-//! from small to large, such as latencies.
+//! A smaller value always means a smaller run. Parameters without such an order, like latencies, have no
+//! knob.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,51 +9,51 @@ use std::str::FromStr;
 use crate::world::plan::{FaultPlan, Plan};
 use crate::world::schedule::MS;
 
-/// Something that can be turned.
+/// An adjustable plan parameter.
 #[derive(Clone, Copy)]
 pub struct Knob {
-    /// How it is called.
+    /// The name used with `--set`.
     pub name: &'static str,
-    /// The least and the most that it can be turned to; what is beyond is no fault that the contract speaks of.
-    pub least: u64,
-    /// See [`Knob::least`].
-    pub most: u64,
+    /// Minimum value. The guarantees do not cover values outside `min..=max`.
+    pub min: u64,
+    /// Maximum value.
+    pub max: u64,
     read: fn(&Plan) -> u64,
-    turn: fn(&mut Plan, u64),
+    write: fn(&mut Plan, u64),
 }
 
 macro_rules! knobs {
     (
-        counts { $($count:literal from $least:literal to $most:literal: $($field:ident).+ as $type:ty,)+ }
+        counts { $($count:literal from $min:literal to $max:literal: $($field:ident).+ as $type:ty,)+ }
         faults { $($fault:ident,)+ }
     ) => {
-        /// All of them, those first that shorten a run most.
-        #[allow(clippy::cast_possible_truncation, reason = "no knob is turned above its most")]
+        /// All knobs, ordered by how much they shorten a run.
+        #[allow(clippy::cast_possible_truncation, reason = "values are bounded by the knob's maximum")]
         const KNOBS: &[Knob] = &[
             Knob {
                 name: "safety_ms",
-                least: 1,
-                most: 90_000,
-                read: |plan| plan.safety / MS,
-                turn: |plan, value| plan.safety = value * MS,
+                min: 1,
+                max: 90_000,
+                read: |plan| plan.fault_duration / MS,
+                write: |plan, value| plan.fault_duration = value * MS,
             },
             $(Knob {
                 name: $count,
-                least: $least,
-                most: $most,
+                min: $min,
+                max: $max,
                 read: |plan| plan.$($field).+ as u64,
-                turn: |plan, value| plan.$($field).+ = value as $type,
+                write: |plan, value| plan.$($field).+ = value as $type,
             },)+
             $(Knob {
                 name: stringify!($fault),
-                least: 0,
-                most: 1,
+                min: 0,
+                max: 1,
                 read: |plan| u64::from(plan.faults.$fault),
-                turn: |plan, value| plan.faults.$fault = value > 0,
+                write: |plan, value| plan.faults.$fault = value > 0,
             },)+
         ];
 
-        /// The compiler misses a fault that has no knob yet.
+        /// Fails to compile if a fault has no knob.
         const _: fn(FaultPlan) = |FaultPlan { gap_mean: _, $($fault: _,)+ }| {};
     };
 }
@@ -73,15 +72,15 @@ knobs! {
         "drift_ppm" from 0 to 500: drift_ppm_max as u64,
         "disk_errors_ppm" from 0 to 10000: disk_error_ppm as u32,
         "late_permille" from 0 to 1000: late_permille as u64,
-        "outcasts" from 0 to 3: outcasts_max as usize,
+        "unhealed_nodes" from 0 to 3: unhealed_max as usize,
         "shared_percent" from 0 to 100: workload.shared_percent as u64,
         "permits_percent" from 0 to 100: workload.permits_percent as u64,
         "cancel_percent" from 0 to 100: workload.cancel_percent as u64,
         "close_percent" from 0 to 100: workload.close_percent as u64,
         "read_percent" from 0 to 100: workload.read_percent as u64,
         "drop_percent" from 0 to 100: workload.drop_percent as u64,
-        "odd_percent" from 0 to 100: workload.odd_percent as u64,
-        "forgers" from 0 to 4: forgers as usize,
+        "edge_case_percent" from 0 to 100: workload.edge_case_percent as u64,
+        "adversaries" from 0 to 4: adversaries as usize,
     }
     faults {
         kills,
@@ -93,26 +92,26 @@ knobs! {
         client_crashes,
         client_pauses,
         stops,
-        late_turns,
+        stalls,
         lags,
         full_disks,
-        rot,
+        corruption,
         wipes,
         clock_rates,
         snapshots,
-        births,
+        bootstrap_faults,
         transfers,
         restores,
     }
 }
 
 impl Knob {
-    /// All of them, those first that shorten a run most.
+    /// All knobs, ordered by how much they shorten a run.
     pub fn all() -> &'static [Knob] {
         KNOBS
     }
 
-    /// Where it stands.
+    /// Returns the knob's value in `plan`.
     pub fn read(&self, plan: &Plan) -> u64 {
         (self.read)(plan)
     }
@@ -132,19 +131,19 @@ impl PartialEq for Knob {
 
 impl Eq for Knob {}
 
-/// A knob and the value that it is turned to, written `clients=2`.
+/// A knob and its value, written `clients=2`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// Which.
+    /// The knob to set.
     pub knob: &'static Knob,
-    /// To what.
+    /// The new value.
     pub value: u64,
 }
 
 impl Setting {
-    /// Turns the knob.
+    /// Applies the setting to `plan`.
     pub fn apply(&self, plan: &mut Plan) {
-        (self.knob.turn)(plan, self.value);
+        (self.knob.write)(plan, self.value);
     }
 }
 
@@ -158,14 +157,14 @@ impl FromStr for Setting {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Setting, String> {
-        let (name, value) = text.split_once('=').ok_or("write it as NAME=NUMBER")?;
+        let (name, value) = text.split_once('=').ok_or("expected NAME=NUMBER")?;
         let knob = KNOBS.iter().find(|knob| knob.name == name).ok_or_else(|| {
             let names: Vec<&str> = KNOBS.iter().map(|knob| knob.name).collect();
-            format!("there is no knob {name}; there are {}", names.join(", "))
+            format!("unknown knob {name}; available knobs: {}", names.join(", "))
         })?;
-        let value: u64 = value.parse().map_err(|_| format!("{value} is no number"))?;
-        if value < knob.least || value > knob.most {
-            return Err(format!("{name} goes from {} to {}", knob.least, knob.most));
+        let value: u64 = value.parse().map_err(|_| format!("{value} is not a number"))?;
+        if value < knob.min || value > knob.max {
+            return Err(format!("{name} must be from {} to {}", knob.min, knob.max));
         }
         Ok(Setting { knob, value })
     }
@@ -176,28 +175,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_knob_turns_what_it_reads_and_is_written_as_it_is_read() {
+    fn knobs_and_settings_round_trip() {
         for knob in Knob::all() {
-            let mut plan = Plan::drawn(1);
-            let setting: Setting = format!("{}={}", knob.name, knob.least).parse().expect("a setting");
+            let mut plan = Plan::from_seed(1);
+            let setting: Setting = format!("{}={}", knob.name, knob.min).parse().expect("a setting");
             setting.apply(&mut plan);
-            assert_eq!(knob.read(&plan), knob.least, "{knob:?}");
-            assert_eq!(setting.to_string(), format!("{}={}", knob.name, knob.least));
+            assert_eq!(knob.read(&plan), knob.min, "{knob:?}");
+            assert_eq!(setting.to_string(), format!("{}={}", knob.name, knob.min));
         }
     }
 
     #[test]
-    fn what_cannot_be_turned_is_refused_in_words() {
-        for (text, words) in [
+    fn invalid_settings_are_rejected() {
+        for (text, expected) in [
             ("clients", "NAME=NUMBER"),
             ("clients=0", "from 1"),
-            ("clients=many", "no number"),
+            ("clients=many", "not a number"),
             ("clients=51", "to 50"),
             ("drift_ppm=501", "to 500"),
-            ("moons=1", "there are safety_ms, cells"),
+            ("moons=1", "available knobs: safety_ms, cells"),
         ] {
             let error = text.parse::<Setting>().expect_err(text);
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -1,8 +1,7 @@
-//! A deterministic simulator over the real core, log, wire and client core.
+//! A deterministic simulator that runs the production core, WAL, wire and client code.
 //!
-//! Invariant: one seed decides everything; the same seed gives the same trace, byte for byte. Nothing of the
-//! system is built a second time here but the disk, the network and the clock, and the reference model of the
-//! lock table that the real one is held against. Deliberately absent: the wall clock, files and sockets.
+//! The same seed always produces the same trace, byte for byte. Only the disk, network and clock are
+//! simulated. The lock table is also compared with a reference model.
 
 pub mod fuzz;
 pub mod knob;

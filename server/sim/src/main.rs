@@ -1,10 +1,10 @@
-//! `lockstep-sim`: replays one run, or searches for one that breaks a rule.
+//! The `lockstep-sim` binary: replays one seed or searches many for a violation.
 //!
-//! Invariant: what is printed about a run depends on its seed alone; only the progress of a search looks at the wall
-//! clock. Deliberately absent: everything else; see the library.
+//! The output of a run depends only on its seed. The wall clock is used only for search progress and time
+//! limits.
 
 mod fuzzing;
-mod variants;
+mod mutant_runner;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -16,69 +16,69 @@ use lockstep_sim::shrink::shrink;
 use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::trace::Trace;
 
-/// What makes it a search, which knows nothing of a single run.
-const SEARCH: [&str; 3] = ["seeds", "minutes", "hours"];
+/// Flags that select search mode and conflict with the single-run flags.
+const SEARCH_FLAGS: [&str; 3] = ["seeds", "minutes", "hours"];
 
 /// Lockstep's deterministic simulator.
 #[derive(Debug, Parser)]
 #[command(version, about, args_conflicts_with_subcommands = true)]
 struct Arguments {
     #[command(subcommand)]
-    other: Option<Other>,
-    /// Replays the run of this seed, or begins a search with it.
+    command: Option<Command>,
+    /// Seed to replay, or the first seed of a search.
     #[arg(long)]
     seed: Option<u64>,
-    /// Prints one line for every event of the run.
-    #[arg(long, requires = "seed", conflicts_with_all = SEARCH)]
+    /// Print every event.
+    #[arg(long, requires = "seed", conflicts_with_all = SEARCH_FLAGS)]
     trace: bool,
-    /// Runs the seed twice and compares the traces line by line.
-    #[arg(long, requires = "seed", conflicts_with_all = SEARCH, conflicts_with = "trace")]
+    /// Run the seed twice and compare the traces.
+    #[arg(long, requires = "seed", conflicts_with_all = SEARCH_FLAGS, conflicts_with = "trace")]
     twice: bool,
-    /// Looks for a smaller run that breaks the same rule.
+    /// Find a smaller run that violates the same rule.
     #[arg(long, requires = "seed", conflicts_with_all = ["trace", "twice", "seeds", "minutes", "hours"])]
     shrink: bool,
-    /// Turns a knob of the run, as in `clients=2`; may be given several times.
-    #[arg(long, requires = "seed", value_name = "NAME=NUMBER", conflicts_with_all = SEARCH)]
+    /// Override a knob, e.g. `clients=2`. May be repeated.
+    #[arg(long, requires = "seed", value_name = "NAME=NUMBER", conflicts_with_all = SEARCH_FLAGS)]
     set: Vec<Setting>,
-    /// Searches so many seeds.
+    /// Search this many seeds.
     #[arg(long)]
     seeds: Option<u64>,
-    /// Searches for so many minutes.
+    /// Search for this many minutes.
     #[arg(long)]
     minutes: Option<u64>,
-    /// Searches until so many hours were simulated.
+    /// Search until this many hours have been simulated.
     #[arg(long)]
     hours: Option<u64>,
-    /// Threads; as many as there are cores unless said otherwise.
+    /// Number of threads [default: one per core].
     #[arg(long)]
     threads: Option<usize>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Other {
-    /// Bends frames, messages, entries, logs and superblocks until a reader does not bear it.
+enum Command {
+    /// Fuzz the decoders of frames, messages, entries, logs and superblocks.
     Fuzz(fuzzing::Options),
-    /// Runs every known-bad variant until a rule is broken, and prints the table.
-    Mutants(variants::Options),
+    /// Check that the simulator detects every mutant.
+    Mutants(mutant_runner::Options),
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    match &arguments.other {
-        Some(Other::Fuzz(options)) => return fuzzing::run(options),
-        Some(Other::Mutants(options)) => return variants::run(options),
+    match &arguments.command {
+        Some(Command::Fuzz(options)) => return fuzzing::run(options),
+        Some(Command::Mutants(options)) => return mutant_runner::run(options),
         None => {}
     }
     let is_search = arguments.seeds.is_some() || arguments.minutes.is_some() || arguments.hours.is_some();
     match arguments.seed {
         Some(seed) if !is_search => replay(seed, &arguments),
-        first => hunt(first.unwrap_or(1), &arguments),
+        first => run_search(first.unwrap_or(1), &arguments),
     }
 }
 
 fn replay(seed: u64, arguments: &Arguments) -> ExitCode {
     let trace = if arguments.trace { Trace::printed() } else { Trace::silent() };
-    let mut plan = Plan::drawn(seed);
+    let mut plan = Plan::from_seed(seed);
     arguments.set.iter().for_each(|setting| setting.apply(&mut plan));
     let outcome = match arguments.twice {
         true => search::run_twice(&plan),
@@ -88,21 +88,21 @@ fn replay(seed: u64, arguments: &Arguments) -> ExitCode {
         Ok(summary) => {
             println!("seed {seed}: {}", search::describe(&summary));
             if arguments.twice {
-                println!("seed {seed}: the second run is the same");
+                println!("seed {seed}: both runs are identical");
             }
             if arguments.shrink {
-                println!("seed {seed}: no rule is broken; there is nothing to shrink");
+                println!("seed {seed}: no violation, nothing to shrink");
             }
             ExitCode::SUCCESS
         }
         Err(failure) => {
             let failure = Failure { settings: arguments.set.clone(), ..failure };
-            report(&if arguments.shrink { make_small(&plan, failure) } else { failure })
+            report(&if arguments.shrink { shrink_failure(&plan, failure) } else { failure })
         }
     }
 }
 
-fn make_small(plan: &Plan, failure: Failure) -> Failure {
+fn shrink_failure(plan: &Plan, failure: Failure) -> Failure {
     let settings = failure.settings.clone();
     shrink(plan, &settings, failure, &mut |settings| {
         let settings: Vec<String> = settings.iter().map(Setting::to_string).collect();
@@ -110,7 +110,7 @@ fn make_small(plan: &Plan, failure: Failure) -> Failure {
     })
 }
 
-fn hunt(first: u64, arguments: &Arguments) -> ExitCode {
+fn run_search(first: u64, arguments: &Arguments) -> ExitCode {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let budget = Budget {
         first,
@@ -127,7 +127,7 @@ fn hunt(first: u64, arguments: &Arguments) -> ExitCode {
             print!("{}", total.marks());
             let missed = total.missed();
             for mark in &missed {
-                println!("never seen: {}", mark.words());
+                println!("coverage mark not hit: {}", mark.label());
             }
             println!("no violation: {total}");
             if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -136,11 +136,11 @@ fn hunt(first: u64, arguments: &Arguments) -> ExitCode {
     }
 }
 
-/// The one look at the wall clock: how long a search has lasted, for its bound and its progress line.
+/// Measures the duration of a search. This is the only use of the wall clock.
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 fn stopwatch() -> impl Fn() -> Duration {
-    let began = std::time::Instant::now();
-    move || began.elapsed()
+    let started = std::time::Instant::now();
+    move || started.elapsed()
 }
 
 fn report(failure: &Failure) -> ExitCode {

@@ -1,36 +1,35 @@
-//! Marks: proof that a search has been where the difficult cases are.
+//! Coverage marks: evidence that a search reached the rare cases.
 //!
-//! Invariant: a mark is set by what anybody could see from outside (the committed entries, what they did, what a
-//! process reports), so the real parts know nothing of it. A search of [`SEARCH_RUNS_MIN`] runs or more that misses one
-//! has failed: whatever it says about rules, it has not tried them. Deliberately absent: how often is often enough.
+//! Marks are derived from observable behavior (committed entries, their outcomes, log events), so production
+//! code is not instrumented. A search of at least [`SEARCH_RUNS_MIN`] runs fails if it misses a mark.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use lockstep_core::table::{Answer, Outcome};
+use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::entry::Command;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::{RequestId, SessionId, Term};
 
-/// Runs from which on a search must have set every mark.
+/// A search with at least this many runs must hit every mark.
 pub const SEARCH_RUNS_MIN: u64 = 600;
 
 macro_rules! marks {
-    ($($(#[doc = $doc:literal])+ $name:ident => $words:literal,)+) => {
-        /// Something rare that has happened.
+    ($($(#[doc = $doc:literal])+ $name:ident => $label:literal,)+) => {
+        /// A rare event that a search should cover.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Mark {
             $($(#[doc = $doc])+ $name,)+
         }
 
         impl Mark {
-            /// All of them.
+            /// All marks.
             pub const ALL: &'static [Mark] = &[$(Mark::$name,)+];
 
-            /// What has happened.
-            pub fn words(self) -> &'static str {
+            /// A description for reports.
+            pub fn label(self) -> &'static str {
                 match self {
-                    $(Mark::$name => $words,)+
+                    $(Mark::$name => $label,)+
                 }
             }
         }
@@ -38,163 +37,163 @@ macro_rules! marks {
 }
 
 marks! {
-    /// Watches: somebody was told who holds what.
-    StateWatched => "a watcher was told the state",
-    /// Watches: somebody was told of changes behind what any member had told before.
-    ChangesWatched => "a watcher was told of changes",
-    /// Raft: a follower's entries gave way to another leader's.
+    /// Watches: a watcher received the initial state.
+    StateWatched => "a watcher received the initial state",
+    /// Watches: a watcher received changes.
+    ChangesWatched => "a watcher received changes",
+    /// Raft: a conflicting suffix was truncated.
     SuffixTruncated => "a conflicting suffix was truncated",
-    /// Raft: an entry of an older term was committed by what a newer leader did.
+    /// Raft: an entry of an older term was committed in a newer one.
     OlderTermCommitted => "an entry of an older term was committed in a newer one",
-    /// Raft: a leader lost its office while its process went on.
-    LeaderDeposed => "a leader was deposed",
-    /// Raft: an old leader did not know yet that there was a new one.
+    /// Raft: a leader stepped down.
+    LeaderSteppedDown => "a leader stepped down",
+    /// Raft: two nodes led a cell at once.
     TwoLeaders => "two nodes led a cell at once",
-    /// Raft: a start has read term and vote of an earlier life.
-    HardStateRead => "a start read back what its node had promised",
-    /// Raft: a leader that stops has handed over before its end.
-    OfficeHandedOver => "a leader that stopped handed its office over",
-    /// Raft: a leader has handed over because an operator asked for it.
-    TransferSucceeded => "a leader that was asked to hand over did",
-    /// Raft: a hand-over that an operator asked for did not come about, and was given up.
-    TransferAborted => "a leader gave a hand-over up",
-    /// Raft: a leader has handed over because another member should lead.
-    GaveWay => "a leader gave way to the member that should lead",
-    /// Raft: a follower needed entries that its leader had to read from disk.
+    /// Raft: a node recovered its term and vote.
+    HardStateRead => "a node recovered its term and vote",
+    /// Raft: a leader transferred leadership on shutdown.
+    TransferredOnShutdown => "a leader transferred leadership on shutdown",
+    /// Raft: a requested leadership transfer succeeded.
+    TransferSucceeded => "a requested leadership transfer succeeded",
+    /// Raft: a leadership transfer was aborted.
+    TransferAborted => "a leadership transfer was aborted",
+    /// Raft: leadership moved to the preferred member.
+    LeaderRebalanced => "leadership moved to the preferred member",
+    /// Raft: entries were read back from disk for a follower.
     EntriesReadBack => "entries were read back from disk for a follower",
-    /// Log: a start has cut a torn batch.
-    TornBatchCut => "a start cut a torn batch",
-    /// Log: a start has found more than one segment.
-    SegmentsRotated => "a log had several segments at a start",
-    /// Log: a start has found the first segment gone.
-    SegmentsRecycled => "a log had recycled its first segments at a start",
-    /// Snapshots: a replica's own counts.
+    /// Log: recovery truncated a torn batch.
+    TornBatchCut => "recovery truncated a torn batch",
+    /// Log: recovery found several segments.
+    SegmentsRotated => "recovery found several segments",
+    /// Log: recovery found the first segments recycled.
+    SegmentsRecycled => "recovery found the first segments recycled",
+    /// Snapshots: a snapshot was taken.
     SnapshotTaken => "a snapshot was taken",
-    /// Snapshots: other inputs came between the slices of a piece.
-    SnapshotOvertaken => "entries were applied between the slices of a piece of a snapshot",
-    /// Snapshots: a disk had no room for one.
-    SnapshotWithoutRoom => "a full disk had no room for a snapshot",
-    /// Snapshots: a start has loaded one.
-    StartedFromSnapshot => "a start went on from a snapshot",
-    /// Snapshots: a start has passed over one that was rotten, to an older one, to the whole log or to its leader's.
-    RottenSnapshotMet => "a start went on without a rotten snapshot",
-    /// Snapshots: a follower has taken its leader's.
+    /// Snapshots: entries were applied while a snapshot chunk was being built.
+    AppliedDuringSnapshot => "entries were applied while a snapshot chunk was being built",
+    /// Snapshots: a snapshot failed on a full disk.
+    NoSpaceForSnapshot => "a snapshot failed on a full disk",
+    /// Snapshots: a node started from a snapshot.
+    StartedFromSnapshot => "a node started from a snapshot",
+    /// Snapshots: recovery skipped a corrupt snapshot.
+    CorruptSnapshotSkipped => "recovery skipped a corrupt snapshot",
+    /// Snapshots: a leader's snapshot was installed.
     SnapshotInstalled => "a leader's snapshot was installed",
-    /// Log: a start was refused, because a batch was not whole.
-    RotRefused => "a start over a rotten log was refused",
-    /// Log: the disk failed an operation, and the log stopped.
-    DiskFailed => "a disk's error stopped a log",
-    /// Log: appends waited for a segment that a full disk had no room for.
-    SpaceWaitedFor => "appends waited for room on a full disk",
-    /// Log: a client was refused because there was no room.
-    NoSpaceTold => "a client was told that there was no space",
-    /// Log: an acquire was granted while one member's disk was full.
-    GrantedBesideFullDisk => "a cell with one full disk went on granting",
-    /// Log: a start has found its disk full.
-    StartedFull => "a start found its disk full",
-    /// Restore: a cluster has begun anew from a backup.
+    /// Log: recovery rejected a corrupt log.
+    CorruptLogRejected => "recovery rejected a corrupt log",
+    /// Log: a disk error stopped a log.
+    DiskFailed => "a disk error stopped a log",
+    /// Log: appends waited for free space.
+    SpaceWaitedFor => "appends waited for free space",
+    /// Log: a request was rejected for lack of space.
+    NoSpaceReturned => "a request was rejected for lack of space",
+    /// Log: a cell with one full disk kept granting locks.
+    GrantedWithOneFullDisk => "a cell with one full disk kept granting locks",
+    /// Log: a node started with a full disk.
+    StartedFull => "a node started with a full disk",
+    /// Restore: a cell was restored from a backup.
     CellRestored => "a cell was restored from a backup",
-    /// Restore: the quiet time of a restored cell has passed, and somebody was granted something.
-    GrantedAfterQuiet => "a restored cell granted again after its quiet time",
-    /// Birth: a member has met one that was formatted again.
-    MemberReplaced => "a member that was formatted again was refused",
-    /// Birth: a member was formatted again before its cell was born.
-    BirthBroken => "a cell could not be born any more",
-    /// Birth: a node that is to join was there before.
-    JoinerBeforeBirth => "a node waited to join before a cell was born",
-    /// Members: a node was added that gets the log and has no vote.
+    /// Restore: a restored cell granted a lock after its grace period.
+    GrantedAfterGracePeriod => "a restored cell granted a lock after its grace period",
+    /// Bootstrap: a reformatted member was rejected.
+    MemberReplaced => "a reformatted member was rejected",
+    /// Bootstrap: a cell could no longer bootstrap.
+    BootstrapImpossible => "a cell could no longer bootstrap",
+    /// Bootstrap: a joining node started before bootstrap.
+    JoinerBeforeBootstrap => "a joining node started before bootstrap",
+    /// Members: a learner was added.
     LearnerAdded => "a learner was added",
-    /// Members: a node was added under a higher id than the next one.
-    IdLeftOut => "an id was left out",
-    /// Members: a node whose id was left out has heard of it.
-    LeftOutNodeEnded => "a node whose id was left out was told and ended",
-    /// Members: a learner got its vote.
+    /// Members: a node id was skipped.
+    IdSkipped => "a node id was skipped",
+    /// Members: a node with a skipped id exited.
+    SkippedNodeExited => "a node with a skipped id exited",
+    /// Members: a learner was promoted.
     LearnerPromoted => "a learner was promoted",
     /// Members: a voter was removed.
     VoterRemoved => "a voter was removed",
-    /// Members: a node that was removed has heard of it.
-    RemovedNodeEnded => "a removed node was told and ended",
-    /// Members: a node that was down or harmed was removed when another one had its vote.
+    /// Members: a removed node exited.
+    RemovedNodeExited => "a removed node exited",
+    /// Members: a dead node was replaced by a new one.
     DeadNodeReplaced => "a dead node was replaced by a new one",
-    /// Members: a log lost a list that was not committed.
-    ChangeTakenBack => "a change of the members was taken back with its entry",
-    /// Members: a leader's snapshot had a newer list than the log that it replaced.
-    InstallBroughtList => "an installed snapshot brought a newer list of members",
-    /// Members: a client was told of a change on a connection that stands.
-    MembersTold => "a client was told where the members serve now",
-    /// Members: a change was refused because too few voters were heard.
-    ChangeLacksMajority => "a change of the members was refused for want of a majority",
-    /// Network: an end gave a connection up, and the other one did not know.
+    /// Members: an uncommitted membership change was truncated.
+    MembershipChangeTruncated => "an uncommitted membership change was truncated",
+    /// Members: an installed snapshot had a newer membership.
+    SnapshotChangedMembership => "an installed snapshot had a newer membership",
+    /// Members: a client was notified of a membership change.
+    MembersNotified => "a client was notified of a membership change",
+    /// Members: a membership change was rejected for lack of a majority.
+    ChangeLacksMajority => "a membership change was rejected for lack of a majority",
+    /// Network: a connection was half open.
     HalfOpen => "a connection was half open",
-    /// The end: progress was made without a minority.
-    MinorityMissed => "a run came to rest without a minority",
-    /// Sessions: an open found the session that an earlier try had opened.
-    OpenFoundItsSession => "an open that was sent again found its session",
-    /// Sessions: one entry has ended several.
+    /// Liveness: a run finished with a minority down.
+    ProgressWithoutMinority => "a run finished with a minority down",
+    /// Sessions: a retried open found its session.
+    OpenFoundItsSession => "a retried open found its session",
+    /// Sessions: one entry ended several sessions.
     SeveralSessionsEnded => "one entry ended several sessions",
-    /// Sessions: a cancel was behind the end of its session.
-    CancelMetTheEnd => "a cancel came behind the end of its session",
-    /// Sessions: an acquire was behind the end of its session.
-    AcquireMetTheEnd => "an acquire came behind the end of its session",
-    /// Sessions: a release was behind the end of its session.
-    ReleaseMetTheEnd => "a release came behind the end of its session",
-    /// Sessions: what ended under one leader was reaped by another.
-    ReapedByAnotherLeader => "sessions were reaped in another term than they ended in",
-    /// Sessions: an entry of reaping did not finish.
-    ReapedInSlices => "a slice of reaping left something for the next",
-    /// Sessions: an expired session's lock went to whoever waited.
+    /// Sessions: a cancel committed after its session ended.
+    CancelAfterSessionEnd => "a cancel committed after its session ended",
+    /// Sessions: an acquire committed after its session ended.
+    AcquireAfterSessionEnd => "an acquire committed after its session ended",
+    /// Sessions: a release committed after its session ended.
+    ReleaseAfterSessionEnd => "a release committed after its session ended",
+    /// Sessions: reaping continued under a new leader.
+    ReapedByAnotherLeader => "reaping continued under a new leader",
+    /// Sessions: reaping took several slices.
+    ReapedInSlices => "reaping took several slices",
+    /// Sessions: an expiry promoted a waiter.
     PromotedByExpiry => "an expiry promoted a waiter",
-    /// Sessions: a leader has logged that it has not heard of one.
+    /// Sessions: a session's silence was logged.
     SilenceLogged => "a session's silence was logged",
-    /// Sessions: a leader has added to the silence that an earlier one had logged.
-    SilenceContinued => "silence that one leader had logged went on under another",
-    /// Sessions: one whose silence was logged has been heard again.
+    /// Sessions: logged silence accumulated across leaders.
+    SilenceContinued => "logged silence accumulated across leaders",
+    /// Sessions: a silent session returned.
     SilentReturned => "a silent session returned",
-    /// Sessions: one whose end or silence was on its way has asked to be confirmed.
-    ConfirmationHeldOff => "a session was not confirmed, because its end or its silence was on its way",
-    /// Waits: a timeout has promoted somebody behind.
+    /// Sessions: a pending expiry or silence entry blocked a confirmation.
+    ConfirmationWithheld => "a pending expiry or silence entry blocked a confirmation",
+    /// Waits: a timeout promoted a waiter.
     PromotedByTimeout => "a timeout promoted a waiter",
-    /// Waits: a cancel has promoted somebody behind.
+    /// Waits: a cancel promoted a waiter.
     PromotedByCancel => "a cancel promoted a waiter",
-    /// Waits: a timer's entry came behind the grant or the cancel.
-    TimerWasLate => "a wait's timer came too late",
-    /// Waits: several shared requests were granted at once.
+    /// Waits: a wait timeout committed after the wait ended.
+    TimerWasLate => "a wait timeout committed after the wait ended",
+    /// Waits: a run of shared requests was promoted together.
     SharedRunPromoted => "a run of shared requests was promoted together",
-    /// Requests: a cancel has met a hold.
-    CancelMetTheGrant => "a cancel ended a hold",
-    /// Requests: a cancel has come before its acquire.
-    CancelMetNothing => "a cancel found no acquire",
-    /// Requests: an acquire came when its number was used up.
-    AcquireWasStale => "an acquire was refused as stale",
-    /// Requests: an acquire was committed again when its outcome was known.
-    AcquireCameAgain => "an acquire that had its outcome came again",
-    /// Requests: a release was committed again when its outcome was known.
-    ReleaseCameAgain => "a release that had its outcome came again",
-    /// Requests: a granted acquire was sent again behind the end of its hold.
-    ReplayMetTheEnd => "an acquire that was sent again found its hold ended",
-    /// Requests: a wait was entered again by a request that was sent twice.
-    WaitSentAgain => "an acquire that waited was sent again",
-    /// Requests: a semaphore had room for one more beside its holders.
-    SemaphoreShared => "a semaphore was granted beside others",
-    /// Requests: an acquire shows something else than before.
-    DataReplaced => "an acquire was told to show something else",
-    /// Operators: a hold was taken from its client, and somebody who waited has it.
-    HoldRevoked => "a hold was revoked, and the next in line had the lock",
-    /// Operators: a session was taken from its client.
+    /// Requests: a cancel ended a hold.
+    CancelEndedHold => "a cancel ended a hold",
+    /// Requests: a cancel found no acquire.
+    CancelBeforeAcquire => "a cancel found no acquire",
+    /// Requests: an acquire was rejected as stale.
+    AcquireWasStale => "an acquire was rejected as stale",
+    /// Requests: a completed acquire was committed again.
+    DuplicateAcquire => "a completed acquire was committed again",
+    /// Requests: a completed release was committed again.
+    DuplicateRelease => "a completed release was committed again",
+    /// Requests: a retried acquire found its hold ended.
+    RetryAfterHoldEnd => "a retried acquire found its hold ended",
+    /// Requests: a queued acquire was retried.
+    QueuedAcquireRetried => "a queued acquire was retried",
+    /// Requests: a semaphore had several holders.
+    SemaphoreShared => "a semaphore had several holders",
+    /// Requests: the value of an acquire was changed.
+    ValueChanged => "the value of an acquire was changed",
+    /// Operators: a revocation promoted a waiter.
+    HoldRevoked => "a revocation promoted a waiter",
+    /// Operators: a session was ended by an operator.
     SessionRevoked => "a session was ended by an operator",
-    /// Requests: a request over a limit was refused in apply.
-    LimitMet => "a request met a limit",
-    /// Clients: one has asked a cell for a name that has its home in another.
-    WrongCellTold => "a client asked the wrong cell and was told the right one",
-    /// Clients: the deadline passed and the cell confirmed the session after all.
-    JeopardyPassed => "a session in jeopardy was safe again",
-    /// Clients: nothing was known for so long that the client gave its session up.
-    SessionGivenUp => "a client gave a session up",
-    /// Clients: a grant came when its hold had ended.
-    GrantWasLost => "a client heard that its grant was lost",
+    /// Requests: a request exceeded a limit.
+    LimitReached => "a request exceeded a limit",
+    /// Clients: a client was redirected to the owning cell.
+    WrongCellReturned => "a client was redirected to the owning cell",
+    /// Clients: a session recovered from jeopardy.
+    JeopardyPassed => "a session recovered from jeopardy",
+    /// Clients: a client abandoned a session.
+    SessionAbandoned => "a client abandoned a session",
+    /// Clients: a client learned that its grant was lost.
+    GrantWasLost => "a client learned that its grant was lost",
 }
 
-/// How often each mark was set.
+/// Hit counts per mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marks([u64; Mark::ALL.len()]);
 
@@ -205,29 +204,29 @@ impl Default for Marks {
 }
 
 impl Marks {
-    /// It has happened.
+    /// Records a hit.
     pub fn set(&mut self, mark: Mark) {
         self.0[mark as usize] += 1;
     }
 
-    /// How often it has happened.
+    /// Returns the number of hits.
     pub fn count(&self, mark: Mark) -> u64 {
         self.0[mark as usize]
     }
 
-    /// Adds what others have seen.
+    /// Adds the counts of `others`.
     pub fn add(&mut self, others: &Marks) {
         for (count, more) in self.0.iter_mut().zip(others.0) {
             *count += more;
         }
     }
 
-    /// How many marks were set at least once.
+    /// Returns the number of marks with at least one hit.
     pub fn reached(&self) -> usize {
         self.0.iter().filter(|count| **count > 0).count()
     }
 
-    /// Those that were not.
+    /// Returns the marks without a hit.
     pub fn missed(&self) -> impl Iterator<Item = Mark> {
         Mark::ALL.iter().copied().filter(|mark| self.0[*mark as usize] == 0)
     }
@@ -236,44 +235,44 @@ impl Marks {
 impl fmt::Display for Marks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for mark in Mark::ALL {
-            writeln!(f, "{:>12}  {}", self.0[*mark as usize], mark.words())?;
+            writeln!(f, "{:>12}  {}", self.0[*mark as usize], mark.label())?;
         }
         Ok(())
     }
 }
 
-/// Watches the committed entries of one cell for marks.
+/// Derives marks from the committed entries of one cell.
 #[derive(Debug, Default)]
-pub struct Lookout {
+pub struct EntryCoverage {
     marks: Marks,
     waiting: BTreeSet<(SessionId, RequestId)>,
-    /// The term of the entry that left something to be reaped; none when nothing is left.
+    /// Term of the last entry that left reaping unfinished.
     unreaped: Option<Term>,
-    /// The terms in which silence of sessions was last logged.
+    /// The term in which each session's silence was last logged.
     silent: BTreeMap<SessionId, Term>,
-    /// Quiet has ended, and nothing was granted since.
-    is_after_quiet: bool,
+    /// The grace period has ended and nothing has been granted since.
+    is_after_grace_period: bool,
 }
 
-impl Lookout {
-    /// What was seen.
+impl EntryCoverage {
+    /// The marks hit so far.
     pub fn marks(&self) -> &Marks {
         &self.marks
     }
 
-    /// The cell was restored from a backup.
+    /// Resets everything but the marks after a restore from backup.
     pub fn on_restored(&mut self) {
-        *self = Lookout { marks: self.marks, ..Lookout::default() };
+        *self = EntryCoverage { marks: self.marks, ..EntryCoverage::default() };
     }
 
-    /// An entry of `term` has been committed; leaders up to `newest` have been elected.
+    /// Records a committed entry of `term`. `newest` is the latest term with a leader.
     pub fn on_entry(&mut self, term: Term, newest: Term, command: &Command<'_>, outcomes: &[Outcome]) {
         if term < newest {
             self.marks.set(Mark::OlderTermCommitted);
         }
         let grants = count_grants(outcomes);
-        if grants > 0 && std::mem::take(&mut self.is_after_quiet) {
-            self.marks.set(Mark::GrantedAfterQuiet);
+        if grants > 0 && std::mem::take(&mut self.is_after_grace_period) {
+            self.marks.set(Mark::GrantedAfterGracePeriod);
         }
         for outcome in outcomes {
             if let Outcome::WaitEnded { session, acquire_id } = outcome {
@@ -281,31 +280,31 @@ impl Lookout {
             }
         }
         match command {
-            Command::Blank | Command::Members(_) | Command::Clock { .. } => {}
+            Command::Noop | Command::Members(_) | Command::Clock { .. } => {}
             Command::EndHold { .. } => self.set_if(grants > 0, Mark::HoldRevoked),
             Command::OpenSession { .. } => self.on_open(outcomes),
             Command::Acquire(acquire) => {
                 let (session, request_id) = (acquire.mutation.session, acquire.mutation.request_id);
-                // That an acquire takes the holds of ended sessions away first, whole cells hardly ever come to: the search
-                // of single commands does, and the variant `dead-holds-linger` is found there.
-                if let Some(answer) = answer_to(outcomes, session, request_id) {
-                    self.on_acquire((session, request_id), &answer);
+                // No mark for an acquire that first reaps the holds of ended sessions: full runs rarely reach
+                // that. The command-level search covers it and detects the `dead-holds-linger` mutant.
+                if let Some(response) = response_to(outcomes, session, request_id) {
+                    self.on_acquire((session, request_id), &response);
                 }
             }
             Command::Cancel { mutation, acquire_id } => {
-                let answer = answer_to(outcomes, mutation.session, mutation.request_id);
-                self.on_cancel(mutation.session, *acquire_id, answer, outcomes);
+                let response = response_to(outcomes, mutation.session, mutation.request_id);
+                self.on_cancel(mutation.session, *acquire_id, response, outcomes);
             }
             Command::Release { mutation, .. } => {
-                let answer = answer_to(outcomes, mutation.session, mutation.request_id);
-                if answer == Some(Answer::SessionExpired) {
-                    self.marks.set(Mark::ReleaseMetTheEnd);
+                let response = response_to(outcomes, mutation.session, mutation.request_id);
+                if response == Some(Response::SessionExpired) {
+                    self.marks.set(Mark::ReleaseAfterSessionEnd);
                 }
                 self.set_if(grants > 1, Mark::SharedRunPromoted);
             }
-            Command::SetData { mutation, .. } => {
-                let answer = answer_to(outcomes, mutation.session, mutation.request_id);
-                self.set_if(answer == Some(Answer::Done), Mark::DataReplaced);
+            Command::SetValue { mutation, .. } => {
+                let response = response_to(outcomes, mutation.session, mutation.request_id);
+                self.set_if(response == Some(Response::Done), Mark::ValueChanged);
             }
             Command::CancelWait { .. } => {
                 self.set_if(outcomes.is_empty(), Mark::TimerWasLate);
@@ -329,21 +328,21 @@ impl Lookout {
                     self.set_if(was_silent, Mark::SilentReturned);
                 }
             }
-            Command::EndQuiet => self.is_after_quiet = true,
+            Command::EndGracePeriod => self.is_after_grace_period = true,
         }
     }
 
-    /// A request that was committed has its outcome already.
-    pub fn on_settled_again(&mut self, command: &Command<'_>) {
+    /// Records that a completed request was committed again.
+    pub fn on_duplicate_request(&mut self, command: &Command<'_>) {
         match command {
-            Command::Acquire(_) => self.marks.set(Mark::AcquireCameAgain),
-            Command::Release { .. } => self.marks.set(Mark::ReleaseCameAgain),
+            Command::Acquire(_) => self.marks.set(Mark::DuplicateAcquire),
+            Command::Release { .. } => self.marks.set(Mark::DuplicateRelease),
             _ => {}
         }
     }
 
-    fn set_if(&mut self, has_happened: bool, mark: Mark) {
-        if has_happened {
+    fn set_if(&mut self, condition: bool, mark: Mark) {
+        if condition {
             self.marks.set(mark);
         }
     }
@@ -352,22 +351,22 @@ impl Lookout {
         for outcome in outcomes {
             match outcome {
                 Outcome::Opened { is_new: false, .. } => self.marks.set(Mark::OpenFoundItsSession),
-                Outcome::OpenRefused { answer: Answer::Limit(_) } => self.marks.set(Mark::LimitMet),
+                Outcome::OpenRejected { response: Response::Limit(_) } => self.marks.set(Mark::LimitReached),
                 _ => {}
             }
         }
     }
 
-    fn on_acquire(&mut self, wait: (SessionId, RequestId), answer: &Answer) {
-        match answer {
-            Answer::SessionExpired => self.marks.set(Mark::AcquireMetTheEnd),
-            Answer::StaleRequest => self.marks.set(Mark::AcquireWasStale),
-            Answer::Lost { .. } => self.marks.set(Mark::ReplayMetTheEnd),
-            Answer::Limit(_) => self.marks.set(Mark::LimitMet),
-            Answer::Granted(grant) if grant.slot > 0 => self.marks.set(Mark::SemaphoreShared),
-            Answer::Queued { .. } => {
+    fn on_acquire(&mut self, wait: (SessionId, RequestId), response: &Response) {
+        match response {
+            Response::SessionExpired => self.marks.set(Mark::AcquireAfterSessionEnd),
+            Response::StaleRequest => self.marks.set(Mark::AcquireWasStale),
+            Response::Lost { .. } => self.marks.set(Mark::RetryAfterHoldEnd),
+            Response::Limit(_) => self.marks.set(Mark::LimitReached),
+            Response::Granted(grant) if grant.slot > 0 => self.marks.set(Mark::SemaphoreShared),
+            Response::Queued { .. } => {
                 let is_new = self.waiting.insert(wait);
-                self.set_if(!is_new, Mark::WaitSentAgain);
+                self.set_if(!is_new, Mark::QueuedAcquireRetried);
             }
             _ => {}
         }
@@ -377,18 +376,18 @@ impl Lookout {
         &mut self,
         session: SessionId,
         acquire_id: RequestId,
-        answer: Option<Answer>,
+        response: Option<Response>,
         outcomes: &[Outcome],
     ) {
-        if answer == Some(Answer::SessionExpired) {
-            return self.marks.set(Mark::CancelMetTheEnd);
+        if response == Some(Response::SessionExpired) {
+            return self.marks.set(Mark::CancelAfterSessionEnd);
         }
-        let has_waited = answer_to(outcomes, session, acquire_id) == Some(Answer::Cancelled);
+        let has_waited = response_to(outcomes, session, acquire_id) == Some(Response::Cancelled);
         let has_held = outcomes
             .iter()
             .any(|outcome| matches!(outcome, Outcome::HoldEnded { reason: EndReason::Cancelled, .. }));
-        self.set_if(has_held, Mark::CancelMetTheGrant);
-        self.set_if(answer == Some(Answer::Done) && outcomes.len() == 1, Mark::CancelMetNothing);
+        self.set_if(has_held, Mark::CancelEndedHold);
+        self.set_if(response == Some(Response::Done) && outcomes.len() == 1, Mark::CancelBeforeAcquire);
         self.set_if(has_waited && count_grants(outcomes) > 0, Mark::PromotedByCancel);
     }
 
@@ -407,10 +406,12 @@ impl Lookout {
     }
 }
 
-fn answer_to(outcomes: &[Outcome], asker: SessionId, request: RequestId) -> Option<Answer> {
+fn response_to(outcomes: &[Outcome], requester: SessionId, request: RequestId) -> Option<Response> {
     outcomes.iter().find_map(|outcome| match outcome {
-        Outcome::Reply { session, request_id, answer } if (*session, *request_id) == (asker, request) => {
-            Some(*answer)
+        Outcome::Reply { session, request_id, response }
+            if (*session, *request_id) == (requester, request) =>
+        {
+            Some(*response)
         }
         _ => None,
     })
@@ -419,7 +420,7 @@ fn answer_to(outcomes: &[Outcome], asker: SessionId, request: RequestId) -> Opti
 fn count_grants(outcomes: &[Outcome]) -> usize {
     let grants = outcomes
         .iter()
-        .filter(|outcome| matches!(outcome, Outcome::Reply { answer: Answer::Granted(_), .. }));
+        .filter(|outcome| matches!(outcome, Outcome::Reply { response: Response::Granted(_), .. }));
     grants.count()
 }
 
@@ -439,32 +440,32 @@ mod tests {
     fn granted(request_id: u64) -> Outcome {
         let token = FencingToken(9);
         let grant = Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1 };
-        let answer = Answer::Granted(grant);
-        Outcome::Reply { session: WAITER, request_id: RequestId(request_id), answer }
+        let response = Response::Granted(grant);
+        Outcome::Reply { session: WAITER, request_id: RequestId(request_id), response }
     }
 
     #[test]
-    fn a_timeout_that_promotes_is_told_from_one_that_comes_too_late() {
+    fn distinguishes_promoting_timeout_from_late_timeout() {
         let timeout = Command::CancelWait { session: SessionId(5), acquire_id: RequestId(1) };
-        let mut lookout = Lookout::default();
-        lookout.on_entry(Term(1), Term(1), &timeout, &[]);
-        assert_eq!(lookout.marks().count(Mark::TimerWasLate), 1);
-        assert_eq!(lookout.marks().count(Mark::PromotedByTimeout), 0);
-        lookout.on_entry(Term(1), Term(1), &timeout, &[granted(1)]);
-        assert_eq!(lookout.marks().count(Mark::PromotedByTimeout), 1);
-        assert_eq!(lookout.marks().count(Mark::OlderTermCommitted), 0);
-        assert!(lookout.marks().missed().any(|mark| mark == Mark::OlderTermCommitted));
+        let mut coverage = EntryCoverage::default();
+        coverage.on_entry(Term(1), Term(1), &timeout, &[]);
+        assert_eq!(coverage.marks().count(Mark::TimerWasLate), 1);
+        assert_eq!(coverage.marks().count(Mark::PromotedByTimeout), 0);
+        coverage.on_entry(Term(1), Term(1), &timeout, &[granted(1)]);
+        assert_eq!(coverage.marks().count(Mark::PromotedByTimeout), 1);
+        assert_eq!(coverage.marks().count(Mark::OlderTermCommitted), 0);
+        assert!(coverage.marks().missed().any(|mark| mark == Mark::OlderTermCommitted));
     }
 
     #[test]
-    fn a_reaping_that_goes_on_under_another_leader_is_seen() {
+    fn detects_reaping_across_leaders() {
         let ended =
             Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(&[SessionId(5)]) };
         for (term, expected) in [(1, 0), (2, 1)] {
-            let mut lookout = Lookout::default();
-            lookout.on_entry(Term(1), Term(1), &ended, &[Outcome::ReapNeeded]);
-            lookout.on_entry(Term(term), Term(term), &Command::Reap, &[]);
-            assert_eq!(lookout.marks().count(Mark::ReapedByAnotherLeader), expected);
+            let mut coverage = EntryCoverage::default();
+            coverage.on_entry(Term(1), Term(1), &ended, &[Outcome::ReapNeeded]);
+            coverage.on_entry(Term(term), Term(term), &Command::Reap, &[]);
+            assert_eq!(coverage.marks().count(Mark::ReapedByAnotherLeader), expected);
         }
     }
 }

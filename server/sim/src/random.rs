@@ -1,56 +1,56 @@
-//! Where every choice of a run comes from.
+//! Seeded, non-cryptographic random numbers.
 //!
-//! Invariant: one seed decides everything, and each concern draws from a stream of its own, so that one more draw
-//! for the network does not change what the disk does. Deliberately absent: any claim to be unpredictable.
+//! Each purpose has its own stream, so that an extra draw for the network does not change the behavior of the
+//! disk.
 
 /// A stream of pseudo-random numbers (SplitMix64; Steele, Lea, Flood 2014).
 #[derive(Clone, Debug)]
-pub struct Stream {
+pub struct RngStream {
     state: u64,
 }
 
-/// What a stream is for. Two concerns never share a stream.
+/// The purpose of a stream. The discriminant salts the seed, so reordering variants changes every run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Concern {
+pub enum Purpose {
     /// Sizes and rates of the whole run.
     Plan,
-    /// Latencies of links, and when they break.
+    /// Network latencies and failures.
     Network,
-    /// Latencies of disks.
+    /// Disk latencies.
     Disk,
-    /// What a crash leaves of a disk.
+    /// Disk contents after a crash.
     Crash,
-    /// When faults come, and which.
+    /// Timing and choice of faults.
     Fault,
-    /// What clients do.
+    /// Client operations.
     Workload,
-    /// Nonces, incarnations, salts and seeds handed to the real parts.
+    /// Nonces, incarnations, salts and seeds for production code.
     Identity,
     /// Commands for the lock table.
     Command,
-    /// Bent inputs.
+    /// Fuzzer mutations.
     Fuzz,
-    /// What clients do out of the ordinary.
+    /// Unusual client operations.
     Variety,
-    /// What forgers send.
-    Forgery,
-    /// Where observers watch.
+    /// Requests of adversarial clients.
+    Adversary,
+    /// The nodes that watchers connect to.
     Watching,
-    /// What clients take from others.
-    Meddling,
+    /// Administrative operations of clients.
+    Admin,
 }
 
-impl Stream {
-    /// The stream of one concern of a run; `number` tells apart the streams of several nodes or clients.
-    pub fn new(seed: u64, concern: Concern, number: u64) -> Stream {
-        let salt = (concern as u64 + 1).wrapping_mul(0xd1b5_4a32_d192_ed03);
-        let mut stream = Stream { state: seed ^ salt };
-        stream.state = stream.next_u64() ^ number.wrapping_mul(0x8cb9_2ba7_2f3d_8dd7);
-        stream.next_u64();
-        stream
+impl RngStream {
+    /// Creates a stream. `number` distinguishes streams with the same purpose, e.g. one per node.
+    pub fn new(seed: u64, purpose: Purpose, number: u64) -> RngStream {
+        let salt = (purpose as u64 + 1).wrapping_mul(0xd1b5_4a32_d192_ed03);
+        let mut rng = RngStream { state: seed ^ salt };
+        rng.state = rng.next_u64() ^ number.wrapping_mul(0x8cb9_2ba7_2f3d_8dd7);
+        rng.next_u64();
+        rng
     }
 
-    /// 64 bits.
+    /// Returns 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;
@@ -59,46 +59,46 @@ impl Stream {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number from 0 to `bound - 1`.
+    /// Returns a number in `0..bound`.
     ///
     /// # Panics
-    /// When `bound` is 0.
+    ///
+    /// Panics if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "nothing is below 0");
+        assert!(bound > 0, "bound must be positive");
         self.next_u64() % bound
     }
 
-    /// A number from `low` to `high`, both possible.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// A place in a list of `len`.
-    pub fn place(&mut self, len: usize) -> usize {
-        usize::try_from(self.below(len as u64)).expect("a place in a list fits")
+    /// Returns an index in `0..len`.
+    pub fn index(&mut self, len: usize) -> usize {
+        usize::try_from(self.below(len as u64)).expect("index fits in usize")
     }
 
-    /// One of several.
+    /// Picks one of `choices`.
     pub fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.place(choices.len())]
+        choices[self.index(choices.len())]
     }
 
-    /// A time around one of several means.
-    pub fn around_one_of(&mut self, means: &[u64]) -> u64 {
+    /// Picks one of `means` and samples an exponential distribution with it.
+    pub fn exponential_one_of(&mut self, means: &[u64]) -> u64 {
         let mean = self.one_of(means);
-        self.around(mean)
+        self.exponential(mean)
     }
 
-    /// True so many times in a hundred.
-    pub fn percent(&mut self, chance: u64) -> bool {
-        self.below(100) < chance
+    /// Returns true with the given probability in percent.
+    pub fn percent(&mut self, probability: u64) -> bool {
+        self.below(100) < probability
     }
 
-    /// A time around `mean`: exponentially distributed, so that events come as if independent of each other,
-    /// and never more than ten times the mean.
-    pub fn around(&mut self, mean: u64) -> u64 {
-        // -ln(u) by its binary digits: each leading zero adds ln 2, the next bits interpolate. Integers only,
-        // so that every machine agrees.
+    /// Samples an exponential distribution, capped at `10 * mean`.
+    pub fn exponential(&mut self, mean: u64) -> u64 {
+        // Approximates `-ln(u)`: each leading zero adds ln 2 and the following bits interpolate. Integer
+        // arithmetic gives the same result on every platform.
         let bits = self.next_u64() | 1;
         let zeros = u64::from(bits.leading_zeros());
         let fraction = ((bits << zeros << 1) >> 48) & 0xffff;
@@ -107,7 +107,7 @@ impl Stream {
         u64::try_from(value).unwrap_or(u64::MAX).min(mean.saturating_mul(10))
     }
 
-    /// 128 bits.
+    /// Returns 16 random bytes.
     pub fn bytes_16(&mut self) -> [u8; 16] {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&self.next_u64().to_le_bytes());
@@ -121,17 +121,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn concerns_and_numbers_have_streams_of_their_own() {
-        let first = |concern, number| Stream::new(7, concern, number).next_u64();
-        assert_ne!(first(Concern::Plan, 0), first(Concern::Network, 0));
-        assert_ne!(first(Concern::Network, 0), first(Concern::Network, 1));
-        assert_eq!(first(Concern::Network, 1), first(Concern::Network, 1));
+    fn streams_differ_by_purpose_and_number() {
+        let first = |purpose, number| RngStream::new(7, purpose, number).next_u64();
+        assert_ne!(first(Purpose::Plan, 0), first(Purpose::Network, 0));
+        assert_ne!(first(Purpose::Network, 0), first(Purpose::Network, 1));
+        assert_eq!(first(Purpose::Network, 1), first(Purpose::Network, 1));
     }
 
     #[test]
-    fn times_around_a_mean_have_it_and_are_bounded() {
-        let mut stream = Stream::new(1, Concern::Plan, 0);
-        let draws: Vec<u64> = (0..100_000).map(|_| stream.around(1_000_000)).collect();
+    fn exponential_has_given_mean_and_is_bounded() {
+        let mut rng = RngStream::new(1, Purpose::Plan, 0);
+        let draws: Vec<u64> = (0..100_000).map(|_| rng.exponential(1_000_000)).collect();
         let mean = draws.iter().sum::<u64>() / draws.len() as u64;
         assert!((900_000..1_100_000).contains(&mean), "{mean}");
         assert!(draws.iter().all(|draw| *draw <= 10_000_000));

@@ -1,7 +1,6 @@
-//! One run by its seed, and the search over many.
+//! Runs one seed or searches many.
 //!
-//! Invariant: a failing run is run again with its trace kept, so that a search pays for no lines and a failure has
-//! them all. Deliberately absent: a clock; whoever searches brings one.
+//! A search does not format trace lines. A failing seed is run again to collect them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,23 +15,22 @@ use crate::world::plan::Plan;
 use crate::world::trace::Trace;
 use crate::world::{Summary, World};
 
-/// Lines of the trace that a failure shows.
+/// Number of final trace lines shown for a failure.
 const LAST_LINES: usize = 60;
-/// Lines before those, which name whom the violation is about.
-const NAMED_LINES: usize = 20;
-/// What a seed promises.
-const DETERMINISM: &str = "one seed gives one run";
+/// Number of earlier lines shown that mention an id from the violation.
+const RELATED_LINES: usize = 20;
+const DETERMINISM: &str = "runs are deterministic";
 
-/// A run that broke a rule.
+/// A run that violated a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// Its seed.
     pub seed: u64,
-    /// What was turned on the plan of that seed.
+    /// Overrides applied to the seed's plan.
     pub settings: Vec<Setting>,
-    /// The rule.
+    /// The violation.
     pub violation: Violation,
-    /// What happened last.
+    /// The most relevant trace lines.
     pub lines: Vec<String>,
 }
 
@@ -42,50 +40,53 @@ impl fmt::Display for Failure {
         for line in &self.lines {
             writeln!(f, "  {line}")?;
         }
-        writeln!(f, "seed {} breaks a rule: {}", self.seed, self.violation)?;
+        writeln!(f, "seed {} failed: {}", self.seed, self.violation)?;
         write!(f, "replay: cargo run --release -p lockstep-sim -- --seed {}", self.seed)?;
         self.settings.iter().try_for_each(|setting| write!(f, " --set {setting}"))?;
         f.write_str(" --trace")?;
         if self.settings.is_empty() {
-            f.write_str("\nfor a smaller run, --shrink in place of --trace")?;
+            f.write_str("\nto find a smaller run, replace --trace with --shrink")?;
         }
         Ok(())
     }
 }
 
-/// Runs the plan of a seed.
+/// Runs the plan generated from `seed`.
 ///
 /// # Errors
-/// The rule that it broke.
+///
+/// Fails if the run violates a rule.
 pub fn run(seed: u64, trace: Trace) -> Result<Summary, Failure> {
-    run_plan(&Plan::drawn(seed), trace)
+    run_plan(&Plan::from_seed(seed), trace)
 }
 
 /// Runs a plan.
 ///
 /// # Errors
-/// The rule that it broke.
+///
+/// Fails if the run violates a rule.
 pub fn run_plan(plan: &Plan, trace: Trace) -> Result<Summary, Failure> {
     let first = attempt(plan, trace);
     let Err(violation) = &first.verdict else { return Ok(first.summary) };
-    // Once more, for the lines.
+    // Run again to collect the trace.
     let again = attempt(plan, Trace::kept());
     let is_same = first.verdict == again.verdict && first.summary.hash == again.summary.hash;
-    let violation = if is_same { violation.clone() } else { undetermined(&first.verdict, &again.verdict) };
+    let violation = if is_same { violation.clone() } else { nondeterminism(&first.verdict, &again.verdict) };
     Err(again.failure(plan, violation))
 }
 
-/// Runs a plan twice and keeps all lines of both.
+/// Runs a plan twice and compares the traces.
 ///
 /// # Errors
-/// What the runs differ in first, or the rule that both broke.
+///
+/// Fails if the runs differ or violate a rule.
 pub fn run_twice(plan: &Plan) -> Result<Summary, Failure> {
     let (first, second) = (attempt(plan, Trace::kept()), attempt(plan, Trace::kept()));
     if let Some(difference) = difference(&first.lines, &second.lines) {
         return Err(first.failure(plan, Violation { rule: DETERMINISM, detail: difference }));
     }
     if (&first.verdict, first.summary.hash) != (&second.verdict, second.summary.hash) {
-        let violation = undetermined(&first.verdict, &second.verdict);
+        let violation = nondeterminism(&first.verdict, &second.verdict);
         return Err(first.failure(plan, violation));
     }
     match first.verdict.clone() {
@@ -102,7 +103,7 @@ struct Attempt {
 
 impl Attempt {
     fn failure(&self, plan: &Plan, violation: Violation) -> Failure {
-        let lines = last_that_matter(&self.lines, &violation.detail);
+        let lines = relevant_lines(&self.lines, &violation.detail);
         Failure { seed: plan.seed, settings: Vec::new(), violation, lines }
     }
 }
@@ -112,12 +113,13 @@ fn attempt(plan: &Plan, trace: Trace) -> Attempt {
     Attempt { verdict, summary: world.summary(), lines: world.lines().to_vec() }
 }
 
-fn undetermined(first: &Verdict, second: &Verdict) -> Violation {
-    let words = |verdict: &Verdict| match verdict {
-        Ok(()) => "breaks no rule".to_owned(),
-        Err(violation) => format!("breaks a rule: {violation}"),
+fn nondeterminism(first: &Verdict, second: &Verdict) -> Violation {
+    let describe = |verdict: &Verdict| match verdict {
+        Ok(()) => "passed".to_owned(),
+        Err(violation) => format!("failed: {violation}"),
     };
-    let detail = format!("not deterministic: one run {}; the same once more {}", words(first), words(second));
+    let detail =
+        format!("not deterministic: the first run {}; the second run {}", describe(first), describe(second));
     Violation { rule: DETERMINISM, detail }
 }
 
@@ -128,59 +130,59 @@ fn difference(first: &[String], second: &[String]) -> Option<String> {
             (None, None) => return None,
             (line, same) if line == same => {}
             (line, another) => {
-                let shown = |line: Option<&String>| line.map_or("nothing", String::as_str).to_owned();
-                return Some(format!("line {number}: {} - {}", shown(line), shown(another)));
+                let displayed = |line: Option<&String>| line.map_or("nothing", String::as_str).to_owned();
+                return Some(format!("line {number}: {} - {}", displayed(line), displayed(another)));
             }
         }
     }
     None
 }
 
-/// The last events without the plain traffic of wires and disks, and before them some that name whom a violation is about.
-fn last_that_matter(lines: &[String], detail: &str) -> Vec<String> {
-    let matters: Vec<&String> = lines.iter().filter(|line| !is_traffic(line)).collect();
-    let (earlier, last) = matters.split_at(matters.len().saturating_sub(LAST_LINES));
+/// Returns the last lines other than network and disk traffic, preceded by earlier lines related to `detail`.
+fn relevant_lines(lines: &[String], detail: &str) -> Vec<String> {
+    let events: Vec<&String> = lines.iter().filter(|line| !is_traffic(line)).collect();
+    let (earlier, last) = events.split_at(events.len().saturating_sub(LAST_LINES));
     let subjects = subjects_of(detail);
-    let names_one = |line: &&&String| subjects.iter().any(|subject| line.contains(subject.as_str()));
-    let mut named: Vec<&String> = earlier.iter().rev().filter(names_one).take(NAMED_LINES).copied().collect();
-    named.reverse();
-    named.into_iter().chain(last.iter().copied()).cloned().collect()
+    let is_related = |line: &&&String| subjects.iter().any(|subject| line.contains(subject.as_str()));
+    let mut related: Vec<&String> =
+        earlier.iter().rev().filter(is_related).take(RELATED_LINES).copied().collect();
+    related.reverse();
+    related.into_iter().chain(last.iter().copied()).cloned().collect()
 }
 
-/// Whether a line tells of bytes and no more.
 fn is_traffic(line: &str) -> bool {
     let event = line.trim_start().split_once(' ').map_or("", |(_, event)| event);
     event.starts_with("wire ") || event.starts_with("disk ")
 }
 
-/// Words that name somebody: long numbers, and clients and nodes with theirs.
+/// Extracts long ids and phrases like `node 3` from a violation.
 fn subjects_of(detail: &str) -> BTreeSet<String> {
     let words: Vec<&str> =
         detail.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty()).collect();
     let is_id = |word: &&&str| word.len() >= 6 && word.contains(|c: char| c.is_ascii_digit());
     let ids = words.iter().filter(is_id).map(|word| (*word).to_owned());
-    let places = words
+    let actors = words
         .windows(2)
-        .filter(|pair| matches!(pair[0], "client" | "node" | "forger") && pair[1].parse::<u64>().is_ok());
-    ids.chain(places.map(|pair| format!("{} {}", pair[0], pair[1]))).collect()
+        .filter(|pair| matches!(pair[0], "client" | "node" | "adversary") && pair[1].parse::<u64>().is_ok());
+    ids.chain(actors.map(|pair| format!("{} {}", pair[0], pair[1]))).collect()
 }
 
-/// How much to search.
+/// The limits of a search, which stops at the first one reached.
 #[derive(Clone, Debug)]
 pub struct Budget {
     /// The first seed.
     pub first: u64,
-    /// How many seeds at most.
+    /// Maximum number of seeds.
     pub seeds: Option<u64>,
-    /// For how long at most.
+    /// Maximum wall-clock time.
     pub wall: Option<Duration>,
-    /// How much simulated time at least, unless another bound comes first.
+    /// Total time to simulate.
     pub simulated: Option<Duration>,
-    /// On how many threads.
+    /// Number of worker threads.
     pub threads: usize,
 }
 
-/// What a search has amounted to.
+/// Aggregate statistics of a search.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Total {
     runs: u64,
@@ -191,27 +193,27 @@ pub struct Total {
 impl Total {
     fn add(&mut self, summary: &Summary) {
         self.runs += 1;
-        self.sum.span += summary.span;
+        self.sum.duration += summary.duration;
         self.sum.faults += summary.faults;
         self.sum.events += summary.events;
         self.sum.entries += summary.entries;
         self.sum.elections += summary.elections;
         self.sum.writes += summary.writes;
         self.sum.stale_writes += summary.stale_writes;
-        self.sum.endings += summary.endings;
+        self.sum.sessions_ended += summary.sessions_ended;
         self.sum.marks.add(&summary.marks);
     }
 
     fn simulated(&self) -> Duration {
-        Duration::from_nanos(self.sum.span)
+        Duration::from_nanos(self.sum.duration)
     }
 
-    /// How often each mark was set.
+    /// Hit counts per coverage mark.
     pub fn marks(&self) -> &Marks {
         &self.sum.marks
     }
 
-    /// The marks that a search of this length should have set and has not.
+    /// The marks never hit. Empty if the search was too short to require them.
     pub fn missed(&self) -> Vec<Mark> {
         if self.runs < SEARCH_RUNS_MIN { Vec::new() } else { self.sum.marks.missed().collect() }
     }
@@ -223,7 +225,7 @@ impl fmt::Display for Total {
         let wall = self.wall.as_secs_f64().max(0.001);
         write!(
             f,
-            "{} runs, {hours:.2} simulated hours in {wall:.0} s ({:.0} an hour); {}; {} of {} marks",
+            "{} runs, {hours:.2} simulated hours in {wall:.0} s ({:.0} per hour); {}; {} of {} marks",
             self.runs,
             hours / wall * 3_600.0,
             counts(&self.sum),
@@ -233,52 +235,53 @@ impl fmt::Display for Total {
     }
 }
 
-/// A run in words.
+/// Formats a one-line summary of a run.
 pub fn describe(summary: &Summary) -> String {
     format!("{}, trace {:016x}", counts(summary), summary.hash)
 }
 
 fn counts(sum: &Summary) -> String {
     format!(
-        "{} faults, {} elections, {} entries, {} sessions ended, {} writes and {} stale ones, {} events",
-        sum.faults, sum.elections, sum.entries, sum.endings, sum.writes, sum.stale_writes, sum.events
+        "{} faults, {} elections, {} entries, {} sessions ended, {} writes, {} stale writes, {} events",
+        sum.faults, sum.elections, sum.entries, sum.sessions_ended, sum.writes, sum.stale_writes, sum.events
     )
 }
 
-/// Searches seed after seed on several threads, each by `run`. `elapsed` tells how much time has passed; `show` is
-/// given a line of progress about every second.
+/// Calls `run` for consecutive seeds on several threads. `elapsed` supplies the wall-clock time, and
+/// `on_progress` is called about once per second.
 ///
 /// # Errors
-/// The first failure that was found.
+///
+/// Fails if any run fails, and returns the first failure found.
 pub fn search(
     budget: &Budget,
     run: &(dyn Fn(u64) -> Result<Summary, Failure> + Sync),
     elapsed: &(dyn Fn() -> Duration + Sync),
-    show: &mut dyn FnMut(&Total),
+    on_progress: &mut dyn FnMut(&Total),
 ) -> Result<Total, Failure> {
     let next = AtomicU64::new(budget.first);
     let has_failed = AtomicBool::new(false);
     let total = Mutex::new(Total::default());
     let (sender, failures) = mpsc::channel();
-    let is_spent = || {
-        let total = *total.lock().expect("no thread panics while it adds");
+    let is_exhausted = || {
+        let total = *total.lock().expect("mutex is not poisoned");
         let seeds = next.load(Ordering::Relaxed) - budget.first;
         has_failed.load(Ordering::Relaxed)
-            || budget.seeds.is_some_and(|most| seeds >= most)
-            || budget.wall.is_some_and(|most| elapsed() >= most)
-            || budget.simulated.is_some_and(|least| total.simulated() >= least)
+            || budget.seeds.is_some_and(|max| seeds >= max)
+            || budget.wall.is_some_and(|max| elapsed() >= max)
+            || budget.simulated.is_some_and(|min| total.simulated() >= min)
     };
     std::thread::scope(|scope| {
         for _ in 0..budget.threads.max(1) {
             let sender = sender.clone();
-            let (next, total, is_spent, has_failed) = (&next, &total, &is_spent, &has_failed);
+            let (next, total, is_exhausted, has_failed) = (&next, &total, &is_exhausted, &has_failed);
             scope.spawn(move || {
-                while !is_spent() {
+                while !is_exhausted() {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     match run(seed) {
-                        Ok(summary) => total.lock().expect("no thread panics while it adds").add(&summary),
+                        Ok(summary) => total.lock().expect("mutex is not poisoned").add(&summary),
                         Err(failure) => {
-                            // Nobody begins another run.
+                            // Stop the other workers.
                             has_failed.store(true, Ordering::Relaxed);
                             let _ = sender.send(failure);
                             return;
@@ -290,11 +293,11 @@ pub fn search(
         drop(sender);
         loop {
             let failure = failures.recv_timeout(Duration::from_secs(1));
-            let mut so_far = *total.lock().expect("no thread panics while it adds");
+            let mut so_far = *total.lock().expect("mutex is not poisoned");
             so_far.wall = elapsed();
             match failure {
                 Ok(failure) => return Err(failure),
-                Err(mpsc::RecvTimeoutError::Timeout) => show(&so_far),
+                Err(mpsc::RecvTimeoutError::Timeout) => on_progress(&so_far),
                 Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(so_far),
             }
         }
@@ -306,9 +309,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_that_panics_has_its_events_to_show() {
-        let mut plan = Plan::quiet(3);
-        // Whoever looks for a name to acquire finds none to draw from.
+    fn panicking_run_reports_its_trace() {
+        let mut plan = Plan::fault_free(3);
+        // Picking from zero names panics.
         plan.workload.names = 0;
         let failure = run_plan(&plan, Trace::silent()).expect_err("it panics");
         assert_eq!(failure.violation.rule, "no assertion fails");
@@ -316,18 +319,18 @@ mod tests {
     }
 
     #[test]
-    fn the_events_of_a_failure_are_those_that_matter() {
+    fn failure_shows_relevant_events() {
         let mut lines: Vec<String> = vec!["   0.1 client 7: opened 123456789".to_owned()];
         lines.extend((0..100).map(|number| format!("   0.2 client 3: event {number}")));
         lines.push("   0.3 wire 5 Dialer sends 9 bytes".to_owned());
         lines.push("   0.4 disk 1 op 8 done: Ok(0)".to_owned());
-        let shown = last_that_matter(&lines, "session 123456789 is gone");
-        assert_eq!((shown.len(), &shown[0]), (LAST_LINES + 1, &lines[0]));
-        assert_eq!(shown.last(), Some(&lines[100]));
+        let displayed = relevant_lines(&lines, "session 123456789 is gone");
+        assert_eq!((displayed.len(), &displayed[0]), (LAST_LINES + 1, &lines[0]));
+        assert_eq!(displayed.last(), Some(&lines[100]));
     }
 
     #[test]
-    fn two_traces_differ_where_one_has_another_line_or_none() {
+    fn difference_finds_changed_or_missing_line() {
         let lines = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(difference(&lines("a b"), &lines("a b")), None);
         assert!(difference(&lines("a b"), &lines("a c")).is_some_and(|it| it.contains("line 2: b - c")));
@@ -335,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_ends_a_search_of_any_budget() {
+    fn failure_stops_search() {
         let bounds = [
             (Some(u64::MAX), None, None),
             (None, Some(Duration::MAX), None),

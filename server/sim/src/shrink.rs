@@ -1,70 +1,68 @@
-//! Shrinking: from a run that breaks a rule to a smaller one that breaks the same rule.
+//! Reduces a failing run to a smaller one that violates the same rule.
 //!
-//! Invariant: whatever is returned has been run and has broken that rule; the number of runs is bounded. Deliberately
-//! absent: the shortest run of all; every knob is turned down as far as the others stand.
+//! The search is greedy and bounded. The result is known to fail but may not be minimal.
 
 use crate::knob::{Knob, Setting};
 use crate::search::{Failure, run_plan};
 use crate::world::plan::Plan;
 use crate::world::trace::Trace;
 
-/// Runs that a shrinking takes at most.
 const RUNS_MAX: u32 = 200;
-/// Times that all knobs are gone through at most.
+/// Maximum number of passes over all knobs.
 const ROUNDS_MAX: u32 = 4;
 
-/// Turns one knob after the other down while a plan goes on breaking the rule of `failure`; says how the
-/// smaller run fails. `show` is told of every success.
+/// Lowers one knob at a time while the same rule is violated, and returns the smallest failure found. Calls
+/// `on_progress` after each reduction.
 pub fn shrink(
     plan: &Plan,
     settings: &[Setting],
     failure: Failure,
-    show: &mut dyn FnMut(&[Setting]),
+    on_progress: &mut dyn FnMut(&[Setting]),
 ) -> Failure {
-    let mut shrinking = Shrinking { drawn: plan, settings: settings.to_vec(), failure, runs: 0 };
+    let mut shrinker = Shrinker { original: plan, settings: settings.to_vec(), failure, runs: 0 };
     for _ in 0..ROUNDS_MAX {
         let mut has_shrunk = false;
         for knob in Knob::all() {
-            if shrinking.turn_down(knob) {
+            if shrinker.reduce(knob) {
                 has_shrunk = true;
-                show(&shrinking.settings);
+                on_progress(&shrinker.settings);
             }
         }
         if !has_shrunk {
             break;
         }
     }
-    shrinking.failure
+    shrinker.failure
 }
 
-struct Shrinking<'p> {
-    drawn: &'p Plan,
+struct Shrinker<'p> {
+    original: &'p Plan,
     settings: Vec<Setting>,
     failure: Failure,
     runs: u32,
 }
 
-impl Shrinking<'_> {
-    /// Looks for a small value at which the rule is still broken: the least one, else by halves.
-    fn turn_down(&mut self, knob: &'static Knob) -> bool {
-        let (mut fails, mut holds) = (knob.read(&self.plan(None)), knob.least);
-        if fails <= holds {
+impl Shrinker<'_> {
+    /// Tries the knob's minimum, then bisects. Returns whether the value was lowered.
+    fn reduce(&mut self, knob: &'static Knob) -> bool {
+        let (mut fails, mut passes) = (knob.read(&self.plan(None)), knob.min);
+        if fails <= passes {
             return false;
         }
-        if self.still_fails(Setting { knob, value: holds }) {
+        if self.still_fails(Setting { knob, value: passes }) {
             return true;
         }
         let mut has_shrunk = false;
-        // A run is another one at every value; halving finds a smaller one without a promise that it is the smallest.
-        while fails - holds > 1 {
-            let middle = holds + (fails - holds) / 2;
+        // Failure is not monotonic in the value, so bisection may miss the smallest one.
+        while fails - passes > 1 {
+            let middle = passes + (fails - passes) / 2;
             if self.still_fails(Setting { knob, value: middle }) {
                 has_shrunk = true;
                 fails = middle;
             } else {
-                holds = middle;
+                passes = middle;
             }
-            if fails - holds <= fails / 8 {
+            if fails - passes <= fails / 8 {
                 break;
             }
         }
@@ -88,9 +86,9 @@ impl Shrinking<'_> {
         }
     }
 
-    fn plan(&self, more: Option<Setting>) -> Plan {
-        let mut plan = self.drawn.clone();
-        self.settings.iter().chain(&more).for_each(|setting| setting.apply(&mut plan));
+    fn plan(&self, extra: Option<Setting>) -> Plan {
+        let mut plan = self.original.clone();
+        self.settings.iter().chain(&extra).for_each(|setting| setting.apply(&mut plan));
         plan
     }
 }
@@ -98,22 +96,22 @@ impl Shrinking<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mutants::shapes::suspended_clients;
+    use crate::mutants::plans::suspended_clients;
     use crate::world::defect::Defect;
 
     #[test]
-    fn a_smaller_run_breaks_the_same_rule_and_says_how_it_was_made() {
+    fn shrunk_run_reproduces_the_violation() {
         let mut failing = (1..60).filter_map(|seed| {
-            let plan = Plan { defect: Some(Defect::ClientClockStands), ..suspended_clients(seed) };
+            let plan = Plan { defect: Some(Defect::ClientClockStops), ..suspended_clients(seed) };
             run_plan(&plan, Trace::silent()).err().map(|failure| (plan, failure))
         });
-        let (plan, failure) = failing.next().expect("the defect is seen");
+        let (plan, failure) = failing.next().expect("the defect is detected");
         let small = shrink(&plan, &[], failure.clone(), &mut |_| {});
         assert_eq!(small.violation.rule, failure.violation.rule);
         let mut again = plan.clone();
         small.settings.iter().for_each(|setting| setting.apply(&mut again));
-        assert!(again.safety < plan.safety / 2, "{:?}", small.settings);
-        let replayed = run_plan(&again, Trace::silent()).expect_err("it is what was run");
+        assert!(again.fault_duration < plan.fault_duration / 2, "{:?}", small.settings);
+        let replayed = run_plan(&again, Trace::silent()).expect_err("the shrunk run fails");
         assert_eq!(replayed.violation, small.violation);
         assert!(small.to_string().contains("--set safety_ms="), "{small}");
     }

@@ -1,22 +1,24 @@
-//! `lockstep check`: is a fencing token still the current one?
+//! `lockstep check`: checks whether a fencing token is current.
 //!
-//! Invariant: exit code 0 means that the token named a live hold when the cell answered.
+//! Exit code 0 means that the token identified a live hold when the cell replied.
 
 use clap::Args;
 use lockstep_client::Error;
 use lockstep_wire::FencingToken;
 use serde_json::json;
 
-use super::{Cluster, exit, explained, print};
+use super::{Cluster, diagnose, exit, print};
 
-/// Ask whether a fencing token is still the current one; exit code 0 if so, 1 if not.
+/// Check whether a fencing token is current.
+///
+/// Exits with 0 if the token is current and 1 if it is stale.
 #[derive(Args, Debug)]
 pub(crate) struct CheckArgs {
-    /// The lock, /ls/<namespace>/...
+    /// Lock name (/ls/<namespace>/...)
     name: String,
-    /// The token, as LOCKSTEP_TOKEN has it.
+    /// Fencing token, as in LOCKSTEP_TOKEN.
     token: u64,
-    /// Print JSON; 64-bit numbers as strings.
+    /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -24,10 +26,10 @@ pub(crate) struct CheckArgs {
 }
 
 pub(super) async fn run(args: CheckArgs) -> Result<u8, Error> {
-    let asked = async { args.cluster.connect().await?.check(&args.name, FencingToken(args.token)).await };
-    let checked = match asked.await {
+    let request = async { args.cluster.connect().await?.check(&args.name, FencingToken(args.token)).await };
+    let checked = match request.await {
         Ok(checked) => checked,
-        Err(error) => return Err(explained(&args.cluster, &args.name, error).await),
+        Err(error) => return Err(diagnose(&args.cluster, &args.name, error).await),
     };
     let is_held = checked.latest_token != FencingToken(0);
     if args.json {
@@ -45,35 +47,32 @@ pub(super) async fn run(args: CheckArgs) -> Result<u8, Error> {
     Ok(if checked.is_current { 0 } else { exit::STALE })
 }
 
-fn describe(name: &str, token: u64, checked: &lockstep_client::Checked) -> String {
+fn describe(name: &str, token: u64, checked: &lockstep_client::TokenInfo) -> String {
     if checked.is_current {
-        return format!("current: {name} is held under token {token}");
+        return format!("current: {name} is held with token {token}");
     }
     if checked.latest_token == FencingToken(0) {
         let floor = checked.fence_floor;
-        return format!("stale: nobody holds {name}; every token granted so far is at most {floor}");
+        return format!("stale: {name} is not held; fence floor {floor}");
     }
-    format!("stale: {name} is held under token {}, not {token}", checked.latest_token)
+    format!("stale: {name} is held with token {}, not {token}", checked.latest_token)
 }
 
 #[cfg(test)]
 mod tests {
-    use lockstep_client::Checked;
+    use lockstep_client::TokenInfo;
 
     use super::*;
 
     #[test]
-    fn a_check_is_described_in_one_line() {
+    fn check_result_is_one_line() {
         let mut checked =
-            Checked { is_current: true, latest_token: FencingToken(7), fence_floor: FencingToken(0) };
-        assert_eq!(describe("/ls/a/b", 7, &checked), "current: /ls/a/b is held under token 7");
+            TokenInfo { is_current: true, latest_token: FencingToken(7), fence_floor: FencingToken(0) };
+        assert_eq!(describe("/ls/a/b", 7, &checked), "current: /ls/a/b is held with token 7");
         checked.is_current = false;
-        assert_eq!(describe("/ls/a/b", 5, &checked), "stale: /ls/a/b is held under token 7, not 5");
+        assert_eq!(describe("/ls/a/b", 5, &checked), "stale: /ls/a/b is held with token 7, not 5");
         checked.latest_token = FencingToken(0);
         checked.fence_floor = FencingToken(9);
-        assert_eq!(
-            describe("/ls/a/b", 5, &checked),
-            "stale: nobody holds /ls/a/b; every token granted so far is at most 9"
-        );
+        assert_eq!(describe("/ls/a/b", 5, &checked), "stale: /ls/a/b is not held; fence floor 9");
     }
 }

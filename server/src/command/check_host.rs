@@ -1,29 +1,28 @@
-//! `lockstep check-host`: what this host has for a node, why it matters, and what to do.
-//!
-//! Deliberately absent: the checks, which are the tuning crate's, and what is needed, which a node says itself.
+//! `lockstep check-host`: runs the host checks of `lockstep_tuning` against a node's requirements.
 
 use std::path::PathBuf;
 
 use clap::Args;
-use lockstep_server::node::{CONNECTIONS_MIN, needs};
-use lockstep_tuning::{examine, is_sufficient};
+use lockstep_server::node::{CONNECTIONS_MIN, host_requirements};
+use lockstep_tuning::{check_host, is_sufficient};
 use serde_json::json;
 
 use super::{exit, print};
 
-/// Look at this host before a node runs on it: what was seen, why it matters, what to do.
+/// Check that this host can run a node.
 ///
-/// Ends with 1 if something is missing without which no node starts. Measures the disk for three seconds, with small files that
-/// are removed again. What `--json` prints is also what `lockstep-loadgen capacity --host` plans with.
+/// Prints each finding with its impact and a suggested fix. Exits with 1 if a requirement is missing.
+/// Benchmarks the disk for 3 seconds using small temporary files. The `--json` output is the input for
+/// `lockstep-loadgen capacity --host`.
 #[derive(Args, Debug)]
 pub(crate) struct CheckHostArgs {
-    /// The directory in which the node is to keep its data, or one on the same disk
+    /// Planned data directory, or any directory on the same disk
     #[arg(value_name = "DIR", default_value = ".")]
     directory: PathBuf,
-    /// Shards that the node will have, each with a thread of its own
+    /// Planned number of shards (one thread each)
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     shards: u32,
-    /// Clients that will be connected at a time
+    /// Expected number of concurrent client connections
     #[arg(
         long,
         value_name = "COUNT",
@@ -38,16 +37,16 @@ pub(crate) struct CheckHostArgs {
 
 pub(crate) fn run(arguments: &CheckHostArgs) -> u8 {
     let (observations, figures) =
-        examine(&needs(&arguments.directory, arguments.shards, arguments.connections));
-    let is_fit = is_sufficient(&observations);
+        check_host(&host_requirements(&arguments.directory, arguments.shards, arguments.connections));
+    let passed = is_sufficient(&observations);
     if arguments.json {
-        print(&json!({ "sufficient": is_fit, "observations": observations, "figures": figures }).to_string());
+        print(&json!({ "sufficient": passed, "observations": observations, "figures": figures }).to_string());
     } else {
         let texts: Vec<String> = observations.iter().map(ToString::to_string).collect();
         print(&texts.join("\n"));
-        if !is_fit {
-            print("\nno node will start here: see what is MISSING");
+        if !passed {
+            print("\na node cannot start on this host: fix the items marked MISSING");
         }
     }
-    if is_fit { 0 } else { exit::UNFIT }
+    if passed { 0 } else { exit::HOST_UNSUITABLE }
 }

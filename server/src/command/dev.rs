@@ -7,32 +7,32 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use lockstep_ring::probe;
-use lockstep_server::dev::{DevCluster, Shape};
-use lockstep_server::format::CELLS;
+use lockstep_server::dev::{DevCluster, Topology};
+use lockstep_server::format::DEFAULT_CELLS;
 
-use super::log_lines::{self, LogFormat};
-use super::{counted, stop};
+use super::logging::{self, LogFormat};
+use super::{pluralize, shutdown};
 
-/// Run a whole cluster in this process, to develop against or to try things out.
+/// Run a local development cluster in a single process.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// Replicas of each cell: 1, 3, 5 or 7; those that the data has, or else 5
+    /// Replicas per cell: 1, 3, 5 or 7 (default: 5, or as in the existing data)
     #[arg(long, value_parser = parse_replicas)]
     replicas: Option<u16>,
-    /// Cells, which share the namespaces; those that the data has, or else 8
+    /// Number of cells (default: 8, or as in the existing data)
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
     cells: Option<u16>,
-    /// Keep the data here; left out, it goes when the process does
+    /// Data directory (default: a temporary directory, removed on exit)
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Where the first replica serves clients; the others take the ports that follow. Port 0: wherever there is room
+    /// Client address of the first replica; the others use consecutive ports. Port 0 picks free ports
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7400")]
     listen: SocketAddr,
 }
 
-/// Runs the cluster until it is told to stop.
+/// Runs the cluster until it receives a shutdown signal.
 pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
-    let _lines = log_lines::begin("warn", LogFormat::Text);
+    let _log_guard = logging::init("warn", LogFormat::Text);
     let temporary = match arguments.data {
         Some(_) => None,
         None => Some(temporary_directory()?),
@@ -40,35 +40,39 @@ pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
     let data = match (&arguments.data, &temporary) {
         (Some(data), _) => data.clone(),
         (None, Some(temporary)) => temporary.path().join("cluster"),
-        (None, None) => unreachable!("there is one or the other"),
+        (None, None) => unreachable!("a temporary directory exists unless --data is set"),
     };
-    let kept = Shape::of(&data)?.unwrap_or(Shape { replicas: REPLICAS, cells: CELLS });
-    let shape = Shape {
-        replicas: arguments.replicas.unwrap_or(kept.replicas),
-        cells: arguments.cells.unwrap_or(kept.cells),
+    let existing =
+        Topology::load(&data)?.unwrap_or(Topology { replicas: DEFAULT_REPLICAS, cells: DEFAULT_CELLS });
+    let shape = Topology {
+        replicas: arguments.replicas.unwrap_or(existing.replicas),
+        cells: arguments.cells.unwrap_or(existing.cells),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let signals = runtime.block_on(async { stop::Signals::listen(stop::OnHangUp::Stop) })?;
+    let signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Stop) })?;
     let cluster = DevCluster::start(&data, shape, arguments.listen)?;
-    greet(&cluster, shape, arguments, &data);
-    runtime.block_on(stop::wait(signals, cluster.nodes))
+    print_banner(&cluster, shape, arguments, &data);
+    runtime.block_on(shutdown::wait(signals, cluster.nodes))
 }
 
-fn greet(cluster: &DevCluster, shape: Shape, arguments: &DevArgs, data: &Path) {
+fn print_banner(cluster: &DevCluster, shape: Topology, arguments: &DevArgs, data: &Path) {
     let endpoints: Vec<String> = cluster.endpoints.iter().map(SocketAddr::to_string).collect();
     let endpoints = endpoints.join(",");
     let command = std::env::args().next().unwrap_or_else(|| "lockstep".to_owned());
-    let option =
-        if cluster.endpoints[0] == DEFAULT { String::new() } else { format!(" --endpoints {endpoints}") };
-    // Whoever cannot read this can use the cluster all the same.
+    let option = if cluster.endpoints[0] == DEFAULT_ENDPOINT {
+        String::new()
+    } else {
+        format!(" --endpoints {endpoints}")
+    };
+    // The cluster is usable even if stdout is closed.
     let _ = writeln!(
         std::io::stdout(),
-        "lockstep {}: {}, {}, data in {}{}\nendpoints: {endpoints}\n\ntry, in another terminal:\n  \
+        "lockstep {}: {}, {}, data in {}{}\nendpoints: {endpoints}\n\nTry this in another terminal:\n  \
          {command} lock{option} /ls/demo/job -- sh -c 'echo token $LOCKSTEP_TOKEN'\n  {command} status{option}\n\n\
-         Ctrl-C stops it.",
+         Press Ctrl-C to stop.",
         env!("CARGO_PKG_VERSION"),
-        counted(shape.replicas, "replica"),
-        counted(shape.cells, "cell"),
+        pluralize(shape.replicas, "replica"),
+        pluralize(shape.cells, "cell"),
         data.display(),
         if arguments.data.is_some() { "" } else { " (temporary)" },
     );
@@ -77,27 +81,25 @@ fn greet(cluster: &DevCluster, shape: Shape, arguments: &DevArgs, data: &Path) {
 fn parse_replicas(text: &str) -> Result<u16, String> {
     match text.parse() {
         Ok(replicas @ (1 | 3 | 5 | 7)) => Ok(replicas),
-        _ => Err("a cell has 1, 3, 5 or 7 replicas".to_owned()),
+        _ => Err("must be 1, 3, 5 or 7".to_owned()),
     }
 }
 
-/// Replicas of a cluster that is new.
-const REPLICAS: u16 = 5;
+const DEFAULT_REPLICAS: u16 = 5;
 
-/// Where commands look when they are told no endpoints.
-const DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7_400);
+/// The default value of `--endpoints`.
+const DEFAULT_ENDPOINT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7_400);
 
-/// A directory on a real disk that goes when the process does.
+/// Creates a temporary directory on a disk-backed file system.
 fn temporary_directory() -> Result<tempfile::TempDir> {
-    let current = std::env::current_dir().context("there is no current directory")?;
+    let current = std::env::current_dir().context("cannot get the current directory")?;
     let candidates = [std::env::temp_dir(), PathBuf::from("/var/tmp"), current];
     let is_disk =
         |path: &&PathBuf| probe::filesystem(path).is_ok_and(|name| name != "tmpfs" && name != "ramfs");
     let Some(parent) = candidates.iter().find(is_disk) else {
-        bail!("no temporary directory is on a real disk; give one with --data DIR");
+        bail!("no disk-backed temporary directory found; pass --data DIR");
     };
-    tempfile::Builder::new()
-        .prefix("lockstep-dev-")
-        .tempdir_in(parent)
-        .with_context(|| format!("no temporary directory in {}; give one with --data DIR", parent.display()))
+    tempfile::Builder::new().prefix("lockstep-dev-").tempdir_in(parent).with_context(|| {
+        format!("cannot create a temporary directory in {}; pass --data DIR", parent.display())
+    })
 }

@@ -1,25 +1,23 @@
-//! `lockstep get`: who holds a lock, and who waits for it.
-//!
-//! Invariant: what is shown was so at one revision, which is shown too.
+//! `lockstep get`: prints a lock's holders and waiters, and the revision at which they were read.
 
 use clap::Args;
 use lockstep_client::Error;
-use lockstep_client::core::{Holder, Listing, LockInfo, PageRows};
+use lockstep_client::core::{HolderInfo, Listing, LockInfo, PageRows};
 use lockstep_wire::request::Mode;
 use serde_json::{Value, json};
 
-use super::since::{ago, rfc3339};
-use super::{Cluster, QUIET, explained, plain, print};
+use super::timestamp::{ago, rfc3339};
+use super::{Cluster, GRACE_PERIOD_NOTICE, diagnose, escape, print};
 
-/// Show who holds a lock and who waits for it.
+/// Show the holders and waiters of a lock.
 #[derive(Args, Debug)]
 pub(crate) struct GetArgs {
-    /// The lock, /ls/<namespace>/...
+    /// Lock name (/ls/<namespace>/...)
     name: String,
-    /// Show all who hold it and wait for it, also if there are thousands.
+    /// List all holders and waiters instead of truncating long lists.
     #[arg(long)]
     all: bool,
-    /// Print JSON; 64-bit numbers as strings.
+    /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -27,20 +25,20 @@ pub(crate) struct GetArgs {
 }
 
 pub(super) async fn run(args: GetArgs) -> Result<u8, Error> {
-    let asked = async { args.cluster.connect().await?.get(&args.name).await };
-    let mut lock = match asked.await {
+    let request = async { args.cluster.connect().await?.get(&args.name).await };
+    let mut lock = match request.await {
         Ok(lock) => lock,
-        Err(error) => return Err(explained(&args.cluster, &args.name, error).await),
+        Err(error) => return Err(diagnose(&args.cluster, &args.name, error).await),
     };
     if args.all {
-        complete(&args, &mut lock).await?;
+        fetch_remaining(&args, &mut lock).await?;
     }
     print(&if args.json { as_json(&args.name, &lock).to_string() } else { describe(&args.name, &lock) });
     Ok(0)
 }
 
-/// Goes through all pages of those that did not fit into the answer.
-async fn complete(args: &GetArgs, lock: &mut LockInfo) -> Result<(), Error> {
+/// Pages through the holders and waiters if the first reply was truncated.
+async fn fetch_remaining(args: &GetArgs, lock: &mut LockInfo) -> Result<(), Error> {
     let client = args.cluster.connect().await?;
     let cell = client.cell(&args.name)?;
     if lock.holders.len() < lock.holders_total as usize {
@@ -48,8 +46,8 @@ async fn complete(args: &GetArgs, lock: &mut LockInfo) -> Result<(), Error> {
         let mut pages = client.list(cell, Listing::Holders { name: args.name.clone() });
         while let Some(page) = pages.next().await? {
             let PageRows::Holders(rows) = page.rows else { continue };
-            // After a change in between some may come twice.
-            let is_new = |row: &Holder, known: &[Holder]| {
+            // A concurrent change can repeat rows across pages.
+            let is_new = |row: &HolderInfo, known: &[HolderInfo]| {
                 known.iter().all(|other| (other.session, other.acquire_id) != (row.session, row.acquire_id))
             };
             for row in rows {
@@ -73,22 +71,26 @@ async fn complete(args: &GetArgs, lock: &mut LockInfo) -> Result<(), Error> {
     Ok(())
 }
 
-/// Since when, if anybody knew.
+/// Formats the `since` column, which is empty if the time is unknown.
 fn since(ms: u64) -> String {
     ago(ms).map_or(String::new(), |ago| format!("  since {} ({ago})", rfc3339(ms)))
 }
 
 fn describe(name: &str, lock: &LockInfo) -> String {
     let mut text = match lock.holders_total {
-        0 => format!("{name} is free; every token granted so far is at most {}\n", lock.fence_floor),
+        0 => format!("{name} is free; fence floor {}\n", lock.fence_floor),
         count => match lock.mode {
-            Mode::Permits(permits) => format!("{name} is held by {count} of {permits} at once\n"),
-            Mode::Exclusive | Mode::Shared if count == 1 => format!("{name} is held {}\n", lock.mode.name()),
-            Mode::Exclusive | Mode::Shared => format!("{name} is held {} by {count}\n", lock.mode.name()),
+            Mode::Permits(permits) => format!("{name} is held ({count} of {permits} permits)\n"),
+            Mode::Exclusive | Mode::Shared if count == 1 => {
+                format!("{name} is held ({})\n", lock.mode.name())
+            }
+            Mode::Exclusive | Mode::Shared => {
+                format!("{name} is held ({}, {count} holders)\n", lock.mode.name())
+            }
         },
     };
     for holder in &lock.holders {
-        let (client, token, fence) = (plain(&holder.client_id), holder.token, holder.fence);
+        let (client, token, fence) = (escape(&holder.client_id), holder.token, holder.fence);
         let since = since(holder.since_ms);
         let slot = match lock.mode {
             Mode::Permits(_) => format!("  slot {}", holder.slot),
@@ -98,31 +100,31 @@ fn describe(name: &str, lock: &LockInfo) -> String {
             "  holder   {client}  token {token}  fence {fence}{slot}  session {}{since}\n",
             holder.session
         );
-        if !holder.data.is_empty() {
-            text += &format!("           data {:?}\n", String::from_utf8_lossy(&holder.data));
+        if !holder.value.is_empty() {
+            text += &format!("           value {:?}\n", String::from_utf8_lossy(&holder.value));
         }
     }
-    text += &rest(lock.holders_total, lock.holders.len());
+    text += &omitted_line(lock.holders_total, lock.holders.len());
     for waiter in &lock.waiters {
-        let (place, client) = (waiter.position, plain(&waiter.client_id));
+        let (position, client) = (waiter.position, escape(&waiter.client_id));
         let since = since(waiter.since_ms);
         let mode = match waiter.mode {
-            Mode::Permits(permits) => format!("one of {permits}"),
+            Mode::Permits(permits) => format!("semaphore({permits})"),
             Mode::Exclusive | Mode::Shared => waiter.mode.name().to_owned(),
         };
-        text += &format!("  waiting  {place}. {client}  {mode}  session {}{since}\n", waiter.session);
+        text += &format!("  waiter   {position}. {client}  {mode}  session {}{since}\n", waiter.session);
     }
-    text += &rest(lock.waiters_total, lock.waiters.len());
-    if lock.is_quiet {
-        text += &format!("  its cell {QUIET}\n");
+    text += &omitted_line(lock.waiters_total, lock.waiters.len());
+    if lock.in_grace_period {
+        text += &format!("  cell {GRACE_PERIOD_NOTICE}\n");
     }
     text + &format!("  revision {}\n", lock.revision)
 }
 
-fn rest(total: u32, listed: usize) -> String {
+fn omitted_line(total: u32, listed: usize) -> String {
     match u64::from(total).saturating_sub(listed as u64) {
         0 => String::new(),
-        more => format!("           and {more} more; --all shows them\n"),
+        more => format!("           and {more} more (use --all to list them)\n"),
     }
 }
 
@@ -140,7 +142,7 @@ fn as_json(name: &str, lock: &LockInfo) -> Value {
                 "fence": holder.fence.to_string(),
                 "slot": holder.slot,
                 "since": (holder.since_ms != 0).then(|| rfc3339(holder.since_ms)),
-                "data": String::from_utf8_lossy(&holder.data),
+                "value": String::from_utf8_lossy(&holder.value),
             })
         })
         .collect();
@@ -165,7 +167,7 @@ fn as_json(name: &str, lock: &LockInfo) -> Value {
         "held": is_held,
         "mode": is_held.then(|| lock.mode.name()),
         "permits": is_held.then(|| lock.mode.permits()),
-        "quiet": lock.is_quiet,
+        "in_grace_period": lock.in_grace_period,
         "fence_floor": (!is_held).then(|| lock.fence_floor.to_string()),
         "holders_total": lock.holders_total,
         "holders": holders,
@@ -176,7 +178,7 @@ fn as_json(name: &str, lock: &LockInfo) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use lockstep_client::core::Waiter;
+    use lockstep_client::core::WaiterInfo;
     use lockstep_wire::{CellId, FencingToken, RequestId, Revision, SessionId, SessionName};
 
     use super::*;
@@ -187,10 +189,10 @@ mod tests {
             exists: true,
             mode: Mode::Exclusive,
             fence_floor: FencingToken(0),
-            is_quiet: false,
+            in_grace_period: false,
             holders_total: 1,
             waiters_total: 3,
-            holders: vec![Holder {
+            holders: vec![HolderInfo {
                 session: SessionName { cell: CellId(5), id: SessionId(12) },
                 acquire_id: RequestId(1),
                 token: FencingToken(1 << 60),
@@ -198,9 +200,9 @@ mod tests {
                 slot: 0,
                 since_ms: 0,
                 client_id: "alpha/77".to_owned(),
-                data: b"here".to_vec(),
+                value: b"here".to_vec(),
             }],
-            waiters: vec![Waiter {
+            waiters: vec![WaiterInfo {
                 session: SessionName { cell: CellId(5), id: SessionId(15) },
                 acquire_id: RequestId(2),
                 mode: Mode::Shared,
@@ -212,33 +214,33 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_described_with_its_line() {
-        let mut steering = lock();
-        steering.holders[0].client_id = "\u{1b}[2J\nx".to_owned();
-        assert!(describe("/ls/a/b", &steering).contains("  holder   \\u{1b}[2J\\nx  token "));
+    fn output_lists_holders_and_waiters() {
+        let mut with_escapes = lock();
+        with_escapes.holders[0].client_id = "\u{1b}[2J\nx".to_owned();
+        assert!(describe("/ls/a/b", &with_escapes).contains("  holder   \\u{1b}[2J\\nx  token "));
         let text = describe("/ls/a/b", &lock());
-        let wanted = "/ls/a/b is held exclusive
+        let expected = "/ls/a/b is held (exclusive)
   holder   alpha/77  token 1152921504606846976  fence 1152921504606846976  session 5:12
-           data \"here\"
-  waiting  1. beta/8  shared  session 5:15
-           and 2 more; --all shows them
+           value \"here\"
+  waiter   1. beta/8  shared  session 5:15
+           and 2 more (use --all to list them)
   revision 40
 ";
-        assert_eq!(text, wanted);
+        assert_eq!(text, expected);
         let mut semaphore = LockInfo { mode: Mode::Permits(3), ..lock() };
         semaphore.holders[0].slot = 2;
         let text = describe("/ls/a/b", &semaphore);
-        assert!(text.starts_with("/ls/a/b is held by 1 of 3 at once\n"), "{text}");
+        assert!(text.starts_with("/ls/a/b is held (1 of 3 permits)\n"), "{text}");
         assert!(text.contains("  slot 2  "), "{text}");
         let free =
             LockInfo { holders_total: 0, holders: vec![], waiters_total: 0, waiters: vec![], ..lock() };
         assert!(describe("/ls/a/b", &free).starts_with("/ls/a/b is free;"));
-        let quiet = describe("/ls/a/b", &LockInfo { is_quiet: true, ..free });
-        assert!(quiet.contains("  its cell was restored and grants nothing yet"), "{quiet}");
+        let restored = describe("/ls/a/b", &LockInfo { in_grace_period: true, ..free });
+        assert!(restored.contains("  cell is in its post-restore grace period"), "{restored}");
     }
 
     #[test]
-    fn numbers_of_64_bits_are_strings_in_json() {
+    fn json_encodes_u64_as_string() {
         let json = as_json("/ls/a/b", &lock());
         assert_eq!(json["holders"][0]["token"], "1152921504606846976");
         assert_eq!(json["waiters"][0]["position"], 1);

@@ -1,7 +1,7 @@
-//! `lockstep health`: whether every cell grants locks, and what is wrong with the cluster; for monitoring.
+//! `lockstep health`: a cluster health check for monitoring systems.
 //!
-//! Invariant: [`judge`] is a pure function of what the members answered, so that all who judge a cluster judge alike. The
-//! worst finding decides the exit code. Deliberately absent: how the members are asked; that is `lockstep status`.
+//! [`evaluate`] is a pure function of the members' status replies. The most severe finding determines the
+//! exit code.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,17 +13,18 @@ use lockstep_wire::{CellId, NodeId};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
-use super::status::{self, Members};
-use super::{CELLS_AT_ONCE, Cluster, complain, counted, exit, named, of_each, print};
+use super::status::{self, StatusReplies};
+use super::{CONCURRENT_CELLS_MAX, Cluster, exit, format_cells, pluralize, print, print_stderr, query_cells};
 
-/// Say in one line whether the cluster grants locks, then each finding in a sentence.
+/// Check cluster health.
 ///
-/// Made for monitoring: it ends within --timeout, also when nobody answers. Exit codes: 0 fine; 1 degraded, every cell
-/// grants; 2 not granting, at least one cell grants nothing or no member answered; 3 the command line is wrong or there is
-/// no such cell, so that nothing was judged.
+/// Prints a one-line summary, then one line per finding. Always finishes within --timeout.
+///
+/// Exit codes: 0 healthy; 1 degraded (all cells still grant locks); 2 unavailable (a cell cannot grant locks,
+/// or no member responded); 3 unknown (invalid arguments or no such cell).
 #[derive(Args, Debug)]
 pub(crate) struct HealthArgs {
-    /// Only this cell; left out, every cell of the cluster.
+    /// Check only this cell (default: all cells).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
     /// Print JSON.
@@ -33,110 +34,115 @@ pub(crate) struct HealthArgs {
     cluster: Cluster,
 }
 
-/// How a cluster is.
+/// Cluster health, in order of increasing severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Verdict {
-    /// Every cell grants, and nothing wants a look.
-    Fine,
-    /// Every cell grants, and something wants a look.
+pub(super) enum HealthState {
+    /// All cells grant locks and there are no findings.
+    Healthy,
+    /// All cells grant locks, but a problem needs attention.
     Degraded,
-    /// At least one cell grants nothing.
-    NotGranting,
+    /// At least one cell cannot grant locks.
+    Unavailable,
 }
 
-impl Verdict {
+impl HealthState {
     fn exit_code(self) -> u8 {
         match self {
-            Verdict::Fine => 0,
-            Verdict::Degraded => exit::DEGRADED,
-            Verdict::NotGranting => exit::NOT_GRANTING,
+            HealthState::Healthy => 0,
+            HealthState::Degraded => exit::DEGRADED,
+            HealthState::Unavailable => exit::UNAVAILABLE,
         }
     }
 
     fn name(self) -> &'static str {
         match self {
-            Verdict::Fine => "fine",
-            Verdict::Degraded => "degraded",
-            Verdict::NotGranting => "not granting",
+            HealthState::Healthy => "healthy",
+            HealthState::Degraded => "degraded",
+            HealthState::Unavailable => "unavailable",
         }
     }
 }
 
-/// Something that is wrong, in one cell or in several alike.
+/// A problem that affects one or more cells.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Finding {
-    /// What it means for the cells.
-    verdict: Verdict,
-    /// What it is about, in two or three words that never change: programs may look for them.
+    /// Severity.
+    state: HealthState,
+    /// A short, stable identifier that scripts can match on.
     kind: &'static str,
-    /// The node that it is about, if it is about one.
+    /// The affected node, if any.
     node: Option<NodeId>,
-    /// The cells that have it, rising; none when no cell could be asked.
+    /// The affected cells in ascending order. Empty if the cluster was unreachable.
     cells: Vec<CellId>,
-    /// What is wrong, and what to do about it.
+    /// Description and suggested fix.
     text: String,
 }
 
-/// What is wrong with a cluster.
+/// The result of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Health {
-    /// How many cells were judged.
+    /// Number of cells checked.
     cells: usize,
-    /// The worst first.
+    /// Most severe first.
     findings: Vec<Finding>,
 }
 
 impl Health {
-    /// Nobody could be asked.
-    fn unreachable(endpoints: &[String], trouble: &str) -> Health {
-        let text = format!("no member answers at {} ({trouble})", endpoints.join(", "));
-        let finding =
-            Finding { verdict: Verdict::NotGranting, kind: "no answer", node: None, cells: Vec::new(), text };
+    /// Builds the result for a cluster in which no endpoint responded.
+    fn unreachable(endpoints: &[String], last_error: &str) -> Health {
+        let text = format!("no response from {} ({last_error})", endpoints.join(", "));
+        let finding = Finding {
+            state: HealthState::Unavailable,
+            kind: "no response",
+            node: None,
+            cells: Vec::new(),
+            text,
+        };
         Health { cells: 0, findings: vec![finding] }
     }
 
-    pub(super) fn verdict(&self) -> Verdict {
-        self.findings.iter().map(|finding| finding.verdict).max().unwrap_or(Verdict::Fine)
+    pub(super) fn state(&self) -> HealthState {
+        self.findings.iter().map(|finding| finding.state).max().unwrap_or(HealthState::Healthy)
     }
 
-    /// The line that a pager shows.
+    /// Returns a one-line summary suitable for an alert.
     fn summary(&self) -> String {
         let mut kinds: Vec<&str> = Vec::new();
-        let mut stopped: Vec<CellId> = Vec::new();
+        let mut unavailable: Vec<CellId> = Vec::new();
         for finding in &self.findings {
             if !kinds.contains(&finding.kind) {
                 kinds.push(finding.kind);
             }
-            if finding.verdict == Verdict::NotGranting {
-                stopped.extend(&finding.cells);
+            if finding.state == HealthState::Unavailable {
+                unavailable.extend(&finding.cells);
             }
         }
-        stopped.sort_unstable();
-        stopped.dedup();
-        let (verdict, kinds) = (self.verdict().name(), kinds.join(", "));
+        unavailable.sort_unstable();
+        unavailable.dedup();
+        let (state, kinds) = (self.state().name(), kinds.join(", "));
         let all = if self.cells == 1 {
-            "the cell grants".to_owned()
+            "1 cell available".to_owned()
         } else {
-            format!("all {} cells grant", self.cells)
+            format!("all {} cells available", self.cells)
         };
-        match self.verdict() {
-            Verdict::Fine => format!("{verdict}: {all}"),
-            Verdict::Degraded => format!("{verdict}: {all}; {kinds}"),
-            Verdict::NotGranting if stopped.is_empty() => format!("{verdict}: {kinds}"),
-            Verdict::NotGranting => {
-                format!("{verdict}: {} of {}; {kinds}", stopped.len(), counted(self.cells as u64, "cell"))
+        match self.state() {
+            HealthState::Healthy => format!("{state}: {all}"),
+            HealthState::Degraded => format!("{state}: {all}; {kinds}"),
+            HealthState::Unavailable if unavailable.is_empty() => format!("{state}: {kinds}"),
+            HealthState::Unavailable => {
+                format!("{state}: {} of {}; {kinds}", unavailable.len(), pluralize(self.cells as u64, "cell"))
             }
         }
     }
 
     fn describe(&self) -> String {
         let mut text = self.summary();
-        for Finding { cells, text: said, .. } in &self.findings {
+        for Finding { cells, text: message, .. } in &self.findings {
             text += "\n";
             if !cells.is_empty() {
-                text += &format!("{}: ", named(cells));
+                text += &format!("{}: ", format_cells(cells));
             }
-            text += said;
+            text += message;
         }
         text
     }
@@ -144,15 +150,15 @@ impl Health {
     fn as_json(&self) -> Value {
         let findings = self.findings.iter().map(|finding| {
             json!({
-                "verdict": finding.verdict.name(),
+                "state": finding.state.name(),
                 "kind": finding.kind,
                 "node": finding.node.map(|node| node.0),
                 "cells": finding.cells.iter().map(|cell| cell.0).collect::<Vec<_>>(),
-                "text": finding.text,
+                "message": finding.text,
             })
         });
         json!({
-            "verdict": self.verdict().name(),
+            "state": self.state().name(),
             "summary": self.summary(),
             "findings": findings.collect::<Vec<_>>(),
         })
@@ -160,50 +166,50 @@ impl Health {
 }
 
 pub(super) async fn run(args: HealthArgs) -> Result<u8, Error> {
-    let health = match examine(&args).await {
+    let health = match query_health(&args).await {
         Ok(health) => health,
         Err(error @ Error::Invalid { .. }) => {
-            complain(&error.to_string());
-            return Ok(exit::NOT_JUDGED);
+            print_stderr(&error.to_string());
+            return Ok(exit::HEALTH_UNKNOWN);
         }
-        Err(error) => Health::unreachable(&args.cluster.endpoints, &status::trouble(&error)),
+        Err(error) => Health::unreachable(&args.cluster.endpoints, &status::error_cause(&error)),
     };
     print(&if args.json { health.as_json().to_string() } else { health.describe() });
-    Ok(health.verdict().exit_code())
+    Ok(health.state().exit_code())
 }
 
-/// Asks all members of the cells that are meant. Half of the time is for finding somebody who answers, the rest is shared
-/// by the cells.
-async fn examine(args: &HealthArgs) -> Result<Health, Error> {
-    // A tenth is left for what the process does before and after.
+/// Queries all members of the selected cells. Discovery may use half of the timeout, and the cells share the
+/// rest.
+async fn query_health(args: &HealthArgs) -> Result<Health, Error> {
+    // Reserve 10% for process startup and exit.
     let end = Instant::now() + args.cluster.timeout * 9 / 10;
     let mut cluster = Cluster { timeout: args.cluster.timeout / 2, ..args.cluster.clone() };
-    let cells = cluster.find(args.cell).await?;
-    let turns = u32::try_from(cells.len().div_ceil(CELLS_AT_ONCE)).unwrap_or(u32::MAX);
-    // A member may name others that are silent, too; and a cell without a leader is asked once more.
-    cluster.timeout = (end - Instant::now()) / (3 * turns);
-    let ask = |cell| {
+    let cells = cluster.discover(args.cell).await?;
+    let batches = u32::try_from(cells.len().div_ceil(CONCURRENT_CELLS_MAX)).unwrap_or(u32::MAX);
+    // Allow three rounds per batch: the endpoints, the members they list, and a retry if there is no leader.
+    cluster.timeout = (end - Instant::now()) / (3 * batches);
+    let query = |cell| {
         let cluster = cluster.clone();
-        async move { (cell, timeout_at(end, status::ask_again(&cluster, cell)).await.unwrap_or_default()) }
+        async move { (cell, timeout_at(end, status::query_with_retry(&cluster, cell)).await.unwrap_or_default()) }
     };
-    Ok(judge(&of_each(&cells, ask).await))
+    Ok(evaluate(&query_cells(&cells, query).await))
 }
 
-/// What is wrong with these cells, as far as those say who were asked.
-pub(super) fn judge(cells: &[(CellId, Members)]) -> Health {
+/// Derives findings from the members' replies.
+pub(super) fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     let leaders = cells.iter().filter_map(|(_, members)| status::leader(members));
-    let quiet_ms = leaders.filter(|leader| leader.is_quiet).map(|leader| leader.quiet_left_ms).max();
-    // One for all, so that it is said once.
-    let quiet_left = Duration::from_secs(u64::from(quiet_ms.unwrap_or(0).div_ceil(1_000)));
+    let grace_ms = leaders.filter(|leader| leader.in_grace_period).map(|leader| leader.grace_left_ms).max();
+    // Use the same value for all cells so that their findings merge.
+    let grace_left = Duration::from_secs(u64::from(grace_ms.unwrap_or(0).div_ceil(1_000)));
     let mut findings: Vec<Finding> = Vec::new();
     for (cell, members) in cells {
-        let mut found = Found::default();
+        let mut cell_findings = CellFindings::default();
         match status::leader(members) {
-            Some(leader) => found.led(leader, members, quiet_left),
-            None => found.leaderless(members),
+            Some(leader) => cell_findings.check_with_leader(leader, members, grace_left),
+            None => cell_findings.check_leaderless(members),
         }
-        found.copied(members);
-        for mut finding in found.0 {
+        cell_findings.check_duplicates(members);
+        for mut finding in cell_findings.0 {
             let is_same = |other: &&mut Finding| other.kind == finding.kind && other.text == finding.text;
             match findings.iter_mut().find(is_same) {
                 Some(other) => other.cells.push(*cell),
@@ -214,18 +220,17 @@ pub(super) fn judge(cells: &[(CellId, Members)]) -> Health {
             }
         }
     }
-    findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.state));
     Health { cells: cells.len(), findings }
 }
 
-/// What is wrong with one cell.
 #[derive(Default)]
-struct Found(Vec<Finding>);
+struct CellFindings(Vec<Finding>);
 
-impl Found {
-    fn stops(&mut self, kind: &'static str, text: impl Into<String>) {
+impl CellFindings {
+    fn unavailable(&mut self, kind: &'static str, text: impl Into<String>) {
         self.0.push(Finding {
-            verdict: Verdict::NotGranting,
+            state: HealthState::Unavailable,
             kind,
             node: None,
             cells: Vec::new(),
@@ -233,148 +238,154 @@ impl Found {
         });
     }
 
-    fn degrades(&mut self, kind: &'static str, node: Option<NodeId>, text: String) {
-        self.0.push(Finding { verdict: Verdict::Degraded, kind, node, cells: Vec::new(), text });
+    fn degraded(&mut self, kind: &'static str, node: Option<NodeId>, text: String) {
+        self.0.push(Finding { state: HealthState::Degraded, kind, node, cells: Vec::new(), text });
     }
 
-    /// Nobody leads: why, and who is missing.
-    fn leaderless(&mut self, members: &Members) {
+    /// Reports why the cell has no leader and which members are unreachable.
+    fn check_leaderless(&mut self, members: &StatusReplies) {
         if !members.values().any(Result::is_ok) {
-            return self.stops("no answer", "none of its members answered in time");
+            return self.unavailable("no response", "no member responded in time");
         }
         if status::is_joining(members) {
-            return self.stops(
-                "waits to join",
-                "only nodes that wait to be added answer: name a member among the endpoints, or add the node with \
-                 `lockstep members add HOST:PORT`",
+            return self.unavailable(
+                "waiting to join",
+                "only nodes waiting to join responded; include a member in --endpoints, or add the \
+                 node with `lockstep members add HOST:PORT`",
             );
         }
-        let kind = if status::is_all_unborn(members) { "unborn" } else { "no leader" };
-        self.stops(kind, status::leaderless(members));
-        // Whoever has come furthest knows best who the members are.
-        let answers = members.values().flatten().filter(|status| status.role != "joining");
+        let kind = if status::is_none_bootstrapped(members) { "not bootstrapped" } else { "no leader" };
+        self.unavailable(kind, status::leaderless_reason(members));
+        // Use the membership of the most up-to-date node.
+        let replies = members.values().flatten().filter(|status| status.role != "joining");
         let newest =
-            answers.max_by_key(|status| (status::knows_birth(status), status.term, status.committed));
+            replies.max_by_key(|status| (status::has_seen_bootstrap(status), status.term, status.committed));
         for member in newest.iter().flat_map(|status| &status.members) {
-            if !member.address.is_empty() && answer_of(members, member.node).is_none() {
-                let text = format!("node {} does not answer at {}", member.node, member.address);
-                self.degrades("member silent", Some(member.node), text);
+            if !member.address.is_empty() && reply_from(members, member.node).is_none() {
+                let text = format!("node {} is not responding at {}", member.node, member.address);
+                self.degraded("member unreachable", Some(member.node), text);
             }
         }
-        self.joining(members);
+        self.check_joining(members);
     }
 
-    /// Somebody leads: whether the cell grants, and how its members are.
-    fn led(&mut self, leader: &StatusInfo, members: &Members, quiet_left: Duration) {
+    /// Checks the quorum, the grace period and each member.
+    fn check_with_leader(&mut self, leader: &StatusInfo, members: &StatusReplies, grace_left: Duration) {
         let voters = leader.members.iter().filter(|member| member.is_voter);
-        let heard: Vec<&MemberInfo> = voters.clone().filter(|member| member.is_heard).collect();
-        let has_room = |node| answer_of(members, node).is_none_or(|status| !status.is_short_of_space);
-        let (voters, able) = (voters.count(), heard.iter().filter(|member| has_room(member.node)).count());
-        let (heard, majority) = (heard.len(), voters / 2 + 1);
-        if heard < majority {
+        let reachable: Vec<&MemberInfo> = voters.clone().filter(|member| member.is_reachable).collect();
+        let has_space = |node| reply_from(members, node).is_none_or(|status| !status.is_low_on_space);
+        let (voters, usable) =
+            (voters.count(), reachable.iter().filter(|member| has_space(member.node)).count());
+        let (reachable, majority) = (reachable.len(), voters / 2 + 1);
+        if reachable < majority {
             let text = format!(
-                "node {} leads and hears only {heard} of {voters} voters, itself among them, which is no majority: start the \
-                 others",
+                "the leader (node {}) reaches only {reachable} of {voters} voters, including itself; \
+                 start the other members to restore quorum",
                 leader.node
             );
-            self.stops("no majority", text);
-        } else if able < majority {
+            self.unavailable("no quorum", text);
+        } else if usable < majority {
             let text = format!(
-                "only {able} of {voters} voters are heard and have room on their disks, which is no majority: new sessions and \
-                 acquires are refused until there is room"
+                "only {usable} of {voters} voters are reachable and have disk space; new sessions and \
+                 acquires are rejected until space is freed"
             );
-            self.stops("no majority with room", text);
-        } else if able == majority && able < voters {
-            let text = format!("{able} of {voters} voters work: the loss of one more stops the cell");
-            self.degrades("none to spare", None, text);
+            self.unavailable("no quorum with disk space", text);
+        } else if usable == majority && usable < voters {
+            let text = format!("{usable} of {voters} voters are healthy; one more failure loses quorum");
+            self.degraded("quorum at risk", None, text);
         }
-        if leader.is_quiet {
+        if leader.in_grace_period {
             let text = format!(
-                "was restored and grants nothing yet: for another {} s at most, if its leader stays; requests wait",
-                quiet_left.as_secs()
+                "post-restore grace period: requests are queued for up to {} s (longer if the leader \
+                 changes)",
+                grace_left.as_secs()
             );
-            self.stops("quiet after a restore", text);
+            self.unavailable("grace period", text);
         }
         for member in &leader.members {
-            self.member(leader, member, answer_of(members, member.node));
+            self.check_member(leader, member, reply_from(members, member.node));
         }
-        self.joining(members);
+        self.check_joining(members);
     }
 
-    /// How a member is, by its leader's word and its own.
-    fn member(&mut self, leader: &StatusInfo, member: &MemberInfo, answer: Option<&StatusInfo>) {
-        let MemberInfo { node, address, is_heard, .. } = member;
-        let at = Some(*node);
-        let Some(answer) = answer else {
-            match is_heard {
+    /// Checks one member against the leader's view and its own reply.
+    fn check_member(&mut self, leader: &StatusInfo, check_member: &MemberInfo, reply: Option<&StatusInfo>) {
+        let MemberInfo { node, address, is_reachable, .. } = check_member;
+        let subject = Some(*node);
+        let Some(reply) = reply else {
+            match is_reachable {
                 false => {
-                    let text =
-                        format!("node {node} does not answer at {address}, nor does the leader hear it");
-                    self.degrades("member silent", at, text);
+                    let text = format!(
+                        "node {node} is not responding at {address} and is unreachable from the leader"
+                    );
+                    self.degraded("member unreachable", subject, text);
                 }
-                // Nobody knows where it could be asked.
+                // There is no known address to query.
                 true if address.is_empty() => {}
                 true => {
                     let text = format!(
-                        "node {node} does not answer at {address}, though the leader hears it: see whether clients reach that \
-                         address"
+                        "node {node} is not responding at {address}, but the leader can reach it; \
+                         check client connectivity to that address"
                     );
-                    self.degrades("member silent", at, text);
+                    self.degraded("member unreachable", subject, text);
                 }
             }
             return;
         };
-        if answer.role == "unborn" {
+        if reply.role == "bootstrapping" {
             let text = format!(
-                "node {node} knows nothing of the cell: its directory may have been formatted again, see its log"
+                "node {node} has no state for this cell; its data directory may have been reformatted, \
+                 check its logs"
             );
-            return self.degrades("member without its state", at, text);
+            return self.degraded("member state lost", subject, text);
         }
-        if !is_heard {
+        if !is_reachable {
             let text = format!(
-                "node {node} answers, but the leader does not hear it: see whether members reach each other, and its log"
+                "node {node} is responding, but the leader cannot reach it; check peer connectivity \
+                 and its logs"
             );
-            self.degrades("member not heard", at, text);
+            self.degraded("member partitioned", subject, text);
         }
-        if answer.is_short_of_space {
-            self.degrades("disk full", at, format!("the disk of node {node} is full: make room there"));
+        if reply.is_low_on_space {
+            self.degraded("disk full", subject, format!("node {node} is out of disk space; free up space"));
         }
-        if answer.applied.0 + status::BEHIND_MAX < leader.committed.0 {
+        if reply.applied.0 + status::LAG_MAX < leader.committed.0 {
             let text = format!(
-                "node {node} is far behind: it lacks more than {} entries; `lockstep members` shows how many",
-                status::BEHIND_MAX
+                "node {node} is more than {} entries behind; see `lockstep members`",
+                status::LAG_MAX
             );
-            self.degrades("member behind", at, text);
+            self.degraded("member lagging", subject, text);
         }
     }
 
-    /// Members that run twice, as any other one has noticed.
-    fn copied(&mut self, members: &Members) {
-        let copied: BTreeSet<NodeId> = members.values().flatten().map(|status| status.copied).collect();
-        for node in copied.into_iter().filter(|node| *node != NodeId(0)) {
+    /// Reports duplicate nodes detected by any member.
+    fn check_duplicates(&mut self, members: &StatusReplies) {
+        let duplicates: BTreeSet<NodeId> =
+            members.values().flatten().map(|status| status.duplicate_node).collect();
+        for node in duplicates.into_iter().filter(|node| *node != NodeId(0)) {
             let text = format!(
-                "two processes run as node {node}, one of them on a copy of its data directory: locks may be granted twice; stop \
-                 the copy at once, the others' logs name both addresses"
+                "two processes are running as node {node}, one from a copied data directory, so locks \
+                 may be granted twice; stop the copy immediately (the other members log both addresses)"
             );
-            self.degrades("member copied", Some(node), text);
+            self.degraded("duplicate node", Some(node), text);
         }
     }
 
-    /// Nodes that run and are no members yet.
-    fn joining(&mut self, members: &Members) {
-        let joining = members.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
+    /// Reports running nodes that have not been added yet.
+    fn check_joining(&mut self, members: &StatusReplies) {
+        let joining = members.iter().filter_map(|(address, reply)| Some((address, reply.as_ref().ok()?)));
         for (address, status) in joining.filter(|(_, status)| status.role == "joining") {
             let text = format!(
-                "node {} waits to be added: `lockstep members add {address}`, or stop it",
+                "node {} is waiting to join; run `lockstep members add {address}` or stop it",
                 status.node
             );
-            self.degrades("waits to join", Some(status.node), text);
+            self.degraded("waiting to join", Some(status.node), text);
         }
     }
 }
 
-/// What a node said of itself, wherever it was asked.
-fn answer_of(members: &Members, node: NodeId) -> Option<&StatusInfo> {
+/// Finds a node's reply by id, regardless of the address queried.
+fn reply_from(members: &StatusReplies, node: NodeId) -> Option<&StatusInfo> {
     members.values().flatten().find(|status| status.node == node)
 }
 

@@ -1,6 +1,6 @@
-//! `lockstep list`: the locks that somebody holds or waits for.
+//! `lockstep list`: lists locks that have holders or waiters.
 //!
-//! Invariant: a line for each lock, in the order of the names, whichever cells they are in; memory for one page of each cell.
+//! Merges all cells in name order, buffering one page per cell.
 
 use std::collections::VecDeque;
 
@@ -8,31 +8,31 @@ use clap::Args;
 use lockstep_client::core::{Listing, LockSummary, PageRows};
 use lockstep_client::{Error, Pages};
 use lockstep_wire::request::Mode;
-use lockstep_wire::{CellId, name_at};
+use lockstep_wire::{CellId, routing_name};
 use serde_json::{Value, json};
 
-use super::since::{ago, rfc3339};
-use super::{Cluster, explained_of, plain, print};
+use super::timestamp::{ago, rfc3339};
+use super::{Cluster, diagnose_cell, escape, print};
 
-/// List the locks that somebody holds or waits for, and since when.
+/// List locks that have holders or waiters.
 #[derive(Args, Debug)]
 pub(crate) struct ListArgs {
-    /// A lock or a path, such as /ls/shop: that lock and all below it. Left out, all locks of the cluster.
+    /// List only locks at or below this path, such as /ls/shop (default: all locks).
     #[arg(default_value = "", hide_default_value = true)]
     path: String,
-    /// Print JSON, an object on each line; 64-bit numbers as strings.
+    /// Print one JSON object per line (64-bit integers as strings).
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// What is longer does not push the other columns out of sight.
+/// Maximum padded column width, so that one long value does not widen every row.
 const WIDTH_MAX: usize = 60;
-/// Rows that are printed together, as a table.
-const ROWS: usize = 256;
+/// Number of rows aligned and printed together.
+const BATCH_ROWS: usize = 256;
 
-/// The locks of one cell, as far as they have come.
+/// One cell's listing and its buffered rows.
 struct Stream {
     cell: CellId,
     pages: Pages,
@@ -47,10 +47,10 @@ pub(super) async fn run(args: ListArgs) -> Result<u8, Error> {
     };
     let cells: Vec<CellId> = match path {
         "" => (0..client.cells()).map(CellId).collect(),
-        path => vec![client.cell(&name_at(path))?],
+        path => vec![client.cell(&routing_name(path))?],
     };
-    let of = Listing::Locks { path: path.to_owned() };
-    let stream = |cell| Stream { cell, pages: client.list(cell, of.clone()), rows: VecDeque::new() };
+    let listing = Listing::Locks { path: path.to_owned() };
+    let stream = |cell| Stream { cell, pages: client.list(cell, listing.clone()), rows: VecDeque::new() };
     let mut streams: Vec<Stream> = cells.into_iter().map(stream).collect();
     let (mut batch, mut widths, mut total) = (Vec::new(), [0; 3], 0);
     while let Some(lock) = next(&args.cluster, &mut streams).await? {
@@ -60,7 +60,7 @@ pub(super) async fn run(args: ListArgs) -> Result<u8, Error> {
             continue;
         }
         batch.push(columns(&lock));
-        if batch.len() == ROWS {
+        if batch.len() == BATCH_ROWS {
             print(&table(&std::mem::take(&mut batch), &mut widths));
         }
     }
@@ -68,24 +68,24 @@ pub(super) async fn run(args: ListArgs) -> Result<u8, Error> {
         print(&table(&batch, &mut widths));
     }
     if total == 0 && !args.json {
-        let place = if path.is_empty() { String::new() } else { format!(" at or below {path}") };
-        print(&format!("no lock{place} is held or waited for"));
+        let scope = if path.is_empty() { String::new() } else { format!(" at or below {path}") };
+        print(&format!("no locks found{scope}"));
     }
     Ok(0)
 }
 
-/// The lock with the lowest name of all cells that is left.
+/// Returns the next lock in name order across all cells.
 async fn next(cluster: &Cluster, streams: &mut Vec<Stream>) -> Result<Option<LockSummary>, Error> {
-    let mut at = 0;
-    while at < streams.len() {
-        let stream = &mut streams[at];
+    let mut index = 0;
+    while index < streams.len() {
+        let stream = &mut streams[index];
         if !stream.rows.is_empty() {
-            at += 1;
+            index += 1;
             continue;
         }
         let page = match stream.pages.next().await {
             Ok(page) => page,
-            Err(error) => return Err(explained_of(cluster, stream.cell, error).await),
+            Err(error) => return Err(diagnose_cell(cluster, stream.cell, error).await),
         };
         match page {
             Some(page) => {
@@ -93,30 +93,30 @@ async fn next(cluster: &Cluster, streams: &mut Vec<Stream>) -> Result<Option<Loc
                     stream.rows.extend(rows);
                 }
             }
-            None => drop(streams.swap_remove(at)),
+            None => drop(streams.swap_remove(index)),
         }
     }
     let lowest = streams.iter_mut().min_by(|one, other| one.rows[0].name.cmp(&other.rows[0].name));
     Ok(lowest.and_then(|stream| stream.rows.pop_front()))
 }
 
-/// Name, holder, since when, and the rest.
+/// Returns the name, holder, grant time and waiter columns.
 fn columns(lock: &LockSummary) -> [String; 4] {
     let holder = match (lock.holders, lock.mode) {
-        (0, _) => "nobody".to_owned(),
-        (1, Mode::Exclusive) => plain(&lock.client_id),
-        (1, mode) => format!("{} ({})", plain(&lock.client_id), mode.name()),
-        (count, mode) => format!("{} and {} more ({})", plain(&lock.client_id), count - 1, mode.name()),
+        (0, _) => "(none)".to_owned(),
+        (1, Mode::Exclusive) => escape(&lock.client_id),
+        (1, mode) => format!("{} ({})", escape(&lock.client_id), mode.name()),
+        (count, mode) => format!("{} and {} more ({})", escape(&lock.client_id), count - 1, mode.name()),
     };
     let since = match ago(lock.since_ms) {
         Some(ago) => format!("{} ({ago})", rfc3339(lock.since_ms)),
         None => rfc3339(lock.since_ms),
     };
     let waiting = if lock.waiters > 0 { format!("{} waiting", lock.waiters) } else { String::new() };
-    [plain(&lock.name), holder, since, waiting]
+    [escape(&lock.name), holder, since, waiting]
 }
 
-/// In columns that become wider from batch to batch, and never narrower.
+/// Aligns a batch of rows. Column widths only grow between batches.
 fn table(rows: &[[String; 4]], widths: &mut [usize; 3]) -> String {
     for row in rows {
         for (width, text) in widths.iter_mut().zip(row) {
@@ -166,20 +166,20 @@ mod tests {
     }
 
     #[test]
-    fn locks_stand_in_columns() {
+    fn columns_are_aligned() {
         let rows = [lock("/ls/a/job", 1, 0), lock("/ls/a/encoders", 3, 12), lock("/ls/a/b", 0, 1)];
         let mut widths = [0; 3];
         let text = table(&rows.map(|lock| columns(&lock)), &mut widths);
-        let wanted = "/ls/a/job       alpha/77\\n                         -
+        let expected = "/ls/a/job       alpha/77\\n                         -
 /ls/a/encoders  alpha/77\\n and 2 more (semaphore)  -  12 waiting
-/ls/a/b         nobody                             -  1 waiting
+/ls/a/b         (none)                             -  1 waiting
 ";
-        assert_eq!(text, wanted);
+        assert_eq!(text, expected);
         assert!(table(&[columns(&lock("/x", 1, 0))], &mut widths).starts_with("/x              alpha"));
     }
 
     #[test]
-    fn a_lock_that_nobody_holds_has_no_holder_in_json() {
+    fn unheld_lock_has_null_holder_in_json() {
         let json = as_json(&lock("/ls/a/b", 0, 1));
         assert_eq!((&json["client_id"], &json["waiters_total"]), (&Value::Null, &json!(1)));
         assert_eq!(as_json(&lock("/ls/a/b", 1, 1))["token"], "1152921504606846976");

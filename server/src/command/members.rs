@@ -1,8 +1,7 @@
-//! `lockstep members`: who the members of each cell are, how far they have come, and changes of that.
+//! `lockstep members`: lists and changes cell membership.
 //!
-//! Invariant: a change is made cell by cell, each by its leader, and may be asked for again: what has been done already is
-//! said so and is no failure. What is decided about a cell here is decided by its leader's word alone. Deliberately absent:
-//! what is allowed in a cell; the core says that, to its leader and here before the first of them is asked.
+//! A change is applied cell by cell, through each leader, and is idempotent. Decisions rely only on the
+//! leader's view. The core's membership rules are checked for every cell before any cell is changed.
 
 mod replace;
 mod show;
@@ -13,81 +12,81 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use lockstep_client::core::{MemberState, MemberWish, MembersInfo};
+use lockstep_client::core::{MemberDetailInfo, MembersInfo, MembershipChange};
 use lockstep_client::{Error, change_members, is_endpoint, members_of, status_of, transfer_leader};
-use lockstep_core::{Listed, MemberObjection, Membership};
+use lockstep_core::{MemberInfo, Membership, MembershipError};
 use lockstep_wire::{CellId, ClusterId, NodeId, Status};
 use serde_json::json;
 
-use super::{Cluster, chosen, complain, counted, exit, joined, print, status};
+use super::{Cluster, exit, group_by_message, pluralize, print, print_stderr, select_cells, status};
 
-/// How long a member that led a moment ago may take to answer.
+/// Timeout for a query to a member that was just seen as leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Show the members of each cell and how far they have come, or change them.
+/// List or change cluster members.
 #[derive(Args, Debug)]
 pub(crate) struct MembersArgs {
-    /// Only this cell; left out, every cell of the cluster.
+    /// Operate only on this cell (default: all cells).
     #[arg(long, value_name = "ID", global = true)]
     cell: Option<u16>,
-    /// Print JSON; 64-bit numbers as strings.
+    /// Print JSON (64-bit integers as strings).
     #[arg(long, global = true)]
     json: bool,
     #[command(flatten)]
     cluster: Cluster,
     #[command(subcommand)]
-    task: Option<Task>,
+    action: Option<Action>,
 }
 
-/// What is to be done.
 #[derive(Debug, Subcommand)]
-enum Task {
+enum Action {
     #[command(flatten)]
     Change(Change),
     Replace(replace::ReplaceArgs),
     Wait(wait::WaitArgs),
 }
 
-/// What is to change.
 #[derive(Debug, Subcommand)]
 enum Change {
-    /// Add a node that runs and waits to join, as a learner: it gets the log and has no vote yet.
+    /// Add a running node as a learner (non-voting member).
     Add {
-        /// Where the node serves clients; it says itself who it is.
+        /// Client address of the new node, which must be running with `join = true`.
         #[arg(value_name = "HOST:PORT", value_parser = super::parse_endpoint)]
         node: String,
     },
-    /// Give a learner that has caught up its vote.
+    /// Promote a learner to a voter.
     Promote {
-        /// The node.
+        /// Node id.
         #[arg(value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
         node: u16,
-        /// Wait for the learner to catch up for so long.
+        /// Maximum time to wait for the learner to catch up.
         #[arg(long, default_value = "60s", value_parser = humantime::parse_duration, value_name = "DURATION")]
         wait: Duration,
     },
-    /// Take a node out, for ever; a leader hands over first.
+    /// Remove a member permanently, transferring its leadership first.
     Remove {
-        /// The node.
+        /// Node id.
         #[arg(value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
         node: u16,
     },
-    /// Say where a member serves from now on, before it is started there; a leader hands over first.
+    /// Update a member's addresses.
+    ///
+    /// Run this before restarting the member at the new addresses. Its leadership is transferred first.
     Move {
-        /// The node.
+        /// Node id.
         #[arg(value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
         node: u16,
-        /// Where it serves members.
+        /// New peer address.
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
         peer: String,
-        /// Where it serves clients.
+        /// New client address.
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
         client: String,
     },
 }
 
 impl Change {
-    /// For how long the state of a cell may stand against it, in all cells together.
+    /// Returns how long to retry on conflicts, across all cells.
     fn wait(&self) -> Duration {
         match self {
             Change::Promote { wait, .. } => *wait,
@@ -96,199 +95,197 @@ impl Change {
     }
 }
 
-/// Where a node serves: others may know it by a name that this machine cannot resolve.
+/// Parses an advertised address without resolving it, since the name may only resolve on other hosts.
 pub(super) fn parse_address(text: &str) -> Result<String, String> {
     let text = super::parse_endpoint(text)?;
-    text.parse().map_or(Ok(()), must_be_somewhere)?;
+    text.parse().map_or(Ok(()), validate_routable)?;
     Ok(text)
 }
 
-fn must_be_somewhere(address: SocketAddr) -> Result<(), String> {
+fn validate_routable(address: SocketAddr) -> Result<(), String> {
     if address.port() == 0 || address.ip().is_unspecified() {
-        return Err(format!(
-            "nobody can reach a member at {address}: give the address and the port that it is reached at"
-        ));
+        return Err(format!("cannot advertise {address}: use a specific host and a nonzero port"));
     }
     Ok(())
 }
 
 pub(super) async fn run(mut args: MembersArgs) -> Result<u8, Error> {
-    let began = Instant::now();
-    let change = match args.task.take() {
+    let start = Instant::now();
+    let change = match args.action.take() {
         None => {
-            let cells = args.cluster.find(args.cell).await?;
+            let cells = args.cluster.discover(args.cell).await?;
             return show::show(&args, &cells).await;
         }
-        Some(Task::Wait(what)) => return wait::run(args, &what, began).await,
-        Some(Task::Replace(what)) => return replace::run(args, &what).await,
-        Some(Task::Change(change)) => change,
+        Some(Action::Wait(options)) => return wait::run(args, &options, start).await,
+        Some(Action::Replace(options)) => return replace::run(args, &options).await,
+        Some(Action::Change(change)) => change,
     };
-    args.cluster.find_alone(args.cell).await?;
-    match make(&args, &change).await? {
-        Err(reason) => Ok(give_up(&reason)),
-        Ok(Made { wish, done, passed }) => {
+    args.cluster.discover_unique(args.cell).await?;
+    match apply_change(&args, &change).await? {
+        Err(reason) => Ok(abort(&reason)),
+        Ok(AppliedChange { request, done, skipped }) => {
             match args.json {
                 true => {
-                    let done: Vec<u16> = done.iter().map(|seen| seen.cell.0).collect();
-                    let passed: Vec<u16> = passed.iter().map(|cell| cell.0).collect();
-                    print(&json!({ "cells": done, "passed_over": passed }).to_string());
+                    let done: Vec<u16> = done.iter().map(|view| view.cell.0).collect();
+                    let skipped: Vec<u16> = skipped.iter().map(|cell| cell.0).collect();
+                    print(&json!({ "cells": done, "skipped": skipped }).to_string());
                 }
-                false => print(&deeds(&wish, &done, &passed)),
+                false => print(&describe_results(&request, &done, &skipped)),
             }
             Ok(0)
         }
     }
 }
 
-/// A change that was made.
-struct Made {
-    wish: MemberWish,
-    /// The cells that have made it, as they were before.
-    done: Vec<Seen>,
-    /// Those that have never had the node which was to be removed.
-    passed: Vec<CellId>,
+struct AppliedChange {
+    request: MembershipChange,
+    /// The changed cells, as they were before the change.
+    done: Vec<CellView>,
+    /// Cells in which the node to remove was never a member.
+    skipped: Vec<CellId>,
 }
 
-/// Has every cell that is meant make a change, one after the other; or says why none was asked to.
-async fn make(args: &MembersArgs, change: &Change) -> Result<Result<Made, String>, Error> {
-    let mut cells = cells_of_change(args, change).await?;
-    let wish = match wish_of(change, args, &cells).await? {
-        Ok(wish) => wish,
+/// Applies a change to each selected cell in turn. The inner error is a validation failure, in which case
+/// nothing changed.
+async fn apply_change(args: &MembersArgs, change: &Change) -> Result<Result<AppliedChange, String>, Error> {
+    let mut cells = affected_cells(args, change).await?;
+    let request = match build_request(change, args, &cells).await? {
+        Ok(request) => request,
         Err(reason) => return Ok(Err(reason)),
     };
-    let is_meant = |cell: CellId| args.cell.is_none_or(|only| cell.0 == only);
-    if let Some(reason) = splits(&cells, is_meant, &wish) {
+    let is_selected = |cell: CellId| args.cell.is_none_or(|only| cell.0 == only);
+    if let Some(reason) = id_gap_error(&cells, is_selected, &request) {
         return Ok(Err(reason));
     }
-    cells.retain(|seen| is_meant(seen.cell));
-    let mut passed = pass_over(&mut cells, &wish);
-    // A removal from a cell in which something is under way is for its leader to judge: it may not be concerned at all.
-    let is_removal = matches!(wish, MemberWish::Remove { .. });
-    for seen in cells.iter().filter(|seen| !(is_removal && seen.members.is_changing)) {
-        if let Err(objection) = foresee(&seen.members, &wish) {
-            return Ok(Err(format!("cell {}: {objection}", seen.cell)));
+    cells.retain(|view| is_selected(view.cell));
+    let mut skipped = skip_unaffected_cells(&mut cells, &request);
+    // If a cell has a change in progress, let its leader validate a removal: the cell may be unaffected.
+    let is_removal = matches!(request, MembershipChange::Remove { .. });
+    for view in cells.iter().filter(|view| !(is_removal && view.members.is_changing)) {
+        if let Err(error) = validate_change(&view.members, &request) {
+            return Ok(Err(format!("cell {}: {error}", view.cell)));
         }
     }
-    let wait_end = Instant::now() + change.wait();
-    let (mut done, mut no_member) = (Vec::new(), None);
-    for seen in cells {
-        match carry_out(args, &seen, &wish, wait_end).await {
-            Ok(()) => done.push(seen),
-            Err(error) if args.cell.is_none() && is_no_member(&error, &wish) => {
-                passed.push(seen.cell);
-                no_member = Some(error);
+    let wait_deadline = Instant::now() + change.wait();
+    let (mut done, mut not_member_error) = (Vec::new(), None);
+    for view in cells {
+        match apply_to_cell(args, &view, &request, wait_deadline).await {
+            Ok(()) => done.push(view),
+            Err(error) if args.cell.is_none() && is_not_member_error(&error, &request) => {
+                skipped.push(view.cell);
+                not_member_error = Some(error);
             }
             Err(error) => {
-                for seen in done {
-                    complain(&format!("cell {} has made the change; ask again for the others", seen.cell));
+                for view in done {
+                    print_stderr(&format!(
+                        "change applied to cell {}; rerun the command for the remaining cells",
+                        view.cell
+                    ));
                 }
                 return Err(error);
             }
         }
     }
-    if let Some(error) = no_member.filter(|_| done.is_empty()) {
+    if let Some(error) = not_member_error.filter(|_| done.is_empty()) {
         return Err(error);
     }
-    passed.sort_unstable();
-    Ok(Ok(Made { wish, done, passed }))
+    skipped.sort_unstable();
+    Ok(Ok(AppliedChange { request, done, skipped }))
 }
 
-fn give_up(reason: &str) -> u8 {
-    complain(&format!("{reason}; nothing was changed"));
+fn abort(reason: &str) -> u8 {
+    print_stderr(&format!("{reason}; nothing was changed"));
     exit::FAILED
 }
 
-/// What the leaders are to be asked; or why nothing is.
-async fn wish_of(
+/// Builds the request for the leaders. The inner error is a validation failure.
+async fn build_request(
     change: &Change,
     args: &MembersArgs,
-    cells: &[Seen],
-) -> Result<Result<MemberWish, String>, Error> {
+    cells: &[CellView],
+) -> Result<Result<MembershipChange, String>, Error> {
     Ok(Ok(match change {
         Change::Add { node: address } => {
             let cell = CellId(args.cell.unwrap_or(0));
-            // Whichever cluster it is of: `misfit` says what is wrong with that.
+            // Accept any cluster id here so that `join_error` can explain a mismatch.
             let any = ClusterId::default();
             let new = members_of(address, (any, cell), args.cluster.timeout).await?;
-            for seen in cells {
-                let role = status_of(address, (any, seen.cell), args.cluster.timeout).await?.role;
-                if let Some(reason) = misfit(&seen.members, &new, &role) {
+            for view in cells {
+                let role = status_of(address, (any, view.cell), args.cluster.timeout).await?.role;
+                if let Some(reason) = join_error(&view.members, &new, &role) {
                     return Ok(Err(reason));
                 }
             }
-            MemberWish::AddLearner {
+            MembershipChange::AddLearner {
                 node: new.node,
                 incarnation: new.incarnation,
                 peer_address: new.peer_address,
                 client_address: new.client_address,
             }
         }
-        Change::Promote { node, .. } => MemberWish::Promote { node: NodeId(*node) },
-        Change::Remove { node } => MemberWish::Remove { node: NodeId(*node) },
+        Change::Promote { node, .. } => MembershipChange::Promote { node: NodeId(*node) },
+        Change::Remove { node } => MembershipChange::Remove { node: NodeId(*node) },
         Change::Move { node, peer, client } => {
             let (peer_address, client_address) = (peer.clone(), client.clone());
             if peer_address == client_address {
-                return Ok(Err(format!(
-                    "node {node} cannot serve members and clients at one address; say the port of each"
-                )));
+                return Ok(Err(format!("node {node} needs different peer and client addresses")));
             }
-            MemberWish::SetAddresses { node: NodeId(*node), peer_address, client_address }
+            MembershipChange::SetAddresses { node: NodeId(*node), peer_address, client_address }
         }
     }))
 }
 
-/// Why the node that answers at an address cannot become a member as it is; one that is a member may be asked for again.
-fn misfit(members: &MembersInfo, new: &MembersInfo, role: &str) -> Option<String> {
+/// Returns why a node cannot join, if there is a reason. Adding an existing member again is allowed.
+fn join_error(members: &MembersInfo, new: &MembersInfo, role: &str) -> Option<String> {
     let node = new.node;
     if new.cluster != members.cluster {
         return Some(format!(
-            "that is node {node} of cluster {}, not of cluster {}; format it with the right --cluster",
+            "node {node} is part of cluster {}, not {}; reformat it with the correct --cluster",
             new.cluster, members.cluster
         ));
     }
     if new.cells != members.cells {
         return Some(format!(
-            "node {node} was formatted with {}, the others with {}; format it again with --cells {}",
-            counted(new.cells, "cell"),
-            counted(members.cells, "cell"),
+            "node {node} was formatted with {}, but the cluster has {}; reformat it with --cells {}",
+            pluralize(new.cells, "cell"),
+            pluralize(members.cells, "cell"),
             members.cells
         ));
     }
     if new.shards != members.shards {
         return Some(format!(
-            "node {node} was formatted with {}, the others with {}; format it again with --shards {}",
-            counted(new.shards, "shard"),
-            counted(members.shards, "shard"),
+            "node {node} was formatted with {}, but the cluster has {}; reformat it with --shards {}",
+            pluralize(new.shards, "shard"),
+            pluralize(members.shards, "shard"),
             members.shards
         ));
     }
-    let is_same = |it: &MemberState| it.node == node && it.incarnation == new.incarnation;
+    let is_same = |it: &MemberDetailInfo| it.node == node && it.incarnation == new.incarnation;
     if members.members.iter().any(is_same) {
         return None;
     }
-    if role == "unborn" {
+    if role == "bootstrapping" {
         return Some(format!(
-            "node {node} does not wait to join; set `join = true` in its configuration and restart it"
+            "node {node} is not waiting to join; set `join = true` in its configuration and restart it"
         ));
     }
-    let is_nowhere = !is_endpoint(&new.peer_address);
-    is_nowhere.then(|| format!("node {node} does not say where it serves members"))
+    let lacks_address = !is_endpoint(&new.peer_address);
+    lacks_address.then(|| format!("node {node} does not advertise a peer address"))
 }
 
-/// What the leader of a cell would object to a wish, as far as can be seen, so that none makes a change that the next one
-/// refuses, and none hands over in vain.
-fn foresee(members: &MembersInfo, wish: &MemberWish) -> Result<(), MemberObjection> {
-    let next = list_of(members).changed(&wish.as_change(), &[])?;
-    if *wish == (MemberWish::Remove { node: members.leader }) {
-        let is_heard = |node| members.members.iter().any(|it| it.node == node && it.is_heard);
-        next.must_be_heard(is_heard)?;
+/// Predicts whether the leader would reject a request. This avoids partially applied changes and needless
+/// leadership transfers.
+fn validate_change(members: &MembersInfo, request: &MembershipChange) -> Result<(), MembershipError> {
+    let next = to_membership(members).with_change(&request.as_change(), &[])?;
+    if *request == (MembershipChange::Remove { node: members.leader }) {
+        let is_reachable = |node| members.members.iter().any(|it| it.node == node && it.is_reachable);
+        next.check_quorum(is_reachable)?;
     }
     Ok(())
 }
 
-/// The members as the core knows them.
-fn list_of(members: &MembersInfo) -> Membership {
-    let listed = |member: &MemberState| Listed {
+fn to_membership(members: &MembersInfo) -> Membership {
+    let listed = |member: &MemberDetailInfo| MemberInfo {
         node: member.node,
         incarnation: member.incarnation,
         is_voter: member.is_voter,
@@ -298,22 +295,29 @@ fn list_of(members: &MembersInfo) -> Membership {
     Membership::new(members.node_max, members.members.iter().map(listed).collect())
 }
 
-/// Why a node must not be added although no leader would mind, each of which knows its own cell alone. An id that is
-/// skipped is lost to a cell for ever: none may be skipped by all of them, nor one that is a member of another cell.
-fn splits(cells: &[Seen], is_meant: impl Fn(CellId) -> bool, wish: &MemberWish) -> Option<String> {
-    let MemberWish::AddLearner { node, .. } = wish else { return None };
-    let next = cells.iter().map(|seen| u32::from(seen.members.node_max.0) + 1).max()?;
+/// Checks an addition across cells, which no single leader can do. A cell can never use an id that it has
+/// skipped, so the addition must not skip an unused id or the id of another cell's member.
+fn id_gap_error(
+    cells: &[CellView],
+    is_selected: impl Fn(CellId) -> bool,
+    request: &MembershipChange,
+) -> Option<String> {
+    let MembershipChange::AddLearner { node, .. } = request else { return None };
+    let next = cells.iter().map(|view| u32::from(view.members.node_max.0) + 1).max()?;
     if u32::from(node.0) > next {
-        return Some(MemberObjection::IdTooFar { node: *node, next }.to_string());
+        return Some(MembershipError::IdTooFar { node: *node, next }.to_string());
     }
-    for seen in cells.iter().filter(|seen| is_meant(seen.cell)) {
-        let is_skipped = |member: &&MemberState| seen.members.node_max < member.node && member.node < *node;
+    for view in cells.iter().filter(|view| is_selected(view.cell)) {
+        let is_skipped =
+            |member: &&MemberDetailInfo| view.members.node_max < member.node && member.node < *node;
         for other in cells {
-            if let Some(MemberState { node: skipped, .. }) = other.members.members.iter().find(is_skipped) {
+            if let Some(MemberDetailInfo { node: skipped, .. }) =
+                other.members.members.iter().find(is_skipped)
+            {
                 return Some(format!(
-                    "node {skipped} is a member of cell {} and not of cell {}, which could never have it once node {node} is \
-                     added: add node {skipped} to all cells first, or remove it",
-                    other.cell, seen.cell
+                    "node {skipped} is a member of cell {} but not of cell {}, and could not join it \
+                     after node {node}; add node {skipped} to all cells or remove it first",
+                    other.cell, view.cell
                 ));
             }
         }
@@ -321,248 +325,261 @@ fn splits(cells: &[Seen], is_meant: impl Fn(CellId) -> bool, wish: &MemberWish) 
     None
 }
 
-/// A node that only some cells have is removed from those: the others have not made the change that added it. Takes the
-/// others out, and says which they are.
-fn pass_over(cells: &mut Vec<Seen>, wish: &MemberWish) -> Vec<CellId> {
-    let MemberWish::Remove { node } = wish else { return Vec::new() };
-    let has_never_had_it = |seen: &Seen| {
-        let is_listed = seen.members.members.iter().any(|member| member.node == *node);
-        // What is under way may have been its addition, or may be taken back.
-        !seen.members.is_changing && !is_listed && seen.members.node_max < *node
+/// For a removal after a partial addition, drops the cells that never had the node from `cells` and returns
+/// their ids.
+fn skip_unaffected_cells(cells: &mut Vec<CellView>, request: &MembershipChange) -> Vec<CellId> {
+    let MembershipChange::Remove { node } = request else { return Vec::new() };
+    let was_never_member = |view: &CellView| {
+        let is_listed = view.members.members.iter().any(|member| member.node == *node);
+        // An uncommitted change may be the node's addition, or may be rolled back.
+        !view.members.is_changing && !is_listed && view.members.node_max < *node
     };
-    if cells.iter().all(has_never_had_it) {
+    if cells.iter().all(was_never_member) {
         return Vec::new();
     }
-    let passed = cells.iter().filter(|seen| has_never_had_it(seen)).map(|seen| seen.cell).collect();
-    cells.retain(|seen| !has_never_had_it(seen));
-    passed
+    let skipped = cells.iter().filter(|view| was_never_member(view)).map(|view| view.cell).collect();
+    cells.retain(|view| !was_never_member(view));
+    skipped
 }
 
-/// Whether a leader refused to remove a node because the cell has never had it: nothing else can be wrong with asking.
-fn is_no_member(error: &Error, wish: &MemberWish) -> bool {
-    matches!(wish, MemberWish::Remove { .. })
-        && matches!(error, Error::Refused { status: Status::Invalid, .. })
+/// Returns whether a removal failed because the node was never a member, the only reason for it to be
+/// `Invalid`.
+fn is_not_member_error(error: &Error, request: &MembershipChange) -> bool {
+    matches!(request, MembershipChange::Remove { .. })
+        && matches!(error, Error::Rejected { status: Status::Invalid, .. })
 }
 
-/// The node that must not lead when a change is made: one that is removed, or clients would go on to look for it where it
-/// was. A member that moves keeps the office if nobody else could have it, or if it is there already.
-fn who_hands_over(members: &MembersInfo, wish: &MemberWish) -> Option<NodeId> {
-    match wish {
-        MemberWish::Remove { node } => Some(*node),
-        MemberWish::SetAddresses { node, peer_address, client_address } => {
+/// Returns the node that must not lead during the change: one being removed, or one being moved, since
+/// clients would keep using its old address. A moved node may stay leader if it is the only voter or its
+/// addresses are unchanged.
+fn node_to_step_down(members: &MembersInfo, request: &MembershipChange) -> Option<NodeId> {
+    match request {
+        MembershipChange::Remove { node } => Some(*node),
+        MembershipChange::SetAddresses { node, peer_address, client_address } => {
             let is_alone = members.members.iter().filter(|member| member.is_voter).count() < 2;
-            let is_there = members.members.iter().any(|member| {
+            let is_unchanged = members.members.iter().any(|member| {
                 member.node == *node
                     && member.peer_address == *peer_address
                     && member.client_address == *client_address
             });
-            (!is_alone && !is_there).then_some(*node)
+            (!is_alone && !is_unchanged).then_some(*node)
         }
-        MemberWish::AddLearner { .. } | MemberWish::Promote { .. } => None,
+        MembershipChange::AddLearner { .. } | MembershipChange::Promote { .. } => None,
     }
 }
 
-/// Has the leader of one cell make the change, whoever leads meanwhile; what stands against it may change until `wait_end`.
-async fn carry_out(
+/// Applies the change to one cell, following leader changes and retrying conflicts until `wait_deadline`.
+async fn apply_to_cell(
     args: &MembersArgs,
-    seen: &Seen,
-    wish: &MemberWish,
-    wait_end: Instant,
+    view: &CellView,
+    request: &MembershipChange,
+    wait_deadline: Instant,
 ) -> Result<(), Error> {
-    let cell = seen.cell;
-    let hands_over = who_hands_over(&seen.members, wish);
-    let end = Instant::now() + args.cluster.timeout;
-    let mut conflict_end = wait_end.max(Instant::now() + status::MOMENT);
-    let (mut unknown, mut is_patient) = (None, false);
+    let cell = view.cell;
+    let step_down = node_to_step_down(&view.members, request);
+    let deadline = Instant::now() + args.cluster.timeout;
+    let mut conflict_deadline = wait_deadline.max(Instant::now() + status::SETTLE_TIME);
+    let (mut unknown, mut is_retry_reported) = (None, false);
     loop {
-        let (end, error) = match try_once(args, cell, hands_over, wish).await {
-            Ok(Tried::Done) => return Ok(()),
-            Ok(Tried::HandedOver) => {
-                conflict_end = conflict_end.max(end);
-                let what = format!("changing the members of cell {cell}");
-                let trouble = "the node handed over, too late for the change".to_owned();
-                (end, Error::NoCluster { what, trouble })
+        let (deadline, error) = match try_once(args, cell, step_down, request).await {
+            Ok(Attempt::Done) => return Ok(()),
+            Ok(Attempt::LeadershipTransferred) => {
+                conflict_deadline = conflict_deadline.max(deadline);
+                let operation = format!("changing the members of cell {cell}");
+                let last_error = "timed out after the leadership transfer".to_owned();
+                (deadline, Error::Unavailable { operation, last_error })
             }
-            Err(error @ Error::Refused { status: Status::Conflict, .. }) => {
-                let left = conflict_end.saturating_duration_since(Instant::now());
-                if left > status::MOMENT && !std::mem::replace(&mut is_patient, true) {
-                    complain(&format!("{error}; trying again for {} s", left.as_secs()));
+            Err(error @ Error::Rejected { status: Status::Conflict, .. }) => {
+                let left = conflict_deadline.saturating_duration_since(Instant::now());
+                if left > status::SETTLE_TIME && !std::mem::replace(&mut is_retry_reported, true) {
+                    print_stderr(&format!("{error}; retrying for {} s", left.as_secs()));
                 }
-                (conflict_end, error)
+                (conflict_deadline, error)
             }
             Err(
-                error @ (Error::Refused {
+                error @ (Error::Rejected {
                     status: Status::NotLeader | Status::NoQuorum | Status::ShuttingDown,
                     ..
                 }
-                | Error::NoCluster { .. }),
-            ) => (end, error),
-            // What stands against it next may be what this has begun.
+                | Error::Unavailable { .. }),
+            ) => (deadline, error),
+            // The next attempt may conflict with this one.
             Err(error @ Error::OutcomeUnknown { .. }) => {
-                conflict_end = conflict_end.max(end);
+                conflict_deadline = conflict_deadline.max(deadline);
                 unknown = Some(error.clone());
-                (end, error)
+                (deadline, error)
             }
             Err(error) => return Err(error),
         };
-        if Instant::now() >= end {
-            // What an earlier attempt has begun may come about yet.
+        if Instant::now() >= deadline {
+            // An earlier attempt may still commit.
             return Err(unknown.unwrap_or(error));
         }
-        tokio::time::sleep(status::AGAIN).await;
+        tokio::time::sleep(status::RETRY_INTERVAL).await;
     }
 }
 
-/// What an attempt has come to.
-enum Tried {
+enum Attempt {
     Done,
-    /// The node that the change is about leads no more: now it can be made.
-    HandedOver,
+    /// The affected node stepped down, so the next attempt can apply the change.
+    LeadershipTransferred,
 }
 
 async fn try_once(
     args: &MembersArgs,
     cell: CellId,
-    hands_over: Option<NodeId>,
-    wish: &MemberWish,
-) -> Result<Tried, Error> {
-    let (address, leading) = status::find_leader(&args.cluster, cell).await?;
-    if hands_over == Some(leading.node) {
+    step_down: Option<NodeId>,
+    request: &MembershipChange,
+) -> Result<Attempt, Error> {
+    let (address, leader) = status::find_leader(&args.cluster, cell).await?;
+    if step_down == Some(leader.node) {
         transfer_leader(&address, (args.cluster.id, cell), None, args.cluster.timeout).await?;
-        return Ok(Tried::HandedOver);
+        return Ok(Attempt::LeadershipTransferred);
     }
-    change_members(&address, (args.cluster.id, cell), wish.clone(), args.cluster.timeout).await?;
-    Ok(Tried::Done)
+    change_members(&address, (args.cluster.id, cell), request.clone(), args.cluster.timeout).await?;
+    Ok(Attempt::Done)
 }
 
-/// A cell, as its leader knows it; when it is only shown and has none, as anybody does.
-struct Seen {
+/// A cell's membership according to its leader. For display only, it may come from another member.
+struct CellView {
     cell: CellId,
     members: MembersInfo,
-    /// What the node is that has said so.
+    /// Role of the responding node.
     role: String,
 }
 
-/// The cells that a change has to look at. An id is given once in a cluster, so that who gives one looks at all of them.
-async fn cells_of_change(args: &MembersArgs, change: &Change) -> Result<Vec<Seen>, Error> {
+/// Queries the cells needed to validate a change. An addition needs all of them, because node ids are unique
+/// across the cluster.
+async fn affected_cells(args: &MembersArgs, change: &Change) -> Result<Vec<CellView>, Error> {
     match (change, args.cell.map(CellId)) {
         (Change::Add { .. }, Some(only)) => {
-            by_leader(&args.cluster, only, true).await?;
+            query_leader(&args.cluster, only, true).await?;
             all_cells(&args.cluster).await
         }
         (Change::Promote { .. } | Change::Remove { .. } | Change::Move { .. }, Some(only)) => {
-            Ok(vec![by_leader(&args.cluster, only, true).await?])
+            Ok(vec![query_leader(&args.cluster, only, true).await?])
         }
         (_, None) => all_cells(&args.cluster).await,
     }
 }
 
-/// Who the members are, as the leader of each cell says.
-pub(super) async fn of_all_cells(cluster: &Cluster) -> Result<Vec<MembersInfo>, Error> {
-    Ok(all_cells(cluster).await?.into_iter().map(|seen| seen.members).collect())
+/// Returns each cell's membership according to its leader.
+pub(super) async fn all_memberships(cluster: &Cluster) -> Result<Vec<MembersInfo>, Error> {
+    Ok(all_cells(cluster).await?.into_iter().map(|view| view.members).collect())
 }
 
-/// What the leaders say, of all cells. The first one that cannot be asked ends a change.
-async fn all_cells(cluster: &Cluster) -> Result<Vec<Seen>, Error> {
+/// Queries every cell's leader, failing on the first error.
+async fn all_cells(cluster: &Cluster) -> Result<Vec<CellView>, Error> {
     let mut cells = Vec::new();
-    for cell in chosen(cluster.cells, None)? {
-        cells.push(by_leader(cluster, cell, true).await?);
+    for cell in select_cells(cluster.cells, None)? {
+        cells.push(query_leader(cluster, cell, true).await?);
     }
     Ok(cells)
 }
 
-/// What is known of a cell: by its leader, or else by whoever has come furthest.
-async fn look(cluster: &Cluster, cell: CellId) -> Result<Seen, Error> {
-    let without_leader = match by_leader(cluster, cell, false).await {
+/// Queries a cell's leader, falling back to the most up-to-date member.
+async fn query_cell(cluster: &Cluster, cell: CellId) -> Result<CellView, Error> {
+    let without_leader = match query_leader(cluster, cell, false).await {
         Err(error) if !matches!(error, Error::Invalid { .. }) => error,
         outcome => return outcome,
     };
-    let patience = LEADER_TIMEOUT.min(cluster.timeout);
-    // All at once: whoever types this in an outage does not wait for each of those that are gone.
-    let said = status::ask(cluster, cell).await;
-    let answers = said.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
-    let mut answers: Vec<_> = answers.collect();
-    answers.sort_by_key(|(_, status)| Reverse(status.applied));
-    for (address, status) in answers {
-        if let Ok(members) = members_of(address, (cluster.id, cell), patience).await {
-            return Ok(Seen { cell, members, role: status.role.clone() });
+    let timeout = LEADER_TIMEOUT.min(cluster.timeout);
+    // Query concurrently so that timeouts do not add up during an outage.
+    let statuses = status::query(cluster, cell).await;
+    let replies = statuses.iter().filter_map(|(address, reply)| Some((address, reply.as_ref().ok()?)));
+    let mut replies: Vec<_> = replies.collect();
+    replies.sort_by_key(|(_, status)| Reverse(status.applied));
+    for (address, status) in replies {
+        if let Ok(members) = members_of(address, (cluster.id, cell), timeout).await {
+            return Ok(CellView { cell, members, role: status.role.clone() });
         }
     }
     Err(without_leader)
 }
 
-/// What the leader of a cell says; a change waits for one, because nobody else knows what is committed.
-async fn by_leader(cluster: &Cluster, cell: CellId, is_change: bool) -> Result<Seen, Error> {
-    let end = Instant::now() + cluster.timeout;
-    let patience = LEADER_TIMEOUT.min(cluster.timeout);
+/// Queries a cell's leader. With `is_change`, waits for one to be elected, since only a leader knows which
+/// changes are committed.
+async fn query_leader(cluster: &Cluster, cell: CellId, is_change: bool) -> Result<CellView, Error> {
+    let deadline = Instant::now() + cluster.timeout;
+    let timeout = LEADER_TIMEOUT.min(cluster.timeout);
     loop {
-        let (error, is_waiting) = match status::find_leader(cluster, cell).await {
-            // One that is gone since it was found does not keep anybody: another one leads soon.
-            Ok((address, leading)) => match members_of(&address, (cluster.id, cell), patience).await {
+        let (error, should_retry) = match status::find_leader(cluster, cell).await {
+            // Use a short timeout: if this leader just failed, another is elected soon.
+            Ok((address, leader)) => match members_of(&address, (cluster.id, cell), timeout).await {
                 Ok(members) if members.leader == members.node => {
-                    return Ok(Seen { cell, members, role: leading.role });
+                    return Ok(CellView { cell, members, role: leader.role });
                 }
                 Ok(_) => {
-                    let what = format!("looking for the leader of cell {cell}");
-                    (Error::NoCluster { what, trouble: format!("{address} leads no more") }, true)
+                    let operation = format!("looking for the leader of cell {cell}");
+                    (
+                        Error::Unavailable {
+                            operation,
+                            last_error: format!("{address} is no longer the leader"),
+                        },
+                        true,
+                    )
                 }
                 Err(error) => (error, is_change),
             },
             Err(error @ Error::Invalid { .. }) => return Err(error),
             Err(error) => (error, is_change),
         };
-        if !is_waiting || Instant::now() >= end {
+        if !should_retry || Instant::now() >= deadline {
             return Err(error);
         }
-        tokio::time::sleep(status::AGAIN).await;
+        tokio::time::sleep(status::RETRY_INTERVAL).await;
     }
 }
 
-/// What has been done, in words, cell by cell.
-fn deeds(wish: &MemberWish, done: &[Seen], passed: &[CellId]) -> String {
-    let mut said: Vec<(CellId, String)> = done.iter().map(|seen| (seen.cell, deed(wish, seen))).collect();
-    if let MemberWish::Remove { node } = wish {
-        let never = format!("node {node} has never been a member; passed over");
-        said.extend(passed.iter().map(|cell| (*cell, never.clone())));
+fn describe_results(request: &MembershipChange, done: &[CellView], skipped: &[CellId]) -> String {
+    let mut messages: Vec<(CellId, String)> =
+        done.iter().map(|view| (view.cell, describe_result(request, view))).collect();
+    if let MembershipChange::Remove { node } = request {
+        let never = format!("node {node} was never a member; skipped");
+        messages.extend(skipped.iter().map(|cell| (*cell, never.clone())));
     }
-    said.sort_unstable();
-    let mut lines = joined(said);
-    if let MemberWish::Remove { node } = wish
-        && !passed.is_empty()
+    messages.sort_unstable();
+    let mut lines = group_by_message(messages);
+    if let MembershipChange::Remove { node } = request
+        && !skipped.is_empty()
     {
         lines.push(format!(
-            "node {node} still waits to join where it was passed over, and does not end by itself: stop it"
+            "node {node} is still waiting to join the skipped cells and will not exit on its own; stop \
+             it"
         ));
     }
     lines.join("\n")
 }
 
-/// What one cell has done, now that its leader has confirmed it; `before` says how it was.
-fn deed(wish: &MemberWish, before: &Seen) -> String {
+/// Describes a confirmed change to one cell, given its previous membership.
+fn describe_result(request: &MembershipChange, before: &CellView) -> String {
     let members = &before.members;
     let is_listed = |node: &NodeId| members.members.iter().any(|member| member.node == *node);
-    match wish {
-        MemberWish::AddLearner { node, .. } => {
+    match request {
+        MembershipChange::AddLearner { node, .. } => {
             let is_voter = members.members.iter().any(|member| member.node == *node && member.is_voter);
-            // A vote goes with its member alone: one that was committed is there still. What is not committed may be
-            // taken back.
+            // Voters are never demoted, so a committed voter is still one. An uncommitted promotion may be
+            // rolled back.
             match (is_voter, members.is_changing) {
-                (true, false) => format!("node {node} is a member already, with a vote"),
+                (true, false) => format!("node {node} is already a voter"),
                 (true, true) => {
-                    format!("node {node} is a member; `lockstep members` shows whether it has a vote")
+                    format!("node {node} is already a member; run `lockstep members` to see its role")
                 }
                 (false, _) => format!(
-                    "node {node} is a learner; `lockstep members promote {node}` waits until it has caught up"
+                    "node {node} added as a learner; run `lockstep members promote {node}` to make it \
+                     a voter"
                 ),
             }
         }
-        MemberWish::Promote { node } => format!("node {node} is a voter"),
-        MemberWish::Remove { node } if !is_listed(node) && !members.is_changing => {
-            format!("node {node} is no member, and cannot become one; nothing was to do")
+        MembershipChange::Promote { node } => format!("node {node} is a voter"),
+        MembershipChange::Remove { node } if !is_listed(node) && !members.is_changing => {
+            format!("node {node} is not a member and its id is retired; nothing to do")
         }
-        MemberWish::Remove { node } => format!("node {node} is removed, for ever; delete its data directory"),
-        MemberWish::SetAddresses { node, peer_address, client_address } => {
-            format!("node {node} serves clients at {client_address} and members at {peer_address}")
+        MembershipChange::Remove { node } => {
+            format!("node {node} permanently removed; delete its data directory")
+        }
+        MembershipChange::SetAddresses { node, peer_address, client_address } => {
+            format!("node {node} updated: client address {client_address}, peer address {peer_address}")
         }
     }
 }

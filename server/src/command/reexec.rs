@@ -1,7 +1,7 @@
-//! What `lockstep lock` lets a second process of this program do, because it must happen between fork and exec, or inside
-//! another process group, and the safe interfaces have no other place for it.
+//! Hidden helper subcommands for `lockstep lock`.
 //!
-//! Invariant: each does one thing and is gone.
+//! Each performs one step that must happen between fork and exec, or in another process group. Re-executing
+//! this binary avoids `unsafe` code.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -11,15 +11,15 @@ use clap::Args;
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
-use super::family::own_group;
-use super::{complain, exit};
+use super::process_tree::own_group;
+use super::{exit, print_stderr};
 
 /// Run a command that is killed when its parent dies.
 #[derive(Args, Debug)]
 pub(crate) struct ExecUnderArgs {
-    /// The parent; when it is gone already, nothing is run.
+    /// Parent pid. The command does not run if the parent has already exited.
     parent: i32,
-    /// Begin when this process group has the terminal.
+    /// Wait until this process group is in the foreground.
     #[arg(long)]
     has_terminal: bool,
     /// The command and its arguments.
@@ -27,38 +27,38 @@ pub(crate) struct ExecUnderArgs {
     command: Vec<std::ffi::OsString>,
 }
 
-/// Make a process group the terminal's foreground.
+/// Set the terminal's foreground process group.
 #[derive(Args, Debug)]
 pub(crate) struct GiveTerminalArgs {
-    /// The process group.
+    /// Process group id.
     group: i32,
 }
 
-/// End by a signal.
+/// Terminate by raising a signal.
 #[derive(Args, Debug)]
-pub(crate) struct EndByArgs {
-    /// Its number.
+pub(crate) struct RaiseArgs {
+    /// Signal number.
     signal: i32,
 }
 
-/// Ends this process as INT ends a program that does not listen to it, so that the shell which started it sees that and ends its
-/// loop or script, too. Comes back only if that cannot be done.
-pub(super) fn end_by_int() {
-    // What a program listens to is forgotten when another one takes its place.
-    let _ = super::child::own_program().args(["end-by", &Signal::INT.as_raw().to_string()]).exec();
+/// Terminates with the default SIGINT action, so that the calling shell also aborts its loop or script.
+/// Returns only on failure.
+pub(super) fn exit_with_sigint() {
+    // `exec` resets signal handlers.
+    let _ = super::child::self_command().args(["raise", &Signal::INT.as_raw().to_string()]).exec();
 }
 
-pub(super) fn end_by(args: &EndByArgs) -> u8 {
+pub(super) fn raise(args: &RaiseArgs) -> u8 {
     if let Some(signal) = Signal::from_named_raw(args.signal) {
         let _ = kill_process(getpid(), signal);
     }
     u8::try_from(128 + args.signal).unwrap_or(exit::FAILED)
 }
 
-/// Waits until this process group has the terminal, or for so long that it will not get it any more.
+/// Waits up to about 500 ms for this process group to be in the foreground.
 fn await_terminal() {
     let group = own_group();
-    let has_terminal = || tcgetpgrp(std::io::stdin()).is_ok_and(|front| Some(front) == group);
+    let has_terminal = || tcgetpgrp(std::io::stdin()).is_ok_and(|foreground| Some(foreground) == group);
     for _ in 0..500 {
         if has_terminal() {
             return;
@@ -69,10 +69,10 @@ fn await_terminal() {
 
 pub(super) fn exec_under(args: &ExecUnderArgs) -> u8 {
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
-        complain(&format!("the kernel cannot tie the command to this process ({error}); it was not run"));
+        print_stderr(&format!("cannot set the parent-death signal ({error}); the command was not run"));
         return exit::CANNOT_RUN;
     }
-    // A parent that died before the line above will not be noticed any more.
+    // The signal does not fire if the parent died before it was set.
     if Pid::from_raw(args.parent) != getppid() {
         return exit::LOST;
     }
@@ -80,7 +80,7 @@ pub(super) fn exec_under(args: &ExecUnderArgs) -> u8 {
         await_terminal();
     }
     let error = Command::new(&args.command[0]).args(&args.command[1..]).exec();
-    complain(&format!("{} could not be run: {error}", args.command[0].display()));
+    print_stderr(&format!("cannot run {}: {error}", args.command[0].display()));
     match error.kind() {
         std::io::ErrorKind::NotFound => exit::NOT_FOUND,
         _ => exit::CANNOT_RUN,

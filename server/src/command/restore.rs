@@ -1,8 +1,7 @@
-//! `lockstep restore`: a freshly formatted data directory gets the states of a backup, under a new epoch.
+//! `lockstep restore`: restores a backup into a freshly formatted data directory under a new epoch.
 //!
-//! Invariant: the epoch is given by the person who restores, never taken from the backup, which does not know what was granted
-//! after it; and it is that of all cells. A restore without an epoch changes nothing and proposes one. Deliberately absent: other
-//! members; each is restored for itself, from the same files.
+//! The operator chooses one epoch for all cells. It cannot be derived from the backup, which does not record
+//! later grants. Each node is restored separately from the same files.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,229 +10,235 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Args;
 use lockstep_core::table::{Limits, Table};
 use lockstep_server::backup::BackupFile;
-use lockstep_server::restore::{Beginning, Restoration, restore};
+use lockstep_server::restore::{InitialState, RestoreOutcome, restore};
 use lockstep_wire::limit::TTL_MS_MAX;
 use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, SnapshotId, Term};
 use serde_json::json;
 
-use super::snapshot::{backup, load};
-use super::{complain, counted, exit, print};
+use super::snapshot::{load, open_backup};
+use super::{exit, pluralize, print, print_stderr};
 
-/// Give a freshly formatted data directory the states of a backup, before its node's first start.
+/// Restore a backup into a freshly formatted data directory.
 ///
-/// Restore every node of the cluster, from the same files and with the same epoch. Without an epoch nothing is changed, and one is
-/// proposed, with the command. All sessions are void, and so is what
-/// they held; every new token is above every old one. Of several files the newest state of each cell counts; a cell that
-/// is in none begins empty.
+/// Run this on every node before its first start, with the same files and epoch. Without an epoch, the
+/// command suggests one and changes nothing.
+///
+/// All sessions and their locks are discarded, and new tokens are greater than all previous tokens. With
+/// several files, the newest snapshot of each cell is used. A cell that is in none of them starts empty.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
-    /// Backups, as `lockstep snapshot save` wrote them; one as a rule.
+    /// Backup files written by `lockstep snapshot save`.
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// The node's data directory, formatted and never used.
+    /// Data directory; must be formatted and unused.
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
     #[command(flatten)]
-    numbers: Numbers,
-    /// Print JSON; 64-bit numbers as strings.
+    epoch_args: EpochArgs,
+    /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
 }
 
-/// What new tokens are to be above.
+/// Options that select the new epoch.
 #[derive(Args, Debug)]
 #[group(multiple = false)]
-struct Numbers {
-    /// The new epoch; above every one that the cluster has had.
+struct EpochArgs {
+    /// New epoch; must be greater than every epoch the cluster has used.
     #[arg(long, value_name = "EPOCH", value_parser = clap::value_parser!(u16).range(1..i64::from(Epoch::LIMIT)))]
     epoch: Option<u16>,
-    /// The greatest token that anybody has on record, instead: the new epoch is the one above the epoch of that token.
+    /// Use the epoch after that of this token, which must be the highest one on record.
     #[arg(long, value_name = "TOKEN")]
     above_token: Option<u64>,
 }
 
-impl Numbers {
+impl EpochArgs {
     fn epoch(&self) -> Option<Epoch> {
         let above = || FencingToken(self.above_token?).epoch().0.checked_add(1);
         self.epoch.or_else(above).filter(|epoch| *epoch < Epoch::LIMIT).map(Epoch)
     }
 }
 
-/// What a cell was in its backup.
-struct Before {
+/// A cell's state as recorded in the backup.
+struct BackupStats {
     epoch: Epoch,
     sessions: usize,
     holds: usize,
 }
 
-/// What was done.
-struct Done {
-    /// By cell: through which entry it goes, and what it was; nothing for one without a backup.
-    cells: BTreeMap<CellId, (SnapshotId, Option<Before>)>,
+struct Summary {
+    /// Each cell's snapshot id, and its statistics if it was in a backup.
+    cells: BTreeMap<CellId, (SnapshotId, Option<BackupStats>)>,
     epoch: Epoch,
-    restoration: Restoration,
+    outcome: RestoreOutcome,
 }
 
 pub(super) fn run(args: &RestoreArgs) -> u8 {
-    match restored(args) {
-        Ok(done) => {
-            print(&if args.json { done.json().to_string() } else { done.describe(args) });
+    match restore_backups(args) {
+        Ok(summary) => {
+            print(&if args.json { summary.json().to_string() } else { summary.describe(args) });
             0
         }
-        Err((why, code)) => {
-            complain(&why);
+        Err((message, code)) => {
+            print_stderr(&message);
             code
         }
     }
 }
 
-fn refuse<T>(why: String) -> Result<T, (String, u8)> {
-    Err((why, exit::FAILED))
+fn fail<T>(message: String) -> Result<T, (String, u8)> {
+    Err((message, exit::FAILED))
 }
 
-fn restored(args: &RestoreArgs) -> Result<Done, (String, u8)> {
+fn restore_backups(args: &RestoreArgs) -> Result<Summary, (String, u8)> {
     let files: Result<Vec<(&Path, BackupFile)>, _> =
-        args.files.iter().map(|path| Ok((path.as_path(), backup(path)?))).collect();
+        args.files.iter().map(|path| Ok((path.as_path(), open_backup(path)?))).collect();
     let mut files = files?;
     let (cluster, cells) = (files[0].1.cluster(), files[0].1.cells());
     if let Some((path, other)) = files.iter().find(|(_, it)| (it.cluster(), it.cells()) != (cluster, cells)) {
-        return refuse(format!(
-            "{} is a backup of cluster {} with {}, {} one of cluster {cluster} with {}; restore one cluster",
+        return fail(format!(
+            "{} is from cluster {} with {}, but {} is from cluster {cluster} with {}; use backups of a \
+             single cluster",
             path.display(),
             other.cluster(),
-            counted(other.cells(), "cell"),
+            pluralize(other.cells(), "cell"),
             files[0].0.display(),
-            counted(cells, "cell"),
+            pluralize(cells, "cell"),
         ));
     }
-    if args.numbers.epoch.is_none() && args.numbers.above_token.is_none() {
-        return Err((proposal(args, &mut files, cells)?, 2));
+    if args.epoch_args.epoch.is_none() && args.epoch_args.above_token.is_none() {
+        return Err((suggest_command(args, &mut files, cells)?, 2));
     }
-    let Some(epoch) = args.numbers.epoch() else {
-        let why =
-            "no epoch is above the one of that token; no cell has ever granted it, look where it comes from";
-        return refuse(why.to_owned());
+    let Some(epoch) = args.epoch_args.epoch() else {
+        let message =
+            "--above-token is out of range: no higher epoch exists; check where the token came from";
+        return fail(message.to_owned());
     };
-    let (mut beginnings, mut known) = (Vec::new(), BTreeMap::new());
+    let (mut initial_states, mut summaries) = (Vec::new(), BTreeMap::new());
     for cell in (0..cells).map(CellId) {
-        let newest = newest_of(&files, cell);
+        let newest = newest_snapshot(&files, cell);
         let (id, table, before) = match newest {
-            Some((at, id)) => {
-                let (path, file) = &mut files[at];
-                let (table, before) = begin_with(args, path, file, (cell, id), epoch)?;
+            Some((file_index, id)) => {
+                let (path, file) = &mut files[file_index];
+                let (table, before) = restore_table(args, path, file, (cell, id), epoch)?;
                 (id, table, Some(before))
             }
             None => {
                 let table = Table::restored_without_backup(Limits::default(), epoch);
                 let id = SnapshotId { index: LogIndex(1), term: Term(1) };
-                (id, table.or_else(|error| refuse(error.to_string()))?, None)
+                (id, table.or_else(|error| fail(error.to_string()))?, None)
             }
         };
-        beginnings.push(Beginning { cell, id, table });
-        known.insert(cell, (id, before));
+        initial_states.push(InitialState { cell, id, table });
+        summaries.insert(cell, (id, before));
     }
-    let restoration = restore(&args.data, &mut beginnings).or_else(|error| refuse(error.to_string()))?;
-    Ok(Done { cells: known, epoch, restoration })
+    let outcome = restore(&args.data, &mut initial_states).or_else(|error| fail(error.to_string()))?;
+    Ok(Summary { cells: summaries, epoch, outcome })
 }
 
-/// The days before it have no epoch.
+/// 2026-01-01 as Unix time: the day that maps to epoch 1.
 const FIRST_DAY: Duration = Duration::from_secs(20_454 * 86_400);
 
-/// An epoch for today, above that of every state: a restore on a later day proposes a greater one.
-fn epoch_of(today: SystemTime, newest: Epoch) -> u16 {
+/// Suggests a date-based epoch above `newest`, so that a restore on a later day gets a higher one.
+fn suggest_epoch(today: SystemTime, newest: Epoch) -> u16 {
     let since = today.duration_since(UNIX_EPOCH + FIRST_DAY).unwrap_or_default();
     let day = u16::try_from(since.as_secs() / 86_400 + 1).unwrap_or(u16::MAX);
     day.max(newest.0.saturating_add(1)).min(Epoch::LIMIT - 1)
 }
 
-/// What to type, for a person who is in a hurry and has no list of epochs.
-fn proposal(
+/// Builds a ready-to-run command for an operator who has no record of past epochs.
+fn suggest_command(
     args: &RestoreArgs,
     files: &mut [(&Path, BackupFile)],
     cells: u16,
 ) -> Result<String, (String, u8)> {
     let mut newest = Epoch(0);
     for cell in (0..cells).map(CellId) {
-        if let Some((at, id)) = newest_of(files, cell) {
-            let (path, file) = &mut files[at];
-            newest = newest.max(table_of(path, file, (cell, id))?.epoch());
+        if let Some((file_index, id)) = newest_snapshot(files, cell) {
+            let (path, file) = &mut files[file_index];
+            newest = newest.max(load_table(path, file, (cell, id))?.epoch());
         }
     }
-    let epoch = epoch_of(SystemTime::now(), newest);
+    let epoch = suggest_epoch(SystemTime::now(), newest);
     let files: String = args.files.iter().map(|file| format!(" {}", file.display())).collect();
     Ok(format!(
-        "nothing was changed yet: the restored cluster needs an epoch above every one that it has had.\n\
-         If the cluster was not restored today before, run this on every node:\n  \
-         lockstep restore --data {} --epoch {epoch}{files}\n\
-         If it was, add one for each time: the second time today --epoch {}, and so on. All nodes need the same epoch",
+        "nothing was changed: restore needs an epoch greater than any the cluster has used.\n\
+         If this is the cluster's first restore today, run this on every node:\n  lockstep restore \
+         --data {} --epoch {epoch}{files}\n\
+         Otherwise add 1 for each earlier restore today (--epoch {} for the second). Use the same \
+         epoch on all nodes",
         args.data.display(),
         epoch + 1,
     ))
 }
 
-fn table_of(
+fn load_table(
     path: &Path,
     file: &mut BackupFile,
     (cell, id): (CellId, SnapshotId),
 ) -> Result<Table, (String, u8)> {
-    let loaded = load(file, cell, id.index).map_err(|trouble| {
-        (format!("{}; nothing was changed; take another backup", trouble.of_backup(path)), trouble.code())
+    let loaded = load(file, cell, id.index).map_err(|error| {
+        (
+            format!("{}; nothing was changed; use another backup", error.backup_message(path)),
+            error.exit_code(),
+        )
     });
     Ok(loaded?.1)
 }
 
-/// The file with the newest state of a cell, and which that is. As in an election, whoever goes furthest in the latest term has
-/// all that any of them has confirmed.
-fn newest_of(files: &[(&Path, BackupFile)], cell: CellId) -> Option<(usize, SnapshotId)> {
-    let of_file = |(at, (_, file)): (usize, &(&Path, BackupFile))| {
-        file.snapshots().find(|(of, _)| *of == cell).map(|(_, id)| (at, id))
+/// Returns the file index and id of a cell's newest snapshot. As in a Raft election, the highest `(term,
+/// index)` includes every entry committed in the others.
+fn newest_snapshot(files: &[(&Path, BackupFile)], cell: CellId) -> Option<(usize, SnapshotId)> {
+    let of_file = |(file_index, (_, file)): (usize, &(&Path, BackupFile))| {
+        file.snapshots().find(|(other, _)| *other == cell).map(|(_, id)| (file_index, id))
     };
     files.iter().enumerate().filter_map(of_file).max_by_key(|(_, id)| (id.term, id.index))
 }
 
-fn begin_with(
+fn restore_table(
     args: &RestoreArgs,
     path: &Path,
     file: &mut BackupFile,
     (cell, id): (CellId, SnapshotId),
     epoch: Epoch,
-) -> Result<(Table, Before), (String, u8)> {
-    let old = table_of(path, file, (cell, id))?;
+) -> Result<(Table, BackupStats), (String, u8)> {
+    let old = load_table(path, file, (cell, id))?;
     let table = old.restored(epoch).or_else(|error| {
-        let next = match args.numbers.above_token {
-            Some(_) => "that token is older than the backup: give the greatest that anybody has on record, or --epoch",
-            None => "give a greater one",
+        let hint = match args.epoch_args.above_token {
+            Some(_) => "the token predates the backup: pass the highest token on record, or use --epoch",
+            None => "use a higher epoch",
         };
-        refuse(format!("{}: cell {cell}: {error}; {next}", path.display()))
+        fail(format!("{}: cell {cell}: {error}; {hint}", path.display()))
     })?;
-    Ok((table, Before { epoch: old.epoch(), sessions: old.sessions_len(), holds: old.holds_len() }))
+    Ok((table, BackupStats { epoch: old.epoch(), sessions: old.sessions_len(), holds: old.holds_len() }))
 }
 
-impl Done {
+impl Summary {
     fn first_token(&self, id: SnapshotId) -> u64 {
-        self.epoch.with(id.index.next())
+        self.epoch.with_index(id.index.next())
     }
 
     fn describe(&self, args: &RestoreArgs) -> String {
-        let Done { cells, epoch, restoration } = self;
-        let done = match restoration.was_done_before {
-            true => "was restored before, just so, in",
-            false => "is restored in",
+        let Summary { cells, epoch, outcome } = self;
+        let verb = match outcome.was_already_restored {
+            true => "was already restored to",
+            false => "restored to",
         };
-        let cell = |(cell, (id, before)): (&CellId, &(SnapshotId, Option<Before>))| match before {
-            Some(Before { epoch, sessions, holds }) => format!(
-                "  cell {cell}: the state after entry {} of epoch {epoch}, without its {} and {}, which are void\n",
+        let cell = |(cell, (id, before)): (&CellId, &(SnapshotId, Option<BackupStats>))| match before {
+            Some(BackupStats { epoch, sessions, holds }) => format!(
+                "  cell {cell}: restored at index {} of epoch {epoch}; discarded {} and {}\n",
                 id.index,
-                counted(*sessions as u64, "session"),
-                counted(*holds as u64, "hold"),
+                pluralize(*sessions as u64, "session"),
+                pluralize(*holds as u64, "hold"),
             ),
-            None => format!("  cell {cell}: in no backup, so it begins empty\n"),
+            None => format!("  cell {cell}: not in any backup; starts empty\n"),
         };
         format!(
-            "node {} {done} {}, in epoch {epoch}: every new token is above every old one\n{}  \
-             nothing is granted for {} s after a cell has a leader; requests wait\n\
-             next: restore every other node with the same files and --epoch {epoch}, then start all nodes",
-            restoration.node,
+            "node {} {verb} {} with epoch {epoch}; new tokens are greater than all previous tokens\n\
+             {}  grace period: requests are queued for {} s after each cell elects a leader\n\
+             next: restore all other nodes with the same files and --epoch {epoch}, then start all \
+             nodes",
+            outcome.node,
             args.data.display(),
             cells.iter().map(cell).collect::<String>(),
             TTL_MS_MAX / 1_000,
@@ -241,23 +246,23 @@ impl Done {
     }
 
     fn json(&self) -> serde_json::Value {
-        let cell = |(cell, (id, before)): (&CellId, &(SnapshotId, Option<Before>))| {
+        let cell = |(cell, (id, before)): (&CellId, &(SnapshotId, Option<BackupStats>))| {
             json!({
                 "cell": cell.0,
                 "backup": before.is_some(),
                 "index": id.index.to_string(),
                 "term": id.term.to_string(),
-                "epoch_before": before.as_ref().map(|before| before.epoch.0),
+                "previous_epoch": before.as_ref().map(|before| before.epoch.0),
                 "first_token": self.first_token(*id).to_string(),
-                "void_sessions": before.as_ref().map_or(0, |before| before.sessions),
-                "void_holds": before.as_ref().map_or(0, |before| before.holds),
+                "discarded_sessions": before.as_ref().map_or(0, |before| before.sessions),
+                "discarded_holds": before.as_ref().map_or(0, |before| before.holds),
             })
         };
         json!({
-            "node": self.restoration.node.0,
+            "node": self.outcome.node.0,
             "epoch": self.epoch.0,
-            "quiet_ms": TTL_MS_MAX,
-            "was_done_before": self.restoration.was_done_before,
+            "grace_period_ms": TTL_MS_MAX,
+            "already_restored": self.outcome.was_already_restored,
             "cells": self.cells.iter().map(cell).collect::<Vec<_>>(),
         })
     }
@@ -268,24 +273,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restore_on_a_later_day_proposes_a_greater_epoch() {
+    fn suggested_epoch_increases_daily() {
         let day = |day: u64| UNIX_EPOCH + Duration::from_secs(day * 86_400 + 7);
         // 2026-01-01, 2026-12-23 and 2027-01-01.
-        assert_eq!([20_454, 20_810, 20_819].map(|it| epoch_of(day(it), Epoch(0))), [1, 357, 366]);
-        assert_eq!(epoch_of(day(20_810), Epoch(400)), 401, "above that of the backup in any case");
-        assert_eq!(epoch_of(day(0), Epoch(3)), 4, "a clock that stands still does no harm");
-        assert_eq!(epoch_of(day(99_999), Epoch(3)), Epoch::LIMIT - 1);
+        assert_eq!([20_454, 20_810, 20_819].map(|it| suggest_epoch(day(it), Epoch(0))), [1, 357, 366]);
+        assert_eq!(suggest_epoch(day(20_810), Epoch(400)), 401, "always above the backup's epoch");
+        assert_eq!(suggest_epoch(day(0), Epoch(3)), 4, "an unset clock is harmless");
+        assert_eq!(suggest_epoch(day(99_999), Epoch(3)), Epoch::LIMIT - 1);
     }
 
     #[test]
-    fn the_next_epoch_above_a_token_is_above_every_token_of_its_epoch() {
-        let above = |token| Numbers { epoch: None, above_token: Some(token) }.epoch();
+    fn above_token_selects_next_epoch() {
+        let above = |token| EpochArgs { epoch: None, above_token: Some(token) }.epoch();
         assert_eq!(above(0), Some(Epoch(1)));
         assert_eq!(above((1 << 48) - 1), Some(Epoch(1)));
         assert_eq!(above(1 << 48), Some(Epoch(2)));
         assert_eq!(above((3 << 48) + 77), Some(Epoch(4)));
-        assert_eq!(above(u64::from(Epoch::LIMIT - 1) << 48), None, "there is none above the last one");
+        assert_eq!(above(u64::from(Epoch::LIMIT - 1) << 48), None, "the last epoch has no successor");
         assert_eq!(above(u64::MAX), None);
-        assert_eq!(Numbers { epoch: Some(9), above_token: None }.epoch(), Some(Epoch(9)));
+        assert_eq!(EpochArgs { epoch: Some(9), above_token: None }.epoch(), Some(Epoch(9)));
     }
 }

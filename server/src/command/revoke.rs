@@ -1,30 +1,30 @@
-//! `lockstep revoke`: takes a lock from whoever holds it.
+//! `lockstep revoke`: forcibly releases a hold.
 //!
-//! Invariant: only the hold that was named ends, however often that is asked for; and whoever asks is told beforehand what that does
-//! not protect from.
+//! Only the specified hold ends, so the command is idempotent. The user is warned about the risk first.
 
 use clap::Args;
-use lockstep_client::core::{Holder, Listing, PageRows};
+use lockstep_client::core::{HolderInfo, Listing, PageRows};
 use lockstep_client::{Client, Error, FencingToken, SessionName};
 use serde_json::json;
 
-use super::since::ago;
-use super::{Cluster, complain, exit, explained, plain, print};
+use super::timestamp::ago;
+use super::{Cluster, diagnose, escape, exit, print, print_stderr};
 
-/// Take a lock from its holder, whether that lives or not: the next in line has it at once.
+/// Forcibly release a lock.
 ///
-/// The holder is told, and may go on for a moment: only a resource that checks fences is safe from it. The hold that has this token
-/// ends, and nothing else, so that the same command may be given again.
+/// The next waiter is granted the lock immediately. The holder is notified but may keep running briefly, so
+/// only resources that check fences are protected. Only the hold with the given token is revoked, so the
+/// command is safe to retry.
 #[derive(Args, Debug)]
 pub(crate) struct RevokeArgs {
-    /// The lock, /ls/<namespace>/...
+    /// Lock name (/ls/<namespace>/...)
     name: String,
-    /// The token of the hold, as `lockstep get` shows it.
+    /// Token of the hold, as shown by `lockstep get`.
     token: u64,
-    /// Whose hold it is, if several have this token, as in 3:42.
+    /// Holder's session, such as 3:42; required if several holds share the token.
     #[arg(long, value_name = "CELL:ID")]
     session: Option<SessionName>,
-    /// Do it. Without this, only what would be done is said.
+    /// Revoke the hold. Without this flag, only describe the effect.
     #[arg(long)]
     force: bool,
     /// Print JSON.
@@ -39,26 +39,28 @@ pub(super) async fn run(args: RevokeArgs) -> Result<u8, Error> {
     let (name, token) = (&args.name, FencingToken(args.token));
     let holders = match holders_of(&client, name).await {
         Ok(holders) => holders,
-        Err(error) => return Err(explained(&args.cluster, name, error).await),
+        Err(error) => return Err(diagnose(&args.cluster, name, error).await),
     };
-    let found: Vec<&Holder> = holders.iter().filter(|holder| holder.token == token).collect();
-    let is_meant = |holder: &&Holder| args.session.is_none_or(|session| session == holder.session);
-    let holder = match found.iter().copied().filter(is_meant).collect::<Vec<_>>().as_slice() {
+    let found: Vec<&HolderInfo> = holders.iter().filter(|holder| holder.token == token).collect();
+    let is_selected = |holder: &&HolderInfo| args.session.is_none_or(|session| session == holder.session);
+    let holder = match found.iter().copied().filter(is_selected).collect::<Vec<_>>().as_slice() {
         [] => {
-            // Whoever holds it under this token is not whom the user named, or it is held under another one.
+            // Either the session or the token did not match. Show the closest holder.
             let others = if found.is_empty() { holders.iter().collect() } else { found };
-            let held = others.first().map_or("nobody holds it".to_owned(), |other| {
+            let held = others.first().map_or("it has no holder".to_owned(), |other| {
                 format!(
-                    "{} holds it, session {}, token {}",
-                    plain(&other.client_id),
+                    "held by {}, session {}, token {}",
+                    escape(&other.client_id),
                     other.session,
                     other.token
                 )
             });
-            let whose = args.session.map_or(String::new(), |session| format!(" by session {session}"));
+            let by_session = args.session.map_or(String::new(), |session| format!(" by session {session}"));
             print(&match args.json {
                 true => json!({ "name": name, "token": token.to_string(), "revoked": false }).to_string(),
-                false => format!("{name} is not held under token {token}{whose}: {held}; nothing changed"),
+                false => {
+                    format!("{name} is not held with token {token}{by_session}: {held}; nothing changed")
+                }
             });
             return Ok(exit::STALE);
         }
@@ -66,49 +68,50 @@ pub(super) async fn run(args: RevokeArgs) -> Result<u8, Error> {
         several => {
             let sessions: Vec<String> = several.iter().map(|holder| holder.session.to_string()).collect();
             return Err(Error::Invalid {
-                what: format!("revoking {name}"),
+                operation: format!("revoking {name}"),
                 detail: format!(
-                    "{} holds have token {token}; say whose with --session: {}",
+                    "{} holds have token {token}; select one with --session: {}",
                     several.len(),
                     sessions.join(", ")
                 ),
             });
         }
     };
-    let client_id = plain(&holder.client_id);
-    let since = ago(holder.since_ms).map_or(String::new(), |ago| format!(", which has held it for {ago}"));
+    let client_id = escape(&holder.client_id);
+    let since = ago(holder.since_ms).map_or(String::new(), |ago| format!(" (held for {ago})"));
     if !args.force {
         return Err(Error::Invalid {
-            what: format!("revoking {name}"),
+            operation: format!("revoking {name}"),
             detail: format!(
-                "this takes it from {client_id}{since}. That client may go on for a moment: only a resource that checks fences \
-                 is safe from it. Add --force to do it"
+                "this would revoke the lock from {client_id}{since}. The client may keep running \
+                 briefly, so only resources that check fences are protected. Add --force to proceed"
             ),
         });
     }
-    complain(&format!(
-        "taking {name} from {client_id}{since}; it may go on for a moment, until it is told: only a resource that checks fences is \
-         safe from it"
+    print_stderr(&format!(
+        "revoking {name} from {client_id}{since}; the client may keep running until notified, so only \
+         resources that check fences are protected"
     ));
     let was_held = client.revoke(name, holder.session, holder.acquire_id).await?;
     print(&match (args.json, was_held) {
         (true, revoked) => {
             json!({ "name": name, "token": token.to_string(), "revoked": revoked }).to_string()
         }
-        (false, true) => format!("{client_id} does not hold {name} any more"),
-        (false, false) => format!("{name} had just been given back; nothing changed"),
+        (false, true) => format!("revoked {name} from {client_id}"),
+        (false, false) => format!("{name} was already released; nothing changed"),
     });
     Ok(0)
 }
 
-/// All who hold a lock; after a change in between some may come twice.
-async fn holders_of(client: &Client, name: &str) -> Result<Vec<Holder>, Error> {
-    let mut found: Vec<Holder> = Vec::new();
+/// Lists all holders, removing duplicates caused by changes between pages.
+async fn holders_of(client: &Client, name: &str) -> Result<Vec<HolderInfo>, Error> {
+    let mut found: Vec<HolderInfo> = Vec::new();
     let mut pages = client.list(client.cell(name)?, Listing::Holders { name: name.to_owned() });
     while let Some(page) = pages.next().await? {
         let PageRows::Holders(rows) = page.rows else { continue };
         for row in rows {
-            let is_new = |other: &Holder| (other.session, other.acquire_id) != (row.session, row.acquire_id);
+            let is_new =
+                |other: &HolderInfo| (other.session, other.acquire_id) != (row.session, row.acquire_id);
             if found.iter().all(is_new) {
                 found.push(row);
             }

@@ -5,77 +5,78 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 use lockstep_server::node::check_host;
-use lockstep_server::{Claim, Node, Ports, config, control, own_address};
+use lockstep_server::{LockedDirectory, Node, Ports, config, control, resolve_listen_address};
 
-use super::log_lines::{self, LogFormat};
-use super::{code_of_server, print, serving, stop};
+use super::logging::{self, LogFormat};
+use super::{print, report_server_exit, server_exit_code, shutdown};
 
-/// Run one node of a cluster.
+/// Run a cluster node.
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
-    /// The configuration file; see docs/OPERATIONS.md
+    /// Configuration file (see docs/OPERATIONS.md)
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Start nothing: see whether the configuration, the data directory, the ports and the host are as a start needs them,
-    /// and end with 0 or as the start would
+    /// Validate the configuration, data directory, ports and host, then exit without starting
     #[arg(long)]
     check: bool,
-    /// What the lines on stderr look like, the one included that says why the node has ended
+    /// Format of logs and fatal errors on stderr
     #[arg(long, value_enum, default_value = "text", value_name = "FORMAT")]
     log_format: LogFormat,
 }
 
-/// Runs the node until it is told to stop, or cannot go on.
+/// Runs the node until shutdown or a fatal error.
 pub(crate) fn run(arguments: &ServeArgs) -> u8 {
-    let lines = log_lines::begin("info", arguments.log_format);
+    let log_guard = logging::init("info", arguments.log_format);
     let outcome = serve(arguments);
     if arguments.log_format == LogFormat::Text {
-        // In the order in which they came about.
-        drop(lines);
-        return serving(outcome);
+        // Flush the log before printing the final error.
+        drop(log_guard);
+        return report_server_exit(outcome);
     }
     match outcome {
         Ok(()) => 0,
         Err(error) => {
             tracing::error!("{error:#}");
-            code_of_server(&error)
+            server_exit_code(&error)
         }
     }
 }
 
 fn serve(arguments: &ServeArgs) -> Result<()> {
-    let served = config::load(&arguments.config)?;
+    let settings = config::load(&arguments.config)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let signals = runtime.block_on(async { stop::Signals::listen(stop::OnHangUp::GoOn) })?;
-    // The directory first: whoever starts a node twice is told that, not that its port is taken.
-    let claim = Claim::take(&served.node.data, served.node.node)?;
-    let ports = Ports::bind(own_address(&served.client)?, own_address(&served.peer)?)?;
-    let http = match &served.http {
-        Some(address) => Some(control::bind(own_address(address)?)?),
-        // Several nodes may run on one machine, and one of them gets the port that nobody has asked for.
+    let signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Ignore) })?;
+    // Lock the directory first, so that starting a node twice is not reported as a port conflict.
+    let directory = LockedDirectory::open(&settings.node.data, settings.node.node)?;
+    let ports =
+        Ports::bind(resolve_listen_address(&settings.client)?, resolve_listen_address(&settings.peer)?)?;
+    let http = match &settings.http {
+        Some(address) => Some(control::bind(resolve_listen_address(address)?)?),
+        // The default port is best effort, since several nodes may share a host.
         None => control::bind(control::DEFAULT_ADDRESS).ok(),
     };
-    let (client, peer, node) = (ports.client, ports.peer, served.node.node);
+    let (client, peer, node) = (ports.client, ports.peer, settings.node.node);
     if arguments.check {
-        check_host(&served.node)?;
-        let data = served.node.data.display();
+        check_host(&settings.node)?;
+        let data = settings.node.data.display();
         print(&format!(
-            "node {node} can be started: clients at {client}, members at {peer}, data in {data}\n`lockstep wal verify {data}` reads \
-             its log, too"
+            "node {node} is ready to start: client address {client}, peer address {peer}, data in \
+             {data}\n\
+             run `lockstep wal verify {data}` to also check its WAL"
         ));
         return Ok(());
     }
-    let running = Node::start(served.node, claim, ports)?;
+    let running = Node::start(settings.node, directory, ports)?;
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {
         Some((address, listener)) => {
-            control::serve(listener, running.watcher())?;
+            control::serve(listener, running.status_handle())?;
             address.to_string()
         }
         None => "none".to_owned(),
     };
     tracing::info!(%node, %client, %peer, http, "serving");
-    runtime.block_on(stop::wait(signals, vec![running]))?;
+    runtime.block_on(shutdown::wait(signals, vec![running]))?;
     tracing::info!(%node, "stopped");
     Ok(())
 }

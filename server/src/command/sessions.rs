@@ -1,40 +1,41 @@
-//! `lockstep sessions`: who is connected, what they have, and an end to it.
+//! `lockstep sessions`: lists, inspects and ends sessions.
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use lockstep_client::core::{Claim, Listing, PageRows, SessionSummary};
+use lockstep_client::core::{ClaimInfo, Listing, PageRows, SessionSummary};
 use lockstep_client::{CellId, Client, Error, SessionName};
 use serde_json::{Value, json};
 
-use super::since::{ago, rfc3339, rounded};
-use super::{Cluster, complain, counted, exit, explained_of, plain, print};
+use super::timestamp::{ago, format_duration, rfc3339};
+use super::{Cluster, diagnose_cell, escape, exit, pluralize, print, print_stderr};
 
-/// List the sessions of all clients; show what one of them has, or end it.
+/// List, inspect or end client sessions.
 #[derive(Args, Debug)]
 pub(crate) struct SessionsArgs {
-    /// Print JSON, an object on each line; 64-bit numbers as strings.
+    /// Print one JSON object per line (64-bit integers as strings).
     #[arg(long, global = true)]
     json: bool,
     #[command(flatten)]
     cluster: Cluster,
     #[command(subcommand)]
-    task: Option<Task>,
+    action: Option<Action>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Task {
-    /// Show what a session holds and waits for.
+enum Action {
+    /// Show a session's holds and waits.
     Show {
-        /// As `lockstep sessions`, `list` and `get` show it, such as 3:42.
+        /// Session id, such as 3:42 (see `lockstep sessions`).
         #[arg(value_name = "CELL:ID")]
         session: SessionName,
     },
-    /// End a session whether its client lives or not: all that it holds is free at once.
+    /// Forcibly end a session and release its locks.
     ///
-    /// The client is told, and may go on for a moment: only a resource that checks fences is safe from it.
+    /// The client is notified but may keep running briefly, so only resources that check fences are
+    /// protected.
     End {
-        /// As `lockstep sessions`, `list` and `get` show it, such as 3:42.
+        /// Session id, such as 3:42 (see `lockstep sessions`).
         #[arg(value_name = "CELL:ID")]
         session: SessionName,
     },
@@ -42,20 +43,19 @@ enum Task {
 
 pub(super) async fn run(args: SessionsArgs) -> Result<u8, Error> {
     let client = args.cluster.connect().await?;
-    let (asked, cell) = match args.task {
+    let (result, cell) = match args.action {
         None => (list(&client, args.json).await, None),
-        Some(Task::Show { session }) => (show(&client, session, args.json).await, Some(session.cell)),
-        Some(Task::End { session }) => (end(&client, session, args.json).await, Some(session.cell)),
+        Some(Action::Show { session }) => (show(&client, session, args.json).await, Some(session.cell)),
+        Some(Action::End { session }) => (end(&client, session, args.json).await, Some(session.cell)),
     };
-    match (asked, cell) {
-        (Err(error), Some(cell)) => Err(explained_of(&args.cluster, cell, error).await),
-        (asked, _) => asked,
+    match (result, cell) {
+        (Err(error), Some(cell)) => Err(diagnose_cell(&args.cluster, cell, error).await),
+        (result, _) => result,
     }
 }
 
-/// What is said of a session that its cell does not have.
-fn absent(session: SessionName) -> u8 {
-    print(&format!("there is no session {session}: it is over, or never was; nothing changed"));
+fn report_not_found(session: SessionName) -> u8 {
+    print(&format!("session {session} not found; it may have already ended"));
     exit::STALE
 }
 
@@ -72,7 +72,7 @@ async fn list(client: &Client, is_json: bool) -> Result<u8, Error> {
         }
     }
     if !is_json {
-        print(&counted(total, "session"));
+        print(&pluralize(total, "session"));
     }
     Ok(0)
 }
@@ -80,12 +80,16 @@ async fn list(client: &Client, is_json: bool) -> Result<u8, Error> {
 fn describe(row: &SessionSummary) -> String {
     let SessionSummary { session, ttl_ms, silence_ms, holds, waits, client_id } = row;
     let ttl = Duration::from_millis(u64::from(*ttl_ms));
-    let heard = match silence_ms {
-        0..1_000 => "heard just now".to_owned(),
-        ms => format!("heard {} ago", rounded(Duration::from_millis(u64::from(*ms)))),
+    let last_seen = match silence_ms {
+        0..1_000 => "last seen just now".to_owned(),
+        ms => format!("last seen {} ago", format_duration(Duration::from_millis(u64::from(*ms)))),
     };
-    let waits = if *waits > 0 { format!(", waits for {waits}") } else { String::new() };
-    format!("{session}  {}  TTL {}, {heard}, holds {holds}{waits}", plain(client_id), rounded(ttl))
+    let waits = if *waits > 0 { format!(", waits {waits}") } else { String::new() };
+    format!(
+        "{session}  {}  TTL {}, {last_seen}, holds {holds}{waits}",
+        escape(client_id),
+        format_duration(ttl)
+    )
 }
 
 fn as_json(row: &SessionSummary) -> Value {
@@ -100,13 +104,13 @@ fn as_json(row: &SessionSummary) -> Value {
 }
 
 async fn show(client: &Client, session: SessionName, is_json: bool) -> Result<u8, Error> {
-    let mut pages = client.list(session.cell, Listing::Claims { of: session.id });
+    let mut pages = client.list(session.cell, Listing::Claims { session: session.id });
     let mut total = 0_u64;
     loop {
         let page = match pages.next().await {
             Ok(Some(page)) => page,
             Ok(None) => break,
-            Err(Error::SessionEnded { .. }) if !is_json => return Ok(absent(session)),
+            Err(Error::SessionEnded { .. }) if !is_json => return Ok(report_not_found(session)),
             Err(error) => return Err(error),
         };
         let PageRows::Claims(claims) = page.rows else { continue };
@@ -116,24 +120,24 @@ async fn show(client: &Client, session: SessionName, is_json: bool) -> Result<u8
         }
     }
     if total == 0 && !is_json {
-        print(&format!("session {session} holds nothing and waits for nothing"));
+        print(&format!("session {session} has no holds or waits"));
     }
     Ok(0)
 }
 
-fn describe_claim(claim: &Claim) -> String {
-    let Claim { mode, token, since_ms, name, .. } = claim;
+fn describe_claim(claim: &ClaimInfo) -> String {
+    let ClaimInfo { mode, token, since_ms, name, .. } = claim;
     let since = match ago(*since_ms) {
         Some(ago) => format!(" since {} ({ago})", rfc3339(*since_ms)),
         None => String::new(),
     };
     match token.0 {
-        0 => format!("waits for {name}, {}{since}", mode.name()),
+        0 => format!("waiting for {name}, {}{since}", mode.name()),
         _ => format!("holds {name}, {}, token {token}{since}", mode.name()),
     }
 }
 
-fn claim_as_json(claim: &Claim) -> Value {
+fn claim_as_json(claim: &ClaimInfo) -> Value {
     let is_held = claim.token.0 != 0;
     json!({
         "name": claim.name,
@@ -148,12 +152,12 @@ fn claim_as_json(claim: &Claim) -> Value {
 }
 
 async fn end(client: &Client, session: SessionName, is_json: bool) -> Result<u8, Error> {
-    // Nobody needs to be warned of what cannot happen.
-    let is_live = client.list(session.cell, Listing::Claims { of: session.id }).next().await.is_ok();
+    // Warn only if the session exists.
+    let is_live = client.list(session.cell, Listing::Claims { session: session.id }).next().await.is_ok();
     if is_live {
-        complain(&format!(
-            "ending session {session}; its client may go on for a moment, until it is told: only a resource that checks fences \
-             is safe from it"
+        print_stderr(&format!(
+            "ending session {session}; the client may keep running until notified, so only resources \
+             that check fences are protected"
         ));
     }
     let ended = client.end_session(session).await?;
@@ -165,13 +169,13 @@ async fn end(client: &Client, session: SessionName, is_json: bool) -> Result<u8,
         );
         return Ok(0);
     }
-    let Some(ended) = ended else { return Ok(absent(session)) };
+    let Some(ended) = ended else { return Ok(report_not_found(session)) };
     print(&match ended {
-        it if it.released_total == 0 => format!("session {session} is over; it held nothing"),
+        it if it.released_total == 0 => format!("session {session} ended; it held no locks"),
         it => {
             let more = u64::from(it.released_total).saturating_sub(it.released.len() as u64);
             let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-            format!("session {session} is over; free for the next in line: {}{more}", it.released.join(", "))
+            format!("session {session} ended; released: {}{more}", it.released.join(", "))
         }
     });
     Ok(0)

@@ -1,9 +1,8 @@
-//! `lockstep snapshot inspect` and `lockstep snapshot verify`: the snapshots in a node's data directory, or a backup; and
-//! `lockstep snapshot save`, which makes one.
+//! `lockstep snapshot`: saves backups, and inspects or verifies the snapshots in a backup or data directory.
 //!
-//! Each is read as a start would read it, into a table, one after the other. Invariant: who looks changes nothing and takes
-//! no lock, also beside a running node; no secret is shown. Deliberately absent: which snapshots count; that
-//! is for the marks in the log, see `lockstep wal inspect`.
+//! Snapshots are loaded into a table one at a time, as during recovery. Inspection is read-only, takes no
+//! lock and prints no secrets, so it is safe on a running node. The WAL's snapshot records determine which
+//! snapshots are in use; see `lockstep wal inspect`.
 
 mod loading;
 mod save;
@@ -16,16 +15,16 @@ use lockstep_core::table::Table;
 use lockstep_ring::storage::ReadOnlyDirectory;
 use lockstep_server::backup::BackupFile;
 use lockstep_wal::disk::{FileName, StorageRead};
-use lockstep_wal::{SnapshotInspection, SnapshotRefusal};
+use lockstep_wal::{SnapshotFileError, SnapshotInspection};
 use lockstep_wire::{CellId, LogIndex};
 use serde_json::{Value, json};
 
-use self::loading::Trouble;
-pub(super) use self::loading::{backup, load};
-use super::wal::{LOOKS_MAX, Opened, no_such_cell, open};
-use super::{complain, counted, exit, print};
+use self::loading::LoadError;
+pub(super) use self::loading::{load, open_backup};
+use super::wal::{OpenDirectory, READ_ATTEMPTS_MAX, no_such_cell, open};
+use super::{exit, pluralize, print, print_stderr};
 
-/// Save the state of a cluster, or look into snapshots.
+/// Save, inspect or verify snapshots.
 #[derive(Debug, Args)]
 pub(crate) struct SnapshotArgs {
     #[command(subcommand)]
@@ -34,54 +33,54 @@ pub(crate) struct SnapshotArgs {
 
 #[derive(Debug, Subcommand)]
 enum SnapshotCommand {
-    /// Show what each snapshot holds: its cell, index and term, its size, and the state that comes of it.
+    /// Show the cell, index, term, size and contents of each snapshot.
     Inspect(Selection),
-    /// Read every snapshot as a start would; say ok, or what is wrong with one and where.
+    /// Verify snapshot integrity.
     Verify(Selection),
     Save(save::SaveArgs),
 }
 
-/// Which snapshots, and how they are shown.
+/// Options shared by `inspect` and `verify`.
 #[derive(Debug, Args)]
 struct Selection {
-    /// A node's data directory, which may be in use and is not changed; or a backup.
+    /// Backup file or data directory (the node may be running).
     #[arg(value_name = "DIR|FILE")]
     data: PathBuf,
-    /// Only those of this cell.
+    /// Select only snapshots of this cell.
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
-    /// Only the one through this index; with --cell.
+    /// Select only the snapshot at this index (requires --cell).
     #[arg(long, requires = "cell", value_name = "INDEX")]
     index: Option<u64>,
-    /// Print JSON; 64-bit numbers as strings.
+    /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
 }
 
 pub(super) fn run(args: &SnapshotArgs) -> u8 {
     match &args.command {
-        SnapshotCommand::Inspect(selection) => inspected(selection),
-        SnapshotCommand::Verify(selection) => verified(selection),
+        SnapshotCommand::Inspect(selection) => run_inspect(selection),
+        SnapshotCommand::Verify(selection) => run_verify(selection),
         SnapshotCommand::Save(args) => save::run(args),
     }
 }
 
-/// The name of a snapshot's file.
+/// Identifies a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct SnapshotKey {
     cell: CellId,
     index: LogIndex,
 }
 
-impl Place {
+impl SnapshotKey {
     fn file(self) -> FileName {
         FileName::Snapshot { cell: self.cell, index: self.index }
     }
 }
 
-/// A snapshot that is whole.
+/// Statistics of a valid snapshot.
 #[derive(Debug)]
-struct Survey {
+struct SnapshotSummary {
     cell: CellId,
     inspection: SnapshotInspection,
     epoch: u16,
@@ -93,119 +92,117 @@ struct Survey {
 }
 
 impl Selection {
-    fn has(&self, place: Place) -> bool {
-        self.cell.is_none_or(|cell| cell == place.cell.0)
-            && self.index.is_none_or(|index| index == place.index.0)
+    fn matches(&self, key: SnapshotKey) -> bool {
+        self.cell.is_none_or(|cell| cell == key.cell.0) && self.index.is_none_or(|index| index == key.index.0)
     }
 
-    fn say(&self, trouble: &Trouble, is_backup: bool) -> String {
+    fn error_message(&self, error: &LoadError, is_backup: bool) -> String {
         match is_backup {
-            true => trouble.of_backup(&self.data),
-            false => format!("{}: {trouble}", self.data.display()),
+            true => error.backup_message(&self.data),
+            false => format!("{}: {error}", self.data.display()),
         }
     }
 
-    fn trouble_json(&self, trouble: &Trouble, is_backup: bool) -> Value {
+    fn error_json(&self, error: &LoadError, is_backup: bool) -> Value {
         match is_backup {
-            true => trouble.json_of_backup(&self.data),
-            false => trouble.json(),
+            true => error.backup_json(&self.data),
+            false => error.json(),
         }
     }
 
-    /// Reads every snapshot that is asked for.
-    fn survey(
+    /// Reads every selected snapshot.
+    fn scan(
         &self,
         source: &mut Source,
-        on: &mut dyn FnMut(Place, Result<Survey, Trouble>),
-    ) -> Result<(), Trouble> {
-        let is_any_there = match source {
-            Source::Directory(opened) => self.survey_directory(&mut opened.directory, on)?,
+        visit: &mut dyn FnMut(SnapshotKey, Result<SnapshotSummary, LoadError>),
+    ) -> Result<(), LoadError> {
+        let found_any = match source {
+            Source::Directory(opened) => self.scan_directory(&mut opened.directory, visit)?,
             Source::Backup(file) => {
-                let all = file.snapshots().map(|(cell, id)| Place { cell, index: id.index });
-                let wanted: Vec<Place> = all.filter(|place| self.has(*place)).collect();
-                wanted.iter().for_each(|place| on(*place, survey(file, *place)));
-                !wanted.is_empty()
+                let all = file.snapshots().map(|(cell, id)| SnapshotKey { cell, index: id.index });
+                let selected: Vec<SnapshotKey> = all.filter(|key| self.matches(*key)).collect();
+                selected.iter().for_each(|key| visit(*key, summarize(file, *key)));
+                !selected.is_empty()
             }
         };
         match (self.cell, self.index) {
-            (Some(cell), Some(index)) if !is_any_there => {
+            (Some(cell), Some(index)) if !found_any => {
                 let file = FileName::Snapshot { cell: CellId(cell), index: LogIndex(index) };
-                Err(Trouble::File(SnapshotRefusal::Missing { file }))
+                Err(LoadError::File(SnapshotFileError::Missing { file }))
             }
             _ => Ok(()),
         }
     }
 
-    /// Says whether there was any. A running node replaces them: what is gone when its turn comes is no
-    /// damage, and has a successor, so the directory is looked at again.
-    fn survey_directory(
+    /// Returns whether any snapshot was found. A running node may replace a snapshot during the scan, in
+    /// which case the directory is listed again.
+    fn scan_directory(
         &self,
         directory: &mut ReadOnlyDirectory,
-        on: &mut dyn FnMut(Place, Result<Survey, Trouble>),
-    ) -> Result<bool, Trouble> {
+        visit: &mut dyn FnMut(SnapshotKey, Result<SnapshotSummary, LoadError>),
+    ) -> Result<bool, LoadError> {
         let mut seen = BTreeSet::new();
-        for _ in 0..LOOKS_MAX {
-            let mut is_any_gone = false;
-            for place in self.listed(directory)? {
-                if seen.contains(&place) {
+        for _ in 0..READ_ATTEMPTS_MAX {
+            let mut is_any_deleted = false;
+            for key in self.list(directory)? {
+                if seen.contains(&key) {
                     continue;
                 }
-                match frozen(directory, place, survey) {
-                    Err(trouble) if trouble.is_gone() => is_any_gone = true,
+                match read_pinned(directory, key, summarize) {
+                    Err(error) if error.is_deleted() => is_any_deleted = true,
                     outcome => {
-                        seen.insert(place);
-                        on(place, outcome);
+                        seen.insert(key);
+                        visit(key, outcome);
                     }
                 }
             }
-            directory.let_go();
-            if !is_any_gone {
+            directory.unfreeze();
+            if !is_any_deleted {
                 break;
             }
         }
         Ok(!seen.is_empty())
     }
 
-    fn listed(&self, directory: &mut ReadOnlyDirectory) -> Result<BTreeSet<Place>, Trouble> {
+    fn list(&self, directory: &mut ReadOnlyDirectory) -> Result<BTreeSet<SnapshotKey>, LoadError> {
         let files = directory.list();
-        let files = files.map_err(|error| Trouble::File(SnapshotRefusal::Disk { file: None, error }))?;
-        let places = files.into_iter().filter_map(|(file, _)| match file {
-            FileName::Snapshot { cell, index } => Some(Place { cell, index }),
+        let files = files.map_err(|error| LoadError::File(SnapshotFileError::Disk { file: None, error }))?;
+        let keys = files.into_iter().filter_map(|(file, _)| match file {
+            FileName::Snapshot { cell, index } => Some(SnapshotKey { cell, index }),
             FileName::Superblock
             | FileName::SuperblockStaging
-            | FileName::FormatMark
+            | FileName::FormatMarker
             | FileName::Segment { .. }
             | FileName::Staging { .. }
             | FileName::SnapshotStaging { .. } => None,
         });
-        Ok(places.filter(|place| self.has(*place)).collect())
+        Ok(keys.filter(|key| self.matches(*key)).collect())
     }
 }
 
-/// Reads a snapshot that its node may be removing. It frees what it has removed, also under whoever reads it, so bytes that are
-/// wrong in a file that is gone are no damage.
-fn frozen(
+/// Reads a snapshot that the node may be deleting. The node frees a deleted file's blocks even while it is
+/// open, so bad data in a deleted file is not reported as corruption.
+fn read_pinned(
     directory: &mut ReadOnlyDirectory,
-    place: Place,
-    read: impl FnOnce(&mut dyn StorageRead, Place) -> Result<Survey, Trouble>,
-) -> Result<Survey, Trouble> {
-    freeze(directory, place)?;
-    read(directory, place).map_err(|trouble| freeze(directory, place).err().unwrap_or(trouble))
+    key: SnapshotKey,
+    read: impl FnOnce(&mut dyn StorageRead, SnapshotKey) -> Result<SnapshotSummary, LoadError>,
+) -> Result<SnapshotSummary, LoadError> {
+    pin(directory, key)?;
+    read(directory, key).map_err(|error| pin(directory, key).err().unwrap_or(error))
 }
 
-fn freeze(directory: &mut ReadOnlyDirectory, place: Place) -> Result<(), Trouble> {
-    let frozen = directory.freeze_snapshot(place.cell, place.index);
-    frozen.map_err(|error| Trouble::File(SnapshotRefusal::Disk { file: Some(place.file()), error }))
+fn pin(directory: &mut ReadOnlyDirectory, key: SnapshotKey) -> Result<(), LoadError> {
+    let pinned = directory.freeze_snapshot(key.cell, key.index);
+    pinned.map_err(|error| LoadError::File(SnapshotFileError::Disk { file: Some(key.file()), error }))
 }
 
-fn survey(storage: &mut dyn StorageRead, place: Place) -> Result<Survey, Trouble> {
-    let (inspection, table) = load(storage, place.cell, place.index)?;
-    Ok(Survey::new(place.cell, inspection, &table))
+fn summarize(storage: &mut dyn StorageRead, key: SnapshotKey) -> Result<SnapshotSummary, LoadError> {
+    let (inspection, table) = load(storage, key.cell, key.index)?;
+    Ok(SnapshotSummary::new(key.cell, inspection, &table))
 }
 
-/// Where snapshots are looked for.
 enum Source {
-    Directory(Opened),
+    Directory(OpenDirectory),
     Backup(BackupFile),
 }
 
@@ -213,7 +210,7 @@ impl Source {
     fn open(path: &Path) -> Result<Source, (String, u8)> {
         match path.is_dir() {
             true => Ok(Source::Directory(open(path)?)),
-            false => Ok(Source::Backup(backup(path)?)),
+            false => Ok(Source::Backup(open_backup(path)?)),
         }
     }
 
@@ -222,9 +219,9 @@ impl Source {
     }
 }
 
-impl Survey {
-    fn new(cell: CellId, inspection: SnapshotInspection, table: &Table) -> Survey {
-        Survey {
+impl SnapshotSummary {
+    fn new(cell: CellId, inspection: SnapshotInspection, table: &Table) -> SnapshotSummary {
+        SnapshotSummary {
             cell,
             inspection,
             epoch: table.epoch().0,
@@ -237,14 +234,14 @@ impl Survey {
     }
 
     fn describe(&self) -> String {
-        let SnapshotInspection { id, bytes, pieces } = self.inspection;
+        let SnapshotInspection { id, bytes, chunks } = self.inspection;
         format!(
-            "cell {}: snapshot through entry {} (term {})  {bytes} bytes, {}\n  \
+            "cell {}: snapshot at index {} (term {})  {bytes} bytes, {}\n  \
              epoch {}  digest {:016x}  sessions {}, locks {}, holds {}, waits {}",
             self.cell,
             id.index,
             id.term,
-            counted(pieces, "piece"),
+            pluralize(chunks, "chunk"),
             self.epoch,
             self.digest,
             self.sessions,
@@ -255,13 +252,13 @@ impl Survey {
     }
 
     fn json(&self) -> Value {
-        let SnapshotInspection { id, bytes, pieces } = self.inspection;
+        let SnapshotInspection { id, bytes, chunks } = self.inspection;
         json!({
             "cell": self.cell.0,
             "index": id.index.to_string(),
             "term": id.term.to_string(),
             "bytes": bytes.to_string(),
-            "pieces": pieces,
+            "chunks": chunks,
             "epoch": self.epoch,
             "digest": format!("{:016x}", self.digest),
             "sessions": self.sessions,
@@ -272,73 +269,76 @@ impl Survey {
     }
 }
 
-/// What is wrong with asking for the snapshots of a cell of which there is none, if this node does not have that cell.
-fn refuse_unknown_cell(selection: &Selection, source: &mut Source) -> Result<(), String> {
+/// Called when no snapshot matched. Fails if the source does not have the selected cell.
+fn check_cell_exists(selection: &Selection, source: &mut Source) -> Result<(), String> {
     let Some(cell) = selection.cell.map(CellId) else { return Ok(()) };
     let data = selection.data.display();
     let opened = match source {
         Source::Directory(opened) => opened,
         Source::Backup(file) => {
             let cells: Vec<String> = file.snapshots().map(|(cell, _)| cell.to_string()).collect();
-            return Err(format!("{data} has nothing of cell {cell}, only of these: {}", cells.join(", ")));
+            return Err(format!(
+                "{data} does not contain cell {cell}; available cells: {}",
+                cells.join(", ")
+            ));
         }
     };
     let cells = opened
         .cells()
-        .map_err(|refusal| format!("{data}: whether there is a cell {cell} cannot be told: {refusal}"))?;
+        .map_err(|error| format!("{data}: cannot determine whether cell {cell} exists: {error}"))?;
     if cells.contains(&cell) {
         return Ok(());
     }
     Err(no_such_cell(&selection.data, cell, &cells))
 }
 
-fn inspected(selection: &Selection) -> u8 {
+fn run_inspect(selection: &Selection) -> u8 {
     let mut source = match Source::open(&selection.data) {
         Ok(source) => source,
-        Err((why, code)) => {
-            complain(&why);
+        Err((message, code)) => {
+            print_stderr(&message);
             return code;
         }
     };
     let is_backup = source.is_backup();
-    let refused = |trouble: &Trouble| {
-        complain(&selection.say(trouble, is_backup));
-        trouble.code()
+    let report_error = |error: &LoadError| {
+        print_stderr(&selection.error_message(error, is_backup));
+        error.exit_code()
     };
-    let (mut code, mut shown) = (0, Vec::new());
-    let outcome = selection.survey(&mut source, &mut |place, outcome| match outcome {
-        Ok(survey) => {
+    let (mut code, mut rows) = (0, Vec::new());
+    let outcome = selection.scan(&mut source, &mut |key, outcome| match outcome {
+        Ok(summary) => {
             if !selection.json {
-                print(&survey.describe());
+                print(&summary.describe());
             }
-            shown.push(survey.json());
+            rows.push(summary.json());
         }
-        Err(trouble) => {
-            code = refused(&trouble);
-            let mut json = selection.trouble_json(&trouble, is_backup);
-            (json["cell"], json["index"]) = (json!(place.cell.0), json!(place.index.to_string()));
-            shown.push(json);
+        Err(error) => {
+            code = report_error(&error);
+            let mut json = selection.error_json(&error, is_backup);
+            (json["cell"], json["index"]) = (json!(key.cell.0), json!(key.index.to_string()));
+            rows.push(json);
         }
     });
-    if let Err(trouble) = outcome {
-        return refused(&trouble);
+    if let Err(error) = outcome {
+        return report_error(&error);
     }
-    if shown.is_empty()
-        && let Err(why) = refuse_unknown_cell(selection, &mut source)
+    if rows.is_empty()
+        && let Err(message) = check_cell_exists(selection, &mut source)
     {
-        complain(&why);
+        print_stderr(&message);
         return exit::FAILED;
     }
     if selection.json {
-        print(&json!({ "snapshots": shown }).to_string());
-    } else if shown.is_empty() {
+        print(&json!({ "snapshots": rows }).to_string());
+    } else if rows.is_empty() {
         print("no snapshots");
     }
     code
 }
 
-/// All that is wrong is said; what comes first is the code, and what JSON has.
-fn verified(selection: &Selection) -> u8 {
+/// Prints every error. The first one determines the exit code and the JSON output.
+fn run_verify(selection: &Selection) -> u8 {
     let failed = |mut json: Value, code| {
         if selection.json {
             json["ok"] = json!(false);
@@ -346,42 +346,42 @@ fn verified(selection: &Selection) -> u8 {
         }
         code
     };
-    let refused = |why: String, code| {
-        complain(&why);
-        failed(json!({ "refusal": why }), code)
+    let report_error = |message: String, code| {
+        print_stderr(&message);
+        failed(json!({ "error": message }), code)
     };
     let mut source = match Source::open(&selection.data) {
         Ok(source) => source,
-        Err((why, code)) => return refused(why, code),
+        Err((message, code)) => return report_error(message, code),
     };
     let is_backup = source.is_backup();
-    let (mut snapshots, mut bytes, mut trouble) = (0_u64, 0, None);
-    let mut note = |found: Trouble| {
-        complain(&selection.say(&found, is_backup));
-        trouble.get_or_insert(found);
+    let (mut snapshots, mut bytes, mut first_error) = (0_u64, 0, None);
+    let mut record_error = |error: LoadError| {
+        print_stderr(&selection.error_message(&error, is_backup));
+        first_error.get_or_insert(error);
     };
-    let outcome = selection.survey(&mut source, &mut |_, outcome| match outcome {
-        Ok(survey) => {
+    let outcome = selection.scan(&mut source, &mut |_, outcome| match outcome {
+        Ok(summary) => {
             snapshots += 1;
-            bytes += survey.inspection.bytes;
+            bytes += summary.inspection.bytes;
         }
-        Err(found) => note(found),
+        Err(error) => record_error(error),
     });
-    if let Err(found) = outcome {
-        note(found);
+    if let Err(error) = outcome {
+        record_error(error);
     }
-    if let Some(trouble) = trouble {
-        return failed(selection.trouble_json(&trouble, is_backup), trouble.code());
+    if let Some(error) = first_error {
+        return failed(selection.error_json(&error, is_backup), error.exit_code());
     }
     if snapshots == 0
-        && let Err(why) = refuse_unknown_cell(selection, &mut source)
+        && let Err(message) = check_cell_exists(selection, &mut source)
     {
-        return refused(why, exit::FAILED);
+        return report_error(message, exit::FAILED);
     }
     if selection.json {
         print(&json!({ "ok": true, "snapshots": snapshots, "bytes": bytes.to_string() }).to_string());
     } else {
-        print(&format!("ok: {}, {bytes} bytes", counted(snapshots, "snapshot")));
+        print(&format!("ok: {}, {bytes} bytes", pluralize(snapshots, "snapshot")));
     }
     0
 }
@@ -393,18 +393,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_that_was_removed_while_it_was_read_is_gone_and_not_damaged() {
+    fn snapshot_deleted_during_read_is_not_corrupt() {
         let data = tempfile::tempdir().unwrap();
-        let place = Place { cell: CellId(3), index: LogIndex(9) };
-        let file = data.path().join(place.file().to_string());
+        let key = SnapshotKey { cell: CellId(3), index: LogIndex(9) };
+        let file = data.path().join(key.file().to_string());
         std::fs::write(&file, [0; BLOCK_BYTES]).unwrap();
         let mut directory = ReadOnlyDirectory::open(data.path()).unwrap();
-        let trouble = frozen(&mut directory, place, survey).unwrap_err();
-        assert_eq!((trouble.is_gone(), trouble.code()), (false, exit::DAMAGED), "{trouble}");
-        let trouble = frozen(&mut directory, place, |storage, place| {
+        let error = read_pinned(&mut directory, key, summarize).unwrap_err();
+        assert_eq!((error.is_deleted(), error.exit_code()), (false, exit::CORRUPT), "{error}");
+        let error = read_pinned(&mut directory, key, |storage, key| {
             std::fs::remove_file(&file).unwrap();
-            survey(storage, place)
+            summarize(storage, key)
         });
-        assert!(trouble.unwrap_err().is_gone());
+        assert!(error.unwrap_err().is_deleted());
     }
 }

@@ -1,7 +1,6 @@
-//! `lockstep status`: how each cell and its members are.
+//! `lockstep status`, and the leader discovery that other subcommands share.
 //!
-//! Invariant: every member speaks for itself; who does not answer is shown as such. Exit code 0 means that every cell has a
-//! member that leads it.
+//! Each member is queried directly. Exit code 0 means that every cell has a leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,57 +13,56 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::{Cluster, TIMEOUT_MIN, counted, exit, of_each, print};
+use super::{Cluster, TIMEOUT_MIN, exit, pluralize, print, query_cells};
 
-/// How long one member may take to say how it is, however patient the user is.
+/// Upper bound on one member's status query, regardless of `--timeout`.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Likewise for somebody who has waited already.
-pub(super) const HASTE: Duration = Duration::from_millis(500);
+/// Timeout for follow-up queries, when the user has already waited.
+pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Entries that a member may lack without a word: they are asked one after the other, and a busy cell goes on meanwhile.
-pub(super) const BEHIND_MAX: u64 = 4_096;
+/// Lag in entries that still counts as healthy. Members reply at different times while a busy cell keeps
+/// committing.
+pub(super) const LAG_MAX: u64 = 4_096;
 
-/// How long to wait before a leader is looked for again.
-pub(super) const AGAIN: Duration = Duration::from_millis(200);
-/// How long a leader may take to hear whoever has just come back, or all when it is new, and a change of the members that is
-/// under way to be committed: what a cell refuses for such a reason is asked for again until then.
-pub(super) const MOMENT: Duration = Duration::from_secs(1);
+/// Delay between attempts to find a leader.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long to retry transient rejections: enough for a leader to contact its members or commit a pending
+/// membership change.
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// What is said of a cell that has yet to be born.
-const UNBORN: &str = "not born yet; every one of its members must be up together once, and if they are, their logs say what \
-                      keeps them";
-/// Likewise of one that may have been born: whoever was formatted again knows as little.
-const UNKNOWN: &str = "whoever answers knows nothing of it; start the other members (a new cell is born when all are up \
-                       together once)";
-/// Of one that has no leader.
+const NOT_BOOTSTRAPPED: &str =
+    "not bootstrapped: all initial members must be online at the same time. If they are, check their logs";
+/// Used when some members are down, since a reformatted node also reports that it is not bootstrapped.
+const BOOTSTRAP_UNKNOWN: &str = "no responding node has state for this cell; start the other members (a new cell bootstraps once all \
+ of them are online)";
 const LEADERLESS: &str =
-    "no leader; nothing can be granted until a majority of its members is up and has elected one";
+    "no leader; locks cannot be granted until a majority of members is online and elects one";
 
-/// Show how each cell is, and the members that want a look; with --cell, all members of that one.
+/// Show cell status and unhealthy members.
 #[derive(Args, Debug)]
 pub(crate) struct StatusArgs {
-    /// Only this cell; left out, every cell of the cluster.
+    /// Show only this cell, with all its members (default: all cells).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
-    /// Print JSON; 64-bit numbers as strings.
+    /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// What each address said.
-pub(super) type Members = BTreeMap<String, Result<StatusInfo, Error>>;
+/// Status replies by address.
+pub(super) type StatusReplies = BTreeMap<String, Result<StatusInfo, Error>>;
 
 pub(super) async fn run(mut args: StatusArgs) -> Result<u8, Error> {
-    let cells = args.cluster.find(args.cell).await?;
+    let cells = args.cluster.discover(args.cell).await?;
     let is_brief = cells.len() > 1;
-    let ask = |cell| {
+    let query = |cell| {
         let cluster = args.cluster.clone();
-        async move { (cell, ask_again(&cluster, cell).await) }
+        async move { (cell, query_with_retry(&cluster, cell).await) }
     };
-    let all = of_each(&cells, ask).await;
+    let all = query_cells(&cells, query).await;
     if args.json {
         let cells: Vec<Value> = all.iter().map(|(cell, members)| as_json(*cell, members)).collect();
         print(&json!({ "cells": cells }).to_string());
@@ -72,170 +70,180 @@ pub(super) async fn run(mut args: StatusArgs) -> Result<u8, Error> {
         let texts = all.iter().map(|(cell, members)| describe(*cell, members, is_brief));
         print(&texts.collect::<String>());
     }
-    let is_led = all.iter().all(|(_, members)| leader(members).is_some());
-    Ok(if is_led { 0 } else { exit::NO_CLUSTER })
+    let all_have_leaders = all.iter().all(|(_, members)| leader(members).is_some());
+    Ok(if all_have_leaders { 0 } else { exit::NO_CLUSTER })
 }
 
-/// Asks the endpoints, and every member that one of them names, and waits for all of them.
-pub(super) async fn ask(cluster: &Cluster, cell: CellId) -> Members {
-    ask_until(cluster, cell, |_| false).await
+/// Queries the endpoints and every member they list, and waits for all results.
+pub(super) async fn query(cluster: &Cluster, cell: CellId) -> StatusReplies {
+    query_until(cluster, cell, |_| false).await
 }
 
-/// Likewise. Somebody may have been elected while those that are gone were waited for: then the others know it by now.
-pub(super) async fn ask_again(cluster: &Cluster, cell: CellId) -> Members {
-    let mut members = ask(cluster, cell).await;
-    if leader(&members).is_none() && members.values().flatten().any(knows_birth) {
-        let hasty = Cluster { timeout: cluster.timeout.min(HASTE), ..cluster.clone() };
-        for (address, answer) in ask_until(&hasty, cell, is_settled).await {
-            if answer.is_ok() {
-                members.insert(address, answer);
+/// Like [`query`], but retries once if there is no leader, since an election may have finished while waiting
+/// for unreachable members.
+pub(super) async fn query_with_retry(cluster: &Cluster, cell: CellId) -> StatusReplies {
+    let mut members = query(cluster, cell).await;
+    if leader(&members).is_none() && members.values().flatten().any(has_seen_bootstrap) {
+        let quick = Cluster { timeout: cluster.timeout.min(SHORT_TIMEOUT), ..cluster.clone() };
+        for (address, reply) in query_until(&quick, cell, is_leader_confirmed).await {
+            if reply.is_ok() {
+                members.insert(address, reply);
             }
         }
     }
     members
 }
 
-/// The member that leads, and where: as soon as a majority has answered, or all that the leader hears, nobody in a newer term.
-/// Nobody waits for members that are silent.
+/// Returns the leader's address and status as soon as it is confirmed, without waiting for unresponsive
+/// members.
 pub(super) async fn find_leader(cluster: &Cluster, cell: CellId) -> Result<(String, StatusInfo), Error> {
-    leader_of(cell, &ask_until(cluster, cell, is_settled).await)
+    leader_of(cell, &query_until(cluster, cell, is_leader_confirmed).await)
 }
 
-/// Likewise; as long as somebody answers who may elect one, it is waited for.
+/// Like [`find_leader`], but retries until the timeout while an election is possible.
 pub(super) async fn wait_for_leader(cluster: &Cluster, cell: CellId) -> Result<(String, StatusInfo), Error> {
-    let end = Instant::now() + cluster.timeout;
+    let deadline = Instant::now() + cluster.timeout;
     loop {
-        let timeout = end.saturating_duration_since(Instant::now()).max(TIMEOUT_MIN);
-        let members = ask_until(&Cluster { timeout, ..cluster.clone() }, cell, is_settled).await;
+        let timeout = deadline.saturating_duration_since(Instant::now()).max(TIMEOUT_MIN);
+        let members = query_until(&Cluster { timeout, ..cluster.clone() }, cell, is_leader_confirmed).await;
         let may_elect =
-            members.values().any(Result::is_ok) && !is_all_unborn(&members) && !is_joining(&members);
+            members.values().any(Result::is_ok) && !is_none_bootstrapped(&members) && !is_joining(&members);
         match leader_of(cell, &members) {
-            Err(Error::NoCluster { .. }) if may_elect && Instant::now() < end => sleep(AGAIN).await,
+            Err(Error::Unavailable { .. }) if may_elect && Instant::now() < deadline => {
+                sleep(RETRY_INTERVAL).await
+            }
             outcome => return outcome,
         }
     }
 }
 
-fn leader_of(cell: CellId, members: &Members) -> Result<(String, StatusInfo), Error> {
+fn leader_of(cell: CellId, members: &StatusReplies) -> Result<(String, StatusInfo), Error> {
     if let Some((address, status)) = leader_at(members) {
         return Ok((address.to_owned(), status.clone()));
     }
-    let what = format!("looking for the leader of cell {cell}");
-    let refused = members.values().find_map(|answer| match answer {
-        Err(Error::Refused { status: Status::WrongCell, detail, .. }) => Some(detail),
+    let operation = format!("looking for the leader of cell {cell}");
+    let rejection = members.values().find_map(|reply| match reply {
+        Err(Error::Rejected { status: Status::WrongCell, detail, .. }) => Some(detail),
         Ok(_) | Err(_) => None,
     });
-    match refused {
-        Some(detail) => Err(Error::Invalid { what, detail: detail.clone() }),
-        None => Err(Error::NoCluster { what, trouble: unled(members) }),
+    match rejection {
+        Some(detail) => Err(Error::Invalid { operation, detail: detail.clone() }),
+        None => Err(Error::Unavailable { operation, last_error: describe_replies(members) }),
     }
 }
 
-/// What was answered where nobody leads.
-fn unled(members: &Members) -> String {
-    let said = members.iter().map(|(address, answer)| match answer {
+/// Lists each member's reply for a "no leader" error.
+fn describe_replies(members: &StatusReplies) -> String {
+    let lines = members.iter().map(|(address, reply)| match reply {
         Ok(status) => format!("{address}: node {} is {}", status.node, status.role),
         Err(error) => {
-            let trouble = trouble(error);
-            match trouble.starts_with(address.as_str()) {
-                true => trouble,
-                false => format!("{address}: {trouble}"),
+            let reason = error_cause(error);
+            match reason.starts_with(address.as_str()) {
+                true => reason,
+                false => format!("{address}: {reason}"),
             }
         }
     });
-    format!("nobody who was asked leads it; {}", said.collect::<Vec<_>>().join("; "))
+    format!("no leader found; {}", lines.collect::<Vec<_>>().join("; "))
 }
 
-/// Whether it is known who leads: whoever says so of himself, with a majority that knows of no newer term. Learners are among
-/// the members, so that a majority of the voters may be less than half of all: those whom the leader hears are enough as well.
-/// One that stood still hears nobody when it goes on.
-fn is_settled(members: &Members) -> bool {
+/// Returns whether a node claims leadership, enough members have replied, and none has a higher term.
+///
+/// A majority of members is enough. So are all the followers that the leader can reach, because with learners
+/// a quorum may be less than half of the members. A stale leader that resumes from a pause reaches no
+/// followers and does not qualify.
+fn is_leader_confirmed(members: &StatusReplies) -> bool {
     let Some(leader) = leader(members) else { return false };
-    let heard = members.values().flatten();
-    let behind: BTreeSet<NodeId> =
-        heard.clone().filter(|status| status.term <= leader.term).map(|status| status.node).collect();
-    let mut followers = leader.members.iter().filter(|it| it.is_heard && it.node != leader.node).peekable();
-    let are_enough = behind.len() > leader.members.len() / 2
-        || (followers.peek().is_some() && followers.all(|it| behind.contains(&it.node)));
-    are_enough && heard.into_iter().all(|status| status.term <= leader.term)
+    let replies = members.values().flatten();
+    let confirming: BTreeSet<NodeId> =
+        replies.clone().filter(|status| status.term <= leader.term).map(|status| status.node).collect();
+    let mut followers =
+        leader.members.iter().filter(|it| it.is_reachable && it.node != leader.node).peekable();
+    let are_enough = confirming.len() > leader.members.len() / 2
+        || (followers.peek().is_some() && followers.all(|it| confirming.contains(&it.node)));
+    are_enough && replies.into_iter().all(|status| status.term <= leader.term)
 }
 
-/// Asks the endpoints, and every member that one of them names, all at once; until all have answered or could not, or it
-/// is enough.
-async fn ask_until(cluster: &Cluster, cell: CellId, is_enough: impl Fn(&Members) -> bool) -> Members {
-    let (mut said, mut asked, mut answers) = (Members::new(), BTreeSet::new(), JoinSet::new());
+/// Concurrently queries the endpoints and every member they list, until all queries finish or `is_draining`
+/// returns true.
+async fn query_until(
+    cluster: &Cluster,
+    cell: CellId,
+    is_enough: impl Fn(&StatusReplies) -> bool,
+) -> StatusReplies {
+    let (mut replies, mut queried, mut in_flight) = (StatusReplies::new(), BTreeSet::new(), JoinSet::new());
     let (id, timeout) = (cluster.id, cluster.timeout.min(MEMBER_TIMEOUT));
-    let mut ask = |address: &str, answers: &mut JoinSet<_>| {
-        if !address.is_empty() && asked.insert(address.to_owned()) {
+    let mut query = |address: &str, in_flight: &mut JoinSet<_>| {
+        if !address.is_empty() && queried.insert(address.to_owned()) {
             let address = address.to_owned();
-            answers.spawn(async move {
-                let answer = status_of(&address, (id, cell), timeout).await;
-                (address, answer)
+            in_flight.spawn(async move {
+                let reply = status_of(&address, (id, cell), timeout).await;
+                (address, reply)
             });
         }
     };
-    cluster.endpoints.iter().for_each(|endpoint| ask(endpoint, &mut answers));
-    while let Some(answer) = answers.join_next().await {
-        let (address, answer) = answer.expect("asking does not panic and is not cancelled");
-        if let Ok(status) = &answer {
-            status.members.iter().for_each(|member| ask(&member.address, &mut answers));
+    cluster.endpoints.iter().for_each(|endpoint| query(endpoint, &mut in_flight));
+    while let Some(reply) = in_flight.join_next().await {
+        let (address, reply) = reply.expect("query task panicked or was cancelled");
+        if let Ok(status) = &reply {
+            status.members.iter().for_each(|member| query(&member.address, &mut in_flight));
         }
-        said.insert(address, answer);
-        if is_enough(&said) {
+        replies.insert(address, reply);
+        if is_enough(&replies) {
             break;
         }
     }
-    said
+    replies
 }
 
-pub(super) fn leader(members: &Members) -> Option<&StatusInfo> {
+pub(super) fn leader(members: &StatusReplies) -> Option<&StatusInfo> {
     leader_at(members).map(|(_, status)| status)
 }
 
-/// The member that leads in the newest term, and where it was asked.
-fn leader_at(members: &Members) -> Option<(&str, &StatusInfo)> {
-    let answers =
-        members.iter().filter_map(|(address, answer)| Some((address.as_str(), answer.as_ref().ok()?)));
-    let leaders = answers.filter(|(_, status)| status.role == "leader");
+/// Returns the address and status of the leader with the highest term.
+fn leader_at(members: &StatusReplies) -> Option<(&str, &StatusInfo)> {
+    let replies =
+        members.iter().filter_map(|(address, reply)| Some((address.as_str(), reply.as_ref().ok()?)));
+    let leaders = replies.filter(|(_, status)| status.role == "leader");
     leaders.max_by_key(|(_, status)| status.term)
 }
 
-/// What is known of a cell; if it is to be brief, of its members only those that want a look.
-fn describe(cell: CellId, members: &Members, is_brief: bool) -> String {
+/// Formats a cell's status. With `is_brief`, omits healthy members.
+fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String {
     let mut text = match leader(members) {
         Some(leader) => {
             format!(
-                "cell {cell}: led by node {} in term {}; {}, {}, committed through entry {}\n",
+                "cell {cell}: leader node {}, term {}; {}, {}, commit index {}\n",
                 leader.node,
                 leader.term,
-                counted(leader.sessions, "session"),
-                counted(leader.locks, "lock"),
+                pluralize(leader.sessions, "session"),
+                pluralize(leader.locks, "lock"),
                 leader.committed
-            ) + &quiet(leader)
+            ) + &grace_period_line(leader)
         }
         None if is_joining(members) => {
             format!(
-                "cell {cell}: not joined yet; a member adds a node that waits: `lockstep members add HOST:PORT` (those that \
-                 a new cluster begins with must not have `join = true`)\n"
+                "cell {cell}: waiting to join; run `lockstep members add HOST:PORT` against the \
+                 cluster (initial members of a new cluster must not set `join = true`)\n"
             )
         }
-        None => format!("cell {cell}: {}\n", leaderless(members)),
+        None => format!("cell {cell}: {}\n", leaderless_reason(members)),
     };
-    let is_born = members.values().flatten().any(knows_birth);
+    let is_bootstrapped = members.values().flatten().any(has_seen_bootstrap);
     let committed = leader(members).map_or(LogIndex(0), |leader| leader.committed);
     let is_member = |address: &str| {
         leader(members).is_none_or(|leader| leader.members.iter().any(|member| member.address == address))
     };
-    let is_shown = |(address, answer): &(&String, &Result<StatusInfo, Error>)| {
-        let is_well = answer.as_ref().is_ok_and(|status| is_well(status, committed));
-        !is_brief || leader(members).is_none() || !is_well && (answer.is_ok() || is_member(address))
+    let is_shown = |(address, reply): &(&String, &Result<StatusInfo, Error>)| {
+        let is_healthy = reply.as_ref().is_ok_and(|status| is_healthy(status, committed));
+        !is_brief || leader(members).is_none() || !is_healthy && (reply.is_ok() || is_member(address))
     };
     let shown: Vec<_> = members.iter().filter(is_shown).collect();
     let width = shown.iter().map(|(address, _)| address.len()).max().unwrap_or(0);
-    for (address, answer) in shown {
-        text += &match answer {
-            Ok(status) if status.role == "unborn" && is_born => format!(
-                "  {address:width$}  node {}  knows nothing of this cell; was its directory formatted again? its log says\n",
+    for (address, reply) in shown {
+        text += &match reply {
+            Ok(status) if status.role == "bootstrapping" && is_bootstrapped => format!(
+                "  {address:width$}  node {}  has no state for this cell (reformatted?); check its logs\n",
                 status.node
             ),
             Ok(status) => format!(
@@ -245,103 +253,98 @@ fn describe(cell: CellId, members: &Members, is_brief: bool) -> String {
                 status.term,
                 status.applied,
                 status.durable,
-                if status.is_short_of_space { "  its disk is full" } else { "" }
+                if status.is_low_on_space { "  disk full" } else { "" }
             ),
-            Err(_) if !is_member(address) => format!("  {address:width$}  no member has this address\n"),
-            Err(error) => format!("  {address:width$}  no answer: {}\n", trouble(error)),
+            Err(_) if !is_member(address) => format!("  {address:width$}  not a member\n"),
+            Err(error) => format!("  {address:width$}  no response: {}\n", error_cause(error)),
         };
     }
     text
 }
 
-/// Whether there is nothing to be said of a member: it leads or follows, has room, and has what had been committed a moment
-/// ago.
-fn is_well(status: &StatusInfo, committed: LogIndex) -> bool {
+/// Returns whether a member is a leader or follower, has disk space and is not lagging.
+fn is_healthy(status: &StatusInfo, committed: LogIndex) -> bool {
     ["leader", "follower"].contains(&status.role.as_str())
-        && !status.is_short_of_space
-        && status.applied.0 + BEHIND_MAX >= committed.0
+        && !status.is_low_on_space
+        && status.applied.0 + LAG_MAX >= committed.0
 }
 
-/// What a restored cell that grants nothing yet says of it.
-fn quiet(leader: &StatusInfo) -> String {
-    match leader.is_quiet {
+fn grace_period_line(leader: &StatusInfo) -> String {
+    match leader.in_grace_period {
         true => format!(
-            "  it was restored and grants nothing yet: for another {} s, if this leader stays; requests wait\n",
-            leader.quiet_left_ms.div_ceil(1_000)
+            "  post-restore grace period: requests are queued for another {} s (longer if the leader \
+             changes)\n",
+            leader.grace_left_ms.div_ceil(1_000)
         ),
         false => String::new(),
     }
 }
 
-/// Whether nobody has answered but nodes that wait to be added.
-pub(super) fn is_joining(members: &Members) -> bool {
-    let mut answers = members.values().flatten().peekable();
-    answers.peek().is_some() && answers.all(|status| status.role == "joining")
+/// Returns whether only nodes waiting to join have replied.
+pub(super) fn is_joining(members: &StatusReplies) -> bool {
+    let mut replies = members.values().flatten().peekable();
+    replies.peek().is_some() && replies.all(|status| status.role == "joining")
 }
 
-/// A node that waits to join knows the members once it has met the cell.
-pub(super) fn knows_birth(status: &StatusInfo) -> bool {
+/// A joining node learns the membership only from a bootstrapped cell.
+pub(super) fn has_seen_bootstrap(status: &StatusInfo) -> bool {
     match status.role.as_str() {
-        "unborn" => false,
+        "bootstrapping" => false,
         "joining" => !status.members.is_empty(),
         _ => true,
     }
 }
 
-/// Whether all that have answered know of no birth, and not all of them wait to join. One that was formatted again knows
-/// as little; whoever has a term knows better.
-pub(super) fn is_all_unborn(members: &Members) -> bool {
-    let mut answers = members.values().flatten();
-    answers.clone().any(|status| status.role == "unborn") && !answers.any(knows_birth)
+/// Returns whether no responding node has seen a bootstrap, and not all of them are joining. A reformatted
+/// node has not seen one either, so a single bootstrapped member overrides the rest.
+pub(super) fn is_none_bootstrapped(members: &StatusReplies) -> bool {
+    let mut replies = members.values().flatten();
+    replies.clone().any(|status| status.role == "bootstrapping") && !replies.any(has_seen_bootstrap)
 }
 
-/// Why nobody leads the cell, as far as its members say.
-pub(super) fn leaderless(members: &Members) -> &'static str {
-    if !is_all_unborn(members) {
+pub(super) fn leaderless_reason(members: &StatusReplies) -> &'static str {
+    if !is_none_bootstrapped(members) {
         return LEADERLESS;
     }
-    if members.values().all(Result::is_ok) { UNBORN } else { UNKNOWN }
+    if members.values().all(Result::is_ok) { NOT_BOOTSTRAPPED } else { BOOTSTRAP_UNKNOWN }
 }
 
-/// Why a cell gives no answer, if somebody answers soon and nobody leads it.
-pub(super) async fn why_unserved(cluster: &Cluster, cell: CellId) -> Option<String> {
-    let hasty = Cluster { timeout: cluster.timeout.min(HASTE), ..cluster.clone() };
-    unserved(&ask_until(&hasty, cell, |members| leader(members).is_some()).await)
+/// Briefly queries a cell's members and, if it has no leader, explains why.
+pub(super) async fn diagnose_outage(cluster: &Cluster, cell: CellId) -> Option<String> {
+    let quick = Cluster { timeout: cluster.timeout.min(SHORT_TIMEOUT), ..cluster.clone() };
+    outage_reason(&query_until(&quick, cell, |members| leader(members).is_some()).await)
 }
 
-fn unserved(members: &Members) -> Option<String> {
+fn outage_reason(members: &StatusReplies) -> Option<String> {
     if leader(members).is_some() || is_joining(members) {
         return None;
     }
-    if is_all_unborn(members) {
-        return Some(leaderless(members).to_owned());
+    if is_none_bootstrapped(members) {
+        return Some(leaderless_reason(members).to_owned());
     }
-    let knowing = members.values().flatten().filter(|status| !status.members.is_empty());
-    let newest = knowing.max_by_key(|status| (knows_birth(status), status.term))?;
+    let with_membership = members.values().flatten().filter(|status| !status.members.is_empty());
+    let newest = with_membership.max_by_key(|status| (has_seen_bootstrap(status), status.term))?;
     let voters = newest.members.iter().filter(|member| member.is_voter);
-    let answers = |node| members.values().flatten().any(|status| status.node == node);
-    let (voters, answering) = (voters.clone().count(), voters.filter(|it| answers(it.node)).count());
-    Some(match answering > voters / 2 {
-        true => "it has no leader at the moment".to_owned(),
-        false => format!(
-            "it has no leader, because only {answering} of {} answer",
-            counted(voters as u64, "member")
-        ),
+    let has_replied = |node| members.values().flatten().any(|status| status.node == node);
+    let (voters, responding) = (voters.clone().count(), voters.filter(|it| has_replied(it.node)).count());
+    Some(match responding > voters / 2 {
+        true => "no leader elected yet".to_owned(),
+        false => format!("no leader: only {responding} of {} responded", pluralize(voters as u64, "member")),
     })
 }
 
-/// The short form of why somebody did not answer.
-pub(super) fn trouble(error: &Error) -> String {
+/// Returns the cause of a failed query without its context.
+pub(super) fn error_cause(error: &Error) -> String {
     match error {
-        Error::NoCluster { trouble, .. } => trouble.clone(),
+        Error::Unavailable { last_error: reason, .. } => reason.clone(),
         other => other.to_string(),
     }
 }
 
-fn as_json(cell: CellId, members: &Members) -> Value {
+fn as_json(cell: CellId, members: &StatusReplies) -> Value {
     let rows: Vec<Value> = members
         .iter()
-        .map(|(address, answer)| match answer {
+        .map(|(address, reply)| match reply {
             Ok(status) => json!({
                 "address": address,
                 "node": status.node.0,
@@ -353,10 +356,10 @@ fn as_json(cell: CellId, members: &Members) -> Value {
                 "durable": status.durable.to_string(),
                 "sessions": status.sessions.to_string(),
                 "locks": status.locks.to_string(),
-                "short_of_space": status.is_short_of_space,
-                "quiet": status.is_quiet,
-                "quiet_left_ms": status.quiet_left_ms,
-                "copied": (status.copied != NodeId(0)).then_some(status.copied.0),
+                "low_on_space": status.is_low_on_space,
+                "in_grace_period": status.in_grace_period,
+                "grace_left_ms": status.grace_left_ms,
+                "duplicate_node": (status.duplicate_node != NodeId(0)).then_some(status.duplicate_node.0),
                 "digest": format!("{:016x}", status.digest),
             }),
             Err(error) => json!({ "address": address, "error": error.to_string() }),
@@ -389,10 +392,10 @@ mod tests {
             sessions: 3,
             locks: 2,
             digest: 5,
-            is_short_of_space: node == 2,
-            is_quiet: false,
-            quiet_left_ms: 0,
-            copied: NodeId(0),
+            is_low_on_space: node == 2,
+            in_grace_period: false,
+            grace_left_ms: 0,
+            duplicate_node: NodeId(0),
             members: match role {
                 "leader" => ["a:1", "b:1", "bb:1", "c:1", "d:1"].map(member).to_vec(),
                 _ => Vec::new(),
@@ -400,91 +403,93 @@ mod tests {
         }
     }
 
-    fn silent(node: u16) -> MemberInfo {
+    fn unreachable_member(node: u16) -> MemberInfo {
         MemberInfo {
             node: NodeId(node),
             is_voter: true,
-            is_heard: false,
+            is_reachable: false,
             matched: LogIndex(0),
             address: String::new(),
         }
     }
 
     fn member(address: &str) -> MemberInfo {
-        MemberInfo { address: address.to_owned(), ..silent(0) }
+        MemberInfo { address: address.to_owned(), ..unreachable_member(0) }
     }
 
     #[test]
-    fn a_cell_is_described_with_each_of_its_members() {
-        let silent = Error::NoCluster { what: String::new(), trouble: "c:1: refused".to_owned() };
-        let members = Members::from([
+    fn full_output_lists_every_member() {
+        let no_response =
+            Error::Unavailable { operation: String::new(), last_error: "c:1: refused".to_owned() };
+        let members = StatusReplies::from([
             ("a:1".to_owned(), Ok(status(1, "leader"))),
             ("bb:1".to_owned(), Ok(status(2, "follower"))),
-            ("c:1".to_owned(), Err(silent.clone())),
-            ("old:1".to_owned(), Err(silent)),
+            ("c:1".to_owned(), Err(no_response.clone())),
+            ("old:1".to_owned(), Err(no_response)),
         ]);
         let text = describe(CellId(1), &members, false);
-        let wanted = "cell 1: led by node 1 in term 4; 3 sessions, 2 locks, committed through entry 90
+        let expected = "cell 1: leader node 1, term 4; 3 sessions, 2 locks, commit index 90
   a:1    node 1  leader     term 4  applied 90  durable 91
-  bb:1   node 2  follower   term 4  applied 90  durable 91  its disk is full
-  c:1    no answer: c:1: refused
-  old:1  no member has this address
+  bb:1   node 2  follower   term 4  applied 90  durable 91  disk full
+  c:1    no response: c:1: refused
+  old:1  not a member
 ";
-        assert_eq!(text, wanted);
+        assert_eq!(text, expected);
         assert_eq!(as_json(CellId(1), &members)["members"][0]["applied"], "90");
     }
 
     #[test]
-    fn of_several_cells_only_those_members_are_shown_that_want_a_look() {
-        let members = Members::from([
+    fn brief_output_lists_only_unhealthy_members() {
+        let members = StatusReplies::from([
             ("a:1".to_owned(), Ok(status(1, "leader"))),
             ("b:1".to_owned(), Ok(status(3, "follower"))),
             ("c:1".to_owned(), Ok(StatusInfo { committed: LogIndex(90_000), ..status(4, "follower") })),
         ]);
-        let head = "cell 1: led by node 1 in term 4; 3 sessions, 2 locks, committed through entry 90\n";
+        let head = "cell 1: leader node 1, term 4; 3 sessions, 2 locks, commit index 90\n";
         assert_eq!(describe(CellId(1), &members, true), head);
-        let behind = StatusInfo { committed: LogIndex(9_000), ..status(1, "leader") };
-        let troubled = Members::from([
-            ("a:1".to_owned(), Ok(behind)),
+        let ahead = StatusInfo { committed: LogIndex(9_000), ..status(1, "leader") };
+        let unhealthy = StatusReplies::from([
+            ("a:1".to_owned(), Ok(ahead)),
             ("b:1".to_owned(), Ok(status(2, "follower"))),
             ("c:1".to_owned(), Ok(status(3, "follower"))),
-            ("d:1".to_owned(), Err(Error::NoCluster { what: String::new(), trouble: "refused".to_owned() })),
+            (
+                "d:1".to_owned(),
+                Err(Error::Unavailable { operation: String::new(), last_error: "refused".to_owned() }),
+            ),
             (
                 "old:1".to_owned(),
-                Err(Error::NoCluster { what: String::new(), trouble: "refused".to_owned() }),
+                Err(Error::Unavailable { operation: String::new(), last_error: "refused".to_owned() }),
             ),
         ]);
-        let text = describe(CellId(1), &troubled, true);
+        let text = describe(CellId(1), &unhealthy, true);
         assert!(!text.contains("old:1"), "{text}");
-        for shown in ["b:1  node 2", "c:1  node 3", "d:1  no answer: refused"] {
+        for shown in ["b:1  node 2", "c:1  node 3", "d:1  no response: refused"] {
             assert!(text.contains(shown), "{text}");
         }
     }
 
     #[test]
-    fn a_restored_cell_is_described_as_quiet_until_it_grants() {
-        let leader = StatusInfo { is_quiet: true, quiet_left_ms: 41_200, ..status(1, "leader") };
-        let members = Members::from([("a:1".to_owned(), Ok(leader))]);
+    fn restored_cell_shows_grace_period() {
+        let leader = StatusInfo { in_grace_period: true, grace_left_ms: 41_200, ..status(1, "leader") };
+        let members = StatusReplies::from([("a:1".to_owned(), Ok(leader))]);
         let text = describe(CellId(0), &members, false);
-        let wanted = "cell 0: led by node 1 in term 4; 3 sessions, 2 locks, committed through entry 90
-  it was restored and grants nothing yet: for another 42 s, if this leader stays; requests wait
+        let expected = "cell 0: leader node 1, term 4; 3 sessions, 2 locks, commit index 90
+  post-restore grace period: requests are queued for another 42 s (longer if the leader changes)
   a:1  node 1  leader     term 4  applied 90  durable 91
 ";
-        assert_eq!(text, wanted);
-        assert_eq!(as_json(CellId(0), &members)["members"][0]["quiet"], true);
+        assert_eq!(text, expected);
+        assert_eq!(as_json(CellId(0), &members)["members"][0]["in_grace_period"], true);
     }
 
     #[test]
-    fn a_node_that_waits_to_be_added_says_so_and_how() {
-        let alone = Members::from([("a:1".to_owned(), Ok(status(4, "joining")))]);
+    fn joining_node_suggests_members_add() {
+        let alone = StatusReplies::from([("a:1".to_owned(), Ok(status(4, "joining")))]);
         let text = describe(CellId(0), &alone, false);
-        let wanted =
-            "cell 0: not joined yet; a member adds a node that waits: `lockstep members add HOST:PORT` (those that a new \
-             cluster begins with must not have `join = true`)
-  a:1  node 4  joining    term 4  applied 90  durable 91
-";
-        assert_eq!(text, wanted);
-        let with_others = Members::from([
+        let expected = "cell 0: waiting to join; run `lockstep members add HOST:PORT` against the cluster \
+             (initial members of a new cluster must not set `join = true`)\n  a:1  node 4  joining    \
+             term 4  applied 90  durable 91\n";
+        assert_eq!(text, expected);
+        let with_others = StatusReplies::from([
             ("a:1".to_owned(), Ok(status(4, "joining"))),
             ("b:1".to_owned(), Ok(status(2, "follower"))),
         ]);
@@ -492,104 +497,106 @@ mod tests {
     }
 
     #[test]
-    fn who_leads_is_known_when_a_majority_has_answered_and_none_is_ahead() {
-        let member = |node, is_heard| MemberInfo { is_heard, ..silent(node) };
+    fn leader_is_confirmed_by_majority_without_higher_term() {
+        let member = |node, is_reachable| MemberInfo { is_reachable, ..unreachable_member(node) };
         let members = (1..=3).map(|node| member(node, true)).collect();
         let leader = StatusInfo { members, ..status(1, "leader") };
-        let mut members = Members::from([("a:1".to_owned(), Ok(leader.clone()))]);
-        assert!(!is_settled(&members), "it may have been deposed long ago");
+        let mut members = StatusReplies::from([("a:1".to_owned(), Ok(leader.clone()))]);
+        assert!(!is_leader_confirmed(&members), "the leader may be stale");
         members.insert("localhost:1".to_owned(), Ok(leader));
-        assert!(!is_settled(&members), "that is the same one");
+        assert!(!is_leader_confirmed(&members), "same node at another address");
         members.insert("b:1".to_owned(), Ok(status(2, "follower")));
-        assert!(is_settled(&members));
+        assert!(is_leader_confirmed(&members));
         members.insert("c:1".to_owned(), Ok(StatusInfo { term: Term(5), ..status(3, "candidate") }));
-        assert!(!is_settled(&members));
-        assert!(!is_settled(&Members::from([("b:1".to_owned(), Ok(status(2, "follower")))])));
-        // A voter and a learner are away.
+        assert!(!is_leader_confirmed(&members));
+        assert!(!is_leader_confirmed(&StatusReplies::from([("b:1".to_owned(), Ok(status(2, "follower")))])));
+        // A voter and a learner are down.
         let members = (1..=4).map(|node| member(node, node <= 2)).collect();
         let leader = StatusInfo { members, ..status(1, "leader") };
-        let mut members = Members::from([("a:1".to_owned(), Ok(leader))]);
-        assert!(!is_settled(&members));
+        let mut members = StatusReplies::from([("a:1".to_owned(), Ok(leader))]);
+        assert!(!is_leader_confirmed(&members));
         members.insert("b:1".to_owned(), Ok(status(2, "follower")));
-        assert!(is_settled(&members));
-        // It has stood still.
+        assert!(is_leader_confirmed(&members));
+        // The leader has resumed from a pause.
         let members = (1..=4).map(|node| member(node, node <= 1)).collect();
         let leader = StatusInfo { members, ..status(1, "leader") };
-        assert!(!is_settled(&Members::from([("a:1".to_owned(), Ok(leader))])));
+        assert!(!is_leader_confirmed(&StatusReplies::from([("a:1".to_owned(), Ok(leader))])));
     }
 
     #[test]
-    fn who_finds_no_leader_is_told_what_each_answered() {
-        let refused =
-            |trouble: &str| Err(Error::NoCluster { what: "asking".to_owned(), trouble: trouble.to_owned() });
-        let members = Members::from([
+    fn no_leader_error_lists_each_reply() {
+        let refused = |reason: &str| {
+            Err(Error::Unavailable { operation: "querying".to_owned(), last_error: reason.to_owned() })
+        };
+        let members = StatusReplies::from([
             ("a:1".to_owned(), Ok(status(1, "candidate"))),
             ("b:1".to_owned(), refused("b:1: refused")),
             ("c:1".to_owned(), refused("does not lead")),
         ]);
-        let wanted =
-            "nobody who was asked leads it; a:1: node 1 is candidate; b:1: refused; c:1: does not lead";
-        assert_eq!(unled(&members), wanted);
+        let expected = "no leader found; a:1: node 1 is candidate; b:1: refused; c:1: does not lead";
+        assert_eq!(describe_replies(&members), expected);
     }
 
     #[test]
-    fn who_gets_no_answer_is_told_how_many_members_there_are() {
-        let voter = |node| MemberInfo { is_voter: true, ..silent(node) };
+    fn outage_reason_counts_responding_members() {
+        let voter = |node| MemberInfo { is_voter: true, ..unreachable_member(node) };
         let members = (1..=3).map(voter).collect();
         let candidate = || Ok(StatusInfo { members, ..status(1, "candidate") });
-        let mut members = Members::from([("a:1".to_owned(), candidate())]);
-        let wanted = "it has no leader, because only 1 of 3 members answer";
-        assert_eq!(unserved(&members).as_deref(), Some(wanted));
+        let mut members = StatusReplies::from([("a:1".to_owned(), candidate())]);
+        let expected = "no leader: only 1 of 3 members responded";
+        assert_eq!(outage_reason(&members).as_deref(), Some(expected));
         members.insert("b:1".to_owned(), Ok(status(2, "follower")));
-        assert_eq!(unserved(&members).as_deref(), Some("it has no leader at the moment"));
+        assert_eq!(outage_reason(&members).as_deref(), Some("no leader elected yet"));
         members.insert("c:1".to_owned(), Ok(status(3, "leader")));
-        assert_eq!(unserved(&members), None);
+        assert_eq!(outage_reason(&members), None);
     }
 
     #[test]
-    fn a_cell_without_a_leader_says_what_it_waits_for() {
-        let members = Members::from([("a:1".to_owned(), Ok(status(1, "candidate")))]);
+    fn leaderless_cell_shows_reason() {
+        let members = StatusReplies::from([("a:1".to_owned(), Ok(status(1, "candidate")))]);
         assert!(describe(CellId(2), &members, false).starts_with("cell 2: no leader;"));
-        let unborn = Members::from([("a:1".to_owned(), Ok(status(1, "unborn")))]);
-        assert!(describe(CellId(2), &unborn, false).starts_with("cell 2: not born yet;"));
+        let not_bootstrapped = StatusReplies::from([("a:1".to_owned(), Ok(status(1, "bootstrapping")))]);
+        assert!(describe(CellId(2), &not_bootstrapped, false).starts_with("cell 2: not bootstrapped:"));
     }
 
     #[test]
-    fn a_cell_is_called_unborn_only_if_every_member_has_answered() {
-        let silent = || Err(Error::NoCluster { what: String::new(), trouble: String::new() });
-        let members = Members::from([
-            ("a:1".to_owned(), Ok(status(1, "unborn"))),
-            ("b:1".to_owned(), silent()),
-            ("c:1".to_owned(), silent()),
+    fn not_bootstrapped_requires_all_replies() {
+        let no_response = || Err(Error::Unavailable { operation: String::new(), last_error: String::new() });
+        let members = StatusReplies::from([
+            ("a:1".to_owned(), Ok(status(1, "bootstrapping"))),
+            ("b:1".to_owned(), no_response()),
+            ("c:1".to_owned(), no_response()),
         ]);
         let text = describe(CellId(0), &members, false);
-        assert!(text.starts_with("cell 0: whoever answers knows nothing of it; start the other"), "{text}");
+        assert!(text.starts_with("cell 0: no responding node has state for this cell;"), "{text}");
     }
 
     #[test]
-    fn a_node_that_waits_to_join_does_not_make_the_cell_born() {
-        let members = Members::from([
-            ("a:1".to_owned(), Ok(status(1, "unborn"))),
+    fn joining_node_does_not_imply_bootstrap() {
+        let members = StatusReplies::from([
+            ("a:1".to_owned(), Ok(status(1, "bootstrapping"))),
             ("b:1".to_owned(), Ok(status(2, "joining"))),
         ]);
         let text = describe(CellId(0), &members, false);
-        assert!(text.starts_with("cell 0: not born yet;"), "{text}");
-        assert!(text.contains("a:1  node 1  unborn "), "{text}");
-        let has_met_it = StatusInfo { members: vec![silent(3)], ..status(4, "joining") };
-        let members =
-            Members::from([("a:1".to_owned(), Ok(status(1, "unborn"))), ("b:1".to_owned(), Ok(has_met_it))]);
+        assert!(text.starts_with("cell 0: not bootstrapped:"), "{text}");
+        assert!(text.contains("a:1  node 1  bootstrapping "), "{text}");
+        let contacted = StatusInfo { members: vec![unreachable_member(3)], ..status(4, "joining") };
+        let members = StatusReplies::from([
+            ("a:1".to_owned(), Ok(status(1, "bootstrapping"))),
+            ("b:1".to_owned(), Ok(contacted)),
+        ]);
         let text = describe(CellId(0), &members, false);
-        assert!(text.contains("a:1  node 1  knows nothing of this cell"), "{text}");
+        assert!(text.contains("a:1  node 1  has no state for this cell"), "{text}");
     }
 
     #[test]
-    fn one_member_that_was_formatted_again_does_not_make_the_cell_unborn() {
-        let members = Members::from([
+    fn reformatted_member_does_not_hide_bootstrap() {
+        let members = StatusReplies::from([
             ("a:1".to_owned(), Ok(status(1, "candidate"))),
-            ("b:1".to_owned(), Ok(status(2, "unborn"))),
+            ("b:1".to_owned(), Ok(status(2, "bootstrapping"))),
         ]);
         let text = describe(CellId(0), &members, false);
         assert!(text.starts_with("cell 0: no leader;"), "{text}");
-        assert!(text.contains("b:1  node 2  knows nothing of this cell"), "{text}");
+        assert!(text.contains("b:1  node 2  has no state for this cell"), "{text}");
     }
 }

@@ -1,7 +1,7 @@
-//! `lockstep transfer-leader`: has the leaders of cells hand over to other members.
+//! `lockstep transfer-leader`: transfers cell leadership.
 //!
-//! Invariant: the leadership of a cell moves once, whoever moves it; a leader that refuses is asked again for a moment only, and exit code 0
-//! means that the member that was wished for leads.
+//! Leadership moves at most once per cell, and rejections are retried only briefly. Exit code 0 means that
+//! the requested member is the leader.
 
 use std::time::Instant;
 
@@ -10,29 +10,29 @@ use lockstep_client::{Error, transfer_leader};
 use lockstep_wire::{CellId, NodeId, Status, Term};
 use serde_json::json;
 
-use super::{Cluster, code_of, complain, exit, joined, print, status};
+use super::{Cluster, exit, exit_code, group_by_message, print, print_stderr, status};
 
-/// Move the leadership of the cells to other members, or to the one that is named.
+/// Transfer cell leadership to another member.
 ///
-/// A node that is stopped in order hands over by itself. A restored cell that still grants nothing begins to count its quiet
-/// time anew.
+/// A node does this automatically during graceful shutdown. A transfer restarts any post-restore grace period
+/// that is in progress.
 #[derive(Args, Debug)]
 pub(crate) struct TransferLeaderArgs {
-    /// The node that is to lead; left out, the one whose disk has most of the log.
+    /// Target node (default: the most up-to-date member).
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
     to: Option<u16>,
-    /// Only this cell; left out, every cell of the cluster.
+    /// Transfer only this cell (default: all cells).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
-    /// Print JSON; 64-bit numbers as strings.
+    /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// What became of one cell.
-struct Moved {
+/// The result for one cell.
+struct Transfer {
     cell: CellId,
     from: NodeId,
     leader: NodeId,
@@ -40,63 +40,63 @@ struct Moved {
 }
 
 pub(super) async fn run(mut args: TransferLeaderArgs) -> Result<u8, Error> {
-    let (mut moved, mut code) = (Vec::new(), 0);
-    let end = Instant::now() + args.cluster.timeout;
-    for cell in args.cluster.find_alone(args.cell).await? {
-        // What one cell has waited the others need not wait once more.
-        args.cluster.timeout = end.saturating_duration_since(Instant::now()).max(status::MOMENT);
-        match move_one(&args, cell).await {
-            Ok(one) => moved.push(one),
-            // The others are moved all the same: whoever clears a node wants as few as possible on it.
+    let (mut transfers, mut code) = (Vec::new(), 0);
+    let deadline = Instant::now() + args.cluster.timeout;
+    for cell in args.cluster.discover_unique(args.cell).await? {
+        // All cells share one timeout.
+        args.cluster.timeout = deadline.saturating_duration_since(Instant::now()).max(status::SETTLE_TIME);
+        match transfer_cell(&args, cell).await {
+            Ok(transfer) => transfers.push(transfer),
+            // Continue with the other cells, to drain the node as far as possible.
             Err(error) => {
-                complain(&format!("cell {cell}: {error}"));
-                code = if code == 0 { code_of(&error) } else { code };
+                print_stderr(&format!("cell {cell}: {error}"));
+                code = if code == 0 { exit_code(&error) } else { code };
             }
         }
     }
     if args.json {
-        let json = |it: &Moved| {
+        let json = |it: &Transfer| {
             let term = it.term.to_string();
             json!({ "cell": it.cell.0, "from": it.from.0, "leader": it.leader.0, "term": term })
         };
-        print(&json!({ "cells": moved.iter().map(json).collect::<Vec<_>>() }).to_string());
-    } else if !moved.is_empty() {
-        print(&joined(moved.iter().map(|it| (it.cell, describe(it)))).join("\n"));
+        print(&json!({ "cells": transfers.iter().map(json).collect::<Vec<_>>() }).to_string());
+    } else if !transfers.is_empty() {
+        print(&group_by_message(transfers.iter().map(|it| (it.cell, describe(it)))).join("\n"));
     }
-    let is_other = |it: &&Moved| args.to.is_some_and(|to| NodeId(to) != it.leader);
-    if let Some(Moved { cell, .. }) = moved.iter().find(is_other) {
-        complain(&format!("cell {cell}: another member was quicker than the one that was asked for"));
+    let is_other = |it: &&Transfer| args.to.is_some_and(|to| NodeId(to) != it.leader);
+    if let Some(Transfer { cell, .. }) = transfers.iter().find(is_other) {
+        print_stderr(&format!("cell {cell}: a member other than the target won the election"));
         code = if code == 0 { exit::FAILED } else { code };
     }
     Ok(code)
 }
 
-async fn move_one(args: &TransferLeaderArgs, cell: CellId) -> Result<Moved, Error> {
+async fn transfer_cell(args: &TransferLeaderArgs, cell: CellId) -> Result<Transfer, Error> {
     let to = args.to.map(NodeId);
-    let (mut first, mut patience_end) = (None, None);
+    let (mut first, mut retry_deadline) = (None, None);
     let (from, (leader, term)) = loop {
-        let (address, leading) = status::wait_for_leader(&args.cluster, cell).await?;
-        let from = *first.get_or_insert(leading.node);
-        // Somebody else may have moved it meanwhile: once more would be too much.
-        if to.map_or(leading.node != from, |to| leading.node == to) {
-            break (from, (leading.node, leading.term));
+        let (address, current) = status::wait_for_leader(&args.cluster, cell).await?;
+        let from = *first.get_or_insert(current.node);
+        // Leadership may have moved in the meantime. Do not move it twice.
+        if to.map_or(current.node != from, |to| current.node == to) {
+            break (from, (current.node, current.term));
         }
-        let patience_end = *patience_end.get_or_insert_with(|| Instant::now() + status::MOMENT);
+        let retry_deadline = *retry_deadline.get_or_insert_with(|| Instant::now() + status::SETTLE_TIME);
         match transfer_leader(&address, (args.cluster.id, cell), to, args.cluster.timeout).await {
-            Err(Error::Refused { status: Status::NoQuorum, .. }) if Instant::now() < patience_end => {
-                tokio::time::sleep(status::AGAIN).await;
+            Err(Error::Rejected { status: Status::NoQuorum, .. }) if Instant::now() < retry_deadline => {
+                tokio::time::sleep(status::RETRY_INTERVAL).await;
             }
-            moved => break (from, moved?),
+            result => break (from, result?),
         }
     };
-    Ok(Moved { cell, from, leader, term })
+    Ok(Transfer { cell, from, leader, term })
 }
 
-fn describe(moved: &Moved) -> String {
-    let Moved { cell: _, from, leader, term } = moved;
+fn describe(transfer: &Transfer) -> String {
+    let Transfer { cell: _, from, leader, term } = transfer;
     match leader == from {
-        true => format!("node {leader} leads already, in term {term}"),
-        false => format!("node {leader} leads in term {term}, in place of node {from}"),
+        true => format!("node {leader} is already the leader (term {term})"),
+        false => format!("leadership transferred from node {from} to node {leader} (term {term})"),
     }
 }
 
@@ -105,9 +105,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_leads_is_said_with_who_led() {
-        let moved = |from| Moved { cell: CellId(0), from: NodeId(from), leader: NodeId(3), term: Term(7) };
-        assert_eq!(describe(&moved(1)), "node 3 leads in term 7, in place of node 1");
-        assert_eq!(describe(&moved(3)), "node 3 leads already, in term 7");
+    fn output_names_old_and_new_leader() {
+        let transfer =
+            |from| Transfer { cell: CellId(0), from: NodeId(from), leader: NodeId(3), term: Term(7) };
+        assert_eq!(describe(&transfer(1)), "leadership transferred from node 1 to node 3 (term 7)");
+        assert_eq!(describe(&transfer(3)), "node 3 is already the leader (term 7)");
     }
 }

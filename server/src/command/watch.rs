@@ -1,45 +1,46 @@
-//! `lockstep watch` and `lockstep observe`: what becomes of locks, a line for each change, until somebody stops it.
+//! `lockstep watch` and `lockstep observe`: stream lock changes, one per line.
 //!
-//! Invariant: a line is written as soon as the change is known, also into a pipe; nothing goes on for a reader that is gone. Deliberately
-//! absent: any change.
+//! Each line is flushed immediately, even to a pipe. The commands exit when stdout is closed.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use clap::Args;
 use lockstep_client::core::Time;
-use lockstep_client::{Change, Client, Error, Holder, Holding, Watch};
+use lockstep_client::{Change, Client, Error, HoldInfo, Observer, Watch};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 use tokio::sync::watch::Receiver;
 
-use super::{Cluster, complain, outage, plain, print};
+use super::{Cluster, escape, outage, print, print_stderr};
 
-/// How often it is looked whether somebody still reads.
-const LOOK: Duration = Duration::from_millis(500);
+/// Interval between checks for a closed stdout.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Show who takes locks and gives them back, a line for each change.
+/// Watch locks for changes.
 ///
-/// First comes who holds them now. It goes on through elections and restarts, until it is stopped or nobody reads its output.
+/// Prints the current holders, then one line per change. Continues across leader elections and restarts until
+/// interrupted or its output is closed.
 #[derive(Args, Debug)]
 pub(crate) struct WatchArgs {
-    /// The lock, /ls/<namespace>/...; with a slash at its end all locks below it.
+    /// Lock name (/ls/<namespace>/...); add a trailing slash to watch all locks below it.
     path: String,
-    /// Print JSON, an object on each line; 64-bit numbers as strings.
+    /// Print one JSON object per line (64-bit integers as strings).
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// Show who leads, a line for each leader.
+/// Follow the leader of an election.
 ///
-/// Whoever holds the lock is the leader; its fence is its term of office. First comes who leads now.
+/// Prints the current leader, then one line per change. The leader is the holder of the lock, and its fence
+/// identifies the leadership term.
 #[derive(Args, Debug)]
 pub(crate) struct ObserveArgs {
-    /// The lock that stands for the office, /ls/<namespace>/...
+    /// Election lock name (/ls/<namespace>/...)
     name: String,
-    /// Print JSON, an object on each line; 64-bit numbers as strings.
+    /// Print one JSON object per line (64-bit integers as strings).
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -48,57 +49,58 @@ pub(crate) struct ObserveArgs {
 
 pub(super) async fn watch(args: WatchArgs) -> Result<u8, Error> {
     let client = args.cluster.connect().await?;
-    // A namespace is no lock, so it needs no slash.
+    // A namespace cannot be a lock, so its trailing slash is optional.
     let is_namespace = args.path.matches('/').count() == 2;
     let (watch, name) = match args.path.strip_suffix('/').or(is_namespace.then_some(&args.path)) {
-        Some(path) => (client.watch_below(path), format!("{path}/any")),
+        Some(path) => (client.watch_prefix(path), format!("{path}/any")),
         None => (client.watch(&args.path), args.path.clone()),
     };
-    let heard = watch.heard();
-    until_nobody_reads(&client, (&name, &args.path), heard, print_changes(watch, args.json)).await
+    let last_contact = watch.last_contact();
+    run_until_stdout_closes(&client, (&name, &args.path), last_contact, print_changes(watch, args.json)).await
 }
 
 pub(super) async fn observe(args: ObserveArgs) -> Result<u8, Error> {
     let client = args.cluster.connect().await?;
-    let holder = client.holder(&args.name);
-    let heard = holder.heard();
-    until_nobody_reads(&client, (&args.name, &args.name), heard, print_leaders(holder, args.json)).await
+    let holder = client.observe(&args.name);
+    let last_contact = holder.last_contact();
+    run_until_stdout_closes(&client, (&args.name, &args.name), last_contact, print_leaders(holder, args.json))
+        .await
 }
 
-/// Prints for as long as somebody reads that; says on standard error when there is nothing to print because the cluster is gone.
-async fn until_nobody_reads(
+/// Drives `printing` until stdout is closed, reporting outages on stderr.
+async fn run_until_stdout_closes(
     client: &Client,
     (name, path): (&str, &str),
-    heard: Receiver<Time>,
+    last_contact: Receiver<Time>,
     printing: impl Future<Output = Result<Infallible, Error>>,
 ) -> Result<u8, Error> {
-    let doing = format!("still watching {path}");
+    let activity = format!("still watching {path}");
     tokio::select! {
         failed = printing => match failed? {},
-        never = outage::tell(client, name, &doing, || *heard.borrow()) => match never {},
-        () = reader_is_gone() => Ok(0),
+        never = outage::report(client, name, &activity, || *last_contact.borrow()) => match never {},
+        () = stdout_closed() => Ok(0),
     }
 }
 
-/// Comes back when nobody can read standard output any more. There is always somebody who can read a file.
-async fn reader_is_gone() {
+/// Resolves when stdout has no reader. Never resolves for a regular file.
+async fn stdout_closed() {
     let output = std::io::stdout();
-    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+    let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };
     loop {
-        // These two are told without being asked for.
+        // `poll` always reports `ERR` and `HUP`.
         let mut polled = [PollFd::new(&output, PollFlags::empty())];
-        let told = poll(&mut polled, Some(&at_once));
-        if told.is_ok() && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP) {
+        let result = poll(&mut polled, Some(&no_wait));
+        if result.is_ok() && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP) {
             return;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn print_changes(mut watch: Watch, is_json: bool) -> Result<Infallible, Error> {
     loop {
         let batch = watch.next().await?;
-        if batch.is_state {
+        if batch.is_initial_state {
             let (count, revision) = (batch.changes.len(), batch.revision);
             print(&match is_json {
                 true => json!({ "state": { "revision": revision.to_string(), "held": count } }).to_string(),
@@ -114,20 +116,23 @@ async fn print_changes(mut watch: Watch, is_json: bool) -> Result<Infallible, Er
     }
 }
 
-async fn print_leaders(mut holder: Holder, is_json: bool) -> Result<Infallible, Error> {
+async fn print_leaders(mut holder: Observer, is_json: bool) -> Result<Infallible, Error> {
     loop {
         let leader = holder.next().await?;
         if holder.is_after_gap() {
-            complain(
-                "the cluster does not remember all that has happened since; leaders may be missing here",
-            );
+            print_stderr("watch history was compacted; some leader changes may be missing");
         }
         print(&match (&leader, is_json) {
             (Some(leader), false) => {
-                format!("{} leads{}, fence {}\n", plain(&leader.client_id), shown(leader), leader.fence)
+                format!(
+                    "leader: {}{}, fence {}\n",
+                    escape(&leader.client_id),
+                    value_suffix(leader),
+                    leader.fence
+                )
             }
-            (None, false) => "nobody leads\n".to_owned(),
-            (Some(leader), true) => format!("{}\n", held(leader)),
+            (None, false) => "no leader\n".to_owned(),
+            (Some(leader), true) => format!("{}\n", holding_json(leader)),
             (None, true) => "null\n".to_owned(),
         });
     }
@@ -136,25 +141,25 @@ async fn print_leaders(mut holder: Holder, is_json: bool) -> Result<Infallible, 
 fn describe(change: &Change) -> String {
     match change {
         Change::Held(holding) => {
-            let Holding { name, mode, token, client_id, .. } = holding;
-            let client = plain(client_id);
-            format!("{name} is held {} by {client}{}, token {token}\n", mode.name(), shown(holding))
+            let HoldInfo { name, mode, token, client_id, .. } = holding;
+            let client = escape(client_id);
+            format!("{name} is held ({}) by {client}{}, token {token}\n", mode.name(), value_suffix(holding))
         }
         Change::Ended { name, token, reason } => {
-            format!("{name} was given up: {}, token {token}\n", reason.name())
+            format!("{name} hold ended: {}, token {token}\n", reason.name())
         }
     }
 }
 
-/// What a holder shows, if anything.
-fn shown(holding: &Holding) -> String {
-    match &*holding.data {
+/// Formats the hold's value, if it has one.
+fn value_suffix(holding: &HoldInfo) -> String {
+    match &*holding.value {
         [] => String::new(),
-        data => format!(" ({})", plain(&String::from_utf8_lossy(data))),
+        value => format!(" ({})", escape(&String::from_utf8_lossy(value))),
     }
 }
 
-fn held(holding: &Holding) -> Value {
+fn holding_json(holding: &HoldInfo) -> Value {
     json!({
         "name": holding.name,
         "client_id": holding.client_id,
@@ -163,13 +168,13 @@ fn held(holding: &Holding) -> Value {
         "slot": holding.slot,
         "token": holding.token.to_string(),
         "fence": holding.fence.to_string(),
-        "data": String::from_utf8_lossy(&holding.data),
+        "value": String::from_utf8_lossy(&holding.value),
     })
 }
 
 fn as_json(change: &Change) -> Value {
     match change {
-        Change::Held(holding) => json!({ "held": held(holding) }),
+        Change::Held(holding) => json!({ "held": holding_json(holding) }),
         Change::Ended { name, token, reason } => {
             json!({ "ended": { "name": name, "token": token.to_string(), "reason": reason.name() } })
         }

@@ -1,8 +1,7 @@
-//! What threads leave for a shard: connections that came in at another one (ARCHITECTURE section 6, "Connections name their
-//! cell in Hello").
+//! Per-shard mailboxes for connection migration and status queries. See `docs/design/shard.md`.
 //!
-//! Invariant: a connection that is handed over has nothing in flight, and every byte that it had sent goes
-//! with it. A full queue refuses; whoever connected tries again.
+//! A migrating connection has no operation in flight and carries all bytes received so far. If the queue is
+//! full, the connection is dropped and the remote side reconnects.
 
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
@@ -12,52 +11,51 @@ use std::time::Duration;
 
 use lockstep_core::hello::Port;
 use lockstep_ring::{Doorbell, Waker};
-use lockstep_shard::ShardStanding;
+use lockstep_shard::ShardStatus;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Connections that wait for a shard to take them.
+/// Maximum number of connections queued for one shard.
 const QUEUE_MAX: usize = 1_024;
 
-/// A connection on its way.
+/// A connection migrating between shards.
 #[derive(Debug)]
 pub(crate) struct Handoff {
     pub(crate) fd: OwnedFd,
     pub(crate) port: Port,
-    /// What it has sent so far, its Hello first.
+    /// Bytes received so far, starting with the Hello.
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Where the other shards leave what is one shard's.
+/// A shard's inbox for other threads.
 #[derive(Debug, Default)]
 pub(crate) struct Mailbox {
     queue: Mutex<VecDeque<Handoff>>,
     doorbell: OnceLock<Doorbell>,
     waker: OnceLock<Waker>,
-    /// Somebody wants to know how the shard stands.
-    is_asked: AtomicBool,
-    /// What the shard has said, and who is to be told that it has.
-    standing: Mutex<Option<Standing>>,
-    said: Condvar,
+    is_status_requested: AtomicBool,
+    /// The shard's reply, signalled through `status_ready`.
+    status: Mutex<Option<StatusReport>>,
+    status_ready: Condvar,
 }
 
-/// How a shard stands, and how much time of a processor its thread has used.
+/// A shard's status and its thread's CPU time.
 #[derive(Clone, Debug)]
-pub(crate) struct Standing {
-    pub(crate) shard: ShardStanding,
+pub(crate) struct StatusReport {
+    pub(crate) shard: ShardStatus,
     pub(crate) cpu: Duration,
 }
 
-/// The mailboxes of all shards of a node, by shard.
+/// A node's mailboxes, indexed by shard.
 pub(crate) type Mailboxes = Arc<Vec<Mailbox>>;
 
 impl Mailbox {
-    /// Says how this shard is rung and woken; once, by the shard itself.
+    /// Registers the doorbell and waker. The owning shard calls this once.
     pub(crate) fn open(&self, doorbell: Doorbell, waker: Waker) {
-        assert!(self.doorbell.set(doorbell).is_ok(), "a mailbox is opened once");
-        assert!(self.waker.set(waker).is_ok(), "a mailbox is opened once");
+        assert!(self.doorbell.set(doorbell).is_ok(), "mailbox opened twice");
+        assert!(self.waker.set(waker).is_ok(), "mailbox opened twice");
     }
 
-    /// How another shard rings; none before this shard runs.
+    /// Returns the shard's doorbell, or `None` if it has not started.
     pub(crate) fn doorbell(&self) -> Option<Doorbell> {
         self.doorbell.get().cloned()
     }
@@ -67,32 +65,34 @@ impl Mailbox {
         if let Some(waker) = self.waker.get()
             && let Err(error) = waker.wake()
         {
-            tracing::warn!(%error, "a shard could not be woken; it looks around by itself within its next deadline");
+            tracing::warn!(%error, "failed to wake shard; it will wake at its next deadline");
         }
     }
 
-    /// Asks the shard how it stands, from any other thread. Nothing if it does not say so in time.
-    pub(crate) fn ask(&self, patience: Duration) -> Option<Standing> {
-        let standing = self.standing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.is_asked.store(true, Ordering::Release);
+    /// Requests the shard's status from another thread. Returns `None` on timeout.
+    pub(crate) fn request_status(&self, timeout: Duration) -> Option<StatusReport> {
+        let status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        self.is_status_requested.store(true, Ordering::Release);
         self.wake();
-        let waited = self.said.wait_timeout_while(standing, patience, |standing| standing.is_none());
+        let waited = self.status_ready.wait_timeout_while(status, timeout, |status| status.is_none());
         waited.unwrap_or_else(PoisonError::into_inner).0.take()
     }
 
-    /// Answers whoever has asked; the shard does that between two turns.
-    pub(crate) fn answer(&self, standing: impl FnOnce() -> ShardStanding) {
-        if self.is_asked.load(Ordering::Relaxed) && self.is_asked.swap(false, Ordering::AcqRel) {
+    /// Replies to a pending status request. The shard calls this between iterations.
+    pub(crate) fn publish_status(&self, status: impl FnOnce() -> ShardStatus) {
+        if self.is_status_requested.load(Ordering::Relaxed)
+            && self.is_status_requested.swap(false, Ordering::AcqRel)
+        {
             let used = clock_gettime(ClockId::ThreadCPUTime);
             let cpu = Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0));
-            *self.standing.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some(Standing { shard: standing(), cpu });
-            self.said.notify_all();
+            *self.status.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some(StatusReport { shard: status(), cpu });
+            self.status_ready.notify_all();
         }
     }
 
-    /// Leaves a connection. Gives it back when the queue is full.
-    pub(crate) fn leave(&self, handoff: Handoff) -> Result<(), Handoff> {
+    /// Queues a connection, or returns it if the queue is full.
+    pub(crate) fn push(&self, handoff: Handoff) -> Result<(), Handoff> {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         if queue.len() >= QUEUE_MAX {
             return Err(handoff);
@@ -101,7 +101,7 @@ impl Mailbox {
         Ok(())
     }
 
-    /// Takes all that has been left.
+    /// Drains the queue.
     pub(crate) fn take_all(&self) -> VecDeque<Handoff> {
         std::mem::take(&mut *self.queue.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -1,6 +1,4 @@
-//! What a shard wants done, by io_uring; and completions as the events that they are.
-//!
-//! Invariant: nothing is decided here. Deliberately absent: when anything happens, and why.
+//! Executes a shard's I/O on io_uring and translates completions into events. Contains no protocol logic.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +11,7 @@ use lockstep_core::hello::Port;
 use lockstep_ring::net::{SocketOptions, outgoing};
 use lockstep_ring::storage::LogDisk;
 use lockstep_ring::{Completion, DoorbellId, GroupId, Ring, Socket, Token};
-use lockstep_shard::{End, Event, Host, News, Reading, Shard, Target};
+use lockstep_shard::{DialTarget, Event, Host, LogEvent, ReadMode, Shard, ShardExit};
 use lockstep_wal::Log;
 use lockstep_wal::disk::DiskOp;
 use rustix::net::{Shutdown, shutdown};
@@ -23,17 +21,17 @@ use super::{CLIENT_BUFFERS, PEER_BUFFERS, ShardError, ShardPlan, kernel};
 use crate::report::Reporter;
 use crate::resolver::Resolver;
 
-/// Tokens that belong to no connection, far above all that do.
-const FIRST_OWN_TOKEN: u64 = u64::MAX - 64;
-const ACCEPT_CLIENTS: Token = Token(FIRST_OWN_TOKEN);
-const ACCEPT_PEERS: Token = Token(FIRST_OWN_TOKEN + 1);
-const DISK: Token = Token(FIRST_OWN_TOKEN + 8);
+/// Start of the tokens that are not tied to a connection, far above all connection tokens.
+const FIRST_RESERVED_TOKEN: u64 = u64::MAX - 64;
+const ACCEPT_CLIENTS: Token = Token(FIRST_RESERVED_TOKEN);
+const ACCEPT_PEERS: Token = Token(FIRST_RESERVED_TOKEN + 1);
+const DISK: Token = Token(FIRST_RESERVED_TOKEN + 8);
 
-/// How long what was sent to a member may stay unacknowledged before the connection counts as broken. Left alone, the kernel
-/// sends it again ever later, so that a link is silent for as long after a partition as that has lasted.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(3);
+/// `TCP_USER_TIMEOUT` for peer links. Without it, retransmission backoff can stall a link after a partition
+/// heals for as long as the partition lasted.
+const PEER_USER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What an operation on a connection was; the low bits of its token.
+/// A socket operation, stored in the low bits of its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SocketOp {
     Receive = 0,
@@ -42,20 +40,18 @@ enum SocketOp {
     Close = 3,
 }
 
-/// Bits of a token below the id of its connection.
+/// Number of token bits below the connection id.
 const OP_BITS: u32 = 2;
 
-/// The token of an operation on a connection.
 fn token(id: ConnectionId, op: SocketOp) -> Token {
     Token(id.0 << OP_BITS | op as u64)
 }
 
-/// The connection that an operation was on.
 fn connection(token: Token) -> ConnectionId {
     ConnectionId(token.0 >> OP_BITS)
 }
 
-/// See the module.
+/// The io_uring implementation of [`Host`].
 pub(super) struct RingHost<'r> {
     ring: &'r Ring,
     clients: GroupId,
@@ -70,10 +66,10 @@ pub(super) struct RingHost<'r> {
 }
 
 impl<'r> RingHost<'r> {
-    /// Takes the listeners of the plan, if there are any.
+    /// Creates the host, taking any listeners out of `plan`.
     pub(super) fn new(ring: &'r Ring, plan: &mut ShardPlan) -> Result<RingHost<'r>, ShardError> {
         let group = |(count, bytes)| {
-            ring.add_buffer_group(count, bytes).map_err(kernel("receive buffers could not be registered"))
+            ring.add_buffer_group(count, bytes).map_err(kernel("cannot register receive buffers"))
         };
         let listeners = plan.listeners.take();
         Ok(RingHost {
@@ -82,8 +78,7 @@ impl<'r> RingHost<'r> {
             members: group(PEER_BUFFERS)?,
             listeners: listeners
                 .map(|listeners| (ring.adopt_socket(listeners.client), ring.adopt_socket(listeners.peer))),
-            disk: LogDisk::new(ring, &plan.data, DISK)
-                .map_err(kernel("the data directory could not be opened"))?,
+            disk: LogDisk::new(ring, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?,
             mailboxes: Arc::clone(&plan.mailboxes),
             doorbells: BTreeMap::new(),
             resolver: plan.resolver.clone(),
@@ -93,13 +88,13 @@ impl<'r> RingHost<'r> {
     }
 }
 
-/// Tells the shard of a completion.
+/// Delivers a completion to the shard.
 pub(super) fn deliver(
     completion: Completion<'_>,
     shard: &mut Shard<Socket>,
     host: &mut RingHost<'_>,
-) -> Result<(), End> {
-    // Bells and wakers only end the wait; what they are about is looked for in every turn.
+) -> Result<(), ShardExit> {
+    // Doorbells and wakers only interrupt the wait. The mailbox is checked in every iteration.
     let Some(token) = completion.token() else { return Ok(()) };
     if host.disk.owns(token) {
         host.disk.on_completion(host.ring, completion, |done| shard.on_disk_done(done));
@@ -114,18 +109,18 @@ pub(super) fn deliver(
             }
             Event::Accepted { port, socket: host.ring.adopt_socket(fd) }
         }
-        // The door was shut.
+        // The listeners were shut down.
         Completion::AcceptFailed { .. } if host.listeners.is_none() => return Ok(()),
         Completion::AcceptFailed { error, .. } => {
             host.reporter.accept_failed(&error);
             Event::AcceptFailed { port: port_of(token) }
         }
         Completion::Received { bytes, is_armed, .. } => {
-            return shard.on_event(Event::Received { id, bytes: &bytes, goes_on: is_armed }, host);
+            return shard.on_event(Event::Received { id, bytes: &bytes, is_still_reading: is_armed }, host);
         }
-        Completion::ReceiveStarved { .. } => Event::Received { id, bytes: &[], goes_on: false },
-        Completion::EndOfStream { .. } | Completion::ReceiveFailed { .. } => Event::Ended { id },
-        Completion::Sent { buffer, result, .. } => Event::Sent { id, buffer, is_whole: result.is_ok() },
+        Completion::ReceiveStarved { .. } => Event::Received { id, bytes: &[], is_still_reading: false },
+        Completion::EndOfStream { .. } | Completion::ReceiveFailed { .. } => Event::Disconnected { id },
+        Completion::Sent { buffer, result, .. } => Event::Sent { id, buffer, is_complete: result.is_ok() },
         Completion::Connected { result: Ok(()), .. } => Event::Connected { id },
         Completion::Connected { result: Err(error), .. } => Event::DialFailed {
             id,
@@ -133,7 +128,7 @@ pub(super) fn deliver(
             error: error.to_string(),
         },
         Completion::Closed { .. } => Event::Closed { id },
-        other => unreachable!("a shard does not ask for {other:?}"),
+        other => unreachable!("unexpected completion: {other:?}"),
     };
     shard.on_event(event, host)
 }
@@ -145,33 +140,33 @@ fn port_of(token: Token) -> Port {
 impl Host for RingHost<'_> {
     type Socket = Socket;
 
-    fn dial(&mut self, id: ConnectionId, target: Target<'_>) -> Result<(Socket, String), String> {
+    fn dial(&mut self, id: ConnectionId, target: DialTarget<'_>) -> Result<(Socket, String), String> {
         let addresses = self.resolver.look_up(target.address);
         if addresses.is_empty() {
-            return Err(format!("the name in {} cannot be resolved", target.address));
+            return Err(format!("cannot resolve {}", target.address));
         }
         let address = addresses[target.failures % addresses.len()];
-        let options = SocketOptions { user_timeout: Some(UNACKNOWLEDGED_MAX), ..SocketOptions::default() };
+        let options = SocketOptions { user_timeout: Some(PEER_USER_TIMEOUT), ..SocketOptions::default() };
         let fd = outgoing(address, None, &options).map_err(|error| {
             self.reporter.accept_failed(&error);
-            format!("no socket for {address}: {error}")
+            format!("cannot create a socket for {address}: {error}")
         })?;
         let socket = self.ring.adopt_socket(fd);
         self.ring.connect(socket, address, token(id, SocketOp::Connect));
         Ok((socket, address.to_string()))
     }
 
-    fn read(&mut self, id: ConnectionId, socket: Socket, reading: Reading) {
+    fn read(&mut self, id: ConnectionId, socket: Socket, reading: ReadMode) {
         let token = token(id, SocketOp::Receive);
         match reading {
-            Reading::Once(bytes_max) => {
-                let bytes_max = u32::try_from(bytes_max).expect("a first frame is small");
+            ReadMode::Once(bytes_max) => {
+                let bytes_max = u32::try_from(bytes_max).expect("first frame size fits in a u32");
                 self.ring.receive(socket, self.clients, bytes_max, token);
             }
-            Reading::Client => {
+            ReadMode::Client => {
                 self.ring.receive_multishot(socket, self.clients, token);
             }
-            Reading::Member => {
+            ReadMode::Peer => {
                 self.ring.receive_multishot(socket, self.members, token);
             }
         }
@@ -181,8 +176,8 @@ impl Host for RingHost<'_> {
         self.ring.send(socket, bytes, token(id, SocketOp::Send));
     }
 
-    fn finish(&mut self, socket: Socket) {
-        // What cannot be ended in order ends with the process a moment later.
+    fn shutdown_write(&mut self, socket: Socket) {
+        // On failure, the socket is closed when the process exits shortly afterwards.
         let _ = self.ring.with_socket(socket, |fd| shutdown(fd, Shutdown::Write));
     }
 
@@ -190,15 +185,15 @@ impl Host for RingHost<'_> {
         self.ring.close(socket, token(id, SocketOp::Close));
     }
 
-    fn hand_over(&mut self, socket: Socket, shard: u16, port: Port, bytes: Vec<u8>) -> bool {
+    fn migrate(&mut self, socket: Socket, shard: u16, port: Port, bytes: Vec<u8>) -> bool {
         let Some(fd) = self.ring.detach_socket(socket) else {
-            unreachable!("nothing is in flight on a connection between two receives")
+            unreachable!("no operation is in flight between two receives")
         };
         let mailbox = &self.mailboxes[usize::from(shard)];
-        if mailbox.leave(Handoff { fd, port, bytes }).is_err() {
+        if mailbox.push(Handoff { fd, port, bytes }).is_err() {
             return false;
         }
-        // A shard that does not run yet looks into its mailbox when it begins.
+        // A shard that has not started yet checks its mailbox when it does.
         if let Some(doorbell) = mailbox.doorbell() {
             let ring = self.ring;
             let id = self.doorbells.entry(shard).or_insert_with(|| ring.connect_doorbell(doorbell));
@@ -218,20 +213,20 @@ impl Host for RingHost<'_> {
 
     fn stop_accepting(&mut self) {
         for socket in self.listeners.take().into_iter().flat_map(|(client, peer)| [client, peer]) {
-            // A listener that cannot be shut goes with the process a moment later.
+            // On failure, the listener is closed when the process exits shortly afterwards.
             let _ = self.ring.with_socket(socket, |fd| shutdown(fd, Shutdown::Both));
         }
     }
 
-    fn mark_arrivals(&mut self) -> bool {
-        self.ring.mark_arrivals()
+    fn set_receive_barrier(&mut self) -> bool {
+        self.ring.set_receive_barrier()
     }
 
-    fn are_marked_handed_out(&mut self) -> bool {
-        self.ring.marked_arrivals_are_handed_out()
+    fn is_receive_barrier_reached(&mut self) -> bool {
+        self.ring.receive_barrier_reached()
     }
 
-    fn start(&mut self, op: DiskOp, log: &mut Log) {
+    fn start_disk_op(&mut self, op: DiskOp, log: &mut Log) {
         self.disk.start(self.ring, op, |bytes| log.fill(op.id, bytes));
     }
 
@@ -240,25 +235,25 @@ impl Host for RingHost<'_> {
     }
 
     fn wall_clock_ms(&mut self) -> u64 {
-        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX)
+        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(unix_time.as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn has_to_free(&self) -> bool {
-        self.disk.has_to_free()
+    fn has_space_to_reclaim(&self) -> bool {
+        self.disk.can_reclaim()
     }
 
-    fn free_part(&mut self) {
-        self.disk.free_part(self.ring);
+    fn reclaim_step(&mut self) {
+        self.disk.reclaim_step(self.ring);
     }
 
     fn count_removal(&mut self) -> u16 {
         self.removed.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    fn tell(&mut self, news: News<'_, Socket>) {
+    fn log(&mut self, event: LogEvent<'_, Socket>) {
         let disk = &self.disk;
-        self.reporter.tell(self.ring, &news, || {
+        self.reporter.log(self.ring, &event, || {
             (disk.path().display().to_string(), disk.free_bytes(self.ring).unwrap_or(0))
         });
     }
@@ -269,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_names_its_connection() {
+    fn token_encodes_connection_id() {
         for op in [SocketOp::Receive, SocketOp::Send, SocketOp::Connect, SocketOp::Close] {
             let id = ConnectionId(77 << 20 | 5);
             assert_eq!(connection(token(id, op)), id);

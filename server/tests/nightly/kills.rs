@@ -1,4 +1,4 @@
-//! Nodes that are killed again and again: while they serve, and while snapshots are taken and installed.
+//! Kills nodes repeatedly, under load and while they take or install snapshots.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use lockstep_wire::CellId;
 use crate::cluster::Cluster;
 use crate::dev::kill_and_verify;
 use crate::load::Load;
-use crate::log::go_around;
+use crate::log::recycle_wal;
 
 const CELL: CellId = CellId(0);
 
@@ -17,7 +17,7 @@ fn acknowledged_grants_survive_a_hundred_kills() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_kills_while_snapshots_are_taken_and_installed() {
+fn acknowledged_grants_survive_kills_during_snapshots() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster.endpoints(), "load");
     for round in 0..12_u64 {
@@ -26,10 +26,10 @@ fn what_was_acknowledged_survives_kills_while_snapshots_are_taken_and_installed(
         cluster.kill(victim);
         if round % 4 == 1 {
             let other = cluster.leader_among(&[(victim + 1) % 3, (victim + 2) % 3], CELL);
-            go_around(&cluster, other.unwrap_or((victim + 1) % 3));
+            recycle_wal(&cluster, other.unwrap_or((victim + 1) % 3));
         }
         cluster.start_node(victim);
-        // Most of the time it is killed again before it has caught up.
+        // The second kill usually comes before the node has caught up.
         std::thread::sleep(Duration::from_millis(5 + 23 * round));
         cluster.kill(victim);
         cluster.start_node(victim);
@@ -37,5 +37,5 @@ fn what_was_acknowledged_survives_kills_while_snapshots_are_taken_and_installed(
         load.verify_kept();
     }
     load.finish();
-    cluster.agree(CELL);
+    cluster.assert_converged(CELL);
 }

@@ -1,11 +1,10 @@
-//! What takes long and seldom finds anything: storms of faults, and kills by the hundred. `.ci/nightly` runs them.
-//!
-//! Invariant: as for the tests that always run, which are in `tests/processes`.
+//! Slow process tests: chaos runs and repeated kills. `.ci/nightly` runs them. The fast tests are in
+//! `tests/processes`.
 
 mod chaos;
 mod kills;
 #[path = "../support/mod.rs"]
-#[allow(dead_code, reason = "the other target shows what nobody needs")]
+#[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;
 
-use support::{PATIENCE, cluster, dev, directory, load, log, number_in, process, until};
+use support::{WAIT_TIMEOUT, cluster, dev, directory, env_number, load, log, process, wait_until};

@@ -1,4 +1,4 @@
-//! Looks before a start: `serve --check` and `check-host`.
+//! Preflight checks: `serve --check` and `check-host`.
 
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -6,63 +6,63 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::process::{ONE, run};
-use crate::{PATIENCE, directory, until};
+use crate::process::{SINGLE_CELL, run};
+use crate::{WAIT_TIMEOUT, directory, wait_until};
 
-/// Checks what a start would do, and holds it against the start itself, which must fail.
+/// Asserts that `serve --check` and `serve` fail with the same exit code and message.
 #[track_caller]
-fn refused_alike(config: &Path, named: &str) {
+fn assert_check_and_start_fail(config: &Path, expected: &str) {
     let config = config.display().to_string();
-    let (checked, said, why) = run(["serve", "--check", "--config", &config]);
-    assert!(!checked.success() && said.is_empty(), "{said}{why}");
-    assert!(why.contains(named), "{named}: {why}");
-    let (started, _, complained) = run(["serve", "--config", &config]);
-    assert_eq!(checked.code(), started.code(), "{complained}");
-    assert_eq!(why, complained);
+    let (checked, stdout, check_stderr) = run(["serve", "--check", "--config", &config]);
+    assert!(!checked.success() && stdout.is_empty(), "{stdout}{check_stderr}");
+    assert!(check_stderr.contains(expected), "{expected}: {check_stderr}");
+    let (started, _, stderr) = run(["serve", "--config", &config]);
+    assert_eq!(checked.code(), started.code(), "{stderr}");
+    assert_eq!(check_stderr, stderr);
 }
 
 #[test]
-fn a_check_says_what_a_start_would_and_starts_nothing() {
-    let mut cluster = Cluster::format(2, ONE, "");
-    let place = cluster.places[0].clone();
-    let text = place.config.display().to_string();
-    let (status, said, complained) = run(["serve", "--check", "--config", &text]);
-    assert!(status.success(), "{complained}");
-    assert!(said.starts_with("node 1 can be started"), "{said}");
-    assert!(TcpStream::connect(place.client).is_err(), "nobody serves");
+fn serve_check_reports_startup_errors_without_serving() {
+    let mut cluster = Cluster::format(2, SINGLE_CELL, "");
+    let spec = cluster.nodes[0].clone();
+    let text = spec.config.display().to_string();
+    let (status, stdout, stderr) = run(["serve", "--check", "--config", &text]);
+    assert!(status.success(), "{stderr}");
+    assert!(stdout.starts_with("node 1 can be started"), "{stdout}");
+    assert!(TcpStream::connect(spec.client).is_err(), "--check must not listen");
 
-    let port = TcpListener::bind(place.peer).expect("the check has left the port");
-    refused_alike(&place.config, &place.peer.to_string());
+    let port = TcpListener::bind(spec.peer).expect("the check has left the port");
+    assert_check_and_start_fail(&spec.config, &spec.peer.to_string());
     drop(port);
-    let good = std::fs::read_to_string(&place.config).expect("a configuration");
+    let good = std::fs::read_to_string(&spec.config).expect("a configuration");
     let bad = cluster.directory.path().join("bad.toml");
-    let other = cluster.places[1].data.display().to_string();
-    for (from, to, named) in [
+    let other = cluster.nodes[1].data.display().to_string();
+    for (from, to, expected) in [
         ("node = 1", "node = 9", "`node`"),
-        (&*place.data.display().to_string(), &*other, "the directory belongs to node 2"),
-        (&*place.data.display().to_string(), "/nowhere/at/all", "there is no such directory"),
+        (&*spec.data.display().to_string(), &*other, "the directory belongs to node 2"),
+        (&*spec.data.display().to_string(), "/nowhere/at/all", "there is no such directory"),
     ] {
         std::fs::write(&bad, good.replacen(from, to, 1)).expect("a file can be written");
-        refused_alike(&bad, named);
+        assert_check_and_start_fail(&bad, expected);
     }
     cluster.start_node(0);
-    until("it serves", PATIENCE, || TcpStream::connect(place.client).ok());
-    refused_alike(&place.config, "is in use by another process");
+    wait_until("it serves", WAIT_TIMEOUT, || TcpStream::connect(spec.client).ok());
+    assert_check_and_start_fail(&spec.config, "is in use by another process");
 }
 
 #[test]
-fn a_good_host_is_described_and_its_directory_left_as_it_was() {
+fn check_host_passes_and_leaves_no_files() {
     let directory = directory();
     let path = directory.path().display().to_string();
-    let (status, said, complained) = run(["check-host", &path, "--json"]);
-    assert!(status.success(), "{said}{complained}");
-    let json: Value = serde_json::from_str(&said).expect("JSON");
+    let (status, stdout, stderr) = run(["check-host", &path, "--json"]);
+    assert!(status.success(), "{stdout}{stderr}");
+    let json: Value = serde_json::from_str(&stdout).expect("JSON");
     let observations = json["observations"].as_array().expect("a list");
     for subject in
         ["io_uring", "locked memory", "open files", "direct durable writes", "durable write latency"]
     {
         let observation = observations.iter().find(|observation| observation["subject"] == subject);
-        let observation = observation.unwrap_or_else(|| panic!("{subject} is looked at"));
+        let observation = observation.unwrap_or_else(|| panic!("{subject} was not checked"));
         assert_eq!(observation["standing"], "fine", "{observation}");
         assert!(!observation["why"].as_str().expect("text").is_empty());
     }
@@ -74,10 +74,10 @@ fn a_good_host_is_described_and_its_directory_left_as_it_was() {
 }
 
 #[test]
-fn what_a_host_lacks_is_named_with_what_to_do() {
-    let (status, said, _) = run(["check-host", "/does/not/exist"]);
+fn check_host_reports_problem_and_fix() {
+    let (status, stdout, _) = run(["check-host", "/does/not/exist"]);
     assert_eq!(status.code(), Some(1));
-    assert!(said.contains("direct durable writes [MISSING]"), "{said}");
-    assert!(said.contains("/does/not/exist") && said.contains("create it"), "{said}");
-    assert!(said.ends_with("no node will start here: see what is MISSING\n"), "{said}");
+    assert!(stdout.contains("direct durable writes [MISSING]"), "{stdout}");
+    assert!(stdout.contains("/does/not/exist") && stdout.contains("create it"), "{stdout}");
+    assert!(stdout.ends_with("no node will start here: see what is MISSING\n"), "{stdout}");
 }

@@ -1,4 +1,4 @@
-//! The commands for a shell: `lock`, `get`, `check`, `status`, against a running cluster.
+//! The client commands `lock`, `get`, `check` and `status`, against a running cluster.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -15,63 +15,63 @@ use serde_json::Value;
 use crate::cluster::{Cluster, config, free_port};
 use crate::connection::leader;
 use crate::dev::start_dev;
-use crate::process::{ONE, Process};
-use crate::{PATIENCE, PROGRAM, directory, until};
+use crate::process::{Process, SINGLE_CELL};
+use crate::{PROGRAM, WAIT_TIMEOUT, directory, wait_until};
 
 const NAME: &str = "/ls/demo/job";
 const NOT_ACQUIRED: Option<i32> = Some(75);
 const LOST: Option<i32> = Some(76);
 
-/// A command of the program against these endpoints.
-pub(crate) fn command(endpoints: &[SocketAddr], arguments: &[&str]) -> Process {
+/// Spawns a `lockstep` command against `endpoints`.
+pub(crate) fn spawn_cli(endpoints: &[SocketAddr], arguments: &[&str]) -> Process {
     let endpoints: Vec<String> = endpoints.iter().map(SocketAddr::to_string).collect();
-    let mut command = Command::new(PROGRAM);
+    let mut cli = Command::new(PROGRAM);
     let (options, rest) = match arguments.iter().position(|argument| *argument == "--") {
         Some(at) => arguments.split_at(at),
         None => (arguments, &[] as &[&str]),
     };
-    command.args(options).args(["--endpoints", &endpoints.join(",")]).args(rest);
-    Process::spawn(command)
+    cli.args(options).args(["--endpoints", &endpoints.join(",")]).args(rest);
+    Process::spawn(cli)
 }
 
-/// Runs it to its end: exit code, stdout, stderr.
+/// Runs a `lockstep` command and returns its exit code, stdout and stderr.
 #[track_caller]
-pub(crate) fn done(endpoints: &[SocketAddr], arguments: &[&str]) -> (Option<i32>, String, String) {
-    let mut process = command(endpoints, arguments);
-    let status = process.wait(PATIENCE).expect("the command ends");
-    (status.code(), process.said(), process.complained())
+pub(crate) fn run_cli(endpoints: &[SocketAddr], arguments: &[&str]) -> (Option<i32>, String, String) {
+    let mut process = spawn_cli(endpoints, arguments);
+    let status = process.wait(WAIT_TIMEOUT).expect("the command ends");
+    (status.code(), process.stdout(), process.stderr())
 }
 
-fn token_of(said: &str) -> u64 {
-    let said = said.trim();
-    said.strip_prefix("token ")
+fn token_of(stdout: &str) -> u64 {
+    let stdout = stdout.trim();
+    stdout
+        .strip_prefix("token ")
         .and_then(|token| token.parse().ok())
-        .unwrap_or_else(|| panic!("said {said:?}"))
+        .unwrap_or_else(|| panic!("unexpected output {stdout:?}"))
 }
 
-/// Whether a process runs; one that nobody has waited for yet does not.
-fn lives(pid: &str) -> bool {
+/// Returns whether a process exists and is not a zombie.
+fn is_alive(pid: &str) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.trim_start().starts_with('Z'))
 }
 
-/// Whoever waits for the lock, by position.
-fn waiting(endpoints: &[SocketAddr]) -> u64 {
-    let (code, said, complained) = done(endpoints, &["get", NAME, "--json"]);
-    assert_eq!(code, Some(0), "{complained}");
-    let lock: Value = serde_json::from_str(&said).expect("JSON");
+fn waiter_count(endpoints: &[SocketAddr]) -> u64 {
+    let (code, stdout, stderr) = run_cli(endpoints, &["get", NAME, "--json"]);
+    assert_eq!(code, Some(0), "{stderr}");
+    let lock: Value = serde_json::from_str(&stdout).expect("JSON");
     lock["waiters_total"].as_u64().expect("a number")
 }
 
 #[test]
-fn the_tour_works_and_shells_take_turns_in_order_of_arrival() {
+fn quickstart_works_and_waiters_are_served_in_order() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &[]);
-    leader(&endpoints, CellId(0), PATIENCE);
-    let show = ["lock", NAME, "--", "sh", "-c", "echo token $LOCKSTEP_TOKEN"];
-    let (code, said, complained) = done(&endpoints, &show);
-    assert_eq!(code, Some(0), "{complained}");
-    let mut last = token_of(&said);
+    leader(&endpoints, CellId(0), WAIT_TIMEOUT);
+    let print_token = ["lock", NAME, "--", "sh", "-c", "echo token $LOCKSTEP_TOKEN"];
+    let (code, stdout, stderr) = run_cli(&endpoints, &print_token);
+    assert_eq!(code, Some(0), "{stderr}");
+    let mut last = token_of(&stdout);
 
     let gate = directory.path().join("gate");
     let order = directory.path().join("order");
@@ -83,92 +83,96 @@ fn the_tour_works_and_shells_take_turns_in_order_of_arrival() {
     let mut shells = Vec::new();
     for number in 0..4_u64 {
         let number_text = number.to_string();
-        shells.push(command(&endpoints, &["lock", NAME, "--", "sh", "-c", &hold, &number_text]));
+        shells.push(spawn_cli(&endpoints, &["lock", NAME, "--", "sh", "-c", &hold, &number_text]));
         if number == 0 {
             let first = &shells[0];
-            until("the first has it", PATIENCE, || first.said().contains('\n').then_some(()));
+            wait_until("the first command holds the lock", WAIT_TIMEOUT, || {
+                first.stdout().contains('\n').then_some(())
+            });
         }
-        until("it stands in line", PATIENCE, || (waiting(&endpoints) == number).then_some(()));
+        wait_until("the waiter is queued", WAIT_TIMEOUT, || {
+            (waiter_count(&endpoints) == number).then_some(())
+        });
     }
-    let (code, _, complained) = done(&endpoints, &["lock", NAME, "--try", "--", "true"]);
-    assert_eq!(code, NOT_ACQUIRED, "{complained}");
-    let (code, _, complained) = done(&endpoints, &["lock", NAME, "--wait", "200ms", "--", "true"]);
-    assert_eq!(code, NOT_ACQUIRED, "{complained}");
-    let first = token_of(&shells[0].said());
-    let (code, ..) = done(&endpoints, &["check", NAME, &first.to_string()]);
+    let (code, _, stderr) = run_cli(&endpoints, &["lock", NAME, "--try", "--", "true"]);
+    assert_eq!(code, NOT_ACQUIRED, "{stderr}");
+    let (code, _, stderr) = run_cli(&endpoints, &["lock", NAME, "--wait", "200ms", "--", "true"]);
+    assert_eq!(code, NOT_ACQUIRED, "{stderr}");
+    let first = token_of(&shells[0].stdout());
+    let (code, ..) = run_cli(&endpoints, &["check", NAME, &first.to_string()]);
     assert_eq!(code, Some(0));
     std::fs::write(&gate, "").expect("a file can be written");
     for shell in &mut shells {
-        let status = shell.wait(PATIENCE).expect("it gets its turn");
-        assert!(status.success(), "{}", shell.complained());
-        let token = token_of(&shell.said());
+        let status = shell.wait(WAIT_TIMEOUT).expect("the waiter runs");
+        assert!(status.success(), "{}", shell.stderr());
+        let token = token_of(&shell.stdout());
         assert!(token > last, "{token} after {last}");
         last = token;
     }
     assert_eq!(std::fs::read_to_string(&order).expect("each wrote a line"), "0\n1\n2\n3\n");
-    let (code, ..) = done(&endpoints, &["check", NAME, &first.to_string()]);
-    assert_eq!(code, Some(1), "a token of a hold that is over is stale");
-    let (code, _, complained) = done(&endpoints, &["lock", NAME, "--", "sh", "-c", "exit 7"]);
-    assert_eq!(code, Some(7), "{complained}");
-    let (code, said, _) = done(&endpoints, &["status", "--json"]);
-    let status: Value = serde_json::from_str(&said).expect("JSON");
-    assert_eq!((code, status["cells"].as_array().map(Vec::len)), (Some(0), Some(1)), "{said}");
+    let (code, ..) = run_cli(&endpoints, &["check", NAME, &first.to_string()]);
+    assert_eq!(code, Some(1), "a released hold's token is stale");
+    let (code, _, stderr) = run_cli(&endpoints, &["lock", NAME, "--", "sh", "-c", "exit 7"]);
+    assert_eq!(code, Some(7), "{stderr}");
+    let (code, stdout, _) = run_cli(&endpoints, &["status", "--json"]);
+    let status: Value = serde_json::from_str(&stdout).expect("JSON");
+    assert_eq!((code, status["cells"].as_array().map(Vec::len)), (Some(0), Some(1)), "{stdout}");
 }
 
 #[test]
-fn a_cluster_that_is_not_there_has_its_own_exit_code() {
+fn unreachable_cluster_has_distinct_exit_code() {
     let nowhere = [free_port()];
     for arguments in
         [&["lock", NAME, "--timeout", "500ms", "--", "true"][..], &["get", NAME, "--timeout", "500ms"]]
     {
-        let (code, _, complained) = done(&nowhere, arguments);
-        assert_eq!(code, Some(69), "{complained}");
-        assert!(complained.contains(&nowhere[0].to_string()), "{complained}");
+        let (code, _, stderr) = run_cli(&nowhere, arguments);
+        assert_eq!(code, Some(69), "{stderr}");
+        assert!(stderr.contains(&nowhere[0].to_string()), "{stderr}");
     }
 }
 
-/// Whoever is cut off stops its command before anybody else can have the lock, even one that ignores TERM.
+/// A partitioned holder kills its command in time, even if the command ignores SIGTERM.
 #[test]
-fn a_command_is_dead_before_the_lock_goes_to_somebody_else() {
-    let mut cluster = Cluster::format(1, ONE, "");
-    let place = cluster.places[0].clone();
-    // Clients are told the address of a relay that can be cut; whoever knows better goes to the node itself.
+fn command_is_killed_before_lock_is_regranted() {
+    let mut cluster = Cluster::format(1, SINGLE_CELL, "");
+    let spec = cluster.nodes[0].clone();
+    // The advertised address is a relay that can be cut. `direct` bypasses it.
     let direct = free_port();
-    let text = config(&place, &cluster.places, &format!("listen.client = \"{direct}\""));
-    std::fs::write(&place.config, text).expect("a file can be written");
+    let text = config(&spec, &cluster.nodes, &format!("listen.client = \"{direct}\""));
+    std::fs::write(&spec.config, text).expect("a file can be written");
     cluster.start_all();
-    drop(leader(&[direct], CellId(0), PATIENCE));
-    for script in ["sleep 60", "trap 'echo told' TERM; while :; do sleep 0.05; done"] {
-        let relay = Relay::start(place.client, direct);
+    drop(leader(&[direct], CellId(0), WAIT_TIMEOUT));
+    for script in ["sleep 60", "trap 'echo got-term' TERM; while :; do sleep 0.05; done"] {
+        let relay = Relay::start(spec.client, direct);
         let script_text = format!("echo token $LOCKSTEP_TOKEN $$; {script}");
         let holding = ["lock", NAME, "--ttl", "2s", "--", "sh", "-c", &script_text];
-        let mut holder = command(&[place.client], &holding);
+        let mut holder = spawn_cli(&[spec.client], &holding);
         let child = pid_of_child(&holder);
         relay.cut();
         let cut_off = Instant::now();
-        // What the next holder's command sees of the former one.
-        let look = "if grep -qs 'State:.[^ZX]' /proc/$0/status; then echo alive; else echo dead; fi";
-        let waiting = ["lock", NAME, "--wait", "15s", "--", "sh", "-c", look, &child];
-        let (code, said, complained) = done(&[direct], &waiting);
+        // The next holder checks whether the previous command is still running.
+        let probe = "if grep -qs 'State:.[^ZX]' /proc/$0/status; then echo alive; else echo dead; fi";
+        let waiting = ["lock", NAME, "--wait", "15s", "--", "sh", "-c", probe, &child];
+        let (code, stdout, stderr) = run_cli(&[direct], &waiting);
         println!("granted to the next {:.2?} after the holder was cut off, TTL 2 s", cut_off.elapsed());
-        assert_eq!((code, said.trim()), (Some(0), "dead"), "{complained}");
+        assert_eq!((code, stdout.trim()), (Some(0), "dead"), "{stderr}");
         let status = holder.wait(Duration::from_secs(5)).expect("it ends when its lease does");
-        assert_eq!(status.code(), LOST, "{}", holder.complained());
-        assert_eq!(script.contains("trap"), holder.said().contains("told"));
+        assert_eq!(status.code(), LOST, "{}", holder.stderr());
+        assert_eq!(script.contains("trap"), holder.stdout().contains("got-term"));
     }
 }
 
-/// The process id that a command under a lock has said behind its token.
+/// Returns the pid that the locked command printed after its token.
 #[track_caller]
 fn pid_of_child(holder: &Process) -> String {
-    let said = until("it has the lock", PATIENCE, || {
-        let said = holder.said();
-        said.contains('\n').then_some(said)
+    let stdout = wait_until("the lock is acquired", WAIT_TIMEOUT, || {
+        let stdout = holder.stdout();
+        stdout.contains('\n').then_some(stdout)
     });
-    said.split_whitespace().nth(2).expect("its pid").to_owned()
+    stdout.split_whitespace().nth(2).expect("its pid").to_owned()
 }
 
-/// Passes bytes on between clients and a node until it is cut; then both sides hear nothing any more, not even an end.
+/// A TCP proxy. Once cut, it silently discards data without closing its connections.
 struct Relay {
     is_cut: Arc<AtomicBool>,
     is_over: Arc<AtomicBool>,
@@ -177,8 +181,8 @@ struct Relay {
 
 impl Relay {
     fn start(from: SocketAddr, to: SocketAddr) -> Relay {
-        // A process that another test is about to start may have the former relay's for a moment.
-        let listener = until("the port is free", PATIENCE, || TcpListener::bind(from).ok());
+        // A child forked by another test may briefly hold the previous relay's socket.
+        let listener = wait_until("the port is free", WAIT_TIMEOUT, || TcpListener::bind(from).ok());
         listener.set_nonblocking(true).expect("an option can be set");
         let (is_cut, is_over) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (cut, over) = (Arc::clone(&is_cut), Arc::clone(&is_over));
@@ -188,8 +192,8 @@ impl Relay {
                     Ok((client, _)) => {
                         let node = TcpStream::connect(to).expect("the node listens");
                         let back = (node.try_clone(), client.try_clone());
-                        pass_on(client, node, &cut, &over);
-                        pass_on(back.0.expect("a copy"), back.1.expect("a copy"), &cut, &over);
+                        forward(client, node, &cut, &over);
+                        forward(back.0.expect("a copy"), back.1.expect("a copy"), &cut, &over);
                     }
                     Err(_) => std::thread::sleep(Duration::from_millis(5)),
                 }
@@ -203,8 +207,8 @@ impl Relay {
     }
 }
 
-/// Passes on what comes from one side to the other, on a thread of its own that ends with the relay.
-fn pass_on(mut from: TcpStream, mut to: TcpStream, cut: &Arc<AtomicBool>, over: &Arc<AtomicBool>) {
+/// Forwards one direction on a thread that exits with the relay.
+fn forward(mut from: TcpStream, mut to: TcpStream, cut: &Arc<AtomicBool>, over: &Arc<AtomicBool>) {
     let (cut, over) = (Arc::clone(cut), Arc::clone(over));
     from.set_nonblocking(false).expect("an option can be set");
     from.set_read_timeout(Some(Duration::from_millis(10))).expect("an option can be set");
@@ -235,51 +239,51 @@ impl Drop for Relay {
     }
 }
 
-/// However `lockstep lock` or the process that guards its command ends, and also when the former only stands still: nothing
-/// that the command has started works on when the next one has the lock, not even a child of a child that ignores TERM.
+/// Whether `lockstep lock` is killed or paused, or its supervisor is killed, the whole process tree is dead
+/// before the next grant. This includes a grandchild that ignores SIGTERM.
 #[test]
-fn nothing_that_a_command_has_started_outlives_its_lock() {
+fn no_descendant_outlives_the_lock() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    leader(&endpoints, CellId(0), PATIENCE);
+    leader(&endpoints, CellId(0), WAIT_TIMEOUT);
     let worker = "trap \"\" TERM; echo token $LOCKSTEP_TOKEN $$; while :; do sleep 0.02; done";
     let plain = format!("sh -c '{worker}'; true");
-    // It makes a process group of its own.
+    // `timeout` creates its own process group.
     let elsewhere = format!("timeout 60 sh -c '{worker}'; true");
     let cases = [
         (&plain, Signal::KILL, Victim::Holder),
         (&plain, Signal::XCPU, Victim::Holder),
         (&plain, Signal::STOP, Victim::Holder),
         (&elsewhere, Signal::KILL, Victim::Holder),
-        (&elsewhere, Signal::KILL, Victim::Guardian),
+        (&elsewhere, Signal::KILL, Victim::Supervisor),
     ];
     for (script, signal, victim) in cases {
-        let mut holder = command(&endpoints, &["lock", NAME, "--ttl", "1s", "--", "sh", "-c", script]);
+        let mut holder = spawn_cli(&endpoints, &["lock", NAME, "--ttl", "1s", "--", "sh", "-c", script]);
         let worker = pid_of_child(&holder);
-        assert!(lives(&worker));
+        assert!(is_alive(&worker));
         match victim {
             Victim::Holder => holder.signal(signal),
-            Victim::Guardian => {
-                let guardian = child_of(holder.id());
-                rustix::process::kill_process(guardian, signal).expect("it runs");
+            Victim::Supervisor => {
+                let supervisor = child_of(holder.id());
+                rustix::process::kill_process(supervisor, signal).expect("it runs");
             }
         }
-        let look = "if grep -qs 'State:.[^ZX]' /proc/$0/status; then echo alive; else echo dead; fi";
-        let next = ["lock", NAME, "--wait", "10s", "--", "sh", "-c", look, &worker];
-        let (code, said, complained) = done(&endpoints, &next);
-        assert_eq!((code, said.trim()), (Some(0), "dead"), "{signal:?} to the {victim:?}: {complained}");
+        let probe = "if grep -qs 'State:.[^ZX]' /proc/$0/status; then echo alive; else echo dead; fi";
+        let next = ["lock", NAME, "--wait", "10s", "--", "sh", "-c", probe, &worker];
+        let (code, stdout, stderr) = run_cli(&endpoints, &next);
+        assert_eq!((code, stdout.trim()), (Some(0), "dead"), "{signal:?} to the {victim:?}: {stderr}");
         holder.signal(Signal::CONT);
-        holder.wait(PATIENCE).expect("it ends");
+        holder.wait(WAIT_TIMEOUT).expect("the process exits");
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Victim {
     Holder,
-    Guardian,
+    Supervisor,
 }
 
-/// The only child of a process, whichever of its threads has started it.
+/// Returns the only child of a process, searching all its threads.
 #[track_caller]
 fn child_of(parent: u32) -> Pid {
     let threads = std::fs::read_dir(format!("/proc/{parent}/task")).expect("it runs").flatten();
@@ -288,179 +292,178 @@ fn child_of(parent: u32) -> Pid {
     children.trim().parse().ok().and_then(Pid::from_raw).expect("one child")
 }
 
-/// Each link of the chain starts the next one in a group of its own and ends, so that nobody can name them all.
+/// Each process spawns the next in a new process group and exits, so any list of pids is immediately stale.
 #[test]
-fn a_command_that_is_another_process_at_every_moment_is_dead_with_its_lock() {
+fn respawning_command_dies_with_its_lock() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    leader(&endpoints, CellId(0), PATIENCE);
-    let (link, beat) = (directory.path().join("link"), directory.path().join("beat"));
+    leader(&endpoints, CellId(0), WAIT_TIMEOUT);
+    let (link, tick_file) = (directory.path().join("link"), directory.path().join("ticks"));
     // The chain ends by itself when the directory is gone.
-    let next = format!("trap '' TERM\necho x >> {} && timeout 60 sh {} &\n", beat.display(), link.display());
+    let next =
+        format!("trap '' TERM\necho x >> {} && timeout 60 sh {} &\n", tick_file.display(), link.display());
     std::fs::write(&link, next).expect("a file can be written");
-    let beats = || std::fs::metadata(&beat).map_or(0, |file| file.len());
+    let ticks = || std::fs::metadata(&tick_file).map_or(0, |file| file.len());
     let script = format!("sh {}; sleep 60", link.display());
-    let mut holder = command(&endpoints, &["lock", NAME, "--ttl", "1s", "--", "sh", "-c", &script]);
-    until("the chain runs", PATIENCE, || (beats() > 40).then_some(()));
+    let mut holder = spawn_cli(&endpoints, &["lock", NAME, "--ttl", "1s", "--", "sh", "-c", &script]);
+    wait_until("the chain runs", WAIT_TIMEOUT, || (ticks() > 40).then_some(()));
     holder.kill();
-    let (code, _, complained) = done(&endpoints, &["lock", NAME, "--wait", "10s", "--", "true"]);
-    let seen = beats();
-    assert_eq!(code, Some(0), "{complained}");
+    let (code, _, stderr) = run_cli(&endpoints, &["lock", NAME, "--wait", "10s", "--", "true"]);
+    let seen = ticks();
+    assert_eq!(code, Some(0), "{stderr}");
     std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(beats(), seen, "it still runs");
+    assert_eq!(ticks(), seen, "it still runs");
 }
 
-/// The direct child is gone, and a helper that it has left behind is not.
+/// The direct child exits and leaves a background process behind.
 #[test]
-fn a_lock_is_kept_for_all_that_its_command_has_started() {
+fn lock_is_held_until_all_descendants_exit() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    leader(&endpoints, CellId(0), PATIENCE);
+    leader(&endpoints, CellId(0), WAIT_TIMEOUT);
     let gate = directory.path().join("gate");
     let helper = format!("echo token $LOCKSTEP_TOKEN; until test -e {}; do sleep 0.02; done", gate.display());
-    let mut holder = command(&endpoints, &["lock", NAME, "--", "sh", "-c", &format!("({helper}) & exit 5")]);
-    until("it says whom it waits for", PATIENCE, || {
-        holder.complained().contains("the lock is kept for sh (process").then_some(())
+    let mut holder =
+        spawn_cli(&endpoints, &["lock", NAME, "--", "sh", "-c", &format!("({helper}) & exit 5")]);
+    wait_until("the background process is reported", WAIT_TIMEOUT, || {
+        holder.stderr().contains("the lock is kept for sh (process").then_some(())
     });
-    let (code, ..) = done(&endpoints, &["lock", NAME, "--try", "--", "true"]);
+    let (code, ..) = run_cli(&endpoints, &["lock", NAME, "--try", "--", "true"]);
     assert_eq!(code, NOT_ACQUIRED);
     std::fs::write(&gate, "").expect("a file can be written");
-    assert_eq!(holder.wait(PATIENCE).and_then(|status| status.code()), Some(5));
-    let (code, ..) = done(&endpoints, &["lock", NAME, "--try", "--", "true"]);
+    assert_eq!(holder.wait(WAIT_TIMEOUT).and_then(|status| status.code()), Some(5));
+    let (code, ..) = run_cli(&endpoints, &["lock", NAME, "--try", "--", "true"]);
     assert_eq!(code, Some(0));
 }
 
-/// A report that cannot be written, and a program whose file was replaced meanwhile, keep no command from running.
 #[test]
-fn a_command_runs_whatever_becomes_of_stderr_and_of_the_program() {
+fn command_runs_despite_unwritable_stderr_and_deleted_binary() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    leader(&endpoints, CellId(0), PATIENCE);
+    leader(&endpoints, CellId(0), WAIT_TIMEOUT);
     let program = directory.path().join("lockstep");
-    // A link, because nobody can run a copy while another test's child still has the copy open for writing.
+    // Use a hard link: executing a copy fails with `ETXTBSY` if another test's child inherited the write
+    // descriptor.
     std::fs::hard_link(PROGRAM, &program).expect("a file can be linked");
     let run = |script: &str| {
-        let full = std::fs::File::options().write(true).open("/dev/full").expect("it is there");
-        let mut command = Command::new(&program);
-        command.args(["lock", NAME, "--endpoints", &endpoints[0].to_string(), "--", "sh", "-c", script]);
-        command.stderr(full).stdout(std::process::Stdio::piped()).spawn().expect("it starts")
+        let full = std::fs::File::options().write(true).open("/dev/full").expect("the path exists");
+        let mut cli = Command::new(&program);
+        cli.args(["lock", NAME, "--endpoints", &endpoints[0].to_string(), "--", "sh", "-c", script]);
+        cli.stderr(full).stdout(std::process::Stdio::piped()).spawn().expect("it starts")
     };
     let ran = directory.path().join("ran");
     let mut first = run(&format!("touch {}; sleep 1", ran.display()));
-    until("the first has it", PATIENCE, || ran.exists().then_some(()));
-    // The second one waits, and says so in vain.
+    wait_until("the first command holds the lock", WAIT_TIMEOUT, || ran.exists().then_some(()));
+    // The second command has to wait, and fails to report that on stderr.
     let second = run("echo ran");
-    until("it stands in line", PATIENCE, || (waiting(&endpoints) == 1).then_some(()));
+    wait_until("the waiter is queued", WAIT_TIMEOUT, || (waiter_count(&endpoints) == 1).then_some(()));
     std::fs::remove_file(&program).expect("a file can be removed");
-    let output = second.wait_with_output().expect("it ends");
+    let output = second.wait_with_output().expect("the process exits");
     assert_eq!((output.status.code(), output.stdout.as_slice()), (Some(0), &b"ran\n"[..]));
-    assert!(first.wait().expect("it ends").success());
+    assert!(first.wait().expect("the process exits").success());
 }
 
-/// What an operator does about a lock that somebody does not give back.
+/// The operator's workflow for a stuck lock.
 #[test]
-fn locks_and_sessions_are_listed_and_taken_from_their_holders() {
+fn locks_and_sessions_can_be_listed_and_revoked() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    leader(&endpoints, CellId(0), PATIENCE);
-    let mut holder = command(&endpoints, &["lock", NAME, "--", "sleep", "60"]);
+    leader(&endpoints, CellId(0), WAIT_TIMEOUT);
+    let mut holder = spawn_cli(&endpoints, &["lock", NAME, "--", "sleep", "60"]);
     let listed = || {
-        let (_, said, _) = done(&endpoints, &["list", "/ls/demo", "--json"]);
-        said.lines().map(|line| serde_json::from_str(line).expect("it is JSON")).collect::<Vec<Value>>()
+        let (_, stdout, _) = run_cli(&endpoints, &["list", "/ls/demo", "--json"]);
+        stdout.lines().map(|line| serde_json::from_str(line).expect("it is JSON")).collect::<Vec<Value>>()
     };
-    until("it has the lock", PATIENCE, || (listed().len() == 1).then_some(()));
-    let mut waiter = command(&endpoints, &["lock", NAME, "--", "sleep", "60"]);
-    until("it stands in line", PATIENCE, || (listed()[0]["waiters_total"] == 1).then_some(()));
+    wait_until("the lock is acquired", WAIT_TIMEOUT, || (listed().len() == 1).then_some(()));
+    let mut waiter = spawn_cli(&endpoints, &["lock", NAME, "--", "sleep", "60"]);
+    wait_until("the waiter is queued", WAIT_TIMEOUT, || (listed()[0]["waiters_total"] == 1).then_some(()));
     let lock = &listed()[0];
     assert_eq!((&lock["name"], &lock["holders_total"]), (&Value::from(NAME), &Value::from(1)));
-    assert!(lock["since"].as_str().expect("somebody knew").starts_with("20"), "{lock}");
+    assert!(lock["since"].as_str().expect("a grant time").starts_with("20"), "{lock}");
 
     let token = lock["token"].as_str().expect("it is held");
-    let (code, said, complained) = done(&endpoints, &["revoke", NAME, token]);
-    assert_eq!((code, said.as_str()), (Some(2), ""), "{complained}");
-    assert!(complained.contains("Add --force"), "{complained}");
+    let (code, stdout, stderr) = run_cli(&endpoints, &["revoke", NAME, token]);
+    assert_eq!((code, stdout.as_str()), (Some(2), ""), "{stderr}");
+    assert!(stderr.contains("Add --force"), "{stderr}");
     let revoke = ["revoke", NAME, token, "--force"];
-    let (code, said, _) = done(&endpoints, &[&revoke[..], &["--session", "0:1"]].concat());
-    assert!(code == Some(1) && said.contains("not held") && said.contains("by session 0:1"), "{said}");
-    let (code, said, complained) = done(&endpoints, &revoke);
-    assert!(code == Some(0) && said.contains("does not hold"), "{said}{complained}");
-    let (code, said, _) = done(&endpoints, &revoke);
-    assert!(code == Some(1) && said.contains("nothing changed"), "{said}");
-    assert_eq!(holder.wait(PATIENCE).expect("it is told").code(), LOST, "{}", holder.complained());
+    let (code, stdout, _) = run_cli(&endpoints, &[&revoke[..], &["--session", "0:1"]].concat());
+    assert!(code == Some(1) && stdout.contains("not held") && stdout.contains("by session 0:1"), "{stdout}");
+    let (code, stdout, stderr) = run_cli(&endpoints, &revoke);
+    assert!(code == Some(0) && stdout.contains("does not hold"), "{stdout}{stderr}");
+    let (code, stdout, _) = run_cli(&endpoints, &revoke);
+    assert!(code == Some(1) && stdout.contains("nothing changed"), "{stdout}");
+    assert_eq!(holder.wait(WAIT_TIMEOUT).expect("the process exits").code(), LOST, "{}", holder.stderr());
 
-    let (_, said, _) = done(&endpoints, &["get", NAME, "--all", "--json"]);
-    let lock: Value = serde_json::from_str(&said).expect("it is JSON");
-    let next = lock["holders"][0]["session"].as_str().expect("the next in line has it");
-    assert!(done(&endpoints, &["sessions", "show", next]).1.starts_with(&format!("holds {NAME}")));
-    assert!(done(&endpoints, &["sessions"]).1.contains(next));
-    let (code, said, _) = done(&endpoints, &["sessions", "end", next]);
-    assert!(code == Some(0) && said.contains(NAME), "{said}");
-    assert_eq!(waiter.wait(PATIENCE).expect("it is told").code(), LOST, "{}", waiter.complained());
-    assert!(done(&endpoints, &["sessions", "end", next]).1.contains("there is no session"));
+    let (_, stdout, _) = run_cli(&endpoints, &["get", NAME, "--all", "--json"]);
+    let lock: Value = serde_json::from_str(&stdout).expect("it is JSON");
+    let next = lock["holders"][0]["session"].as_str().expect("the waiter holds the lock");
+    assert!(run_cli(&endpoints, &["sessions", "show", next]).1.starts_with(&format!("holds {NAME}")));
+    assert!(run_cli(&endpoints, &["sessions"]).1.contains(next));
+    let (code, stdout, _) = run_cli(&endpoints, &["sessions", "end", next]);
+    assert!(code == Some(0) && stdout.contains(NAME), "{stdout}");
+    assert_eq!(waiter.wait(WAIT_TIMEOUT).expect("the process exits").code(), LOST, "{}", waiter.stderr());
+    assert!(run_cli(&endpoints, &["sessions", "end", next]).1.contains("there is no session"));
     assert_eq!(listed().len(), 0);
 }
 
-/// Nothing ran yet, so nothing is lost but the place in line.
+/// The command has not started, so only the queue position is lost.
 #[test]
-fn a_waiter_that_was_suspended_past_its_ttl_stands_in_line_again() {
+fn waiter_suspended_past_ttl_requeues() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    leader(&endpoints, CellId(0), PATIENCE);
-    let mut holder = command(&endpoints, &["lock", NAME, "--", "sleep", "3"]);
-    let holds = || done(&endpoints, &["get", NAME]).1.contains("is held");
-    until("it has the lock", PATIENCE, || holds().then_some(()));
-    let mut waiter = command(&endpoints, &["lock", NAME, "--ttl", "1s", "--", "echo", "ran"]);
-    until("it stands in line", PATIENCE, || (waiting(&endpoints) == 1).then_some(()));
-    waiter.stand_still();
-    until("its session is over", PATIENCE, || (waiting(&endpoints) == 0).then_some(()));
+    leader(&endpoints, CellId(0), WAIT_TIMEOUT);
+    let mut holder = spawn_cli(&endpoints, &["lock", NAME, "--", "sleep", "3"]);
+    let holds = || run_cli(&endpoints, &["get", NAME]).1.contains("is held");
+    wait_until("the lock is acquired", WAIT_TIMEOUT, || holds().then_some(()));
+    let mut waiter = spawn_cli(&endpoints, &["lock", NAME, "--ttl", "1s", "--", "echo", "ran"]);
+    wait_until("the waiter is queued", WAIT_TIMEOUT, || (waiter_count(&endpoints) == 1).then_some(()));
+    waiter.freeze();
+    wait_until("its session is over", WAIT_TIMEOUT, || (waiter_count(&endpoints) == 0).then_some(()));
     waiter.signal(Signal::CONT);
-    let status = waiter.wait(PATIENCE).expect("it gets its turn");
-    assert!(status.success() && waiter.said() == "ran\n", "{}", waiter.complained());
-    assert!(holder.wait(PATIENCE).expect("it ends").success());
+    let status = waiter.wait(WAIT_TIMEOUT).expect("the waiter runs");
+    assert!(status.success() && waiter.stdout() == "ran\n", "{}", waiter.stderr());
+    assert!(holder.wait(WAIT_TIMEOUT).expect("the process exits").success());
 }
 
-/// `lockstep lock` itself is stopped past its TTL.
 #[test]
-fn a_stopped_lock_command_ends_as_lost_when_it_goes_on() {
+fn holder_suspended_past_ttl_exits_as_lost() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    leader(&endpoints, CellId(0), PATIENCE);
+    leader(&endpoints, CellId(0), WAIT_TIMEOUT);
     let script = "echo token $LOCKSTEP_TOKEN; exec sleep 60";
-    let mut holder = command(&endpoints, &["lock", NAME, "--ttl", "1s", "--", "sh", "-c", script]);
-    until("it has the lock", PATIENCE, || holder.said().contains('\n').then_some(()));
-    let token = token_of(&holder.said());
-    holder.stand_still();
-    let show = ["lock", NAME, "--wait", "10s", "--", "sh", "-c", "echo token $LOCKSTEP_TOKEN"];
-    let (code, said, complained) = done(&endpoints, &show);
-    assert_eq!(code, Some(0), "{complained}");
-    assert!(token_of(&said) > token);
+    let mut holder = spawn_cli(&endpoints, &["lock", NAME, "--ttl", "1s", "--", "sh", "-c", script]);
+    wait_until("the lock is acquired", WAIT_TIMEOUT, || holder.stdout().contains('\n').then_some(()));
+    let token = token_of(&holder.stdout());
+    holder.freeze();
+    let print_token = ["lock", NAME, "--wait", "10s", "--", "sh", "-c", "echo token $LOCKSTEP_TOKEN"];
+    let (code, stdout, stderr) = run_cli(&endpoints, &print_token);
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(token_of(&stdout) > token);
     holder.signal(Signal::CONT);
-    let status = holder.wait(Duration::from_secs(5)).expect("it ends at once");
-    assert_eq!(status.code(), LOST, "{}", holder.complained());
-    let (code, ..) = done(&endpoints, &["check", NAME, &token.to_string()]);
+    let status = holder.wait(Duration::from_secs(5)).expect("the process exits promptly");
+    assert_eq!(status.code(), LOST, "{}", holder.stderr());
+    let (code, ..) = run_cli(&endpoints, &["check", NAME, &token.to_string()]);
     assert_eq!(code, Some(1), "its token is refused");
 }
 
 #[test]
-fn whoever_locks_in_a_cell_that_is_not_born_is_told_so() {
-    let mut cluster = Cluster::format(3, ONE, "");
+fn lock_reports_cell_not_bootstrapped() {
+    let mut cluster = Cluster::format(3, SINGLE_CELL, "");
     cluster.start_node(0);
-    until("the node answers", PATIENCE, || {
+    wait_until("the node replies", WAIT_TIMEOUT, || {
         let arguments = ["lock", NAME, "--timeout", "1s", "--", "true"];
-        let (code, said, complained) = done(&cluster.endpoints()[..1], &arguments);
-        assert_eq!((code, said.as_str()), (Some(69), ""), "{complained}");
-        complained
-            .contains("cell 0: whoever answers knows nothing of it; start the other members")
-            .then_some(())
+        let (code, stdout, stderr) = run_cli(&cluster.endpoints()[..1], &arguments);
+        assert_eq!((code, stdout.as_str()), (Some(69), ""), "{stderr}");
+        stderr.contains("cell 0: whoever answers knows nothing of it; start the other members").then_some(())
     });
 }
 
-/// Others in a pipeline may read from it meanwhile, and the lock is given back whoever has it then.
+/// Other processes in a pipeline can use the terminal. The lock is released in either case.
 #[test]
-fn a_command_has_the_terminal_once_it_reads_from_it_and_not_before() {
+fn command_gets_terminal_only_when_it_reads() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    leader(&endpoints, CellId(0), PATIENCE);
+    leader(&endpoints, CellId(0), WAIT_TIMEOUT);
     let lock = format!("{} lock {NAME} --endpoints {} --", PROGRAM, endpoints[0]);
     let reads = |who: &str| format!("sh -c 'read word </dev/tty; echo {who} read $word'");
     for (script, expected) in [
@@ -471,23 +474,23 @@ fn a_command_has_the_terminal_once_it_reads_from_it_and_not_before() {
         terminal.args(["-qec", &script, "/dev/null"]);
         terminal.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::piped());
         let mut terminal = terminal.spawn().expect("util-linux is there");
-        terminal.stdin.as_mut().expect("it is piped").write_all(b"hello\n").expect("it reads");
-        let output = terminal.wait_with_output().expect("it ends");
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert!(said.contains(expected), "{script}: {said}");
-        let (code, ..) = done(&endpoints, &["lock", NAME, "--try", "--", "true"]);
+        terminal.stdin.as_mut().expect("it is piped").write_all(b"hello\n").expect("write failed");
+        let output = terminal.wait_with_output().expect("the process exits");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(stdout.contains(expected), "{script}: {stdout}");
+        let (code, ..) = run_cli(&endpoints, &["lock", NAME, "--try", "--", "true"]);
         assert_eq!(code, Some(0), "the lock is free");
     }
 }
 
-/// A shell ends its loop when a program was ended by INT, and goes on when the program says 130. Who ignores the ends of its
-/// children hands that down.
+/// A shell aborts a loop if the child dies of SIGINT, but not if it exits with 130. The exit code must also
+/// be propagated when an ignored SIGCHLD is inherited.
 #[test]
-fn a_command_that_is_interrupted_interrupts_its_shell_and_one_that_works_is_told_as_that() {
+fn sigint_and_exit_code_are_propagated() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    leader(&endpoints, CellId(0), PATIENCE);
-    // Programs in the background of a script ignore INT, and so would the command if the tests run there.
+    leader(&endpoints, CellId(0), WAIT_TIMEOUT);
+    // Background jobs of a script ignore SIGINT, and the command would inherit that from the test runner.
     let mut interrupted = Command::new("env");
     interrupted.args([
         "--default-signal=INT",
@@ -499,8 +502,8 @@ fn a_command_that_is_interrupted_interrupts_its_shell_and_one_that_works_is_told
     ]);
     interrupted.args(["--", "sh", "-c", "kill -INT $$"]);
     let mut holder = Process::spawn(interrupted);
-    let status = holder.wait(PATIENCE).expect("it ends");
-    assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(2), "{}", holder.complained());
+    let status = holder.wait(WAIT_TIMEOUT).expect("the process exits");
+    assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(2), "{}", holder.stderr());
     let lock =
         format!("trap '' CHLD; exec {} lock {NAME} --endpoints {} -- sh -c 'exit 3'", PROGRAM, endpoints[0]);
     let status = Command::new("sh").args(["-c", &lock]).status().expect("it runs");

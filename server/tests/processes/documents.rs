@@ -1,8 +1,8 @@
-//! What the documents quote is what the programs say.
+//! Checks that the messages quoted in the documentation exist in the source.
 
 use std::path::{Path, PathBuf};
 
-/// Every source file of a crate, as the compiler reads its strings: continued lines are one.
+/// Concatenates all files under a directory, joining string continuation lines.
 fn sources(directory: &Path) -> String {
     let (mut text, mut directories) = (String::new(), vec![directory.to_owned()]);
     while let Some(directory) = directories.pop() {
@@ -22,19 +22,19 @@ fn sources(directory: &Path) -> String {
 }
 
 #[test]
-fn whoever_looks_up_a_message_in_the_manual_finds_it() {
+fn runbook_messages_exist_in_the_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let manual = std::fs::read_to_string(root.join("docs/OPERATIONS.md")).unwrap();
-    let said: String = ["server/src", "server/core/src", "server/ring/src", "wal/src"]
-        .map(|of| sources(&root.join(of)))
+    let source_text: String = ["server/src", "server/core/src", "server/ring/src", "wal/src"]
+        .map(|directory| sources(&root.join(directory)))
         .concat();
-    let table = manual.split("\n## ").find(|section| section.starts_with("What can go wrong")).unwrap();
+    let table = manual.split("\n## ").find(|section| section.starts_with("Runbook")).unwrap();
     let mut quotes = 0;
     for row in table.lines().filter(|line| line.starts_with("| ")).skip(1) {
         let message = row.split(" | ").next().unwrap();
-        // Whatever is between two backticks is quoted, but for what an ellipsis stands for.
+        // Text in backticks is a literal quote, with an ellipsis as a wildcard.
         for quoted in message.split('`').skip(1).step_by(2).flat_map(|quoted| quoted.split('…')) {
-            assert!(said.contains(quoted.trim()), "no program says {quoted:?}");
+            assert!(source_text.contains(quoted.trim()), "{quoted:?} is not in the source");
             quotes += 1;
         }
     }

@@ -1,4 +1,4 @@
-//! The programs in `client/examples`, as their readers run them, against a cluster that `lockstep dev` has started.
+//! Runs the programs in `client/examples` against `lockstep dev`.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,15 +7,15 @@ use lockstep_wire::CellId;
 
 use crate::connection::leader;
 use crate::dev::start_dev;
-use crate::{PATIENCE, PROGRAM, directory};
+use crate::{PROGRAM, WAIT_TIMEOUT, directory};
 
 #[test]
-fn the_examples_of_the_client_do_what_they_show() {
+fn client_examples_run() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
-    drop(leader(&endpoints, CellId(0), PATIENCE));
+    drop(leader(&endpoints, CellId(0), WAIT_TIMEOUT));
     let examples = Path::new(PROGRAM).with_file_name("examples");
-    for (name, shown) in [
+    for (name, expected) in [
         ("worker", "job 3: UPDATE jobs"),
         ("transfer", "10 from /ls/bank/anna to /ls/bank/ben, under the fences"),
         ("scheduler", "send jobs to 10.0.0.1:80"),
@@ -24,8 +24,9 @@ fn the_examples_of_the_client_do_what_they_show() {
     ] {
         let mut command = Command::new(examples.join(name));
         let output = command.env("LOCKSTEP_ENDPOINTS", endpoints[0].to_string()).output();
-        let output = output.expect("`cargo test --workspace`, or `cargo build --examples`, has built it");
-        let [said, complained] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
-        assert!(output.status.success() && said.contains(shown), "{name}: {said}{complained}");
+        let output =
+            output.expect("example not built; run `cargo test --workspace` or `cargo build --examples`");
+        let [stdout, stderr] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+        assert!(output.status.success() && stdout.contains(expected), "{name}: {stdout}{stderr}");
     }
 }

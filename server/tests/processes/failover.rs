@@ -1,4 +1,4 @@
-//! Leaders that die, and leaders that go in order, under load.
+//! Leader crashes and leadership transfers under load.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,148 +10,147 @@ use crate::cluster::Cluster;
 use crate::load::Load;
 use crate::members::members;
 use crate::process::run;
-use crate::{PATIENCE, directory, number_in, until};
+use crate::{WAIT_TIMEOUT, directory, env_number, wait_until};
 
 const CELL: CellId = CellId(0);
-/// Longer than a majority takes to elect a leader, and shorter than a command waits for one.
-const WITHOUT_LEADER: Duration = Duration::from_secs(4);
-/// The longest time without a success that a user has to bear when a leader dies or is told to stop.
+/// Longer than an election, but shorter than the commands' timeout.
+const OUTAGE: Duration = Duration::from_secs(4);
+/// Maximum acceptable downtime when a leader crashes or shuts down.
 const GAP_MAX: Duration = Duration::from_secs(1);
 
-/// Kills the leader under load, again and again; what was acknowledged stays, and the pause is short.
 #[test]
-fn a_leader_of_five_that_is_killed_is_replaced_at_once_and_nothing_is_lost() {
-    let rounds = number_in("LOCKSTEP_KILLS").unwrap_or(3);
+fn killed_leader_is_replaced_quickly_without_data_loss() {
+    let rounds = env_number("LOCKSTEP_KILLS").unwrap_or(3);
     let mut cluster = Cluster::start(5);
     let load = Load::start(&cluster.endpoints(), "load");
     let mut gaps = Vec::new();
     for _ in 0..rounds {
         load.await_successes(100);
         let leader = cluster.leader(CELL);
-        let began = Instant::now();
+        let start = Instant::now();
         cluster.kill(leader);
         load.await_successes(100);
-        // Long enough that a gap of the greatest length would be seen whole.
-        let watched = GAP_MAX + GAP_MAX / 4;
-        thread::sleep((began + watched).saturating_duration_since(Instant::now()));
-        gaps.push(load.longest_gap(began, began + watched));
+        // Observe for long enough to detect a gap above the limit.
+        let window = GAP_MAX + GAP_MAX / 4;
+        thread::sleep((start + window).saturating_duration_since(Instant::now()));
+        gaps.push(load.longest_gap(start, start + window));
         load.verify_kept();
         cluster.start_node(leader);
         cluster.await_caught_up(leader, CELL);
     }
     let kept = load.verify_kept();
     gaps.sort_unstable();
-    let (half, worst) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
-    println!("{rounds} kills: the longest gap is {half:.0?} at p50, {worst:.0?} at worst");
+    let (median, worst) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
+    println!("{rounds} kills: the longest gap is {median:.0?} at p50, {worst:.0?} at worst");
     println!("  all of them: {gaps:.0?}; {} successes, {kept} kept", load.successes());
     assert!(kept > 0, "the load keeps some locks");
     assert!(worst < GAP_MAX, "gaps {gaps:?}");
     load.finish();
-    cluster.agree(CELL);
+    cluster.assert_converged(CELL);
 }
 
-/// Every node is told to stop and started again, one after the other and the leader first, as an upgrade may do it.
+/// Restarts every node gracefully, leader first, as in an upgrade.
 #[test]
-fn a_rolling_restart_of_five_under_load_fails_no_call_and_loses_no_session() {
+fn rolling_restart_fails_no_call_and_loses_no_session() {
     let mut cluster = Cluster::start(5);
     let load = Load::start(&cluster.endpoints(), "rolling");
     let first = cluster.leader(CELL);
     for at in (0..5).map(|number| (first + number) % 5) {
         load.await_successes(100);
-        let began = Instant::now();
+        let start = Instant::now();
         cluster.process(at).signal(Signal::TERM);
-        let (status, complained) = cluster.wait(at, Duration::from_secs(5));
-        assert!(status.success(), "an orderly stop ends with {status}: {complained}");
+        let (status, stderr) = cluster.wait(at, Duration::from_secs(5));
+        assert!(status.success(), "graceful shutdown exited with {status}: {stderr}");
         load.await_successes(100);
-        let gap = load.longest_gap(began, Instant::now());
-        assert!(gap < GAP_MAX, "nobody was granted anything for {gap:?}");
+        let gap = load.longest_gap(start, Instant::now());
+        assert!(gap < GAP_MAX, "no grants for {gap:?}");
         cluster.start_node(at);
         cluster.await_caught_up(at, CELL);
     }
     let kept = load.verify_kept();
     assert!(kept > 0, "the load keeps some locks");
     load.finish();
-    cluster.agree(CELL);
+    cluster.assert_converged(CELL);
 }
 
 /// `lockstep transfer-leader`: exit code, stdout, stderr.
-fn transfer(cluster: &Cluster, more: &[&str]) -> (Option<i32>, String, String) {
+fn transfer(cluster: &Cluster, extra_args: &[&str]) -> (Option<i32>, String, String) {
     let endpoints: Vec<String> = cluster.endpoints().iter().map(ToString::to_string).collect();
-    let (status, said, complained) =
-        run(["transfer-leader", "--endpoints", &endpoints.join(",")].iter().chain(more));
-    (status.code(), said, complained)
+    let (status, stdout, stderr) =
+        run(["transfer-leader", "--endpoints", &endpoints.join(",")].iter().chain(extra_args));
+    (status.code(), stdout, stderr)
 }
 
 #[test]
-fn leadership_goes_where_the_operator_wants_it_and_no_call_fails() {
+fn transfer_leader_fails_no_call() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster.endpoints(), "moved");
     for _ in 0..4 {
         load.await_successes(100);
         let (from, to) = (cluster.leader(CELL), (cluster.leader(CELL) + 1) % 3);
-        let (code, said, complained) = transfer(&cluster, &["--to", &(to + 1).to_string()]);
-        assert_eq!(code, Some(0), "{said}{complained}");
-        assert!(said.starts_with(&format!("cell 0: node {} leads in term ", to + 1)), "{said}");
-        assert!(said.ends_with(&format!(", in place of node {}\n", from + 1)), "{said}");
+        let (code, stdout, stderr) = transfer(&cluster, &["--to", &(to + 1).to_string()]);
+        assert_eq!(code, Some(0), "{stdout}{stderr}");
+        assert!(stdout.starts_with(&format!("cell 0: node {} leads in term ", to + 1)), "{stdout}");
+        assert!(stdout.ends_with(&format!(", in place of node {}\n", from + 1)), "{stdout}");
         assert_eq!(cluster.leader(CELL), to);
     }
     let from = cluster.leader(CELL);
-    let said = cluster.process(from).complained();
+    let stdout = cluster.process(from).stderr();
     assert!(
-        said.contains("INFO not leading any more, as planned") && !said.contains("WARN not leading"),
-        "{said}"
+        stdout.contains("INFO not leading any more, as planned") && !stdout.contains("WARN not leading"),
+        "{stdout}"
     );
-    let (code, said, _) = transfer(&cluster, &["--to", &(from + 1).to_string()]);
-    assert_eq!((code, said.contains("leads already")), (Some(0), true), "{said}");
-    let (code, said, complained) = transfer(&cluster, &["--json"]);
-    assert_eq!(code, Some(0), "{complained}");
-    let json: serde_json::Value = serde_json::from_str(&said).expect("JSON");
+    let (code, stdout, _) = transfer(&cluster, &["--to", &(from + 1).to_string()]);
+    assert_eq!((code, stdout.contains("leads already")), (Some(0), true), "{stdout}");
+    let (code, stdout, stderr) = transfer(&cluster, &["--json"]);
+    assert_eq!(code, Some(0), "{stderr}");
+    let json: serde_json::Value = serde_json::from_str(&stdout).expect("JSON");
     assert_eq!(json["cells"][0]["from"], from + 1);
     assert_ne!(json["cells"][0]["leader"], json["cells"][0]["from"]);
 
-    // A member that stands still is linked and takes nothing over.
-    let leading = cluster.leader(CELL);
-    let still = (leading + 1) % 3;
-    cluster.process(still).stand_still();
-    let (code, _, complained) = transfer(&cluster, &["--to", &(still + 1).to_string()]);
-    assert_eq!(code, Some(70), "{complained}");
-    assert!(complained.contains(&format!("node {} ", still + 1)), "{complained}");
-    // Nor does it keep anybody waiting who looks for the leader.
-    let (code, said, complained) =
-        transfer(&cluster, &["--to", &(leading + 1).to_string(), "--timeout", "1s"]);
-    assert_eq!((code, said.contains("leads already")), (Some(0), true), "{said}{complained}");
+    // A frozen member stays connected but cannot become leader.
+    let leader_index = cluster.leader(CELL);
+    let frozen = (leader_index + 1) % 3;
+    cluster.process(frozen).freeze();
+    let (code, _, stderr) = transfer(&cluster, &["--to", &(frozen + 1).to_string()]);
+    assert_eq!(code, Some(70), "{stderr}");
+    assert!(stderr.contains(&format!("node {} ", frozen + 1)), "{stderr}");
+    // It must not delay leader discovery either.
+    let (code, stdout, stderr) =
+        transfer(&cluster, &["--to", &(leader_index + 1).to_string(), "--timeout", "1s"]);
+    assert_eq!((code, stdout.contains("leads already")), (Some(0), true), "{stdout}{stderr}");
     load.await_successes(100);
-    let row = format!("  node {} ", still + 1);
-    until("who stands still is not heard", PATIENCE, || {
+    let row = format!("  node {} ", frozen + 1);
+    wait_until("the frozen node is reported as unreachable", WAIT_TIMEOUT, || {
         let (_, out, _) = members(&cluster, &[]);
         out.lines().any(|line| line.starts_with(&row) && line.ends_with("  not heard")).then_some(())
     });
-    let (code, _, complained) = transfer(&cluster, &["--to", &(still + 1).to_string()]);
-    let wanted = format!("node {} is not heard by node {}; start it first", still + 1, leading + 1);
-    assert_eq!((code, complained.contains(&wanted)), (Some(70), true), "{complained}");
-    cluster.process(still).signal(Signal::CONT);
-    let (code, _, complained) = transfer(&cluster, &["--to", "9"]);
-    assert_eq!((code, complained.contains("no member of this cell")), (Some(70), true), "{complained}");
-    let (code, _, complained) = transfer(&cluster, &["--cell", "9"]);
-    assert_eq!((code, complained.contains("there is no cell 9")), (Some(2), true), "{complained}");
+    let (code, _, stderr) = transfer(&cluster, &["--to", &(frozen + 1).to_string()]);
+    let expected = format!("node {} is not heard by node {}; start it first", frozen + 1, leader_index + 1);
+    assert_eq!((code, stderr.contains(&expected)), (Some(70), true), "{stderr}");
+    cluster.process(frozen).signal(Signal::CONT);
+    let (code, _, stderr) = transfer(&cluster, &["--to", "9"]);
+    assert_eq!((code, stderr.contains("no member of this cell")), (Some(70), true), "{stderr}");
+    let (code, _, stderr) = transfer(&cluster, &["--cell", "9"]);
+    assert_eq!((code, stderr.contains("there is no cell 9")), (Some(2), true), "{stderr}");
     load.verify_kept();
     load.finish();
-    cluster.agree(CELL);
+    cluster.assert_converged(CELL);
 }
 
 #[test]
-fn who_asks_for_a_leader_waits_for_one() {
+fn admin_commands_wait_for_a_leader() {
     let mut cluster = Cluster::start(3);
-    let leading = cluster.leader(CELL);
-    // The leader goes last: who is asked is never one of a majority.
-    let (asked, gone) = ((leading + 1) % 3, [(leading + 2) % 3, leading]);
-    for at in gone {
+    let leader_index = cluster.leader(CELL);
+    // Kill the leader last, so that the survivor cannot win an election in between.
+    let (survivor, killed) = ((leader_index + 1) % 3, [(leader_index + 2) % 3, leader_index]);
+    for at in killed {
         cluster.kill(at);
     }
     let directory = directory();
     let backup = directory.path().join("backup");
-    let endpoints = cluster.endpoints()[asked].to_string();
-    let asking = |command: &[&str]| {
+    let endpoints = cluster.endpoints()[survivor].to_string();
+    let spawn_cli = |command: &[&str]| {
         let command: Vec<String> = command
             .iter()
             .chain(&["--timeout", "30s", "--endpoints", &endpoints])
@@ -159,16 +158,16 @@ fn who_asks_for_a_leader_waits_for_one() {
             .collect();
         thread::spawn(move || run(&command))
     };
-    let saving = asking(&["snapshot", "save", backup.to_str().expect("a path of this test is UTF-8")]);
-    let moving = asking(&["transfer-leader"]);
-    thread::sleep(WITHOUT_LEADER);
+    let saving = spawn_cli(&["snapshot", "save", backup.to_str().expect("a path of this test is UTF-8")]);
+    let moving = spawn_cli(&["transfer-leader"]);
+    thread::sleep(OUTAGE);
     assert!(!saving.is_finished() && !moving.is_finished(), "one node of three has no leader");
-    for at in gone {
+    for at in killed {
         cluster.start_node(at);
     }
-    let (status, said, complained) = saving.join().expect("it was run");
-    assert_eq!(status.code(), Some(0), "{said}{complained}");
-    // The new leader may find nobody yet who could take over.
-    let (_, said, complained) = moving.join().expect("it was run");
-    assert!(!complained.contains("nobody who was asked leads it"), "{said}{complained}");
+    let (status, stdout, stderr) = saving.join().expect("it was run");
+    assert_eq!(status.code(), Some(0), "{stdout}{stderr}");
+    // The transfer may still fail, because the new leader may have no eligible target yet.
+    let (_, stdout, stderr) = moving.join().expect("it was run");
+    assert!(!stderr.contains("nobody who was asked leads it"), "{stdout}{stderr}");
 }

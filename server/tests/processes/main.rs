@@ -1,30 +1,30 @@
-//! The built program as its users have it: real processes, real files, real sockets on loopback, real signals.
+//! End-to-end tests of the binary, with real processes, files, sockets and signals.
 //!
-//! Deliberately absent: faults that no process can make on a sound machine (torn writes, skewed clocks); those are the
-//! simulator's. What takes long and seldom finds anything is in `tests/nightly`.
+//! The simulator covers hardware faults such as torn writes and clock skew. Slow tests are in
+//! `tests/nightly`.
 
 mod backup;
 mod checks;
 mod commands;
-mod damage;
+mod corruption;
 mod documents;
+mod edge_cases;
 mod examples;
 mod failover;
-mod field;
 mod flood;
 mod health;
 mod hostile;
 mod identity;
 mod join;
 mod members;
+mod multi_lock;
 mod pause;
-mod refusal;
 mod restart;
-mod several;
 mod shards;
 mod snapshot;
 mod snapshot_command;
 mod space;
+mod startup_errors;
 #[path = "../support/mod.rs"]
 mod support;
 mod wal;
@@ -32,6 +32,6 @@ mod watchers;
 mod watching;
 
 use support::{
-    PATIENCE, PROGRAM, cluster, connection, dev, directory, filler, load, log, number_in, process, until,
-    worker,
+    PROGRAM, WAIT_TIMEOUT, cluster, connection, dev, directory, env_number, filler, load, log, process,
+    wait_until, worker,
 };

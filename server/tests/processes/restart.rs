@@ -1,4 +1,4 @@
-//! `lockstep dev --data` is killed in the middle of traffic and started again.
+//! Kills and restarts `lockstep dev --data` under load.
 
 use std::time::Duration;
 
@@ -8,33 +8,33 @@ use rustix::process::Signal;
 use crate::connection::leader;
 use crate::dev::{kill_and_verify, start_dev};
 use crate::worker::Worker;
-use crate::{PATIENCE, directory};
+use crate::{WAIT_TIMEOUT, directory};
 
 const CELL: CellId = CellId(0);
 
-/// With nobody to replicate to, nothing but the disk stands behind an acknowledgement.
+/// Without replication, durability depends on the disk alone.
 #[test]
-fn a_single_replica_keeps_what_it_acknowledged() {
+fn single_replica_keeps_acknowledged_writes() {
     kill_and_verify(8, &["--replicas", "1"], 1, 2);
 }
 
 #[test]
-fn a_cluster_that_is_told_to_stop_ends_well_and_comes_back() {
+fn cluster_shuts_down_gracefully_and_restarts() {
     let directory = directory();
     let data = directory.path().join("cluster");
     let mut worker = Worker::new(CELL, "/ls/stop/worker");
     for signal in [Signal::TERM, Signal::INT] {
         let (mut process, endpoints) = start_dev(&data, &["--replicas", "3"]);
-        let mut connection = leader(&endpoints, CELL, PATIENCE);
-        worker.begin(&mut connection).expect("the session is there");
+        let mut connection = leader(&endpoints, CELL, WAIT_TIMEOUT);
+        worker.open_or_attach(&mut connection).expect("the session is there");
         worker.verify(&mut connection);
         for _ in 0..10 {
-            worker.one(&mut connection).expect("the cell grants");
+            worker.step(&mut connection).expect("the cell grants");
         }
         process.signal(signal);
-        let status = process.wait(Duration::from_secs(5)).expect("it ends");
-        assert!(status.success(), "{status}: {}", process.complained());
+        let status = process.wait(Duration::from_secs(5)).expect("the process exits");
+        assert!(status.success(), "{status}: {}", process.stderr());
     }
     let (_process, endpoints) = start_dev(&data, &["--replicas", "3"]);
-    worker.verify(&mut leader(&endpoints, CELL, PATIENCE));
+    worker.verify(&mut leader(&endpoints, CELL, WAIT_TIMEOUT));
 }

@@ -1,11 +1,11 @@
-//! Several cells in one process and several shards in one node: one log for all of a shard, and the right one for everybody.
+//! Multiple cells and shards per node: shared WALs and request routing.
 
 use std::time::Duration;
 
 use lockstep_client::Client;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
-use lockstep_wire::{CellId, NodeId, Status, namespace_at_home};
+use lockstep_wire::{CellId, NodeId, Status, namespace_in_cell};
 
 use crate::cluster::{Cluster, SEGMENT_MIB};
 use crate::connection::{Connection, leader};
@@ -13,40 +13,40 @@ use crate::dev::{kill_and_verify, start_dev};
 use crate::load::client_config;
 use crate::process::{layout, run};
 use crate::worker::Worker;
-use crate::{PATIENCE, directory};
+use crate::{WAIT_TIMEOUT, directory};
 
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime can be made")
 }
 
-/// A lock that has its home in a cell.
-fn at_home(cell: u16, cells: u16, lock: &str) -> String {
-    format!("/ls/{}/{lock}", namespace_at_home("cell", CellId(cell), cells))
+/// Returns a lock name that routes to `cell`.
+fn name_in_cell(cell: u16, cells: u16, lock: &str) -> String {
+    format!("/ls/{}/{lock}", namespace_in_cell("cell", CellId(cell), cells))
 }
 
-/// One worker for each of these cells.
+/// Creates one worker per cell.
 fn workers(cells: u16) -> Vec<Worker> {
-    (0..cells).map(|cell| Worker::new(CellId(cell), &at_home(cell, cells, "worker"))).collect()
+    (0..cells).map(|cell| Worker::new(CellId(cell), &name_in_cell(cell, cells, "worker"))).collect()
 }
 
 #[test]
-fn every_cell_of_a_shared_log_comes_back_after_a_kill() {
+fn all_cells_of_a_shared_wal_recover_after_kill() {
     kill_and_verify(6, &["--replicas", "3", "--cells", "3"], 3, 2);
 }
 
 #[test]
-fn a_client_goes_to_the_home_of_each_name_and_opens_a_session_where_it_needs_one() {
+fn client_routes_by_name_and_opens_sessions_lazily() {
     let directory = directory();
     let (_process, endpoints) =
         start_dev(&directory.path().join("cluster"), &["--replicas", "3", "--cells", "8"]);
     for cell in 0..8 {
-        leader(&endpoints, CellId(cell), PATIENCE);
+        leader(&endpoints, CellId(cell), WAIT_TIMEOUT);
     }
     let sessions = || -> Vec<u64> {
         let in_cell = |cell| {
-            let answer =
-                leader(&endpoints, CellId(cell), PATIENCE).call(&Request::Status).expect("it answers");
-            let Reply::Status(status) = answer.reply() else { panic!("{:?}", answer.reply()) };
+            let response =
+                leader(&endpoints, CellId(cell), WAIT_TIMEOUT).call(&Request::Status).expect("no reply");
+            let Reply::Status(status) = response.reply() else { panic!("{:?}", response.reply()) };
             status.sessions
         };
         (0..8).map(in_cell).collect()
@@ -57,26 +57,26 @@ fn a_client_goes_to_the_home_of_each_name_and_opens_a_session_where_it_needs_one
         for (name, cell) in [("/ls/demo/x", 0), ("/ls/pay/x", 4), ("/ls/shop/x", 2), ("/ls/pay/y", 4)] {
             assert_eq!(client.cell(name).expect("a name"), CellId(cell));
             let guard = client.lock(name).acquire().await.expect("the lock");
-            assert_eq!(client.get(name).await.expect("a look").holders[0].session.cell, CellId(cell));
+            assert_eq!(client.get(name).await.expect("read failed").holders[0].session.cell, CellId(cell));
             guards.push(guard);
         }
         assert_eq!(sessions(), [1, 0, 1, 0, 1, 0, 0, 0]);
     });
 }
 
-/// A lock of this name is granted by one cell alone, whoever asks another one, and after a restart as well.
+/// Routing must also be stable across a restart.
 #[test]
-fn no_other_cell_grants_what_has_its_home_elsewhere() {
+fn only_the_owning_cell_serves_a_name() {
     let mut cluster = Cluster::format(1, layout(8, 2), "");
     for _ in 0..2 {
         cluster.start_all();
         for cell in (0..8).map(CellId) {
-            let mut connection = leader(&cluster.endpoints(), cell, PATIENCE);
-            let answer = connection.call(&Request::GetLock { name: "/ls/pay/job" }).expect("it answers");
-            match answer.reply() {
+            let mut connection = leader(&cluster.endpoints(), cell, WAIT_TIMEOUT);
+            let response = connection.call(&Request::GetLock { name: "/ls/pay/job" }).expect("no reply");
+            match response.reply() {
                 Reply::Lock(_) => assert_eq!(cell, CellId(4)),
-                Reply::Refused(refusal) => {
-                    assert_eq!((refusal.status, refusal.cell), (Status::WrongCell, CellId(4)));
+                Reply::Rejected(rejection) => {
+                    assert_eq!((rejection.status, rejection.cell), (Status::WrongCell, CellId(4)));
                     assert_ne!(cell, CellId(4));
                 }
                 other => panic!("{other:?}"),
@@ -86,7 +86,7 @@ fn no_other_cell_grants_what_has_its_home_elsewhere() {
     }
 }
 
-/// With two shards, half of the connections come in at a shard that must pass them on.
+/// With two shards, half of the connections must migrate to the other shard.
 #[test]
 fn connections_reach_the_shard_of_their_cell_and_its_log_recovers() {
     const CELLS: u16 = 4;
@@ -95,19 +95,19 @@ fn connections_reach_the_shard_of_their_cell_and_its_log_recovers() {
     let endpoints = cluster.endpoints();
     let mut workers = workers(CELLS);
     for (worker, cell) in workers.iter_mut().zip(0..) {
-        let mut connection = leader(&endpoints, CellId(cell), PATIENCE);
-        worker.begin(&mut connection).expect("a session");
+        let mut connection = leader(&endpoints, CellId(cell), WAIT_TIMEOUT);
+        worker.open_or_attach(&mut connection).expect("a session");
         for _ in 0..20 {
-            worker.one(&mut connection).expect("the cell grants");
+            worker.step(&mut connection).expect("the cell grants");
         }
     }
-    // Every node passes on, leader or not, and a Hello may bring requests along.
+    // Followers migrate connections too, and requests may arrive right after the Hello.
     for (endpoint, id) in endpoints.iter().zip(1..) {
         for cell in (0..CELLS).map(CellId) {
             for _ in 0..20 {
-                let mut connection = Connection::open(*endpoint, cell).expect("it is welcome");
-                let answer = connection.call(&Request::Status).expect("it is answered");
-                assert!(matches!(answer.reply(), Reply::Status(status) if status.node == NodeId(id)));
+                let mut connection = Connection::open(*endpoint, cell).expect("handshake failed");
+                let response = connection.call(&Request::Status).expect("no reply");
+                assert!(matches!(response.reply(), Reply::Status(status) if status.node == NodeId(id)));
             }
         }
         assert!(Connection::open(*endpoint, CellId(CELLS)).is_err(), "there is no such cell");
@@ -115,126 +115,123 @@ fn connections_reach_the_shard_of_their_cell_and_its_log_recovers() {
     runtime().block_on(async {
         let client = Client::connect(client_config(&endpoints)).await.expect("a client");
         for cell in 0..CELLS {
-            let name = at_home(cell, CELLS, "client");
+            let name = name_in_cell(cell, CELLS, "client");
             let guard = client.lock(&name).acquire().await.expect("the lock");
-            assert_eq!(client.get(&name).await.expect("a look").holders[0].session.cell, CellId(cell));
+            assert_eq!(client.get(&name).await.expect("read failed").holders[0].session.cell, CellId(cell));
             guard.release().await.expect("it is released");
         }
     });
-    // One node dies: its cells find other leaders; then all of them.
-    let leading = cluster.leader(CellId(1));
-    cluster.kill(leading);
+    // Kill one node so that its cells fail over, then kill the rest.
+    let leader_index = cluster.leader(CellId(1));
+    cluster.kill(leader_index);
     for (worker, cell) in workers.iter_mut().zip(0..) {
-        worker.verify(&mut leader(&endpoints, CellId(cell), PATIENCE));
+        worker.verify(&mut leader(&endpoints, CellId(cell), WAIT_TIMEOUT));
     }
-    for at in (0..3).filter(|at| *at != leading) {
+    for at in (0..3).filter(|at| *at != leader_index) {
         cluster.kill(at);
     }
     cluster.start_all();
     for (worker, cell) in workers.iter_mut().zip(0..) {
-        let mut connection = leader(&endpoints, CellId(cell), PATIENCE);
+        let mut connection = leader(&endpoints, CellId(cell), WAIT_TIMEOUT);
         worker.verify(&mut connection);
-        worker.one(&mut connection).expect("the cell grants");
+        worker.step(&mut connection).expect("the cell grants");
     }
     for cell in 0..CELLS {
-        cluster.agree(CellId(cell));
+        cluster.assert_converged(CellId(cell));
     }
 }
 
 #[test]
-fn a_node_that_was_formatted_otherwise_is_refused_and_both_ends_say_so() {
+fn layout_mismatch_is_rejected_and_logged_on_both_ends() {
     let mut cluster = Cluster::format(3, layout(2, 2), "");
     for (at, other) in [(1, layout(2, 1)), (2, layout(8, 2))] {
-        let place = cluster.places[at].clone();
-        std::fs::remove_dir_all(&place.data).expect("a directory can be removed");
-        crate::process::format(&place.data, place.id, Some(&cluster.id), other, SEGMENT_MIB);
+        let spec = cluster.nodes[at].clone();
+        std::fs::remove_dir_all(&spec.data).expect("a directory can be removed");
+        crate::process::format(&spec.data, spec.id, Some(&cluster.id), other, SEGMENT_MIB);
     }
     cluster.start_all();
     for (at, option, [one, other]) in [(1, "shards", [2, 1]), (2, "cells", [2, 8])] {
         let id = at + 1;
         for end in [0, at] {
-            // Whichever end was connected to has compared, and has told the other one.
-            let wanted = [
+            // The accepting end detects the mismatch and reports it to the other.
+            let expected = [
                 format!("node 1 was formatted with --{option} {one}, node {id} with --{option} {other}"),
                 format!("node {id} was formatted with --{option} {other}, node 1 with --{option} {one}"),
             ];
-            crate::until("it says so", Duration::from_secs(10), || {
-                let complained = cluster.process(end).complained();
-                wanted.iter().any(|wanted| complained.contains(wanted)).then_some(())
+            crate::wait_until("the expected output", Duration::from_secs(10), || {
+                let stderr = cluster.process(end).stderr();
+                expected.iter().any(|expected| stderr.contains(expected)).then_some(())
             });
         }
     }
 }
 
-/// The timing of a cluster is changed node by node: nobody is kept out, and no leader is deposed for it.
+/// A rolling change of the timing settings must not exclude a node or trigger an election.
 #[test]
-fn a_node_with_another_timing_takes_part_and_both_ends_say_so() {
+fn timing_mismatch_is_tolerated_and_logged_on_both_ends() {
     let mut cluster = Cluster::start(3);
     cluster.leader(CellId(0));
-    let place = cluster.places[0].clone();
+    let spec = cluster.nodes[0].clone();
     let slow = "timing = { heartbeat_ms = 900, election_ms_min = 4000, election_ms_max = 8000 }";
     cluster.process(0).signal(rustix::process::Signal::TERM);
-    cluster.wait(0, PATIENCE);
-    std::fs::write(&place.config, crate::cluster::config(&place, &cluster.places, slow))
+    cluster.wait(0, WAIT_TIMEOUT);
+    std::fs::write(&spec.config, crate::cluster::config(&spec, &cluster.nodes, slow))
         .expect("it can be written");
     cluster.start_node(0);
     cluster.await_caught_up(0, CellId(0));
     let endpoints: Vec<String> = cluster.endpoints().iter().map(ToString::to_string).collect();
     let transfer = ["transfer-leader", "--to", "1", "--endpoints", &endpoints.join(",")];
-    let (status, said, complained) = crate::process::run(transfer);
-    assert!(status.success(), "{said}{complained}");
-    let term = cluster.known(0, CellId(0)).expect("it answers").term;
+    let (status, stdout, stderr) = crate::process::run(transfer);
+    assert!(status.success(), "{stdout}{stderr}");
+    let term = cluster.node_status(0, CellId(0)).expect("no reply").term;
     std::thread::sleep(Duration::from_secs(3));
-    let known = cluster.known(0, CellId(0)).expect("it answers");
+    let node_status = cluster.node_status(0, CellId(0)).expect("no reply");
     assert_eq!(
-        (known.role.as_str(), known.term),
+        (node_status.role.as_str(), node_status.term),
         ("leader", term),
-        "its beats come as often as the others need"
+        "the leader must send heartbeats as often as its followers need"
     );
     for at in 0..3 {
-        let complained = cluster.process(at).complained();
-        assert!(
-            complained.contains("have different timing") && complained.contains("heartbeat_ms 900"),
-            "{complained}"
-        );
+        let stderr = cluster.process(at).stderr();
+        assert!(stderr.contains("have different timing") && stderr.contains("heartbeat_ms 900"), "{stderr}");
     }
 }
 
-/// An old address among the endpoints may belong to somebody else by now.
+/// A stale endpoint may now belong to another cluster.
 #[test]
-fn no_command_takes_two_clusters_for_one() {
+fn commands_reject_endpoints_of_different_clusters() {
     let (one, other) = (Cluster::start(1), Cluster::start(1));
-    let endpoints = format!("{},{}", one.places[0].client, other.places[0].client);
+    let endpoints = format!("{},{}", one.nodes[0].client, other.nodes[0].client);
     let file = one.directory.path().join("both.backup").display().to_string();
     let commands: [&[&str]; 3] =
         [&["transfer-leader"], &["members", "remove", "1"], &["snapshot", "save", &file]];
     for command in commands {
-        let (status, said, complained) = run(command.iter().chain(&["--endpoints", &endpoints]));
-        assert_eq!((status.code(), said.as_str()), (Some(2), ""), "{command:?}: {complained}");
-        assert!(complained.contains("the endpoints belong to more than one cluster"), "{complained}");
+        let (status, stdout, stderr) = run(command.iter().chain(&["--endpoints", &endpoints]));
+        assert_eq!((status.code(), stdout.as_str()), (Some(2), ""), "{command:?}: {stderr}");
+        assert!(stderr.contains("the endpoints belong to more than one cluster"), "{stderr}");
     }
     assert!(!std::path::Path::new(&file).exists());
 }
 
-/// Two of three are gone, and each of the cells is without a leader: that costs the patience of one.
+/// With two of three nodes down, a command waits for one timeout, not one per cell.
 #[test]
-fn an_outage_is_shown_soon_however_many_cells_there_are() {
+fn outage_is_reported_quickly_regardless_of_cell_count() {
     let mut cluster = Cluster::format(3, layout(4, 1), "");
     cluster.start_all();
     for cell in 0..4 {
         cluster.leader(CellId(cell));
     }
     let endpoints = cluster.endpoints().iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-    // Right after a leader's death another one is there, and is named.
+    // Right after a leader crash, `status` reports the new leader.
     cluster.kill(cluster.leader(CellId(0)));
-    let (status, said, complained) = run(["status", "--endpoints", &endpoints]);
-    assert!(status.success() && !said.contains("no leader"), "{said}{complained}");
+    let (status, stdout, stderr) = run(["status", "--endpoints", &endpoints]);
+    assert!(status.success() && !stdout.contains("no leader"), "{stdout}{stderr}");
     cluster.kill(cluster.leader(CellId(0)));
     for (command, seconds) in [("members", 4), ("status", 4), ("transfer-leader", 6)] {
-        let began = std::time::Instant::now();
+        let start = std::time::Instant::now();
         let timeout = ["--timeout", "1s", "--endpoints", &endpoints];
-        let (status, said, _) = run([command].iter().chain(&timeout));
-        assert_eq!(status.code(), Some(69), "{said}");
-        assert!(began.elapsed().as_secs() < seconds, "{command} took {:?}", began.elapsed());
+        let (status, stdout, _) = run([command].iter().chain(&timeout));
+        assert_eq!(status.code(), Some(69), "{stdout}");
+        assert!(start.elapsed().as_secs() < seconds, "{command} took {:?}", start.elapsed());
     }
 }

@@ -1,54 +1,54 @@
-//! A log that recycles its segments, and nodes that come back when what they need is gone.
+//! Recovery from snapshots after WAL segments have been recycled.
 //!
-//! Invariant: segments are as small as a user can have them, so that a log goes around within seconds.
+//! Segments have the minimum size, so that recycling takes only seconds.
 
 use std::time::Instant;
 
 use lockstep_wire::CellId;
 use rustix::process::Signal;
 
-use crate::PATIENCE;
+use crate::WAIT_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::load::Load;
-use crate::log::{await_said, go_around};
+use crate::log::{await_log_message, recycle_wal};
 
 const CELL: CellId = CellId(0);
 
 #[test]
-fn a_cluster_whose_logs_have_gone_around_starts_from_its_snapshots() {
+fn cluster_restarts_from_snapshots_after_wal_recycling() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster.endpoints(), "load");
     load.await_successes(500);
     let leader = cluster.leader(CELL);
-    go_around(&cluster, leader);
+    recycle_wal(&cluster, leader);
     for at in 0..3 {
         cluster.kill(at);
     }
-    let began = Instant::now();
+    let start = Instant::now();
     cluster.start_all();
     cluster.leader(CELL);
-    println!("a leader after {:.0?}", began.elapsed());
+    println!("a leader after {:.0?}", start.elapsed());
     load.await_successes(100);
     assert!(load.verify_kept() > 0, "the load keeps some locks");
     load.finish();
-    cluster.agree(CELL);
+    cluster.assert_converged(CELL);
     for at in 0..3 {
         cluster.process(at).signal(Signal::TERM);
-        let (status, complained) = cluster.wait(at, PATIENCE);
-        assert!(status.success(), "{complained}");
+        let (status, stderr) = cluster.wait(at, WAIT_TIMEOUT);
+        assert!(status.success(), "{stderr}");
     }
 }
 
 #[test]
-fn a_node_whose_snapshots_are_damaged_asks_its_leader_for_one() {
+fn node_with_corrupt_snapshots_fetches_one_from_leader() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster.endpoints(), "load");
     load.await_successes(200);
     let leader = cluster.leader(CELL);
     let victim = (leader + 1) % 3;
-    go_around(&cluster, victim);
+    recycle_wal(&cluster, victim);
     cluster.kill(victim);
-    for entry in std::fs::read_dir(&cluster.places[victim].data).expect("it can be listed") {
+    for entry in std::fs::read_dir(&cluster.nodes[victim].data).expect("it can be listed") {
         let path = entry.expect("an entry can be read").path();
         if path.extension().is_some_and(|extension| extension == "snapshot") {
             let mut bytes = std::fs::read(&path).expect("a snapshot can be read");
@@ -58,8 +58,8 @@ fn a_node_whose_snapshots_are_damaged_asks_its_leader_for_one() {
     }
     cluster.start_node(victim);
     cluster.await_caught_up(victim, CELL);
-    await_said(&mut cluster, victim, ".snapshot is damaged at offset 0");
-    await_said(&mut cluster, victim, "the leader's snapshot was installed");
+    await_log_message(&mut cluster, victim, ".snapshot is damaged at offset 0");
+    await_log_message(&mut cluster, victim, "the leader's snapshot was installed");
     load.finish();
-    cluster.agree(CELL);
+    cluster.assert_converged(CELL);
 }

@@ -1,8 +1,8 @@
-//! A disk that becomes full under load: a small file system of the test's own, in a file, seen by nobody else.
+//! Fills a node's disk under load, using a small loop-mounted file system.
 //!
-//! Invariant: it is mounted in a mount namespace that ends with the processes in it, and the kernel takes the loop device back
-//! then. Where that cannot be had (root, `unshare`, `nsenter`, `mkfs.ext4`, loop devices) the test says why in one line and
-//! is over. Deliberately absent: how the log goes about it; its own tests have every step.
+//! The mount is in a private namespace, so the kernel cleans it up when the processes exit. The test needs
+//! root, `unshare`, `nsenter`, `mkfs.ext4` and loop devices, and is skipped otherwise. The WAL's own tests
+//! cover the individual steps.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,97 +12,103 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof};
 use lockstep_wire::{CellId, FencingToken, Nonce, RequestId, Rows, SessionId, Status};
 
-use crate::cluster::{Place, config, free_port};
+use crate::cluster::{NodeSpec, config, free_port};
 use crate::connection::{Connection, leader};
 use crate::filler::Filler;
 use crate::process::Process;
 use crate::worker::Worker;
-use crate::{PATIENCE, PROGRAM, directory, until};
+use crate::{PROGRAM, WAIT_TIMEOUT, directory, wait_until};
 
 const CELL: CellId = CellId(0);
-/// Room for the log's first segments, and not for many more.
+/// Fits the WAL's initial segments and little more.
 const DISK_BYTES: u64 = 16 << 20;
-/// What a filler adds at least each time.
+/// Lower bound on the bytes that one `Filler::fill` call writes.
 const FILLED_BYTES: u64 = 64 << 10;
-/// Of the session that must live although the disk is full.
+/// TTL of the session that must survive the full disk.
 const TTL: Duration = Duration::from_secs(2);
 const NONCE: Nonce = Nonce([0x77; 16]);
 const HELD: &str = "/ls/space/held";
-/// How soon a full disk is told, and forgotten when there is room: it is looked at once a second.
-const SOON: Duration = Duration::from_secs(5);
+/// Time allowed to notice a change in free space. The node checks once per second.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A small disk, as long as its keeper lives.
+/// A small file system that stays mounted while `namespace_owner` runs.
 struct SmallDisk {
-    keeper: Process,
-    at: PathBuf,
+    namespace_owner: Process,
+    mount_point: PathBuf,
 }
 
 impl SmallDisk {
-    /// Makes a file system in a file and mounts it, or says why that cannot be done here.
+    /// Creates and mounts the file system, or returns the reason why this host cannot.
     fn mount(directory: &Path) -> Result<SmallDisk, String> {
-        let (image, at) = (directory.join("image"), directory.join("disk"));
-        std::fs::create_dir(&at).map_err(|error| error.to_string())?;
+        let (image, mount_point) = (directory.join("image"), directory.join("disk"));
+        std::fs::create_dir(&mount_point).map_err(|error| error.to_string())?;
         let file = std::fs::File::create(&image).map_err(|error| error.to_string())?;
         file.set_len(DISK_BYTES).map_err(|error| error.to_string())?;
-        let made = Command::new("mkfs.ext4").args(["-q", "-O", "^has_journal"]).arg(&image).output();
-        let made = made.map_err(|error| format!("mkfs.ext4: {error}"))?;
-        if !made.status.success() {
-            return Err(String::from_utf8_lossy(&made.stderr).trim().to_owned());
+        let output = Command::new("mkfs.ext4").args(["-q", "-O", "^has_journal"]).arg(&image).output();
+        let output = output.map_err(|error| format!("mkfs.ext4: {error}"))?;
+        if !output.status.success() {
+            return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
         }
         if let Err(error) = Command::new("unshare").arg("--version").output() {
             return Err(format!("unshare: {error}"));
         }
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", "mount -o loop \"$0\" \"$1\" && echo ready && exec sleep 300"]);
-        command.args([&image, &at]);
-        let mut keeper = Process::spawn(command);
-        let is_ready = until("the disk is mounted or not", PATIENCE, || {
-            let is_ready = keeper.said().contains("ready");
-            (is_ready || !keeper.is_running()).then_some(is_ready)
+        command.args([&image, &mount_point]);
+        let mut namespace_owner = Process::spawn(command);
+        let is_ready = wait_until("the disk is mounted or not", WAIT_TIMEOUT, || {
+            let is_ready = namespace_owner.stdout().contains("ready");
+            (is_ready || !namespace_owner.is_running()).then_some(is_ready)
         });
-        if is_ready { Ok(SmallDisk { keeper, at }) } else { Err(keeper.complained().trim().to_owned()) }
+        if is_ready {
+            Ok(SmallDisk { namespace_owner, mount_point })
+        } else {
+            Err(namespace_owner.stderr().trim().to_owned())
+        }
     }
 
-    /// The program, run where the disk is seen.
+    /// Runs `lockstep` in the mount namespace.
     fn run(&self, arguments: &[&str]) -> Process {
         let mut command = Command::new("nsenter");
-        command.arg(format!("--mount=/proc/{}/ns/mnt", self.keeper.id())).arg(PROGRAM).args(arguments);
+        command
+            .arg(format!("--mount=/proc/{}/ns/mnt", self.namespace_owner.id()))
+            .arg(PROGRAM)
+            .args(arguments);
         Process::spawn(command)
     }
 
-    /// Formats the data directory of a node on it, and gives the cluster's id.
+    /// Formats a data directory and returns the cluster id.
     fn format(&self, node: u16, data: &Path) -> String {
         let (data, node) = (data.display().to_string(), node.to_string());
         let numbers = ["--node", &node, "--cells", "1", "--segment-mib", "1"];
         let mut format = self.run(&[&["format", "--data", &data][..], &numbers].concat());
-        let formatted = format.wait(PATIENCE).expect("it comes to an end");
-        assert!(formatted.success(), "{}", format.complained());
-        let said = format.said();
-        let first = said.lines().next().expect("format says what it did");
+        let formatted = format.wait(WAIT_TIMEOUT).expect("the process exits");
+        assert!(formatted.success(), "{}", format.stderr());
+        let stdout = format.stdout();
+        let first = stdout.lines().next().expect("`lockstep format` printed nothing");
         first.rsplit(' ').next().expect("the cluster's id comes last").to_owned()
     }
 
-    /// Starts a node whose directory is on it.
-    fn serve(&self, place: &Place) -> Process {
-        self.run(&["serve", "--config", &place.config.display().to_string()])
+    fn serve(&self, spec: &NodeSpec) -> Process {
+        self.run(&["serve", "--config", &spec.config.display().to_string()])
     }
 
-    /// A file on the disk, as it is seen from outside.
+    /// Returns a path to a file on the disk that works outside the namespace.
     fn file(&self, name: &str) -> PathBuf {
-        let root = PathBuf::from(format!("/proc/{}/root", self.keeper.id()));
-        root.join(self.at.strip_prefix("/").expect("an absolute path")).join(name)
+        let root = PathBuf::from(format!("/proc/{}/root", self.namespace_owner.id()));
+        root.join(self.mount_point.strip_prefix("/").expect("an absolute path")).join(name)
     }
 
-    /// Takes all the room that is left. The node gives back what it can do without, so that it takes several times.
+    /// Uses up all free space. The node then frees its reserves, so this must be repeated.
     fn fill(&self) {
         use std::io::Write as _;
         let mut options = std::fs::File::options();
         let file = options.create(true).append(true).open(self.file("fill"));
         let mut file = file.expect("a file can be made");
-        let mut piece = 1 << 20;
-        while piece > 0 {
-            if file.write_all(&vec![1; piece]).is_err() {
-                piece /= 2;
+        let mut chunk_bytes = 1 << 20;
+        while chunk_bytes > 0 {
+            if file.write_all(&vec![1; chunk_bytes]).is_err() {
+                chunk_bytes /= 2;
             }
         }
     }
@@ -112,12 +118,12 @@ impl SmallDisk {
     }
 }
 
-fn place(id: u16, data: PathBuf, directory: &Path) -> Place {
+fn node_spec(id: u16, data: PathBuf, directory: &Path) -> NodeSpec {
     let config = directory.join(format!("node-{id}.toml"));
-    Place { id, data, config, client: free_port(), peer: free_port() }
+    NodeSpec { id, data, config, client: free_port(), peer: free_port() }
 }
 
-/// A session with one lock, which are to outlive the full disk.
+/// A session and a lock that must survive the full disk.
 struct Holder {
     session: SessionId,
     token: FencingToken,
@@ -127,7 +133,7 @@ impl Holder {
     fn new(connection: &mut Connection) -> Holder {
         let ttl_ms = u32::try_from(TTL.as_millis()).expect("a short TTL");
         let opened = connection.call(&Request::OpenSession { client_id: "holder", ttl_ms, nonce: NONCE });
-        let opened = opened.expect("the cell answers");
+        let opened = opened.expect("no reply from the cell");
         let Reply::Opened { session, .. } = opened.reply() else { panic!("{:?}", opened.reply()) };
         let granted = Holder::acquire(connection, session, 1, HELD);
         let Reply::Granted(grant) = granted.reply() else { panic!("{:?}", granted.reply()) };
@@ -139,27 +145,27 @@ impl Holder {
         session: SessionId,
         id: u64,
         name: &str,
-    ) -> crate::connection::Answer {
+    ) -> crate::connection::Response {
         let acquire = Acquire::exclusive(Holder::mutation(session, id), name);
-        connection.call(&Request::Acquire(acquire)).expect("the cell answers")
+        connection.call(&Request::Acquire(acquire)).expect("no reply from the cell")
     }
 
     fn mutation(session: SessionId, id: u64) -> Mutation<'static> {
         Mutation { session, request_id: RequestId(id), seen: Rows::Slice(&[]) }
     }
 
-    fn beat(&self, connection: &mut Connection) {
-        let answer = connection.call(&Request::KeepAlive(Rows::Slice(&[self.session])));
-        let answer = answer.expect("a beat is answered");
-        let Reply::KeptAlive(rows) = answer.reply() else { panic!("{:?}", answer.reply()) };
-        let told: Vec<Status> = rows.iter().map(|row| row.status).collect();
-        assert_eq!(told, [Status::Ok], "the session lives");
+    fn keep_alive(&self, connection: &mut Connection) {
+        let response = connection.call(&Request::KeepAlive(Rows::Slice(&[self.session])));
+        let response = response.expect("no keep-alive reply");
+        let Reply::KeptAlive(rows) = response.reply() else { panic!("{:?}", response.reply()) };
+        let statuses: Vec<Status> = rows.iter().map(|row| row.status).collect();
+        assert_eq!(statuses, [Status::Ok], "the session lives");
     }
 
-    /// The lock is still held, and is given back.
-    fn give_back(&self, connection: &mut Connection) {
+    /// Reattaches the session and releases the lock, which must still be held.
+    fn release(&self, connection: &mut Connection) {
         let proofs = [SessionProof { session: self.session, nonce: NONCE }];
-        let attached = connection.call(&Request::AttachSessions(Rows::Slice(&proofs))).expect("an answer");
+        let attached = connection.call(&Request::AttachSessions(Rows::Slice(&proofs))).expect("no reply");
         let Reply::Attached(rows) = attached.reply() else { panic!("{:?}", attached.reply()) };
         assert!(rows.iter().all(|row| row.status == Status::Ok));
         let (name, token) = (HELD, self.token);
@@ -169,127 +175,125 @@ impl Holder {
     }
 }
 
-/// What a refusal says.
-fn refusal(answer: &crate::connection::Answer) -> Option<Status> {
-    match answer.reply() {
-        Reply::Refused(refusal) => Some(refusal.status),
+fn rejection_status(response: &crate::connection::Response) -> Option<Status> {
+    match response.reply() {
+        Reply::Rejected(rejection) => Some(rejection.status),
         _ => None,
     }
 }
 
-/// Whether a node says that its disk is full; none when it does not answer.
-fn is_short_of_space(place: &Place) -> Option<bool> {
-    let answer = Connection::open(place.client, CELL).ok()?.call(&Request::Status).ok()?;
-    match answer.reply() {
-        Reply::Status(status) => Some(status.is_short_of_space),
+/// Returns `None` if the node is unreachable.
+fn is_low_on_space(spec: &NodeSpec) -> Option<bool> {
+    let response = Connection::open(spec.client, CELL).ok()?.call(&Request::Status).ok()?;
+    match response.reply() {
+        Reply::Status(status) => Some(status.is_low_on_space),
         _ => None,
     }
 }
 
-/// Runs a command of the program for clients: exit code, stdout, stderr.
+/// Runs a client command and returns its exit code, stdout and stderr.
 fn command(
-    place: &Place,
+    spec: &NodeSpec,
     arguments: &[&str],
     rest: &[&str],
-    mut meanwhile: impl FnMut(),
+    mut while_waiting: impl FnMut(),
 ) -> (Option<i32>, String, String) {
     let mut all = arguments.to_vec();
-    let endpoint = place.client.to_string();
+    let endpoint = spec.client.to_string();
     all.extend(["--endpoints", &endpoint]);
     all.extend(rest);
     let mut process = Process::start(all);
-    let status = until("the command ends", PATIENCE, || {
-        meanwhile();
+    let status = wait_until("the command ends", WAIT_TIMEOUT, || {
+        while_waiting();
         process.wait(TTL / 10)
     });
-    (status.code(), process.said(), process.complained())
+    (status.code(), process.stdout(), process.stderr())
 }
 
 #[test]
-fn a_full_disk_refuses_what_is_new_keeps_what_is_there_and_needs_no_repair() {
+fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
     let directory = directory();
-    let path = directory.path().canonicalize().expect("it is there");
+    let path = directory.path().canonicalize().expect("the path exists");
     let disk = match SmallDisk::mount(&path) {
         Ok(disk) => disk,
-        Err(reason) => return println!("SKIPPED: no small disk can be had here ({reason})"),
+        Err(reason) => return println!("SKIPPED: cannot mount a small disk ({reason})"),
     };
-    let place = place(1, disk.at.join("data"), &path);
-    disk.format(1, &place.data);
-    std::fs::write(&place.config, config(&place, std::slice::from_ref(&place), ""))
-        .expect("a file is written");
-    let mut node = disk.serve(&place);
+    let spec = node_spec(1, disk.mount_point.join("data"), &path);
+    disk.format(1, &spec.data);
+    std::fs::write(&spec.config, config(&spec, std::slice::from_ref(&spec), "")).expect("a file is written");
+    let mut node = disk.serve(&spec);
     let mut worker = Worker::new(CELL, "/ls/space/worker");
-    let mut connection = leader(&[place.client], CELL, PATIENCE);
-    worker.begin(&mut connection).expect("the cell opens a session");
+    let mut connection = leader(&[spec.client], CELL, WAIT_TIMEOUT);
+    worker.open_or_attach(&mut connection).expect("the cell opens a session");
     let holder = Holder::new(&mut connection);
 
     for _ in 0..10 {
-        worker.one(&mut connection).expect("the cell grants");
+        worker.step(&mut connection).expect("the cell grants");
     }
 
-    // The log alone never fills a small disk: snapshots come as often as it needs them.
-    let mut filler = Filler::new(leader(&[place.client], CELL, PATIENCE), CELL).expect("the cell grants");
+    // The WAL alone never fills a small disk, because snapshots are taken as often as needed.
+    let mut filler = Filler::new(leader(&[spec.client], CELL, WAIT_TIMEOUT), CELL).expect("the cell grants");
     for _ in 0..2 * DISK_BYTES / FILLED_BYTES {
-        filler.fill().expect("there is room");
-        holder.beat(&mut connection);
+        filler.fill().expect("the disk has space");
+        holder.keep_alive(&mut connection);
     }
 
     disk.fill();
-    let refused = until("the reserves are used up", PATIENCE, || {
+    let error = wait_until("the reserves are used up", WAIT_TIMEOUT, || {
         disk.fill();
-        holder.beat(&mut connection);
+        holder.keep_alive(&mut connection);
         filler.fill().err()
     });
-    assert_eq!(refused.to_string(), "NO_SPACE");
-    assert_eq!(worker.one(&mut connection).expect_err("the disk is full").to_string(), "NO_SPACE");
-    assert_eq!(is_short_of_space(&place), Some(true));
+    assert_eq!(error.to_string(), "NO_SPACE");
+    assert_eq!(worker.step(&mut connection).expect_err("the disk is full").to_string(), "NO_SPACE");
+    assert_eq!(is_low_on_space(&spec), Some(true));
 
-    // What is new is refused at once; the session lives on for several TTLs, and reads are answered.
-    let began = Instant::now();
-    while began.elapsed() < 3 * TTL {
-        let asked = Instant::now();
-        let answer = Holder::acquire(&mut connection, holder.session, 2, "/ls/space/new");
-        assert_eq!(refusal(&answer), Some(Status::NoSpace));
+    // New work is rejected immediately. Keep-alives and reads keep working for several TTLs.
+    let start = Instant::now();
+    while start.elapsed() < 3 * TTL {
+        let sent_at = Instant::now();
+        let response = Holder::acquire(&mut connection, holder.session, 2, "/ls/space/new");
+        assert_eq!(rejection_status(&response), Some(Status::NoSpace));
         let nonce = Nonce([0x78; 16]);
         let opening = Request::OpenSession { client_id: "newcomer", ttl_ms: 5_000, nonce };
-        assert_eq!(refusal(&connection.call(&opening).expect("an answer")), Some(Status::NoSpace));
-        assert!(asked.elapsed() < Duration::from_secs(1), "nobody waits for it: {:?}", asked.elapsed());
-        holder.beat(&mut connection);
-        let looked = connection.call(&Request::GetLock { name: HELD }).expect("a read is answered");
-        let Reply::Lock(lock) = looked.reply() else { panic!("{:?}", looked.reply()) };
+        assert_eq!(rejection_status(&connection.call(&opening).expect("no reply")), Some(Status::NoSpace));
+        assert!(sent_at.elapsed() < Duration::from_secs(1), "rejection took {:?}", sent_at.elapsed());
+        holder.keep_alive(&mut connection);
+        let read = connection.call(&Request::GetLock { name: HELD }).expect("a read is answered");
+        let Reply::Lock(lock) = read.reply() else { panic!("{:?}", read.reply()) };
         let holders: Vec<_> = lock.holders.iter().map(|holder| (holder.session, holder.token)).collect();
         assert_eq!(holders, [(holder.session, holder.token)]);
         std::thread::sleep(TTL / 4);
     }
-    let (code, _, complained) =
-        command(&place, &["lock", "/ls/space/new"], &["--", "true"], || holder.beat(&mut connection));
-    assert_eq!(code, Some(74), "{complained}");
-    assert!(complained.contains("the disks of this cell are full"), "{complained}");
-    let (code, said, _) = command(&place, &["status"], &[], || holder.beat(&mut connection));
-    assert!(code == Some(0) && said.contains("its disk is full"), "{said}");
+    let (code, _, stderr) =
+        command(&spec, &["lock", "/ls/space/new"], &["--", "true"], || holder.keep_alive(&mut connection));
+    assert_eq!(code, Some(74), "{stderr}");
+    assert!(stderr.contains("the disks of this cell are full"), "{stderr}");
+    let (code, stdout, _) = command(&spec, &["status"], &[], || holder.keep_alive(&mut connection));
+    assert!(code == Some(0) && stdout.contains("its disk is full"), "{stdout}");
 
-    // A start needs no room; the lock that was held since before the disk was full can be given back.
+    // The node can restart on a full disk, and an existing hold can be released.
     node.kill();
-    let mut node = disk.serve(&place);
-    let mut connection = leader(&[place.client], CELL, PATIENCE);
-    holder.give_back(&mut connection);
-    until("a node that was started with a full disk knows it", SOON, || {
-        is_short_of_space(&place).filter(|is_short| *is_short)
+    let mut node = disk.serve(&spec);
+    let mut connection = leader(&[spec.client], CELL, WAIT_TIMEOUT);
+    holder.release(&mut connection);
+    wait_until("the restarted node detects the full disk", DETECTION_TIMEOUT, || {
+        is_low_on_space(&spec).filter(|is_low| *is_low)
     });
-    let (code, _, complained) =
-        command(&place, &["lock", "/ls/space/new"], &["--", "true"], || holder.beat(&mut connection));
-    assert_eq!(code, Some(74), "{complained}");
-    assert!(node.is_running(), "{}", node.complained());
+    let (code, _, stderr) =
+        command(&spec, &["lock", "/ls/space/new"], &["--", "true"], || holder.keep_alive(&mut connection));
+    assert_eq!(code, Some(74), "{stderr}");
+    assert!(node.is_running(), "{}", node.stderr());
 
     disk.free();
-    until("the cell takes something new", SOON, || {
-        let answer = Holder::acquire(&mut connection, holder.session, 4, HELD);
-        matches!(answer.reply(), Reply::Granted(_)).then_some(())
+    wait_until("the cell grants again", DETECTION_TIMEOUT, || {
+        let response = Holder::acquire(&mut connection, holder.session, 4, HELD);
+        matches!(response.reply(), Reply::Granted(_)).then_some(())
     });
     worker.verify(&mut connection);
     for _ in 0..100 {
-        worker.one(&mut connection).expect("the cell grants");
+        worker.step(&mut connection).expect("the cell grants");
     }
-    assert_eq!(is_short_of_space(&place), Some(false));
-    assert!(node.is_running(), "{}", node.complained());
+    assert_eq!(is_low_on_space(&spec), Some(false));
+    assert!(node.is_running(), "{}", node.stderr());
 }

@@ -1,7 +1,7 @@
-//! Thousands who watch one lock: what they cost those who only want locks, and what those cost who never read.
+//! Measures how thousands of watchers, including ones that never read, affect lock latency.
 //!
-//! `LOCKSTEP_WATCHERS=10000 cargo test --release -p lockstep --test processes -- --nocapture watchers_of_one_lock` measures it;
-//! `LOCKSTEP_WATCHER_CONNECTIONS` says on how many connections they are.
+//! For a full measurement, run `LOCKSTEP_WATCHERS=10000 cargo test --release -p lockstep --test processes --
+//! --nocapture watchers_of_one_lock`. `LOCKSTEP_WATCHER_CONNECTIONS` sets the number of connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,22 +21,22 @@ use tokio::runtime::Runtime;
 use crate::cluster::Cluster;
 use crate::connection::Connection;
 use crate::load::client_config;
-use crate::{PATIENCE, number_in, until};
+use crate::{WAIT_TIMEOUT, env_number, wait_until};
 
 const CELL: CellId = CellId(0);
 const WATCHED: &str = "/ls/crowd/leader";
 const OTHER: &str = "/ls/crowd/job";
 
-/// Connections to a member on which a lock is watched so many times, each of them told the state.
+/// Spreads `watches` watches over `connections` connections, and reads each initial state.
 fn watch(cluster: &Cluster, at: usize, watches: usize, connections: usize) -> Vec<Connection> {
-    let place = cluster.endpoints()[at];
-    let ask =
+    let endpoint = cluster.endpoints()[at];
+    let request =
         Request::Watch(Watch { path: WATCHED, is_prefix: false, since: Revision(0), at_least: Revision(0) });
     let share = |number: usize| watches * (number + 1) / connections - watches * number / connections;
     let watching = (0..connections).map(|number| {
-        let mut connection = Connection::open(place, CELL).expect("a watcher is let in");
+        let mut connection = Connection::open(endpoint, CELL).expect("handshake failed");
         for _ in 0..share(number) {
-            connection.send(&ask).expect("it takes requests");
+            connection.send(&request).expect("send failed");
         }
         for _ in 0..share(number) {
             connection.receive().expect("the state comes");
@@ -46,11 +46,11 @@ fn watch(cluster: &Cluster, at: usize, watches: usize, connections: usize) -> Ve
     watching.collect()
 }
 
-/// Reads whatever comes, and counts the frames that tell of a change.
+/// Drains the connections in the background and counts the frames that contain changes.
 fn read_all(runtime: &Runtime, connections: Vec<Connection>) -> Arc<AtomicU64> {
-    let heard = Arc::new(AtomicU64::new(0));
+    let notifications = Arc::new(AtomicU64::new(0));
     for connection in connections {
-        let heard = Arc::clone(&heard);
+        let notifications = Arc::clone(&notifications);
         connection.stream.set_nonblocking(true).expect("an option can be set");
         runtime.spawn(async move {
             let mut stream = tokio::net::TcpStream::from_std(connection.stream).expect("it has a runtime");
@@ -58,46 +58,52 @@ fn read_all(runtime: &Runtime, connections: Vec<Connection>) -> Arc<AtomicU64> {
             while let Ok(count @ 1..) = stream.read(&mut buffer).await {
                 let (mut bytes, mut frames) = (&buffer[..count], 0);
                 while let Ok(Some(frame)) = assembler.next(&mut bytes, REPLY_FRAME_BYTES_MAX) {
-                    let told = Reply::decode(&frame).expect("a reply is what the protocol says");
+                    let reply = Reply::decode(&frame).expect("malformed reply");
                     frames +=
-                        u64::from(matches!(told, Reply::Changes(it) if it.rows.iter().next().is_some()));
+                        u64::from(matches!(reply, Reply::Changes(it) if it.rows.iter().next().is_some()));
                 }
-                heard.fetch_add(frames, Ordering::Relaxed);
+                notifications.fetch_add(frames, Ordering::Relaxed);
             }
         });
     }
-    heard
+    notifications
 }
 
-/// What it takes to take a lock and to give it back.
+/// Throughput and latency of acquire-release pairs.
 #[derive(Debug)]
-struct Pace {
+struct Performance {
     pairs_per_second: f64,
     p50: Duration,
     p99: Duration,
 }
 
-/// Takes a lock and gives it back, again and again.
-async fn pairs(session: &Session, name: &str, time: Duration) -> Vec<Duration> {
-    let (began, mut taken) = (Instant::now(), Vec::new());
-    while began.elapsed() < time {
-        let asked = Instant::now();
-        let hold = session.acquire(name).await.expect("nobody else wants it");
+/// Acquires and releases a lock in a loop, and returns the latencies.
+async fn pairs(session: &Session, name: &str, duration: Duration) -> Vec<Duration> {
+    let (start, mut latencies) = (Instant::now(), Vec::new());
+    while start.elapsed() < duration {
+        let sent_at = Instant::now();
+        let hold = session.acquire(name).await.expect("the lock is uncontended");
         hold.release().await.expect("it is held");
-        taken.push(asked.elapsed());
+        latencies.push(sent_at.elapsed());
     }
-    taken
+    latencies
 }
 
-/// The pace of so many clients, each with a lock of its own.
-fn pace(runtime: &Runtime, client: &Client, name: &str, clients: usize, time: Duration) -> Pace {
+/// Measures `clients` concurrent clients, each with its own lock.
+fn measure_pairs(
+    runtime: &Runtime,
+    client: &Client,
+    name: &str,
+    clients: usize,
+    duration: Duration,
+) -> Performance {
     let mut running = Vec::new();
     for number in 0..clients {
         let (client, name) =
             (client.clone(), if number == 0 { name.to_owned() } else { format!("{name}-{number}") });
         running.push(runtime.spawn(async move {
             let session = client.open_session(&name, Duration::from_secs(30)).await.expect("a session");
-            pairs(&session, &name, time).await
+            pairs(&session, &name, duration).await
         }));
     }
     let mut all: Vec<Duration> = Vec::new();
@@ -105,26 +111,26 @@ fn pace(runtime: &Runtime, client: &Client, name: &str, clients: usize, time: Du
         all.extend(runtime.block_on(one).expect("it does not panic"));
     }
     all.sort_unstable();
-    let pairs_per_second = all.len() as f64 / time.as_secs_f64();
-    Pace { pairs_per_second, p50: all[all.len() / 2], p99: all[all.len() * 99 / 100] }
+    let pairs_per_second = all.len() as f64 / duration.as_secs_f64();
+    Performance { pairs_per_second, p50: all[all.len() / 2], p99: all[all.len() * 99 / 100] }
 }
 
-/// The processor time that a process has had.
-fn processor_time(process: u32) -> Duration {
+fn cpu_time(process: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("it runs");
-    // Behind the name, which may have anything in it: the 12th and 13th field, in hundredths of a second.
+    // `utime` and `stime` are fields 12 and 13 after the command name, which may contain any character. The
+    // unit is 10 ms.
     let fields = stat.rsplit(')').next().expect("a name ends").split_whitespace();
     let ticks: u64 = fields.skip(11).take(2).map(|ticks| ticks.parse::<u64>().expect("a number")).sum();
     Duration::from_millis(ticks * 10)
 }
 
 #[test]
-fn watchers_of_one_lock_cost_its_holder_little_and_nobody_else_anything() {
+fn watchers_of_one_lock_add_little_latency() {
     let number =
-        |variable, usual| number_in(variable).map_or(usual, |it| usize::try_from(it).expect("it fits"));
+        |variable, default| env_number(variable).map_or(default, |it| usize::try_from(it).expect("it fits"));
     let watches = number("LOCKSTEP_WATCHERS", 1_000);
     let connections = number("LOCKSTEP_WATCHER_CONNECTIONS", watches / 100);
-    let time = Duration::from_millis(if watches > 1_000 { 5_000 } else { 400 });
+    let duration = Duration::from_millis(if watches > 1_000 { 5_000 } else { 400 });
     let cluster = Cluster::start(3);
     let leader = cluster.leader(CELL);
     let process = cluster.processes[leader].as_ref().expect("it runs");
@@ -133,43 +139,45 @@ fn watchers_of_one_lock_cost_its_holder_little_and_nobody_else_anything() {
     };
     let (working, reading) = (runtime(), runtime());
     let client = working.block_on(Client::connect(client_config(&cluster.endpoints()))).expect("a client");
-    let measure = |who: &str| {
-        println!("{who}; the leader has {} MiB", process.memory_kib() / 1_024);
+    let measure = |label: &str| {
+        println!("{label}; the leader has {} MiB", process.memory_kib() / 1_024);
         [(OTHER, 1), (OTHER, 64), (WATCHED, 1)].map(|(name, clients)| {
-            let before = processor_time(process.id());
-            let pace = pace(&working, &client, name, clients, time);
-            let busy = (processor_time(process.id()) - before).as_secs_f64() / time.as_secs_f64() * 100.0;
-            let Pace { pairs_per_second: rate, p50, p99 } = pace;
+            let before = cpu_time(process.id());
+            let performance = measure_pairs(&working, &client, name, clients, duration);
+            let busy = (cpu_time(process.id()) - before).as_secs_f64() / duration.as_secs_f64() * 100.0;
+            let Performance { pairs_per_second: rate, p50, p99 } = performance;
             println!(
                 "  {name:17} {clients:2} clients {rate:6.0} pairs/s  p50 {p50:.1?}  p99 {p99:.1?}  leader {busy:.0} %"
             );
-            pace
+            performance
         })
     };
-    let [other, _, watched] = measure("nobody watches");
-    // A busy machine may be so much slower one moment later; telling everybody before the answer would take longer.
-    let is_near = |with: &Pace, without: &Pace| with.p50 < 4 * without.p50 + Duration::from_millis(10);
+    let [other, _, watched] = measure("no watchers");
+    // Loose enough for a busy machine, but fails if all watchers are notified before the reply.
+    let is_near =
+        |with: &Performance, without: &Performance| with.p50 < 4 * without.p50 + Duration::from_millis(10);
     let watching = watch(&cluster, leader, watches, connections);
-    let heard = read_all(&reading, watching);
+    let notifications = read_all(&reading, watching);
     let [other_with, _, watched_with] = measure(&format!("{watches} watch on {connections} connections"));
     assert!(is_near(&other_with, &other), "{other_with:?} after {other:?}");
     assert!(is_near(&watched_with, &watched), "{watched_with:?} after {watched:?}");
-    // Everybody hears of the next change, and soon.
-    until("all have heard of the last one", PATIENCE, || {
-        let before = heard.load(Ordering::Relaxed);
+    // Every watcher receives the next change promptly.
+    wait_until("earlier notifications have drained", WAIT_TIMEOUT, || {
+        let before = notifications.load(Ordering::Relaxed);
         std::thread::sleep(Duration::from_millis(200));
-        (heard.load(Ordering::Relaxed) == before).then_some(())
+        (notifications.load(Ordering::Relaxed) == before).then_some(())
     });
-    let (before, changed) = (heard.load(Ordering::Relaxed), Instant::now());
+    let (before, changed) = (notifications.load(Ordering::Relaxed), Instant::now());
     let held = working.block_on(client.lock(WATCHED).acquire()).expect("it is free");
-    until("all have heard of this one", PATIENCE, || {
-        (heard.load(Ordering::Relaxed) - before >= watches as u64).then_some(())
+    wait_until("all watchers are notified", WAIT_TIMEOUT, || {
+        (notifications.load(Ordering::Relaxed) - before >= watches as u64).then_some(())
     });
-    println!("all have heard of a change after {:.1?}", changed.elapsed());
+    println!("all watchers were notified after {:.1?}", changed.elapsed());
     working.block_on(held.release()).expect("it is held");
     drop(reading);
-    let deaf = watch(&cluster, leader, watches / 10, watches / 10);
-    let [other_with, _, watched_with] = measure(&format!("{} never read, each on a connection", deaf.len()));
+    let stalled = watch(&cluster, leader, watches / 10, watches / 10);
+    let [other_with, _, watched_with] =
+        measure(&format!("{} never read, each on a connection", stalled.len()));
     assert!(is_near(&other_with, &other), "{other_with:?} after {other:?}");
     assert!(is_near(&watched_with, &watched), "{watched_with:?} after {watched:?}");
 }

@@ -1,4 +1,4 @@
-//! `lockstep dev` over a directory: started, and killed in the middle of traffic again and again.
+//! Helpers to start `lockstep dev` and to kill it repeatedly under load.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use lockstep_wire::{CellId, namespace_at_home};
+use lockstep_wire::{CellId, namespace_in_cell};
 
 use super::connection::leader;
 use super::process::Process;
 use super::worker::Worker;
-use super::{PATIENCE, directory, until};
+use super::{WAIT_TIMEOUT, directory, wait_until};
 
-/// Starts a development cluster over a directory and gives its endpoints. It has one cell unless the options say otherwise.
+/// Starts a development cluster, with one cell by default. Returns the process and its endpoints.
 #[track_caller]
 pub(crate) fn start_dev(data: &Path, options: &[&str]) -> (Process, Vec<SocketAddr>) {
     let data = data.display().to_string();
@@ -23,37 +23,37 @@ pub(crate) fn start_dev(data: &Path, options: &[&str]) -> (Process, Vec<SocketAd
     }
     arguments.extend(options);
     let mut process = Process::start(arguments);
-    let endpoints = until("the cluster says where it is", PATIENCE, || {
-        assert!(process.is_running(), "dev has ended: {}", process.complained());
-        endpoints_of(&process.said())
+    let endpoints = wait_until("the cluster prints its endpoints", WAIT_TIMEOUT, || {
+        assert!(process.is_running(), "dev has ended: {}", process.stderr());
+        endpoints_of(&process.stdout())
     });
     (process, endpoints)
 }
 
-fn endpoints_of(said: &str) -> Option<Vec<SocketAddr>> {
-    // The line is whole once another one follows.
-    let (_, rest) = said.split_once("endpoints: ")?;
+fn endpoints_of(stdout: &str) -> Option<Vec<SocketAddr>> {
+    // The line is complete only once its newline has arrived.
+    let (_, rest) = stdout.split_once("endpoints: ")?;
     let (line, _) = rest.split_once('\n')?;
     Some(line.split(',').map(|endpoint| endpoint.parse().expect("an endpoint is an address")).collect())
 }
 
-/// Lets every worker run at once for a while, then ends the process in the middle of it.
+/// Runs all workers concurrently and kills the process mid-traffic.
 fn traffic_until_killed(
     workers: &mut [Worker],
     endpoints: &[SocketAddr],
     process: &mut Process,
-    how_long: Duration,
+    duration: Duration,
 ) {
-    let books: Vec<_> = workers.iter().map(|worker| Arc::clone(&worker.answers)).collect();
-    let acknowledged = || books.iter().map(|book| book.load(Ordering::Relaxed)).sum::<u64>();
+    let counters: Vec<_> = workers.iter().map(|worker| Arc::clone(&worker.ack_count)).collect();
+    let acknowledged = || counters.iter().map(|counter| counter.load(Ordering::Relaxed)).sum::<u64>();
     let (before, stop) = (acknowledged(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         for worker in workers.iter_mut() {
-            let connection = leader(endpoints, worker.cell, PATIENCE);
+            let connection = leader(endpoints, worker.cell, WAIT_TIMEOUT);
             scope.spawn(|| worker.run(connection, &stop));
         }
-        let began = Instant::now();
-        while began.elapsed() < how_long || acknowledged() == before && began.elapsed() < PATIENCE {
+        let start = Instant::now();
+        while start.elapsed() < duration || acknowledged() == before && start.elapsed() < WAIT_TIMEOUT {
             std::thread::sleep(Duration::from_millis(1));
         }
         process.kill();
@@ -62,48 +62,48 @@ fn traffic_until_killed(
     assert!(acknowledged() > before, "nothing was acknowledged");
 }
 
-/// Holds the books of every worker against what came back, and sees each cell grant above all that it had granted.
+/// Checks every worker's records against the recovered state, and that new tokens exceed all earlier ones.
 fn verify_all(workers: &mut [Worker], endpoints: &[SocketAddr], cells: u16) {
     for cell in (0..cells).map(CellId) {
-        let mut connection = leader(endpoints, cell, PATIENCE);
+        let mut connection = leader(endpoints, cell, WAIT_TIMEOUT);
         let mut workers: Vec<&mut Worker> = workers.iter_mut().filter(|worker| worker.cell == cell).collect();
         let token_max = workers.iter().map(|worker| worker.token_max).max();
         for worker in &mut workers {
             worker.verify(&mut connection);
         }
-        workers[0].one(&mut connection).expect("the cell grants");
+        workers[0].step(&mut connection).expect("the cell grants");
         assert!(workers[0].token_max > token_max.unwrap_or_default());
     }
 }
 
-/// Kills a development cluster in the middle of traffic, so many times in a row; each cell has so many workers.
+/// Kills, restarts and verifies a development cluster `rounds` times, with `workers` workers per cell.
 pub(crate) fn kill_and_verify(rounds: u64, options: &[&str], cells: u16, workers: u16) {
     let directory = directory();
     let data = directory.path().join("cluster");
     let mut workers: Vec<Worker> = (0..cells)
         .flat_map(|cell| (0..workers).map(move |number| (cell, number)))
         .map(|(cell, number)| {
-            let namespace = namespace_at_home("cell", CellId(cell), cells);
+            let namespace = namespace_in_cell("cell", CellId(cell), cells);
             Worker::new(CellId(cell), &format!("/ls/{namespace}/worker-{number}"))
         })
         .collect();
-    let (mut restart_max, began) = (Duration::ZERO, Instant::now());
+    let (mut restart_max, start) = (Duration::ZERO, Instant::now());
     let (mut process, mut endpoints) = start_dev(&data, options);
     for round in 0..rounds {
         for cell in (0..cells).map(CellId) {
-            drop(leader(&endpoints, cell, PATIENCE));
+            drop(leader(&endpoints, cell, WAIT_TIMEOUT));
         }
-        let how_long = Duration::from_millis(60 + round * 37 % 140);
-        traffic_until_killed(&mut workers, &endpoints, &mut process, how_long);
+        let duration = Duration::from_millis(60 + round * 37 % 140);
+        traffic_until_killed(&mut workers, &endpoints, &mut process, duration);
         let killed = Instant::now();
         (process, endpoints) = start_dev(&data, options);
-        drop(leader(&endpoints, CellId(0), PATIENCE));
+        drop(leader(&endpoints, CellId(0), WAIT_TIMEOUT));
         restart_max = restart_max.max(killed.elapsed());
         verify_all(&mut workers, &endpoints, cells);
     }
     let acknowledged: u64 = workers.iter().map(|worker| worker.acknowledged()).sum();
     println!(
         "{rounds} kills in {:.1?}: {acknowledged} acknowledged, served again after at most {restart_max:.0?}",
-        began.elapsed()
+        start.elapsed()
     );
 }

@@ -1,28 +1,27 @@
-//! A client that fills logs: many large entries at once, none of which changes anything.
+//! A client that fills the WAL without growing the state.
 //!
-//! Each is an acquire that is refused, because its name is held. So a log goes around within a moment,
-//! however long a disk takes for one write, and no state grows.
+//! It pipelines large acquires of a lock that is already held, so segments are recycled quickly even on a
+//! disk with high latency.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use lockstep_wire::limit::{DATA_BYTES_MAX, NAME_BYTES_MAX, REQUEST_WINDOW_MAX};
+use lockstep_wire::limit::{NAME_BYTES_MAX, REQUEST_WINDOW_MAX, VALUE_BYTES_MAX};
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Acquire, Mutation, Request};
-use lockstep_wire::{CellId, Nonce, RequestId, Retry, Rows, SessionId, namespace_at_home};
+use lockstep_wire::{CellId, Nonce, RequestId, Retry, Rows, SessionId, namespace_in_cell};
 
 use super::connection::Connection;
 
-/// The client, over one connection to a leader.
 #[derive(Debug)]
 pub(crate) struct Filler {
     connection: Connection,
     session: SessionId,
-    /// The last request that was sent.
+    /// The last request id used.
     last: u64,
-    /// Those that were answered, and that the cell has not been told of.
+    /// Requests whose replies have not yet been acknowledged to the cell.
     seen: Vec<RequestId>,
-    /// As long as a name can be, and held.
+    /// A held lock with a maximum-length name.
     name: String,
 }
 
@@ -34,16 +33,18 @@ impl Filler {
         let mut nonce = [0xf1; 16];
         nonce[..8].copy_from_slice(&number.to_le_bytes());
         let open = Request::OpenSession { client_id: "filler", ttl_ms: 60_000, nonce: Nonce(nonce) };
-        let answer = connection.call(&open)?;
-        let Reply::Opened { session, .. } = answer.reply() else { return Err(refused(&answer.reply())) };
-        let namespace = namespace_at_home("filler", cell, connection.cells);
+        let response = connection.call(&open)?;
+        let Reply::Opened { session, .. } = response.reply() else {
+            return Err(retryable_error(&response.reply()));
+        };
+        let namespace = namespace_in_cell("filler", cell, connection.cells);
         let mut name = format!("/ls/{namespace}/{number}/");
         name.extend(std::iter::repeat_n('x', NAME_BYTES_MAX - name.len()));
         let mut filler = Filler { connection, session, last: 0, seen: Vec::new(), name };
         filler.send()?;
         match filler.connection.receive()?.reply() {
             Reply::Granted(_) => Ok(filler),
-            other => Err(refused(&other)),
+            other => Err(retryable_error(&other)),
         }
     }
 
@@ -51,7 +52,7 @@ impl Filler {
         self.last += 1;
         let (session, request_id) = (self.session, RequestId(self.last));
         self.connection.send(&Request::Acquire(Acquire {
-            data: &[7; DATA_BYTES_MAX],
+            value: &[7; VALUE_BYTES_MAX],
             ..Acquire::exclusive(Mutation { session, request_id, seen: Rows::Slice(&self.seen) }, &self.name)
         }))?;
         self.seen.clear();
@@ -60,16 +61,16 @@ impl Filler {
 
     /// Adds about 100 KiB to the log.
     pub(crate) fn fill(&mut self) -> io::Result<()> {
-        // One is left for the request that holds the lock, and is never forgotten.
+        // The acquire that holds the lock permanently occupies one slot of the request window.
         let count = REQUEST_WINDOW_MAX - 1;
         for _ in 0..count {
             self.send()?;
         }
         let first = self.last + 1 - count as u64;
         for _ in 0..count {
-            let answer = self.connection.receive()?;
-            if answer.reply() != Reply::TimedOut {
-                return Err(refused(&answer.reply()));
+            let response = self.connection.receive()?;
+            if response.reply() != Reply::TimedOut {
+                return Err(retryable_error(&response.reply()));
             }
         }
         self.seen = (first..=self.last).map(RequestId).collect();
@@ -82,11 +83,11 @@ impl Filler {
     }
 }
 
-fn refused(reply: &Reply<'_>) -> io::Error {
+fn retryable_error(reply: &Reply<'_>) -> io::Error {
     match reply {
-        Reply::Refused(refusal) if refusal.status.retry() != Retry::Never => {
-            io::Error::other(refusal.status.name())
+        Reply::Rejected(rejection) if rejection.status.retry() != Retry::Never => {
+            io::Error::other(rejection.status.name())
         }
-        other => panic!("filling a log was answered {other:?}"),
+        other => panic!("unexpected reply while filling the log: {other:?}"),
     }
 }

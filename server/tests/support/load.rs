@@ -1,7 +1,6 @@
-//! Clients as users have them, busy all the time: the client library, many sessions, and books about every success.
+//! Background load through the client library.
 //!
-//! Invariant: a lock that several contend for is granted with ever greater tokens, and a hold that was granted is held
-//! until it is given back; both are checked at every grant.
+//! Every grant is checked: tokens must increase per lock, and the hold must be valid until it is released.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,29 +14,28 @@ use lockstep_wire::FencingToken;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-use super::{PATIENCE, until};
+use super::{WAIT_TIMEOUT, wait_until};
 
 /// Holds that each task keeps to the end.
 const KEPT_MAX: usize = 12;
 /// Tasks, each with a session of its own.
 const TASKS: usize = 8;
 
-/// A configuration of the client library for these endpoints.
 pub(crate) fn client_config(endpoints: &[SocketAddr]) -> Config {
     Config { ttl: Duration::from_secs(10), ..Config::new(endpoints.iter().map(SocketAddr::to_string)) }
 }
 
-/// The load, while it runs.
+/// A running background load.
 #[derive(Debug)]
 pub(crate) struct Load {
     runtime: Runtime,
     client: Client,
     tasks: Vec<JoinHandle<()>>,
-    books: Arc<Books>,
+    records: Arc<Records>,
 }
 
 #[derive(Debug, Default)]
-struct Books {
+struct Records {
     stop: AtomicBool,
     successes: Mutex<Vec<Instant>>,
     failures: Mutex<Vec<String>>,
@@ -51,7 +49,7 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl Load {
-    /// Starts the load; `namespace` decides which cell has it.
+    /// Starts the load on the cell that owns `namespace`.
     pub(crate) fn start(endpoints: &[SocketAddr], namespace: &str) -> Load {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -59,107 +57,106 @@ impl Load {
             .build()
             .expect("a runtime can be made");
         let client = runtime.block_on(Client::connect(client_config(endpoints))).expect("a client connects");
-        let books = Arc::new(Books::default());
+        let records = Arc::new(Records::default());
         let tasks = (0..TASKS)
             .map(|number| {
-                let (client, books) = (client.clone(), Arc::clone(&books));
+                let (client, records) = (client.clone(), Arc::clone(&records));
                 let namespace = namespace.to_owned();
-                runtime.spawn(async move { work(&client, &books, &namespace, number).await })
+                runtime.spawn(async move { work(&client, &records, &namespace, number).await })
             })
             .collect();
-        Load { runtime, client, tasks, books }
+        Load { runtime, client, tasks, records }
     }
 
-    /// How often something has succeeded.
     pub(crate) fn successes(&self) -> usize {
-        lock(&self.books.successes).len()
+        lock(&self.records.successes).len()
     }
 
-    /// Waits for so many successes more.
+    /// Waits for `count` more successful operations.
     #[track_caller]
     pub(crate) fn await_successes(&self, count: usize) {
-        let wanted = self.successes() + count;
-        until("the load makes progress", PATIENCE, || (self.successes() >= wanted).then_some(()));
+        let target = self.successes() + count;
+        wait_until("the load makes progress", WAIT_TIMEOUT, || (self.successes() >= target).then_some(()));
     }
 
-    /// The longest time without a success between two moments.
+    /// Returns the longest time without a success in `from..to`.
     pub(crate) fn longest_gap(&self, from: Instant, to: Instant) -> Duration {
-        let mut moments: Vec<Instant> = lock(&self.books.successes).clone();
-        moments.retain(|at| (from..to).contains(at));
-        moments.extend([from, to]);
-        moments.sort_unstable();
-        moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+        let mut times: Vec<Instant> = lock(&self.records.successes).clone();
+        times.retain(|at| (from..to).contains(at));
+        times.extend([from, to]);
+        times.sort_unstable();
+        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }
 
-    /// Holds every lock that was kept against what the cell says; gives how many there are.
+    /// Asserts that the cell still has every kept hold, and returns their number.
     #[track_caller]
     pub(crate) fn verify_kept(&self) -> usize {
-        let kept = lock(&self.books.kept);
+        let kept = lock(&self.records.kept);
         for (guard, token) in kept.iter() {
             assert!(guard.is_held(), "the client has lost {}", guard.name());
             let checked = self.runtime.block_on(self.client.check(guard.name(), *token));
-            let checked = checked.expect("the cell answers");
+            let checked = checked.expect("no reply from the cell");
             assert!(checked.is_current, "{} with token {token} is lost: {checked:?}", guard.name());
         }
         kept.len()
     }
 
-    /// Ends the load; nothing must have failed.
+    /// Stops the load and asserts that no call failed.
     #[track_caller]
     pub(crate) fn finish(self) {
-        self.books.stop.store(true, Ordering::Relaxed);
+        self.records.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
             self.runtime.block_on(task).expect("a task does not panic");
         }
         self.runtime.block_on(async {
-            let kept = std::mem::take(&mut *lock(&self.books.kept));
+            let kept = std::mem::take(&mut *lock(&self.records.kept));
             for (guard, _) in kept {
-                guard.release().await.expect("what was kept can be given back");
+                guard.release().await.expect("release failed");
             }
         });
-        assert_eq!(lock(&self.books.failures).as_slice(), [] as [String; 0], "calls have failed");
+        assert_eq!(lock(&self.records.failures).as_slice(), [] as [String; 0], "calls have failed");
     }
 }
 
-async fn work(client: &Client, books: &Books, namespace: &str, number: usize) {
+async fn work(client: &Client, records: &Records, namespace: &str, number: usize) {
     let anything = format!("/ls/{namespace}/anything");
     let session = match client.open_session(&anything, Duration::from_secs(10)).await {
         Ok(session) => session,
-        Err(error) => return lock(&books.failures).push(format!("opening: {error}")),
+        Err(error) => return lock(&records.failures).push(format!("opening: {error}")),
     };
-    let (mut turn, mut kept) = (0, 0);
-    while !books.stop.load(Ordering::Relaxed) {
-        turn += 1;
-        let name = match turn % 4 {
+    let (mut iteration, mut kept) = (0, 0);
+    while !records.stop.load(Ordering::Relaxed) {
+        iteration += 1;
+        let name = match iteration % 4 {
             0 => format!("/ls/{namespace}/contended"),
             _ => format!("/ls/{namespace}/task-{number}"),
         };
-        if let Err(error) = hold_once(&session, books, &name).await {
-            lock(&books.failures).push(error);
+        if let Err(error) = hold_once(&session, records, &name).await {
+            lock(&records.failures).push(error);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        if turn % 16 == 0 && kept < KEPT_MAX {
+        if iteration % 16 == 0 && kept < KEPT_MAX {
             kept += 1;
             match session.acquire(&format!("/ls/{namespace}/kept-{number}-{kept}")).await {
                 Ok(guard) => {
                     let token = guard.token().unwrap_or_default();
-                    lock(&books.kept).push((guard, token));
+                    lock(&records.kept).push((guard, token));
                 }
-                Err(error) => lock(&books.failures).push(format!("keeping: {error}")),
+                Err(error) => lock(&records.failures).push(format!("keeping: {error}")),
             }
         }
     }
 }
 
-async fn hold_once(session: &Session, books: &Books, name: &str) -> Result<(), String> {
+async fn hold_once(session: &Session, records: &Records, name: &str) -> Result<(), String> {
     let guard = session.acquire(name).await.map_err(|error| format!("acquiring: {error}"))?;
-    lock(&books.successes).push(Instant::now());
+    lock(&records.successes).push(Instant::now());
     let token = guard.token().ok_or_else(|| format!("{name} was granted and is not held"))?;
-    let former = lock(&books.tokens).insert(name.to_owned(), token);
-    if former.is_some_and(|former| former >= token) {
-        return Err(format!("{name} was granted with token {token} after {former:?}"));
+    let previous = lock(&records.tokens).insert(name.to_owned(), token);
+    if previous.is_some_and(|previous| previous >= token) {
+        return Err(format!("{name} was granted with token {token} after {previous:?}"));
     }
     guard.release().await.map_err(|error| format!("releasing: {error}"))?;
-    lock(&books.successes).push(Instant::now());
+    lock(&records.successes).push(Instant::now());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Logs that recycle their segments, which are as small as a user can have them.
+//! Helpers to force WAL recycling and to wait for log messages.
 
 use std::io;
 use std::path::Path;
@@ -11,14 +11,13 @@ use lockstep_wire::CellId;
 use super::cluster::Cluster;
 use super::connection::leader;
 use super::filler::Filler;
-use super::{PATIENCE, until};
+use super::{WAIT_TIMEOUT, wait_until};
 
 const CELL: CellId = CellId(0);
-/// How long a log may take to go around on a busy machine.
-const ROUND_MAX: Duration = Duration::from_secs(90);
+const RECYCLE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The lowest number of a segment in a data directory.
-fn oldest(data: &Path) -> u64 {
+/// Returns the lowest segment sequence number in a data directory.
+fn oldest_segment(data: &Path) -> u64 {
     let entries = std::fs::read_dir(data).expect("a data directory can be listed");
     let names = entries.map(|entry| entry.expect("an entry can be read").file_name());
     let sequences = names.filter_map(|name| match FileName::parse(name.to_str()?)? {
@@ -28,28 +27,28 @@ fn oldest(data: &Path) -> u64 {
     sequences.min().expect("a log has segments")
 }
 
-/// Fills the log until a node has recycled all that it has now.
+/// Writes until a node has recycled all of its current segments.
 #[track_caller]
-pub(crate) fn go_around(cluster: &Cluster, at: usize) {
-    let data = &cluster.places[at].data;
-    let newest = oldest(data) + LIVE_SEGMENTS_MAX + SPARE_SEGMENTS as u64;
-    until("the log goes around", ROUND_MAX, || {
-        // An error means that somebody else leads by now.
-        let _ = fill(cluster, || oldest(data) > newest);
-        (oldest(data) > newest).then_some(())
+pub(crate) fn recycle_wal(cluster: &Cluster, at: usize) {
+    let data = &cluster.nodes[at].data;
+    let newest = oldest_segment(data) + LIVE_SEGMENTS_MAX + SPARE_SEGMENTS as u64;
+    wait_until("the WAL is recycled", RECYCLE_TIMEOUT, || {
+        // An error means that the leader has changed, so retry.
+        let _ = fill(cluster, || oldest_segment(data) > newest);
+        (oldest_segment(data) > newest).then_some(())
     });
 }
 
-fn fill(cluster: &Cluster, is_enough: impl Fn() -> bool) -> io::Result<()> {
-    let mut filler = Filler::new(leader(&cluster.endpoints(), CELL, PATIENCE), CELL)?;
-    while !is_enough() {
+fn fill(cluster: &Cluster, is_done: impl Fn() -> bool) -> io::Result<()> {
+    let mut filler = Filler::new(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT), CELL)?;
+    while !is_done() {
         filler.fill()?;
     }
     filler.finish()
 }
 
-/// Waits until a node has said something to its operator.
+/// Waits until a node's stderr contains `expected`.
 #[track_caller]
-pub(crate) fn await_said(cluster: &mut Cluster, at: usize, words: &str) {
-    until(words, PATIENCE, || cluster.process(at).complained().contains(words).then_some(()));
+pub(crate) fn await_log_message(cluster: &mut Cluster, at: usize, expected: &str) {
+    wait_until(expected, WAIT_TIMEOUT, || cluster.process(at).stderr().contains(expected).then_some(()));
 }

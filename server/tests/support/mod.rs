@@ -1,6 +1,6 @@
-//! Clients that keep books, and what else the tests of real processes share; the processes are `lockstep-local`'s.
+//! Shared helpers for the process tests. Process management is in `lockstep-local`.
 //!
-//! Invariant: every loop is bounded in time.
+//! Every wait must have a timeout.
 
 pub(crate) mod dev;
 pub(crate) mod filler;
@@ -8,13 +8,13 @@ pub(crate) mod load;
 pub(crate) mod log;
 pub(crate) mod worker;
 
-pub(crate) use lockstep_local::{PATIENCE, cluster, connection, directory, process, until};
+pub(crate) use lockstep_local::{WAIT_TIMEOUT, cluster, connection, directory, process, wait_until};
 
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_lockstep");
 
-/// What somebody who runs a test by hand has set a number of it to.
-pub(crate) fn number_in(variable: &str) -> Option<u64> {
+/// Reads a numeric test parameter from the environment.
+pub(crate) fn env_number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable} is a number, not {text:?}")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}")))
 }

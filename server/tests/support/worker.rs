@@ -1,7 +1,7 @@
-//! One client that keeps books: what was acknowledged to it, what it has asked and not heard of.
+//! A raw client that records what was acknowledged, to verify it after a crash.
 //!
-//! Invariant: an entry is made only after the acknowledgement has arrived, and a request that was cut off is sent again
-//! under its id with the same content. Deliberately absent: any belief about deadlines; its sessions have a long TTL.
+//! An operation is recorded only after its reply arrives. An interrupted request is resent with the same id
+//! and content. The TTL is long, so lease deadlines are not tracked.
 
 use std::io;
 use std::sync::Arc;
@@ -13,34 +13,31 @@ use lockstep_wire::{CellId, FencingToken, Nonce, RequestId, Retry, Rows, Session
 
 use super::connection::Connection;
 
-/// Long enough for every pause that a test makes.
+/// Longer than any pause in a test.
 const TTL_MS: u32 = 60_000;
-/// Holds that a worker keeps; then it gives the oldest back.
+/// Above this many holds, every step also releases one.
 const HOLDS_MAX: usize = 24;
-/// Released holds that it remembers.
+/// Number of released holds remembered for verification.
 const RELEASED_MAX: usize = 8;
 
 /// A hold that was acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hold {
-    /// The lock.
     pub(crate) name: String,
-    /// The acquire that made it.
     pub(crate) acquire_id: RequestId,
-    /// Its token.
     pub(crate) token: FencingToken,
 }
 
-/// A request without an answer, with all that it says.
+/// An unacknowledged request, with everything needed to resend it.
 #[derive(Clone, Debug)]
 struct Pending {
     id: RequestId,
     seen: Vec<RequestId>,
-    what: What,
+    operation: Operation,
 }
 
 #[derive(Clone, Debug)]
-enum What {
+enum Operation {
     Acquire(String),
     Release(Hold),
 }
@@ -49,24 +46,24 @@ enum What {
 #[derive(Debug)]
 pub(crate) struct Worker {
     pub(crate) cell: CellId,
-    /// Everything that it locks is below this.
+    /// Prefix of all its lock names.
     prefix: String,
     nonce: Nonce,
     pub(crate) session: Option<SessionId>,
-    ids: u64,
-    names: u64,
+    last_request_id: u64,
+    name_counter: u64,
     seen: Vec<RequestId>,
     pending: Option<Pending>,
     pub(crate) holds: Vec<Hold>,
     released: Vec<Hold>,
-    /// Answers that it has had; others may look while it works.
-    pub(crate) answers: Arc<AtomicU64>,
-    /// The greatest token that it has been given.
+    /// Shared, so that other threads can observe progress.
+    pub(crate) ack_count: Arc<AtomicU64>,
+    /// The greatest token granted so far.
     pub(crate) token_max: FencingToken,
 }
 
 impl Worker {
-    /// A client that has done nothing yet; `prefix` is a name that nobody else uses.
+    /// Creates a worker. `prefix` must be unique within the cluster.
     pub(crate) fn new(cell: CellId, prefix: &str) -> Worker {
         // Unique among the workers of one cluster; secrecy does not matter here.
         let mut nonce = [0x5a_u8; 16];
@@ -78,107 +75,109 @@ impl Worker {
             prefix: prefix.to_owned(),
             nonce: Nonce(nonce),
             session: None,
-            ids: 0,
-            names: 0,
+            last_request_id: 0,
+            name_counter: 0,
             seen: Vec::new(),
             pending: None,
             holds: Vec::new(),
             released: Vec::new(),
-            answers: Arc::default(),
+            ack_count: Arc::default(),
             token_max: FencingToken(0),
         }
     }
 
-    /// How many answers it has had.
+    /// Returns the number of acknowledged requests.
     pub(crate) fn acknowledged(&self) -> u64 {
-        self.answers.load(Ordering::Relaxed)
+        self.ack_count.load(Ordering::Relaxed)
     }
 
-    /// Locks and unlocks until it is told to stop or the cluster is gone.
+    /// Acquires and releases locks until `stop` is set or a request fails.
     pub(crate) fn run(&mut self, mut connection: Connection, stop: &AtomicBool) {
-        // An error means that the process is gone, which is what these tests are about.
-        let mut outcome = self.begin(&mut connection);
+        // Errors are expected, because the tests kill the server.
+        let mut outcome = self.open_or_attach(&mut connection);
         while !stop.load(Ordering::Relaxed) && outcome.is_ok() {
-            outcome = self.one(&mut connection);
+            outcome = self.step(&mut connection);
         }
     }
 
-    /// Opens the session, or finds what a cut-off opening has made, or attaches it to this connection.
-    pub(crate) fn begin(&mut self, connection: &mut Connection) -> io::Result<()> {
+    /// Opens or attaches the session, then resends any pending request. An interrupted open is deduplicated
+    /// by its nonce.
+    pub(crate) fn open_or_attach(&mut self, connection: &mut Connection) -> io::Result<()> {
         match self.session {
             Some(session) => self.attach(connection, session)?,
             None => {
                 let request =
                     Request::OpenSession { client_id: &self.prefix, ttl_ms: TTL_MS, nonce: self.nonce };
-                let answer = connection.call(&request)?;
-                match answer.reply() {
+                let response = connection.call(&request)?;
+                match response.reply() {
                     Reply::Opened { session, .. } => self.session = Some(session),
-                    Reply::Refused(refusal) => return Err(io::Error::other(refusal.status.name())),
+                    Reply::Rejected(rejection) => return Err(io::Error::other(rejection.status.name())),
                     other => panic!("opening a session: {other:?}"),
                 }
             }
         }
-        self.settle(connection)
+        self.send_pending(connection)
     }
 
-    /// Asks for one thing more.
-    pub(crate) fn one(&mut self, connection: &mut Connection) -> io::Result<()> {
-        self.names += 1;
-        let name = format!("{}/{}", self.prefix, self.names);
-        self.ask(connection, What::Acquire(name))?;
-        if self.holds.len() > HOLDS_MAX || self.names.is_multiple_of(3) {
-            // Now the oldest, now the newest.
-            let at = if self.names.is_multiple_of(2) { 0 } else { self.holds.len() - 1 };
+    /// Acquires a new lock and sometimes releases one.
+    pub(crate) fn step(&mut self, connection: &mut Connection) -> io::Result<()> {
+        self.name_counter += 1;
+        let name = format!("{}/{}", self.prefix, self.name_counter);
+        self.submit(connection, Operation::Acquire(name))?;
+        if self.holds.len() > HOLDS_MAX || self.name_counter.is_multiple_of(3) {
+            // Alternate between the oldest and the newest hold.
+            let at = if self.name_counter.is_multiple_of(2) { 0 } else { self.holds.len() - 1 };
             let hold = self.holds.remove(at);
-            self.ask(connection, What::Release(hold))?;
+            self.submit(connection, Operation::Release(hold))?;
         }
         Ok(())
     }
 
-    /// Attaches the session: it must be there, and know of every request that was acknowledged.
+    /// Attaches the session, which must exist and reflect every acknowledged request.
     fn attach(&mut self, connection: &mut Connection, session: SessionId) -> io::Result<()> {
         let proofs = [SessionProof { session, nonce: self.nonce }];
-        let answer = connection.call(&Request::AttachSessions(Rows::Slice(&proofs)))?;
-        match answer.reply() {
+        let response = connection.call(&Request::AttachSessions(Rows::Slice(&proofs)))?;
+        match response.reply() {
             Reply::Attached(rows) => {
                 let row = rows.iter().next().expect("one session was attached");
                 assert_eq!(row.status, Status::Ok, "session {session} of {} is lost", self.prefix);
                 let next = row.next_request_id.0;
-                let acknowledged = self.ids - u64::from(self.pending.is_some());
+                let acknowledged = self.last_request_id - u64::from(self.pending.is_some());
                 assert!(
-                    next > acknowledged && next <= self.ids + 1,
-                    "session {session} goes on with request {next}; {acknowledged} were acknowledged, {} sent",
-                    self.ids
+                    next > acknowledged && next <= self.last_request_id + 1,
+                    "session {session} expects request {next}; {acknowledged} were acknowledged, {} sent",
+                    self.last_request_id
                 );
                 Ok(())
             }
-            Reply::Refused(refusal) => Err(io::Error::other(refusal.status.name())),
+            Reply::Rejected(rejection) => Err(io::Error::other(rejection.status.name())),
             other => panic!("attaching: {other:?}"),
         }
     }
 
-    fn ask(&mut self, connection: &mut Connection, what: What) -> io::Result<()> {
-        self.ids += 1;
-        self.pending = Some(Pending { id: RequestId(self.ids), seen: self.seen.clone(), what });
-        self.settle(connection)
+    fn submit(&mut self, connection: &mut Connection, operation: Operation) -> io::Result<()> {
+        self.last_request_id += 1;
+        self.pending =
+            Some(Pending { id: RequestId(self.last_request_id), seen: self.seen.clone(), operation });
+        self.send_pending(connection)
     }
 
-    /// Sends what has no answer yet, again if need be, until it has its final one.
-    fn settle(&mut self, connection: &mut Connection) -> io::Result<()> {
+    /// Sends or resends the pending request and records its result.
+    fn send_pending(&mut self, connection: &mut Connection) -> io::Result<()> {
         let (Some(pending), Some(session)) = (self.pending.clone(), self.session) else { return Ok(()) };
         let mutation = Mutation { session, request_id: pending.id, seen: Rows::Slice(&pending.seen) };
-        let request = match &pending.what {
-            What::Acquire(name) => Request::Acquire(Acquire::exclusive(mutation, name)),
-            What::Release(hold) => Request::Release {
+        let request = match &pending.operation {
+            Operation::Acquire(name) => Request::Acquire(Acquire::exclusive(mutation, name)),
+            Operation::Release(hold) => Request::Release {
                 mutation,
                 acquire_id: hold.acquire_id,
                 name: &hold.name,
                 token: hold.token,
             },
         };
-        let answer = connection.call(&request)?;
-        match (&pending.what, answer.reply()) {
-            (What::Acquire(name), Reply::Granted(grant)) => {
+        let response = connection.call(&request)?;
+        match (&pending.operation, response.reply()) {
+            (Operation::Acquire(name), Reply::Granted(grant)) => {
                 assert!(
                     grant.token > self.token_max,
                     "{name} was granted with token {} after {}",
@@ -188,58 +187,59 @@ impl Worker {
                 self.token_max = grant.token;
                 self.holds.push(Hold { name: name.clone(), acquire_id: pending.id, token: grant.token });
             }
-            (What::Release(hold), Reply::Done) => {
+            (Operation::Release(hold), Reply::Done) => {
                 self.released.push(hold.clone());
                 let excess = self.released.len().saturating_sub(RELEASED_MAX);
                 self.released.drain(..excess);
             }
-            (_, Reply::Refused(refusal)) if refusal.status.retry() != Retry::Never => {
-                return Err(io::Error::other(refusal.status.name()));
+            (_, Reply::Rejected(rejection)) if rejection.status.retry() != Retry::Never => {
+                return Err(io::Error::other(rejection.status.name()));
             }
-            (what, other) => panic!("{what:?} of {} was answered {other:?}", self.prefix),
+            (operation, other) => panic!("{operation:?} of {} was answered {other:?}", self.prefix),
         }
         self.pending = None;
-        self.answers.fetch_add(1, Ordering::Relaxed);
+        self.ack_count.fetch_add(1, Ordering::Relaxed);
         self.seen.push(pending.id);
-        // What the request said it had seen has been taken note of.
+        // The cell has now recorded this request's `seen` list.
         self.seen.retain(|id| !pending.seen.contains(id));
         Ok(())
     }
 
-    /// Attaches to what came back after a crash, settles what was cut off, and holds every entry of the books against
-    /// what the cell says.
+    /// Reattaches after a crash, completes the pending request, and checks all records against the cell.
     pub(crate) fn verify(&mut self, connection: &mut Connection) {
-        self.try_verify(connection).expect("the cell answers")
+        self.try_verify(connection).expect("no reply from the cell")
     }
 
     fn try_verify(&mut self, connection: &mut Connection) -> io::Result<()> {
         let Some(session) = self.session else { return Ok(()) };
-        self.begin(connection)?;
+        self.open_or_attach(connection)?;
         self.verify_session(connection, session)?;
         for hold in &self.holds {
-            let asked = Request::CheckToken { name: &hold.name, token: hold.token, session };
-            let checked = connection.call(&asked)?;
+            let request = Request::CheckToken { name: &hold.name, token: hold.token, session };
+            let checked = connection.call(&request)?;
             let is_current = matches!(checked.reply(), Reply::Checked { is_current: true, .. });
             assert!(is_current, "{hold:?} of session {session} is lost: {:?}", checked.reply());
-            let looked = connection.call(&Request::GetLock { name: &hold.name })?;
-            let Reply::Lock(lock) = looked.reply() else { panic!("a read was answered {looked:?}") };
+            let response = connection.call(&Request::GetLock { name: &hold.name })?;
+            let Reply::Lock(lock) = response.reply() else { panic!("a read was answered {response:?}") };
             let holders: Vec<_> =
                 lock.holders.iter().map(|holder| (holder.session, holder.acquire_id, holder.token)).collect();
             assert_eq!(holders, [(session, hold.acquire_id, hold.token)], "the holders of {}", hold.name);
         }
         for hold in &self.released {
-            let asked = Request::CheckToken { name: &hold.name, token: hold.token, session };
-            let checked = connection.call(&asked)?;
+            let request = Request::CheckToken { name: &hold.name, token: hold.token, session };
+            let checked = connection.call(&request)?;
             let is_over = matches!(checked.reply(), Reply::Checked { is_current: false, .. });
             assert!(is_over, "{hold:?} of session {session} was released and is back: {:?}", checked.reply());
         }
         Ok(())
     }
 
-    /// The session has exactly the holds that the books have.
+    /// Asserts that the session has exactly the recorded holds.
     fn verify_session(&self, connection: &mut Connection, session: SessionId) -> io::Result<()> {
-        let answer = connection.call(&Request::GetSession { session })?;
-        let Reply::Session(view) = answer.reply() else { panic!("session {session}: {:?}", answer.reply()) };
+        let response = connection.call(&Request::GetSession { session })?;
+        let Reply::Session(view) = response.reply() else {
+            panic!("session {session}: {:?}", response.reply())
+        };
         assert_eq!((view.client_id, view.ttl_ms), (self.prefix.as_str(), TTL_MS));
         let mut claims: Vec<Hold> = view
             .claims
@@ -253,7 +253,7 @@ impl Worker {
         claims.sort_by_key(|claim| claim.acquire_id);
         let mut holds = self.holds.clone();
         holds.sort_by_key(|hold| hold.acquire_id);
-        assert_eq!(claims, holds, "what session {session} holds");
+        assert_eq!(claims, holds, "holds of session {session}");
         Ok(())
     }
 }

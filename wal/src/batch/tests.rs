@@ -1,4 +1,4 @@
-//! The bytes of a batch: pinned, verified, and never a panic.
+//! Tests of batch encoding and verification.
 
 use expect_test::expect;
 use lockstep_wire::{CellId, LogIndex, RecordKind, Term};
@@ -21,7 +21,7 @@ fn header(record_count: u32, record_bytes: u32) -> BatchHeader {
     }
 }
 
-/// One batch with these payloads as entries 1, 2, ...
+/// Encodes a batch with `payloads` as entries 1, 2, ...
 fn batch_of(payloads: &[Vec<u8>]) -> Vec<u8> {
     let mut records = Vec::new();
     for (index, payload) in (1..).zip(payloads) {
@@ -34,14 +34,14 @@ fn batch_of(payloads: &[Vec<u8>]) -> Vec<u8> {
         };
         record.encode(&mut records);
     }
-    let mut extent = vec![0xee; crate::bytes::blocks_up(BATCH_HEADER_BYTES + records.len())];
+    let mut extent = vec![0xee; crate::bytes::round_up_to_block(BATCH_HEADER_BYTES + records.len())];
     extent[BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + records.len()].copy_from_slice(&records);
     header(length_u32(payloads.len()), length_u32(records.len())).encode(&mut extent);
     extent
 }
 
 #[test]
-fn the_bytes_of_a_batch_are_pinned() {
+fn batch_encoding_is_stable() {
     let batch = batch_of(&[b"lock".to_vec(), b"".to_vec()]);
     let used = &batch[..BATCH_HEADER_BYTES + 2 * RECORD_HEADER_BYTES + 4];
     let lines: Vec<String> =
@@ -58,11 +58,11 @@ fn the_bytes_of_a_batch_are_pinned() {
         00000000
     "#]]
     .assert_eq(&(lines.join("\n") + "\n"));
-    assert!(batch[used.len()..].iter().all(|byte| *byte == 0), "the rest of the block is blank");
+    assert!(batch[used.len()..].iter().all(|byte| *byte == 0), "padding is zeroed");
 }
 
 #[test]
-fn any_flipped_bit_of_a_batch_breaks_it() {
+fn any_bit_flip_fails_verification() {
     let batch = batch_of(&[vec![0x5a; 3_000], vec![1, 2, 3]]);
     assert!(Batch::verify(&batch, SegmentSequence(5)).is_some_and(|batch| batch.is_well_formed()));
     for at in 0..batch.len() {
@@ -73,13 +73,13 @@ fn any_flipped_bit_of_a_batch_breaks_it() {
 }
 
 #[test]
-fn a_batch_of_another_segment_does_not_verify() {
+fn batch_of_another_segment_does_not_verify() {
     let batch = batch_of(&[vec![1]]);
     assert!(Batch::verify(&batch, SegmentSequence(6)).is_none());
 }
 
 #[test]
-fn a_largest_record_fits_a_batch_and_a_prefix_never_exceeds_one() {
+fn largest_record_fits_in_a_batch() {
     let mut staged = Vec::new();
     for index in 1..=4 {
         let payload = vec![0; PAYLOAD_BYTES_MAX];
@@ -97,7 +97,7 @@ fn a_largest_record_fits_a_batch_and_a_prefix_never_exceeds_one() {
 }
 
 #[test]
-fn a_truncation_goes_into_the_batch_of_the_record_after_it() {
+fn truncation_shares_batch_with_next_record() {
     let truncation = |cell, staged: &mut Vec<u8>| {
         let (term, index) = (Term(1), LogIndex(1));
         Record { cell: CellId(cell), kind: RecordKind::Truncate, term, index, payload: b"" }.encode(staged);
@@ -121,7 +121,7 @@ fn a_truncation_goes_into_the_batch_of_the_record_after_it() {
         let all = before + 3 * header + 10;
         let expected = if left >= 3 * header + 10 { (5, all) } else { (2, before) };
         assert_eq!(prefix_that_fits(&staged), expected, "{left} bytes are left");
-        // At the end of what is staged there is nothing to wait for.
+        // Trailing truncations have no next record to stay with.
         staged.truncate(before + 2 * header);
         let expected = if left >= 2 * header { (4, staged.len()) } else { (2, before) };
         assert_eq!(prefix_that_fits(&staged), expected, "{left} bytes are left");
@@ -134,9 +134,9 @@ fn a_truncation_goes_into_the_batch_of_the_record_after_it() {
 
 proptest! {
     #[test]
-    fn what_was_encoded_is_decoded(payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..2_000), 0..40)) {
+    fn batch_round_trips(payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..2_000), 0..40)) {
         let bytes = batch_of(&payloads);
-        let batch = Batch::verify(&bytes, SegmentSequence(5)).expect("what was encoded verifies");
+        let batch = Batch::verify(&bytes, SegmentSequence(5)).expect("encoded batch verifies");
         prop_assert!(batch.is_well_formed());
         prop_assert_eq!(batch.header.record_count as usize, payloads.len());
         let decoded: Vec<_> = batch.records().map(|(lsn, record)| (lsn.0, record.payload.to_vec())).collect();

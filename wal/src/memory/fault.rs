@@ -1,33 +1,33 @@
-//! What can go wrong with one operation of the memory disk.
+//! Per-operation faults of the in-memory disk.
 //!
-//! Invariant: a fault happens only to operations that a real disk could do it to. Deliberately absent: crashes and
-//! rot, which happen to the disk and not to an operation.
+//! Each fault applies only to operations that could suffer it on a real disk. Crashes and bit rot are methods
+//! of the disk itself.
 
-use super::Random;
+use super::Rng;
 use crate::disk::Action;
 
-/// One thing going wrong.
+/// A fault injected into one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A write is reported done and did nothing.
+    /// A write reports success but has no effect.
     LostWrite,
-    /// A write goes to another place of the same file and is reported done.
+    /// A write reports success but lands at another offset in the same file.
     MisdirectedWrite {
-        /// How many blocks away.
+        /// The displacement in blocks.
         blocks: i64,
     },
-    /// A write fails, having written any part.
+    /// A write fails after writing an arbitrary subset of its sectors.
     WriteError,
     /// A sync of a file or of the directory fails.
     SyncError,
     /// A read fails.
     ReadError,
-    /// Creating or extending fails for want of space.
+    /// Creating or extending a file fails with ENOSPC.
     NoSpace,
 }
 
 impl Fault {
-    pub(super) fn can_happen_to(self, action: &Action) -> bool {
+    pub(super) fn applies_to(self, action: &Action) -> bool {
         let (is_write, is_sync, is_read, allocates) = match action {
             Action::Write { .. } => (true, false, false, false),
             Action::WriteZeros { .. } | Action::Extend { .. } => (true, false, false, true),
@@ -45,7 +45,7 @@ impl Fault {
     }
 }
 
-/// How often each fault happens by itself, in a million operations that it can happen to.
+/// Random fault rates, per million applicable operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FaultRates {
     /// See [`Fault::LostWrite`].
@@ -61,8 +61,8 @@ pub struct FaultRates {
 }
 
 impl FaultRates {
-    pub(super) fn draw(&self, action: &Action, random: &mut Random) -> Option<Fault> {
-        let blocks = random.below(129).cast_signed() - 64;
+    pub(super) fn sample(&self, action: &Action, rng: &mut Rng) -> Option<Fault> {
+        let blocks = rng.below(129).cast_signed() - 64;
         [
             (self.lost_write_ppm, Fault::LostWrite),
             (self.misdirected_write_ppm, Fault::MisdirectedWrite { blocks }),
@@ -71,7 +71,7 @@ impl FaultRates {
             (self.read_error_ppm, Fault::ReadError),
         ]
         .into_iter()
-        .find(|(chance_ppm, fault)| fault.can_happen_to(action) && random.happens(*chance_ppm))
+        .find(|(rate_ppm, fault)| fault.applies_to(action) && rng.bool_ppm(*rate_ppm))
         .map(|(_, fault)| fault)
     }
 }

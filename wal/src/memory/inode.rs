@@ -1,7 +1,7 @@
-//! One file of the memory disk: what is seen, and what a loss of power would leave of it.
+//! A file of the in-memory disk, with an undo log to simulate power loss.
 //!
-//! Invariant: sectors without an undo are durable. Blank sectors take no memory, so that zero-filled segments are
-//! cheap. Deliberately absent: names, which have a durability of their own.
+//! Sectors without an undo entry are durable. All-zero sectors are not stored, so zero-filled segments are
+//! cheap.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use crate::layout::SECTOR_BYTES;
 
 type Sector = Box<[u8; SECTOR_BYTES]>;
 
-/// Which unsynced sectors a loss of power keeps.
+/// Which unsynced sectors survive a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Survival {
     All,
     None,
-    /// Each by itself.
-    Coin,
+    /// Decided independently for each sector.
+    PerSector,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -23,7 +23,7 @@ pub(super) struct Inode {
     pub(super) bytes: u64,
     durable_bytes: u64,
     sectors: BTreeMap<u64, Sector>,
-    /// What a sector held when it was last durable; `None` for blank.
+    /// The last durable contents of each dirty sector. `None` means all zeros.
     undo: BTreeMap<u64, Option<Sector>>,
 }
 
@@ -38,18 +38,18 @@ impl Inode {
         }
     }
 
-    /// Writes the sectors that `keeps` says; the others stay as they are.
-    pub(super) fn write(&mut self, offset: u64, bytes: &[u8], mut keeps: impl FnMut() -> bool) {
+    /// Writes each sector for which `should_write` returns true.
+    pub(super) fn write(&mut self, offset: u64, bytes: &[u8], mut should_write: impl FnMut() -> bool) {
         let first = offset / SECTOR_BYTES as u64;
         for (number, chunk) in (first..).zip(bytes.chunks(SECTOR_BYTES)) {
-            if !keeps() {
+            if !should_write() {
                 continue;
             }
             let mut sector = Box::new([0; SECTOR_BYTES]);
             sector.copy_from_slice(chunk);
-            let is_blank = sector.iter().all(|byte| *byte == 0);
+            let is_zero = sector.iter().all(|byte| *byte == 0);
             let old =
-                if is_blank { self.sectors.remove(&number) } else { self.sectors.insert(number, sector) };
+                if is_zero { self.sectors.remove(&number) } else { self.sectors.insert(number, sector) };
             self.undo.entry(number).or_insert(old);
             self.bytes = self.bytes.max((number + 1) * SECTOR_BYTES as u64);
         }
@@ -57,8 +57,8 @@ impl Inode {
 
     pub(super) fn make_durable(&mut self, offset: u64, len: usize) {
         let first = offset / SECTOR_BYTES as u64;
-        let behind = (offset + len as u64) / SECTOR_BYTES as u64;
-        let numbers: Vec<u64> = self.undo.range(first..behind).map(|(number, _)| *number).collect();
+        let end = (offset + len as u64) / SECTOR_BYTES as u64;
+        let numbers: Vec<u64> = self.undo.range(first..end).map(|(number, _)| *number).collect();
         for number in numbers {
             self.undo.remove(&number);
         }
@@ -70,7 +70,7 @@ impl Inode {
         self.durable_bytes = self.bytes;
     }
 
-    pub(super) fn cut(&mut self) {
+    pub(super) fn truncate(&mut self) {
         *self = Inode::default();
     }
 
@@ -78,7 +78,7 @@ impl Inode {
         let mut survives = || match survival {
             Survival::All => true,
             Survival::None => false,
-            Survival::Coin => coin(),
+            Survival::PerSector => coin(),
         };
         for (number, old) in std::mem::take(&mut self.undo) {
             if survives() {
@@ -96,15 +96,15 @@ impl Inode {
         self.durable_bytes = self.bytes;
     }
 
-    /// Flips bits where the disk lies still: the change is not a write.
-    pub(super) fn rot(&mut self, offset: u64, mask: u8) {
+    /// Flips bits at rest, bypassing the undo log.
+    pub(super) fn corrupt(&mut self, offset: u64, mask: u8) {
         let number = offset / SECTOR_BYTES as u64;
         let sector = self.sectors.entry(number).or_insert_with(|| Box::new([0; SECTOR_BYTES]));
         let within = usize::try_from(offset % SECTOR_BYTES as u64).expect("a sector is small");
         sector[within] ^= mask;
     }
 
-    /// The offset of the nth sector that is not blank, counted around.
+    /// The offset of the `nth` non-zero sector, wrapping around.
     pub(super) fn written_sector(&self, nth: u64) -> Option<u64> {
         let at = usize::try_from(nth % (self.sectors.len() as u64).max(1)).ok()?;
         self.sectors.keys().nth(at).map(|number| number * SECTOR_BYTES as u64)

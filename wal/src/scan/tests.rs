@@ -1,13 +1,13 @@
-//! The walk over bytes that no log wrote.
+//! Fuzz tests of the scan.
 
 use lockstep_wire::{ClusterId, Incarnation, NodeId};
 
 use super::*;
 use crate::batch::BatchHeader;
-use crate::bytes::{checksum_around, put};
+use crate::bytes::{checksum_excluding, put};
 use crate::disk::Storage;
 use crate::layout::{BATCH_HEADER_BYTES, SEGMENT_BYTES_MIN};
-use crate::memory::{MemoryDisk, Random};
+use crate::memory::{MemoryDisk, Rng};
 
 fn superblock() -> Superblock {
     Superblock {
@@ -20,94 +20,98 @@ fn superblock() -> Superblock {
     }
 }
 
-/// Numbers at which arithmetic goes wrong.
-fn edge(random: &mut Random) -> u64 {
-    match random.below(7) {
+/// Returns a value that is likely to trigger an overflow.
+fn edge_value(rng: &mut Rng) -> u64 {
+    match rng.below(7) {
         0 => 0,
         1 => 1,
         2 => 2,
         3 => u64::MAX,
         4 => u64::MAX - 1,
         5 => 1 << 48,
-        _ => random.next_u64(),
+        _ => rng.next_u64(),
     }
 }
 
-/// Batches whose checksums hold but whose fields and records are anything at all: only a defect, or somebody with
-/// an editor, writes them. They are accepted or refused, but nothing panics.
+/// Only a bug or manual editing can produce such batches. The scan may accept or reject them, but must not
+/// panic.
 #[test]
-fn any_fields_under_a_good_checksum_are_accepted_or_refused_without_a_panic() {
+fn arbitrary_fields_with_valid_checksum_do_not_panic() {
     let superblock = superblock();
     let shard = ShardId(0);
     let mut formatted = MemoryDisk::new();
     crate::format(&mut formatted, &superblock).unwrap();
-    let mut refused = 0;
+    let mut rejected = 0;
     for seed in 0..3_000 {
-        let mut random = Random::new(seed);
+        let mut rng = Rng::new(seed);
         let mut disk = formatted.clone();
         let mut extent = vec![0; 2 * BLOCK_BYTES];
         let mut previous_checksum = 0;
         let mut offset = BLOCK_BYTES as u64;
         for sequence in 1..=3 {
-            let record_bytes = u32::try_from(random.below(300)).unwrap();
-            let record_count = u32::try_from(random.below(4)).unwrap();
+            let record_bytes = u32::try_from(rng.below(300)).unwrap();
+            let record_count = u32::try_from(rng.below(4)).unwrap();
             for byte in &mut extent[BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + 300] {
-                *byte = if random.below(3) == 0 { u8::try_from(random.below(256)).unwrap() } else { 0 };
+                *byte = if rng.below(3) == 0 { u8::try_from(rng.below(256)).unwrap() } else { 0 };
             }
             let record = Record {
                 cell: lockstep_wire::CellId(0),
                 kind: crate::RecordKind::Entry,
-                term: lockstep_wire::Term(edge(&mut random)),
-                index: lockstep_wire::LogIndex(edge(&mut random)),
+                term: lockstep_wire::Term(edge_value(&mut rng)),
+                index: lockstep_wire::LogIndex(edge_value(&mut rng)),
                 payload: b"",
             };
             let mut bytes = Vec::new();
             record.encode(&mut bytes);
-            let is_whole = random.below(2) == 0;
-            if is_whole {
+            let is_well_formed = rng.below(2) == 0;
+            if is_well_formed {
                 put(&mut extent, BATCH_HEADER_BYTES, &bytes);
             }
             let header = BatchHeader {
                 segment: SegmentSequence(1),
-                sequence: if random.below(4) == 0 { edge(&mut random) } else { sequence },
-                first_lsn: Lsn(if random.below(4) == 0 { edge(&mut random) } else { sequence }),
+                sequence: if rng.below(4) == 0 { edge_value(&mut rng) } else { sequence },
+                first_lsn: Lsn(if rng.below(4) == 0 { edge_value(&mut rng) } else { sequence }),
                 salt: 0,
                 previous_checksum,
-                record_count: if is_whole { 1 } else { record_count },
-                record_bytes: if is_whole { crate::bytes::length_u32(bytes.len()) } else { record_bytes },
-                oldest_needed: SegmentSequence(edge(&mut random)),
-                seals: (random.below(4) == 0).then(|| SegmentSequence(edge(&mut random))),
+                record_count: if is_well_formed { 1 } else { record_count },
+                record_bytes: if is_well_formed {
+                    crate::bytes::length_u32(bytes.len())
+                } else {
+                    record_bytes
+                },
+                oldest_needed: SegmentSequence(edge_value(&mut rng)),
+                seals: (rng.below(4) == 0).then(|| SegmentSequence(edge_value(&mut rng))),
             };
             header.encode(&mut extent);
-            if random.below(4) == 0 {
-                put(&mut extent, 72, &random.next_u64().to_le_bytes()[..4]);
+            if rng.below(4) == 0 {
+                put(&mut extent, 72, &rng.next_u64().to_le_bytes()[..4]);
             }
-            previous_checksum = checksum_around(&extent, 8);
+            previous_checksum = checksum_excluding(&extent, 8);
             put(&mut extent, 8, &previous_checksum.to_le_bytes());
             disk.write_durable(FileName::Segment { shard, sequence: SegmentSequence(1) }, offset, &extent)
                 .unwrap();
             offset += extent.len() as u64;
         }
-        refused += u32::from(scan(&mut disk, &superblock, shard, &mut |_, _| {}).is_err());
+        rejected += u32::from(scan(&mut disk, &superblock, shard, &mut |_, _| {}).is_err());
     }
-    assert!(refused > 1_000 && refused < 3_000, "both sides are reached: {refused}");
+    assert!(rejected > 1_000 && rejected < 3_000, "expected both outcomes, {rejected} rejected");
 }
 
 #[test]
-fn segments_full_of_noise_are_refused_without_a_panic() {
+fn random_segments_are_rejected() {
     let superblock = superblock();
     let shard = ShardId(0);
     for seed in 0..20 {
-        let mut random = Random::new(seed);
+        let mut rng = Rng::new(seed);
         let mut disk = MemoryDisk::new();
         crate::format(&mut disk, &superblock).unwrap();
-        let noise: Vec<u8> = std::iter::repeat_with(|| random.next_u64().to_le_bytes())
+        let noise: Vec<u8> = std::iter::repeat_with(|| rng.next_u64().to_le_bytes())
             .flatten()
             .take(64 * BLOCK_BYTES)
             .collect();
         let file = FileName::Segment { shard, sequence: SegmentSequence(1) };
         disk.write_durable(file, 0, &noise).unwrap();
-        let refused = scan(&mut disk, &superblock, shard, &mut |_, _| {}).expect_err("noise is no log");
-        assert_eq!(refused, Refusal::SegmentHeaderless { file });
+        let error = scan(&mut disk, &superblock, shard, &mut |_, _| {}).expect_err("random data is rejected");
+        assert_eq!(error, RecoveryError::BadSegmentHeader { file });
     }
 }

@@ -1,17 +1,15 @@
-//! The log against a disk with faults: what users and Raft rely on, from outside.
-//!
-//! Invariant: every test drives the public interface only. Deliberately absent: real files; those belong to the
-//! driver's tests.
+//! Tests of the log's public API against the in-memory disk with fault injection. Tests on real files are in
+//! `lockstep-ring`.
 
 mod catch_up;
 mod damage;
 mod formatting;
+mod harness;
 mod limits;
 mod model;
 mod property;
 mod restore;
 mod retention;
-mod rig;
 mod rotation;
 mod snapshot;
 mod snapshot_files;

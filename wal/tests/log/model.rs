@@ -1,21 +1,21 @@
-//! What the log should hold, in the simplest words.
+//! A reference model of the log's contents.
 
 use std::collections::BTreeMap;
 
 use lockstep_wal::{CARRIED_KINDS, Lsn, RecordKind, SnapshotId};
 use lockstep_wire::{CellId, LogIndex};
 
-use crate::rig::Seen;
+use crate::harness::OwnedRecord;
 
-/// What a cell has after its records.
+/// A cell's state after applying its records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CellState {
-    pub(crate) entries: BTreeMap<LogIndex, Seen>,
-    pub(crate) carried: BTreeMap<RecordKind, Seen>,
+    pub(crate) entries: BTreeMap<LogIndex, OwnedRecord>,
+    pub(crate) carried: BTreeMap<RecordKind, OwnedRecord>,
 }
 
-/// Carries records out in order.
-pub(crate) fn fold<'a>(records: impl Iterator<Item = &'a Seen>) -> BTreeMap<CellId, CellState> {
+/// Applies the records in order.
+pub(crate) fn fold<'a>(records: impl Iterator<Item = &'a OwnedRecord>) -> BTreeMap<CellId, CellState> {
     let mut cells = BTreeMap::<CellId, CellState>::new();
     for record in records {
         let cell = cells.entry(record.cell).or_default();
@@ -26,7 +26,10 @@ pub(crate) fn fold<'a>(records: impl Iterator<Item = &'a Seen>) -> BTreeMap<Cell
             RecordKind::Truncate => {
                 cell.entries.split_off(&record.index);
             }
-            RecordKind::HardState | RecordKind::SnapshotMark | RecordKind::Manifest | RecordKind::Born => {
+            RecordKind::HardState
+            | RecordKind::Snapshot
+            | RecordKind::Manifest
+            | RecordKind::Bootstrapped => {
                 cell.carried.insert(record.kind, record.clone());
             }
         }
@@ -36,31 +39,31 @@ pub(crate) fn fold<'a>(records: impl Iterator<Item = &'a Seen>) -> BTreeMap<Cell
 
 #[derive(Debug, Default)]
 pub(crate) struct Model {
-    pub(crate) records: BTreeMap<Lsn, Seen>,
+    pub(crate) records: BTreeMap<Lsn, OwnedRecord>,
 }
 
 impl Model {
-    /// The newest snapshot that the cell's records name.
-    pub(crate) fn marked(&self, cell: CellId) -> Option<SnapshotId> {
+    /// The id in the cell's newest snapshot record.
+    pub(crate) fn newest_snapshot(&self, cell: CellId) -> Option<SnapshotId> {
         let mut records = self.records.values().rev();
-        let mark = records.find(|record| record.cell == cell && record.kind == RecordKind::SnapshotMark);
-        mark.map(|mark| SnapshotId { index: mark.index, term: mark.term })
+        let snapshot = records.find(|record| record.cell == cell && record.kind == RecordKind::Snapshot);
+        snapshot.map(|snapshot| SnapshotId { index: snapshot.index, term: snapshot.term })
     }
 
     pub(crate) fn cells(&self) -> BTreeMap<CellId, CellState> {
         fold(self.records.values())
     }
 
-    /// Holds what recovery showed against what was appended, then forgets what the crash took.
-    pub(crate) fn check_recovered(&mut self, seen: &[(Lsn, Seen)], last: Lsn, durable: Lsn) {
+    /// Checks the recovered records against the model, and drops the records lost in the crash.
+    pub(crate) fn check_recovered(&mut self, replayed: &[(Lsn, OwnedRecord)], last: Lsn, durable: Lsn) {
         assert!(last >= durable, "recovery lost durable records: {last} < {durable}");
-        for pair in seen.windows(2) {
-            assert_eq!(pair[0].0.0 + 1, pair[1].0.0, "recovery shows every record, in order");
+        for pair in replayed.windows(2) {
+            assert_eq!(pair[0].0.0 + 1, pair[1].0.0, "recovered LSNs must be consecutive");
         }
-        for (lsn, record) in seen {
+        for (lsn, record) in replayed {
             match self.records.get(lsn) {
-                Some(appended) => assert_eq!(record, appended, "recovery shows what was appended at {lsn}"),
-                // The log itself writes carried records again: what it says must be the newest.
+                Some(appended) => assert_eq!(record, appended, "recovered record differs at {lsn}"),
+                // The log rewrote a carried record, which must match the newest of its kind.
                 None => {
                     assert!(CARRIED_KINDS.contains(&record.kind), "{record:?} was never appended");
                     let before = fold(self.records.range(..lsn).map(|(_, record)| record));
@@ -70,26 +73,23 @@ impl Model {
             }
         }
         self.records.retain(|lsn, _| *lsn <= last);
-        let first = seen.first().map_or(Lsn(last.0 + 1), |(lsn, _)| *lsn);
+        let first = replayed.first().map_or(Lsn(last.0 + 1), |(lsn, _)| *lsn);
         if self.records.keys().any(|lsn| *lsn >= first) {
-            assert_eq!(seen.len(), self.records.range(first..).count());
+            assert_eq!(replayed.len(), self.records.range(first..).count());
         }
-        let recovered = fold(seen.iter().map(|(_, record)| record));
+        let recovered = fold(replayed.iter().map(|(_, record)| record));
         for (cell, expected) in self.cells() {
             let found = recovered.get(&cell).cloned().unwrap_or_default();
-            assert_eq!(found.carried, expected.carried, "cell {cell} keeps what is carried");
-            let marked = self.marked(cell).map_or(LogIndex(0), |id| id.index);
+            assert_eq!(found.carried, expected.carried, "cell {cell} has the wrong carried records");
+            let snapshot_index = self.newest_snapshot(cell).map_or(LogIndex(0), |id| id.index);
             for (index, entry) in &expected.entries {
                 match found.entries.get(index) {
-                    Some(there) => assert_eq!(there, entry),
-                    None => assert!(*index <= marked, "cell {cell} lost its entry {index}"),
+                    Some(actual) => assert_eq!(actual, entry),
+                    None => assert!(*index <= snapshot_index, "cell {cell} lost its entry {index}"),
                 }
             }
             for index in found.entries.keys() {
-                assert!(
-                    expected.entries.contains_key(index),
-                    "cell {cell} has an entry {index} out of nowhere"
-                );
+                assert!(expected.entries.contains_key(index), "cell {cell} has unexpected entry {index}");
             }
         }
     }

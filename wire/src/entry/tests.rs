@@ -1,4 +1,4 @@
-//! Payloads survive the log, and nothing else is taken for one.
+//! Round-trip, rejection and golden tests for log entry payloads.
 
 use proptest::prelude::*;
 
@@ -17,16 +17,16 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A command that owns what it shows, for generating.
+/// Owned field values for a generated command to borrow.
 #[derive(Clone, Debug)]
 struct Parts {
-    pick: u8,
+    variant: u8,
     numbers: [u64; 4],
     short: [u32; 3],
     permits: u16,
     is_shared: bool,
     text: String,
-    data: Vec<u8>,
+    value: Vec<u8>,
     ids: Vec<u64>,
     nonce: [u8; 16],
 }
@@ -39,16 +39,8 @@ fn parts() -> impl Strategy<Value = Parts> {
         prop::collection::vec(any::<u8>(), 0..80),
         prop::collection::vec(any::<u64>(), 0..64),
     );
-    (fixed, sized).prop_map(|((pick, numbers, short, permits, nonce), (is_shared, text, data, ids))| Parts {
-        pick,
-        numbers,
-        short,
-        permits,
-        is_shared,
-        text,
-        data,
-        ids,
-        nonce,
+    (fixed, sized).prop_map(|((variant, numbers, short, permits, nonce), (is_shared, text, value, ids))| {
+        Parts { variant, numbers, short, permits, is_shared, text, value, ids, nonce }
     })
 }
 
@@ -70,27 +62,27 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
     let rows: Vec<MemberRow<'_>> = nodes
         .iter()
         .enumerate()
-        .map(|(at, node)| MemberRow {
+        .map(|(index, node)| MemberRow {
             node: NodeId(*node),
             incarnation: Incarnation(parts.nonce),
-            is_voter: at == 0 || parts.is_shared,
+            is_voter: index == 0 || parts.is_shared,
             peer_address: &parts.text,
             client_address: "",
         })
         .collect();
-    check(match parts.pick % 15 {
-        0 => Command::Blank,
+    check(match parts.variant % 15 {
+        0 => Command::Noop,
         1 => {
             Command::OpenSession { client_id: &parts.text, ttl_ms: parts.short[0], nonce: Nonce(parts.nonce) }
         }
         2 => Command::Acquire(Acquire {
             mutation,
-            mode: Mode::of_permits(parts.permits),
+            mode: Mode::from_permits(parts.permits),
             wait_ms: parts.short[0],
             lock_delay_ms: parts.short[1],
             max_hold_ms: parts.short[2],
             name: &parts.text,
-            data: &parts.data,
+            value: &parts.value,
         }),
         3 => Command::Cancel { mutation, acquire_id },
         4 => Command::Release { mutation, acquire_id, name: &parts.text, token: FencingToken(last) },
@@ -106,11 +98,11 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
         7 => Command::SessionsSilent { silences: Rows::Slice(&silences) },
         8 => Command::SessionsReturned { sessions: Rows::Slice(&sessions) },
         9 => Command::Members(Members {
-            node_max: NodeId(*nodes.last().expect("there is one")),
+            node_max: NodeId(*nodes.last().expect("nodes is not empty")),
             members: Rows::Slice(&rows),
         }),
-        10 => Command::EndQuiet,
-        11 => Command::SetData { mutation, acquire_id, data: &parts.data },
+        10 => Command::EndGracePeriod,
+        11 => Command::SetValue { mutation, acquire_id, value: &parts.value },
         12 => Command::EndHold {
             session: SessionId(session),
             acquire_id,
@@ -124,14 +116,14 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
 
 proptest! {
     #[test]
-    fn a_payload_decodes_to_the_command_that_was_encoded(parts in parts()) {
+    fn command_round_trips(parts in parts()) {
         with_command(&parts, |command| {
             assert_eq!(Command::decode(&encoded(&command)), Ok(command));
         });
     }
 
     #[test]
-    fn every_cut_of_a_payload_is_refused(parts in parts(), cut in any::<prop::sample::Index>()) {
+    fn truncated_payload_is_rejected(parts in parts(), cut in any::<prop::sample::Index>()) {
         with_command(&parts, |command| {
             let payload = encoded(&command);
             assert!(Command::decode(&payload[..cut.index(payload.len())]).is_err());
@@ -139,7 +131,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_left_over_is_refused(parts in parts()) {
+    fn trailing_bytes_are_rejected(parts in parts()) {
         with_command(&parts, |command| {
             let mut payload = encoded(&command);
             payload.push(0);
@@ -148,7 +140,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_decode_or_are_refused_without_a_panic(
+    fn arbitrary_bytes_do_not_panic(
         kind in 0u16..0x50,
         is_framed in any::<bool>(),
         bytes in prop::collection::vec(any::<u8>(), 0..300),
@@ -166,7 +158,7 @@ proptest! {
 }
 
 #[test]
-fn unknown_levels_kinds_and_reasons_are_refused_by_name() {
+fn invalid_payloads_return_specific_errors() {
     assert_eq!(Command::decode(&[1, 0, 0, 0]), Err(DecodeError::UnknownLevel(1)));
     assert_eq!(Command::decode(&[0, 0, 0, 0]), Err(DecodeError::UnknownLevel(0)));
     assert_eq!(Command::decode(&[2, 0, 0x13, 0]), Err(DecodeError::UnknownKind(0x13)));
@@ -182,7 +174,7 @@ fn unknown_levels_kinds_and_reasons_are_refused_by_name() {
 }
 
 #[test]
-fn the_bytes_of_level_2_are_pinned() {
+fn level_2_encoding_is_stable() {
     let seen = [RequestId(7), RequestId(8)];
     let mutation = Mutation {
         session: SessionId(0x0001_0000_0000_002a),
@@ -191,7 +183,7 @@ fn the_bytes_of_level_2_are_pinned() {
     };
     let head = "2a00000000000100" /* session */.to_owned()
         + "0900000000000000" /* request id */
-        + "0200" /* seen, counted */
+        + "0200" /* seen count */
         + "0700000000000000"
         + "0800000000000000";
     let name = "0b00" /* length */
@@ -200,7 +192,7 @@ fn the_bytes_of_level_2_are_pinned() {
     let acquire_id = RequestId(5);
     let session = SessionId(42);
     let golden = [
-        (Command::Blank, "02000000".to_owned()),
+        (Command::Noop, "02000000".to_owned()),
         (
             Command::OpenSession { client_id: "me", ttl_ms: 10_000, nonce: Nonce([0xab; 16]) },
             "0200010002006d6510270000".to_owned() + &"ab".repeat(16),
@@ -213,7 +205,7 @@ fn the_bytes_of_level_2_are_pinned() {
                 lock_delay_ms: 1,
                 max_hold_ms: 2,
                 name: "/ls/demo/ab",
-                data: b"d",
+                value: b"d",
             }),
             "02001000".to_owned()
                 + &head
@@ -222,7 +214,7 @@ fn the_bytes_of_level_2_are_pinned() {
                 + "01000000" /* lock delay */
                 + "02000000" /* max hold */
                 + &name
-                + "010064", /* data */
+                + "010064", /* value */
         ),
         (Command::Cancel { mutation, acquire_id }, "02001100".to_owned() + &head + "0500000000000000"),
         (
@@ -230,7 +222,7 @@ fn the_bytes_of_level_2_are_pinned() {
             "02001200".to_owned() + &head + "0500000000000000" + &name + "6300000000000000",
         ),
         (
-            Command::SetData { mutation, acquire_id, data: b"d" },
+            Command::SetValue { mutation, acquire_id, value: b"d" },
             "02001500".to_owned() + &head + "0500000000000000" + "010064",
         ),
         (Command::CancelWait { session, acquire_id }, "020020002a000000000000000500000000000000".to_owned()),
@@ -258,15 +250,15 @@ fn the_bytes_of_level_2_are_pinned() {
                     client_address: "",
                 }]),
             }),
-            "0200410006000100" /* the highest id, members, counted */
+            "0200410006000100" /* highest id, member count */
                 .to_owned()
                 + "0400"
                 + &"ab".repeat(16)
                 + "01" /* voter */
-                + "010070" /* address for members */
-                + "0000", /* address for clients */
+                + "010070" /* peer address */
+                + "0000", /* client address */
         ),
-        (Command::EndQuiet, "02002800".to_owned()),
+        (Command::EndGracePeriod, "02002800".to_owned()),
         (
             Command::EndHold { session, acquire_id, name: "/ls/demo/ab", reason: EndReason::Revoked },
             "020024002a000000000000000500000000000000".to_owned() + &name + "04",

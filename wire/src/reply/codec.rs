@@ -1,6 +1,4 @@
-//! The layouts of replies and events.
-//!
-//! Invariant: `decode` is the inverse of `encode` for every reply within the limits.
+//! Encoding and decoding of replies and events. Every reply within the limits round-trips.
 
 use super::*;
 
@@ -11,7 +9,7 @@ impl Row<'_> for Attached {
         out.put_u32(self.ttl_ms);
         out.put_u64(self.next_request_id.0);
     }
-    fn read(reader: &mut Reader<'_>) -> Decoded<Attached> {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<Attached> {
         Ok(Attached {
             session: SessionId(reader.u64("session")?),
             status: Status::from_code(reader.u8("status")?)?,
@@ -27,7 +25,7 @@ impl Row<'_> for KeptAlive {
         out.put_u8(self.status as u8);
         out.put_u32(self.ttl_ms);
     }
-    fn read(reader: &mut Reader<'_>) -> Decoded<KeptAlive> {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<KeptAlive> {
         Ok(KeptAlive {
             session: SessionId(reader.u64("session")?),
             status: Status::from_code(reader.u8("status")?)?,
@@ -45,9 +43,9 @@ impl<'a> Row<'a> for HolderView<'a> {
         out.put_u16(self.slot);
         out.put_u64(self.since_ms);
         out.put_bytes(self.client_id.as_bytes());
-        out.put_bytes(self.data);
+        out.put_bytes(self.value);
     }
-    fn read(reader: &mut Reader<'a>) -> Decoded<HolderView<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<HolderView<'a>> {
         Ok(HolderView {
             session: SessionId(reader.u64("session")?),
             acquire_id: RequestId(reader.u64("acquire_id")?),
@@ -56,7 +54,7 @@ impl<'a> Row<'a> for HolderView<'a> {
             slot: reader.u16("slot")?,
             since_ms: reader.u64("since_ms")?,
             client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
-            data: reader.bytes(DATA_BYTES_MAX, "data")?,
+            value: reader.bytes(VALUE_BYTES_MAX, "value")?,
         })
     }
 }
@@ -70,7 +68,7 @@ impl<'a> Row<'a> for WaiterView<'a> {
         out.put_u64(self.since_ms);
         out.put_bytes(self.client_id.as_bytes());
     }
-    fn read(reader: &mut Reader<'a>) -> Decoded<WaiterView<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<WaiterView<'a>> {
         Ok(WaiterView {
             session: SessionId(reader.u64("session")?),
             acquire_id: RequestId(reader.u64("acquire_id")?),
@@ -91,7 +89,7 @@ impl<'a> Row<'a> for ClaimView<'a> {
         out.put_u64(self.since_ms);
         out.put_bytes(self.name.as_bytes());
     }
-    fn read(reader: &mut Reader<'a>) -> Decoded<ClaimView<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<ClaimView<'a>> {
         Ok(ClaimView {
             acquire_id: RequestId(reader.u64("acquire_id")?),
             mode: Mode::read(reader)?,
@@ -107,15 +105,15 @@ impl<'a> Row<'a> for MemberView<'a> {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u16(self.node.0);
         out.put_bool(self.is_voter);
-        out.put_bool(self.is_heard);
+        out.put_bool(self.is_reachable);
         out.put_u64(self.matched.0);
         out.put_bytes(self.address.as_bytes());
     }
-    fn read(reader: &mut Reader<'a>) -> Decoded<MemberView<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<MemberView<'a>> {
         Ok(MemberView {
             node: NodeId(reader.u16("node")?),
             is_voter: reader.bool("is_voter")?,
-            is_heard: reader.bool("is_heard")?,
+            is_reachable: reader.bool("is_reachable")?,
             matched: LogIndex(reader.u64("matched")?),
             address: reader.text(ADDRESS_BYTES_MAX, "address")?,
         })
@@ -125,29 +123,29 @@ impl<'a> Row<'a> for MemberView<'a> {
 impl<'a> Row<'a> for MemberProgress<'a> {
     fn put(&self, out: &mut Vec<u8>) {
         self.member.put(out);
-        out.put_bool(self.is_heard);
+        out.put_bool(self.is_reachable);
         out.put_u64(self.matched.0);
     }
-    fn read(reader: &mut Reader<'a>) -> Decoded<MemberProgress<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<MemberProgress<'a>> {
         Ok(MemberProgress {
             member: MemberRow::read(reader)?,
-            is_heard: reader.bool("is_heard")?,
+            is_reachable: reader.bool("is_reachable")?,
             matched: LogIndex(reader.u64("matched")?),
         })
     }
 }
 
 impl<'a> Reply<'a> {
-    /// The status that the reply starts with.
+    /// Returns the reply's status code.
     pub fn status(&self) -> Status {
         match self {
-            Reply::Refused(refusal) => refusal.status,
+            Reply::Rejected(rejection) => rejection.status,
             Reply::Queued { .. } => Status::Queued,
             Reply::TimedOut => Status::TimedOut,
             Reply::Cancelled => Status::Cancelled,
             Reply::Lost { .. } => Status::Lost,
             Reply::StaleToken => Status::StaleToken,
-            Reply::SnapshotGone | Reply::ChangesGone => Status::Compacted,
+            Reply::SnapshotCompacted | Reply::Compacted => Status::Compacted,
             Reply::Opened { .. }
             | Reply::Attached(_)
             | Reply::KeptAlive(_)
@@ -162,16 +160,16 @@ impl<'a> Reply<'a> {
             | Reply::Status(_)
             | Reply::Members(_)
             | Reply::Transferred { .. }
-            | Reply::SavedPiece(_) => Status::Ok,
+            | Reply::BackupChunk(_) => Status::Ok,
         }
     }
 
-    /// Appends the whole frame of a reply to a request of kind `asked`.
+    /// Appends the reply to `out` as a frame.
     ///
     /// # Panics
-    /// When a refusal has a status that is not one.
-    pub fn encode(&self, asked: u16, cell: CellId, correlation: Correlation, out: &mut Vec<u8>) {
-        frame::encode(out, Head { kind: asked | kind::REPLY, cell, correlation }, |out| {
+    /// Panics if a rejection has a status whose retry class is [`Retry::Done`].
+    pub fn encode(&self, request_kind: u16, cell: CellId, correlation: Correlation, out: &mut Vec<u8>) {
+        frame::encode(out, Header { kind: request_kind | kind::REPLY, cell, correlation }, |out| {
             out.put_u8(self.status() as u8);
             self.put(out);
         });
@@ -179,7 +177,7 @@ impl<'a> Reply<'a> {
 
     fn put(&self, out: &mut Vec<u8>) {
         match self {
-            Reply::Refused(refusal) => refusal.put(out),
+            Reply::Rejected(rejection) => rejection.put(out),
             Reply::Opened { session, ttl_ms, next_request_id } => {
                 out.put_u64(session.0);
                 out.put_u32(*ttl_ms);
@@ -207,8 +205,8 @@ impl<'a> Reply<'a> {
             | Reply::Cancelled
             | Reply::Done
             | Reply::StaleToken
-            | Reply::ChangesGone
-            | Reply::SnapshotGone => {}
+            | Reply::Compacted
+            | Reply::SnapshotCompacted => {}
             Reply::Changes(changes) => changes.put(out),
             Reply::Checked { is_current, latest_token, fence_floor } => {
                 out.put_bool(*is_current);
@@ -224,23 +222,25 @@ impl<'a> Reply<'a> {
                 out.put_u16(leader.0);
                 out.put_u64(term.0);
             }
-            Reply::SavedPiece(piece) => piece.put(out),
+            Reply::BackupChunk(chunk) => chunk.put(out),
         }
     }
 
-    /// Reads a reply out of its frame.
+    /// Decodes a reply. For the reply to a Hello, use [`crate::hello::HelloReply`].
     ///
-    /// A refusal is read whatever was asked, for a node may refuse a call that this build does not know.
-    /// The reply to a Hello has a layout of its own: [`crate::hello::HelloReply`].
-    pub fn decode(frame: &Frame<'a>) -> Decoded<Reply<'a>> {
-        let asked = frame.head.kind & !kind::REPLY;
-        if asked == frame.head.kind || asked == kind::HELLO {
-            return Err(DecodeError::UnknownKind(frame.head.kind));
+    /// Rejections decode for any request kind, including kinds unknown to this build.
+    ///
+    /// # Errors
+    /// Fails if the frame has a different kind or a malformed body.
+    pub fn decode(frame: &Frame<'a>) -> DecodeResult<Reply<'a>> {
+        let request_kind = frame.header.kind & !kind::REPLY;
+        if request_kind == frame.header.kind || request_kind == kind::HELLO {
+            return Err(DecodeError::UnknownKind(frame.header.kind));
         }
         let mut reader = Reader::new(frame.body);
         let status = Status::from_code(reader.u8("status")?)?;
-        let reply = match (status, asked) {
-            (Status::Ok, asked) => Reply::read_ok(asked, &mut reader)?,
+        let reply = match (status, request_kind) {
+            (Status::Ok, request_kind) => Reply::read_ok(request_kind, &mut reader)?,
             (Status::Queued, kind::ACQUIRE) => Reply::Queued { position: reader.u32("position")? },
             (Status::TimedOut, kind::ACQUIRE) => Reply::TimedOut,
             (Status::Cancelled, kind::ACQUIRE) => Reply::Cancelled,
@@ -248,11 +248,11 @@ impl<'a> Reply<'a> {
                 token: FencingToken(reader.u64("token")?),
                 reason: EndReason::read(&mut reader)?,
             },
-            (Status::StaleToken, kind::RELEASE | kind::SET_DATA | kind::REVOKE) => Reply::StaleToken,
-            (Status::Compacted, kind::SAVE_SNAPSHOT) => Reply::SnapshotGone,
-            (Status::Compacted, kind::WATCH) => Reply::ChangesGone,
-            (status, _) if Refusal::is_possible(status) => {
-                Reply::Refused(Refusal::read(status, &mut reader)?)
+            (Status::StaleToken, kind::RELEASE | kind::SET_VALUE | kind::REVOKE) => Reply::StaleToken,
+            (Status::Compacted, kind::SAVE_SNAPSHOT) => Reply::SnapshotCompacted,
+            (Status::Compacted, kind::WATCH) => Reply::Compacted,
+            (status, _) if Rejection::is_rejection_status(status) => {
+                Reply::Rejected(Rejection::read(status, &mut reader)?)
             }
             _ => return Err(DecodeError::Invalid("status")),
         };
@@ -260,9 +260,10 @@ impl<'a> Reply<'a> {
         Ok(reply)
     }
 
-    fn read_ok(asked: u16, reader: &mut Reader<'a>) -> Decoded<Reply<'a>> {
-        let asked = Kind::from_code(asked).map_err(|_| DecodeError::UnknownKind(asked | kind::REPLY))?;
-        Ok(match asked {
+    fn read_ok(request_kind: u16, reader: &mut Reader<'a>) -> DecodeResult<Reply<'a>> {
+        let request_kind = Kind::from_code(request_kind)
+            .map_err(|_| DecodeError::UnknownKind(request_kind | kind::REPLY))?;
+        Ok(match request_kind {
             Kind::OpenSession => Reply::Opened {
                 session: SessionId(reader.u64("session")?),
                 ttl_ms: reader.u32("ttl_ms")?,
@@ -283,7 +284,7 @@ impl<'a> Reply<'a> {
             }),
             Kind::Cancel
             | Kind::Release
-            | Kind::SetData
+            | Kind::SetValue
             | Kind::Revoke
             | Kind::AddLearner
             | Kind::Promote
@@ -304,7 +305,7 @@ impl<'a> Reply<'a> {
             Kind::TransferLeader => {
                 Reply::Transferred { leader: NodeId(reader.u16("leader")?), term: Term(reader.u64("term")?) }
             }
-            Kind::SaveSnapshot => Reply::SavedPiece(SavedPiece::read(reader)?),
+            Kind::SaveSnapshot => Reply::BackupChunk(BackupChunk::read(reader)?),
         })
     }
 }
@@ -315,20 +316,20 @@ impl<'a> LockView<'a> {
         out.put_bool(self.exists);
         self.mode.put(out);
         out.put_u64(self.fence_floor.0);
-        out.put_bool(self.is_quiet);
+        out.put_bool(self.in_grace_period);
         out.put_u32(self.holders_total);
         out.put_u32(self.waiters_total);
         self.holders.put(out);
         self.waiters.put(out);
     }
 
-    fn read(reader: &mut Reader<'a>) -> Decoded<LockView<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<LockView<'a>> {
         Ok(LockView {
             revision: Revision(reader.u64("revision")?),
             exists: reader.bool("exists")?,
             mode: Mode::read(reader)?,
             fence_floor: FencingToken(reader.u64("fence_floor")?),
-            is_quiet: reader.bool("is_quiet")?,
+            in_grace_period: reader.bool("in_grace_period")?,
             holders_total: reader.u32("holders_total")?,
             waiters_total: reader.u32("waiters_total")?,
             holders: Rows::read(reader, VIEW_ROWS_MAX, "holders")?,
@@ -346,7 +347,7 @@ impl<'a> SessionView<'a> {
         self.claims.put(out);
     }
 
-    fn read(reader: &mut Reader<'a>) -> Decoded<SessionView<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<SessionView<'a>> {
         Ok(SessionView {
             revision: Revision(reader.u64("revision")?),
             ttl_ms: reader.u32("ttl_ms")?,
@@ -357,7 +358,7 @@ impl<'a> SessionView<'a> {
     }
 }
 
-/// What a role may be called, in bytes.
+/// Maximum length of a role name.
 const ROLE_BYTES_MAX: usize = 16;
 
 impl<'a> StatusView<'a> {
@@ -373,14 +374,14 @@ impl<'a> StatusView<'a> {
         out.put_u64(self.sessions);
         out.put_u64(self.locks);
         out.put_u64(self.digest);
-        out.put_bool(self.is_short_of_space);
-        out.put_bool(self.is_quiet);
-        out.put_u32(self.quiet_left_ms);
-        out.put_u16(self.copied.0);
+        out.put_bool(self.is_low_on_space);
+        out.put_bool(self.in_grace_period);
+        out.put_u32(self.grace_left_ms);
+        out.put_u16(self.duplicate_node.0);
         self.members.put(out);
     }
 
-    fn read(reader: &mut Reader<'a>) -> Decoded<StatusView<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<StatusView<'a>> {
         Ok(StatusView {
             node: NodeId(reader.u16("node")?),
             role: reader.text(ROLE_BYTES_MAX, "role")?,
@@ -393,10 +394,10 @@ impl<'a> StatusView<'a> {
             sessions: reader.u64("sessions")?,
             locks: reader.u64("locks")?,
             digest: reader.u64("digest")?,
-            is_short_of_space: reader.bool("is_short_of_space")?,
-            is_quiet: reader.bool("is_quiet")?,
-            quiet_left_ms: reader.u32("quiet_left_ms")?,
-            copied: NodeId(reader.u16("copied")?),
+            is_low_on_space: reader.bool("is_low_on_space")?,
+            in_grace_period: reader.bool("in_grace_period")?,
+            grace_left_ms: reader.u32("grace_left_ms")?,
+            duplicate_node: NodeId(reader.u16("duplicate_node")?),
             members: Rows::read(reader, MEMBERS_MAX, "members")?,
         })
     }
@@ -418,10 +419,10 @@ impl<'a> MembersView<'a> {
         self.members.put(out);
     }
 
-    fn read(reader: &mut Reader<'a>) -> Decoded<MembersView<'a>> {
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<MembersView<'a>> {
         Ok(MembersView {
             node: NodeId(reader.u16("node")?),
-            incarnation: Incarnation(reader.random("incarnation")?),
+            incarnation: Incarnation(reader.bytes16("incarnation")?),
             peer_address: reader.text(ADDRESS_BYTES_MAX, "peer_address")?,
             client_address: reader.text(ADDRESS_BYTES_MAX, "client_address")?,
             cells: reader.u16("cells")?,
@@ -437,10 +438,10 @@ impl<'a> MembersView<'a> {
 }
 
 impl<'a> Event<'a> {
-    /// Appends the whole frame.
+    /// Appends the event to `out` as a frame.
     pub fn encode(&self, cell: CellId, out: &mut Vec<u8>) {
-        let head = Head { kind: kind::EVENT, cell, correlation: Correlation(0) };
-        frame::encode(out, head, |out| match self {
+        let header = Header { kind: kind::EVENT, cell, correlation: Correlation(0) };
+        frame::encode(out, header, |out| match self {
             Event::HoldEnded { session, acquire_id, token, reason, name } => {
                 out.put_u8(1);
                 out.put_u64(session.0);
@@ -466,10 +467,13 @@ impl<'a> Event<'a> {
         });
     }
 
-    /// Reads an event out of its frame.
-    pub fn decode(frame: &Frame<'a>) -> Decoded<Event<'a>> {
-        if frame.head.kind != kind::EVENT {
-            return Err(DecodeError::UnknownKind(frame.head.kind));
+    /// Decodes an event.
+    ///
+    /// # Errors
+    /// Fails if the frame has a different kind or a malformed body.
+    pub fn decode(frame: &Frame<'a>) -> DecodeResult<Event<'a>> {
+        if frame.header.kind != kind::EVENT {
+            return Err(DecodeError::UnknownKind(frame.header.kind));
         }
         let mut reader = Reader::new(frame.body);
         let event = match reader.u8("event")? {

@@ -1,6 +1,6 @@
-//! What docs/PROTOCOL.md says of codes, kinds and limits is what the code does.
+//! Checks the codes, kinds and limits in `docs/PROTOCOL.md` against the code.
 
-use super::message::every_kind;
+use super::message::all_kinds;
 use crate::limit::*;
 use crate::reply::DETAIL_BYTES_MAX;
 use crate::request::kind::REPLY;
@@ -17,7 +17,7 @@ fn with_commas(number: usize) -> String {
 }
 
 #[test]
-fn the_document_has_every_status_with_its_class() {
+fn statuses_are_documented() {
     for status in Status::ALL {
         let class = match status.retry() {
             Retry::Done => "done",
@@ -30,9 +30,9 @@ fn the_document_has_every_status_with_its_class() {
     }
 }
 
-/// An example has a field on each line, its bytes first.
+/// Each line of an example describes one field and starts with its bytes in hex.
 #[test]
-fn the_examples_are_golden() {
+fn examples_match_golden_file() {
     let examples: Vec<String> = DOCUMENT
         .split("```\n")
         .skip(1)
@@ -46,22 +46,22 @@ fn the_examples_are_golden() {
 }
 
 #[test]
-fn the_document_has_every_kind() {
-    for kind in every_kind().into_iter().filter(|kind| kind & REPLY == 0) {
+fn frame_kinds_are_documented() {
+    for kind in all_kinds().into_iter().filter(|kind| kind & REPLY == 0) {
         assert!(DOCUMENT.contains(&format!("{kind:#06x}")), "{kind:#06x}");
     }
 }
 
 #[test]
-fn the_document_has_every_kind_of_log_entry() {
+fn entry_kinds_are_documented() {
     let (_, section) = DOCUMENT.split_once("\n## 11. Log entries\n").expect("the section is there");
     for kind in [
-        entry::kind::BLANK,
+        entry::kind::NOOP,
         entry::kind::OPEN_SESSION,
         entry::kind::ACQUIRE,
         entry::kind::CANCEL,
         entry::kind::RELEASE,
-        entry::kind::SET_DATA,
+        entry::kind::SET_VALUE,
         entry::kind::CANCEL_WAIT,
         entry::kind::END_SESSIONS,
         entry::kind::REAP,
@@ -73,11 +73,11 @@ fn the_document_has_every_kind_of_log_entry() {
 }
 
 #[test]
-fn the_document_has_every_limit() {
+fn limits_are_documented() {
     for (name, limit) in [
         ("NAME_BYTES_MAX", NAME_BYTES_MAX),
         ("CLIENT_ID_BYTES_MAX", CLIENT_ID_BYTES_MAX),
-        ("DATA_BYTES_MAX", DATA_BYTES_MAX),
+        ("VALUE_BYTES_MAX", VALUE_BYTES_MAX),
         ("CREDENTIALS_BYTES_MAX", CREDENTIALS_BYTES_MAX),
         ("ADDRESS_BYTES_MAX", ADDRESS_BYTES_MAX),
         ("DETAIL_BYTES_MAX", DETAIL_BYTES_MAX),

@@ -1,14 +1,14 @@
-//! One example of every message, byte for byte, in `wire/golden.txt`.
+//! Compares a sample of every message with `wire/golden.txt`.
 //!
-//! Invariant: a line of that file never changes within a feature level; whoever sees a difference has
-//! changed the protocol. The file is for clients in other languages too.
+//! The bytes in that file must not change within a feature level. They also serve as test vectors for clients
+//! in other languages.
 
 use std::collections::BTreeSet;
 
-use super::message::{CELL, CORRELATION, Message, every_kind, frame_of, with_frame};
-use crate::frame::HEAD_BYTES;
+use super::message::{CELL, CORRELATION, Message, all_kinds, frame_of, with_frame};
+use crate::frame::HEADER_BYTES;
 use crate::hello::{Endpoint, Hello, HelloReply, PeerIdentity, Role, Timing};
-use crate::list::{List, ListOf, ListRows, LockRow, Page, SessionRow};
+use crate::list::{List, ListRows, ListTarget, LockRow, Page, SessionRow};
 use crate::peer::*;
 use crate::reply::*;
 use crate::request::{Acquire, Mode, Mutation, Request, SessionProof, kind};
@@ -20,7 +20,7 @@ const TOKEN: FencingToken = FencingToken(0x0001_0000_0000_0051);
 const NONCE: Nonce = Nonce(*b"0123456789abcdef");
 const CLUSTER: ClusterId = ClusterId(*b"a lockstep test ");
 const INCARNATION: Incarnation = Incarnation(*b"incarnation no 1");
-const BIRTH: BirthId = BirthId(*b"the only birth !");
+const BOOTSTRAP_ID: BootstrapId = BootstrapId(*b"the only birth !");
 const NAME: &str = "/ls/demo/job";
 const ADDRESS: &str = "127.0.0.1:7400";
 const MEMBER_ADDRESSES: &[Endpoint<'static>] = &[Endpoint(ADDRESS), Endpoint("127.0.0.1:7401")];
@@ -33,13 +33,13 @@ const ACQUIRE: Acquire<'static> = Acquire {
     lock_delay_ms: 0,
     max_hold_ms: 0,
     name: NAME,
-    data: b"host-1",
+    value: b"host-1",
 };
 
 const REVISION: Revision = Revision(TOKEN.0);
 const CHANGES: Changes<'static> = Changes {
     revision: REVISION,
-    is_state: false,
+    is_initial_state: false,
     is_complete: true,
     rows: Rows::Slice(&[
         Change::Ended {
@@ -59,7 +59,7 @@ const CHANGES: Changes<'static> = Changes {
             fence: TOKEN,
             since_ms: SINCE_MS,
             client_id: "host/81",
-            data: b"host-1",
+            value: b"host-1",
         },
     ]),
 };
@@ -87,7 +87,7 @@ fn hellos() -> Vec<(&'static str, Message<'static>)> {
             credentials: b"",
         })
     };
-    let welcome = HelloReply {
+    let accepted = HelloReply {
         status: Status::Ok,
         detail: "",
         protocol: 1,
@@ -106,7 +106,7 @@ fn hellos() -> Vec<(&'static str, Message<'static>)> {
         ("hello.client", hello(Role::Client)),
         ("hello.peer-control", hello(Role::PeerControl(identity))),
         ("hello.peer-bulk", hello(Role::PeerBulk(identity))),
-        ("hello-reply.welcome", Message::HelloReply(welcome)),
+        ("hello-reply.welcome", Message::HelloReply(accepted)),
         (
             "hello-reply.wrong-cell",
             Message::HelloReply(HelloReply {
@@ -114,7 +114,7 @@ fn hellos() -> Vec<(&'static str, Message<'static>)> {
                 detail: "there is no cell 9",
                 leader: NodeId(0),
                 leader_address: "",
-                ..welcome
+                ..accepted
             }),
         ),
     ]
@@ -127,7 +127,7 @@ fn requests() -> Vec<(&'static str, Message<'static>)> {
         name: "/ls/demo/ä",
         lock_delay_ms: 5_000,
         max_hold_ms: 60_000,
-        data: b"",
+        value: b"",
         ..ACQUIRE
     };
     let acquire_id = RequestId(6);
@@ -143,15 +143,15 @@ fn requests() -> Vec<(&'static str, Message<'static>)> {
         ("acquire.permits-try", Request::Acquire(shared)),
         ("cancel", Request::Cancel { mutation: MUTATION, acquire_id }),
         ("release", Request::Release { mutation: MUTATION, acquire_id, name: NAME, token: TOKEN }),
-        ("set-data", Request::SetData { mutation: MUTATION, acquire_id, data: b"host-2" }),
+        ("set-data", Request::SetValue { mutation: MUTATION, acquire_id, value: b"host-2" }),
         ("check-token", Request::CheckToken { name: NAME, token: TOKEN, session: SessionId(0) }),
         ("get-lock", Request::GetLock { name: NAME }),
         ("get-session", Request::GetSession { session: SESSION }),
-        ("list.locks", Request::List(List { of: ListOf::Locks { path: "/ls/demo" }, after: b"" })),
-        ("list.holders", Request::List(List { of: ListOf::Holders { name: NAME }, after: b"" })),
-        ("list.waiters", Request::List(List { of: ListOf::Waiters { name: NAME }, after: b"place" })),
-        ("list.sessions", Request::List(List { of: ListOf::Sessions, after: b"" })),
-        ("list.claims", Request::List(List { of: ListOf::Claims { session: SESSION }, after: b"" })),
+        ("list.locks", Request::List(List { target: ListTarget::Locks { path: "/ls/demo" }, after: b"" })),
+        ("list.holders", Request::List(List { target: ListTarget::Holders { name: NAME }, after: b"" })),
+        ("list.waiters", Request::List(List { target: ListTarget::Waiters { name: NAME }, after: b"place" })),
+        ("list.sessions", Request::List(List { target: ListTarget::Sessions, after: b"" })),
+        ("list.claims", Request::List(List { target: ListTarget::Claims { session: SESSION }, after: b"" })),
         ("revoke", Request::Revoke { name: NAME, session: SESSION, acquire_id }),
         ("end-session", Request::EndSession { session: SESSION }),
         ("status", Request::Status),
@@ -176,8 +176,8 @@ fn requests() -> Vec<(&'static str, Message<'static>)> {
             }),
         ),
         ("transfer-leader", Request::TransferLeader { to: NodeId(3) }),
-        ("save-snapshot.begin", Request::SaveSnapshot { snapshot: SnapshotId::default(), piece: 0 }),
-        ("save-snapshot.piece", Request::SaveSnapshot { snapshot: SAVED.snapshot, piece: 2 }),
+        ("save-snapshot.begin", Request::SaveSnapshot { snapshot: SnapshotId::default(), chunk: 0 }),
+        ("save-snapshot.piece", Request::SaveSnapshot { snapshot: BACKUP_CHUNK.snapshot, chunk: 2 }),
         (
             "watch",
             Request::Watch(Watch { path: NAME, is_prefix: false, since: Revision(0), at_least: REVISION }),
@@ -220,7 +220,7 @@ fn session_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
         ("cancel-reply", kind::CANCEL, Reply::Done),
         ("release-reply", kind::RELEASE, Reply::Done),
         ("release-reply.stale-token", kind::RELEASE, Reply::StaleToken),
-        ("set-data-reply", kind::SET_DATA, Reply::Done),
+        ("set-data-reply", kind::SET_VALUE, Reply::Done),
         ("revoke-reply", kind::REVOKE, Reply::Done),
         ("revoke-reply.stale-token", kind::REVOKE, Reply::StaleToken),
         (
@@ -231,27 +231,30 @@ fn session_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
         (
             "refusal.not-leader",
             kind::ACQUIRE,
-            Reply::Refused(Refusal {
+            Reply::Rejected(Rejection {
                 leader: NodeId(1),
                 leader_address: ADDRESS,
-                ..Refusal::new(Status::NotLeader, "")
+                ..Rejection::new(Status::NotLeader, "")
             }),
         ),
         (
             "refusal.wrong-cell",
             kind::GET_LOCK,
-            Reply::Refused(Refusal { cell: CellId(5), ..Refusal::new(Status::WrongCell, "ask cell 5") }),
+            Reply::Rejected(Rejection { cell: CellId(5), ..Rejection::new(Status::WrongCell, "ask cell 5") }),
         ),
         (
             "refusal.overloaded",
             kind::OPEN_SESSION,
-            Reply::Refused(Refusal { retry_after_ms: 250, ..Refusal::new(Status::Overloaded, "requests") }),
+            Reply::Rejected(Rejection {
+                retry_after_ms: 250,
+                ..Rejection::new(Status::Overloaded, "requests")
+            }),
         ),
-        ("refusal.unknown-call", 0x0177, Reply::Refused(Refusal::new(Status::Unsupported, "kind 0x0177"))),
+        ("refusal.unknown-call", 0x0177, Reply::Rejected(Rejection::new(Status::Unsupported, "kind 0x0177"))),
     ]
 }
 
-/// When the lock of the examples was granted.
+/// Grant time used in the samples.
 const SINCE_MS: u64 = 1_790_000_000_000;
 const HOLDER: HolderView<'static> = HolderView {
     session: SESSION,
@@ -261,7 +264,7 @@ const HOLDER: HolderView<'static> = HolderView {
     slot: 0,
     since_ms: SINCE_MS,
     client_id: "host-1/42",
-    data: b"host-1",
+    value: b"host-1",
 };
 const WAITER: WaiterView<'static> = WaiterView {
     session: SessionId(43),
@@ -284,7 +287,7 @@ const LOCK: LockView<'static> = LockView {
     exists: true,
     mode: Mode::Exclusive,
     fence_floor: FencingToken(0),
-    is_quiet: false,
+    in_grace_period: false,
     holders_total: 1,
     waiters_total: 1,
     holders: Rows::Slice(&[HOLDER]),
@@ -309,22 +312,22 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     sessions: 2,
     locks: 1,
     digest: 0x0102_0304_0506_0708,
-    is_short_of_space: false,
-    is_quiet: true,
-    quiet_left_ms: 59_000,
-    copied: NodeId(3),
+    is_low_on_space: false,
+    in_grace_period: true,
+    grace_left_ms: 59_000,
+    duplicate_node: NodeId(3),
     members: Rows::Slice(&[MemberView {
         node: NodeId(2),
         is_voter: true,
-        is_heard: true,
+        is_reachable: true,
         matched: LogIndex(95),
         address: "127.0.0.1:7401",
     }]),
 };
 
-const SAVED: SavedPiece<'static> = SavedPiece {
+const BACKUP_CHUNK: BackupChunk<'static> = BackupChunk {
     snapshot: SnapshotId { index: LogIndex(80), term: Term(3) },
-    piece: 2,
+    chunk: 2,
     is_last: true,
     bytes: b"the end",
 };
@@ -367,7 +370,7 @@ fn read_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
     let absent = LockView {
         exists: false,
         fence_floor: FencingToken(0x0001_0000_0000_0060),
-        is_quiet: true,
+        in_grace_period: true,
         holders_total: 0,
         waiters_total: 0,
         holders: Rows::Slice(&[]),
@@ -407,7 +410,7 @@ fn read_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
                         peer_address: "127.0.0.1:7506",
                         client_address: "127.0.0.1:7406",
                     },
-                    is_heard: true,
+                    is_reachable: true,
                     matched: LogIndex(90),
                 }]),
             }),
@@ -421,10 +424,10 @@ fn read_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
             kind::TRANSFER_LEADER,
             Reply::Transferred { leader: NodeId(3), term: Term(9) },
         ),
-        ("save-snapshot-reply.piece", kind::SAVE_SNAPSHOT, Reply::SavedPiece(SAVED)),
-        ("save-snapshot-reply.gone", kind::SAVE_SNAPSHOT, Reply::SnapshotGone),
+        ("save-snapshot-reply.piece", kind::SAVE_SNAPSHOT, Reply::BackupChunk(BACKUP_CHUNK)),
+        ("save-snapshot-reply.gone", kind::SAVE_SNAPSHOT, Reply::SnapshotCompacted),
         ("watch-reply.changes", kind::WATCH, Reply::Changes(CHANGES)),
-        ("watch-reply.gone", kind::WATCH, Reply::ChangesGone),
+        ("watch-reply.gone", kind::WATCH, Reply::Compacted),
         ("unwatch-reply", kind::UNWATCH, Reply::Done),
     ]
 }
@@ -451,7 +454,12 @@ fn events() -> Vec<(&'static str, Message<'static>)> {
 
 fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
     let term = Term(4);
-    let stranger = CellHello { incarnation: INCARNATION, members_hash: 0xabcd, birth: None, is_born: false };
+    let fresh = CellHello {
+        incarnation: INCARNATION,
+        members_hash: 0xabcd,
+        bootstrap_id: None,
+        is_bootstrapped: false,
+    };
     let append = Append {
         term,
         prev_index: LogIndex(90),
@@ -463,7 +471,7 @@ fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
         ]),
     };
     let manifest = Manifest {
-        birth: BIRTH,
+        bootstrap_id: BOOTSTRAP_ID,
         members: Rows::Slice(&[
             MemberIncarnation { node: NodeId(1), incarnation: INCARNATION },
             MemberIncarnation { node: NodeId(2), incarnation: Incarnation([0xee; 16]) },
@@ -471,77 +479,87 @@ fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
     };
     let (last_index, last_term) = (LogIndex(97), term);
     let snapshot = SnapshotId { index: LogIndex(80), term: Term(3) };
-    let piece = SnapshotPiece { term, snapshot, piece: 2, is_last: true, bytes: b"the end" };
-    let reply = |answer| PeerMessage::SnapshotReply(SnapshotReply { term, snapshot, answer });
+    let chunk = SnapshotChunk { term, snapshot, chunk: 2, is_last: true, bytes: b"the end" };
+    let reply = |outcome| PeerMessage::SnapshotReply(SnapshotReply { term, snapshot, outcome });
     let conflict =
         AppendOutcome::Conflict { prev_index: LogIndex(90), hint: LogIndex(80), hint_term: Term(2) };
     [
-        ("peer.cell-hello.unborn", PeerMessage::CellHello(stranger)),
+        ("peer.cell-hello.unborn", PeerMessage::CellHello(fresh)),
         (
             "peer.cell-hello.born",
-            PeerMessage::CellHello(CellHello { birth: Some(BIRTH), is_born: true, ..stranger }),
+            PeerMessage::CellHello(CellHello {
+                bootstrap_id: Some(BOOTSTRAP_ID),
+                is_bootstrapped: true,
+                ..fresh
+            }),
         ),
-        ("peer.refused", PeerMessage::Refused { reason: PeerRefusal::OtherIncarnation }),
+        ("peer.refused", PeerMessage::Rejected { reason: PeerRejection::IncarnationMismatch }),
         ("peer.manifest", PeerMessage::Manifest(manifest)),
-        ("peer.manifest-stored", PeerMessage::ManifestStored { birth: BIRTH }),
-        ("peer.born", PeerMessage::Born { birth: BIRTH }),
-        ("peer.vote", PeerMessage::Vote { ballot: Ballot::Pre, term: Term(5), last_index, last_term }),
-        ("peer.vote-reply", PeerMessage::VoteReply { ballot: Ballot::Real, term: Term(5), is_granted: true }),
-        ("peer.take-over", PeerMessage::TakeOver { term, is_wished: true }),
+        ("peer.manifest-stored", PeerMessage::ManifestStored { bootstrap_id: BOOTSTRAP_ID }),
+        ("peer.born", PeerMessage::Bootstrapped { bootstrap_id: BOOTSTRAP_ID }),
+        (
+            "peer.vote",
+            PeerMessage::Vote { vote_kind: VoteKind::PreVote, term: Term(5), last_index, last_term },
+        ),
+        (
+            "peer.vote-reply",
+            PeerMessage::VoteReply { vote_kind: VoteKind::Vote, term: Term(5), is_granted: true },
+        ),
+        ("peer.take-over", PeerMessage::TimeoutNow { term, is_requested: true }),
         ("peer.append", PeerMessage::Append(append)),
         (
             "peer.append-reply.durable",
             PeerMessage::AppendReply { term, outcome: AppendOutcome::Durable { through: LogIndex(92) } },
         ),
         ("peer.append-reply.conflict", PeerMessage::AppendReply { term, outcome: conflict }),
-        ("peer.snapshot-piece", PeerMessage::SnapshotPiece(piece)),
-        ("peer.snapshot-reply.wanted", reply(SnapshotAnswer::Wanted { piece: 3 })),
-        ("peer.snapshot-reply.installed", reply(SnapshotAnswer::Installed)),
-        ("peer.snapshot-reply.refused", reply(SnapshotAnswer::Refused)),
-        ("peer.snapshot-reply.missing", reply(SnapshotAnswer::Missing)),
+        ("peer.snapshot-piece", PeerMessage::SnapshotChunk(chunk)),
+        ("peer.snapshot-reply.wanted", reply(SnapshotOutcome::NeedChunk { chunk: 3 })),
+        ("peer.snapshot-reply.installed", reply(SnapshotOutcome::Installed)),
+        ("peer.snapshot-reply.refused", reply(SnapshotOutcome::Rejected)),
+        ("peer.snapshot-reply.missing", reply(SnapshotOutcome::Missing)),
         ("peer.digest", PeerMessage::Digest { index: LogIndex(4096), digest: 0xfeed }),
-        ("peer.digest-disagrees", PeerMessage::DigestDisagrees { index: LogIndex(4096), digest: 0xbeef }),
+        ("peer.digest-disagrees", PeerMessage::DigestMismatch { index: LogIndex(4096), digest: 0xbeef }),
     ]
     .map(|(name, message)| (name, Message::Peer(message)))
     .to_vec()
 }
 
-const BEATS: &[Beat] = &[
-    Beat {
+const HEARTBEATS: &[Heartbeat] = &[
+    Heartbeat {
         cell: CellId(0),
-        kind: BeatKind::Ask,
+        kind: HeartbeatKind::Request,
         term: Term(4),
         round: RoundId(1_000),
         committed: LogIndex(96),
-        is_short_of_space: false,
+        is_low_on_space: false,
     },
-    Beat {
+    Heartbeat {
         cell: CellId(1),
-        kind: BeatKind::Answer,
+        kind: HeartbeatKind::Response,
         term: Term(9),
         round: RoundId(3),
         committed: LogIndex(0),
-        is_short_of_space: true,
+        is_low_on_space: true,
     },
-    Beat {
+    Heartbeat {
         cell: CellId(2),
-        kind: BeatKind::Deposed,
+        kind: HeartbeatKind::HigherTerm,
         term: Term(6),
         round: RoundId(2),
         committed: LogIndex(0),
-        is_short_of_space: false,
+        is_low_on_space: false,
     },
 ];
 
-/// Every example with its name.
+/// Returns all samples with their labels.
 pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     let replies = session_replies().into_iter().chain(read_replies()).chain(pages());
     let mut all = hellos();
     all.extend(requests());
-    all.extend(replies.map(|(name, asked, reply)| (name, Message::Reply(asked, reply))));
+    all.extend(replies.map(|(name, request_kind, reply)| (name, Message::Reply(request_kind, reply))));
     all.extend(events());
     all.extend(peer_messages());
-    all.push(("peer.beats", Message::Beats(Rows::Slice(BEATS))));
+    all.push(("peer.beats", Message::Heartbeats(Rows::Slice(HEARTBEATS))));
     all
 }
 
@@ -550,7 +568,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn every_message_is_these_bytes() {
+fn encodings_match_golden_file() {
     let mut text = format!(
         "# One frame a line: its name, its head, its body, in hex. docs/PROTOCOL.md says what each byte means.\n\
          # Cell {CELL} and correlation {:#018x} where a message has them.\n",
@@ -558,38 +576,38 @@ fn every_message_is_these_bytes() {
     );
     for (name, message) in samples() {
         let bytes = message.encode();
-        let (head, body) = bytes.split_at(HEAD_BYTES);
-        let line = format!("{name} {} {}", hex(head), hex(body));
+        let (header, body) = bytes.split_at(HEADER_BYTES);
+        let line = format!("{name} {} {}", hex(header), hex(body));
         text.push_str(line.trim_end());
         text.push('\n');
     }
-    // Nothing rewrites the file: whoever means to change the protocol takes these lines over by hand.
+    // The file is never regenerated. For an intentional protocol change, copy the new lines by hand.
     let pinned: BTreeSet<&str> = include_str!("../../golden.txt").lines().collect();
     let changed: Vec<&str> = text.lines().filter(|line| !pinned.contains(line)).collect();
-    assert!(changed.is_empty(), "wire/golden.txt has other bytes for:\n{}", changed.join("\n"));
-    assert_eq!(text, include_str!("../../golden.txt"), "lines are missing, or in another order");
+    assert!(changed.is_empty(), "encodings differ from wire/golden.txt:\n{}", changed.join("\n"));
+    assert_eq!(text, include_str!("../../golden.txt"), "lines are missing or out of order");
 }
 
 #[test]
-fn every_kind_has_an_example_that_decodes_to_itself() {
+fn every_kind_has_a_round_tripping_sample() {
     let mut kinds = BTreeSet::new();
     for (name, message) in samples() {
         with_frame(&message.encode(), |frame| {
-            kinds.insert(frame.head.kind);
+            kinds.insert(frame.header.kind);
             assert_eq!(Message::decode(frame), Ok(message), "{name}");
         });
     }
-    for kind in every_kind() {
+    for kind in all_kinds() {
         assert!(kinds.contains(&kind), "kind {kind:#06x} has no example");
     }
 }
 
 #[test]
-fn every_truncation_is_refused() {
+fn truncated_messages_are_rejected() {
     for (name, message) in samples() {
         with_frame(&message.encode(), |frame| {
             for count in 0..frame.body.len() {
-                let cut = frame_of(frame.head.kind, &frame.body[..count]);
+                let cut = frame_of(frame.header.kind, &frame.body[..count]);
                 let error = Message::decode(&cut).expect_err(name);
                 assert!(matches!(error, DecodeError::Truncated(_)), "{name} cut to {count}: {error}");
             }
@@ -598,11 +616,11 @@ fn every_truncation_is_refused() {
 }
 
 #[test]
-fn trailing_bytes_are_refused() {
+fn trailing_bytes_are_rejected() {
     for (name, message) in samples() {
         with_frame(&message.encode(), |frame| {
             let longer = [frame.body, &[0]].concat();
-            let error = Message::decode(&frame_of(frame.head.kind, &longer)).expect_err(name);
+            let error = Message::decode(&frame_of(frame.header.kind, &longer)).expect_err(name);
             assert_eq!(error, DecodeError::Trailing { bytes: 1 }, "{name}");
         });
     }

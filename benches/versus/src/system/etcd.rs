@@ -1,8 +1,7 @@
-//! etcd: five members, a lease per client, and locks as its concurrency package makes them.
+//! etcd: five members, one lease per client, and the lock recipe of etcd's `concurrency` package.
 //!
-//! A client that finds its lock free needs one transaction. One that has to stand in line uses the lock service, which
-//! does the rest of the recipe inside the server. Clients connect to the leader: followers pass requests on, and
-//! keep-alives at a great price.
+//! An uncontended acquire is one transaction. Contended acquires use the server-side lock service. Clients
+//! connect to the leader, because forwarding through a follower is expensive, especially for keep-alives.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -19,34 +18,34 @@ use lockstep_local::process::Process;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{System, directory, until_ready};
-use crate::load::{self, Pace};
+use super::{System, directory, wait_until_ready};
+use crate::load::{self, KeepAliveTimer};
 use crate::workload::{TTL, Work, Workload};
 
 const MEMBERS: usize = 5;
-/// The lease that a connection's stream begins with: longer than any measurement, and of no further use.
+/// TTL of the placeholder lease that opens a keep-alive stream. It must outlast any measurement.
 const CONNECTION_TTL_SECONDS: i64 = 86_400;
-const STREAM_ENDED: &str = "the stream of keep-alives has ended";
+const STREAM_ENDED: &str = "keep-alive stream closed";
 
 pub(crate) struct Etcd {
-    /// First, so that nobody writes into the directory any more when it goes.
+    /// Declared first, so that the processes stop before the directory is removed.
     members: Vec<Process>,
-    /// Where the leader serves clients.
+    /// The leader's client URL.
     leader: String,
     _directory: TempDir,
 }
 
 impl Etcd {
-    pub(crate) async fn start(program: &Path, beside: &Path) -> anyhow::Result<Etcd> {
-        let directory = directory(beside, System::Etcd)?;
+    pub(crate) async fn start(program: &Path, parent_dir: &Path) -> anyhow::Result<Etcd> {
+        let directory = directory(parent_dir, System::Etcd)?;
         let url = || format!("http://{}", free_port());
-        let places: Vec<(String, String, String)> =
+        let nodes: Vec<(String, String, String)> =
             (1..=MEMBERS).map(|number| (format!("member-{number}"), url(), url())).collect();
-        let cluster: Vec<String> = places.iter().map(|(name, _, peer)| format!("{name}={peer}")).collect();
+        let cluster: Vec<String> = nodes.iter().map(|(name, _, peer)| format!("{name}={peer}")).collect();
         let cluster = cluster.join(",");
         let start = |(name, client, peer): &(String, String, String)| {
             let mut command = Command::new(program);
-            // What the user's own etcd is told is not for these.
+            // Ignore the user's own etcd configuration.
             for (variable, _) in std::env::vars_os() {
                 let is_other = variable.to_str().is_some_and(|name| name.starts_with("ETCD_"));
                 if is_other && variable != "ETCD_UNSUPPORTED_ARCH" {
@@ -59,14 +58,14 @@ impl Etcd {
             command.args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"]);
             Process::spawn(command)
         };
-        let mut members: Vec<Process> = places.iter().map(start).collect();
-        let clients: Vec<&String> = places.iter().map(|(_, client, _)| client).collect();
-        let leader = until_ready(System::Etcd, &mut members, async || leader_of(&clients).await).await?;
+        let mut members: Vec<Process> = nodes.iter().map(start).collect();
+        let clients: Vec<&String> = nodes.iter().map(|(_, client, _)| client).collect();
+        let leader = wait_until_ready(System::Etcd, &mut members, async || leader_of(&clients).await).await?;
         Ok(Etcd { members, leader, _directory: directory })
     }
 }
 
-/// Where the leader serves, once every member knows it.
+/// Returns the leader's client URL once every member knows a leader.
 async fn leader_of(clients: &[&String]) -> Option<String> {
     let mut found = None;
     for client in clients {
@@ -90,52 +89,52 @@ impl load::Servers for Etcd {
 
     async fn connect(&self) -> anyhow::Result<Connection> {
         let mut api = Api::connect([&self.leader], None).await?;
-        let beats = Beats::start(&mut api).await?;
-        Ok(Connection { api, beats })
+        let keep_alives = KeepAliveStream::start(&mut api).await?;
+        Ok(Connection { api, keep_alives })
     }
 }
 
 #[derive(Clone)]
 pub(crate) struct Connection {
     api: Api,
-    beats: Beats,
+    keep_alives: KeepAliveStream,
 }
 
 impl load::Connection for Connection {
     type Client = Client;
 
     async fn open(&self, workload: Workload, lock: String) -> anyhow::Result<Client> {
-        let (mut api, beats) = (self.api.clone(), self.beats.clone());
+        let (mut api, keep_alives) = (self.api.clone(), self.keep_alives.clone());
         let lease = api.lease_grant(i64::try_from(TTL.as_secs())?, None).await?.id();
         if workload.work() != Work::KeepAlives {
-            let beats = beats.clone();
-            // Ends with the runtime, or with the lease.
+            let keep_alives = keep_alives.clone();
+            // Runs until the runtime shuts down or the lease expires.
             tokio::spawn(async move {
-                while beats.beat(lease).await.is_ok() {
+                while keep_alives.renew(lease).await.is_ok() {
                     tokio::time::sleep(TTL / 3).await;
                 }
             });
         }
-        let is_alone = workload.work() == Work::Pairs;
-        Ok(Client { api, lease, lock, is_alone, beats, pace: Pace::new() })
+        let is_uncontended = workload.work() == Work::Pairs;
+        Ok(Client { api, lease, lock, is_uncontended, keep_alives, timer: KeepAliveTimer::new() })
     }
 }
 
-/// Who waits for the answer to a keep-alive, by lease: the TTL, or 0 when the lease is over.
+/// Pending keep-alives by lease id. The response is the TTL, or 0 if the lease expired.
 type Waiting = Arc<Mutex<HashMap<i64, oneshot::Sender<i64>>>>;
 
-/// The stream of keep-alives that the leases of a connection share, as in etcd's own client.
+/// One stream shared by all leases of a connection, as in etcd's official client.
 #[derive(Clone)]
-struct Beats {
+struct KeepAliveStream {
     leases: mpsc::UnboundedSender<i64>,
     waiting: Waiting,
 }
 
-impl Beats {
-    async fn start(api: &mut Api) -> anyhow::Result<Beats> {
-        // The crate opens a stream for a lease.
+impl KeepAliveStream {
+    async fn start(api: &mut Api) -> anyhow::Result<KeepAliveStream> {
+        // `etcd_client` needs a lease to open the stream.
         let first = api.lease_grant(CONNECTION_TTL_SECONDS, None).await?.id();
-        let (mut keeper, mut answers) = api.lease_keep_alive(first).await?;
+        let (mut keeper, mut responses) = api.lease_keep_alive(first).await?;
         let (leases, mut due) = mpsc::unbounded_channel();
         let waiting = Waiting::default();
         tokio::spawn(async move {
@@ -146,22 +145,22 @@ impl Beats {
                 }
             }
         });
-        let told = Arc::clone(&waiting);
+        let pending = Arc::clone(&waiting);
         tokio::spawn(async move {
-            while let Ok(Some(answer)) = answers.message().await {
-                if let Some(waiting) = lock(&told).remove(&answer.id()) {
-                    // A client that has ended does not listen any more.
-                    let _ = waiting.send(answer.ttl());
+            while let Ok(Some(response)) = responses.message().await {
+                if let Some(waiting) = lock(&pending).remove(&response.id()) {
+                    // The client may have been dropped.
+                    let _ = waiting.send(response.ttl());
                 }
             }
-            lock(&told).clear();
+            lock(&pending).clear();
         });
-        Ok(Beats { leases, waiting })
+        Ok(KeepAliveStream { leases, waiting })
     }
 
-    async fn beat(&self, lease: i64) -> anyhow::Result<()> {
-        let (answer, ttl) = oneshot::channel();
-        lock(&self.waiting).insert(lease, answer);
+    async fn renew(&self, lease: i64) -> anyhow::Result<()> {
+        let (response, ttl) = oneshot::channel();
+        lock(&self.waiting).insert(lease, response);
         self.leases.send(lease).context(STREAM_ENDED)?;
         ensure!(ttl.await.context(STREAM_ENDED)? > 0, "the lease has expired");
         Ok(())
@@ -176,35 +175,34 @@ pub(crate) struct Client {
     api: Api,
     lease: i64,
     lock: String,
-    /// Whether nobody else wants its lock.
-    is_alone: bool,
-    beats: Beats,
-    /// For a client that only lives.
-    pace: Pace,
+    is_uncontended: bool,
+    keep_alives: KeepAliveStream,
+    /// Used only by the keep-alive workload.
+    timer: KeepAliveTimer,
 }
 
 impl Client {
-    /// Enters the line by a key of the lease's own, and looks who is first in it, in one transaction.
-    async fn acquire_free(&mut self) -> anyhow::Result<String> {
-        let line = format!("{}/", self.lock);
-        let own = format!("{line}{:x}", self.lease);
+    /// Creates the lease's key and reads the head of the wait queue in one transaction.
+    async fn acquire_uncontended(&mut self) -> anyhow::Result<String> {
+        let prefix = format!("{}/", self.lock);
+        let own = format!("{prefix}{:x}", self.lease);
         let oldest = GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend);
-        let first = TxnOp::get(line, Some(oldest.with_limit(1)));
+        let first = TxnOp::get(prefix, Some(oldest.with_limit(1)));
         let enter = TxnOp::put(own.as_str(), "", Some(PutOptions::new().with_lease(self.lease)));
         let is_new = Compare::create_revision(own.as_str(), CompareOp::Equal, 0);
         let transaction = Txn::new().when([is_new]).and_then([enter, first.clone()]).or_else([first]);
-        let answers = self.api.txn(transaction).await?.op_responses();
-        let is_first = matches!(answers.last(), Some(TxnOpResponse::Get(line))
-            if line.kvs().first().is_some_and(|first| first.key() == own.as_bytes()));
+        let responses = self.api.txn(transaction).await?.op_responses();
+        let is_first = matches!(responses.last(), Some(TxnOpResponse::Get(queue))
+            if queue.kvs().first().is_some_and(|first| first.key() == own.as_bytes()));
         ensure!(is_first, "{} is not free", self.lock);
         Ok(own)
     }
 }
 
 impl load::Client for Client {
-    async fn pair(&mut self) -> anyhow::Result<()> {
-        if self.is_alone {
-            let own = self.acquire_free().await?;
+    async fn acquire_and_release(&mut self) -> anyhow::Result<()> {
+        if self.is_uncontended {
+            let own = self.acquire_uncontended().await?;
             self.api.delete(own, None).await?;
         } else {
             let options = LockOptions::new().with_lease(self.lease);
@@ -215,7 +213,7 @@ impl load::Client for Client {
     }
 
     async fn keep_alive(&mut self) -> anyhow::Result<()> {
-        self.pace.wait().await;
-        self.beats.beat(self.lease).await
+        self.timer.wait().await;
+        self.keep_alives.renew(self.lease).await
     }
 }

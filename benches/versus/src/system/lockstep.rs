@@ -1,4 +1,4 @@
-//! Lockstep: five `lockstep serve` processes, and the client crate as an application has it.
+//! Lockstep: five `lockstep serve` processes, used through the public client API.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,26 +13,26 @@ use lockstep_wire::CellId;
 
 use super::{System, directory};
 use crate::load;
-use crate::workload::{KEEP_ALIVE_EVERY, TTL, Work, Workload};
+use crate::workload::{KEEP_ALIVE_INTERVAL, TTL, Work, Workload};
 
 const NODES: usize = 5;
-/// Cells, shards and the size of a segment are what `lockstep format` makes unless it is told otherwise.
+/// The defaults of `lockstep format`.
 const CELLS: u16 = 8;
 const SHARDS: u16 = 1;
 const SEGMENT_MIB: u64 = 64;
 
-/// A session is not looked at again for so long after a beat: the next one comes a tenth early at most.
-const BEAT_MIN: Duration = KEEP_ALIVE_EVERY.saturating_sub(Duration::from_millis(300));
-/// Then it is looked at so often, so that no two beats are taken for one.
-const LOOK: Duration = Duration::from_millis(200);
+/// Time to sleep after a keep-alive. Jitter makes the next one at most 10% early.
+const KEEP_ALIVE_GAP_MIN: Duration = KEEP_ALIVE_INTERVAL.saturating_sub(Duration::from_millis(300));
+/// Short enough that two keep-alives are never counted as one.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) struct Lockstep(Cluster);
 
 impl Lockstep {
-    /// Starts them, and waits until each cell has a leader.
-    pub(crate) fn start(beside: &Path) -> anyhow::Result<Lockstep> {
+    /// Starts the nodes and waits until every cell has a leader.
+    pub(crate) fn start(parent_dir: &Path) -> anyhow::Result<Lockstep> {
         let addresses: Vec<_> = (0..NODES).map(|_| (free_port(), free_port())).collect();
-        let directory = directory(beside, System::Lockstep)?;
+        let directory = directory(parent_dir, System::Lockstep)?;
         let mut cluster = Cluster::format_at(directory, &addresses, layout(CELLS, SHARDS), SEGMENT_MIB, "");
         cluster.start_all();
         for cell in 0..CELLS {
@@ -55,7 +55,7 @@ impl load::Servers for Lockstep {
     }
 }
 
-/// A client of the crate has one connection to each cell that it uses. The locks of a team are in one cell.
+/// The client opens one connection per cell in use, and all locks of a team are in one cell.
 #[derive(Clone)]
 pub(crate) struct Connection(Api);
 
@@ -64,9 +64,9 @@ impl load::Connection for Connection {
 
     async fn open(&self, workload: Workload, lock: String) -> anyhow::Result<Client> {
         let ttl = match workload.work() {
-            Work::Pairs | Work::Handovers => TTL,
-            // The crate beats three times in a TTL.
-            Work::KeepAlives => 3 * KEEP_ALIVE_EVERY,
+            Work::Pairs | Work::Handoffs => TTL,
+            // The client sends three keep-alives per TTL.
+            Work::KeepAlives => 3 * KEEP_ALIVE_INTERVAL,
         };
         let session = self.0.open_session(&lock, ttl).await?;
         Ok(Client { _connection: self.clone(), safe_until: session.safe_until(), session, lock })
@@ -76,31 +76,31 @@ impl load::Connection for Connection {
 pub(crate) struct Client {
     session: Session,
     lock: String,
-    /// As it was when its last beat was seen.
+    /// The lease deadline at the last observed keep-alive.
     safe_until: Time,
     _connection: Connection,
 }
 
 impl load::Client for Client {
-    async fn pair(&mut self) -> anyhow::Result<()> {
+    async fn acquire_and_release(&mut self) -> anyhow::Result<()> {
         let guard = self.session.acquire(&self.lock).await?;
         guard.release().await?;
         Ok(())
     }
 
-    /// The crate beats by itself; each answer moves the time until which the session is safe.
+    /// The client sends keep-alives itself, so this waits for the lease deadline to advance.
     async fn keep_alive(&mut self) -> anyhow::Result<()> {
-        tokio::time::sleep(BEAT_MIN).await;
+        tokio::time::sleep(KEEP_ALIVE_GAP_MIN).await;
         loop {
             if let Condition::Ended(reason) = self.session.condition() {
-                bail!("the session has ended: {reason:?}");
+                bail!("session ended: {reason:?}");
             }
             let safe_until = self.session.safe_until();
             if safe_until != self.safe_until {
                 self.safe_until = safe_until;
                 return Ok(());
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Redis: one node that syncs every write, `SET NX PX` with a random value, and a script that compares and deletes.
+//! Redis: one node that syncs every write, `SET NX PX` with a random value, and a compare-and-delete script.
 //!
-//! Deliberately absent: a line of waiters. Redis has none, and clients that poll would measure how often they do.
+//! Redis has no wait queue, so the handoff workload is skipped.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,14 +14,14 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, ExistenceCheck, Script, SetExpiry, SetOptions};
 use tempfile::TempDir;
 
-use super::{System, directory, until_ready};
-use crate::load::{self, Pace};
+use super::{System, directory, wait_until_ready};
+use crate::load::{self, KeepAliveTimer};
 use crate::workload::{TTL, Work, Workload};
 
-/// How long an answer may take: on a busy disk longer than the library has it.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// The library's default is too short for a busy disk.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Deletes a lock only if it is still the caller's.
+/// Deletes a lock only if the caller still holds it.
 static RELEASE: LazyLock<Script> = LazyLock::new(|| {
     Script::new(
         "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0",
@@ -29,15 +29,15 @@ static RELEASE: LazyLock<Script> = LazyLock::new(|| {
 });
 
 pub(crate) struct Redis {
-    /// First, so that nobody writes into the directory any more when it goes.
+    /// Declared first, so that the process stops before the directory is removed.
     server: [Process; 1],
     api: redis::Client,
     _directory: TempDir,
 }
 
 impl Redis {
-    pub(crate) async fn start(program: &Path, beside: &Path) -> anyhow::Result<Redis> {
-        let directory = directory(beside, System::Redis)?;
+    pub(crate) async fn start(program: &Path, parent_dir: &Path) -> anyhow::Result<Redis> {
+        let directory = directory(parent_dir, System::Redis)?;
         let address = free_port();
         let mut command = Command::new(program);
         command.args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string(), "--dir"]);
@@ -48,13 +48,13 @@ impl Redis {
             let mut connection = connect(&api).await.ok()?;
             redis::cmd("PING").query_async::<()>(&mut connection).await.ok()
         };
-        until_ready(System::Redis, &mut server, ping).await?;
+        wait_until_ready(System::Redis, &mut server, ping).await?;
         Ok(Redis { server, api, _directory: directory })
     }
 }
 
 async fn connect(api: &redis::Client) -> anyhow::Result<MultiplexedConnection> {
-    let config = AsyncConnectionConfig::new().set_response_timeout(Some(ANSWER_MAX));
+    let config = AsyncConnectionConfig::new().set_response_timeout(Some(RESPONSE_TIMEOUT));
     Ok(api.get_multiplexed_async_connection_with_config(&config).await?)
 }
 
@@ -78,7 +78,7 @@ impl load::Connection for Connection {
 
     async fn open(&self, workload: Workload, lock: String) -> anyhow::Result<Client> {
         let ttl_ms = u64::try_from(TTL.as_millis())?;
-        let mut client = Client { connection: self.0.clone(), lock, ttl_ms, pace: Pace::new() };
+        let mut client = Client { connection: self.0.clone(), lock, ttl_ms, timer: KeepAliveTimer::new() };
         if workload.work() == Work::KeepAlives {
             client.acquire().await?;
         }
@@ -90,37 +90,37 @@ pub(crate) struct Client {
     connection: MultiplexedConnection,
     lock: String,
     ttl_ms: u64,
-    /// For a client that only lives.
-    pace: Pace,
+    /// Used only by the keep-alive workload.
+    timer: KeepAliveTimer,
 }
 
 impl Client {
-    /// Takes the lock, and gives the value that it was taken with.
+    /// Acquires the lock and returns its random value.
     async fn acquire(&mut self) -> anyhow::Result<[u8; 16]> {
         let mut value = [0; 16];
-        getrandom::fill(&mut value).context("the system gave no random bytes")?;
+        getrandom::fill(&mut value).context("failed to get random bytes")?;
         let options = SetOptions::default()
             .conditional_set(ExistenceCheck::NX)
             .with_expiration(SetExpiry::PX(self.ttl_ms));
         let mut set = redis::cmd("SET");
         set.arg(&self.lock).arg(&value).arg(options);
-        let answer: Option<String> = set.query_async(&mut self.connection).await?;
-        ensure!(answer.is_some(), "{} is not free", self.lock);
+        let response: Option<String> = set.query_async(&mut self.connection).await?;
+        ensure!(response.is_some(), "{} is not free", self.lock);
         Ok(value)
     }
 }
 
 impl load::Client for Client {
-    async fn pair(&mut self) -> anyhow::Result<()> {
+    async fn acquire_and_release(&mut self) -> anyhow::Result<()> {
         let value = self.acquire().await?;
         let mut release = RELEASE.key(&self.lock);
         let deleted: u32 = release.arg(&value).invoke_async(&mut self.connection).await?;
-        ensure!(deleted == 1, "{} had another holder at its release", self.lock);
+        ensure!(deleted == 1, "{} was no longer held at release", self.lock);
         Ok(())
     }
 
     async fn keep_alive(&mut self) -> anyhow::Result<()> {
-        self.pace.wait().await;
+        self.timer.wait().await;
         let mut expire = redis::cmd("PEXPIRE");
         expire.arg(&self.lock).arg(self.ttl_ms);
         let found: u32 = expire.query_async(&mut self.connection).await?;

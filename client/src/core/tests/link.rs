@@ -1,336 +1,338 @@
-//! Which member the core talks to, and what it sends again.
+//! Tests of failover and retries.
 
 use lockstep_wire::hello::{Endpoint, Timing};
-use lockstep_wire::reply::Event as Told;
+use lockstep_wire::reply::Event as ServerEvent;
 use lockstep_wire::request::kind;
 use lockstep_wire::{Rows, Status};
 
 use super::*;
 
 #[test]
-fn a_hundred_sessions_live_through_an_election_of_three_seconds() {
-    let mut rig = Rig::new();
-    let keys: Vec<SessionKey> = (0..100).map(|_| rig.open(10_000)).collect();
+fn sessions_survive_a_three_second_election() {
+    let mut harness = Harness::new();
+    let keys: Vec<SessionKey> = (0..100).map(|_| harness.open(10_000)).collect();
     let calls: Vec<CallId> =
-        keys.iter().zip(0..).map(|(key, number)| rig.hold(*key, &format!("{NAME}{number}"))).collect();
-    rig.pass_ms(3_000);
-    rig.is_refusing = true;
-    rig.cut();
-    rig.pass_ms(1_500);
-    rig.is_refusing = false;
-    rig.cell.leader_is = Some(String::new());
-    rig.pass_ms(1_500);
-    rig.cell.leader_is = None;
-    rig.pass_ms(30_000);
-    assert!(calls.iter().all(|call| rig.is_held(*call)));
-    assert_eq!(rig.losses(), []);
-    assert!(keys.iter().all(|key| rig.conditions(*key) == [Condition::Safe]));
+        keys.iter().zip(0..).map(|(key, number)| harness.hold(*key, &format!("{NAME}{number}"))).collect();
+    harness.advance_ms(3_000);
+    harness.is_refusing = true;
+    harness.disconnect();
+    harness.advance_ms(1_500);
+    harness.is_refusing = false;
+    harness.cell.leader_hint = Some(String::new());
+    harness.advance_ms(1_500);
+    harness.cell.leader_hint = None;
+    harness.advance_ms(30_000);
+    assert!(calls.iter().all(|call| harness.is_held(*call)));
+    assert_eq!(harness.losses(), []);
+    assert!(keys.iter().all(|key| harness.conditions(*key) == [Condition::Safe]));
 }
 
 #[test]
-fn a_member_that_is_asked_for_itself_is_taken_at_its_word_and_others_are_gone_to() {
-    for (is_pinned, wanted) in [(true, Some(Status::WrongCell)), (false, None)] {
-        let mut rig = Rig::with(|config| config.is_pinned = is_pinned);
-        rig.cell.refusals.push_back((kind::HELLO, Status::WrongCell));
-        let call = rig.core.ask(Question::Status, rig.now);
-        rig.pass_ms(100);
-        match rig.outcome(call) {
-            Some(Outcome::Failed(Failure::Refused { status, detail })) => {
-                assert_eq!((Some(status), detail.as_str()), (wanted, "as told"));
+fn rejected_hello_is_final_only_when_pinned() {
+    for (is_pinned, expected) in [(true, Some(Status::WrongCell)), (false, None)] {
+        let mut harness = Harness::with(|config| config.is_pinned = is_pinned);
+        harness.cell.rejections.push_back((kind::HELLO, Status::WrongCell));
+        let call = harness.core.query(Query::Status, harness.now);
+        harness.advance_ms(100);
+        match harness.outcome(call) {
+            Some(Outcome::Failed(Failure::Rejected { status, detail })) => {
+                assert_eq!((Some(status), detail.as_str()), (expected, "injected"));
             }
-            other => assert!(matches!(other, Some(Outcome::Status(_))) && wanted.is_none(), "{other:?}"),
+            other => assert!(matches!(other, Some(Outcome::Status(_))) && expected.is_none(), "{other:?}"),
         }
     }
 }
 
 #[test]
-fn a_member_that_lost_its_leader_is_left_within_one_try() {
-    let mut rig = Rig::new();
-    let key = rig.open(10_000);
-    let first = rig.tried.last().cloned();
-    rig.cell.ignores_beats = true;
-    rig.pass_ms(3_334);
-    assert_eq!(rig.tried.len(), 1);
-    rig.pass_ms(1_000);
-    assert!(rig.tried.len() >= 2, "the beat got no answer for a whole try");
-    assert_ne!(rig.tried.get(1), first.as_ref());
-    rig.cell.ignores_beats = false;
-    rig.pass_ms(20_000);
-    assert_eq!(rig.conditions(key), [Condition::Safe]);
+fn keep_alive_timeout_triggers_failover() {
+    let mut harness = Harness::new();
+    let key = harness.open(10_000);
+    let first = harness.tried.last().cloned();
+    harness.cell.ignores_keep_alives = true;
+    harness.advance_ms(3_334);
+    assert_eq!(harness.tried.len(), 1);
+    harness.advance_ms(1_000);
+    assert!(harness.tried.len() >= 2, "the keep-alive timed out");
+    assert_ne!(harness.tried.get(1), first.as_ref());
+    harness.cell.ignores_keep_alives = false;
+    harness.advance_ms(20_000);
+    assert_eq!(harness.conditions(key), [Condition::Safe]);
 }
 
-/// Whoever left it would find no better one, and would have to attach anew behind everything that waits.
+/// Failing over would not help, and the new attach would queue behind the backlog.
 #[test]
-fn a_leader_whose_disks_are_slow_is_not_left_as_long_as_it_answers_beats() {
-    let mut rig = Rig::new();
-    let key = rig.open(3_000);
-    let held = rig.hold(key, NAME);
-    rig.cell.is_slow = true;
-    let release = rig.core.release(held, rig.now);
-    rig.pass_ms(8_000);
-    assert_eq!(rig.tried.len(), 1);
-    assert_eq!(rig.conditions(key), [Condition::Safe]);
-    rig.cell.speed_up();
-    rig.pass_ms(1);
-    assert_eq!(rig.outcome(release), Some(Outcome::Released));
-}
-
-#[test]
-fn a_leader_that_confirms_nobody_for_a_while_is_not_left_and_asked_less_and_less_often() {
-    let mut rig = Rig::new();
-    let key = rig.open(3_000);
-    rig.cell.is_slow = true;
-    rig.cell.confirms_nobody = true;
-    rig.acquire(key, NAME, 0);
-    rig.pass_ms(2_500);
-    assert_eq!(rig.tried.len(), 1);
-    let asked = rig.cell.heard.iter().filter(|heard| heard.starts_with("KeepAlive")).count();
-    assert!((4..=9).contains(&asked), "{asked} beats");
-    rig.cell.confirms_nobody = false;
-    rig.pass_ms(450);
-    assert_eq!(rig.conditions(key), [Condition::Safe]);
+fn slow_disks_do_not_trigger_failover() {
+    let mut harness = Harness::new();
+    let key = harness.open(3_000);
+    let held = harness.hold(key, NAME);
+    harness.cell.is_slow = true;
+    let release = harness.core.release(held, harness.now);
+    harness.advance_ms(8_000);
+    assert_eq!(harness.tried.len(), 1);
+    assert_eq!(harness.conditions(key), [Condition::Safe]);
+    harness.cell.flush_delayed();
+    harness.advance_ms(1);
+    assert_eq!(harness.outcome(release), Some(Outcome::Released));
 }
 
 #[test]
-fn a_leader_that_answers_neither_a_call_nor_a_beat_is_left_within_one_try() {
-    let mut rig = Rig::new();
-    let key = rig.open(3_000);
-    rig.cell.is_slow = true;
-    rig.cell.ignores_beats = true;
-    rig.acquire(key, NAME, 0);
-    rig.pass_ms(749);
-    assert_eq!(rig.tried.len(), 1);
-    rig.pass_ms(2);
-    assert_eq!(rig.tried.len(), 2, "a quarter of the TTL is a try");
+fn unconfirmed_keep_alives_back_off_without_failover() {
+    let mut harness = Harness::new();
+    let key = harness.open(3_000);
+    harness.cell.is_slow = true;
+    harness.cell.omits_confirmations = true;
+    harness.acquire(key, NAME, 0);
+    harness.advance_ms(2_500);
+    assert_eq!(harness.tried.len(), 1);
+    let keep_alives = harness.cell.received.iter().filter(|request| request.starts_with("KeepAlive")).count();
+    assert!((4..=9).contains(&keep_alives), "{keep_alives} keep-alives");
+    harness.cell.omits_confirmations = false;
+    harness.advance_ms(450);
+    assert_eq!(harness.conditions(key), [Condition::Safe]);
 }
 
 #[test]
-fn a_member_that_says_it_has_no_leader_is_left_at_once() {
-    let mut rig = Rig::new();
-    let key = rig.open(10_000);
-    rig.cell.refusals.push_back((kind::KEEP_ALIVE, Status::NotLeader));
-    rig.pass_ms(3_400);
-    assert_eq!(rig.tried.len(), 2);
-    assert_eq!(rig.conditions(key), [Condition::Safe]);
+fn unresponsive_leader_triggers_failover_within_one_timeout() {
+    let mut harness = Harness::new();
+    let key = harness.open(3_000);
+    harness.cell.is_slow = true;
+    harness.cell.ignores_keep_alives = true;
+    harness.acquire(key, NAME, 0);
+    harness.advance_ms(749);
+    assert_eq!(harness.tried.len(), 1);
+    harness.advance_ms(2);
+    assert_eq!(harness.tried.len(), 2, "the attempt timeout is a quarter of the TTL");
 }
 
 #[test]
-fn a_hint_is_followed_at_once_but_not_for_ever() {
-    let mut rig = Rig::new();
-    rig.cell.leader_is = Some("leader:1".to_owned());
-    rig.core.open_session(10_000, Nonce([1; 16]), rig.now);
-    let steps = (0..40).take_while(|_| rig.step()).count();
-    assert!(steps < 40, "hints that lead nowhere end in a pause");
-    assert_eq!(rig.tried[1], "leader:1");
-    rig.cell.leader_is = None;
-    rig.pass_ms(100);
-    assert_eq!(rig.cell.session_ids().len(), 1);
+fn not_leader_triggers_immediate_failover() {
+    let mut harness = Harness::new();
+    let key = harness.open(10_000);
+    harness.cell.rejections.push_back((kind::KEEP_ALIVE, Status::NotLeader));
+    harness.advance_ms(3_400);
+    assert_eq!(harness.tried.len(), 2);
+    assert_eq!(harness.conditions(key), [Condition::Safe]);
 }
 
 #[test]
-fn members_that_were_not_configured_are_learned_and_looked_for_first() {
-    let mut rig = Rig::with(|config| config.first = Some(0));
-    rig.cell.members = ["d:1", "e:1", "b:1"].map(str::to_owned).to_vec();
-    rig.open(60_000);
-    rig.is_refusing = true;
-    let before = rig.tried.len();
-    rig.cut();
-    rig.pass_ms(2_000);
-    let mut next: Vec<&str> = rig.tried[before..].iter().take(5).map(String::as_str).collect();
+fn leader_hints_are_followed_up_to_a_limit() {
+    let mut harness = Harness::new();
+    harness.cell.leader_hint = Some("leader:1".to_owned());
+    harness.core.open_session(10_000, Nonce([1; 16]), harness.now);
+    let steps = (0..40).take_while(|_| harness.step()).count();
+    assert!(steps < 40, "a redirect loop ends in backoff");
+    assert_eq!(harness.tried[1], "leader:1");
+    harness.cell.leader_hint = None;
+    harness.advance_ms(100);
+    assert_eq!(harness.cell.session_ids().len(), 1);
+}
+
+#[test]
+fn discovered_members_are_tried_first() {
+    let mut harness = Harness::with(|config| config.first_endpoint = Some(0));
+    harness.cell.members = ["d:1", "e:1", "b:1"].map(str::to_owned).to_vec();
+    harness.open(60_000);
+    harness.is_refusing = true;
+    let before = harness.tried.len();
+    harness.disconnect();
+    harness.advance_ms(2_000);
+    let mut next: Vec<&str> = harness.tried[before..].iter().take(5).map(String::as_str).collect();
     next[..3].sort_unstable();
     next[3..].sort_unstable();
-    assert_eq!(next, ["b:1", "d:1", "e:1", "a:1", "c:1"], "the members, then those it was started with");
+    assert_eq!(next, ["b:1", "d:1", "e:1", "a:1", "c:1"], "members first, then configured endpoints");
 }
 
 #[test]
-fn a_client_that_stays_connected_is_told_of_new_members_and_forgets_none_that_it_was_started_with() {
-    let mut rig = Rig::new();
-    rig.open(60_000);
-    let connection = rig.connection.unwrap();
+fn membership_updates_keep_configured_endpoints() {
+    let mut harness = Harness::new();
+    harness.open(60_000);
+    let connection = harness.connection.unwrap();
     for change in 0..100 {
         let address = format!("new-{change}:1");
         let members = [Endpoint(&address)];
-        rig.cell.tell(connection.0, &Told::MembersChanged { members: Rows::Slice(&members) });
-        rig.settle();
+        harness
+            .cell
+            .send_event(connection.0, &ServerEvent::MembersChanged { members: Rows::Slice(&members) });
+        harness.settle();
     }
-    let learned = rig.events.iter().filter(|event| matches!(event, Event::MembersLearned { .. })).count();
+    let learned = harness.events.iter().filter(|event| matches!(event, Event::MembersLearned { .. })).count();
     assert_eq!(learned, 100);
-    rig.is_refusing = true;
-    let before = rig.tried.len();
-    rig.cut();
-    rig.pass_ms(60_000);
-    assert_eq!(rig.tried[before], "new-99:1");
-    let tried: std::collections::BTreeSet<&String> = rig.tried[before..].iter().collect();
+    harness.is_refusing = true;
+    let before = harness.tried.len();
+    harness.disconnect();
+    harness.advance_ms(60_000);
+    assert_eq!(harness.tried[before], "new-99:1");
+    let tried: std::collections::BTreeSet<&String> = harness.tried[before..].iter().collect();
     assert!(["a:1", "b:1", "c:1"].iter().all(|it| tried.contains(&(*it).to_owned())), "{tried:?}");
-    assert!(tried.len() < 50, "what is kept has a bound: {}", tried.len());
+    assert!(tried.len() < 50, "endpoint list must be bounded: {}", tried.len());
 }
 
 #[test]
-fn tries_that_fail_are_paced() {
-    let mut rig = Rig::new();
-    rig.is_refusing = true;
-    rig.core.open_session(10_000, Nonce([1; 16]), rig.now);
-    rig.pass_ms(9_000);
-    let tries = rig.tried.len();
-    assert!((10..60).contains(&tries), "{tries} tries in nine seconds");
-    let in_turn: std::collections::BTreeSet<&String> = rig.tried[..3].iter().collect();
-    assert_eq!(in_turn.len(), 3, "every member is tried");
+fn failed_connects_back_off() {
+    let mut harness = Harness::new();
+    harness.is_refusing = true;
+    harness.core.open_session(10_000, Nonce([1; 16]), harness.now);
+    harness.advance_ms(9_000);
+    let attempts = harness.tried.len();
+    assert!((10..60).contains(&attempts), "{attempts} attempts in 9 s");
+    let first_pass: std::collections::BTreeSet<&String> = harness.tried[..3].iter().collect();
+    assert_eq!(first_pass.len(), 3, "every member is tried");
 }
 
 #[test]
-fn a_member_that_accepts_connections_and_confirms_nothing_is_not_hammered() {
-    let mut rig = Rig::new();
-    rig.cell.leader_is = Some(String::new());
-    rig.core.open_session(60_000, Nonce([1; 16]), rig.now);
-    rig.pass_ms(9_000);
-    assert!(rig.tried.len() < 60, "{} tries", rig.tried.len());
+fn leaderless_members_do_not_reset_backoff() {
+    let mut harness = Harness::new();
+    harness.cell.leader_hint = Some(String::new());
+    harness.core.open_session(60_000, Nonce([1; 16]), harness.now);
+    harness.advance_ms(9_000);
+    assert!(harness.tried.len() < 60, "{} attempts", harness.tried.len());
 }
 
 #[test]
-fn a_member_that_shuts_down_is_left_at_once() {
-    let mut rig = Rig::new();
-    let key = rig.open(10_000);
-    let call = rig.hold(key, NAME);
-    let connection = rig.connection.unwrap();
-    let told = Told::ShuttingDown { leader: lockstep_wire::NodeId(2), leader_address: "next:1" };
-    rig.cell.tell(connection.0, &told);
-    rig.settle();
-    assert_eq!(rig.tried.last().map(String::as_str), Some("next:1"));
-    assert!(rig.is_held(call));
+fn shutdown_event_triggers_immediate_failover() {
+    let mut harness = Harness::new();
+    let key = harness.open(10_000);
+    let call = harness.hold(key, NAME);
+    let connection = harness.connection.unwrap();
+    let event = ServerEvent::ShuttingDown { leader: lockstep_wire::NodeId(2), leader_address: "next:1" };
+    harness.cell.send_event(connection.0, &event);
+    harness.settle();
+    assert_eq!(harness.tried.last().map(String::as_str), Some("next:1"));
+    assert!(harness.is_held(call));
 }
 
 #[test]
-fn a_lost_reply_is_asked_for_again_under_the_same_request_id() {
-    let mut rig = Rig::new();
-    let key = rig.open(10_000);
-    let call = rig.acquire(key, NAME, 1_000);
-    while rig.cell.holder(NAME).is_none() {
-        assert!(rig.step());
+fn lost_reply_is_retried_with_the_same_request_id() {
+    let mut harness = Harness::new();
+    let key = harness.open(10_000);
+    let call = harness.acquire(key, NAME, 1_000);
+    while harness.cell.holder(NAME).is_none() {
+        assert!(harness.step());
     }
-    // The acquire has run, and its reply is lost with the connection.
-    rig.cut();
-    rig.settle();
-    let Some(Outcome::Granted(grant)) = rig.outcome(call) else { panic!("{:?}", rig.outcome(call)) };
-    assert_eq!(Some(grant.token), rig.cell.holder(NAME).map(|claim| claim.token));
-    let release = rig.core.release(call, rig.now);
-    while rig.cell.holder(NAME).is_some() {
-        assert!(rig.step());
+    // The acquire has executed, but its reply is lost.
+    harness.disconnect();
+    harness.settle();
+    let Some(Outcome::Granted(grant)) = harness.outcome(call) else { panic!("{:?}", harness.outcome(call)) };
+    assert_eq!(Some(grant.token), harness.cell.holder(NAME).map(|claim| claim.token));
+    let release = harness.core.release(call, harness.now);
+    while harness.cell.holder(NAME).is_some() {
+        assert!(harness.step());
     }
-    rig.cut();
-    rig.settle();
-    assert_eq!(rig.outcome(release), Some(Outcome::Released));
-    assert!(rig.cell.runs.values().all(|runs| *runs == 1), "{:?}", rig.cell.runs);
+    harness.disconnect();
+    harness.settle();
+    assert_eq!(harness.outcome(release), Some(Outcome::Released));
+    assert!(harness.cell.executions.values().all(|runs| *runs == 1), "{:?}", harness.cell.executions);
 }
 
 #[test]
-fn an_unknown_outcome_is_asked_for_again_under_the_same_request_id() {
-    let mut rig = Rig::new();
-    let key = rig.open(10_000);
+fn unknown_outcome_is_retried_with_the_same_request_id() {
+    let mut harness = Harness::new();
+    let key = harness.open(10_000);
     for status in [Status::OutcomeUnknown, Status::Overloaded, Status::NotLeader, Status::NotAttached] {
-        rig.cell.refusals.push_back((kind::ACQUIRE, status));
+        harness.cell.rejections.push_back((kind::ACQUIRE, status));
     }
-    let call = rig.acquire(key, NAME, 1_000);
-    rig.pass_ms(2_000);
-    assert!(matches!(rig.outcome(call), Some(Outcome::Granted(_))));
-    assert_eq!(rig.cell.heard.iter().filter(|heard| *heard == "Acquire 1").count(), 1);
+    let call = harness.acquire(key, NAME, 1_000);
+    harness.advance_ms(2_000);
+    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
+    assert_eq!(harness.cell.received.iter().filter(|request| *request == "Acquire 1").count(), 1);
 }
 
 #[test]
-fn a_call_that_nobody_can_carry_out_says_that_it_was_not_executed_and_why() {
-    let mut rig = Rig::new();
-    rig.is_refusing = true;
-    let call = rig.core.ask(Question::Lock { name: NAME.to_owned() }, rig.now);
-    rig.pass_ms(10_000);
-    let Some(Outcome::Failed(Failure::NotExecuted { trouble })) = rig.outcome(call) else {
-        panic!("{:?}", rig.outcome(call))
+fn unsent_call_fails_as_not_executed() {
+    let mut harness = Harness::new();
+    harness.is_refusing = true;
+    let call = harness.core.query(Query::Lock { name: NAME.to_owned() }, harness.now);
+    harness.advance_ms(10_000);
+    let Some(Outcome::Failed(Failure::NotExecuted { last_error })) = harness.outcome(call) else {
+        panic!("{:?}", harness.outcome(call))
     };
-    assert!(trouble.ends_with(":1: connection refused"), "{trouble}");
-    assert!(rig.core.is_idle());
+    assert!(last_error.ends_with(":1: connection refused"), "{last_error}");
+    assert!(harness.core.is_idle());
 }
 
 #[test]
-fn full_disks_are_waited_for_a_while_and_then_told() {
-    let mut rig = Rig::new();
-    let key = rig.open(60_000);
-    let full = |rig: &mut Rig, kind, times| {
-        rig.cell.refusals.extend(std::iter::repeat_n((kind, Status::NoSpace), times));
+fn no_space_is_retried_then_reported() {
+    let mut harness = Harness::new();
+    let key = harness.open(60_000);
+    let full = |harness: &mut Harness, kind, times| {
+        harness.cell.rejections.extend(std::iter::repeat_n((kind, Status::NoSpace), times));
     };
-    full(&mut rig, kind::ACQUIRE, 2);
-    let call = rig.acquire(key, NAME, 60_000);
-    rig.pass_ms(2_000);
-    assert!(matches!(rig.outcome(call), Some(Outcome::Granted(_))));
+    full(&mut harness, kind::ACQUIRE, 2);
+    let call = harness.acquire(key, NAME, 60_000);
+    harness.advance_ms(2_000);
+    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
 
-    full(&mut rig, kind::ACQUIRE, 1_000);
-    let call = rig.acquire(key, "/ls/a/c", 60_000);
-    rig.pass_ms(2_900);
-    assert_eq!(rig.outcome(call), None);
-    rig.pass_ms(500);
+    full(&mut harness, kind::ACQUIRE, 1_000);
+    let call = harness.acquire(key, "/ls/a/c", 60_000);
+    harness.advance_ms(2_900);
+    assert_eq!(harness.outcome(call), None);
+    harness.advance_ms(500);
     assert_eq!(
-        rig.outcome(call),
+        harness.outcome(call),
         Some(Outcome::Failed(Failure::NoSpace)),
-        "however long it would wait in line"
+        "reported regardless of the wait time"
     );
-    rig.cell.refusals.clear();
-    rig.pass_ms(1_000);
-    assert_eq!(rig.cell.holder("/ls/a/c"), None);
-    assert_eq!(rig.core.outstanding_total(), 0, "its number is used up");
-    let call = rig.acquire(key, "/ls/a/c", 0);
-    rig.pass_ms(1_000);
-    assert!(matches!(rig.outcome(call), Some(Outcome::Granted(_))));
+    harness.cell.rejections.clear();
+    harness.advance_ms(1_000);
+    assert_eq!(harness.cell.holder("/ls/a/c"), None);
+    assert_eq!(harness.core.outstanding_total(), 0, "the request id is consumed");
+    let call = harness.acquire(key, "/ls/a/c", 0);
+    harness.advance_ms(1_000);
+    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
 
-    full(&mut rig, kind::OPEN_SESSION, 1_000);
-    let (_, opening) = rig.core.open_session(10_000, Nonce([251; 16]), rig.now);
-    rig.pass_ms(3_500);
-    assert_eq!(rig.outcome(opening), Some(Outcome::Failed(Failure::NoSpace)));
+    full(&mut harness, kind::OPEN_SESSION, 1_000);
+    let (_, opening) = harness.core.open_session(10_000, Nonce([251; 16]), harness.now);
+    harness.advance_ms(3_500);
+    assert_eq!(harness.outcome(opening), Some(Outcome::Failed(Failure::NoSpace)));
 }
 
 #[test]
-fn an_acquire_whose_reply_never_comes_says_that_its_outcome_is_unknown_and_is_withdrawn() {
-    let mut rig = Rig::new();
-    let key = rig.open(60_000);
-    let call = rig.acquire(key, NAME, 0);
-    while rig.cell.holder(NAME).is_none() {
-        assert!(rig.step());
+fn acquire_without_reply_fails_as_unknown_and_is_cancelled() {
+    let mut harness = Harness::new();
+    let key = harness.open(60_000);
+    let call = harness.acquire(key, NAME, 0);
+    while harness.cell.holder(NAME).is_none() {
+        assert!(harness.step());
     }
-    rig.is_refusing = true;
-    rig.cut();
-    rig.pass_ms(10_000);
-    let outcome = rig.outcome(call);
+    harness.is_refusing = true;
+    harness.disconnect();
+    harness.advance_ms(10_000);
+    let outcome = harness.outcome(call);
     assert!(matches!(outcome, Some(Outcome::Failed(Failure::OutcomeUnknown { .. }))), "{outcome:?}");
-    rig.is_refusing = false;
-    rig.pass_ms(5_000);
-    assert_eq!(rig.cell.holder(NAME), None);
+    harness.is_refusing = false;
+    harness.advance_ms(5_000);
+    assert_eq!(harness.cell.holder(NAME), None);
 }
 
 #[test]
-fn bytes_that_are_no_frames_close_the_connection() {
+fn malformed_frames_close_the_connection() {
     for bytes in [&b"HTTP/1.1 400 Bad Request\r\n\r\n"[..], &[0; 64], &[0xff; 64]] {
-        let mut rig = Rig::new();
-        let key = rig.open(10_000);
-        let call = rig.hold(key, NAME);
-        let connection = rig.connection.unwrap();
-        rig.core.on_bytes(connection, bytes, rig.now);
-        rig.pull();
-        assert_ne!(rig.connection, Some(connection));
-        rig.settle();
-        assert!(rig.is_held(call));
+        let mut harness = Harness::new();
+        let key = harness.open(10_000);
+        let call = harness.hold(key, NAME);
+        let connection = harness.connection.unwrap();
+        harness.core.on_bytes(connection, bytes, harness.now);
+        harness.drain_outputs();
+        assert_ne!(harness.connection, Some(connection));
+        harness.settle();
+        assert!(harness.is_held(call));
     }
 }
 
 #[test]
-fn another_cluster_on_a_known_address_is_not_talked_to() {
-    let mut rig = Rig::with(|config| config.cluster = lockstep_wire::ClusterId([1; 16]));
-    let call = rig.core.ask(Question::Lock { name: NAME.to_owned() }, rig.now);
+fn member_of_another_cluster_is_rejected() {
+    let mut harness = Harness::with(|config| config.cluster = lockstep_wire::ClusterId([1; 16]));
+    let call = harness.core.query(Query::Lock { name: NAME.to_owned() }, harness.now);
     while let Some((connection, _)) = {
-        rig.pull();
-        rig.wanted.pop_front()
+        harness.drain_outputs();
+        harness.connecting.pop_front()
     } {
-        rig.connection = Some(connection);
-        rig.core.on_connected(connection, rig.now);
-        rig.pull();
-        // The fake checks the cluster, so it is answered by hand.
+        harness.connection = Some(connection);
+        harness.core.on_connected(connection, harness.now);
+        harness.drain_outputs();
+        // The fake asserts on the cluster id, so build the reply by hand.
         let mut out = Vec::new();
-        let head = lockstep_wire::frame::Head {
+        let head = lockstep_wire::frame::Header {
             kind: kind::HELLO | kind::REPLY,
             cell: CELL,
             correlation: lockstep_wire::Correlation(1),
@@ -351,31 +353,32 @@ fn another_cluster_on_a_known_address_is_not_talked_to() {
             members: Rows::Slice(&[]),
         };
         lockstep_wire::frame::encode(&mut out, head, |out| reply.put(out));
-        rig.to_cell.clear();
-        rig.core.on_bytes(connection, &out, rig.now);
+        harness.to_cell.clear();
+        harness.core.on_bytes(connection, &out, harness.now);
     }
-    rig.connection = None;
-    assert!(rig.core.trouble().contains("belongs to cluster 0909"), "{}", rig.core.trouble());
-    assert_eq!(rig.outcome(call), None);
+    harness.connection = None;
+    assert!(harness.core.last_error().contains("belongs to cluster 0909"), "{}", harness.core.last_error());
+    assert_eq!(harness.outcome(call), None);
 }
 
 #[test]
-fn a_session_that_its_member_forgot_is_attached_again_though_a_beat_was_under_way() {
-    let mut rig = Rig::new();
-    let key = rig.open(10_000);
-    while rig.to_cell.is_empty() {
-        rig.now = rig.core.deadline().unwrap();
-        rig.core.on_tick(rig.now);
-        rig.pull();
+fn session_reattaches_with_a_keep_alive_in_flight() {
+    let mut harness = Harness::new();
+    let key = harness.open(10_000);
+    while harness.to_cell.is_empty() {
+        harness.now = harness.core.deadline().unwrap();
+        harness.core.on_tick(harness.now);
+        harness.drain_outputs();
     }
-    let call = rig.acquire(key, NAME, 0);
-    rig.pull();
-    // A leader that lost its office and got it back; a beat's answer takes a round, a refusal none.
-    rig.cell.disconnect(rig.connection.unwrap().0);
-    rig.to_cell.swap(0, 1);
-    rig.pass_ms(1_000);
-    assert!(matches!(rig.outcome(call), Some(Outcome::Granted(_))), "{:?}", rig.outcome(call));
-    rig.pass_ms(30_000);
-    assert_eq!(rig.conditions(key), [Condition::Safe]);
-    assert_eq!(rig.tried.len(), 1);
+    let call = harness.acquire(key, NAME, 0);
+    harness.drain_outputs();
+    // The leader stepped down and was re-elected. The rejection overtakes the keep-alive reply, which needs a
+    // ReadIndex round.
+    harness.cell.disconnect(harness.connection.unwrap().0);
+    harness.to_cell.swap(0, 1);
+    harness.advance_ms(1_000);
+    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))), "{:?}", harness.outcome(call));
+    harness.advance_ms(30_000);
+    assert_eq!(harness.conditions(key), [Condition::Safe]);
+    assert_eq!(harness.tried.len(), 1);
 }

@@ -39,7 +39,7 @@ fn what_comes_while_the_disk_writes_rides_the_next_write() {
 fn the_third_of_five_disks_decides() {
     // One write in five takes 9 ms instead of 1: three or more of five do in 5.8 of 100 cases.
     let times = [1, 1, 1, 1, 9].map(Duration::from_millis);
-    let disk = Disk::new(&[DurableWrites { writers: 1, times: Durations::of(&times) }]);
+    let disk = Disk::new(&[DurableWrites { writers: 1, times: Durations::from_samples(&times) }]);
     let five = scene(0.1, disk, 0);
     let slow = |scene: &Scene| {
         let latencies = run(scene, 20_000, 1).latencies;
@@ -94,7 +94,7 @@ fn keep_alives_take_processor_time_from_writes() {
 #[test]
 fn the_same_input_gives_the_same_output() {
     let times = [1, 2, 3, 9].map(Duration::from_millis);
-    let disk = Disk::new(&[DurableWrites { writers: 1, times: Durations::of(&times) }]);
+    let disk = Disk::new(&[DurableWrites { writers: 1, times: Durations::from_samples(&times) }]);
     let scene = scene(1_000.0, disk, MS);
     assert_eq!(simulate(&scene, 5_000, 7), simulate(&scene, 5_000, 7));
     assert_ne!(simulate(&scene, 5_000, 7), simulate(&scene, 5_000, 8));

@@ -1,6 +1,6 @@
-//! What a soak shows while it runs, and at its end.
+//! Progress lines and the final report of a soak run.
 //!
-//! Invariant: memory at the first is that with all lasting locks held, so that what it grows by is the writes' doing.
+//! The usage baseline is taken once all long-lived locks are held, so any growth is caused by the writes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,67 +8,66 @@ use std::sync::atomic::Ordering;
 
 use serde::Serialize;
 
-use super::{Course, Options};
-use crate::fleet::Sum;
+use super::{Counters, Options};
+use crate::fleet::RunResult;
 use crate::gauge::Gauge;
 use crate::output::progress;
-use crate::report::{Findings, Latency, rate};
+use crate::report::{Latency, ProfileReport, rate};
 use crate::timeline::{Operation, Timeline};
 
-/// What the nodes take.
+/// Resource usage of the nodes.
 #[derive(Clone, Debug)]
 pub(super) struct Gauges {
     memory: Vec<Gauge>,
     disk: Vec<Gauge>,
-    /// All lasting locks have been held.
-    has_begun: bool,
+    /// Set once all long-lived locks are held.
+    has_baseline: bool,
 }
 
 impl Gauges {
     pub(super) fn new(options: &Options) -> anyhow::Result<Gauges> {
         let memory: anyhow::Result<_> = options.pids.iter().map(|id| Gauge::of_process(*id)).collect();
         let disk: anyhow::Result<_> = options.data.iter().map(|path| Gauge::of_directory(path)).collect();
-        Ok(Gauges { memory: memory?, disk: disk?, has_begun: false })
+        Ok(Gauges { memory: memory?, disk: disk?, has_baseline: false })
     }
 
-    pub(super) fn look(&mut self, is_all_held: bool) {
-        let begins = is_all_held && !self.has_begun;
-        self.has_begun |= begins;
+    pub(super) fn sample(&mut self, is_all_held: bool) {
+        let is_baseline = is_all_held && !self.has_baseline;
+        self.has_baseline |= is_baseline;
         for gauge in self.memory.iter_mut().chain(&mut self.disk) {
-            if begins {
-                gauge.begin();
+            if is_baseline {
+                gauge.reset_baseline();
             } else {
-                gauge.look();
+                gauge.sample();
             }
         }
     }
 }
 
-/// A line now and then.
 #[derive(Debug)]
-pub(super) struct Line {
-    wanted: u64,
+pub(super) struct ProgressLine {
+    target: u64,
     second: u32,
     writes: u64,
 }
 
-impl Line {
-    pub(super) fn new(options: &Options) -> Line {
-        Line { wanted: options.writes, second: 0, writes: 0 }
+impl ProgressLine {
+    pub(super) fn new(options: &Options) -> ProgressLine {
+        ProgressLine { target: options.writes, second: 0, writes: 0 }
     }
 
-    pub(super) fn print(&mut self, second: u32, course: &Course, gauges: &Gauges) {
-        let writes = course.writes.load(Ordering::Relaxed);
+    pub(super) fn print(&mut self, second: u32, counters: &Counters, gauges: &Gauges) {
+        let writes = counters.writes.load(Ordering::Relaxed);
         let per_second = rate(writes - self.writes, second - self.second);
         let mut line = format!(
-            "{second:>5} s: {per_second:.0} writes/s, {writes} of {}, {} lasting locks",
-            self.wanted,
-            course.held.load(Ordering::Relaxed)
+            "{second:>5} s: {per_second:.0} writes/s, {writes} of {}, {} long-lived locks",
+            self.target,
+            counters.held.load(Ordering::Relaxed)
         );
-        for (what, all) in [("memory", &gauges.memory), ("disk", &gauges.disk)] {
+        for (resource, all) in [("memory", &gauges.memory), ("disk", &gauges.disk)] {
             let now: Vec<String> = all.iter().map(|gauge| mib(gauge.last)).collect();
             if !now.is_empty() {
-                line += &format!(", {what} {} MiB", now.join(" "));
+                line += &format!(", {resource} {} MiB", now.join(" "));
             }
         }
         progress(&line);
@@ -80,74 +79,74 @@ fn mib(bytes: u64) -> String {
     (bytes >> 20).to_string()
 }
 
-/// The end of a soak.
+/// Results of a `soak` run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Which profile ran.
+    /// Profile name.
     pub profile: &'static str,
     /// Simulated clients.
     pub clients: u32,
-    /// How long was measured, in seconds; 0 when no session could be opened.
+    /// Measurement duration in seconds, or 0 if no session could be opened.
     pub measured_s: u32,
-    /// Acquires and releases that succeeded, those of lasting locks included.
+    /// Successful acquires and releases, including those of long-lived locks.
     pub writes: u64,
-    /// The same each second.
+    /// Write throughput.
     pub writes_per_second: f64,
-    /// Names that nobody had used before, acquired once each; lasting ones are not counted.
+    /// First acquires of a name, excluding long-lived locks.
     pub names_new: u64,
-    /// Acquires of names that had been used before, each under a greater token.
-    pub names_again: u64,
-    /// Whether there were as many as was asked for, or all that the time allowed, and every lasting lock was given back.
+    /// Repeat acquires of a name, each with a greater token.
+    pub names_reused: u64,
+    /// Whether the run reached its write or time limit and released every long-lived lock.
     pub is_complete: bool,
-    /// Calls that failed, holds and sessions that were lost.
+    /// Failed calls, lost holds and lost sessions.
     pub failures: u64,
-    /// The same by status.
+    /// Failure counts by status.
     pub errors: BTreeMap<&'static str, u64>,
-    /// The last explanation of something that went wrong; empty without one.
-    pub trouble: String,
-    /// From asking to the grant.
+    /// The most recent error message, or empty.
+    pub last_error: String,
+    /// Acquire latency.
     pub acquire: Latency,
-    /// From asking to the answer.
+    /// Release latency.
     pub release: Latency,
     /// The longest time in which no client had any success, in ms.
     pub gap_ms_max: u64,
-    /// Resident memory of the processes that were named, in bytes.
+    /// Resident memory of the `--pids` processes.
     memory: Vec<Gauge>,
-    /// What the data directories that were named took on their disks, in bytes.
+    /// Disk usage of the `--data` directories.
     disk: Vec<Gauge>,
-    /// What happened when.
+    /// Per-interval results.
     #[serde(skip)]
     pub timeline: Timeline,
 }
 
 impl Report {
-    pub(super) fn new(options: &Options, sum: Sum, course: &Course, gauges: Gauges) -> Report {
-        let writes = course.writes.load(Ordering::Relaxed);
-        let [acquire, release] =
-            [Operation::Acquire, Operation::Release].map(|operation| Latency::new(sum.tally.of(operation)));
+    pub(super) fn new(options: &Options, result: RunResult, counters: &Counters, gauges: Gauges) -> Report {
+        let writes = counters.writes.load(Ordering::Relaxed);
+        let [acquire, release] = [Operation::Acquire, Operation::Release]
+            .map(|operation| Latency::new(result.tally.histogram(operation)));
         Report {
             profile: "soak",
             clients: options.fleet.clients,
-            measured_s: sum.measured_s,
+            measured_s: result.measured_s,
             writes,
-            writes_per_second: rate(writes, sum.measured_s),
-            names_new: course.names_new.load(Ordering::Relaxed),
-            names_again: course.names_again.load(Ordering::Relaxed),
-            is_complete: sum.measured_s > 0 && course.is_returned(),
-            failures: course.failures.load(Ordering::Relaxed),
-            errors: sum.tally.errors,
-            trouble: sum.tally.trouble,
+            writes_per_second: rate(writes, result.measured_s),
+            names_new: counters.names_new.load(Ordering::Relaxed),
+            names_reused: counters.names_reused.load(Ordering::Relaxed),
+            is_complete: result.measured_s > 0 && counters.is_drained(),
+            failures: counters.failures.load(Ordering::Relaxed),
+            errors: result.tally.errors,
+            last_error: result.tally.last_error,
             acquire,
             release,
-            gap_ms_max: sum.gap_ms_max,
+            gap_ms_max: result.gap_ms_max,
             memory: gauges.memory,
             disk: gauges.disk,
-            timeline: sum.tally.timeline,
+            timeline: result.tally.timeline,
         }
     }
 }
 
-impl Findings for Report {
+impl ProfileReport for Report {
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -160,7 +159,7 @@ impl Findings for Report {
         self.errors.contains_key("TOKEN_NOT_GREATER")
     }
 
-    /// Whether nothing has failed and everything was done.
+    /// Passes if the run completed without failures.
     fn is_success(&self) -> bool {
         self.is_complete && self.failures == 0 && self.writes > 0
     }
@@ -168,29 +167,29 @@ impl Findings for Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let end = if self.is_complete { "every lasting lock given back" } else { "not complete" };
+        let end = if self.is_complete { "all long-lived locks released" } else { "incomplete" };
         writeln!(f, "{}: {} clients, {} s, {end}", self.profile, self.clients, self.measured_s)?;
         writeln!(f, "  writes/s   {:.0} ({} writes)", self.writes_per_second, self.writes)?;
         writeln!(
             f,
-            "  names      {} new, {} acquired again, each under a greater token",
-            self.names_new, self.names_again
+            "  names      {} new, {} reacquired with a greater token",
+            self.names_new, self.names_reused
         )?;
         writeln!(f, "  acquire    {}", self.acquire)?;
         writeln!(f, "  release    {}", self.release)?;
-        writeln!(f, "  gap        {} ms at most without a success", self.gap_ms_max)?;
-        for (what, all) in [("memory", &self.memory), ("disk", &self.disk)] {
-            for Gauge { of, first, max, last, .. } in all {
+        writeln!(f, "  max gap    {} ms", self.gap_ms_max)?;
+        for (resource, all) in [("memory", &self.memory), ("disk", &self.disk)] {
+            for Gauge { label, first, max, last, .. } in all {
                 let (first, max, last) = (mib(*first), mib(*max), mib(*last));
-                writeln!(f, "  {what:<10} {first} MiB at first, {max} at most, {last} at the end: {of}")?;
+                writeln!(f, "  {resource:<10} {first} MiB initial, {max} peak, {last} final: {label}")?;
             }
         }
         let errors: Vec<String> =
             self.errors.iter().map(|(status, count)| format!("{status} {count}")).collect();
         let errors = if errors.is_empty() { "none".to_owned() } else { errors.join(", ") };
         writeln!(f, "  failures   {} ({errors})", self.failures)?;
-        if !self.trouble.is_empty() {
-            writeln!(f, "  last       {}", self.trouble)?;
+        if !self.last_error.is_empty() {
+            writeln!(f, "  last error {}", self.last_error)?;
         }
         Ok(())
     }

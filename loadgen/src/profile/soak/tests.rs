@@ -1,59 +1,59 @@
-//! What the clients do when told what happened; the core under them is real, its cell is absent.
+//! Tests the workload with injected events, using a real client core but no server.
 
 use std::collections::BTreeSet;
 
-use lockstep_client::core::{ClientConfig, Failure, Loss};
+use lockstep_client::core::{ClientConfig, Failure, LossReason};
 use lockstep_wire::reply::{EndReason, Grant};
 use lockstep_wire::{CellId, FencingToken};
 
 use super::*;
-use crate::fleet::Homes;
+use crate::fleet::Routes;
 
 const START: Time = Time(1_000_000_000);
 
-fn plan(clients: u32, live: u32, writes_enough: u64) -> Plan {
-    let course = Course::default();
-    let homes = Homes::new("load", 1, 16);
-    Plan { run: 7, homes, ttl_ms: 10_000, clients, live, writes_enough, names_each: 2, course }
+fn plan(clients: u32, live: u32, writes_target: u64) -> Plan {
+    let counters = Counters::default();
+    let routes = Routes::new("load", 1, 16);
+    Plan { run_id: 7, routes, ttl_ms: 10_000, clients, live, writes_target, names_per_client: 2, counters }
 }
 
-struct Rig {
+struct Harness {
     soak: Soak,
     core: ClientCore,
     /// The token of the last grant.
     token: FencingToken,
 }
 
-impl Rig {
-    /// Clients that have their sessions.
-    fn opened(plan: Plan) -> Rig {
+impl Harness {
+    /// Creates clients with open sessions.
+    fn opened(plan: Plan) -> Harness {
         let plan = Arc::new(plan);
-        let pulse = Arc::new(Pulse::new(Operation::Release));
-        pulse.begin(START, START.plus_ms(60_000));
+        let monitor = Arc::new(Monitor::new(Operation::Release));
+        monitor.begin(START, START.plus_ms(60_000));
         let tally = Rc::new(RefCell::new(Tally::new()));
         let config = ClientConfig::new(CellId(0), vec!["127.0.0.1:1".to_owned()], "test", 7);
-        let soak = Soak::new(&plan, 0..plan.clients, tally, pulse);
-        let mut rig = Rig { soak, core: ClientCore::new(config, START), token: FencingToken(0) };
-        assert_eq!(rig.soak.deadline(), Some(Time(0)));
-        rig.soak.on_tick(&mut rig.core, START);
-        assert_eq!(rig.soak.deadline(), None);
-        for at in 0..rig.soak.clients.len() {
-            rig.finish(at, Outcome::Opened { ttl_ms: 10_000 });
+        let soak = Soak::new(&plan, 0..plan.clients, tally, monitor);
+        let mut harness = Harness { soak, core: ClientCore::new(config, START), token: FencingToken(0) };
+        assert_eq!(harness.soak.deadline(), Some(Time(0)));
+        harness.soak.on_tick(&mut harness.core, START);
+        assert_eq!(harness.soak.deadline(), None);
+        for at in 0..harness.soak.clients.len() {
+            harness.finish(at, Outcome::Opened { ttl_ms: 10_000 });
         }
-        rig
+        harness
     }
 
-    fn course(&self) -> &Course {
-        &self.soak.plan.course
+    fn counters(&self) -> &Counters {
+        &self.soak.plan.counters
     }
 
-    fn standing(&self, at: usize) -> Standing {
-        self.soak.clients[at].standing
+    fn state(&self, at: usize) -> State {
+        self.soak.clients[at].state
     }
 
     fn finish(&mut self, at: usize, outcome: Outcome) {
-        let call = self.soak.by_call.iter().find(|(_, of)| **of == at).map(|(call, _)| *call);
-        let call = call.expect("the client waits for something");
+        let call = self.soak.by_call.iter().find(|(_, client)| **client == at).map(|(call, _)| *call);
+        let call = call.expect("a call is pending");
         self.soak.on_event(Event::Finished { call, outcome }, &mut self.core, START);
     }
 
@@ -63,22 +63,22 @@ impl Rig {
         self.finish(at, Outcome::Granted(grant));
     }
 
-    /// Answers whatever the client waits for as it hopes; `false` when it waits for nothing.
+    /// Completes the client's pending call successfully. Returns `false` if there is none.
     fn succeed(&mut self, at: usize) -> bool {
-        match self.standing(at) {
-            Standing::Acquiring { .. } => {
+        match self.state(at) {
+            State::Acquiring { .. } => {
                 self.token.0 += 1;
                 self.grant(at);
             }
-            Standing::Releasing { .. } => self.finish(at, Outcome::Released),
-            Standing::Outside | Standing::Opening | Standing::Resting => return false,
+            State::Releasing { .. } => self.finish(at, Outcome::Released),
+            State::NoSession | State::Opening | State::Stopped => return false,
         }
         true
     }
 }
 
 #[test]
-fn the_lasting_locks_are_shared_out_and_none_is_left_over() {
+fn long_lived_locks_are_divided_evenly() {
     for (clients, live) in [(1, 0), (3, 10), (7, 7), (200, 100_000), (64, 3)] {
         let plan = plan(clients, live, 1);
         let shares: Vec<usize> = (0..clients).map(|client| plan.share(client)).collect();
@@ -88,72 +88,79 @@ fn the_lasting_locks_are_shared_out_and_none_is_left_over() {
 }
 
 #[test]
-fn every_other_name_is_new_and_the_others_come_again() {
+fn fresh_and_reused_names_alternate() {
     let plan = plan(2, 0, 1);
-    let names: Vec<String> = (0..40).map(|pair| plan.passing_name(1, pair)).collect();
+    let names: Vec<String> = (0..40).map(|pair| plan.short_lived_name(1, pair)).collect();
     assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), 20 + 2);
-    assert!(names.iter().all(|name| *name != plan.passing_name(0, 0) && *name != plan.name(1, "lasting", 0)));
+    assert!(
+        names.iter().all(|name| *name != plan.short_lived_name(0, 0) && *name != plan.name(1, "lasting", 0))
+    );
 }
 
 #[test]
-fn a_name_that_comes_again_must_have_a_greater_token() {
-    let mut rig = Rig::opened(plan(1, 0, 100));
-    // Two names that come again, and two that are new, each acquired and released; the fifth pair is of the first name.
-    (0..8).for_each(|_| assert!(rig.succeed(0)));
-    rig.grant(0);
-    assert_eq!(rig.course().names_new.load(Ordering::Relaxed), 4);
-    assert!(!rig.course().has_failed(), "its token has grown since the first time");
-    assert_eq!(rig.course().names_again.load(Ordering::Relaxed), 1);
-    rig.finish(0, Outcome::Released);
-    (0..2).for_each(|_| assert!(rig.succeed(0)));
-    rig.token = FencingToken(2);
-    rig.grant(0);
-    assert_eq!(rig.soak.tally.borrow().errors["TOKEN_NOT_GREATER"], 1);
-    assert!(rig.soak.tally.borrow().trouble.contains("again-0-1"), "{}", rig.soak.tally.borrow().trouble);
+fn reused_name_needs_greater_token() {
+    let mut harness = Harness::opened(plan(1, 0, 100));
+    // Four pairs cover two reused and two fresh names. The fifth reuses the first name.
+    (0..8).for_each(|_| assert!(harness.succeed(0)));
+    harness.grant(0);
+    assert_eq!(harness.counters().names_new.load(Ordering::Relaxed), 4);
+    assert!(!harness.counters().has_failed(), "the token increased");
+    assert_eq!(harness.counters().names_reused.load(Ordering::Relaxed), 1);
+    harness.finish(0, Outcome::Released);
+    (0..2).for_each(|_| assert!(harness.succeed(0)));
+    harness.token = FencingToken(2);
+    harness.grant(0);
+    assert_eq!(harness.soak.tally.borrow().errors["TOKEN_NOT_GREATER"], 1);
+    assert!(
+        harness.soak.tally.borrow().last_error.contains("again-0-1"),
+        "{}",
+        harness.soak.tally.borrow().last_error
+    );
 }
 
 #[test]
-fn lasting_locks_are_held_until_there_were_writes_enough_and_then_given_back() {
-    // Two lasting locks each, and writes for some pairs.
-    let mut rig = Rig::opened(plan(2, 4, 24));
+fn long_lived_locks_are_held_until_write_target() {
+    // Two long-lived locks per client, and enough writes for a few pairs.
+    let mut harness = Harness::opened(plan(2, 4, 24));
     let mut held = Vec::new();
-    while [0, 1].map(|at| rig.succeed(at)).contains(&true) {
-        held.push(rig.course().held.load(Ordering::Relaxed));
-        assert!(held.len() < 100, "it comes to an end");
+    while [0, 1].map(|at| harness.succeed(at)).contains(&true) {
+        held.push(harness.counters().held.load(Ordering::Relaxed));
+        assert!(held.len() < 100, "the run must terminate");
     }
     let first_full = held.iter().position(|held| *held == 4).expect("all are held");
     let last_full = held.iter().rposition(|held| *held == 4).expect("all are held");
     assert!(held[first_full..=last_full].iter().all(|held| *held == 4), "{held:?}");
     assert_eq!(held.last(), Some(&0));
-    assert!(rig.course().is_returned() && !rig.course().has_failed());
-    assert!((24..=32).contains(&rig.course().writes.load(Ordering::Relaxed)));
-    assert!((0..2).all(|at| matches!(rig.standing(at), Standing::Resting)));
+    assert!(harness.counters().is_drained() && !harness.counters().has_failed());
+    assert!((24..=32).contains(&harness.counters().writes.load(Ordering::Relaxed)));
+    assert!((0..2).all(|at| matches!(harness.state(at), State::Stopped)));
 }
 
 #[test]
-fn a_call_that_fails_is_counted_and_its_client_asks_no_more() {
-    let mut rig = Rig::opened(plan(2, 4, 24));
-    rig.finish(0, Outcome::Failed(Failure::NotExecuted { trouble: "nobody leads".to_owned() }));
-    assert!(rig.course().has_failed() && !rig.course().is_returned());
-    assert!(matches!(rig.standing(0), Standing::Resting));
-    assert_eq!(rig.soak.tally.borrow().errors["NOT_EXECUTED"], 1);
-    assert_eq!(rig.soak.tally.borrow().trouble, "nobody leads");
-    assert!(rig.succeed(1), "the others go on until the run is ended");
+fn failed_call_stops_its_client() {
+    let mut harness = Harness::opened(plan(2, 4, 24));
+    harness.finish(0, Outcome::Failed(Failure::NotExecuted { last_error: "no leader".to_owned() }));
+    assert!(harness.counters().has_failed() && !harness.counters().is_drained());
+    assert!(matches!(harness.state(0), State::Stopped));
+    assert_eq!(harness.soak.tally.borrow().errors["NOT_EXECUTED"], 1);
+    assert_eq!(harness.soak.tally.borrow().last_error, "no leader");
+    assert!(harness.succeed(1), "other clients continue");
 }
 
 #[test]
-fn a_lasting_lock_that_is_lost_or_not_its_own_any_more_is_a_failure() {
-    let mut rig = Rig::opened(plan(1, 1, 1));
-    assert!(rig.succeed(0));
-    assert!(matches!(rig.standing(0), Standing::Releasing { is_lasting: true, .. }));
-    rig.finish(0, Outcome::StaleToken);
-    assert_eq!(rig.soak.tally.borrow().errors["STALE_TOKEN"], 1);
+fn lost_long_lived_lock_is_a_failure() {
+    let mut harness = Harness::opened(plan(1, 1, 1));
+    assert!(harness.succeed(0));
+    assert!(matches!(harness.state(0), State::Releasing { is_long_lived: true, .. }));
+    harness.finish(0, Outcome::StaleToken);
+    assert_eq!(harness.soak.tally.borrow().errors["STALE_TOKEN"], 1);
 
-    let mut rig = Rig::opened(plan(1, 1, 100));
-    assert!(rig.succeed(0));
-    let (session, acquire) = (rig.soak.clients[0].session.expect("open"), rig.soak.clients[0].lasting[0]);
-    let lost = Event::HoldLost { session, acquire, reason: Loss::Ended(EndReason::Expired) };
-    rig.soak.on_event(lost, &mut rig.core, START);
-    assert!(rig.course().has_failed());
-    assert_eq!(rig.soak.tally.borrow().errors["HOLD_LOST"], 1);
+    let mut harness = Harness::opened(plan(1, 1, 100));
+    assert!(harness.succeed(0));
+    let (session, acquire) =
+        (harness.soak.clients[0].session.expect("open"), harness.soak.clients[0].long_lived[0]);
+    let lost = Event::HoldLost { session, acquire, reason: LossReason::Ended(EndReason::Expired) };
+    harness.soak.on_event(lost, &mut harness.core, START);
+    assert!(harness.counters().has_failed());
+    assert_eq!(harness.soak.tally.borrow().errors["HOLD_LOST"], 1);
 }

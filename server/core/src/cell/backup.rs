@@ -1,104 +1,105 @@
-//! Snapshots on their way to whoever makes a backup (ARCHITECTURE section 4.5).
+//! Streams snapshots to backup clients (`docs/design/snapshots.md`). One such download is a *save*.
 //!
-//! Invariants: a save begins with a snapshot that has all that was applied when a round had confirmed that this replica
-//! leads; a connection has one save under way, with one piece at a time read and a few more asked for, and a cell a bounded
-//! number of them; what the disk has read goes to whoever wished for it, a save or a follower's install; no snapshot is taken for a save's sake that
-//! would take away one on its way. Deliberately absent: how long a snapshot is kept for the log's sake; one that goes away is
-//! begun with anew by whoever saves it.
+//! Invariants:
+//! - A save's snapshot covers everything that was applied when a ReadIndex round confirmed leadership.
+//! - A connection has at most one save, with one disk read in flight and a few pipelined requests. The number
+//!   of saves per cell is bounded.
+//! - A completed disk read goes to its requester: a save or a follower's snapshot install.
+//! - A save never triggers a snapshot that would evict one that is being transferred.
+//!
+//! Log compaction may still delete a snapshot during a save. The client then starts over.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use lockstep_wire::reply::{Refusal, Reply};
-use lockstep_wire::{LogIndex, SavedPiece, SnapshotId, Status};
+use lockstep_wire::reply::{Rejection, Reply};
+use lockstep_wire::{BackupChunk, LogIndex, SnapshotId, Status};
 
 use super::Cell;
 use super::calls::Call;
-use super::question::Question;
+use super::query::Query;
 use crate::effect::{ConnectionId, Effect, Effects};
 use crate::input::SnapshotRead;
 use crate::time::{Span, Time};
 
-/// Saves under way in a cell.
+/// Maximum number of concurrent saves per cell.
 const SAVES_MAX: usize = 4;
-/// Pieces that a save may ask for while one is read, so that a distant client does not wait for each.
-const AHEAD_MAX: usize = 8;
-/// How long a save may rest before its place goes to another one.
-const REST_MAX: Span = Span::from_ms(10_000);
-/// When to come back if there are as many saves as may be, in ms.
+/// Maximum number of chunk requests queued behind the current read. Pipelining hides network latency.
+const PIPELINED_MAX: usize = 8;
+/// Idle time after which a new save may evict an existing one.
+const IDLE_TIMEOUT: Span = Span::from_ms(10_000);
+/// Retry hint for a rejected save.
 const RETRY_AFTER_MS: u32 = 1_000;
 
-/// The saves under way at one leader.
+/// The leader's saves in progress.
 #[derive(Debug, Default)]
 pub(super) struct Saves {
     by_connection: BTreeMap<ConnectionId, Save>,
-    /// Pieces that the disk reads for saves, in the order in which they were wished for. Whoever wished may be gone.
-    reads: VecDeque<PieceRead>,
-    /// Calls for the pieces behind the one that is read, in their order.
-    ahead: BTreeMap<ConnectionId, VecDeque<Call>>,
+    /// Disk reads in flight, in request order. The requester may have disconnected.
+    reads: VecDeque<ChunkRead>,
+    /// Requests for the chunks after the one being read, in order.
+    pipelined: BTreeMap<ConnectionId, VecDeque<Call>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct PieceRead {
+struct ChunkRead {
     call: Call,
     snapshot: SnapshotId,
-    piece: u32,
+    chunk: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Save {
     phase: Phase,
-    /// When a question of it was last heard.
-    heard_at: Time,
+    last_request_at: Time,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Phase {
-    /// A round is to confirm that this replica leads.
+    /// Waiting for a ReadIndex round to confirm leadership.
     Confirming,
-    /// A snapshot through this entry, or further, is to be taken.
-    Waiting { call: Call, least: LogIndex },
-    /// The disk reads this piece.
-    Reading { call: Call, snapshot: SnapshotId, piece: u32 },
-    /// Whoever saves has the pieces before this one.
-    Resting { snapshot: SnapshotId, next: u32 },
+    /// Waiting for a snapshot that covers `min_index`.
+    Waiting { call: Call, min_index: LogIndex },
+    /// Reading `chunk` from disk.
+    Reading { call: Call, snapshot: SnapshotId, chunk: u32 },
+    /// Waiting for the client to request chunk `next`.
+    Idle { snapshot: SnapshotId, next: u32 },
 }
 
 impl Saves {
-    /// The save's connection is gone.
     pub(super) fn on_disconnected(&mut self, connection: ConnectionId) {
         self.by_connection.remove(&connection);
-        self.ahead.remove(&connection);
+        self.pipelined.remove(&connection);
     }
 
-    /// Takes out every call that has no answer yet, and forgets every save.
+    /// Drops all saves and returns their pending calls.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = Call> + use<> {
         let saves = std::mem::take(&mut self.by_connection).into_values();
         let calls = saves.filter_map(|save| match save.phase {
             Phase::Waiting { call, .. } | Phase::Reading { call, .. } => Some(call),
-            // The first one's call is among the questions.
-            Phase::Confirming | Phase::Resting { .. } => None,
+            // The call of a `Confirming` save is in the query queue.
+            Phase::Confirming | Phase::Idle { .. } => None,
         });
-        calls.chain(std::mem::take(&mut self.ahead).into_values().flatten())
+        calls.chain(std::mem::take(&mut self.pipelined).into_values().flatten())
     }
 
-    /// Whether there is room for another save; the one that has rested for too long makes room.
-    fn make_room(&mut self, now: Time) -> bool {
+    /// Returns whether another save may start, evicting a timed-out idle one if necessary.
+    fn reserve(&mut self, now: Time) -> bool {
         if self.by_connection.len() >= SAVES_MAX {
-            let resting = self.by_connection.iter().filter(|(_, save)| save.resting().is_some());
-            let oldest = resting.min_by_key(|(_, save)| save.heard_at);
-            let oldest = oldest.filter(|(_, save)| now.since(save.heard_at) > REST_MAX);
+            let idle = self.by_connection.iter().filter(|(_, save)| save.resume_point().is_some());
+            let oldest = idle.min_by_key(|(_, save)| save.last_request_at);
+            let oldest = oldest.filter(|(_, save)| now.since(save.last_request_at) > IDLE_TIMEOUT);
             let Some(connection) = oldest.map(|(connection, _)| *connection) else { return false };
             self.by_connection.remove(&connection);
         }
         self.reads.len() < SAVES_MAX
     }
 
-    fn take_read(&mut self, snapshot: SnapshotId, piece: u32) -> Option<PieceRead> {
-        let at = self.reads.iter().position(|read| (read.snapshot, read.piece) == (snapshot, piece))?;
+    fn take_read(&mut self, snapshot: SnapshotId, chunk: u32) -> Option<ChunkRead> {
+        let at = self.reads.iter().position(|read| (read.snapshot, read.chunk) == (snapshot, chunk))?;
         self.reads.remove(at)
     }
 
-    /// Takes out the calls of saves that wait for a snapshot, and forgets them.
+    /// Drops the saves that are waiting for a snapshot and returns their calls.
     fn take_waiting(&mut self) -> Vec<Call> {
         let mut waiting = Vec::new();
         self.by_connection.retain(|_, save| match save.phase {
@@ -106,28 +107,29 @@ impl Saves {
                 waiting.push(call);
                 false
             }
-            Phase::Confirming | Phase::Reading { .. } | Phase::Resting { .. } => true,
+            Phase::Confirming | Phase::Reading { .. } | Phase::Idle { .. } => true,
         });
         waiting
     }
 
-    /// Whether a save goes on with this snapshot, and has not rested for too long.
+    /// Whether a save that has not timed out is using `snapshot`.
     fn is_saving(&self, snapshot: SnapshotId, now: Time) -> bool {
         let is_read = self.reads.iter().any(|read| read.snapshot == snapshot);
         is_read
             || self.by_connection.values().any(|save| {
-                let is_fresh = now.since(save.heard_at) <= REST_MAX;
-                is_fresh && save.resting().is_some_and(|(resting, _)| resting == snapshot)
+                let is_fresh = now.since(save.last_request_at) <= IDLE_TIMEOUT;
+                is_fresh && save.resume_point().is_some_and(|(idle, _)| idle == snapshot)
             })
     }
 
-    /// Takes out the calls of saves whose snapshot is there, and says whether others wait for theirs.
+    /// Moves the saves that `newest` satisfies to `Reading`. Returns their calls, and whether any save is
+    /// still waiting.
     fn take_ready(&mut self, newest: Option<SnapshotId>) -> (Vec<Call>, bool) {
         let (mut ready, mut is_any_waiting) = (Vec::new(), false);
         for save in self.by_connection.values_mut() {
-            if let Phase::Waiting { call, least } = save.phase {
-                if let Some(snapshot) = newest.filter(|newest| newest.index >= least) {
-                    save.phase = Phase::Reading { call, snapshot, piece: 0 };
+            if let Phase::Waiting { call, min_index } = save.phase {
+                if let Some(snapshot) = newest.filter(|newest| newest.index >= min_index) {
+                    save.phase = Phase::Reading { call, snapshot, chunk: 0 };
                     ready.push(call);
                 } else {
                     is_any_waiting = true;
@@ -139,162 +141,161 @@ impl Saves {
 }
 
 impl Save {
-    /// What it goes on with, if it has no question under way.
-    fn resting(&self) -> Option<(SnapshotId, u32)> {
+    /// The snapshot and the next chunk, if the save is idle.
+    fn resume_point(&self) -> Option<(SnapshotId, u32)> {
         match self.phase {
-            Phase::Resting { snapshot, next } => Some((snapshot, next)),
+            Phase::Idle { snapshot, next } => Some((snapshot, next)),
             Phase::Confirming | Phase::Waiting { .. } | Phase::Reading { .. } => None,
         }
     }
 }
 
 impl Cell {
-    /// Somebody asks for a piece of a snapshot, the first one of a new save if the snapshot is not named.
+    /// Handles a chunk request. Chunk 0 of the default snapshot id starts a new save.
     pub(super) fn on_save(
         &mut self,
         call: Call,
         snapshot: SnapshotId,
-        piece: u32,
+        chunk: u32,
         now: Time,
         fx: &mut Effects,
     ) {
         let save = self.saves.by_connection.get(&call.connection).copied();
-        if let Some(Save { phase: Phase::Reading { snapshot: of, piece: read, .. }, .. }) = save
-            && snapshot == of
+        if let Some(Save { phase: Phase::Reading { snapshot: current, chunk: read, .. }, .. }) = save
+            && snapshot == current
         {
-            let ahead = self.saves.ahead.entry(call.connection).or_default();
-            let next = u64::from(read) + 1 + ahead.len() as u64;
-            if u64::from(piece) == next && ahead.len() < AHEAD_MAX {
-                ahead.push_back(call);
+            let pipelined = self.saves.pipelined.entry(call.connection).or_default();
+            let next = u64::from(read) + 1 + pipelined.len() as u64;
+            if u64::from(chunk) == next && pipelined.len() < PIPELINED_MAX {
+                pipelined.push_back(call);
                 return;
             }
         }
-        if save.is_some_and(|save| save.resting().is_none()) {
-            return self.refuse_save(call, "a save is under way on this connection", fx);
+        if save.is_some_and(|save| save.resume_point().is_none()) {
+            return self.reject_save(call, "a save is already in progress on this connection", fx);
         }
-        if snapshot == SnapshotId::default() && piece == 0 {
+        if snapshot == SnapshotId::default() && chunk == 0 {
             self.saves.by_connection.remove(&call.connection);
             return self.begin_save(call, now, fx);
         }
-        let resting = save.and_then(|save| save.resting()).filter(|(saved, _)| *saved == snapshot);
-        let Some((_, next)) = resting else {
-            return self.answer(call, &Reply::SnapshotGone, fx);
+        let idle = save.and_then(|save| save.resume_point()).filter(|(saved, _)| *saved == snapshot);
+        let Some((_, next)) = idle else {
+            return self.reply(call, &Reply::SnapshotCompacted, fx);
         };
-        if piece != next {
-            return self.refuse(call, Status::Invalid, &format!("piece: {next} is next"), fx);
+        if chunk != next {
+            return self.reject(call, Status::Invalid, &format!("chunk: expected {next}"), fx);
         }
-        self.read_piece(call, snapshot, piece, now, fx);
+        self.read_chunk(call, snapshot, chunk, now, fx);
     }
 
     fn begin_save(&mut self, call: Call, now: Time, fx: &mut Effects) {
-        if !self.saves.make_room(now) {
-            return self.refuse_save(call, "as many saves are under way as this cell takes", fx);
+        if !self.saves.reserve(now) {
+            return self.reject_save(call, "too many saves in progress in this cell", fx);
         }
-        let Some(round) = self.admit_question(call, self.questions.reads_len(), fx) else { return };
-        self.questions.ask(round, call, Question::Snapshot);
-        self.saves.by_connection.insert(call.connection, Save { phase: Phase::Confirming, heard_at: now });
+        let Some(round) = self.admit_query(call, self.queries.reads_len(), fx) else { return };
+        self.queries.push(round, call, Query::Snapshot);
+        self.saves
+            .by_connection
+            .insert(call.connection, Save { phase: Phase::Confirming, last_request_at: now });
     }
 
-    fn refuse_save(&self, call: Call, detail: &str, fx: &mut Effects) {
-        let refusal = Refusal { retry_after_ms: RETRY_AFTER_MS, ..Refusal::new(Status::Overloaded, detail) };
-        self.answer(call, &Reply::Refused(refusal), fx);
+    fn reject_save(&self, call: Call, detail: &str, fx: &mut Effects) {
+        let rejection =
+            Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(Status::Overloaded, detail) };
+        self.reply(call, &Reply::Rejected(rejection), fx);
     }
 
-    /// A round has confirmed that this replica led when the save was asked for.
+    /// Continues a save after a ReadIndex round has confirmed leadership.
     pub(super) fn on_save_confirmed(&mut self, call: Call, now: Time, fx: &mut Effects) {
-        let least = self.table.applied();
+        let min_index = self.table.applied();
         if let Some(save) = self.saves.by_connection.get_mut(&call.connection) {
-            save.phase = Phase::Waiting { call, least };
-            self.follow_saves(now, fx);
+            save.phase = Phase::Waiting { call, min_index };
+            self.advance_saves(now, fx);
         }
     }
 
-    /// Looks whether saves have the snapshot that they wait for, and has one taken if not.
-    pub(super) fn follow_saves(&mut self, now: Time, fx: &mut Effects) {
+    /// Starts reading for saves whose snapshot is ready, and takes a snapshot for the rest.
+    pub(super) fn advance_saves(&mut self, now: Time, fx: &mut Effects) {
         if self.saves.by_connection.is_empty() {
             return;
         }
         let newest = self.raft.newest_snapshot();
         let (ready, is_any_waiting) = self.saves.take_ready(newest);
         for call in ready {
-            let snapshot = newest.expect("it is what they waited for");
-            self.read_piece(call, snapshot, 0, now, fx);
+            let snapshot = newest.expect("a ready save has a snapshot");
+            self.read_chunk(call, snapshot, 0, now, fx);
         }
         if !is_any_waiting {
             return;
         }
-        // One that is being taken takes the older one away, whoever waits for it.
+        // A snapshot that is already in progress evicts the older one regardless.
         let older = self.raft.older_snapshot().filter(|_| !self.is_taking_snapshot());
         if older.is_some_and(|(older, is_sent)| is_sent || self.saves.is_saving(older, now)) {
             for call in self.saves.take_waiting() {
-                self.refuse_save(
-                    call,
-                    "the next snapshot would take away one that is being saved or sent",
-                    fx,
-                );
+                self.reject_save(call, "a new snapshot would evict one that is being saved or sent", fx);
             }
             return;
         }
         self.take_snapshot(now, fx);
     }
 
-    fn read_piece(&mut self, call: Call, snapshot: SnapshotId, piece: u32, now: Time, fx: &mut Effects) {
-        let save = Save { phase: Phase::Reading { call, snapshot, piece }, heard_at: now };
+    fn read_chunk(&mut self, call: Call, snapshot: SnapshotId, chunk: u32, now: Time, fx: &mut Effects) {
+        let save = Save { phase: Phase::Reading { call, snapshot, chunk }, last_request_at: now };
         self.saves.by_connection.insert(call.connection, save);
-        self.saves.reads.push_back(PieceRead { call, snapshot, piece });
-        fx.push(Effect::ReadSnapshot { snapshot, piece });
+        self.saves.reads.push_back(ChunkRead { call, snapshot, chunk });
+        fx.push(Effect::ReadSnapshot { snapshot, chunk });
     }
 
-    /// The disk had no room for a snapshot: whoever waits for one is told.
-    pub(super) fn refuse_saves_for_space(&mut self, fx: &mut Effects) {
+    /// Rejects the saves waiting for a snapshot that did not fit on disk.
+    pub(super) fn reject_saves_no_space(&mut self, fx: &mut Effects) {
         for call in self.saves.take_waiting() {
-            let refusal = Refusal {
+            let rejection = Rejection {
                 retry_after_ms: RETRY_AFTER_MS,
-                ..Refusal::new(Status::NoSpace, "the leader's disk has no room for a snapshot")
+                ..Rejection::new(Status::NoSpace, "the leader has no disk space for a snapshot")
             };
-            self.answer(call, &Reply::Refused(refusal), fx);
+            self.reply(call, &Reply::Rejected(rejection), fx);
         }
     }
 
-    /// A piece of a snapshot came back from the disk.
+    /// Handles a completed chunk read.
     pub(super) fn on_snapshot_read(&mut self, read: &SnapshotRead<'_>, now: Time, fx: &mut Effects) {
-        let SnapshotRead { snapshot, piece, found } = *read;
+        let SnapshotRead { snapshot, chunk, found } = *read;
         if found.is_none() {
-            // Whoever wished for it may be gone; the next one is taken all the same.
+            // Forget the unreadable snapshot even if the requester is gone, so that a new one is taken.
             self.raft.forget_snapshot(snapshot);
         }
-        let Some(PieceRead { call, .. }) = self.saves.take_read(snapshot, piece) else {
+        let Some(ChunkRead { call, .. }) = self.saves.take_read(snapshot, chunk) else {
             return self.raft.on_snapshot_read(read, now, fx);
         };
         let save = self.saves.by_connection.get_mut(&call.connection);
-        // Its connection or this replica's office may be gone.
+        // The connection may have closed, or this replica may have stepped down.
         let Some(save) =
-            save.filter(|save| matches!(save.phase, Phase::Reading { call: of, .. } if of == call))
+            save.filter(|save| matches!(save.phase, Phase::Reading { call: current, .. } if current == call))
         else {
             return;
         };
         match found {
-            Some((_, false)) => save.phase = Phase::Resting { snapshot, next: piece + 1 },
+            Some((_, false)) => save.phase = Phase::Idle { snapshot, next: chunk + 1 },
             Some((_, true)) | None => {
                 self.saves.by_connection.remove(&call.connection);
             }
         }
         match found {
             Some((bytes, is_last)) => {
-                let piece = SavedPiece { snapshot, piece, is_last, bytes };
-                self.answer(call, &Reply::SavedPiece(piece), fx);
+                let chunk = BackupChunk { snapshot, chunk, is_last, bytes };
+                self.reply(call, &Reply::BackupChunk(chunk), fx);
             }
-            None => self.answer(call, &Reply::SnapshotGone, fx),
+            None => self.reply(call, &Reply::SnapshotCompacted, fx),
         }
-        // What was asked for meanwhile: the next piece, or pieces that there are not.
-        let is_over = !matches!(found, Some((_, false)));
-        let Some(ahead) = self.saves.ahead.get_mut(&call.connection) else { return };
-        match ahead.pop_front() {
-            Some(next) if !is_over => self.read_piece(next, snapshot, piece + 1, now, fx),
+        // Serve the next pipelined request, or fail all of them if no chunks remain.
+        let is_finished = !matches!(found, Some((_, false)));
+        let Some(pipelined) = self.saves.pipelined.get_mut(&call.connection) else { return };
+        match pipelined.pop_front() {
+            Some(next) if !is_finished => self.read_chunk(next, snapshot, chunk + 1, now, fx),
             next => {
-                let rest = self.saves.ahead.remove(&call.connection).unwrap_or_default();
+                let rest = self.saves.pipelined.remove(&call.connection).unwrap_or_default();
                 for call in next.into_iter().chain(rest) {
-                    self.answer(call, &Reply::SnapshotGone, fx);
+                    self.reply(call, &Reply::SnapshotCompacted, fx);
                 }
             }
         }

@@ -1,27 +1,27 @@
-//! Who waits for which answer: the leader's volatile map from requests to connections.
+//! The leader's in-memory maps of pending requests and session attachments.
 //!
-//! Invariant: every mutation in here is of a session attached to the call's connection; a session that is
-//! attached elsewhere takes its calls along only by sending them again. Deliberately absent: outcomes; those
-//! are the table's, and survive this map.
+//! Invariant: every pending mutation belongs to a session attached to the call's connection. After attaching
+//! elsewhere, the client must resend its requests. Their results are stored in the table and outlive these
+//! maps.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use lockstep_wire::{Correlation, LogIndex, RequestId, SessionId};
 
-use crate::effect::{Asked, ConnectionId};
+use crate::effect::{ConnectionId, RequestTime};
 use crate::table::SessionSlot;
 use crate::time::Time;
 
-/// Where an answer goes.
+/// A request awaiting its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Call {
     pub(crate) connection: ConnectionId,
     pub(crate) correlation: Correlation,
-    /// The kind of the request.
-    pub(crate) asked: u16,
-    /// When it came, or was told that it stands in line.
-    pub(crate) since: Asked,
-    /// Its place among the requests that have come to this replica.
+    /// The request's frame kind.
+    pub(crate) kind: u16,
+    /// When the request arrived, or when it entered the wait queue.
+    pub(crate) since: RequestTime,
+    /// Sequence number among the requests that this replica has received.
     pub(crate) arrival: u64,
 }
 
@@ -32,32 +32,30 @@ pub(crate) struct Proposed {
     pub(crate) call: Call,
 }
 
-/// The calls that wait for entries of the log, or for waits to end.
+/// Calls waiting for a log entry to be applied or for a wait to end.
 #[derive(Debug, Default)]
 pub(crate) struct Calls {
-    /// By the request that made them.
     mutations: BTreeMap<(SessionId, RequestId), Proposed>,
-    /// Those that no session is needed for, in the order of their entries.
+    /// Calls that need no session, in log order.
     by_entry: VecDeque<Proposed>,
-    /// By the session that they close.
+    /// Calls that close a session.
     closings: BTreeMap<SessionId, Proposed>,
-    /// The one that changes the members.
     member_change: Option<Proposed>,
 }
 
 impl Calls {
-    /// Adds a mutation. Gives the call that the same request came by before, if that is not answered yet.
+    /// Adds a mutation. Returns the pending call with the same request id that it replaces, if any.
     pub(crate) fn add_mutation(
         &mut self,
         session: SessionId,
         request_id: RequestId,
         proposed: Proposed,
     ) -> Option<Call> {
-        self.mutations.insert((session, request_id), proposed).map(|former| former.call)
+        self.mutations.insert((session, request_id), proposed).map(|previous| previous.call)
     }
 
-    /// The call that the entry at `index` answers, or an earlier one did without ending it. A call whose own
-    /// entry is still to come is not meant: its request may be another under the same id.
+    /// Returns the pending call for a request, if it was proposed at or before `index`. A call proposed later
+    /// may be a different request that reuses the id.
     pub(crate) fn mutation(
         &self,
         session: SessionId,
@@ -68,14 +66,14 @@ impl Calls {
         (proposed.index <= index).then_some(proposed.call)
     }
 
-    /// The call of a mutation stands in line from now on.
-    pub(crate) fn line_up(&mut self, session: SessionId, request_id: RequestId, now: Time) {
+    /// Records that an acquire entered the wait queue.
+    pub(crate) fn mark_queued(&mut self, session: SessionId, request_id: RequestId, now: Time) {
         if let Some(proposed) = self.mutations.get_mut(&(session, request_id)) {
-            proposed.call.since = Asked::InLineSince(now);
+            proposed.call.since = RequestTime::QueuedSince(now);
         }
     }
 
-    /// Likewise, and takes it out.
+    /// Like [`Calls::mutation`], but removes the call.
     pub(crate) fn take_mutation(
         &mut self,
         session: SessionId,
@@ -87,54 +85,51 @@ impl Calls {
         Some(call)
     }
 
-    /// Takes out every mutation that a session still has outstanding.
+    /// Removes and returns all pending mutations of a session.
     pub(crate) fn take_session(&mut self, session: SessionId) -> Vec<Call> {
         let range = (session, RequestId(0))..=(session, RequestId(u64::MAX));
         let keys: Vec<_> = self.mutations.range(range).map(|(key, _)| *key).collect();
         keys.iter().filter_map(|key| self.mutations.remove(key)).map(|proposed| proposed.call).collect()
     }
 
-    /// Adds a call that needs no session: one that opens one, or revokes a hold.
+    /// Adds a call that needs no session: `OpenSession` or `Revoke`.
     pub(crate) fn add_by_entry(&mut self, proposed: Proposed) {
         self.by_entry.push_back(proposed);
     }
 
-    /// Such a call whose entry is at `index`.
+    /// Removes the sessionless call proposed at `index`, if any.
     pub(crate) fn take_by_entry(&mut self, index: LogIndex) -> Option<Call> {
         let front = *self.by_entry.front()?;
-        assert!(front.index >= index, "the entry at {} was applied and its call not answered", front.index);
+        assert!(front.index >= index, "entry {} was applied without replying to its call", front.index);
         if front.index > index {
             return None;
         }
         self.by_entry.pop_front().map(|front| front.call)
     }
 
-    /// Adds the call that closes a session.
     pub(crate) fn add_closing(&mut self, session: SessionId, proposed: Proposed) {
         self.closings.insert(session, proposed);
     }
 
-    /// The entry by which a session is being closed.
+    /// Index of the in-flight entry that closes `session`.
     pub(crate) fn closing(&self, session: SessionId) -> Option<LogIndex> {
         self.closings.get(&session).map(|proposed| proposed.index)
     }
 
-    /// Takes out the call that closes a session.
     pub(crate) fn take_closing(&mut self, session: SessionId) -> Option<Call> {
         self.closings.remove(&session).map(|proposed| proposed.call)
     }
 
-    /// Adds the call that changes the members; there is one at a time.
+    /// Adds a membership change. At most one is pending.
     pub(crate) fn add_member_change(&mut self, proposed: Proposed) {
         self.member_change = Some(proposed);
     }
 
-    /// Takes out the call that changes the members, if this is its entry.
+    /// Removes the pending membership change if it was proposed at `index`.
     pub(crate) fn take_member_change(&mut self, index: LogIndex) -> Option<Call> {
         self.member_change.take_if(|change| change.index == index).map(|change| change.call)
     }
 
-    /// Takes everything out.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = Call> + use<> {
         let mutations = std::mem::take(&mut self.mutations).into_values();
         let by_entry = std::mem::take(&mut self.by_entry).into_iter();
@@ -144,17 +139,16 @@ impl Calls {
     }
 }
 
-/// Where one session is attached.
 #[derive(Clone, Copy, Debug)]
 struct Attachment {
     session: SessionId,
     connection: ConnectionId,
-    /// When the call that attached it came.
+    /// Arrival sequence number of the attaching call.
     arrival: u64,
 }
 
-/// Which connection each session is attached to; memory of one leader only. What is left of a connection
-/// that is gone, or of a session that has ended, is found out when it is looked at.
+/// Maps sessions to connections, on the leader only. Stale entries for closed connections and ended sessions
+/// are detected lazily, on lookup.
 #[derive(Debug, Default)]
 pub(crate) struct Attachments {
     slots: Vec<Option<Attachment>>,
@@ -162,13 +156,13 @@ pub(crate) struct Attachments {
 }
 
 impl Attachments {
-    /// Notes a client's connection: sessions may be attached to it, and it is told what concerns all clients.
+    /// Registers a client connection, which can then attach sessions and receives broadcast events.
     pub(crate) fn on_connected(&mut self, connection: ConnectionId) {
         self.connections.insert(connection);
     }
 
-    /// Ties a session to the connection of a call; the one that came last wins, whenever it is answered.
-    /// Whether another connection has lost the session by that. A connection that is gone gets nothing.
+    /// Attaches a session to the call's connection, unless that is closed. The call that arrived last wins,
+    /// regardless of reply order. Returns whether the session moved from another connection.
     pub(crate) fn attach(&mut self, session: SessionId, slot: SessionSlot, call: Call) -> bool {
         if !self.connections.contains(&call.connection) {
             return false;
@@ -177,16 +171,16 @@ impl Attachments {
         if at >= self.slots.len() {
             self.slots.resize(at + 1, None);
         }
-        let former = self.slots[at].filter(|former| former.session == session);
-        if former.is_some_and(|former| former.arrival > call.arrival) {
+        let previous = self.slots[at].filter(|previous| previous.session == session);
+        if previous.is_some_and(|previous| previous.arrival > call.arrival) {
             return false;
         }
         let Call { connection, arrival, .. } = call;
         self.slots[at] = Some(Attachment { session, connection, arrival });
-        former.is_some_and(|former| former.connection != connection)
+        previous.is_some_and(|previous| previous.connection != connection)
     }
 
-    /// Whether a session is attached to this connection, which lives.
+    /// Whether the session is attached to `connection`, which must be open.
     pub(crate) fn is_attached(
         &self,
         session: SessionId,
@@ -197,14 +191,14 @@ impl Attachments {
         attachment.is_some_and(|found| found.session == session && found.connection == connection)
     }
 
-    /// Where a session is attached.
+    /// The open connection that the session is attached to.
     pub(crate) fn connection(&self, session: SessionId, slot: SessionSlot) -> Option<ConnectionId> {
         let attachment = self.slots.get(slot.index()).copied().flatten()?;
-        let is_there = attachment.session == session && self.connections.contains(&attachment.connection);
-        is_there.then_some(attachment.connection)
+        let is_connected = attachment.session == session && self.connections.contains(&attachment.connection);
+        is_connected.then_some(attachment.connection)
     }
 
-    /// Unties a session that has ended.
+    /// Detaches an ended session.
     pub(crate) fn detach(&mut self, session: SessionId, slot: SessionSlot) {
         if let Some(found) = self.slots.get_mut(slot.index())
             && found.is_some_and(|found| found.session == session)
@@ -213,17 +207,15 @@ impl Attachments {
         }
     }
 
-    /// A connection is gone, and nothing is attached to it any more.
+    /// Unregisters a connection, which invalidates its attachments.
     pub(crate) fn on_disconnected(&mut self, connection: ConnectionId) {
         self.connections.remove(&connection);
     }
 
-    /// The connections of clients.
     pub(crate) fn connections(&self) -> impl Iterator<Item = ConnectionId> {
         self.connections.iter().copied()
     }
 
-    /// Forgets every attachment.
     pub(crate) fn clear(&mut self) {
         *self = Attachments::default();
     }

@@ -1,8 +1,8 @@
-//! The state that a replica's log ends with, for a backup of a node that does not run.
+//! Computes the state at the end of a replica's log, for an offline backup.
 //!
-//! Invariant: every entry of the log is in it, committed or not, so that nothing that this replica has confirmed is
-//! missing. What was not committed may never have been; so it is a state to restore a cell from under a new epoch, and
-//! nothing else. Deliberately absent: which replica's log goes furthest; whoever has several compares them.
+//! Every entry is applied, committed or not, so nothing that this replica acknowledged is missing. Because
+//! some entries may never have committed, the result is only valid for restoring a cell under a new epoch.
+//! With several replicas, the caller picks the most up-to-date log.
 
 use lockstep_wire::entry::Command;
 use lockstep_wire::{Epoch, SnapshotId};
@@ -11,24 +11,24 @@ use super::Restore;
 use crate::table::{Limits, Outcomes, Table};
 
 impl Restore {
-    /// The state after the last entry of the log, and which entry that is. [`Restore::load`] comes before.
+    /// Returns the id of the last log entry and the state after applying it. Call [`Restore::load`] first.
     ///
     /// # Errors
-    /// When there is none, because entries are gone and no snapshot that has them is whole, or there never was an entry,
-    /// or one cannot be applied; in words for a person.
+    /// Fails if the log is empty, if it is compacted and no intact snapshot covers the prefix, or if an entry
+    /// cannot be decoded.
     pub fn into_last_state(self, limits: Limits) -> Result<(SnapshotId, Table), String> {
         let Restore { restored, table } = self;
         if restored.lacks_state() {
-            return Err("its first entries are gone, and no snapshot that has them is whole".to_owned());
+            return Err("the log is compacted and no intact snapshot covers the missing entries".to_owned());
         }
-        let last = restored.last_entry().ok_or("it has no entry")?;
+        let last = restored.last_entry().ok_or("the log has no entries")?;
         let mut table = table.unwrap_or_else(|| Table::new(Epoch(0), limits));
         let mut outcomes = Outcomes::new();
         while table.applied() < last.index {
             let index = table.applied().next();
-            let payload = restored.payload(index).expect("entries are contiguous behind the state");
+            let payload = restored.payload(index).expect("entries after the snapshot are contiguous");
             let command = Command::decode(payload)
-                .map_err(|error| format!("entry {index} cannot be applied: {error}"))?;
+                .map_err(|error| format!("failed to apply entry {index}: {error}"))?;
             table.apply(index, &command, &mut outcomes);
             outcomes.clear();
         }

@@ -1,10 +1,12 @@
-//! The leases of a leader's sessions: deadlines in memory, one slot a session (ARCHITECTURE sections 4.3 and 4.4).
+//! The leader's in-memory lease timers, one slot per session (`docs/design/sessions.md`).
 //!
-//! Invariants: a session is named as due only when leaders have acknowledged nothing from it for a whole
-//! TTL, stalls of this process and what no entry tells of earlier leaders aside; no moment counts twice in the silence
-//! of a session, nor does one before its last acknowledgement or before this leader served; a session whose silence is
-//! in the log is not acknowledged; a beat touches its slot and nothing else; taking office touches no slot at all.
-//! Deliberately absent: what an expiry does, how silence is logged, and how a beat is confirmed.
+//! Invariants:
+//! - A session is due only after no leader has acknowledged it for a full TTL. Process stalls and unlogged
+//!   silence under earlier leaders do not count.
+//! - Silence is never counted twice, nor from before the last acknowledgement or before this leader started
+//!   serving.
+//! - A session with logged silence is not acknowledged.
+//! - A keep-alive touches only its own slot, and becoming leader touches none.
 
 #[cfg(test)]
 mod tests;
@@ -17,115 +19,113 @@ use lockstep_wire::mutant::{self, Mutant};
 use crate::table::SessionSlot;
 use crate::time::{Span, Time};
 
-/// A gap between two steps from which on the loop counts as stalled.
-const STALL: Span = Span::from_ms(100);
-/// How long somebody of whom something has arrived that is not answered yet is let alone.
-const ARRIVAL: Span = Span::from_ms(100);
-/// The width of a wheel's bucket; a deadline is noticed at most this late.
+/// Time between two steps beyond which the event loop counts as stalled.
+const STALL_THRESHOLD: Span = Span::from_ms(100);
+/// How long to defer the expiry check of a session with a pending keep-alive or attach.
+const RECHECK_DELAY: Span = Span::from_ms(100);
+/// Timer wheel resolution. A deadline is detected at most this late.
 const BUCKET: Span = Span::from_ms(16);
-/// Slots that are looked at in one turn: all sessions of a new leader may stand in the same bucket.
-const LOOKS_PER_TURN: usize = 1_024;
-/// In place of a bucket: the slot stands among those that are due.
+/// Maximum number of slots checked per iteration. After a failover, all sessions may share one bucket.
+const CHECKS_PER_ITERATION: usize = 1_024;
+/// Bucket sentinel: the slot is in the `due` queue.
 const DUE: u64 = u64::MAX;
-/// In place of a bucket: the slot stands among those that are silent.
+/// Bucket sentinel: the slot is in the `silent` queue.
 const SILENT: u64 = u64::MAX - 1;
-/// The longest silence that a change of leader loses once some of it was logged.
+/// Maximum interval between a session's silence entries, which bounds the silence lost in a failover.
 const SILENCE_STEP_MAX: Span = Span::from_ms(2_000);
 
-/// A moment on the clock that stands still while this process is stalled.
+/// An instant on a clock that pauses while this process is stalled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct LeaseTime(u64);
 
-/// What the leader keeps of one session in its present tenure.
+/// The leader's lease state for one session.
 #[derive(Clone, Copy, Debug, Default)]
 struct Lease {
-    /// Which tenure the rest belongs to; of an older one it means nothing.
-    tenure: u64,
+    /// The other fields are valid only if this matches `Leases::generation`.
+    generation: u64,
     deadline: LeaseTime,
-    /// Up to here it was heard, or its silence was logged.
-    counted: LeaseTime,
-    /// When its silence is to be logged.
+    /// Start of the unlogged silence: the last contact, or the end of the logged silence.
+    counted_until: LeaseTime,
+    /// When to log the next silence entry.
     silence_due: LeaseTime,
-    /// The newest entry that logs its silence; 0 for none.
-    silent_at: LogIndex,
-    /// The newest entry that logs its return; 0 for none.
-    returned_at: LogIndex,
-    /// The bucket in which the slot is looked at again, [`DUE`] or [`SILENT`]; an entry anywhere else is out of date.
-    /// 0 for none.
+    /// Index of the latest `SessionsSilent` entry for this session, or 0.
+    silence_index: LogIndex,
+    /// Index of the latest `SessionsReturned` entry for this session, or 0.
+    return_index: LogIndex,
+    /// The slot's wheel bucket, [`DUE`], [`SILENT`], or 0 if unscheduled. Entries for the slot anywhere else
+    /// are stale.
     bucket: u64,
-    is_doomed: bool,
-    /// A beat has arrived that is not answered yet.
-    is_beating: bool,
-    /// An attach or an open that found the session has arrived and is not answered yet.
-    is_returning: bool,
+    is_expiring: bool,
+    has_pending_keep_alive: bool,
+    /// An attach, or an open that found this session, awaits its reply.
+    has_pending_attach: bool,
 }
 
 /// Whether a session may be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Renewal {
-    /// Its TTL has begun anew.
+    /// The lease was extended by a full TTL.
     Renewed,
-    /// Not any more: its end is on its way.
-    Doomed,
-    /// Not yet: its silence is in the log, and its successor would count it.
+    /// Never again: the session's end has been proposed.
+    Expiring,
+    /// Not yet: the session has logged silence, which the next leader would count.
     Silent,
 }
 
-/// How long a session stays silent, once it is, before more of it is logged: X in ARCHITECTURE section 4.4.
+/// Interval between silence entries for a session that stays silent (see `docs/design/sessions.md`).
 pub(crate) fn silence_step(ttl: Span) -> Span {
     Span(ttl.0 / 4).min(SILENCE_STEP_MAX)
 }
 
-/// When the silence of a session is to be logged that was heard, or found, then.
-fn silence_due(heard: LeaseTime, span: Span) -> LeaseTime {
-    LeaseTime(if mutant::is(Mutant::SilenceNeverLogged) { u64::MAX } else { heard.0 + span.0 })
+/// When to log the first silence entry of a session renewed or armed at `last_contact`.
+fn silence_due(last_contact: LeaseTime, span: Span) -> LeaseTime {
+    LeaseTime(if mutant::is(Mutant::SilenceNeverLogged) { u64::MAX } else { last_contact.0 + span.0 })
 }
 
-/// The leases of one leader; made anew in each tenure without a scan.
+/// All of the leader's leases. Incrementing `generation` resets them without a scan.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
-    tenure: u64,
+    generation: u64,
     slots: Vec<Lease>,
-    /// Slots by the bucket in which to look at them again.
+    /// Timer wheel: slots by the bucket of their next check.
     wheel: BTreeMap<u64, Vec<SessionSlot>>,
     due: VecDeque<SessionSlot>,
     silent: VecDeque<SessionSlot>,
     stalled: Span,
-    stepped: Time,
-    office_began: LeaseTime,
+    last_step: Time,
+    serving_since: LeaseTime,
 }
 
 impl Leases {
-    /// Notices how long ago the last step was; a stall moves every deadline.
+    /// Advances the clock. A stall since the last step postpones every deadline.
     pub(crate) fn on_step(&mut self, now: Time) {
-        let gap = now.since(self.stepped);
-        if gap > STALL && self.stepped != Time::default() {
-            self.stalled.0 += gap.0 - STALL.0;
+        let gap = now.since(self.last_step);
+        if gap > STALL_THRESHOLD && self.last_step != Time::default() {
+            self.stalled.0 += gap.0 - STALL_THRESHOLD.0;
         }
-        self.stepped = self.stepped.max(now);
+        self.last_step = self.last_step.max(now);
     }
 
-    /// The office is lost: whatever was known of any session is forgotten, dooms too. What is told from here on
-    /// is of the next tenure, from its election on.
-    pub(crate) fn forget(&mut self) {
-        self.tenure += 1;
+    /// Discards all lease state, including expiring flags, on losing leadership. Later updates belong to this
+    /// replica's next term as leader, starting at its election.
+    pub(crate) fn reset(&mut self) {
+        self.generation += 1;
         self.wheel.clear();
         self.due.clear();
         self.silent.clear();
     }
 
-    /// The leader serves from now on: this is when the TTL of every session that it finds begins.
-    pub(crate) fn take_office(&mut self) {
-        self.office_began = self.lease_now();
+    /// Records when the leader started serving. The TTLs of inherited sessions run from this instant.
+    pub(crate) fn start_serving(&mut self) {
+        self.serving_since = self.lease_now();
     }
 
-    /// When the last step was.
-    pub(crate) fn stepped(&self) -> Time {
-        self.stepped
+    pub(crate) fn last_step(&self) -> Time {
+        self.last_step
     }
 
     fn lease_now(&self) -> LeaseTime {
-        LeaseTime(self.stepped.0 - self.stalled.0)
+        LeaseTime(self.last_step.0 - self.stalled.0)
     }
 
     fn lease(&mut self, slot: SessionSlot) -> &mut Lease {
@@ -134,67 +134,72 @@ impl Leases {
             self.slots.resize(at + 1, Lease::default());
         }
         let lease = &mut self.slots[at];
-        if lease.tenure != self.tenure {
-            *lease = Lease { tenure: self.tenure, ..Lease::default() };
+        if lease.generation != self.generation {
+            *lease = Lease { generation: self.generation, ..Lease::default() };
         }
         lease
     }
 
-    /// Starts the lease of a session that has just been opened; whoever had the slot before is forgotten.
+    /// Starts the lease of a new session, discarding the slot's previous state.
     pub(crate) fn open(&mut self, slot: SessionSlot, ttl: Span) {
-        *self.lease(slot) = Lease { tenure: self.tenure, ..Lease::default() };
+        *self.lease(slot) = Lease { generation: self.generation, ..Lease::default() };
         self.extend(slot, ttl);
     }
 
-    /// Forgets a session that has ended. Nobody looks at its slot again before another one has it.
+    /// Clears the lease of an ended session. The slot is not checked again until it is reused.
     pub(crate) fn close(&mut self, slot: SessionSlot) {
-        *self.lease(slot) = Lease { tenure: self.tenure, ..Lease::default() };
+        *self.lease(slot) = Lease { generation: self.generation, ..Lease::default() };
     }
 
-    /// Gives a session from the beginning of the tenure what its logged silence has left of its TTL, unless it has
-    /// been given a whole one already.
+    /// Arms an inherited session to expire at `serving_since + ttl - silence`, unless it was already renewed.
     pub(crate) fn arm(&mut self, slot: SessionSlot, ttl: Span, silence: Span) {
-        let began = self.office_began;
+        let start = self.serving_since;
         let lease = self.lease(slot);
-        if lease.bucket == 0 && !lease.is_doomed {
+        if lease.bucket == 0 && !lease.is_expiring {
             let silence = if mutant::is(Mutant::SuccessorIgnoresSilence) { Span(0) } else { silence };
             let doubled = if mutant::is(Mutant::DeadlineDoubledAtFailover) { ttl } else { Span(0) };
-            lease.deadline = LeaseTime(began.0 + doubled.0 + ttl.0.saturating_sub(silence.0));
-            lease.counted = began;
-            lease.silence_due = silence_due(began, silence_step(ttl));
-            self.watch(slot);
+            lease.deadline = LeaseTime(start.0 + doubled.0 + ttl.0.saturating_sub(silence.0));
+            lease.counted_until = start;
+            lease.silence_due = silence_due(start, silence_step(ttl));
+            self.schedule(slot);
         }
     }
 
-    /// For how long nobody has heard of a session, of which the table has `logged_ms`, as far as this leader knows.
+    /// Total silence of a session: `logged_ms` from the table plus the part not yet logged.
     pub(crate) fn silence_ms(&self, slot: SessionSlot, logged_ms: u32) -> u32 {
-        let lease =
-            self.slots.get(slot.index()).filter(|lease| lease.tenure == self.tenure && lease.bucket != 0);
-        let counted = lease.map_or(self.office_began, |lease| lease.counted);
-        let unlogged = Span(self.lease_now().0.saturating_sub(counted.0)).ms();
+        let lease = self
+            .slots
+            .get(slot.index())
+            .filter(|lease| lease.generation == self.generation && lease.bucket != 0);
+        let counted_until = lease.map_or(self.serving_since, |lease| lease.counted_until);
+        let unlogged = Span(self.lease_now().0.saturating_sub(counted_until.0)).ms();
         logged_ms.saturating_add(u32::try_from(unlogged).unwrap_or(u32::MAX))
     }
 
-    /// How much is left of what a session was promised in this tenure; none when nothing was.
-    pub(crate) fn left(&self, slot: SessionSlot) -> Option<Span> {
-        let lease =
-            self.slots.get(slot.index()).filter(|lease| lease.tenure == self.tenure && lease.bucket != 0)?;
+    /// Remaining lease time, or `None` if this leader has not armed the lease.
+    pub(crate) fn remaining(&self, slot: SessionSlot) -> Option<Span> {
+        let lease = self
+            .slots
+            .get(slot.index())
+            .filter(|lease| lease.generation == self.generation && lease.bucket != 0)?;
         Some(Span(lease.deadline.0.saturating_sub(self.lease_now().0)))
     }
 
-    /// How long ago the deadline of a session was.
+    /// Time since the session's deadline.
     pub(crate) fn overdue(&self, slot: SessionSlot) -> Span {
         let deadline = self.slots.get(slot.index()).map_or(self.lease_now(), |lease| lease.deadline);
         Span(self.lease_now().0.saturating_sub(deadline.0))
     }
 
-    /// Whether silence of a session is in the log, of which the table has `silence_ms` and has applied so much.
+    /// Whether the session has logged silence, either in the table (`silence_ms`) or in an entry after
+    /// `applied`.
     pub(crate) fn is_silent(&mut self, slot: SessionSlot, silence_ms: u32, applied: LogIndex) -> bool {
-        let is_logged = silence_ms > 0 || self.lease(slot).silent_at > applied;
+        let is_logged = silence_ms > 0 || self.lease(slot).silence_index > applied;
         is_logged && !mutant::is(Mutant::AcknowledgeSilent)
     }
 
-    /// Gives a session a whole TTL from now on, if it may be acknowledged; the others as for [`Leases::is_silent`].
+    /// Extends the lease by a full TTL if the session may be acknowledged. See [`Leases::is_silent`] for the
+    /// arguments.
     pub(crate) fn renew(
         &mut self,
         slot: SessionSlot,
@@ -203,9 +208,9 @@ impl Leases {
         applied: LogIndex,
     ) -> Renewal {
         let lease = self.lease(slot);
-        if lease.is_doomed && !mutant::is(Mutant::AcknowledgeDoomed) {
-            self.forget_arrivals(slot);
-            return Renewal::Doomed;
+        if lease.is_expiring && !mutant::is(Mutant::AcknowledgeExpiring) {
+            self.clear_pending(slot);
+            return Renewal::Expiring;
         }
         if self.is_silent(slot, silence_ms, applied) {
             return Renewal::Silent;
@@ -214,83 +219,83 @@ impl Leases {
         Renewal::Renewed
     }
 
-    /// Whether an entry that logs the return of a session is on its way.
-    pub(crate) fn is_return_under_way(&mut self, slot: SessionSlot, applied: LogIndex) -> bool {
-        self.lease(slot).returned_at > applied
+    /// Whether a `SessionsReturned` entry for the session is proposed but not yet applied.
+    pub(crate) fn is_return_in_flight(&mut self, slot: SessionSlot, applied: LogIndex) -> bool {
+        self.lease(slot).return_index > applied
     }
 
-    /// The entry at `index` logs that a session has returned.
-    pub(crate) fn on_returning(&mut self, slot: SessionSlot, index: LogIndex) {
-        self.lease(slot).returned_at = index;
+    pub(crate) fn on_return_proposed(&mut self, slot: SessionSlot, index: LogIndex) {
+        self.lease(slot).return_index = index;
     }
 
-    /// Gives a session a whole TTL from now on, without that anybody is told.
+    /// Sets the deadline to a full TTL from now. This does not permit an acknowledgement.
     pub(crate) fn extend(&mut self, slot: SessionSlot, ttl: Span) {
         let now = self.lease_now();
         let lease = self.lease(slot);
-        lease.is_beating = false;
-        lease.is_returning = false;
+        lease.has_pending_keep_alive = false;
+        lease.has_pending_attach = false;
         lease.deadline = LeaseTime(now.0 + ttl.0);
-        lease.counted = now;
+        lease.counted_until = now;
         lease.silence_due = silence_due(now, Span(ttl.0 / 2));
-        if lease.bucket == 0 && !lease.is_doomed {
-            self.watch(slot);
+        if lease.bucket == 0 && !lease.is_expiring {
+            self.schedule(slot);
         }
     }
 
-    /// Notes that a beat has arrived. False when one was waiting for its answer already.
-    pub(crate) fn on_beat(&mut self, slot: SessionSlot) -> bool {
-        !std::mem::replace(&mut self.lease(slot).is_beating, true)
+    /// Records a pending keep-alive. Returns `false` if one was already pending.
+    pub(crate) fn on_keep_alive(&mut self, slot: SessionSlot) -> bool {
+        !std::mem::replace(&mut self.lease(slot).has_pending_keep_alive, true)
     }
 
-    /// Notes that an attach or an open of a session has arrived, which counts as a beat when it is answered.
-    pub(crate) fn on_return(&mut self, slot: SessionSlot) {
-        self.lease(slot).is_returning = true;
+    /// Records a pending attach or open, whose reply counts as a keep-alive acknowledgement.
+    pub(crate) fn on_attach(&mut self, slot: SessionSlot) {
+        self.lease(slot).has_pending_attach = true;
     }
 
-    /// Forgets a beat that will not be answered: the session has been attached elsewhere.
-    pub(crate) fn forget_beat(&mut self, slot: SessionSlot) {
-        self.lease(slot).is_beating = false;
+    /// Drops the pending keep-alive of a session that moved to another connection.
+    pub(crate) fn clear_pending_keep_alive(&mut self, slot: SessionSlot) {
+        self.lease(slot).has_pending_keep_alive = false;
     }
 
-    /// Forgets whatever has arrived of a session and will not be answered.
-    fn forget_arrivals(&mut self, slot: SessionSlot) {
+    /// Drops pending keep-alives and attaches that will not be acknowledged.
+    fn clear_pending(&mut self, slot: SessionSlot) {
         let lease = self.lease(slot);
-        lease.is_beating = false;
-        lease.is_returning = false;
+        lease.has_pending_keep_alive = false;
+        lease.has_pending_attach = false;
     }
 
     /// Marks a session whose end has been proposed.
-    pub(crate) fn doom(&mut self, slot: SessionSlot) {
-        self.lease(slot).is_doomed = true;
+    pub(crate) fn mark_expiring(&mut self, slot: SessionSlot) {
+        self.lease(slot).is_expiring = true;
     }
 
     /// Whether the end of a session has been proposed.
-    pub(crate) fn is_doomed(&mut self, slot: SessionSlot) -> bool {
-        self.lease(slot).is_doomed
+    pub(crate) fn is_expiring(&mut self, slot: SessionSlot) -> bool {
+        self.lease(slot).is_expiring
     }
 
-    /// Has a slot looked at when its session may be silent or due.
-    fn watch(&mut self, slot: SessionSlot) {
-        self.watch_from(slot, LeaseTime(0));
+    /// Schedules a check for the earliest time at which the session can be silent or due.
+    fn schedule(&mut self, slot: SessionSlot) {
+        self.schedule_after(slot, LeaseTime(0));
     }
 
-    /// Likewise, and not before this.
-    fn watch_from(&mut self, slot: SessionSlot, from: LeaseTime) {
+    /// Like [`Leases::schedule`], but no earlier than `from`.
+    fn schedule_after(&mut self, slot: SessionSlot, from: LeaseTime) {
         let lease = self.lease(slot);
         let bucket = lease.deadline.min(lease.silence_due).max(from).0 / BUCKET.0 + 1;
         lease.bucket = bucket;
         self.wheel.entry(bucket).or_default().push(slot);
     }
 
-    /// Looks at some of those that may be due or silent, unless earlier ones are not dealt with. True when
-    /// some are: the input that was waiting when this was noticed must be drained before anything comes of it.
-    pub(crate) fn notice(&mut self) -> bool {
-        if self.has_noticed() {
+    /// Moves a bounded number of elapsed timers to the `due` and `silent` queues, if both are empty.
+    ///
+    /// Returns whether there are candidates. The caller must drain pending input before acting on them.
+    pub(crate) fn collect_candidates(&mut self) -> bool {
+        if self.has_candidates() {
             return true;
         }
         let now = self.lease_now();
-        for _ in 0..LOOKS_PER_TURN {
+        for _ in 0..CHECKS_PER_ITERATION {
             let passed = self.wheel.first_entry().filter(|bucket| *bucket.key() * BUCKET.0 <= now.0);
             let Some(mut bucket) = passed else { break };
             let number = *bucket.key();
@@ -302,21 +307,21 @@ impl Leases {
             if lease.bucket != number {
                 continue;
             }
-            if lease.is_doomed {
+            if lease.is_expiring {
                 self.lease(slot).bucket = 0;
             } else if lease.deadline < now {
-                self.put_back(slot);
+                self.enqueue_due(slot);
             } else if lease.silence_due < now {
-                self.put_back_silent(slot);
+                self.enqueue_silent(slot);
             } else {
-                self.watch(slot);
+                self.schedule(slot);
             }
         }
-        self.has_noticed()
+        self.has_candidates()
     }
 
-    /// The next session whose deadline has passed, now that the input has been drained. One of which something
-    /// has arrived meanwhile is watched again instead.
+    /// Returns the next expired session. Call only after draining input. A session with a keep-alive or
+    /// attach since it was collected is rescheduled instead.
     pub(crate) fn poll_due(&mut self) -> Option<SessionSlot> {
         let now = self.lease_now();
         while let Some(slot) = self.due.pop_front() {
@@ -324,10 +329,10 @@ impl Leases {
             if lease.bucket != DUE {
                 continue;
             }
-            if lease.is_beating || lease.is_returning {
-                self.watch_from(slot, LeaseTime(now.0 + ARRIVAL.0));
+            if lease.has_pending_keep_alive || lease.has_pending_attach {
+                self.schedule_after(slot, LeaseTime(now.0 + RECHECK_DELAY.0));
             } else if lease.deadline >= now {
-                self.watch(slot);
+                self.schedule(slot);
             } else {
                 self.lease(slot).bucket = 0;
                 return Some(slot);
@@ -336,8 +341,9 @@ impl Leases {
         None
     }
 
-    /// The next session that has been silent for long enough to log it, now that the input has been drained, and for
-    /// how many ms. One of which something has arrived meanwhile is watched again instead.
+    /// Returns the next session whose silence should be logged, and the unlogged milliseconds. Call only
+    /// after draining input. A session with a keep-alive or attach since it was collected is rescheduled
+    /// instead.
     pub(crate) fn poll_silent(&mut self) -> Option<(SessionSlot, u32)> {
         let now = self.lease_now();
         while let Some(slot) = self.silent.pop_front() {
@@ -345,16 +351,16 @@ impl Leases {
             if lease.bucket != SILENT {
                 continue;
             }
-            if lease.deadline < now && !lease.is_doomed {
-                self.put_back(slot);
-            } else if lease.is_beating || lease.is_returning {
-                self.watch_from(slot, LeaseTime(now.0 + ARRIVAL.0));
+            if lease.deadline < now && !lease.is_expiring {
+                self.enqueue_due(slot);
+            } else if lease.has_pending_keep_alive || lease.has_pending_attach {
+                self.schedule_after(slot, LeaseTime(now.0 + RECHECK_DELAY.0));
             } else if lease.silence_due >= now {
-                self.watch(slot);
+                self.schedule(slot);
             } else {
                 self.lease(slot).bucket = 0;
-                if !lease.is_doomed {
-                    let ms = Span(now.0 - lease.counted.0).ms();
+                if !lease.is_expiring {
+                    let ms = Span(now.0 - lease.counted_until.0).ms();
                     return Some((slot, u32::try_from(ms).unwrap_or(u32::MAX)));
                 }
             }
@@ -362,36 +368,36 @@ impl Leases {
         None
     }
 
-    /// The entry at `index` logs that a session was silent for so many ms more.
-    pub(crate) fn on_silence(&mut self, slot: SessionSlot, ms: u32, ttl: Span, index: LogIndex) {
+    /// Records that the entry at `index` adds `ms` to the session's silence.
+    pub(crate) fn on_silence_proposed(&mut self, slot: SessionSlot, ms: u32, ttl: Span, index: LogIndex) {
         let lease = self.lease(slot);
-        let counted = LeaseTime(lease.counted.0 + Span::from_ms(u64::from(ms)).0);
-        lease.silence_due = LeaseTime(counted.0 + silence_step(ttl).0);
+        let counted_until = LeaseTime(lease.counted_until.0 + Span::from_ms(u64::from(ms)).0);
+        lease.silence_due = LeaseTime(counted_until.0 + silence_step(ttl).0);
         if !mutant::is(Mutant::SilenceAddedTwice) {
-            lease.counted = counted;
+            lease.counted_until = counted_until;
         }
-        lease.silent_at = index;
-        self.watch(slot);
+        lease.silence_index = index;
+        self.schedule(slot);
     }
 
-    /// Takes back a session whose silence could not be logged now.
-    pub(crate) fn put_back_silent(&mut self, slot: SessionSlot) {
+    /// Queues a silent session, or requeues one whose silence could not be proposed.
+    pub(crate) fn enqueue_silent(&mut self, slot: SessionSlot) {
         self.lease(slot).bucket = SILENT;
         self.silent.push_back(slot);
     }
 
-    /// Takes back a session that was named as due and could not be ended now.
-    pub(crate) fn put_back(&mut self, slot: SessionSlot) {
+    /// Queues a due session, or requeues one whose end could not be proposed.
+    pub(crate) fn enqueue_due(&mut self, slot: SessionSlot) {
         self.lease(slot).bucket = DUE;
         self.due.push_back(slot);
     }
 
-    /// Whether some are due or silent, and nothing has come of it yet.
-    pub(crate) fn has_noticed(&self) -> bool {
+    /// Whether any due or silent sessions await processing.
+    pub(crate) fn has_candidates(&self) -> bool {
         !self.due.is_empty() || !self.silent.is_empty()
     }
 
-    /// When to look again.
+    /// When the next check is due.
     pub(crate) fn deadline(&self) -> Time {
         match self.wheel.first_key_value() {
             Some((bucket, _)) => Time(bucket * BUCKET.0 + self.stalled.0),

@@ -1,117 +1,118 @@
-//! Lists in pages: what is there, from where the page before has ended (PROTOCOL, section 4.3).
+//! Paginated listings (`docs/PROTOCOL.md`, section 4.3).
 //!
-//! Invariant: a place names what was shown last, not how much: whoever leaves between two pages moves nobody past the reader.
-//! A page looks at so many records and no more, ended ones included. Deliberately absent: any memory of who reads.
+//! The server keeps no state per reader. A cursor identifies the last row returned, not an offset, so a
+//! removal between pages never causes a row to be skipped. Each page scans a bounded number of records,
+//! including ended ones.
 
 use lockstep_wire::cursor::{Reader, Writer};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
-use lockstep_wire::list::{List, ListOf, ListRows, LockRow, Page, SessionRow};
+use lockstep_wire::list::{List, ListRows, ListTarget, LockRow, Page, SessionRow};
 use lockstep_wire::reply::{HolderView, Reply};
 use lockstep_wire::request::Mode;
-use lockstep_wire::{Decoded, FencingToken, LogIndex, RequestId, Rows, SessionId, Status, name_at};
+use lockstep_wire::{DecodeResult, FencingToken, LogIndex, RequestId, Rows, SessionId, Status, routing_name};
 
 use super::Cell;
 use super::calls::Call;
-use super::question::Question;
+use super::query::Query;
 use crate::effect::Effects;
-use crate::table::{LockReading, Table};
+use crate::table::{LockRef, Table};
 
-/// Records that are looked at for one page.
+/// Maximum number of records scanned per page.
 const RECORDS_PER_PAGE: usize = 16_384;
 
-/// Rows, and the place behind the last of them unless the list ends there.
-type Found<T> = (Vec<T>, Vec<u8>);
+/// The rows of a page and the next cursor, which is empty on the last page.
+type PageRows<T> = (Vec<T>, Vec<u8>);
 
 impl Cell {
-    /// Somebody wants a page of a list.
+    /// Handles a `List` request.
     pub(super) fn on_list(&mut self, call: Call, list: &List<'_>, fx: &mut Effects) {
-        let name = match list.of {
-            ListOf::Locks { path: "" } | ListOf::Sessions | ListOf::Claims { .. } => None,
-            ListOf::Locks { path } => Some(name_at(path)),
-            ListOf::Holders { name } | ListOf::Waiters { name } => Some(name.to_owned()),
+        let name = match list.target {
+            ListTarget::Locks { path: "" } | ListTarget::Sessions | ListTarget::Claims { .. } => None,
+            ListTarget::Locks { path } => Some(routing_name(path)),
+            ListTarget::Holders { name } | ListTarget::Waiters { name } => Some(name.to_owned()),
         };
-        if name.is_some_and(|name| !self.is_at_home(call, &name, fx)) {
+        if name.is_some_and(|name| !self.check_owns_name(call, &name, fx)) {
             return;
         }
-        let mut asked = Vec::new();
-        list.put(&mut asked);
-        self.ask(call, Question::List(asked.into()), fx);
+        let mut encoded = Vec::new();
+        list.put(&mut encoded);
+        self.enqueue_query(call, Query::List(encoded.into()), fx);
     }
 
-    /// Answers it, as it came.
-    pub(super) fn answer_list(&mut self, call: Call, asked: &[u8], fx: &mut Effects) {
-        let list = List::read(&mut Reader::new(asked)).expect("it was read when it came");
+    /// Replies to an encoded `List` request.
+    pub(super) fn reply_list(&mut self, call: Call, encoded: &[u8], fx: &mut Effects) {
+        let list = List::read(&mut Reader::new(encoded)).expect("the request was decoded on arrival");
         let table = &self.table;
         let (next, rows): (Vec<u8>, ListRows<'_>);
         let (locks, holders, waiters, sessions, claims);
-        match list.of {
-            ListOf::Locks { path } => {
-                let Ok(after) = std::str::from_utf8(list.after) else { return self.refuse_place(call, fx) };
-                (locks, next) = locks_below(table, path, after);
+        match list.target {
+            ListTarget::Locks { path } => {
+                let Ok(after) = std::str::from_utf8(list.after) else { return self.reject_cursor(call, fx) };
+                (locks, next) = locks_under(table, path, after);
                 rows = ListRows::Locks(Rows::Slice(&locks));
             }
-            ListOf::Holders { name } => {
-                let Ok(after) = read_place(list.after, HoldPlace::read) else {
-                    return self.refuse_place(call, fx);
+            ListTarget::Holders { name } => {
+                let Ok(after) = read_cursor(list.after, HoldCursor::read) else {
+                    return self.reject_cursor(call, fx);
                 };
                 (holders, next) = holders_of(table.lock(name), after);
                 rows = ListRows::Holders(Rows::Slice(&holders));
             }
-            ListOf::Waiters { name } => {
-                let Ok(after) = read_place(list.after, |reader| reader.u64("after")) else {
-                    return self.refuse_place(call, fx);
+            ListTarget::Waiters { name } => {
+                let Ok(after) = read_cursor(list.after, |reader| reader.u64("after")) else {
+                    return self.reject_cursor(call, fx);
                 };
                 let after = LogIndex(after.unwrap_or_default());
-                let line = table.lock(name).line().skip_while(|(since, _)| *since <= after);
-                (waiters, next) = page_of(line, |(since, _)| since.0);
+                let queue = table.lock(name).wait_queue().skip_while(|(since, _)| *since <= after);
+                (waiters, next) = page_of(queue, |(since, _)| since.0);
                 rows = ListRows::Waiters(Rows::Slice(&waiters));
             }
-            ListOf::Sessions => {
-                let Ok(after) = read_place(list.after, |reader| reader.u64("after")) else {
-                    return self.refuse_place(call, fx);
+            ListTarget::Sessions => {
+                let Ok(after) = read_cursor(list.after, |reader| reader.u64("after")) else {
+                    return self.reject_cursor(call, fx);
                 };
                 (sessions, next) = self.sessions_after(SessionId(after.unwrap_or_default()));
                 rows = ListRows::Sessions(Rows::Slice(&sessions));
             }
-            ListOf::Claims { session } => {
-                let Ok(after) = read_place(list.after, |reader| reader.u64("after")) else {
-                    return self.refuse_place(call, fx);
+            ListTarget::Claims { session } => {
+                let Ok(after) = read_cursor(list.after, |reader| reader.u64("after")) else {
+                    return self.reject_cursor(call, fx);
                 };
                 let after = RequestId(after.unwrap_or_default());
-                let reading = match table.session(session) {
-                    Ok(reading) => reading,
-                    Err(answer) => return self.refuse(call, answer.status(), "", fx),
+                let view = match table.session(session) {
+                    Ok(view) => view,
+                    Err(response) => return self.reject(call, response.status(), "", fx),
                 };
-                let later = reading.claims().skip_while(|claim| claim.acquire_id <= after);
+                let later = view.claims().skip_while(|claim| claim.acquire_id <= after);
                 (claims, next) = page_of(later.map(|claim| (claim.acquire_id, claim)), |(id, _)| id.0);
                 rows = ListRows::Claims(Rows::Slice(&claims));
             }
         }
         let page = Page { revision: table.revision(), next: &next, rows };
-        self.answer(call, &Reply::Page(page), fx);
+        self.reply(call, &Reply::Page(page), fx);
     }
 
-    fn refuse_place(&self, call: Call, fx: &mut Effects) {
-        self.refuse(call, Status::Invalid, "after: not what a page of this list has named as next", fx);
+    fn reject_cursor(&self, call: Call, fx: &mut Effects) {
+        self.reject(call, Status::Invalid, "after: not a cursor returned by this list", fx);
     }
 
-    fn sessions_after(&self, after: SessionId) -> Found<SessionRow<'_>> {
+    fn sessions_after(&self, after: SessionId) -> PageRows<SessionRow<'_>> {
         let (mut rows, mut last) = (Vec::new(), None);
-        for (looked_at, (id, reading)) in self.table.sessions_after(after).enumerate() {
-            if rows.len() == VIEW_ROWS_MAX || looked_at == RECORDS_PER_PAGE {
-                return (rows, last.map_or(Vec::new(), place_of));
+        for (scanned, (id, view)) in self.table.sessions_after(after).enumerate() {
+            if rows.len() == VIEW_ROWS_MAX || scanned == RECORDS_PER_PAGE {
+                return (rows, last.map_or(Vec::new(), encode_cursor));
             }
             last = Some(id.0);
-            if let Some(reading) = reading {
-                let (holds, waits) = reading.holds_and_waits();
+            if let Some(view) = view {
+                let (holds, waits) = view.holds_and_waits();
                 let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
                 rows.push(SessionRow {
                     session: id,
-                    ttl_ms: reading.ttl_ms(),
-                    silence_ms: self.leases.silence_ms(reading.slot(), reading.silence_ms()),
+                    ttl_ms: view.ttl_ms(),
+                    silence_ms: self.leases.silence_ms(view.slot(), view.silence_ms()),
                     holds: count(holds),
                     waits: count(waits),
-                    client_id: reading.client_id(),
+                    client_id: view.client_id(),
                 });
             }
         }
@@ -119,49 +120,52 @@ impl Cell {
     }
 }
 
-/// A place as it was told; none for the first page.
-fn read_place<T>(place: &[u8], read: impl FnOnce(&mut Reader<'_>) -> Decoded<T>) -> Decoded<Option<T>> {
-    if place.is_empty() {
+/// Decodes a cursor. Returns `None` for the first page.
+fn read_cursor<T>(
+    cursor: &[u8],
+    read: impl FnOnce(&mut Reader<'_>) -> DecodeResult<T>,
+) -> DecodeResult<Option<T>> {
+    if cursor.is_empty() {
         return Ok(None);
     }
-    let mut reader = Reader::new(place);
+    let mut reader = Reader::new(cursor);
     let read = read(&mut reader)?;
     reader.finish()?;
     Ok(Some(read))
 }
 
-fn place_of(number: u64) -> Vec<u8> {
+fn encode_cursor(number: u64) -> Vec<u8> {
     number.to_le_bytes().to_vec()
 }
 
-/// The first rows, and the place of the last one if others follow.
-fn page_of<K, T>(mut rows: impl Iterator<Item = (K, T)>, place: impl Fn(&(K, T)) -> u64) -> Found<T> {
+/// Collects one page of rows, with a cursor if more follow.
+fn page_of<K, T>(mut rows: impl Iterator<Item = (K, T)>, cursor: impl Fn(&(K, T)) -> u64) -> PageRows<T> {
     let mut page: Vec<(K, T)> = rows.by_ref().take(VIEW_ROWS_MAX).collect();
     let next = match (page.last(), rows.next()) {
-        (Some(last), Some(_)) => place_of(place(last)),
+        (Some(last), Some(_)) => encode_cursor(cursor(last)),
         _ => Vec::new(),
     };
     (page.drain(..).map(|(_, row)| row).collect(), next)
 }
 
-/// The lock of this name and those below it, from behind `after`.
-fn locks_below<'t>(table: &'t Table, path: &str, after: &str) -> Found<LockRow<'t>> {
-    // `/ls/a-b` comes between `/ls/a` and `/ls/a/b`, and is below neither.
-    let below = if path.is_empty() { String::new() } else { format!("{path}/") };
-    let own = table.lock(path);
-    let own = (after.is_empty() && own.exists()).then(|| table.locks_from(path).next()).flatten();
-    let from = if after > below.as_str() { after } else { &below };
+/// Lists the lock at `path` and its descendants, starting after `after`.
+fn locks_under<'t>(table: &'t Table, path: &str, after: &str) -> PageRows<LockRow<'t>> {
+    // `/ls/a-b` sorts between `/ls/a` and `/ls/a/b` but is not a descendant of either.
+    let prefix = if path.is_empty() { String::new() } else { format!("{path}/") };
+    let exact = table.lock(path);
+    let exact = (after.is_empty() && exact.exists()).then(|| table.locks_from(path).next()).flatten();
+    let from = if after > prefix.as_str() { after } else { &prefix };
     let others = table.locks_from(from).skip_while(|(name, _)| *name == after);
-    let others = others.take_while(|(name, _)| name.starts_with(&below));
-    let (mut rows, mut last, mut looked_at) = (Vec::new(), "", 0);
-    for (name, lock) in own.into_iter().chain(others) {
-        if rows.len() == VIEW_ROWS_MAX || looked_at >= RECORDS_PER_PAGE {
+    let others = others.take_while(|(name, _)| name.starts_with(&prefix));
+    let (mut rows, mut last, mut scanned) = (Vec::new(), "", 0);
+    for (name, lock) in exact.into_iter().chain(others) {
+        if rows.len() == VIEW_ROWS_MAX || scanned >= RECORDS_PER_PAGE {
             return (rows, last.as_bytes().to_vec());
         }
         last = name;
         let (holders, waiters) = (lock.holders_total(), lock.waiters_total());
-        looked_at += 1 + lock.records_counted();
-        // What is left of ended sessions is no lock in anybody's eyes.
+        scanned += 1 + lock.records_scanned();
+        // Hide locks that have only unreaped claims of ended sessions.
         if holders + waiters > 0 {
             let oldest = lock.holders().next();
             rows.push(LockRow {
@@ -179,45 +183,46 @@ fn locks_below<'t>(table: &'t Table, path: &str, after: &str) -> Found<LockRow<'
     (rows, Vec::new())
 }
 
-/// Which hold was shown last. One entry may have granted several under one token.
+/// Identifies the last hold returned. The token alone is not enough, since one entry can grant several holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct HoldPlace {
+struct HoldCursor {
     token: FencingToken,
     session: SessionId,
     acquire_id: RequestId,
 }
 
-impl HoldPlace {
-    fn of(holder: &HolderView<'_>) -> HoldPlace {
-        HoldPlace { token: holder.token, session: holder.session, acquire_id: holder.acquire_id }
+impl HoldCursor {
+    fn of(holder: &HolderView<'_>) -> HoldCursor {
+        HoldCursor { token: holder.token, session: holder.session, acquire_id: holder.acquire_id }
     }
 
-    fn read(reader: &mut Reader<'_>) -> Decoded<HoldPlace> {
-        Ok(HoldPlace {
+    fn read(reader: &mut Reader<'_>) -> DecodeResult<HoldCursor> {
+        Ok(HoldCursor {
             token: FencingToken(reader.u64("token")?),
             session: SessionId(reader.u64("session")?),
             acquire_id: RequestId(reader.u64("acquire_id")?),
         })
     }
 
-    fn put(self) -> Vec<u8> {
-        let mut place = Vec::new();
-        place.put_u64(self.token.0);
-        place.put_u64(self.session.0);
-        place.put_u64(self.acquire_id.0);
-        place
+    fn encode(self) -> Vec<u8> {
+        let mut cursor = Vec::new();
+        cursor.put_u64(self.token.0);
+        cursor.put_u64(self.session.0);
+        cursor.put_u64(self.acquire_id.0);
+        cursor
     }
 }
 
-/// Who holds a lock, from behind a place. If that hold is gone, all that got the same token are shown, again or not.
-fn holders_of(lock: LockReading<'_>, after: Option<HoldPlace>) -> Found<HolderView<'_>> {
+/// Lists the holders after a cursor. If the cursor's hold has ended, all holds with its token are returned,
+/// possibly for a second time.
+fn holders_of(lock: LockRef<'_>, after: Option<HoldCursor>) -> PageRows<HolderView<'_>> {
     let token = after.map_or(FencingToken(0), |after| after.token);
     let mut later: Vec<HolderView<'_>> = lock.holders().skip_while(|holder| holder.token < token).collect();
-    if let Some(at) = later.iter().position(|holder| Some(HoldPlace::of(holder)) == after) {
+    if let Some(at) = later.iter().position(|holder| Some(HoldCursor::of(holder)) == after) {
         later.drain(..=at);
     }
     let has_more = later.len() > VIEW_ROWS_MAX;
     later.truncate(VIEW_ROWS_MAX);
-    let next = later.last().filter(|_| has_more).map(|last| HoldPlace::of(last).put());
+    let next = later.last().filter(|_| has_more).map(|last| HoldCursor::of(last).encode());
     (later, next.unwrap_or_default())
 }

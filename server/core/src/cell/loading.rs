@@ -1,9 +1,8 @@
-//! A snapshot that is loaded before the log has said whether it counts.
+//! Speculative snapshot loading at startup.
 //!
-//! Whoever starts a replica may guess which snapshot is the newest, load it while the log is still being read, and spare
-//! the payloads that it covers. Invariant: the log decides. What was loaded early is gone on from only if it is what would
-//! have been loaded after the log; otherwise the records are taken again as if there had been no guess. Deliberately
-//! absent: where the guess comes from.
+//! The host may guess the newest snapshot, load it while the WAL is still being read, and skip the payloads
+//! that it covers. The WAL remains authoritative: if it selects a different snapshot, the guess is discarded
+//! and the records are replayed.
 
 use lockstep_wire::{LogIndex, SnapshotId};
 
@@ -12,7 +11,7 @@ use super::snapshot::finish_loading;
 use crate::raft::Restored;
 use crate::table::{Limits, Table, TableLoader};
 
-/// The state of a whole snapshot, which may count or not.
+/// A fully loaded snapshot that the WAL has not necessarily confirmed.
 #[derive(Debug)]
 pub struct LoadedSnapshot {
     pub(super) snapshot: SnapshotId,
@@ -20,26 +19,26 @@ pub struct LoadedSnapshot {
 }
 
 impl LoadedSnapshot {
-    /// Loads a snapshot. `read` reads it, hands out its bytes in order and tells which one it is, or says why it cannot.
+    /// Loads a snapshot. `read` passes its bytes in order to the callback and returns its id.
     ///
     /// # Errors
-    /// When it is not whole, in words for a person.
+    /// Fails if `read` fails or the snapshot is incomplete or corrupt.
     pub fn load(
         limits: Limits,
         read: impl FnOnce(&mut dyn FnMut(&[u8])) -> Result<SnapshotId, String>,
     ) -> Result<LoadedSnapshot, String> {
         let mut loader = TableLoader::new(limits);
         let snapshot = read(&mut |bytes| {
-            // What is wrong is said at the end once more.
+            // `finish` reports the error again.
             let _ = loader.push(bytes);
         })?;
         LoadedSnapshot::finish(loader, snapshot)
     }
 
-    /// Of a loader that has taken all bytes of this snapshot.
+    /// Finishes a loader that has received all bytes of `snapshot`.
     ///
     /// # Errors
-    /// When it is not whole, in words for a person.
+    /// Fails if the snapshot is incomplete or corrupt.
     pub fn finish(mut loader: TableLoader, snapshot: SnapshotId) -> Result<LoadedSnapshot, String> {
         let table = finish_loading(&mut loader, snapshot)?;
         Ok(LoadedSnapshot { snapshot, table })
@@ -47,30 +46,32 @@ impl LoadedSnapshot {
 }
 
 impl Restore {
-    /// Nothing yet, of a replica that is likely to go on from a snapshot through this index: the payloads of entries
-    /// that it covers are not kept. [`Restore::go_on_from`] has to follow the last record.
-    pub fn behind(through: LogIndex) -> Restore {
-        Restore { restored: Restored::behind(through), table: None }
+    /// Starts a recovery that expects a snapshot covering `through`, and discards entry payloads up to that
+    /// index. Call [`Restore::resume_from`] after the last record.
+    pub fn after_snapshot(through: LogIndex) -> Restore {
+        Restore { restored: Restored::after_snapshot(through), table: None }
     }
 
-    /// Goes on from what was loaded early if it is the newest snapshot that counts, after the last record. Tells whether
-    /// it is; otherwise this is of no use, and another one has to take the records again.
+    /// Adopts `preloaded` if it is the newest snapshot recorded in the WAL. Call this after the last record.
+    ///
+    /// If it returns `false`, discard `self` and replay the records into a new instance.
     #[must_use]
-    pub fn go_on_from(&mut self, early: LoadedSnapshot, newest: Option<SnapshotId>) -> bool {
-        let counts = newest == Some(early.snapshot);
-        if counts {
-            self.adopt(early);
+    pub fn resume_from(&mut self, preloaded: LoadedSnapshot, newest: Option<SnapshotId>) -> bool {
+        let is_newest = newest == Some(preloaded.snapshot);
+        if is_newest {
+            self.adopt(preloaded);
         }
-        counts
+        is_newest
     }
 
-    /// Whether the replica goes on without this snapshot, though it counts and is newer than what was loaded: it is damaged,
-    /// and the log must not rely on it any more. A replica that has to ask its leader for the state does without none.
-    pub fn does_without(&self, snapshot: SnapshotId) -> bool {
-        self.restored.does_without(snapshot)
+    /// Whether `snapshot` is recorded in the WAL but was skipped in favor of older state. Such a snapshot is
+    /// corrupt, and the WAL must stop relying on it. Always `false` if the replica must fetch its state from
+    /// the leader.
+    pub fn recovers_without(&self, snapshot: SnapshotId) -> bool {
+        self.restored.recovers_without(snapshot)
     }
 
-    /// Whether there is a state to go on from.
+    /// Whether a snapshot has been loaded.
     pub fn is_loaded(&self) -> bool {
         self.table.is_some()
     }

@@ -1,41 +1,41 @@
-//! Who the members are, for whoever asks, and changes of that (ARCHITECTURE section 4.1, "Membership").
+//! Membership queries and changes (`docs/design/membership.md`).
 //!
-//! Invariant: a change is answered when its entry is applied by the leader that appended it, and one that is so already
-//! under a read round. Deliberately absent: what a majority is; that is Raft's.
+//! Invariant: the leader that proposed a change replies when it applies the entry. A change that is already
+//! in effect is confirmed by a ReadIndex round instead.
 
 use lockstep_wire::reply::{MemberProgress, MembersView, Reply};
 use lockstep_wire::{Incarnation, MemberChange, MemberRow, NodeId, Rows, Status};
 
 use super::calls::{Call, Proposed};
-use super::question::Question;
+use super::query::Query;
 use super::{Cell, Member};
 use crate::effect::{Effect, Effects, Report};
-use crate::members::Listed;
-use crate::raft::refusal_sentence;
+use crate::members::MemberInfo;
+use crate::raft::rejection_message;
 use crate::time::Time;
 
 impl Cell {
-    /// Where a node serves clients, as far as is known: the log before the configuration.
+    /// A node's client address, or empty if unknown. The log takes precedence over the configuration.
     pub(crate) fn client_address(&self, node: NodeId) -> &str {
-        let listed = self.raft.listed(node).map_or("", |member| member.client_address.as_str());
+        let listed = self.raft.member_info(node).map_or("", |member| member.client_address.as_str());
         let configured = self.configured(node).map_or("", |member| member.client_address.as_str());
         if listed.is_empty() { configured } else { listed }
     }
 
-    /// Where the members serve clients, as far as is known.
+    /// The known client addresses of the members.
     pub fn client_addresses(&self) -> impl Iterator<Item = &str> {
         let members = self.raft.membership().members().iter();
         members.map(|member| self.client_address(member.node)).filter(|address| !address.is_empty())
     }
 
-    /// Where it serves members, likewise.
+    /// Like [`Cell::client_address`], for the peer address.
     fn peer_address(&self, node: NodeId) -> &str {
-        let listed = self.raft.listed(node).map_or("", |member| member.peer_address.as_str());
+        let listed = self.raft.member_info(node).map_or("", |member| member.peer_address.as_str());
         let configured = self.configured(node).map_or("", |member| member.peer_address.as_str());
         if listed.is_empty() { configured } else { listed }
     }
 
-    /// Where this node serves clients and members, as its own configuration says.
+    /// This node's configured client and peer addresses.
     pub(crate) fn own_addresses(&self) -> [String; 2] {
         let own = self.configured(self.config.node);
         own.map_or_else(Default::default, |own| [own.client_address.clone(), own.peer_address.clone()])
@@ -45,21 +45,22 @@ impl Cell {
         self.config.members.iter().find(|member| member.node == node)
     }
 
-    /// Why whoever says that it is this node, with this life of its directory, is not the member of that id.
-    pub fn objection_to(&self, node: NodeId, incarnation: Incarnation) -> Option<String> {
-        let reason = self.raft.objection_to(node, incarnation)?;
-        Some(refusal_sentence(self.config.cell, node, reason))
+    /// Explains why a peer with this node id and incarnation is not accepted as that member, or returns
+    /// `None` if it is.
+    pub fn incarnation_conflict(&self, node: NodeId, incarnation: Incarnation) -> Option<String> {
+        let reason = self.raft.incarnation_conflict(node, incarnation)?;
+        Some(rejection_message(self.config.cell, node, reason))
     }
 
-    /// The nodes that this replica talks to, and where they serve members as far as is known; empty if it is not.
+    /// This replica's peers and their peer addresses. An unknown address is empty.
     pub fn peers(&self) -> impl Iterator<Item = (NodeId, &str)> {
         self.raft.peers().map(|node| (node, self.peer_address(node)))
     }
 
-    /// Answers who the members are, as this replica knows it; no round confirms it.
-    pub(crate) fn answer_members(&self, call: Call, now: Time, fx: &mut Effects) {
+    /// Replies with the local view of the membership, without a ReadIndex round.
+    pub(crate) fn reply_members(&self, call: Call, now: Time, fx: &mut Effects) {
         let membership = self.raft.membership();
-        let progress = |member: &Listed| {
+        let progress = |member: &MemberInfo| {
             let node = member.node;
             let matched = self.raft.progress(node).unwrap_or_default();
             MemberProgress {
@@ -70,7 +71,7 @@ impl Cell {
                     peer_address: self.peer_address(node),
                     client_address: self.client_address(node),
                 },
-                is_heard: self.raft.is_heard(node, now),
+                is_reachable: self.raft.is_reachable(node, now),
                 matched: if node == self.config.node { self.raft.durable() } else { matched },
             }
         };
@@ -91,10 +92,10 @@ impl Cell {
             node_max: membership.node_max(),
             members: Rows::Slice(&rows),
         };
-        self.answer(call, &Reply::Members(view), fx);
+        self.reply(call, &Reply::Members(view), fx);
     }
 
-    /// The leader is asked to change who the members are.
+    /// Handles a membership change request on the leader.
     pub(crate) fn on_change_members(
         &mut self,
         call: Call,
@@ -103,38 +104,46 @@ impl Cell {
         fx: &mut Effects,
     ) {
         if self.is_stopping {
-            return self.refuse(call, Status::ShuttingDown, "this node is stopping; ask another member", fx);
+            return self.reject(
+                call,
+                Status::ShuttingDown,
+                "this node is shutting down; try another member",
+                fx,
+            );
         }
         if !self.raft.is_serving() || self.raft.is_transferring() {
-            let detail = "leadership is moving, or has moved a moment ago";
-            return self.refuse(call, Status::NoQuorum, detail, fx);
+            let detail = "a leader change is in progress or has just completed";
+            return self.reject(call, Status::NoQuorum, detail, fx);
         }
         match self.raft.change_members(change, &self.config.members, now, fx) {
             Ok(Some(index)) => {
                 let connection = call.connection;
                 self.calls.add_member_change(Proposed { index, call });
-                fx.push(Effect::Report(Report::MembersChange { connection, change: sentence(change) }));
+                fx.push(Effect::Report(Report::MembershipChange {
+                    connection,
+                    change: describe_change(change),
+                }));
             }
-            Ok(None) => self.ask(call, Question::Members, fx),
-            Err(objection) => {
-                let is_about_request = objection.is_about_request();
-                let status = if is_about_request { Status::Invalid } else { Status::Conflict };
-                self.refuse(call, status, &objection.to_string(), fx);
+            Ok(None) => self.enqueue_query(call, Query::Members, fx),
+            Err(error) => {
+                let is_invalid = error.is_invalid_request();
+                let status = if is_invalid { Status::Invalid } else { Status::Conflict };
+                self.reject(call, status, &error.to_string(), fx);
             }
         }
     }
 }
 
-/// What a change comes to, for the operator's log.
-fn sentence(change: &MemberChange<'_>) -> String {
+/// Describes a change for the server log.
+fn describe_change(change: &MemberChange<'_>) -> String {
     match change {
         MemberChange::AddLearner { node, client_address, .. } => {
-            format!("node {node} joins as a learner, at {client_address}")
+            format!("add node {node} as a learner at {client_address}")
         }
-        MemberChange::Promote { node } => format!("node {node} gets its vote"),
-        MemberChange::Remove { node } => format!("node {node} is removed, for ever"),
+        MemberChange::Promote { node } => format!("promote node {node} to voter"),
+        MemberChange::Remove { node } => format!("remove node {node} permanently"),
         MemberChange::SetAddresses { node, peer_address, client_address } => {
-            format!("node {node} serves clients at {client_address} and members at {peer_address}")
+            format!("set node {node} to client address {client_address} and peer address {peer_address}")
         }
     }
 }

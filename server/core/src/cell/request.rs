@@ -1,52 +1,53 @@
-//! What clients ask: checked, admitted, and turned into entries or questions.
+//! Validates and admits client requests, and turns them into log entries or queries.
 //!
-//! Invariants: a request that is refused here was not executed and changed nothing; a keep-alive is never
-//! refused for load (ARCHITECTURE section 6.2); nothing that frees something is refused for want of space.
-//! Deliberately absent: what a command does; that is the table's.
+//! Invariants:
+//! - A request rejected here was not executed and changed nothing.
+//! - Keep-alives are never shed under load (`docs/design/shard.md`).
+//! - A request that frees resources is never rejected for lack of disk space.
 
 use lockstep_wire::entry::Command;
-use lockstep_wire::frame::Head;
+use lockstep_wire::frame::Header;
 use lockstep_wire::limit::{LOCK_DELAY_MS_MAX, WAIT_MS_MAX};
 use lockstep_wire::mutant::{self, Mutant};
-use lockstep_wire::reply::{EndReason, Refusal, Reply};
+use lockstep_wire::reply::{EndReason, Rejection, Reply};
 use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof, kind};
 use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, Name, RoundId, Rows, SessionId, Status};
 
-use super::apply::answer_with;
+use super::apply::send_response;
 use super::calls::{Call, Proposed};
-use super::question::Question;
+use super::query::Query;
 use super::{Cell, view};
 use crate::authorization;
-use crate::effect::{Asked, ConnectionId, Effects};
+use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::raft::Urgency;
 use crate::table::SessionSlot;
 use crate::time::Time;
 
-/// Entries on their way to a majority from which on acquires are refused; opening a session is refused
-/// at half of it, releases and cancels at twice.
+/// Number of unapplied entries at which acquires are rejected. The limit is half of this for opening a
+/// session, and twice this for releases and cancels.
 pub(crate) const BACKLOG_MAX: u64 = 32_768;
-/// Questions of one kind that wait for a round from which on no more are taken.
-const QUESTIONS_MAX: usize = 32_768;
-/// Beats that wait for a round from which on those of sessions attached elsewhere get no answer.
-const STRANGERS_MAX: usize = 1 << 20;
-/// When to come back after a refusal for load, in ms.
+/// Maximum length of each query queue.
+const QUERIES_MAX: usize = 32_768;
+/// Number of pending session keep-alives at which those of unattached sessions are dropped.
+const UNATTACHED_KEEP_ALIVES_MAX: usize = 1 << 20;
+/// Retry hint for `Overloaded`.
 const RETRY_AFTER_MS: u32 = 50;
-/// When to come back after a refusal for want of space, in ms: disks are looked at once a second.
+/// Retry hint for `NoSpace`. Free space is checked once per second.
 const SPACE_RETRY_AFTER_MS: u32 = 500;
 
-/// How much a request may ask of a busy leader.
+/// Priority class of a request, for load shedding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Admission {
-    /// Frees something: admitted as long as there is any room.
-    Frees,
-    /// Takes something.
-    Takes,
-    /// Brings somebody new.
-    Opens,
+    /// Frees resources. Shed last.
+    Release,
+    /// Consumes resources.
+    Acquire,
+    /// Opens a session. Shed first.
+    Open,
 }
 
 impl Cell {
-    /// Takes a client's request.
+    /// Handles a client request.
     pub(crate) fn on_request(
         &mut self,
         connection: ConnectionId,
@@ -55,22 +56,22 @@ impl Cell {
         now: Time,
         fx: &mut Effects,
     ) {
-        let call = self.receive(connection, correlation, request.kind());
-        if !authorization::permits(request) {
-            return self.refuse(call, Status::Denied, "this identity may not do that", fx);
+        let call = self.new_call(connection, correlation, request.kind());
+        if !authorization::may_execute(request) {
+            return self.reject(call, Status::Denied, "permission denied for this identity", fx);
         }
-        let is_answered_by_all = match request {
+        let is_served_by_followers = match request {
             Request::Status | Request::Members | Request::Unwatch { .. } => true,
-            // One that stops keeps nobody: another member tells as well.
+            // A stopping node accepts no new watches. Any other member can serve them.
             Request::Watch(_) => !self.is_stopping,
             _ => false,
         };
-        if !is_answered_by_all && !self.raft.is_leader() {
-            return self.refuse_follower(call, fx);
+        if !is_served_by_followers && !self.raft.is_leader() {
+            return self.reject_not_leader(call, fx);
         }
         match request {
             Request::Status => view::status(self, call, now, fx),
-            Request::Members => self.answer_members(call, now, fx),
+            Request::Members => self.reply_members(call, now, fx),
             Request::Watch(watch) => self.on_watch(call, watch, fx),
             Request::Unwatch { watch } => self.on_unwatch(call, *watch, fx),
             Request::ChangeMembers(change) => self.on_change_members(call, change, now, fx),
@@ -78,23 +79,18 @@ impl Cell {
             Request::KeepAlive(sessions) => self.on_keep_alive(call, sessions, fx),
             Request::AttachSessions(proofs) => self.on_attach(call, proofs, now, fx),
             Request::OpenSession { client_id, .. } if client_id.chars().any(char::is_control) => {
-                self.refuse(
-                    call,
-                    Status::Invalid,
-                    "client_id: it has control characters, and people read it",
-                    fx,
-                );
+                self.reject(call, Status::Invalid, "client_id: must not contain control characters", fx);
             }
             Request::OpenSession { client_id, ttl_ms, nonce } => {
                 let command = Command::OpenSession { client_id, ttl_ms: *ttl_ms, nonce: *nonce };
-                if let Some(index) = self.admit(call, Admission::Opens, &command, now, fx) {
+                if let Some(index) = self.admit(call, Admission::Open, &command, now, fx) {
                     self.attachments.on_connected(connection);
                     self.calls.add_by_entry(Proposed { index, call });
                     if let Some(session) = self.table.session_by_nonce(nonce)
                         && session.client_id() == *client_id
                     {
-                        // Finding it will count as a keep-alive, so it must not expire before.
-                        self.leases.on_return(session.slot());
+                        // Reopening counts as a keep-alive, so the session must not expire in the meantime.
+                        self.leases.on_attach(session.slot());
                     }
                 }
             }
@@ -103,12 +99,12 @@ impl Cell {
                 self.on_end_session(call, *session, EndReason::Revoked, now, fx)
             }
             Request::Revoke { name, session, acquire_id } => {
-                if !self.is_at_home(call, name, fx) {
+                if !self.check_owns_name(call, name, fx) {
                     return;
                 }
                 let (session, acquire_id, reason) = (*session, *acquire_id, EndReason::Revoked);
                 let command = Command::EndHold { session, acquire_id, name, reason };
-                if let Some(index) = self.admit(call, Admission::Frees, &command, now, fx) {
+                if let Some(index) = self.admit(call, Admission::Release, &command, now, fx) {
                     self.attachments.on_connected(connection);
                     self.calls.add_by_entry(Proposed { index, call });
                 }
@@ -116,137 +112,136 @@ impl Cell {
             Request::Acquire(acquire) => self.on_acquire(call, acquire, now, fx),
             Request::Cancel { mutation, acquire_id } => {
                 let command = Command::Cancel { mutation: *mutation, acquire_id: *acquire_id };
-                self.on_mutation(call, mutation, Admission::Frees, &command, now, fx);
+                self.on_mutation(call, mutation, Admission::Release, &command, now, fx);
             }
             Request::Release { mutation, acquire_id, name, token } => {
-                if !self.is_at_home(call, name, fx) {
+                if !self.check_owns_name(call, name, fx) {
                     return;
                 }
                 let command =
                     Command::Release { mutation: *mutation, acquire_id: *acquire_id, name, token: *token };
-                self.on_mutation(call, mutation, Admission::Frees, &command, now, fx);
+                self.on_mutation(call, mutation, Admission::Release, &command, now, fx);
             }
-            Request::SetData { mutation, acquire_id, data } => {
-                let command = Command::SetData { mutation: *mutation, acquire_id: *acquire_id, data };
-                self.on_mutation(call, mutation, Admission::Takes, &command, now, fx);
+            Request::SetValue { mutation, acquire_id, value } => {
+                let command = Command::SetValue { mutation: *mutation, acquire_id: *acquire_id, value };
+                self.on_mutation(call, mutation, Admission::Acquire, &command, now, fx);
             }
             Request::CheckToken { name, token, session } => {
                 let session = (session.0 != 0).then_some(*session);
-                let question = Question::Token { name: Box::from(*name), token: *token, session };
-                self.on_read(call, name, question, fx);
+                let query = Query::Token { name: Box::from(*name), token: *token, session };
+                self.on_read(call, name, query, fx);
             }
             Request::GetLock { name } => {
-                self.on_read(call, name, Question::Lock(Box::from(*name)), fx);
+                self.on_read(call, name, Query::Lock(Box::from(*name)), fx);
             }
             Request::List(list) => self.on_list(call, list, fx),
             Request::GetSession { session } => {
-                self.ask(call, Question::Session(*session), fx);
+                self.enqueue_query(call, Query::Session(*session), fx);
             }
-            Request::SaveSnapshot { snapshot, piece } => self.on_save(call, *snapshot, *piece, now, fx),
+            Request::SaveSnapshot { snapshot, chunk } => self.on_save(call, *snapshot, *chunk, now, fx),
         }
     }
 
-    fn receive(&mut self, connection: ConnectionId, correlation: Correlation, asked: u16) -> Call {
+    fn new_call(&mut self, connection: ConnectionId, correlation: Correlation, kind: u16) -> Call {
         self.arrivals += 1;
-        let since = Asked::At(self.leases.stepped());
-        Call { connection, correlation, asked, since, arrival: self.arrivals }
+        let since = RequestTime::At(self.leases.last_step());
+        Call { connection, correlation, kind, since, arrival: self.arrivals }
     }
 
-    /// Answers a frame that is no request of this cell.
+    /// Rejects a frame that failed to decode or is addressed to another cell.
     pub(crate) fn on_malformed(
         &mut self,
         connection: ConnectionId,
-        head: Head,
+        head: Header,
         error: Option<DecodeError>,
         fx: &mut Effects,
     ) {
-        let call = self.receive(connection, head.correlation, head.kind & !kind::REPLY);
-        if call.asked == kind::HELLO {
-            // A second one. The answer to a Hello has a layout of its own, which is not for a cell to give.
+        let call = self.new_call(connection, head.correlation, head.kind & !kind::REPLY);
+        if call.kind == kind::HELLO {
+            // Ignore a repeated Hello. Its reply has a special layout that a cell does not produce.
             return;
         }
         match error {
             Some(error @ (DecodeError::UnknownKind(_) | DecodeError::UnknownLevel(_))) => {
-                self.refuse(call, Status::Unsupported, &error.to_string(), fx);
+                self.reject(call, Status::Unsupported, &error.to_string(), fx);
             }
             Some(
                 error @ (DecodeError::Truncated(_)
                 | DecodeError::Trailing { .. }
                 | DecodeError::Invalid(_)
                 | DecodeError::TooLarge(_)),
-            ) => self.refuse(call, Status::Invalid, &error.to_string(), fx),
+            ) => self.reject(call, Status::Invalid, &error.to_string(), fx),
             None => {
                 let detail =
                     format!("this connection serves cell {}, not cell {}", self.config.cell, head.cell);
-                // There may be no such cell; then this one is as good as any.
-                let is_there = head.cell.0 < self.config.cells;
-                self.refuse_cell(call, if is_there { head.cell } else { self.config.cell }, &detail, fx);
+                // If the addressed cell does not exist, redirect to this one.
+                let exists = head.cell.0 < self.config.cells;
+                self.reject_wrong_cell(call, if exists { head.cell } else { self.config.cell }, &detail, fx);
             }
         }
     }
 
-    fn refuse_follower(&mut self, call: Call, fx: &mut Effects) {
+    fn reject_not_leader(&mut self, call: Call, fx: &mut Effects) {
         let status = if self.is_stopping { Status::ShuttingDown } else { Status::NotLeader };
         let (leader, address) = self.leader();
-        let refusal = Refusal { leader, leader_address: address, ..Refusal::new(status, "") };
-        self.answer(call, &Reply::Refused(refusal), fx);
+        let rejection = Rejection { leader, leader_address: address, ..Rejection::new(status, "") };
+        self.reply(call, &Reply::Rejected(rejection), fx);
     }
 
-    /// Answers a call.
-    pub(crate) fn answer(&self, call: Call, reply: &Reply<'_>, fx: &mut Effects) {
-        fx.reply((call.connection, call.since), self.config.cell, call.asked, call.correlation, reply);
+    pub(crate) fn reply(&self, call: Call, reply: &Reply<'_>, fx: &mut Effects) {
+        fx.reply((call.connection, call.since), self.config.cell, call.kind, call.correlation, reply);
     }
 
-    /// Answers a call with a refusal that needs no more than a word.
-    pub(crate) fn refuse(&self, call: Call, status: Status, detail: &str, fx: &mut Effects) {
-        self.answer(call, &Reply::Refused(Refusal::new(status, detail)), fx);
+    pub(crate) fn reject(&self, call: Call, status: Status, detail: &str, fx: &mut Effects) {
+        self.reply(call, &Reply::Rejected(Rejection::new(status, detail)), fx);
     }
 
-    fn refuse_cell(&self, call: Call, cell: CellId, detail: &str, fx: &mut Effects) {
-        self.answer(call, &Reply::Refused(Refusal { cell, ..Refusal::new(Status::WrongCell, detail) }), fx);
+    fn reject_wrong_cell(&self, call: Call, cell: CellId, detail: &str, fx: &mut Effects) {
+        self.reply(
+            call,
+            &Reply::Rejected(Rejection { cell, ..Rejection::new(Status::WrongCell, detail) }),
+            fx,
+        );
     }
 
-    /// Whether a lock of this name can be in this cell; answers the call if not. Another cell knows nothing of what this
-    /// one has granted, so that each name has one home, for ever.
-    pub(super) fn is_at_home(&self, call: Call, name: &str, fx: &mut Effects) -> bool {
-        let home = match Name::parse(name) {
-            Ok(name) => name.home(self.config.cells),
+    /// Returns whether `name` is valid and owned by this cell, and rejects the call if not. Cells do not know
+    /// each other's grants, so a name must always map to the same cell.
+    pub(super) fn check_owns_name(&self, call: Call, name: &str, fx: &mut Effects) -> bool {
+        let owner = match Name::parse(name) {
+            Ok(name) => name.cell(self.config.cells),
             Err(error) => {
-                self.refuse(call, Status::Invalid, &format!("name: {error}"), fx);
+                self.reject(call, Status::Invalid, &format!("name: {error}"), fx);
                 return false;
             }
         };
-        let is_here = home == self.config.cell || mutant::is(Mutant::GrantsForeignNames);
-        if !is_here {
-            let detail = format!("{name} belongs to cell {home}, not to cell {}", self.config.cell);
-            self.refuse_cell(call, home, &detail, fx);
+        let is_owner = owner == self.config.cell || mutant::is(Mutant::GrantsForeignNames);
+        if !is_owner {
+            let detail = format!("{name} belongs to cell {owner}, not to cell {}", self.config.cell);
+            self.reject_wrong_cell(call, owner, &detail, fx);
         }
-        is_here
+        is_owner
     }
 
-    fn overloaded(&self, call: Call, fx: &mut Effects) {
-        let refusal = Refusal {
+    fn reject_overloaded(&self, call: Call, fx: &mut Effects) {
+        let rejection = Rejection {
             retry_after_ms: RETRY_AFTER_MS,
-            ..Refusal::new(
-                Status::Overloaded,
-                "more is on its way to a majority, or waits to be applied, than this leader takes",
-            )
+            ..Rejection::new(Status::Overloaded, "too many entries are waiting to be committed or applied")
         };
-        self.answer(call, &Reply::Refused(refusal), fx);
+        self.reply(call, &Reply::Rejected(rejection), fx);
     }
 
-    /// Entries on their way to a majority, or about to be applied.
+    /// Number of entries appended but not yet applied.
     pub(crate) fn backlog(&self) -> u64 {
         self.raft.last_index().0 - self.table.applied().0
     }
 
-    /// The same without those that the start has found in the log and that are committed: nobody asked for them of late.
+    /// The backlog without committed entries recovered at startup, which do not reflect current load.
     fn new_backlog(&self) -> u64 {
-        let found = self.replay_through.min(self.raft.committed());
-        self.raft.last_index().0 - self.table.applied().max(found).0
+        let recovered = self.replay_through.min(self.raft.committed());
+        self.raft.last_index().0 - self.table.applied().max(recovered).0
     }
 
-    /// Proposes a command unless the leader is too busy, cut off, or about to go.
+    /// Proposes a command, or rejects the call if the leader is overloaded, partitioned or stepping down.
     fn admit(
         &mut self,
         call: Call,
@@ -255,72 +250,73 @@ impl Cell {
         now: Time,
         fx: &mut Effects,
     ) -> Option<LogIndex> {
-        // What cannot be is answered without an entry that every replica would have to keep.
-        if let Some(objection) = self.table.objection(command) {
-            answer_with(self, call, objection, fx);
+        // Reject invalid commands up front, so that they take no space in the log.
+        if let Some(error) = self.table.validate(command) {
+            send_response(self, call, error, fx);
             return None;
         }
         if self.is_stopping {
-            self.refuse(call, Status::ShuttingDown, "this node is stopping; ask another member", fx);
+            self.reject(call, Status::ShuttingDown, "this node is shutting down; try another member", fx);
             return None;
         }
-        if self.must_save_space(admission, command, now) {
-            let refusal = Refusal {
+        if self.lacks_space_for(admission, command, now) {
+            let rejection = Rejection {
                 retry_after_ms: SPACE_RETRY_AFTER_MS,
-                ..Refusal::new(Status::NoSpace, "the disks of this cell have no room for anything new")
+                ..Rejection::new(Status::NoSpace, "this cell is out of disk space")
             };
-            self.answer(call, &Reply::Refused(refusal), fx);
+            self.reply(call, &Reply::Rejected(rejection), fx);
             return None;
         }
         if self.raft.is_commit_stalled(now) {
-            if mutant::is(Mutant::StallSaysNotExecuted) {
+            if mutant::is(Mutant::StallReportsNotExecuted) {
                 let _ = self.propose(command, now, fx);
             }
-            self.refuse(call, Status::NoQuorum, "nothing has reached a majority for an election timeout", fx);
+            self.reject(call, Status::NoQuorum, "no entry has committed within an election timeout", fx);
             return None;
         }
         let is_busy = match admission {
-            Admission::Frees => self.new_backlog() >= BACKLOG_MAX * 2,
-            Admission::Takes => self.backlog() >= BACKLOG_MAX,
-            Admission::Opens => self.backlog() >= BACKLOG_MAX / 2,
+            Admission::Release => self.new_backlog() >= BACKLOG_MAX * 2,
+            Admission::Acquire => self.backlog() >= BACKLOG_MAX,
+            Admission::Open => self.backlog() >= BACKLOG_MAX / 2,
         };
         if is_busy {
-            self.overloaded(call, fx);
+            self.reject_overloaded(call, fx);
             return None;
         }
         let index = self.propose(command, now, fx);
         if index.is_none() {
-            self.refuse(call, Status::NoQuorum, "leadership is moving to another member", fx);
+            self.reject(call, Status::NoQuorum, "leadership transfer in progress", fx);
         }
         index
     }
 
-    /// Whether a command adds something for which there is no room: what is left is kept for what frees something, and for
-    /// the leader's own entries. What is asked for again, and was done, adds nothing.
-    fn must_save_space(&self, admission: Admission, command: &Command<'_>, now: Time) -> bool {
+    /// Whether to reject a command because disk space is low. The remaining space is reserved for commands
+    /// that free resources and for the leader's own entries. Retries of executed requests add no state and
+    /// are admitted.
+    fn lacks_space_for(&self, admission: Admission, command: &Command<'_>, now: Time) -> bool {
         if self.raft.has_space(now) {
             return false;
         }
-        let frees = admission == Admission::Frees && !mutant::is(Mutant::ReleaseRefusedForSpace);
-        let is_done = if let Command::OpenSession { nonce, .. } = command {
+        let frees = admission == Admission::Release && !mutant::is(Mutant::ReleaseRejectedForSpace);
+        let is_duplicate = if let Command::OpenSession { nonce, .. } = command {
             self.table.session_by_nonce(nonce).is_some()
         } else {
             self.table.replay(command).is_some()
         };
-        !frees && !is_done
+        !frees && !is_duplicate
     }
 
     fn on_acquire(&mut self, call: Call, acquire: &Acquire<'_>, now: Time, fx: &mut Effects) {
-        if !self.is_at_home(call, acquire.name, fx) {
+        if !self.check_owns_name(call, acquire.name, fx) {
             return;
         }
         if acquire.wait_ms > WAIT_MS_MAX {
-            return self.refuse(call, Status::Invalid, "wait_ms: at most a day", fx);
+            return self.reject(call, Status::Invalid, "wait_ms: at most a day", fx);
         }
         if acquire.lock_delay_ms > LOCK_DELAY_MS_MAX {
-            return self.refuse(call, Status::Invalid, "lock_delay_ms: at most a minute", fx);
+            return self.reject(call, Status::Invalid, "lock_delay_ms: at most a minute", fx);
         }
-        self.on_mutation(call, &acquire.mutation, Admission::Takes, &Command::Acquire(*acquire), now, fx);
+        self.on_mutation(call, &acquire.mutation, Admission::Acquire, &Command::Acquire(*acquire), now, fx);
     }
 
     fn on_mutation(
@@ -333,13 +329,13 @@ impl Cell {
         fx: &mut Effects,
     ) {
         if self.attached(mutation.session, call.connection).is_none() {
-            return self.refuse_unattached(call, fx);
+            return self.reject_unattached(call, fx);
         }
         let Some(index) = self.admit(call, admission, command, now, fx) else { return };
         let (session, request_id) = (mutation.session, mutation.request_id);
-        if let Some(former) = self.calls.add_mutation(session, request_id, Proposed { index, call }) {
-            let detail = "sent again under another number, which will be answered";
-            self.refuse(former, Status::OutcomeUnknown, detail, fx);
+        if let Some(previous) = self.calls.add_mutation(session, request_id, Proposed { index, call }) {
+            let detail = "superseded by a retry with another correlation id";
+            self.reject(previous, Status::OutcomeUnknown, detail, fx);
         }
     }
 
@@ -349,21 +345,21 @@ impl Cell {
         self.attachments.is_attached(session, slot, connection).then_some(slot)
     }
 
-    fn refuse_unattached(&self, call: Call, fx: &mut Effects) {
-        self.refuse(call, Status::NotAttached, "the session is not attached to this connection", fx);
+    fn reject_unattached(&self, call: Call, fx: &mut Effects) {
+        self.reject(call, Status::NotAttached, "the session is not attached to this connection", fx);
     }
 
     fn on_close(&mut self, call: Call, session: SessionId, now: Time, fx: &mut Effects) {
         if self.table.session(session).is_err() {
-            return self.ask(call, Question::Gone(session), fx);
+            return self.enqueue_query(call, Query::Gone(session), fx);
         }
         if self.attached(session, call.connection).is_none() {
-            return self.refuse_unattached(call, fx);
+            return self.reject_unattached(call, fx);
         }
         self.on_end_session(call, session, EndReason::Closed, now, fx);
     }
 
-    /// Somebody who may wants a session to end.
+    /// Ends a session on behalf of an authorized client.
     fn on_end_session(
         &mut self,
         call: Call,
@@ -373,79 +369,79 @@ impl Cell {
         fx: &mut Effects,
     ) {
         let Ok(slot) = self.table.session(session).map(|session| session.slot()) else {
-            return self.ask(call, Question::Gone(session), fx);
+            return self.enqueue_query(call, Query::Gone(session), fx);
         };
         if let Some(index) = self.calls.closing(session) {
-            return self.ask_after(index, call, Question::Gone(session), fx);
+            return self.enqueue_query_after(index, call, Query::Gone(session), fx);
         }
         let sessions = [session];
         let command = Command::EndSessions { reason, sessions: Rows::Slice(&sessions) };
-        if let Some(index) = self.admit(call, Admission::Frees, &command, now, fx) {
-            self.leases.doom(slot);
+        if let Some(index) = self.admit(call, Admission::Release, &command, now, fx) {
+            self.leases.mark_expiring(slot);
             self.calls.add_closing(session, Proposed { index, call });
         }
     }
 
-    fn on_read(&mut self, call: Call, name: &str, question: Question, fx: &mut Effects) {
-        if self.is_at_home(call, name, fx) {
-            self.ask(call, question, fx);
+    fn on_read(&mut self, call: Call, name: &str, query: Query, fx: &mut Effects) {
+        if self.check_owns_name(call, name, fx) {
+            self.enqueue_query(call, query, fx);
         }
     }
 
-    pub(crate) fn ask(&mut self, call: Call, question: Question, fx: &mut Effects) {
-        if let Some(round) = self.admit_question(call, self.questions.reads_len(), fx) {
+    pub(crate) fn enqueue_query(&mut self, call: Call, query: Query, fx: &mut Effects) {
+        if let Some(round) = self.admit_query(call, self.queries.reads_len(), fx) {
             self.attachments.on_connected(call.connection);
-            let round = if mutant::is(Mutant::ReadWithoutRound) { RoundId(0) } else { round };
-            self.questions.ask(round, call, question);
+            let round = if mutant::is(Mutant::ReadWithoutReadIndex) { RoundId(0) } else { round };
+            self.queries.push(round, call, query);
         }
     }
 
-    fn ask_after(&mut self, after: LogIndex, call: Call, question: Question, fx: &mut Effects) {
-        if let Some(round) = self.admit_question(call, self.questions.settling_len(), fx) {
-            self.questions.ask_after(round, after, call, question);
+    fn enqueue_query_after(&mut self, after: LogIndex, call: Call, query: Query, fx: &mut Effects) {
+        if let Some(round) = self.admit_query(call, self.queries.awaiting_apply_len(), fx) {
+            self.queries.push_after(round, after, call, query);
         }
     }
 
-    /// The round that answers a question, unless too many like it wait.
-    pub(super) fn admit_question(&mut self, call: Call, waiting: usize, fx: &mut Effects) -> Option<RoundId> {
-        if waiting >= QUESTIONS_MAX {
-            self.overloaded(call, fx);
+    /// Returns the ReadIndex round for a new query, or rejects the call if its queue is full.
+    pub(super) fn admit_query(&mut self, call: Call, waiting: usize, fx: &mut Effects) -> Option<RoundId> {
+        if waiting >= QUERIES_MAX {
+            self.reject_overloaded(call, fx);
             return None;
         }
-        let round = self.raft.ask_round(Urgency::Now);
+        let round = self.raft.request_round(Urgency::Now);
         if round.is_none() {
-            self.refuse_follower(call, fx);
+            self.reject_not_leader(call, fx);
         }
         round
     }
 
     fn on_keep_alive(&mut self, call: Call, sessions: &Rows<'_, SessionId>, fx: &mut Effects) {
-        let Some(round) = self.raft.ask_round(Urgency::Paced) else {
-            return self.refuse_follower(call, fx);
+        let Some(round) = self.raft.request_round(Urgency::Paced) else {
+            return self.reject_not_leader(call, fx);
         };
         let mut count = 0;
         for session in sessions.iter() {
-            let is_named = match self.attached(session, call.connection) {
-                Some(slot) => self.leases.on_beat(slot),
-                // There may be any number of those; over the bound they get no row.
-                None => self.questions.beating_len() < STRANGERS_MAX,
+            let is_included = match self.attached(session, call.connection) {
+                Some(slot) => self.leases.on_keep_alive(slot),
+                // Clients can send any number of unattached ids. Those over the limit get no row.
+                None => self.queries.keep_alive_sessions_len() < UNATTACHED_KEEP_ALIVES_MAX,
             };
-            if is_named {
-                self.questions.add_beating(session);
+            if is_included {
+                self.queries.push_keep_alive_session(session);
                 count += 1;
             }
         }
-        // A beat that comes first for a session is never refused, and there are no more of those than sessions.
-        if count == 0 && self.questions.beats_len() >= QUESTIONS_MAX {
-            return self.overloaded(call, fx);
+        // A session's first pending keep-alive is never rejected. Those are bounded by the session count.
+        if count == 0 && self.queries.keep_alives_len() >= QUERIES_MAX {
+            return self.reject_overloaded(call, fx);
         }
-        let round = if mutant::is(Mutant::KeepAliveWithoutRound) { RoundId(0) } else { round };
-        self.questions.beat(round, call, count);
+        let round = if mutant::is(Mutant::KeepAliveWithoutReadIndex) { RoundId(0) } else { round };
+        self.queries.push_keep_alive(round, call, count);
     }
 
     fn on_attach(&mut self, call: Call, proofs: &Rows<'_, SessionProof>, now: Time, fx: &mut Effects) {
-        let waiting = self.questions.settling_len();
-        let Some(round) = self.admit_question(call, waiting, fx) else { return };
+        let waiting = self.queries.awaiting_apply_len();
+        let Some(round) = self.admit_query(call, waiting, fx) else { return };
         self.attachments.on_connected(call.connection);
         let (mut attaching, mut silent) = (Vec::new(), Vec::new());
         for proof in proofs.iter() {
@@ -460,29 +456,30 @@ impl Cell {
                 }
             }
         }
-        // Before the blank entry nobody's time has begun anew, and nothing that was heard may shorten it.
-        if self.tenure.is_serving() {
+        // Leases restart only when the no-op entry is applied. Extending one earlier would shorten it.
+        if self.leader_state.is_serving() {
             self.log_return(&silent, now, fx);
         }
-        // However long the disks take: none of them ends while this waits for its answer.
+        // These sessions must not expire while the attach is pending, however slow the disks are.
         for slot in attaching {
-            self.leases.on_return(slot);
+            self.leases.on_attach(slot);
         }
-        // The return is waited for; and what an earlier connection has sent may be on its way still, and uses up request ids.
+        // Wait for the return entry, and for in-flight mutations from the previous connection, which consume
+        // request ids.
         let after = self.raft.last_index();
-        self.questions.ask_after(round, after, call, Question::Attach(proofs.iter().collect()));
+        self.queries.push_after(round, after, call, Query::Attach(proofs.iter().collect()));
     }
 
-    /// Ties a session to the connection of a call. What it had outstanding on another one is answered by the
-    /// connection that it sends it again on.
+    /// Attaches a session to the call's connection. Its pending calls on the previous connection fail with
+    /// `OutcomeUnknown` and must be resent.
     pub(crate) fn attach(&mut self, session: SessionId, slot: SessionSlot, call: Call, fx: &mut Effects) {
         if !self.attachments.attach(session, slot, call) {
             return;
         }
-        self.leases.forget_beat(slot);
-        for former in self.calls.take_session(session) {
-            let detail = "the session is attached elsewhere; ask there with the same request id";
-            self.refuse(former, Status::OutcomeUnknown, detail, fx);
+        self.leases.clear_pending_keep_alive(slot);
+        for previous in self.calls.take_session(session) {
+            let detail = "the session moved to another connection; retry there with the same request id";
+            self.reject(previous, Status::OutcomeUnknown, detail, fx);
         }
     }
 }

@@ -1,25 +1,25 @@
-//! The cell on its own: inputs in, effects out, time by hand.
+//! Cell tests without I/O, on a manual clock.
 //!
-//! The scripts are rewritten (`UPDATE_EXPECT=1`) only by somebody who can say why each line changed.
+//! After regenerating expectations with `UPDATE_EXPECT=1`, review every changed line.
 
 mod admission;
-mod asking;
+mod apply_budget;
+mod backpressure;
 mod backup;
-mod door;
 mod expiry;
 mod failover;
-mod handover;
+mod handshake;
+mod harness;
 mod lists;
 mod locks;
 mod members;
-mod restoration;
-mod revoking;
-mod rig;
-mod room;
+mod requests;
+mod restore;
+mod revoke;
 mod sessions;
 mod silence;
 mod snapshot;
 mod space;
 mod text;
-mod turns;
+mod transfer;
 mod watches;

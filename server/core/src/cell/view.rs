@@ -1,4 +1,5 @@
-//! What reads show, as replies: at most so many rows, and totals beside them.
+//! Builds the replies to lock, session and status reads. Rows are capped at `VIEW_ROWS_MAX`, and totals are
+//! included.
 
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::reply::{
@@ -12,43 +13,43 @@ use super::calls::Call;
 use crate::effect::Effects;
 use crate::time::Time;
 
-/// Answers who holds a lock and who waits.
+/// Replies with a lock's holders and waiters.
 pub(crate) fn lock(cell: &Cell, call: Call, name: &str, fx: &mut Effects) {
-    let reading = cell.table.lock(name);
-    let holders: Vec<HolderView<'_>> = reading.holders().take(VIEW_ROWS_MAX).collect();
-    let waiters: Vec<WaiterView<'_>> = reading.waiters().take(VIEW_ROWS_MAX).collect();
+    let view = cell.table.lock(name);
+    let holders: Vec<HolderView<'_>> = view.holders().take(VIEW_ROWS_MAX).collect();
+    let waiters: Vec<WaiterView<'_>> = view.waiters().take(VIEW_ROWS_MAX).collect();
     let reply = Reply::Lock(LockView {
         revision: cell.table.revision(),
-        exists: reading.exists(),
-        mode: reading.mode().unwrap_or(Mode::Exclusive),
-        fence_floor: reading.fence_floor(),
-        is_quiet: cell.table.is_quiet(),
-        holders_total: reading.holders_total(),
-        waiters_total: reading.waiters_total(),
+        exists: view.exists(),
+        mode: view.mode().unwrap_or(Mode::Exclusive),
+        fence_floor: view.fence_floor(),
+        in_grace_period: cell.table.in_grace_period(),
+        holders_total: view.holders_total(),
+        waiters_total: view.waiters_total(),
         holders: Rows::Slice(&holders),
         waiters: Rows::Slice(&waiters),
     });
-    cell.answer(call, &reply, fx);
+    cell.reply(call, &reply, fx);
 }
 
-/// Answers what a session holds and waits for.
+/// Replies with a session's holds and waits.
 pub(crate) fn session(cell: &Cell, call: Call, session: SessionId, fx: &mut Effects) {
-    let reading = match cell.table.session(session) {
-        Ok(reading) => reading,
-        Err(answer) => return cell.refuse(call, answer.status(), "", fx),
+    let view = match cell.table.session(session) {
+        Ok(view) => view,
+        Err(response) => return cell.reject(call, response.status(), "", fx),
     };
-    let claims: Vec<ClaimView<'_>> = reading.claims().take(VIEW_ROWS_MAX).collect();
+    let claims: Vec<ClaimView<'_>> = view.claims().take(VIEW_ROWS_MAX).collect();
     let reply = Reply::Session(SessionView {
         revision: cell.table.revision(),
-        ttl_ms: reading.ttl_ms(),
-        client_id: reading.client_id(),
-        claims_total: u32::try_from(reading.claims_total()).unwrap_or(u32::MAX),
+        ttl_ms: view.ttl_ms(),
+        client_id: view.client_id(),
+        claims_total: u32::try_from(view.claims_total()).unwrap_or(u32::MAX),
         claims: Rows::Slice(&claims),
     });
-    cell.answer(call, &reply, fx);
+    cell.reply(call, &reply, fx);
 }
 
-/// Answers how the cell is, as this replica knows it; no round confirms it.
+/// Replies with the local view of the cell's status, without a ReadIndex round.
 pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
     let members: Vec<MemberView<'_>> = cell
         .raft
@@ -61,7 +62,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
             MemberView {
                 node: member.node,
                 is_voter: member.is_voter,
-                is_heard: cell.raft.is_heard(member.node, now),
+                is_reachable: cell.raft.is_reachable(member.node, now),
                 matched: if is_self { cell.raft.durable() } else { progress },
                 address: cell.client_address(member.node),
             }
@@ -80,11 +81,11 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         sessions: cell.table.sessions_len() as u64,
         locks: cell.table.locks_len() as u64,
         digest: cell.table.digest(),
-        is_short_of_space: cell.raft.is_short_of_space(),
-        is_quiet: cell.table.is_quiet(),
-        quiet_left_ms: cell.quiet_left_ms(now),
-        copied: cell.copied,
+        is_low_on_space: cell.raft.is_low_on_space(),
+        in_grace_period: cell.table.in_grace_period(),
+        grace_left_ms: cell.grace_left_ms(now),
+        duplicate_node: cell.duplicate_node,
         members: Rows::Slice(&members),
     });
-    cell.answer(call, &reply, fx);
+    cell.reply(call, &reply, fx);
 }

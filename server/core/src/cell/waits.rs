@@ -1,7 +1,7 @@
-//! The timers of acquires that wait for a limited time.
+//! Timeouts of queued acquires.
 //!
-//! Invariant: a timer names its wait, so that one that fires late changes nothing; it lives in the
-//! leader's memory and starts again with each leader (ARCHITECTURE section 2, "Timer entries name their object").
+//! Timers live in the leader's memory and restart after a failover. Each identifies a specific wait, so
+//! firing late is harmless (`docs/design/lock-table.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,6 @@ use crate::time::Time;
 
 type Wait = (SessionId, RequestId);
 
-/// The timers of one leader.
 #[derive(Debug, Default)]
 pub(crate) struct WaitTimers {
     deadlines: BTreeMap<Wait, Time>,
@@ -19,7 +18,7 @@ pub(crate) struct WaitTimers {
 }
 
 impl WaitTimers {
-    /// Starts a timer; one that runs already keeps the earlier of its deadlines.
+    /// Starts a timer. If it is already running, the earlier deadline wins.
     pub(crate) fn start(&mut self, session: SessionId, acquire_id: RequestId, deadline: Time) {
         let wait = (session, acquire_id);
         if self.deadlines.get(&wait).is_some_and(|running| *running <= deadline) {
@@ -30,7 +29,6 @@ impl WaitTimers {
         self.queue.insert((deadline, wait));
     }
 
-    /// Stops a timer.
     pub(crate) fn stop(&mut self, session: SessionId, acquire_id: RequestId) {
         let wait = (session, acquire_id);
         if let Some(deadline) = self.deadlines.remove(&wait) {
@@ -38,18 +36,17 @@ impl WaitTimers {
         }
     }
 
-    /// The first wait whose time is over; it goes on being that until it is stopped.
+    /// Returns the earliest timed-out wait without removing it.
     pub(crate) fn first_due(&self, now: Time) -> Option<Wait> {
         let (deadline, wait) = *self.queue.first()?;
         (deadline <= now).then_some(wait)
     }
 
-    /// When the next one fires.
+    /// The earliest deadline.
     pub(crate) fn deadline(&self) -> Time {
         self.queue.first().map_or(Time::NEVER, |(deadline, _)| *deadline)
     }
 
-    /// Stops them all.
     pub(crate) fn clear(&mut self) {
         *self = WaitTimers::default();
     }
@@ -60,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_sent_again_keeps_the_earlier_deadline_until_it_is_stopped() {
+    fn restarted_timer_keeps_earlier_deadline() {
         let mut timers = WaitTimers::default();
         let (session, acquire) = (SessionId(1), RequestId(2));
         timers.start(session, acquire, Time(50));

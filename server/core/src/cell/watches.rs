@@ -1,9 +1,13 @@
-//! Who watches locks, and what they are told (ARCHITECTURE section 3.1).
+//! Watch registration and notification (`docs/design/watches.md`).
 //!
-//! Every replica keeps the latest changes in memory, and tells its own watchers. A watcher that has been told everything sleeps, and is woken
-//! by the name of a change, at once with all who watch the same; it has no queue of its own. A change costs whoever makes it the same
-//! however many watch: they are told a few at a time, in turns of their own. Invariant: a watcher is told every change of what it watches once and in order, or that
-//! it has missed some; nobody waits for a watcher that does not read. Deliberately absent: waits, and which replica a client asks.
+//! Every replica keeps a history of recent changes to holds and serves its own watchers. Watchers have no
+//! queue of their own. A caught-up watcher sleeps in a group keyed by its path, and a change wakes the whole
+//! group at once. Notifications are spread over later iterations, so the cost of a write does not depend on
+//! the number of watchers.
+//!
+//! Invariants:
+//! - A watcher receives every matching change exactly once and in order, or `Compacted`.
+//! - A slow watcher blocks no other client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -18,65 +22,65 @@ use lockstep_wire::{Correlation, FencingToken, RequestId, Revision, Rows, Sessio
 
 use super::Cell;
 use super::calls::Call;
-use crate::effect::{Asked, ConnectionId, Effects};
-use crate::table::{Answer, Held, Outcome, Table};
+use crate::effect::{ConnectionId, Effects, RequestTime};
+use crate::table::{HoldRef, Outcome, Response, Table};
 use crate::time::{Span, Time};
 
-/// Bytes of changes that are kept for watchers that come back, or are slow.
-const KEPT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// What a change takes beside its texts, in bytes, rounded up.
+/// Size of the change history kept for slow or reconnecting watchers.
+const HISTORY_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Fixed overhead of a change, rounded up, excluding variable-length fields.
 const CHANGE_BYTES: usize = 160;
-/// Bytes of changes in one frame, after which another one begins.
+/// Target size of one frame of changes.
 const FRAME_BYTES: usize = 64 * 1024;
-/// The largest state that a watcher can begin with, in bytes.
+/// Maximum size of a watch's initial state.
 const STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// What telling watchers may cost at a time, so that a crowd of them keeps nobody waiting. A word costs 1.
-const TELLING_MAX: usize = 256;
-/// How long whoever has spent that rests. It takes about a fifth of this, so that a crowd that is told of one change after the other leaves
-/// four fifths of the processor to the rest.
-const REST: Span = Span::from_ms(1);
-/// What the first word on a connection costs: the kernel has to send it.
+/// Notification budget per iteration, which bounds the delay to other work. One notification costs 1.
+const NOTIFY_BUDGET: usize = 256;
+/// Pause after the budget is spent. Spending it takes about 0.2 ms, so notifications use about 20% of the CPU
+/// at most.
+const NOTIFY_PAUSE: Span = Span::from_ms(1);
+/// Cost of the first notification on a connection, which includes the kernel's send.
 const CONNECTION_COST: usize = 8;
-/// Bytes after which a connection must have sent them before its watchers are told more. They are few, because thousands may never read.
-const ROOM_BYTES: usize = 16 * 1024;
-/// A watcher that nothing happens to is told so often how new its replica is.
-const PROGRESS: Span = Span::from_ms(5_000);
+/// Bytes after which a connection must flush before it gets more notifications. Kept small because thousands
+/// of watchers may never read.
+const UNSENT_BYTES_MAX: usize = 16 * 1024;
+/// Interval at which idle watchers receive the replica's current revision.
+const PROGRESS_INTERVAL: Span = Span::from_ms(5_000);
 
 /// A watcher, by its connection and the correlation id of its request.
 type Key = (ConnectionId, Correlation);
 
-/// What a watcher is told of a hold.
 #[derive(Debug)]
-enum Told {
-    Held { mode: Mode, slot: u16, fence: FencingToken, since_ms: u64, client_id: Box<str>, data: Box<[u8]> },
+enum ChangeKind {
+    Held { mode: Mode, slot: u16, fence: FencingToken, since_ms: u64, client_id: Box<str>, value: Box<[u8]> },
     Ended(EndReason),
 }
 
-/// A change of some lock.
+/// An entry in the change history.
 #[derive(Debug)]
-struct Kept {
+struct ChangeRecord {
     revision: Revision,
     name: Arc<str>,
     session: SessionId,
     acquire_id: RequestId,
     token: FencingToken,
-    told: Told,
+    kind: ChangeKind,
 }
 
-impl Kept {
+impl ChangeRecord {
     fn bytes(&self) -> usize {
-        let texts = match &self.told {
-            Told::Held { client_id, data, .. } => client_id.len() + data.len(),
-            Told::Ended(_) => 0,
+        let payload = match &self.kind {
+            ChangeKind::Held { client_id, value, .. } => client_id.len() + value.len(),
+            ChangeKind::Ended(_) => 0,
         };
-        CHANGE_BYTES + self.name.len() + texts
+        CHANGE_BYTES + self.name.len() + payload
     }
 
     fn change(&self) -> Change<'_> {
-        let Kept { name, session, acquire_id, token, .. } = self;
+        let ChangeRecord { name, session, acquire_id, token, .. } = self;
         let (session, acquire_id, token) = (*session, *acquire_id, *token);
-        match &self.told {
-            Told::Held { mode, slot, fence, since_ms, client_id, data } => Change::Held {
+        match &self.kind {
+            ChangeKind::Held { mode, slot, fence, since_ms, client_id, value } => Change::Held {
                 name,
                 session,
                 acquire_id,
@@ -86,33 +90,31 @@ impl Kept {
                 fence: *fence,
                 since_ms: *since_ms,
                 client_id,
-                data,
+                value,
             },
-            Told::Ended(reason) => Change::Ended { name, session, acquire_id, token, reason: *reason },
+            ChangeKind::Ended(reason) => Change::Ended { name, session, acquire_id, token, reason: *reason },
         }
     }
 }
 
-/// Somebody who watches.
 #[derive(Debug)]
 struct Watcher {
     call: Call,
     path: Box<str>,
     is_prefix: bool,
-    /// It has everything through here; 0: it is to begin with the state.
+    /// Revision through which changes have been sent, or 0 before the initial state.
     since: Revision,
-    /// It has been told everything, and was not looked at since.
+    /// The watcher was caught up and has not been processed since.
     is_asleep: bool,
-    /// It is told nothing before this replica is as new as this.
+    /// Nothing is sent until this replica reaches this revision.
     at_least: Revision,
-    /// When it was told something last.
-    told: Time,
-    /// When to look whether it wants to know how new this replica is; none before it was told anything.
+    notified_at: Time,
+    /// Time of the next progress check, or `None` until the watcher first catches up.
     due: Option<Time>,
 }
 
 impl Watcher {
-    fn watches(&self, name: &str) -> bool {
+    fn matches(&self, name: &str) -> bool {
         match name.strip_prefix(&*self.path) {
             Some("") => !self.is_prefix,
             Some(below) => self.is_prefix && below.starts_with('/'),
@@ -121,107 +123,105 @@ impl Watcher {
     }
 }
 
-/// Watchers that woke up together. Nothing that they watch has changed through this revision, if they were asleep.
+/// Watchers woken together. Those that were asleep have no matching change through `since`.
 #[derive(Debug)]
-struct Crowd {
+struct WakeGroup {
     since: Revision,
     keys: BTreeSet<Key>,
 }
 
-/// What was said last in this turn, for whoever is to be told the same.
+/// The last batch sent in this iteration, reused for identical watchers.
 #[derive(Debug)]
-struct Said {
+struct SentBatch {
     path: Box<str>,
     is_prefix: bool,
     since: Revision,
-    /// Through which revision that goes, and whether it is all that there is.
+    /// Last revision that the batch covers.
     through: Revision,
-    is_all: bool,
-    /// The replies, by their places among the effects.
+    is_caught_up: bool,
+    /// Indexes of the batch's replies in the effect list.
     replies: Range<usize>,
 }
 
-impl Said {
+impl SentBatch {
     fn is_for(&self, watcher: &Watcher) -> bool {
         self.since == watcher.since && self.is_prefix == watcher.is_prefix && self.path == watcher.path
     }
 }
 
-/// What may still be spent on telling watchers now.
-struct Purse {
+/// Remaining notification budget.
+struct Budget {
     left: usize,
-    /// The connection that was paid for last.
+    /// The connection charged last.
     last: Option<ConnectionId>,
 }
 
-impl Purse {
-    fn new() -> Purse {
-        Purse { left: TELLING_MAX, last: None }
+impl Budget {
+    fn new() -> Budget {
+        Budget { left: NOTIFY_BUDGET, last: None }
     }
 
-    fn has_something(&self) -> bool {
+    fn has_remaining(&self) -> bool {
         self.left > 0
     }
 
-    fn pay(&mut self, (connection, _): Key) {
-        let is_paid = self.last.replace(connection) == Some(connection);
-        self.left = self.left.saturating_sub(if is_paid { 1 } else { CONNECTION_COST });
+    fn charge(&mut self, (connection, _): Key) {
+        let is_same_connection = self.last.replace(connection) == Some(connection);
+        self.left = self.left.saturating_sub(if is_same_connection { 1 } else { CONNECTION_COST });
     }
 }
 
-/// The latest changes, and who watches.
+/// The change history and the registered watchers.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
-    /// Whole revisions, the oldest first.
-    kept: VecDeque<Kept>,
-    kept_bytes: usize,
-    /// Changes through this revision are kept no more, or never were.
-    gone: Revision,
+    /// Complete revisions, oldest first.
+    history: VecDeque<ChangeRecord>,
+    history_bytes: usize,
+    /// Changes through this revision are unavailable.
+    compacted_through: Revision,
     watchers: BTreeMap<Key, Watcher>,
-    /// Those that have been told everything, by the lock that they watch.
+    /// Caught-up watchers of a single lock, by name.
     asleep: BTreeMap<Box<str>, BTreeSet<Key>>,
-    /// Likewise, by the path below which they watch.
-    asleep_below: BTreeMap<Box<str>, BTreeSet<Key>>,
+    /// Caught-up prefix watchers, by path.
+    asleep_by_prefix: BTreeMap<Box<str>, BTreeSet<Key>>,
     due: BTreeSet<(Time, Key)>,
-    /// Those that there may be something for, in the order in which they woke up.
-    awake: VecDeque<Crowd>,
-    /// Those that want a newer replica than this one is.
-    early: BTreeSet<(Revision, Key)>,
-    /// Nobody is told anything before.
-    rests_until: Time,
-    /// Those whose connections have not read what they were sent.
-    stuck: BTreeMap<ConnectionId, Vec<Key>>,
+    /// Watchers that may have unsent changes, in wake order.
+    awake: VecDeque<WakeGroup>,
+    /// Watchers whose `at_least` revision has not been reached.
+    awaiting_revision: BTreeSet<(Revision, Key)>,
+    paused_until: Time,
+    /// Watchers waiting for their connection to become writable.
+    blocked: BTreeMap<ConnectionId, Vec<Key>>,
 }
 
 impl Watches {
-    /// The state is that of a snapshot, and what led to it is not known.
+    /// Discards the history and wakes all watchers after a snapshot has replaced the table.
     pub(crate) fn on_state_replaced(&mut self, revision: Revision) {
-        self.kept.clear();
-        self.kept_bytes = 0;
-        self.gone = revision;
+        self.history.clear();
+        self.history_bytes = 0;
+        self.compacted_through = revision;
         let asleep = std::mem::take(&mut self.asleep).into_values();
-        let below = std::mem::take(&mut self.asleep_below).into_values();
-        self.awake.extend(asleep.chain(below).map(|keys| Crowd { since: Revision(0), keys }));
+        let below = std::mem::take(&mut self.asleep_by_prefix).into_values();
+        self.awake.extend(asleep.chain(below).map(|keys| WakeGroup { since: Revision(0), keys }));
     }
 
-    /// There may be something for these.
-    fn look_at(&mut self, keys: impl IntoIterator<Item = Key>) {
-        self.awake.push_back(Crowd { since: Revision(0), keys: keys.into_iter().collect() });
+    /// Queues watchers that may have unsent changes.
+    fn enqueue(&mut self, keys: impl IntoIterator<Item = Key>) {
+        self.awake.push_back(WakeGroup { since: Revision(0), keys: keys.into_iter().collect() });
     }
 
-    /// The next one that there may be something for.
     fn next_awake(&mut self) -> Option<Key> {
         loop {
-            let crowd = self.awake.front_mut()?;
-            let Some(key) = crowd.keys.pop_first() else {
+            let group = self.awake.front_mut()?;
+            let Some(key) = group.keys.pop_first() else {
                 self.awake.pop_front();
                 continue;
             };
-            let since = crowd.since;
-            if crowd.keys.is_empty() {
+            let since = group.since;
+            if group.keys.is_empty() {
                 self.awake.pop_front();
             }
-            // Who has gone is passed over.
+            // Skip removed watchers.
             let Some(watcher) = self.watchers.get_mut(&key) else { continue };
             if std::mem::take(&mut watcher.is_asleep) {
                 watcher.since = watcher.since.max(since);
@@ -230,61 +230,61 @@ impl Watches {
         }
     }
 
-    /// A hold has begun, or shows something else.
+    /// Records a new hold or a change of its value.
     pub(crate) fn on_held(
         &mut self,
         revision: Revision,
         session: SessionId,
         acquire_id: RequestId,
-        held: &Held<'_>,
+        held: &HoldRef<'_>,
     ) {
-        let told = Told::Held {
+        let kind = ChangeKind::Held {
             mode: held.mode,
             slot: held.slot,
             fence: held.fence,
             since_ms: held.since_ms,
             client_id: held.client_id.into(),
-            data: held.data.into(),
+            value: held.value.into(),
         };
         let (name, token) = (Arc::clone(held.name), held.token);
-        self.keep(Kept { revision, name, session, acquire_id, token, told });
+        self.push_change(ChangeRecord { revision, name, session, acquire_id, token, kind });
     }
 
-    fn keep(&mut self, kept: Kept) {
-        self.wake(&kept.name, kept.revision);
-        self.kept_bytes += kept.bytes();
-        self.kept.push_back(kept);
-        // The last revision is always there whole.
-        let last = self.kept.back().map(|kept| kept.revision);
-        while self.kept_bytes > KEPT_BYTES_MAX
-            && let Some(oldest) = self.kept.front().map(|kept| kept.revision)
+    fn push_change(&mut self, record: ChangeRecord) {
+        self.wake(&record.name, record.revision);
+        self.history_bytes += record.bytes();
+        self.history.push_back(record);
+        // Never evict any part of the latest revision.
+        let last = self.history.back().map(|record| record.revision);
+        while self.history_bytes > HISTORY_BYTES_MAX
+            && let Some(oldest) = self.history.front().map(|record| record.revision)
             && Some(oldest) != last
         {
-            while self.kept.front().is_some_and(|kept| kept.revision == oldest) {
-                let kept = self.kept.pop_front().expect("it is there");
-                self.kept_bytes -= kept.bytes();
+            while self.history.front().is_some_and(|record| record.revision == oldest) {
+                let record = self.history.pop_front().expect("the history is not empty");
+                self.history_bytes -= record.bytes();
             }
-            self.gone = oldest;
+            self.compacted_through = oldest;
         }
     }
 
-    /// Wakes those that watch a lock: by its name, and by every path above it.
+    /// Wakes the watchers of `name` and of each ancestor path.
     fn wake(&mut self, name: &str, revision: Revision) {
-        let above = name.rmatch_indices('/').map(|(end, _)| &name[..end]).filter(|path| !path.is_empty());
-        let below = above.filter_map(|path| self.asleep_below.remove(path));
+        let ancestors = name.rmatch_indices('/').map(|(end, _)| &name[..end]).filter(|path| !path.is_empty());
+        let below = ancestors.filter_map(|path| self.asleep_by_prefix.remove(path));
         let woken = self.asleep.remove(name).into_iter().chain(below);
-        self.awake.extend(woken.map(|keys| Crowd { since: Revision(revision.0 - 1), keys }));
+        self.awake.extend(woken.map(|keys| WakeGroup { since: Revision(revision.0 - 1), keys }));
     }
 
-    /// The watcher has been told everything through this revision.
+    /// Puts a watcher to sleep that is caught up through `revision`.
     fn fall_asleep(&mut self, key: Key, revision: Revision, now: Time) {
         let Some(watcher) = self.watchers.get_mut(&key) else { return };
-        (watcher.since, watcher.told, watcher.is_asleep) = (revision, now, true);
+        (watcher.since, watcher.notified_at, watcher.is_asleep) = (revision, now, true);
         if watcher.due.is_none() {
-            watcher.due = Some(now + PROGRESS);
-            self.due.insert((now + PROGRESS, key));
+            watcher.due = Some(now + PROGRESS_INTERVAL);
+            self.due.insert((now + PROGRESS_INTERVAL, key));
         }
-        let asleep = if watcher.is_prefix { &mut self.asleep_below } else { &mut self.asleep };
+        let asleep = if watcher.is_prefix { &mut self.asleep_by_prefix } else { &mut self.asleep };
         match asleep.get_mut(&watcher.path) {
             Some(keys) => drop(keys.insert(key)),
             None => drop(asleep.insert(watcher.path.clone(), BTreeSet::from([key]))),
@@ -293,17 +293,17 @@ impl Watches {
 
     fn is_asleep(&self, key: Key) -> bool {
         let watcher = &self.watchers[&key];
-        let asleep = if watcher.is_prefix { &self.asleep_below } else { &self.asleep };
+        let asleep = if watcher.is_prefix { &self.asleep_by_prefix } else { &self.asleep };
         asleep.get(&watcher.path).is_some_and(|keys| keys.contains(&key))
     }
 
-    /// The next one that has been told nothing for long. It is due again as long after that.
+    /// Returns the next watcher that is due for a progress notification, and reschedules it.
     fn next_due(&mut self, now: Time) -> Option<Key> {
         while let Some((due, key)) = self.due.first().copied().filter(|(due, _)| *due <= now) {
             self.due.remove(&(due, key));
-            let watcher = self.watchers.get_mut(&key).expect("who is due is there");
-            let is_due = watcher.told + PROGRESS <= now;
-            let next = if is_due { now } else { watcher.told } + PROGRESS;
+            let watcher = self.watchers.get_mut(&key).expect("a scheduled watcher exists");
+            let is_due = watcher.notified_at + PROGRESS_INTERVAL <= now;
+            let next = if is_due { now } else { watcher.notified_at } + PROGRESS_INTERVAL;
             watcher.due = Some(next);
             self.due.insert((next, key));
             if is_due {
@@ -313,14 +313,14 @@ impl Watches {
         None
     }
 
-    /// Forgets a watcher. What is left of it in the lists is passed over there.
+    /// Removes a watcher. Its stale keys in `awake` and `blocked` are skipped later.
     fn remove(&mut self, key: Key) -> Option<Watcher> {
         let watcher = self.watchers.remove(&key)?;
         if let Some(due) = watcher.due {
             self.due.remove(&(due, key));
         }
-        self.early.remove(&(watcher.at_least, key));
-        let asleep = if watcher.is_prefix { &mut self.asleep_below } else { &mut self.asleep };
+        self.awaiting_revision.remove(&(watcher.at_least, key));
+        let asleep = if watcher.is_prefix { &mut self.asleep_by_prefix } else { &mut self.asleep };
         if let Some(keys) = asleep.get_mut(&watcher.path) {
             keys.remove(&key);
             if keys.is_empty() {
@@ -330,218 +330,231 @@ impl Watches {
         Some(watcher)
     }
 
-    /// A connection is gone, and with it whoever watched there.
+    /// Removes all watchers of a closed connection.
     pub(crate) fn on_disconnected(&mut self, connection: ConnectionId) {
         let all = (connection, Correlation(0))..=(connection, Correlation(u64::MAX));
         let keys: Vec<Key> = self.watchers.range(all).map(|(key, _)| *key).collect();
         keys.into_iter().for_each(|key| drop(self.remove(key)));
-        self.stuck.remove(&connection);
+        self.blocked.remove(&connection);
     }
 
-    /// A connection has read what it was sent.
-    pub(crate) fn on_room(&mut self, connection: ConnectionId) {
-        if let Some(keys) = self.stuck.remove(&connection) {
-            self.look_at(keys);
+    /// Resumes the watchers of a connection that has become writable.
+    pub(crate) fn on_writable(&mut self, connection: ConnectionId) {
+        if let Some(keys) = self.blocked.remove(&connection) {
+            self.enqueue(keys);
         }
     }
 
-    /// When somebody is to be told something, whatever happens.
+    /// When the next notification is due.
     pub(crate) fn deadline(&self) -> Time {
         let due = self.due.first().map_or(Time::NEVER, |(due, _)| *due);
-        self.rests_until.max(if self.awake.is_empty() { due } else { Time(0) })
+        self.paused_until.max(if self.awake.is_empty() { due } else { Time(0) })
     }
 }
 
 impl Cell {
-    /// Somebody wants to watch. Any replica takes that; the first word comes once this one is as new as was asked for.
+    /// Registers a watch, on any replica. The first reply is sent once the replica reaches the requested
+    /// revision.
     pub(super) fn on_watch(&mut self, call: Call, watch: &Watch<'_>, fx: &mut Effects) {
         let example = if watch.is_prefix { format!("{}/x", watch.path) } else { watch.path.to_owned() };
-        if !self.is_at_home(call, &example, fx) {
+        if !self.check_owns_name(call, &example, fx) {
             return;
         }
         let key = (call.connection, call.correlation);
-        let ours = (call.connection, Correlation(0))..=(call.connection, Correlation(u64::MAX));
+        let connection_keys = (call.connection, Correlation(0))..=(call.connection, Correlation(u64::MAX));
         if self.watches.watchers.contains_key(&key) {
-            return self.refuse(
+            return self.reject(
                 call,
                 Status::Invalid,
-                "correlation: another watch has it on this connection",
+                "correlation: already used by another watch on this connection",
                 fx,
             );
         }
-        if self.watches.watchers.range(ours).count() >= WATCHES_PER_CONNECTION_MAX {
-            return self.refuse(call, Status::Limit, "watches per connection", fx);
+        if self.watches.watchers.range(connection_keys).count() >= WATCHES_PER_CONNECTION_MAX {
+            return self.reject(call, Status::Limit, "watches per connection", fx);
         }
         let (path, is_prefix, since) = (watch.path.into(), watch.is_prefix, watch.since);
-        // Who was told by a newer replica waits until this one has come so far.
+        // A watcher resuming from a more up-to-date replica waits for this one to catch up.
         let at_least = watch.at_least.max(since);
-        let (is_asleep, told, due) = (false, Time(0), None);
-        // What it is told comes when something happens, and says nothing of how quick anybody was.
-        let call = Call { since: Asked::Never, ..call };
-        let watcher = Watcher { call, path, is_prefix, since, is_asleep, at_least, told, due };
+        let (is_asleep, notified_at, due) = (false, Time(0), None);
+        // Notifications are event-driven, so exclude them from request latency metrics.
+        let call = Call { since: RequestTime::Unsolicited, ..call };
+        let watcher = Watcher { call, path, is_prefix, since, is_asleep, at_least, notified_at, due };
         self.watches.watchers.insert(key, watcher);
         if self.table.revision() < at_least {
-            self.watches.early.insert((at_least, key));
+            self.watches.awaiting_revision.insert((at_least, key));
         } else {
-            self.watches.look_at([key]);
+            self.watches.enqueue([key]);
         }
     }
 
-    /// Somebody watches no longer.
     pub(super) fn on_unwatch(&mut self, call: Call, watch: Correlation, fx: &mut Effects) {
         self.watches.remove((call.connection, watch));
-        self.answer(call, &Reply::Done, fx);
+        self.reply(call, &Reply::Done, fx);
     }
 
-    /// Notes what an entry has done to holds, on every replica.
-    pub(super) fn note_changes(&mut self, outcomes: &[Outcome]) {
+    /// Adds an entry's changes to the history. Runs on every replica.
+    pub(super) fn record_changes(&mut self, outcomes: &[Outcome]) {
         let revision = self.table.revision();
         for outcome in outcomes {
             match outcome {
-                // An answer that is given again has the token of then.
-                Outcome::Reply { session, request_id, answer: Answer::Granted(grant) }
+                // Skip replayed grants, which carry an older token.
+                Outcome::Reply { session, request_id, response: Response::Granted(grant) }
                     if grant.token.0 == revision.0 =>
                 {
-                    let held = self.table.held(*session, *request_id).expect("what was just granted is held");
+                    let held = self.table.held(*session, *request_id).expect("a newly granted hold exists");
                     self.watches.on_held(revision, *session, *request_id, &held);
                 }
-                Outcome::DataReplaced { session, acquire_id } => {
-                    let held = self.table.held(*session, *acquire_id).expect("who shows something holds");
+                Outcome::ValueChanged { session, acquire_id } => {
+                    let held =
+                        self.table.held(*session, *acquire_id).expect("a hold whose value changed exists");
                     self.watches.on_held(revision, *session, *acquire_id, &held);
                 }
                 Outcome::HoldEnded { session, acquire_id, name, token, reason, since_ms: _ }
                     if !mutant::is(Mutant::WatchForgetsEnds) =>
                 {
                     let (session, acquire_id, token) = (*session, *acquire_id, *token);
-                    let (name, told) = (Arc::clone(name), Told::Ended(*reason));
-                    self.watches.keep(Kept { revision, name, session, acquire_id, token, told });
+                    let (name, kind) = (Arc::clone(name), ChangeKind::Ended(*reason));
+                    self.watches.push_change(ChangeRecord {
+                        revision,
+                        name,
+                        session,
+                        acquire_id,
+                        token,
+                        kind,
+                    });
                 }
                 _ => {}
             }
         }
     }
 
-    /// Tells some of those that there is something for. Called once a turn.
-    pub(super) fn tell_watchers(&mut self, now: Time, fx: &mut Effects) {
-        if now < self.watches.rests_until {
+    /// Sends pending notifications within the budget. Called once per iteration.
+    pub(super) fn notify_watchers(&mut self, now: Time, fx: &mut Effects) {
+        if now < self.watches.paused_until {
             return;
         }
         let revision = self.table.revision();
-        while let Some((at_least, key)) = self.watches.early.first().copied()
+        while let Some((at_least, key)) = self.watches.awaiting_revision.first().copied()
             && at_least <= revision
         {
-            self.watches.early.pop_first();
-            self.watches.look_at([key]);
+            self.watches.awaiting_revision.pop_first();
+            self.watches.enqueue([key]);
         }
-        let (mut purse, mut said) = (Purse::new(), None);
-        while purse.has_something()
+        let (mut budget, mut sent) = (Budget::new(), None);
+        while budget.has_remaining()
             && let Some(key) = self.watches.next_awake()
         {
-            if self.rooms.has_room(key.0) {
-                purse.pay(key);
-                self.tell(key, now, &mut said, fx);
+            if self.backpressure.is_writable(key.0) {
+                budget.charge(key);
+                self.notify(key, now, &mut sent, fx);
             } else {
-                self.watches.stuck.entry(key.0).or_default().push(key);
+                self.watches.blocked.entry(key.0).or_default().push(key);
             }
         }
-        // A replica that knows no leader may be behind, and says nothing about how new it is.
+        // A replica without a leader may be stale, so it sends no progress notifications.
         let is_current = self.raft.leader().is_some();
-        let mut second = Purse::new();
-        while second.has_something()
+        let mut progress_budget = Budget::new();
+        while progress_budget.has_remaining()
             && let Some(key) = self.watches.next_due(now)
         {
-            second.pay(key);
-            if is_current && self.rooms.has_room(key.0) && self.watches.is_asleep(key) {
-                let watcher = self.watches.watchers.get_mut(&key).expect("who sleeps is there");
-                (watcher.since, watcher.told) = (revision, now);
+            progress_budget.charge(key);
+            if is_current && self.backpressure.is_writable(key.0) && self.watches.is_asleep(key) {
+                let watcher = self.watches.watchers.get_mut(&key).expect("a sleeping watcher exists");
+                (watcher.since, watcher.notified_at) = (revision, now);
                 let (call, rows, before) = (watcher.call, Rows::Slice(&[]), fx.bytes().len());
-                let progress = Changes { revision, is_state: false, is_complete: true, rows };
-                self.answer(call, &Reply::Changes(progress), fx);
-                self.use_room(key.0, (fx.bytes().len() - before, ROOM_BYTES), fx);
+                let progress = Changes { revision, is_initial_state: false, is_complete: true, rows };
+                self.reply(call, &Reply::Changes(progress), fx);
+                self.charge_window(key.0, (fx.bytes().len() - before, UNSENT_BYTES_MAX), fx);
             }
         }
-        if !purse.has_something() || !second.has_something() {
-            self.watches.rests_until = now + REST;
+        if !budget.has_remaining() || !progress_budget.has_remaining() {
+            self.watches.paused_until = now + NOTIFY_PAUSE;
         }
     }
 
-    /// Tells a watcher the state, or what has changed since it was told last, as far as one frame goes.
-    fn tell(&mut self, key: Key, now: Time, said: &mut Option<Said>, fx: &mut Effects) {
+    /// Sends a watcher its initial state or about one frame of changes, reusing `sent` if it matches.
+    fn notify(&mut self, key: Key, now: Time, sent: &mut Option<SentBatch>, fx: &mut Effects) {
         let watcher = &self.watches.watchers[&key];
         let before = fx.bytes().len();
-        match said.take_if(|said| said.is_for(watcher)) {
+        match sent.take_if(|sent| sent.is_for(watcher)) {
             Some(same) => {
                 for reply in same.replies.clone() {
-                    fx.reply_alike(reply, key.0, key.1);
+                    fx.repeat_reply(reply, key.0, key.1);
                 }
-                *said = Some(same);
+                *sent = Some(same);
             }
-            None => *said = self.say(watcher, fx),
+            None => *sent = self.send_update(watcher, fx),
         }
-        let Some(Said { through, is_all, .. }) = *said else {
+        let Some(SentBatch { through, is_caught_up, .. }) = *sent else {
             self.watches.remove(key);
             return;
         };
-        self.use_room(key.0, (fx.bytes().len() - before, ROOM_BYTES), fx);
-        if is_all {
+        self.charge_window(key.0, (fx.bytes().len() - before, UNSENT_BYTES_MAX), fx);
+        if is_caught_up {
             self.watches.fall_asleep(key, through, now);
         } else {
-            self.watches.watchers.get_mut(&key).expect("it is there").since = through;
-            self.watches.look_at([key]);
+            self.watches.watchers.get_mut(&key).expect("the watcher exists").since = through;
+            self.watches.enqueue([key]);
         }
     }
 
-    /// Likewise. Nothing when the watch has ended.
-    fn say(&self, watcher: &Watcher, fx: &mut Effects) -> Option<Said> {
+    /// Builds and sends a watcher's next batch. Returns `None` if that ended the watch.
+    fn send_update(&self, watcher: &Watcher, fx: &mut Effects) -> Option<SentBatch> {
         let revision = self.table.revision();
         let (call, since, first) = (watcher.call, watcher.since, fx.list().len());
-        let said = |(through, is_all), fx: &Effects| Said {
+        let sent = |(through, is_caught_up), fx: &Effects| SentBatch {
             path: watcher.path.clone(),
             is_prefix: watcher.is_prefix,
             since,
             through,
-            is_all,
+            is_caught_up,
             replies: first..fx.list().len(),
         };
         if since == Revision(0) {
-            let Some(rows) = state(&self.table, watcher) else {
-                self.refuse(call, Status::Limit, "there is too much below this path; watch a longer one", fx);
+            let Some(rows) = initial_state(&self.table, watcher) else {
+                self.reject(
+                    call,
+                    Status::Limit,
+                    "too many holds under this path; watch a more specific one",
+                    fx,
+                );
                 return None;
             };
             self.send_batch(call, (revision, true), &rows, fx);
-            return Some(said((revision, true), fx));
+            return Some(sent((revision, true), fx));
         }
-        if since < self.watches.gone {
-            self.answer(call, &Reply::ChangesGone, fx);
+        if since < self.watches.compacted_through {
+            self.reply(call, &Reply::Compacted, fx);
             return None;
         }
-        let kept = &self.watches.kept;
-        let (mut rows, mut bytes, mut through, mut is_all) = (Vec::new(), 0, since, true);
-        for kept in kept.range(kept.partition_point(|kept| kept.revision <= since)..) {
-            if kept.revision > through {
+        let history = &self.watches.history;
+        let (mut rows, mut bytes, mut through, mut is_caught_up) = (Vec::new(), 0, since, true);
+        for record in history.range(history.partition_point(|record| record.revision <= since)..) {
+            if record.revision > through {
                 if bytes >= FRAME_BYTES {
-                    is_all = false;
+                    is_caught_up = false;
                     break;
                 }
-                through = kept.revision;
+                through = record.revision;
             }
-            if watcher.watches(&kept.name) {
-                bytes += kept.bytes();
-                rows.push(kept.change());
+            if watcher.matches(&record.name) {
+                bytes += record.bytes();
+                rows.push(record.change());
             }
         }
-        let through = if is_all { revision } else { through };
+        let through = if is_caught_up { revision } else { through };
         if !rows.is_empty() {
             self.send_batch(call, (through, false), &rows, fx);
         }
-        Some(said((through, is_all), fx))
+        Some(sent((through, is_caught_up), fx))
     }
 
     /// Sends a batch in as many frames as it needs.
     fn send_batch(
         &self,
         call: Call,
-        (revision, is_state): (Revision, bool),
+        (revision, is_initial_state): (Revision, bool),
         rows: &[Change<'_>],
         fx: &mut Effects,
     ) {
@@ -549,14 +562,14 @@ impl Cell {
         loop {
             let mut bytes = 0;
             let fits = left.iter().take(WATCH_ROWS_MAX).take_while(|row| {
-                bytes += CHANGE_BYTES + row.texts_len();
+                bytes += CHANGE_BYTES + row.variable_len();
                 bytes <= FRAME_BYTES
             });
             let count = fits.count().max(1).min(left.len());
             let (part, rest) = left.split_at(count);
             let is_complete = rest.is_empty();
-            let changes = Changes { revision, is_state, is_complete, rows: Rows::Slice(part) };
-            self.answer(call, &Reply::Changes(changes), fx);
+            let changes = Changes { revision, is_initial_state, is_complete, rows: Rows::Slice(part) };
+            self.reply(call, &Reply::Changes(changes), fx);
             left = rest;
             if is_complete {
                 return;
@@ -565,12 +578,12 @@ impl Cell {
     }
 }
 
-/// Who holds what a watcher watches; nothing if that is too much.
-fn state<'t>(table: &'t Table, watcher: &Watcher) -> Option<Vec<Change<'t>>> {
+/// The current holds that match a watcher, or `None` if they exceed [`STATE_BYTES_MAX`].
+fn initial_state<'t>(table: &'t Table, watcher: &Watcher) -> Option<Vec<Change<'t>>> {
     let (mut rows, mut bytes) = (Vec::new(), 0);
-    // What lies below a path need not follow the path itself: `/a-b` comes before `/a/b`.
+    // Descendants need not sort directly after their parent: `/a-b` comes before `/a/b`.
     let from = if watcher.is_prefix { format!("{}/", watcher.path) } else { watcher.path.to_string() };
-    for (name, lock) in table.locks_from(&from).take_while(|(name, _)| watcher.watches(name)) {
+    for (name, lock) in table.locks_from(&from).take_while(|(name, _)| watcher.matches(name)) {
         for holder in lock.holders() {
             let row = Change::Held {
                 name,
@@ -582,9 +595,9 @@ fn state<'t>(table: &'t Table, watcher: &Watcher) -> Option<Vec<Change<'t>>> {
                 fence: holder.fence,
                 since_ms: holder.since_ms,
                 client_id: holder.client_id,
-                data: holder.data,
+                value: holder.value,
             };
-            bytes += CHANGE_BYTES + row.texts_len();
+            bytes += CHANGE_BYTES + row.variable_len();
             rows.push(row);
         }
         if bytes > STATE_BYTES_MAX {

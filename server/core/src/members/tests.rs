@@ -1,20 +1,20 @@
-//! Which lists can follow which, and what is said of those that cannot.
+//! Tests of membership validation and history.
 
 use super::*;
 
 impl Membership {
-    /// After a change of a cell in which no configuration says where anybody serves.
-    fn after(&self, change: &MemberChange<'_>) -> Result<Membership, MemberObjection> {
-        self.changed(change, &[])
+    /// Applies a change with no configured addresses.
+    fn after(&self, change: &MemberChange<'_>) -> Result<Membership, MembershipError> {
+        self.with_change(change, &[])
     }
 }
 
-fn birth(ids: &[u16]) -> Membership {
+fn bootstrap(ids: &[u16]) -> Membership {
     let member = |id: &u16| MemberIncarnation {
         node: NodeId(*id),
         incarnation: Incarnation([id.to_le_bytes()[0]; 16]),
     };
-    Membership::of_birth(&ids.iter().map(member).collect::<Vec<_>>())
+    Membership::from_manifest(&ids.iter().map(member).collect::<Vec<_>>())
 }
 
 fn learner(id: u16) -> MemberChange<'static> {
@@ -27,13 +27,13 @@ fn learner(id: u16) -> MemberChange<'static> {
 }
 
 #[test]
-fn ids_grow_in_small_steps_and_each_is_given_once_ever() {
-    let list = birth(&[1, 2, 6]);
-    let objection = MemberObjection::IdTooFar { node: NodeId(24), next: 7 };
-    assert_eq!(list.after(&learner(24)), Err(objection));
+fn ids_have_bounded_gaps_and_are_never_reused() {
+    let list = bootstrap(&[1, 2, 6]);
+    let error = MembershipError::IdTooFar { node: NodeId(24), next: 7 };
+    assert_eq!(list.after(&learner(24)), Err(error));
     let far = list.after(&learner(23)).unwrap();
-    let objection = MemberObjection::IdTaken { node: NodeId(7), next: 24 };
-    assert_eq!(far.after(&learner(7)), Err(objection), "it was left out");
+    let error = MembershipError::IdTaken { node: NodeId(7), next: 24 };
+    assert_eq!(far.after(&learner(7)), Err(error), "the id was skipped");
     let list = list.after(&learner(7)).unwrap();
     assert!(!list.is_voter(NodeId(7)));
     let list = list.after(&MemberChange::Remove { node: NodeId(7) }).unwrap();
@@ -45,74 +45,74 @@ fn ids_grow_in_small_steps_and_each_is_given_once_ever() {
         client_address: "10.0.0.4:7400",
     };
     for change in [learner(7), learner(5), other] {
-        let objection = MemberObjection::IdTaken { node: change.node(), next: 8 };
-        assert_eq!(list.after(&change), Err(objection), "{change:?}");
+        let error = MembershipError::IdTaken { node: change.node(), next: 8 };
+        assert_eq!(list.after(&change), Err(error), "{change:?}");
     }
     assert!(list.after(&learner(8)).is_ok());
 }
 
-fn serving_at(id: u16, peer_address: &'static str, client_address: &'static str) -> MemberChange<'static> {
+fn set_addresses(id: u16, peer_address: &'static str, client_address: &'static str) -> MemberChange<'static> {
     MemberChange::SetAddresses { node: NodeId(id), peer_address, client_address }
 }
 
 #[test]
-fn no_two_members_serve_at_one_address() {
+fn addresses_are_unique() {
     let configured = |id: u16| Member {
         node: NodeId(id),
         peer_address: format!("10.0.0.{id}:7500"),
         client_address: format!("10.0.0.{id}:7400"),
     };
-    // Node 4 is configured and no member, so that nobody serves there.
+    // Node 4 is configured but not a member, so its addresses are free.
     let configured: Vec<Member> = (1..=4).map(configured).collect();
-    let list = birth(&[1, 2, 3]);
-    let added = list.changed(&learner(4), &configured).expect("nobody else serves there");
-    let taken = |node, by| Err(MemberObjection::AddressTaken { node: NodeId(node), by: NodeId(by) });
+    let list = bootstrap(&[1, 2, 3]);
+    let added = list.with_change(&learner(4), &configured).expect("the addresses are free");
+    let taken = |node, by| Err(MembershipError::AddressTaken { node: NodeId(node), by: NodeId(by) });
     for (by, peer, client) in
         [(2, "10.0.0.2:7500", "a:1"), (2, "a:1", "10.0.0.2:7400"), (4, "10.0.0.4:7400", "a:1")]
     {
-        assert_eq!(added.changed(&serving_at(3, peer, client), &configured), taken(3, by));
+        assert_eq!(added.with_change(&set_addresses(3, peer, client), &configured), taken(3, by));
         let newcomer = MemberChange::AddLearner {
             node: NodeId(5),
             incarnation: Incarnation([5; 16]),
             peer_address: peer,
             client_address: client,
         };
-        assert_eq!(added.changed(&newcomer, &configured), taken(5, by));
+        assert_eq!(added.with_change(&newcomer, &configured), taken(5, by));
     }
-    // Its own it may keep, and where somebody served before he moved another one may.
-    let moved = added.changed(&serving_at(2, "10.0.0.2:7500", "b:1"), &configured).unwrap();
-    let there = serving_at(3, "10.0.0.3:7500", "10.0.0.2:7400");
-    let there = moved.changed(&there, &configured).unwrap();
-    // Asked for again, an addition is no failure wherever others serve by now.
-    let away = there.changed(&serving_at(4, "c:1", "c:2"), &configured).unwrap();
-    let away = away.changed(&serving_at(1, "10.0.0.4:7500", "10.0.0.4:7400"), &configured).unwrap();
-    assert_eq!(away.changed(&learner(4), &configured).as_ref(), Ok(&away));
+    // A member may keep its own address, and a vacated address may be reused.
+    let moved = added.with_change(&set_addresses(2, "10.0.0.2:7500", "b:1"), &configured).unwrap();
+    let there = set_addresses(3, "10.0.0.3:7500", "10.0.0.2:7400");
+    let there = moved.with_change(&there, &configured).unwrap();
+    // Retrying an addition succeeds even if another member now has those addresses.
+    let away = there.with_change(&set_addresses(4, "c:1", "c:2"), &configured).unwrap();
+    let away = away.with_change(&set_addresses(1, "10.0.0.4:7500", "10.0.0.4:7400"), &configured).unwrap();
+    assert_eq!(away.with_change(&learner(4), &configured).as_ref(), Ok(&away));
 }
 
 #[test]
-fn a_cell_keeps_a_voter_and_a_majority_that_is_heard() {
-    let list = birth(&[1]).after(&learner(2)).unwrap();
+fn change_must_keep_a_voter_and_a_reachable_majority() {
+    let list = bootstrap(&[1]).after(&learner(2)).unwrap();
     let remove = MemberChange::Remove { node: NodeId(1) };
-    assert_eq!(list.after(&remove), Err(MemberObjection::LastVoter(NodeId(1))));
-    let list = birth(&[1, 2, 3, 4]).after(&learner(5)).unwrap();
-    assert_eq!(list.must_be_heard(|node| node <= NodeId(3)), Ok(()));
-    let silent = list.must_be_heard(|node| node <= NodeId(2) || node == NodeId(5));
-    assert_eq!(silent, Err(MemberObjection::NoMajority { heard: 2, voters: 4 }));
+    assert_eq!(list.after(&remove), Err(MembershipError::LastVoter(NodeId(1))));
+    let list = bootstrap(&[1, 2, 3, 4]).after(&learner(5)).unwrap();
+    assert_eq!(list.check_quorum(|node| node <= NodeId(3)), Ok(()));
+    let result = list.check_quorum(|node| node <= NodeId(2) || node == NodeId(5));
+    assert_eq!(result, Err(MembershipError::NoMajority { reachable: 2, voters: 4 }));
 }
 
 #[test]
-fn what_is_so_already_may_be_asked_for_again() {
-    let list = birth(&[1, 2, 3]).after(&learner(4)).unwrap();
+fn changes_are_idempotent() {
+    let list = bootstrap(&[1, 2, 3]).after(&learner(4)).unwrap();
     assert_eq!(list.after(&learner(4)).as_ref(), Ok(&list));
     let promote = MemberChange::Promote { node: NodeId(4) };
     let promoted = list.after(&promote).unwrap();
     assert_eq!(promoted.after(&promote).as_ref(), Ok(&promoted));
-    assert_eq!(promoted.after(&learner(4)).as_ref(), Ok(&promoted), "a late repetition takes no vote away");
-    // It was born with no address in the list.
+    assert_eq!(promoted.after(&learner(4)).as_ref(), Ok(&promoted), "a late retry must not demote the voter");
+    // Initial members have no addresses in the membership.
     assert_eq!(promoted.after(&learner(1)).as_ref(), Ok(&promoted));
     let there = ("10.0.9.4:7500", "10.0.9.4:7400");
-    let moved = promoted.after(&serving_at(4, there.0, there.1)).unwrap();
-    assert_eq!(moved.after(&learner(4)).as_ref(), Ok(&moved), "it is not moved back");
+    let moved = promoted.after(&set_addresses(4, there.0, there.1)).unwrap();
+    assert_eq!(moved.after(&learner(4)).as_ref(), Ok(&moved), "a retry must not revert the addresses");
     let remove = MemberChange::Remove { node: NodeId(2) };
     let removed = promoted.after(&remove).unwrap();
     assert_eq!(removed.after(&remove).as_ref(), Ok(&removed));
@@ -120,18 +120,18 @@ fn what_is_so_already_may_be_asked_for_again() {
 }
 
 #[test]
-fn nonsense_is_refused() {
-    let list = birth(&[1, 2, 3]);
+fn invalid_changes_are_rejected() {
+    let list = bootstrap(&[1, 2, 3]);
     let unknown = MemberChange::Promote { node: NodeId(9) };
-    assert_eq!(list.after(&unknown), Err(MemberObjection::NotMember(NodeId(9))));
-    assert_eq!(list.after(&learner(0)), Err(MemberObjection::Nobody));
-    let nowhere = serving_at(1, "", "x");
-    assert_eq!(list.after(&nowhere), Err(MemberObjection::NoAddress));
+    assert_eq!(list.after(&unknown), Err(MembershipError::NotMember(NodeId(9))));
+    assert_eq!(list.after(&learner(0)), Err(MembershipError::ZeroId));
+    let no_address = set_addresses(1, "", "x");
+    assert_eq!(list.after(&no_address), Err(MembershipError::NoAddress));
 }
 
 #[test]
-fn the_newest_list_counts_and_goes_with_its_entry() {
-    let one = birth(&[1, 2, 3]);
+fn latest_membership_applies_until_truncated() {
+    let one = bootstrap(&[1, 2, 3]);
     let two = one.after(&learner(4)).unwrap();
     let mut history = MembershipHistory::new(one.clone());
     history.push(LogIndex(5), two.clone());
@@ -144,14 +144,14 @@ fn the_newest_list_counts_and_goes_with_its_entry() {
 }
 
 #[test]
-fn a_state_from_before_the_newest_committed_list_does_not_take_it_back() {
-    let one = birth(&[1, 2, 3]);
+fn older_snapshot_does_not_revert_committed_membership() {
+    let one = bootstrap(&[1, 2, 3]);
     let two = one.after(&learner(4)).unwrap();
     let mut history = MembershipHistory::new(one.clone());
     history.push(LogIndex(5), two.clone());
     assert!(history.commit(LogIndex(6)));
     history.install(LogIndex(4), Some(one.clone()), true);
-    assert_eq!(history.current(), &two, "the log goes on with the entry");
+    assert_eq!(history.current(), &two, "the entry is still in the log");
     history.install(LogIndex(7), Some(one.clone()), false);
     assert_eq!(history.current(), &one);
 }

@@ -1,45 +1,34 @@
-//! What the disk has confirmed, and what waits for it.
+//! Tracks which appends are durable and the actions, such as votes, that wait for them.
 //!
-//! Invariant: an index counts as durable only by the append that carries its *current* content: a
-//! truncation takes back every confirmation still to come for what it removed (ARCHITECTURE section 4.1).
-//! A vote leaves only from here. Deliberately absent: the records themselves.
+//! An index becomes durable only through the append that carries its *current* entry. Truncation invalidates
+//! pending completions for the removed entries (`docs/design/raft.md`).
 
 use std::collections::VecDeque;
 
 use lockstep_wire::mutant::{self, Mutant};
-use lockstep_wire::peer::Ballot;
+use lockstep_wire::peer::VoteKind;
 use lockstep_wire::{LogIndex, NodeId, SnapshotId, Term};
 
 use crate::{AppendId, Span, Time};
 
-/// What happens once an append is durable.
+/// An action to run once an append is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Deferred {
-    /// The manifest is stored: say so.
+    /// Acknowledge the manifest.
     Manifest,
-    /// The lowest member has stored that the cell is born: tell everybody.
-    Born,
-    /// The mark of a snapshot of this node's state is stored: it counts.
-    Marked(SnapshotId),
-    /// The mark of a snapshot of the leader is stored, and whatever it replaced is gone: say so.
-    Installed(SnapshotId),
-    /// This node's own vote is stored: ask the others for theirs.
-    Campaign {
-        /// In this term.
-        term: Term,
-    },
-    /// A vote is stored: give it.
-    VoteReply {
-        /// To this candidate.
-        to: NodeId,
-        /// In this ballot.
-        ballot: Ballot,
-        /// In this term.
-        term: Term,
-    },
+    /// Announce that bootstrap is complete (coordinator only).
+    Bootstrapped,
+    /// Activate a local snapshot, whose snapshot record is now durable.
+    SnapshotTaken(SnapshotId),
+    /// Acknowledge a snapshot from the leader, whose record and truncation are now durable.
+    SnapshotInstalled(SnapshotId),
+    /// Request votes, now that this node's own vote is durable.
+    Campaign { term: Term },
+    /// Send a granted vote.
+    VoteReply { to: NodeId, vote_kind: VoteKind, term: Term },
 }
 
-/// Appends that follow each other with entries that follow each other.
+/// Consecutive appends that carry consecutive entries.
 #[derive(Clone, Copy, Debug)]
 struct EntryRun {
     append: u64,
@@ -47,7 +36,7 @@ struct EntryRun {
     count: u64,
 }
 
-/// The appends of a cell on their way to the disk.
+/// A cell's in-flight appends.
 #[derive(Debug)]
 pub(super) struct Durability {
     last_append: AppendId,
@@ -56,14 +45,14 @@ pub(super) struct Durability {
     hard_state: AppendId,
     entries: VecDeque<EntryRun>,
     deferred: VecDeque<(AppendId, Deferred)>,
-    /// The outstanding appends in groups: the last one, and when the first one was made.
+    /// Outstanding appends, grouped by time: each group's last id and first issue time.
     issued: VecDeque<(AppendId, Time)>,
-    issued_grain: Span,
+    issued_granularity: Span,
 }
 
 impl Durability {
-    /// Nothing is on its way; the entries through `durable_index` were found on the disk.
-    pub(super) fn new(durable_index: LogIndex, issued_grain: Span) -> Durability {
+    /// `durable_index` is the last entry recovered from disk.
+    pub(super) fn new(durable_index: LogIndex, issued_granularity: Span) -> Durability {
         Durability {
             last_append: AppendId(0),
             durable_append: AppendId(0),
@@ -72,32 +61,29 @@ impl Durability {
             entries: VecDeque::new(),
             deferred: VecDeque::new(),
             issued: VecDeque::new(),
-            issued_grain,
+            issued_granularity,
         }
     }
 
-    /// The last index that the disk has.
     pub(super) fn durable_index(&self) -> LogIndex {
         self.durable_index
     }
 
-    /// The newest append.
     #[cfg(test)]
     pub(super) fn last_append(&self) -> AppendId {
         self.last_append
     }
 
-    /// Numbers an append that is made now.
+    /// Registers an append and returns its id.
     pub(super) fn append(&mut self, now: Time) -> AppendId {
         self.last_append = AppendId(self.last_append.0 + 1);
         match self.issued.back_mut() {
-            Some((last, since)) if now.since(*since) < self.issued_grain => *last = self.last_append,
+            Some((last, since)) if now.since(*since) < self.issued_granularity => *last = self.last_append,
             Some(_) | None => self.issued.push_back((self.last_append, now)),
         }
         self.last_append
     }
 
-    /// Numbers the append of an entry.
     pub(super) fn append_entry(&mut self, index: LogIndex, now: Time) -> AppendId {
         let append = self.append(now);
         if mutant::is(Mutant::AcknowledgeBeforeDurable) {
@@ -114,35 +100,33 @@ impl Durability {
         append
     }
 
-    /// Numbers the append of a hard state.
     pub(super) fn append_hard_state(&mut self, now: Time) -> AppendId {
         self.hard_state = self.append(now);
         self.hard_state
     }
 
-    /// The append of the current hard state.
+    /// The append that carries the current hard state.
     pub(super) fn hard_state(&self) -> AppendId {
         self.hard_state
     }
 
-    /// Whether the disk has the current term and vote.
+    /// Whether the current term and vote are durable.
     pub(super) fn is_hard_state_durable(&self) -> bool {
         self.hard_state <= self.durable_append
     }
 
-    /// Does something once `append` is durable; appends come in order.
+    /// Schedules an action for when `append` is durable. Calls must be in append order.
     pub(super) fn defer(&mut self, append: AppendId, deferred: Deferred) {
-        assert!(append > self.durable_append, "what is durable already does not wait");
+        assert!(append > self.durable_append, "cannot defer on an append that is already durable");
         debug_assert!(self.deferred.back().is_none_or(|(last, _)| *last <= append));
         self.deferred.push_back((append, deferred));
     }
 
-    /// Whether anything waits for the disk.
     pub(super) fn has_deferred(&self) -> bool {
         !self.deferred.is_empty()
     }
 
-    /// The entries from `first` on are gone: no confirmation under way is about them any more.
+    /// Invalidates pending completions for entries at `first` and later.
     pub(super) fn on_truncated(&mut self, first: LogIndex) {
         if mutant::is(Mutant::AcknowledgementSurvivesTruncation) {
             return;
@@ -158,9 +142,9 @@ impl Durability {
         self.durable_index = self.durable_index.min(first.prev());
     }
 
-    /// The disk has every append through this one.
+    /// Marks all appends up to and including `append` as durable.
     pub(super) fn on_durable(&mut self, append: AppendId) {
-        assert!(append <= self.last_append, "only what was appended becomes durable");
+        assert!(append <= self.last_append, "completion for an unknown append");
         self.durable_append = self.durable_append.max(append);
         while let Some(run) = self.entries.front_mut() {
             if run.append > append.0 {
@@ -181,7 +165,7 @@ impl Durability {
         }
     }
 
-    /// The next thing that no longer has to wait.
+    /// Returns the next action whose append is durable.
     pub(super) fn poll_deferred(&mut self) -> Option<Deferred> {
         let (append, deferred) = *self.deferred.front()?;
         if append > self.durable_append {
@@ -204,7 +188,7 @@ mod tests {
     const NOW: Time = Time(0);
 
     #[test]
-    fn confirmations_of_truncated_entries_count_for_nothing() {
+    fn completions_of_truncated_entries_are_ignored() {
         let mut disk = Durability::new(LogIndex(0), Span(1));
         let appends: Vec<AppendId> = (1..=5).map(|index| disk.append_entry(LogIndex(index), NOW)).collect();
         disk.on_durable(appends[1]);
@@ -219,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_below_what_is_durable_takes_it_back() {
+    fn truncation_lowers_durable_index() {
         let mut disk = Durability::new(LogIndex(9), Span(1));
         disk.append(NOW);
         disk.on_truncated(LogIndex(4));
@@ -227,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_outstanding_append_means_a_hung_disk() {
+    fn old_outstanding_append_signals_hung_disk() {
         let mut disk = Durability::new(LogIndex(0), Span(10));
         let first = disk.append(Time(100));
         disk.append(Time(150));

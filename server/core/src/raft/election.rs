@@ -1,30 +1,31 @@
-//! Terms, votes and roles (Raft, sections 5.2 and 5.4.1; pre-vote and check-quorum as in the
-//! dissertation, sections 6.2 and 9.6).
+//! Leader election (Raft, sections 5.2 and 5.4.1), with check-quorum and pre-vote (dissertation, sections 6.2
+//! and 9.6).
 //!
-//! Invariant: one vote a term, durable before it leaves; a vote goes only to a log that is at least as
-//! new; and a node that hears its leader over a whole link deposes it for nobody. Deliberately absent:
-//! what a leader does with its office.
+//! A node votes once per term, only for a log at least as up to date as its own, and persists the vote before
+//! sending it. A node in contact with its leader rejects other candidates, except during a leadership
+//! transfer.
 
 use lockstep_wire::mutant::{self, Mutant};
-use lockstep_wire::peer::{Ballot, PeerMessage};
+use lockstep_wire::peer::{PeerMessage, VoteKind};
 use lockstep_wire::{LogIndex, NodeId, Term};
 
 use super::durability::Deferred;
 use super::{Raft, RaftEvent, Role};
 use crate::{Effect, Effects, Halt, Lane, Span, Time};
 
-/// Between the candidacies of two members that notice the same crash: several round trips and a write.
+/// Delay between the campaigns of members that detect the same crash. Covers several round trips and a disk
+/// write.
 const STAGGER: Span = Span::from_ms(4);
-/// Before the first of them: the others have to notice, too.
+/// Delay before the first campaign, so that the other members detect the crash too.
 const STAGGER_FIRST: Span = Span::from_ms(1);
 
-/// The source of election timeouts: splitmix64 over the seed.
+/// SplitMix64, used to randomize election timeouts.
 #[derive(Debug)]
-pub(super) struct Dice(u64);
+pub(super) struct Rng(u64);
 
-impl Dice {
-    pub(super) fn new(seed: u64) -> Dice {
-        Dice(seed)
+impl Rng {
+    pub(super) fn new(seed: u64) -> Rng {
+        Rng(seed)
     }
 
     fn next(&mut self) -> u64 {
@@ -40,62 +41,62 @@ impl Dice {
     }
 }
 
-/// What a candidate asks.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked {
-    pub(super) ballot: Ballot,
+pub(super) struct VoteRequest {
+    pub(super) vote_kind: VoteKind,
     pub(super) term: Term,
-    /// The term and index of its last entry, which compare in this order.
+    /// Term and index of the candidate's last entry, compared lexicographically.
     pub(super) last: (Term, LogIndex),
 }
 
-/// By how much one message raises a term at most. No cell holds so many elections.
-const TERM_LEAP_MAX: u64 = 1 << 32;
+/// Maximum term increase per message, far above any real number of elections.
+const TERM_JUMP_MAX: u64 = 1 << 32;
 
 impl Raft {
-    /// Draws the next silence after which this node tries to be elected.
+    /// Resets the election timer to a random timeout.
     pub(super) fn arm_election(&mut self, now: Time) {
-        if !self.is_born() || self.stop.is_some() || self.is_removed {
+        if !self.is_bootstrapped() || self.stop.is_some() || self.is_removed {
             self.election_at = Time::NEVER;
             return;
         }
-        self.election_at = now + self.dice.between(self.config.election_min, self.config.election_max);
+        self.election_at = now + self.rng.between(self.config.election_min, self.config.election_max);
     }
 
-    /// How long this node lets others go first: by its rank among the members, the leader aside.
+    /// This node's campaign delay, based on its rank among the voters other than the leader.
     fn stagger(&self) -> Span {
         let voters = self.membership().voters().filter(|node| Some(*node) != self.leader);
         let rank = voters.take_while(|node| *node != self.config.node).count() as u64;
         Span(STAGGER_FIRST.0 + rank * STAGGER.0)
     }
 
-    /// After a start nobody waits for a whole silence once there is a majority to ask. A leader that is
-    /// there gets the time to say so.
-    pub(super) fn hurry_first_election(&mut self, now: Time) {
-        let is_asked = |at: &usize| self.peers[*at].is_voter && self.is_reachable(*at);
-        let reachable = (0..self.peers.len()).filter(is_asked).count();
+    /// Shortens the first election timeout after startup once a majority is reachable. An existing leader
+    /// still has time to send a heartbeat.
+    pub(super) fn expedite_first_election(&mut self, now: Time) {
+        let is_reachable_voter =
+            |peer_index: &usize| self.peers[*peer_index].is_voter && self.is_active(*peer_index);
+        let reachable = (0..self.peers.len()).filter(is_reachable_voter).count();
         if self.is_fresh && self.stop.is_none() && reachable + 1 >= self.majority() {
-            let patience = Span(2 * self.config.heartbeat.0 + self.stagger().0);
-            self.election_at = self.election_at.min(now + patience);
+            let delay = Span(2 * self.config.heartbeat.0 + self.stagger().0);
+            self.election_at = self.election_at.min(now + delay);
         }
     }
 
-    /// The leader's link broke; its process is gone when an attempt to connect was refused.
+    /// Campaigns early on "connection refused", which means that the leader's process is down.
     pub(super) fn on_leader_link_broken(&mut self, is_refused: bool, now: Time) {
         self.is_leader_link_broken = true;
         if is_refused && self.stop.is_none() {
             self.election_at = self.election_at.min(now + self.stagger());
-            self.hurry_until = now + self.config.election_min;
+            self.fast_retry_until = now + self.config.election_min;
         }
     }
 
-    /// Whether this node keeps the leader that it hears, whoever else asks for votes.
-    fn insists_on_leader(&self, candidate: NodeId, now: Time) -> bool {
+    /// Leader stickiness: whether to reject `candidate` in favour of the current leader.
+    fn has_live_leader(&self, candidate: NodeId, now: Time) -> bool {
         match self.leader {
             Some(leader) if leader == self.config.node => true,
             Some(leader) if leader == candidate => false,
             Some(_) => {
-                !self.is_leader_link_broken && now.since(self.leader_heard_at) < self.config.election_min
+                !self.is_leader_link_broken && now.since(self.last_leader_contact) < self.config.election_min
             }
             None => false,
         }
@@ -108,51 +109,52 @@ impl Raft {
     pub(super) fn start_pre_vote(&mut self, now: Time, fx: &mut Effects) {
         self.arm_election(now);
         let lacks_state = self.lacks_state() && !mutant::is(Mutant::CampaignWithoutState);
-        let is_barred = !self.is_born() || self.stop.is_some() || !self.may_campaign();
-        if is_barred || self.is_disk_hung(now) || lacks_state {
+        let is_ineligible = !self.is_bootstrapped() || self.stop.is_some() || !self.may_campaign();
+        if is_ineligible || self.is_disk_hung(now) || lacks_state {
             return;
         }
-        if now < self.hurry_until {
-            let again = Span(STAGGER.0 * self.membership().voters().count() as u64);
-            self.election_at = self.election_at.min(now + again);
+        if now < self.fast_retry_until {
+            let retry_delay = Span(STAGGER.0 * self.membership().voters().count() as u64);
+            self.election_at = self.election_at.min(now + retry_delay);
         }
         self.is_fresh = false;
         self.leader = None;
         self.role = Role::PreCandidate;
-        self.forget_votes();
-        self.send_vote_requests(Ballot::Pre, Term(self.term.0 + 1), fx);
+        self.clear_votes();
+        self.send_vote_requests(VoteKind::PreVote, Term(self.term.0 + 1), fx);
         self.count_votes(now, fx);
     }
 
-    /// Votes for itself in a new term, and asks the others once its disk has that.
+    /// Starts a new term and votes for itself. Vote requests are sent once that is durable.
     fn campaign(&mut self, now: Time, fx: &mut Effects) {
         self.arm_election(now);
         self.leader = None;
         self.role = Role::Candidate;
-        self.forget_votes();
+        self.clear_votes();
         self.set_term(Term(self.term.0 + 1), Some(self.config.node), now, fx);
         self.durability.defer(self.durability.hard_state(), Deferred::Campaign { term: self.term });
     }
 
-    pub(super) fn ask_for_votes(&mut self, term: Term, now: Time, fx: &mut Effects) {
+    pub(super) fn request_votes(&mut self, term: Term, now: Time, fx: &mut Effects) {
         if self.role != Role::Candidate || self.term != term {
             return;
         }
-        let ballot = if self.is_told_to_take_over { Ballot::TakeOver } else { Ballot::Real };
-        self.send_vote_requests(ballot, term, fx);
+        let vote_kind = if self.is_transfer_target { VoteKind::Transfer } else { VoteKind::Vote };
+        self.send_vote_requests(vote_kind, term, fx);
         self.count_votes(now, fx);
     }
 
-    fn send_vote_requests(&mut self, ballot: Ballot, term: Term, fx: &mut Effects) {
+    fn send_vote_requests(&mut self, vote_kind: VoteKind, term: Term, fx: &mut Effects) {
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
-        let message = PeerMessage::Vote { ballot, term, last_index, last_term };
-        let is_asked = |at: &usize| self.peers[*at].is_voter && self.is_reachable(*at);
-        for at in (0..self.peers.len()).filter(is_asked) {
-            fx.send(self.peers[at].node, Lane::Control, self.config.cell, &message);
+        let message = PeerMessage::Vote { vote_kind, term, last_index, last_term };
+        let is_reachable_voter =
+            |peer_index: &usize| self.peers[*peer_index].is_voter && self.is_active(*peer_index);
+        for peer_index in (0..self.peers.len()).filter(is_reachable_voter) {
+            fx.send(self.peers[peer_index].node, Lane::Control, self.config.cell, &message);
         }
     }
 
-    fn forget_votes(&mut self) {
+    fn clear_votes(&mut self) {
         self.peers.iter_mut().for_each(|peer| peer.has_voted = false);
     }
 
@@ -162,10 +164,10 @@ impl Raft {
         }
         match self.role {
             Role::PreCandidate => {
-                (self.is_told_to_take_over, self.is_take_over_wished) = (false, false);
+                (self.is_transfer_target, self.is_transfer_requested) = (false, false);
                 self.campaign(now, fx);
             }
-            // Its own vote is durable: nobody was asked before.
+            // The node's own vote was durable before it requested any others.
             Role::Candidate => self.become_leader(now, fx),
             Role::Follower | Role::Leader => {}
         }
@@ -178,51 +180,52 @@ impl Raft {
         self.is_ack_due = false;
         self.events.push_back(RaftEvent::Elected { term: self.term });
         if self.is_membership_changing() {
-            // From now on its list says who is whom.
+            // A leader also enforces the incarnations of an uncommitted membership.
             self.on_members_changed(now);
         }
-        self.begin_to_lead(now, fx);
+        self.start_leading(now, fx);
     }
 
-    /// Gives up whatever this node is, in its term.
+    /// Becomes a follower in the current term.
     pub(super) fn step_down(&mut self, reason: &'static str, now: Time) {
         if self.role == Role::Leader {
-            let is_planned = self.stop.is_some() || self.has_told_successor();
-            self.events.push_back(RaftEvent::Deposed { term: self.term, reason, is_planned });
+            let is_planned = self.stop.is_some() || self.has_sent_timeout_now();
+            self.events.push_back(RaftEvent::SteppedDown { term: self.term, reason, is_planned });
             self.leader = None;
-            self.end_leading();
+            self.stop_leading();
         }
-        self.be_follower(now);
+        self.become_follower(now);
     }
 
-    fn be_follower(&mut self, now: Time) {
+    fn become_follower(&mut self, now: Time) {
         self.role = Role::Follower;
-        self.forget_votes();
+        self.clear_votes();
         self.arm_election(now);
     }
 
-    /// Whether a term can be taken over as it is. One that is newer by far is approached and not heeded: terms have an end,
-    /// and one message that names the last one would leave none for an election, for ever.
-    pub(super) fn is_near(&mut self, term: Term, now: Time, fx: &mut Effects) -> bool {
-        let furthest = Term(self.term.0.saturating_add(TERM_LEAP_MAX));
-        if term > furthest {
-            self.on_newer_term(furthest, now, fx);
+    /// Returns whether `term` is within [`TERM_JUMP_MAX`]. If not, advances by that limit, and the caller
+    /// must drop the message. Otherwise one bad message could exhaust the term space and prevent all future
+    /// elections.
+    pub(super) fn check_term_jump(&mut self, term: Term, now: Time, fx: &mut Effects) -> bool {
+        let term_max = Term(self.term.0.saturating_add(TERM_JUMP_MAX));
+        if term > term_max {
+            self.on_newer_term(term_max, now, fx);
         }
-        term <= furthest
+        term <= term_max
     }
 
-    /// Somebody knows a newer term.
+    /// Steps down and adopts `term` if it is higher.
     pub(super) fn on_newer_term(&mut self, term: Term, now: Time, fx: &mut Effects) {
         if term > self.term {
-            self.step_down("another member knows a newer term", now);
+            self.step_down("another member has a higher term", now);
             self.leader = None;
             self.set_term(term, None, now, fx);
         }
     }
 
-    /// The hard state is appended before anything depends on it.
+    /// Sets the term and vote, appending the hard state before anything depends on it.
     fn set_term(&mut self, term: Term, vote: Option<NodeId>, now: Time, fx: &mut Effects) {
-        assert!(term > self.term || self.vote.is_none(), "a term has one vote");
+        assert!(term > self.term || self.vote.is_none(), "already voted in this term");
         if term > self.term {
             self.verified = LogIndex(0);
             self.is_ack_due = false;
@@ -232,88 +235,103 @@ impl Raft {
         self.append_hard_state(now, fx);
     }
 
-    /// The leader of `term`, which is not older than this node's, was heard. Says whether to go on.
-    pub(super) fn hear_leader(&mut self, from: NodeId, term: Term, now: Time, fx: &mut Effects) -> bool {
+    /// Records contact with the leader of `term`, which must not be stale. Halts and returns `false` if the
+    /// term already has another leader.
+    pub(super) fn on_leader_contact(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        now: Time,
+        fx: &mut Effects,
+    ) -> bool {
         self.on_newer_term(term, now, fx);
         let is_other = self.leader.is_some_and(|leader| leader != from);
         if is_other || self.role == Role::Leader {
             let (cell, node) = (self.config.cell, self.config.node);
-            let reason =
-                format!("cell {cell}: node {node} has seen two leaders in term {term}, {from} is one");
+            let reason = format!(
+                "cell {cell}: node {node} has seen two leaders in term {term}, including node {from}"
+            );
             fx.push(Effect::Halt(Halt { reason }));
             return false;
         }
         if self.leader.is_none() {
-            self.be_follower(now);
+            self.become_follower(now);
             self.leader = Some(from);
             self.events.push_back(RaftEvent::LeaderChanged { leader: from });
         }
-        self.leader_heard_at = now;
+        self.last_leader_contact = now;
         self.is_leader_link_broken = false;
-        self.hurry_until = Time(0);
+        self.fast_retry_until = Time(0);
         self.is_fresh = false;
         self.arm_election(now);
         true
     }
 
-    pub(super) fn on_vote(&mut self, from: NodeId, asked: Asked, now: Time, fx: &mut Effects) {
-        let is_log_new_enough = asked.last >= (self.log.last_term(), self.log.last_index());
-        let insists = asked.ballot != Ballot::TakeOver && self.insists_on_leader(from, now);
-        if asked.ballot == Ballot::Pre {
-            let is_newer = asked.term > self.term;
-            let is_granted = is_newer && is_log_new_enough && !insists && !self.is_disk_hung(now);
+    pub(super) fn on_vote(&mut self, from: NodeId, request: VoteRequest, now: Time, fx: &mut Effects) {
+        let is_log_up_to_date = request.last >= (self.log.last_term(), self.log.last_index());
+        let has_live_leader = request.vote_kind != VoteKind::Transfer && self.has_live_leader(from, now);
+        if request.vote_kind == VoteKind::PreVote {
+            let is_newer = request.term > self.term;
+            let is_granted = is_newer && is_log_up_to_date && !has_live_leader && !self.is_disk_hung(now);
             if is_granted {
-                // Whoever says yes lets the other try first, so that slow disks do not split the votes.
+                // Let the candidate go first, so that slow disks do not cause split votes.
                 self.election_at = self.election_at.max(now + self.config.heartbeat);
             }
-            let term = if is_granted { asked.term } else { self.term };
-            return self.send_vote_reply(from, asked.ballot, term, is_granted, fx);
+            let term = if is_granted { request.term } else { self.term };
+            return self.send_vote_reply(from, request.vote_kind, term, is_granted, fx);
         }
-        if asked.term < self.term || insists {
-            return self.send_vote_reply(from, asked.ballot, self.term, false, fx);
+        if request.term < self.term || has_live_leader {
+            return self.send_vote_reply(from, request.vote_kind, self.term, false, fx);
         }
-        let is_granted = if asked.term > self.term {
-            self.step_down("another member campaigns in a newer term", now);
+        let is_granted = if request.term > self.term {
+            self.step_down("another member is campaigning in a higher term", now);
             self.leader = None;
-            self.set_term(asked.term, is_log_new_enough.then_some(from), now, fx);
-            is_log_new_enough
+            self.set_term(request.term, is_log_up_to_date.then_some(from), now, fx);
+            is_log_up_to_date
         } else if self.vote == Some(from) {
-            is_log_new_enough
-        } else if self.vote.is_none() && self.leader.is_none() && is_log_new_enough {
-            self.be_follower(now);
-            self.set_term(asked.term, Some(from), now, fx);
+            is_log_up_to_date
+        } else if self.vote.is_none() && self.leader.is_none() && is_log_up_to_date {
+            self.become_follower(now);
+            self.set_term(request.term, Some(from), now, fx);
             true
         } else {
             false
         };
         if !is_granted {
-            return self.send_vote_reply(from, asked.ballot, self.term, false, fx);
+            return self.send_vote_reply(from, request.vote_kind, self.term, false, fx);
         }
         self.arm_election(now);
-        let reply = Deferred::VoteReply { to: from, ballot: asked.ballot, term: self.term };
+        let reply = Deferred::VoteReply { to: from, vote_kind: request.vote_kind, term: self.term };
         if self.durability.is_hard_state_durable() || mutant::is(Mutant::VoteBeforeDurable) {
-            self.give_vote(from, asked.ballot, self.term, fx);
+            self.grant_vote(from, request.vote_kind, self.term, fx);
         } else {
             self.durability.defer(self.durability.hard_state(), reply);
         }
     }
 
-    /// The vote is durable: it leaves, unless a newer term has made it worthless.
-    pub(super) fn give_vote(&mut self, to: NodeId, ballot: Ballot, term: Term, fx: &mut Effects) {
+    /// Sends a durable vote, unless the term has changed since.
+    pub(super) fn grant_vote(&mut self, to: NodeId, vote_kind: VoteKind, term: Term, fx: &mut Effects) {
         if self.term == term && self.vote == Some(to) {
-            self.send_vote_reply(to, ballot, term, true, fx);
+            self.send_vote_reply(to, vote_kind, term, true, fx);
         }
     }
 
-    fn send_vote_reply(&self, to: NodeId, ballot: Ballot, term: Term, is_granted: bool, fx: &mut Effects) {
-        let message = PeerMessage::VoteReply { ballot, term, is_granted };
+    fn send_vote_reply(
+        &self,
+        to: NodeId,
+        vote_kind: VoteKind,
+        term: Term,
+        is_granted: bool,
+        fx: &mut Effects,
+    ) {
+        let message = PeerMessage::VoteReply { vote_kind, term, is_granted };
         fx.send(to, Lane::Control, self.config.cell, &message);
     }
 
     pub(super) fn on_vote_reply(
         &mut self,
         from: NodeId,
-        ballot: Ballot,
+        vote_kind: VoteKind,
         term: Term,
         is_granted: bool,
         now: Time,
@@ -322,39 +340,43 @@ impl Raft {
         if !is_granted {
             return self.on_newer_term(term, now, fx);
         }
-        let is_mine = match ballot {
-            Ballot::Pre => self.role == Role::PreCandidate && term.0 == self.term.0 + 1,
-            Ballot::Real | Ballot::TakeOver => self.role == Role::Candidate && term == self.term,
+        let is_current = match vote_kind {
+            VoteKind::PreVote => self.role == Role::PreCandidate && term.0 == self.term.0 + 1,
+            VoteKind::Vote | VoteKind::Transfer => self.role == Role::Candidate && term == self.term,
         };
-        if let (true, Some(at)) = (is_mine, self.peer_at(from)) {
-            self.peers[at].has_voted = true;
+        if let (true, Some(peer_index)) = (is_current, self.find_peer(from)) {
+            self.peers[peer_index].has_voted = true;
             self.count_votes(now, fx);
         }
     }
 
-    /// The leader wishes this node to lead.
-    pub(super) fn on_take_over(
+    /// Campaigns immediately, without pre-vote, to complete a leadership transfer.
+    pub(super) fn on_timeout_now(
         &mut self,
         from: NodeId,
         term: Term,
-        is_wished: bool,
+        is_requested: bool,
         now: Time,
         fx: &mut Effects,
     ) {
         let is_from_leader = term == self.term && self.leader == Some(from) && self.role == Role::Follower;
-        let is_able = self.stop.is_none() && self.may_campaign() && !self.lacks_state();
-        if is_from_leader && is_able && !self.is_disk_hung(now) {
-            (self.is_told_to_take_over, self.is_take_over_wished) = (true, is_wished);
+        let is_eligible = self.stop.is_none() && self.may_campaign() && !self.lacks_state();
+        if is_from_leader && is_eligible && !self.is_disk_hung(now) {
+            (self.is_transfer_target, self.is_transfer_requested) = (true, is_requested);
             self.campaign(now, fx);
         }
     }
 
-    /// A leader without its disk, or without a majority, leads no more.
-    pub(super) fn step_down_if_unfit(&mut self, now: Time, fx: &mut Effects) {
+    /// Steps down if the leader has lost quorum or its disk is hung.
+    pub(super) fn step_down_if_unhealthy(&mut self, now: Time, fx: &mut Effects) {
         if !self.has_quorum_contact(now) {
             self.step_down("no contact with a majority for an election timeout", now);
         } else if self.majority() > 1 && self.is_disk_hung(now) {
-            self.abdicate("its disk has not completed a write for an election timeout", now, fx);
+            self.step_down_with_successor(
+                "its disk has not completed a write for an election timeout",
+                now,
+                fx,
+            );
         }
     }
 }

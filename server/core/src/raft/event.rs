@@ -1,62 +1,62 @@
-//! What a Raft node tells the cell around it.
+//! Committed entries and events that Raft delivers to its cell.
 //!
-//! Invariant: entries are handed out in the order of the log, each once in a life of the process; events
-//! come in the order in which they happened. Deliberately absent: what the cell makes of either.
+//! Entries are delivered in log order, once per process. Events are delivered in the order in which they
+//! occurred.
 
 use lockstep_wire::{LogIndex, NodeId, RoundId, SnapshotId, Term};
 
 /// A committed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Committed<'a> {
-    /// Its index.
+    /// The log index.
     pub index: LogIndex,
-    /// The term of the leader that made it.
+    /// The term in which it was proposed.
     pub term: Term,
-    /// The command.
+    /// The encoded command.
     pub payload: &'a [u8],
 }
 
-/// Something that a cell has to know of its Raft node.
+/// A Raft state change that the cell must handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RaftEvent {
-    /// This node was elected; it does not serve yet.
+    /// This node was elected but cannot serve requests yet.
     Elected {
-        /// In this term.
+        /// The leader's term.
         term: Term,
     },
-    /// The blank entry of this leader's term was handed out: all that was ever committed has been, too.
+    /// The leader's no-op entry, and thus every earlier committed entry, was delivered.
     Serving {
-        /// In this term.
+        /// The leader's term.
         term: Term,
     },
-    /// This node leads no more; rounds that were asked for will not be confirmed.
-    Deposed {
-        /// It led in this term.
+    /// This node is no longer the leader. Pending ReadIndex rounds will not be confirmed.
+    SteppedDown {
+        /// The term in which it led.
         term: Term,
-        /// Why.
+        /// Why it stepped down.
         reason: &'static str,
-        /// It had told another member to take over, or stops.
+        /// Whether the cause was a leadership transfer or a shutdown.
         is_planned: bool,
     },
-    /// This node follows another leader than before.
+    /// This node follows a new leader.
     LeaderChanged {
-        /// Whom.
+        /// The new leader.
         leader: NodeId,
     },
-    /// Every round of this term through this one is confirmed. Never said before `Serving`.
+    /// This term's ReadIndex rounds up to and including this one are confirmed. Never precedes `Serving`.
     RoundConfirmed(RoundId),
-    /// A follower needs a snapshot, and there is none that would do.
-    SnapshotWanted,
-    /// A snapshot of this node's state counts: its mark is durable.
+    /// A follower needs a snapshot, and none is recent enough.
+    SnapshotNeeded,
+    /// The snapshot record of a local snapshot is durable.
     SnapshotTaken(SnapshotId),
-    /// A snapshot of the leader counts: its mark is durable, and whatever it replaced is gone.
+    /// A snapshot from the leader is durable, as is the truncation of the entries that it replaces.
     SnapshotInstalled(SnapshotId),
-    /// Every member has confirmed who the members are; voting may begin.
-    Born,
-    /// This node knows the cell that it is to join, and is in none of its lists of members; said once.
-    WaitsToBeAdded,
-    /// There are other members than before, or other nodes to talk to.
+    /// All initial members have stored the manifest, so elections may begin.
+    Bootstrapped,
+    /// This joining node has found its cell but is not a member yet. Emitted once.
+    WaitingToBeAdded,
+    /// The membership or the set of peers changed.
     MembersChanged,
-    /// This node was removed from the cell, for ever.
+    /// This node was permanently removed from the cell.
     Removed,
 }

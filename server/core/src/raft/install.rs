@@ -1,149 +1,158 @@
-//! A snapshot on its way to a follower whose entries are gone (Raft, section 7; ARCHITECTURE section 4.5).
+//! InstallSnapshot: catching up a follower whose entries were compacted (Raft, section 7;
+//! `docs/design/snapshots.md`).
 //!
-//! Invariant: one follower at a time gets a snapshot, with a bounded number of pieces on their way; as long as it is the
-//! same snapshot, a follower goes on from the piece that it lacks, also after a broken link or under another leader.
-//! What an installed snapshot replaces is truncated together with the mark that makes the snapshot count. Deliberately
-//! absent: the bytes, and when a snapshot is taken.
+//! The leader serves one follower at a time, with a bounded window of chunks. A transfer of the same snapshot
+//! resumes after a link failure or leader change. The follower truncates a conflicting log together with
+//! writing the snapshot record.
 
 use lockstep_wire::mutant::{self, Mutant};
 use lockstep_wire::peer::PeerMessage;
-use lockstep_wire::{LogIndex, NodeId, SnapshotAnswer, SnapshotId, SnapshotPiece, SnapshotReply, Term};
+use lockstep_wire::{LogIndex, NodeId, SnapshotChunk, SnapshotId, SnapshotOutcome, SnapshotReply, Term};
 
 use super::durability::Deferred;
 use super::{Raft, RaftEvent, Role};
 use crate::members::Membership;
 use crate::{Effect, Effects, Lane, RecordHead, RecordKind, Report, SnapshotRead, Time};
 
-/// Pieces on their way to a follower.
+/// Maximum number of unacknowledged chunks.
 const WINDOW: u32 = 8;
-/// What a token has room for beside its epoch: no entry has this index, or a greater one.
+/// Exclusive bound on log indexes: a fencing token has 48 bits for the index.
 const INDEX_LIMIT: u64 = 1 << 48;
 
-/// The one install that a leader works on.
+/// The leader's current outgoing snapshot.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Installing {
+pub(super) struct SnapshotTransfer {
     to: NodeId,
     snapshot: SnapshotId,
-    /// The piece that is read and sent next.
+    /// The next chunk to read and send.
     next: u32,
-    /// The follower has the pieces before this one.
+    /// The follower has all chunks before this one.
     acknowledged: u32,
-    /// Whether the follower has said where to go on; one piece goes out until then.
-    is_answered: bool,
+    /// Whether the follower has reported where to resume. Until then the window is one chunk.
+    has_response: bool,
     is_reading: bool,
     is_last_sent: bool,
-    heard_at: Time,
+    last_contact: Time,
 }
 
-impl Installing {
+impl SnapshotTransfer {
     pub(super) fn to(&self) -> NodeId {
         self.to
     }
 
-    fn has_room(&self) -> bool {
-        let window = if self.is_answered { WINDOW } else { 1 };
+    fn can_send(&self) -> bool {
+        let window = if self.has_response { WINDOW } else { 1 };
         !self.is_reading && !self.is_last_sent && self.next < self.acknowledged.saturating_add(window)
     }
 }
 
 impl Raft {
-    /// Notes which followers need entries that this leader no longer has, and sends one of them a snapshot.
-    pub(super) fn install_for_laggards(&mut self, now: Time, fx: &mut Effects) {
+    /// Starts or advances a snapshot transfer to a follower that needs one.
+    pub(super) fn send_snapshots(&mut self, now: Time, fx: &mut Effects) {
         let election_max = self.config.election_max;
-        if self.leading.installing.is_some_and(|installing| now.since(installing.heard_at) > election_max) {
-            // It begins again where the follower is; others come first.
-            self.leading.installing = None;
-        }
-        if self.leading.installing.is_none() {
-            self.begin_install(now);
-        }
-        if let Some(installing) = self.leading.installing.as_mut().filter(|installing| installing.has_room())
+        if self
+            .leadership
+            .snapshot_transfer
+            .is_some_and(|transfer| now.since(transfer.last_contact) > election_max)
         {
-            installing.is_reading = true;
-            let (snapshot, piece) = (installing.snapshot, installing.next);
-            fx.push(Effect::ReadSnapshot { snapshot, piece });
+            // Timed out. Serve other followers first; this one can resume later.
+            self.leadership.snapshot_transfer = None;
+        }
+        if self.leadership.snapshot_transfer.is_none() {
+            self.start_snapshot_transfer(now);
+        }
+        if let Some(transfer) =
+            self.leadership.snapshot_transfer.as_mut().filter(|transfer| transfer.can_send())
+        {
+            transfer.is_reading = true;
+            let (snapshot, chunk) = (transfer.snapshot, transfer.next);
+            fx.push(Effect::ReadSnapshot { snapshot, chunk });
         }
     }
 
-    fn begin_install(&mut self, now: Time) {
+    fn start_snapshot_transfer(&mut self, now: Time) {
         let count = self.peers.len();
-        let turn = self.leading.install_turn;
-        let needs = |at: &usize| {
-            let progress = &self.peers[*at].progress;
-            progress.waits_for_snapshot() && now >= progress.snapshot_at && self.is_followed_by(*at)
+        let cursor = self.leadership.snapshot_cursor;
+        let needs_snapshot = |peer_index: &usize| {
+            let progress = &self.peers[*peer_index].progress;
+            progress.waits_for_snapshot()
+                && now >= progress.snapshot_retry_at
+                && self.replicates_to(*peer_index)
         };
-        let Some(at) = (0..count).map(|offset| (turn + offset) % count).find(needs) else { return };
-        let progress = &self.peers[at].progress;
+        let Some(peer_index) = (0..count).map(|offset| (cursor + offset) % count).find(needs_snapshot) else {
+            return;
+        };
+        let progress = &self.peers[peer_index].progress;
         let kept = [self.snapshot, self.older_snapshot];
-        let does = |snapshot: &SnapshotId| {
-            kept.contains(&Some(*snapshot)) && snapshot.index >= progress.snapshot_least
+        let is_usable = |snapshot: &SnapshotId| {
+            kept.contains(&Some(*snapshot)) && snapshot.index >= progress.snapshot_index_min
         };
-        // It may have half of the one that it was sent last.
-        let tried = progress.snapshot_tried.filter(does);
-        match tried.or(self.snapshot.filter(does)) {
+        // Prefer the snapshot sent last, which the follower may have in part.
+        let tried = progress.last_snapshot_sent.filter(is_usable);
+        match tried.or(self.snapshot.filter(is_usable)) {
             Some(snapshot) => {
-                self.leading.install_turn = at + 1;
-                self.peers[at].progress.snapshot_tried = Some(snapshot);
-                self.leading.installing = Some(Installing {
-                    to: self.peers[at].node,
+                self.leadership.snapshot_cursor = peer_index + 1;
+                self.peers[peer_index].progress.last_snapshot_sent = Some(snapshot);
+                self.leadership.snapshot_transfer = Some(SnapshotTransfer {
+                    to: self.peers[peer_index].node,
                     snapshot,
                     next: 0,
                     acknowledged: 0,
-                    is_answered: false,
+                    has_response: false,
                     is_reading: false,
                     is_last_sent: false,
-                    heard_at: now,
+                    last_contact: now,
                 });
             }
-            // Asked for again only after a while: taking one takes its time.
+            // Taking a snapshot is slow, so back off before requesting another.
             None => {
-                self.peers[at].progress.snapshot_at = now + self.config.election_min;
-                self.events.push_back(RaftEvent::SnapshotWanted);
+                self.peers[peer_index].progress.snapshot_retry_at = now + self.config.election_min;
+                self.events.push_back(RaftEvent::SnapshotNeeded);
             }
         }
     }
 
-    /// Gives up sending: the follower's link broke.
-    pub(super) fn stop_installing(&mut self, to: NodeId) {
-        self.leading.installing = self.leading.installing.filter(|installing| installing.to != to);
+    pub(super) fn cancel_snapshot_transfer(&mut self, to: NodeId) {
+        self.leadership.snapshot_transfer =
+            self.leadership.snapshot_transfer.filter(|transfer| transfer.to != to);
     }
 
-    /// A piece of a snapshot came back from the disk.
-    pub(super) fn send_piece(&mut self, read: &SnapshotRead<'_>, now: Time, fx: &mut Effects) {
-        let Some(installing) = self.leading.installing.as_mut() else { return };
-        if !installing.is_reading || installing.snapshot != read.snapshot {
+    /// Sends a chunk that was read from disk.
+    pub(super) fn send_chunk(&mut self, read: &SnapshotRead<'_>, now: Time, fx: &mut Effects) {
+        let Some(transfer) = self.leadership.snapshot_transfer.as_mut() else { return };
+        if !transfer.is_reading || transfer.snapshot != read.snapshot {
             return;
         }
-        installing.is_reading = false;
-        if installing.next != read.piece {
-            // The follower has said meanwhile where to go on.
-            return self.install_for_laggards(now, fx);
+        transfer.is_reading = false;
+        if transfer.next != read.chunk {
+            // The follower requested a different chunk during the read.
+            return self.send_snapshots(now, fx);
         }
         let Some((bytes, is_last)) = read.found else {
-            self.leading.installing = None;
+            self.leadership.snapshot_transfer = None;
             return;
         };
-        installing.next += 1;
-        installing.is_last_sent = is_last;
-        let to = installing.to;
-        let (term, snapshot, piece) = (self.term, read.snapshot, read.piece);
-        let message = PeerMessage::SnapshotPiece(SnapshotPiece { term, snapshot, piece, is_last, bytes });
+        transfer.next += 1;
+        transfer.is_last_sent = is_last;
+        let to = transfer.to;
+        let (term, snapshot, chunk) = (self.term, read.snapshot, read.chunk);
+        let message = PeerMessage::SnapshotChunk(SnapshotChunk { term, snapshot, chunk, is_last, bytes });
         fx.send(to, Lane::Bulk, self.config.cell, &message);
-        self.install_for_laggards(now, fx);
+        self.send_snapshots(now, fx);
     }
 
-    /// The newest snapshot that has its mark and, as far as is known, is whole.
+    /// The newest recorded snapshot that is not known to be corrupt.
     pub fn newest_snapshot(&self) -> Option<SnapshotId> {
         self.snapshot
     }
 
-    /// The snapshot before the newest, which the next one replaces, and whether it is on its way to a follower.
+    /// The previous snapshot, which the next one will replace, and whether it is being sent to a follower.
     pub fn older_snapshot(&self) -> Option<(SnapshotId, bool)> {
-        let installing = self.leading.installing.as_ref().map(|installing| installing.snapshot);
-        self.older_snapshot.map(|older| (older, installing == Some(older)))
+        let transfer = self.leadership.snapshot_transfer.as_ref().map(|transfer| transfer.snapshot);
+        self.older_snapshot.map(|older| (older, transfer == Some(older)))
     }
 
-    /// A snapshot cannot be read: newer ones have replaced it; or it is damaged, and another must be taken.
+    /// Stops using a snapshot that was replaced or is corrupt.
     pub fn forget_snapshot(&mut self, snapshot: SnapshotId) {
         for kept in [&mut self.snapshot, &mut self.older_snapshot] {
             *kept = kept.filter(|kept| *kept != snapshot);
@@ -158,91 +167,91 @@ impl Raft {
         fx: &mut Effects,
     ) {
         self.on_newer_term(reply.term, now, fx);
-        let Some(at) = self.peer_at(from) else { return };
+        let Some(peer_index) = self.find_peer(from) else { return };
         if self.role != Role::Leader
             || reply.term != self.term
             || reply.snapshot.index > self.log.last_index()
         {
             return;
         }
-        let progress = &mut self.peers[at].progress;
-        progress.on_heard(now);
-        let installing = self
-            .leading
-            .installing
+        let progress = &mut self.peers[peer_index].progress;
+        progress.on_contact(now);
+        let transfer = self
+            .leadership
+            .snapshot_transfer
             .as_mut()
-            .filter(|installing| installing.to == from && installing.snapshot == reply.snapshot);
-        match reply.answer {
-            SnapshotAnswer::Missing => progress.lack_state(reply.snapshot.index),
-            SnapshotAnswer::Installed => {
+            .filter(|transfer| transfer.to == from && transfer.snapshot == reply.snapshot);
+        match reply.outcome {
+            SnapshotOutcome::Missing => progress.on_state_lost(reply.snapshot.index),
+            SnapshotOutcome::Installed => {
                 progress.on_installed(reply.snapshot.index);
-                self.stop_installing(from);
+                self.cancel_snapshot_transfer(from);
             }
-            SnapshotAnswer::Refused => {
-                progress.snapshot_at = now + self.config.election_max;
-                self.stop_installing(from);
+            SnapshotOutcome::Rejected => {
+                progress.snapshot_retry_at = now + self.config.election_max;
+                self.cancel_snapshot_transfer(from);
             }
-            SnapshotAnswer::Wanted { piece } => {
-                let Some(installing) = installing else { return };
-                installing.heard_at = now;
-                if installing.is_answered && piece > installing.next {
+            SnapshotOutcome::NeedChunk { chunk } => {
+                let Some(transfer) = transfer else { return };
+                transfer.last_contact = now;
+                if transfer.has_response && chunk > transfer.next {
                     return;
                 }
-                // One that has begun anew, or that has more than this leader knew.
-                if piece < installing.acknowledged || !installing.is_answered {
-                    installing.is_last_sent &= piece >= installing.next;
-                    installing.next = piece;
+                // The follower restarted the transfer, or is resuming an earlier one.
+                if chunk < transfer.acknowledged || !transfer.has_response {
+                    transfer.is_last_sent &= chunk >= transfer.next;
+                    transfer.next = chunk;
                 }
-                installing.is_answered = true;
-                installing.acknowledged = piece;
+                transfer.has_response = true;
+                transfer.acknowledged = chunk;
             }
         }
-        self.install_for_laggards(now, fx);
+        self.send_snapshots(now, fx);
     }
 
-    /// Whether a piece of a snapshot is for this node to take: it is from its leader, and has what it lacks.
-    pub fn wants_piece(
+    /// Returns whether the chunk is from the current leader and belongs to a snapshot that this node needs.
+    pub fn accept_chunk(
         &mut self,
         from: NodeId,
-        piece: &SnapshotPiece<'_>,
+        chunk: &SnapshotChunk<'_>,
         now: Time,
         fx: &mut Effects,
     ) -> bool {
-        if !self.accepts(from) || !self.is_near(piece.term, now, fx) {
+        if !self.accepts(from) || !self.check_term_jump(chunk.term, now, fx) {
             return false;
         }
-        if piece.term < self.term {
-            self.send_deposed(from, fx);
+        if chunk.term < self.term {
+            self.send_higher_term(from, fx);
             return false;
         }
-        let snapshot = piece.snapshot;
+        let snapshot = chunk.snapshot;
         let is_well_formed = snapshot.index > LogIndex(0)
             && snapshot.index.0 < INDEX_LIMIT
             && snapshot.term > Term(0)
-            && snapshot.term <= piece.term;
-        if !is_well_formed || !self.hear_leader(from, piece.term, now, fx) {
+            && snapshot.term <= chunk.term;
+        if !is_well_formed || !self.on_leader_contact(from, chunk.term, now, fx) {
             return false;
         }
-        let is_known = match self.missing {
+        let is_obsolete = match self.missing_snapshot {
             Some(missing) => snapshot.index < missing.index,
             None => snapshot.index <= self.committed,
         };
-        if is_known && self.missing.is_none() {
-            self.reply_about(snapshot, SnapshotAnswer::Installed, fx);
+        if is_obsolete && self.missing_snapshot.is_none() {
+            self.send_snapshot_reply(snapshot, SnapshotOutcome::Installed, fx);
         }
-        !is_known
+        !is_obsolete
     }
 
-    /// Tells the leader about a snapshot.
-    pub fn reply_about(&self, snapshot: SnapshotId, answer: SnapshotAnswer, fx: &mut Effects) {
+    /// Sends a snapshot reply to the leader, if there is one.
+    pub fn send_snapshot_reply(&self, snapshot: SnapshotId, outcome: SnapshotOutcome, fx: &mut Effects) {
         if let Some(leader) = self.leader.filter(|leader| *leader != self.config.node) {
-            let reply = SnapshotReply { term: self.term, snapshot, answer };
+            let reply = SnapshotReply { term: self.term, snapshot, outcome };
             fx.send(leader, Lane::Control, self.config.cell, &PeerMessage::SnapshotReply(reply));
         }
     }
 
-    /// The state of the leader's snapshot, with its members, has replaced this node's: the log goes on behind it. What of
-    /// the log does not match goes together with the mark.
+    /// Updates the log and membership after the leader's snapshot has replaced the state machine. A
+    /// conflicting log is truncated together with writing the snapshot record.
     pub fn install(
         &mut self,
         snapshot: SnapshotId,
@@ -250,12 +259,13 @@ impl Raft {
         now: Time,
         fx: &mut Effects,
     ) {
-        assert!(self.role != Role::Leader, "a leader has what it sends");
-        assert!(snapshot.index > self.handed_out, "a state is replaced by a newer one");
+        assert!(self.role != Role::Leader, "a leader never installs a snapshot");
+        assert!(snapshot.index > self.applied, "the snapshot must be newer than the applied state");
         let SnapshotId { index, term } = snapshot;
         let matches = self.log.term_at(index) == Some(term);
         if !matches {
-            // Also of an empty log: only behind a truncation may a mark be ahead of the entries.
+            // Truncate even an empty log: a snapshot record may be ahead of the entries only after a
+            // truncation record.
             let first = self.log.base().next();
             if !mutant::is(Mutant::InstallWithoutTruncation) {
                 self.append_truncation(first, now, fx);
@@ -266,32 +276,32 @@ impl Raft {
         self.install_members(index, members, matches, now);
         self.committed = self.committed.max(index);
         self.commit_members(now);
-        self.handed_out = index;
+        self.applied = index;
         self.verified = self.verified.max(index);
-        self.missing = None;
+        self.missing_snapshot = None;
         let append = match matches {
             true => self.durability.append(now),
-            // Once the disk has the mark it has everything through here.
+            // Once the record is durable, so is everything through `index`.
             false => self.durability.append_entry(index, now),
         };
-        self.append_mark(append, snapshot, fx);
-        self.durability.defer(append, Deferred::Installed(snapshot));
+        self.append_snapshot_record(append, snapshot, fx);
+        self.durability.defer(append, Deferred::SnapshotInstalled(snapshot));
     }
 
-    /// A snapshot of this node's own state is durable: its mark makes it count.
-    pub fn mark(&mut self, snapshot: SnapshotId, now: Time, fx: &mut Effects) {
+    /// Appends the record that activates a durable local snapshot.
+    pub fn record_snapshot(&mut self, snapshot: SnapshotId, now: Time, fx: &mut Effects) {
         let append = self.durability.append(now);
-        self.append_mark(append, snapshot, fx);
-        self.durability.defer(append, Deferred::Marked(snapshot));
+        self.append_snapshot_record(append, snapshot, fx);
+        self.durability.defer(append, Deferred::SnapshotTaken(snapshot));
     }
 
-    fn append_mark(&mut self, append: crate::AppendId, snapshot: SnapshotId, fx: &mut Effects) {
-        self.marked = snapshot.index;
-        let head = RecordHead { kind: RecordKind::SnapshotMark, term: snapshot.term, index: snapshot.index };
+    fn append_snapshot_record(&mut self, append: crate::AppendId, snapshot: SnapshotId, fx: &mut Effects) {
+        self.snapshot_record_index = snapshot.index;
+        let head = RecordHead { kind: RecordKind::Snapshot, term: snapshot.term, index: snapshot.index };
         fx.append(append, head, |_| {});
     }
 
-    pub(super) fn on_marked(&mut self, snapshot: SnapshotId) {
+    pub(super) fn on_snapshot_recorded(&mut self, snapshot: SnapshotId) {
         self.keep_snapshot(snapshot);
         self.events.push_back(RaftEvent::SnapshotTaken(snapshot));
     }
@@ -306,42 +316,43 @@ impl Raft {
         self.keep_snapshot(snapshot);
         self.events.push_back(RaftEvent::SnapshotInstalled(snapshot));
         self.is_ack_due = true;
-        self.reply_about(snapshot, SnapshotAnswer::Installed, fx);
+        self.send_snapshot_reply(snapshot, SnapshotOutcome::Installed, fx);
     }
 
-    /// The name of a snapshot of the state after the last entry that was handed out; none when there is nothing that
-    /// the newest one does not have.
+    /// The id for a snapshot at the applied index, or `None` if it would not be newer than the latest.
     pub fn next_snapshot(&self) -> Option<SnapshotId> {
-        let index = self.handed_out;
+        let index = self.applied;
         let term = self.log.term_at(index)?;
         let newest = self.snapshot.map_or(LogIndex(0), |snapshot| snapshot.index);
-        // Marks never go back; the newest one may be of a snapshot that is damaged.
-        (index > newest && index >= self.marked).then_some(SnapshotId { index, term })
+        // Snapshot records never go backwards, even if the latest names a corrupt snapshot.
+        (index > newest && index >= self.snapshot_record_index).then_some(SnapshotId { index, term })
     }
 
-    /// Says to whoever leads, now and again, that this node's own snapshot is damaged.
-    pub(super) fn ask_for_snapshot(&mut self, now: Time, fx: &mut Effects) {
-        let Some(missing) = self.missing.filter(|_| now >= self.missing_asked_at + self.config.election_max)
+    /// If the local snapshot is corrupt, periodically requests one from the leader.
+    pub(super) fn request_missing_snapshot(&mut self, now: Time, fx: &mut Effects) {
+        let Some(missing) =
+            self.missing_snapshot.filter(|_| now >= self.snapshot_requested_at + self.config.election_max)
         else {
             return;
         };
-        self.missing_asked_at = now;
-        self.reply_about(missing, SnapshotAnswer::Missing, fx);
+        self.snapshot_requested_at = now;
+        self.send_snapshot_reply(missing, SnapshotOutcome::Missing, fx);
     }
 
-    /// Tells a person that the state was lost and that nobody leads who could send it.
-    pub(super) fn report_missing(&self, fx: &mut Effects) {
-        let Some(missing) = self.missing else { return };
+    /// Warns that the state is lost and there is no leader to resend it.
+    pub(super) fn report_missing_snapshot(&self, fx: &mut Effects) {
+        let Some(missing) = self.missing_snapshot else { return };
         let (cell, node) = (self.config.cell, self.config.node);
         let reason = format!(
-            "cell {cell}: snapshot {missing} of node {node} is damaged, and no leader is heard that could send its own; \
-             check that the other members run. If none of them has the state, restore the cell from a backup"
+            "cell {cell}: snapshot {missing} of node {node} is corrupt, and no leader is reachable to \
+             replace it; check that the other members are running. If none of them has the state, \
+             restore the cell from a backup"
         );
-        fx.push(Effect::Report(Report::Refused { peer: node, reason }));
+        fx.push(Effect::Report(Report::Rejected { peer: node, reason }));
     }
 
-    /// Whether this node must not lead: it has no state to lead from.
+    /// Whether the state machine was lost. Such a node must not become leader.
     pub(super) fn lacks_state(&self) -> bool {
-        self.missing.is_some()
+        self.missing_snapshot.is_some()
     }
 }

@@ -1,28 +1,27 @@
-//! The cell's log in memory: the term of every entry, and the payloads of the newest ones.
+//! The in-memory Raft log: the terms of all entries and the payloads of recent ones.
 //!
-//! Invariant: the term of any index behind the base is known without reading a disk, and the payloads are
-//! there from [`Log::cache_first`] to the last without a gap. The base is where a snapshot ends, or the last
-//! index before what the disk has kept; then its term may be unknown. Deliberately absent: what is durable
-//! ([`super::durability`]), what is committed, and the disk.
+//! Every term after the base is available without disk I/O. Payloads are contiguous from [`Log::cache_first`]
+//! to the last index. The base is a snapshot's last index, or the index before the first entry on disk, in
+//! which case its term may be unknown.
 
 use std::collections::VecDeque;
 
 use lockstep_wire::limit::ENTRY_BYTES_MAX;
 use lockstep_wire::{LogIndex, Term};
 
-/// A chunk takes no further entry once it has this many bytes, so that it never has to grow.
+/// A chunk is closed at this size, so that it never reallocates.
 const CHUNK_BYTES_FULL: usize = 64 * 1024;
-/// Chunks kept for reuse: in steady state one is dropped for each one begun.
+/// Chunks kept for reuse. In steady state, one is freed for each one started.
 const CHUNKS_SPARE_MAX: usize = 4;
 
-/// Entries of one term that follow each other.
+/// Consecutive entries of one term.
 #[derive(Clone, Copy, Debug)]
-struct Run {
+struct TermRun {
     first: LogIndex,
     term: Term,
 }
 
-/// Payloads that follow each other, back to back.
+/// Consecutive payloads in one buffer.
 #[derive(Debug, Default)]
 struct Chunk {
     first: u64,
@@ -36,47 +35,45 @@ impl Chunk {
     }
 
     fn payload(&self, index: u64) -> &[u8] {
-        let at = usize::try_from(index - self.first).expect("a chunk's entries fit memory");
-        let start = if at == 0 { 0 } else { self.ends[at - 1] };
-        &self.bytes[start..self.ends[at]]
+        let position = usize::try_from(index - self.first).expect("entry offset fits in usize");
+        let start = if position == 0 { 0 } else { self.ends[position - 1] };
+        &self.bytes[start..self.ends[position]]
     }
 }
 
-/// The log of one cell, as far as memory has it.
 #[derive(Debug, Default)]
 pub(super) struct Log {
-    /// Where the log begins: its first entry is the next one. 0 before any snapshot.
+    /// The index before the first entry. 0 if the log was never compacted.
     base: LogIndex,
-    /// The term of the entry there; 0 while that is unknown.
+    /// The term at `base`, or 0 if unknown.
     base_term: Term,
     last: LogIndex,
-    runs: Vec<Run>,
+    runs: Vec<TermRun>,
     chunks: VecDeque<Chunk>,
     spare: Vec<Chunk>,
     cached_bytes: usize,
 }
 
 impl Log {
-    /// An empty log behind the entry at `base`, whose term may be unknown: 0.
-    pub(super) fn begin_at(base: LogIndex, base_term: Term) -> Log {
+    /// Creates an empty log that starts after `base`. `base_term` is 0 if unknown.
+    pub(super) fn with_base(base: LogIndex, base_term: Term) -> Log {
         Log { base, base_term, last: base, ..Log::default() }
     }
 
-    /// The index in front of the first entry.
     pub(super) fn base(&self) -> LogIndex {
         self.base
     }
 
-    /// The entry at the base has this term: a snapshot says so.
+    /// Sets the base term, as learned from a snapshot.
     pub(super) fn set_base_term(&mut self, term: Term) {
-        assert!(self.base_term == Term(0) || self.base_term == term, "an entry has one term");
+        assert!(self.base_term == Term(0) || self.base_term == term, "conflicting base term");
         self.base_term = term;
     }
 
-    /// Forgets everything and goes on behind the entry at `base`, where a snapshot ends.
+    /// Discards all entries and continues after `base`.
     pub(super) fn restart_at(&mut self, base: LogIndex, base_term: Term) {
         while let Some(chunk) = self.chunks.pop_back() {
-            self.retire(chunk);
+            self.recycle(chunk);
         }
         self.runs.clear();
         self.base = base;
@@ -84,17 +81,15 @@ impl Log {
         self.last = base;
     }
 
-    /// The index of the last entry.
     pub(super) fn last_index(&self) -> LogIndex {
         self.last
     }
 
-    /// The term of the last entry.
     pub(super) fn last_term(&self) -> Term {
         self.runs.last().map_or(self.base_term, |run| run.term)
     }
 
-    /// The term of the entry at `index`; none before the base, behind the end, or at a base whose term is unknown.
+    /// Returns `None` if `index` is out of range, or is the base and its term is unknown.
     pub(super) fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index > self.last || index < self.base {
             return None;
@@ -102,28 +97,29 @@ impl Log {
         match self.runs.partition_point(|run| run.first <= index) {
             0 if self.base_term == Term(0) && self.base > LogIndex(0) => None,
             0 => Some(self.base_term),
-            behind => Some(self.runs[behind - 1].term),
+            next_run => Some(self.runs[next_run - 1].term),
         }
     }
 
-    /// The greatest index, at most `index`, whose term is at most `term`: where two logs may still agree
-    /// (Raft, section 5.3, the optimization at its end). What lies before the base may agree, for all that is known.
+    /// The greatest index `<= index` whose term is `<= term`: the last point at which two logs can match (the
+    /// backtracking optimization of Raft, section 5.3). Indexes before the base are assumed to match.
     pub(super) fn last_at_most(&self, index: LogIndex, term: Term) -> LogIndex {
         if index < self.base {
             return index;
         }
-        let behind = self.runs.partition_point(|run| run.first <= index && run.term <= term);
-        if behind == 0 {
+        let next_run = self.runs.partition_point(|run| run.first <= index && run.term <= term);
+        if next_run == 0 {
             return self.base;
         }
-        let end = self.runs.get(behind).map_or(self.last, |run| run.first.prev());
+        let end = self.runs.get(next_run).map_or(self.last, |run| run.first.prev());
         end.min(index)
     }
 
-    /// Appends an entry whose payload `payload` writes.
+    /// Appends an entry encoded by the `payload` closure.
     ///
     /// # Panics
-    /// When the payload is over the limit of an entry or the term is older than the last one.
+    ///
+    /// Panics if the payload exceeds `ENTRY_BYTES_MAX` or `term` is lower than the last term.
     pub(super) fn append(&mut self, term: Term, payload: impl FnOnce(&mut Vec<u8>)) -> LogIndex {
         let index = self.extend(term);
         if self.chunks.back().is_none_or(|chunk| chunk.bytes.len() >= CHUNK_BYTES_FULL) {
@@ -132,7 +128,7 @@ impl Log {
             chunk.first = index.0;
             self.chunks.push_back(chunk);
         }
-        let chunk = self.chunks.back_mut().expect("a chunk was just made sure of");
+        let chunk = self.chunks.back_mut().expect("there is an open chunk");
         let start = chunk.bytes.len();
         payload(&mut chunk.bytes);
         let payload_bytes = chunk.bytes.len() - start;
@@ -142,35 +138,36 @@ impl Log {
         index
     }
 
-    /// Appends an entry whose payload nobody will ask memory for: it is applied and durable.
+    /// Appends an applied, durable entry without caching its payload.
     ///
     /// # Panics
-    /// When a payload before it is in memory: they are there without a gap.
+    ///
+    /// Panics if an earlier payload is cached, because the cache must be contiguous.
     pub(super) fn append_without_payload(&mut self, term: Term) -> LogIndex {
-        assert!(self.chunks.is_empty(), "there is no gap between payloads");
+        assert!(self.chunks.is_empty(), "cached payloads must be contiguous");
         self.extend(term)
     }
 
     fn extend(&mut self, term: Term) -> LogIndex {
-        assert!(term >= self.last_term(), "terms never fall along a log");
+        assert!(term >= self.last_term(), "log terms must not decrease");
         let index = self.last.next();
         if term > self.last_term() || self.runs.is_empty() {
-            self.runs.push(Run { first: index, term });
+            self.runs.push(TermRun { first: index, term });
         }
         self.last = index;
         index
     }
 
-    /// Forgets the entries from `first` on.
+    /// Removes the entries at `first` and later.
     pub(super) fn truncate_from(&mut self, first: LogIndex) {
-        assert!(first > self.base && first <= self.last, "only entries of the log are truncated");
+        assert!(first > self.base && first <= self.last, "truncation index out of range");
         while let Some(mut chunk) = self.chunks.pop_back() {
             let bytes_before = chunk.bytes.len();
             if chunk.first >= first.0 {
-                self.retire(chunk);
+                self.recycle(chunk);
                 continue;
             }
-            let keep = usize::try_from(first.0 - chunk.first).expect("a chunk's entries fit memory");
+            let keep = usize::try_from(first.0 - chunk.first).expect("entry offset fits in usize");
             chunk.ends.truncate(keep);
             chunk.bytes.truncate(chunk.ends.last().copied().unwrap_or(0));
             self.cached_bytes -= bytes_before - chunk.bytes.len();
@@ -181,7 +178,7 @@ impl Log {
         self.last = first.prev();
     }
 
-    /// The first index whose payload is in memory; behind the last when none is.
+    /// The first index with a cached payload, or `last + 1` if there is none.
     pub(super) fn cache_first(&self) -> LogIndex {
         self.chunks.front().map_or(self.last.next(), |chunk| LogIndex(chunk.first))
     }
@@ -192,44 +189,43 @@ impl Log {
         (index.0 < chunk.next()).then(|| chunk.payload(index.0))
     }
 
-    /// The payloads from `first` on, as far as they are in memory without a gap.
+    /// The payloads from `first` on. Empty if `first` is not cached.
     pub(super) fn payloads_from(&self, first: LogIndex) -> impl Iterator<Item = &[u8]> {
-        let chunks = self.chunk_of(first).map(|at| self.chunks.range(at..)).into_iter().flatten();
+        let chunks = self.chunk_of(first).map(|position| self.chunks.range(position..)).into_iter().flatten();
         chunks
             .flat_map(move |chunk| (first.0.max(chunk.first)..chunk.next()).map(|index| chunk.payload(index)))
     }
 
-    /// The last chunk that begins at `index` or before.
+    /// The last chunk that starts at or before `index`.
     fn chunk_of(&self, index: LogIndex) -> Option<usize> {
         let last = self.chunks.len().checked_sub(1)?;
-        // It is nearly always asked for what came last.
+        // Fast path: most lookups are for recent entries.
         if self.chunks[last].first <= index.0 {
             return Some(last);
         }
         self.chunks.partition_point(|chunk| chunk.first <= index.0).checked_sub(1)
     }
 
-    /// Drops the payloads through `through`; terms stay.
+    /// Drops the chunks that end at or before `through`. Terms are kept.
     pub(super) fn drop_payloads_through(&mut self, through: LogIndex) {
         while self.chunks.front().is_some_and(|chunk| chunk.next() <= through.0 + 1) {
-            let oldest = self.chunks.pop_front().expect("there is one");
-            self.retire(oldest);
+            let oldest = self.chunks.pop_front().expect("checked above");
+            self.recycle(oldest);
         }
     }
 
-    /// Drops the oldest payloads until `bytes_max` are left, none of them behind `through`. The newest
-    /// chunk stays: appends go into it.
+    /// Evicts the oldest payloads down to `bytes_max`. Keeps those after `through` and the open chunk.
     pub(super) fn evict(&mut self, bytes_max: usize, through: LogIndex) {
         while self.cached_bytes > bytes_max && self.chunks.len() > 1 {
             if self.chunks.front().is_none_or(|chunk| chunk.next() > through.0 + 1) {
                 return;
             }
-            let oldest = self.chunks.pop_front().expect("there are two at least");
-            self.retire(oldest);
+            let oldest = self.chunks.pop_front().expect("checked above");
+            self.recycle(oldest);
         }
     }
 
-    fn retire(&mut self, mut chunk: Chunk) {
+    fn recycle(&mut self, mut chunk: Chunk) {
         self.cached_bytes -= chunk.bytes.len();
         if self.spare.len() < CHUNKS_SPARE_MAX {
             chunk.bytes.clear();
@@ -245,8 +241,8 @@ mod tests {
 
     fn log_of(terms: &[u64]) -> Log {
         let mut log = Log::default();
-        for (at, term) in terms.iter().enumerate() {
-            log.append(Term(*term), |out| out.extend_from_slice(format!("{at}@{term}").as_bytes()));
+        for (position, term) in terms.iter().enumerate() {
+            log.append(Term(*term), |out| out.extend_from_slice(format!("{position}@{term}").as_bytes()));
         }
         log
     }
@@ -268,8 +264,8 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_begins_behind_a_snapshot_knows_no_term_before_it() {
-        let mut log = Log::begin_at(LogIndex(10), Term(0));
+    fn terms_before_the_base_are_unknown() {
+        let mut log = Log::with_base(LogIndex(10), Term(0));
         log.append(Term(4), |out| out.push(b'x'));
         assert_eq!((log.base(), log.last_index()), (LogIndex(10), LogIndex(11)));
         let known = |log: &Log, index| log.term_at(LogIndex(index)).map(|term| term.0);
@@ -277,7 +273,7 @@ mod tests {
         log.set_base_term(Term(3));
         assert_eq!(known(&log, 10), Some(3));
         assert_eq!(log.last_at_most(LogIndex(11), Term(3)), LogIndex(10));
-        assert_eq!(log.last_at_most(LogIndex(7), Term(1)), LogIndex(7), "nothing is known of 7");
+        assert_eq!(log.last_at_most(LogIndex(7), Term(1)), LogIndex(7), "index 7 is before the base");
         log.truncate_from(LogIndex(11));
         assert_eq!((log.last_index(), log.last_term()), (LogIndex(10), Term(3)));
         log.restart_at(LogIndex(20), Term(5));
@@ -285,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_entries_are_gone_and_replaced() {
+    fn truncated_entries_are_replaced() {
         let mut log = log_of(&[1, 1, 3, 3]);
         log.truncate_from(LogIndex(2));
         assert_eq!((log.last_index(), log.last_term()), (LogIndex(1), Term(1)));
@@ -299,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn eviction_keeps_what_is_not_applied_and_leaves_terms() {
+    fn eviction_keeps_unapplied_payloads_and_all_terms() {
         let mut log = Log::default();
         for index in 0..200u8 {
             log.append(Term(1 + u64::from(index) / 100), |out| out.resize(out.len() + 4096, index));

@@ -1,53 +1,58 @@
-//! Members that come and go (Raft dissertation, sections 4.1 and 4.2; ARCHITECTURE section 4.1, "Membership").
+//! Single-server membership changes (Raft dissertation, sections 4.1 and 4.2; `docs/design/membership.md`).
 //!
-//! Invariant: the newest list in the log counts from its append on, and with its entry it is taken back; one voter is
-//! added or removed at a time, by a leader that has committed an entry of its own term and nothing else of this kind on
-//! its way; nothing is begun that would leave the cell without a majority that is heard. Whoever is not in the list
-//! that counts may speak, because this node's may be old, and gets neither entries nor a say. Deliberately absent: the
-//! list itself, and who else is told of it.
+//! - A membership takes effect when appended and is reverted if its entry is truncated.
+//! - Only one change is in flight, and only after the leader has committed an entry in its term.
+//! - A change that would leave no reachable majority is rejected.
+//! - Messages from non-members ("guests") are processed, because the local membership may be stale. Guests
+//!   receive no entries and do not count towards a quorum.
 
 use lockstep_wire::entry::Command;
 use lockstep_wire::mutant::{self, Mutant};
-use lockstep_wire::peer::PeerRefusal;
+use lockstep_wire::peer::PeerRejection;
 use lockstep_wire::{Incarnation, LogIndex, MemberChange, Members, NodeId};
 
 use super::{Peer, Raft, RaftEvent, Role};
 use crate::cell::Member;
-use crate::members::{Listed, MemberObjection, Membership};
+use crate::members::{MemberInfo, Membership, MembershipError};
 use crate::{Effects, Time};
 
-/// Entries that a learner may lack and yet be promoted, and a follower and yet be given the office: what a leader makes in a
-/// moment.
+/// Maximum lag, in entries, for promoting a learner or choosing a successor. A busy leader appends this many
+/// in a moment.
 pub(super) const LAG_MAX: u64 = 4_096;
-/// Nodes that are not members and may say who they are nevertheless.
+/// Maximum number of non-members tracked as peers.
 const GUESTS_MAX: usize = 16;
 
 impl Raft {
-    /// The members, as the newest list in the log says.
+    /// The effective membership: the latest one in the log.
     pub fn membership(&self) -> &Membership {
         self.memberships.current()
     }
 
-    /// Whether the newest list is not known to be committed.
+    /// Whether the effective membership is not known to be committed.
     pub fn is_membership_changing(&self) -> bool {
         self.memberships.is_changing()
     }
 
-    /// What is known of a node: the newest list that it is in, or was in until lately.
-    pub fn listed(&self, node: NodeId) -> Option<&Listed> {
-        self.memberships.iter().find_map(|list| list.get(node))
+    /// Looks up `node` in the uncommitted and committed memberships, newest first.
+    pub fn member_info(&self, node: NodeId) -> Option<&MemberInfo> {
+        self.memberships.iter().find_map(|membership| membership.get(node))
     }
 
-    /// Which life of its directory a node has in every list that can still come to count: that of a committed list, or of
-    /// one in which it votes, because no leader promotes a learner before the list that added it is committed. To a leader
-    /// its own list is certain: no other one counts while it leads.
-    pub(super) fn certain_life(&self, node: NodeId) -> Option<Incarnation> {
-        let voter = self.memberships.iter().find_map(|list| list.get(node).filter(|member| member.is_voter));
+    /// The incarnation of `node`, if no truncation can change it.
+    ///
+    /// That holds for committed members, and for voters, because a learner is promoted only after its
+    /// addition has committed. A leader also trusts its effective membership, which is never truncated while
+    /// it leads.
+    pub(super) fn known_incarnation(&self, node: NodeId) -> Option<Incarnation> {
+        let voter = self
+            .memberships
+            .iter()
+            .find_map(|membership| membership.get(node).filter(|member| member.is_voter));
         let own = || self.memberships.current().get(node).filter(|_| self.role == Role::Leader);
         voter.or_else(own).or_else(|| self.memberships.committed().get(node)).map(|member| member.incarnation)
     }
 
-    /// The other nodes that this one talks to: members, those whose removal is not certain, and guests.
+    /// All peers: members, nodes whose removal is uncommitted, and guests.
     pub fn peers(&self) -> impl Iterator<Item = NodeId> {
         self.peers.iter().map(|peer| peer.node)
     }
@@ -60,92 +65,97 @@ impl Raft {
         self.memberships.current().majority()
     }
 
-    /// The other voters.
+    /// The voters other than this node.
     pub(super) fn voters(&self) -> impl Iterator<Item = &Peer> {
         let counts = |peer: &&Peer| peer.is_voter || peer.is_member && mutant::is(Mutant::LearnerCounts);
         self.peers.iter().filter(counts)
     }
 
-    /// Changes who the members are; nothing is done when they are so already. Tells where the entry is. `configured` says
-    /// where those serve that are listed without addresses.
+    /// Proposes a membership change. Returns its index, or `None` if it changes nothing. `configured`
+    /// supplies the addresses of members that have none in the log.
     ///
     /// # Errors
-    /// Why not.
+    ///
+    /// Fails if the change is invalid or currently unsafe, or if another change, a leadership transfer or a
+    /// shutdown is in progress.
     pub fn change_members(
         &mut self,
         change: &MemberChange<'_>,
         configured: &[Member],
         now: Time,
         fx: &mut Effects,
-    ) -> Result<Option<LogIndex>, MemberObjection> {
-        assert!(self.is_serving(), "only a leader that has committed an entry of its term changes members");
+    ) -> Result<Option<LogIndex>, MembershipError> {
+        assert!(self.is_serving(), "only a serving leader can change the membership");
         if self.memberships.is_changing() {
-            return Err(MemberObjection::ChangeUnderWay);
+            return Err(MembershipError::ChangeInProgress);
         }
-        let next = self.memberships.current().changed(change, configured)?;
+        let next = self.memberships.current().with_change(change, configured)?;
         if next == *self.memberships.current() {
             return Ok(None);
         }
-        self.object_to(change, &next, now)?;
+        self.check_change(change, &next, now)?;
         let mut payload = Vec::new();
         next.with_rows(|members| Command::Members(*members).encode(&mut payload));
         let index = self.propose(now, fx, |out| out.extend_from_slice(&payload));
-        index.map(Some).ok_or(MemberObjection::ChangeUnderWay)
+        index.map(Some).ok_or(MembershipError::ChangeInProgress)
     }
 
-    /// Why a change that could be made must not be made now.
-    fn object_to(
+    /// Checks that a valid change is safe in the current cluster state.
+    fn check_change(
         &self,
         change: &MemberChange<'_>,
         next: &Membership,
         now: Time,
-    ) -> Result<(), MemberObjection> {
+    ) -> Result<(), MembershipError> {
         match change {
             MemberChange::AddLearner { .. } | MemberChange::SetAddresses { .. } => return Ok(()),
             MemberChange::Promote { node } => {
-                let progress = self.peer_at(*node).filter(|at| self.is_reachable(*at));
-                let progress = progress.map(|at| &self.peers[at].progress);
-                let Some(progress) = progress.filter(|_| self.is_heard(*node, now)) else {
-                    return Err(MemberObjection::Silent(*node));
+                let progress = self.find_peer(*node).filter(|peer_index| self.is_active(*peer_index));
+                let progress = progress.map(|peer_index| &self.peers[peer_index].progress);
+                let Some(progress) = progress.filter(|_| self.is_reachable(*node, now)) else {
+                    return Err(MembershipError::Unreachable(*node));
                 };
                 let lag = self.log.last_index().0 - progress.matched.0;
                 if progress.matched == LogIndex(0) {
-                    return Err(MemberObjection::NotAnswered(*node));
+                    return Err(MembershipError::ProgressUnknown(*node));
                 }
                 if lag > LAG_MAX || progress.waits_for_snapshot() {
-                    return Err(MemberObjection::NotCaughtUp { node: *node, lag });
+                    return Err(MembershipError::NotCaughtUp { node: *node, lag });
                 }
             }
             MemberChange::Remove { .. } => {}
         }
-        next.must_be_heard(|node| self.is_heard(node, now))?;
-        // Last, because a hand-over is worth while only if the removal can follow.
+        next.check_quorum(|node| self.is_reachable(node, now))?;
+        // Checked last: suggest a leadership transfer only if the removal would then succeed.
         let node = self.config.node;
-        if *change == (MemberChange::Remove { node }) { Err(MemberObjection::Leads(node)) } else { Ok(()) }
+        if *change == (MemberChange::Remove { node }) { Err(MembershipError::IsLeader(node)) } else { Ok(()) }
     }
 
-    /// Whether a node is this one or is linked with it as that member and, if this one leads, was heard in this term and
-    /// within an election timeout. Nobody but the leader hears from all.
-    pub fn is_heard(&self, node: NodeId, now: Time) -> bool {
-        let is_heard = |at: usize| {
-            let peer = &self.peers[at];
-            self.role != Role::Leader || (peer.progress.is_heard && !self.is_silent(peer, now))
+    /// Whether `node` is this node or an accepted, connected peer. A leader also requires a response in this
+    /// term and within an election timeout.
+    pub fn is_reachable(&self, node: NodeId, now: Time) -> bool {
+        let has_recent_contact = |peer_index: usize| {
+            let peer = &self.peers[peer_index];
+            self.role != Role::Leader || (peer.progress.has_responded && !self.is_unresponsive(peer, now))
         };
-        node == self.config.node || self.peer_at(node).is_some_and(|at| self.is_known(at) && is_heard(at))
+        node == self.config.node
+            || self
+                .find_peer(node)
+                .is_some_and(|peer_index| self.is_connected(peer_index) && has_recent_contact(peer_index))
     }
 
-    /// The entry at `index`, which was just appended, may be a list of members.
-    pub(super) fn note_members(&mut self, index: LogIndex, now: Time) {
-        let payload = self.log.payload(index).expect("an entry is in memory when it is made");
+    /// Adopts the entry just appended at `index` if it is a membership.
+    pub(super) fn track_membership_entry(&mut self, index: LogIndex, now: Time) {
+        let payload = self.log.payload(index).expect("a new entry is cached");
         if let Some(members) = Members::in_entry(payload) {
-            let members = members.expect("a list that cannot be read was not appended");
-            let list = Membership::of(&members);
-            self.memberships.push(index, list);
+            let members = members.expect("memberships are validated before they are appended");
+            let membership = Membership::from_wire(&members);
+            self.memberships.push(index, membership);
             self.on_members_changed(now);
             if self.role == Role::Leader {
-                self.are_farewells_due |= mutant::is(Mutant::FarewellBeforeCommit);
-                // Whom a round waited for may have no say any more, and nobody else will answer.
-                self.count_answers();
+                self.are_removal_notices_due |= mutant::is(Mutant::RemovalNoticeBeforeCommit);
+                // A ReadIndex round may have been waiting only for the removed voter.
+                self.confirm_rounds();
             }
         }
     }
@@ -156,141 +166,138 @@ impl Raft {
         }
     }
 
-    /// The state of a snapshot through `index` has taken the place of this node's.
+    /// Adopts the membership of a snapshot installed at `index`.
     pub(super) fn install_members(
         &mut self,
         index: LogIndex,
-        list: Option<Membership>,
+        membership: Option<Membership>,
         is_log_kept: bool,
         now: Time,
     ) {
         if !mutant::is(Mutant::MembershipKeptAtInstall) {
-            self.memberships.install(index, list, is_log_kept);
+            self.memberships.install(index, membership, is_log_kept);
             self.on_members_changed(now);
         }
     }
 
-    /// Another list counts, or it is known who the members were at the birth: peers are made of it anew. What is known
-    /// of those who stay is kept.
+    /// Rebuilds the peer list from the membership, keeping the state of existing peers.
     pub(super) fn on_members_changed(&mut self, now: Time) {
-        let mut former = std::mem::take(&mut self.peers);
+        let mut old_peers = std::mem::take(&mut self.peers);
         let mut nodes: Vec<NodeId> = self
             .memberships
             .iter()
-            .flat_map(|list| list.members().iter().map(|member| member.node))
+            .flat_map(|membership| membership.members().iter().map(|member| member.node))
             .collect();
-        nodes.extend(former.iter().filter(|peer| peer.is_linked).map(|peer| peer.node));
-        if !self.is_born() {
+        nodes.extend(old_peers.iter().filter(|peer| peer.is_linked).map(|peer| peer.node));
+        if !self.is_bootstrapped() {
             nodes.extend(self.config.members.iter());
         }
         nodes.sort_unstable();
         nodes.dedup();
         nodes.retain(|node| *node != self.config.node);
         for node in nodes {
-            let mut peer = match former.iter().position(|peer| peer.node == node) {
-                Some(at) => former.swap_remove(at),
+            let mut peer = match old_peers.iter().position(|peer| peer.node == node) {
+                Some(peer_index) => old_peers.swap_remove(peer_index),
                 None => {
                     let mut peer = Peer::new(node);
                     peer.is_linked = self.linked.contains_key(&node);
-                    peer.progress.restart(self.log.last_index(), now);
+                    peer.progress.reset(self.log.last_index(), now);
                     peer
                 }
             };
-            let list = self.memberships.current();
-            peer.is_voter = list.is_voter(node);
-            let was_member = std::mem::replace(&mut peer.is_member, list.get(node).is_some());
+            let membership = self.memberships.current();
+            peer.is_voter = membership.is_voter(node);
+            let was_member = std::mem::replace(&mut peer.is_member, membership.get(node).is_some());
             if peer.is_member && !was_member {
-                peer.progress.restart(self.log.last_index(), now);
+                peer.progress.reset(self.log.last_index(), now);
             }
-            let objection = peer.hello.and_then(|hello| self.objection_to(node, hello.incarnation));
-            if objection.is_some() {
-                // The member itself may stand at the other end of the link to it by now: it is asked anew.
+            let conflict = peer.hello.and_then(|hello| self.incarnation_conflict(node, hello.incarnation));
+            if conflict.is_some() {
+                // Redo the handshake: the real member may be on the link by now.
                 peer.hello = None;
-                peer.refused = None;
+                peer.rejection = None;
             }
             self.peers.push(peer);
         }
-        self.leading.installing = self
-            .leading
-            .installing
+        self.leadership.snapshot_transfer = self
+            .leadership
+            .snapshot_transfer
             .filter(|installing| self.memberships.current().get(installing.to()).is_some());
         self.events.push_back(RaftEvent::MembersChanged);
     }
 
-    /// The log is committed further: a list may be certain now, and with it who is a member no more.
+    /// Updates the committed membership after the commit index advances.
     pub(super) fn commit_members(&mut self, now: Time) {
         if self.memberships.commit(self.committed) {
-            self.are_farewells_due = true;
+            self.are_removal_notices_due = true;
             self.on_members_changed(now);
         }
     }
 
-    /// Tells those who were removed for certain; they ask nothing any more.
-    pub(super) fn say_farewells(&mut self, fx: &mut Effects) {
-        if !std::mem::take(&mut self.are_farewells_due) {
+    /// Notifies peers whose removal has committed. They would not find out otherwise.
+    pub(super) fn notify_removed_peers(&mut self, fx: &mut Effects) {
+        if !std::mem::take(&mut self.are_removal_notices_due) {
             return;
         }
-        for at in 0..self.peers.len() {
-            let node = self.peers[at].node;
-            if self.is_surely_removed(node) && self.peers[at].hello.take().is_some() {
-                self.peers[at].refused = Some(PeerRefusal::Removed);
-                self.refuse(node, PeerRefusal::Removed, fx);
+        for peer_index in 0..self.peers.len() {
+            let node = self.peers[peer_index].node;
+            if self.is_removal_committed(node) && self.peers[peer_index].hello.take().is_some() {
+                self.peers[peer_index].rejection = Some(PeerRejection::Removed);
+                self.reject(node, PeerRejection::Removed, fx);
             }
         }
     }
 
-    pub(super) fn is_surely_removed(&self, node: NodeId) -> bool {
-        if self.role == Role::Leader && mutant::is(Mutant::FarewellBeforeCommit) {
+    pub(super) fn is_removal_committed(&self, node: NodeId) -> bool {
+        if self.role == Role::Leader && mutant::is(Mutant::RemovalNoticeBeforeCommit) {
             return self.memberships.current().has_removed(node);
         }
-        self.memberships.committed().has_removed(node) && self.listed(node).is_none()
+        self.memberships.committed().has_removed(node) && self.member_info(node).is_none()
     }
 
-    /// Another member says that this node was removed: that is certain, and for ever.
+    /// Handles a peer's notice that this node was removed, which is final.
     pub(super) fn on_removed(&mut self, now: Time) {
         if !self.is_removed {
             self.step_down("this node was removed from the cell", now);
             self.is_removed = true;
-            // Whoever asks here is not sent to somebody who may be gone, too.
+            // Do not redirect clients to a leader that may since have left.
             self.leader = None;
             self.election_at = Time::NEVER;
             self.events.push_back(RaftEvent::Removed);
         }
     }
 
-    /// A node that this one does not know has linked up; it may be a member by a list that is not here yet.
+    /// Tracks an unknown node, which may belong to a membership that this node has not received yet.
     pub(super) fn add_guest(&mut self, node: NodeId) -> Option<usize> {
         if node == self.config.node || node == NodeId(0) {
             return None;
         }
         if self.peers.iter().filter(|peer| self.is_guest(peer.node)).count() >= GUESTS_MAX {
-            // One that only spoke once, over a link that never came up, makes room.
+            // Evict a guest whose link never came up.
             let idle = self.peers.iter().find(|peer| self.is_guest(peer.node) && !peer.is_linked)?.node;
             self.peers.retain(|peer| peer.node != idle);
         }
-        let at = self.peers.partition_point(|peer| peer.node < node);
+        let peer_index = self.peers.partition_point(|peer| peer.node < node);
         let mut guest = Peer::new(node);
         guest.is_linked = self.linked.contains_key(&node);
-        self.peers.insert(at, guest);
+        self.peers.insert(peer_index, guest);
         self.events.push_back(RaftEvent::MembersChanged);
-        Some(at)
+        Some(peer_index)
     }
 
-    /// The link to a node that nothing else is known of broke.
-    pub(super) fn drop_if_guest(&mut self, at: usize) {
-        if self.is_guest(self.peers[at].node) {
-            self.peers.remove(at);
+    pub(super) fn drop_if_guest(&mut self, peer_index: usize) {
+        if self.is_guest(self.peers[peer_index].node) {
+            self.peers.remove(peer_index);
             self.events.push_back(RaftEvent::MembersChanged);
         }
     }
 
-    /// Whether nothing names a node: no list, and before the birth not the configuration either.
+    /// Whether `node` is in no membership and, before bootstrap, not in the configuration either.
     fn is_guest(&self, node: NodeId) -> bool {
-        let is_configured = !self.is_born() && self.config.members.contains(&node);
-        self.listed(node).is_none() && !is_configured
+        let is_configured = !self.is_bootstrapped() && self.config.members.contains(&node);
+        self.member_info(node).is_none() && !is_configured
     }
 
-    /// Whether this node may stand for election.
     pub(super) fn may_campaign(&self) -> bool {
         !self.is_removed && self.is_voter(self.config.node) && self.role != Role::Leader
     }

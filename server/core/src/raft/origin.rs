@@ -1,21 +1,20 @@
-//! What a cell begins with when it is born: nothing, or the state that it was restored from (ARCHITECTURE section 4.1).
+//! A cell's initial state: empty, or restored from a backup (`docs/design/membership.md`).
 //!
-//! Invariant: members that begin with different states tell each other so before the birth. Deliberately absent: the
-//! state, which is the table's.
+//! Members compare origins before bootstrap and reject a mismatch.
 
 use lockstep_wire::{Epoch, SnapshotId};
 
-/// The state that a cell begins with.
+/// Identifies the initial state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Origin {
     pub(super) epoch: Epoch,
-    /// Its last entry.
+    /// The last entry that it includes.
     pub(super) snapshot: SnapshotId,
 }
 
 impl Origin {
-    /// What a member without a manifest folds into the lower half of the hash of its members; 0 when the cell begins
-    /// empty. The upper half still tells whether the lists of members are the same.
+    /// A hash that a node without a manifest XORs into the low 32 bits of its members hash; 0 for an empty
+    /// state. The high 32 bits still compare the member lists.
     #[expect(clippy::cast_possible_truncation, reason = "half of the hash is wanted")]
     pub(super) fn half_hash(self) -> u32 {
         if self == Origin::default() {
@@ -26,7 +25,7 @@ impl Origin {
     }
 }
 
-/// FNV-1a: it has to be the same everywhere, not hard to find a collision for.
+/// FNV-1a. The hash must be stable across nodes but need not be collision-resistant.
 pub(super) fn hash(bytes: impl Iterator<Item = u8>) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)

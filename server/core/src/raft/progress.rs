@@ -1,7 +1,6 @@
-//! What a leader knows of one follower: how far its log matches, and what is on its way to it.
+//! The leader's replication state for one follower.
 //!
-//! Invariant: `matched` never falls within a term, `next` is always behind it, and what is in flight is
-//! bounded. Deliberately absent: the messages and the log.
+//! `matched` never decreases within a term, `next > matched`, and in-flight bytes are bounded.
 
 use std::collections::VecDeque;
 
@@ -9,95 +8,92 @@ use lockstep_wire::{LogIndex, RoundId, SnapshotId};
 
 use crate::{Span, Time};
 
-/// One follower, as its leader sees it.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// The follower's disk has the leader's log through here.
+    /// The highest index known to be durable on the follower.
     pub(super) matched: LogIndex,
-    /// The index that is sent next.
+    /// The next index to send.
     pub(super) next: LogIndex,
-    /// The newest round that it has answered.
-    pub(super) answered: RoundId,
-    /// When it was last heard in this term; a new leader counts from its first moment.
-    pub(super) heard_at: Time,
-    /// It was heard in this term.
-    pub(super) is_heard: bool,
-    /// Its disk has no room for the next segment of its log, as it last said in this term.
-    pub(super) is_short_of_space: bool,
-    /// When a snapshot may be tried (again), if it needs one.
-    pub(super) snapshot_at: Time,
-    /// The least index that the snapshot must reach.
-    pub(super) snapshot_least: LogIndex,
-    /// The snapshot that it was sent pieces of last.
-    pub(super) snapshot_tried: Option<SnapshotId>,
-    /// The entries that it lacks are gone.
+    /// The latest ReadIndex round that it acknowledged.
+    pub(super) acked_round: RoundId,
+    /// Time of the last response. Initially the time of the reset.
+    pub(super) last_contact: Time,
+    /// Whether it has responded in this term.
+    pub(super) has_responded: bool,
+    /// As last reported in this term.
+    pub(super) is_low_on_space: bool,
+    /// Earliest time for the next snapshot attempt.
+    pub(super) snapshot_retry_at: Time,
+    /// The minimum index that the snapshot must cover.
+    pub(super) snapshot_index_min: LogIndex,
+    pub(super) last_snapshot_sent: Option<SnapshotId>,
+    /// The entries that it needs were compacted.
     needs_snapshot: bool,
-    /// It has entries, and no state to apply them to.
+    /// It has a log but has lost its state machine.
     lacks_state: bool,
-    /// Where the logs match is being looked for: one message at a time, until it is known.
+    /// The match point is unknown, so only one message is sent at a time.
     is_probing: bool,
-    /// Since when an acknowledgement is waited for.
+    /// When the wait for the next acknowledgement started.
     waiting_since: Option<Time>,
     in_flight: VecDeque<(LogIndex, usize)>,
     in_flight_bytes: usize,
 }
 
 impl Progress {
-    /// A leader of a new term knows nothing and tries the end of its own log, `last`.
-    pub(super) fn restart(&mut self, last: LogIndex, now: Time) {
+    /// Forgets all progress and probes from the leader's last index.
+    pub(super) fn reset(&mut self, last: LogIndex, now: Time) {
         self.matched = LogIndex(0);
         self.next = last.next();
-        self.answered = RoundId(0);
-        self.heard_at = now;
-        self.is_heard = false;
-        self.is_short_of_space = false;
-        self.snapshot_at = now;
-        self.snapshot_least = LogIndex(0);
-        self.snapshot_tried = None;
+        self.acked_round = RoundId(0);
+        self.last_contact = now;
+        self.has_responded = false;
+        self.is_low_on_space = false;
+        self.snapshot_retry_at = now;
+        self.snapshot_index_min = LogIndex(0);
+        self.last_snapshot_sent = None;
         self.needs_snapshot = false;
         self.lacks_state = false;
         self.probe();
     }
 
-    /// It has answered something of this term.
-    pub(super) fn on_heard(&mut self, now: Time) {
-        self.heard_at = now;
-        self.is_heard = true;
+    /// Records a response in the current term.
+    pub(super) fn on_contact(&mut self, now: Time) {
+        self.last_contact = now;
+        self.has_responded = true;
     }
 
-    /// The entries that it lacks are gone: it gets a snapshot, and no entries until it has it.
-    pub(super) fn need_snapshot(&mut self) {
+    /// Pauses replication until the follower has installed a snapshot.
+    pub(super) fn require_snapshot(&mut self) {
         self.needs_snapshot = true;
         self.probe();
     }
 
-    /// It has no state to apply its entries to: it gets a snapshot through `least` or further, and entries meanwhile,
-    /// because they are as good as anybody's for a majority.
-    pub(super) fn lack_state(&mut self, least: LogIndex) {
+    /// Schedules a snapshot covering at least `index_min`. Replication continues, because the follower's log
+    /// still counts towards a quorum.
+    pub(super) fn on_state_lost(&mut self, index_min: LogIndex) {
         self.lacks_state = true;
-        self.snapshot_least = self.snapshot_least.max(least);
+        self.snapshot_index_min = self.snapshot_index_min.max(index_min);
     }
 
-    /// Whether it waits for a snapshot.
     pub(super) fn waits_for_snapshot(&self) -> bool {
         self.needs_snapshot || self.lacks_state
     }
 
-    /// It has all that is in a snapshot through here: the entries behind that are what it gets next.
+    /// Resumes replication after the follower has installed a snapshot at `index`.
     pub(super) fn on_installed(&mut self, index: LogIndex) {
-        if index < self.snapshot_least {
+        if index < self.snapshot_index_min {
             return;
         }
         self.lacks_state = false;
-        self.snapshot_least = LogIndex(0);
-        self.snapshot_tried = None;
+        self.snapshot_index_min = LogIndex(0);
+        self.last_snapshot_sent = None;
         if std::mem::take(&mut self.needs_snapshot) {
             self.probe();
             self.next = self.next.max(index.next());
         }
     }
 
-    /// What was on its way is lost, or may be: looks again where the logs match.
+    /// Treats in-flight messages as lost and starts probing.
     pub(super) fn probe(&mut self) {
         self.is_probing = true;
         self.waiting_since = None;
@@ -108,20 +104,17 @@ impl Progress {
         }
     }
 
-    /// Looks again when an acknowledgement has been waited for longer than `patience`.
-    pub(super) fn probe_if_overdue(&mut self, now: Time, patience: Span) {
-        if self.waiting_since.is_some_and(|since| now.since(since) > patience) {
+    pub(super) fn probe_if_overdue(&mut self, now: Time, timeout: Span) {
+        if self.waiting_since.is_some_and(|since| now.since(since) > timeout) {
             self.probe();
         }
     }
 
-    /// Whether it is looked for where the logs match.
     pub(super) fn is_probing(&self) -> bool {
         self.is_probing
     }
 
-    /// Whether a message may be sent now.
-    pub(super) fn has_room(&self, bytes_max: usize) -> bool {
+    pub(super) fn can_send(&self, bytes_max: usize) -> bool {
         match (self.needs_snapshot, self.is_probing) {
             (true, _) => false,
             (false, true) => self.waiting_since.is_none(),
@@ -129,8 +122,7 @@ impl Progress {
         }
     }
 
-    /// A message with the entries from `next` through `through` went out; `through` is before `next` when
-    /// it carried none.
+    /// Records a message with entries `next..=through`, which may be empty.
     pub(super) fn on_sent(&mut self, through: LogIndex, bytes: usize, now: Time) {
         self.waiting_since.get_or_insert(now);
         if self.is_probing {
@@ -141,40 +133,40 @@ impl Progress {
         self.next = through.next();
     }
 
-    /// The follower's disk has the leader's log through here. Says whether that is news.
+    /// Records an acknowledgement. Returns whether `matched` advanced.
     pub(super) fn on_durable(&mut self, through: LogIndex, now: Time) -> bool {
-        let is_news = through > self.matched;
+        let has_advanced = through > self.matched;
         self.matched = self.matched.max(through);
         if self.is_probing {
-            // A late answer, or a disk that is behind: the match at `next` is not known before it comes up to it.
+            // A stale response or a lagging disk: the probe is not confirmed yet.
             if through < self.next.prev() {
-                return is_news;
+                return has_advanced;
             }
             self.is_probing = false;
             self.waiting_since = None;
         }
         self.next = self.next.max(self.matched.next());
         while self.in_flight.front().is_some_and(|(last, _)| *last <= self.matched) {
-            let (_, bytes) = self.in_flight.pop_front().expect("there is one");
+            let (_, bytes) = self.in_flight.pop_front().expect("checked above");
             self.in_flight_bytes -= bytes;
         }
         if self.in_flight.is_empty() {
             self.waiting_since = None;
-        } else if is_news {
+        } else if has_advanced {
             self.waiting_since = Some(now);
         }
-        is_news
+        has_advanced
     }
 
-    /// The follower's log does not match at `prev_index`; `next` is where to try then. Says false when
-    /// the follower must have lost what it had confirmed, and ignores answers to older messages.
+    /// Handles a log mismatch at `prev_index` by probing at `next`. Stale responses are ignored. Returns
+    /// `false` if the follower has lost entries that it acknowledged.
     pub(super) fn on_conflict(&mut self, prev_index: LogIndex, next: LogIndex) -> bool {
         if self.is_probing {
             if self.waiting_since.is_none() || prev_index != self.next.prev() {
                 return true;
             }
             if prev_index <= self.matched {
-                // Waits for the time-out: asking again at once would get the same answer for ever.
+                // Wait for the timeout. An immediate retry would loop on the same response.
                 return false;
             }
         } else if prev_index <= self.matched || prev_index >= self.next {
@@ -190,9 +182,9 @@ impl Progress {
 mod tests {
     use super::*;
 
-    fn piping(matched: u64) -> Progress {
+    fn replicating(matched: u64) -> Progress {
         let mut progress = Progress::default();
-        progress.restart(LogIndex(matched), Time(0));
+        progress.reset(LogIndex(matched), Time(0));
         progress.on_sent(LogIndex(matched), 0, Time(0));
         progress.on_durable(LogIndex(matched), Time(0));
         progress
@@ -200,19 +192,19 @@ mod tests {
 
     #[test]
     fn bytes_in_flight_are_bounded_and_freed_by_acknowledgements() {
-        let mut progress = piping(5);
+        let mut progress = replicating(5);
         progress.on_sent(LogIndex(6), 60, Time(1));
-        assert!(progress.has_room(100));
+        assert!(progress.can_send(100));
         progress.on_sent(LogIndex(9), 60, Time(1));
-        assert!(!progress.has_room(100));
+        assert!(!progress.can_send(100));
         progress.on_durable(LogIndex(7), Time(2));
-        assert!(progress.has_room(100));
+        assert!(progress.can_send(100));
         assert_eq!((progress.matched, progress.next), (LogIndex(7), LogIndex(10)));
     }
 
     #[test]
-    fn silence_about_what_is_in_flight_leads_back_to_the_match() {
-        let mut progress = piping(5);
+    fn ack_timeout_restarts_probing_at_match_index() {
+        let mut progress = replicating(5);
         progress.on_sent(LogIndex(8), 60, Time(10));
         progress.probe_if_overdue(Time(20), Span(10));
         assert!(!progress.is_probing());
@@ -222,30 +214,30 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_with_a_snapshot_is_probed_behind_it() {
-        let mut progress = piping(5);
-        progress.need_snapshot();
-        assert!(progress.waits_for_snapshot() && !progress.has_room(100));
+    fn probing_resumes_after_installed_snapshot() {
+        let mut progress = replicating(5);
+        progress.require_snapshot();
+        assert!(progress.waits_for_snapshot() && !progress.can_send(100));
         progress.on_installed(LogIndex(9));
-        assert!(!progress.waits_for_snapshot() && progress.is_probing() && progress.has_room(100));
+        assert!(!progress.waits_for_snapshot() && progress.is_probing() && progress.can_send(100));
         assert_eq!((progress.matched, progress.next), (LogIndex(5), LogIndex(10)));
     }
 
     #[test]
-    fn a_follower_without_a_state_gets_entries_while_it_waits_for_a_snapshot() {
-        let mut progress = piping(5);
-        progress.lack_state(LogIndex(7));
-        assert!(progress.waits_for_snapshot() && progress.has_room(100));
+    fn follower_without_state_still_receives_entries() {
+        let mut progress = replicating(5);
+        progress.on_state_lost(LogIndex(7));
+        assert!(progress.waits_for_snapshot() && progress.can_send(100));
         progress.on_installed(LogIndex(6));
-        assert!(progress.waits_for_snapshot(), "an older one does not do");
+        assert!(progress.waits_for_snapshot(), "the snapshot is too old");
         progress.on_installed(LogIndex(7));
         assert!(!progress.waits_for_snapshot());
-        assert_eq!(progress.next, LogIndex(6), "nothing that it was sent is sent again");
+        assert_eq!(progress.next, LogIndex(6), "entries are not resent");
     }
 
     #[test]
-    fn stale_and_repeated_answers_change_nothing() {
-        let mut progress = piping(5);
+    fn stale_responses_are_ignored() {
+        let mut progress = replicating(5);
         progress.on_sent(LogIndex(8), 60, Time(10));
         assert!(!progress.on_durable(LogIndex(3), Time(11)));
         assert!(progress.on_conflict(LogIndex(5), LogIndex(2)));
@@ -254,12 +246,12 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_denies_what_it_confirmed_is_noticed_and_not_asked_in_a_loop() {
-        let mut progress = piping(5);
+    fn lost_acknowledged_entry_is_detected_without_busy_retry() {
+        let mut progress = replicating(5);
         progress.probe();
         progress.on_sent(LogIndex(5), 0, Time(10));
         assert!(!progress.on_conflict(LogIndex(5), LogIndex(2)));
-        assert!(!progress.has_room(100));
+        assert!(!progress.can_send(100));
         assert_eq!(progress.next, LogIndex(6));
     }
 }

@@ -1,27 +1,29 @@
-//! Entries on their way to a majority, and beats (Raft, sections 5.3 and 5.4.2; ARCHITECTURE section 4.2).
+//! Log replication, heartbeats and commit (Raft, sections 5.3 and 5.4.2; `docs/design/raft.md`).
 //!
-//! Invariant: an acknowledgement covers only what is durable here and known to be the leader's; a leader
-//! commits by counting only entries of its own term, itself only once its disk has them; nothing committed
-//! is ever truncated. Beats and their answers wait for no disk. Deliberately absent: what entries mean,
-//! and the snapshots for followers whose entries are gone, which are in `install`.
+//! - A follower acknowledges only entries that are durable and known to match the leader's.
+//! - A leader counts replicas only for entries of its own term, and counts itself only once they are durable.
+//! - Committed entries are never truncated.
+//! - Heartbeats and their responses never wait for the disk.
 
 use std::ops::Range;
 
 use lockstep_wire::limit::{APPEND_BYTES_MAX, MEMBERS_MAX};
 use lockstep_wire::mutant::{self, Mutant};
-use lockstep_wire::peer::{Append, AppendOutcome, Beat, BeatKind, EntryRow, PeerMessage, PeerRefusal};
+use lockstep_wire::peer::{
+    Append, AppendOutcome, EntryRow, Heartbeat, HeartbeatKind, PeerMessage, PeerRejection,
+};
 use lockstep_wire::{DecodeError, LogIndex, Members, NodeId, RoundId, Rows, Term};
 
 use super::{Raft, RaftEvent, Role};
 use crate::{Effect, Effects, Halt, Lane, LogRead, RecordHead, RecordKind, Report, Span, Time};
 
-/// What an entry takes in an append message beside its payload, rounded up.
+/// Per-entry overhead in an append message, rounded up.
 const ENTRY_HEAD_BYTES: usize = 16;
-/// The shortest time between two beats, however impatient a member is.
+/// Lower bound on the adaptive heartbeat interval.
 const HEARTBEAT_MIN: Span = Span::from_ms(1);
 
-/// An append message that was just encoded: followers at the same place get the same frame.
-struct Encoded {
+/// An encoded append message, reused for followers with the same next index.
+struct EncodedAppend {
     next: LogIndex,
     through: LogIndex,
     bytes: usize,
@@ -29,156 +31,178 @@ struct Encoded {
 }
 
 impl Raft {
-    pub(super) fn begin_to_lead(&mut self, now: Time, fx: &mut Effects) {
+    pub(super) fn start_leading(&mut self, now: Time, fx: &mut Effects) {
         let last = self.log.last_index();
         for peer in &mut self.peers {
-            peer.progress.restart(last, now);
+            peer.progress.reset(last, now);
         }
-        self.leading.rounds = super::Rounds::new(self.config.round_pace);
-        self.leading.transfer = None;
-        self.leading.installing = None;
-        self.leading.is_serving = false;
-        self.leading.is_wished = self.is_take_over_wished;
-        self.leading.preferred_well_since = now;
-        self.leading.commit_moved_at = now;
-        self.begin_to_watch_space(now);
-        let blank = std::mem::take(&mut self.config.blank);
-        self.leading.blank_index = self.append_own(now, fx, |out| out.extend_from_slice(&blank));
-        self.config.blank = blank;
-        self.send_beats(now, fx);
+        self.leadership.rounds = super::Rounds::new(self.config.round_interval);
+        self.leadership.transfer = None;
+        self.leadership.snapshot_transfer = None;
+        self.leadership.is_serving = false;
+        self.leadership.is_requested = self.is_transfer_requested;
+        self.leadership.preferred_healthy_since = now;
+        self.leadership.commit_progress_at = now;
+        self.delay_low_space_transfer(now);
+        let noop = std::mem::take(&mut self.config.noop_payload);
+        self.leadership.noop_index = self.append_as_leader(now, fx, |out| out.extend_from_slice(&noop));
+        self.config.noop_payload = noop;
+        self.send_heartbeats(now, fx);
     }
 
-    pub(super) fn end_leading(&mut self) {
-        self.leading.transfer = None;
-        self.leading.installing = None;
-        self.leading.is_serving = false;
-        // What it held against them may have been said by its own list alone: they are asked again.
-        for peer in self.peers.iter_mut().filter(|peer| peer.refused == Some(PeerRefusal::OtherIncarnation)) {
-            peer.refused = None;
+    pub(super) fn stop_leading(&mut self) {
+        self.leadership.transfer = None;
+        self.leadership.snapshot_transfer = None;
+        self.leadership.is_serving = false;
+        // These rejections may rest on an uncommitted membership, so redo the handshakes.
+        for peer in
+            self.peers.iter_mut().filter(|peer| peer.rejection == Some(PeerRejection::IncarnationMismatch))
+        {
+            peer.rejection = None;
         }
     }
 
     pub(super) fn tick_leader(&mut self, now: Time, fx: &mut Effects) {
-        self.step_down_if_unfit(now, fx);
+        self.step_down_if_unhealthy(now, fx);
         if self.role != Role::Leader {
             return;
         }
         self.tick_transfer(now);
-        self.leave_if_short_of_space(now, fx);
-        self.give_way(now, fx);
+        self.transfer_if_low_on_space(now, fx);
+        self.maybe_rebalance(now, fx);
         self.begin_round_if_due(now, fx);
-        if now >= self.leading.heartbeat_at {
-            self.send_beats(now, fx);
+        if now >= self.leadership.heartbeat_at {
+            self.send_heartbeats(now, fx);
         }
     }
 
     pub(super) fn leader_deadline(&self) -> Time {
-        self.leading.heartbeat_at.min(self.leading.rounds.due_at()).min(self.transfer_deadline())
+        self.leadership.heartbeat_at.min(self.leadership.rounds.due_at()).min(self.transfer_deadline())
     }
 
-    /// Between two beats of a leader: as configured, or less if a linked member is too impatient for that. So the timing
-    /// of a cluster can be changed node by node.
-    pub(super) fn heartbeat(&self) -> Span {
-        let own = self.config.heartbeat;
+    /// The configured interval, shortened if a linked node's election timeout requires it. This allows timing
+    /// changes in a rolling restart.
+    pub(super) fn heartbeat_interval(&self) -> Span {
+        let configured = self.config.heartbeat;
         match self.linked.values().min() {
-            Some(patience) if patience.0 < own.0 * 2 => Span((patience.0 / 10).max(HEARTBEAT_MIN.0)),
-            _ => own,
+            Some(timeout) if timeout.0 < configured.0 * 2 => Span((timeout.0 / 10).max(HEARTBEAT_MIN.0)),
+            _ => configured,
         }
     }
 
-    fn send_beats(&mut self, now: Time, fx: &mut Effects) {
-        self.leading.heartbeat_at = now + self.heartbeat();
-        let (cell, term, round) = (self.config.cell, self.term, self.leading.rounds.begun());
-        for at in (0..self.peers.len()).filter(|at| self.is_followed_by(*at)) {
-            let peer = &self.peers[at];
+    fn send_heartbeats(&mut self, now: Time, fx: &mut Effects) {
+        self.leadership.heartbeat_at = now + self.heartbeat_interval();
+        let (cell, term, round) = (self.config.cell, self.term, self.leadership.rounds.started());
+        for peer_index in (0..self.peers.len()).filter(|peer_index| self.replicates_to(*peer_index)) {
+            let peer = &self.peers[peer_index];
             let committed = self.committed.min(peer.progress.matched);
-            let beat = Beat { cell, kind: BeatKind::Ask, term, round, committed, is_short_of_space: false };
-            fx.push(Effect::Beat { to: peer.node, beat });
+            let heartbeat = Heartbeat {
+                cell,
+                kind: HeartbeatKind::Request,
+                term,
+                round,
+                committed,
+                is_low_on_space: false,
+            };
+            fx.push(Effect::Heartbeat { to: peer.node, heartbeat });
         }
     }
 
     pub(super) fn begin_round_if_due(&mut self, now: Time, fx: &mut Effects) {
-        if self.leading.rounds.due_at() <= now {
-            self.leading.rounds.begin(now);
-            self.send_beats(now, fx);
-            self.count_answers();
+        if self.leadership.rounds.due_at() <= now {
+            self.leadership.rounds.begin(now);
+            self.send_heartbeats(now, fx);
+            self.confirm_rounds();
         }
     }
 
-    pub(super) fn count_answers(&mut self) {
-        let own = self.leading.rounds.begun();
-        let answered = self.by_majority(own, |peer| peer.progress.answered);
-        self.leading.rounds.on_answered(answered);
+    pub(super) fn confirm_rounds(&mut self) {
+        let own = self.leadership.rounds.started();
+        let acked = self.quorum_value(own, |peer| peer.progress.acked_round);
+        self.leadership.rounds.on_quorum_ack(acked);
         self.announce_rounds();
     }
 
-    /// Proofs of leadership are worth nothing before everything committed earlier was handed out.
+    /// Emits confirmed rounds, but only once all entries of earlier terms are applied.
     pub(super) fn announce_rounds(&mut self) {
-        if (self.leading.is_serving || mutant::is(Mutant::ServeBeforeBlank))
-            && let Some(round) = self.leading.rounds.announce()
+        if (self.leadership.is_serving || mutant::is(Mutant::ServeBeforeNoop))
+            && let Some(round) = self.leadership.rounds.announce()
         {
             self.events.push_back(RaftEvent::RoundConfirmed(round));
         }
     }
 
-    /// The greatest value that a majority has reached, this node with `own`.
-    fn by_majority<T: Ord + Copy>(&self, own: T, of: impl Fn(&super::Peer) -> T) -> T {
+    /// The greatest value reached by a majority of voters. `own` is this node's value.
+    fn quorum_value<T: Ord + Copy>(&self, own: T, value_of: impl Fn(&super::Peer) -> T) -> T {
         let mut values = [own; MEMBERS_MAX];
         let mut count = 1;
         for (value, peer) in values[1..].iter_mut().zip(self.voters()) {
-            *value = of(peer);
+            *value = value_of(peer);
             count += 1;
         }
         values[..count].sort_unstable();
         values[count - self.majority()]
     }
 
-    pub(super) fn on_ask(&mut self, from: NodeId, beat: Beat, now: Time, fx: &mut Effects) {
-        if beat.term < self.term {
-            return self.send_deposed(from, fx);
+    pub(super) fn on_heartbeat_request(
+        &mut self,
+        from: NodeId,
+        heartbeat: Heartbeat,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        if heartbeat.term < self.term {
+            return self.send_higher_term(from, fx);
         }
-        if self.hear_leader(from, beat.term, now, fx) {
-            self.ask_for_snapshot(now, fx);
-            self.commit_to(beat.committed, now);
-            let is_short_of_space = self.is_short_of_space;
-            let answer = Beat { kind: BeatKind::Answer, committed: LogIndex(0), is_short_of_space, ..beat };
-            fx.push(Effect::Beat { to: from, beat: answer });
+        if self.on_leader_contact(from, heartbeat.term, now, fx) {
+            self.request_missing_snapshot(now, fx);
+            self.commit_to(heartbeat.committed, now);
+            let is_low_on_space = self.is_low_on_space;
+            let response = Heartbeat {
+                kind: HeartbeatKind::Response,
+                committed: LogIndex(0),
+                is_low_on_space,
+                ..heartbeat
+            };
+            fx.push(Effect::Heartbeat { to: from, heartbeat: response });
         }
     }
 
-    pub(super) fn send_deposed(&self, to: NodeId, fx: &mut Effects) {
-        let beat = Beat {
+    pub(super) fn send_higher_term(&self, to: NodeId, fx: &mut Effects) {
+        let heartbeat = Heartbeat {
             cell: self.config.cell,
-            kind: BeatKind::Deposed,
+            kind: HeartbeatKind::HigherTerm,
             term: self.term,
             round: RoundId(0),
             committed: LogIndex(0),
-            is_short_of_space: false,
+            is_low_on_space: false,
         };
-        fx.push(Effect::Beat { to, beat });
+        fx.push(Effect::Heartbeat { to, heartbeat });
     }
 
-    pub(super) fn on_answer(&mut self, from: NodeId, beat: Beat, now: Time) {
-        let Some(at) = self.peer_at(from) else { return };
-        if self.role != Role::Leader || beat.term != self.term || beat.round > self.leading.rounds.begun() {
+    pub(super) fn on_heartbeat_response(&mut self, from: NodeId, heartbeat: Heartbeat, now: Time) {
+        let Some(peer_index) = self.find_peer(from) else { return };
+        if self.role != Role::Leader
+            || heartbeat.term != self.term
+            || heartbeat.round > self.leadership.rounds.started()
+        {
             return;
         }
-        let progress = &mut self.peers[at].progress;
-        progress.on_heard(now);
-        progress.is_short_of_space = beat.is_short_of_space;
-        progress.answered = progress.answered.max(beat.round);
-        self.count_answers();
+        let progress = &mut self.peers[peer_index].progress;
+        progress.on_contact(now);
+        progress.is_low_on_space = heartbeat.is_low_on_space;
+        progress.acked_round = progress.acked_round.max(heartbeat.round);
+        self.confirm_rounds();
     }
 
-    /// Appends an entry of this leader.
-    pub(super) fn append_own(
+    pub(super) fn append_as_leader(
         &mut self,
         now: Time,
         fx: &mut Effects,
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> LogIndex {
         if self.committed == self.log.last_index() {
-            self.leading.commit_moved_at = now;
+            self.leadership.commit_progress_at = now;
         }
         let index = self.log.append(self.term, payload);
         self.record_entry(index, self.term, now, fx);
@@ -187,25 +211,26 @@ impl Raft {
 
     fn record_entry(&mut self, index: LogIndex, term: Term, now: Time, fx: &mut Effects) {
         let append = self.durability.append_entry(index, now);
-        let payload = self.log.payload(index).expect("an entry is in memory when it is made");
+        let payload = self.log.payload(index).expect("a new entry is cached");
         let head = RecordHead { kind: RecordKind::Entry, term, index };
         fx.append(append, head, |out| out.extend_from_slice(payload));
-        self.note_members(index, now);
+        self.track_membership_entry(index, now);
     }
 
-    /// Sends every follower what it has room for.
+    /// Sends entries to each follower, up to its in-flight limit.
     pub(super) fn replicate(&mut self, now: Time, fx: &mut Effects) {
-        let mut encoded: Option<Encoded> = None;
-        for at in 0..self.peers.len() {
-            if !self.is_followed_by(at) {
+        let mut encoded: Option<EncodedAppend> = None;
+        for peer_index in 0..self.peers.len() {
+            if !self.replicates_to(peer_index) {
                 continue;
             }
-            self.peers[at].progress.probe_if_overdue(now, self.config.election_min);
-            if self.log.term_at(self.peers[at].progress.next.prev()).is_none() {
-                self.peers[at].progress.need_snapshot();
+            self.peers[peer_index].progress.probe_if_overdue(now, self.config.election_min);
+            if self.log.term_at(self.peers[peer_index].progress.next.prev()).is_none() {
+                self.peers[peer_index].progress.require_snapshot();
             }
-            while self.peers[at].progress.has_room(self.config.inflight_bytes_max) {
-                let (next, is_probing) = (self.peers[at].progress.next, self.peers[at].progress.is_probing());
+            while self.peers[peer_index].progress.can_send(self.config.inflight_bytes_max) {
+                let (next, is_probing) =
+                    (self.peers[peer_index].progress.next, self.peers[peer_index].progress.is_probing());
                 let is_in_memory = next >= self.log.cache_first();
                 if !is_probing && (next > self.log.last_index() || !is_in_memory) {
                     break;
@@ -214,18 +239,18 @@ impl Raft {
                     Some(same) if same.next == next => same,
                     Some(_) | None => self.encode_append(next, is_in_memory, fx),
                 };
-                let (to, frame) = (self.peers[at].node, sent.frame.clone());
+                let (to, frame) = (self.peers[peer_index].node, sent.frame.clone());
                 fx.push(Effect::Send { to, lane: Lane::Bulk, frame });
-                self.peers[at].progress.on_sent(sent.through, sent.bytes, now);
+                self.peers[peer_index].progress.on_sent(sent.through, sent.bytes, now);
                 encoded = Some(sent);
             }
         }
-        self.read_for_laggards(fx);
-        self.install_for_laggards(now, fx);
+        self.read_uncached_entries(fx);
+        self.send_snapshots(now, fx);
     }
 
-    /// Encodes the entries from `next` on, or only a probe when they are not in memory.
-    fn encode_append(&self, next: LogIndex, is_in_memory: bool, fx: &mut Effects) -> Encoded {
+    /// Encodes the entries from `next` on, or an empty probe if they are not cached.
+    fn encode_append(&self, next: LogIndex, is_in_memory: bool, fx: &mut Effects) -> EncodedAppend {
         let mut rows = Vec::new();
         let mut bytes = 0;
         let mut index = next;
@@ -235,52 +260,52 @@ impl Raft {
                 break;
             }
             bytes += payload.len() + ENTRY_HEAD_BYTES;
-            rows.push(EntryRow { term: self.log.term_at(index).expect("it is in the log"), payload });
+            rows.push(EntryRow { term: self.log.term_at(index).expect("the entry is in the log"), payload });
             index = index.next();
         }
         let frame = self.encode_rows(next.prev(), &rows, fx);
-        Encoded { next, through: index.prev(), bytes, frame }
+        EncodedAppend { next, through: index.prev(), bytes, frame }
     }
 
     fn encode_rows(&self, prev_index: LogIndex, rows: &[EntryRow<'_>], fx: &mut Effects) -> Range<usize> {
         let message = PeerMessage::Append(Append {
             term: self.term,
             prev_index,
-            prev_term: self.log.term_at(prev_index).expect("what is sent follows an entry of the log"),
+            prev_term: self.log.term_at(prev_index).expect("the previous entry is in the log"),
             committed: self.committed,
             entries: Rows::Slice(rows),
         });
         fx.encode(|out| message.encode(self.config.cell, out))
     }
 
-    /// Asks for the entries that some follower needs and memory does not have, in turn.
-    fn read_for_laggards(&mut self, fx: &mut Effects) {
-        if self.reading.is_some() {
+    /// Starts a disk read for a lagging follower, chosen round-robin.
+    fn read_uncached_entries(&mut self, fx: &mut Effects) {
+        if self.pending_read.is_some() {
             return;
         }
         let count = self.peers.len();
         let cache_first = self.log.cache_first();
-        for at in (0..count).map(|offset| (self.read_turn + offset) % count) {
-            let progress = &self.peers[at].progress;
+        for peer_index in (0..count).map(|offset| (self.read_cursor + offset) % count) {
+            let progress = &self.peers[peer_index].progress;
             let is_waiting = !progress.is_probing()
                 && progress.next < cache_first
-                && progress.has_room(self.config.inflight_bytes_max);
-            if is_waiting && self.is_followed_by(at) {
+                && progress.can_send(self.config.inflight_bytes_max);
+            if is_waiting && self.replicates_to(peer_index) {
                 let (first, last) = (progress.next, cache_first.prev());
-                self.reading = Some(first);
-                self.read_turn = at + 1;
+                self.pending_read = Some(first);
+                self.read_cursor = peer_index + 1;
                 return fx.push(Effect::ReadLog { first, last, bytes_max: APPEND_BYTES_MAX });
             }
         }
     }
 
-    pub(super) fn send_read(&mut self, read: &LogRead<'_>, now: Time, fx: &mut Effects) {
-        self.reading = None;
+    pub(super) fn send_read_entries(&mut self, read: &LogRead<'_>, now: Time, fx: &mut Effects) {
+        self.pending_read = None;
         let mut rows = Vec::with_capacity(read.entries.map_or(0, <[_]>::len));
         let mut bytes = 0;
         let mut index = read.first;
         for (term, payload) in read.entries.unwrap_or_default() {
-            // This node may have followed another leader, and lost entries, since it asked.
+            // Another leader may have overwritten these entries during the read.
             if self.log.term_at(index) != Some(*term) {
                 break;
             }
@@ -295,49 +320,48 @@ impl Raft {
         if self.role != Role::Leader || self.log.term_at(prev_index).is_none() {
             return;
         }
-        let is_recycled = read.entries.is_none();
-        if rows.is_empty() && !is_recycled {
+        let is_compacted = read.entries.is_none();
+        if rows.is_empty() && !is_compacted {
             return;
         }
-        let frame = (!is_recycled).then(|| self.encode_rows(prev_index, &rows, fx));
-        for at in 0..self.peers.len() {
-            let progress = &self.peers[at].progress;
+        let frame = (!is_compacted).then(|| self.encode_rows(prev_index, &rows, fx));
+        for peer_index in 0..self.peers.len() {
+            let progress = &self.peers[peer_index].progress;
             let is_waiting = !progress.is_probing()
                 && progress.next == read.first
-                && progress.has_room(self.config.inflight_bytes_max);
+                && progress.can_send(self.config.inflight_bytes_max);
             let Some(frame) = &frame else {
                 if is_waiting {
-                    // The log has recycled what it would need.
-                    self.peers[at].progress.need_snapshot();
+                    self.peers[peer_index].progress.require_snapshot();
                 }
                 continue;
             };
-            if is_waiting && self.is_followed_by(at) {
-                let to = self.peers[at].node;
+            if is_waiting && self.replicates_to(peer_index) {
+                let to = self.peers[peer_index].node;
                 fx.push(Effect::Send { to, lane: Lane::Bulk, frame: frame.clone() });
-                self.peers[at].progress.on_sent(index.prev(), bytes, now);
+                self.peers[peer_index].progress.on_sent(index.prev(), bytes, now);
             }
         }
     }
 
     pub(super) fn on_append(&mut self, from: NodeId, append: &Append<'_>, now: Time, fx: &mut Effects) {
         if append.term < self.term {
-            return self.send_deposed(from, fx);
+            return self.send_higher_term(from, fx);
         }
-        if !is_well_formed(append) || !self.hear_leader(from, append.term, now, fx) {
+        if !is_well_formed(append) || !self.on_leader_contact(from, append.term, now, fx) {
             return;
         }
-        if let Some(error) = unreadable_members(append) {
-            // It would count from here on, so that it must not be passed over.
+        if let Some(error) = membership_decode_error(append) {
+            // A membership takes effect on append, so it cannot be skipped.
             let cell = self.config.cell;
             let reason = format!(
-                "cell {cell}: node {from}, which leads, has a list of members that this program cannot read ({error}); use \
-                 the program that the other nodes have"
+                "cell {cell}: leader {from} sent a membership that this version cannot decode \
+                 ({error}); run the same version as the other nodes"
             );
             return fx.push(Effect::Halt(Halt { reason }));
         }
-        self.ask_for_snapshot(now, fx);
-        // What is committed is the same everywhere, also where this log has forgotten it.
+        self.request_missing_snapshot(now, fx);
+        // Committed entries always match, even if they were compacted here.
         let is_committed = append.prev_index < self.committed;
         if !is_committed && self.log.term_at(append.prev_index) != Some(append.prev_term) {
             return self.send_conflict(from, append, fx);
@@ -356,7 +380,7 @@ impl Raft {
         }
         self.verified = self.verified.max(index);
         self.commit_to(append.committed.min(index), now);
-        // What is not durable yet is acknowledged when it is; what was repeated is acknowledged again.
+        // Acknowledge retransmitted entries now, and new ones once they are durable.
         self.is_ack_due |= index <= self.durability.durable_index();
     }
 
@@ -382,13 +406,13 @@ impl Raft {
         fx.append(append, head, |_| {});
     }
 
-    /// The leader says that the log is committed through here, as far as it matches.
+    /// Advances a follower's commit index. The log must match the leader's through `index`.
     fn commit_to(&mut self, index: LogIndex, now: Time) {
         self.committed = self.committed.max(index.min(self.log.last_index()));
         self.commit_members(now);
     }
 
-    /// Acknowledges what the disk has of this term's leader's log.
+    /// Acknowledges the entries that are durable and match the leader's log.
     pub(super) fn acknowledge(&mut self, fx: &mut Effects) {
         let Some(leader) = self.leader else { return };
         if self.is_ack_due && self.durability.is_hard_state_durable() {
@@ -412,63 +436,63 @@ impl Raft {
         fx: &mut Effects,
     ) {
         self.on_newer_term(term, now, fx);
-        let Some(at) = self.peer_at(from) else { return };
+        let Some(peer_index) = self.find_peer(from) else { return };
         if self.role != Role::Leader || term != self.term {
             return;
         }
-        self.peers[at].progress.on_heard(now);
+        self.peers[peer_index].progress.on_contact(now);
         match outcome {
             AppendOutcome::Durable { through } => {
                 if through > self.log.last_index() {
                     return;
                 }
-                if self.peers[at].progress.on_durable(through, now) {
+                if self.peers[peer_index].progress.on_durable(through, now) {
                     self.advance_commit(now);
-                    self.hand_over_if_caught_up(fx);
+                    self.maybe_send_timeout_now(fx);
                 }
             }
             AppendOutcome::Conflict { prev_index, hint, hint_term } => {
                 let next = self.log.last_at_most(hint, hint_term).next();
-                if !self.peers[at].progress.on_conflict(prev_index, next) {
-                    self.report_forgotten(from, prev_index, fx);
+                if !self.peers[peer_index].progress.on_conflict(prev_index, next) {
+                    self.report_lost_entry(from, prev_index, fx);
                 }
             }
         }
     }
 
-    fn report_forgotten(&self, peer: NodeId, index: LogIndex, fx: &mut Effects) {
+    fn report_lost_entry(&self, peer: NodeId, index: LogIndex, fx: &mut Effects) {
         let reason = format!(
-            "cell {}: node {peer} no longer has entry {index} that it had confirmed: its disk forgot it or its \
-             data directory was rolled back; stop it, it cannot be trusted with what it promised",
+            "cell {}: node {peer} lost entry {index} after acknowledging it: its disk lost data or its \
+             data directory was rolled back. Stop the node; its votes and acknowledgements cannot be \
+             trusted",
             self.config.cell
         );
-        fx.push(Effect::Report(Report::Distrusted { peer, reason }));
+        fx.push(Effect::Report(Report::IntegrityFailure { peer, reason }));
     }
 
-    /// Commits what a majority of disks has, up to an entry of this leader's own term.
+    /// Commits the highest index that is durable on a majority, if it is from the current term.
     pub(super) fn advance_commit(&mut self, now: Time) {
         let durable = self.durability.durable_index();
-        let index = self.by_majority(durable, |peer| peer.progress.matched);
-        let is_own = self.log.term_at(index) == Some(self.term);
-        if index > self.committed && (is_own || mutant::is(Mutant::CommitOlderTerm)) {
+        let index = self.quorum_value(durable, |peer| peer.progress.matched);
+        let is_current_term = self.log.term_at(index) == Some(self.term);
+        if index > self.committed && (is_current_term || mutant::is(Mutant::CommitOlderTerm)) {
             self.committed = index;
-            self.leading.commit_moved_at = now;
+            self.leadership.commit_progress_at = now;
             self.commit_members(now);
         }
     }
 }
 
-/// What is wrong with a list of members among the entries, if anything is.
-fn unreadable_members(append: &Append<'_>) -> Option<DecodeError> {
+fn membership_decode_error(append: &Append<'_>) -> Option<DecodeError> {
     append.entries.iter().find_map(|entry| Members::in_entry(entry.payload)?.err())
 }
 
-/// Whether the terms are such as a leader's log can have.
+/// Whether entry terms are non-decreasing and do not exceed the message's term.
 fn is_well_formed(append: &Append<'_>) -> bool {
     let mut last = append.prev_term;
     append.entries.iter().all(|entry| {
-        let is_rising = entry.term >= last && entry.term <= append.term;
+        let is_valid = entry.term >= last && entry.term <= append.term;
         last = entry.term;
-        is_rising
+        is_valid
     })
 }

@@ -1,11 +1,10 @@
-//! What a cell's records in the log add up to after a restart.
+//! Rebuilds a cell's Raft state from verified WAL records at startup (`docs/design/wal.md`).
 //!
-//! Invariant: everything restored is durable, and only a truncation record removes entries (ARCHITECTURE
-//! section 6.1). What the log no longer has at its beginning is in a snapshot that a mark names. Deliberately absent:
-//! reading and verifying the records; the log did both. What a snapshot says is the table's.
+//! All restored state is durable, and only truncation records remove entries. A compacted prefix is covered
+//! by a snapshot that has a snapshot record.
 
 use lockstep_wire::peer::{Manifest, MemberIncarnation};
-use lockstep_wire::{BirthId, Epoch, LogIndex, Members, NodeId, SnapshotId, Term};
+use lockstep_wire::{BootstrapId, Epoch, LogIndex, Members, NodeId, SnapshotId, Term};
 
 use super::RaftConfig;
 use super::log::Log;
@@ -13,111 +12,112 @@ use super::origin::Origin;
 use crate::members::{Membership, MembershipHistory};
 use crate::{RecordHead, RecordKind};
 
-/// Who the members were at the birth, as this node has stored it.
+/// The bootstrap manifest, as stored on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StoredManifest {
-    pub(super) birth: BirthId,
+    pub(super) bootstrap_id: BootstrapId,
     pub(super) members: Vec<MemberIncarnation>,
 }
 
 impl StoredManifest {
-    pub(super) fn of(manifest: &Manifest<'_>) -> StoredManifest {
-        StoredManifest { birth: manifest.birth, members: manifest.members.iter().collect() }
+    pub(super) fn from_wire(manifest: &Manifest<'_>) -> StoredManifest {
+        StoredManifest { bootstrap_id: manifest.bootstrap_id, members: manifest.members.iter().collect() }
     }
 }
 
-/// The state of one cell, gathered from its records in the order of the log.
+/// A cell's Raft state, built by replaying its records in order.
 #[derive(Debug, Default)]
 pub struct Restored {
     pub(super) term: Term,
     pub(super) vote: Option<NodeId>,
     pub(super) log: Log,
-    /// Whether the log has had an entry: the first one may stand anywhere, those before it were recycled.
-    has_begun: bool,
-    /// The payloads of entries through this one are not kept: a snapshot that is likely to count has them.
+    /// Whether any entry was replayed. After compaction, the first may have any index.
+    has_entries: bool,
+    /// Payloads through this index are dropped, because the expected snapshot covers them.
     covered: LogIndex,
-    /// The newest snapshot that counts.
-    pub(super) mark: Option<SnapshotId>,
-    /// The one whose state the replica goes on from.
+    /// The snapshot named by the latest snapshot record.
+    pub(super) recorded_snapshot: Option<SnapshotId>,
+    /// The snapshot that the state machine was loaded from.
     pub(super) loaded: Option<SnapshotId>,
-    /// That state, and its epoch: what the cell begins with if it is unborn.
+    /// The loaded snapshot and its epoch: the initial state if the cell is not bootstrapped.
     pub(super) origin: Origin,
     pub(super) manifest: Option<StoredManifest>,
-    pub(super) is_born: bool,
-    /// The lists of members that entries have, by their indexes.
-    lists: Vec<(LogIndex, Membership)>,
-    /// The one that the loaded state has, unless the members are those of the birth.
-    loaded_list: Option<Membership>,
+    pub(super) is_bootstrapped: bool,
+    membership_entries: Vec<(LogIndex, Membership)>,
+    /// The loaded snapshot's membership, or `None` if it is the initial one.
+    loaded_membership: Option<Membership>,
 }
 
 impl Restored {
-    /// No record yet: a cell that was never born.
+    /// Creates an empty state.
     pub fn new() -> Restored {
         Restored::default()
     }
 
-    /// No record yet, of a cell that is likely to go on from a snapshot through this index, and not from an older one.
-    pub fn behind(through: LogIndex) -> Restored {
+    /// Creates an empty state that drops payloads up to `through`, expecting a snapshot to cover them.
+    pub fn after_snapshot(through: LogIndex) -> Restored {
         Restored { covered: through, ..Restored::default() }
     }
 
-    /// Takes the cell's next record.
+    /// Replays the next record.
     ///
     /// # Panics
-    /// When the records cannot have been written by this program in this order. The log has verified
-    /// their bytes, so that is a defect, and going on would be a lie.
+    ///
+    /// Panics on an impossible record sequence. The WAL has verified the bytes, so this indicates a bug.
     pub fn on_record(&mut self, head: RecordHead, payload: &[u8]) {
         match head.kind {
             RecordKind::Entry => self.on_entry(head, payload),
             RecordKind::HardState => {
-                let vote: [u8; 2] = payload.try_into().expect("a hard state names a node in two bytes");
-                assert!(head.term >= self.term, "the term falls from {} to {}", self.term, head.term);
+                let vote: [u8; 2] = payload.try_into().expect("a hard state payload is two bytes");
+                assert!(head.term >= self.term, "term decreased from {} to {}", self.term, head.term);
                 self.term = head.term;
                 self.vote = Some(NodeId(u16::from_le_bytes(vote))).filter(|node| node.0 != 0);
             }
             RecordKind::Truncate => self.on_truncate(head.index),
-            RecordKind::SnapshotMark => self.on_mark(SnapshotId { index: head.index, term: head.term }),
+            RecordKind::Snapshot => {
+                self.on_snapshot_record(SnapshotId { index: head.index, term: head.term })
+            }
             RecordKind::Manifest => {
-                let manifest = Manifest::decode(payload).expect("a manifest in the log is whole");
-                let manifest = StoredManifest::of(&manifest);
+                let manifest = Manifest::decode(payload).expect("a stored manifest decodes");
+                let manifest = StoredManifest::from_wire(&manifest);
                 assert!(
                     self.manifest.as_ref().is_none_or(|known| *known == manifest),
-                    "a member stores one manifest ever"
+                    "conflicting manifests in the log"
                 );
                 self.manifest = Some(manifest);
             }
-            RecordKind::Born => {
-                assert!(self.manifest.is_some(), "a cell is born by its manifest");
-                self.is_born = true;
+            RecordKind::Bootstrapped => {
+                assert!(self.manifest.is_some(), "a bootstrapped cell has a manifest");
+                self.is_bootstrapped = true;
             }
         }
     }
 
     fn on_entry(&mut self, head: RecordHead, payload: &[u8]) {
-        if !self.has_begun && head.index > LogIndex(1) {
+        if !self.has_entries && head.index > LogIndex(1) {
             let before = head.index.prev();
-            let mark = self.mark.filter(|mark| mark.index == before);
-            let base_term = mark.map_or(Term(0), |mark| mark.term);
-            self.log = Log::begin_at(before, base_term);
+            let snapshot = self.recorded_snapshot.filter(|snapshot| snapshot.index == before);
+            let base_term = snapshot.map_or(Term(0), |snapshot| snapshot.term);
+            self.log = Log::with_base(before, base_term);
         }
-        self.has_begun = true;
+        self.has_entries = true;
         let expected = self.log.last_index().next();
-        assert!(head.index == expected, "entry {} is in the log where {expected} belongs", head.index);
+        assert!(head.index == expected, "found entry {}, expected entry {expected}", head.index);
         if head.index <= self.covered {
-            // Truncations have taken whatever is behind it.
+            // The cache is empty: any later entries have been truncated.
             self.log.append_without_payload(head.term);
         } else {
             self.log.append(head.term, |out| out.extend_from_slice(payload));
         }
         if let Some(members) = Members::in_entry(payload) {
-            let members = members.expect("a list of members in the log is whole");
-            self.lists.push((head.index, Membership::of(&members)));
+            let members = members.expect("a stored membership decodes");
+            self.membership_entries.push((head.index, Membership::from_wire(&members)));
         }
     }
 
-    /// What was truncated may have been recycled meanwhile, in part or as a whole.
+    /// Some or all of the truncated entries may have been compacted since.
     fn on_truncate(&mut self, first: LogIndex) {
-        self.lists.retain(|(index, _)| *index < first);
+        self.membership_entries.retain(|(index, _)| *index < first);
         if first <= self.log.base() {
             self.log.restart_at(first.prev(), Term(0));
         } else if first <= self.log.last_index() {
@@ -125,91 +125,94 @@ impl Restored {
         }
     }
 
-    /// A snapshot counts from here on. The log has the entry that it ends with, or has lost it to recycling, or was
-    /// emptied for it right before. A restored cell has nothing but the mark, which tells the term that it goes on from.
-    fn on_mark(&mut self, mark: SnapshotId) {
+    /// Replays a snapshot record. The snapshot's last entry is in the log or was compacted, or the log was
+    /// just truncated for an install. In a cell restored from a backup, this is the only record and supplies
+    /// the term.
+    fn on_snapshot_record(&mut self, snapshot: SnapshotId) {
         let log = &mut self.log;
         let is_empty = log.last_index() == log.base();
-        match log.term_at(mark.index) {
+        match log.term_at(snapshot.index) {
             Some(term) => {
                 assert!(
-                    term == mark.term,
-                    "entry {} has term {term} and a mark of term {}",
-                    mark.index,
-                    mark.term
+                    term == snapshot.term,
+                    "entry {} has term {term}, but its snapshot record has term {}",
+                    snapshot.index,
+                    snapshot.term
                 );
             }
-            None if mark.index == log.base() => log.set_base_term(mark.term),
-            None if mark.index > log.last_index() => {
-                assert!(is_empty, "a snapshot through {} is behind the end of the log", mark.index);
-                log.restart_at(mark.index, mark.term);
+            None if snapshot.index == log.base() => log.set_base_term(snapshot.term),
+            None if snapshot.index > log.last_index() => {
+                assert!(is_empty, "snapshot index {} is past the end of the log", snapshot.index);
+                log.restart_at(snapshot.index, snapshot.term);
             }
             None => {}
         }
-        self.mark = Some(mark);
-        self.term = self.term.max(mark.term);
+        self.recorded_snapshot = Some(snapshot);
+        self.term = self.term.max(snapshot.term);
     }
 
-    /// The state of this snapshot, which is of this epoch, and its list of members, is what the replica goes on from.
+    /// Records the snapshot that the state machine was loaded from.
     pub fn on_loaded(&mut self, snapshot: SnapshotId, epoch: Epoch, members: Option<Membership>) {
-        assert!(snapshot.index >= self.log.base(), "the log does not go on where snapshot {snapshot} ends");
+        assert!(snapshot.index >= self.log.base(), "gap between snapshot {snapshot} and the log");
         if snapshot.index == self.log.base() {
             self.log.set_base_term(snapshot.term);
         }
         self.log.drop_payloads_through(snapshot.index);
         self.loaded = Some(snapshot);
         self.origin = Origin { epoch, snapshot };
-        self.loaded_list = members;
+        self.loaded_membership = members;
     }
 
-    /// Who the members are: as they were born, as the snapshot knows them, and as the entries behind it say.
+    /// Builds the membership history from the manifest, the snapshot and later entries.
     pub(super) fn memberships(&self, config: &RaftConfig) -> MembershipHistory {
-        let birth = match &self.manifest {
-            Some(manifest) => Membership::of_birth(&manifest.members),
-            None if config.is_joining => Membership::none(),
+        let initial = match &self.manifest {
+            Some(manifest) => Membership::from_manifest(&manifest.members),
+            None if config.is_joining => Membership::empty(),
             None => {
                 let unknown =
                     |node: &NodeId| MemberIncarnation { node: *node, ..MemberIncarnation::default() };
-                Membership::of_birth(&config.members.iter().map(unknown).collect::<Vec<_>>())
+                Membership::from_manifest(&config.members.iter().map(unknown).collect::<Vec<_>>())
             }
         };
-        let mut history = MembershipHistory::new(birth);
-        self.lists.iter().for_each(|(index, list)| history.push(*index, list.clone()));
+        let mut history = MembershipHistory::new(initial);
+        self.membership_entries
+            .iter()
+            .for_each(|(index, membership)| history.push(*index, membership.clone()));
         if let Some(snapshot) = self.loaded {
-            history.install(snapshot.index, self.loaded_list.clone(), true);
+            history.install(snapshot.index, self.loaded_membership.clone(), true);
         }
         history
     }
 
-    /// Whether the replica cannot go on by itself: entries are gone, and no snapshot that has them is whole.
+    /// Whether the log is compacted and no snapshot was loaded, so that local recovery is impossible.
     pub(crate) fn lacks_state(&self) -> bool {
         self.log.base() > LogIndex(0) && self.loaded.is_none()
     }
 
-    /// Whether the replica goes on by itself from something older than this snapshot.
-    pub(crate) fn does_without(&self, snapshot: SnapshotId) -> bool {
+    /// Whether the replica recovers locally from a state older than `snapshot`.
+    pub(crate) fn recovers_without(&self, snapshot: SnapshotId) -> bool {
         !self.lacks_state() && self.loaded.is_none_or(|loaded| loaded.index < snapshot.index)
     }
 
-    /// Whether the payloads of all entries behind the loaded state are there. If not, they were not kept because of a
-    /// snapshot that was not loaded.
+    /// Whether all payloads after the loaded snapshot are in memory. False if the expected snapshot was not
+    /// loaded.
     pub(super) fn has_payloads(&self) -> bool {
         let through = self.loaded.map_or(LogIndex(0), |snapshot| snapshot.index);
         self.lacks_state() || self.log.cache_first() <= through.next()
     }
 
-    /// What an entry says that survived, behind the snapshot that was loaded.
+    /// The payload of a recovered entry after the loaded snapshot.
     pub(crate) fn payload(&self, index: LogIndex) -> Option<&[u8]> {
         self.log.payload(index)
     }
 
-    /// The last entry that survived, which may be in the snapshot.
+    /// The last recovered entry, which may be the snapshot's last.
     pub(crate) fn last_entry(&self) -> Option<SnapshotId> {
         let index = self.log.last_index();
         self.log.term_at(index).filter(|_| index > LogIndex(0)).map(|term| SnapshotId { index, term })
     }
 
-    /// The last entry that survived.
+    /// The index of the last recovered entry.
     pub fn last_index(&self) -> LogIndex {
         self.log.last_index()
     }
@@ -238,8 +241,8 @@ mod tests {
     }
 
     #[test]
-    fn payloads_that_a_snapshot_covers_are_not_kept_and_their_terms_are() {
-        let mut restored = Restored::behind(LogIndex(3));
+    fn covered_entries_keep_only_their_terms() {
+        let mut restored = Restored::after_snapshot(LogIndex(3));
         for index in 1..=5 {
             record(&mut restored, RecordKind::Entry, 1, index, b"old");
         }
@@ -247,84 +250,86 @@ mod tests {
         for index in 2..=5 {
             record(&mut restored, RecordKind::Entry, 2, index, b"new");
         }
-        record(&mut restored, RecordKind::SnapshotMark, 2, 3, b"");
+        record(&mut restored, RecordKind::Snapshot, 2, 3, b"");
         let payload = |index| restored.log.payload(LogIndex(index));
         assert_eq!([1, 2, 3, 4, 5].map(payload), [None, None, None, Some(&b"new"[..]), Some(&b"new"[..])]);
         assert_eq!([1, 2, 3].map(|index| restored.log.term_at(LogIndex(index)).unwrap().0), [1, 2, 2]);
         assert!(!restored.has_payloads(), "nothing is loaded");
-        restored.on_loaded(mark(3, 2), Epoch(0), None);
+        restored.on_loaded(snapshot_id(3, 2), Epoch(0), None);
         assert!(restored.has_payloads());
     }
 
     #[test]
-    fn payloads_that_were_not_kept_are_missed_behind_an_older_snapshot() {
-        let mut restored = Restored::behind(LogIndex(3));
+    fn older_snapshot_needs_the_dropped_payloads() {
+        let mut restored = Restored::after_snapshot(LogIndex(3));
         for index in 1..=4 {
             record(&mut restored, RecordKind::Entry, 1, index, b"");
         }
-        restored.on_loaded(mark(1, 1), Epoch(0), None);
+        restored.on_loaded(snapshot_id(1, 1), Epoch(0), None);
         assert!(!restored.has_payloads());
     }
 
-    fn mark(index: u64, term: u64) -> SnapshotId {
+    fn snapshot_id(index: u64, term: u64) -> SnapshotId {
         SnapshotId { index: LogIndex(index), term: Term(term) }
     }
 
     #[test]
-    fn a_log_whose_beginning_was_recycled_goes_on_from_its_snapshots() {
+    fn compacted_log_recovers_from_snapshot() {
         let mut restored = Restored::new();
-        // Staged again before the entries that followed it were recycled, too.
-        record(&mut restored, RecordKind::SnapshotMark, 1, 50, b"");
+        // A record that was carried forward. The entries that followed it were compacted too.
+        record(&mut restored, RecordKind::Snapshot, 1, 50, b"");
         record(&mut restored, RecordKind::Entry, 2, 81, b"old");
         record(&mut restored, RecordKind::Entry, 3, 82, b"new");
         assert_eq!(restored.log.term_at(LogIndex(80)), None);
-        record(&mut restored, RecordKind::SnapshotMark, 2, 80, b"");
+        record(&mut restored, RecordKind::Snapshot, 2, 80, b"");
         assert_eq!(restored.log.term_at(LogIndex(80)), Some(Term(2)));
-        record(&mut restored, RecordKind::SnapshotMark, 2, 81, b"");
-        assert_eq!(restored.mark, Some(mark(81, 2)));
+        record(&mut restored, RecordKind::Snapshot, 2, 81, b"");
+        assert_eq!(restored.recorded_snapshot, Some(snapshot_id(81, 2)));
         assert!(restored.lacks_state());
-        assert!(!restored.does_without(mark(81, 2)), "it cannot");
-        restored.on_loaded(mark(80, 2), Epoch(0), None);
-        assert!(restored.does_without(mark(81, 2)) && !restored.does_without(mark(80, 2)));
-        restored.on_loaded(mark(81, 2), Epoch(0), None);
+        assert!(!restored.recovers_without(snapshot_id(81, 2)), "no state is loaded");
+        restored.on_loaded(snapshot_id(80, 2), Epoch(0), None);
+        assert!(
+            restored.recovers_without(snapshot_id(81, 2)) && !restored.recovers_without(snapshot_id(80, 2))
+        );
+        restored.on_loaded(snapshot_id(81, 2), Epoch(0), None);
         assert!(!restored.lacks_state());
         assert_eq!(restored.last_index(), LogIndex(82));
     }
 
     #[test]
-    #[should_panic(expected = "does not go on")]
-    fn a_snapshot_that_the_log_does_not_reach_is_not_gone_on_from() {
+    #[should_panic(expected = "gap between snapshot")]
+    fn gap_after_snapshot_panics() {
         let mut restored = Restored::new();
         record(&mut restored, RecordKind::Entry, 2, 71, b"");
-        restored.on_loaded(mark(50, 1), Epoch(0), None);
+        restored.on_loaded(snapshot_id(50, 1), Epoch(0), None);
     }
 
     #[test]
-    fn an_installed_snapshot_replaces_a_log_that_did_not_match() {
+    fn installed_snapshot_replaces_conflicting_log() {
         for recycled in [0, 3, 5] {
             let mut restored = Restored::new();
             for index in recycled + 1..=5 {
                 record(&mut restored, RecordKind::Entry, 1, index, b"");
             }
             record(&mut restored, RecordKind::Truncate, 4, 1, b"");
-            record(&mut restored, RecordKind::SnapshotMark, 3, 20, b"");
+            record(&mut restored, RecordKind::Snapshot, 3, 20, b"");
             record(&mut restored, RecordKind::Entry, 4, 21, b"next");
             assert_eq!(restored.log.term_at(LogIndex(20)), Some(Term(3)), "{recycled} recycled");
-            assert_eq!(restored.mark, Some(mark(20, 3)));
+            assert_eq!(restored.recorded_snapshot, Some(snapshot_id(20, 3)));
         }
     }
 
     #[test]
-    fn a_snapshot_may_be_installed_where_no_entry_was() {
+    fn snapshot_installs_on_empty_log() {
         let mut restored = Restored::new();
         record(&mut restored, RecordKind::Truncate, 4, 1, b"");
-        record(&mut restored, RecordKind::SnapshotMark, 3, 20, b"");
+        record(&mut restored, RecordKind::Snapshot, 3, 20, b"");
         record(&mut restored, RecordKind::Entry, 4, 21, b"next");
         assert_eq!(restored.log.term_at(LogIndex(20)), Some(Term(3)));
     }
 
     #[test]
-    fn what_was_truncated_and_half_recycled_is_gone() {
+    fn truncation_below_base_restarts_log() {
         let mut restored = Restored::new();
         record(&mut restored, RecordKind::Entry, 1, 8, b"");
         record(&mut restored, RecordKind::Truncate, 2, 6, b"");
@@ -334,18 +339,18 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "where 2 belongs")]
-    fn a_gap_is_a_defect() {
+    #[should_panic(expected = "expected entry 2")]
+    fn gap_between_entries_panics() {
         let mut restored = Restored::new();
         record(&mut restored, RecordKind::Entry, 1, 1, b"");
         record(&mut restored, RecordKind::Entry, 1, 3, b"");
     }
 
     #[test]
-    #[should_panic(expected = "behind the end of the log")]
-    fn a_snapshot_of_entries_that_the_log_never_had_is_a_defect() {
+    #[should_panic(expected = "past the end of the log")]
+    fn snapshot_past_end_of_log_panics() {
         let mut restored = Restored::new();
         record(&mut restored, RecordKind::Entry, 1, 1, b"");
-        record(&mut restored, RecordKind::SnapshotMark, 1, 7, b"");
+        record(&mut restored, RecordKind::Snapshot, 1, 7, b"");
     }
 }

@@ -1,86 +1,82 @@
-//! Read rounds: how a leader proves that it still leads (ARCHITECTURE section 4.2).
+//! ReadIndex rounds, which confirm that a node is still the leader (`docs/design/raft.md`).
 //!
-//! Invariant: a round is confirmed only by answers to messages sent after it began, and what is asked
-//! for joins a round that begins later. Deliberately absent: who answers (progress keeps that), and the disk.
+//! A request always joins a round that starts later, and only responses to heartbeats sent after that start
+//! can confirm it.
 
 use lockstep_wire::RoundId;
 
 use crate::{Span, Time};
 
-/// How soon a round has to begin.
+/// How soon a requested round must start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// Keep-alives: at most one round in each [`super::RaftConfig::round_pace`].
+    /// For keep-alives: at most one round per [`super::RaftConfig::round_interval`].
     Paced,
-    /// Reads: as soon as none is in flight.
+    /// For reads: as soon as no round is in flight.
     Now,
 }
 
 /// The rounds of one leader in one term.
 #[derive(Debug)]
 pub(super) struct Rounds {
-    pace: Span,
-    begun: RoundId,
-    began_at: Time,
+    interval: Span,
+    started: RoundId,
+    started_at: Time,
     confirmed: RoundId,
     announced: RoundId,
-    wanted: Option<Urgency>,
+    requested: Option<Urgency>,
 }
 
 impl Rounds {
-    /// None yet.
-    pub(super) fn new(pace: Span) -> Rounds {
+    pub(super) fn new(interval: Span) -> Rounds {
         Rounds {
-            pace,
-            begun: RoundId(0),
-            began_at: Time(0),
+            interval,
+            started: RoundId(0),
+            started_at: Time(0),
             confirmed: RoundId(0),
             announced: RoundId(0),
-            wanted: None,
+            requested: None,
         }
     }
 
-    /// The newest round that has begun.
-    pub(super) fn begun(&self) -> RoundId {
-        self.begun
+    pub(super) fn started(&self) -> RoundId {
+        self.started
     }
 
-    /// The newest round that a majority has answered.
+    /// The latest round acknowledged by a majority.
     pub(super) fn confirmed(&self) -> RoundId {
         self.confirmed
     }
 
-    /// Joins the next round that begins.
-    pub(super) fn ask(&mut self, urgency: Urgency) -> RoundId {
-        self.wanted = self.wanted.max(Some(urgency));
-        RoundId(self.begun.0 + 1)
+    /// Requests the next round and returns its id.
+    pub(super) fn request(&mut self, urgency: Urgency) -> RoundId {
+        self.requested = self.requested.max(Some(urgency));
+        RoundId(self.started.0 + 1)
     }
 
-    /// When the next round may begin; never while one is in flight or none is wanted.
+    /// When the next round may start. `NEVER` if one is in flight or none is requested.
     pub(super) fn due_at(&self) -> Time {
-        match self.wanted {
-            Some(_) if self.confirmed < self.begun => Time::NEVER,
+        match self.requested {
+            Some(_) if self.confirmed < self.started => Time::NEVER,
             Some(Urgency::Now) => Time(0),
-            Some(Urgency::Paced) if self.begun == RoundId(0) => Time(0),
-            Some(Urgency::Paced) => self.began_at + self.pace,
+            Some(Urgency::Paced) if self.started == RoundId(0) => Time(0),
+            Some(Urgency::Paced) => self.started_at + self.interval,
             None => Time::NEVER,
         }
     }
 
-    /// Begins a round.
     pub(super) fn begin(&mut self, now: Time) {
-        assert!(self.confirmed == self.begun, "one round is in flight at a time");
-        self.begun = RoundId(self.begun.0 + 1);
-        self.began_at = now;
-        self.wanted = None;
+        assert!(self.confirmed == self.started, "one round is in flight at a time");
+        self.started = RoundId(self.started.0 + 1);
+        self.started_at = now;
+        self.requested = None;
     }
 
-    /// A majority has answered the rounds through this one.
-    pub(super) fn on_answered(&mut self, through: RoundId) {
+    pub(super) fn on_quorum_ack(&mut self, through: RoundId) {
         self.confirmed = self.confirmed.max(through);
     }
 
-    /// The newest confirmed round, if that has not been said yet.
+    /// Returns the latest confirmed round, unless it was returned before.
     pub(super) fn announce(&mut self) -> Option<RoundId> {
         (self.announced < self.confirmed).then(|| {
             self.announced = self.confirmed;
@@ -94,28 +90,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_during_a_round_joins_the_next() {
+    fn request_during_round_joins_the_next() {
         let mut rounds = Rounds::new(Span(5));
-        assert_eq!(rounds.ask(Urgency::Now), RoundId(1));
+        assert_eq!(rounds.request(Urgency::Now), RoundId(1));
         rounds.begin(Time(10));
-        assert_eq!(rounds.ask(Urgency::Now), RoundId(2));
+        assert_eq!(rounds.request(Urgency::Now), RoundId(2));
         assert_eq!(rounds.due_at(), Time::NEVER);
-        rounds.on_answered(RoundId(1));
+        rounds.on_quorum_ack(RoundId(1));
         assert_eq!(rounds.announce(), Some(RoundId(1)));
         assert_eq!(rounds.announce(), None);
         assert_eq!(rounds.due_at(), Time(0));
     }
 
     #[test]
-    fn keep_alives_alone_are_paced_and_a_read_is_not() {
+    fn only_keep_alives_are_paced() {
         let mut rounds = Rounds::new(Span(5));
-        rounds.ask(Urgency::Paced);
+        rounds.request(Urgency::Paced);
         rounds.begin(Time(10));
-        rounds.on_answered(RoundId(1));
-        rounds.ask(Urgency::Paced);
+        rounds.on_quorum_ack(RoundId(1));
+        rounds.request(Urgency::Paced);
         assert_eq!(rounds.due_at(), Time(15));
-        rounds.ask(Urgency::Now);
-        rounds.ask(Urgency::Paced);
+        rounds.request(Urgency::Now);
+        rounds.request(Urgency::Paced);
         assert_eq!(rounds.due_at(), Time(0));
     }
 }

@@ -1,65 +1,63 @@
-//! Room on the members' disks: whether a majority has any for what is new, and who should lead if not everybody has
-//! (ARCHITECTURE section 6.1, "No space").
+//! Tracks which members are low on disk space and moves leadership away from them (`docs/design/wal.md`).
 //!
-//! Invariant: what is said here stops nothing that is on its way, and nothing that the leader must append. Deliberately
-//! absent: which requests are refused for it; that is the cell's.
+//! Raft itself never blocks an append for lack of space. The cell decides which requests to reject.
 
 use lockstep_wire::NodeId;
 
 use super::{Peer, Raft};
 use crate::{Effects, Span, Time};
 
-/// Election timeouts between two attempts of a leader without space to leave its office.
-const ATTEMPT_EVERY: u64 = 4;
+/// Election timeouts between transfer attempts of a leader that is low on space.
+const TRANSFER_RETRY_TIMEOUTS: u64 = 4;
 
 impl Raft {
-    /// The disk of this node has no room for the next segment of its log, or has room again.
-    pub fn on_space(&mut self, is_short: bool) {
-        self.is_short_of_space = is_short;
+    /// Sets whether the local disk lacks space for the next log segment.
+    pub fn set_low_on_space(&mut self, is_low: bool) {
+        self.is_low_on_space = is_low;
     }
 
-    /// Whether the disk of this node has no room for the next segment of its log.
-    pub fn is_short_of_space(&self) -> bool {
-        self.is_short_of_space
+    /// Whether the local disk lacks space for the next log segment.
+    pub fn is_low_on_space(&self) -> bool {
+        self.is_low_on_space
     }
 
-    /// Whether another member has said that its disk has none.
-    pub fn is_peer_short_of_space(&self, node: NodeId) -> bool {
-        self.peer_at(node).is_some_and(|at| self.peers[at].progress.is_short_of_space)
+    /// Whether the peer has reported low disk space.
+    pub fn is_peer_low_on_space(&self, node: NodeId) -> bool {
+        self.find_peer(node).is_some_and(|peer_index| self.peers[peer_index].progress.is_low_on_space)
     }
 
-    /// Whether there is space for what is new: on the disk of this leader, and on so many others that they are a majority
-    /// with it. Only a full disk makes the difference; members that are merely silent are not its business.
+    /// Whether a majority that includes this leader has space for new writes. Always true if no voter is low
+    /// on space, even without a quorum.
     pub fn has_space(&self, now: Time) -> bool {
-        let is_any_short = self.voters().any(|peer| peer.progress.is_short_of_space);
-        !self.is_short_of_space
-            && (!is_any_short || self.peers_with_space(now).count() + 1 >= self.majority())
+        let is_any_low = self.voters().any(|peer| peer.progress.is_low_on_space);
+        !self.is_low_on_space && (!is_any_low || self.peers_with_space(now).count() + 1 >= self.majority())
     }
 
-    /// The followers that were heard of late, and have space.
+    /// The responsive voters that have space.
     fn peers_with_space(&self, now: Time) -> impl Iterator<Item = &Peer> {
-        self.voters().filter(move |peer| !self.is_silent(peer, now) && !peer.progress.is_short_of_space)
+        self.voters().filter(move |peer| !self.is_unresponsive(peer, now) && !peer.progress.is_low_on_space)
     }
 
-    /// A new leader waits with leaving until every follower has had time to say whether it has space.
-    pub(super) fn begin_to_watch_space(&mut self, now: Time) {
-        self.leading.may_leave_at = now + self.config.election_max;
+    /// Gives followers time to report their disk space to a new leader.
+    pub(super) fn delay_low_space_transfer(&mut self, now: Time) {
+        self.leadership.low_space_transfer_at = now + self.config.election_max;
     }
 
-    /// A leader without space hands over to a follower that has some, if there is a majority of those: the cell need not
-    /// stand still for one full disk, whosever it is. Of a cell that is to be quiet nothing new is asked.
-    pub(super) fn leave_if_short_of_space(&mut self, now: Time, fx: &mut Effects) {
-        let is_time = self.leading.is_serving && now >= self.leading.may_leave_at && self.stop.is_none();
-        let is_in_need = self.is_short_of_space && !self.is_settled;
-        if !is_in_need || !is_time || self.peers_with_space(now).count() < self.majority() {
+    /// Transfers leadership if this leader is low on space and a majority is not, so that one full disk
+    /// cannot block the cell. Skipped during the grace period, when nothing is granted anyway.
+    pub(super) fn transfer_if_low_on_space(&mut self, now: Time, fx: &mut Effects) {
+        let is_due =
+            self.leadership.is_serving && now >= self.leadership.low_space_transfer_at && self.stop.is_none();
+        let is_needed = self.is_low_on_space && !self.is_leader_pinned;
+        if !is_needed || !is_due || self.peers_with_space(now).count() < self.majority() {
             return;
         }
-        let able = self.peers_with_space(now).filter(|peer| !peer.progress.waits_for_snapshot());
-        let successor = able.max_by_key(|peer| peer.progress.matched);
+        let candidates = self.peers_with_space(now).filter(|peer| !peer.progress.waits_for_snapshot());
+        let successor = candidates.max_by_key(|peer| peer.progress.matched);
         if let Some(node) = successor.map(|peer| peer.node) {
-            let patience = Span(self.config.election_max.0 * ATTEMPT_EVERY);
-            self.leading.may_leave_at = now + patience;
-            self.hand_over(node, false, now, fx);
+            let retry_delay = Span(self.config.election_max.0 * TRANSFER_RETRY_TIMEOUTS);
+            self.leadership.low_space_transfer_at = now + retry_delay;
+            self.start_transfer(node, false, now, fx);
         }
     }
 }

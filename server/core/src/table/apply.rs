@@ -1,29 +1,26 @@
-//! One entry, one command, one step of the state (docs/SEMANTICS.md).
-//!
-//! Invariant: every command has its arm here; none is ignored. Deliberately absent: decoding, which has refused
-//! already what this build does not know.
+//! Dispatches log entries to the table's state transitions (`docs/SEMANTICS.md`).
 
 use lockstep_wire::entry::{Command, Silence};
 use lockstep_wire::mutant::{self, Mutant};
 use lockstep_wire::{LogIndex, Nonce, RequestId, SessionId};
 
-use super::departure::{Release, cancel_shape};
 use super::limits::LimitKind;
-use super::outcome::{Answer, Outcome, Outcomes};
+use super::outcome::{Outcome, Outcomes, Response};
 use super::record::{self, Session};
+use super::release::{Release, validate_acquire_id};
 use super::state::Table;
-use super::window::{acquire_content, cancel_content, check_request_id, set_data_content};
+use super::window::{acquire_fingerprint, cancel_fingerprint, check_request_id, set_value_fingerprint};
 use crate::members::Membership;
 
 impl Table {
-    /// Applies the entry at `index` and appends what it did to `out`.
+    /// Applies the entry at `index` and appends its outcomes to `out`.
     ///
     /// # Panics
-    /// When the index does not grow: an entry is applied once, in the order of the log.
+    /// Panics if `index` is not greater than the applied index.
     pub fn apply(&mut self, index: LogIndex, command: &Command<'_>, out: &mut Outcomes) {
         self.advance(index);
         match command {
-            Command::Blank => {
+            Command::Noop => {
                 if mutant::is(Mutant::WindowLostAtFailover) {
                     self.forget_windows();
                 }
@@ -37,8 +34,8 @@ impl Table {
                 let release = Release { mutation, acquire_id: *acquire_id, name, token: *token };
                 self.apply_release(release, out);
             }
-            Command::SetData { mutation, acquire_id, data } => {
-                self.apply_set_data(mutation, *acquire_id, data, out);
+            Command::SetValue { mutation, acquire_id, value } => {
+                self.apply_set_value(mutation, *acquire_id, value, out);
             }
             Command::CancelWait { session, acquire_id } => self.apply_cancel_wait(*session, *acquire_id, out),
             Command::EndSessions { reason, sessions } => {
@@ -61,44 +58,52 @@ impl Table {
                     }
                 }
             }
-            Command::Members(members) => self.set_members(Membership::of(members)),
-            Command::EndQuiet => self.end_quiet(),
+            Command::Members(members) => self.set_members(Membership::from_wire(members)),
+            Command::EndGracePeriod => self.end_grace_period(),
         }
         if self.needs_reaping() {
             out.push(Outcome::ReapNeeded);
         }
     }
 
-    /// Moves the applied index past an entry that is not the table's.
+    /// Advances the applied index without applying a command.
     ///
     /// # Panics
-    /// When the index does not grow.
+    /// Panics if `index` is not greater than the applied index.
     pub fn advance(&mut self, index: LogIndex) {
-        assert!(index > self.applied, "entry {index} comes after {}", self.applied);
+        assert!(
+            index > self.applied,
+            "entry {index} applied out of order (applied index is {})",
+            self.applied
+        );
         self.applied = index;
     }
 
-    /// What a request would be answered without an entry: it is a retry whose outcome is known, it is below the
-    /// window, or it is refused whatever the locks are. `None`: it must be proposed. What it says its client has
-    /// seen is not taken. The answer counts under a read round only.
-    pub fn replay(&self, command: &Command<'_>) -> Option<Answer> {
+    /// Returns the response to a request that needs no log entry, or `None` if it must be proposed.
+    ///
+    /// This covers retries with a known result, ids below the request window, and rejections that do not
+    /// depend on lock state. The request's `seen` list is ignored. The response is valid only after a
+    /// ReadIndex round.
+    pub fn replay(&self, command: &Command<'_>) -> Option<Response> {
         match command {
             Command::Acquire(acquire) => {
-                let shape = self.acquire_shape(acquire);
-                self.foresee(&acquire.mutation, shape, acquire_content(acquire))
+                let validation = self.validate_acquire(acquire);
+                self.peek_admit(&acquire.mutation, validation, acquire_fingerprint(acquire))
             }
             Command::Release { mutation, acquire_id, name, token } => {
                 let release = Release { mutation, acquire_id: *acquire_id, name, token: *token };
-                self.foresee(mutation, Ok(()), release.content())
+                self.peek_admit(mutation, Ok(()), release.fingerprint())
             }
-            Command::Cancel { mutation, acquire_id } => {
-                self.foresee(mutation, cancel_shape(mutation, *acquire_id), cancel_content(*acquire_id))
+            Command::Cancel { mutation, acquire_id } => self.peek_admit(
+                mutation,
+                validate_acquire_id(mutation, *acquire_id),
+                cancel_fingerprint(*acquire_id),
+            ),
+            Command::SetValue { mutation, acquire_id, value } => {
+                let validation = self.validate_set_value(mutation, *acquire_id, value);
+                self.peek_admit(mutation, validation, set_value_fingerprint(*acquire_id, value))
             }
-            Command::SetData { mutation, acquire_id, data } => {
-                let shape = self.set_data_shape(mutation, *acquire_id, data);
-                self.foresee(mutation, shape, set_data_content(*acquire_id, data))
-            }
-            Command::Blank
+            Command::Noop
             | Command::OpenSession { .. }
             | Command::CancelWait { .. }
             | Command::EndSessions { .. }
@@ -107,25 +112,24 @@ impl Table {
             | Command::Clock { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
-            | Command::EndQuiet
+            | Command::EndGracePeriod
             | Command::Members(_) => None,
         }
     }
 
-    /// Why a command is refused whatever the state is, by its shape alone: no entry is needed to know that.
-    pub fn objection(&self, command: &Command<'_>) -> Option<Answer> {
-        let shape = match command {
-            Command::OpenSession { client_id, .. } => self.client_id_shape(client_id),
+    /// Runs the stateless checks on a command. Returns the rejection, or `None` if it is valid.
+    pub fn validate(&self, command: &Command<'_>) -> Option<Response> {
+        let validation = match command {
+            Command::OpenSession { client_id, .. } => self.validate_client_id(client_id),
             Command::Acquire(acquire) => {
-                check_request_id(acquire.mutation.request_id).and_then(|()| self.acquire_shape(acquire))
+                check_request_id(acquire.mutation.request_id).and_then(|()| self.validate_acquire(acquire))
             }
             Command::Release { mutation, .. } => check_request_id(mutation.request_id),
-            Command::Cancel { mutation, acquire_id } => {
-                check_request_id(mutation.request_id).and_then(|()| cancel_shape(mutation, *acquire_id))
-            }
-            Command::SetData { mutation, acquire_id, data } => check_request_id(mutation.request_id)
-                .and_then(|()| self.set_data_shape(mutation, *acquire_id, data)),
-            Command::Blank
+            Command::Cancel { mutation, acquire_id } => check_request_id(mutation.request_id)
+                .and_then(|()| validate_acquire_id(mutation, *acquire_id)),
+            Command::SetValue { mutation, acquire_id, value } => check_request_id(mutation.request_id)
+                .and_then(|()| self.validate_set_value(mutation, *acquire_id, value)),
+            Command::Noop
             | Command::CancelWait { .. }
             | Command::EndSessions { .. }
             | Command::Reap
@@ -133,13 +137,13 @@ impl Table {
             | Command::Clock { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
-            | Command::EndQuiet
+            | Command::EndGracePeriod
             | Command::Members(_) => Ok(()),
         };
-        shape.err()
+        validation.err()
     }
 
-    /// More than its TTL says no more than its TTL.
+    /// Adds to a session's logged silence, capped at its TTL.
     fn add_silence(&mut self, silence: Silence) {
         if let Ok(slot) = self.live_session(silence.session) {
             let session = &self.sessions[slot];
@@ -148,11 +152,11 @@ impl Table {
         }
     }
 
-    fn client_id_shape(&self, client_id: &str) -> Result<(), Answer> {
+    fn validate_client_id(&self, client_id: &str) -> Result<(), Response> {
         if client_id.is_empty() {
-            Err(Answer::Invalid("client_id"))
+            Err(Response::Invalid("client_id"))
         } else if client_id.len() > self.limits.client_id_bytes_max as usize {
-            Err(Answer::Limit(LimitKind::ClientIdBytes))
+            Err(Response::Limit(LimitKind::ClientIdBytes))
         } else {
             Ok(())
         }
@@ -161,17 +165,17 @@ impl Table {
     fn open_session(&mut self, client_id: &str, ttl_ms: u32, nonce: Nonce) -> Outcome {
         if let Some(slot) = self.sessions_by_nonce.get(&nonce).copied() {
             if *self.sessions[slot].client_id != *client_id {
-                return Outcome::OpenRefused { answer: Answer::Invalid("nonce") };
+                return Outcome::OpenRejected { response: Response::Invalid("nonce") };
             }
             self.set_silence(slot, 0);
             let session = &self.sessions[slot];
             return Outcome::Opened { session: session.id, ttl_ms: session.ttl_ms, is_new: false };
         }
-        if let Err(answer) = self.client_id_shape(client_id) {
-            return Outcome::OpenRefused { answer };
+        if let Err(response) = self.validate_client_id(client_id) {
+            return Outcome::OpenRejected { response };
         }
         if self.sessions.len() >= self.limits.sessions_max as usize {
-            return Outcome::OpenRefused { answer: Answer::Limit(LimitKind::Sessions) };
+            return Outcome::OpenRejected { response: Response::Limit(LimitKind::Sessions) };
         }
         let id = SessionId(self.token().0);
         let ttl_ms = ttl_ms.clamp(self.limits.ttl_ms_min, self.limits.ttl_ms_max);
@@ -180,17 +184,17 @@ impl Table {
             client_id: Box::from(client_id),
             ttl_ms,
             nonce,
-            identity: record::identity(id, client_id, ttl_ms, nonce),
+            identity_hash: record::identity_hash(id, client_id, ttl_ms, nonce),
             ended: None,
-            reap_place: 0,
+            reap_seq: 0,
             silence_ms: 0,
             highest: RequestId(0),
             gaps: Vec::new(),
             claims: Vec::new(),
-            kept: Vec::new(),
+            retained: Vec::new(),
             waiting: 0,
             unseen: 0,
-            copied_for: self.snapshots_begun,
+            copied_for: self.snapshot_generation,
         });
         Outcome::Opened { session: id, ttl_ms, is_new: true }
     }

@@ -1,13 +1,13 @@
-//! One number that stands for the whole replicated state (ARCHITECTURE section 2, "Digest").
+//! An incremental hash of the replicated state (`docs/design/lock-table.md`).
 //!
-//! Invariant: the digest is the sum of one hash per fact, so that a change costs what it changes and equal states
-//! have equal digests however they were reached. Deliberately absent: resistance against somebody who chooses the
-//! facts; it finds defects, not attackers.
+//! The digest is the wrapping sum of one hash per *fact* (a session, a hold, a gap and so on). Updating a
+//! fact is O(1), and equal states have equal digests regardless of their history. The hash detects bugs and
+//! is not cryptographic.
 
 const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 const STEP: u64 = 0xd6e8_feb8_6659_fd93;
 
-/// What a fact is about; keeps facts of different kinds apart.
+/// Domain separator for the hash of a fact.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub(crate) enum Fact {
@@ -17,41 +17,40 @@ pub(crate) enum Fact {
     Outcome,
     Hold,
     Wait,
-    Mark,
-    /// Not part of the state: what a request asks, for telling a retry from another request.
-    Content,
-    /// The list of members.
+    PendingPromotion,
+    /// A request fingerprint, which distinguishes a retry from a reused id. Not summed directly.
+    Fingerprint,
     Members,
 }
 
 /// Hashes one fact.
 pub(crate) fn fact(kind: Fact, words: &[u64]) -> u64 {
-    words.iter().fold(fold(SEED ^ kind as u64), |hash, word| fold(hash ^ word))
+    words.iter().fold(mix(SEED ^ kind as u64), |hash, word| mix(hash ^ word))
 }
 
-/// Hashes bytes into a word of a fact.
+/// Hashes a byte string into one word for [`fact`].
 pub(crate) fn bytes(bytes: &[u8]) -> u64 {
     let mut chunks = bytes.chunks_exact(8);
-    let mut hash = fold(SEED ^ bytes.len() as u64);
+    let mut hash = mix(SEED ^ bytes.len() as u64);
     for chunk in &mut chunks {
         let word = u64::from_le_bytes(chunk.try_into().expect("a chunk has eight bytes"));
-        hash = fold(hash ^ word);
+        hash = mix(hash ^ word);
     }
     let mut last = [0; 8];
     let rest = chunks.remainder();
     last[..rest.len()].copy_from_slice(rest);
-    fold(hash ^ u64::from_le_bytes(last))
+    mix(hash ^ u64::from_le_bytes(last))
 }
 
-/// Mixes every bit into every other: both halves of a product, then a shift for the zero that a product keeps.
-#[expect(clippy::cast_possible_truncation, reason = "the two halves of the product are wanted")]
-fn fold(word: u64) -> u64 {
+/// Folded-multiply mixer. The final XOR keeps the output from being zero when the product is.
+#[expect(clippy::cast_possible_truncation, reason = "splits the product into its two halves")]
+fn mix(word: u64) -> u64 {
     let product = u128::from(word ^ STEP) * u128::from(SEED);
     let folded = product as u64 ^ (product >> 64) as u64;
     folded ^ (word >> 29)
 }
 
-/// The sum of the facts.
+/// The wrapping sum of all fact hashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Digest(u64);
 

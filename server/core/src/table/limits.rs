@@ -1,34 +1,34 @@
-//! The limits of a cell: replicated, and the same on every replica (docs/SEMANTICS.md, section 9).
+//! Per-cell limits, identical on all replicas (`docs/SEMANTICS.md`, section 9).
 //!
-//! Invariant: within them every refusal is typed and changes nothing. Deliberately absent: the protocol's hard
-//! limits, which the decoder enforces.
+//! A request that exceeds a limit gets a typed rejection and has no effect. The decoder enforces the
+//! protocol's hard limits separately.
 
 use lockstep_wire::limit;
 
-/// How much of everything a cell takes.
+/// Capacity limits of a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Session records, ended ones that are not reaped yet among them.
+    /// Maximum number of sessions, including ended ones that are not yet reaped.
     pub sessions_max: u32,
-    /// Lock records.
+    /// Maximum number of locks.
     pub locks_max: u32,
-    /// Hold records of one lock.
+    /// Maximum number of holds per lock.
     pub holders_per_lock_max: u32,
-    /// Wait records of one lock.
+    /// Maximum number of waits per lock.
     pub waiters_per_lock_max: u32,
-    /// Holds and waits of one session.
+    /// Maximum number of holds and waits per session.
     pub locks_per_session_max: u32,
-    /// A lock's name, in bytes.
+    /// Maximum length of a lock name.
     pub name_bytes_max: u32,
-    /// A client id, in bytes.
+    /// Maximum length of a client id.
     pub client_id_bytes_max: u32,
-    /// The data of an acquire, in bytes.
-    pub data_bytes_max: u32,
-    /// The shortest TTL, in ms; a shorter wish is raised to it.
+    /// Maximum length of a value.
+    pub value_bytes_max: u32,
+    /// Minimum TTL. Shorter requested TTLs are clamped.
     pub ttl_ms_min: u32,
-    /// The longest TTL, in ms; a longer wish is cut to it.
+    /// Maximum TTL. Longer requested TTLs are clamped.
     pub ttl_ms_max: u32,
-    /// Removals and promotions in one entry; at least 4.
+    /// Maximum number of removals and promotions per entry. Must be at least 4.
     pub transitions_per_entry_max: u32,
 }
 
@@ -40,9 +40,9 @@ impl Default for Limits {
             holders_per_lock_max: 1_024,
             waiters_per_lock_max: 16_384,
             locks_per_session_max: 1_024,
-            name_bytes_max: hard(limit::NAME_BYTES_MAX),
-            client_id_bytes_max: hard(limit::CLIENT_ID_BYTES_MAX),
-            data_bytes_max: hard(limit::DATA_BYTES_MAX),
+            name_bytes_max: to_u32(limit::NAME_BYTES_MAX),
+            client_id_bytes_max: to_u32(limit::CLIENT_ID_BYTES_MAX),
+            value_bytes_max: to_u32(limit::VALUE_BYTES_MAX),
             ttl_ms_min: limit::TTL_MS_MIN,
             ttl_ms_max: limit::TTL_MS_MAX,
             transitions_per_entry_max: 4_096,
@@ -50,24 +50,20 @@ impl Default for Limits {
     }
 }
 
-fn hard(limit: usize) -> u32 {
-    u32::try_from(limit).expect("the protocol's limits are small")
+fn to_u32(limit: usize) -> u32 {
+    u32::try_from(limit).expect("protocol limits fit in u32")
 }
 
 impl Limits {
-    /// Checks that the limits can be lived with.
-    ///
-    /// # Panics
-    /// When they contradict each other: whoever configures a cell has checked them.
-    pub(crate) fn assert_coherent(&self) {
-        assert!(self.transitions_per_entry_max >= 4, "an entry must be able to make progress");
-        assert!(self.ttl_ms_min <= self.ttl_ms_max, "the TTL's bounds must not cross");
+    /// Panics if the limits are inconsistent. Configuration must be validated before this point.
+    pub(crate) fn assert_valid(&self) {
+        assert!(self.transitions_per_entry_max >= 4, "transitions_per_entry_max must be at least 4");
+        assert!(self.ttl_ms_min <= self.ttl_ms_max, "ttl_ms_min must not exceed ttl_ms_max");
     }
 
-    /// How many fields there are.
     pub(crate) const FIELDS: usize = 11;
 
-    /// The fields in their order, as digests and snapshots have them.
+    /// Returns the fields in the order used by digests and snapshots.
     pub(crate) fn fields(&self) -> [u32; Limits::FIELDS] {
         [
             self.sessions_max,
@@ -77,7 +73,7 @@ impl Limits {
             self.locks_per_session_max,
             self.name_bytes_max,
             self.client_id_bytes_max,
-            self.data_bytes_max,
+            self.value_bytes_max,
             self.ttl_ms_min,
             self.ttl_ms_max,
             self.transitions_per_entry_max,
@@ -85,7 +81,7 @@ impl Limits {
     }
 }
 
-/// Which limit refused a request.
+/// The limit that a request exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LimitKind {
     /// [`Limits::sessions_max`].
@@ -96,18 +92,18 @@ pub enum LimitKind {
     WaitersPerLock,
     /// [`Limits::locks_per_session_max`].
     LocksPerSession,
-    /// 64 outcomes, waits and new grants of the session have not been said to be seen.
+    /// The session has 64 unacknowledged results, waits and grants.
     UnseenOutcomes,
     /// [`Limits::name_bytes_max`].
     NameBytes,
     /// [`Limits::client_id_bytes_max`].
     ClientIdBytes,
-    /// [`Limits::data_bytes_max`].
-    DataBytes,
+    /// [`Limits::value_bytes_max`].
+    ValueBytes,
 }
 
 impl LimitKind {
-    /// As replies and documents print it.
+    /// Returns the name used in replies and documentation.
     pub fn name(self) -> &'static str {
         match self {
             LimitKind::Sessions => "sessions",
@@ -117,7 +113,7 @@ impl LimitKind {
             LimitKind::UnseenOutcomes => "unseen_outcomes",
             LimitKind::NameBytes => "name_bytes",
             LimitKind::ClientIdBytes => "client_id_bytes",
-            LimitKind::DataBytes => "data_bytes",
+            LimitKind::ValueBytes => "value_bytes",
         }
     }
 }

@@ -1,8 +1,7 @@
-//! What applying an entry tells: answers to requests, and what the leader's memory must follow.
+//! The output of applying an entry: responses, and events that update the leader's local state.
 //!
-//! Invariant: outcomes are the same on every replica and in the order of docs/SEMANTICS.md, section 7.
-//! Deliberately absent: connections and correlation ids; whoever holds those finds them by session and
-//! request id, or by the index of the entry.
+//! Outcomes are identical on all replicas and ordered as in `docs/SEMANTICS.md`, section 7. The caller maps
+//! them to connections by session and request id, or by log index.
 
 use std::sync::Arc;
 
@@ -14,149 +13,149 @@ use super::limits::LimitKind;
 /// The caller's buffer of outcomes.
 pub type Outcomes = Vec<Outcome>;
 
-/// The answer to a request of a session.
+/// The table's response to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// The acquire holds the lock. `hold_left_ms` is the leader's to fill in.
+pub enum Response {
+    /// The lock was granted. The leader fills in `hold_left_ms`.
     Granted(Grant),
-    /// The acquire waits; another answer to the same request follows.
+    /// The acquire is queued. A final response follows.
     Queued {
-        /// Its place in line when it lined up, from 1.
+        /// 1-based queue position at the time it was enqueued.
         position: u32,
     },
-    /// The acquire waited as long as it asked to.
+    /// The lock was not granted within `wait_ms`.
     TimedOut,
-    /// The acquire was cancelled while it waited.
+    /// The acquire was cancelled while queued.
     Cancelled,
-    /// The acquire had been granted, and has lost its hold since.
+    /// The acquire was granted, but the hold has since ended.
     Lost {
-        /// The token that it had.
+        /// Token of the ended hold.
         token: FencingToken,
-        /// How it lost it.
+        /// Why the hold ended.
         reason: EndReason,
     },
-    /// The release or cancel was done.
+    /// The release, cancel or value update succeeded.
     Done,
-    /// The release names no live hold.
+    /// The request does not match a live hold.
     StaleToken,
-    /// The request id's outcome is not known any more, or never was to be.
+    /// The request id can no longer be used, and no result is retained for it.
     StaleRequest,
-    /// Over a limit; nothing changed.
+    /// A limit was exceeded. The request had no effect.
     Limit(LimitKind),
-    /// This field contradicts what is known; nothing changed.
+    /// The named field is invalid. The request had no effect.
     Invalid(&'static str),
-    /// This field asks for what is not built; nothing changed.
+    /// The named field requests an unimplemented feature. The request had no effect.
     Unsupported(&'static str),
     /// The session has ended.
     SessionExpired,
-    /// There never was such a session.
+    /// The session never existed.
     SessionUnknown,
 }
 
-impl Answer {
-    /// The answer in one word.
+impl Response {
+    /// Returns the corresponding wire status.
     pub fn status(&self) -> Status {
         match self {
-            Answer::Granted(_) | Answer::Done => Status::Ok,
-            Answer::Queued { .. } => Status::Queued,
-            Answer::TimedOut => Status::TimedOut,
-            Answer::Cancelled => Status::Cancelled,
-            Answer::Lost { .. } => Status::Lost,
-            Answer::StaleToken => Status::StaleToken,
-            Answer::StaleRequest => Status::StaleRequest,
-            Answer::Limit(_) => Status::Limit,
-            Answer::Invalid(_) => Status::Invalid,
-            Answer::Unsupported(_) => Status::Unsupported,
-            Answer::SessionExpired => Status::SessionExpired,
-            Answer::SessionUnknown => Status::SessionUnknown,
+            Response::Granted(_) | Response::Done => Status::Ok,
+            Response::Queued { .. } => Status::Queued,
+            Response::TimedOut => Status::TimedOut,
+            Response::Cancelled => Status::Cancelled,
+            Response::Lost { .. } => Status::Lost,
+            Response::StaleToken => Status::StaleToken,
+            Response::StaleRequest => Status::StaleRequest,
+            Response::Limit(_) => Status::Limit,
+            Response::Invalid(_) => Status::Invalid,
+            Response::Unsupported(_) => Status::Unsupported,
+            Response::SessionExpired => Status::SessionExpired,
+            Response::SessionUnknown => Status::SessionUnknown,
         }
     }
 }
 
-/// One thing that an entry did.
+/// One effect of applying an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A request is answered: the entry's own, or an acquire that waited.
+    /// A response to the entry's own request or to a queued acquire.
     Reply {
-        /// The session that asked.
+        /// The requesting session.
         session: SessionId,
-        /// Which of its requests.
+        /// The request being responded to.
         request_id: RequestId,
-        /// The answer.
-        answer: Answer,
+        /// The response.
+        response: Response,
     },
-    /// The entry's `OpenSession` has a session.
+    /// `OpenSession` succeeded.
     Opened {
         /// The session.
         session: SessionId,
-        /// Its TTL, in ms.
+        /// The granted TTL.
         ttl_ms: u32,
-        /// Whether this entry made it; otherwise the nonce found it.
+        /// `false` if the nonce matched an existing session.
         is_new: bool,
     },
-    /// The entry's `OpenSession` was refused; nothing changed.
-    OpenRefused {
-        /// Why: a limit or an invalid field.
-        answer: Answer,
+    /// `OpenSession` was rejected and had no effect.
+    OpenRejected {
+        /// The exceeded limit or invalid field.
+        response: Response,
     },
-    /// An acquire waits, or its wait was sent again: its timer runs for this long from now, or ends earlier.
+    /// An acquire was queued, or a queued one was retried. Its timer must fire within `wait_ms`.
     WaitStarted {
         /// The session.
         session: SessionId,
         /// The request id of the acquire.
         acquire_id: RequestId,
-        /// How long, in ms.
+        /// Wait timeout, counted from now.
         wait_ms: u32,
     },
-    /// An acquire waits no more; its timer is not needed.
+    /// An acquire left the queue, so its timer can be cancelled.
     WaitEnded {
         /// The session.
         session: SessionId,
         /// The request id of the acquire.
         acquire_id: RequestId,
     },
-    /// A holder shows something else than before.
-    DataReplaced {
+    /// A hold's value was replaced.
+    ValueChanged {
         /// The session.
         session: SessionId,
-        /// The request id of the acquire that holds.
+        /// The request id of the acquire.
         acquire_id: RequestId,
     },
     /// A hold has ended.
     HoldEnded {
         /// The session.
         session: SessionId,
-        /// The request id of the acquire that held.
+        /// The request id of the acquire.
         acquire_id: RequestId,
-        /// The lock.
+        /// The lock name.
         name: Arc<str>,
-        /// The token that it had.
+        /// Token of the ended hold.
         token: FencingToken,
-        /// Since when it held, in ms since 1970 began; 0 when nobody knew.
+        /// Grant time in Unix milliseconds, or 0 if unknown.
         since_ms: u64,
-        /// Why.
+        /// Why the hold ended.
         reason: EndReason,
     },
-    /// The entry's `EndHold` names no live hold; nothing changed.
-    HoldNotEnded,
-    /// A session has ended; whatever it still has outstanding is `SESSION_EXPIRED`.
+    /// `EndHold` did not match a live hold and had no effect.
+    HoldNotFound,
+    /// A session ended. Its outstanding requests fail with `SESSION_EXPIRED`.
     SessionEnded {
         /// The session.
         session: SessionId,
-        /// Why.
+        /// Why the session ended.
         reason: EndReason,
-        /// How many holds it had; not counted for one that has expired.
+        /// Number of holds released. Always 0 on expiry.
         released_total: u32,
-        /// The names of the first of them (at most `VIEW_ROWS_MAX`), likewise.
+        /// Names of the first `VIEW_ROWS_MAX` released locks. Empty on expiry.
         released: Vec<Arc<str>>,
     },
-    /// Something is left for a `Reap` entry.
+    /// Work remains for a `Reap` entry.
     ReapNeeded,
 }
 
-/// A final answer that is kept until its client has seen it.
+/// The result of a completed request, retained until the client acknowledges it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Settled {
+pub(crate) enum FinalResult {
     TimedOut,
     Cancelled,
     Lost { token: FencingToken, reason: EndReason },
@@ -164,24 +163,24 @@ pub(crate) enum Settled {
     StaleToken,
 }
 
-impl Settled {
-    pub(crate) fn answer(self) -> Answer {
+impl FinalResult {
+    pub(crate) fn response(self) -> Response {
         match self {
-            Settled::TimedOut => Answer::TimedOut,
-            Settled::Cancelled => Answer::Cancelled,
-            Settled::Lost { token, reason } => Answer::Lost { token, reason },
-            Settled::Done => Answer::Done,
-            Settled::StaleToken => Answer::StaleToken,
+            FinalResult::TimedOut => Response::TimedOut,
+            FinalResult::Cancelled => Response::Cancelled,
+            FinalResult::Lost { token, reason } => Response::Lost { token, reason },
+            FinalResult::Done => Response::Done,
+            FinalResult::StaleToken => Response::StaleToken,
         }
     }
 
     pub(crate) fn words(self) -> [u64; 3] {
         match self {
-            Settled::TimedOut => [1, 0, 0],
-            Settled::Cancelled => [2, 0, 0],
-            Settled::Lost { token, reason } => [3, token.0, reason as u64],
-            Settled::Done => [4, 0, 0],
-            Settled::StaleToken => [5, 0, 0],
+            FinalResult::TimedOut => [1, 0, 0],
+            FinalResult::Cancelled => [2, 0, 0],
+            FinalResult::Lost { token, reason } => [3, token.0, reason as u64],
+            FinalResult::Done => [4, 0, 0],
+            FinalResult::StaleToken => [5, 0, 0],
         }
     }
 }

@@ -1,25 +1,25 @@
-//! Who gets a lock next: strict first come, first served across modes (docs/SEMANTICS.md, "Promote").
+//! Promotes waiters to holders in strict FIFO order across modes (`docs/SEMANTICS.md`, "Promote").
 //!
-//! Invariant: nobody is granted a lock that somebody live holds to whom he would be one too many, nor one of which an ended
-//! session has still a hold; and nobody in line is passed by who came later. Deliberately absent: what made room.
+//! A grant never conflicts with a live hold or overtakes an earlier waiter. Holds of ended sessions are
+//! removed before the lock is granted again.
 
 use lockstep_wire::FencingToken;
 use lockstep_wire::mutant::{self, Mutant};
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
 
-use super::outcome::{Answer, Outcome, Outcomes};
-use super::record::{HoldSlot, LockSlot, Title};
+use super::outcome::{Outcome, Outcomes, Response};
+use super::record::{GrantInfo, HoldSlot, LockSlot};
 use super::state::{Candidate, Table};
 
 /// How live sessions hold a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Occupancy {
-    /// Nobody does.
+    /// No live holders.
     Vacant,
-    /// So many do together, under one fence.
+    /// Shared holders, which all have the same fence.
     Shared { holders: u32, fence: FencingToken },
-    /// One does alone, or several as holders of a semaphore; `permits` is the smallest number that any of them allows.
+    /// An exclusive holder or semaphore holders. `permits` is the minimum over all holders.
     Counted { holders: u32, permits: u16 },
 }
 
@@ -31,8 +31,8 @@ impl Occupancy {
         }
     }
 
-    /// With one more, who was admitted.
-    fn and(self, mode: Mode, fence: FencingToken) -> Occupancy {
+    /// Returns the occupancy after adding an admitted holder.
+    fn with_holder(self, mode: Mode, fence: FencingToken) -> Occupancy {
         let holders = self.holders() + 1;
         match (self, mode) {
             (_, Mode::Shared) => Occupancy::Shared { holders, fence },
@@ -45,7 +45,6 @@ impl Occupancy {
 }
 
 impl Table {
-    /// How the lock is held by live sessions.
     pub(crate) fn occupancy(&self, lock: LockSlot) -> Occupancy {
         let mut live = self.locks[lock]
             .holds
@@ -57,14 +56,16 @@ impl Table {
             Mode::Exclusive => Occupancy::Counted { holders: 1, permits: 1 },
             Mode::Shared => Occupancy::Shared { holders: self.live_holds_len(lock), fence: first.fence },
             Mode::Permits(_) => {
-                let one = Occupancy::Vacant.and(first.mode, first.fence);
-                live.fold(one, |all, hold| all.and(hold.mode, hold.fence))
+                let initial = Occupancy::Vacant.with_holder(first.mode, first.fence);
+                live.fold(initial, |occupancy, hold| occupancy.with_holder(hold.mode, hold.fence))
             }
         }
     }
 
-    /// Whether one more may hold it like this: with it there are no more than the least of the numbers that it and the holders
-    /// allow. Sharers and others exclude each other.
+    /// Returns whether a new holder in `mode` is compatible with the current holders.
+    ///
+    /// The new holder count must not exceed any holder's permits, including its own. Shared holds conflict
+    /// with all other modes.
     pub(crate) fn admits(&self, occupancy: Occupancy, mode: Mode) -> bool {
         let limit = self.limits.holders_per_lock_max;
         match (occupancy, mode) {
@@ -80,7 +81,7 @@ impl Table {
         }
     }
 
-    /// A hold that an ended session has left; `occupancy` tells whether there is one.
+    /// Finds an unreaped hold of an ended session. `occupancy` avoids the scan if there is none.
     pub(crate) fn dead_hold(&self, lock: LockSlot, occupancy: Occupancy) -> Option<HoldSlot> {
         let holds = &self.locks[lock].holds;
         if holds.len() <= occupancy.holders() || mutant::is(Mutant::DeadHoldsLinger) {
@@ -89,8 +90,8 @@ impl Table {
         holds.iter(&self.holds).find(|(_, hold)| !self.is_live(hold.session)).map(|(slot, _)| slot)
     }
 
-    /// The lowest place that no holder of a semaphore has.
-    #[expect(clippy::cast_possible_truncation, reason = "there are 64 places in a word")]
+    /// Returns the lowest unused semaphore slot.
+    #[expect(clippy::cast_possible_truncation, reason = "a bit index is below 64")]
     fn free_slot(&self, lock: LockSlot) -> u16 {
         let holds = &self.locks[lock].holds;
         if mutant::is(Mutant::SlotByCount) {
@@ -99,20 +100,19 @@ impl Table {
         let free = (0..u16::MAX).step_by(64).find_map(|first| {
             let taken =
                 holds.iter(&self.holds).fold(0_u64, |taken, (_, hold)| match hold.slot.checked_sub(first) {
-                    Some(at @ 0..64) => taken | (1 << at),
+                    Some(bit @ 0..64) => taken | (1 << bit),
                     Some(_) | None => taken,
                 });
             (taken != u64::MAX).then(|| first + taken.trailing_ones() as u16)
         });
-        free.expect("a semaphore has fewer holders than places")
+        free.expect("a semaphore always has a free slot")
     }
 
     pub(crate) fn has_live_wait(&self, lock: LockSlot) -> bool {
         self.locks[lock].waits.iter(&self.waits).any(|(_, wait)| self.is_live(wait.session))
     }
 
-    /// How many hold the lock in the eyes of anybody. Records are counted one by one only while some are to be
-    /// reaped.
+    /// Counts the holds of live sessions. O(1) unless reaping is pending.
     pub(crate) fn live_holds_len(&self, lock: LockSlot) -> u32 {
         let holds = &self.locks[lock].holds;
         if self.reap_queue.is_empty() {
@@ -122,7 +122,7 @@ impl Table {
         live.fold(0, |count, _| count + 1)
     }
 
-    /// How many wait for it, likewise.
+    /// Counts the waits of live sessions. O(1) unless reaping is pending.
     pub(crate) fn live_waits_len(&self, lock: LockSlot) -> u32 {
         let waits = &self.locks[lock].waits;
         if self.reap_queue.is_empty() {
@@ -132,8 +132,8 @@ impl Table {
         live.fold(0, |count, _| count + 1)
     }
 
-    /// Grants a lock, of which nothing dead is left, to somebody whom its occupancy admits.
-    pub(crate) fn grant_of_new(&mut self, candidate: Candidate, occupancy: Occupancy) -> Grant {
+    /// Grants the lock. `occupancy` must admit the candidate, and dead holds must already be removed.
+    pub(crate) fn grant(&mut self, candidate: Candidate, occupancy: Occupancy) -> Grant {
         let token = match mutant::is(Mutant::TokenFromCounter) {
             true => FencingToken(u64::from(self.locks[candidate.lock].holds.len()) + 1),
             false => self.token(),
@@ -146,14 +146,16 @@ impl Table {
             Mode::Permits(_) => self.free_slot(candidate.lock),
             Mode::Exclusive | Mode::Shared => 0,
         };
-        let hold = self.add_hold(candidate, Title { token, fence, slot, since_ms: self.wall_ms() });
+        let hold = self.add_hold(candidate, GrantInfo { token, fence, slot, since_ms: self.wall_ms() });
         self.grant_of(hold)
     }
 
-    /// Promotes whoever the lock can be granted to, head first, as far as the budget goes; what is left is
-    /// marked. Deletes the lock when nothing of it is left. While the cell is quiet every line keeps its mark.
+    /// Promotes eligible waiters from the head of the queue, and deletes the lock if it becomes empty.
+    ///
+    /// If `budget` runs out, the rest is left as a pending promotion. During the grace period all promotions
+    /// stay pending.
     pub(crate) fn promote(&mut self, lock: LockSlot, budget: &mut u32, out: &mut Outcomes) {
-        if self.is_quiet() {
+        if self.in_grace_period() {
             return self.delete_if_empty(lock);
         }
         let mut occupancy = self.occupancy(lock);
@@ -178,15 +180,19 @@ impl Table {
             out.push(Outcome::WaitEnded { session, acquire_id });
             if is_live {
                 let mode = candidate.mode;
-                let grant = self.grant_of_new(candidate, occupancy);
-                occupancy = occupancy.and(mode, grant.fence);
-                out.push(Outcome::Reply { session, request_id: acquire_id, answer: Answer::Granted(grant) });
+                let grant = self.grant(candidate, occupancy);
+                occupancy = occupancy.with_holder(mode, grant.fence);
+                out.push(Outcome::Reply {
+                    session,
+                    request_id: acquire_id,
+                    response: Response::Granted(grant),
+                });
             }
         };
         if is_done {
-            self.clear_mark(lock);
+            self.clear_promotion(lock);
         } else {
-            self.set_mark(lock);
+            self.schedule_promotion(lock);
         }
         self.delete_if_empty(lock);
     }

@@ -1,7 +1,7 @@
-//! The end of sessions: irrevocable at once, carried out in slices (docs/SEMANTICS.md, sections 5 and 6).
+//! Ends sessions and reaps their records (`docs/SEMANTICS.md`, sections 5 and 6).
 //!
-//! Invariant: no entry takes more than the limit's transitions, and what is left over is part of the replicated
-//! state, so that whoever leads next carries on. Deliberately absent: who decides that a session has expired.
+//! A session ends immediately and irrevocably, but its records are removed in slices of at most
+//! `transitions_per_entry_max`. The remaining work is replicated state, so a new leader can continue it.
 
 use lockstep_wire::SessionId;
 use lockstep_wire::limit::VIEW_ROWS_MAX;
@@ -40,54 +40,56 @@ impl Table {
         self.reap_slice(out);
     }
 
-    /// Takes away what ended sessions left, as much as one entry may, then promotes what that made room for.
+    /// Removes records of ended sessions, then runs pending promotions, within one entry's budget.
     pub(crate) fn reap_slice(&mut self, out: &mut Outcomes) {
         let limit = self.limits.transitions_per_entry_max;
         let mut removals = 0;
         while removals < limit / 2 {
             let Some(slot) = self.reap_queue.front().copied() else { break };
             removals += 1;
-            match self.remove_first_of(slot, out) {
-                Some(lock) => self.note_departure(lock),
+            match self.reap_first_claim(slot, out) {
+                Some(lock) => self.on_claim_removed(lock),
                 None => self.delete_first_ended(),
             }
         }
         let mut budget = limit - removals;
-        while budget > 0 && !self.is_quiet() {
-            let Some((_, lock)) = self.marks.first_key_value() else { break };
+        while budget > 0 && !self.in_grace_period() {
+            let Some((_, lock)) = self.pending_promotions.first_key_value() else { break };
             budget -= 1;
             self.promote(*lock, &mut budget, out);
         }
     }
 
-    /// Removes the ended session's first hold, or else its first wait; tells the lock.
-    fn remove_first_of(&mut self, slot: SessionSlot, out: &mut Outcomes) -> Option<LockSlot> {
+    /// Removes an ended session's first hold, or else its first wait, and returns the lock.
+    fn reap_first_claim(&mut self, slot: SessionSlot, out: &mut Outcomes) -> Option<LockSlot> {
         let first_hold = self.holds_of(slot).next();
         if let Some(hold) = first_hold {
             return Some(self.reap_hold(hold, out));
         }
         let session = &self.sessions[slot];
         let claim = session.claims.first()?;
-        let ClaimState::Waits(wait) = claim.state else { panic!("no hold is left, so what is left waits") };
+        let ClaimState::Waiting(wait) = claim.state else {
+            panic!("only waits remain after all holds are reaped")
+        };
         out.push(Outcome::WaitEnded { session: session.id, acquire_id: claim.id });
         Some(self.remove_wait(wait).lock)
     }
 
-    /// Takes away a hold that an ended session has left; tells the lock.
+    /// Removes a hold of an ended session and returns its lock.
     pub(super) fn reap_hold(&mut self, slot: HoldSlot, out: &mut Outcomes) -> LockSlot {
-        let left = self.remove_hold(slot);
-        let reason = self.sessions[left.session].ended.expect("only ended sessions are reaped");
-        let (session, acquire_id, lock) = (left.session_id, left.acquire_id, left.lock);
-        let (token, since_ms) = (left.token, left.since_ms);
+        let removed = self.remove_hold(slot);
+        let reason = self.sessions[removed.session].ended.expect("only ended sessions are reaped");
+        let (session, acquire_id, lock) = (removed.session_id, removed.acquire_id, removed.lock);
+        let (token, since_ms) = (removed.token, removed.since_ms);
         let name = self.locks[lock].name.clone();
         out.push(Outcome::HoldEnded { session, acquire_id, name, token, since_ms, reason });
         lock
     }
 
-    /// The lock lost a hold or a wait: marks it for promotion in this entry or a later one.
-    fn note_departure(&mut self, lock: LockSlot) {
+    /// Schedules a promotion if the lock has waiters, or deletes the lock if it is empty.
+    fn on_claim_removed(&mut self, lock: LockSlot) {
         if !self.locks[lock].waits.is_empty() {
-            self.set_mark(lock);
+            self.schedule_promotion(lock);
         }
         self.delete_if_empty(lock);
     }
@@ -95,8 +97,8 @@ impl Table {
     /// The holds of a session, in the order of their acquire ids.
     fn holds_of(&self, slot: SessionSlot) -> impl Iterator<Item = HoldSlot> {
         self.sessions[slot].claims.iter().filter_map(|claim| match claim.state {
-            ClaimState::Holds(hold) => Some(hold),
-            ClaimState::Waits(_) => None,
+            ClaimState::Holding(hold) => Some(hold),
+            ClaimState::Waiting(_) => None,
         })
     }
 }

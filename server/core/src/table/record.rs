@@ -1,8 +1,8 @@
-//! The records of the table: sessions, locks, holds and waits.
+//! The table's records: sessions, locks, holds and waits.
 //!
-//! Invariant: a claim of a session and its hold or wait name each other, and these bear the session's id. What the acquire asked
-//! for stands there as well, and whether its grant was seen, so that a snapshot of locks looks at no session and no claim.
-//! Deliberately absent: what moves them.
+//! A session's claim and the corresponding hold or wait refer to each other. Holds and waits also store the
+//! session id, the request fingerprint and (for holds) the seen flag, so a snapshot can encode a lock without
+//! reading any session.
 
 use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, LogIndex, Nonce, RequestId, SessionId};
 
-use super::chain::{Chain, Linked, Links};
 use super::digest::{self, Fact};
-use super::outcome::Settled;
+use super::list::{Linked, Links, List};
+use super::outcome::FinalResult;
 use super::slab::Slot;
 
 macro_rules! slot {
@@ -25,7 +25,7 @@ macro_rules! slot {
         impl Slot for $name {
             fn new(number: u32) -> Self {
                 let number = number.checked_add(1).and_then(NonZeroU32::new);
-                $name(number.expect("the limits keep the slots below 2^32"))
+                $name(number.expect("slot numbers fit in u32"))
             }
             fn number(self) -> u32 {
                 self.0.get() - 1
@@ -35,7 +35,7 @@ macro_rules! slot {
 }
 
 slot!(
-    /// Where a session's record is, for arrays beside the table; stays while the record exists, then is reused.
+    /// Slab index of a session, usable as a key for side tables. Reused after the record is removed.
     pub SessionSlot
 );
 slot!(
@@ -49,7 +49,7 @@ slot!(
 );
 
 impl SessionSlot {
-    /// As an index into an array of one element per slot.
+    /// Returns the zero-based index.
     pub fn index(self) -> usize {
         self.number() as usize
     }
@@ -62,30 +62,31 @@ pub(crate) struct Session {
     pub(crate) client_id: Box<str>,
     pub(crate) ttl_ms: u32,
     pub(crate) nonce: Nonce,
-    /// A hash of what never changes.
-    pub(crate) identity: u64,
+    /// Hash of the immutable fields.
+    pub(crate) identity_hash: u64,
     pub(crate) ended: Option<EndReason>,
-    /// Its place in the reap queue, once ended.
-    pub(crate) reap_place: u64,
-    /// For how long leaders have not heard of it, as far as that was logged; at most its TTL.
+    /// Sequence number in the reap queue, set when the session ends.
+    pub(crate) reap_seq: u64,
+    /// Logged time without keep-alives, capped at the TTL.
     pub(crate) silence_ms: u32,
     /// The highest request id that was consumed.
     pub(crate) highest: RequestId,
-    /// The ids below it that were not; ascending.
+    /// Unconsumed ids below `highest`, in ascending order.
     pub(crate) gaps: Vec<RequestId>,
-    /// What it waits for and holds; ascending.
+    /// Holds and waits, sorted by acquire id.
     pub(crate) claims: Vec<Claim>,
-    /// The final answers that the client has not said it has seen; ascending.
-    pub(crate) kept: Vec<Kept>,
-    /// How many of the claims wait.
+    /// Results that the client has not acknowledged, sorted by request id.
+    pub(crate) retained: Vec<Retained>,
+    /// Number of claims that are waits.
     pub(crate) waiting: usize,
-    /// How many of the claims hold without that their client has said that it knows.
+    /// Number of holds whose grant the client has not acknowledged.
     pub(crate) unseen: usize,
-    /// The last snapshot that has a copy of the record, or that is older than it. Not replicated.
+    /// Generation of the latest snapshot that needs no further copy of this record, because it already has
+    /// one or predates the record. Not replicated.
     pub(crate) copied_for: u64,
 }
 
-/// Where an acquire waits or holds.
+/// A session's reference to one of its holds or waits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claim {
     pub(crate) id: RequestId,
@@ -94,29 +95,29 @@ pub(crate) struct Claim {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClaimState {
-    Waits(WaitSlot),
-    Holds(HoldSlot),
+    Waiting(WaitSlot),
+    Holding(HoldSlot),
 }
 
-/// A final answer that is kept.
+/// A result retained for retries.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Kept {
+pub(crate) struct Retained {
     pub(crate) id: RequestId,
-    pub(crate) content: u64,
-    pub(crate) settled: Settled,
+    pub(crate) fingerprint: u64,
+    pub(crate) result: FinalResult,
 }
 
-/// A name that somebody holds or waits for.
+/// A lock with at least one hold or wait.
 #[derive(Clone, Debug)]
 pub(crate) struct Lock {
     pub(crate) name: Arc<str>,
     pub(crate) name_hash: u64,
-    /// In the order of granting.
-    pub(crate) holds: Chain<HoldSlot>,
-    /// First come, first in line.
-    pub(crate) waits: Chain<WaitSlot>,
-    /// Its place among the marks: its promotion must continue.
-    pub(crate) mark: Option<NonZeroU64>,
+    /// In grant order.
+    pub(crate) holds: List<HoldSlot>,
+    /// In FIFO order.
+    pub(crate) waits: List<WaitSlot>,
+    /// Key in `Table::pending_promotions`, if a promotion is pending.
+    pub(crate) promotion_seq: Option<NonZeroU64>,
     /// See [`Session::copied_for`].
     pub(crate) copied_for: u64,
 }
@@ -125,33 +126,32 @@ pub(crate) struct Lock {
 #[derive(Clone, Debug)]
 pub(crate) struct Hold {
     pub(crate) session: SessionSlot,
-    /// The id of that session.
     pub(crate) session_id: SessionId,
     pub(crate) lock: LockSlot,
     pub(crate) acquire_id: RequestId,
-    /// What the acquire asked for.
-    pub(crate) content: u64,
+    /// Fingerprint of the acquire request.
+    pub(crate) fingerprint: u64,
     pub(crate) mode: Mode,
     pub(crate) token: FencingToken,
     pub(crate) fence: FencingToken,
-    /// Its place among the holders of a semaphore; 0 otherwise.
+    /// Semaphore slot, or 0 in other modes.
     pub(crate) slot: u16,
-    /// What the wall clock showed then, see [`Table::wall_ms`](super::state::Table::wall_ms).
+    /// Grant time, from [`Table::wall_ms`](super::state::Table::wall_ms).
     pub(crate) since_ms: u64,
-    pub(crate) data: Box<[u8]>,
-    pub(crate) data_hash: u64,
-    /// The client has said that it knows of the grant.
+    pub(crate) value: Box<[u8]>,
+    pub(crate) value_hash: u64,
+    /// Whether the client has acknowledged the grant.
     pub(crate) is_seen: bool,
     pub(crate) links: Links<HoldSlot>,
 }
 
-/// What a holder can show for itself.
+/// The fields of a hold that are assigned when it is granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Title {
+pub(crate) struct GrantInfo {
     pub(crate) token: FencingToken,
     pub(crate) fence: FencingToken,
     pub(crate) slot: u16,
-    /// Since when, for people; see [`Hold::since_ms`].
+    /// See [`Hold::since_ms`]. Informational only.
     pub(crate) since_ms: u64,
 }
 
@@ -159,21 +159,20 @@ pub(crate) struct Title {
 #[derive(Clone, Debug)]
 pub(crate) struct Wait {
     pub(crate) session: SessionSlot,
-    /// The id of that session.
     pub(crate) session_id: SessionId,
     pub(crate) lock: LockSlot,
     pub(crate) acquire_id: RequestId,
-    /// What the acquire asked for.
-    pub(crate) content: u64,
+    /// Fingerprint of the acquire request.
+    pub(crate) fingerprint: u64,
     pub(crate) mode: Mode,
-    pub(crate) data: Box<[u8]>,
-    pub(crate) data_hash: u64,
+    pub(crate) value: Box<[u8]>,
+    pub(crate) value_hash: u64,
     pub(crate) wait_ms: u32,
-    /// Its place in line when it lined up, from 1.
+    /// 1-based queue position at the time it was enqueued.
     pub(crate) position: u32,
-    /// The entry with which it lined up.
-    pub(crate) since: LogIndex,
-    /// What the wall clock showed then, see [`Table::wall_ms`](super::state::Table::wall_ms).
+    /// Index of the entry that enqueued it.
+    pub(crate) enqueue_index: LogIndex,
+    /// Enqueue time, from [`Table::wall_ms`](super::state::Table::wall_ms).
     pub(crate) since_ms: u64,
     pub(crate) links: Links<WaitSlot>,
 }
@@ -201,20 +200,23 @@ impl Session {
         self.ended.is_none()
     }
 
-    /// What still needs a place for its outcome: docs/SEMANTICS.md, "Load".
-    pub(crate) fn load(&self) -> usize {
-        self.kept.len() + self.waiting + self.unseen
+    /// Number of requests that occupy the request window (`docs/SEMANTICS.md`, "Load").
+    pub(crate) fn window_load(&self) -> usize {
+        self.retained.len() + self.waiting + self.unseen
     }
 
     pub(crate) fn claim(&self, id: RequestId) -> Option<&Claim> {
-        self.claims.binary_search_by_key(&id, |claim| claim.id).ok().map(|at| &self.claims[at])
+        self.claims.binary_search_by_key(&id, |claim| claim.id).ok().map(|index| &self.claims[index])
     }
 
-    pub(crate) fn kept(&self, id: RequestId) -> Option<&Kept> {
-        self.kept.binary_search_by_key(&id, |kept| kept.id).ok().map(|at| &self.kept[at])
+    pub(crate) fn retained(&self, id: RequestId) -> Option<&Retained> {
+        self.retained
+            .binary_search_by_key(&id, |retained| retained.id)
+            .ok()
+            .map(|index| &self.retained[index])
     }
 
-    /// Whether this id was never consumed and still may be.
+    /// Returns whether `id` is unconsumed and still usable.
     pub(crate) fn is_new(&self, id: RequestId) -> bool {
         id > self.highest || self.gaps.binary_search(&id).is_ok()
     }
@@ -223,7 +225,7 @@ impl Session {
         let ended = self.ended.map_or(0, |reason| reason as u64 + 1);
         digest::fact(
             Fact::Session,
-            &[self.identity, self.highest.0, ended, self.reap_place, u64::from(self.silence_ms)],
+            &[self.identity_hash, self.highest.0, ended, self.reap_seq, u64::from(self.silence_ms)],
         )
     }
 
@@ -231,14 +233,14 @@ impl Session {
         digest::fact(Fact::Gap, &[self.id.0, gap.0])
     }
 
-    pub(crate) fn kept_fact(&self, kept: &Kept) -> u64 {
-        let [kind, first, second] = kept.settled.words();
-        digest::fact(Fact::Outcome, &[self.id.0, kept.id.0, kept.content, kind, first, second])
+    pub(crate) fn retained_fact(&self, retained: &Retained) -> u64 {
+        let [kind, first, second] = retained.result.words();
+        digest::fact(Fact::Outcome, &[self.id.0, retained.id.0, retained.fingerprint, kind, first, second])
     }
 }
 
-/// The hash of what never changes in a session.
-pub(crate) fn identity(id: SessionId, client_id: &str, ttl_ms: u32, nonce: Nonce) -> u64 {
+/// Hashes a session's immutable fields.
+pub(crate) fn identity_hash(id: SessionId, client_id: &str, ttl_ms: u32, nonce: Nonce) -> u64 {
     let client = digest::bytes(client_id.as_bytes());
     digest::fact(Fact::Session, &[id.0, client, u64::from(ttl_ms), digest::bytes(&nonce.0)])
 }
@@ -248,14 +250,14 @@ impl Lock {
         self.holds.is_empty() && self.waits.is_empty()
     }
 
-    pub(crate) fn mark_fact(&self, place: NonZeroU64) -> u64 {
-        digest::fact(Fact::Mark, &[place.get(), self.name_hash])
+    pub(crate) fn promotion_fact(&self, seq: NonZeroU64) -> u64 {
+        digest::fact(Fact::PendingPromotion, &[seq.get(), self.name_hash])
     }
 }
 
 impl Hold {
-    pub(crate) fn title(&self) -> Title {
-        Title { token: self.token, fence: self.fence, slot: self.slot, since_ms: self.since_ms }
+    pub(crate) fn grant_info(&self) -> GrantInfo {
+        GrantInfo { token: self.token, fence: self.fence, slot: self.slot, since_ms: self.since_ms }
     }
 
     pub(crate) fn fact(&self, name_hash: u64) -> u64 {
@@ -263,13 +265,13 @@ impl Hold {
             self.session_id.0,
             name_hash,
             self.acquire_id.0,
-            self.content,
+            self.fingerprint,
             u64::from(self.mode.permits()),
             self.token.0,
             self.fence.0,
             u64::from(self.slot),
             self.since_ms,
-            self.data_hash,
+            self.value_hash,
             u64::from(self.is_seen),
         ];
         digest::fact(Fact::Hold, &words)
@@ -282,12 +284,12 @@ impl Wait {
             self.session_id.0,
             name_hash,
             self.acquire_id.0,
-            self.content,
+            self.fingerprint,
             u64::from(self.mode.permits()),
-            self.data_hash,
+            self.value_hash,
             u64::from(self.wait_ms),
             u64::from(self.position),
-            self.since.0,
+            self.enqueue_index.0,
             self.since_ms,
         ];
         digest::fact(Fact::Wait, &words)
@@ -301,7 +303,8 @@ mod tests {
 
     #[test]
     fn records_stay_small() {
-        // There are a million of some: each byte is a MiB of memory, and half of what a start does is to touch that.
+        // With a million records each byte costs 1 MiB, and touching that memory takes half of the startup
+        // time.
         let bytes = [
             Slab::<SessionSlot, Session>::slot_bytes(),
             Slab::<LockSlot, Lock>::slot_bytes(),

@@ -1,32 +1,29 @@
-//! Records in slots that do not move.
+//! A paged slab allocator with typed keys.
 //!
-//! Invariant: a slot names the same record from `insert` to `remove`; a freed slot is reused before a new one is
-//! made. Growth adds a page and moves nothing, so that no insert stalls for the size of what is there.
-//! Deliberately absent: any order that behaviour may depend on.
+//! A slot refers to the same record from `insert` to `remove`, and freed slots are reused first. Growth adds
+//! a page without moving records, so insert latency is independent of size. Replicated behaviour must not
+//! depend on slot order.
 
 use std::marker::PhantomData;
 use std::ops::{Index, IndexMut};
 
 const PAGE_SLOTS: usize = 1024;
 
-/// A number of a slot that knows what its slab holds.
+/// A typed slab key.
 pub(crate) trait Slot: Copy + Eq {
-    /// From the number.
     fn new(number: u32) -> Self;
-    /// To the number.
     fn number(self) -> u32;
 }
 
 #[derive(Clone, Debug)]
-enum Place<T> {
-    Taken(T),
+enum Entry<T> {
+    Occupied(T),
     Free { next: Option<u32> },
 }
 
-/// Records of one kind.
 #[derive(Clone, Debug)]
 pub(crate) struct Slab<K, T> {
-    pages: Vec<Vec<Place<T>>>,
+    pages: Vec<Vec<Entry<T>>>,
     free: Option<u32>,
     len: usize,
     kind: PhantomData<K>,
@@ -37,30 +34,29 @@ impl<K: Slot, T> Slab<K, T> {
         Slab { pages: Vec::new(), free: None, len: 0, kind: PhantomData }
     }
 
-    /// What each record takes.
+    /// Memory used per slot.
     #[cfg(test)]
     pub(crate) fn slot_bytes() -> usize {
-        size_of::<Place<T>>()
+        size_of::<Entry<T>>()
     }
 
-    /// How many records there are.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// One above the highest slot that was ever taken.
+    /// Returns one past the highest slot ever used.
     pub(crate) fn slots_end(&self) -> u32 {
         let full = self.pages.len().saturating_sub(1) * PAGE_SLOTS;
         let slots = full + self.pages.last().map_or(0, Vec::len);
-        u32::try_from(slots).expect("the limits keep the slots below 2^32")
+        u32::try_from(slots).expect("slot numbers fit in u32")
     }
 
     pub(crate) fn insert(&mut self, record: T) -> K {
         self.len += 1;
         if let Some(number) = self.free {
-            let place = self.place_mut(number);
-            let Place::Free { next } = *place else { panic!("slot {number} is in the free list and taken") };
-            *place = Place::Taken(record);
+            let entry = self.entry_mut(number);
+            let Entry::Free { next } = *entry else { panic!("occupied slot {number} is in the free list") };
+            *entry = Entry::Occupied(record);
             self.free = next;
             return K::new(number);
         }
@@ -68,45 +64,42 @@ impl<K: Slot, T> Slab<K, T> {
         if self.pages.last().is_none_or(|page| page.len() == PAGE_SLOTS) {
             self.pages.push(Vec::with_capacity(PAGE_SLOTS));
         }
-        let page = self.pages.last_mut().expect("there is a page with room");
-        page.push(Place::Taken(record));
+        let page = self.pages.last_mut().expect("the last page has free capacity");
+        page.push(Entry::Occupied(record));
         K::new(number)
     }
 
-    /// Takes a record out.
-    ///
-    /// # Panics
-    /// When the slot is free.
+    /// Removes a record. Panics if the slot is free.
     pub(crate) fn remove(&mut self, slot: K) -> T {
         let number = slot.number();
         let next = self.free;
-        let place = std::mem::replace(self.place_mut(number), Place::Free { next });
-        let Place::Taken(record) = place else { panic!("slot {number} was free") };
+        let entry = std::mem::replace(self.entry_mut(number), Entry::Free { next });
+        let Entry::Occupied(record) = entry else { panic!("slot {number} was free") };
         self.free = Some(number);
         self.len -= 1;
         record
     }
 
-    /// Frees the last page with the records in it; tells whether there was one. What is left can be freed, and nothing else.
+    /// Drops the last page and returns whether there was one. Afterwards the slab may only be freed further
+    /// or dropped.
     pub(crate) fn free_page(&mut self) -> bool {
         self.pages.pop().is_some()
     }
 
-    /// The record in a slot, if it is taken.
     pub(crate) fn get(&self, slot: K) -> Option<&T> {
         let number = slot.number() as usize;
         match self.pages.get(number / PAGE_SLOTS)?.get(number % PAGE_SLOTS)? {
-            Place::Taken(record) => Some(record),
-            Place::Free { .. } => None,
+            Entry::Occupied(record) => Some(record),
+            Entry::Free { .. } => None,
         }
     }
 
-    /// Every slot that is taken, in the order of the numbers.
+    /// Iterates over the occupied slots in order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, &T)> {
         (0..self.slots_end()).map(K::new).filter_map(|slot| self.get(slot).map(|record| (slot, record)))
     }
 
-    fn place_mut(&mut self, number: u32) -> &mut Place<T> {
+    fn entry_mut(&mut self, number: u32) -> &mut Entry<T> {
         let number = number as usize;
         &mut self.pages[number / PAGE_SLOTS][number % PAGE_SLOTS]
     }
@@ -116,15 +109,15 @@ impl<K: Slot, T> Index<K> for Slab<K, T> {
     type Output = T;
 
     fn index(&self, slot: K) -> &T {
-        self.get(slot).expect("a slot that is kept names a record")
+        self.get(slot).expect("dangling slab key")
     }
 }
 
 impl<K: Slot, T> IndexMut<K> for Slab<K, T> {
     fn index_mut(&mut self, slot: K) -> &mut T {
-        match self.place_mut(slot.number()) {
-            Place::Taken(record) => record,
-            Place::Free { .. } => panic!("a slot that is kept names a record"),
+        match self.entry_mut(slot.number()) {
+            Entry::Occupied(record) => record,
+            Entry::Free { .. } => panic!("dangling slab key"),
         }
     }
 }
@@ -135,7 +128,7 @@ mod tests {
     use crate::table::SessionSlot;
 
     #[test]
-    fn slots_stay_and_freed_ones_are_reused_first() {
+    fn slots_are_stable_and_reused() {
         let mut slab: Slab<SessionSlot, u64> = Slab::new();
         let slots: Vec<SessionSlot> = (0..3000).map(|n| slab.insert(n)).collect();
         assert_eq!(slab.slots_end(), 3000);

@@ -1,29 +1,37 @@
-//! Snapshots of the table: its whole state as canonical bytes, written in slices while entries go on, and the table
-//! that comes of them (ARCHITECTURE section 4.5).
+//! Table snapshots: a canonical encoding of the state, written incrementally while entries are applied
+//! (`docs/design/snapshots.md`).
 //!
-//! A snapshot is a sequence of items, each a length in four bytes and then so many bytes. Numbers are little-endian;
-//! text and data stand behind a length in two bytes. The format is the core's own.
+//! A snapshot is a sequence of items, each prefixed with a `u32` length. Integers are little-endian. Strings
+//! and values are prefixed with a `u16` length. The items are, in order:
 //!
-//! | item | how many | fields |
-//! |---|---|---|
-//! | header | 1 | feature level u16, epoch u16, applied u64, digest u64, reap places u64, mark places u64, quiet u8, the eleven limits u32, sessions u32, locks u32, hash of the bytes before it u64 |
-//! | members | 1 | nothing while they are those of the birth; else highest id ever u16, members u16 and each, by id: node u16, incarnation 16 bytes, voter u8, address for members, address for clients |
-//! | session | as the header says, by id | id u64, client id, ttl_ms u32, nonce 16 bytes, silence_ms u32, highest u64, ended u8 (then reason u8, reap place u64), gaps u16 and each u64, outcomes u32 and each: id u64, content u64, kind u8 and its fields |
-//! | lock | as the header says, by name | name, mark u64 (its place, or 0), holds u32, waits u32; its holds and waits follow |
-//! | hold | in the order of granting | session u64, acquire id u64, content u64, permits u16, token u64, fence u64, slot u16, data, seen u8 |
-//! | wait | first in line first | session u64, acquire id u64, content u64, permits u16, data, wait_ms u32, position u32, since u64 |
+//! - **Header**: feature level u16, epoch u16, applied u64, digest u64, last reap seq u64, last promotion seq
+//!   u64, grace period u8, `wall_ms` u64, 11 limits u32, session count u32, lock count u32, hash of the
+//!   preceding fields u64.
+//! - **Members**: empty for the bootstrap membership. Otherwise highest node id u16, count u16, and for each
+//!   member by id: node u16, incarnation (16 bytes), voter u8, peer address, client address.
+//! - **Sessions**, by id: id u64, client id, `ttl_ms` u32, nonce (16 bytes), `silence_ms` u32, highest u64,
+//!   ended u8 (if set: reason u8, reap seq u64), gap count u16, each gap u64, result count u32, and for each
+//!   result: id u64, fingerprint u64, kind u8 and its fields.
+//! - **Locks**, by name: name, promotion seq u64 (0 if none), hold count u32, wait count u32.
 //!
-//! Kinds of outcomes: 1 timed out; 2 cancelled; 3 lost, then token u64 and reason u8; 4 done; 5 stale token.
+//! Each lock is followed by its holds and waits:
 //!
-//! What a session claims is said by its holds and waits, what is to be reaped and promoted by the places.
+//! - **Holds**, in grant order: session u64, acquire id u64, fingerprint u64, permits u16, token u64, fence
+//!   u64, slot u16, `since_ms` u64, value, seen u8.
+//! - **Waits**, in queue order: session u64, acquire id u64, fingerprint u64, permits u16, value, `wait_ms`
+//!   u32, position u32, enqueue index u64, `since_ms` u64.
 //!
-//! Invariant: the bytes are a function of the replicated state alone, however it was reached, and the state is a
-//! function of the bytes. Deliberately absent: files, their checksums, and the cell's state outside its table.
+//! Result kinds are 1 timed out, 2 cancelled, 3 lost (followed by token u64 and reason u8), 4 done and 5
+//! stale token.
+//!
+//! The loader rebuilds claims from the holds and waits, and the reap and promotion queues from the sequence
+//! numbers. Equal states encode to equal bytes regardless of their history, and the bytes fully determine the
+//! state.
 
-mod copies;
+mod arena;
 mod item;
 mod loader;
-mod lookahead;
+mod prefetch;
 mod writer;
 
 use std::fmt;
@@ -33,24 +41,24 @@ use lockstep_wire::DecodeError;
 pub use loader::{LockLoader, SessionLoader, TableLoader};
 pub(crate) use writer::SnapshotWriter;
 
-/// Why bytes are not the snapshot of a table.
+/// An error from loading a table snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotError {
-    /// An item does not have its layout.
-    Layout(DecodeError),
-    /// The snapshot was taken under other limits than the cell has.
-    OtherLimits,
-    /// The field contradicts what came before it.
-    Contradiction(&'static str),
+    /// An item is malformed.
+    Decode(DecodeError),
+    /// The snapshot's limits differ from the cell's.
+    LimitsMismatch,
+    /// The named field is inconsistent with earlier items.
+    Inconsistent(&'static str),
     /// Bytes follow the last item.
     Trailing,
-    /// The bytes end before the last item does.
+    /// The snapshot is truncated.
     Incomplete,
-    /// The state that came of the bytes is not the one that they are said to be of.
-    OtherDigest {
-        /// As the header says.
+    /// The digest of the loaded state does not match the header.
+    DigestMismatch {
+        /// The digest in the header.
         recorded: u64,
-        /// Of what was loaded.
+        /// The digest of the loaded state.
         loaded: u64,
     },
 }
@@ -58,15 +66,15 @@ pub enum SnapshotError {
 impl fmt::Display for SnapshotError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            SnapshotError::Layout(error) => write!(f, "an item of the snapshot is damaged: {error}"),
-            SnapshotError::OtherLimits => f.write_str("the snapshot was taken under other limits"),
-            SnapshotError::Contradiction(field) => {
-                write!(f, "`{field}` contradicts what the snapshot said before")
+            SnapshotError::Decode(error) => write!(f, "malformed snapshot item: {error}"),
+            SnapshotError::LimitsMismatch => f.write_str("snapshot limits differ from the cell's limits"),
+            SnapshotError::Inconsistent(field) => {
+                write!(f, "snapshot field `{field}` is inconsistent with earlier items")
             }
-            SnapshotError::Trailing => f.write_str("bytes follow the end of the snapshot"),
-            SnapshotError::Incomplete => f.write_str("the snapshot ends too early"),
-            SnapshotError::OtherDigest { recorded, loaded } => {
-                write!(f, "the snapshot's state has digest {loaded:016x}, not {recorded:016x} as it says")
+            SnapshotError::Trailing => f.write_str("trailing bytes after the snapshot"),
+            SnapshotError::Incomplete => f.write_str("snapshot is truncated"),
+            SnapshotError::DigestMismatch { recorded, loaded } => {
+                write!(f, "snapshot digest mismatch: expected {recorded:016x}, computed {loaded:016x}")
             }
         }
     }
@@ -76,6 +84,6 @@ impl std::error::Error for SnapshotError {}
 
 impl From<DecodeError> for SnapshotError {
     fn from(error: DecodeError) -> SnapshotError {
-        SnapshotError::Layout(error)
+        SnapshotError::Decode(error)
     }
 }

@@ -1,8 +1,7 @@
-//! The table itself: its records, its indexes, and the steps that keep records, indexes and digest together.
+//! The table's records and indexes, and the primitive mutators on them.
 //!
-//! Invariant: every change of the replicated state goes through a step of this file or of `state/locks.rs`, and each
-//! step keeps the digest and lets a snapshot under way copy the record first. Deliberately absent: which step a command
-//! takes.
+//! All changes to replicated state go through this file or `state/locks.rs`. Each mutator updates the digest
+//! and lets a snapshot in progress copy the record first.
 
 mod locks;
 
@@ -13,9 +12,9 @@ use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
 
 use super::digest::{self, Digest, Fact};
 use super::limits::Limits;
-use super::names::Names;
+use super::name_map::NameMap;
 use super::record::{
-    Claim, ClaimState, Hold, HoldSlot, Kept, Lock, LockSlot, Session, SessionSlot, Wait, WaitSlot,
+    Claim, ClaimState, Hold, HoldSlot, Lock, LockSlot, Retained, Session, SessionSlot, Wait, WaitSlot,
 };
 use super::slab::Slab;
 use super::snapshot::SnapshotWriter;
@@ -29,60 +28,60 @@ pub struct Table {
     pub(crate) epoch: Epoch,
     pub(crate) limits: Limits,
     pub(crate) applied: LogIndex,
-    /// As the last entry about them says; none while they are those of the birth.
+    /// The last applied membership, or `None` for the bootstrap membership.
     members: Option<Membership>,
     pub(crate) sessions: Slab<SessionSlot, Session>,
     pub(crate) sessions_by_id: BTreeMap<SessionId, SessionSlot>,
     /// Live sessions only.
     pub(crate) sessions_by_nonce: BTreeMap<Nonce, SessionSlot>,
     pub(crate) locks: Slab<LockSlot, Lock>,
-    pub(crate) locks_by_name: Names<LockSlot>,
+    pub(crate) locks_by_name: NameMap<LockSlot>,
     pub(crate) holds: Slab<HoldSlot, Hold>,
     pub(crate) waits: Slab<WaitSlot, Wait>,
-    /// Ended sessions that still have records, first ended first.
+    /// Ended sessions that still have records, oldest first.
     pub(crate) reap_queue: VecDeque<SessionSlot>,
-    reap_places: u64,
-    /// Nothing is granted.
-    is_quiet: bool,
-    /// What the last entry about it said that the wall clock shows, in ms since 1970 began.
+    last_reap_seq: u64,
+    /// No lock is granted while this is set.
+    in_grace_period: bool,
+    /// Time from the last `Clock` entry, in Unix milliseconds.
     wall_ms: u64,
-    /// Locks whose promotion must continue, by place.
-    pub(crate) marks: BTreeMap<NonZeroU64, LockSlot>,
-    mark_places: u64,
+    /// Locks with a deferred promotion, by sequence number.
+    pub(crate) pending_promotions: BTreeMap<NonZeroU64, LockSlot>,
+    last_promotion_seq: u64,
     digest: Digest,
-    /// The snapshot that is under way.
+    /// The snapshot in progress.
     pub(super) snapshot: Option<Box<SnapshotWriter>>,
-    pub(super) snapshots_begun: u64,
-    /// What is left of those that are over, to be freed bit by bit.
-    pub(super) given_up: Vec<SnapshotWriter>,
+    pub(super) snapshot_generation: u64,
+    /// Writers of finished or abandoned snapshots, freed incrementally.
+    pub(super) retired_writers: Vec<SnapshotWriter>,
 }
 
-/// What a cell is besides its records, its limits and its digest.
+/// The table's scalar state, excluding its limits and digest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CellNumbers {
+pub(crate) struct TableMeta {
     pub(crate) epoch: Epoch,
     pub(crate) applied: LogIndex,
-    /// The place in the reap queue that was given last.
-    pub(crate) reap_places: u64,
-    /// The place among the marks that was given last.
-    pub(crate) mark_places: u64,
-    pub(crate) is_quiet: bool,
+    /// The last sequence number assigned in the reap queue.
+    pub(crate) last_reap_seq: u64,
+    /// The last sequence number assigned to a pending promotion.
+    pub(crate) last_promotion_seq: u64,
+    pub(crate) in_grace_period: bool,
     pub(crate) wall_ms: u64,
 }
 
 impl Table {
-    /// The state before the first entry.
+    /// Creates an empty table.
     ///
     /// # Panics
-    /// When the limits contradict each other.
+    /// Panics if the limits are inconsistent.
     pub fn new(epoch: Epoch, limits: Limits) -> Table {
-        limits.assert_coherent();
-        Table::without_records(limits, CellNumbers { epoch, ..CellNumbers::default() })
+        limits.assert_valid();
+        Table::from_meta(limits, TableMeta { epoch, ..TableMeta::default() })
     }
 
-    /// A cell in which there is nothing yet.
-    pub(crate) fn without_records(limits: Limits, numbers: CellNumbers) -> Table {
-        let CellNumbers { epoch, applied, reap_places, mark_places, is_quiet, wall_ms } = numbers;
+    /// Creates a table without records.
+    pub(crate) fn from_meta(limits: Limits, meta: TableMeta) -> Table {
+        let TableMeta { epoch, applied, last_reap_seq, last_promotion_seq, in_grace_period, wall_ms } = meta;
         let mut table = Table {
             epoch,
             limits,
@@ -92,80 +91,81 @@ impl Table {
             sessions_by_id: BTreeMap::new(),
             sessions_by_nonce: BTreeMap::new(),
             locks: Slab::new(),
-            locks_by_name: Names::new(),
+            locks_by_name: NameMap::new(),
             holds: Slab::new(),
             waits: Slab::new(),
             reap_queue: VecDeque::new(),
-            reap_places,
-            is_quiet,
+            last_reap_seq,
+            in_grace_period,
             wall_ms,
-            marks: BTreeMap::new(),
-            mark_places,
+            pending_promotions: BTreeMap::new(),
+            last_promotion_seq,
             digest: Digest::default(),
             snapshot: None,
-            snapshots_begun: 0,
-            given_up: Vec::new(),
+            snapshot_generation: 0,
+            retired_writers: Vec::new(),
         };
         table.digest.add(table.cell_fact());
         table
     }
 
-    /// The last entry that was applied.
+    /// Returns the index of the last applied entry.
     pub fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    /// The epoch that tokens and session ids carry.
+    /// Returns the epoch embedded in tokens and session ids.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The limits that requests are held against.
+    /// Returns the cell's limits.
     pub fn limits(&self) -> &Limits {
         &self.limits
     }
 
-    /// Who the members are; none while they are those of the birth.
+    /// Returns the last applied membership, or `None` if it is unchanged since bootstrap.
     pub fn members(&self) -> Option<&Membership> {
         self.members.as_ref()
     }
 
-    /// The digest of the replicated state; compared between replicas at the same applied index.
+    /// Returns the digest of the state. Replicas at the same applied index have equal digests.
     pub fn digest(&self) -> u64 {
         self.digest.value()
     }
 
-    /// How many session records there are, ended ones that are not reaped yet among them.
+    /// Returns the number of sessions, including ended ones that are not yet reaped.
     pub fn sessions_len(&self) -> usize {
         self.sessions.len()
     }
 
-    /// How many lock records there are.
+    /// Returns the number of locks.
     pub fn locks_len(&self) -> usize {
         self.locks.len()
     }
 
-    /// How many hold records there are, those of ended sessions that are not reaped yet among them.
+    /// Returns the number of holds, including unreaped holds of ended sessions.
     pub fn holds_len(&self) -> usize {
         self.holds.len()
     }
 
-    /// How many wait records there are, likewise.
+    /// Returns the number of waits, including unreaped waits of ended sessions.
     pub fn waits_len(&self) -> usize {
         self.waits.len()
     }
 
-    /// Whether a `Reap` entry has something to do.
+    /// Returns whether a `Reap` entry would make progress.
     pub fn needs_reaping(&self) -> bool {
-        !self.reap_queue.is_empty() || (!self.marks.is_empty() && !self.is_quiet)
+        !self.reap_queue.is_empty() || (!self.pending_promotions.is_empty() && !self.in_grace_period)
     }
 
-    /// Whether nothing is granted, because the cell was restored and those who held its locks before may not know yet.
-    pub fn is_quiet(&self) -> bool {
-        self.is_quiet
+    /// Returns whether grants are suspended after a restore, because former holders may still consider their
+    /// leases valid.
+    pub fn in_grace_period(&self) -> bool {
+        self.in_grace_period
     }
 
-    /// About what the wall clock showed when the last entry was made, in ms since 1970 began; 0 when nobody knew.
+    /// Returns the approximate time of the last entry in Unix milliseconds, or 0 if unknown.
     pub fn wall_ms(&self) -> u64 {
         self.wall_ms
     }
@@ -176,37 +176,40 @@ impl Table {
         self.digest.add(self.cell_fact());
     }
 
-    /// From now on locks are granted again; those that somebody waits for are marked.
-    pub(crate) fn end_quiet(&mut self) {
+    /// Resumes grants. Every lock with waiters already has a pending promotion.
+    pub(crate) fn end_grace_period(&mut self) {
         self.digest.remove(self.cell_fact());
-        self.is_quiet = false;
+        self.in_grace_period = false;
         self.digest.add(self.cell_fact());
     }
 
-    /// The token of what the entry that is being applied grants.
+    /// Returns the token for grants made by the entry being applied.
     pub(crate) fn token(&self) -> FencingToken {
-        FencingToken(self.epoch.with(self.applied))
+        FencingToken(self.epoch.with_index(self.applied))
     }
 
     pub(crate) fn is_live(&self, session: SessionSlot) -> bool {
         self.sessions[session].is_live()
     }
 
-    pub(crate) fn numbers(&self) -> CellNumbers {
-        CellNumbers {
+    pub(crate) fn meta(&self) -> TableMeta {
+        TableMeta {
             epoch: self.epoch,
             applied: self.applied,
-            reap_places: self.reap_places,
-            mark_places: self.mark_places,
-            is_quiet: self.is_quiet,
+            last_reap_seq: self.last_reap_seq,
+            last_promotion_seq: self.last_promotion_seq,
+            in_grace_period: self.in_grace_period,
             wall_ms: self.wall_ms,
         }
     }
 
     fn cell_fact(&self) -> u64 {
         let limits = digest::fact(Fact::Cell, &self.limits.fields().map(u64::from));
-        let (epoch, is_quiet) = (u64::from(self.epoch.0), u64::from(self.is_quiet));
-        digest::fact(Fact::Cell, &[epoch, limits, self.reap_places, self.mark_places, is_quiet, self.wall_ms])
+        let (epoch, in_grace_period) = (u64::from(self.epoch.0), u64::from(self.in_grace_period));
+        digest::fact(
+            Fact::Cell,
+            &[epoch, limits, self.last_reap_seq, self.last_promotion_seq, in_grace_period, self.wall_ms],
+        )
     }
 
     fn members_fact(&self) -> u64 {
@@ -222,8 +225,8 @@ impl Table {
         self.digest.add(self.members_fact());
     }
 
-    /// What every step calls before it deletes a session's record, or changes anything of it but its claims, which are
-    /// written with their locks.
+    /// Copy-on-write hook. Must be called before a session is modified or deleted. Claims are exempt, because
+    /// snapshots store them with their locks.
     #[inline]
     fn before_session_change(&mut self, slot: SessionSlot) {
         if self.snapshot.is_some() {
@@ -231,7 +234,7 @@ impl Table {
         }
     }
 
-    /// What every step calls before it changes a lock's record: its mark, its holds, its line.
+    /// Copy-on-write hook. Must be called before a lock's pending promotion, holds or waits change.
     #[inline]
     fn before_lock_change(&mut self, slot: LockSlot) {
         if self.snapshot.is_some() {
@@ -239,8 +242,8 @@ impl Table {
         }
     }
 
-    /// Changes what the session's own fact is about.
-    fn change_session(&mut self, slot: SessionSlot, change: impl FnOnce(&mut Session)) {
+    /// Modifies fields covered by `Session::fact` and updates the digest.
+    fn update_session(&mut self, slot: SessionSlot, change: impl FnOnce(&mut Session)) {
         self.before_session_change(slot);
         let session = &mut self.sessions[slot];
         self.digest.remove(session.fact());
@@ -248,11 +251,11 @@ impl Table {
         self.digest.add(session.fact());
     }
 
-    /// Adds a session that has no claims and, if it has ended, has not joined the reap queue.
+    /// Adds a session without claims. If it has ended, the caller must add it to the reap queue.
     pub(crate) fn add_session(&mut self, session: Session) -> SessionSlot {
         self.digest.add(session.fact());
         session.gaps.iter().for_each(|gap| self.digest.add(session.gap_fact(*gap)));
-        session.kept.iter().for_each(|kept| self.digest.add(session.kept_fact(kept)));
+        session.retained.iter().for_each(|retained| self.digest.add(session.retained_fact(retained)));
         let (id, live_nonce) = (session.id, session.is_live().then_some(session.nonce));
         let slot = self.sessions.insert(session);
         self.sessions_by_id.insert(id, slot);
@@ -262,7 +265,8 @@ impl Table {
         slot
     }
 
-    /// Takes over the sessions of a table that has nothing else and is given up; this one has the same numbers, and none.
+    /// Moves all sessions out of `other`, which must contain nothing else and is unusable afterwards. `self`
+    /// must have the same metadata and no sessions.
     pub(crate) fn take_sessions(&mut self, other: &mut Table) {
         let sessions = std::mem::take(&mut other.digest).value();
         self.digest.add(sessions.wrapping_sub(other.cell_fact()));
@@ -274,39 +278,36 @@ impl Table {
 
     pub(crate) fn end_session(&mut self, slot: SessionSlot, reason: lockstep_wire::reply::EndReason) {
         self.digest.remove(self.cell_fact());
-        self.reap_places += 1;
+        self.last_reap_seq += 1;
         self.digest.add(self.cell_fact());
-        let place = self.reap_places;
-        self.change_session(slot, |session| {
+        let seq = self.last_reap_seq;
+        self.update_session(slot, |session| {
             session.ended = Some(reason);
-            session.reap_place = place;
+            session.reap_seq = seq;
         });
         self.sessions_by_nonce.remove(&self.sessions[slot].nonce);
         self.reap_queue.push_back(slot);
     }
 
-    /// Takes away the first session of the reap queue.
-    ///
-    /// # Panics
-    /// When it still holds or waits.
+    /// Deletes the session at the head of the reap queue. Panics if it still has claims.
     pub(crate) fn delete_first_ended(&mut self) {
-        let slot = self.reap_queue.pop_front().expect("a session waits to be reaped");
+        let slot = self.reap_queue.pop_front().expect("the reap queue is not empty");
         self.before_session_change(slot);
         let session = self.sessions.remove(slot);
-        assert!(session.claims.is_empty(), "a session is deleted when nothing of it is left");
+        assert!(session.claims.is_empty(), "deleted a session that still has claims");
         self.sessions_by_id.remove(&session.id);
         self.digest.remove(session.fact());
         session.gaps.iter().for_each(|gap| self.digest.remove(session.gap_fact(*gap)));
-        session.kept.iter().for_each(|kept| self.digest.remove(session.kept_fact(kept)));
+        session.retained.iter().for_each(|retained| self.digest.remove(session.retained_fact(retained)));
     }
 
     pub(crate) fn set_highest(&mut self, slot: SessionSlot, highest: RequestId) {
-        self.change_session(slot, |session| session.highest = highest);
+        self.update_session(slot, |session| session.highest = highest);
     }
 
     pub(crate) fn set_silence(&mut self, slot: SessionSlot, silence_ms: u32) {
         if self.sessions[slot].silence_ms != silence_ms {
-            self.change_session(slot, |session| session.silence_ms = silence_ms);
+            self.update_session(slot, |session| session.silence_ms = silence_ms);
         }
     }
 
@@ -314,52 +315,51 @@ impl Table {
         self.before_session_change(slot);
         let session = &mut self.sessions[slot];
         self.digest.add(session.gap_fact(gap));
-        let at = session.gaps.partition_point(|other| *other < gap);
-        session.gaps.insert(at, gap);
+        let index = session.gaps.partition_point(|other| *other < gap);
+        session.gaps.insert(index, gap);
     }
 
-    /// Closes a gap, if it is one.
+    /// Removes `gap` from the session's gaps, if present.
     pub(crate) fn close_gap(&mut self, slot: SessionSlot, gap: RequestId) {
-        if let Ok(at) = self.sessions[slot].gaps.binary_search(&gap) {
+        if let Ok(index) = self.sessions[slot].gaps.binary_search(&gap) {
             self.before_session_change(slot);
             let session = &mut self.sessions[slot];
-            session.gaps.remove(at);
+            session.gaps.remove(index);
             self.digest.remove(session.gap_fact(gap));
         }
     }
 
-    pub(crate) fn keep(&mut self, slot: SessionSlot, kept: Kept) {
+    pub(crate) fn retain_result(&mut self, slot: SessionSlot, retained: Retained) {
         self.before_session_change(slot);
         let session = &mut self.sessions[slot];
-        self.digest.add(session.kept_fact(&kept));
-        let at = session.kept.partition_point(|other| other.id < kept.id);
-        session.kept.insert(at, kept);
+        self.digest.add(session.retained_fact(&retained));
+        let index = session.retained.partition_point(|other| other.id < retained.id);
+        session.retained.insert(index, retained);
     }
 
-    /// The client has seen the final answer to this request: forgets it, or notes it at the hold.
+    /// Records the client's acknowledgement: drops the retained result, or flags the hold as seen.
     pub(crate) fn mark_seen(&mut self, slot: SessionSlot, id: RequestId) {
         let session = &self.sessions[slot];
-        if let Ok(at) = session.kept.binary_search_by_key(&id, |kept| kept.id) {
+        if let Ok(index) = session.retained.binary_search_by_key(&id, |retained| retained.id) {
             self.before_session_change(slot);
             let session = &mut self.sessions[slot];
-            let kept = session.kept.remove(at);
-            self.digest.remove(session.kept_fact(&kept));
+            let retained = session.retained.remove(index);
+            self.digest.remove(session.retained_fact(&retained));
             return;
         }
-        if let Some(Claim { state: ClaimState::Holds(hold), .. }) = session.claim(id) {
+        if let Some(Claim { state: ClaimState::Holding(hold), .. }) = session.claim(id) {
             self.mark_grant_seen(*hold);
         }
     }
 
     fn mark_grant_seen(&mut self, slot: HoldSlot) {
         if !self.holds[slot].is_seen {
-            self.change_hold(slot, |hold| hold.is_seen = true);
+            self.update_hold(slot, |hold| hold.is_seen = true);
             self.sessions[self.holds[slot].session].unseen -= 1;
         }
     }
 
-    /// The digest computed anew from every record: equal to [`Table::digest`], and slow. For tests and for
-    /// whoever loads a state.
+    /// Recomputes [`Table::digest`] from all records. This is slow and meant for verification.
     pub fn recomputed_digest(&self) -> u64 {
         let mut digest = Digest::default();
         digest.add(self.cell_fact());
@@ -367,7 +367,7 @@ impl Table {
         for (_, session) in self.sessions.iter() {
             digest.add(session.fact());
             session.gaps.iter().for_each(|gap| digest.add(session.gap_fact(*gap)));
-            session.kept.iter().for_each(|kept| digest.add(session.kept_fact(kept)));
+            session.retained.iter().for_each(|retained| digest.add(session.retained_fact(retained)));
         }
         for (_, hold) in self.holds.iter() {
             let name_hash = self.locks[hold.lock].name_hash;
@@ -376,8 +376,8 @@ impl Table {
         for (_, wait) in self.waits.iter() {
             digest.add(wait.fact(self.locks[wait.lock].name_hash));
         }
-        for (place, lock) in &self.marks {
-            digest.add(self.locks[*lock].mark_fact(*place));
+        for (seq, lock) in &self.pending_promotions {
+            digest.add(self.locks[*lock].promotion_fact(*seq));
         }
         digest.value()
     }

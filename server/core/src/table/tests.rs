@@ -1,5 +1,5 @@
-//! The table held against docs/SEMANTICS.md: scripts whose output is reviewed, and invariants after random entries, snapshots
-//! taken meanwhile among them.
+//! Tests the table against `docs/SEMANTICS.md`, using scripts with reviewed output and property tests over
+//! random entries and concurrent snapshots.
 
 mod invariants;
 mod properties;

@@ -1,7 +1,6 @@
-//! The request window: which request of a session is new, which is a retry, and what a retry is told
-//! (docs/SEMANTICS.md, sections 2 and 3).
+//! The request window, which deduplicates a session's requests (`docs/SEMANTICS.md`, sections 2 and 3).
 //!
-//! Invariant: a request id is consumed once at most. Deliberately absent: what the new requests do.
+//! A request id is consumed at most once.
 
 use lockstep_wire::limit::{REQUEST_ID_LIMIT, REQUEST_WINDOW_MAX};
 use lockstep_wire::mutant::{self, Mutant};
@@ -10,104 +9,106 @@ use lockstep_wire::request::{Acquire, Mutation};
 use lockstep_wire::{FencingToken, RequestId, SessionId};
 
 use super::digest::{self, Fact};
-use super::outcome::{Answer, Settled};
-use super::record::{ClaimState, HoldSlot, Kept, Session, SessionSlot, Title};
+use super::outcome::{FinalResult, Response};
+use super::record::{ClaimState, GrantInfo, HoldSlot, Retained, Session, SessionSlot};
 use super::state::Table;
 
-/// What a request asks, without its id, its remaining wait and what its client has seen.
-pub(crate) fn acquire_content(acquire: &Acquire<'_>) -> u64 {
+/// Hashes the fields that a retry must repeat. Excludes the request id, `wait_ms` and `seen`.
+pub(crate) fn acquire_fingerprint(acquire: &Acquire<'_>) -> u64 {
     let words = [
         1,
         u64::from(acquire.mode.permits()),
         u64::from(acquire.lock_delay_ms),
         u64::from(acquire.max_hold_ms),
         digest::bytes(acquire.name.as_bytes()),
-        digest::bytes(acquire.data),
+        digest::bytes(acquire.value),
     ];
-    digest::fact(Fact::Content, &words)
+    digest::fact(Fact::Fingerprint, &words)
 }
 
-/// See [`acquire_content`].
-pub(crate) fn release_content(acquire_id: RequestId, name: &str, token: FencingToken) -> u64 {
-    digest::fact(Fact::Content, &[2, acquire_id.0, digest::bytes(name.as_bytes()), token.0])
+pub(crate) fn release_fingerprint(acquire_id: RequestId, name: &str, token: FencingToken) -> u64 {
+    digest::fact(Fact::Fingerprint, &[2, acquire_id.0, digest::bytes(name.as_bytes()), token.0])
 }
 
-/// See [`acquire_content`].
-pub(crate) fn cancel_content(acquire_id: RequestId) -> u64 {
-    digest::fact(Fact::Content, &[3, acquire_id.0])
+pub(crate) fn cancel_fingerprint(acquire_id: RequestId) -> u64 {
+    digest::fact(Fact::Fingerprint, &[3, acquire_id.0])
 }
 
-/// See [`acquire_content`].
-pub(crate) fn set_data_content(acquire_id: RequestId, data: &[u8]) -> u64 {
-    digest::fact(Fact::Content, &[4, acquire_id.0, digest::bytes(data)])
+pub(crate) fn set_value_fingerprint(acquire_id: RequestId, value: &[u8]) -> u64 {
+    digest::fact(Fact::Fingerprint, &[4, acquire_id.0, digest::bytes(value)])
 }
 
 impl Table {
-    /// Decides what the window decides. `Ok` is a new request of a live session; its id is not consumed yet.
+    /// Validates a request and processes its `seen` list.
+    ///
+    /// Returns the session if the request is new, without consuming its id. Otherwise returns the rejection
+    /// or replayed response.
     pub(crate) fn admit(
         &mut self,
         mutation: &Mutation<'_>,
-        shape: Result<(), Answer>,
-        content: u64,
-    ) -> Result<SessionSlot, Answer> {
+        validation: Result<(), Response>,
+        fingerprint: u64,
+    ) -> Result<SessionSlot, Response> {
         let slot = self.live_session(mutation.session)?;
         check_request_id(mutation.request_id)?;
-        shape?;
+        validation?;
         for seen in mutation.seen.iter().filter(|seen| *seen < mutation.request_id) {
             self.mark_seen(slot, seen);
         }
-        match self.recorded(slot, mutation.request_id, content) {
-            Some(answer) => Err(answer),
+        match self.recorded_response(slot, mutation.request_id, fingerprint) {
+            Some(response) => Err(response),
             None => Ok(slot),
         }
     }
 
-    /// What [`Table::admit`] would refuse with or replay, without changing anything.
-    pub(crate) fn foresee(
+    /// Returns the error that [`Table::admit`] would return, without changing any state.
+    pub(crate) fn peek_admit(
         &self,
         mutation: &Mutation<'_>,
-        shape: Result<(), Answer>,
-        content: u64,
-    ) -> Option<Answer> {
-        let refusal = |slot| {
+        validation: Result<(), Response>,
+        fingerprint: u64,
+    ) -> Option<Response> {
+        let validate = |slot| {
             check_request_id(mutation.request_id)?;
-            shape?;
+            validation?;
             Ok(slot)
         };
-        match self.live_session(mutation.session).and_then(refusal) {
-            Ok(slot) => self.recorded(slot, mutation.request_id, content),
-            Err(answer) => Some(answer),
+        match self.live_session(mutation.session).and_then(validate) {
+            Ok(slot) => self.recorded_response(slot, mutation.request_id, fingerprint),
+            Err(response) => Some(response),
         }
     }
 
-    /// The session, or why there is none: docs/SEMANTICS.md, section 2, rule 1.
-    pub(crate) fn live_session(&self, id: SessionId) -> Result<SessionSlot, Answer> {
+    /// Looks up a live session (`docs/SEMANTICS.md`, section 2, rule 1).
+    pub(crate) fn live_session(&self, id: SessionId) -> Result<SessionSlot, Response> {
         match self.sessions_by_id.get(&id) {
             Some(slot) if self.is_live(*slot) => Ok(*slot),
-            Some(_) => Err(Answer::SessionExpired),
-            None if id.0 <= self.token().0 && id.0 << 16 != 0 => Err(Answer::SessionExpired),
-            None => Err(Answer::SessionUnknown),
+            Some(_) => Err(Response::SessionExpired),
+            None if id.0 <= self.token().0 && id.0 << 16 != 0 => Err(Response::SessionExpired),
+            None => Err(Response::SessionUnknown),
         }
     }
 
-    /// What is known of a request, or `None` when it is new.
-    fn recorded(&self, slot: SessionSlot, id: RequestId, content: u64) -> Option<Answer> {
+    /// Returns the response for an id that was already used, or `None` if it is new.
+    fn recorded_response(&self, slot: SessionSlot, id: RequestId, fingerprint: u64) -> Option<Response> {
         let session = &self.sessions[slot];
         if let Some(claim) = session.claim(id) {
-            let (asked, answer) = match claim.state {
-                ClaimState::Waits(wait) => {
+            let (original, response) = match claim.state {
+                ClaimState::Waiting(wait) => {
                     let wait = &self.waits[wait];
-                    (wait.content, Answer::Queued { position: wait.position })
+                    (wait.fingerprint, Response::Queued { position: wait.position })
                 }
-                ClaimState::Holds(hold) => (self.holds[hold].content, Answer::Granted(self.grant_of(hold))),
+                ClaimState::Holding(hold) => {
+                    (self.holds[hold].fingerprint, Response::Granted(self.grant_of(hold)))
+                }
             };
-            return Some(if asked == content { answer } else { Answer::Invalid("request_id") });
+            return Some(if original == fingerprint { response } else { Response::Invalid("request_id") });
         }
-        if let Some(kept) = session.kept(id) {
+        if let Some(retained) = session.retained(id) {
             if mutant::is(Mutant::ReplayIgnoresHold)
-                && let Settled::Lost { token, .. } = kept.settled
+                && let FinalResult::Lost { token, .. } = retained.result
             {
-                return Some(Answer::Granted(Grant {
+                return Some(Response::Granted(Grant {
                     token,
                     fence: token,
                     slot: 0,
@@ -115,28 +116,28 @@ impl Table {
                     holders: 1,
                 }));
             }
-            let is_same = kept.content == content;
-            return Some(if is_same { kept.settled.answer() } else { Answer::Invalid("request_id") });
+            let is_same = retained.fingerprint == fingerprint;
+            return Some(if is_same { retained.result.response() } else { Response::Invalid("request_id") });
         }
-        (!session.is_new(id)).then_some(Answer::StaleRequest)
+        (!session.is_new(id)).then_some(Response::StaleRequest)
     }
 
-    /// What the client of a hold is told.
+    /// Builds the grant reply for a hold.
     pub(crate) fn grant_of(&self, slot: HoldSlot) -> Grant {
         let hold = &self.holds[slot];
         let holders = self.live_holds_len(hold.lock);
-        let Title { token, fence, slot, since_ms: _ } = hold.title();
+        let GrantInfo { token, fence, slot, since_ms: _ } = hold.grant_info();
         Grant { token, fence, slot, hold_left_ms: 0, holders }
     }
 
-    /// Consumes a new request id: docs/SEMANTICS.md, section 2, rule 5.
+    /// Consumes a new request id (`docs/SEMANTICS.md`, section 2, rule 5).
     pub(crate) fn consume(&mut self, slot: SessionSlot, id: RequestId) {
         let highest = self.sessions[slot].highest;
         if id <= highest {
             return self.close_gap(slot, id);
         }
-        let room = REQUEST_WINDOW_MAX as u64;
-        let lowest = (highest.0 + 1).max(id.0.saturating_sub(room));
+        let window = REQUEST_WINDOW_MAX as u64;
+        let lowest = (highest.0 + 1).max(id.0.saturating_sub(window));
         for gap in lowest..id.0 {
             self.add_gap(slot, RequestId(gap));
         }
@@ -146,42 +147,43 @@ impl Table {
         self.set_highest(slot, id);
     }
 
-    /// Keeps a final answer until it is seen, and gives it.
-    pub(crate) fn settle(
+    /// Retains `result` until the client acknowledges it, and returns it as a response.
+    pub(crate) fn complete(
         &mut self,
         slot: SessionSlot,
         id: RequestId,
-        content: u64,
-        settled: Settled,
-    ) -> Answer {
-        self.keep(slot, Kept { id, content, settled });
-        settled.answer()
+        fingerprint: u64,
+        result: FinalResult,
+    ) -> Response {
+        self.retain_result(slot, Retained { id, fingerprint, result });
+        result.response()
     }
 
-    /// Likewise for a request that took nothing from anybody: kept only while there is room.
-    pub(crate) fn settle_if_room(
+    /// Like [`Table::complete`], for a request that ended no hold or wait. The result is retained only if the
+    /// window has space.
+    pub(crate) fn complete_no_effect(
         &mut self,
         slot: SessionSlot,
         id: RequestId,
-        content: u64,
-        settled: Settled,
-    ) -> Answer {
-        if self.sessions[slot].load() < REQUEST_WINDOW_MAX {
-            self.keep(slot, Kept { id, content, settled });
+        fingerprint: u64,
+        result: FinalResult,
+    ) -> Response {
+        if self.sessions[slot].window_load() < REQUEST_WINDOW_MAX {
+            self.retain_result(slot, Retained { id, fingerprint, result });
         }
-        settled.answer()
+        result.response()
     }
 }
 
-/// What a request id must be whatever the state is.
-pub(crate) fn check_request_id(id: RequestId) -> Result<(), Answer> {
+/// Checks that a request id is in the valid range.
+pub(crate) fn check_request_id(id: RequestId) -> Result<(), Response> {
     match id.0 {
         1..REQUEST_ID_LIMIT => Ok(()),
-        _ => Err(Answer::Invalid("request_id")),
+        _ => Err(Response::Invalid("request_id")),
     }
 }
 
-/// The lowest gap, when there are too many.
+/// Returns the lowest gap if there are more gaps than the window allows.
 fn excess_gap(session: &Session) -> Option<RequestId> {
     (session.gaps.len() > REQUEST_WINDOW_MAX).then(|| session.gaps[0])
 }

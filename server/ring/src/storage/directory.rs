@@ -1,7 +1,7 @@
-//! The blocking driver: one data directory at start-up.
+//! Blocking access to a data directory at startup. A running log uses [`LogDisk`](super::LogDisk) instead.
 //!
-//! Invariant: while [`DataDirectory`] holds the lock no other process that asks for it uses the directory; keep the
-//! value for the life of the process. Deliberately absent: speed; a running log uses [`LogDisk`](super::LogDisk).
+//! [`DataDirectory`] holds the advisory lock that excludes other processes, so keep it alive until the
+//! process exits.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -17,18 +17,18 @@ use rustix::io::{Errno, ReadWriteFlags};
 use super::disk_error;
 use crate::aligned::AlignedBuf;
 
-/// How long a lock that somebody holds is asked for again. The kernel releases the files of a killed process a
-/// moment after the process is gone, later still those that a ring held.
-const LOCK_WAIT: Duration = Duration::from_millis(1000);
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
-/// Bytes of the buffer through which unaligned memory is written and read.
+/// How long to retry a contended lock. The kernel closes a killed process's files shortly after it exits, and
+/// files held by a ring later still.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(1000);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Size of the bounce buffer for I/O on unaligned memory.
 pub(super) const BOUNCE_BYTES: usize = 256 * 1024;
 
-/// A data directory, for blocking use.
+/// A data directory accessed with blocking I/O.
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
-    /// Locked by whoever uses the directory: the one thing in it that cannot be removed while there is a log.
+    /// Holds the flock. Unlike a lock file, the directory cannot be removed while it contains a log.
     directory: OwnedFd,
     is_locked: bool,
     files: BTreeMap<FileName, OwnedFd>,
@@ -36,7 +36,11 @@ pub struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Opens an existing directory. Changes nothing in it.
+    /// Opens an existing directory without modifying it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `path` is not an accessible directory.
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(path, flags, Mode::empty())?;
@@ -44,7 +48,11 @@ impl DataDirectory {
         Ok(Self { path: path.to_owned(), directory, is_locked: false, files: BTreeMap::new(), bounce })
     }
 
-    /// Makes the directory, and those above it, if need be, durably, and opens it.
+    /// Creates the directory and any missing ancestors, syncs its parent, and opens it.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error from these steps.
     pub fn create(path: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(path)?;
         if let Some(parent) = path.canonicalize()?.parent() {
@@ -53,7 +61,7 @@ impl DataDirectory {
         Self::open(path)
     }
 
-    /// Where it is.
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -85,19 +93,19 @@ pub(super) fn retry<T>(mut call: impl FnMut() -> rustix::io::Result<T>) -> Resul
 pub(super) fn assert_aligned(offset: u64, len: usize) {
     assert!(
         offset.is_multiple_of(BLOCK_BYTES as u64) && len.is_multiple_of(BLOCK_BYTES),
-        "transfers are in whole blocks, not {len} bytes at {offset}"
+        "transfer of {len} bytes at offset {offset} is not block-aligned"
     );
 }
 
-/// Every file of ours in the directory, with its length.
+/// Lists the Lockstep files in the directory with their sizes.
 pub(super) fn list(directory: &OwnedFd) -> Result<Vec<(FileName, u64)>, DiskError> {
     let mut files = Vec::new();
     for entry in Dir::read_from(directory).map_err(|errno| disk_error(&errno.into()))? {
         let entry = entry.map_err(|errno| disk_error(&errno.into()))?;
         let Some(file) = entry.file_name().to_str().ok().and_then(FileName::parse) else { continue };
         match retry(|| rustix::fs::statat(directory, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)) {
-            Ok(status) => files.push((file, u64::try_from(status.st_size).unwrap_or(0))),
-            // Another shard's log, which runs already, has renamed or removed it since it was read.
+            Ok(stat) => files.push((file, u64::try_from(stat.st_size).unwrap_or(0))),
+            // Another shard's running log renamed or removed the file during the listing.
             Err(DiskError::NotFound) => {}
             Err(error) => return Err(error),
         }
@@ -120,7 +128,7 @@ pub(super) fn read_at(
             return Err(DiskError::EndOfFile);
         }
         if len < want && !len.is_multiple_of(BLOCK_BYTES) {
-            // A file that ends within a block: the next read could not be aligned and would find nothing.
+            // The file ends mid-block, so another read would be unaligned and return nothing.
             return Err(DiskError::EndOfFile);
         }
         bytes[done..done + len].copy_from_slice(&bounce[..len]);
@@ -130,13 +138,13 @@ pub(super) fn read_at(
 }
 
 /// Locks the directory until `fd` is closed.
-pub(super) fn lock_patiently(fd: &OwnedFd) -> Result<(), DiskError> {
-    let deadline = Instant::now() + LOCK_WAIT;
+pub(super) fn lock_with_retry(fd: &OwnedFd) -> Result<(), DiskError> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match rustix::fs::flock(fd, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(()),
             Err(Errno::INTR) => {}
-            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => std::thread::sleep(LOCK_PAUSE),
+            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => std::thread::sleep(LOCK_RETRY_DELAY),
             Err(Errno::WOULDBLOCK) => return Err(DiskError::Locked),
             Err(errno) => return Err(disk_error(&errno.into())),
         }
@@ -158,7 +166,7 @@ impl StorageRead for DataDirectory {
 impl Storage for DataDirectory {
     fn lock(&mut self) -> Result<(), DiskError> {
         if !self.is_locked {
-            lock_patiently(&self.directory)?;
+            lock_with_retry(&self.directory)?;
             self.is_locked = true;
         }
         Ok(())
@@ -177,9 +185,9 @@ impl Storage for DataDirectory {
         while done < bytes.len() {
             let want = (bytes.len() - done).min(bounce.len());
             bounce[..want].copy_from_slice(&bytes[done..done + want]);
-            let piece = [IoSlice::new(&bounce[..want])];
+            let slices = [IoSlice::new(&bounce[..want])];
             let at = offset + done as u64;
-            let len = retry(|| rustix::io::pwritev2(fd, &piece, at, ReadWriteFlags::DSYNC))?;
+            let len = retry(|| rustix::io::pwritev2(fd, &slices, at, ReadWriteFlags::DSYNC))?;
             if len == 0 || !len.is_multiple_of(BLOCK_BYTES) {
                 return Err(DiskError::Io(libc::EIO));
             }
@@ -212,7 +220,7 @@ impl Storage for DataDirectory {
     }
 
     fn free_bytes(&mut self) -> Result<u64, DiskError> {
-        let status = retry(|| rustix::fs::fstatvfs(&self.directory))?;
-        Ok(status.f_bavail.saturating_mul(status.f_frsize))
+        let stat = retry(|| rustix::fs::fstatvfs(&self.directory))?;
+        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 }

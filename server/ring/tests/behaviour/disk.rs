@@ -1,4 +1,4 @@
-//! Files through the ring.
+//! Tests of file operations.
 
 use std::path::{Path, PathBuf};
 
@@ -48,7 +48,7 @@ fn durable_write_is_read_back() {
 }
 
 #[test]
-fn names_are_made_moved_synced_and_removed() {
+fn create_rename_sync_and_unlink() {
     let ring = small_ring();
     let directory = directory();
     let (first, second) = (directory.path().join("first"), directory.path().join("second"));
@@ -64,8 +64,8 @@ fn names_are_made_moved_synced_and_removed() {
         Completion::Renamed { result, .. } => Some(result.expect("renamed")),
         other => panic!("unexpected {other:?}"),
     });
-    let names = open(&ring, directory.path(), OpenMode::Directory);
-    for file in [file, names] {
+    let dir_handle = open(&ring, directory.path(), OpenMode::Directory);
+    for file in [file, dir_handle] {
         ring.sync(file, Token(4));
         ring.sync_data(file, Token(4));
     }
@@ -88,7 +88,7 @@ fn names_are_made_moved_synced_and_removed() {
 }
 
 #[test]
-fn failed_operations_return_their_buffers_and_reasons() {
+fn failed_operations_return_buffer_and_error() {
     let ring = small_ring();
     let directory = directory();
     ring.open(&directory.path().join("absent"), OpenMode::Direct, Token(1)).expect("a path");
@@ -100,7 +100,7 @@ fn failed_operations_return_their_buffers_and_reasons() {
         other => panic!("unexpected {other:?}"),
     });
     let file = open(&ring, &directory.path().join("file"), OpenMode::DirectTruncated);
-    // An odd length is what O_DIRECT refuses.
+    // O_DIRECT rejects unaligned lengths.
     ring.write(file, AlignedBuf::zeroed(4096), 0..100, 0, Durability::Durable, Token(2));
     run_until(&ring, |_, completion| match completion {
         Completion::Written { buffer, result, .. } => {

@@ -1,14 +1,14 @@
-//! What the probe sees and says.
+//! Tests of the host probe.
 
 use std::path::PathBuf;
 
 use lockstep_ring::RingConfig;
-use lockstep_ring::probe::{Needs, Shortage, Subject, examine, require};
+use lockstep_ring::probe::{HostCheck, ProbeError, Requirements, require, run_checks};
 
 use crate::directory;
 
-fn needs(directory: PathBuf) -> Needs {
-    Needs {
+fn requirements(directory: PathBuf) -> Requirements {
+    Requirements {
         directory,
         rings: 2,
         ring: RingConfig::default(),
@@ -18,45 +18,45 @@ fn needs(directory: PathBuf) -> Needs {
 }
 
 #[test]
-fn host_that_has_everything_passes_and_nothing_is_left_behind() {
+fn probe_passes_and_leaves_no_files() {
     let directory = directory();
-    let findings = examine(&needs(directory.path().to_owned()));
-    let subjects: Vec<Subject> = findings.iter().map(|finding| finding.subject).collect();
+    let results = run_checks(&requirements(directory.path().to_owned()));
+    let checks: Vec<HostCheck> = results.iter().map(|result| result.check).collect();
     let all = [
-        Subject::IoUring,
-        Subject::RingAbilities,
-        Subject::OpenFiles,
-        Subject::LockedMemory,
-        Subject::DirectIo,
+        HostCheck::IoUring,
+        HostCheck::RingFeatures,
+        HostCheck::OpenFiles,
+        HostCheck::LockedMemory,
+        HostCheck::DirectIo,
     ];
-    assert_eq!(subjects, all);
-    for finding in &findings {
-        assert!(finding.outcome.is_ok(), "{}: {:?}", finding.subject, finding.outcome);
+    assert_eq!(checks, all);
+    for result in &results {
+        assert!(result.outcome.is_ok(), "{}: {:?}", result.check, result.outcome);
     }
     assert_eq!(std::fs::read_dir(directory.path()).expect("a directory").count(), 0);
-    assert_eq!(require(&needs(directory.path().to_owned())), Ok(()));
+    assert_eq!(require(&requirements(directory.path().to_owned())), Ok(()));
 }
 
 #[test]
-fn file_system_without_direct_writes_is_refused_by_name() {
-    // A pseudo file system takes no new files; a directory that is none takes nothing.
+fn unusable_directory_error_includes_path() {
+    // Files cannot be created in a pseudo file system or a missing directory.
     for directory in ["/proc", "/does/not/exist"] {
-        let shortage = require(&needs(directory.into())).expect_err("refused");
-        assert!(matches!(shortage, Shortage::DirectoryUnusable { .. }), "{shortage:?}");
-        assert!(shortage.to_string().contains(directory), "{shortage}");
+        let error = require(&requirements(directory.into())).expect_err("probe should fail");
+        assert!(matches!(error, ProbeError::DirectoryUnusable { .. }), "{error:?}");
+        assert!(error.to_string().contains(directory), "{error}");
     }
 }
 
 #[test]
-fn too_many_open_files_are_refused_with_limit_and_need() {
+fn open_files_error_includes_current_and_required_limit() {
     let directory = directory();
-    let mut needs = needs(directory.path().to_owned());
-    // More than the kernel allows anybody (fs.nr_open), so that raising fails even for root.
-    needs.open_files = 1 << 40;
-    let shortage = require(&needs).expect_err("refused");
-    let Shortage::OpenFiles { soft, needed, .. } = shortage else { panic!("unexpected {shortage:?}") };
+    let mut requirements = requirements(directory.path().to_owned());
+    // Exceeds fs.nr_open, so raising the limit fails even for root.
+    requirements.open_files = 1 << 40;
+    let error = require(&requirements).expect_err("probe should fail");
+    let ProbeError::OpenFiles { soft, needed, .. } = error else { panic!("unexpected {error:?}") };
     assert_eq!(needed, 1 << 40);
-    let sentence = shortage.to_string();
-    assert!(sentence.contains(&soft.to_string()) && sentence.contains(&needed.to_string()), "{sentence}");
-    assert!(shortage.remedy().contains("LimitNOFILE=1099511627776"));
+    let message = error.to_string();
+    assert!(message.contains(&soft.to_string()) && message.contains(&needed.to_string()), "{message}");
+    assert!(error.remedy().contains("LimitNOFILE=1099511627776"));
 }

@@ -1,4 +1,4 @@
-//! A real log on real files through the ring: what it calls durable is there afterwards.
+//! End-to-end durability tests of the WAL on real files.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -11,18 +11,18 @@ use lockstep_wal::layout::{
     LIVE_SEGMENTS_MAX, SEGMENT_BYTES_MIN, SNAPSHOT_FILES_MAX, SNAPSHOT_WRITE_BYTES_MAX, UNCOVERED_ENTRIES_MAX,
 };
 use lockstep_wal::{
-    Log, Lsn, ReadOutcome, RecordKind, SnapshotDone, SnapshotId, SnapshotOutcome, Superblock, claim, format,
-    load_snapshot,
+    Log, Lsn, ReadOutcome, RecordKind, SnapshotDone, SnapshotId, SnapshotOutcome, Superblock, format,
+    load_snapshot, lock_directory,
 };
-use lockstep_wire::limit::SNAPSHOT_PIECE_BYTES_MAX;
+use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, ClusterId, Incarnation, LogIndex, NodeId, Term};
 
-use crate::{PATIENCE, directory, small_ring};
+use crate::{TIMEOUT, directory, small_ring};
 
 const CELL: CellId = CellId(3);
 const SHARD: ShardId = ShardId(0);
 
-fn formatted(path: &Path) {
+fn format_directory(path: &Path) {
     let superblock = Superblock {
         cluster: ClusterId([1; 16]),
         node: NodeId(1),
@@ -34,10 +34,10 @@ fn formatted(path: &Path) {
     format(&mut DataDirectory::create(path).expect("a directory"), &superblock).expect("formatted");
 }
 
-/// Opens the log and returns the indexes and payloads that it still has.
-fn recovered(path: &Path, salt: u64) -> (DataDirectory, Log, Vec<(LogIndex, Vec<u8>)>) {
+/// Opens the log and returns the recovered entries.
+fn recover(path: &Path, salt: u64) -> (DataDirectory, Log, Vec<(LogIndex, Vec<u8>)>) {
     let mut storage = DataDirectory::open(path).expect("opens");
-    let superblock = claim(&mut storage).expect("ours");
+    let superblock = lock_directory(&mut storage).expect("lock directory");
     let mut entries = Vec::new();
     let (log, _) = Log::open(&mut storage, &superblock, SHARD, salt, &mut |_, record| {
         if record.kind == RecordKind::Entry {
@@ -49,7 +49,7 @@ fn recovered(path: &Path, salt: u64) -> (DataDirectory, Log, Vec<(LogIndex, Vec<
 }
 
 fn payload(index: u64) -> Vec<u8> {
-    let len = usize::try_from(index * 37 % 3000).expect("small");
+    let len = usize::try_from(index * 37 % 3000).expect("fits in usize");
     let byte = u8::try_from(index % 251).expect("a byte");
     vec![byte; len]
 }
@@ -58,10 +58,10 @@ fn append(log: &mut Log, index: u64) -> Lsn {
     log.append(CELL, RecordKind::Entry, Term(1), LogIndex(index), &payload(index)).expect("appended")
 }
 
-/// One turn: starts what the log wants, waits, and answers it.
-fn turn(ring: &Ring, disk: &mut LogDisk, log: &mut Log) {
+/// Starts the log's pending operations, waits, and delivers the completions.
+fn run_iteration(ring: &Ring, disk: &mut LogDisk, log: &mut Log) {
     disk.start_all(ring, log);
-    ring.submit_and_wait(Some(Duration::from_millis(50))).expect("a turn");
+    ring.submit_and_wait(Some(Duration::from_millis(50))).expect("submit and wait");
     for completion in ring.completions() {
         disk.on_completion(ring, completion, |done| log.on_disk_done(done));
     }
@@ -69,24 +69,24 @@ fn turn(ring: &Ring, disk: &mut LogDisk, log: &mut Log) {
 }
 
 fn run_until_log(ring: &Ring, disk: &mut LogDisk, log: &mut Log, mut is_done: impl FnMut(&mut Log) -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !is_done(log) {
-        assert!(Instant::now() < deadline, "what the test waits for has not happened");
-        turn(ring, disk, log);
+        assert!(Instant::now() < deadline, "test timed out");
+        run_iteration(ring, disk, log);
     }
 }
 
-/// What a snapshot through this entry says: more than is written at once.
+/// Snapshot contents for `index`, large enough to need two writes.
 fn snapshot(index: LogIndex) -> Vec<u8> {
     payload(index.0 | 1).into_iter().cycle().take(SNAPSHOT_WRITE_BYTES_MAX * 3 / 2).collect()
 }
 
-/// Writes a snapshot; its mark is durable then.
+/// Writes a snapshot and waits until its snapshot record is durable.
 fn take_snapshot(ring: &Ring, disk: &mut LogDisk, log: &mut Log, index: LogIndex) {
     let id = SnapshotId { index, term: Term(1) };
     let stream = snapshot(index);
-    let count = u32::try_from(stream.len().div_ceil(SNAPSHOT_PIECE_BYTES_MAX)).expect("a few");
-    let mut told = |log: &mut Log, outcome| {
+    let count = u32::try_from(stream.len().div_ceil(SNAPSHOT_CHUNK_BYTES_MAX)).expect("fits in u32");
+    let mut await_outcome = |log: &mut Log, outcome| {
         run_until_log(ring, disk, log, |log| {
             let done = log.poll_snapshot();
             assert!(done.is_none_or(|done| done == SnapshotDone { cell: CELL, id, outcome }), "{done:?}");
@@ -94,27 +94,30 @@ fn take_snapshot(ring: &Ring, disk: &mut LogDisk, log: &mut Log, index: LogIndex
         });
     };
     log.begin_snapshot(CELL, id);
-    for (piece, bytes) in (0..).zip(stream.chunks(SNAPSHOT_PIECE_BYTES_MAX)) {
-        let is_last = piece + 1 == count;
-        log.write_snapshot(CELL, piece, is_last, bytes);
-        told(log, if is_last { SnapshotOutcome::Complete } else { SnapshotOutcome::Staged { piece } });
+    for (chunk, bytes) in (0..).zip(stream.chunks(SNAPSHOT_CHUNK_BYTES_MAX)) {
+        let is_last = chunk + 1 == count;
+        log.write_snapshot(CELL, chunk, is_last, bytes);
+        await_outcome(
+            log,
+            if is_last { SnapshotOutcome::Complete } else { SnapshotOutcome::Staged { chunk } },
+        );
     }
-    let mark = log.append(CELL, RecordKind::SnapshotMark, id.term, id.index, &[]).expect("appended");
-    run_until_log(ring, disk, log, |log| log.durable() >= mark);
+    let record_lsn = log.append(CELL, RecordKind::Snapshot, id.term, id.index, &[]).expect("appended");
+    run_until_log(ring, disk, log, |log| log.durable() >= record_lsn);
 }
 
 #[test]
-fn everything_durable_is_recovered_over_many_segments_and_starts() {
+fn durable_entries_survive_rotations_and_restarts() {
     let directory = directory();
-    formatted(directory.path());
+    format_directory(directory.path());
     let (mut next, mut snapshots) = (1, 0);
     for start in 0..4_u64 {
-        let (mut storage, mut log, entries) = recovered(directory.path(), start);
+        let (mut storage, mut log, entries) = recover(directory.path(), start);
         let first = entries.first().map_or(next, |(index, _)| index.0);
         for (entry, index) in entries.iter().zip(first..) {
             assert_eq!(*entry, (LogIndex(index), payload(index)));
         }
-        assert_eq!(first + entries.len() as u64, next, "nothing durable is missing, nothing else is there");
+        assert_eq!(first + entries.len() as u64, next, "exactly the durable entries are recovered");
         assert!(
             first <= log.snapshots(CELL).next().map_or(1, |id| id.index.0 + 1),
             "a snapshot covers the rest"
@@ -128,7 +131,7 @@ fn everything_durable_is_recovered_over_many_segments_and_starts() {
                 next += 1;
             }
             run_until_log(&ring, &mut disk, &mut log, |log| log.durable() >= last);
-            // Old segments become free and are used again.
+            // Snapshots let old segments be recycled.
             let due = log.snapshots_due(UNCOVERED_ENTRIES_MAX).next();
             if let Some(due) = due {
                 assert_eq!(due, CELL);
@@ -137,26 +140,26 @@ fn everything_durable_is_recovered_over_many_segments_and_starts() {
         }
         for id in log.snapshots(CELL).collect::<Vec<_>>() {
             let mut stream = Vec::new();
-            load_snapshot(&mut storage, CELL, id, &mut |piece| stream.extend_from_slice(piece))
-                .expect("whole");
+            load_snapshot(&mut storage, CELL, id, &mut |chunk| stream.extend_from_slice(chunk))
+                .expect("load snapshot");
             assert_eq!(stream, snapshot(id.index));
             snapshots += 1;
         }
-        // Whatever the background lane is doing is cut off here.
+        // Dropping the ring interrupts any background operation.
     }
     assert!(next > 4500 && snapshots > 2, "{next} entries, {snapshots} snapshots");
     let segments = std::fs::read_dir(directory.path()).expect("lists").count();
-    let files_max = usize::try_from(LIVE_SEGMENTS_MAX).expect("few") + 1 + SNAPSHOT_FILES_MAX + 3;
+    let files_max = usize::try_from(LIVE_SEGMENTS_MAX).expect("fits in usize") + 1 + SNAPSHOT_FILES_MAX + 3;
     assert!(segments <= files_max, "segments are recycled: {segments} files");
 }
 
 #[test]
-fn log_dropped_in_the_middle_of_a_write_keeps_what_was_durable() {
+fn drop_during_write_keeps_durable_entries() {
     let directory = directory();
-    formatted(directory.path());
+    format_directory(directory.path());
     let (mut next, mut durable) = (1, 0);
     for start in 0..15_u64 {
-        let (_storage, mut log, entries) = recovered(directory.path(), start);
+        let (_storage, mut log, entries) = recover(directory.path(), start);
         let last = entries.last().map_or(0, |(index, _)| index.0);
         assert!(last >= durable, "entry {durable} was durable, and the log ends at {last}");
         assert!(last < next, "the log holds only what was appended");
@@ -177,16 +180,16 @@ fn log_dropped_in_the_middle_of_a_write_keeps_what_was_durable() {
             next += 1;
         }
         disk.start_all(&ring, &mut log);
-        // The ring goes with the write queued; it may have happened or not.
+        // The queued write may or may not reach the disk.
         drop((ring, disk, log));
     }
 }
 
 #[test]
-fn lagging_follower_is_read_for_from_older_segments_while_the_log_goes_on() {
+fn reads_old_segments_while_appending() {
     let directory = directory();
-    formatted(directory.path());
-    let (_storage, mut log, _) = recovered(directory.path(), 7);
+    format_directory(directory.path());
+    let (_storage, mut log, _) = recover(directory.path(), 7);
     let ring = small_ring();
     let mut disk = LogDisk::new(&ring, directory.path(), Token(40)).expect("a driver");
     let mut last = Lsn(0);
@@ -196,7 +199,7 @@ fn lagging_follower_is_read_for_from_older_segments_while_the_log_goes_on() {
     run_until_log(&ring, &mut disk, &mut log, |log| log.durable() >= last);
     let mut from = 1;
     while from <= 1000 {
-        let read = log.read(CELL, LogIndex(from), LogIndex(1000), 100_000).expect("room for a read");
+        let read = log.read(CELL, LogIndex(from), LogIndex(1000), 100_000).expect("queue read");
         let (_, newest) = log.entries(CELL).expect("entries");
         let more = append(&mut log, newest.0 + 1);
         let mut done = None;
@@ -216,7 +219,7 @@ fn lagging_follower_is_read_for_from_older_segments_while_the_log_goes_on() {
 }
 
 #[test]
-fn what_a_removed_file_takes_is_freed_a_mib_at_a_time_and_its_name_is_gone_at_once() {
+fn removed_file_is_unlinked_then_reclaimed_incrementally() {
     let directory = directory();
     let ring = small_ring();
     let mut disk = LogDisk::new(&ring, directory.path(), Token(40)).expect("a driver");
@@ -225,31 +228,31 @@ fn what_a_removed_file_takes_is_freed_a_mib_at_a_time_and_its_name_is_gone_at_on
     std::fs::write(&path, vec![7; 3 * 1024 * 1024 + 4096]).expect("written");
     let watched = std::fs::File::open(&path).expect("opens");
     watched.sync_all().expect("synced");
-    let taken = || watched.metadata().expect("it is open").blocks() * 512;
-    let before = taken();
+    let allocated = || watched.metadata().expect("stat file").blocks() * 512;
+    let before = allocated();
     disk.start(&ring, DiskOp { id: OpId(1), lane: Lane::Snapshot, action: Action::Remove { file } }, |_| {});
     let mut is_removed = false;
-    let deadline = Instant::now() + PATIENCE;
-    let mut turn = |disk: &mut LogDisk, is_over: &dyn Fn(&LogDisk, bool) -> bool| {
-        while !is_over(disk, is_removed) {
-            assert!(Instant::now() < deadline, "what the test waits for has not happened");
-            ring.submit_and_wait(Some(Duration::from_millis(50))).expect("a turn");
+    let deadline = Instant::now() + TIMEOUT;
+    let mut wait_until = |disk: &mut LogDisk, is_done: &dyn Fn(&LogDisk, bool) -> bool| {
+        while !is_done(disk, is_removed) {
+            assert!(Instant::now() < deadline, "test timed out");
+            ring.submit_and_wait(Some(Duration::from_millis(50))).expect("submit and wait");
             for completion in ring.completions() {
                 disk.on_completion(&ring, completion, |done| is_removed = done.result == Ok(&[][..]));
             }
         }
     };
-    turn(&mut disk, &|_, is_removed| is_removed);
+    wait_until(&mut disk, &|_, is_removed| is_removed);
     assert!(!path.exists());
-    assert!(taken() >= before, "nothing is freed before somebody says so");
+    assert!(allocated() >= before, "space is not freed before reclaim_step");
     for left in [2 * 1024 * 1024 + 4096, 1024 * 1024 + 4096, 4096] {
-        disk.free_part(&ring);
-        turn(&mut disk, &|disk, _| disk.has_to_free());
-        // A file system may keep a few blocks for itself.
-        assert!((left..left + 64 * 1024).contains(&taken()), "{} of {left}", taken());
+        disk.reclaim_step(&ring);
+        wait_until(&mut disk, &|disk, _| disk.can_reclaim());
+        // Allow for file system metadata blocks.
+        assert!((left..left + 64 * 1024).contains(&allocated()), "{} of {left}", allocated());
     }
-    disk.free_part(&ring);
-    assert!(!disk.has_to_free(), "it is under way");
-    turn(&mut disk, &|_, _| taken() == 0);
-    assert!(!disk.has_to_free(), "nothing is left");
+    disk.reclaim_step(&ring);
+    assert!(!disk.can_reclaim(), "a step is in flight");
+    wait_until(&mut disk, &|_, _| allocated() == 0);
+    assert!(!disk.can_reclaim(), "nothing is left");
 }

@@ -1,4 +1,4 @@
-//! Accepting, receiving, sending, connecting, closing.
+//! Tests of socket operations.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
@@ -8,9 +8,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use lockstep_ring::net::{SocketOptions, listen, local_address, outgoing, peer_address};
-use lockstep_ring::{Completion, Ring, Socket, Token, Turn};
+use lockstep_ring::{Completion, Ring, Socket, Token, WaitOutcome};
 
-use crate::{PATIENCE, run_until, small_ring};
+use crate::{TIMEOUT, run_until, small_ring};
 
 const ACCEPT: Token = Token(1);
 const RECEIVE: Token = Token(2);
@@ -25,7 +25,7 @@ fn listener(ring: &Ring) -> (Socket, SocketAddr) {
     (ring.adopt_socket(fd), address)
 }
 
-/// A connection accepted by the ring, and its other end.
+/// Returns both ends of a connection accepted by the ring.
 fn connection(ring: &Ring) -> (Socket, TcpStream) {
     let (listener, address) = listener(ring);
     ring.accept(listener, ACCEPT);
@@ -49,7 +49,7 @@ fn echo_survives_starved_buffer_groups() {
     const CLIENTS: usize = 8;
     const BYTES: usize = 60_000;
     let ring = small_ring();
-    // Two buffers of 64 bytes for eight busy connections: the group runs dry all the time.
+    // Eight busy connections constantly exhaust two 64-byte buffers.
     let group = ring.add_buffer_group(2, 64).expect("a group");
     let (listener, address) = listener(&ring);
     ring.accept_multishot(listener, ACCEPT);
@@ -102,7 +102,7 @@ fn echo_survives_starved_buffer_groups() {
     for client in clients {
         client.join().expect("every client got its bytes back");
     }
-    assert!(starved > 0, "the test has forced the group to run dry");
+    assert!(starved > 0, "the buffer group was never exhausted");
 }
 
 struct Echo {
@@ -150,7 +150,7 @@ fn large_sends_arrive_whole_and_in_order() {
     expected.extend(parts.iter().flatten());
     ring.send(socket, pattern(6_000_000, 0), SEND);
     let reading = thread::spawn(move || {
-        // A late and slow reader: the socket's buffer fills and the send can go on only in part.
+        // Delay reading, so that the socket buffer fills and forces partial sends.
         thread::sleep(Duration::from_millis(50));
         let mut received = Vec::new();
         client.read_to_end(&mut received).expect("reads");
@@ -162,7 +162,7 @@ fn large_sends_arrive_whole_and_in_order() {
         other => panic!("unexpected {other:?}"),
     });
     assert_eq!(buffer.len(), 6_000_000);
-    // More pieces than one call takes.
+    // More buffers than UIO_MAXIOV.
     ring.send_vectored(socket, parts, SEND);
     run_until(&ring, |ring, completion| match completion {
         Completion::SentVectored { token: SEND, buffers, result } => {
@@ -183,12 +183,12 @@ fn empty_sends_complete() {
     let (socket, _client) = connection(&ring);
     ring.send(socket, Vec::new(), SEND);
     run_until(&ring, |_, completion| match completion {
-        Completion::Sent { result, .. } => Some(result.expect("nothing to send is no failure")),
+        Completion::Sent { result, .. } => Some(result.expect("empty send succeeds")),
         other => panic!("unexpected {other:?}"),
     });
     ring.send_vectored(socket, vec![Vec::new()], SEND);
     run_until(&ring, |_, completion| match completion {
-        Completion::SentVectored { result, .. } => Some(result.expect("nothing to send is no failure")),
+        Completion::SentVectored { result, .. } => Some(result.expect("empty send succeeds")),
         other => panic!("unexpected {other:?}"),
     });
 }
@@ -221,7 +221,7 @@ fn single_receive_leaves_the_rest_in_the_socket_for_the_next_owner() {
 }
 
 #[test]
-fn refused_connect_says_so_and_a_good_one_connects() {
+fn connect_reports_success_and_connection_refused() {
     let ring = small_ring();
     let (listener, address) = listener(&ring);
     ring.accept(listener, ACCEPT);
@@ -232,7 +232,7 @@ fn refused_connect_says_so_and_a_good_one_connects() {
         Completion::Accepted { .. } => None,
         other => panic!("unexpected {other:?}"),
     });
-    // A port that was bound and is free again has nobody listening.
+    // Bind and release a port to get one without a listener.
     let free = {
         let fd = listen("127.0.0.1:0".parse().expect("an address"), 1, &SocketOptions::default())
             .expect("a listener");
@@ -249,13 +249,13 @@ fn refused_connect_says_so_and_a_good_one_connects() {
 }
 
 #[test]
-fn close_ends_what_is_in_flight_and_reports_itself_last() {
+fn close_cancels_operations_and_completes_last() {
     let ring = small_ring();
     let group = ring.add_buffer_group(4, 4096).expect("a group");
     let (socket, mut client) = connection(&ring);
     ring.receive_multishot(socket, group, RECEIVE);
     ring.send(socket, vec![0; 50_000_000], SEND);
-    ring.submit_and_wait(Some(Duration::from_millis(20))).expect("a turn");
+    ring.submit_and_wait(Some(Duration::from_millis(20))).expect("submit and wait");
     ring.close(socket, CLOSE);
     let (mut received, mut sent) = (false, false);
     run_until(&ring, |_, completion| match completion {
@@ -275,12 +275,12 @@ fn close_ends_what_is_in_flight_and_reports_itself_last() {
     });
     assert!(received && sent, "both operations ended before the close was reported");
     let mut rest = Vec::new();
-    client.read_to_end(&mut rest).expect("the other end sees the end");
+    client.read_to_end(&mut rest).expect("client reads to EOF");
     assert!(rest.len() < 50_000_000);
 }
 
 #[test]
-fn cancelled_send_returns_its_buffer_and_says_that_not_all_went_out() {
+fn cancelled_send_fails_with_ecanceled() {
     let ring = small_ring();
     let (socket, _client) = connection(&ring);
     for is_vectored in [false, true] {
@@ -289,7 +289,7 @@ fn cancelled_send_returns_its_buffer_and_says_that_not_all_went_out() {
         } else {
             ring.send(socket, vec![0; 50_000_000], SEND)
         };
-        ring.submit_and_wait(Some(Duration::from_millis(20))).expect("a turn");
+        ring.submit_and_wait(Some(Duration::from_millis(20))).expect("submit and wait");
         ring.cancel(id);
         run_until(&ring, |_, completion| match completion {
             Completion::Sent { result, .. } | Completion::SentVectored { result, .. } => {
@@ -302,7 +302,7 @@ fn cancelled_send_returns_its_buffer_and_says_that_not_all_went_out() {
 
 #[test]
 #[should_panic(expected = "after its descriptor was closed")]
-fn using_a_closed_socket_is_a_defect() {
+fn using_a_closed_socket_panics() {
     let ring = small_ring();
     let (socket, _client) = connection(&ring);
     ring.close(socket, CLOSE);
@@ -310,8 +310,8 @@ fn using_a_closed_socket_is_a_defect() {
 }
 
 #[test]
-#[should_panic(expected = "a receive is in flight on the socket already")]
-fn a_second_receive_on_a_socket_is_a_defect() {
+#[should_panic(expected = "a receive is already in flight on this socket")]
+fn second_concurrent_receive_panics() {
     let ring = small_ring();
     let group = ring.add_buffer_group(4, 4096).expect("a group");
     let (socket, _client) = connection(&ring);
@@ -320,21 +320,21 @@ fn a_second_receive_on_a_socket_is_a_defect() {
 }
 
 #[test]
-fn arrivals_are_known_to_be_handed_out_exactly() {
+fn receive_barrier_is_exact() {
     let ring = small_ring();
     let group = ring.add_buffer_group(2, 16).expect("a group");
     let (socket, mut client) = connection(&ring);
-    // A file with something in it, and a listener with somebody waiting, have no arrivals.
-    let program = std::fs::File::open(std::env::current_exe().expect("this program")).expect("opens");
+    // Non-empty files and listeners with pending connections do not affect the barrier.
+    let program = std::fs::File::open(std::env::current_exe().expect("current executable")).expect("opens");
     ring.adopt_file(program.into());
     let (_listener, address) = listener(&ring);
     let _waiting = TcpStream::connect(address).expect("connects");
-    assert!(ring.mark_arrivals());
-    assert!(ring.marked_arrivals_are_handed_out(), "nothing has arrived");
+    assert!(ring.set_receive_barrier());
+    assert!(ring.receive_barrier_reached(), "nothing has arrived");
     client.write_all(&[1; 1000]).expect("writes");
-    assert!(ring.mark_arrivals());
-    assert!(!ring.marked_arrivals_are_handed_out(), "a thousand bytes wait, though no receive is armed");
-    // What comes after the mark does not count.
+    assert!(ring.set_receive_barrier());
+    assert!(!ring.receive_barrier_reached(), "unread bytes count even without an armed receive");
+    // Data that arrives after the barrier is not counted.
     client.write_all(&[2; 1000]).expect("writes");
     ring.receive_multishot(socket, group, RECEIVE);
     let (mut before, mut after) = (0, 0);
@@ -343,8 +343,8 @@ fn arrivals_are_known_to_be_handed_out_exactly() {
             Completion::Received { bytes, is_armed, .. } => {
                 before += bytes.iter().filter(|byte| **byte == 1).count();
                 after += bytes.iter().filter(|byte| **byte == 2).count();
-                assert_eq!(ring.marked_arrivals_are_handed_out(), before == 1000);
-                assert_eq!(ring.is_behind_mark(socket), before < 1000);
+                assert_eq!(ring.receive_barrier_reached(), before == 1000);
+                assert_eq!(ring.is_behind_barrier(socket), before < 1000);
                 if !is_armed {
                     ring.receive_multishot(socket, group, RECEIVE);
                 }
@@ -356,38 +356,37 @@ fn arrivals_are_known_to_be_handed_out_exactly() {
         }
         (after == 1000).then_some(())
     });
-    // A socket that ends or is given up holds nothing back.
+    // A closed socket does not hold back the barrier.
     client.write_all(&[3; 100]).expect("writes");
-    assert!(run_until_marked(&ring));
+    assert!(drain_and_set_barrier(&ring));
     ring.close(socket, CLOSE);
-    assert!(ring.marked_arrivals_are_handed_out());
+    assert!(ring.receive_barrier_reached());
 }
 
-/// Takes what is there, then marks.
-fn run_until_marked(ring: &Ring) -> bool {
+fn drain_and_set_barrier(ring: &Ring) -> bool {
     ring.completions().for_each(drop);
-    ring.mark_arrivals()
+    ring.set_receive_barrier()
 }
 
 #[test]
-fn a_turn_ends_with_the_completions_that_were_there_when_it_began() {
+fn iterator_excludes_later_completions() {
     let ring = small_ring();
     let (first, _kept) = connection(&ring);
     let (second, _kept_too) = connection(&ring);
     ring.send(first, vec![1], SEND);
-    ring.submit_and_wait(Some(PATIENCE)).expect("a turn");
+    ring.submit_and_wait(Some(TIMEOUT)).expect("submit and wait");
     let mut taken = 0;
     for completion in ring.completions() {
         assert!(matches!(completion, Completion::Sent { result: Ok(()), .. }), "{completion:?}");
         taken += 1;
-        assert_eq!(taken, 1, "what completes meanwhile is the next turn's");
-        // More than the queue holds: the first ones go out, and complete, in the middle of this turn.
+        assert_eq!(taken, 1, "later completions belong to the next iteration");
+        // Overflow the submission queue, so that some sends complete during this iteration.
         for _ in 0..20 {
             ring.send(second, vec![2], SEND);
         }
     }
     assert_eq!(taken, 1);
-    assert!(!ring.mark_arrivals(), "some have completed");
+    assert!(!ring.set_receive_barrier(), "some have completed");
     run_until(&ring, |_, completion| {
         assert!(matches!(completion, Completion::Sent { result: Ok(()), .. }), "{completion:?}");
         taken += 1;
@@ -396,35 +395,35 @@ fn a_turn_ends_with_the_completions_that_were_there_when_it_began() {
 }
 
 #[test]
-fn a_submission_sends_without_a_wait_and_leaves_completions_to_the_next_one() {
+fn submit_sends_without_waiting() {
     let ring = small_ring();
     let (socket, mut client) = connection(&ring);
-    client.set_read_timeout(Some(PATIENCE)).expect("it can be set");
+    client.set_read_timeout(Some(TIMEOUT)).expect("set read timeout");
     ring.send(socket, vec![7; 100], SEND);
-    ring.submit().expect("the ring goes on");
+    ring.submit().expect("submit");
     let mut received = [0; 100];
-    client.read_exact(&mut received).expect("it is on its way");
+    client.read_exact(&mut received).expect("data was sent");
     assert_eq!(received, [7; 100]);
-    assert_eq!(ring.submit_and_wait(Some(PATIENCE)).expect("a turn"), Turn::Ready);
+    assert_eq!(ring.submit_and_wait(Some(TIMEOUT)).expect("submit and wait"), WaitOutcome::Ready);
     assert!(matches!(ring.completions().next(), Some(Completion::Sent { result: Ok(()), .. })));
 }
 
 #[test]
-fn a_prompt_send_ends_no_wait_however_short_that_is() {
+fn inline_send_does_not_end_a_short_wait() {
     let ring = small_ring();
     let (socket, _client) = connection(&ring);
     let has_min_wait = io_uring::IoUring::new(1).expect("a ring").params().is_feature_min_timeout();
     for wait in [Duration::from_micros(300), Duration::from_micros(900)] {
         ring.send(socket, vec![7], SEND);
         let started = Instant::now();
-        assert_eq!(ring.submit_and_wait(Some(wait)).expect("a turn"), Turn::Ready);
+        assert_eq!(ring.submit_and_wait(Some(wait)).expect("submit and wait"), WaitOutcome::Ready);
         assert!(!has_min_wait || started.elapsed() >= wait, "{:?}", started.elapsed());
         assert!(matches!(ring.completions().next(), Some(Completion::Sent { result: Ok(()), .. })));
     }
 }
 
 #[test]
-fn more_operations_than_queue_entries_are_all_carried_out() {
+fn queue_overflow_loses_no_operations() {
     let ring = small_ring();
     let timers = 300;
     for number in 0..timers {
@@ -434,7 +433,7 @@ fn more_operations_than_queue_entries_are_all_carried_out() {
     let mut count = 0;
     run_until(&ring, |_, completion| match completion {
         Completion::TimerFired { token: Token(number) } => {
-            let number = usize::try_from(number).expect("small");
+            let number = usize::try_from(number).expect("fits in usize");
             assert!(!std::mem::replace(&mut fired[number], true), "each fires once");
             count += 1;
             (count == 300).then_some(())
@@ -471,37 +470,37 @@ fn dropping_the_ring_with_everything_in_flight_closes_the_connections() {
     ring.receive_multishot(socket, group, RECEIVE);
     ring.send(socket, vec![7; 50_000_000], SEND);
     ring.timer(Duration::from_secs(3600), Token(9));
-    ring.submit_and_wait(Some(Duration::from_millis(10))).expect("a turn");
-    // Queued and not even submitted:
+    ring.submit_and_wait(Some(Duration::from_millis(10))).expect("submit and wait");
+    // This timer is queued but not submitted.
     ring.timer(Duration::from_secs(3600), Token(10));
     client.write_all(b"in the middle").expect("writes");
     let started = std::time::Instant::now();
     drop(ring);
     assert!(started.elapsed() < Duration::from_secs(2), "everything could be cancelled");
     let mut rest = Vec::new();
-    // The end or a reset: unread bytes make TCP say the latter.
+    // Expect EOF, or a reset because of the unread bytes.
     let _ = client.read_to_end(&mut rest);
     assert!(rest.len() < 50_000_000);
     assert!(TcpStream::connect(address).is_err(), "the listener is closed");
 }
 
 #[test]
-fn adopted_descriptor_is_the_rings_alone() {
+fn adopted_socket_can_be_inspected_and_detached() {
     let ring = small_ring();
     let (socket, client) = connection(&ring);
-    let seen = ring.with_socket(socket, |fd| peer_address(fd).expect("a peer")).expect("open");
-    assert_eq!(seen, client.local_addr().expect("an address"));
+    let peer = ring.with_socket(socket, |fd| peer_address(fd).expect("a peer")).expect("open");
+    assert_eq!(peer, client.local_addr().expect("an address"));
     let fd: OwnedFd = ring.detach_socket(socket).expect("idle");
-    assert_eq!(peer_address(&fd).expect("a peer"), seen);
+    assert_eq!(peer_address(&fd).expect("a peer"), peer);
 }
 
 #[test]
-fn port_of_a_ring_just_dropped_can_be_listened_on_and_one_in_use_is_refused() {
+fn dropping_the_ring_frees_its_port() {
     let options = SocketOptions::default();
     let ring = small_ring();
     let (socket, address) = listener(&ring);
     ring.accept_multishot(socket, ACCEPT);
-    ring.submit_and_wait(Some(Duration::ZERO)).expect("a turn");
+    ring.submit_and_wait(Some(Duration::ZERO)).expect("submit and wait");
     drop(ring);
     let next = listen(address, 16, &options).expect("the port is free");
     let error = listen(address, 16, &options).expect_err("the port is in use");
@@ -510,14 +509,14 @@ fn port_of_a_ring_just_dropped_can_be_listened_on_and_one_in_use_is_refused() {
 }
 
 #[test]
-fn sending_to_a_peer_that_is_gone_fails_and_the_process_lives() {
+fn send_to_closed_peer_fails_without_sigpipe() {
     let ring = small_ring();
     let (socket, client) = connection(&ring);
     drop(client);
     ring.send(socket, vec![0; 100], SEND);
     let error = run_until(&ring, |ring, completion| match completion {
         Completion::Sent { buffer, result: Ok(()), .. } => {
-            // The first ones may go out before the reset is back.
+            // Sends may succeed until the reset arrives.
             ring.send(socket, buffer, SEND);
             None
         }
@@ -535,7 +534,7 @@ fn closed_listener_accepts_no_more() {
     let ring = small_ring();
     let (socket, address) = listener(&ring);
     ring.accept_multishot(socket, ACCEPT);
-    ring.submit_and_wait(Some(Duration::ZERO)).expect("a turn");
+    ring.submit_and_wait(Some(Duration::ZERO)).expect("submit and wait");
     ring.close(socket, CLOSE);
     let mut is_ended = false;
     run_until(&ring, |_, completion| match completion {

@@ -1,4 +1,4 @@
-//! The log's drivers on a real file system.
+//! Tests of the WAL drivers on a real file system.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use lockstep_wal::disk::{
     Action, DiskError, DiskOp, FileName, Lane, OpId, SegmentSequence, ShardId, Storage, StorageRead,
 };
 use lockstep_wal::layout::{BATCH_MAGIC, BLOCK_BYTES};
-use lockstep_wal::{Refusal, Superblock};
+use lockstep_wal::{RecoveryError, Superblock};
 use lockstep_wire::{CellId, LogIndex};
 
 use crate::{directory, run_until, small_ring};
@@ -20,34 +20,34 @@ const STAGING: FileName = FileName::Staging { shard: SHARD };
 const SEGMENT: FileName = FileName::Segment { shard: SHARD, sequence: SegmentSequence(1) };
 
 #[test]
-fn what_is_written_durably_is_listed_read_moved_and_removed() {
+fn write_list_read_rename_and_remove() {
     let directory = directory();
     let mut storage = DataDirectory::open(directory.path()).expect("opens");
     std::fs::write(directory.path().join("foreign"), b"not ours").expect("writes");
     storage.create(STAGING).expect("created");
     assert_eq!(storage.create(STAGING), Err(DiskError::AlreadyExists));
     let bytes: Vec<u8> = (0..600_u32 * 1024).map(|n| u8::try_from(n % 251).expect("a byte")).collect();
-    // The length is in whole blocks, the memory starts anywhere.
+    // The length is block-aligned, but the memory is not.
     storage.write_durable(STAGING, 4096, &bytes[1024 + 3..1024 + 3 + 143 * 4096]).expect("written");
     storage.sync_directory().expect("synced");
     storage.rename(STAGING, SEGMENT).expect("renamed");
     assert_eq!(storage.list(), Ok(vec![(SEGMENT, 144 * 4096)]));
 
-    let mut again = DataDirectory::open(directory.path()).expect("opens");
+    let mut reopened = DataDirectory::open(directory.path()).expect("opens");
     let mut read = vec![0; 144 * 4096];
-    again.read(SEGMENT, 0, &mut read).expect("read");
+    reopened.read(SEGMENT, 0, &mut read).expect("read");
     assert!(read[..4096].iter().all(|byte| *byte == 0));
     assert!(read[4096..] == bytes[1024 + 3..1024 + 3 + 143 * 4096]);
-    assert_eq!(again.read(SEGMENT, 143 * 4096, &mut read[..8192]), Err(DiskError::EndOfFile));
-    assert_eq!(again.read(STAGING, 0, &mut read[..4096]), Err(DiskError::NotFound));
-    again.remove(SEGMENT).expect("removed");
-    assert_eq!(again.read(SEGMENT, 0, &mut read[..4096]), Err(DiskError::NotFound));
-    assert_eq!(again.list(), Ok(vec![]));
-    assert!(again.free_bytes().expect("known") > 0);
+    assert_eq!(reopened.read(SEGMENT, 143 * 4096, &mut read[..8192]), Err(DiskError::EndOfFile));
+    assert_eq!(reopened.read(STAGING, 0, &mut read[..4096]), Err(DiskError::NotFound));
+    reopened.remove(SEGMENT).expect("removed");
+    assert_eq!(reopened.read(SEGMENT, 0, &mut read[..4096]), Err(DiskError::NotFound));
+    assert_eq!(reopened.list(), Ok(vec![]));
+    assert!(reopened.free_bytes().expect("known") > 0);
 }
 
 #[test]
-fn directory_in_use_is_refused_within_two_seconds_and_free_again_with_its_owner() {
+fn lock_fails_until_owner_is_dropped() {
     let directory = directory();
     let mut owner = DataDirectory::open(directory.path()).expect("opens");
     owner.lock().expect("locked");
@@ -61,11 +61,11 @@ fn directory_in_use_is_refused_within_two_seconds_and_free_again_with_its_owner(
 }
 
 #[test]
-fn whoever_looks_may_keep_nodes_away_and_changes_nothing() {
+fn read_only_lock_excludes_nodes() {
     let directory = directory();
     let mut view = ReadOnlyDirectory::open(directory.path()).expect("opens");
     let mut node = DataDirectory::open(directory.path()).expect("opens");
-    node.lock().expect("nobody has ever used it");
+    node.lock().expect("lock unused directory");
     assert_eq!(view.lock(), Err(DiskError::Locked));
     drop(node);
     view.lock().expect("free again");
@@ -77,21 +77,21 @@ fn whoever_looks_may_keep_nodes_away_and_changes_nothing() {
 }
 
 #[test]
-fn lock_is_taken_when_its_owner_goes_a_moment_later() {
+fn lock_waits_briefly_for_release() {
     let directory = directory();
     let mut owner = DataDirectory::open(directory.path()).expect("opens");
     owner.lock().expect("locked");
     let mut second = DataDirectory::open(directory.path()).expect("opens");
-    let leaving = std::thread::spawn(move || {
+    let releaser = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(150));
         drop(owner);
     });
-    second.lock().expect("waited for");
-    leaving.join().expect("left");
+    second.lock().expect("lock after release");
+    releaser.join().expect("join thread");
 }
 
-/// Carries out one operation and returns what was read.
-fn carry_out(
+/// Executes one operation and returns the bytes read.
+fn execute(
     ring: &Ring,
     disk: &mut LogDisk,
     lane: Lane,
@@ -118,46 +118,46 @@ fn segment_is_prepared_written_read_and_removed_through_the_ring() {
     let ring = small_ring();
     let directory = directory();
     let mut disk = LogDisk::new(&ring, directory.path(), Token(500)).expect("a driver");
-    let nothing = Ok(Vec::new());
-    let piece = 256 * 1024;
+    let empty = Ok(Vec::new());
+    let chunk = 256 * 1024;
     let background = [
         Action::Create { file: STAGING },
-        Action::WriteZeros { file: STAGING, offset: 0, len: piece },
-        Action::WriteZeros { file: STAGING, offset: piece as u64, len: piece },
+        Action::WriteZeros { file: STAGING, offset: 0, len: chunk },
+        Action::WriteZeros { file: STAGING, offset: chunk as u64, len: chunk },
         Action::Sync { file: STAGING },
         Action::Rename { from: STAGING, to: SEGMENT },
         Action::SyncDirectory,
         Action::Write { file: SEGMENT, offset: 0, len: 4096 },
     ];
     for action in background {
-        assert_eq!(carry_out(&ring, &mut disk, Lane::Background, action, 1), nothing, "{action:?}");
+        assert_eq!(execute(&ring, &mut disk, Lane::Background, action, 1), empty, "{action:?}");
     }
     assert_eq!(
         std::fs::metadata(directory.path().join(SEGMENT.to_string())).expect("exists").len(),
-        2 * piece as u64
+        2 * chunk as u64
     );
     let batch = Action::Write { file: SEGMENT, offset: 4096, len: 12_288 };
-    assert_eq!(carry_out(&ring, &mut disk, Lane::Commit, batch, 9), nothing);
+    assert_eq!(execute(&ring, &mut disk, Lane::Commit, batch, 9), empty);
     let read = Action::Read { file: SEGMENT, offset: 0, len: 20_480 };
-    let bytes = carry_out(&ring, &mut disk, Lane::Read, read, 0).expect("read");
+    let bytes = execute(&ring, &mut disk, Lane::Read, read, 0).expect("read");
     assert!(bytes[..4096].iter().all(|byte| *byte == 1));
     assert!(bytes[4096..16_384].iter().all(|byte| *byte == 9));
     assert!(bytes[16_384..].iter().all(|byte| *byte == 0));
-    let past_end = Action::Read { file: SEGMENT, offset: 2 * piece as u64 - 4096, len: 8192 };
-    assert_eq!(carry_out(&ring, &mut disk, Lane::Read, past_end, 0), Err(DiskError::EndOfFile));
+    let past_end = Action::Read { file: SEGMENT, offset: 2 * chunk as u64 - 4096, len: 8192 };
+    assert_eq!(execute(&ring, &mut disk, Lane::Read, past_end, 0), Err(DiskError::EndOfFile));
     let remove = Action::Remove { file: SEGMENT };
-    assert_eq!(carry_out(&ring, &mut disk, Lane::Background, remove, 1), nothing);
+    assert_eq!(execute(&ring, &mut disk, Lane::Background, remove, 1), empty);
     let absent = Action::Write { file: SEGMENT, offset: 0, len: 4096 };
-    assert_eq!(carry_out(&ring, &mut disk, Lane::Commit, absent, 9), Err(DiskError::NotFound));
-    // A driver that comes later opens what it finds.
+    assert_eq!(execute(&ring, &mut disk, Lane::Commit, absent, 9), Err(DiskError::NotFound));
+    // A new driver opens existing files on demand.
     std::fs::write(directory.path().join(SEGMENT.to_string()), vec![5; 8192]).expect("writes");
     let mut later = LogDisk::new(&ring, directory.path(), Token(600)).expect("a driver");
     let read = Action::Read { file: SEGMENT, offset: 4096, len: 4096 };
-    assert_eq!(carry_out(&ring, &mut later, Lane::Read, read, 0), Ok(vec![5; 4096]));
+    assert_eq!(execute(&ring, &mut later, Lane::Read, read, 0), Ok(vec![5; 4096]));
 }
 
 #[test]
-fn snapshot_is_extended_piece_by_piece_and_replaces_one_of_its_name() {
+fn snapshot_is_appended_and_replaces_existing_file() {
     let ring = small_ring();
     let directory = directory();
     let mut disk = LogDisk::new(&ring, directory.path(), Token(500)).expect("a driver");
@@ -174,11 +174,11 @@ fn snapshot_is_extended_piece_by_piece_and_replaces_one_of_its_name() {
             Action::SyncDirectory,
         ];
         for action in actions {
-            let done = carry_out(&ring, &mut disk, Lane::Snapshot, action, fill);
+            let done = execute(&ring, &mut disk, Lane::Snapshot, action, fill);
             assert_eq!(done, Ok(Vec::new()), "{action:?}");
         }
         let read = Action::Read { file: snapshot, offset: 0, len: stride + 4096 };
-        let bytes = carry_out(&ring, &mut disk, Lane::Read, read, 0).expect("read");
+        let bytes = execute(&ring, &mut disk, Lane::Read, read, 0).expect("read");
         assert!(bytes.iter().all(|byte| *byte == fill));
     }
     let mut storage = DataDirectory::open(directory.path()).expect("opens");
@@ -186,20 +186,20 @@ fn snapshot_is_extended_piece_by_piece_and_replaces_one_of_its_name() {
 }
 
 #[test]
-fn files_that_another_shard_renames_and_removes_meanwhile_do_not_spoil_a_listing() {
+fn list_tolerates_concurrent_rename_and_remove() {
     let directory = directory();
     let mut storage = DataDirectory::open(directory.path()).expect("opens");
     storage.create(SEGMENT).expect("created");
     let path = directory.path().to_owned();
-    let is_over = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let other = std::thread::spawn({
-        let is_over = Arc::clone(&is_over);
+        let stop = Arc::clone(&stop);
         move || {
             let shard = ShardId(1);
             let mut storage = DataDirectory::open(&path).expect("opens");
             let (staging, segment) =
                 (FileName::Staging { shard }, FileName::Segment { shard, sequence: SegmentSequence(1) });
-            while !is_over.load(Ordering::Relaxed) {
+            while !stop.load(Ordering::Relaxed) {
                 storage.create(staging).expect("created");
                 storage.rename(staging, segment).expect("renamed");
                 storage.remove(segment).expect("removed");
@@ -207,15 +207,15 @@ fn files_that_another_shard_renames_and_removes_meanwhile_do_not_spoil_a_listing
         }
     });
     let lists: Vec<_> = (0..20_000).map(|_| storage.list()).collect();
-    is_over.store(true, Ordering::Relaxed);
-    other.join().expect("the other shard goes on");
+    stop.store(true, Ordering::Relaxed);
+    other.join().expect("join the other shard");
     for list in lists {
-        assert!(list.expect("a listing").contains(&(SEGMENT, 0)), "its own files are always there");
+        assert!(list.expect("a listing").contains(&(SEGMENT, 0)), "this shard's segment is always listed");
     }
 }
 
-/// A shard of three segments, of which the second has been begun; blocks are filled with what tells them apart.
-fn begun_segments(path: &std::path::Path) -> [FileName; 3] {
+/// Creates a sealed, a tail and a spare segment, each filled with its sequence number.
+fn create_segments(path: &std::path::Path) -> [FileName; 3] {
     let files = [1, 2, 3].map(|n| FileName::Segment { shard: SHARD, sequence: SegmentSequence(n) });
     let mut storage = DataDirectory::open(path).expect("opens");
     for (n, file) in (1_u8..).zip(files) {
@@ -233,25 +233,25 @@ fn begun_segments(path: &std::path::Path) -> [FileName; 3] {
 }
 
 #[test]
-fn a_frozen_shard_is_read_as_it_was_beside_whoever_writes_it() {
+fn frozen_shard_ignores_later_writes() {
     let directory = directory();
-    let [sealed, tail, spare] = begun_segments(directory.path());
+    let [sealed, tail, spare] = create_segments(directory.path());
     let mut writer = DataDirectory::open(directory.path()).expect("opens");
     writer.lock().expect("locked");
     let mut view = ReadOnlyDirectory::open(directory.path()).expect("opens in spite of the lock");
     view.freeze(SHARD).expect("frozen");
-    // The writer goes on: in the tail and the spare one, and the sealed one loses its name.
+    // Modify the tail and the spare, and remove the sealed segment.
     writer.write_durable(tail, 3 * BLOCK_BYTES as u64, &[9; BLOCK_BYTES]).expect("written");
     writer.write_durable(spare, 0, &[9; BLOCK_BYTES]).expect("written");
     writer.remove(sealed).expect("removed");
     let mut read = vec![0; 2 * BLOCK_BYTES];
     for (file, n) in [(sealed, 1), (tail, 2), (spare, 3)] {
         view.read(file, 2 * BLOCK_BYTES as u64, &mut read).expect("read");
-        assert!(read.iter().all(|byte| *byte == n), "{file} is not as it was");
+        assert!(read.iter().all(|byte| *byte == n), "{file} changed after the freeze");
         assert_eq!(
             view.read(file, 3 * BLOCK_BYTES as u64, &mut read),
             Err(match file {
-                // Not in the map, and there is no such file any more.
+                // The range is outside the mapping, and the file has been removed.
                 file if file == sealed => DiskError::NotFound,
                 _ => DiskError::EndOfFile,
             })
@@ -267,7 +267,7 @@ fn a_frozen_shard_is_read_as_it_was_beside_whoever_writes_it() {
 }
 
 #[test]
-fn a_frozen_snapshot_is_read_also_when_its_node_has_removed_it() {
+fn frozen_snapshot_survives_removal() {
     let directory = directory();
     let (cell, index) = (CellId(2), LogIndex(9));
     let file = FileName::Snapshot { cell, index };
@@ -282,29 +282,29 @@ fn a_frozen_snapshot_is_read_also_when_its_node_has_removed_it() {
     view.read(file, BLOCK_BYTES as u64, &mut read).expect("read");
     assert_eq!(read, [7; BLOCK_BYTES]);
     assert_eq!(view.list(), Ok(vec![(file, 2 * BLOCK_BYTES as u64)]));
-    view.let_go();
+    view.unfreeze();
     assert_eq!(view.list(), Ok(vec![]));
     assert_eq!(view.read(file, 0, &mut read), Err(DiskError::NotFound));
 }
 
 #[test]
-fn a_mapped_file_that_is_cut_is_an_error_and_not_a_signal() {
+fn truncated_mapping_fails_without_sigbus() {
     let directory = directory();
-    let [sealed, ..] = begun_segments(directory.path());
+    let [sealed, ..] = create_segments(directory.path());
     let mut view = ReadOnlyDirectory::open(directory.path()).expect("opens");
     view.freeze(SHARD).expect("frozen");
     let file = std::fs::OpenOptions::new().write(true).open(directory.path().join(sealed.to_string()));
-    file.expect("opens").set_len(2 * BLOCK_BYTES as u64).expect("cut");
+    file.expect("opens").set_len(2 * BLOCK_BYTES as u64).expect("truncate");
     let mut read = vec![0; BLOCK_BYTES];
-    view.read(sealed, BLOCK_BYTES as u64, &mut read).expect("what is left can be read");
+    view.read(sealed, BLOCK_BYTES as u64, &mut read).expect("read the remaining block");
     assert_eq!(view.read(sealed, 2 * BLOCK_BYTES as u64, &mut read), Err(DiskError::EndOfFile));
 }
 
 #[test]
-fn looking_at_a_directory_changes_nothing_in_it() {
+fn read_only_view_modifies_nothing() {
     let directory = directory();
-    begun_segments(directory.path());
-    let shown = |path| {
+    create_segments(directory.path());
+    let contents = |path| {
         let mut files: Vec<_> = std::fs::read_dir(path)
             .expect("a directory")
             .map(|entry| entry.expect("an entry"))
@@ -313,9 +313,9 @@ fn looking_at_a_directory_changes_nothing_in_it() {
         files.sort();
         files
     };
-    let before = shown(directory.path());
+    let before = contents(directory.path());
     let mut view = ReadOnlyDirectory::open(directory.path()).expect("opens");
     view.freeze(SHARD).expect("frozen");
-    assert_eq!(Superblock::load(&mut view), Err(Refusal::NotFormatted));
-    assert!(shown(directory.path()) == before);
+    assert_eq!(Superblock::load(&mut view), Err(RecoveryError::NotFormatted));
+    assert!(contents(directory.path()) == before);
 }

@@ -1,10 +1,10 @@
-//! Between threads: doorbells, wakers, time.
+//! Tests of doorbells, wakers and wait timeouts.
 
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lockstep_ring::{Completion, Token, Turn};
+use lockstep_ring::{Completion, Token, WaitOutcome};
 
 use crate::{run_until, small_ring};
 
@@ -19,36 +19,36 @@ fn two_rings_ring_each_others_doorbells() {
         sender.send(ring.doorbell()).expect("the first thread waits for it");
         let first = ring.connect_doorbell(bell);
         run_until(&ring, |ring, completion| match completion {
-            Completion::DoorbellRang { word } => {
-                ring.ring_doorbell(first, word + 1);
-                (word >= 2 * ROUNDS).then_some(())
+            Completion::DoorbellRang { payload } => {
+                ring.ring_doorbell(first, payload + 1);
+                (payload >= 2 * ROUNDS).then_some(())
             }
             other => panic!("unexpected {other:?}"),
         });
-        // The last answer is queued; this turn sends it.
-        ring.submit_and_wait(Some(Duration::ZERO)).expect("a turn");
+        // Submit the last queued reply.
+        ring.submit_and_wait(Some(Duration::ZERO)).expect("submit and wait");
     });
     let second = ring.connect_doorbell(receiver.recv().expect("a doorbell"));
     ring.ring_doorbell(second, 0);
     run_until(&ring, |ring, completion| match completion {
-        Completion::DoorbellRang { word } => {
-            if word <= 2 * ROUNDS {
-                ring.ring_doorbell(second, word + 1);
+        Completion::DoorbellRang { payload } => {
+            if payload <= 2 * ROUNDS {
+                ring.ring_doorbell(second, payload + 1);
             }
-            (word > 2 * ROUNDS).then_some(())
+            (payload > 2 * ROUNDS).then_some(())
         }
         other => panic!("unexpected {other:?}"),
     });
-    other.join().expect("the other ring went on");
+    other.join().expect("join the other thread");
 }
 
 #[test]
-fn ringing_a_ring_that_is_gone_disturbs_nothing() {
+fn ringing_a_dropped_ring_is_harmless() {
     let gone = thread::spawn(|| small_ring().doorbell()).join().expect("a doorbell");
     let ring = small_ring();
     let doorbell = ring.connect_doorbell(gone);
-    for word in 0..100 {
-        ring.ring_doorbell(doorbell, word);
+    for payload in 0..100 {
+        ring.ring_doorbell(doorbell, payload);
     }
     ring.timer(Duration::from_millis(20), Token(1));
     run_until(&ring, |_, completion| match completion {
@@ -62,7 +62,7 @@ fn ringing_a_ring_that_is_gone_disturbs_nothing() {
 }
 
 #[test]
-fn waker_ends_the_wait_from_a_thread_without_a_ring_time_after_time() {
+fn waker_repeatedly_wakes_ring_from_another_thread() {
     let ring = small_ring();
     let waker = ring.waker();
     let (request, requests) = mpsc::channel::<()>();
@@ -74,7 +74,7 @@ fn waker_ends_the_wait_from_a_thread_without_a_ring_time_after_time() {
     });
     for _ in 0..20 {
         request.send(()).expect("the thread listens");
-        assert_eq!(ring.submit_and_wait(None).expect("a turn"), Turn::Ready);
+        assert_eq!(ring.submit_and_wait(None).expect("submit and wait"), WaitOutcome::Ready);
         assert!(matches!(ring.completions().next(), Some(Completion::Woken)));
         assert!(ring.completions().next().is_none());
     }
@@ -87,7 +87,7 @@ fn wait_ends_at_its_timeout_and_not_before() {
     let ring = small_ring();
     for timeout in [Duration::ZERO, Duration::from_millis(30)] {
         let started = Instant::now();
-        assert_eq!(ring.submit_and_wait(Some(timeout)).expect("a turn"), Turn::Idle);
+        assert_eq!(ring.submit_and_wait(Some(timeout)).expect("submit and wait"), WaitOutcome::Idle);
         assert!(started.elapsed() >= timeout);
     }
 }

@@ -1,126 +1,129 @@
-//! A server that answers with anything: the client's core must bear it.
+//! Fuzzes the client core with arbitrary server replies.
 //!
-//! Invariant checked: no panic; however odd the answers, the core comes to rest between two looks at the clock, and
-//! whatever was asked ends by its timeout. Deliberately absent: what it should believe; a server that lies well enough
-//! is believed.
+//! Checks that the core never panics or livelocks, and that every call eventually completes. Results are not
+//! checked, because the client trusts any well-formed reply.
 
 use std::collections::BTreeSet;
 
 use lockstep_client::core::{
-    AcquireOptions, Action, CallId, ClientConfig, ClientCore, ConnectionId, Event, Outcome, Question, Time,
+    AcquireOptions, Action, CallId, ClientConfig, ClientCore, ConnectionId, Event, Outcome, Query, Time,
 };
-use lockstep_wire::frame::{self, Assembler, HEAD_BYTES, Head};
+use lockstep_wire::frame::{self, Assembler, HEADER_BYTES, Header};
 use lockstep_wire::hello::HelloReply;
 use lockstep_wire::request::{self, Mode};
 use lockstep_wire::{CellId, Correlation, FencingToken, Nonce, SessionId};
 
-use super::bend::bend;
+use super::mutate::mutate;
 use super::wire::examples;
-use crate::random::Stream;
+use crate::random::RngStream;
 
-/// The cell that the examples are about.
+/// The cell id used in the golden frames.
 const CELL: CellId = CellId(3);
-/// Rounds of asking, answering and waiting.
+/// Request and reply rounds per case.
 const ROUNDS: u64 = 40;
-/// Actions and events between two looks at the clock.
-const STIR_MAX: usize = 10_000;
-/// By then everything has had its timeout, however often it was put off.
-const PATIENCE_MS: u64 = 600_000;
+/// Number of actions at one instant that counts as a livelock.
+const ACTIONS_MAX: usize = 10_000;
+/// Upper bound on the duration of any call, including retries.
+const COMPLETION_TIMEOUT_MS: u64 = 600_000;
 
-struct Scene {
+struct Harness {
     core: ClientCore,
     now: Time,
     connection: Option<ConnectionId>,
-    /// What was asked on the connection: kind and correlation.
-    asked: Vec<Head>,
+    /// Unanswered requests on the current connection.
+    requests: Vec<Header>,
     assembler: Assembler,
     /// Calls that have no outcome yet.
     open: BTreeSet<CallId>,
     granted: usize,
 }
 
-/// See the module.
-pub(super) fn garbage(stream: &mut Stream) -> Result<(), String> {
-    play(stream).map(drop)
+/// Runs one case of [`Target::Client`](super::Target::Client).
+pub(super) fn replies(rng: &mut RngStream) -> Result<(), String> {
+    run_case(rng).map(drop)
 }
 
-/// Says how many acquires were granted.
-fn play(stream: &mut Stream) -> Result<usize, String> {
-    let config = ClientConfig::new(CELL, vec!["a:1".to_owned(), "b:1".to_owned()], "fuzz", stream.next_u64());
+/// Returns the number of granted acquires.
+fn run_case(rng: &mut RngStream) -> Result<usize, String> {
+    let config = ClientConfig::new(CELL, vec!["a:1".to_owned(), "b:1".to_owned()], "fuzz", rng.next_u64());
     let now = Time(1_000_000_000);
-    let mut scene = Scene {
+    let mut harness = Harness {
         core: ClientCore::new(config, now),
         now,
         connection: None,
-        asked: Vec::new(),
+        requests: Vec::new(),
         assembler: Assembler::default(),
         open: BTreeSet::new(),
         granted: 0,
     };
-    let (session, call) = scene.core.open_session(5_000, Nonce([7; 16]), now);
-    scene.open.insert(call);
+    let (session, call) = harness.core.open_session(5_000, Nonce([7; 16]), now);
+    harness.open.insert(call);
     for _ in 0..ROUNDS {
-        if stream.percent(30) {
+        if rng.percent(30) {
             let options = AcquireOptions {
                 name: "/ls/demo/job".to_owned(),
                 mode: Mode::Exclusive,
-                wait_ms: stream.one_of(&[0, 5_000]),
-                data: Vec::new(),
+                wait_ms: rng.one_of(&[0, 5_000]),
+                value: Vec::new(),
             };
-            let call = scene.core.acquire(session, options, scene.now);
-            scene.open.insert(call);
-            if stream.percent(30) {
-                // Nothing more is said of it.
-                scene.core.cancel(call, scene.now);
-                scene.open.remove(&call);
-            } else if stream.percent(30) {
-                let release = scene.core.release(call, scene.now);
-                scene.open.insert(release);
+            let call = harness.core.acquire(session, options, harness.now);
+            harness.open.insert(call);
+            if rng.percent(30) {
+                // A cancelled call produces no further event.
+                harness.core.cancel(call, harness.now);
+                harness.open.remove(&call);
+            } else if rng.percent(30) {
+                let release = harness.core.release(call, harness.now);
+                harness.open.insert(release);
             }
         }
-        if stream.percent(20) {
-            let check = scene.core.ask(
-                Question::Token { name: "/ls/demo/job".to_owned(), token: FencingToken(3), of: SessionId(0) },
-                scene.now,
+        if rng.percent(20) {
+            let check = harness.core.query(
+                Query::Token {
+                    name: "/ls/demo/job".to_owned(),
+                    token: FencingToken(3),
+                    session: SessionId(0),
+                },
+                harness.now,
             );
-            let look = scene.core.ask(Question::Lock { name: "/ls/demo/job".to_owned() }, scene.now);
-            scene.open.extend([check, look]);
+            let get_lock = harness.core.query(Query::Lock { name: "/ls/demo/job".to_owned() }, harness.now);
+            harness.open.extend([check, get_lock]);
         }
-        for _ in 0..stream.between(1, 4) {
-            scene.stir(stream)?;
-            scene.answer(stream);
+        for _ in 0..rng.between(1, 4) {
+            harness.drive(rng)?;
+            harness.reply(rng);
         }
-        scene.now = scene.now.plus_ms(stream.one_of(&[0, 1, 1, 50, 300, 2_000]));
+        harness.now = harness.now.plus_ms(rng.one_of(&[0, 1, 1, 50, 300, 2_000]));
     }
-    let end = scene.now.plus_ms(PATIENCE_MS);
-    while scene.now < end && !scene.open.is_empty() {
-        scene.hang_up();
-        scene.stir(stream)?;
-        let next = scene.core.deadline().unwrap_or(end);
-        scene.now = next.max(scene.now.plus_ms(1)).min(end);
+    let end = harness.now.plus_ms(COMPLETION_TIMEOUT_MS);
+    while harness.now < end && !harness.open.is_empty() {
+        harness.disconnect();
+        harness.drive(rng)?;
+        let next = harness.core.deadline().unwrap_or(end);
+        harness.now = next.max(harness.now.plus_ms(1)).min(end);
     }
-    if !scene.open.is_empty() {
-        return Err(format!("after ten minutes these calls have no outcome: {:?}", scene.open));
+    if !harness.open.is_empty() {
+        return Err(format!("calls still pending after 10 minutes: {:?}", harness.open));
     }
-    Ok(scene.granted)
+    Ok(harness.granted)
 }
 
-impl Scene {
-    /// Lets the core do what it wants to.
-    fn stir(&mut self, stream: &mut Stream) -> Result<(), String> {
+impl Harness {
+    /// Ticks the core and executes its actions until it is idle.
+    fn drive(&mut self, rng: &mut RngStream) -> Result<(), String> {
         self.core.on_tick(self.now);
-        for _ in 0..STIR_MAX {
+        for _ in 0..ACTIONS_MAX {
             match self.core.poll_action() {
                 Some(Action::Connect { connection, .. }) => {
-                    if stream.percent(90) {
+                    if rng.percent(90) {
                         (self.connection, self.assembler) = (Some(connection), Assembler::default());
                         self.core.on_connected(connection, self.now);
                     } else {
                         self.core.on_connect_failed(connection, "refused", self.now);
                     }
                 }
-                Some(Action::Send { bytes, .. }) => self.note(&bytes),
-                Some(Action::Disconnect { .. }) => self.forget(),
+                Some(Action::Send { bytes, .. }) => self.on_sent(&bytes),
+                Some(Action::Disconnect { .. }) => self.reset_connection(),
                 None => {
                     while let Some(event) = self.core.poll_event() {
                         if let Event::Finished { call, outcome } = event {
@@ -132,77 +135,79 @@ impl Scene {
                 }
             }
         }
-        Err(format!("{STIR_MAX} actions at one moment"))
+        Err(format!("livelock: {ACTIONS_MAX} actions at one instant"))
     }
 
-    fn note(&mut self, mut bytes: &[u8]) {
+    fn on_sent(&mut self, mut bytes: &[u8]) {
         while let Ok(Some(frame)) = self.assembler.next(&mut bytes, usize::MAX) {
-            self.asked.push(frame.head);
+            self.requests.push(frame.header);
         }
     }
 
-    fn forget(&mut self) {
+    fn reset_connection(&mut self) {
         self.connection = None;
-        self.asked.clear();
+        self.requests.clear();
     }
 
-    fn hang_up(&mut self) {
+    fn disconnect(&mut self) {
         if let Some(connection) = self.connection {
-            self.forget();
+            self.reset_connection();
             self.core.on_disconnected(connection, "gone", self.now);
         }
     }
 
-    /// Answers what was asked, more or less; sometimes says what nobody asked for.
-    fn answer(&mut self, stream: &mut Stream) {
-        for asked in std::mem::take(&mut self.asked) {
-            let fitting: Vec<&Vec<u8>> = examples()
+    /// Replies to most pending requests, with occasional mutations and unsolicited frames.
+    fn reply(&mut self, rng: &mut RngStream) {
+        for head in std::mem::take(&mut self.requests) {
+            let matching: Vec<&Vec<u8>> = examples()
                 .iter()
-                .filter(|example| kind_of(example) == asked.kind | request::kind::REPLY)
+                .filter(|example| kind_of(example) == head.kind | request::kind::REPLY)
                 .collect();
-            if fitting.is_empty() || stream.percent(10) {
+            if matching.is_empty() || rng.percent(10) {
                 continue;
             }
-            // The first example of a kind is that of success.
-            let place = if stream.percent(80) { 0 } else { stream.place(fitting.len()) };
-            let body = match (asked.kind, place) {
-                (request::kind::HELLO, 0) => leaders_welcome(fitting[0]),
-                _ => fitting[place][HEAD_BYTES..].to_vec(),
+            // The first example of each kind is the success reply.
+            let index = if rng.percent(80) { 0 } else { rng.index(matching.len()) };
+            let body = match (head.kind, index) {
+                (request::kind::HELLO, 0) => leader_hello_reply(matching[0]),
+                _ => matching[index][HEADER_BYTES..].to_vec(),
             };
-            // A welcome must mostly be one, or nothing else is ever tried.
-            let is_bent = stream.percent(if asked.kind == request::kind::HELLO { 3 } else { 20 });
-            self.say(asked.kind | request::kind::REPLY, asked.correlation, body, is_bent, stream);
+            // Most handshakes must succeed, or nothing else gets exercised.
+            let is_mutated = rng.percent(if head.kind == request::kind::HELLO { 3 } else { 20 });
+            self.send(head.kind | request::kind::REPLY, head.correlation, body, is_mutated, rng);
         }
-        if stream.percent(10) {
-            let example = &examples()[stream.place(examples().len())];
-            let correlation = Correlation(stream.below(20));
-            self.say(kind_of(example), correlation, example[HEAD_BYTES..].to_vec(), true, stream);
+        if rng.percent(10) {
+            let example = &examples()[rng.index(examples().len())];
+            let correlation = Correlation(rng.below(20));
+            self.send(kind_of(example), correlation, example[HEADER_BYTES..].to_vec(), true, rng);
         }
     }
 
-    fn say(
+    fn send(
         &mut self,
         kind: u16,
         correlation: Correlation,
         mut body: Vec<u8>,
-        is_bent: bool,
-        stream: &mut Stream,
+        is_mutated: bool,
+        rng: &mut RngStream,
     ) {
         let Some(connection) = self.connection else { return };
-        if is_bent {
-            bend(&mut body, &[], stream);
+        if is_mutated {
+            mutate(&mut body, &[], rng);
         }
         let mut bytes = Vec::new();
-        frame::encode(&mut bytes, Head { kind, cell: CELL, correlation }, |out| out.extend_from_slice(&body));
+        frame::encode(&mut bytes, Header { kind, cell: CELL, correlation }, |out| {
+            out.extend_from_slice(&body)
+        });
         self.core.on_bytes(connection, &bytes, self.now);
     }
 }
 
-/// The example's member says that it leads itself.
-fn leaders_welcome(example: &[u8]) -> Vec<u8> {
-    let welcome = HelloReply::decode(&example[HEAD_BYTES..]).expect("an example is valid");
+/// Rewrites an example Hello reply so that the sender is the leader.
+fn leader_hello_reply(example: &[u8]) -> Vec<u8> {
+    let reply = HelloReply::decode(&example[HEADER_BYTES..]).expect("an example is valid");
     let mut body = Vec::new();
-    HelloReply { leader: welcome.node, ..welcome }.put(&mut body);
+    HelloReply { leader: reply.node, ..reply }.put(&mut body);
     body
 }
 
@@ -213,11 +218,12 @@ fn kind_of(example: &[u8]) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::random::Concern;
+    use crate::random::Purpose;
 
     #[test]
-    fn the_odd_server_is_believed_often_enough_to_matter() {
-        let grants = (0..300).map(|case| play(&mut Stream::new(case, Concern::Fuzz, 99)).expect("borne"));
+    fn fuzzer_reaches_grants() {
+        let grants = (0..300)
+            .map(|case| run_case(&mut RngStream::new(case, Purpose::Fuzz, 99)).expect("the case passes"));
         let granted: usize = grants.sum();
         assert!(granted > 100, "{granted}");
     }

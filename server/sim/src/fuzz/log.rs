@@ -1,21 +1,24 @@
-//! A log whose disk is damaged at random: recovery must refuse it or give what had been written.
+//! Fuzzes WAL recovery with random disk corruption.
 //!
-//! Invariant checked: no panic; what is recovered is a beginning of what was appended, unchanged; damage in one block
-//! costs the last batch at most, and everything else that is missing was refused by name. A superblock is read as it was
-//! written or not at all. Deliberately absent: which refusal it is; the log's own tests say that case by case.
+//! Checks that:
+//! - Recovery never panics, and either fails or returns an unmodified prefix of the appended records.
+//! - One corrupt block can silently lose only the last batch.
+//! - A superblock is read back exactly as written, or rejected.
+//!
+//! The WAL's own tests check the specific errors.
 
 use lockstep_wal::disk::{FileName, ShardId, Storage, StorageRead};
 use lockstep_wal::layout::{BLOCK_BYTES, SEGMENT_BYTES_MIN};
-use lockstep_wal::memory::{MemoryDisk, Random};
-use lockstep_wal::{Log, RecordKind, Superblock, claim, format};
+use lockstep_wal::memory::{MemoryDisk, Rng};
+use lockstep_wal::{Log, RecordKind, Superblock, format, lock_directory};
 use lockstep_wire::{CellId, ClusterId, Incarnation, LogIndex, NodeId, Term};
 
-use crate::random::Stream;
+use crate::random::RngStream;
 
 const SHARD: ShardId = ShardId(0);
-/// Batches that are written before the damage, at most.
+/// Maximum number of batches written before the corruption.
 const BATCHES_MAX: u64 = 60;
-/// Records in one batch, and bytes in one record, at most.
+/// Maximum number of records per batch.
 const RECORDS_MAX: u64 = 4;
 const PAYLOAD_BYTES_MAX: u64 = 20_000;
 
@@ -38,49 +41,49 @@ fn formatted() -> MemoryDisk {
     disk
 }
 
-/// Writes batches of entries; gives them, each with the number of its batch.
-fn write(disk: &mut MemoryDisk, stream: &mut Stream) -> Vec<(u64, Appended)> {
-    let superblock = claim(disk).expect("a formatted disk can be claimed");
+/// Writes random batches and returns each entry with its batch number.
+fn write(disk: &mut MemoryDisk, rng: &mut RngStream) -> Vec<(u64, Appended)> {
+    let superblock = lock_directory(disk).expect("a formatted disk can be claimed");
     let (mut log, _) = Log::open(disk, &superblock, SHARD, 1, &mut |_, _| {}).expect("a new log opens");
-    let mut random = Random::new(stream.next_u64());
+    let mut disk_rng = Rng::new(rng.next_u64());
     let mut appended = Vec::new();
     let mut index = LogIndex(0);
-    for batch in 0..stream.between(1, BATCHES_MAX) {
-        for _ in 0..stream.between(1, RECORDS_MAX) {
+    for batch in 0..rng.between(1, BATCHES_MAX) {
+        for _ in 0..rng.between(1, RECORDS_MAX) {
             index = index.next();
-            let len = stream.below(PAYLOAD_BYTES_MAX);
-            let byte = stream.next_u64().to_le_bytes()[0];
+            let len = rng.below(PAYLOAD_BYTES_MAX);
+            let byte = rng.next_u64().to_le_bytes()[0];
             let payload: Vec<u8> = (0..len).map(|at| byte ^ at.to_le_bytes()[0]).collect();
             log.append(CellId(0), RecordKind::Entry, Term(1), index, &payload).expect("within limits");
             appended.push((batch, (RecordKind::Entry, Term(1), index, payload)));
         }
-        disk.settle(&mut log, &mut random);
+        disk.run_until_idle(&mut log, &mut disk_rng);
     }
     appended
 }
 
-/// Damages one block of a segment; says which.
-fn damage(disk: &mut MemoryDisk, stream: &mut Stream) -> (FileName, u64) {
+/// Corrupts one block of a segment and returns its location.
+fn corrupt(disk: &mut MemoryDisk, rng: &mut RngStream) -> (FileName, u64) {
     let files = disk.list().expect("a healthy disk lists its files");
     let segments: Vec<(FileName, u64)> =
         files.into_iter().filter(|(file, _)| matches!(file, FileName::Segment { .. })).collect();
-    let (file, bytes) = segments[stream.place(segments.len())];
+    let (file, bytes) = segments[rng.index(segments.len())];
     let block_bytes = BLOCK_BYTES as u64;
-    // The beginning of a segment is where something was written.
-    let blocks = if stream.percent(50) { 8.min(bytes / block_bytes) } else { bytes / block_bytes };
-    let offset = stream.below(blocks) * block_bytes;
+    // Favor the start of the segment, which is most likely to hold data.
+    let blocks = if rng.percent(50) { 8.min(bytes / block_bytes) } else { bytes / block_bytes };
+    let offset = rng.below(blocks) * block_bytes;
     let mut block = vec![0; BLOCK_BYTES];
     disk.read(file, offset, &mut block).expect("the block is there");
-    match stream.below(4) {
+    match rng.below(4) {
         0 => block.fill(0),
         1 => {
-            let (other, other_bytes) = segments[stream.place(segments.len())];
-            let from = stream.below(other_bytes / block_bytes) * block_bytes;
+            let (other, other_bytes) = segments[rng.index(segments.len())];
+            let from = rng.below(other_bytes / block_bytes) * block_bytes;
             disk.read(other, from, &mut block).expect("the block is there");
         }
         _ => {
-            for _ in 0..stream.between(1, 3) {
-                block[stream.place(BLOCK_BYTES)] ^= 1 << stream.below(8);
+            for _ in 0..rng.between(1, 3) {
+                block[rng.index(BLOCK_BYTES)] ^= 1 << rng.below(8);
             }
         }
     }
@@ -88,21 +91,21 @@ fn damage(disk: &mut MemoryDisk, stream: &mut Stream) -> (FileName, u64) {
     (file, offset)
 }
 
-/// See the module.
-pub(super) fn recovery(stream: &mut Stream) -> Result<(), String> {
+/// Runs one case of [`Target::Recovery`](super::Target::Recovery).
+pub(super) fn recovery(rng: &mut RngStream) -> Result<(), String> {
     let mut disk = formatted();
-    let appended = write(&mut disk, stream);
-    let mut damaged: Vec<(FileName, u64)> =
-        (0..stream.one_of(&[1, 1, 1, 2, 5])).map(|_| damage(&mut disk, stream)).collect();
-    damaged.sort_unstable();
-    damaged.dedup();
-    if stream.percent(10) {
+    let appended = write(&mut disk, rng);
+    let mut corrupted: Vec<(FileName, u64)> =
+        (0..rng.one_of(&[1, 1, 1, 2, 5])).map(|_| corrupt(&mut disk, rng)).collect();
+    corrupted.sort_unstable();
+    corrupted.dedup();
+    if rng.percent(10) {
         let files = disk.list().expect("a healthy disk lists its files");
-        let (file, _) = files[stream.place(files.len())];
+        let (file, _) = files[rng.index(files.len())];
         disk.remove(file).expect("a healthy disk removes");
-        damaged.push((file, 0));
+        corrupted.push((file, 0));
     }
-    let Ok(superblock) = claim(&mut disk) else { return Ok(()) };
+    let Ok(superblock) = lock_directory(&mut disk) else { return Ok(()) };
     let mut recovered: Vec<Appended> = Vec::new();
     let opened = Log::open(&mut disk, &superblock, SHARD, 2, &mut |_, record| {
         recovered.push((record.kind, record.term, record.index, record.payload.to_vec()));
@@ -110,42 +113,46 @@ pub(super) fn recovery(stream: &mut Stream) -> Result<(), String> {
     if opened.is_err() {
         return Ok(());
     }
-    let is_beginning = recovered.iter().zip(&appended).all(|(seen, (_, written))| seen == written);
-    if !is_beginning || recovered.len() > appended.len() {
-        return Err(format!("after damage at {damaged:?} recovery gives what was never appended"));
+    let is_prefix = recovered.iter().zip(&appended).all(|(seen, (_, written))| seen == written);
+    if !is_prefix || recovered.len() > appended.len() {
+        return Err(format!(
+            "after corruption at {corrupted:?}, recovery returned records that were never appended"
+        ));
     }
     let last_batch = appended.last().map_or(0, |(batch, _)| *batch);
     let missing = appended.get(recovered.len()).map_or(last_batch + 1, |(batch, _)| *batch);
-    if damaged.len() == 1 && missing < last_batch {
+    if corrupted.len() == 1 && missing < last_batch {
         return Err(format!(
-            "damage in one block, {damaged:?}, costs batches {missing} to {last_batch} without a word"
+            "one corrupt block, {corrupted:?}, silently lost batches {missing} to {last_batch}"
         ));
     }
     Ok(())
 }
 
-/// The superblock's file, bent.
-pub(super) fn superblock(stream: &mut Stream) -> Result<(), String> {
+/// Corrupts the superblock file and reads it back.
+pub(super) fn superblock(rng: &mut RngStream) -> Result<(), String> {
     let mut disk = formatted();
     let files = disk.list().expect("a healthy disk lists its files");
     let (_, bytes) = files.into_iter().find(|(file, _)| *file == FileName::Superblock).expect("formatted");
     let mut content = vec![0; usize::try_from(bytes).expect("a superblock is short")];
-    disk.read(FileName::Superblock, 0, &mut content).expect("it is there");
-    for _ in 0..stream.between(1, 6) {
-        let at = stream.place(content.len());
-        match stream.below(3) {
-            0 => content[at] ^= 1 << stream.below(8),
+    disk.read(FileName::Superblock, 0, &mut content).expect("the superblock exists");
+    for _ in 0..rng.between(1, 6) {
+        let at = rng.index(content.len());
+        match rng.below(3) {
+            0 => content[at] ^= 1 << rng.below(8),
             1 => content[at..].fill(0),
             _ => {
-                let len = stream.place(64).min(content.len() - at);
-                let from = stream.place(content.len() - len);
+                let len = rng.index(64).min(content.len() - at);
+                let from = rng.index(content.len() - len);
                 content.copy_within(from..from + len, at);
             }
         }
     }
     disk.write_durable(FileName::Superblock, 0, &content).expect("a healthy disk writes");
-    match claim(&mut disk) {
-        Ok(read) if read != written_superblock() => Err(format!("a bent superblock is read as {read:?}")),
+    match lock_directory(&mut disk) {
+        Ok(read) if read != written_superblock() => {
+            Err(format!("a corrupt superblock was accepted as {read:?}"))
+        }
         Ok(_) | Err(_) => Ok(()),
     }
 }

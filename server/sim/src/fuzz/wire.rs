@@ -1,12 +1,12 @@
-//! Frames, messages and entries: bytes that are bent must be read to a value or a refusal.
+//! Fuzzes the frame, message and entry decoders.
 //!
-//! Invariant checked: no panic; a value that is read has exactly the bytes that it was read from, or one value would
-//! have two encodings; a stream gives the same frames however it is cut. Deliberately absent: what a message means.
+//! Checks that decoding never panics, that a decoded value re-encodes to the same bytes (encodings are
+//! canonical), and that framing does not depend on how the stream is split.
 
 use std::sync::OnceLock;
 
 use lockstep_wire::entry::{Command, Silence};
-use lockstep_wire::frame::{Assembler, Frame, HEAD_BYTES, Head};
+use lockstep_wire::frame::{Assembler, Frame, HEADER_BYTES, Header};
 use lockstep_wire::hello::{Hello, HelloReply};
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::peer::{self, PeerMessage};
@@ -14,15 +14,15 @@ use lockstep_wire::reply::{EndReason, Event, Reply};
 use lockstep_wire::request::{self, Acquire, Mode, Mutation, Request};
 use lockstep_wire::{CellId, Correlation, FencingToken, Nonce, RequestId, Rows, SessionId};
 
-use super::bend::bend;
-use crate::random::Stream;
+use super::mutate::mutate;
+use crate::random::RngStream;
 
 /// An example of every frame.
 const GOLDEN: &str = include_str!("../../../../wire/golden.txt");
-/// Frames in one stream at most.
+/// Maximum number of frames per stream.
 const FRAMES_MAX: u64 = 5;
 
-/// The whole frames of the golden file.
+/// The frames in the golden file, including their headers.
 pub(super) fn examples() -> &'static [Vec<u8>] {
     static EXAMPLES: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
     EXAMPLES.get_or_init(|| {
@@ -36,30 +36,32 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(digits).collect()
 }
 
-/// A stream of frames, bent, in pieces.
-pub(super) fn frames(stream: &mut Stream) -> Result<(), String> {
+/// Decodes a mutated stream whole and in random chunks, and compares the results.
+pub(super) fn frames(rng: &mut RngStream) -> Result<(), String> {
     let examples = examples();
     let mut bytes = Vec::new();
-    for _ in 0..stream.between(1, FRAMES_MAX) {
-        bytes.extend_from_slice(&examples[stream.place(examples.len())]);
+    for _ in 0..rng.between(1, FRAMES_MAX) {
+        bytes.extend_from_slice(&examples[rng.index(examples.len())]);
     }
-    if stream.percent(80) {
-        bend(&mut bytes, examples, stream);
+    if rng.percent(80) {
+        mutate(&mut bytes, examples, rng);
     }
-    let limit = stream.one_of(&[64, 1_024, PEER_FRAME_BYTES_MAX]);
-    let whole = cut(&bytes, &[bytes.len()], limit);
-    let mut ends: Vec<usize> = (0..stream.below(6)).map(|_| stream.place(bytes.len() + 1)).collect();
+    let limit = rng.one_of(&[64, 1_024, PEER_FRAME_BYTES_MAX]);
+    let whole = decode_chunked(&bytes, &[bytes.len()], limit);
+    let mut ends: Vec<usize> = (0..rng.below(6)).map(|_| rng.index(bytes.len() + 1)).collect();
     ends.push(bytes.len());
     ends.sort_unstable();
-    let pieces = cut(&bytes, &ends, limit);
-    if whole != pieces {
-        return Err(format!("cut at {ends:?} the bytes {bytes:02x?} are {pieces:?}, uncut {whole:?}"));
+    let chunked = decode_chunked(&bytes, &ends, limit);
+    if whole != chunked {
+        return Err(format!(
+            "bytes {bytes:02x?} decode to {chunked:?} when split at {ends:?}, but to {whole:?} when whole"
+        ));
     }
     Ok(())
 }
 
-/// The frames of a stream that comes in pieces, and whether it could be read to its end.
-fn cut(bytes: &[u8], ends: &[usize], limit: usize) -> (Vec<(u16, Vec<u8>)>, Option<String>) {
+/// Decodes a stream split at `ends`. Returns the frames and the first error, if any.
+fn decode_chunked(bytes: &[u8], ends: &[usize], limit: usize) -> (Vec<(u16, Vec<u8>)>, Option<String>) {
     let mut assembler = Assembler::default();
     let mut frames = Vec::new();
     let mut from = 0;
@@ -68,7 +70,7 @@ fn cut(bytes: &[u8], ends: &[usize], limit: usize) -> (Vec<(u16, Vec<u8>)>, Opti
         from = *end;
         loop {
             match assembler.next(&mut input, limit) {
-                Ok(Some(frame)) => frames.push((frame.head.kind, frame.body.to_vec())),
+                Ok(Some(frame)) => frames.push((frame.header.kind, frame.body.to_vec())),
                 Ok(None) => break,
                 Err(error) => return (frames, Some(error.to_string())),
             }
@@ -77,31 +79,31 @@ fn cut(bytes: &[u8], ends: &[usize], limit: usize) -> (Vec<(u16, Vec<u8>)>, Opti
     (frames, None)
 }
 
-/// One message, bent, under its own kind or another's.
-pub(super) fn messages(stream: &mut Stream) -> Result<(), String> {
+/// Round-trips a mutated message, sometimes under the wrong kind.
+pub(super) fn messages(rng: &mut RngStream) -> Result<(), String> {
     let examples = examples();
-    let example = &examples[stream.place(examples.len())];
+    let example = &examples[rng.index(examples.len())];
     let kind_of = |bytes: &[u8]| u16::from_le_bytes([bytes[8], bytes[9]]);
-    let kind = match stream.percent(90) {
+    let kind = match rng.percent(90) {
         true => kind_of(example),
-        false => kind_of(&examples[stream.place(examples.len())]),
+        false => kind_of(&examples[rng.index(examples.len())]),
     };
-    let bodies: Vec<Vec<u8>> = vec![examples[stream.place(examples.len())][HEAD_BYTES..].to_vec()];
-    let mut body = example[HEAD_BYTES..].to_vec();
-    bend(&mut body, &bodies, stream);
-    let head = Head { kind, cell: CellId(3), correlation: Correlation(9) };
-    match read_again(&Frame { head, body: &body }) {
-        Some(again) if again != body => {
-            Err(format!("kind {kind:#06x}: {body:02x?} is read and written again as {again:02x?}"))
+    let bodies: Vec<Vec<u8>> = vec![examples[rng.index(examples.len())][HEADER_BYTES..].to_vec()];
+    let mut body = example[HEADER_BYTES..].to_vec();
+    mutate(&mut body, &bodies, rng);
+    let header = Header { kind, cell: CellId(3), correlation: Correlation(9) };
+    match round_trip(&Frame { header, body: &body }) {
+        Some(reencoded) if reencoded != body => {
+            Err(format!("kind {kind:#06x}: {body:02x?} re-encodes as {reencoded:02x?}"))
         }
         _ => Ok(()),
     }
 }
 
-/// Reads a message by its kind and writes it again: the new body; none when it was refused.
-fn read_again(frame: &Frame<'_>) -> Option<Vec<u8>> {
-    let (head, mut out) = (frame.head, Vec::new());
-    let body = |out: Vec<u8>| Some(out[HEAD_BYTES..].to_vec());
+/// Decodes and re-encodes a message. Returns the new body, or `None` if decoding fails.
+fn round_trip(frame: &Frame<'_>) -> Option<Vec<u8>> {
+    let (head, mut out) = (frame.header, Vec::new());
+    let body = |out: Vec<u8>| Some(out[HEADER_BYTES..].to_vec());
     if head.kind == request::kind::HELLO {
         Hello::decode(frame.body).ok()?.put(&mut out);
         return Some(out);
@@ -126,25 +128,25 @@ fn read_again(frame: &Frame<'_>) -> Option<Vec<u8>> {
         message.encode(head.cell, &mut out);
         return body(out);
     }
-    let beats: Vec<_> = peer::decode_beats(frame).ok()?.iter().collect();
-    if beats.is_empty() {
-        // No beats make no frame; a frame of none is read as nothing.
+    let heartbeats: Vec<_> = peer::decode_heartbeats(frame).ok()?.iter().collect();
+    if heartbeats.is_empty() {
+        // An empty heartbeat frame decodes, but the encoder never produces one.
         return Some(frame.body.to_vec());
     }
-    peer::encode_beats(&beats, &mut out);
+    peer::encode_heartbeats(&heartbeats, &mut out);
     body(out)
 }
 
-/// The payload of an entry, bent.
-pub(super) fn entries(stream: &mut Stream) -> Result<(), String> {
+/// Round-trips a mutated entry payload.
+pub(super) fn entries(rng: &mut RngStream) -> Result<(), String> {
     let examples = payloads();
-    let mut payload = examples[stream.place(examples.len())].clone();
-    bend(&mut payload, &examples, stream);
+    let mut payload = examples[rng.index(examples.len())].clone();
+    mutate(&mut payload, &examples, rng);
     let Ok(command) = Command::decode(&payload) else { return Ok(()) };
-    let mut again = Vec::new();
-    command.encode(&mut again);
-    if again != payload {
-        return Err(format!("{payload:02x?} is read and written again as {again:02x?}"));
+    let mut reencoded = Vec::new();
+    command.encode(&mut reencoded);
+    if reencoded != payload {
+        return Err(format!("{payload:02x?} re-encodes as {reencoded:02x?}"));
     }
     Ok(())
 }
@@ -159,15 +161,15 @@ fn payloads() -> Vec<Vec<u8>> {
         lock_delay_ms: 0,
         max_hold_ms: 0,
         name: "/ls/demo/job",
-        data: b"host",
+        value: b"host",
     };
     let commands = [
-        Command::Blank,
+        Command::Noop,
         Command::OpenSession { client_id: "host", ttl_ms: 10_000, nonce: Nonce([5; 16]) },
         Command::Acquire(acquire),
         Command::Cancel { mutation, acquire_id: RequestId(6) },
         Command::Release { mutation, acquire_id: RequestId(6), name: "/ls/demo/job", token: FencingToken(4) },
-        Command::SetData { mutation, acquire_id: RequestId(6), data: b"host" },
+        Command::SetValue { mutation, acquire_id: RequestId(6), value: b"host" },
         Command::CancelWait { session: SessionId(7), acquire_id: RequestId(6) },
         Command::EndSessions {
             reason: EndReason::Expired,
@@ -181,7 +183,7 @@ fn payloads() -> Vec<Vec<u8>> {
             ]),
         },
         Command::SessionsReturned { sessions: Rows::Slice(&[SessionId(7)]) },
-        Command::EndQuiet,
+        Command::EndGracePeriod,
     ];
     let payload = |command: &Command<'_>| {
         let mut out = Vec::new();

@@ -1,72 +1,72 @@
-//! At most one leader in a term, who has all that was committed (Raft, figure 3, "election safety" and "leader
-//! completeness").
-//!
-//! Deliberately absent: how long an election takes; progress is demanded at the end of a run.
+//! Checks "election safety" and "leader completeness" (Raft figure 3).
 
 use std::collections::BTreeMap;
 
 use lockstep_wire::{LogIndex, NodeId, Term};
 
-use super::beat::ServerLife;
-use super::commitment::Commitment;
+use super::committed_log::CommittedLog;
+use super::keep_alive::ProcessId;
 use super::{Verdict, violated};
 
-/// The leaders of one cell.
+/// The leader of each term of one cell.
 #[derive(Debug, Default)]
 pub struct Elections {
-    leaders: BTreeMap<Term, ServerLife>,
-    /// Terms that had a leader before the cell was restored.
-    before: usize,
+    leaders: BTreeMap<Term, ProcessId>,
+    count_before_restore: usize,
 }
 
 impl Elections {
-    /// Terms that had a leader.
+    /// The number of terms that had a leader.
     pub fn count(&self) -> usize {
-        self.before + self.leaders.len()
+        self.count_before_restore + self.leaders.len()
     }
 
-    /// The newest term that had a leader, and the leader.
+    /// The latest term that had a leader, and that leader.
     pub fn newest(&self) -> Option<(Term, NodeId)> {
         self.leaders.last_key_value().map(|(term, (node, _))| (*term, *node))
     }
 
-    /// The cell was restored from a backup: terms go back to the backup's.
+    /// Forgets past leaders, because a restore resets the term to the backup's.
     pub fn on_restored(&mut self) {
-        self.before = self.count();
+        self.count_before_restore = self.count();
         self.leaders.clear();
     }
 
-    /// A node leads; whoever has crashed in office does not come back to it, as it wrote down that it had stood for it.
-    /// `entry_term` tells the term of its own log's entries.
+    /// Checks a new leader. `entry_term` looks up terms in its log.
+    ///
+    /// A restarted process counts as a different leader: it persisted its vote, so it cannot win the same
+    /// term again.
     ///
     /// # Errors
-    /// Another one leads in the same term, or it lacks what was committed.
+    ///
+    /// Fails if the term already has a leader or this one lacks a committed entry.
     pub fn on_leading(
         &mut self,
-        (node, life): ServerLife,
+        (node, incarnation): ProcessId,
         term: Term,
-        commitment: &Commitment,
+        committed_log: &CommittedLog,
         entry_term: impl FnOnce(LogIndex) -> Option<Term>,
     ) -> Verdict {
-        let first = *self.leaders.entry(term).or_insert((node, life));
-        if first != (node, life) {
+        let first = *self.leaders.entry(term).or_insert((node, incarnation));
+        if first != (node, incarnation) {
             return violated(
-                "one leader a term (contract 8)",
+                "one leader per term (guarantee 8)",
                 format!(
-                    "node {node} leads in term {term} in its life {life}, which node {} has led in its life {}",
+                    "term {term} has two leaders: node {node} (incarnation {incarnation}) and node {} \
+                     (incarnation {})",
                     first.0, first.1
                 ),
             );
         }
-        // A candidate of an older term may be elected late, and need not have what was committed since.
-        let Some((last, last_term)) = commitment.last_before(term) else { return Ok(()) };
-        let own = entry_term(last);
-        if own != Some(last_term) {
+        // A candidate may win an old term late, and need not have the entries committed since.
+        let Some((last, last_term)) = committed_log.last_before(term) else { return Ok(()) };
+        let actual = entry_term(last);
+        if actual != Some(last_term) {
             return violated(
-                "a leader has all that was committed (contract 8)",
+                "a leader has all committed entries (guarantee 8)",
                 format!(
-                    "node {node} leads in term {term}; entry {last} of term {last_term} was committed before that, \
-                     and it has {own:?} there"
+                    "node {node} leads term {term} but has {actual:?} at index {last}, where an entry \
+                     of term {last_term} was committed"
                 ),
             );
         }
@@ -79,18 +79,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_leaders_of_a_term_are_seen() {
+    fn detects_two_leaders_in_one_term() {
         let mut elections = Elections::default();
-        let none = Commitment::default();
+        let none = CommittedLog::default();
         assert_eq!(elections.on_leading((NodeId(1), 1), Term(2), &none, |_| None), Ok(()));
         assert_eq!(elections.on_leading((NodeId(1), 1), Term(2), &none, |_| None), Ok(()));
         assert!(elections.on_leading((NodeId(2), 1), Term(2), &none, |_| None).is_err());
-        assert!(elections.on_leading((NodeId(1), 2), Term(2), &none, |_| None).is_err(), "its next life");
+        assert!(elections.on_leading((NodeId(1), 2), Term(2), &none, |_| None).is_err(), "restarted process");
     }
 
     #[test]
-    fn a_leader_without_what_was_committed_is_seen() {
-        let mut log = Commitment::default();
+    fn detects_leader_missing_committed_entry() {
+        let mut log = CommittedLog::default();
         log.on_applied(NodeId(1), LogIndex(1), Term(1), b"a", Term(1)).unwrap();
         let mut elections = Elections::default();
         assert!(elections.on_leading((NodeId(2), 1), Term(2), &log, |_| None).is_err());

@@ -1,10 +1,12 @@
-//! Mutual exclusion at a resource that checks fences, and in what clients believe (contract, point 1 and "Locks are
-//! advisory leases").
+//! Checks mutual exclusion at a fenced resource and among clients (guarantee 1).
 //!
-//! Invariants checked: no two holders in conflicting modes present the same fence; the resource never refuses the
-//! write of somebody who still holds by right; and at no moment of true time do two clients believe, by their own
-//! rules, that they hold one name in conflicting modes, or together and with different fences. Deliberately absent:
-//! locks; the resource knows fences only, one for each place of a semaphore, and whoever holds alone claims all places. That fences grow from phase to phase is for `token`.
+//! - Holders in conflicting modes never present the same fence.
+//! - The resource never rejects a write from a holder whose lease is valid.
+//! - Two clients never consider conflicting holds valid at the same time, and shared holders agree on the
+//!   fence.
+//!
+//! The resource keeps one fence per semaphore slot; other modes cover all slots. `token` checks that fences
+//! increase.
 
 use std::collections::BTreeMap;
 
@@ -13,87 +15,87 @@ use lockstep_wire::{CellId, FencingToken};
 
 use super::{Verdict, violated};
 
-const RULE: &str = "mutual exclusion (contract 1)";
+const RULE: &str = "mutual exclusion (guarantee 1)";
 
-/// Who holds: a client, by its place and life, and the acquire that made its hold.
+/// Client index, client incarnation and the call id of the acquire.
 pub type Holder = (usize, u64, u64);
 
-/// A write on its way to the resource.
+/// A write in flight to a protected resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// What the lock protects, by the lock's cell and name.
+    /// Cell and name of the lock.
     pub resource: (CellId, String),
-    /// Who writes.
+    /// The writer.
     pub holder: Holder,
-    /// How it holds.
+    /// The lock mode.
     pub mode: Mode,
-    /// What it presents.
+    /// The fence presented to the resource.
     pub fence: FencingToken,
-    /// For which place of a semaphore.
+    /// The semaphore slot.
     pub slot: u16,
 }
 
-/// What a client believes to hold at the moment.
+/// A hold that its client currently considers valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Belief {
-    /// The lock, by its cell and name.
+pub struct ClientHold {
+    /// Cell and name of the lock.
     pub resource: (CellId, String),
-    /// Who believes.
+    /// The holder.
     pub holder: Holder,
-    /// How it holds.
+    /// The lock mode.
     pub mode: Mode,
-    /// Its token.
+    /// The hold's token.
     pub token: FencingToken,
-    /// What it presents.
+    /// The hold's fence.
     pub fence: FencingToken,
-    /// For which place of a semaphore.
+    /// The semaphore slot.
     pub slot: u16,
 }
 
-/// What was presented to one resource.
+/// The highest fences that one resource has accepted.
 #[derive(Debug, Default)]
 struct Fences {
-    /// By who holds it alone, or shared: for every place.
-    whole: FencingToken,
-    /// By the holders of a semaphore, for a place each.
+    /// From exclusive and shared holders.
+    all_slots: FencingToken,
+    /// From semaphore holders.
     slots: BTreeMap<u16, FencingToken>,
 }
 
 impl Fences {
-    /// The newest fence that concerns a write.
-    fn before(&self, write: &Write) -> FencingToken {
-        let is_concerned = |slot: u16| !is_counted(write.mode) || slot == write.slot;
-        let slots = self.slots.iter().filter(|(slot, _)| is_concerned(**slot)).map(|(_, fence)| *fence);
-        slots.max().unwrap_or_default().max(self.whole)
+    fn latest_for(&self, write: &Write) -> FencingToken {
+        let is_relevant = |slot: u16| !is_semaphore(write.mode) || slot == write.slot;
+        let slots = self.slots.iter().filter(|(slot, _)| is_relevant(**slot)).map(|(_, fence)| *fence);
+        slots.max().unwrap_or_default().max(self.all_slots)
     }
 }
 
-fn is_counted(mode: Mode) -> bool {
+fn is_semaphore(mode: Mode) -> bool {
     matches!(mode, Mode::Permits(_))
 }
 
-/// A lock, a fence and a place of it.
+/// Lock, fence and slot.
 type Presented = ((CellId, String), FencingToken, u16);
 
-/// The resources behind all locks.
+/// The simulated resources that the locks protect.
 #[derive(Debug, Default)]
 pub struct Resources {
     fences: BTreeMap<(CellId, String), Fences>,
-    /// Who presented a fence first, at which place of which lock.
+    /// The first holder to present each fence.
     presented: BTreeMap<Presented, (Holder, Mode)>,
-    /// Writes that were let through.
+    /// Number of accepted writes.
     pub accepted: u64,
-    /// Writes that a newer fence kept out.
-    pub refused: u64,
+    /// Number of writes rejected for a stale fence.
+    pub rejected: u64,
 }
 
 impl Resources {
-    /// A write arrives. Says whether it is let through. `holds_by_right` says that the writer's own rules let it
-    /// believe in its hold at this very moment.
+    /// Applies a write and returns whether it was accepted. `has_valid_hold` is the writer's own view at this
+    /// instant.
     ///
     /// # Errors
-    /// Exclusion does not hold.
-    pub fn on_write(&mut self, write: &Write, holds_by_right: bool) -> Result<bool, super::Violation> {
+    ///
+    /// Fails if conflicting holders share a fence or a valid holder is fenced off.
+    pub fn on_write(&mut self, write: &Write, has_valid_hold: bool) -> Result<bool, super::Violation> {
         let key = (write.resource.clone(), write.fence, write.slot);
         let (first, mode) = *self.presented.entry(key).or_insert((write.holder, write.mode));
         if first != write.holder && (mode, write.mode) != (Mode::Shared, Mode::Shared) {
@@ -106,63 +108,63 @@ impl Resources {
             );
         }
         let fences = self.fences.entry(write.resource.clone()).or_default();
-        let fence = fences.before(write);
+        let fence = fences.latest_for(write);
         if write.fence < fence {
-            self.refused += 1;
-            if holds_by_right {
+            self.rejected += 1;
+            if has_valid_hold {
                 return violated(
                     RULE,
                     format!(
-                        "{:?} holds {:?} by right with fence {}, and somebody with {} has written before it",
+                        "{:?} has a valid hold on {:?} with fence {}, but the resource already \
+                         accepted fence {}",
                         write.holder, write.resource, write.fence, fence
                     ),
                 );
             }
             return Ok(false);
         }
-        if is_counted(write.mode) {
+        if is_semaphore(write.mode) {
             fences.slots.insert(write.slot, write.fence);
         } else {
-            fences.whole = write.fence;
+            fences.all_slots = write.fence;
         }
         self.accepted += 1;
         Ok(true)
     }
 }
 
-/// Looks at what all clients believe at one moment.
+/// Checks the holds that all clients consider valid at one instant.
 ///
 /// # Errors
-/// Two of them believe what cannot both be true.
-pub fn check_beliefs(beliefs: &[Belief]) -> Verdict {
-    for (at, one) in beliefs.iter().enumerate() {
-        let together = beliefs.iter().filter(|other| one.resource == other.resource).count();
+///
+/// Fails if the holds conflict.
+pub fn check_client_holds(client_holds: &[ClientHold]) -> Verdict {
+    for (at, one) in client_holds.iter().enumerate() {
+        let holders = client_holds.iter().filter(|other| one.resource == other.resource).count();
         if let Mode::Permits(permits) = one.mode
-            && together > usize::from(permits)
+            && holders > usize::from(permits)
         {
             return violated(
                 RULE,
-                format!(
-                    "{together} believe that they hold {:?}, of which {one:?} allows {permits}",
-                    one.resource
-                ),
+                format!("{holders} clients hold {:?}, but {one:?} allows {permits}", one.resource),
             );
         }
-        for other in &beliefs[at + 1..] {
+        for other in &client_holds[at + 1..] {
             if one.resource != other.resource {
                 continue;
             }
-            let is_apart = is_counted(one.mode) && is_counted(other.mode) && one.slot != other.slot;
-            if (one.mode, other.mode) != (Mode::Shared, Mode::Shared) && !is_apart {
+            let have_distinct_slots =
+                is_semaphore(one.mode) && is_semaphore(other.mode) && one.slot != other.slot;
+            if (one.mode, other.mode) != (Mode::Shared, Mode::Shared) && !have_distinct_slots {
                 return violated(
                     RULE,
                     format!(
-                        "{:?} (token {}) and {:?} (token {}) both believe that they hold {:?}",
+                        "{:?} (token {}) and {:?} (token {}) both hold {:?}",
                         one.holder, one.token, other.holder, other.token, one.resource
                     ),
                 );
             }
-            if one.fence != other.fence && !is_apart {
+            if one.fence != other.fence && !have_distinct_slots {
                 return violated(
                     RULE,
                     format!(
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_write_is_kept_out_and_is_no_violation() {
+    fn stale_write_is_fenced_off() {
         let mut resources = Resources::default();
         assert_eq!(resources.on_write(&write(1, Mode::Exclusive, 5), true), Ok(true));
         assert_eq!(resources.on_write(&write(2, Mode::Exclusive, 6), true), Ok(true));
@@ -194,22 +196,22 @@ mod tests {
     }
 
     #[test]
-    fn a_rightful_holder_that_is_kept_out_is_seen() {
+    fn detects_valid_holder_being_fenced_off() {
         let mut resources = Resources::default();
         assert_eq!(resources.on_write(&write(2, Mode::Exclusive, 6), true), Ok(true));
         assert!(resources.on_write(&write(1, Mode::Exclusive, 5), true).is_err());
     }
 
     #[test]
-    fn one_fence_for_two_exclusive_holders_is_seen() {
+    fn detects_conflicting_holders_with_one_fence() {
         let mut resources = Resources::default();
         assert_eq!(resources.on_write(&write(1, Mode::Shared, 5), true), Ok(true));
         assert_eq!(resources.on_write(&write(2, Mode::Shared, 5), true), Ok(true));
         assert!(resources.on_write(&write(3, Mode::Exclusive, 5), true).is_err());
     }
 
-    fn belief(client: usize, mode: Mode, fence: u64) -> Belief {
-        Belief {
+    fn client_hold(client: usize, mode: Mode, fence: u64) -> ClientHold {
+        ClientHold {
             resource: (CellId(0), "n".to_owned()),
             holder: (client, 1, 1),
             mode,
@@ -220,28 +222,35 @@ mod tests {
     }
 
     #[test]
-    fn two_beliefs_in_one_lock_are_seen() {
-        assert!(check_beliefs(&[belief(1, Mode::Shared, 1), belief(2, Mode::Shared, 1)]).is_ok());
-        assert!(check_beliefs(&[belief(1, Mode::Shared, 1), belief(2, Mode::Exclusive, 1)]).is_err());
+    fn detects_conflicting_client_holds() {
+        assert!(
+            check_client_holds(&[client_hold(1, Mode::Shared, 1), client_hold(2, Mode::Shared, 1)]).is_ok()
+        );
+        assert!(
+            check_client_holds(&[client_hold(1, Mode::Shared, 1), client_hold(2, Mode::Exclusive, 1)])
+                .is_err()
+        );
     }
 
     #[test]
-    fn holders_of_a_semaphore_have_a_place_each_and_whoever_holds_alone_claims_them_all() {
+    fn semaphore_slots_are_fenced_separately() {
         let mode = Mode::Permits(2);
-        let place = |client, fence, slot| Write { slot, ..write(client, mode, fence) };
+        let slot_write = |client, fence, slot| Write { slot, ..write(client, mode, fence) };
         let mut resources = Resources::default();
-        assert_eq!(resources.on_write(&place(1, 7, 1), true), Ok(true));
-        assert_eq!(resources.on_write(&place(2, 5, 0), true), Ok(true), "the other place has its own fence");
+        assert_eq!(resources.on_write(&slot_write(1, 7, 1), true), Ok(true));
+        assert_eq!(resources.on_write(&slot_write(2, 5, 0), true), Ok(true), "each slot has its own fence");
         assert_eq!(resources.on_write(&write(3, Mode::Exclusive, 9), true), Ok(true));
-        assert_eq!(resources.on_write(&place(2, 5, 0), false), Ok(false));
-        let belief = |client, slot| Belief { slot, ..belief(client, mode, 1) };
-        assert!(check_beliefs(&[belief(1, 0), belief(2, 1)]).is_ok());
-        assert!(check_beliefs(&[belief(1, 0), belief(2, 0)]).is_err());
-        assert!(check_beliefs(&[belief(1, 0), belief(2, 1), belief(3, 2)]).is_err());
+        assert_eq!(resources.on_write(&slot_write(2, 5, 0), false), Ok(false));
+        let client_hold = |client, slot| ClientHold { slot, ..client_hold(client, mode, 1) };
+        assert!(check_client_holds(&[client_hold(1, 0), client_hold(2, 1)]).is_ok());
+        assert!(check_client_holds(&[client_hold(1, 0), client_hold(2, 0)]).is_err());
+        assert!(check_client_holds(&[client_hold(1, 0), client_hold(2, 1), client_hold(3, 2)]).is_err());
     }
 
     #[test]
-    fn sharers_with_different_fences_are_seen() {
-        assert!(check_beliefs(&[belief(1, Mode::Shared, 1), belief(2, Mode::Shared, 2)]).is_err());
+    fn detects_shared_holders_with_different_fences() {
+        assert!(
+            check_client_holds(&[client_hold(1, Mode::Shared, 1), client_hold(2, Mode::Shared, 2)]).is_err()
+        );
     }
 }

@@ -1,36 +1,36 @@
-//! Expiry is never early (contract, point 2; ARCHITECTURE section 5).
+//! Checks that expiry is never early (guarantee 2; `docs/design/client.md`).
 //!
-//! Invariant checked: when the entry that ends a session commits, and when its client is told, the client's own
-//! deadline has passed on its own clock, unless it closed the session itself. Deliberately absent: that expiry is not late;
-//! that is `lateness`.
+//! When a session's end commits or is reported, the client's deadline must have passed on its own clock,
+//! unless the client closed the session. `lateness` checks the upper bound.
 
 use lockstep_wire::SessionId;
 
 use super::{Verdict, violated};
 
-/// What a client believes of one of its sessions at a moment.
+/// A client's view of one of its sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The session.
     pub session: SessionId,
-    /// Whose it is.
+    /// The index of the client.
     pub client: usize,
-    /// Until when it believes in it, on its own clock, in ns.
+    /// The lease deadline on the client's clock, in ns.
     pub safe_until: u64,
-    /// What its clock shows, in ns.
+    /// The current time on the client's clock, in ns.
     pub now: u64,
 }
 
-/// A session has ended, for everybody or for its client, and not by the client's own wish.
+/// Checks a session end that the client did not request.
 ///
 /// # Errors
-/// The client still believed in it.
+///
+/// Fails if the client still considered the lease valid.
 pub fn on_ended(lease: Lease, how: &str) -> Verdict {
     if lease.now >= lease.safe_until {
         return Ok(());
     }
     violated(
-        "expiry is never early (contract 2)",
+        "expiry is never early (guarantee 2)",
         format!(
             "session {} of client {} {how} {} ns before the client's own deadline",
             lease.session,
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_before_the_deadline_is_seen() {
+    fn detects_end_before_deadline() {
         let lease = |now| Lease { session: SessionId(1), client: 0, safe_until: 10, now };
         assert!(on_ended(lease(9), "ended").is_err());
         assert!(on_ended(lease(10), "ended").is_ok());

@@ -1,15 +1,12 @@
-//! Expiry is not late without bound (contract, point 2: TTL + 250 ms; with failovers, plus the time without a leader, plus
-//! at most TTL/2 + X for each change of leader, X = min(TTL/4, 2 s)).
+//! Checks the upper bound on expiry (guarantee 2).
 //!
-//! Invariant checked, all the time and at the end of every session that expires: since the cell last heard of the session,
-//! or acknowledged it, no more than that has passed in true time. *Heard* is a request of its client that keeps it alive
-//! and has been handed to a replica that leads; *acknowledged* is what a leader has answered to one, whether or not that has
-//! arrived; both are read off the frames.
+//! A session must expire within `TTL + 250 ms` of its last contact, which is the last renewal that a leader
+//! received or acknowledged, whether or not the reply arrived. The bound is extended by:
 //!
-//! Who leads since when is `leadership`'s to tell. Commits that come, but slowly, excuse as much as they can delay: an end
-//! waits for the entry before it and for its own, and a TTL that begins anew untold begins after the round under way, the next
-//! one and, for an attach, an entry; a round is no slower than an entry. The clock of a leader may be wrong by a thousandth.
-//! Deliberately absent: how a leader comes to know who is silent.
+//! - Leaderless time, as defined in `leadership`.
+//! - `TTL/2 + min(TTL/4, 2 s)` per leader change.
+//! - Slow commits that delay the renewal or the expiry.
+//! - 0.1% for clock drift.
 
 use std::collections::BTreeMap;
 
@@ -18,92 +15,97 @@ use lockstep_wire::SessionId;
 use super::leadership::Leadership;
 use super::{Verdict, violated};
 
-const RULE: &str = "expiry is not late without bound (contract 2)";
+const RULE: &str = "expiry delay is bounded (guarantee 2)";
 const MS: u64 = 1_000_000;
-/// What the contract allows without any failover, in ns.
+/// Allowed delay without a failover, in ns.
 const LATE_MAX: u64 = 250 * MS;
-/// Entries that the end of a session can wait for, one after the other, its own among them.
-const WAITS_OF_END: u64 = 2;
-/// What passes between a beat and the TTL that it begins, in waits of an entry.
-const WAITS_OF_BEAT: u64 = 3;
+/// An expiry waits for the previous entry and for its own.
+const COMMITS_PER_EXPIRY: u64 = 2;
+/// A renewal waits for the current round, the next round and, for an attach, an entry. A round is no slower
+/// than a commit.
+const COMMITS_PER_RENEWAL: u64 = 3;
 
 #[derive(Clone, Copy, Debug)]
-struct Heard {
+struct LastContact {
     ttl_ms: u32,
-    /// When it was heard or acknowledged last, in ns.
+    /// In ns.
     at: u64,
 }
 
-/// Watches the sessions of one cell.
+/// Tracks the last contact of each session of one cell.
 #[derive(Debug, Default)]
 pub struct Lateness {
-    sessions: BTreeMap<SessionId, Heard>,
+    sessions: BTreeMap<SessionId, LastContact>,
 }
 
 impl Lateness {
-    /// A session was opened.
+    /// Starts tracking a session.
     pub fn on_opened(&mut self, session: SessionId, ttl_ms: u32, leadership: &Leadership) {
-        self.sessions.insert(session, Heard { ttl_ms, at: leadership.now() });
+        self.sessions.insert(session, LastContact { ttl_ms, at: leadership.now() });
     }
 
-    /// A session was heard or acknowledged, at `at`.
-    pub fn on_heard(&mut self, session: SessionId, at: u64) {
-        if let Some(heard) = self.sessions.get_mut(&session) {
-            heard.at = at;
+    /// Records that a leader received or acknowledged a renewal.
+    pub fn on_contact(&mut self, session: SessionId, at: u64) {
+        if let Some(contact) = self.sessions.get_mut(&session) {
+            contact.at = at;
         }
     }
 
-    /// A session has ended, by its client's wish or not.
+    /// Stops tracking a session.
     ///
     /// # Errors
-    /// It has not, and it ended too late.
+    ///
+    /// Fails if the session expired too late.
     pub fn on_ended(&mut self, session: SessionId, is_expired: bool, leadership: &Leadership) -> Verdict {
         match self.sessions.remove(&session) {
-            Some(heard) if is_expired => check(session, heard, "ends", leadership),
+            Some(contact) if is_expired => check(session, contact, "ended", leadership),
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Looks for sessions that ought to be gone.
+    /// Checks all live sessions.
     ///
     /// # Errors
-    /// There is one.
+    ///
+    /// Fails if a session should already have expired.
     pub fn check_all(&self, leadership: &Leadership) -> Verdict {
-        self.sessions.iter().try_for_each(|(session, heard)| check(*session, *heard, "lives", leadership))
+        self.sessions
+            .iter()
+            .try_for_each(|(session, contact)| check(*session, *contact, "is alive", leadership))
     }
 
-    /// The sessions that live.
+    /// The live sessions.
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.sessions.keys().copied()
     }
 }
 
-fn check(session: SessionId, heard: Heard, how: &str, leadership: &Leadership) -> Verdict {
-    let ttl = u64::from(heard.ttl_ms) * MS;
+fn check(session: SessionId, contact: LastContact, how: &str, leadership: &Leadership) -> Verdict {
+    let ttl = u64::from(contact.ttl_ms) * MS;
     let step = (ttl / 4).min(2_000 * MS);
-    let passed = leadership.now().saturating_sub(heard.at);
-    if passed <= ttl + LATE_MAX {
+    let elapsed = leadership.now().saturating_sub(contact.at);
+    if elapsed <= ttl + LATE_MAX {
         return Ok(());
     }
-    let leaderless = leadership.leaderless_since(heard.at);
-    let changes = leadership.changes_since(heard.at);
+    let leaderless = leadership.leaderless_since(contact.at);
+    let changes = leadership.changes_since(contact.at);
     let due = ttl + ttl / 1_000 + leaderless + changes * (ttl / 2 + step);
-    let slow_beat = WAITS_OF_BEAT * leadership.wait_max_since(heard.at);
-    let slow_end = WAITS_OF_END * leadership.wait_max_since(heard.at + due);
-    let allowed = due + LATE_MAX + slow_beat + slow_end;
-    if passed <= allowed {
+    let renewal_delay = COMMITS_PER_RENEWAL * leadership.wait_max_since(contact.at);
+    let expiry_delay = COMMITS_PER_EXPIRY * leadership.wait_max_since(contact.at + due);
+    let allowed = due + LATE_MAX + renewal_delay + expiry_delay;
+    if elapsed <= allowed {
         return Ok(());
     }
     violated(
         RULE,
         format!(
-            "session {session} with a TTL of {} ms {how} {} ms after it was last heard, in which {} ms were without a \
-             leader, the leader changed {changes} times and slow commits excuse {} ms: {} ms too late",
-            heard.ttl_ms,
-            passed / MS,
+            "session {session} (TTL {} ms) {how} {} ms after its last contact ({} ms leaderless, \
+             {changes} leader changes, {} ms for slow commits): {} ms too late",
+            contact.ttl_ms,
+            elapsed / MS,
             leaderless / MS,
-            (slow_beat + slow_end) / MS,
-            (passed - allowed) / MS
+            (renewal_delay + expiry_delay) / MS,
+            (elapsed - allowed) / MS
         ),
     )
 }
@@ -129,68 +131,68 @@ mod tests {
         })
     }
 
-    /// A session with a TTL of 4 s that was opened at 1 s under the leader of term 1.
+    /// A session with a 4 s TTL, opened at 1 s in term 1.
     fn opened() -> (Lateness, Leadership) {
         let mut leadership = Leadership::default();
-        leadership.on_look(1_000 * MS, serving(1, 5, 5));
+        leadership.observe(1_000 * MS, serving(1, 5, 5));
         let mut lateness = Lateness::default();
         lateness.on_opened(ONE, 4_000, &leadership);
         (lateness, leadership)
     }
 
     #[test]
-    fn a_session_that_outlives_its_ttl_is_seen_while_it_lives_and_when_it_ends() {
+    fn detects_session_outliving_its_ttl() {
         let (mut lateness, mut leadership) = opened();
-        leadership.on_look(5_250 * MS, serving(1, 9, 9));
+        leadership.observe(5_250 * MS, serving(1, 9, 9));
         assert_eq!(lateness.check_all(&leadership), Ok(()));
-        leadership.on_look(5_260 * MS, serving(1, 9, 9));
+        leadership.observe(5_260 * MS, serving(1, 9, 9));
         assert!(lateness.check_all(&leadership).is_err());
         assert!(lateness.on_ended(ONE, true, &leadership).is_err());
         assert_eq!(lateness.check_all(&leadership), Ok(()), "it is gone");
     }
 
     #[test]
-    fn it_counts_from_when_it_was_heard_last_and_not_for_a_session_that_was_closed() {
+    fn bound_starts_at_last_contact_and_ignores_closed_sessions() {
         let (mut lateness, mut leadership) = opened();
-        leadership.on_look(4_000 * MS, serving(1, 5, 5));
-        lateness.on_heard(ONE, 4_000 * MS);
-        leadership.on_look(8_250 * MS, serving(1, 5, 5));
+        leadership.observe(4_000 * MS, serving(1, 5, 5));
+        lateness.on_contact(ONE, 4_000 * MS);
+        leadership.observe(8_250 * MS, serving(1, 5, 5));
         assert_eq!(lateness.check_all(&leadership), Ok(()));
-        leadership.on_look(60_000 * MS, serving(1, 5, 5));
+        leadership.observe(60_000 * MS, serving(1, 5, 5));
         assert_eq!(lateness.on_ended(ONE, false, &leadership), Ok(()));
     }
 
     #[test]
-    fn a_change_of_leader_allows_half_a_ttl_and_a_step_and_no_ttl() {
+    fn leader_change_adds_half_a_ttl_and_one_step() {
         let (lateness, mut leadership) = opened();
-        leadership.on_look(2_000 * MS, serving(2, 5, 5));
-        leadership.on_look(8_250 * MS, serving(2, 5, 5));
+        leadership.observe(2_000 * MS, serving(2, 5, 5));
+        leadership.observe(8_250 * MS, serving(2, 5, 5));
         assert_eq!(lateness.check_all(&leadership), Ok(()));
-        leadership.on_look(8_260 * MS, serving(2, 5, 5));
+        leadership.observe(8_260 * MS, serving(2, 5, 5));
         assert!(lateness.check_all(&leadership).is_err());
     }
 
     #[test]
-    fn time_without_a_leader_is_allowed() {
+    fn leaderless_time_extends_the_bound() {
         let (lateness, mut leadership) = opened();
-        leadership.on_look(2_000 * MS, None);
-        leadership.on_look(9_000 * MS, serving(1, 5, 5));
-        leadership.on_look(12_250 * MS, serving(1, 5, 5));
+        leadership.observe(2_000 * MS, None);
+        leadership.observe(9_000 * MS, serving(1, 5, 5));
+        leadership.observe(12_250 * MS, serving(1, 5, 5));
         assert_eq!(lateness.check_all(&leadership), Ok(()));
-        leadership.on_look(12_260 * MS, serving(1, 5, 5));
+        leadership.observe(12_260 * MS, serving(1, 5, 5));
         assert!(lateness.check_all(&leadership).is_err());
     }
 
     #[test]
-    fn a_slow_commit_excuses_what_it_can_delay_and_not_the_time_that_it_took_before() {
+    fn slow_commits_extend_the_bound_by_a_fixed_multiple() {
         let (lateness, mut leadership) = opened();
         for step in 0..20 {
-            leadership.on_look((1_100 + 50 * step) * MS, serving(1, 5 + step, 6 + step));
+            leadership.observe((1_100 + 50 * step) * MS, serving(1, 5 + step, 6 + step));
         }
-        leadership.on_look(2_100 * MS, serving(1, 25, 25));
-        leadership.on_look(5_400 * MS, serving(1, 25, 25));
+        leadership.observe(2_100 * MS, serving(1, 25, 25));
+        leadership.observe(5_400 * MS, serving(1, 25, 25));
         assert_eq!(lateness.check_all(&leadership), Ok(()), "50 ms, three times");
-        leadership.on_look(5_410 * MS, serving(1, 25, 25));
-        assert!(lateness.check_all(&leadership).is_err(), "a second of waits, one after the other");
+        leadership.observe(5_410 * MS, serving(1, 25, 25));
+        assert!(lateness.check_all(&leadership).is_err(), "consecutive waits do not add up");
     }
 }

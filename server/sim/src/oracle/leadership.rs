@@ -1,129 +1,131 @@
-//! Who has led a cell and when, and how long entries have waited for their commit and rounds to be confirmed: what
-//! everything that must not be late is measured against.
+//! Tracks leaderless time, leader changes and commit latency for the oracles that check time bounds.
 //!
-//! Invariant: a moment counts at most once as *without a leader*: one in which no replica serves; in which the one that serves
-//! in the newest term cannot act, its process standing still, about to stop or to hand over; or in which the oldest
-//! entry or the round of the one that serves has been waiting, if that comes to [`STUCK_MIN`] or ends with its office. A
-//! leader that is cut off and has nothing to commit or to confirm counts as one. A *change of leader* is a replica that
-//! serves in a term in which none has served. Deliberately absent: what may be how late.
+//! Time counts as *leaderless*, at most once, while any of these holds:
+//!
+//! - No replica is serving.
+//! - The latest leader is paused, stopping or transferring leadership.
+//! - Its oldest entry or ReadIndex round is pending, and that wait reaches [`STUCK_MIN`] or outlasts its
+//!   leadership.
+//!
+//! A partitioned leader with nothing pending still counts as a leader. A *leader change* occurs when a
+//! replica starts serving in a new term.
 
 use std::collections::VecDeque;
 
 use lockstep_wire::{LogIndex, NodeId, RoundId, Term};
 
 const MS: u64 = 1_000_000;
-/// For how long an entry or a round may wait before its leader counts as none, in ns: the shortest election timeout of the
-/// drawn plans.
+/// A wait this long (ns) counts as leaderless. Equals the minimum election timeout of generated plans.
 const STUCK_MIN: u64 = 500 * MS;
-/// A wait that is worth remembering, in ns.
+/// Shorter waits (ns) are not recorded.
 const WAIT_MIN: u64 = 5 * MS;
 
-/// A replica that serves, in the newest term in which one does.
+/// The serving leader with the highest term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Serving {
-    /// Which.
+    /// The leader.
     pub node: NodeId,
-    /// In which term.
+    /// Its term.
     pub term: Term,
-    /// How far it knows its log to be committed.
+    /// Its commit index.
     pub committed: LogIndex,
-    /// Its last entry.
+    /// Its last log index.
     pub last: LogIndex,
-    /// Its newest round that was confirmed.
+    /// Its latest confirmed ReadIndex round.
     pub confirmed: RoundId,
-    /// Its newest round.
+    /// Its latest started ReadIndex round.
     pub round: RoundId,
-    /// Whether it can act: its process does not stand still, and is not about to stop or to hand over.
+    /// False while it is paused, stopping or transferring leadership.
     pub can_act: bool,
 }
 
-/// Numbers that were seen first at one moment.
+/// Entries or rounds first observed at the same time.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct Batch {
     last: u64,
     at: u64,
 }
 
-/// What has begun and is not done, by rising numbers.
+/// Pending entries or rounds, in ascending order.
 #[derive(Debug, Default)]
-struct Waiting(VecDeque<Seen>);
+struct Waiting(VecDeque<Batch>);
 
 impl Waiting {
-    /// Everything through `last` has begun by now, and everything through `done` is done. Gives the waits that are over.
-    fn on_look(&mut self, now: u64, done: u64, last: u64) -> Vec<u64> {
+    /// Records that items up to `last` have started and those up to `done` have finished. Returns the
+    /// finished waits.
+    fn observe(&mut self, now: u64, done: u64, last: u64) -> Vec<u64> {
         if last > self.0.back().map_or(done, |seen| seen.last) {
-            self.0.push_back(Seen { last, at: now });
+            self.0.push_back(Batch { last, at: now });
         }
-        let mut over = Vec::new();
+        let mut finished = Vec::new();
         while let Some(oldest) = self.0.front().copied()
             && oldest.last <= done
         {
             self.0.pop_front();
-            over.push(now - oldest.at);
+            finished.push(now - oldest.at);
         }
-        over
+        finished
     }
 
-    /// Since when the oldest waits.
+    /// The start of the oldest wait.
     fn since(&self) -> Option<u64> {
         self.0.front().map(|oldest| oldest.at)
     }
 }
 
-/// See the module.
+/// The leadership history of one cell.
 #[derive(Debug, Default)]
 pub struct Leadership {
     now: u64,
-    /// A replica served when it was looked last, and could act.
-    is_led: bool,
-    /// The newest term in which a replica has served.
+    /// A leader was serving and able to act at the last observation.
+    has_leader: bool,
+    /// The highest term with a serving leader.
     newest: Term,
-    /// When the leader changed.
+    /// Times of leader changes.
     changes: Vec<u64>,
-    /// Times without a leader, apart from each other and in order.
+    /// Sorted, disjoint intervals.
     leaderless: Vec<(u64, u64)>,
-    /// The office that `waiting` is of.
-    office: Option<(NodeId, Term)>,
-    /// What the one that serves has not committed, and not confirmed.
+    /// The leader that `entries` and `rounds` belong to.
+    leader: Option<(NodeId, Term)>,
     entries: Waiting,
     rounds: Waiting,
-    /// Waits that are over: when, and how long they were.
+    /// End time and duration of each finished wait.
     waits: Vec<(u64, u64)>,
 }
 
 impl Leadership {
-    /// Nothing has changed since the last call; now this is so.
-    pub fn on_look(&mut self, at: u64, serving: Option<Serving>) {
-        // Whoever served before it may not have heard of that yet.
+    /// Records the state at time `at`. The previous state is assumed to have held until then.
+    pub fn observe(&mut self, at: u64, serving: Option<Serving>) {
+        // Ignore a stale leader that has not learned of the new term.
         let serving = serving.filter(|serving| serving.term >= self.newest);
-        if !self.is_led {
-            self.cover(self.now, at);
+        if !self.has_leader {
+            self.add_leaderless(self.now, at);
         }
         self.now = at;
-        self.look_at_office(serving);
+        self.update_leader(serving);
         let acting = serving.filter(|serving| serving.can_act);
         if let Some(serving) = acting {
-            let entries = self.entries.on_look(at, serving.committed.0, serving.last.0);
-            let rounds = self.rounds.on_look(at, serving.confirmed.0, serving.round.0);
+            let entries = self.entries.observe(at, serving.committed.0, serving.last.0);
+            let rounds = self.rounds.observe(at, serving.confirmed.0, serving.round.0);
             let waits = entries.into_iter().chain(rounds).filter(|wait| *wait >= WAIT_MIN);
             self.waits.extend(waits.map(|wait| (at, wait)));
             if let Some(since) = self.waiting_since().filter(|since| at - since >= STUCK_MIN) {
-                self.cover(since, at);
+                self.add_leaderless(since, at);
             }
         }
-        self.is_led = acting.is_some();
+        self.has_leader = acting.is_some();
     }
 
-    fn look_at_office(&mut self, serving: Option<Serving>) {
-        let office = serving.map(|serving| (serving.node, serving.term));
-        if self.office == office {
+    fn update_leader(&mut self, serving: Option<Serving>) {
+        let leader = serving.map(|serving| (serving.node, serving.term));
+        if self.leader == leader {
             return;
         }
-        // What the one before had not committed, or confirmed, has waited in vain.
+        // The previous leader's unfinished waits count as leaderless.
         if let Some(since) = self.waiting_since() {
-            self.cover(since, self.now);
+            self.add_leaderless(since, self.now);
         }
-        self.office = office;
+        self.leader = leader;
         (self.entries, self.rounds) = (Waiting::default(), Waiting::default());
         if let Some(serving) = serving.filter(|serving| serving.term > self.newest) {
             self.newest = serving.term;
@@ -131,13 +133,12 @@ impl Leadership {
         }
     }
 
-    /// Since when the oldest entry or the round waits.
+    /// The start of the oldest pending entry or round.
     fn waiting_since(&self) -> Option<u64> {
         self.entries.since().into_iter().chain(self.rounds.since()).min()
     }
 
-    /// Counts this time as one without a leader.
-    fn cover(&mut self, from: u64, to: u64) {
+    fn add_leaderless(&mut self, from: u64, to: u64) {
         let mut from = from;
         while let Some((begin, end)) = self.leaderless.last().copied()
             && end >= from
@@ -150,34 +151,34 @@ impl Leadership {
         }
     }
 
-    /// The cell was restored from a backup: terms go back to the backup's.
+    /// Forgets the leader, because a restore resets the term to the backup's.
     pub fn on_restored(&mut self) {
-        self.look_at_office(None);
+        self.update_leader(None);
         self.newest = Term(0);
-        self.is_led = false;
+        self.has_leader = false;
     }
 
-    /// What time it is.
+    /// The time of the last observation.
     pub fn now(&self) -> u64 {
         self.now
     }
 
-    /// How much of the time since then was without a leader.
+    /// The total leaderless time after `since`.
     pub fn leaderless_since(&self, since: u64) -> u64 {
         let spans = self.leaderless.iter().rev().take_while(|(_, end)| *end > since);
         spans.map(|(begin, end)| end - since.max(*begin)).sum()
     }
 
-    /// How often the leader has changed since then.
+    /// The number of leader changes after `since`.
     pub fn changes_since(&self, since: u64) -> u64 {
         self.changes.iter().rev().take_while(|change| **change > since).count() as u64
     }
 
-    /// The longest wait, of an entry or a round, that was not over by then.
+    /// The longest wait for an entry or round that had not finished by `since`.
     pub fn wait_max_since(&self, since: u64) -> u64 {
-        let over = self.waits.iter().rev().take_while(|(end, _)| *end >= since).map(|(_, wait)| *wait);
+        let finished = self.waits.iter().rev().take_while(|(end, _)| *end >= since).map(|(_, wait)| *wait);
         let oldest = self.waiting_since().map(|since| self.now - since);
-        over.chain(oldest).max().unwrap_or_default()
+        finished.chain(oldest).max().unwrap_or_default()
     }
 }
 
@@ -197,18 +198,18 @@ mod tests {
         })
     }
 
-    fn asking(term: u64, confirmed: u64, round: u64) -> Option<Serving> {
+    fn with_rounds(term: u64, confirmed: u64, round: u64) -> Option<Serving> {
         let rounds = (RoundId(confirmed), RoundId(round));
         serving(term, 5, 5).map(|serving| Serving { confirmed: rounds.0, round: rounds.1, ..serving })
     }
 
     #[test]
-    fn time_in_which_none_serves_counts_from_where_one_looks() {
+    fn leaderless_time_is_counted_from_given_start() {
         let mut leadership = Leadership::default();
-        leadership.on_look(1_000, None);
-        leadership.on_look(2_000, serving(1, 5, 5));
-        leadership.on_look(5_000, None);
-        leadership.on_look(6_000, serving(1, 5, 5));
+        leadership.observe(1_000, None);
+        leadership.observe(2_000, serving(1, 5, 5));
+        leadership.observe(5_000, None);
+        leadership.observe(6_000, serving(1, 5, 5));
         assert_eq!(leadership.leaderless_since(0), 3_000);
         assert_eq!(leadership.leaderless_since(1_500), 1_500);
         assert_eq!(leadership.leaderless_since(5_500), 500);
@@ -216,80 +217,80 @@ mod tests {
     }
 
     #[test]
-    fn only_a_newer_term_is_a_change() {
+    fn only_newer_term_counts_as_change() {
         let mut leadership = Leadership::default();
-        leadership.on_look(1, serving(2, 5, 5));
-        leadership.on_look(2, None);
-        leadership.on_look(3, serving(2, 5, 5));
-        leadership.on_look(4, serving(1, 5, 5));
+        leadership.observe(1, serving(2, 5, 5));
+        leadership.observe(2, None);
+        leadership.observe(3, serving(2, 5, 5));
+        leadership.observe(4, serving(1, 5, 5));
         assert_eq!(leadership.changes_since(0), 1);
-        leadership.on_look(5, serving(3, 5, 5));
+        leadership.observe(5, serving(3, 5, 5));
         assert_eq!((leadership.changes_since(0), leadership.changes_since(1)), (2, 1));
     }
 
     #[test]
-    fn a_leader_whose_oldest_entry_waits_for_long_counts_as_none_for_all_of_it() {
+    fn stuck_entry_counts_as_leaderless() {
         let mut leadership = Leadership::default();
-        leadership.on_look(0, serving(1, 5, 5));
-        leadership.on_look(1_000 * MS, serving(1, 5, 6));
-        leadership.on_look(1_400 * MS, serving(1, 5, 9));
+        leadership.observe(0, serving(1, 5, 5));
+        leadership.observe(1_000 * MS, serving(1, 5, 6));
+        leadership.observe(1_400 * MS, serving(1, 5, 9));
         assert_eq!(leadership.leaderless_since(0), 0);
-        leadership.on_look(1_500 * MS, serving(1, 5, 9));
-        leadership.on_look(1_600 * MS, serving(1, 5, 9));
-        leadership.on_look(1_700 * MS, serving(1, 6, 9));
-        assert_eq!(leadership.leaderless_since(0), 600 * MS, "from its append on");
-        leadership.on_look(1_800 * MS, serving(1, 8, 9));
-        assert_eq!(leadership.leaderless_since(0), 600 * MS, "the next one waits since 1,400");
-        leadership.on_look(1_900 * MS, serving(1, 8, 9));
+        leadership.observe(1_500 * MS, serving(1, 5, 9));
+        leadership.observe(1_600 * MS, serving(1, 5, 9));
+        leadership.observe(1_700 * MS, serving(1, 6, 9));
+        assert_eq!(leadership.leaderless_since(0), 600 * MS, "counted from the append");
+        leadership.observe(1_800 * MS, serving(1, 8, 9));
+        assert_eq!(leadership.leaderless_since(0), 600 * MS, "the next entry is pending since 1,400 ms");
+        leadership.observe(1_900 * MS, serving(1, 8, 9));
         assert_eq!(leadership.leaderless_since(0), 900 * MS);
     }
 
     #[test]
-    fn commits_that_come_if_slowly_are_commits() {
+    fn slow_commits_do_not_count_as_leaderless() {
         let mut leadership = Leadership::default();
         for step in 0..100 {
-            leadership.on_look(40 * step * MS, serving(1, 7 + step, 9 + step));
+            leadership.observe(40 * step * MS, serving(1, 7 + step, 9 + step));
         }
         assert_eq!(leadership.leaderless_since(0), 0);
         assert_eq!(leadership.wait_max_since(0), 80 * MS);
     }
 
     #[test]
-    fn a_leader_whose_round_nobody_confirms_counts_as_none() {
+    fn stuck_round_counts_as_leaderless() {
         let mut leadership = Leadership::default();
-        leadership.on_look(0, asking(1, 7, 7));
-        leadership.on_look(1_000 * MS, asking(1, 7, 8));
-        leadership.on_look(1_400 * MS, asking(1, 7, 8));
+        leadership.observe(0, with_rounds(1, 7, 7));
+        leadership.observe(1_000 * MS, with_rounds(1, 7, 8));
+        leadership.observe(1_400 * MS, with_rounds(1, 7, 8));
         assert_eq!(leadership.leaderless_since(0), 0);
-        leadership.on_look(1_600 * MS, asking(1, 7, 8));
+        leadership.observe(1_600 * MS, with_rounds(1, 7, 8));
         assert_eq!(leadership.leaderless_since(0), 600 * MS);
-        leadership.on_look(1_700 * MS, asking(1, 8, 8));
-        leadership.on_look(3_000 * MS, asking(1, 8, 8));
-        assert_eq!(leadership.leaderless_since(0), 600 * MS, "it does not ask any more");
+        leadership.observe(1_700 * MS, with_rounds(1, 8, 8));
+        leadership.observe(3_000 * MS, with_rounds(1, 8, 8));
+        assert_eq!(leadership.leaderless_since(0), 600 * MS, "no round is pending");
         assert_eq!(leadership.wait_max_since(0), 700 * MS);
     }
 
     #[test]
-    fn a_leader_that_cannot_act_counts_as_none_and_keeps_its_office() {
+    fn paused_leader_counts_as_leaderless() {
         let mut leadership = Leadership::default();
-        leadership.on_look(0, serving(1, 5, 5));
-        leadership.on_look(100 * MS, serving(1, 5, 6));
-        let standing = serving(1, 5, 6).map(|serving| Serving { can_act: false, ..serving });
-        leadership.on_look(200 * MS, standing);
-        leadership.on_look(300 * MS, serving(1, 6, 6));
+        leadership.observe(0, serving(1, 5, 5));
+        leadership.observe(100 * MS, serving(1, 5, 6));
+        let paused = serving(1, 5, 6).map(|serving| Serving { can_act: false, ..serving });
+        leadership.observe(200 * MS, paused);
+        leadership.observe(300 * MS, serving(1, 6, 6));
         assert_eq!(leadership.leaderless_since(0), 100 * MS);
         assert_eq!(leadership.wait_max_since(0), 200 * MS);
-        leadership.on_look(400 * MS, serving(1, 6, 7));
-        leadership.on_look(600 * MS, None);
-        assert_eq!(leadership.leaderless_since(0), 300 * MS, "what waited when it left waited in vain");
+        leadership.observe(400 * MS, serving(1, 6, 7));
+        leadership.observe(600 * MS, None);
+        assert_eq!(leadership.leaderless_since(0), 300 * MS, "the unfinished wait counts");
     }
 
     #[test]
-    fn what_waits_in_vain_until_another_leads_counts_however_short_it_was() {
+    fn wait_ended_by_leader_change_counts_as_leaderless() {
         let mut leadership = Leadership::default();
-        leadership.on_look(0, serving(1, 5, 5));
-        leadership.on_look(100 * MS, serving(1, 5, 6));
-        leadership.on_look(300 * MS, serving(2, 6, 6));
+        leadership.observe(0, serving(1, 5, 5));
+        leadership.observe(100 * MS, serving(1, 5, 6));
+        leadership.observe(300 * MS, serving(2, 6, 6));
         assert_eq!(leadership.leaderless_since(0), 200 * MS);
     }
 }

@@ -1,9 +1,7 @@
-//! Two logs that have an entry of one term at one index are the same up to there (Raft, figure 3, "log matching"; contract,
-//! point 8).
+//! Checks "log matching" (Raft figure 3; guarantee 8).
 //!
-//! Invariant checked at each append: whoever has an entry of a term at an index has the same payload there, and an entry of
-//! the same term before it. By induction that is the whole property, at the price of one look an append. It knows
-//! what replicas appended. Deliberately absent: which entries are committed.
+//! Entries with the same index and term must have the same payload and the same previous term. By induction
+//! this gives the full property with one lookup per append.
 
 use lockstep_wire::{LogIndex, NodeId, Term};
 
@@ -17,23 +15,24 @@ struct Appended {
     first: NodeId,
 }
 
-/// The entries that any replica of one cell ever appended. See the module.
+/// Every entry that any replica of one cell has appended.
 #[derive(Debug, Default)]
 pub struct Matching {
-    /// By index, from 1; one for each term that had an entry there.
+    /// For each index from 1, one element per term.
     entries: Vec<Vec<Appended>>,
 }
 
 impl Matching {
-    /// The cell goes on behind this entry, as restored from a backup: other entries may come in the terms of those that are gone.
+    /// Discards the entries after a restored backup, whose indexes and terms may be reused.
     pub fn on_restored(&mut self, through: LogIndex) {
-        self.entries.truncate(usize::try_from(through.0).expect("a run is short"));
+        self.entries.truncate(usize::try_from(through.0).expect("index fits in usize"));
     }
 
-    /// A replica appends an entry behind one of `prev_term` (0 for none). `payload` is a hash of what it says.
+    /// Checks an append. `prev_term` is 0 for the first entry, and `payload` is a hash.
     ///
     /// # Errors
-    /// Another replica has another one of that term there, or another one before it.
+    ///
+    /// Fails if an entry with this index and term had a different payload or previous term.
     pub fn on_appended(
         &mut self,
         node: NodeId,
@@ -42,7 +41,7 @@ impl Matching {
         prev_term: Term,
         payload: u64,
     ) -> Verdict {
-        let at = usize::try_from(index.0 - 1).expect("a run is short");
+        let at = usize::try_from(index.0 - 1).expect("index fits in usize");
         if self.entries.len() <= at {
             self.entries.resize_with(at + 1, Vec::new);
         }
@@ -54,12 +53,12 @@ impl Matching {
             return Ok(());
         }
         violated(
-            "logs match (contract 8)",
+            "logs match (guarantee 8)",
             format!(
-                "node {node} appends an entry of term {term} at {index} behind one of term {prev_term}; node {} has \
-                 appended {} there, behind one of term {}",
+                "node {node} appended entry {index} of term {term} after term {prev_term}; node {} \
+                 appended {} after term {}",
                 known.first,
-                if known.payload == payload { "the same" } else { "another one of that term" },
+                if known.payload == payload { "the same payload" } else { "a different payload" },
                 known.prev_term
             ),
         )
@@ -71,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logs_that_do_not_match_are_seen() {
+    fn detects_mismatched_logs() {
         let mut logs = Matching::default();
         let mut append = |node, index, term, prev, payload| {
             logs.on_appended(NodeId(node), LogIndex(index), Term(term), Term(prev), payload)
@@ -81,6 +80,6 @@ mod tests {
         assert!(append(2, 1, 1, 0, 5).is_ok());
         assert!(append(2, 2, 3, 1, 9).is_ok(), "another term's entry is no conflict by itself");
         assert!(append(3, 2, 2, 1, 7).is_err(), "another entry of the same term");
-        assert!(append(3, 2, 2, 0, 6).is_err(), "the same entry behind another one");
+        assert!(append(3, 2, 2, 0, 6).is_err(), "same entry, different previous term");
     }
 }

@@ -1,11 +1,14 @@
-//! Who the members of a cell are, as its entries say (contract, point 8; ARCHITECTURE section 4.1, "Membership").
+//! Checks membership changes (guarantee 8; `docs/design/membership.md`).
 //!
-//! Invariant checked: committed lists differ in one voter at most from the ones before them, so that any two majorities of
-//! neighbours meet, and none is appended before the one before it is committed; an id is a member in one incarnation, once; what an
-//! operator was told to be done is in the log of every later leader; whoever leads has the votes of a majority of
-//! the voters that its log names, takes those for members and was not removed before; and only who was removed
-//! ends for it. It knows which entries were appended and committed and which votes were written down, and reads the lists
-//! itself. Deliberately absent: what disks have; `majority` knows that, and counts among the voters named here.
+//! - Consecutive configurations differ by at most one voter, so their majorities overlap.
+//! - A configuration is appended only after the previous one has committed.
+//! - A node id is used once, with one incarnation.
+//! - An acknowledged change is in the log of every later leader.
+//! - A leader uses the configuration in its log, has votes from a majority of it, and was not removed
+//!   earlier.
+//! - A node exits as removed only if it was removed.
+//!
+//! The oracle decodes configurations from the log itself. `majority` uses them to count durable copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,57 +18,57 @@ use lockstep_wire::{Incarnation, LogIndex, MemberChange, Members, NodeId, Term};
 use super::{Verdict, violated};
 use crate::mark::{Mark, Marks};
 
-/// The rules of this judge.
-pub const ONE_AT_A_TIME: &str = "members change one at a time (contract 8)";
-/// See [`ONE_AT_A_TIME`].
-pub const ONE_INCARNATION: &str = "an id is a member in one incarnation, once (contract 8)";
-/// See [`ONE_AT_A_TIME`].
-pub const ELECTED: &str = "a leader has the votes of a majority of its voters (contract 8)";
-const KNOWN: &str = "a leader knows the members that its log names (contract 8)";
-const KEPT: &str = "a change of the members that was acknowledged is kept (contract 8)";
-const OVER: &str = "whoever was removed leads no more (contract 8)";
-const REMOVED: &str = "only who was removed ends for it (contract 8)";
+/// Changes are serialized and affect at most one voter.
+pub const ONE_AT_A_TIME: &str = "members change one at a time (guarantee 8)";
+/// A node id is never reused.
+pub const ONE_INCARNATION: &str = "a node id is used once, with one incarnation (guarantee 8)";
+/// A leader was elected by a majority.
+pub const ELECTED: &str = "a leader has the votes of a majority of its voters (guarantee 8)";
+const KNOWN: &str = "a leader uses the membership in its log (guarantee 8)";
+const KEPT: &str = "an acknowledged membership change is not lost (guarantee 8)";
+const REMOVED_NEVER_LEADS: &str = "a removed node never leads again (guarantee 8)";
+const REMOVED: &str = "only a removed node exits as removed (guarantee 8)";
 
-/// A member in a list.
+/// One member of a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seat {
-    /// The incarnation of its directory.
+pub struct MemberState {
+    /// The incarnation of its data directory.
     pub incarnation: Incarnation,
-    /// Whether it votes.
+    /// False for a learner.
     pub is_voter: bool,
     addresses: (String, String),
 }
 
-/// A list of members.
+/// A membership configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Roster {
-    /// The entry that it is; 0 for that of the birth.
+pub struct Config {
+    /// Its log index, or 0 for the initial configuration.
     pub index: LogIndex,
-    seats: BTreeMap<NodeId, Seat>,
+    members: BTreeMap<NodeId, MemberState>,
     voters: BTreeSet<NodeId>,
 }
 
-impl Roster {
-    fn new(index: LogIndex, seats: BTreeMap<NodeId, Seat>) -> Roster {
-        let voters = seats.iter().filter(|(_, seat)| seat.is_voter).map(|(node, _)| *node).collect();
-        Roster { index, seats, voters }
+impl Config {
+    fn new(index: LogIndex, members: BTreeMap<NodeId, MemberState>) -> Config {
+        let voters = members.iter().filter(|(_, member)| member.is_voter).map(|(node, _)| *node).collect();
+        Config { index, members, voters }
     }
 
-    fn of_birth(born: impl Iterator<Item = (NodeId, Incarnation)>) -> Roster {
-        let seat = |incarnation| Seat { incarnation, is_voter: true, addresses: Default::default() };
-        Roster::new(LogIndex(0), born.map(|(node, incarnation)| (node, seat(incarnation))).collect())
+    fn initial(initial: impl Iterator<Item = (NodeId, Incarnation)>) -> Config {
+        let member = |incarnation| MemberState { incarnation, is_voter: true, addresses: Default::default() };
+        Config::new(LogIndex(0), initial.map(|(node, incarnation)| (node, member(incarnation))).collect())
     }
 
-    fn of(index: LogIndex, members: &Members<'_>) -> Roster {
-        let seats = members.members.iter().map(|row| {
+    fn from_members(index: LogIndex, members: &Members<'_>) -> Config {
+        let states = members.members.iter().map(|row| {
             let addresses = (row.peer_address.to_owned(), row.client_address.to_owned());
-            (row.node, Seat { incarnation: row.incarnation, is_voter: row.is_voter, addresses })
+            (row.node, MemberState { incarnation: row.incarnation, is_voter: row.is_voter, addresses })
         });
-        Roster::new(index, seats.collect())
+        Config::new(index, states.collect())
     }
 
     fn highest(&self) -> NodeId {
-        self.seats.last_key_value().map_or(NodeId(0), |(node, _)| *node)
+        self.members.last_key_value().map_or(NodeId(0), |(node, _)| *node)
     }
 
     /// The voters.
@@ -73,87 +76,87 @@ impl Roster {
         &self.voters
     }
 
-    /// All members.
+    /// Voters and learners.
     pub fn members(&self) -> impl Iterator<Item = NodeId> {
-        self.seats.keys().copied()
+        self.members.keys().copied()
     }
 
-    /// A member, if the node is one.
-    pub fn seat(&self, node: NodeId) -> Option<&Seat> {
-        self.seats.get(&node)
+    /// Looks up a member.
+    pub fn member(&self, node: NodeId) -> Option<&MemberState> {
+        self.members.get(&node)
     }
 
-    /// Whether what an operator asked for is so.
-    fn shows(&self, change: &MemberChange<'_>) -> bool {
-        let seat = self.seats.get(&change.node());
+    /// Whether `change` is in effect.
+    fn reflects(&self, change: &MemberChange<'_>) -> bool {
+        let member = self.members.get(&change.node());
         match change {
             MemberChange::AddLearner { incarnation, .. } => {
-                seat.is_some_and(|seat| seat.incarnation == *incarnation)
+                member.is_some_and(|member| member.incarnation == *incarnation)
             }
-            MemberChange::Promote { .. } => seat.is_some_and(|seat| seat.is_voter),
-            MemberChange::Remove { .. } => seat.is_none(),
-            MemberChange::SetAddresses { peer_address, client_address, .. } => seat.is_some_and(|seat| {
-                (seat.addresses.0.as_str(), seat.addresses.1.as_str()) == (peer_address, client_address)
+            MemberChange::Promote { .. } => member.is_some_and(|member| member.is_voter),
+            MemberChange::Remove { .. } => member.is_none(),
+            MemberChange::SetAddresses { peer_address, client_address, .. } => member.is_some_and(|member| {
+                (member.addresses.0.as_str(), member.addresses.1.as_str()) == (peer_address, client_address)
             }),
         }
     }
 }
 
-/// The list in the payload of an entry, if that is what it is about.
-fn list_in(index: LogIndex, payload: &[u8]) -> Option<Roster> {
-    Some(Roster::of(index, &Members::in_entry(payload)?.ok()?))
+/// Returns `None` unless `payload` is a valid membership entry.
+fn decode_config(index: LogIndex, payload: &[u8]) -> Option<Config> {
+    Some(Config::from_members(index, &Members::in_entry(payload)?.ok()?))
 }
 
-/// A list that some replica has appended and nobody has applied yet.
+/// A configuration that has been appended but not applied by any replica.
 #[derive(Debug)]
 struct Pending {
     term: Term,
-    roster: Roster,
-    /// Some process, of whichever life, has taken it for committed.
-    is_certain: bool,
+    config: Config,
+    /// Some process, possibly dead by now, has considered it committed.
+    is_committed: bool,
 }
 
-/// Somebody who begins to lead.
+/// A newly elected leader.
 #[derive(Clone, Copy, Debug)]
-pub struct Claim<'a> {
-    /// Who.
+pub struct NewLeader<'a> {
+    /// The leader.
     pub node: NodeId,
-    /// In which term.
+    /// Its term.
     pub term: Term,
-    /// Its log, entry `i + 1` by term and payload.
+    /// Its log. Element `i` is the term and payload of entry `i + 1`.
     pub log: &'a [(Term, Vec<u8>)],
-    /// Whom it takes for voters, by id.
+    /// The voters according to the leader.
     pub voters: &'a BTreeSet<NodeId>,
 }
 
-/// The lists of one cell. See the module.
+/// The membership history of one cell.
 #[derive(Debug)]
 pub struct Memberships {
-    /// The one of the birth, then those that were committed.
-    committed: Vec<Roster>,
-    /// Whether it is known in which incarnations the members were born.
-    is_born: bool,
-    /// Lists that no entry which anybody has applied has taken the place of; those that are certain by rising index.
+    /// The initial configuration, followed by the committed ones.
+    committed: Vec<Config>,
+    /// Whether the incarnations of the initial members are known.
+    is_bootstrapped: bool,
+    /// Configurations above the highest applied index. The committed ones are in index order.
     pending: Vec<Pending>,
-    /// All that anybody ever appended.
-    known: BTreeMap<(LogIndex, Term), Roster>,
-    /// The incarnation of each id that ever was a member.
+    /// Every configuration ever appended.
+    known: BTreeMap<(LogIndex, Term), Config>,
+    /// The incarnation of every past or present member.
     incarnations: BTreeMap<NodeId, Incarnation>,
-    /// Who was removed, and the newest term that had a leader when that was first applied.
+    /// Removed nodes, with the latest term that had a leader when the removal was first applied.
     removed: BTreeMap<NodeId, Term>,
-    /// Votes that voters have written down: in a term, for a node.
+    /// Logged votes by term and candidate.
     votes: BTreeMap<(Term, u16), BTreeSet<NodeId>>,
-    /// The newest list that shows what an operator was told to be done, and the newest term that had a leader then.
+    /// Index of the latest acknowledged change, and the latest term that had a leader at that time.
     acknowledged: (LogIndex, Term),
     marks: Marks,
 }
 
 impl Memberships {
-    /// A cell that is to be born with these.
+    /// Creates the history of a cell with these initial members.
     pub fn new(members: impl Iterator<Item = NodeId>) -> Memberships {
         Memberships {
-            committed: vec![Roster::of_birth(members.map(|node| (node, Incarnation::default())))],
-            is_born: false,
+            committed: vec![Config::initial(members.map(|node| (node, Incarnation::default())))],
+            is_bootstrapped: false,
             pending: Vec::new(),
             known: BTreeMap::new(),
             incarnations: BTreeMap::new(),
@@ -164,72 +167,73 @@ impl Memberships {
         }
     }
 
-    /// What was seen.
+    /// The marks hit so far.
     pub fn marks(&self) -> &Marks {
         &self.marks
     }
 
-    /// The cell was restored from a backup: those that it was born with are born with it anew.
+    /// Resets to the initial members after a restore from backup.
     pub fn on_restored(&mut self) {
-        let born = Memberships::new(self.committed[0].members());
-        *self = Memberships { marks: self.marks, ..born };
+        let initial = Memberships::new(self.committed[0].members());
+        *self = Memberships { marks: self.marks, ..initial };
     }
 
-    /// The cell is born, by this manifest. Whoever was the first to be born may have died before it said so, so that lists
-    /// may have been committed since.
-    pub fn on_born(&mut self, manifest: &Manifest<'_>) {
-        if !std::mem::replace(&mut self.is_born, true) {
-            let born = || manifest.members.iter().map(|member| (member.node, member.incarnation));
-            self.committed[0] = Roster::of_birth(born());
-            for (node, incarnation) in born() {
+    /// Records the bootstrap manifest. Changes may already have committed, because the first node to
+    /// bootstrap can crash before reporting it.
+    pub fn on_bootstrapped(&mut self, manifest: &Manifest<'_>) {
+        if !std::mem::replace(&mut self.is_bootstrapped, true) {
+            let initial = || manifest.members.iter().map(|member| (member.node, member.incarnation));
+            self.committed[0] = Config::initial(initial());
+            for (node, incarnation) in initial() {
                 self.incarnations.entry(node).or_insert(incarnation);
             }
         }
     }
 
-    /// The newest list that is committed.
-    pub fn newest(&self) -> &Roster {
-        self.committed.last().expect("there is the one of the birth")
+    /// The latest committed configuration.
+    pub fn newest(&self) -> &Config {
+        self.committed.last().expect("the initial configuration exists")
     }
 
-    /// How many lists were committed, that of the birth among them.
+    /// The number of committed configurations, including the initial one.
     pub fn count(&self) -> usize {
         self.committed.len()
     }
 
-    /// The lists that may be the one that counts, now or when what is on its way is committed.
-    pub fn countable(&self) -> impl Iterator<Item = &Roster> {
-        std::iter::once(self.newest()).chain(self.pending.iter().map(|list| &list.roster))
+    /// The configurations that are in effect or may still commit.
+    pub fn possible_configs(&self) -> impl Iterator<Item = &Config> {
+        std::iter::once(self.newest()).chain(self.pending.iter().map(|pending| &pending.config))
     }
 
-    /// Whether a node was a member, or can be none any more, and is none.
+    /// Whether `node` was removed or its id was skipped.
     pub fn has_removed(&self, node: NodeId) -> bool {
-        node <= self.highest() && self.newest().seat(node).is_none()
+        node <= self.highest() && self.newest().member(node).is_none()
     }
 
-    /// The highest id that was a member.
+    /// The highest id ever used.
     fn highest(&self) -> NodeId {
         self.incarnations.last_key_value().map_or(NodeId(0), |(node, _)| *node)
     }
 
-    /// The lists in a log, the newest first, and that of the birth.
-    pub fn lists_in<'a>(&'a self, log: &'a [(Term, Vec<u8>)]) -> impl Iterator<Item = &'a Roster> {
-        // An index and a term name an entry (see `matching`).
-        let lists = self.known.iter().rev().filter_map(|((index, term), roster)| {
-            let at = usize::try_from(index.0 - 1).expect("a run is short");
-            log.get(at).is_some_and(|(own, _)| own == term).then_some(roster)
+    /// The configurations in `log`, newest first, followed by the initial one.
+    pub fn configs_in<'a>(&'a self, log: &'a [(Term, Vec<u8>)]) -> impl Iterator<Item = &'a Config> {
+        // Index and term identify an entry (see `matching`).
+        let configs = self.known.iter().rev().filter_map(|((index, term), config)| {
+            let at = usize::try_from(index.0 - 1).expect("index fits in usize");
+            log.get(at).is_some_and(|(entry_term, _)| entry_term == term).then_some(config)
         });
-        lists.chain(self.committed.first())
+        configs.chain(self.committed.first())
     }
 
-    fn newest_in<'a>(&'a self, log: &'a [(Term, Vec<u8>)]) -> &'a Roster {
-        self.lists_in(log).next().expect("there is the one of the birth")
+    fn newest_in<'a>(&'a self, log: &'a [(Term, Vec<u8>)]) -> &'a Config {
+        self.configs_in(log).next().expect("the initial configuration exists")
     }
 
-    /// A replica appends an entry behind `log`; `committed` is how far anybody has applied.
+    /// Checks an entry appended to `log`. `committed` is the highest index that any replica has applied.
     ///
     /// # Errors
-    /// It is a list that may not follow the one before it.
+    ///
+    /// Fails if the entry changes several voters or follows an uncommitted configuration.
     pub fn on_appended(
         &mut self,
         node: NodeId,
@@ -239,210 +243,230 @@ impl Memberships {
         committed: LogIndex,
     ) -> Verdict {
         let index = LogIndex(log.len() as u64 + 1);
-        let Some(roster) = list_in(index, payload) else { return Ok(()) };
+        let Some(config) = decode_config(index, payload) else { return Ok(()) };
         if self.known.contains_key(&(index, term)) {
             return Ok(());
         }
         let before = self.newest_in(log);
-        let verdict = match roster.voters.symmetric_difference(&before.voters).count() {
+        let verdict = match config.voters.symmetric_difference(&before.voters).count() {
             0 | 1 if before.index <= committed => Ok(()),
             0 | 1 => violated(
                 ONE_AT_A_TIME,
                 format!(
-                    "node {node} appends a list at {index} of term {term} behind that at {}, and {committed} is committed",
+                    "node {node} appended a configuration at {index} in term {term}, but the previous \
+                     one at {} is above commit index {committed}",
                     before.index
                 ),
             ),
             _ => violated(
                 ONE_AT_A_TIME,
                 format!(
-                    "node {node} appends at {index} of term {term} voters {:?} behind voters {:?}",
-                    roster.voters, before.voters
+                    "node {node} appended voters {:?} after {:?} at {index} in term {term}",
+                    config.voters, before.voters
                 ),
             ),
         };
-        self.known.insert((index, term), roster.clone());
-        self.pending.push(Pending { term, roster, is_certain: false });
+        self.known.insert((index, term), config.clone());
+        self.pending.push(Pending { term, config, is_committed: false });
         verdict
     }
 
-    /// A process takes its log for committed through an entry, which it need not have applied. That is not forgotten when
-    /// it dies; nor is it believed of a list that `is_on_disks` does not find on the disks of a majority of its voters.
-    pub fn on_certain(
+    /// Records a process's commit index, which may be ahead of its applied index.
+    ///
+    /// A configuration counts as committed only if `is_on_disks` finds it on a majority. It stays committed
+    /// if the process dies.
+    pub fn on_commit_index(
         &mut self,
         log: &[(Term, Vec<u8>)],
         through: LogIndex,
-        is_on_disks: impl Fn(Term, &Roster) -> bool,
+        is_on_disks: impl Fn(Term, &Config) -> bool,
     ) {
-        for list in self.pending.iter_mut().filter(|list| !list.is_certain && list.roster.index <= through) {
-            let at = usize::try_from(list.roster.index.0 - 1).expect("a run is short");
-            let is_own = log.get(at).is_some_and(|(own, _)| *own == list.term);
-            list.is_certain = is_own && is_on_disks(list.term, &list.roster);
+        for pending in
+            self.pending.iter_mut().filter(|pending| !pending.is_committed && pending.config.index <= through)
+        {
+            let at = usize::try_from(pending.config.index.0 - 1).expect("index fits in usize");
+            let is_own = log.get(at).is_some_and(|(entry_term, _)| *entry_term == pending.term);
+            pending.is_committed = is_own && is_on_disks(pending.term, &pending.config);
         }
     }
 
-    /// A log is about to lose what it has from an index on.
+    /// Records that `log` is about to be truncated starting at `from`.
     pub fn on_truncated(&mut self, log: &[(Term, Vec<u8>)], from: LogIndex) {
         if self.newest_in(log).index >= from.max(LogIndex(1)) {
-            self.marks.set(Mark::ChangeTakenBack);
+            self.marks.set(Mark::MembershipChangeTruncated);
         }
     }
 
-    /// A snapshot that stands for these entries is about to take the place of a log.
+    /// Records that a snapshot covering `entries` is about to replace `log`.
     pub fn on_installed(&mut self, log: &[(Term, Vec<u8>)], entries: &[(Term, Vec<u8>)]) {
         if self.newest_in(entries).index > self.newest_in(log).index {
-            self.marks.set(Mark::InstallBroughtList);
+            self.marks.set(Mark::SnapshotChangedMembership);
         }
     }
 
-    /// An entry is committed; leaders up to `newest` have been elected. Tells who was removed by it.
+    /// Checks a committed entry and returns the node that it removes. `newest` is the latest term with a
+    /// leader.
     ///
     /// # Errors
-    /// It is a list that may not follow the one before it.
+    ///
+    /// Fails if the entry changes several voters, reuses an id or changes an incarnation.
     pub fn on_committed(
         &mut self,
         index: LogIndex,
         payload: &[u8],
         newest: Term,
     ) -> Result<Option<NodeId>, super::Violation> {
-        self.pending.retain(|list| list.roster.index > index);
-        let Some(roster) = list_in(index, payload) else { return Ok(None) };
+        self.pending.retain(|pending| pending.config.index > index);
+        let Some(config) = decode_config(index, payload) else { return Ok(None) };
         let (before, highest) = (self.newest().clone(), self.highest());
-        for (node, seat) in &roster.seats {
-            let known = self.incarnations.insert(*node, seat.incarnation);
-            let is_right = match known {
-                Some(known) => known == seat.incarnation && before.seats.contains_key(node),
+        for (node, member) in &config.members {
+            let known = self.incarnations.insert(*node, member.incarnation);
+            let is_valid = match known {
+                Some(known) => known == member.incarnation && before.members.contains_key(node),
                 None => *node > highest,
             };
-            if !is_right {
+            if !is_valid {
                 return violated(
                     ONE_INCARNATION,
                     format!(
-                        "entry {index} has node {node} in incarnation {:?}; it was {known:?}, ids go to {highest}, and before \
-                         that the members were {:?}",
-                        seat.incarnation,
+                        "entry {index} has node {node} with incarnation {:?}; previous incarnation \
+                         {known:?}, highest id {highest}, previous members {:?}",
+                        member.incarnation,
                         before.members().collect::<Vec<_>>()
                     ),
                 );
             }
-            match before.seats.get(node) {
+            match before.members.get(node) {
                 None => {
                     self.marks.set(Mark::LearnerAdded);
                     if node.0 > highest.0 + 1 {
-                        self.marks.set(Mark::IdLeftOut);
+                        self.marks.set(Mark::IdSkipped);
                     }
                 }
-                Some(old) if !old.is_voter && seat.is_voter => self.marks.set(Mark::LearnerPromoted),
+                Some(old) if !old.is_voter && member.is_voter => self.marks.set(Mark::LearnerPromoted),
                 Some(_) => {}
             }
         }
-        if roster.voters.symmetric_difference(&before.voters).count() > 1 {
+        if config.voters.symmetric_difference(&before.voters).count() > 1 {
             return violated(
                 ONE_AT_A_TIME,
-                format!("entry {index} has voters {:?} behind voters {:?}", roster.voters, before.voters),
+                format!("entry {index} has voters {:?} after {:?}", config.voters, before.voters),
             );
         }
-        let gone = before.seats.iter().find(|(node, _)| !roster.seats.contains_key(node));
-        if let Some((node, seat)) = gone {
+        let removed = before.members.iter().find(|(node, _)| !config.members.contains_key(node));
+        if let Some((node, member)) = removed {
             self.removed.insert(*node, newest);
-            if seat.is_voter {
+            if member.is_voter {
                 self.marks.set(Mark::VoterRemoved);
             }
         }
-        let gone = gone.map(|(node, _)| *node);
-        self.committed.push(roster);
-        Ok(gone)
+        let removed = removed.map(|(node, _)| *node);
+        self.committed.push(config);
+        Ok(removed)
     }
 
-    /// A vote is written down.
+    /// Records a logged vote.
     pub fn on_vote(&mut self, voter: NodeId, term: Term, vote: u16) {
         if vote > 0 {
             self.votes.entry((term, vote)).or_default().insert(voter);
         }
     }
 
-    /// A node begins to lead.
+    /// Checks a new leader.
     ///
     /// # Errors
-    /// It may not.
-    pub fn on_leading(&self, claim: &Claim<'_>) -> Verdict {
-        let Claim { node, term, log, voters } = *claim;
-        let roster = self.newest_in(log);
+    ///
+    /// Fails if it lacks a majority, uses the wrong voters, was removed or misses an acknowledged change.
+    pub fn on_leading(&self, leader: &NewLeader<'_>) -> Verdict {
+        let NewLeader { node, term, log, voters } = *leader;
+        let config = self.newest_in(log);
         let votes = self.votes.get(&(term, node.0));
-        let own = votes.map_or(0, |votes| votes.intersection(&roster.voters).count());
-        if own * 2 <= roster.voters.len() {
+        let count = votes.map_or(0, |votes| votes.intersection(&config.voters).count());
+        if count * 2 <= config.voters.len() {
             return violated(
                 ELECTED,
-                format!("node {node} leads in term {term} by {votes:?}; its log names {:?}", roster.voters),
+                format!(
+                    "node {node} leads term {term} with votes {votes:?}; its log has voters {:?}",
+                    config.voters
+                ),
             );
         }
-        if *voters != roster.voters {
+        if *voters != config.voters {
             return violated(
                 KNOWN,
-                format!("node {node} leads {voters:?} in term {term}; its log names {:?}", roster.voters),
+                format!(
+                    "node {node} leads term {term} with voters {voters:?}; its log has {:?}",
+                    config.voters
+                ),
             );
         }
-        if self.removed.get(&node).is_some_and(|then| term > *then) {
-            return violated(OVER, format!("node {node} leads in term {term}, and was removed before"));
+        if self.removed.get(&node).is_some_and(|at_term| term > *at_term) {
+            return violated(REMOVED_NEVER_LEADS, format!("node {node} leads term {term} after its removal"));
         }
-        let (acknowledged, then) = self.acknowledged;
-        if term > then && roster.index < acknowledged {
+        let (acknowledged, at_term) = self.acknowledged;
+        if term > at_term && config.index < acknowledged {
             return violated(
                 KEPT,
                 format!(
-                    "node {node} leads in term {term} by the list at {}; that at {acknowledged} was acknowledged",
-                    roster.index
+                    "node {node} leads term {term} with the configuration at {}, but the one at \
+                     {acknowledged} was acknowledged",
+                    config.index
                 ),
             );
         }
         Ok(())
     }
 
-    /// An operator is told that a change is done which he asked for when `count` lists were committed; leaders up to
-    /// `newest` have been elected.
+    /// Checks an acknowledged change. `count` is [`Memberships::count`] at request time, and `newest` is the
+    /// latest term with a leader.
     ///
     /// # Errors
-    /// No list since then shows it.
-    pub fn on_done(&mut self, change: &MemberChange<'_>, count: usize, newest: Term) -> Verdict {
-        match self.committed[count - 1..].iter().find(|roster| roster.shows(change)) {
-            Some(roster) if roster.index > self.acknowledged.0 => self.acknowledged = (roster.index, newest),
+    ///
+    /// Fails if no configuration since the request reflects the change.
+    pub fn on_change_acknowledged(
+        &mut self,
+        change: &MemberChange<'_>,
+        count: usize,
+        newest: Term,
+    ) -> Verdict {
+        match self.committed[count - 1..].iter().find(|config| config.reflects(change)) {
+            Some(config) if config.index > self.acknowledged.0 => self.acknowledged = (config.index, newest),
             Some(_) => {}
             None => {
                 return violated(
                     KEPT,
-                    format!(
-                        "an operator is told that {change:?} is done; the members are {:?}",
-                        self.newest()
-                    ),
+                    format!("{change:?} was acknowledged, but the membership is {:?}", self.newest()),
                 );
             }
         }
         Ok(())
     }
 
-    /// A node ends because it was removed, or because its id was left out. Nobody need have applied the list that says so:
-    /// whoever tells a node knows that it is committed, and applies it when the turn comes to it. That a majority of disks
-    /// has it is not enough: one of an older term may yet give way to another (Raft, figure 8).
+    /// Checks a node that exits because it was removed or its id was skipped.
+    ///
+    /// The configuration must be committed but need not be applied yet. Being on a majority of disks is not
+    /// enough: an entry of an older term can still be overwritten (Raft figure 8).
     ///
     /// # Errors
-    /// It was not.
+    ///
+    /// Fails if no committed configuration excludes the node.
     pub fn on_removed(&mut self, node: NodeId) -> Verdict {
         let mut highest = self.highest();
-        let mut certain = self.pending.iter().filter(|list| list.is_certain);
-        let is_coming = certain.any(|list| {
-            highest = highest.max(list.roster.highest());
-            node <= highest && list.roster.seat(node).is_none()
+        let mut committed = self.pending.iter().filter(|pending| pending.is_committed);
+        let is_removal_pending = committed.any(|pending| {
+            highest = highest.max(pending.config.highest());
+            node <= highest && pending.config.member(node).is_none()
         });
-        if !self.has_removed(node) && !is_coming {
+        if !self.has_removed(node) && !is_removal_pending {
             return violated(
                 REMOVED,
-                format!("node {node} takes itself for removed; the members are {:?}", self.newest().seats),
+                format!("node {node} considers itself removed; the members are {:?}", self.newest().members),
             );
         }
         if self.removed.contains_key(&node) {
-            self.marks.set(Mark::RemovedNodeEnded);
+            self.marks.set(Mark::RemovedNodeExited);
         } else if !self.incarnations.contains_key(&node) {
-            self.marks.set(Mark::LeftOutNodeEnded);
+            self.marks.set(Mark::SkippedNodeExited);
         }
         Ok(())
     }

@@ -1,8 +1,7 @@
-//! A nonce opens one session, and proves who may attach it (contract, point 5).
+//! Checks that a nonce opens one session and authorizes attaching to it (guarantee 5).
 //!
-//! Invariant checked: while a session lives, entries that open by its nonce find it and make no other; whoever is told of a
-//! session has opened it by the nonce and as the client that he sent; it is attached by its nonce and refused to any other.
-//! Deliberately absent: whether the session lives when its client is told; see `durability` and `expiry`.
+//! While a session is live, an open with its nonce must return that session, and only for the same client id.
+//! An attach must present the same nonce.
 
 use std::collections::BTreeMap;
 
@@ -12,40 +11,40 @@ use lockstep_wire::{LogIndex, Nonce, SessionId, Status};
 
 use super::{Verdict, violated};
 
-const RULE: &str = "a nonce opens one session, and nobody else's (contract 5)";
+const RULE: &str = "a nonce identifies exactly one session (guarantee 5)";
 
-/// Who opens a session.
+/// The client that opens a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Opener {
-    /// His secret.
+    /// The client's secret.
     pub nonce: Nonce,
-    /// What he calls himself.
+    /// The client's self-reported id.
     pub client_id: String,
 }
 
-/// See the module.
+/// Tracks the nonce of each session of one cell.
 #[derive(Debug, Default)]
 pub struct Nonces {
     openers: BTreeMap<SessionId, Opener>,
-    /// Those that live.
     live: BTreeMap<Nonce, SessionId>,
 }
 
 impl Nonces {
-    /// The session that lives by a nonce.
+    /// Returns the live session opened with `nonce`.
     pub fn live(&self, nonce: &Nonce) -> Option<SessionId> {
         self.live.get(nonce).copied()
     }
 
-    /// The cell was restored from a backup: no session lives.
+    /// Ends all sessions after a restore from backup.
     pub fn on_restored(&mut self) {
         self.live.clear();
     }
 
-    /// Takes an entry and what it told.
+    /// Checks a committed entry and its outcomes.
     ///
     /// # Errors
-    /// It opens a second session by a nonce, or finds one that is not of it.
+    ///
+    /// Fails if an open creates a second session for a nonce or returns the wrong one.
     pub fn on_entry(&mut self, index: LogIndex, command: &Command<'_>, outcomes: &[Outcome]) -> Verdict {
         for outcome in outcomes {
             match (command, outcome) {
@@ -80,35 +79,40 @@ impl Nonces {
         }
     }
 
-    /// A client is told that its session is open.
+    /// Checks a successful reply to an open.
     ///
     /// # Errors
-    /// It was opened by somebody else.
-    pub fn on_told(&self, session: SessionId, asker: &Opener) -> Verdict {
+    ///
+    /// Fails if a different client opened the session.
+    pub fn on_open_reply(&self, session: SessionId, requester: &Opener) -> Verdict {
         let opener = self.openers.get(&session);
-        if opener == Some(asker) {
+        if opener == Some(requester) {
             return Ok(());
         }
-        violated(RULE, format!("{asker:?} is told of session {session}, which was opened by {opener:?}"))
+        violated(RULE, format!("{requester:?} received session {session}, which was opened by {opener:?}"))
     }
 
-    /// A client is told what became of an attach.
+    /// Checks a reply to an attach.
     ///
     /// # Errors
-    /// It is attached by another nonce, or refused by its own.
+    ///
+    /// Fails if a wrong nonce was accepted or the right one was denied.
     pub fn on_attached(&self, session: SessionId, nonce: &Nonce, status: Status) -> Verdict {
-        let is_its_own = self.openers.get(&session).is_some_and(|opener| opener.nonce == *nonce);
-        let is_right = match status {
-            Status::Ok => is_its_own,
-            Status::Denied => !is_its_own,
+        let nonce_matches = self.openers.get(&session).is_some_and(|opener| opener.nonce == *nonce);
+        let is_valid = match status {
+            Status::Ok => nonce_matches,
+            Status::Denied => !nonce_matches,
             _ => true,
         };
-        if is_right {
+        if is_valid {
             return Ok(());
         }
         violated(
             RULE,
-            format!("an attach of session {session} by its own nonce ({is_its_own}): {}", status.name()),
+            format!(
+                "attach of session {session} (nonce matches: {nonce_matches}) returned {}",
+                status.name()
+            ),
         )
     }
 }
@@ -134,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_session_of_a_nonce_is_seen_while_the_first_lives() {
+    fn detects_second_live_session_for_one_nonce() {
         let mut nonces = Nonces::default();
         assert!(open(&mut nonces, 3, (ONE, "me"), (3, true)).is_ok());
         assert!(open(&mut nonces, 4, (ONE, "me"), (3, false)).is_ok());
@@ -148,29 +152,29 @@ mod tests {
             released_total: 0,
             released: Vec::new(),
         };
-        assert!(nonces.on_entry(LogIndex(7), &Command::Blank, &[ended]).is_ok());
+        assert!(nonces.on_entry(LogIndex(7), &Command::Noop, &[ended]).is_ok());
         assert!(open(&mut nonces, 8, (ONE, "me"), (3, false)).is_err());
         assert!(open(&mut nonces, 8, (ONE, "me"), (8, true)).is_ok());
     }
 
     #[test]
-    fn a_session_is_for_its_opener_alone() {
+    fn only_opener_may_use_session() {
         let mut nonces = Nonces::default();
         assert!(open(&mut nonces, 3, (ONE, "me"), (3, true)).is_ok());
         let session = SessionId(3);
         let me = Opener { nonce: ONE, client_id: "me".to_owned() };
-        assert!(nonces.on_told(session, &me).is_ok());
-        assert!(nonces.on_told(SessionId(4), &me).is_err());
-        assert!(nonces.on_told(session, &Opener { nonce: OTHER, ..me.clone() }).is_err());
-        assert!(nonces.on_told(session, &Opener { client_id: "thief".to_owned(), ..me }).is_err());
-        for (nonce, status, is_right) in [
+        assert!(nonces.on_open_reply(session, &me).is_ok());
+        assert!(nonces.on_open_reply(SessionId(4), &me).is_err());
+        assert!(nonces.on_open_reply(session, &Opener { nonce: OTHER, ..me.clone() }).is_err());
+        assert!(nonces.on_open_reply(session, &Opener { client_id: "thief".to_owned(), ..me }).is_err());
+        for (nonce, status, is_valid) in [
             (ONE, Status::Ok, true),
             (ONE, Status::Denied, false),
             (OTHER, Status::Ok, false),
             (OTHER, Status::Denied, true),
             (ONE, Status::OutcomeUnknown, true),
         ] {
-            assert_eq!(nonces.on_attached(session, &nonce, status).is_ok(), is_right, "{status:?}");
+            assert_eq!(nonces.on_attached(session, &nonce, status).is_ok(), is_valid, "{status:?}");
         }
     }
 }

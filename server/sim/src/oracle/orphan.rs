@@ -1,31 +1,29 @@
-//! No orphan holder and no orphan waiter (contract, points 3 and 5; ARCHITECTURE section 2, "Cancel").
+//! Checks that there are no orphaned holds or waits (guarantees 3 and 5; `docs/design/lock-table.md`).
 //!
-//! Invariant checked: from when a client is told that an acquire is over (its cancel or release was done, or it has a final answer
-//! other than a grant), that acquire neither holds nor waits, ever; and at the end of a run whoever holds or waits is
-//! known to a client that lives. Kept by its own bookkeeping of committed entries. Deliberately absent: how soon a session
-//! that nobody keeps alive is gone.
+//! Once a client learns that an acquire is finished (cancelled, released or denied), it must never hold or
+//! wait again. At the end of a run, every claim must be known to a live client.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_core::table::{Answer, Outcome};
+use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::SessionId;
 use lockstep_wire::entry::Command;
 
 use super::once::RequestKey;
 use super::{Verdict, Violation, violated};
 
-/// What the judge demands.
-pub const RULE: &str = "no orphan holder or waiter (contract 3)";
+/// The rule that this oracle checks.
+pub const RULE: &str = "no orphan holder or waiter (guarantee 3)";
 
-/// Who holds and waits in one cell, and who must not. See the module.
+/// Tracks the claims and finished acquires of one cell.
 #[derive(Debug, Default)]
 pub struct Orphans {
     live: BTreeSet<SessionId>,
-    /// What each acquire that was ever admitted asked for.
-    asked: BTreeMap<RequestKey, String>,
-    /// Which acquires hold or wait, and for what.
+    /// The lock name of every admitted acquire.
+    names: BTreeMap<RequestKey, String>,
+    /// The lock name of every current hold and wait.
     claims: BTreeMap<RequestKey, String>,
-    over: BTreeSet<RequestKey>,
+    finished: BTreeSet<RequestKey>,
 }
 
 impl Orphans {
@@ -34,29 +32,30 @@ impl Orphans {
         self.live.iter().copied()
     }
 
-    /// Acquires of live sessions that hold or wait, with what they hold or wait for.
+    /// The holds and waits of live sessions, with their lock names.
     pub fn claims(&self) -> impl Iterator<Item = (RequestKey, &str)> {
         self.claims.iter().map(|(request, name)| (*request, name.as_str()))
     }
 
-    /// The cell was restored from a backup: nobody lives, holds or waits.
+    /// Clears all sessions and claims after a restore from backup.
     pub fn on_restored(&mut self) {
         self.live.clear();
         self.claims.clear();
     }
 
-    /// Somebody holds or waits whom no client knows.
+    /// Builds the violation for a claim that no client knows about.
     pub fn orphan(request: RequestKey, name: &str) -> Violation {
         let (session, acquire_id) = request;
         let detail =
-            format!("acquire {acquire_id} of session {session} has {name}, and no client knows of it");
+            format!("acquire {acquire_id} of session {session} claims {name}, but no client knows about it");
         Violation { rule: RULE, detail }
     }
 
-    /// Takes an entry and what it told.
+    /// Checks a committed entry and its outcomes.
     ///
     /// # Errors
-    /// An acquire that is over holds or waits again.
+    ///
+    /// Fails if a finished acquire holds or waits again.
     pub fn on_entry(&mut self, command: &Command<'_>, outcomes: &[Outcome]) -> Verdict {
         let (mut own, mut undone) = (None, None);
         match command {
@@ -73,16 +72,16 @@ impl Orphans {
                 Outcome::Opened { session, is_new: true, .. } => {
                     self.live.insert(*session);
                 }
-                Outcome::Reply { session, request_id, answer } => {
+                Outcome::Reply { session, request_id, response } => {
                     let request = (*session, *request_id);
                     if let Some((_, name)) = own.filter(|(own, _)| *own == request)
-                        && matches!(answer, Answer::Granted(_) | Answer::Queued { .. })
+                        && matches!(response, Response::Granted(_) | Response::Queued { .. })
                     {
-                        self.asked.entry(request).or_insert_with(|| name.to_owned());
+                        self.names.entry(request).or_insert_with(|| name.to_owned());
                     }
-                    match (answer, undone) {
-                        (Answer::Granted(_) | Answer::Queued { .. }, _) => self.claim(request)?,
-                        (Answer::Done, Some((by, acquire_id))) if by == request => {
+                    match (response, undone) {
+                        (Response::Granted(_) | Response::Queued { .. }, _) => self.claim(request)?,
+                        (Response::Done, Some((by, acquire_id))) if by == request => {
                             self.claims.remove(&(*session, acquire_id));
                         }
                         (_, _) => {}
@@ -94,7 +93,7 @@ impl Orphans {
                 }
                 Outcome::SessionEnded { session, .. } => {
                     self.live.remove(session);
-                    self.claims.retain(|(of, _), _| of != session);
+                    self.claims.retain(|(owner, _), _| owner != session);
                 }
                 _ => {}
             }
@@ -103,27 +102,25 @@ impl Orphans {
     }
 
     fn claim(&mut self, request: RequestKey) -> Verdict {
-        if self.over.contains(&request) {
-            return violated(
-                RULE,
-                format!("{request:?} is over, as its client was told, and holds or waits again"),
-            );
+        if self.finished.contains(&request) {
+            return violated(RULE, format!("{request:?} holds or waits after it was reported finished"));
         }
-        if let Some(name) = self.asked.get(&request) {
+        if let Some(name) = self.names.get(&request) {
             self.claims.insert(request, name.clone());
         }
         Ok(())
     }
 
-    /// A client is told that an acquire of its session is over.
+    /// Records that a client learned that an acquire is finished.
     ///
     /// # Errors
-    /// It holds or waits.
-    pub fn on_over(&mut self, request: RequestKey) -> Verdict {
-        self.over.insert(request);
+    ///
+    /// Fails if the acquire still holds or waits.
+    pub fn on_finished(&mut self, request: RequestKey) -> Verdict {
+        self.finished.insert(request);
         match self.claims.get(&request) {
             Some(name) => {
-                violated(RULE, format!("a client was told that {request:?} is over, and it has {name}"))
+                violated(RULE, format!("{request:?} was reported finished but still claims {name}"))
             }
             None => Ok(()),
         }
@@ -147,26 +144,26 @@ mod tests {
     }
 
     fn queued(request_id: u64) -> Outcome {
-        let answer = Answer::Queued { position: 1 };
-        Outcome::Reply { session: SESSION, request_id: RequestId(request_id), answer }
+        let response = Response::Queued { position: 1 };
+        Outcome::Reply { session: SESSION, request_id: RequestId(request_id), response }
     }
 
     #[test]
-    fn a_waiter_whose_cancel_was_confirmed_is_seen() {
+    fn detects_waiter_after_acknowledged_cancel() {
         let mut orphans = Orphans::default();
         orphans.on_entry(&acquire(1, "n"), &[queued(1)]).unwrap();
-        assert!(orphans.on_over((SESSION, RequestId(1))).is_err());
+        assert!(orphans.on_finished((SESSION, RequestId(1))).is_err());
     }
 
     #[test]
-    fn an_acquire_that_comes_after_its_confirmed_cancel_is_seen() {
+    fn detects_acquire_after_acknowledged_cancel() {
         let mut orphans = Orphans::default();
-        assert!(orphans.on_over((SESSION, RequestId(1))).is_ok());
+        assert!(orphans.on_finished((SESSION, RequestId(1))).is_ok());
         assert!(orphans.on_entry(&acquire(1, "n"), &[queued(1)]).is_err());
     }
 
     #[test]
-    fn what_has_ended_is_no_claim() {
+    fn ended_waits_and_sessions_leave_no_claims() {
         let mut orphans = Orphans::default();
         orphans.on_entry(&acquire(1, "n"), &[queued(1)]).unwrap();
         orphans.on_entry(&acquire(2, "m"), &[queued(2)]).unwrap();

@@ -1,8 +1,6 @@
-//! A full disk costs only what is new (ARCHITECTURE section 6.1, "No space").
+//! Checks that a full disk rejects only requests that add state (`docs/design/wal.md`).
 //!
-//! Invariant checked: nothing but a new session or an acquire is ever refused for want of space. Kept beside it is whose
-//! disk is full and since when. Deliberately absent: that a cell is not short for ever, and that one full disk does not
-//! stop it; whoever plays that looks for grants.
+//! Scenario tests check that the cell still makes progress.
 
 use std::collections::BTreeMap;
 
@@ -10,42 +8,43 @@ use lockstep_wire::{NodeId, Status};
 
 use super::{Verdict, violated};
 
-const RULE: &str = "a full disk refuses only what is new (contract 6)";
+const RULE: &str = "a full disk rejects only requests that add state (guarantee 6)";
 
-/// See the module.
+/// Tracks which members have a full disk.
 #[derive(Debug, Default)]
 pub struct Space {
-    /// Members whose disks have no room for the next segment, and since when they know, in ns.
+    /// When each member found that it has no space for another segment, in ns.
     full: BTreeMap<NodeId, u64>,
 }
 
 impl Space {
-    /// A member's log has found that its disk is full, or that it has room again.
-    pub fn on_space(&mut self, node: NodeId, is_short: bool, now: u64) {
-        if is_short {
+    /// Records that a member ran out of space or recovered.
+    pub fn on_space(&mut self, node: NodeId, is_low: bool, now: u64) {
+        if is_low {
             self.full.insert(node, now);
         } else {
             self.full.remove(&node);
         }
     }
 
-    /// A member's process has ended.
+    /// Records that a member's process exited.
     pub fn on_ended(&mut self, node: NodeId) {
         self.full.remove(&node);
     }
 
-    /// Whether just one of the members that run has a full disk, and has had it for so long.
+    /// Whether exactly one running member has a full disk, and has had it for at least `span`.
     pub fn is_one_full(&self, now: u64, span: u64) -> bool {
         self.full.len() == 1 && self.full.values().all(|since| now - since >= span)
     }
 
-    /// Something was refused; `is_new` if it asks for a session or a lock.
+    /// Checks a rejection. `allocates` is true for requests that add state.
     ///
     /// # Errors
-    /// It was refused for want of space, and needs none that is not kept for it.
-    pub fn on_refused(is_new: bool, status: Status, what: impl FnOnce() -> String) -> Verdict {
-        if status == Status::NoSpace && !is_new {
-            return violated(RULE, format!("NO_SPACE is the answer to {}", what()));
+    ///
+    /// Fails if a request that can use reserved space got `NO_SPACE`.
+    pub fn on_rejected(allocates: bool, status: Status, describe: impl FnOnce() -> String) -> Verdict {
+        if status == Status::NoSpace && !allocates {
+            return violated(RULE, format!("NO_SPACE returned for {}", describe()));
         }
         Ok(())
     }
@@ -56,15 +55,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_new_may_be_refused_for_want_of_space() {
-        let refused = |is_new, status| Space::on_refused(is_new, status, || "a release".to_owned());
-        assert!(refused(true, Status::NoSpace).is_ok());
-        assert!(refused(false, Status::NoSpace).is_err());
-        assert!(refused(false, Status::Overloaded).is_ok());
+    fn only_allocating_requests_may_get_no_space() {
+        let rejected = |allocates, status| Space::on_rejected(allocates, status, || "a release".to_owned());
+        assert!(rejected(true, Status::NoSpace).is_ok());
+        assert!(rejected(false, Status::NoSpace).is_err());
+        assert!(rejected(false, Status::Overloaded).is_ok());
     }
 
     #[test]
-    fn one_full_disk_is_told_from_none_and_from_two() {
+    fn detects_exactly_one_full_disk() {
         let mut space = Space::default();
         assert!(!space.is_one_full(9, 0));
         space.on_space(NodeId(1), true, 10);

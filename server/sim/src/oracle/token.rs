@@ -1,10 +1,10 @@
-//! Tokens and fences as clients see them (contract, point 1: any later grant of the same name has a greater token, for ever;
-//! ARCHITECTURE section 2, "Fence").
+//! Checks tokens and fences as clients observe them, in real-time order (guarantee 1;
+//! `docs/design/lock-table.md`).
 //!
-//! Invariants checked, in real time: whoever asks for a name after somebody was told of a token or a floor gets a greater
-//! one; no token of an exclusive hold is ever given to two, nor one place of a semaphore under one token; all sharers of a phase
-//! have one fence, which lies above every exclusive token before it and, with all its tokens, below every one after it;
-//! and a floor lies at or above every token that was told before it was asked for. Deliberately absent: the log.
+//! - An acquire sent after any client saw a token or floor gets a greater token.
+//! - An exclusive token, or a semaphore's token and slot, is granted only once.
+//! - A shared phase has one fence. The fence and all its tokens lie between the surrounding exclusive tokens.
+//! - A floor is at least as high as every token observed before the read was sent.
 
 use std::collections::BTreeMap;
 use std::mem::discriminant;
@@ -14,35 +14,35 @@ use lockstep_wire::{CellId, FencingToken, RequestId, SessionId};
 
 use super::{Verdict, violated};
 
-const RULE: &str = "every later grant has a greater token (contract 1)";
-const FENCE: &str = "one fence a phase, above those before it (contract 1)";
+const RULE: &str = "every later grant has a greater token (guarantee 1)";
+const FENCE: &str = "each phase has one fence, above all earlier ones (guarantee 1)";
 
-/// The lock, by its cell and name.
+/// Cell and name of a lock.
 pub type Resource = (CellId, String);
 
-/// Who was told: an acquire of a session.
+/// The session and acquire that received a grant.
 pub type Grantee = (SessionId, RequestId);
 
-/// A grant as its client was told.
+/// A grant that a client received.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
-    /// Of what.
+pub struct ObservedGrant {
+    /// The lock.
     pub resource: Resource,
-    /// Who was told.
+    /// The recipient.
     pub grantee: Grantee,
-    /// How it holds.
+    /// The lock mode.
     pub mode: Mode,
     /// The token.
     pub token: FencingToken,
     /// The fence.
     pub fence: FencingToken,
-    /// The place among the holders of a semaphore.
+    /// The semaphore slot.
     pub slot: u16,
-    /// The greatest number of the name that anybody had been told of when it was first asked for.
+    /// [`Tokens::floor`] when the acquire was first sent.
     pub floor: FencingToken,
 }
 
-/// All grants that were told with one fence.
+/// All grants with the same fence.
 #[derive(Clone, Copy, Debug)]
 struct Phase {
     mode: Mode,
@@ -50,63 +50,65 @@ struct Phase {
 }
 
 #[derive(Debug, Default)]
-struct Name {
+struct LockState {
     greatest: FencingToken,
     grantees: BTreeMap<(FencingToken, u16), (Grantee, Mode)>,
     phases: BTreeMap<FencingToken, Phase>,
 }
 
-/// See the module.
+/// The tokens and fences observed for each lock.
 #[derive(Debug, Default)]
 pub struct Tokens {
-    names: BTreeMap<Resource, Name>,
+    names: BTreeMap<Resource, LockState>,
 }
 
 impl Tokens {
-    /// The greatest token or floor of a name that anybody was told of.
+    /// The highest token or floor of a lock that any client has observed.
     pub fn floor(&self, resource: &Resource) -> FencingToken {
         self.names.get(resource).map_or(FencingToken(0), |name| name.greatest)
     }
 
-    /// A client was told of a grant.
+    /// Checks a grant.
     ///
     /// # Errors
-    /// The token does not grow, or is another holder's; or the fence does not go with the others.
-    pub fn on_granted(&mut self, told: &Told) -> Verdict {
-        let name = self.names.entry(told.resource.clone()).or_default();
+    ///
+    /// Fails if the token is too low or duplicated, or the fence does not fit its phase.
+    pub fn on_granted(&mut self, grant: &ObservedGrant) -> Verdict {
+        let name = self.names.entry(grant.resource.clone()).or_default();
         let (first, mode) =
-            *name.grantees.entry((told.token, told.slot)).or_insert((told.grantee, told.mode));
-        if told.token <= told.floor {
+            *name.grantees.entry((grant.token, grant.slot)).or_insert((grant.grantee, grant.mode));
+        if grant.token <= grant.floor {
             return violated(
                 RULE,
                 format!(
-                    "{:?} asked for {:?} after {} was told, and got {}",
-                    told.grantee, told.resource, told.floor, told.token
+                    "{:?} requested {:?} after {} was observed, but got {}",
+                    grant.grantee, grant.resource, grant.floor, grant.token
                 ),
             );
         }
-        if first != told.grantee && (mode, told.mode) != (Mode::Shared, Mode::Shared) {
+        if first != grant.grantee && (mode, grant.mode) != (Mode::Shared, Mode::Shared) {
             return violated(
                 RULE,
                 format!(
                     "{first:?} and {:?} were both given token {} of {:?}",
-                    told.grantee, told.token, told.resource
+                    grant.grantee, grant.token, grant.resource
                 ),
             );
         }
-        name.greatest = name.greatest.max(told.token);
-        name.check_fence(told)
+        name.greatest = name.greatest.max(grant.token);
+        name.check_fence(grant)
     }
 
-    /// A client was shown a floor, which it had asked for when [`Tokens::floor`] was `before`.
+    /// Checks the floor returned by a read. `before` is [`Tokens::floor`] at send time.
     ///
     /// # Errors
-    /// Greater tokens had been told of before.
+    ///
+    /// Fails if `floor` is below `before`.
     pub fn on_floor(&mut self, resource: &Resource, floor: FencingToken, before: FencingToken) -> Verdict {
         if floor < before {
             return violated(
                 RULE,
-                format!("a floor of {floor} is shown for {resource:?}, and {before} had been told of before"),
+                format!("read of {resource:?} returned floor {floor}, but {before} was already observed"),
             );
         }
         let name = self.names.entry(resource.clone()).or_default();
@@ -115,30 +117,30 @@ impl Tokens {
     }
 }
 
-impl Name {
-    fn check_fence(&mut self, told: &Told) -> Verdict {
-        let fresh = Phase { mode: told.mode, greatest: told.token };
-        let phase = self.phases.entry(told.fence).or_insert(fresh);
-        phase.greatest = phase.greatest.max(told.token);
+impl LockState {
+    fn check_fence(&mut self, grant: &ObservedGrant) -> Verdict {
+        let fresh = Phase { mode: grant.mode, greatest: grant.token };
+        let phase = self.phases.entry(grant.fence).or_insert(fresh);
+        phase.greatest = phase.greatest.max(grant.token);
         let greatest = phase.greatest;
-        let is_own = match told.mode {
-            Mode::Exclusive | Mode::Permits(_) => told.fence == told.token,
-            Mode::Shared => told.fence <= told.token,
+        let matches_token = match grant.mode {
+            Mode::Exclusive | Mode::Permits(_) => grant.fence == grant.token,
+            Mode::Shared => grant.fence <= grant.token,
         };
-        // Several places of a semaphore can be given by one entry.
-        let is_apart = discriminant(&phase.mode) == discriminant(&told.mode);
-        let before = self.phases.range(..told.fence).next_back();
-        let after = self.phases.range(FencingToken(told.fence.0 + 1)..).next();
-        let is_above = before.is_none_or(|(_, before)| before.greatest < told.fence);
+        // One entry can grant several semaphore slots.
+        let is_same_mode = discriminant(&phase.mode) == discriminant(&grant.mode);
+        let before = self.phases.range(..grant.fence).next_back();
+        let after = self.phases.range(FencingToken(grant.fence.0 + 1)..).next();
+        let is_above = before.is_none_or(|(_, before)| before.greatest < grant.fence);
         let is_below = after.is_none_or(|(fence, _)| greatest < *fence);
-        if is_own && is_apart && is_above && is_below {
+        if matches_token && is_same_mode && is_above && is_below {
             return Ok(());
         }
         violated(
             FENCE,
             format!(
-                "{:?} has {:?} {:?} with token {} and fence {}; the phases beside it are {before:?} and {after:?}",
-                told.grantee, told.resource, told.mode, told.token, told.fence
+                "{:?} has {:?} {:?} with token {} and fence {}; adjacent phases are {before:?} and {after:?}",
+                grant.grantee, grant.resource, grant.mode, grant.token, grant.fence
             ),
         )
     }
@@ -152,8 +154,8 @@ mod tests {
         (CellId(0), "n".to_owned())
     }
 
-    fn told(session: u64, token: u64, floor: u64) -> Told {
-        Told {
+    fn grant(session: u64, token: u64, floor: u64) -> ObservedGrant {
+        ObservedGrant {
             resource: resource(),
             grantee: (SessionId(session), RequestId(1)),
             mode: Mode::Exclusive,
@@ -164,55 +166,55 @@ mod tests {
         }
     }
 
-    fn shared(session: u64, token: u64, fence: u64) -> Told {
-        Told { mode: Mode::Shared, fence: FencingToken(fence), ..told(session, token, 0) }
+    fn shared(session: u64, token: u64, fence: u64) -> ObservedGrant {
+        ObservedGrant { mode: Mode::Shared, fence: FencingToken(fence), ..grant(session, token, 0) }
     }
 
     #[test]
-    fn a_token_that_does_not_grow_in_real_time_is_seen() {
+    fn detects_token_regression() {
         let mut tokens = Tokens::default();
-        assert!(tokens.on_granted(&told(1, 5, 0)).is_ok());
-        assert!(tokens.on_granted(&told(2, 4, 0)).is_ok(), "asked for before, told later");
-        assert!(tokens.on_granted(&told(3, 3, 5)).is_err());
-        assert!(tokens.on_granted(&told(1, 5, 0)).is_ok(), "granted its own hold again");
+        assert!(tokens.on_granted(&grant(1, 5, 0)).is_ok());
+        assert!(tokens.on_granted(&grant(2, 4, 0)).is_ok(), "requested earlier, received later");
+        assert!(tokens.on_granted(&grant(3, 3, 5)).is_err());
+        assert!(tokens.on_granted(&grant(1, 5, 0)).is_ok(), "granted its own hold again");
     }
 
     #[test]
-    fn one_token_for_two_is_seen() {
+    fn detects_duplicate_token() {
         let mut tokens = Tokens::default();
-        assert!(tokens.on_granted(&told(1, 5, 0)).is_ok());
-        assert!(tokens.on_granted(&told(2, 5, 0)).is_err());
+        assert!(tokens.on_granted(&grant(1, 5, 0)).is_ok());
+        assert!(tokens.on_granted(&grant(2, 5, 0)).is_err());
     }
 
     #[test]
-    fn a_floor_lies_above_what_was_told_and_below_what_is_granted_later() {
+    fn floor_separates_earlier_and_later_tokens() {
         let mut tokens = Tokens::default();
-        assert!(tokens.on_granted(&told(1, 5, 0)).is_ok());
+        assert!(tokens.on_granted(&grant(1, 5, 0)).is_ok());
         assert!(tokens.on_floor(&resource(), FencingToken(4), FencingToken(5)).is_err());
         assert!(tokens.on_floor(&resource(), FencingToken(9), FencingToken(5)).is_ok());
         let floor = tokens.floor(&resource());
-        assert!(tokens.on_granted(&told(2, 8, floor.0)).is_err());
+        assert!(tokens.on_granted(&grant(2, 8, floor.0)).is_err());
     }
 
     #[test]
-    fn a_floor_that_was_shown_before_any_grant_binds_the_first_one() {
+    fn floor_constrains_first_grant() {
         let mut tokens = Tokens::default();
         assert!(tokens.on_floor(&resource(), FencingToken(9), FencingToken(0)).is_ok());
         assert_eq!(tokens.floor(&resource()), FencingToken(9));
-        assert!(tokens.on_granted(&told(1, 9, 9)).is_err());
-        assert!(tokens.on_granted(&told(1, 10, 9)).is_ok());
+        assert!(tokens.on_granted(&grant(1, 9, 9)).is_err());
+        assert!(tokens.on_granted(&grant(1, 10, 9)).is_ok());
     }
 
     #[test]
-    fn an_exclusive_token_inside_a_shared_phase_is_seen() {
+    fn detects_exclusive_token_in_shared_phase() {
         let mut tokens = Tokens::default();
         assert!(tokens.on_granted(&shared(1, 5, 5)).is_ok());
         assert!(tokens.on_granted(&shared(2, 7, 5)).is_ok());
-        assert!(tokens.on_granted(&told(3, 6, 0)).is_err());
+        assert!(tokens.on_granted(&grant(3, 6, 0)).is_err());
     }
 
     #[test]
-    fn two_fences_in_one_phase_are_seen() {
+    fn detects_two_fences_in_one_phase() {
         let mut tokens = Tokens::default();
         assert!(tokens.on_granted(&shared(1, 5, 5)).is_ok());
         assert!(tokens.on_granted(&shared(2, 8, 7)).is_ok());
@@ -220,8 +222,8 @@ mod tests {
     }
 
     #[test]
-    fn an_exclusive_holder_with_another_fence_than_its_token_is_seen() {
+    fn detects_exclusive_fence_differing_from_token() {
         let mut tokens = Tokens::default();
-        assert!(tokens.on_granted(&Told { fence: FencingToken(4), ..told(1, 5, 0) }).is_err());
+        assert!(tokens.on_granted(&ObservedGrant { fence: FencingToken(4), ..grant(1, 5, 0) }).is_err());
     }
 }

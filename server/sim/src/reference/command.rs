@@ -1,8 +1,8 @@
-//! The commands, row by row (SEMANTICS sections 4 and 5).
+//! The model's commands (`docs/SEMANTICS.md`, sections 4 and 5).
 //!
-//! Invariant: rows are looked at in the page's order, and the first that applies decides.
+//! The rows of each decision table are checked in the specification's order, and the first match wins.
 
-use lockstep_core::table::{Answer, LimitKind, Outcome};
+use lockstep_core::table::{LimitKind, Outcome, Response};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mutation};
@@ -11,7 +11,7 @@ use lockstep_wire::{FencingToken, Nonce, RequestId, SessionId};
 use super::session::count;
 use super::{Content, Hold, Model, Session, WINDOW_MAX, Wait};
 
-/// Names in the list of what a closed session held (SEMANTICS section 5).
+/// Maximum number of lock names reported for a closed session (section 5).
 const RELEASED_MAX: usize = VIEW_ROWS_MAX;
 
 impl Model {
@@ -23,25 +23,25 @@ impl Model {
         out: &mut Vec<Outcome>,
     ) {
         let existing = self.sessions.iter().find(|session| session.nonce == Some(nonce));
-        let refusal = match existing {
+        let rejection = match existing {
             Some(session) if session.client_id == client_id => {
                 let (session, ttl_ms) = (session.id, session.ttl_ms);
                 self.session_mut(session).silence_ms = 0;
                 out.push(Outcome::Opened { session, ttl_ms, is_new: false });
                 return;
             }
-            Some(_) => Some(Answer::Invalid("nonce")),
-            None if client_id.is_empty() => Some(Answer::Invalid("client_id")),
+            Some(_) => Some(Response::Invalid("nonce")),
+            None if client_id.is_empty() => Some(Response::Invalid("client_id")),
             None if client_id.len() > self.limits.client_id_bytes_max as usize => {
-                Some(Answer::Limit(LimitKind::ClientIdBytes))
+                Some(Response::Limit(LimitKind::ClientIdBytes))
             }
             None if self.sessions.len() >= self.limits.sessions_max as usize => {
-                Some(Answer::Limit(LimitKind::Sessions))
+                Some(Response::Limit(LimitKind::Sessions))
             }
             None => None,
         };
-        if let Some(answer) = refusal {
-            out.push(Outcome::OpenRefused { answer });
+        if let Some(response) = rejection {
+            out.push(Outcome::OpenRejected { response });
             return;
         }
         let session = SessionId(self.now());
@@ -61,61 +61,67 @@ impl Model {
     }
 
     pub(super) fn acquire(&mut self, acquire: &Acquire<'_>, out: &mut Vec<Outcome>) {
-        let content = Content::of_acquire(acquire);
-        let shape = self.acquire_shape(acquire);
-        if !self.admit(&acquire.mutation, shape, &content, acquire.wait_ms, out) {
+        let content = Content::from_acquire(acquire);
+        let validation_error = self.validate_acquire(acquire);
+        if !self.admit(&acquire.mutation, validation_error, &content, acquire.wait_ms, out) {
             return;
         }
         let (session, request_id) = (acquire.mutation.session, acquire.mutation.request_id);
-        let answer = self.acquire_row(acquire, content.clone(), out);
-        let is_consumed = !matches!(answer, Answer::Limit(_) | Answer::Invalid(_) | Answer::Unsupported(_));
+        let response = self.execute_acquire(acquire, content.clone(), out);
+        let is_consumed =
+            !matches!(response, Response::Limit(_) | Response::Invalid(_) | Response::Unsupported(_));
         if is_consumed {
             self.consume(session, request_id);
         }
-        if answer == Answer::TimedOut {
-            self.keep(session, request_id, content, answer);
+        if response == Response::TimedOut {
+            self.store_outcome(session, request_id, content, response);
         }
-        out.push(Outcome::Reply { session, request_id, answer });
-        if matches!(answer, Answer::Queued { .. }) {
+        out.push(Outcome::Reply { session, request_id, response });
+        if matches!(response, Response::Queued { .. }) {
             out.push(Outcome::WaitStarted { session, acquire_id: request_id, wait_ms: acquire.wait_ms });
         }
     }
 
-    pub(super) fn cancel_shape(mutation: &Mutation<'_>, acquire_id: RequestId) -> Option<Answer> {
-        let is_shaped = acquire_id.0 != 0 && acquire_id < mutation.request_id;
-        (!is_shaped).then_some(Answer::Invalid("acquire_id"))
+    pub(super) fn validate_cancel(mutation: &Mutation<'_>, acquire_id: RequestId) -> Option<Response> {
+        let is_valid = acquire_id.0 != 0 && acquire_id < mutation.request_id;
+        (!is_valid).then_some(Response::Invalid("acquire_id"))
     }
 
-    pub(super) fn acquire_shape(&self, acquire: &Acquire<'_>) -> Option<Answer> {
+    pub(super) fn validate_acquire(&self, acquire: &Acquire<'_>) -> Option<Response> {
         if acquire.lock_delay_ms != 0 {
-            Some(Answer::Unsupported("lock_delay_ms"))
+            Some(Response::Unsupported("lock_delay_ms"))
         } else if acquire.max_hold_ms != 0 {
-            Some(Answer::Unsupported("max_hold_ms"))
+            Some(Response::Unsupported("max_hold_ms"))
         } else if acquire.name.len() > self.limits.name_bytes_max as usize {
-            Some(Answer::Limit(LimitKind::NameBytes))
-        } else if acquire.data.len() > self.limits.data_bytes_max as usize {
-            Some(Answer::Limit(LimitKind::DataBytes))
+            Some(Response::Limit(LimitKind::NameBytes))
+        } else if acquire.value.len() > self.limits.value_bytes_max as usize {
+            Some(Response::Limit(LimitKind::ValueBytes))
         } else {
             None
         }
     }
 
-    /// The table of section 4, Acquire.
-    fn acquire_row(&mut self, acquire: &Acquire<'_>, content: Content, out: &mut Vec<Outcome>) -> Answer {
+    /// Implements the Acquire table of section 4.
+    fn execute_acquire(
+        &mut self,
+        acquire: &Acquire<'_>,
+        content: Content,
+        out: &mut Vec<Outcome>,
+    ) -> Response {
         let session = acquire.mutation.session;
         let name = acquire.name.to_owned();
         let limits = self.limits;
-        let claims = self.claims_of(session);
+        let claims = self.claim_count(session);
         if self.load(session) >= WINDOW_MAX {
-            return Answer::Limit(LimitKind::UnseenOutcomes);
+            return Response::Limit(LimitKind::UnseenOutcomes);
         }
         let lock = self.lock_record(&name).cloned();
         let waits = lock.as_ref().map_or(&[][..], |lock| &lock.waits);
         if claims >= limits.locks_per_session_max as usize {
-            return Answer::Limit(LimitKind::LocksPerSession);
+            return Response::Limit(LimitKind::LocksPerSession);
         }
         if lock.is_none() && self.locks.len() >= limits.locks_max as usize {
-            return Answer::Limit(LimitKind::Locks);
+            return Response::Limit(LimitKind::Locks);
         }
         let request = Wait {
             session,
@@ -123,7 +129,7 @@ impl Model {
             content,
             mode: acquire.mode,
             since_ms: self.clock_ms,
-            data: acquire.data.to_vec(),
+            value: acquire.value.to_vec(),
             position: count(waits.len()) + 1,
         };
         let vacant = super::Lock { name: name.clone(), holds: Vec::new(), waits: Vec::new() };
@@ -133,67 +139,67 @@ impl Model {
             return self.grant(&name, request);
         }
         if acquire.wait_ms == 0 {
-            return Answer::TimedOut;
+            return Response::TimedOut;
         }
         if waits.len() >= limits.waiters_per_lock_max as usize {
-            return Answer::Limit(LimitKind::WaitersPerLock);
+            return Response::Limit(LimitKind::WaitersPerLock);
         }
         let position = request.position;
         self.lock_mut(&name).waits.push(request);
-        if self.is_quiet && !self.marks.contains(&name) {
-            self.marks.push(name);
+        if self.in_grace_period && !self.pending_promotions.contains(&name) {
+            self.pending_promotions.push(name);
         }
-        Answer::Queued { position }
+        Response::Queued { position }
     }
 
-    pub(super) fn set_data_shape(
+    pub(super) fn validate_set_value(
         &self,
         mutation: &Mutation<'_>,
         acquire_id: RequestId,
-        data: &[u8],
-    ) -> Option<Answer> {
-        let is_too_long = data.len() > self.limits.data_bytes_max as usize;
-        Model::cancel_shape(mutation, acquire_id)
-            .or(is_too_long.then_some(Answer::Limit(LimitKind::DataBytes)))
+        value: &[u8],
+    ) -> Option<Response> {
+        let is_too_long = value.len() > self.limits.value_bytes_max as usize;
+        Model::validate_cancel(mutation, acquire_id)
+            .or(is_too_long.then_some(Response::Limit(LimitKind::ValueBytes)))
     }
 
-    pub(super) fn set_data(
+    pub(super) fn set_value(
         &mut self,
         mutation: &Mutation<'_>,
         acquire_id: RequestId,
-        data: &[u8],
+        value: &[u8],
         out: &mut Vec<Outcome>,
     ) {
-        let content = Content::SetData { acquire_id, data: data.to_vec() };
-        let shape = self.set_data_shape(mutation, acquire_id, data);
-        if !self.admit(mutation, shape, &content, 0, out) {
+        let content = Content::SetValue { acquire_id, value: value.to_vec() };
+        let validation_error = self.validate_set_value(mutation, acquire_id, value);
+        if !self.admit(mutation, validation_error, &content, 0, out) {
             return;
         }
         let (session, request_id) = (mutation.session, mutation.request_id);
-        let mut answer = Answer::Limit(LimitKind::UnseenOutcomes);
+        let mut response = Response::Limit(LimitKind::UnseenOutcomes);
         if self.load(session) < WINDOW_MAX {
-            answer = Answer::StaleToken;
+            response = Response::StaleToken;
             for lock in &mut self.locks {
                 if lock.holds.iter().any(|hold| (hold.session, hold.id) == (session, acquire_id)) {
-                    out.push(Outcome::DataReplaced { session, acquire_id });
+                    out.push(Outcome::ValueChanged { session, acquire_id });
                 }
-                let holds = lock.holds.iter_mut().map(|hold| (hold.session, hold.id, &mut hold.data));
-                let waits = lock.waits.iter_mut().map(|wait| (wait.session, wait.id, &mut wait.data));
-                for (_, _, shown) in
-                    holds.chain(waits).filter(|(of, id, _)| (*of, *id) == (session, acquire_id))
+                let holds = lock.holds.iter_mut().map(|hold| (hold.session, hold.id, &mut hold.value));
+                let waits = lock.waits.iter_mut().map(|wait| (wait.session, wait.id, &mut wait.value));
+                for (_, _, stored) in
+                    holds.chain(waits).filter(|(owner, id, _)| (*owner, *id) == (session, acquire_id))
                 {
-                    *shown = data.to_vec();
-                    answer = Answer::Done;
+                    *stored = value.to_vec();
+                    response = Response::Done;
                 }
             }
             self.consume(session, request_id);
-            self.keep(session, request_id, content, answer);
+            self.store_outcome(session, request_id, content, response);
         }
-        out.push(Outcome::Reply { session, request_id, answer });
+        out.push(Outcome::Reply { session, request_id, response });
     }
 
-    /// Holds and waits of a session.
-    pub(super) fn claims_of(&self, session: SessionId) -> usize {
+    /// Number of holds and waits of a session.
+    pub(super) fn claim_count(&self, session: SessionId) -> usize {
         let mut claims = 0;
         for lock in &self.locks {
             claims += lock.waits.iter().filter(|wait| wait.session == session).count();
@@ -216,22 +222,22 @@ impl Model {
         }
         let (session, request_id) = (mutation.session, mutation.request_id);
         self.consume(session, request_id);
-        let is_it = |hold: &Hold| hold.session == session && hold.id == acquire_id && hold.token == token;
-        let is_held = self.lock_record(name).is_some_and(|lock| lock.holds.iter().any(is_it));
-        let answer = if is_held { Answer::Done } else { Answer::StaleToken };
+        let is_target = |hold: &Hold| hold.session == session && hold.id == acquire_id && hold.token == token;
+        let is_held = self.lock_record(name).is_some_and(|lock| lock.holds.iter().any(is_target));
+        let response = if is_held { Response::Done } else { Response::StaleToken };
         if is_held || self.load(session) < WINDOW_MAX {
-            self.keep(session, request_id, content, answer);
+            self.store_outcome(session, request_id, content, response);
         }
         if is_held {
             self.end_hold(session, acquire_id, name, EndReason::Released, out);
         }
-        out.push(Outcome::Reply { session, request_id, answer });
+        out.push(Outcome::Reply { session, request_id, response });
         if is_held {
             self.promote(name, self.limits.transitions_per_entry_max, out);
         }
     }
 
-    /// A hold of a live session ends.
+    /// Ends a hold of a live session.
     fn end_hold(
         &mut self,
         session: SessionId,
@@ -241,19 +247,19 @@ impl Model {
         out: &mut Vec<Outcome>,
     ) {
         let lock = self.lock_mut(name);
-        let is_it = |hold: &Hold| hold.session == session && hold.id == acquire_id;
-        let at = lock.holds.iter().position(is_it).expect("the hold was found");
+        let is_target = |hold: &Hold| hold.session == session && hold.id == acquire_id;
+        let at = lock.holds.iter().position(is_target).expect("the hold was found");
         let Hold { token, content, is_seen, since_ms, .. } = lock.holds.remove(at);
         out.push(Outcome::HoldEnded { session, acquire_id, name: name.into(), token, since_ms, reason });
         if !is_seen {
-            self.keep(session, acquire_id, content, Answer::Lost { token, reason });
+            self.store_outcome(session, acquire_id, content, Response::Lost { token, reason });
         }
     }
 
     pub(super) fn cancel(&mut self, mutation: &Mutation<'_>, acquire_id: RequestId, out: &mut Vec<Outcome>) {
         let content = Content::Cancel { acquire_id };
-        let shape = Model::cancel_shape(mutation, acquire_id);
-        if !self.admit(mutation, shape, &content, 0, out) {
+        let validation_error = Model::validate_cancel(mutation, acquire_id);
+        if !self.admit(mutation, validation_error, &content, 0, out) {
             return;
         }
         let (session, request_id) = (mutation.session, mutation.request_id);
@@ -269,7 +275,7 @@ impl Model {
         let mut promoted = None;
         let mut has_changed = true;
         if let Some(name) = waiting.map(|lock| lock.name.clone()) {
-            self.leave_line(session, acquire_id, &name, Answer::Cancelled, out);
+            self.end_wait(session, acquire_id, &name, Response::Cancelled, out);
             promoted = Some(name);
         } else if let Some(name) = holding.map(|lock| lock.name.clone()) {
             self.end_hold(session, acquire_id, &name, EndReason::Cancelled, out);
@@ -279,9 +285,9 @@ impl Model {
             self.session_mut(session).gaps.retain(|gap| *gap != acquire_id.0);
         }
         if has_changed || self.load(session) < WINDOW_MAX {
-            self.keep(session, request_id, content, Answer::Done);
+            self.store_outcome(session, request_id, content, Response::Done);
         }
-        out.push(Outcome::Reply { session, request_id, answer: Answer::Done });
+        out.push(Outcome::Reply { session, request_id, response: Response::Done });
         if let Some(name) = promoted {
             self.promote(&name, self.limits.transitions_per_entry_max, out);
         }
@@ -295,31 +301,31 @@ impl Model {
         reason: EndReason,
         out: &mut Vec<Outcome>,
     ) {
-        let is_it = |hold: &Hold| hold.session == session && hold.id == acquire_id;
-        let is_held = self.lock_record(name).is_some_and(|lock| lock.holds.iter().any(is_it));
+        let is_target = |hold: &Hold| hold.session == session && hold.id == acquire_id;
+        let is_held = self.lock_record(name).is_some_and(|lock| lock.holds.iter().any(is_target));
         if is_held && self.is_live(session) {
             self.end_hold(session, acquire_id, name, reason, out);
             self.promote(name, self.limits.transitions_per_entry_max, out);
         } else {
-            out.push(Outcome::HoldNotEnded);
+            out.push(Outcome::HoldNotFound);
         }
     }
 
-    fn leave_line(
+    fn end_wait(
         &mut self,
         session: SessionId,
         acquire_id: RequestId,
         name: &str,
-        answer: Answer,
+        response: Response,
         out: &mut Vec<Outcome>,
     ) {
         let lock = self.lock_mut(name);
-        let is_it = |wait: &Wait| wait.session == session && wait.id == acquire_id;
-        let at = lock.waits.iter().position(is_it).expect("the wait was found");
+        let is_target = |wait: &Wait| wait.session == session && wait.id == acquire_id;
+        let at = lock.waits.iter().position(is_target).expect("the wait was found");
         let wait = lock.waits.remove(at);
         out.push(Outcome::WaitEnded { session, acquire_id });
-        self.keep(session, acquire_id, wait.content, answer);
-        out.push(Outcome::Reply { session, request_id: acquire_id, answer });
+        self.store_outcome(session, acquire_id, wait.content, response);
+        out.push(Outcome::Reply { session, request_id: acquire_id, response });
     }
 
     pub(super) fn cancel_wait(&mut self, session: SessionId, acquire_id: RequestId, out: &mut Vec<Outcome>) {
@@ -329,7 +335,7 @@ impl Model {
             .find(|lock| lock.waits.iter().any(|wait| wait.session == session && wait.id == acquire_id));
         let Some(name) = waiting.map(|lock| lock.name.clone()) else { return };
         if self.is_live(session) {
-            self.leave_line(session, acquire_id, &name, Answer::TimedOut, out);
+            self.end_wait(session, acquire_id, &name, Response::TimedOut, out);
             self.promote(&name, self.limits.transitions_per_entry_max, out);
         }
     }

@@ -1,21 +1,19 @@
-//! The real table held against the model.
-//!
-//! Invariant: only what the table's readings show is compared; neither side is asked how it got there.
+//! Compares the real table with the model, using only their read APIs.
 
-use lockstep_core::table::{Answer, Table};
+use lockstep_core::table::{Response, Table};
 use lockstep_wire::{FencingToken, SessionId};
 
 use super::Model;
-use super::reading::{HolderState, LockState, SessionState, WaiterState};
+use super::view::{HolderState, LockState, SessionState, WaiterState};
 
-/// Where table and model differ.
+/// A mismatch between the table and the model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// What was looked at.
+    /// The item that was compared.
     pub subject: String,
-    /// What the table shows.
+    /// The table's value.
     pub table: String,
-    /// What the model shows.
+    /// The model's value.
     pub model: String,
 }
 
@@ -25,7 +23,7 @@ impl std::fmt::Display for Difference {
     }
 }
 
-pub(super) fn same<T: PartialEq + std::fmt::Debug>(
+pub(super) fn check_eq<T: PartialEq + std::fmt::Debug>(
     subject: &str,
     table: &T,
     model: &T,
@@ -36,46 +34,48 @@ pub(super) fn same<T: PartialEq + std::fmt::Debug>(
     Err(Difference { subject: subject.to_owned(), table: format!("{table:?}"), model: format!("{model:?}") })
 }
 
-/// Compares everything that readings show.
+/// Compares all readable state.
 ///
 /// # Errors
-/// The first difference.
+/// Returns the first mismatch.
 pub fn compare(table: &Table, model: &Model) -> Result<(), Difference> {
-    same("applied index", &table.applied(), &model.applied())?;
-    same("something is left to reap", &table.needs_reaping(), &model.needs_reaping())?;
+    check_eq("applied index", &table.applied(), &model.applied())?;
+    check_eq("needs reaping", &table.needs_reaping(), &model.needs_reaping())?;
     let names: Vec<&str> = table.locks_from("").map(|(name, _)| name).collect();
     let mut expected: Vec<&str> = model.lock_names().collect();
     expected.sort_unstable();
-    same("names of locks", &names, &expected)?;
+    check_eq("lock names", &names, &expected)?;
     for name in names {
         compare_lock(table, model, name)?;
     }
-    same("number of sessions", &table.sessions_len(), &model.session_ids().count())?;
+    check_eq("number of sessions", &table.sessions_len(), &model.session_ids().count())?;
     for id in model.session_ids() {
         compare_session(table, model, id)?;
     }
-    same("session records", &table.sessions_len(), &model.session_ids().count())?;
+    check_eq("session records", &table.sessions_len(), &model.session_ids().count())?;
     Ok(())
 }
 
 /// Compares one lock.
 ///
 /// # Errors
-/// The difference.
+/// Returns the first mismatch.
 pub fn compare_lock(table: &Table, model: &Model, name: &str) -> Result<(), Difference> {
     let expected = model.lock(name);
-    let shown = lock_of(table, name);
+    let actual = lock_of(table, name);
     let subject = format!("lock {name}");
-    same(&subject, &shown, &expected)?;
-    let reading = table.lock(name);
-    same(&subject, &(reading.holders_total() as usize), &expected.holders.len())?;
-    same(&subject, &(reading.waiters_total() as usize), &expected.waiters.len())?;
+    check_eq(&subject, &actual, &expected)?;
+    let view = table.lock(name);
+    check_eq(&subject, &(view.holders_total() as usize), &expected.holders.len())?;
+    check_eq(&subject, &(view.waiters_total() as usize), &expected.waiters.len())?;
     let latest = expected.holders.iter().map(|holder| holder.token).max().unwrap_or_default();
-    let someone = expected.holders.first().map(|holder| holder.session);
-    for (token, of) in [(latest, None), (FencingToken(latest.0.wrapping_add(1)), None), (latest, someone)] {
-        let checked = table.check(name, token, of);
-        let shown = (checked.is_current, checked.latest_token, checked.fence_floor);
-        same(&format!("check of token {token} of {name}"), &shown, &model.check(name, token, of))?;
+    let first_holder = expected.holders.first().map(|holder| holder.session);
+    for (token, session) in
+        [(latest, None), (FencingToken(latest.0.wrapping_add(1)), None), (latest, first_holder)]
+    {
+        let checked = table.check(name, token, session);
+        let actual = (checked.is_current, checked.latest_token, checked.fence_floor);
+        check_eq(&format!("check of token {token} of {name}"), &actual, &model.check(name, token, session))?;
     }
     Ok(())
 }
@@ -83,44 +83,44 @@ pub fn compare_lock(table: &Table, model: &Model, name: &str) -> Result<(), Diff
 /// Compares one session.
 ///
 /// # Errors
-/// The difference.
+/// Returns the mismatch.
 pub fn compare_session(table: &Table, model: &Model, id: SessionId) -> Result<(), Difference> {
-    same(&format!("session {id}"), &session_of(table, id), &model.session(id))
+    check_eq(&format!("session {id}"), &session_of(table, id), &model.session(id))
 }
 
-/// A session as a table shows it.
+/// Reads a session from the real table.
 ///
 /// # Errors
-/// There is none that lives.
+/// Fails if the session is not live.
 ///
 /// # Panics
-/// When a list is longer or shorter than it says.
-pub fn session_of(table: &Table, id: SessionId) -> Result<SessionState, Answer> {
-    table.session(id).map(|reading| {
-        let mut claims: Vec<_> = reading
+/// Panics if the number of claims differs from the reported total.
+pub fn session_of(table: &Table, id: SessionId) -> Result<SessionState, Response> {
+    table.session(id).map(|view| {
+        let mut claims: Vec<_> = view
             .claims()
             .map(|claim| (claim.acquire_id, claim.mode, claim.token, claim.fence, claim.name.to_owned()))
             .collect();
-        assert_eq!(claims.len(), reading.claims_total(), "a list is as long as it says");
+        assert_eq!(claims.len(), view.claims_total(), "the claim count matches the reported total");
         claims.sort();
         SessionState {
-            ttl_ms: reading.ttl_ms(),
-            client_id: reading.client_id().to_owned(),
-            silence_ms: u64::from(reading.silence_ms()),
-            next_request_id: reading.next_request_id(),
+            ttl_ms: view.ttl_ms(),
+            client_id: view.client_id().to_owned(),
+            silence_ms: u64::from(view.silence_ms()),
+            next_request_id: view.next_request_id(),
             claims,
         }
     })
 }
 
-/// A lock as a table shows it.
+/// Reads a lock from the real table.
 pub fn lock_of(table: &Table, name: &str) -> LockState {
-    let reading = table.lock(name);
+    let view = table.lock(name);
     LockState {
-        exists: reading.exists(),
-        mode: reading.mode(),
-        fence_floor: reading.fence_floor(),
-        holders: reading
+        exists: view.exists(),
+        mode: view.mode(),
+        fence_floor: view.fence_floor(),
+        holders: view
             .holders()
             .map(|holder| HolderState {
                 session: holder.session,
@@ -130,10 +130,10 @@ pub fn lock_of(table: &Table, name: &str) -> LockState {
                 slot: holder.slot,
                 since_ms: holder.since_ms,
                 client_id: holder.client_id.to_owned(),
-                data: holder.data.to_vec(),
+                value: holder.value.to_vec(),
             })
             .collect(),
-        waiters: reading
+        waiters: view
             .waiters()
             .map(|waiter| WaiterState {
                 session: waiter.session,

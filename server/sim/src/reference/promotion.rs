@@ -1,8 +1,8 @@
-//! Granting, promotion, and the slices of reaping (SEMANTICS sections 1 and 6).
+//! Grants, promotion and incremental reaping (`docs/SEMANTICS.md`, sections 1 and 6).
 //!
-//! Invariant: one entry promotes a lock once at most, after everything that it removes is removed.
+//! Invariant: an entry promotes each lock at most once, after all of its removals.
 
-use lockstep_core::table::{Answer, Outcome};
+use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, RequestId, SessionId};
@@ -11,7 +11,7 @@ use super::session::count;
 use super::{Hold, Lock, Model, Wait};
 
 impl Model {
-    /// With whom an acquire holds a lock there may be so many, itself included.
+    /// Maximum number of holders that `mode` allows, including the requester.
     fn capacity(&self, mode: Mode) -> usize {
         let limit = self.limits.holders_per_lock_max as usize;
         match mode {
@@ -21,22 +21,23 @@ impl Model {
         }
     }
 
-    /// Whether a request could be granted with `ahead` of the line in front of it.
+    /// Whether a request can be granted, given the waiters `ahead` of it.
     pub(super) fn is_grantable(&self, lock: &Lock, mode: Mode, ahead: &[Wait]) -> bool {
-        let is_somebody_ahead = ahead.iter().any(|wait| self.is_live(wait.session));
+        let has_waiter_ahead = ahead.iter().any(|wait| self.is_live(wait.session));
         let mut modes = vec![mode];
         modes.extend(lock.holds.iter().filter(|hold| self.is_live(hold.session)).map(|hold| hold.mode));
-        let is_alike = modes.iter().all(|other| (*other == Mode::Shared) == (mode == Mode::Shared));
-        let has_room = modes.iter().all(|other| modes.len() <= self.capacity(*other));
-        is_alike && has_room && !is_somebody_ahead && !self.is_quiet
+        let is_compatible = modes.iter().all(|other| (*other == Mode::Shared) == (mode == Mode::Shared));
+        let has_capacity = modes.iter().all(|other| modes.len() <= self.capacity(*other));
+        is_compatible && has_capacity && !has_waiter_ahead && !self.in_grace_period
     }
 
-    /// Takes away the first hold that an ended session has left of a lock; says whether there was one.
+    /// Removes the lock's first hold of an ended session. Returns whether there was one.
     pub(super) fn remove_dead_hold(&mut self, name: &str, out: &mut Vec<Outcome>) -> bool {
         let Some(lock) = self.lock_record(name) else { return false };
         let Some(at) = lock.holds.iter().position(|hold| !self.is_live(hold.session)) else { return false };
         let hold = self.lock_mut(name).holds.remove(at);
-        let reason = self.session_record(hold.session).and_then(|record| record.ended).expect("it has ended");
+        let reason =
+            self.session_record(hold.session).and_then(|record| record.ended).expect("the session has ended");
         out.push(Outcome::HoldEnded {
             session: hold.session,
             acquire_id: hold.id,
@@ -52,8 +53,8 @@ impl Model {
         count(lock.holds.iter().filter(|hold| self.is_live(hold.session)).count())
     }
 
-    /// Appends a hold made by `request`, and gives its answer.
-    pub(super) fn grant(&mut self, name: &str, request: Wait) -> Answer {
+    /// Turns `request` into a hold and returns the grant.
+    pub(super) fn grant(&mut self, name: &str, request: Wait) -> Response {
         let token = FencingToken(self.now());
         let shared_fence = self.lock_record(name).and_then(|lock| {
             lock.holds.iter().find(|hold| self.is_live(hold.session)).map(|hold| hold.fence)
@@ -67,7 +68,7 @@ impl Model {
         let slot = match request.mode {
             Mode::Exclusive | Mode::Shared => 0,
             Mode::Permits(_) => {
-                (0..).find(|slot| !is_taken(slot)).expect("there are more places than holders")
+                (0..).find(|slot| !is_taken(slot)).expect("there are more slots than holders")
             }
         };
         let now_ms = self.clock_ms;
@@ -81,16 +82,17 @@ impl Model {
             fence,
             slot,
             since_ms: now_ms,
-            data: request.data,
+            value: request.value,
             is_seen: false,
         });
         let holders = self.live_holders(self.lock_record(name).expect("it has a hold now"));
-        Answer::Granted(Grant { token, fence, slot, hold_left_ms: 0, holders })
+        Response::Granted(Grant { token, fence, slot, hold_left_ms: 0, holders })
     }
 
-    /// Promote(lock, budget) of section 1; gives what is left of the budget, and whether it was done.
+    /// `Promote(lock, budget)` from section 1. Returns the remaining budget and whether the promotion
+    /// finished.
     pub(super) fn promote(&mut self, name: &str, budget: u32, out: &mut Vec<Outcome>) -> (u32, bool) {
-        if self.is_quiet {
+        if self.in_grace_period {
             self.delete_if_empty(name);
             return (budget, true);
         }
@@ -115,20 +117,20 @@ impl Model {
             let (session, acquire_id) = (head.session, head.id);
             out.push(Outcome::WaitEnded { session, acquire_id });
             if is_live {
-                let answer = self.grant(name, head);
-                out.push(Outcome::Reply { session, request_id: acquire_id, answer });
+                let response = self.grant(name, head);
+                out.push(Outcome::Reply { session, request_id: acquire_id, response });
             }
         };
         if is_done {
-            self.marks.retain(|mark| mark != name);
-        } else if !self.marks.iter().any(|mark| mark == name) {
-            self.marks.push(name.to_owned());
+            self.pending_promotions.retain(|pending| pending != name);
+        } else if !self.pending_promotions.iter().any(|pending| pending == name) {
+            self.pending_promotions.push(name.to_owned());
         }
         self.delete_if_empty(name);
         (left, is_done)
     }
 
-    /// One slice of section 6.
+    /// Runs one slice of reaping (section 6).
     pub(super) fn reap_slice(&mut self, out: &mut Vec<Outcome>) {
         let budget = self.limits.transitions_per_entry_max;
         let mut used = 0;
@@ -138,8 +140,8 @@ impl Model {
             self.reap_one(session, out);
         }
         let mut left = budget - used;
-        while left > 0 && !self.is_quiet {
-            let Some(name) = self.marks.first().cloned() else { break };
+        while left > 0 && !self.in_grace_period {
+            let Some(name) = self.pending_promotions.first().cloned() else { break };
             left -= 1;
             let (rest, is_done) = self.promote(&name, left, out);
             left = if is_done { rest } else { 0 };
@@ -149,10 +151,11 @@ impl Model {
     /// Removes one record of an ended session: a hold, else a wait, else the session itself.
     fn reap_one(&mut self, session: SessionId, out: &mut Vec<Outcome>) {
         if let Some((name, acquire_id)) = self.lowest_hold(session) {
-            let reason = self.session_record(session).and_then(|record| record.ended).expect("it has ended");
+            let reason =
+                self.session_record(session).and_then(|record| record.ended).expect("the session has ended");
             let lock = self.lock_mut(&name);
-            let is_it = |hold: &Hold| hold.session == session && hold.id == acquire_id;
-            let at = lock.holds.iter().position(is_it).expect("it was found");
+            let is_target = |hold: &Hold| hold.session == session && hold.id == acquire_id;
+            let at = lock.holds.iter().position(is_target).expect("it was found");
             let hold = lock.holds.remove(at);
             out.push(Outcome::HoldEnded {
                 session,
@@ -162,11 +165,11 @@ impl Model {
                 since_ms: hold.since_ms,
                 reason,
             });
-            self.mark_or_delete(&name);
+            self.schedule_promotion_or_delete(&name);
         } else if let Some((name, acquire_id)) = self.lowest_wait(session) {
             self.lock_mut(&name).waits.retain(|wait| wait.session != session || wait.id != acquire_id);
             out.push(Outcome::WaitEnded { session, acquire_id });
-            self.mark_or_delete(&name);
+            self.schedule_promotion_or_delete(&name);
         } else {
             self.sessions.retain(|record| record.id != session);
             self.reap_queue.retain(|id| *id != session);
@@ -197,10 +200,10 @@ impl Model {
         found
     }
 
-    fn mark_or_delete(&mut self, name: &str) {
+    fn schedule_promotion_or_delete(&mut self, name: &str) {
         let has_waits = self.lock_record(name).is_some_and(|lock| !lock.waits.is_empty());
-        if has_waits && !self.marks.iter().any(|mark| mark == name) {
-            self.marks.push(name.to_owned());
+        if has_waits && !self.pending_promotions.iter().any(|pending| pending == name) {
+            self.pending_promotions.push(name.to_owned());
         }
         self.delete_if_empty(name);
     }

@@ -1,50 +1,53 @@
-//! What every session-scoped command checks first, and the request window (SEMANTICS sections 2 and 3).
+//! Checks common to all session commands, and the request window (`docs/SEMANTICS.md`, sections 2 and 3).
 //!
-//! Invariant: a refusal leaves nothing behind but what was seen.
+//! Invariant: a rejected request has no effect other than applying its seen list.
 
-use lockstep_core::table::{Answer, Outcome};
+use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mutation;
 use lockstep_wire::{RequestId, SessionId};
 
-use super::{Content, Kept, Model, WINDOW_MAX};
+use super::{Content, Model, StoredOutcome, WINDOW_MAX};
 
-/// What the window knows of a request id.
-pub(super) enum Standing {
-    /// It has been answered, or waits: this is the answer to the same request again, and the remaining wait
-    /// starts anew if it says so.
-    Replay { answer: Answer, is_wait: bool },
-    /// Not to be carried out.
-    Refused(Answer),
-    /// To be carried out.
+/// The result of looking up a request id in the window.
+pub(super) enum RequestStatus {
+    /// A retry of a completed or queued request. If `is_wait`, its wait timer is started again.
+    Replay { response: Response, is_wait: bool },
+    /// Must not be executed.
+    Rejected(Response),
+    /// Not yet executed.
     New,
 }
 
 impl Model {
     /// Section 2, rule 1.
-    pub(super) fn session_refusal(&self, id: SessionId) -> Option<Answer> {
+    pub(super) fn session_rejection(&self, id: SessionId) -> Option<Response> {
         match self.session_record(id) {
             Some(session) if session.ended.is_none() => None,
-            Some(_) => Some(Answer::SessionExpired),
-            None if id.0 <= self.now() && id.0 & ((1 << 48) - 1) != 0 => Some(Answer::SessionExpired),
-            None => Some(Answer::SessionUnknown),
+            Some(_) => Some(Response::SessionExpired),
+            None if id.0 <= self.now() && id.0 & ((1 << 48) - 1) != 0 => Some(Response::SessionExpired),
+            None => Some(Response::SessionUnknown),
         }
     }
 
-    /// Section 2, rules 1 and 2; `shape` is what the command's own row says.
-    pub(super) fn early_refusal(&self, mutation: &Mutation<'_>, shape: Option<Answer>) -> Option<Answer> {
+    /// Section 2, rules 1 and 2. `validation_error` is the result of the command's own validation.
+    pub(super) fn early_rejection(
+        &self,
+        mutation: &Mutation<'_>,
+        validation_error: Option<Response>,
+    ) -> Option<Response> {
         let id = mutation.request_id.0;
         let is_out_of_bounds = id == 0 || id >= 1 << 63;
-        self.session_refusal(mutation.session)
-            .or(is_out_of_bounds.then_some(Answer::Invalid("request_id")))
-            .or(shape)
+        self.session_rejection(mutation.session)
+            .or(is_out_of_bounds.then_some(Response::Invalid("request_id")))
+            .or(validation_error)
     }
 
     /// Section 2, rule 3.
-    pub(super) fn take_seen(&mut self, mutation: &Mutation<'_>) {
+    pub(super) fn apply_seen(&mut self, mutation: &Mutation<'_>) {
         let seen: Vec<RequestId> = mutation.seen.iter().filter(|id| *id < mutation.request_id).collect();
         let session = self.session_mut(mutation.session);
-        session.outcomes.retain(|kept| !seen.contains(&kept.id));
+        session.outcomes.retain(|stored| !seen.contains(&stored.id));
         for lock in &mut self.locks {
             for hold in lock.holds.iter_mut().filter(|hold| hold.session == mutation.session) {
                 hold.is_seen |= seen.contains(&hold.id);
@@ -53,21 +56,26 @@ impl Model {
     }
 
     /// Section 2, rule 4, with the table of section 3.
-    pub(super) fn standing(&self, id: SessionId, request_id: RequestId, content: &Content) -> Standing {
+    pub(super) fn request_status(
+        &self,
+        id: SessionId,
+        request_id: RequestId,
+        content: &Content,
+    ) -> RequestStatus {
         let session = self.session_record(id).expect("the session was looked up");
-        if let Some((known, answer, is_wait)) = self.known_request(id, request_id) {
+        if let Some((known, response, is_wait)) = self.known_request(id, request_id) {
             if known == *content {
-                return Standing::Replay { answer, is_wait };
+                return RequestStatus::Replay { response, is_wait };
             }
-            return Standing::Refused(Answer::Invalid("request_id"));
+            return RequestStatus::Rejected(Response::Invalid("request_id"));
         }
         if request_id.0 <= session.highest && !session.gaps.contains(&request_id.0) {
-            return Standing::Refused(Answer::StaleRequest);
+            return RequestStatus::Rejected(Response::StaleRequest);
         }
-        Standing::New
+        RequestStatus::New
     }
 
-    fn known_request(&self, id: SessionId, request_id: RequestId) -> Option<(Content, Answer, bool)> {
+    fn known_request(&self, id: SessionId, request_id: RequestId) -> Option<(Content, Response, bool)> {
         for lock in &self.locks {
             if let Some(hold) = lock.holds.iter().find(|hold| hold.session == id && hold.id == request_id) {
                 let grant = Grant {
@@ -77,15 +85,15 @@ impl Model {
                     hold_left_ms: 0,
                     holders: self.live_holders(lock),
                 };
-                return Some((hold.content.clone(), Answer::Granted(grant), false));
+                return Some((hold.content.clone(), Response::Granted(grant), false));
             }
             if let Some(wait) = lock.waits.iter().find(|wait| wait.session == id && wait.id == request_id) {
-                return Some((wait.content.clone(), Answer::Queued { position: wait.position }, true));
+                return Some((wait.content.clone(), Response::Queued { position: wait.position }, true));
             }
         }
         let session = self.session_record(id)?;
-        let kept = session.outcomes.iter().find(|kept| kept.id == request_id)?;
-        Some((kept.content.clone(), kept.answer, false))
+        let stored = session.outcomes.iter().find(|stored| stored.id == request_id)?;
+        Some((stored.content.clone(), stored.response, false))
     }
 
     /// Section 2, rule 5.
@@ -95,7 +103,7 @@ impl Model {
             session.gaps.retain(|gap| *gap != request_id.0);
             return;
         }
-        // Of what is skipped only the highest 64 can stay, so the others need not be listed first.
+        // Only the highest 64 skipped ids can remain as gaps.
         let first = (session.highest + 1).max(request_id.0.saturating_sub(WINDOW_MAX as u64));
         session.gaps.extend(first..request_id.0);
         session.highest = request_id.0;
@@ -104,7 +112,7 @@ impl Model {
         }
     }
 
-    /// Outcomes, waits, and holds whose GRANTED was not seen (section 1, "Load").
+    /// Counts stored outcomes, waits, and holds with an unseen grant (section 1, "Load").
     pub(super) fn load(&self, id: SessionId) -> usize {
         let outcomes = self.session_record(id).map_or(0, |session| session.outcomes.len());
         let mut load = outcomes;
@@ -115,35 +123,41 @@ impl Model {
         load
     }
 
-    pub(super) fn keep(&mut self, id: SessionId, request_id: RequestId, content: Content, answer: Answer) {
-        self.session_mut(id).outcomes.push(Kept { id: request_id, content, answer });
+    pub(super) fn store_outcome(
+        &mut self,
+        id: SessionId,
+        request_id: RequestId,
+        content: Content,
+        response: Response,
+    ) {
+        self.session_mut(id).outcomes.push(StoredOutcome { id: request_id, content, response });
     }
 
-    /// The checks of section 2 that come before a command's own row, its own shape among them. Says whether the
-    /// row is to be looked at; otherwise it is answered already.
+    /// Runs the checks of section 2. Returns `true` if the command should execute, and otherwise emits its
+    /// reply.
     pub(super) fn admit(
         &mut self,
         mutation: &Mutation<'_>,
-        shape: Option<Answer>,
+        validation_error: Option<Response>,
         content: &Content,
         wait_ms: u32,
         out: &mut Vec<Outcome>,
     ) -> bool {
         let (session, request_id) = (mutation.session, mutation.request_id);
-        let reply = |answer| Outcome::Reply { session, request_id, answer };
-        if let Some(answer) = self.early_refusal(mutation, shape) {
-            out.push(reply(answer));
+        let reply = |response| Outcome::Reply { session, request_id, response };
+        if let Some(response) = self.early_rejection(mutation, validation_error) {
+            out.push(reply(response));
             return false;
         }
-        self.take_seen(mutation);
-        match self.standing(session, request_id, content) {
-            Standing::New => true,
-            Standing::Refused(answer) => {
-                out.push(reply(answer));
+        self.apply_seen(mutation);
+        match self.request_status(session, request_id, content) {
+            RequestStatus::New => true,
+            RequestStatus::Rejected(response) => {
+                out.push(reply(response));
                 false
             }
-            Standing::Replay { answer, is_wait } => {
-                out.push(reply(answer));
+            RequestStatus::Replay { response, is_wait } => {
+                out.push(reply(response));
                 if is_wait {
                     out.push(Outcome::WaitStarted { session, acquire_id: request_id, wait_ms });
                 }

@@ -1,26 +1,25 @@
-//! A client process: the real session core, driven over simulated sockets and a clock of its own.
+//! A simulated client process that drives the production client core.
 //!
-//! Invariant: the core hears of everything in the order in which it happened and at the time that its own machine's
-//! clock shows; its clock goes on while it is suspended, as CLOCK_BOOTTIME does. Deliberately absent: what the client
-//! wants; that is `workload`.
+//! The core receives events in order, timed by the client's own clock. Like `CLOCK_BOOTTIME`, that clock
+//! keeps running while the client is paused. `workload` generates the operations.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_client::core::{Action, CallId, ClientConfig, ClientCore, ConnectionId, SessionKey, Time};
 use lockstep_wire::{CellId, SessionId};
 
+use super::checker::Checkers;
 use super::clock::Clock;
-use super::judge::Judges;
-use super::network::{Door, End, Fabric, Site, WireId};
+use super::network::{End, Fabric, Listener, Site, WireId};
 use super::plan::Plan;
-use super::schedule::Moment;
-use super::workload::{Hands, TaskHold};
-use crate::oracle::exclusion::Belief;
+use super::schedule::SimTime;
+use super::workload::{Driver, TaskHold};
+use crate::oracle::exclusion::ClientHold;
 use crate::oracle::expiry::{self, Lease};
 use crate::oracle::once::RequestKey;
-use crate::random::{Concern, Stream};
+use crate::random::{Purpose, RngStream};
 
-/// Something that waits to be handed to a client.
+/// A network event for a client.
 #[derive(Debug)]
 pub(super) enum ClientArrival {
     Connected(WireId),
@@ -29,24 +28,23 @@ pub(super) enum ClientArrival {
     Bytes(WireId, Vec<u8>),
 }
 
-/// What a client needs of the world.
-pub(super) struct ClientSurroundings<'a> {
+/// The parts of the world that a client uses.
+pub(super) struct ClientEnv<'a> {
     pub(super) fabric: &'a mut Fabric,
-    pub(super) judges: &'a mut Judges,
+    pub(super) checkers: &'a mut Checkers,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Client {
-    pub(super) place: usize,
-    pub(super) life: u64,
+    pub(super) index: usize,
+    pub(super) incarnation: u64,
     pub(super) cell: CellId,
     pub(super) clock: Clock,
     pub(super) core: ClientCore,
-    pub(super) hands: Hands,
+    pub(super) driver: Driver,
     pub(super) is_paused: bool,
     pub(super) is_running: bool,
-    pub(super) next_wake: Option<Moment>,
+    pub(super) next_wake: Option<SimTime>,
     wires: BTreeMap<ConnectionId, WireId>,
     connections: BTreeMap<WireId, ConnectionId>,
     inbox: VecDeque<ClientArrival>,
@@ -55,25 +53,25 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn new(
         plan: &Plan,
-        (place, cell): (usize, CellId),
-        life: u64,
+        (index, cell): (usize, CellId),
+        incarnation: u64,
         clock: Clock,
-        now: Moment,
+        now: SimTime,
     ) -> Client {
-        let number = (place as u64) << 32 | life | 1 << 62;
-        let mut identity = Stream::new(plan.seed, Concern::Identity, number);
-        let endpoints = (0..plan.places()).map(Plan::address).collect();
-        let mut config = ClientConfig::new(cell, endpoints, &format!("client-{place}"), identity.next_u64());
-        config.try_timeout_ms = u64::from(plan.workload.ttl_ms.0) / 4;
+        let number = (index as u64) << 32 | incarnation | 1 << 62;
+        let mut identity = RngStream::new(plan.seed, Purpose::Identity, number);
+        let endpoints = (0..plan.nodes_total()).map(Plan::address).collect();
+        let mut config = ClientConfig::new(cell, endpoints, &format!("client-{index}"), identity.next_u64());
+        config.attempt_timeout_ms = u64::from(plan.workload.ttl_ms.0) / 4;
         config.grace_ms = 15_000;
         let local = Time(clock.read(now));
         Client {
-            place,
-            life,
+            index,
+            incarnation,
             cell,
             core: ClientCore::new(config, local),
             clock,
-            hands: Hands::new(plan, (place, cell), life, now),
+            driver: Driver::new(plan, (index, cell), incarnation, now),
             is_paused: false,
             is_running: true,
             next_wake: None,
@@ -83,48 +81,46 @@ impl Client {
         }
     }
 
-    /// What its own clock shows.
-    pub(super) fn local(&self, now: Moment) -> Time {
+    pub(super) fn local_time(&self, now: SimTime) -> Time {
         Time(self.clock.read(now))
     }
 
-    /// Something has come for it.
-    pub(super) fn on_arrival(&mut self, arrival: ClientArrival, around: &mut ClientSurroundings<'_>) {
+    pub(super) fn on_arrival(&mut self, arrival: ClientArrival, env: &mut ClientEnv<'_>) {
         if !self.is_running {
             return;
         }
         match &arrival {
-            ClientArrival::Bytes(wire, bytes) => around.judges.on_told(*wire, bytes),
-            ClientArrival::Closed(wire) => around.judges.on_hung_up(*wire),
+            ClientArrival::Bytes(wire, bytes) => env.checkers.on_received(*wire, bytes),
+            ClientArrival::Closed(wire) => env.checkers.on_disconnected(*wire),
             ClientArrival::Connected(_) | ClientArrival::Refused(_) => {}
         }
         self.inbox.push_back(arrival);
         if !self.is_paused {
-            self.look_around(around);
+            self.poll(env);
         }
     }
 
-    /// Takes what has come, looks at the clock, does what is due, and sends what comes of it.
-    pub(super) fn look_around(&mut self, around: &mut ClientSurroundings<'_>) {
+    /// Processes queued input, timers and due tasks, then sends the output.
+    pub(super) fn poll(&mut self, env: &mut ClientEnv<'_>) {
         if !self.is_running || self.is_paused {
             return;
         }
         while let Some(arrival) = self.inbox.pop_front() {
-            let leases = self.leases(around.fabric.now());
-            self.take_in(arrival, around.fabric.now());
-            self.take_events(&leases, around);
+            let leases = self.leases(env.fabric.now());
+            self.deliver(arrival, env.fabric.now());
+            self.handle_events(&leases, env);
         }
-        let leases = self.leases(around.fabric.now());
-        let local = self.local(around.fabric.now());
+        let leases = self.leases(env.fabric.now());
+        let local = self.local_time(env.fabric.now());
         self.core.on_tick(local);
-        self.take_events(&leases, around);
-        self.act(around);
-        self.take_events(&[], around);
-        self.carry_out(around);
+        self.handle_events(&leases, env);
+        self.run_due_tasks(env);
+        self.handle_events(&[], env);
+        self.execute_actions(env);
     }
 
-    fn take_in(&mut self, arrival: ClientArrival, now: Moment) {
-        let local = self.local(now);
+    fn deliver(&mut self, arrival: ClientArrival, now: SimTime) {
+        let local = self.local_time(now);
         match arrival {
             ClientArrival::Connected(wire) => {
                 if let Some(connection) = self.connections.get(&wire) {
@@ -155,62 +151,62 @@ impl Client {
         Some(connection)
     }
 
-    fn carry_out(&mut self, around: &mut ClientSurroundings<'_>) {
+    fn execute_actions(&mut self, env: &mut ClientEnv<'_>) {
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Connect { connection, endpoint } => {
-                    let to = Plan::place_of(&endpoint).expect("every endpoint is a node's address");
-                    let wire = around.fabric.dial(Site::Client(self.place), to, Door::Client);
+                    let to = Plan::node_index(&endpoint).expect("every endpoint is a node's address");
+                    let wire = env.fabric.dial(Site::Client(self.index), to, Listener::Client);
                     self.wires.insert(connection, wire);
                     self.connections.insert(wire, connection);
                 }
                 Action::Send { connection, bytes } => {
                     if let Some(wire) = self.wires.get(&connection) {
-                        around.judges.on_sent(*wire, &bytes);
-                        around.fabric.write(*wire, End::Dialer, bytes);
+                        env.checkers.on_sent(*wire, &bytes);
+                        env.fabric.write(*wire, End::Dialer, bytes);
                     }
                 }
                 Action::Disconnect { connection } => {
                     if let Some(wire) = self.wires.remove(&connection) {
                         self.connections.remove(&wire);
-                        around.judges.on_hung_up(wire);
-                        around.fabric.close(wire, End::Dialer);
+                        env.checkers.on_disconnected(wire);
+                        env.fabric.close(wire, End::Dialer);
                     }
                 }
             }
         }
     }
 
-    /// When it has to look around next.
-    pub(super) fn due(&self) -> Option<Moment> {
-        let core = self.core.deadline().and_then(|deadline| self.clock.moment_of(deadline.0));
-        [core, self.hands.due()].into_iter().flatten().min()
+    /// The time of the next poll.
+    pub(super) fn next_deadline(&self) -> Option<SimTime> {
+        let core = self.core.deadline().and_then(|deadline| self.clock.time_of(deadline.0));
+        [core, self.driver.next_deadline()].into_iter().flatten().min()
     }
 
-    /// What it believes of its sessions at a moment.
-    pub(super) fn leases(&self, now: Moment) -> Vec<(SessionKey, Lease)> {
+    /// The client's view of its sessions.
+    pub(super) fn leases(&self, now: SimTime) -> Vec<(SessionKey, Lease)> {
         let now = self.clock.read(now);
-        let known = self.hands.sessions().filter_map(|key| {
+        let known = self.driver.sessions().filter_map(|key| {
             let session = self.core.session_id(key)?;
             let safe_until = self.core.session_safe_until(key)?.0;
-            Some((key, Lease { session, client: self.place, safe_until, now }))
+            Some((key, Lease { session, client: self.index, safe_until, now }))
         });
         known.collect()
     }
 
-    /// What it believes to hold at a moment, and nobody has taken from it.
-    pub(super) fn beliefs(&self, judges: &Judges, now: Moment) -> Vec<Belief> {
+    /// The holds that the client considers valid, excluding revoked ones.
+    pub(super) fn valid_holds(&self, checkers: &Checkers, now: SimTime) -> Vec<ClientHold> {
         if !self.is_running {
             return Vec::new();
         }
-        let local = self.local(now);
-        let is_revoked = |hold: &TaskHold| judges.is_revoked(self.cell, hold.session, hold.token);
+        let local = self.local_time(now);
+        let is_revoked = |hold: &TaskHold| checkers.is_revoked(self.cell, hold.session, hold.token);
         let holds =
-            self.hands.holds().filter(|hold| self.core.is_held(hold.call, local) && !is_revoked(hold));
+            self.driver.holds().filter(|hold| self.core.is_held(hold.call, local) && !is_revoked(hold));
         holds
-            .map(|hold| Belief {
+            .map(|hold| ClientHold {
                 resource: self.resource(&hold.name),
-                holder: (self.place, self.life, hold.call.0),
+                holder: (self.index, self.incarnation, hold.call.0),
                 mode: hold.mode,
                 token: hold.token,
                 fence: hold.fence,
@@ -219,59 +215,63 @@ impl Client {
             .collect()
     }
 
-    /// Whether it may believe in a hold of its present life, named by the acquire that made it.
-    pub(super) fn holds_by_right(&self, judges: &Judges, (life, call): (u64, u64), now: Moment) -> bool {
-        let is_it = |hold: &&TaskHold| {
-            hold.call == CallId(call) && !judges.is_revoked(self.cell, hold.session, hold.token)
+    /// Whether the hold from this incarnation and acquire call is valid and not revoked.
+    pub(super) fn has_valid_hold(
+        &self,
+        checkers: &Checkers,
+        (incarnation, call): (u64, u64),
+        now: SimTime,
+    ) -> bool {
+        let is_match = |hold: &&TaskHold| {
+            hold.call == CallId(call) && !checkers.is_revoked(self.cell, hold.session, hold.token)
         };
-        let mut holds = self.hands.holds().filter(is_it);
+        let mut holds = self.driver.holds().filter(is_match);
         self.is_running
-            && self.life == life
-            && holds.any(|hold| self.core.is_held(hold.call, self.local(now)))
+            && self.incarnation == incarnation
+            && holds.any(|hold| self.core.is_held(hold.call, self.local_time(now)))
     }
 
-    /// Whether it knows of an acquire that has something.
+    /// Whether one of the client's tasks owns this hold.
     pub(super) fn claims(&self, (session, acquire_id): RequestKey) -> bool {
-        let is_it =
+        let is_match =
             |hold: &TaskHold| hold.session == session && self.core.acquire_id(hold.call) == Some(acquire_id);
-        self.is_running && self.hands.holds().any(is_it)
+        self.is_running && self.driver.holds().any(is_match)
     }
 
-    /// A committed entry has ended a session: its owner must not believe in it any more.
-    pub(super) fn on_ended(&self, session: SessionId, now: Moment, how: &str, judges: &mut Judges) {
+    /// Checks that the client no longer relies on a session whose end has committed.
+    pub(super) fn on_ended(&self, session: SessionId, now: SimTime, how: &str, checkers: &mut Checkers) {
         if !self.is_running {
             return;
         }
         for (_, lease) in self.leases(now) {
             if lease.session == session {
-                judges.take(expiry::on_ended(lease, how));
+                checkers.record(expiry::on_ended(lease, how));
             }
         }
     }
 
-    /// The process is gone, with all it knew. Says whether there was one.
+    /// Kills the process. Returns whether it was running.
     pub(super) fn crash(&mut self, fabric: &mut Fabric) -> bool {
         let was_running = std::mem::replace(&mut self.is_running, false);
         self.inbox.clear();
-        fabric.hang_up(Site::Client(self.place));
+        fabric.close_all(Site::Client(self.index));
         was_running
     }
 
-    /// Whether everything that it asked for has its outcome, and the cell has answered what it withdrew.
+    /// Whether all requests, including cancels, have completed.
     pub(super) fn is_settled(&self) -> bool {
-        !self.is_running || self.hands.are_idle() && self.core.outstanding_total() == 0
+        !self.is_running || self.driver.is_idle() && self.core.outstanding_total() == 0
     }
 
-    /// Closes its sessions; nothing more is wanted.
-    pub(super) fn leave(&mut self, around: &mut ClientSurroundings<'_>) {
+    pub(super) fn close_sessions(&mut self, env: &mut ClientEnv<'_>) {
         if !self.is_running {
             return;
         }
-        let local = self.local(around.fabric.now());
-        for key in self.hands.sessions().collect::<Vec<_>>() {
+        let local = self.local_time(env.fabric.now());
+        for key in self.driver.sessions().collect::<Vec<_>>() {
             self.core.close_session(key, local);
         }
-        self.take_events(&[], around);
-        self.carry_out(around);
+        self.handle_events(&[], env);
+        self.execute_actions(env);
     }
 }

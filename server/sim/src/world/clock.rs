@@ -1,72 +1,68 @@
-//! The clock of one machine: its own origin, a rate that is a little off and may change, and at times a standstill.
-//!
-//! Invariant: a clock never goes back. Deliberately absent: wall clocks; nothing in the system reads one.
+//! A machine's monotonic clock, with its own origin and a variable drift. It can be stopped but never goes
+//! backwards.
 
-use super::schedule::Moment;
+use super::schedule::SimTime;
 
-/// See the module.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
-    /// What it showed at `since`.
-    shown: u64,
-    since: Moment,
-    /// How much too fast it goes, in millionths.
+    /// The reading at `since`.
+    reading: u64,
+    since: SimTime,
+    /// Positive if the clock runs fast.
     drift_ppm: i64,
-    is_standing: bool,
+    is_stopped: bool,
 }
 
 impl Clock {
-    /// A clock that shows `origin` when the run begins.
+    /// Creates a clock that reads `origin` at the start of the run.
     pub(super) fn new(origin: u64, drift_ppm: i64) -> Clock {
-        Clock { shown: origin, since: 0, drift_ppm, is_standing: false }
+        Clock { reading: origin, since: 0, drift_ppm, is_stopped: false }
     }
 
-    /// What it shows at a moment, in ns.
-    pub(super) fn read(&self, now: Moment) -> u64 {
-        if self.is_standing {
-            return self.shown;
+    /// Returns the local time in ns.
+    pub(super) fn read(&self, now: SimTime) -> u64 {
+        if self.is_stopped {
+            return self.reading;
         }
-        let passed = i128::from(now - self.since);
-        let local = passed + passed * i128::from(self.drift_ppm) / 1_000_000;
-        self.shown + u64::try_from(local).expect("a clock goes forward")
+        let elapsed = i128::from(now - self.since);
+        let local = elapsed + elapsed * i128::from(self.drift_ppm) / 1_000_000;
+        self.reading + u64::try_from(local).expect("a clock goes forward")
     }
 
-    /// The first moment at which it shows at least `shown`; never when it stands.
-    pub(super) fn moment_of(&self, shown: u64) -> Option<Moment> {
-        if shown <= self.shown {
+    /// The earliest time at which the clock reaches `reading`, or `None` if it never will.
+    pub(super) fn time_of(&self, reading: u64) -> Option<SimTime> {
+        if reading <= self.reading {
             return Some(self.since);
         }
-        if self.is_standing || shown == u64::MAX {
+        if self.is_stopped || reading == u64::MAX {
             return None;
         }
-        let local = i128::from(shown - self.shown);
-        let passed = local * 1_000_000 / (1_000_000 + i128::from(self.drift_ppm)) + 1;
-        let mut at = self.since.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX));
-        while at > self.since && self.read(at - 1) >= shown {
+        let local = i128::from(reading - self.reading);
+        let elapsed = local * 1_000_000 / (1_000_000 + i128::from(self.drift_ppm)) + 1;
+        let mut at = self.since.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX));
+        while at > self.since && self.read(at - 1) >= reading {
             at -= 1;
         }
         Some(at)
     }
 
-    /// From now on it goes at another rate.
-    pub(super) fn set_drift(&mut self, now: Moment, drift_ppm: i64) {
-        self.shown = self.read(now);
+    pub(super) fn set_drift(&mut self, now: SimTime, drift_ppm: i64) {
+        self.reading = self.read(now);
         self.since = now;
         self.drift_ppm = drift_ppm;
     }
 
-    /// It stands still, as the clock of a machine that is suspended.
-    pub(super) fn stop(&mut self, now: Moment) {
-        self.shown = self.read(now);
+    /// Stops the clock, as when the machine is suspended.
+    pub(super) fn stop(&mut self, now: SimTime) {
+        self.reading = self.read(now);
         self.since = now;
-        self.is_standing = true;
+        self.is_stopped = true;
     }
 
-    /// It goes on.
-    pub(super) fn go_on(&mut self, now: Moment) {
-        self.shown = self.read(now);
+    pub(super) fn resume(&mut self, now: SimTime) {
+        self.reading = self.read(now);
         self.since = now;
-        self.is_standing = false;
+        self.is_stopped = false;
     }
 }
 
@@ -75,30 +71,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reading_and_its_moment_agree_at_any_rate() {
+    fn time_of_inverts_read_at_any_drift() {
         for drift_ppm in [-500, -3, 0, 1, 500] {
             let clock = Clock::new(77, drift_ppm);
-            for shown in [77, 78, 1_000, 123_456_789, 100_000_000_007] {
-                let at = clock.moment_of(shown).unwrap();
-                assert!(clock.read(at) >= shown, "{drift_ppm} {shown}");
-                assert!(at == 0 || clock.read(at - 1) < shown, "{drift_ppm} {shown}");
+            for reading in [77, 78, 1_000, 123_456_789, 100_000_000_007] {
+                let at = clock.time_of(reading).unwrap();
+                assert!(clock.read(at) >= reading, "{drift_ppm} {reading}");
+                assert!(at == 0 || clock.read(at - 1) < reading, "{drift_ppm} {reading}");
             }
         }
     }
 
     #[test]
-    fn a_clock_whose_rate_changes_goes_on_from_where_it_was() {
+    fn drift_change_is_continuous() {
         let mut clock = Clock::new(0, 500);
         clock.set_drift(1_000_000, -500);
         assert_eq!((clock.read(1_000_000), clock.read(2_000_000)), (1_000_500, 2_000_000));
     }
 
     #[test]
-    fn a_clock_that_stood_goes_on_from_where_it_was() {
+    fn stopped_clock_resumes_without_jump() {
         let mut clock = Clock::new(0, 0);
         clock.stop(10);
-        assert_eq!((clock.read(50), clock.moment_of(11)), (10, None));
-        clock.go_on(50);
-        assert_eq!((clock.read(55), clock.moment_of(15)), (15, Some(55)));
+        assert_eq!((clock.read(50), clock.time_of(11)), (10, None));
+        clock.resume(50);
+        assert_eq!((clock.read(55), clock.time_of(15)), (15, Some(55)));
     }
 }

@@ -1,26 +1,26 @@
-//! Known-bad surroundings, to prove that the judges see (ARCHITECTURE section 7, "Mutation check").
+//! Mutants of the host environment, which test the oracles (`docs/TESTING.md`).
 //!
-//! Invariant: each of them breaks what a machine owes the real parts, never the parts themselves; a run without a
-//! defect does not look at this. Deliberately absent: defects of the real parts; those are in `lockstep_wire::mutant`.
+//! Each one breaks an assumption that production code makes about its host. Mutants of production code are in
+//! `lockstep_wire::mutant`.
 
-/// What the surroundings of the real parts do wrong.
+/// A deliberate bug in the simulated host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Defect {
-    /// A turn hands out what came after it had read its clock.
+    /// An iteration delivers input that arrived after it read the clock.
     ClockBeforeArrivals,
-    /// The clients' clock stands still while their machine is suspended, as a monotonic clock would.
-    ClientClockStands,
+    /// A client's clock stops during suspend, like `CLOCK_MONOTONIC`.
+    ClientClockStops,
 }
 
 impl Defect {
-    /// All of them.
-    pub const ALL: [Defect; 2] = [Defect::ClockBeforeArrivals, Defect::ClientClockStands];
+    /// All defects.
+    pub const ALL: [Defect; 2] = [Defect::ClockBeforeArrivals, Defect::ClientClockStops];
 
-    /// What it is called in tables and on the command line.
+    /// The name used in reports and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Defect::ClockBeforeArrivals => "driver-clock-before-arrivals",
-            Defect::ClientClockStands => "driver-client-clock-stands",
+            Defect::ClientClockStops => "driver-client-clock-stands",
         }
     }
 }

@@ -1,65 +1,63 @@
-//! The machine under a process: its disk, how fast that is, what survives a crash, and what has become of it.
+//! A node's simulated disk: latency, errors and injected damage.
 //!
-//! Invariant: what the disk confirmed survives, unless it is known to be harmed: rotten, or lost and formatted anew. Rot in
-//! a snapshot is no harm for good: the replica goes on from an older one, or from its leader's.
-//! Deliberately absent: disks that confirm and forget or write elsewhere, and rot in a log's newest batches; at its end
-//! no log can tell those from a write that a crash interrupted (contract, point 8).
+//! Synced data survives unless the disk is corrupted or wiped. Snapshot corruption is recoverable from an
+//! older snapshot or from the leader.
+//!
+//! Lost or misdirected synced writes are not modeled. Neither is corruption of the last WAL batches, which is
+//! indistinguishable from a torn write (guarantee 8).
 
 use lockstep_wal::disk::{DiskError, FileName, SegmentSequence, ShardId, Storage, StorageRead};
-use lockstep_wal::memory::{FaultRates, MemoryDisk, Random, Rot};
-use lockstep_wal::{Failure, Refusal, SnapshotRefusal, Superblock, format};
+use lockstep_wal::memory::{Corruption, FaultRates, MemoryDisk, Rng};
+use lockstep_wal::{Failure, RecoveryError, SnapshotFileError, Superblock, format};
 use lockstep_wire::{CellId, Incarnation};
 
 use super::plan::Plan;
-use super::schedule::Moment;
-use crate::random::{Concern, Stream};
+use super::schedule::SimTime;
+use crate::random::{Purpose, RngStream};
 
-/// What cannot be mended any more.
+/// Permanent damage to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Harm {
-    /// A bit has flipped.
-    Rot(Rot),
-    /// The disk was lost, and formatted anew.
+pub(super) enum Damage {
+    /// A bit flip in the WAL.
+    Corruption(Corruption),
+    /// The disk was replaced and formatted.
     Wiped,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Machine {
     pub(super) disk: MemoryDisk,
-    /// What crashes and faults of the disk draw from.
-    pub(super) chance: Random,
-    pub(super) identity: Stream,
-    latencies: Stream,
+    /// Decides crash outcomes and disk faults.
+    pub(super) fault_rng: Rng,
+    pub(super) identity: RngStream,
+    latencies: RngStream,
     latency_mean: u64,
-    /// Until then every operation takes this much longer.
-    slow_until: Moment,
-    slow_by: u64,
-    harm: Option<Harm>,
-    /// Bits that have flipped in snapshots.
-    rotten_snapshots: Vec<Rot>,
+    slow_until: SimTime,
+    extra_delay_mean: u64,
+    damage: Option<Damage>,
+    corrupt_snapshots: Vec<Corruption>,
     incarnation: Incarnation,
     segment_bytes: u64,
 }
 
 impl Machine {
-    /// A machine with a formatted disk.
-    pub(super) fn new(plan: &Plan, place: usize) -> Machine {
-        let number = place as u64;
-        let mut identity = Stream::new(plan.seed, Concern::Identity, number);
+    /// Creates a machine with a formatted disk.
+    pub(super) fn new(plan: &Plan, index: usize) -> Machine {
+        let number = index as u64;
+        let mut identity = RngStream::new(plan.seed, Purpose::Identity, number);
         let incarnation = Incarnation(identity.bytes_16());
-        let (disk, _) = formatted(plan, place, incarnation);
-        let mut crash = Stream::new(plan.seed, Concern::Crash, number);
+        let (disk, _) = formatted(plan, index, incarnation);
+        let mut crash = RngStream::new(plan.seed, Purpose::Crash, number);
         let mut machine = Machine {
             disk,
-            chance: Random::new(crash.next_u64()),
+            fault_rng: Rng::new(crash.next_u64()),
             identity,
-            latencies: Stream::new(plan.seed, Concern::Disk, number),
+            latencies: RngStream::new(plan.seed, Purpose::Disk, number),
             latency_mean: plan.disk_latency_mean,
             slow_until: 0,
-            slow_by: 0,
-            harm: None,
-            rotten_snapshots: Vec::new(),
+            extra_delay_mean: 0,
+            damage: None,
+            corrupt_snapshots: Vec::new(),
             incarnation,
             segment_bytes: plan.segment_bytes,
         };
@@ -67,43 +65,41 @@ impl Machine {
         machine
     }
 
-    /// What has become of it for good.
-    pub(super) fn harm(&self) -> Option<Harm> {
-        self.harm
+    pub(super) fn damage(&self) -> Option<Damage> {
+        self.damage
     }
 
-    /// Whether a snapshot of it has rotted, perhaps one that is gone by now.
-    pub(super) fn has_rotten_snapshot(&self) -> bool {
-        !self.rotten_snapshots.is_empty()
+    /// Whether a snapshot was ever corrupted, even one that has since been deleted.
+    pub(super) fn has_corrupt_snapshot(&self) -> bool {
+        !self.corrupt_snapshots.is_empty()
     }
 
-    /// Whether anything was done to its disk.
-    pub(super) fn is_touched(&self) -> bool {
-        self.harm.is_some() || self.has_rotten_snapshot()
+    /// Whether the disk has permanent damage or had a snapshot corrupted.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.damage.is_some() || self.has_corrupt_snapshot()
     }
 
-    /// The present incarnation of its directory.
+    /// The incarnation of the data directory.
     pub(super) fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 
-    /// A bit flips; says where, if there was anything that can rot.
-    pub(super) fn rot(&mut self) -> Option<Rot> {
-        let rot = self.disk.rot_settled(ShardId(0), &mut self.chance)?;
-        self.harm = Some(Harm::Rot(rot));
-        Some(rot)
+    /// Flips a bit in the WAL and returns its location, or `None` if no data is eligible.
+    pub(super) fn corrupt_log(&mut self) -> Option<Corruption> {
+        let corruption = self.disk.corrupt_log(ShardId(0), &mut self.fault_rng)?;
+        self.damage = Some(Damage::Corruption(corruption));
+        Some(corruption)
     }
 
-    /// A bit flips in a snapshot; says where, if there is one.
-    pub(super) fn rot_snapshot(&mut self) -> Option<Rot> {
-        let rot = self.disk.rot_snapshot(&mut self.chance)?;
-        self.rotten_snapshots.push(rot);
-        Some(rot)
+    /// Flips a bit in a snapshot and returns its location, or `None` if there is no snapshot.
+    pub(super) fn corrupt_snapshot(&mut self) -> Option<Corruption> {
+        let corruption = self.disk.corrupt_snapshot(&mut self.fault_rng)?;
+        self.corrupt_snapshots.push(corruption);
+        Some(corruption)
     }
 
-    /// The segments that it holds.
     pub(super) fn segments(&mut self) -> Vec<SegmentSequence> {
-        let files = self.disk.list().expect("the disk's own list needs no read");
+        let files = self.disk.list().expect("listing a memory disk cannot fail");
         let sequence = |file| match file {
             FileName::Segment { sequence, .. } => Some(sequence),
             FileName::Staging { .. }
@@ -111,104 +107,108 @@ impl Machine {
             | FileName::SnapshotStaging { .. }
             | FileName::Superblock
             | FileName::SuperblockStaging
-            | FileName::FormatMark => None,
+            | FileName::FormatMarker => None,
         };
         files.into_iter().filter_map(|(file, _)| sequence(file)).collect()
     }
 
-    /// The disk is lost and another one formatted in its place.
-    pub(super) fn wipe(&mut self, plan: &Plan, place: usize) {
-        self.replace_disk(plan, place);
+    /// Replaces the disk and marks the machine as damaged.
+    pub(super) fn wipe(&mut self, plan: &Plan, index: usize) {
+        self.replace_disk(plan, index);
         self.set_error_rate(plan.disk_error_ppm);
-        self.harm = Some(Harm::Wiped);
+        self.damage = Some(Damage::Wiped);
     }
 
-    /// Another disk, formatted, which does not fail yet; says how.
-    pub(super) fn replace_disk(&mut self, plan: &Plan, place: usize) -> Superblock {
+    /// Installs a formatted disk with error injection disabled.
+    pub(super) fn replace_disk(&mut self, plan: &Plan, index: usize) -> Superblock {
         self.incarnation = Incarnation(self.identity.bytes_16());
-        let (disk, superblock) = formatted(plan, place, self.incarnation);
+        let (disk, superblock) = formatted(plan, index, self.incarnation);
         self.disk = disk;
-        self.harm = None;
-        self.rotten_snapshots.clear();
+        self.damage = None;
+        self.corrupt_snapshots.clear();
         superblock
     }
 
-    /// The disk has no room for more than so many bytes beyond what is taken; or as much as anybody wants.
-    pub(super) fn set_room(&mut self, bytes: Option<u64>) {
+    /// Limits the free space, or removes the limit with `None`.
+    pub(super) fn set_free_space(&mut self, bytes: Option<u64>) {
         let capacity = bytes.map_or(u64::MAX, |bytes| self.disk.used_bytes() + bytes);
         self.disk.set_capacity(capacity);
     }
 
-    /// Whether it has less room than a segment takes.
+    /// Whether there is no space for another segment.
     pub(super) fn is_full(&mut self) -> bool {
         self.disk.free_bytes().is_ok_and(|free| free < self.segment_bytes)
     }
 
-    /// Whether what was done to it explains that a process does not start.
-    pub(super) fn explains_refusal(&self, refusal: &Refusal) -> bool {
-        let Some(Harm::Rot(rot)) = self.harm else { return false };
-        match (rot.extent, refusal) {
-            (Some(offset), Refusal::Rot(damage)) => {
-                let is_named = damage.after.is_some() || damage.before.is_some();
-                (damage.file, damage.offset, is_named) == (rot.file, offset, true)
+    /// Whether injected damage accounts for a failed recovery.
+    pub(super) fn explains_recovery_error(&self, error: &RecoveryError) -> bool {
+        let Some(Damage::Corruption(corruption)) = self.damage else { return false };
+        match (corruption.extent, error) {
+            (Some(offset), RecoveryError::Corrupt(found)) => {
+                let is_named = found.after.is_some() || found.before.is_some();
+                (found.file, found.offset, is_named) == (corruption.file, offset, true)
             }
-            (None, Refusal::SegmentHeaderless { file }) => *file == rot.file,
+            (None, RecoveryError::BadSegmentHeader { file }) => *file == corruption.file,
             (_, _) => false,
         }
     }
 
-    /// Whether what was done to it explains that a snapshot which counts is not used.
-    pub(super) fn explains_complaint(&self, refusal: Option<SnapshotRefusal>) -> bool {
-        self.rotten_snapshots.iter().any(|rot| match refusal {
-            Some(SnapshotRefusal::Damaged { file, offset }) => (file, Some(offset)) == (rot.file, rot.extent),
-            // The bit was one of a length.
-            Some(SnapshotRefusal::CutShort { file, .. }) => file == rot.file,
+    /// Whether injected damage accounts for a snapshot that failed to load.
+    pub(super) fn explains_snapshot_error(&self, error: Option<SnapshotFileError>) -> bool {
+        self.corrupt_snapshots.iter().any(|corruption| match error {
+            Some(SnapshotFileError::Damaged { file, offset }) => {
+                (file, Some(offset)) == (corruption.file, corruption.extent)
+            }
+            // The flipped bit was in a length field.
+            Some(SnapshotFileError::Truncated { file, .. }) => file == corruption.file,
             Some(
-                SnapshotRefusal::Missing { .. }
-                | SnapshotRefusal::Foreign { .. }
-                | SnapshotRefusal::Disk { .. },
+                SnapshotFileError::Missing { .. }
+                | SnapshotFileError::Foreign { .. }
+                | SnapshotFileError::Disk { .. },
             )
             | None => false,
         })
     }
 
-    /// Whether what was done to it explains that a replica halts: it is alone, and no snapshot of its cell is left.
+    /// Whether injected damage accounts for a halt: a sole member has no usable snapshot.
     pub(super) fn explains_halt(&self, reason: &str) -> bool {
-        let is_rotten = |cell: CellId| {
-            let is_of_cell =
-                |rot: &Rot| matches!(rot.file, FileName::Snapshot { cell: of, .. } if of == cell);
-            self.rotten_snapshots.iter().any(is_of_cell)
+        let is_corrupt = |cell: CellId| {
+            let is_of_cell = |corruption: &Corruption| matches!(corruption.file, FileName::Snapshot { cell: owner, .. } if owner == cell);
+            self.corrupt_snapshots.iter().any(is_of_cell)
         };
-        let words = reason.strip_prefix("cell ").and_then(|rest| rest.split_once(": snapshot "));
-        words.is_some_and(|(cell, rest)| {
-            cell.parse().is_ok_and(|cell| is_rotten(CellId(cell)))
-                && rest.contains("is damaged, and this node knows of no other member")
+        let parts = reason.strip_prefix("cell ").and_then(|rest| rest.split_once(": snapshot "));
+        parts.is_some_and(|(cell, rest)| {
+            cell.parse().is_ok_and(|cell| is_corrupt(CellId(cell)))
+                && rest.contains("is corrupt, and this node knows no other member")
         })
     }
 
-    /// Whether a process that starts over segments from `oldest` on must refuse: what is older is needed no more.
-    pub(super) fn must_be_refused(&self, oldest: SegmentSequence) -> bool {
-        let Some(Harm::Rot(Rot { file: FileName::Segment { sequence, .. }, extent: Some(_), .. })) =
-            self.harm
+    /// Whether the corruption is in a segment that recovery reads, i.e. `oldest` or later.
+    pub(super) fn must_fail_recovery(&self, oldest: SegmentSequence) -> bool {
+        let Some(Damage::Corruption(Corruption {
+            file: FileName::Segment { sequence, .. },
+            extent: Some(_),
+            ..
+        })) = self.damage
         else {
             return false;
         };
         sequence >= oldest
     }
 
-    /// Whether what was done to it explains that a log has stopped whose disk has failed to do something, or has not.
+    /// Whether an injected I/O error or corruption accounts for a WAL failure.
     pub(super) fn explains_failure(&self, failure: &Failure, has_met_error: bool) -> bool {
-        match (failure, self.harm) {
+        match (failure, self.damage) {
             (Failure::Disk { error: DiskError::Io(_), .. }, _) => has_met_error,
-            (Failure::Damaged(damage), Some(Harm::Rot(rot))) => {
-                damage.file == rot.file && Some(damage.offset) == rot.extent
+            (Failure::Damaged(found), Some(Damage::Corruption(corruption))) => {
+                found.file == corruption.file && Some(found.offset) == corruption.extent
             }
-            // A full disk is a state, and nothing else goes wrong by itself.
+            // Nothing else may stop the log, not even a full disk.
             (Failure::Disk { .. } | Failure::Damaged(_), _) => false,
         }
     }
 
-    /// How often an operation of a running log fails.
+    /// Sets the failure rate of reads, writes and syncs.
     pub(super) fn set_error_rate(&mut self, ppm: u32) {
         self.disk.set_rates(FaultRates {
             write_error_ppm: ppm,
@@ -218,31 +218,30 @@ impl Machine {
         });
     }
 
-    /// For a while the disk is slow.
-    pub(super) fn slow_down(&mut self, until: Moment, by: u64) {
-        (self.slow_until, self.slow_by) = (until, by);
+    pub(super) fn slow_down(&mut self, until: SimTime, delay: u64) {
+        (self.slow_until, self.extra_delay_mean) = (until, delay);
     }
 
-    /// How long the next operation takes.
-    pub(super) fn disk_delay(&mut self, now: Moment) -> u64 {
-        let mut delay = self.latency_mean / 2 + self.latencies.around(self.latency_mean / 2);
+    /// Draws the latency of the next operation.
+    pub(super) fn disk_delay(&mut self, now: SimTime) -> u64 {
+        let mut delay = self.latency_mean / 2 + self.latencies.exponential(self.latency_mean / 2);
         if now < self.slow_until {
-            delay += self.latencies.around(self.slow_by);
+            delay += self.latencies.exponential(self.extra_delay_mean);
         }
         delay
     }
 }
 
-fn formatted(plan: &Plan, place: usize, incarnation: Incarnation) -> (MemoryDisk, Superblock) {
+fn formatted(plan: &Plan, index: usize, incarnation: Incarnation) -> (MemoryDisk, Superblock) {
     let mut disk = MemoryDisk::new();
     let superblock = Superblock {
         cluster: plan.cluster(),
-        node: Plan::node_id(place),
+        node: Plan::node_id(index),
         incarnation,
         shards: 1,
         cells: plan.cells,
         segment_bytes: plan.segment_bytes,
     };
-    format(&mut disk, &superblock).expect("a fresh disk without a bound can be formatted");
+    format(&mut disk, &superblock).expect("formatting an empty disk succeeds");
     (disk, superblock)
 }

@@ -1,41 +1,39 @@
-//! The network: TCP connections over links that delay, break and are cut.
+//! Simulated TCP connections ("wires") over links that can be delayed or cut.
 //!
-//! Invariant: what comes out of a wire is a prefix of what went in, in order; a reset loses what was on its way,
-//! a cut link only delays it. Within a connection TCP leaves neither loss nor duplicates nor another order: a packet
-//! that was lost shows as a piece that is late, and everything behind it waits. Across connections all of that
-//! happens: two lanes overtake each other, and what was sent again over a new connection may meet what came by the old.
+//! A wire delivers a prefix of the bytes written, in order. A reset drops in-flight data; a cut only delays
+//! it. Packet loss appears as head-of-line blocking. Reordering and duplication occur only across
+//! connections.
 //!
-//! A connection is half open when one end has given up and the other has not heard: its machine lost power, or what it
-//! sent between members stayed unacknowledged for as long as the server lets it. The other end learns of it when it
-//! sends something and the machine, up again, disowns it. Deliberately absent: what the bytes mean, who decides that a
-//! link breaks, and keep-alive probes, which take longer than a run has patience.
+//! A connection becomes half-open when one end loses power or, between peers, times out on unacknowledged
+//! data. The other end finds out when the remote machine resets it. TCP keep-alive is too slow to matter and
+//! is not modeled.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_core::hello::Port;
 
-use super::schedule::{Event, MS, Moment, Schedule};
-use super::trace::{Trace, number_of};
-use crate::random::Stream;
+use super::schedule::{Event, MS, Schedule, SimTime};
+use super::trace::{Trace, hash_bytes};
+use crate::random::RngStream;
 
-/// How long what was sent to a member may stay unacknowledged before the sender gives the connection up.
+/// How long data sent to a peer may stay unacknowledged before the sender drops the connection.
 const UNACKNOWLEDGED_MAX: u64 = 3_000 * MS;
 
-/// One connection; never used again.
+/// Identifies a connection. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WireId(pub u64);
 
 /// One of the two ends of a wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum End {
-    /// Whoever dialed.
+    /// The end that connected.
     Dialer,
-    /// Whoever accepted.
+    /// The end that accepted.
     Acceptor,
 }
 
 impl End {
-    /// The end at the other side.
+    /// The opposite end.
     pub fn other(self) -> End {
         match self {
             End::Dialer => End::Acceptor,
@@ -47,57 +45,56 @@ impl End {
 /// A machine on the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Site {
-    /// A server, by its place.
+    /// A server, by index.
     Node(usize),
-    /// A client, by its place.
+    /// A client, by index.
     Client(usize),
 }
 
-/// What a node's listener is asked for.
+/// One of a node's listening sockets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Door {
-    /// The port for clients.
+pub enum Listener {
+    /// The client port.
     Client,
-    /// The port for members.
+    /// The peer port.
     Peer,
 }
 
-impl Door {
-    /// The port, as a shard calls it.
+impl Listener {
+    /// Converts to the shard's port type.
     pub fn port(self) -> Port {
         match self {
-            Door::Client => Port::Client,
-            Door::Peer => Port::Peer,
+            Listener::Client => Port::Client,
+            Listener::Peer => Port::Peer,
         }
     }
 }
 
 #[derive(Debug)]
-enum Parcel {
+enum Packet {
     Bytes(Vec<u8>),
     Close,
 }
 
 #[derive(Debug, Default)]
 struct Direction {
-    /// Nothing comes out before this: order is kept.
-    last_arrival: Moment,
-    /// What a cut link keeps back.
-    held: Vec<Parcel>,
-    /// Since when it has kept something back.
-    held_since: Moment,
+    /// Later packets never arrive before this time, which preserves order.
+    last_arrival: SimTime,
+    /// Packets held back by a cut.
+    held: Vec<Packet>,
+    held_since: SimTime,
 }
 
 #[derive(Debug)]
 struct Wire {
     dialer: Site,
     acceptor: Site,
-    door: Door,
-    /// Whether each end still holds its socket.
+    listener: Listener,
+    /// Indexed by `End`.
     is_open: [bool; 2],
     to_dialer: Direction,
     to_acceptor: Direction,
-    /// A reset has lost what was on its way.
+    /// In-flight data is dropped.
     is_reset: bool,
 }
 
@@ -117,38 +114,38 @@ impl Wire {
     }
 }
 
-/// See the module.
+/// The state of all connections and links.
 #[derive(Debug)]
 pub struct Network {
-    stream: Stream,
+    rng: RngStream,
     wires: BTreeMap<WireId, Wire>,
     dialed: u64,
-    /// Directions in which nothing gets through.
+    /// Blocked links as `(from, to)`.
     cut: BTreeSet<(Site, Site)>,
     latency_mean: u64,
     latency_min: u64,
-    /// How often a piece is late by a retransmission, in a thousand.
+    /// Probability of a retransmission delay.
     late_permille: u64,
-    /// Directions in which every piece is late: until when, and by about how much.
-    lags: BTreeMap<(Site, Site), (Moment, u64)>,
+    /// End time and mean extra delay of each slow link.
+    lags: BTreeMap<(Site, Site), (SimTime, u64)>,
 }
 
-/// What the network, the nodes and the clients have in common: time and the trace.
+/// State shared by all nodes and clients.
 #[derive(Debug)]
 pub struct Fabric {
-    /// What is going to happen.
+    /// Future events.
     pub schedule: Schedule,
-    /// What has happened.
+    /// Past events.
     pub trace: Trace,
     /// The network.
     pub network: Network,
 }
 
 impl Network {
-    /// A network without connections.
-    pub fn new(stream: Stream, latency_mean: u64, late_permille: u64) -> Network {
+    /// Creates a network without connections.
+    pub fn new(rng: RngStream, latency_mean: u64, late_permille: u64) -> Network {
         Network {
-            stream,
+            rng,
             wires: BTreeMap::new(),
             dialed: 0,
             cut: BTreeSet::new(),
@@ -159,29 +156,29 @@ impl Network {
         }
     }
 
-    /// No piece is late any more.
-    pub fn calm_down(&mut self) {
+    /// Disables retransmission delays and lag.
+    pub fn clear_delays(&mut self) {
         self.late_permille = 0;
         self.lags.clear();
     }
 
-    /// Until a moment every piece in this direction is late by about so much.
-    pub fn lag(&mut self, from: Site, to: Site, until: Moment, by: u64) {
-        self.lags.insert((from, to), (until, by));
+    /// Adds a mean `delay` to a link until the given time.
+    pub fn lag(&mut self, from: Site, to: Site, until: SimTime, delay: u64) {
+        self.lags.insert((from, to), (until, delay));
     }
 
-    fn latency_between(&mut self, from: Site, to: Site, now: Moment) -> u64 {
+    fn latency_between(&mut self, from: Site, to: Site, now: SimTime) -> u64 {
         let latency = self.latency();
         match self.lags.get(&(from, to)) {
-            Some((until, by)) if now < *until => latency + self.stream.around(*by),
+            Some((until, delay)) if now < *until => latency + self.rng.exponential(*delay),
             Some(_) | None => latency,
         }
     }
 
     fn latency(&mut self) -> u64 {
-        let mut latency = self.latency_min + self.stream.around(self.latency_mean);
-        if self.late_permille > 0 && self.stream.below(1_000) < self.late_permille {
-            latency += self.stream.between(5, 220) * MS;
+        let mut latency = self.latency_min + self.rng.exponential(self.latency_mean);
+        if self.late_permille > 0 && self.rng.below(1_000) < self.late_permille {
+            latency += self.rng.between(5, 220) * MS;
         }
         latency
     }
@@ -190,17 +187,16 @@ impl Network {
         self.cut.contains(&(from, to))
     }
 
-    /// Whether a wire's end still holds its socket.
+    /// Whether this end's socket is open.
     pub fn is_open(&self, wire: WireId, end: End) -> bool {
         self.wires.get(&wire).is_some_and(|wire| wire.is_open[end as usize])
     }
 
-    /// Who is at an end, and which port was dialed.
-    pub fn site(&self, wire: WireId, end: End) -> Option<(Site, Door)> {
-        self.wires.get(&wire).map(|wire| (wire.site(end), wire.door))
+    /// The machine at this end, and the listener that was dialed.
+    pub fn site(&self, wire: WireId, end: End) -> Option<(Site, Listener)> {
+        self.wires.get(&wire).map(|wire| (wire.site(end), wire.listener))
     }
 
-    /// Connections that a machine has an end of.
     fn wires_of(&self, site: Site) -> Vec<(WireId, End)> {
         let mut found = Vec::new();
         for (id, wire) in &self.wires {
@@ -215,13 +211,13 @@ impl Network {
 }
 
 impl Fabric {
-    /// What time it is.
-    pub fn now(&self) -> Moment {
+    /// The current simulated time.
+    pub fn now(&self) -> SimTime {
         self.schedule.now()
     }
 
-    /// Begins to connect to a node. Without an answer whoever dials gives up by himself.
-    pub fn dial(&mut self, from: Site, to: usize, door: Door) -> WireId {
+    /// Starts connecting to a node. The caller must time out if there is no response.
+    pub fn dial(&mut self, from: Site, to: usize, listener: Listener) -> WireId {
         let network = &mut self.network;
         network.dialed += 1;
         let id = WireId(network.dialed);
@@ -229,7 +225,7 @@ impl Fabric {
         let wire = Wire {
             dialer: from,
             acceptor,
-            door,
+            listener,
             is_open: [true, false],
             to_dialer: Direction::default(),
             to_acceptor: Direction::default(),
@@ -243,8 +239,8 @@ impl Fabric {
         id
     }
 
-    /// The target of a dial answers: it accepts, or nobody listens.
-    pub fn answer_dial(&mut self, wire: WireId, is_accepted: bool) {
+    /// Accepts or refuses a connection attempt.
+    pub fn complete_dial(&mut self, wire: WireId, is_accepted: bool) {
         let network = &mut self.network;
         let Some(state) = network.wires.get_mut(&wire) else { return };
         state.is_open[End::Acceptor as usize] = is_accepted;
@@ -257,31 +253,31 @@ impl Fabric {
         if let Some(state) = self.network.wires.get_mut(&wire) {
             state.to_dialer.last_arrival = at;
         }
-        self.schedule.at(at, Event::Answer { wire, is_refused: !is_accepted });
+        self.schedule.at(at, Event::DialResult { wire, is_refused: !is_accepted });
     }
 
-    /// Puts bytes into a wire.
+    /// Sends bytes from one end.
     pub fn write(&mut self, wire: WireId, from: End, bytes: Vec<u8>) {
         if bytes.is_empty() || !self.network.is_open(wire, from) {
             return;
         }
-        let words = [10, wire.0, from as u64, number_of(&bytes)];
+        let words = [10, wire.0, from as u64, hash_bytes(&bytes)];
         let length = bytes.len();
         self.trace
-            .note(self.schedule.now(), &words, || format!("wire {} {from:?} sends {length} bytes", wire.0));
-        self.convey(wire, from.other(), Parcel::Bytes(bytes));
+            .record(self.schedule.now(), &words, || format!("wire {} {from:?} sends {length} bytes", wire.0));
+        self.transmit(wire, from.other(), Packet::Bytes(bytes));
     }
 
-    /// Closes an end; the other one gets what was sent before, and then learns of it.
+    /// Closes one end. The other end sees the close after all earlier data.
     pub fn close(&mut self, wire: WireId, end: End) {
         let Some(state) = self.network.wires.get_mut(&wire) else { return };
         if std::mem::replace(&mut state.is_open[end as usize], false) {
-            self.convey(wire, end.other(), Parcel::Close);
+            self.transmit(wire, end.other(), Packet::Close);
         }
         self.forget_if_closed(wire);
     }
 
-    /// Both ends learn that the wire is gone, as after a timeout or a reset; what was on its way is lost.
+    /// Drops in-flight data and notifies both ends.
     pub fn reset(&mut self, wire: WireId) {
         let Some(state) = self.network.wires.get_mut(&wire) else { return };
         state.is_reset = true;
@@ -293,7 +289,7 @@ impl Fabric {
         }
     }
 
-    /// An end has learned that its wire is gone.
+    /// Marks an end as closed once it has been notified.
     pub fn on_closed(&mut self, wire: WireId, end: End) {
         if let Some(state) = self.network.wires.get_mut(&wire) {
             state.is_open[end as usize] = false;
@@ -307,13 +303,13 @@ impl Fabric {
         }
     }
 
-    fn convey(&mut self, wire: WireId, to: End, parcel: Parcel) {
+    fn transmit(&mut self, wire: WireId, to: End, packet: Packet) {
         let now = self.schedule.now();
         let Some(state) = self.network.wires.get(&wire) else { return };
         if state.is_reset {
             return;
         }
-        let (source, target, door) = (state.site(to.other()), state.site(to), state.door);
+        let (source, target, listener) = (state.site(to.other()), state.site(to), state.listener);
         let latency = self.network.latency_between(source, target, now);
         let is_cut = self.network.is_cut(source, target);
         let Some(state) = self.network.wires.get_mut(&wire) else { return };
@@ -321,26 +317,26 @@ impl Fabric {
         if is_cut || !direction.held.is_empty() {
             if direction.held.is_empty() {
                 direction.held_since = now;
-                if door == Door::Peer {
+                if listener == Listener::Peer {
                     let end = to.other();
                     self.schedule.after(UNACKNOWLEDGED_MAX, Event::Unacknowledged { wire, end, since: now });
                 }
             }
-            direction.held.push(parcel);
+            direction.held.push(packet);
             return;
         }
         let at = direction.last_arrival.max(now + latency);
         direction.last_arrival = at;
-        let event = match parcel {
-            Parcel::Bytes(bytes) => Event::Arrive { wire, end: to, bytes },
-            Parcel::Close => Event::Closed { wire, end: to },
+        let event = match packet {
+            Packet::Bytes(bytes) => Event::Arrive { wire, end: to, bytes },
+            Packet::Close => Event::Closed { wire, end: to },
         };
         self.schedule.at(at, event);
     }
 
-    /// What an end has sent since then was not acknowledged: it gives the connection up, and the other end does
-    /// not know. Says whether it did.
-    pub fn on_unacknowledged(&mut self, wire: WireId, end: End, since: Moment) -> bool {
+    /// Closes `end` without notifying its peer if data is still blocked since `since`. Returns whether it
+    /// did.
+    pub fn on_unacknowledged(&mut self, wire: WireId, end: End, since: SimTime) -> bool {
         let Some(state) = self.network.wires.get_mut(&wire) else { return false };
         let direction = state.towards(end.other());
         if direction.held.is_empty() || direction.held_since != since {
@@ -351,35 +347,35 @@ impl Fabric {
         true
     }
 
-    /// Bytes came to an end that is closed. Its machine says so, unless it is not there.
+    /// Handles data that reached a closed end. The machine responds with a reset if it is up.
     pub fn on_undeliverable(&mut self, wire: WireId, end: End, is_machine_up: bool) {
         let Some(state) = self.network.wires.get(&wire) else { return };
         if state.is_reset || !state.is_open[end.other() as usize] {
             return;
         }
-        let door = state.door;
+        let listener = state.listener;
         let sender = end.other();
         if is_machine_up {
             if !self.is_cut_towards(wire, sender) {
                 let delay = self.network.latency();
                 self.schedule.after(delay, Event::Closed { wire, end: sender });
             }
-        } else if door == Door::Peer {
+        } else if listener == Listener::Peer {
             self.schedule.after(UNACKNOWLEDGED_MAX, Event::Closed { wire, end: sender });
         }
     }
 
-    /// Whether bytes that arrive are still wanted.
+    /// Whether this end can still receive data.
     pub fn is_deliverable(&self, wire: WireId, end: End) -> bool {
         self.network.wires.get(&wire).is_some_and(|state| !state.is_reset && state.is_open[end as usize])
     }
 
-    /// A process is gone and its machine says so to the other ends. What it had sent may be lost or not.
-    pub fn hang_up(&mut self, site: Site) {
+    /// Closes the connections of a dead process. In-flight data may be lost.
+    pub fn close_all(&mut self, site: Site) {
         for (wire, end) in self.network.wires_of(site) {
-            let loses = self.network.stream.percent(50);
+            let drops_in_flight = self.network.rng.percent(50);
             if let Some(state) = self.network.wires.get_mut(&wire)
-                && loses
+                && drops_in_flight
             {
                 state.is_reset = true;
             }
@@ -389,20 +385,20 @@ impl Fabric {
                 self.schedule.after(delay, Event::Closed { wire, end: end.other() });
             } else if let Some(state) = self.network.wires.get_mut(&wire) {
                 state.is_reset = false;
-                state.towards(end.other()).held.push(Parcel::Close);
+                state.towards(end.other()).held.push(Packet::Close);
             }
         }
     }
 
-    /// A machine is gone without a word.
-    pub fn fall_silent(&mut self, site: Site) {
+    /// Drops a machine's connections without notifying the other ends, as on power loss.
+    pub fn drop_all(&mut self, site: Site) {
         for (wire, end) in self.network.wires_of(site) {
             self.abandon(wire, end);
         }
     }
 
-    /// A machine that had gone is back, and does not know the connections of its earlier life.
-    pub fn disown(&mut self, site: Site) {
+    /// Resets the half-open connections to a restarted machine.
+    pub fn reset_stale(&mut self, site: Site) {
         for (wire, end) in self.network.wires_of(site) {
             if !self.network.is_open(wire, end) && self.network.is_open(wire, end.other()) {
                 let delay = self.network.latency();
@@ -424,13 +420,13 @@ impl Fabric {
         state.is_some_and(|state| self.network.is_cut(state.site(to.other()), state.site(to)))
     }
 
-    /// Nothing gets through in this direction from now on. Says whether it did.
+    /// Blocks a link. Returns false if it was already blocked.
     pub fn cut(&mut self, from: Site, to: Site) -> bool {
         self.network.cut.insert((from, to))
     }
 
-    /// What was held back in this direction arrives, and more gets through. Says whether it was cut.
-    pub fn mend(&mut self, from: Site, to: Site) -> bool {
+    /// Unblocks a link and delivers the held packets. Returns whether it was blocked.
+    pub fn heal(&mut self, from: Site, to: Site) -> bool {
         if !self.network.cut.remove(&(from, to)) {
             return false;
         }
@@ -439,17 +435,17 @@ impl Fabric {
                 continue;
             }
             let Some(state) = self.network.wires.get_mut(&wire) else { continue };
-            for parcel in std::mem::take(&mut state.towards(end).held) {
-                self.convey(wire, end, parcel);
+            for packet in std::mem::take(&mut state.towards(end).held) {
+                self.transmit(wire, end, packet);
             }
         }
         true
     }
 
-    /// Every link gets through again.
-    pub fn mend_all(&mut self) {
+    /// Unblocks all links.
+    pub fn heal_all(&mut self) {
         for (from, to) in self.network.cut.clone() {
-            self.mend(from, to);
+            self.heal(from, to);
         }
     }
 

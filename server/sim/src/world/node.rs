@@ -1,70 +1,67 @@
-//! A node: a machine, its clock, and the process on it, if one runs.
+//! A simulated node: a machine, its clock and its server process.
 //!
-//! Invariant: a process that stands still does nothing, and its machine goes on: what arrives waits, what the disk was
-//! given is done. Deliberately absent: what a process does.
+//! While the process is paused, input queues up and submitted disk operations still complete.
 
 use std::collections::BTreeSet;
 
 use lockstep_core::{Cell, Time};
-use lockstep_wal::Refusal;
+use lockstep_wal::RecoveryError;
 use lockstep_wal::memory::{Completion, Ticket};
 use lockstep_wire::CellId;
 
+use super::checker::Checkers;
 use super::clock::Clock;
-use super::judge::Judges;
 use super::machine::Machine;
 use super::plan::Plan;
 use super::process::Process;
-use super::schedule::{Event, Moment, Schedule};
+use super::schedule::{Event, Schedule, SimTime};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Node {
-    pub(super) place: usize,
+    pub(super) index: usize,
     pub(super) clock: Clock,
     pub(super) machine: Machine,
     pub(super) process: Option<Process>,
     pub(super) is_paused: bool,
-    pub(super) is_without_power: bool,
-    /// It is a spare that nobody has started yet.
+    pub(super) is_powered_off: bool,
+    /// A spare that has not been started yet.
     pub(super) is_spare: bool,
-    /// Cells that were born when this node's disk was lost: it is no member of them any more.
+    /// Cells that were already bootstrapped when the disk was wiped. The node cannot rejoin them.
     pub(super) lost_cells: BTreeSet<CellId>,
-    lives: u64,
-    next_turn: Option<Moment>,
-    late: Option<LateTurn>,
+    incarnations: u64,
+    next_iteration: Option<SimTime>,
+    stalled: Option<Stall>,
 }
 
-/// A turn that has begun and comes no further for a while.
+/// An iteration that stalled after reading the clock.
 #[derive(Clone, Copy, Debug)]
-struct LateTurn {
-    /// What it is about: it began with this.
-    began: TurnStart,
-    until: Moment,
+struct Stall {
+    start: IterationStart,
+    until: SimTime,
 }
 
-/// What a turn begins with: what the clock shows, and what has arrived by then.
+/// The clock reading and arrival count at the start of an iteration.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TurnStart {
+pub(super) struct IterationStart {
     pub(super) clock: Time,
-    /// Counted since the process began.
+    /// Counted from process start.
     pub(super) arrived: u64,
 }
 
 impl Node {
-    pub(super) fn new(plan: &Plan, place: usize, clock: Clock) -> Node {
+    pub(super) fn new(plan: &Plan, index: usize, clock: Clock) -> Node {
         Node {
-            place,
+            index,
             clock,
-            machine: Machine::new(plan, place),
+            machine: Machine::new(plan, index),
             process: None,
             is_paused: false,
-            is_without_power: false,
-            is_spare: place >= plan.started(),
+            is_powered_off: false,
+            is_spare: index >= plan.started(),
             lost_cells: BTreeSet::new(),
-            lives: 0,
-            next_turn: None,
-            late: None,
+            incarnations: 0,
+            next_iteration: None,
+            stalled: None,
         }
     }
 
@@ -72,104 +69,108 @@ impl Node {
         self.process.as_ref()?.cells().get(&cell)
     }
 
-    /// Starts the process over what the disk holds.
-    pub(super) fn start(&mut self, plan: &Plan, now: Moment, judges: &Judges) -> Result<(), Refusal> {
-        self.is_without_power = false;
-        self.lives += 1;
+    /// Recovers from disk and starts the process.
+    pub(super) fn start(
+        &mut self,
+        plan: &Plan,
+        now: SimTime,
+        checkers: &Checkers,
+    ) -> Result<(), RecoveryError> {
+        self.is_powered_off = false;
+        self.incarnations += 1;
         let local = Time(self.clock.read(now));
-        let mut process = Process::start(plan, (self.place, self.lives), local, (&mut self.machine, judges))?;
-        process.witness.lost_cells.clone_from(&self.lost_cells);
+        let mut process =
+            Process::start(plan, (self.index, self.incarnations), local, (&mut self.machine, checkers))?;
+        process.host_state.lost_cells.clone_from(&self.lost_cells);
         self.process = Some(process);
         Ok(())
     }
 
-    /// The process is gone; its machine lives. Says whether there was one.
+    /// Kills the process but not the machine. Returns whether it was running.
     pub(super) fn kill(&mut self) -> bool {
         let was_running = self.process.take().is_some();
         if was_running {
-            self.machine.disk.kill(&mut self.machine.chance);
+            self.machine.disk.kill(&mut self.machine.fault_rng);
         }
         self.forget_process();
         was_running
     }
 
-    /// The machine is gone, until it starts again.
     pub(super) fn lose_power(&mut self) {
         self.process = None;
-        self.is_without_power = true;
-        self.machine.disk.lose_power(&mut self.machine.chance);
+        self.is_powered_off = true;
+        self.machine.disk.lose_power(&mut self.machine.fault_rng);
         self.forget_process();
     }
 
     fn forget_process(&mut self) {
-        self.next_turn = None;
-        self.late = None;
+        self.next_iteration = None;
+        self.stalled = None;
     }
 
-    pub(super) fn on_disk_done(&mut self, life: u64, ticket: Ticket) -> Option<Completion> {
-        self.process.as_ref().filter(|process| process.witness.life == life)?;
-        Some(self.machine.disk.complete(ticket, &mut self.machine.chance))
+    pub(super) fn on_disk_done(&mut self, incarnation: u64, ticket: Ticket) -> Option<Completion> {
+        self.process.as_ref().filter(|process| process.host_state.incarnation == incarnation)?;
+        Some(self.machine.disk.complete(ticket, &mut self.machine.fault_rng))
     }
 
-    /// Whether its process does nothing for the time being.
-    pub(super) fn is_standing(&self) -> bool {
-        self.is_paused || self.late.is_some()
+    pub(super) fn is_stalled(&self) -> bool {
+        self.is_paused || self.stalled.is_some()
     }
 
-    pub(super) fn pause(&mut self, now: Moment, stops_clock: bool) {
+    pub(super) fn pause(&mut self, now: SimTime, stops_clock: bool) {
         self.is_paused = true;
         if stops_clock {
             self.clock.stop(now);
         }
     }
 
-    pub(super) fn resume(&mut self, now: Moment) {
+    pub(super) fn resume(&mut self, now: SimTime) {
         if std::mem::take(&mut self.is_paused) {
-            self.clock.go_on(now);
+            self.clock.resume(now);
         }
     }
 
-    /// A turn begins, reads the clock, and comes no further for so long. Says whether there was one to begin.
-    pub(super) fn begin_late_turn(&mut self, now: Moment, span: u64) -> bool {
-        if self.is_paused || self.process.is_none() || self.late.is_some() {
+    /// Starts an iteration that reads the clock and then stalls for `span`. Returns whether it could start.
+    pub(super) fn stall_iteration(&mut self, now: SimTime, span: u64) -> bool {
+        if self.is_paused || self.process.is_none() || self.stalled.is_some() {
             return false;
         }
-        self.late = Some(LateTurn { began: self.turn_start(now), until: now + span });
-        self.next_turn = None;
+        self.stalled = Some(Stall { start: self.iteration_start(now), until: now + span });
+        self.next_iteration = None;
         true
     }
 
-    /// Has the loop go around at a moment, if not before.
-    pub(super) fn turn_at(&mut self, at: Moment, schedule: &mut Schedule) {
+    /// Schedules an iteration at `at`, unless an earlier one is scheduled.
+    pub(super) fn schedule_iteration(&mut self, at: SimTime, schedule: &mut Schedule) {
         if self.process.is_none() || self.is_paused {
             return;
         }
-        let at = self.late.map_or(at, |late| at.max(late.until));
-        if self.next_turn.is_none_or(|next| at < next) {
-            self.next_turn = Some(at);
-            schedule.at(at, Event::Turn { node: self.place });
+        let at = self.stalled.map_or(at, |stalled| at.max(stalled.until));
+        if self.next_iteration.is_none_or(|next| at < next) {
+            self.next_iteration = Some(at);
+            schedule.at(at, Event::Iteration { node: self.index });
         }
     }
 
-    /// Whether the turn that was scheduled for this moment is still wanted.
-    pub(super) fn takes_turn(&mut self, now: Moment) -> bool {
-        if self.next_turn != Some(now) || self.process.is_none() {
+    /// Consumes the iteration scheduled for `now` and returns whether it should run.
+    pub(super) fn take_due_iteration(&mut self, now: SimTime) -> bool {
+        if self.next_iteration != Some(now) || self.process.is_none() {
             return false;
         }
-        self.next_turn = None;
+        self.next_iteration = None;
         !self.is_paused
     }
 
-    /// What the turn of this moment began with, perhaps a while ago.
-    pub(super) fn take_turn_start(&mut self, now: Moment) -> TurnStart {
-        match self.late.take() {
-            Some(late) => late.began,
-            None => self.turn_start(now),
+    /// Returns the start of the stalled iteration, or else of a new one.
+    pub(super) fn take_iteration_start(&mut self, now: SimTime) -> IterationStart {
+        match self.stalled.take() {
+            Some(stalled) => stalled.start,
+            None => self.iteration_start(now),
         }
     }
 
-    fn turn_start(&self, now: Moment) -> TurnStart {
+    fn iteration_start(&self, now: SimTime) -> IterationStart {
         let arrived = self.process.as_ref().map_or(0, Process::arrived);
-        TurnStart { clock: Time(self.clock.read(now)), arrived }
+        IterationStart { clock: Time(self.clock.read(now)), arrived }
     }
 }

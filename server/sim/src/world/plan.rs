@@ -1,247 +1,248 @@
-//! Everything about a run that its seed decides before it begins.
+//! The parameters of a run, generated from its seed.
 //!
-//! Invariant: swarm style, each run draws which faults exist at all, so that rare combinations meet. Deliberately
-//! absent: when faults come; that is drawn as the run goes.
+//! As in swarm testing, each run enables a random subset of faults, which makes rare combinations more
+//! likely. The nemesis decides their timing during the run.
 
 use lockstep_core::table::Limits;
-use lockstep_core::{APPLY_PER_TURN, CACHE_BYTES_MAX, CellConfig, Member, SNAPSHOT_SLICE_BYTES, Span};
+use lockstep_core::{APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, Member, SNAPSHOT_SLICE_BYTES, Span};
 use lockstep_wire::hello::Timing;
 use lockstep_wire::limit::NAME_BYTES_MAX;
-use lockstep_wire::{BirthId, CellId, ClusterId, Epoch, Incarnation, Name, NodeId, namespace_at_home};
+use lockstep_wire::{BootstrapId, CellId, ClusterId, Epoch, Incarnation, Name, NodeId, namespace_in_cell};
 
 use super::defect::Defect;
-use super::schedule::{MS, Moment};
-use crate::random::{Concern, Stream};
+use super::schedule::{MS, SimTime};
+use crate::random::{Purpose, RngStream};
 
-/// The timing of a node that is configured otherwise: twice its heartbeat is more than the others wait.
+/// Timing of a differently configured node. Two of its heartbeat intervals exceed the others' minimum
+/// election timeout.
 const SLOW_TIMING_MS: (u64, u64, u64) = (400, 900, 1_600);
 
-/// Which faults exist, and how often they come.
+/// The enabled faults and their frequency.
 #[derive(Clone, Debug, Default)]
 pub struct FaultPlan {
-    /// The mean time between two faults; without one there are none.
-    pub gap_mean: Option<Moment>,
-    /// Processes die, their machines live.
+    /// Mean time between faults. `None` disables them.
+    pub gap_mean: Option<SimTime>,
+    /// Server processes are killed.
     pub kills: bool,
     /// Machines lose power.
     pub power_losses: bool,
-    /// Processes or whole machines stand still for a while.
+    /// Processes or machines are paused.
     pub pauses: bool,
     /// Links are cut.
     pub cuts: bool,
     /// Connections are reset.
     pub resets: bool,
-    /// Disks are slow for a while.
+    /// Disks are temporarily slow.
     pub slow_disks: bool,
-    /// Clients die, and others come in their place.
+    /// Clients crash and restart.
     pub client_crashes: bool,
-    /// Clients stand still for a while.
+    /// Clients are paused.
     pub client_pauses: bool,
-    /// Processes stop in an orderly way.
+    /// Servers shut down gracefully.
     pub stops: bool,
-    /// A turn is late after it has read its clock.
-    pub late_turns: bool,
-    /// Links are slow for a while.
+    /// Iterations stall after reading the clock.
+    pub stalls: bool,
+    /// Links are temporarily slow.
     pub lags: bool,
-    /// Disks are full for a while.
+    /// Disks are temporarily full.
     pub full_disks: bool,
     /// Bits flip on the disks of a minority.
-    pub rot: bool,
-    /// Disks of a minority are lost and formatted anew.
+    pub corruption: bool,
+    /// Disks of a minority are wiped.
     pub wipes: bool,
-    /// Clocks change their rates.
+    /// Clock drift changes.
     pub clock_rates: bool,
-    /// Nodes take snapshots although their logs do not wish for any yet.
+    /// Snapshots are forced early.
     pub snapshots: bool,
-    /// They come thick and fast in the first moments, when cells are born.
-    pub births: bool,
-    /// An operator has leaders hand over.
+    /// A burst of faults hits the bootstrap.
+    pub bootstrap_faults: bool,
+    /// An operator requests leadership transfers.
     pub transfers: bool,
     /// The cluster is lost and restored from a backup.
     pub restores: bool,
 }
 
-/// What clients do.
+/// The client workload.
 #[derive(Clone, Debug)]
 pub struct Workload {
-    /// How many.
+    /// Number of clients.
     pub clients: usize,
-    /// Tasks in each client that act at the same time.
+    /// Concurrent tasks per client.
     pub tasks: usize,
-    /// Sessions of each client.
+    /// Sessions per client.
     pub sessions: usize,
-    /// Locks of each cell.
+    /// Locks per cell.
     pub names: usize,
-    /// The shortest and the longest TTL, in ms.
+    /// Minimum and maximum TTL.
     pub ttl_ms: (u32, u32),
-    /// The mean pause of a task between two things, in ns.
+    /// Mean pause between a task's operations, in ns.
     pub think_mean: u64,
-    /// The mean time for which a lock is held, in ns.
+    /// Mean hold time, in ns.
     pub hold_mean: u64,
-    /// How many in a hundred acquires are shared.
+    /// Percentage of acquires that are shared.
     pub shared_percent: u64,
-    /// How many in a hundred of the others are for a place of a semaphore.
+    /// Percentage of non-shared acquires that use a semaphore.
     pub permits_percent: u64,
-    /// Whether clients also do what operators do: take locks and sessions from others.
-    pub is_meddling: bool,
-    /// How many in a hundred acquires are withdrawn.
+    /// Whether clients revoke each other's holds and sessions.
+    pub revokes: bool,
+    /// Percentage of acquires that are cancelled.
     pub cancel_percent: u64,
-    /// How many in a hundred rounds of a task end its session.
+    /// Percentage of operations that close the session.
     pub close_percent: u64,
-    /// How many in a hundred rounds of a task only look at the lock.
+    /// Percentage of operations that are reads.
     pub read_percent: u64,
-    /// How many in a hundred holds are dropped by a cancel instead of released.
+    /// Percentage of holds ended by a cancel instead of a release.
     pub drop_percent: u64,
-    /// How many in a hundred rounds of a task are something out of the ordinary.
-    pub odd_percent: u64,
-    /// Names are prefixes of each other, or as long as they may be.
-    pub has_odd_names: bool,
+    /// Percentage of operations that are unusual or invalid.
+    pub edge_case_percent: u64,
+    /// Uses names that are prefixes of each other or have the maximum length.
+    pub has_edge_case_names: bool,
 }
 
-/// See the module.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// What everything is drawn from.
+    /// The seed of all RNG streams.
     pub seed: u64,
-    /// Servers; each has a replica of each cell.
+    /// Number of initial members. Each has a replica of every cell.
     pub nodes: usize,
-    /// Servers beside them that are not there when the cells are born: an operator has them join and changes the members.
+    /// Number of extra servers that the operator can add.
     pub spares: usize,
-    /// How many of them are started with the others all the same, and wait until they are added.
+    /// Number of spares that start with the initial members and wait to be added.
     pub early_spares: usize,
-    /// The mean time between two things that the operator does about the members.
-    pub operator_gap_mean: Moment,
-    /// Cells on one log.
+    /// Mean time between operator actions.
+    pub operator_gap_mean: SimTime,
+    /// Number of cells, which share one WAL.
     pub cells: u16,
-    /// Of the replicated tables.
+    /// Lock table limits.
     pub limits: Limits,
-    /// The mean of one way, in ns.
+    /// Mean one-way network latency, in ns.
     pub latency_mean: u64,
-    /// Pieces that are late, in a thousand.
+    /// Packets per thousand that are delayed by a retransmission.
     pub late_permille: u64,
-    /// The mean of a disk operation, in ns.
+    /// Mean disk latency, in ns.
     pub disk_latency_mean: u64,
-    /// Disk operations that fail, in a million.
+    /// Disk operations per million that fail.
     pub disk_error_ppm: u32,
-    /// Of the logs.
+    /// WAL segment size.
     pub segment_bytes: u64,
-    /// The most arrivals that a turn of a server hands out; the others wait for the next one.
+    /// Maximum number of arrivals delivered per iteration.
     pub arrivals_max: u64,
-    /// Bytes of entries that a replica keeps in memory for its followers.
+    /// Size of a replica's entry cache for followers.
     pub cache_bytes_max: usize,
-    /// What a replica applies in one turn at most.
-    pub apply_per_turn: usize,
-    /// What it makes of a snapshot in one go, in bytes.
+    /// Maximum apply work per iteration.
+    pub apply_per_iteration: usize,
+    /// Snapshot bytes serialized per slice.
     pub snapshot_slice_bytes: usize,
-    /// Heartbeat, shortest and longest election timeout, in ms.
+    /// Heartbeat interval, and minimum and maximum election timeout.
     pub timing_ms: (u64, u64, u64),
-    /// How many of the first nodes are configured otherwise already: their leaders would beat too seldom for the others.
+    /// The first `slow_nodes` nodes use a heartbeat interval that is too long for the others.
     pub slow_nodes: usize,
-    /// The greatest drift of a clock, in millionths.
+    /// Maximum clock drift.
     pub drift_ppm_max: u64,
-    /// What clients do.
+    /// The client workload.
     pub workload: Workload,
-    /// Clients that send what the client library never would.
-    pub forgers: usize,
-    /// Clients that watch all locks of a cell.
-    pub observers: usize,
-    /// What goes wrong.
+    /// Number of adversarial clients.
+    pub adversaries: usize,
+    /// Number of clients that watch all locks of a cell.
+    pub watchers: usize,
+    /// The enabled faults.
     pub faults: FaultPlan,
-    /// How long faults may come.
-    pub safety: Moment,
-    /// How many nodes at most, and never more than a minority, stay out of order to the end.
-    pub outcasts_max: usize,
-    /// The mean time between two faults in the first moments, where they come thick and fast.
-    pub birth_gap_mean: Moment,
-    /// The mean time after which a node starts for the first time.
+    /// Duration of the safety phase, in which faults are injected.
+    pub fault_duration: SimTime,
+    /// Maximum number of nodes that stay faulty in the liveness phase. Capped at a minority.
+    pub unhealed_max: usize,
+    /// Mean time between faults in the bootstrap burst.
+    pub bootstrap_gap_mean: SimTime,
+    /// Mean delay before a node's first start.
     pub start_mean: u64,
-    /// Whether the reference model may object; otherwise the other judges have to see for themselves.
-    pub is_model_asked: bool,
-    /// What the drivers do wrong on purpose.
+    /// Whether to compare with the reference model. Disabled to test the other oracles alone.
+    pub checks_model: bool,
+    /// A deliberate bug in the simulated host.
     pub defect: Option<Defect>,
 }
 
 impl Plan {
-    /// A plan with everything drawn.
-    pub fn drawn(seed: u64) -> Plan {
-        let mut stream = Stream::new(seed, Concern::Plan, 0);
-        let nodes = stream.one_of(&[1, 3, 3, 3, 5, 5, 5, 5]);
-        let cells = if stream.percent(30) { 2 } else { 1 };
-        let mut plan = Plan::quiet(seed);
+    /// Generates a random plan.
+    pub fn from_seed(seed: u64) -> Plan {
+        let mut rng = RngStream::new(seed, Purpose::Plan, 0);
+        let nodes = rng.one_of(&[1, 3, 3, 3, 5, 5, 5, 5]);
+        let cells = if rng.percent(30) { 2 } else { 1 };
+        let mut plan = Plan::fault_free(seed);
         plan.nodes = nodes;
         plan.cells = cells;
-        plan.latency_mean = stream.one_of(&[20_000, 100_000, 500_000, 5 * MS]);
-        plan.late_permille = stream.one_of(&[0, 0, 2, 20]);
-        plan.disk_latency_mean = stream.one_of(&[100_000, 300_000, 2 * MS, 10 * MS]);
-        plan.disk_error_ppm = stream.one_of(&[0, 0, 0, 20]);
-        plan.arrivals_max = stream.one_of(&[1, 4, u64::MAX]);
-        plan.drift_ppm_max = stream.one_of(&[0, 50, 500]);
-        plan.workload = Workload::drawn(&mut stream);
-        if stream.percent(40) {
-            plan.limits = tight_limits(&mut stream);
+        plan.latency_mean = rng.one_of(&[20_000, 100_000, 500_000, 5 * MS]);
+        plan.late_permille = rng.one_of(&[0, 0, 2, 20]);
+        plan.disk_latency_mean = rng.one_of(&[100_000, 300_000, 2 * MS, 10 * MS]);
+        plan.disk_error_ppm = rng.one_of(&[0, 0, 0, 20]);
+        plan.arrivals_max = rng.one_of(&[1, 4, u64::MAX]);
+        plan.drift_ppm_max = rng.one_of(&[0, 50, 500]);
+        plan.workload = Workload::random(&mut rng);
+        if rng.percent(40) {
+            plan.limits = tight_limits(&mut rng);
         }
-        plan.faults = FaultPlan::drawn(&mut stream);
-        plan.safety = stream.between(40, 80) * 1_000 * MS;
-        plan.cache_bytes_max = stream.one_of(&[CACHE_BYTES_MAX, 0, 0]);
-        plan.draw_rarities(&mut Stream::new(seed, Concern::Plan, 2));
-        let mut variety = Stream::new(seed, Concern::Variety, 0);
-        plan.workload.vary(&mut variety);
-        plan.forgers = variety.one_of(&[0, 0, 1, 2]);
-        plan.faults.transfers = plan.faults.gap_mean.is_some() && plan.nodes > 1 && variety.percent(30);
-        plan.draw_spares(&mut Stream::new(seed, Concern::Plan, 5));
-        plan.apply_per_turn =
-            Stream::new(seed, Concern::Plan, 6).one_of(&[APPLY_PER_TURN, APPLY_PER_TURN, 32, 2]);
+        plan.faults = FaultPlan::random(&mut rng);
+        plan.fault_duration = rng.between(40, 80) * 1_000 * MS;
+        plan.cache_bytes_max = rng.one_of(&[CACHE_BYTES_MAX, 0, 0]);
+        plan.draw_rare_features(&mut RngStream::new(seed, Purpose::Plan, 2));
+        let mut variety_rng = RngStream::new(seed, Purpose::Variety, 0);
+        plan.workload.vary(&mut variety_rng);
+        plan.adversaries = variety_rng.one_of(&[0, 0, 1, 2]);
+        plan.faults.transfers = plan.faults.gap_mean.is_some() && plan.nodes > 1 && variety_rng.percent(30);
+        plan.draw_spares(&mut RngStream::new(seed, Purpose::Plan, 5));
+        plan.apply_per_iteration =
+            RngStream::new(seed, Purpose::Plan, 6).one_of(&[APPLY_PER_ITERATION, APPLY_PER_ITERATION, 32, 2]);
         plan.snapshot_slice_bytes =
-            Stream::new(seed, Concern::Plan, 7).one_of(&[SNAPSHOT_SLICE_BYTES, 512, 64]);
-        plan.observers = Stream::new(seed, Concern::Plan, 10).one_of(&[0, 1, 1, 2]);
-        let mut timing = Stream::new(seed, Concern::Plan, 9);
+            RngStream::new(seed, Purpose::Plan, 7).one_of(&[SNAPSHOT_SLICE_BYTES, 512, 64]);
+        plan.watchers = RngStream::new(seed, Purpose::Plan, 10).one_of(&[0, 1, 1, 2]);
+        let mut timing = RngStream::new(seed, Purpose::Plan, 9);
         if timing.percent(10) {
-            plan.slow_nodes = timing.place(plan.nodes + 1);
+            plan.slow_nodes = timing.index(plan.nodes + 1);
         }
         plan
     }
 
-    /// What only some runs have.
-    fn draw_rarities(&mut self, stream: &mut Stream) {
-        if stream.percent(50) {
-            self.outcasts_max = stream.place(self.nodes / 2 + 1);
+    fn draw_rare_features(&mut self, rng: &mut RngStream) {
+        if rng.percent(50) {
+            self.unhealed_max = rng.index(self.nodes / 2 + 1);
         }
-        if stream.percent(5) {
-            self.cells = stream.one_of(&[3, 4]);
+        if rng.percent(5) {
+            self.cells = rng.one_of(&[3, 4]);
         }
-        if stream.percent(4) {
-            self.workload.crowd(stream);
+        if rng.percent(4) {
+            self.workload.use_many_clients(rng);
         }
         if self.faults.gap_mean.is_none() {
             return;
         }
-        self.faults.lags = stream.percent(30);
-        self.faults.full_disks = stream.percent(25);
-        self.faults.rot = stream.percent(25);
-        self.faults.wipes = stream.percent(20);
-        self.faults.clock_rates = self.drift_ppm_max > 0 && stream.percent(50);
-        self.faults.restores = Stream::new(self.seed, Concern::Plan, 4).percent(8);
-        self.faults.snapshots = self.faults.restores || Stream::new(self.seed, Concern::Plan, 3).percent(50);
-        if stream.percent(25) {
-            self.faults.births = true;
-            self.faults.wipes |= stream.percent(50);
-            self.birth_gap_mean = stream.one_of(&[10 * MS, 50 * MS, 200 * MS]);
-            self.start_mean = stream.one_of(&[0, 20 * MS, 300 * MS]);
+        self.faults.lags = rng.percent(30);
+        self.faults.full_disks = rng.percent(25);
+        self.faults.corruption = rng.percent(25);
+        self.faults.wipes = rng.percent(20);
+        self.faults.clock_rates = self.drift_ppm_max > 0 && rng.percent(50);
+        self.faults.restores = RngStream::new(self.seed, Purpose::Plan, 4).percent(8);
+        self.faults.snapshots =
+            self.faults.restores || RngStream::new(self.seed, Purpose::Plan, 3).percent(50);
+        if rng.percent(25) {
+            self.faults.bootstrap_faults = true;
+            self.faults.wipes |= rng.percent(50);
+            self.bootstrap_gap_mean = rng.one_of(&[10 * MS, 50 * MS, 200 * MS]);
+            self.start_mean = rng.one_of(&[0, 20 * MS, 300 * MS]);
         }
     }
 
-    /// Only few runs have an operator who changes the members: every one of them costs the time of a larger cluster.
-    fn draw_spares(&mut self, stream: &mut Stream) {
-        if stream.percent(12) && !self.faults.restores {
-            self.spares = stream.place(if self.nodes == 5 { 2 } else { 4 }) + 1;
-            let mut early = Stream::new(self.seed, Concern::Plan, 8);
-            self.early_spares = if early.percent(40) { early.place(self.spares) + 1 } else { 0 };
-            self.operator_gap_mean = stream.one_of(&[500 * MS, 1_500 * MS, 4_000 * MS]);
+    /// Only a few runs change membership, because larger clusters are slower to simulate.
+    fn draw_spares(&mut self, rng: &mut RngStream) {
+        if rng.percent(12) && !self.faults.restores {
+            self.spares = rng.index(if self.nodes == 5 { 2 } else { 4 }) + 1;
+            let mut early = RngStream::new(self.seed, Purpose::Plan, 8);
+            self.early_spares = if early.percent(40) { early.index(self.spares) + 1 } else { 0 };
+            self.operator_gap_mean = rng.one_of(&[500 * MS, 1_500 * MS, 4_000 * MS]);
         }
     }
 
-    /// Three servers, a few clients, and nothing that goes wrong.
-    pub fn quiet(seed: u64) -> Plan {
+    /// A plan with three servers, a few clients and no faults.
+    pub fn fault_free(seed: u64) -> Plan {
         Plan {
             seed,
             nodes: 3,
@@ -257,89 +258,87 @@ impl Plan {
             segment_bytes: 512 * 1024,
             arrivals_max: u64::MAX,
             cache_bytes_max: CACHE_BYTES_MAX,
-            apply_per_turn: APPLY_PER_TURN,
+            apply_per_iteration: APPLY_PER_ITERATION,
             snapshot_slice_bytes: SNAPSHOT_SLICE_BYTES,
             timing_ms: (50, 500, 1_000),
             slow_nodes: 0,
             drift_ppm_max: 0,
-            workload: Workload::few(),
-            forgers: 0,
-            observers: 0,
+            workload: Workload::small(),
+            adversaries: 0,
+            watchers: 0,
             faults: FaultPlan::default(),
-            safety: 20_000 * MS,
-            outcasts_max: 0,
+            fault_duration: 20_000 * MS,
+            unhealed_max: 0,
             start_mean: 0,
-            birth_gap_mean: 50 * MS,
-            is_model_asked: true,
+            bootstrap_gap_mean: 50 * MS,
+            checks_model: true,
             defect: None,
         }
     }
 
-    /// Servers that are started at the beginning.
+    /// Number of servers that start at the beginning of the run.
     pub fn started(&self) -> usize {
         self.nodes + self.early_spares.min(self.spares)
     }
 
-    /// Machines for servers, those included that are not there at first.
-    pub fn places(&self) -> usize {
+    /// Number of servers, including spares.
+    pub fn nodes_total(&self) -> usize {
         self.nodes + self.spares
     }
 
-    /// How a node is called.
-    pub fn node_id(place: usize) -> NodeId {
-        NodeId(u16::try_from(place + 1).expect("nodes are few"))
+    /// Converts a node index to its id.
+    pub fn node_id(index: usize) -> NodeId {
+        NodeId(u16::try_from(index + 1).expect("node id fits in u16"))
     }
 
-    /// Where a node serves clients.
-    pub fn address(place: usize) -> String {
-        format!("node-{}", place + 1)
+    /// The address of a node.
+    pub fn address(index: usize) -> String {
+        format!("node-{}", index + 1)
     }
 
-    /// Where it serves clients after so many moves: another name of the same machine.
-    pub(super) fn address_after(place: usize, moves: u64) -> String {
-        format!("{}:{moves}", Plan::address(place))
+    /// An alias of the node's address, for address changes.
+    pub(super) fn address_after(index: usize, moves: u64) -> String {
+        format!("{}:{moves}", Plan::address(index))
     }
 
-    /// The node that serves clients at an address.
-    pub fn place_of(address: &str) -> Option<usize> {
+    /// Parses an address into a node index.
+    pub fn node_index(address: &str) -> Option<usize> {
         let name = address.split(':').next().unwrap_or_default();
         name.strip_prefix("node-")?.parse::<usize>().ok()?.checked_sub(1)
     }
 
-    /// The cell that a client deals with, by its number.
+    /// The cell that a client uses.
     pub(super) fn cell_of(&self, client: usize) -> CellId {
-        CellId(u16::try_from(client).expect("clients are few") % self.cells)
+        CellId(u16::try_from(client).expect("client index fits in u16") % self.cells)
     }
 
-    /// How its clients call the locks of a cell.
     pub(super) fn names(&self, cell: CellId) -> Names {
-        let away = (self.cells > 1).then(|| CellId((cell.0 + 1) % self.cells));
+        let foreign = (self.cells > 1).then(|| CellId((cell.0 + 1) % self.cells));
         Names {
             cells: self.cells,
-            home: namespace_at_home("sim", cell, self.cells),
-            away: away.map(|away| namespace_at_home("sim", away, self.cells)),
-            has_odd: self.workload.has_odd_names,
+            namespace: namespace_in_cell("sim", cell, self.cells),
+            foreign: foreign.map(|foreign| namespace_in_cell("sim", foreign, self.cells)),
+            has_edge_cases: self.workload.has_edge_case_names,
         }
     }
 
-    /// The place of a forger: behind the clients and the visitors of the cells.
-    pub(super) fn forger_place(&self, number: usize) -> usize {
+    /// Adversaries are numbered after the clients and probes.
+    pub(super) fn adversary_index(&self, number: usize) -> usize {
         self.workload.clients + usize::from(self.cells) + number
     }
 
-    /// The place of an observer: behind the forgers.
-    pub(super) fn observer_place(&self, number: usize) -> usize {
-        self.forger_place(self.forgers) + number
+    /// Watchers are numbered after the adversaries.
+    pub(super) fn watcher_index(&self, number: usize) -> usize {
+        self.adversary_index(self.adversaries) + number
     }
 
     pub(super) fn cluster(&self) -> ClusterId {
-        ClusterId(Stream::new(self.seed, Concern::Identity, u64::MAX).bytes_16())
+        ClusterId(RngStream::new(self.seed, Purpose::Identity, u64::MAX).bytes_16())
     }
 
-    /// How patient a node is.
-    pub(super) fn timing(&self, place: usize) -> Timing {
-        let ms = |ms: u64| u32::try_from(ms).expect("nobody waits for weeks");
-        let (heartbeat, election_min, election_max) = match place < self.slow_nodes {
+    pub(super) fn timing(&self, index: usize) -> Timing {
+        let ms = |ms: u64| u32::try_from(ms).expect("timeout fits in u32");
+        let (heartbeat, election_min, election_max) = match index < self.slow_nodes {
             true => SLOW_TIMING_MS,
             false => self.timing_ms,
         };
@@ -350,40 +349,45 @@ impl Plan {
         }
     }
 
-    pub(super) fn cell_configs(&self, place: usize, life: u64, incarnation: Incarnation) -> Vec<CellConfig> {
+    pub(super) fn cell_configs(
+        &self,
+        index: usize,
+        process_incarnation: u64,
+        incarnation: Incarnation,
+    ) -> Vec<CellConfig> {
         let members: Vec<Member> = (0..self.nodes)
-            .map(|place| Member {
-                node: Plan::node_id(place),
-                client_address: Plan::address(place),
-                peer_address: Plan::address(place),
+            .map(|index| Member {
+                node: Plan::node_id(index),
+                client_address: Plan::address(index),
+                peer_address: Plan::address(index),
             })
             .collect();
-        let Timing { heartbeat_ms, election_ms_min, election_ms_max } = self.timing(place);
+        let Timing { heartbeat_ms, election_ms_min, election_ms_max } = self.timing(index);
         let span = |ms: u32| Span::from_ms(u64::from(ms));
         (0..self.cells)
             .map(|cell| {
-                let number = (place as u64) << 40 | life << 16 | u64::from(cell) | 1 << 63;
-                let mut stream = Stream::new(self.seed, Concern::Identity, number);
+                let number = (index as u64) << 40 | process_incarnation << 16 | u64::from(cell) | 1 << 63;
+                let mut rng = RngStream::new(self.seed, Purpose::Identity, number);
                 CellConfig {
                     cell: CellId(cell),
                     cells: self.cells,
                     shards: 1,
-                    node: Plan::node_id(place),
+                    node: Plan::node_id(index),
                     members: members.clone(),
                     is_joining: false,
                     incarnation,
-                    birth_id: BirthId(stream.bytes_16()),
+                    bootstrap_id: BootstrapId(rng.bytes_16()),
                     epoch: Epoch(0),
                     limits: self.limits,
                     heartbeat: span(heartbeat_ms),
                     election_min: span(election_ms_min),
                     election_max: span(election_ms_max),
-                    round_pace: Span::from_ms(3),
-                    preference: Span::from_ms(if self.faults.transfers { 4_000 } else { 0 }),
+                    round_interval: Span::from_ms(3),
+                    rebalance_delay: Span::from_ms(if self.faults.transfers { 4_000 } else { 0 }),
                     cache_bytes_max: self.cache_bytes_max,
-                    apply_per_turn: self.apply_per_turn,
+                    apply_per_iteration: self.apply_per_iteration,
                     snapshot_slice_bytes: self.snapshot_slice_bytes,
-                    seed: stream.next_u64(),
+                    seed: rng.next_u64(),
                 }
             })
             .collect()
@@ -391,7 +395,7 @@ impl Plan {
 }
 
 impl Workload {
-    fn few() -> Workload {
+    fn small() -> Workload {
         Workload {
             clients: 4,
             tasks: 2,
@@ -402,89 +406,88 @@ impl Workload {
             hold_mean: 100 * MS,
             shared_percent: 30,
             permits_percent: 0,
-            is_meddling: false,
+            revokes: false,
             cancel_percent: 10,
             close_percent: 2,
             read_percent: 10,
             drop_percent: 10,
-            odd_percent: 10,
-            has_odd_names: false,
+            edge_case_percent: 10,
+            has_edge_case_names: false,
         }
     }
 
-    fn drawn(stream: &mut Stream) -> Workload {
-        let ttl_ms_min = stream.one_of(&[1_000, 1_000, 2_000, 5_000]);
+    fn random(rng: &mut RngStream) -> Workload {
+        let ttl_ms_min = rng.one_of(&[1_000, 1_000, 2_000, 5_000]);
         Workload {
-            clients: stream.place(10) + 1,
-            tasks: stream.place(4) + 1,
-            sessions: stream.place(2) + 1,
-            names: stream.place(4) + 1,
+            clients: rng.index(10) + 1,
+            tasks: rng.index(4) + 1,
+            sessions: rng.index(2) + 1,
+            names: rng.index(4) + 1,
             ttl_ms: (ttl_ms_min, ttl_ms_min * 2),
-            think_mean: stream.one_of(&[20 * MS, 100 * MS, 1_000 * MS]),
-            hold_mean: stream.one_of(&[5 * MS, 50 * MS, 500 * MS, 3_000 * MS]),
-            shared_percent: stream.one_of(&[0, 30, 70]),
+            think_mean: rng.one_of(&[20 * MS, 100 * MS, 1_000 * MS]),
+            hold_mean: rng.one_of(&[5 * MS, 50 * MS, 500 * MS, 3_000 * MS]),
+            shared_percent: rng.one_of(&[0, 30, 70]),
             permits_percent: 0,
-            is_meddling: true,
-            cancel_percent: stream.one_of(&[0, 10, 40]),
-            close_percent: stream.one_of(&[0, 2, 10]),
-            read_percent: stream.one_of(&[0, 10, 30]),
+            revokes: true,
+            cancel_percent: rng.one_of(&[0, 10, 40]),
+            close_percent: rng.one_of(&[0, 2, 10]),
+            read_percent: rng.one_of(&[0, 10, 30]),
             drop_percent: 0,
-            odd_percent: 0,
-            has_odd_names: false,
+            edge_case_percent: 0,
+            has_edge_case_names: false,
         }
     }
 
-    fn vary(&mut self, stream: &mut Stream) {
-        self.drop_percent = stream.one_of(&[0, 20, 50]);
-        self.odd_percent = stream.one_of(&[0, 10, 30]);
-        self.has_odd_names = stream.percent(50);
-        self.permits_percent = stream.one_of(&[0, 30, 90]);
+    fn vary(&mut self, rng: &mut RngStream) {
+        self.drop_percent = rng.one_of(&[0, 20, 50]);
+        self.edge_case_percent = rng.one_of(&[0, 10, 30]);
+        self.has_edge_case_names = rng.percent(50);
+        self.permits_percent = rng.one_of(&[0, 30, 90]);
     }
 
-    /// Many clients, each of which does little, so that a run stays affordable.
-    fn crowd(&mut self, stream: &mut Stream) {
-        self.clients = stream.place(31) + 20;
+    /// Uses many clients, mostly idle to keep the run fast.
+    fn use_many_clients(&mut self, rng: &mut RngStream) {
+        self.clients = rng.index(31) + 20;
         self.tasks = self.tasks.min(2);
         self.sessions = 1;
         self.ttl_ms = (5_000, 10_000);
-        self.think_mean = stream.one_of(&[1_000 * MS, 3_000 * MS]);
+        self.think_mean = rng.one_of(&[1_000 * MS, 3_000 * MS]);
     }
 }
 
-/// How the locks are called that the clients of a cell use.
+/// The lock names that a cell's clients use.
 #[derive(Clone, Debug)]
 pub(super) struct Names {
     cells: u16,
-    /// A namespace that has its home in the cell.
-    pub(super) home: String,
-    /// One of another cell, if there is any: what is in it is refused.
-    away: Option<String>,
-    /// See [`Workload::has_odd_names`].
-    has_odd: bool,
+    /// A namespace owned by the cell.
+    pub(super) namespace: String,
+    /// A namespace owned by another cell, if there is one.
+    foreign: Option<String>,
+    /// See [`Workload::has_edge_case_names`].
+    has_edge_cases: bool,
 }
 
 impl Names {
-    /// A lock, by its number.
     pub(super) fn name(&self, number: usize) -> String {
-        self.inside(&self.home, number)
+        self.name_in(&self.namespace, number)
     }
 
-    /// The cell in which a lock has its home.
-    pub(super) fn home_of(&self, name: &str) -> CellId {
-        Name::parse(name).expect("only what is a name is ever granted").home(self.cells)
+    /// The cell that owns `name`.
+    pub(super) fn cell_of(&self, name: &str) -> CellId {
+        Name::parse(name).expect("granted names are valid").cell(self.cells)
     }
 
-    /// A lock of another cell.
+    /// A name owned by another cell.
     pub(super) fn foreign(&self, number: usize) -> Option<String> {
-        self.away.as_ref().map(|away| self.inside(away, number))
+        self.foreign.as_ref().map(|foreign| self.name_in(foreign, number))
     }
 
-    fn inside(&self, namespace: &str, number: usize) -> String {
+    fn name_in(&self, namespace: &str, number: usize) -> String {
         let lock = match number {
-            0 if self.has_odd => "job".to_owned(),
-            1 if self.has_odd => "job1".to_owned(),
-            2 if self.has_odd => "job/1".to_owned(),
-            3 if self.has_odd => "n".repeat(NAME_BYTES_MAX - "/ls//".len() - namespace.len()),
+            0 if self.has_edge_cases => "job".to_owned(),
+            1 if self.has_edge_cases => "job1".to_owned(),
+            2 if self.has_edge_cases => "job/1".to_owned(),
+            3 if self.has_edge_cases => "n".repeat(NAME_BYTES_MAX - "/ls//".len() - namespace.len()),
             _ => number.to_string(),
         };
         format!("/ls/{namespace}/{lock}")
@@ -492,30 +495,30 @@ impl Names {
 }
 
 impl FaultPlan {
-    fn drawn(stream: &mut Stream) -> FaultPlan {
-        if stream.percent(5) {
+    fn random(rng: &mut RngStream) -> FaultPlan {
+        if rng.percent(5) {
             return FaultPlan::default();
         }
         FaultPlan {
-            gap_mean: Some(stream.one_of(&[300 * MS, 1_000 * MS, 1_000 * MS, 4_000 * MS])),
-            kills: stream.percent(50),
-            power_losses: stream.percent(50),
-            pauses: stream.percent(50),
-            cuts: stream.percent(60),
-            resets: stream.percent(50),
-            slow_disks: stream.percent(40),
-            client_crashes: stream.percent(40),
-            client_pauses: stream.percent(50),
-            stops: stream.percent(30),
-            late_turns: stream.percent(40),
+            gap_mean: Some(rng.one_of(&[300 * MS, 1_000 * MS, 1_000 * MS, 4_000 * MS])),
+            kills: rng.percent(50),
+            power_losses: rng.percent(50),
+            pauses: rng.percent(50),
+            cuts: rng.percent(60),
+            resets: rng.percent(50),
+            slow_disks: rng.percent(40),
+            client_crashes: rng.percent(40),
+            client_pauses: rng.percent(50),
+            stops: rng.percent(30),
+            stalls: rng.percent(40),
             ..FaultPlan::default()
         }
     }
 }
 
-/// Limits that ordinary traffic meets.
-fn tight_limits(stream: &mut Stream) -> Limits {
-    let mut small = |low: u64, high: u64| u32::try_from(stream.between(low, high)).expect("small");
+/// Limits low enough for the workload to reach.
+fn tight_limits(rng: &mut RngStream) -> Limits {
+    let mut small = |low: u64, high: u64| u32::try_from(rng.between(low, high)).expect("small");
     Limits {
         holders_per_lock_max: small(2, 6),
         waiters_per_lock_max: small(2, 10),

@@ -1,39 +1,39 @@
-//! A server process: the real shard, on a simulated machine.
-//!
-//! Invariant: what a shard does is decided by `lockstep_shard`, as in a server; here are its start, its turns, and what an
-//! operator asks of it. Deliberately absent: how its wishes are carried out (see `host`), and faults, which come from outside.
+//! A simulated server process: startup, event loop and operator requests for a production shard. `host`
+//! executes its I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_core::hello::Identity;
 use lockstep_core::{Cell, ConnectionId, Input, Time};
-use lockstep_shard::{Complaint, End, Event, Recovery, RecoveryError, Shard, ShardConfig, load_guess};
+use lockstep_shard::{
+    Event, Recovery, Shard, ShardConfig, ShardExit, ShardRecoveryError, UnusableSnapshot, load_candidate,
+};
 use lockstep_wal::disk::{DiskDone, DiskError, ShardId};
 use lockstep_wal::memory::Completion;
-use lockstep_wal::{Failure, Inspection, Refusal, claim};
+use lockstep_wal::{Failure, Inspection, RecoveryError, lock_directory};
 use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Correlation, NodeId};
 
+use super::checker::Checkers;
 use super::defect::Defect;
-use super::host::{SimulatedHost, Witness};
-use super::judge::Judges;
+use super::host::{HostState, SimulatedHost};
 use super::machine::Machine;
-use super::network::{Door, Fabric, WireId};
-use super::node::TurnStart;
+use super::network::{Fabric, Listener, WireId};
+use super::node::IterationStart;
 use super::plan::Plan;
 use crate::mark::Mark;
 
-/// The connection that an operator asks on; no shard numbers one so.
-pub(super) const OPERATOR: ConnectionId = ConnectionId(u64::MAX);
-/// Uncovered entries of a shard that make a snapshot due: few, so that runs have often so many.
+/// A reserved connection id for leadership transfer requests.
+pub(super) const TRANSFER_CONNECTION: ConnectionId = ConnectionId(u64::MAX);
+/// Entries per shard that trigger a snapshot. Low, so that runs often reach it.
 const UNCOVERED_ENTRIES_MAX: u64 = 2_048;
-/// Connections that a process takes: more than there are ever.
+/// High enough to never be reached.
 const CONNECTIONS_MAX: usize = 10_000;
 
-/// Something that waits to be handed to the process.
+/// A network or disk event for a process.
 #[derive(Debug)]
 pub(super) enum Arrival {
-    Accepted { wire: WireId, door: Door },
+    Accepted { wire: WireId, listener: Listener },
     Connected { wire: WireId },
     Refused { wire: WireId },
     Closed { wire: WireId },
@@ -41,245 +41,244 @@ pub(super) enum Arrival {
     Disk(Completion),
 }
 
-/// What a process needs of the world during a turn.
-pub(super) struct Surroundings<'a> {
+/// The parts of the world that a process uses.
+pub(super) struct NodeEnv<'a> {
     pub(super) fabric: &'a mut Fabric,
-    pub(super) judges: &'a mut Judges,
+    pub(super) checkers: &'a mut Checkers,
     pub(super) machine: &'a mut Machine,
 }
 
-/// How a turn ended.
 #[derive(Debug)]
-pub(super) struct TurnEnd {
-    /// When the next one is due on the node's clock.
-    pub(super) due: Time,
-    /// Another one is wanted at once.
+pub(super) struct IterationEnd {
+    /// The time of the next iteration, on the node's clock.
+    pub(super) deadline: Time,
+    /// Another iteration must run immediately.
     pub(super) is_unfinished: bool,
-    /// The process has ended.
-    pub(super) is_over: bool,
+    pub(super) has_exited: bool,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Process {
-    pub(super) witness: Witness,
-    /// The log as the start has found it.
-    pub(super) found: Inspection,
-    /// What was wrong with snapshots that count.
-    pub(super) complaints: Vec<Complaint>,
+    pub(super) host_state: HostState,
+    /// The state of the WAL at startup.
+    pub(super) recovered: Inspection,
+    /// Recorded snapshots that failed to load.
+    pub(super) snapshot_errors: Vec<UnusableSnapshot>,
     shard: Shard<WireId>,
     defect: Option<Defect>,
-    /// The most arrivals that one turn hands out.
+    /// Maximum number of arrivals delivered per iteration.
     arrivals_max: u64,
-    is_over: bool,
+    has_exited: bool,
 }
 
 impl Process {
-    /// Starts over what the disk holds.
+    /// Recovers from disk and creates the shard.
     ///
     /// # Errors
-    /// Why the disk or its log cannot be used.
+    ///
+    /// Fails if the disk or its WAL is unusable.
     pub(super) fn start(
         plan: &Plan,
-        (place, life): (usize, u64),
+        (index, incarnation): (usize, u64),
         now: Time,
-        (machine, judges): (&mut Machine, &Judges),
-    ) -> Result<Process, Refusal> {
+        (machine, checkers): (&mut Machine, &Checkers),
+    ) -> Result<Process, RecoveryError> {
         let salt = machine.identity.next_u64();
         let disk = &mut machine.disk;
-        let superblock = claim(disk)?;
-        let mut configs = plan.cell_configs(place, life, superblock.incarnation);
-        configs.iter_mut().for_each(|config| judges.direct(plan, place, config));
+        let superblock = lock_directory(disk)?;
+        let mut configs = plan.cell_configs(index, incarnation, superblock.incarnation);
+        configs.iter_mut().for_each(|config| checkers.configure_joiner(plan, index, config));
         let cells: Vec<CellId> = configs.iter().map(|config| config.cell).collect();
-        let mut witness = Witness::new(plan, place, life, &cells);
+        let mut host_state = HostState::new(plan, index, incarnation, &cells);
         let shard = ShardId(0);
         let unreadable = |error| match error {
-            RecoveryError::Refused(refusal) => refusal,
-            RecoveryError::StrangeCell { .. } => panic!("{error}"),
+            ShardRecoveryError::Wal(cause) => cause,
+            ShardRecoveryError::UnknownCell { .. } => panic!("{error}"),
         };
-        let mut recovery = Recovery::new(&configs, disk).expect("the disk's own list needs no read");
-        let guesses = recovery.guesses().iter();
-        let loaded = guesses.filter_map(|guess| Some((guess.cell, load_guess(disk, guess)?))).collect();
-        let (mut log, found) = recovery
-            .read_log(disk, &superblock, (shard, salt), &mut |record| witness.on_found(record, judges))
+        let mut recovery = Recovery::new(&configs, disk).expect("listing a memory disk cannot fail");
+        let guesses = recovery.candidates().iter();
+        let loaded = guesses.filter_map(|guess| Some((guess.cell, load_candidate(disk, guess)?))).collect();
+        let (mut log, recovered) = recovery
+            .read_log(disk, &superblock, (shard, salt), &mut |record| {
+                host_state.on_recovered_record(record, checkers)
+            })
             .map_err(unreadable)?;
-        let (restores, complaints) =
+        let (restores, snapshot_errors) =
             recovery.finish(disk, &superblock, (shard, &mut log), loaded).map_err(unreadable)?;
         let config = ShardConfig {
             shard: 0,
             identity: Identity {
                 cluster: plan.cluster(),
-                node: Plan::node_id(place),
+                node: Plan::node_id(index),
                 incarnation: superblock.incarnation,
                 cells: plan.cells,
                 shards: 1,
-                timing: plan.timing(place),
+                timing: plan.timing(index),
             },
-            peer_address: Plan::address(place),
+            peer_address: Plan::address(index),
             connections_max: CONNECTIONS_MAX,
             uncovered_entries_max: UNCOVERED_ENTRIES_MAX,
         };
         Ok(Process {
-            witness,
-            found,
-            complaints,
+            host_state,
+            recovered,
+            snapshot_errors,
             shard: Shard::new(config, (log, restores), configs, now),
             defect: plan.defect,
             arrivals_max: plan.arrivals_max,
-            is_over: false,
+            has_exited: false,
         })
     }
 
-    /// Its replicas.
     pub(super) fn cells(&self) -> &BTreeMap<CellId, Cell> {
         self.shard.cells()
     }
 
-    /// Something has come; the next turns hand it out.
-    pub(super) fn take_in(&mut self, arrival: Arrival, clock: Time) {
-        self.witness.inbox.push_back((arrival, clock));
+    pub(super) fn enqueue(&mut self, arrival: Arrival, clock: Time) {
+        self.host_state.inbox.push_back((arrival, clock));
     }
 
-    /// What has come so far, handed out or not.
+    /// Total number of arrivals, delivered or not.
     pub(super) fn arrived(&self) -> u64 {
-        self.witness.arrived()
+        self.host_state.arrived()
     }
 
-    /// Whether an orderly stop has begun.
     pub(super) fn is_stopping(&self) -> bool {
         self.shard.is_stopping()
     }
 
-    /// Why its log has stopped, if it has.
+    /// The error that stopped the WAL, if any.
     pub(super) fn failure(&self) -> Option<Failure> {
         self.shard.log().failure()
     }
 
-    /// One turn of the loop: it hands out what had come when its clock was read.
-    pub(super) fn turn(&mut self, start: TurnStart, around: &mut Surroundings<'_>) -> TurnEnd {
-        let outcome = if self.is_over { Ok(true) } else { self.take_turn(start, around) };
-        self.is_over |= outcome != Ok(false);
-        if self.witness.has_lost_write && !self.is_over {
-            around.judges.on_failure_ignored(self.witness.node);
+    /// Runs one event-loop iteration with the input that arrived before its clock reading.
+    pub(super) fn run_iteration(&mut self, start: IterationStart, env: &mut NodeEnv<'_>) -> IterationEnd {
+        let outcome = if self.has_exited { Ok(true) } else { self.drive_shard(start, env) };
+        self.has_exited |= outcome != Ok(false);
+        if self.host_state.has_lost_write && !self.has_exited {
+            env.checkers.on_failure_ignored(self.host_state.node);
         }
-        if outcome == Ok(true) && self.has_handed_over() {
-            around.judges.set(Mark::OfficeHandedOver);
+        if outcome == Ok(true) && self.has_transferred() {
+            env.checkers.hit(Mark::TransferredOnShutdown);
         }
-        let is_unfinished = self.witness.is_unfinished();
-        let host = SimulatedHost { witness: &mut self.witness, around, now: start.clock };
-        TurnEnd { due: self.shard.deadline(&host), is_unfinished, is_over: self.is_over }
+        let is_unfinished = self.host_state.is_unfinished();
+        let host = SimulatedHost { host_state: &mut self.host_state, env, now: start.clock };
+        IterationEnd { deadline: self.shard.deadline(&host), is_unfinished, has_exited: self.has_exited }
     }
 
-    fn take_turn(&mut self, start: TurnStart, around: &mut Surroundings<'_>) -> Result<bool, End> {
+    fn drive_shard(&mut self, start: IterationStart, env: &mut NodeEnv<'_>) -> Result<bool, ShardExit> {
         let now = start.clock;
         let shard = &mut self.shard;
-        let mut host = SimulatedHost { witness: &mut self.witness, around, now };
-        shard.make_slice(now, &mut host)?;
-        shard.begin(now);
+        let mut host = SimulatedHost { host_state: &mut self.host_state, env, now };
+        shard.run_slice(now, &mut host)?;
+        shard.begin_iteration(now);
         let end = match self.defect {
-            Some(Defect::ClockBeforeArrivals) => host.witness.arrived(),
-            Some(Defect::ClientClockStands) | None => start.arrived,
+            Some(Defect::ClockBeforeArrivals) => host.host_state.arrived(),
+            Some(Defect::ClientClockStops) | None => start.arrived,
         };
-        let end = end.min(host.witness.handed_out.saturating_add(self.arrivals_max));
-        for event in std::mem::take(&mut host.witness.finished) {
+        let end = end.min(host.host_state.delivered.saturating_add(self.arrivals_max));
+        for event in std::mem::take(&mut host.host_state.completions) {
             shard.on_event(event, &mut host)?;
         }
-        while host.witness.handed_out < end
-            && let Some((arrival, _)) = host.witness.inbox.pop_front()
+        while host.host_state.delivered < end
+            && let Some((arrival, _)) = host.host_state.inbox.pop_front()
         {
-            host.witness.handed_out += 1;
+            host.host_state.delivered += 1;
             match arrival {
                 Arrival::Disk(completion) => {
                     let DiskDone { op, result } = completion.done();
-                    host.witness.on_disk_done(op, matches!(result, Err(DiskError::Io(_))));
+                    host.host_state.on_disk_done(op, matches!(result, Err(DiskError::Io(_))));
                     shard.on_disk_done(DiskDone { op, result });
                 }
-                Arrival::Accepted { wire, door } => {
-                    shard.on_event(Event::Accepted { port: door.port(), socket: wire }, &mut host)?;
+                Arrival::Accepted { wire, listener } => {
+                    shard.on_event(Event::Accepted { port: listener.port(), socket: wire }, &mut host)?;
                 }
                 Arrival::Connected { wire } => {
-                    if let Some(id) = host.witness.connection(wire) {
+                    if let Some(id) = host.host_state.connection(wire) {
                         shard.on_event(Event::Connected { id }, &mut host)?;
                     }
                 }
                 Arrival::Refused { wire } => {
-                    if let Some(id) = host.witness.connection(wire) {
-                        let error = "nobody listens there".to_owned();
+                    if let Some(id) = host.host_state.connection(wire) {
+                        let error = "connection refused".to_owned();
                         shard.on_event(Event::DialFailed { id, error, is_refused: true }, &mut host)?;
                     }
                 }
                 Arrival::Closed { wire } => {
-                    if let Some(id) = host.witness.connection(wire) {
-                        shard.on_event(Event::Ended { id }, &mut host)?;
+                    if let Some(id) = host.host_state.connection(wire) {
+                        shard.on_event(Event::Disconnected { id }, &mut host)?;
                     }
                 }
                 Arrival::Bytes { wire, bytes } => {
-                    if let Some(id) = host.witness.connection(wire) {
-                        shard.on_event(Event::Received { id, bytes: &bytes, goes_on: true }, &mut host)?;
+                    if let Some(id) = host.host_state.connection(wire) {
+                        shard.on_event(
+                            Event::Received { id, bytes: &bytes, is_still_reading: true },
+                            &mut host,
+                        )?;
                     }
                 }
             }
         }
-        shard.end(&mut host)
+        shard.end_iteration(&mut host)
     }
 
-    /// Whether it led when its stop began, and others lead now.
-    fn has_handed_over(&self) -> bool {
-        let node = self.witness.node;
+    /// Whether the node was a leader when shutdown began and other nodes now lead all cells.
+    fn has_transferred(&self) -> bool {
+        let node = self.host_state.node;
         let is_led_by_another = |cell: &Cell| cell.raft().leader().is_some_and(|leader| leader != node);
-        self.witness.led_when_stopped && self.cells().values().all(is_led_by_another)
+        self.host_state.led_when_stopped && self.cells().values().all(is_led_by_another)
     }
 
-    /// Has the shard do something between two turns.
-    fn act(
+    /// Runs `action` on the shard between iterations.
+    fn with_shard(
         &mut self,
         now: Time,
-        around: &mut Surroundings<'_>,
-        act: impl FnOnce(&mut Shard<WireId>, &mut SimulatedHost<'_, '_>) -> Result<(), End>,
+        env: &mut NodeEnv<'_>,
+        action: impl FnOnce(&mut Shard<WireId>, &mut SimulatedHost<'_, '_>) -> Result<(), ShardExit>,
     ) {
-        if self.is_over {
+        if self.has_exited {
             return;
         }
-        self.shard.begin(now);
-        let mut host = SimulatedHost { witness: &mut self.witness, around, now };
-        self.is_over |= act(&mut self.shard, &mut host).is_err();
+        self.shard.begin_iteration(now);
+        let mut host = SimulatedHost { host_state: &mut self.host_state, env, now };
+        self.has_exited |= action(&mut self.shard, &mut host).is_err();
     }
 
-    /// A snapshot is due of every cell.
-    pub(super) fn take_snapshots(&mut self, now: Time, around: &mut Surroundings<'_>) {
-        self.act(now, around, |shard, host| shard.step_all(|_| Input::SnapshotDue, host));
+    pub(super) fn take_snapshots(&mut self, now: Time, env: &mut NodeEnv<'_>) {
+        self.with_shard(now, env, |shard, host| shard.step_all(|_| Input::SnapshotDue, host));
     }
 
-    /// The orderly stop begins.
-    pub(super) fn stop(&mut self, now: Time, around: &mut Surroundings<'_>) {
-        self.witness.is_stopping = true;
-        self.witness.led_when_stopped = self.cells().values().any(|cell| cell.raft().is_leader());
-        self.act(now, around, |shard, host| shard.stop(host));
+    /// Starts a graceful shutdown.
+    pub(super) fn stop(&mut self, now: Time, env: &mut NodeEnv<'_>) {
+        self.host_state.is_stopping = true;
+        self.host_state.led_when_stopped = self.cells().values().any(|cell| cell.raft().is_leader());
+        self.with_shard(now, env, |shard, host| shard.stop(host));
     }
 
-    /// An operator asks a cell for something.
-    pub(super) fn ask(
+    /// Submits an operator request to a cell.
+    pub(super) fn request(
         &mut self,
         cell: CellId,
         (connection, correlation): (ConnectionId, Correlation),
         request: Request<'_>,
         now: Time,
-        around: &mut Surroundings<'_>,
+        env: &mut NodeEnv<'_>,
     ) {
         let input = Input::Request { connection, correlation, request };
-        self.act(now, around, |shard, host| shard.step(cell, input, host));
+        self.with_shard(now, env, |shard, host| shard.step(cell, input, host));
     }
 
-    /// An operator asks for the leadership of every cell to move. Says whether any of it begins to.
-    pub(super) fn transfer(&mut self, to: Option<NodeId>, now: Time, around: &mut Surroundings<'_>) -> bool {
-        let was_moving = std::mem::take(&mut self.witness.moving);
+    /// Requests a leadership transfer in every cell. Returns whether the set of running transfers changed.
+    pub(super) fn transfer(&mut self, to: Option<NodeId>, now: Time, env: &mut NodeEnv<'_>) -> bool {
+        let was_transferring = std::mem::take(&mut self.host_state.transferring);
         for cell in self.cells().keys().copied().collect::<Vec<_>>() {
             let request = Request::TransferLeader { to: to.unwrap_or_default() };
-            self.ask(cell, (OPERATOR, Correlation(1)), request, now, around);
+            self.request(cell, (TRANSFER_CONNECTION, Correlation(1)), request, now, env);
         }
-        let moving = self.cells().iter().filter(|(_, cell)| cell.raft().is_transferring());
-        let moving: BTreeSet<CellId> = moving.map(|(cell, _)| *cell).collect();
-        self.witness.moving = moving;
-        self.witness.moving != was_moving
+        let transferring = self.cells().iter().filter(|(_, cell)| cell.raft().is_transferring());
+        let transferring: BTreeSet<CellId> = transferring.map(|(cell, _)| *cell).collect();
+        self.host_state.transferring = transferring;
+        self.host_state.transferring != was_transferring
     }
 }

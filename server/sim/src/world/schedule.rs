@@ -1,7 +1,7 @@
-//! What is going to happen, in the order of true time.
+//! The event queue, ordered by simulated time.
 //!
-//! Invariant: events of one moment come in the order in which they were scheduled, so that equal runs stay equal.
-//! Deliberately absent: taking an event back; whoever handles one looks whether it still matters.
+//! Ties run in insertion order, which keeps runs deterministic. Events cannot be cancelled, so handlers must
+//! ignore stale ones.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -11,91 +11,91 @@ use lockstep_wal::memory::Ticket;
 use super::fault::Fault;
 use super::network::{End, WireId};
 
-/// True time, in ns since the run began. Nobody inside the system sees it.
-pub type Moment = u64;
+/// Global simulated time in ns since the start of the run. Production code sees only local clocks.
+pub type SimTime = u64;
 
-/// One ms of true time.
-pub const MS: Moment = 1_000_000;
+/// One millisecond.
+pub const MS: SimTime = 1_000_000;
 
-/// Something that happens.
+/// A simulation event.
 #[derive(Debug)]
 pub enum Event {
-    /// Bytes come out of a wire.
+    /// Data arrives on a connection.
     Arrive {
-        /// Of which.
+        /// The connection.
         wire: WireId,
-        /// At which end.
+        /// The receiving end.
         end: End,
-        /// The bytes.
+        /// The data.
         bytes: Vec<u8>,
     },
-    /// The request for a connection reaches its target.
+    /// A connection attempt reaches its target.
     Dial {
-        /// Which.
+        /// The connection.
         wire: WireId,
     },
-    /// The answer reaches whoever dialed.
-    Answer {
-        /// Which.
+    /// The result of a connection attempt reaches the dialer.
+    DialResult {
+        /// The connection.
         wire: WireId,
-        /// Whether nobody listens there.
+        /// Whether the connection was refused.
         is_refused: bool,
     },
-    /// An end learns that its wire is gone.
+    /// An end learns that its connection is closed.
     Closed {
-        /// Which.
+        /// The connection.
         wire: WireId,
-        /// Who learns it.
+        /// The notified end.
         end: End,
     },
-    /// What an end sends has not been acknowledged for as long as it waits.
+    /// The timeout for unacknowledged data fires.
     Unacknowledged {
-        /// Over which wire.
+        /// The connection.
         wire: WireId,
-        /// Who sends.
+        /// The sending end.
         end: End,
-        /// Since when.
-        since: Moment,
+        /// When the data was sent.
+        since: SimTime,
     },
-    /// A disk has done an operation.
+    /// A disk operation completes.
     DiskDone {
-        /// Of which node.
+        /// The node index.
         node: usize,
-        /// Of which life of its process.
-        life: u64,
+        /// The incarnation of the submitting process.
+        incarnation: u64,
         /// The operation.
         ticket: Ticket,
     },
-    /// A node's loop goes around once.
-    Turn {
-        /// Which node.
+    /// A node runs one event-loop iteration.
+    Iteration {
+        /// The node index.
         node: usize,
     },
-    /// A client looks around.
+    /// A client's timer fires.
     Wake {
-        /// Which client.
+        /// The client index.
         client: usize,
     },
-    /// A write reaches the resource that locks protect.
+    /// A write reaches a protected resource.
     ResourceWrite(crate::oracle::exclusion::Write),
     /// A fault begins or ends.
     Fault(Fault),
-    /// The next fault is drawn.
+    /// The nemesis generates a fault.
     Nemesis,
-    /// The operator does something about the members.
+    /// The operator attempts a membership change.
     Operate,
 }
 
 #[derive(Debug)]
 struct Scheduled {
-    at: Moment,
-    number: u64,
+    at: SimTime,
+    sequence: u64,
     event: Event,
 }
 
 impl PartialEq for Scheduled {
     fn eq(&self, other: &Scheduled) -> bool {
-        (self.at, self.number) == (other.at, other.number)
+        (self.at, self.sequence) == (other.at, other.sequence)
     }
 }
 
@@ -108,44 +108,44 @@ impl PartialOrd for Scheduled {
 }
 
 impl Ord for Scheduled {
-    /// Reversed: the heap gives its greatest first.
+    /// Reversed, because `BinaryHeap` is a max-heap.
     fn cmp(&self, other: &Scheduled) -> Ordering {
-        (other.at, other.number).cmp(&(self.at, self.number))
+        (other.at, other.sequence).cmp(&(self.at, self.sequence))
     }
 }
 
-/// All that is scheduled, and what time it is.
+/// The pending events and the current time.
 #[derive(Debug, Default)]
 pub struct Schedule {
-    now: Moment,
-    numbers: u64,
+    now: SimTime,
+    last_sequence: u64,
     heap: BinaryHeap<Scheduled>,
 }
 
 impl Schedule {
-    /// What time it is.
-    pub fn now(&self) -> Moment {
+    /// The current simulated time.
+    pub fn now(&self) -> SimTime {
         self.now
     }
 
-    /// Schedules an event; what is past happens now.
-    pub fn at(&mut self, at: Moment, event: Event) {
-        self.numbers += 1;
-        self.heap.push(Scheduled { at: at.max(self.now), number: self.numbers, event });
+    /// Schedules an event at `at`, or now if that is in the past.
+    pub fn at(&mut self, at: SimTime, event: Event) {
+        self.last_sequence += 1;
+        self.heap.push(Scheduled { at: at.max(self.now), sequence: self.last_sequence, event });
     }
 
-    /// Schedules an event so many ns from now.
+    /// Schedules an event `span` ns from now.
     pub fn after(&mut self, span: u64, event: Event) {
         self.at(self.now.saturating_add(span), event);
     }
 
-    /// The next event up to a moment, which it then is; without one the moment itself has come.
-    pub fn poll(&mut self, until: Moment) -> Option<Event> {
+    /// Pops the next event due by `until` and advances time to it. If there is none, advances to `until`.
+    pub fn poll(&mut self, until: SimTime) -> Option<Event> {
         if self.heap.peek().is_none_or(|next| next.at > until) {
             self.now = self.now.max(until);
             return None;
         }
-        let next = self.heap.pop().expect("it was peeked at");
+        let next = self.heap.pop().expect("heap is not empty");
         self.now = next.at;
         Some(next.event)
     }

@@ -1,8 +1,7 @@
-//! A tap on every client's connection: what it asks, and what it is told.
+//! Taps client connections and matches replies to requests.
 //!
-//! Invariant: each reply is matched with the request that it answers and handed to `testimony` when it reaches the client's
-//! socket, whatever the client makes of it; what a request must know of is noted when it is sent. Deliberately absent: any
-//! judgement, and what the client believes.
+//! Sending a request records the state that its reply must reflect. The reply goes to `observation` as soon
+//! as it reaches the client's socket.
 
 use std::collections::BTreeMap;
 
@@ -10,41 +9,39 @@ use lockstep_client::core::Listing;
 use lockstep_wire::entry::Command;
 use lockstep_wire::frame::{Assembler, Frame};
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX};
-use lockstep_wire::list::{List, ListOf};
+use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::reply::{EndReason, Event, Reply};
 use lockstep_wire::request::{Acquire, Mode, Mutation, Request, SessionProof, kind};
 use lockstep_wire::{CellId, Correlation, FencingToken, LogIndex, RequestId, Rows, SessionId};
 
-use super::judge::Judges;
+use super::checker::Checkers;
 use super::network::WireId;
-use super::trace::number_of;
+use super::trace::hash_bytes;
 use crate::oracle::nonce::Opener;
 use crate::oracle::once::RequestKey;
-use crate::oracle::refusal::Wish;
+use crate::oracle::rejection::Operation;
 
-/// A request that is under way, and what had been told to anybody when it was sent.
+/// An in-flight request, with the state that clients had observed at send time.
 #[derive(Clone, Debug)]
-pub(super) enum Asked {
-    Opening {
-        wish: Wish,
+pub(super) enum Pending {
+    Open {
+        operation: Operation,
         opener: Opener,
-        /// The session that lived by this nonce, and the highest request id that it was known to have used.
+        /// The live session with this nonce, and its highest request id known to be used.
         known: Option<(SessionId, RequestId)>,
     },
-    /// With the highest request id that each session is known to have used.
-    Attaching(Vec<(SessionProof, RequestId)>),
-    Beating(Vec<SessionId>),
-    Closing(SessionId),
-    /// Anybody's session.
-    Ending(SessionId),
-    /// Anybody's hold.
-    Revoking(RequestKey),
+    /// Each session with its highest request id known to be used.
+    Attach(Vec<(SessionProof, RequestId)>),
+    KeepAlive(Vec<SessionId>),
+    Close(SessionId),
+    EndSession(SessionId),
+    Revoke(RequestKey),
     /// The first page of a list.
     Listing {
-        of: Listing,
+        listing: Listing,
         floor: LogIndex,
     },
-    Mutation(AskedMutation),
+    Mutation(PendingMutation),
     Lock {
         name: String,
         floor: LogIndex,
@@ -53,7 +50,7 @@ pub(super) enum Asked {
     Token {
         name: String,
         token: FencingToken,
-        of: SessionId,
+        session: SessionId,
         floor: LogIndex,
         token_floor: FencingToken,
     },
@@ -61,61 +58,63 @@ pub(super) enum Asked {
         session: SessionId,
         floor: LogIndex,
     },
-    /// Status, and what no request is.
+    /// Requests that are not checked, and undecodable frames.
     Other,
 }
 
-/// A mutation that is under way.
 #[derive(Clone, Debug)]
-pub(super) struct AskedMutation {
+pub(super) struct PendingMutation {
     pub(super) request: RequestKey,
-    /// A hash of all that must be the same when it is sent again.
+    /// Hash of the fields that stay the same across retries.
     pub(super) content: u64,
-    pub(super) asked: u64,
-    pub(super) deed: Deed,
+    pub(super) sent_at: u64,
+    pub(super) kind: MutationKind,
 }
 
-impl Asked {
-    /// Whether it asks for a session, a lock or more to be kept.
-    pub(super) fn is_new(&self) -> bool {
+impl Pending {
+    /// Whether the request adds state, and may therefore get `NO_SPACE`.
+    pub(super) fn allocates(&self) -> bool {
         match self {
-            Asked::Opening { .. } => true,
-            Asked::Mutation(asked) => matches!(asked.deed, Deed::Acquire { .. } | Deed::SetData),
-            Asked::Attaching(_)
-            | Asked::Beating(_)
-            | Asked::Closing(_)
-            | Asked::Ending(_)
-            | Asked::Revoking(_)
-            | Asked::Listing { .. }
-            | Asked::Lock { .. }
-            | Asked::Token { .. }
-            | Asked::Session { .. }
-            | Asked::Other => false,
+            Pending::Open { .. } => true,
+            Pending::Mutation(pending) => {
+                matches!(pending.kind, MutationKind::Acquire { .. } | MutationKind::SetValue)
+            }
+            Pending::Attach(_)
+            | Pending::KeepAlive(_)
+            | Pending::Close(_)
+            | Pending::EndSession(_)
+            | Pending::Revoke(_)
+            | Pending::Listing { .. }
+            | Pending::Lock { .. }
+            | Pending::Token { .. }
+            | Pending::Session { .. }
+            | Pending::Other => false,
         }
     }
 
-    /// What an entry would do about it.
-    pub(super) fn wish(&self) -> Option<Wish> {
+    /// The operation that this request would commit.
+    pub(super) fn operation(&self) -> Option<Operation> {
         match self {
-            Asked::Opening { wish, .. } => Some(*wish),
-            Asked::Closing(session) => Some(Wish::Close(*session)),
-            Asked::Ending(session) => Some(Wish::End(*session)),
-            Asked::Revoking(acquire) => Some(Wish::Revoke(*acquire)),
-            Asked::Mutation(asked) => Some(Wish::Mutation { request: asked.request, content: asked.content }),
-            Asked::Attaching(_)
-            | Asked::Beating(_)
-            | Asked::Listing { .. }
-            | Asked::Lock { .. }
-            | Asked::Token { .. }
-            | Asked::Session { .. }
-            | Asked::Other => None,
+            Pending::Open { operation, .. } => Some(*operation),
+            Pending::Close(session) => Some(Operation::Close(*session)),
+            Pending::EndSession(session) => Some(Operation::End(*session)),
+            Pending::Revoke(acquire) => Some(Operation::Revoke(*acquire)),
+            Pending::Mutation(pending) => {
+                Some(Operation::Mutation { request: pending.request, content: pending.content })
+            }
+            Pending::Attach(_)
+            | Pending::KeepAlive(_)
+            | Pending::Listing { .. }
+            | Pending::Lock { .. }
+            | Pending::Token { .. }
+            | Pending::Session { .. }
+            | Pending::Other => None,
         }
     }
 }
 
-/// What a mutation is to do.
 #[derive(Clone, Debug)]
-pub(super) enum Deed {
+pub(super) enum MutationKind {
     Acquire {
         name: String,
         mode: Mode,
@@ -123,151 +122,148 @@ pub(super) enum Deed {
     },
     /// A cancel or a release of this acquire.
     Undo(RequestId),
-    SetData,
+    SetValue,
 }
 
 #[derive(Debug, Default)]
-struct Conversation {
+struct Connection {
     sent: Assembler,
-    told: Assembler,
-    asked: BTreeMap<Correlation, Asked>,
+    received: Assembler,
+    pending: BTreeMap<Correlation, Pending>,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Tap {
-    conversations: BTreeMap<WireId, Conversation>,
-    /// What had been told when an acquire was sent for the first time; another content is another acquire.
+    connections: BTreeMap<WireId, Connection>,
+    /// The token floor at the first send of each acquire, keyed by cell, request and content hash.
     token_floors: BTreeMap<(CellId, RequestKey, u64), FencingToken>,
 }
 
 impl Tap {
-    /// Whatever is under way is answered by nobody any more.
-    pub(super) fn forget_conversations(&mut self) {
-        self.conversations.clear();
+    pub(super) fn clear_connections(&mut self) {
+        self.connections.clear();
     }
 }
 
-impl Judges {
-    /// A client puts bytes into a wire.
+impl Checkers {
+    /// Records bytes that a client sent.
     pub(super) fn on_sent(&mut self, wire: WireId, bytes: &[u8]) {
-        let mut conversation = self.tap.conversations.remove(&wire).unwrap_or_default();
+        let mut connection = self.tap.connections.remove(&wire).unwrap_or_default();
         let mut rest = bytes;
-        while let Ok(Some(frame)) = conversation.sent.next(&mut rest, CLIENT_FRAME_BYTES_MAX) {
-            if frame.head.kind != kind::HELLO {
-                let asked = self.note_asked(&frame);
-                if let Some(wish) = asked.wish() {
-                    self.cell(frame.head.cell).refusals.on_sent(wish);
+        while let Ok(Some(frame)) = connection.sent.next(&mut rest, CLIENT_FRAME_BYTES_MAX) {
+            if frame.header.kind != kind::HELLO {
+                let pending = self.track_request(&frame);
+                if let Some(operation) = pending.operation() {
+                    self.cell(frame.header.cell).rejections.on_sent(operation);
                 }
-                conversation.asked.insert(frame.head.correlation, asked);
+                connection.pending.insert(frame.header.correlation, pending);
             }
         }
-        self.tap.conversations.insert(wire, conversation);
+        self.tap.connections.insert(wire, connection);
     }
 
-    /// Bytes have come out of a wire at its client.
-    pub(super) fn on_told(&mut self, wire: WireId, bytes: &[u8]) {
-        let Some(mut conversation) = self.tap.conversations.remove(&wire) else { return };
+    /// Checks bytes that reached a client.
+    pub(super) fn on_received(&mut self, wire: WireId, bytes: &[u8]) {
+        let Some(mut connection) = self.tap.connections.remove(&wire) else { return };
         let mut rest = bytes;
-        while let Ok(Some(frame)) = conversation.told.next(&mut rest, REPLY_FRAME_BYTES_MAX) {
-            let cell = frame.head.cell;
-            match frame.head.kind {
+        while let Ok(Some(frame)) = connection.received.next(&mut rest, REPLY_FRAME_BYTES_MAX) {
+            let cell = frame.header.cell;
+            match frame.header.kind {
                 kind::EVENT => {
                     if let Ok(event) = Event::decode(&frame) {
-                        self.hear_event(cell, &event);
+                        self.observe_event(cell, &event);
                     }
                 }
                 kind if kind == kind::HELLO | kind::REPLY => {}
                 _ => {
                     let Ok(reply) = Reply::decode(&frame) else { continue };
-                    let correlation = frame.head.correlation;
+                    let correlation = frame.header.correlation;
                     let is_last = !matches!(reply, Reply::Queued { .. });
-                    let asked = match is_last {
-                        true => conversation.asked.remove(&correlation),
-                        false => conversation.asked.get(&correlation).cloned(),
+                    let pending = match is_last {
+                        true => connection.pending.remove(&correlation),
+                        false => connection.pending.get(&correlation).cloned(),
                     };
-                    if let Some(asked) = asked {
-                        self.hear(cell, &asked, &reply);
+                    if let Some(pending) = pending {
+                        self.observe_reply(cell, &pending, &reply);
                     }
                 }
             }
         }
-        self.tap.conversations.insert(wire, conversation);
+        self.tap.connections.insert(wire, connection);
     }
 
-    /// A client has no more use for a wire.
-    pub(super) fn on_hung_up(&mut self, wire: WireId) {
-        self.tap.conversations.remove(&wire);
+    pub(super) fn on_disconnected(&mut self, wire: WireId) {
+        self.tap.connections.remove(&wire);
     }
 
-    fn note_asked(&mut self, frame: &Frame<'_>) -> Asked {
-        let cell = frame.head.cell;
-        let Ok(request) = Request::decode(frame) else { return Asked::Other };
+    fn track_request(&mut self, frame: &Frame<'_>) -> Pending {
+        let cell = frame.header.cell;
+        let Ok(request) = Request::decode(frame) else { return Pending::Other };
         if !self.has_cell(cell) {
-            return Asked::Other;
+            return Pending::Other;
         }
-        let floor = self.cell(cell).readings.floor();
+        let floor = self.cell(cell).reads.floor();
         match request {
             Request::OpenSession { nonce, client_id, .. } => {
-                let judges = self.cell(cell);
-                let live = judges.nonces.live(&nonce);
-                Asked::Opening {
-                    wish: Wish::Open { nonce, content: content_of(&request) },
+                let checkers = self.cell(cell);
+                let live = checkers.nonces.live(&nonce);
+                Pending::Open {
+                    operation: Operation::Open { nonce, content: hash_request(&request) },
                     opener: Opener { nonce, client_id: client_id.to_owned() },
-                    known: live.map(|session| (session, judges.once.used(session))),
+                    known: live.map(|session| (session, checkers.once.used(session))),
                 }
             }
             Request::AttachSessions(proofs) => {
                 let once = &self.cell(cell).once;
-                Asked::Attaching(proofs.iter().map(|it| (it, once.used(it.session))).collect())
+                Pending::Attach(proofs.iter().map(|it| (it, once.used(it.session))).collect())
             }
-            Request::KeepAlive(sessions) => Asked::Beating(sessions.iter().collect()),
-            Request::CloseSession { session } => Asked::Closing(session),
-            Request::EndSession { session } => Asked::Ending(session),
-            Request::Revoke { session, acquire_id, .. } => Asked::Revoking((session, acquire_id)),
-            // Lists are short here: the first page has all.
-            Request::List(List { of, after: [] }) => {
-                let of = match of {
-                    ListOf::Locks { path } => Listing::Locks { path: path.to_owned() },
-                    ListOf::Holders { name } => Listing::Holders { name: name.to_owned() },
-                    ListOf::Waiters { name } => Listing::Waiters { name: name.to_owned() },
-                    ListOf::Sessions => Listing::Sessions,
-                    ListOf::Claims { session } => Listing::Claims { of: session },
+            Request::KeepAlive(sessions) => Pending::KeepAlive(sessions.iter().collect()),
+            Request::CloseSession { session } => Pending::Close(session),
+            Request::EndSession { session } => Pending::EndSession(session),
+            Request::Revoke { session, acquire_id, .. } => Pending::Revoke((session, acquire_id)),
+            // Simulated lists always fit in one page.
+            Request::List(List { target, after: [] }) => {
+                let listing = match target {
+                    ListTarget::Locks { path } => Listing::Locks { path: path.to_owned() },
+                    ListTarget::Holders { name } => Listing::Holders { name: name.to_owned() },
+                    ListTarget::Waiters { name } => Listing::Waiters { name: name.to_owned() },
+                    ListTarget::Sessions => Listing::Sessions,
+                    ListTarget::Claims { session } => Listing::Claims { session },
                 };
-                Asked::Listing { of, floor }
+                Pending::Listing { listing, floor }
             }
             Request::Acquire(acquire) => {
                 let request = (acquire.mutation.session, acquire.mutation.request_id);
                 let now = self.now;
                 self.cell(cell).waits.on_sent(request, acquire.wait_ms, now);
                 let name = acquire.name.to_owned();
-                let told = self.tokens.floor(&(cell, name.clone()));
-                let content = content_of_acquire(acquire);
-                let token_floor = *self.tap.token_floors.entry((cell, request, content)).or_insert(told);
-                let deed = Deed::Acquire { name, mode: acquire.mode, token_floor };
-                self.note_mutation(cell, request, content, deed)
+                let observed = self.tokens.floor(&(cell, name.clone()));
+                let content = hash_acquire(acquire);
+                let token_floor = *self.tap.token_floors.entry((cell, request, content)).or_insert(observed);
+                let kind = MutationKind::Acquire { name, mode: acquire.mode, token_floor };
+                self.track_mutation(cell, request, content, kind)
             }
             Request::Cancel { mutation, acquire_id } => {
-                let content = content_of_cancel(acquire_id);
-                self.note_mutation(cell, key(&mutation), content, Deed::Undo(acquire_id))
+                let content = hash_cancel(acquire_id);
+                self.track_mutation(cell, key(&mutation), content, MutationKind::Undo(acquire_id))
             }
             Request::Release { mutation, acquire_id, name, token } => {
-                let content = content_of_release(acquire_id, name, token);
-                self.note_mutation(cell, key(&mutation), content, Deed::Undo(acquire_id))
+                let content = hash_release(acquire_id, name, token);
+                self.track_mutation(cell, key(&mutation), content, MutationKind::Undo(acquire_id))
             }
-            Request::SetData { mutation, acquire_id, data } => {
-                let content = content_of_set_data(acquire_id, data);
-                self.note_mutation(cell, key(&mutation), content, Deed::SetData)
+            Request::SetValue { mutation, acquire_id, value } => {
+                let content = hash_set_value(acquire_id, value);
+                self.track_mutation(cell, key(&mutation), content, MutationKind::SetValue)
             }
             Request::CheckToken { name, token, session } => {
                 let token_floor = self.tokens.floor(&(cell, name.to_owned()));
-                Asked::Token { name: name.to_owned(), token, of: session, floor, token_floor }
+                Pending::Token { name: name.to_owned(), token, session, floor, token_floor }
             }
             Request::GetLock { name } => {
                 let token_floor = self.tokens.floor(&(cell, name.to_owned()));
-                Asked::Lock { name: name.to_owned(), floor, token_floor }
+                Pending::Lock { name: name.to_owned(), floor, token_floor }
             }
-            Request::GetSession { session } => Asked::Session { session, floor },
+            Request::GetSession { session } => Pending::Session { session, floor },
             Request::List(_)
             | Request::Watch(_)
             | Request::Unwatch { .. }
@@ -275,79 +271,85 @@ impl Judges {
             | Request::Members
             | Request::ChangeMembers(_)
             | Request::TransferLeader { .. }
-            | Request::SaveSnapshot { .. } => Asked::Other,
+            | Request::SaveSnapshot { .. } => Pending::Other,
         }
     }
 
-    fn note_mutation(&mut self, cell: CellId, request: RequestKey, content: u64, deed: Deed) -> Asked {
-        let asked = self.cell(cell).once.moment();
-        Asked::Mutation(AskedMutation { request, content, asked, deed })
+    fn track_mutation(
+        &mut self,
+        cell: CellId,
+        request: RequestKey,
+        content: u64,
+        kind: MutationKind,
+    ) -> Pending {
+        let sent_at = self.cell(cell).once.tick();
+        Pending::Mutation(PendingMutation { request, content, sent_at, kind })
     }
 }
 
-/// What clients wished for that a command does.
-pub(super) fn wishes_of(command: &Command<'_>) -> Vec<Wish> {
+/// The client operations that `command` executes.
+pub(super) fn operations_of(command: &Command<'_>) -> Vec<Operation> {
     let mutation =
-        |mutation: &Mutation<'_>, content| vec![Wish::Mutation { request: key(mutation), content }];
+        |mutation: &Mutation<'_>, content| vec![Operation::Mutation { request: key(mutation), content }];
     match command {
         Command::OpenSession { client_id, ttl_ms, nonce } => {
             let request = Request::OpenSession { client_id, ttl_ms: *ttl_ms, nonce: *nonce };
-            vec![Wish::Open { nonce: *nonce, content: content_of(&request) }]
+            vec![Operation::Open { nonce: *nonce, content: hash_request(&request) }]
         }
-        Command::Acquire(acquire) => mutation(&acquire.mutation, content_of_acquire(*acquire)),
-        Command::Cancel { mutation: own, acquire_id } => mutation(own, content_of_cancel(*acquire_id)),
+        Command::Acquire(acquire) => mutation(&acquire.mutation, hash_acquire(*acquire)),
+        Command::Cancel { mutation: own, acquire_id } => mutation(own, hash_cancel(*acquire_id)),
         Command::Release { mutation: own, acquire_id, name, token } => {
-            mutation(own, content_of_release(*acquire_id, name, *token))
+            mutation(own, hash_release(*acquire_id, name, *token))
         }
-        Command::SetData { mutation: own, acquire_id, data } => {
-            mutation(own, content_of_set_data(*acquire_id, data))
+        Command::SetValue { mutation: own, acquire_id, value } => {
+            mutation(own, hash_set_value(*acquire_id, value))
         }
         Command::EndSessions { reason: EndReason::Closed, sessions } => {
-            sessions.iter().map(Wish::Close).collect()
+            sessions.iter().map(Operation::Close).collect()
         }
         Command::EndSessions { reason: EndReason::Revoked, sessions } => {
-            sessions.iter().map(Wish::End).collect()
+            sessions.iter().map(Operation::End).collect()
         }
-        Command::EndHold { session, acquire_id, .. } => vec![Wish::Revoke((*session, *acquire_id))],
-        Command::Blank
+        Command::EndHold { session, acquire_id, .. } => vec![Operation::Revoke((*session, *acquire_id))],
+        Command::Noop
         | Command::CancelWait { .. }
         | Command::EndSessions { .. }
         | Command::Reap
         | Command::Clock { .. }
         | Command::SessionsSilent { .. }
         | Command::SessionsReturned { .. }
-        | Command::EndQuiet
+        | Command::EndGracePeriod
         | Command::Members(_) => Vec::new(),
     }
 }
 
-fn content_of_acquire(acquire: Acquire<'_>) -> u64 {
-    content_of(&Request::Acquire(Acquire { mutation: nobodys(), wait_ms: 0, ..acquire }))
+fn hash_acquire(acquire: Acquire<'_>) -> u64 {
+    hash_request(&Request::Acquire(Acquire { mutation: blank_mutation(), wait_ms: 0, ..acquire }))
 }
 
-fn content_of_cancel(acquire_id: RequestId) -> u64 {
-    content_of(&Request::Cancel { mutation: nobodys(), acquire_id })
+fn hash_cancel(acquire_id: RequestId) -> u64 {
+    hash_request(&Request::Cancel { mutation: blank_mutation(), acquire_id })
 }
 
-fn content_of_release(acquire_id: RequestId, name: &str, token: FencingToken) -> u64 {
-    content_of(&Request::Release { mutation: nobodys(), acquire_id, name, token })
+fn hash_release(acquire_id: RequestId, name: &str, token: FencingToken) -> u64 {
+    hash_request(&Request::Release { mutation: blank_mutation(), acquire_id, name, token })
 }
 
-fn content_of_set_data(acquire_id: RequestId, data: &[u8]) -> u64 {
-    content_of(&Request::SetData { mutation: nobodys(), acquire_id, data })
+fn hash_set_value(acquire_id: RequestId, value: &[u8]) -> u64 {
+    hash_request(&Request::SetValue { mutation: blank_mutation(), acquire_id, value })
 }
 
-fn content_of(request: &Request<'_>) -> u64 {
+fn hash_request(request: &Request<'_>) -> u64 {
     let mut bytes = Vec::new();
     request.encode(CellId(0), Correlation(0), &mut bytes);
-    number_of(&bytes)
+    hash_bytes(&bytes)
 }
 
 fn key(mutation: &Mutation<'_>) -> RequestKey {
     (mutation.session, mutation.request_id)
 }
 
-/// In place of what may differ between two sends of one request.
-fn nobodys() -> Mutation<'static> {
+/// A placeholder for the header, which can differ between retries.
+fn blank_mutation() -> Mutation<'static> {
     Mutation { session: SessionId(0), request_id: RequestId(0), seen: Rows::Slice(&[]) }
 }

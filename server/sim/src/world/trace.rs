@@ -1,13 +1,12 @@
-//! What happened, as a hash and, for whoever wants to read it, as lines.
+//! The trace of a run: a hash of all events and, optionally, one line per event.
 //!
-//! Invariant: equal runs have equal hashes, and lines are made only when somebody reads them, so that a search does
-//! not pay for them.
+//! Identical runs have identical hashes. Lines are formatted lazily, so that searches stay fast.
 
 use std::fmt;
 
-use super::schedule::Moment;
+use super::schedule::SimTime;
 
-/// See the module.
+/// Records the events of a run.
 #[derive(Debug)]
 pub struct Trace {
     hash: u64,
@@ -17,7 +16,7 @@ pub struct Trace {
 
 #[derive(Debug)]
 enum Lines {
-    Unwanted,
+    Discarded,
     Kept(Vec<String>),
     Printed,
 }
@@ -25,7 +24,7 @@ enum Lines {
 impl Trace {
     /// A trace that only counts and hashes.
     pub fn silent() -> Trace {
-        Trace { hash: 0xcbf2_9ce4_8422_2325, events: 0, lines: Lines::Unwanted }
+        Trace { hash: 0xcbf2_9ce4_8422_2325, events: 0, lines: Lines::Discarded }
     }
 
     /// A trace that keeps its lines.
@@ -38,15 +37,15 @@ impl Trace {
         Trace { lines: Lines::Printed, ..Trace::silent() }
     }
 
-    /// Notes an event by numbers that say all that matters of it, and by a line that says it in words.
-    pub fn note(&mut self, now: Moment, words: &[u64], line: impl FnOnce() -> String) {
+    /// Records an event. `words` are hashed, and `line` is called only if lines are kept or printed.
+    pub fn record(&mut self, now: SimTime, words: &[u64], line: impl FnOnce() -> String) {
         self.events += 1;
         self.fold(now);
         words.iter().for_each(|word| self.fold(*word));
         match &mut self.lines {
-            Lines::Unwanted => {}
-            Lines::Kept(lines) => lines.push(format!("{} {}", clock_face(now), line())),
-            Lines::Printed => println!("{} {}", clock_face(now), line()),
+            Lines::Discarded => {}
+            Lines::Kept(lines) => lines.push(format!("{} {}", format_time(now), line())),
+            Lines::Printed => println!("{} {}", format_time(now), line()),
         }
     }
 
@@ -55,12 +54,12 @@ impl Trace {
         self.hash ^= self.hash >> 29;
     }
 
-    /// The hash of all that was noted.
+    /// The hash of all recorded events.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// How many events were noted.
+    /// The number of recorded events.
     pub fn events(&self) -> u64 {
         self.events
     }
@@ -69,24 +68,23 @@ impl Trace {
     pub fn lines(&self) -> &[String] {
         match &self.lines {
             Lines::Kept(lines) => lines,
-            Lines::Unwanted | Lines::Printed => &[],
+            Lines::Discarded | Lines::Printed => &[],
         }
     }
 }
 
-/// A number for all that is shown of a value.
-pub(super) fn number_of_shown(value: &dyn fmt::Debug) -> u64 {
-    let mut text = ShownText { hash: 0xcbf2_9ce4_8422_2325 };
-    fmt::Write::write_fmt(&mut text, format_args!("{value:?}")).expect("a hash takes any text");
+/// Hashes the `Debug` output of a value.
+pub(super) fn hash_debug(value: &dyn fmt::Debug) -> u64 {
+    let mut text = HashWriter { hash: 0xcbf2_9ce4_8422_2325 };
+    fmt::Write::write_fmt(&mut text, format_args!("{value:?}")).expect("hashing cannot fail");
     text.hash
 }
 
-/// Takes text without keeping it.
-struct ShownText {
+struct HashWriter {
     hash: u64,
 }
 
-impl fmt::Write for ShownText {
+impl fmt::Write for HashWriter {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for byte in text.bytes() {
             self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
@@ -95,12 +93,11 @@ impl fmt::Write for ShownText {
     }
 }
 
-fn clock_face(now: Moment) -> String {
+fn format_time(now: SimTime) -> String {
     format!("{:>4}.{:06}", now / 1_000_000_000, now % 1_000_000_000 / 1_000)
 }
 
-/// A number for bytes, different for different ones in all likelihood.
-pub(super) fn number_of(bytes: &[u8]) -> u64 {
+pub(super) fn hash_bytes(bytes: &[u8]) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325 ^ bytes.len() as u64;
     let mut chunks = bytes.chunks_exact(8);
     for chunk in &mut chunks {

@@ -1,25 +1,24 @@
-//! What a client wants: sessions, and tasks that acquire, hold, write, release, drop, withdraw, look and close.
+//! The client workload: tasks that acquire, write, release, cancel, read and close sessions.
 //!
-//! Invariant: every task waits for one thing at a time. What every run does is drawn from one stream and what is out of the
-//! ordinary from another. Deliberately absent: rates, which the plan has; what a task makes of what it is told, which is
-//! `reaction`; and what the client library would never send, which is `forger`.
+//! Each task has at most one operation that it waits for. Ordinary and unusual operations use separate RNG
+//! streams. Rates are in `plan`, and `client_events` handles the outcomes.
 
-use lockstep_client::core::{AcquireOptions, CallId, Listing, LockInfo, Question, SessionKey};
-use lockstep_wire::limit::{DATA_BYTES_MAX, WAIT_MS_MAX};
+use lockstep_client::core::{AcquireOptions, CallId, Listing, LockInfo, Query, SessionKey};
+use lockstep_wire::limit::{VALUE_BYTES_MAX, WAIT_MS_MAX};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{CellId, FencingToken, Nonce, SessionId};
 
-use super::client::{Client, ClientSurroundings};
+use super::client::{Client, ClientEnv};
 use super::plan::{Names, Plan, Workload};
-use super::schedule::{Event as Scheduled, MS, Moment};
-use super::visit::Visit;
+use super::probe::Probe;
+use super::schedule::{Event as Scheduled, MS, SimTime};
 use crate::oracle::exclusion::Write;
-use crate::random::{Concern, Stream};
+use crate::random::{Purpose, RngStream};
 
-/// A hold as a task has it.
+/// A hold owned by a task.
 #[derive(Clone, Debug)]
 pub(super) struct TaskHold {
-    /// The acquire that made it.
+    /// The acquire call.
     pub(super) call: CallId,
     pub(super) name: String,
     pub(super) mode: Mode,
@@ -27,25 +26,25 @@ pub(super) struct TaskHold {
     pub(super) fence: FencingToken,
     pub(super) slot: u16,
     pub(super) session: SessionId,
-    pub(super) release_at: Moment,
+    pub(super) release_at: SimTime,
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum State {
     Idle,
-    Asking {
+    Acquiring {
         call: CallId,
         name: String,
         mode: Mode,
-        withdraw_at: Option<Moment>,
+        cancel_at: Option<SimTime>,
     },
     Holding(TaskHold),
     Releasing {
         call: CallId,
         hold: TaskHold,
     },
-    /// At this lock, if it is one lock that is looked at.
-    Looking {
+    /// `name` is set if the read may lead to a revocation on that lock.
+    Reading {
         call: CallId,
         name: Option<String>,
     },
@@ -56,74 +55,73 @@ pub(super) enum State {
 
 #[derive(Clone, Debug)]
 pub(super) struct Task {
-    /// Which of the client's sessions it acts for.
+    /// Index into the client's session slots.
     pub(super) slot: usize,
     pub(super) state: State,
-    pub(super) due: Moment,
+    pub(super) due: SimTime,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Slot {
+pub(super) struct SessionSlot {
     pub(super) session: Option<SessionKey>,
     pub(super) opening: Option<CallId>,
     pub(super) is_in_jeopardy: bool,
-    /// When a session is opened next, while there is none.
-    pub(super) reopen_at: Moment,
+    /// When to open a session if there is none.
+    pub(super) reopen_at: SimTime,
 }
 
-/// The hands of a client: see the module.
+/// The workload state of one client.
 #[derive(Debug)]
-pub(super) struct Hands {
+pub(super) struct Driver {
     pub(super) workload: Workload,
     pub(super) names: Names,
-    pub(super) stream: Stream,
-    pub(super) variety: Stream,
-    /// Whether they do what operators do.
-    pub(super) meddling: Stream,
-    pub(super) slots: Vec<Slot>,
+    pub(super) rng: RngStream,
+    pub(super) variety_rng: RngStream,
+    /// Decides lists and revocations.
+    pub(super) admin_rng: RngStream,
+    pub(super) slots: Vec<SessionSlot>,
     pub(super) tasks: Vec<Task>,
-    /// The last token that any task had.
+    /// The most recent token granted to any task.
     pub(super) last_token: FencingToken,
-    /// Nothing new is begun.
+    /// No new operations start.
     is_winding_down: bool,
-    /// Somebody may believe in more than before.
-    pub(super) has_news: bool,
-    /// It makes this visit and does nothing else.
-    pub(super) visit: Option<Visit>,
+    /// A hold may have become valid since the last exclusion check.
+    pub(super) holds_changed: bool,
+    /// If set, the client runs only this probe.
+    pub(super) probe: Option<Probe>,
 }
 
-/// Never, for tasks.
-pub(super) const NEVER: Moment = Moment::MAX;
+pub(super) const NEVER: SimTime = SimTime::MAX;
 
-impl Hands {
-    pub(super) fn new(plan: &Plan, (place, cell): (usize, CellId), life: u64, now: Moment) -> Hands {
-        let number = (place as u64) << 32 | life;
-        let mut stream = Stream::new(plan.seed, Concern::Workload, number);
-        let slot = |stream: &mut Stream| Slot {
+impl Driver {
+    pub(super) fn new(plan: &Plan, (index, cell): (usize, CellId), incarnation: u64, now: SimTime) -> Driver {
+        let number = (index as u64) << 32 | incarnation;
+        let mut rng = RngStream::new(plan.seed, Purpose::Workload, number);
+        let slot = |rng: &mut RngStream| SessionSlot {
             session: None,
             opening: None,
             is_in_jeopardy: false,
-            reopen_at: now + stream.around(100 * MS),
+            reopen_at: now + rng.exponential(100 * MS),
         };
-        let slots: Vec<Slot> = (0..plan.workload.sessions).map(|_| slot(&mut stream)).collect();
-        let task = |number: usize, stream: &mut Stream| Task {
+        let slots: Vec<SessionSlot> = (0..plan.workload.sessions).map(|_| slot(&mut rng)).collect();
+        let task = |number: usize, rng: &mut RngStream| Task {
             slot: number % plan.workload.sessions,
             state: State::Idle,
-            due: now + stream.around(plan.workload.think_mean),
+            due: now + rng.exponential(plan.workload.think_mean),
         };
-        let tasks = (0..plan.workload.tasks).map(|number| task(number, &mut stream)).collect();
-        Hands {
+        let tasks = (0..plan.workload.tasks).map(|number| task(number, &mut rng)).collect();
+        Driver {
             workload: plan.workload.clone(),
             names: plan.names(cell),
-            stream,
-            variety: Stream::new(plan.seed, Concern::Variety, number + 1),
-            meddling: Stream::new(plan.seed, Concern::Meddling, number),
+            rng,
+            variety_rng: RngStream::new(plan.seed, Purpose::Variety, number + 1),
+            admin_rng: RngStream::new(plan.seed, Purpose::Admin, number),
             slots,
             tasks,
             last_token: FencingToken(0),
             is_winding_down: false,
-            has_news: false,
-            visit: None,
+            holds_changed: false,
+            probe: None,
         }
     }
 
@@ -131,11 +129,11 @@ impl Hands {
         self.is_winding_down = true;
     }
 
-    pub(super) fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
+    pub(super) fn take_holds_changed(&mut self) -> bool {
+        std::mem::take(&mut self.holds_changed)
     }
 
-    pub(super) fn are_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.tasks.iter().all(|task| matches!(task.state, State::Idle))
             && self.slots.iter().all(|slot| slot.opening.is_none())
     }
@@ -148,22 +146,22 @@ impl Hands {
         self.tasks.iter().filter_map(|task| match &task.state {
             State::Holding(hold) => Some(hold),
             State::Idle
-            | State::Asking { .. }
+            | State::Acquiring { .. }
             | State::Releasing { .. }
-            | State::Looking { .. }
+            | State::Reading { .. }
             | State::Closing { .. } => None,
         })
     }
 
-    /// What the tasks wait for, for people.
-    pub(super) fn occupation(&self) -> String {
+    /// Describes the busy tasks for a failure message.
+    pub(super) fn describe_tasks(&self) -> String {
         let busy = self.tasks.iter().filter(|task| !matches!(task.state, State::Idle));
         busy.map(|task| format!("{:?}", task.state)).collect::<Vec<_>>().join("; ")
     }
 
-    pub(super) fn due(&self) -> Option<Moment> {
+    pub(super) fn next_deadline(&self) -> Option<SimTime> {
         let tasks = self.tasks.iter().map(|task| match &task.state {
-            State::Asking { withdraw_at, .. } => withdraw_at.unwrap_or(NEVER),
+            State::Acquiring { cancel_at, .. } => cancel_at.unwrap_or(NEVER),
             _ => task.due,
         });
         let slots = self.slots.iter().filter(|slot| slot.session.is_none()).map(|slot| slot.reopen_at);
@@ -172,84 +170,85 @@ impl Hands {
 
     pub(super) fn task_of(&self, call: CallId) -> Option<usize> {
         self.tasks.iter().position(|task| match &task.state {
-            State::Asking { call: own, .. }
+            State::Acquiring { call: own, .. }
             | State::Releasing { call: own, .. }
-            | State::Looking { call: own, .. }
+            | State::Reading { call: own, .. }
             | State::Closing { call: own } => *own == call,
             State::Holding(hold) => hold.call == call,
             State::Idle => false,
         })
     }
 
-    /// A look at a lock, or at a list.
-    fn draw_look(&mut self, name: String, session: Option<SessionId>) -> Question {
-        if !self.meddling.percent(30) {
-            return Question::Lock { name };
+    /// Picks a lock read or a list.
+    fn draw_read(&mut self, name: String, session: Option<SessionId>) -> Query {
+        if !self.admin_rng.percent(30) {
+            return Query::Lock { name };
         }
-        let of = match (self.meddling.below(5), session) {
+        let listing = match (self.admin_rng.below(5), session) {
             (0, _) => Listing::Locks { path: String::new() },
             (1, _) => Listing::Holders { name },
             (2, _) => Listing::Waiters { name },
-            (3, Some(of)) => Listing::Claims { of },
+            (3, Some(owner)) => Listing::Claims { session: owner },
             (_, _) => Listing::Sessions,
         };
-        Question::List { of, after: Vec::new() }
+        Query::List { listing, after: Vec::new() }
     }
 
-    /// Somebody who has seen who holds a lock may take it from him.
-    pub(super) fn draw_revocation(&mut self, name: &str, seen: &LockInfo) -> Option<Question> {
-        let is_meddling = self.workload.is_meddling && !self.is_winding_down && self.visit.is_none();
-        let holder = seen.holders.first().filter(|_| is_meddling)?;
-        let of = holder.session.id;
-        match self.meddling.below(100) {
-            0..4 => Some(Question::Revoke { name: name.to_owned(), of, acquire_id: holder.acquire_id }),
-            4..6 => Some(Question::EndSession { of }),
+    /// Sometimes revokes the hold or session of the lock's first holder.
+    pub(super) fn draw_revocation(&mut self, name: &str, info: &LockInfo) -> Option<Query> {
+        let revokes = self.workload.revokes && !self.is_winding_down && self.probe.is_none();
+        let holder = info.holders.first().filter(|_| revokes)?;
+        let owner = holder.session.id;
+        match self.admin_rng.below(100) {
+            0..4 => {
+                Some(Query::Revoke { name: name.to_owned(), session: owner, acquire_id: holder.acquire_id })
+            }
+            4..6 => Some(Query::EndSession { session: owner }),
             _ => None,
         }
     }
 
-    pub(super) fn rest(&mut self, at: usize, now: Moment) {
-        let pause = self.stream.around(self.workload.think_mean);
+    pub(super) fn set_idle(&mut self, index: usize, now: SimTime) {
+        let pause = self.rng.exponential(self.workload.think_mean);
         let due = if self.is_winding_down { NEVER } else { now + pause };
-        self.tasks[at] = Task { state: State::Idle, due, ..self.tasks[at].clone() };
+        self.tasks[index] = Task { state: State::Idle, due, ..self.tasks[index].clone() };
     }
 }
 
 impl Client {
-    /// What a lock protects: one thing, whichever cell has granted it.
+    /// Identifies the protected resource by the owning cell, regardless of which cell granted the lock.
     pub(super) fn resource(&self, name: &str) -> (CellId, String) {
-        (self.hands.names.home_of(name), name.to_owned())
+        (self.driver.names.cell_of(name), name.to_owned())
     }
 
-    /// Does what is due by the clock.
-    pub(super) fn act(&mut self, around: &mut ClientSurroundings<'_>) {
-        let now = around.fabric.now();
+    pub(super) fn run_due_tasks(&mut self, env: &mut ClientEnv<'_>) {
+        let now = env.fabric.now();
         self.open_due(now);
-        for at in 0..self.hands.tasks.len() {
-            let task = self.hands.tasks[at].clone();
+        for index in 0..self.driver.tasks.len() {
+            let task = self.driver.tasks[index].clone();
             match task.state {
-                State::Idle if task.due <= now => self.begin(at, now),
-                State::Asking { call, withdraw_at: Some(due), .. } if due <= now => {
-                    let local = self.local(now);
+                State::Idle if task.due <= now => self.start_operation(index, now),
+                State::Acquiring { call, cancel_at: Some(due), .. } if due <= now => {
+                    let local = self.local_time(now);
                     self.core.cancel(call, local);
-                    self.hands.rest(at, now);
+                    self.driver.set_idle(index, now);
                 }
-                State::Holding(hold) if task.due <= now => self.hold_on(at, &hold, around),
+                State::Holding(hold) if task.due <= now => self.use_hold(index, &hold, env),
                 State::Idle
-                | State::Asking { .. }
+                | State::Acquiring { .. }
                 | State::Holding(_)
                 | State::Releasing { .. }
-                | State::Looking { .. }
+                | State::Reading { .. }
                 | State::Closing { .. } => {}
             }
         }
     }
 
-    fn open_due(&mut self, now: Moment) {
-        let local = self.local(now);
-        let (low, high) = self.hands.workload.ttl_ms;
-        let is_winding_down = self.hands.is_winding_down;
-        for slot in &mut self.hands.slots {
+    fn open_due(&mut self, now: SimTime) {
+        let local = self.local_time(now);
+        let (low, high) = self.driver.workload.ttl_ms;
+        let is_winding_down = self.driver.is_winding_down;
+        for slot in &mut self.driver.slots {
             if slot.session.is_some() || slot.reopen_at > now {
                 continue;
             }
@@ -257,75 +256,74 @@ impl Client {
                 slot.reopen_at = NEVER;
                 continue;
             }
-            let ttl_ms = self.hands.stream.between(u64::from(low), u64::from(high));
-            let ttl_ms = u32::try_from(ttl_ms).expect("a TTL is short");
-            let (key, call) = self.core.open_session(ttl_ms, Nonce(self.hands.stream.bytes_16()), local);
+            let ttl_ms = self.driver.rng.between(u64::from(low), u64::from(high));
+            let ttl_ms = u32::try_from(ttl_ms).expect("TTL fits in u32");
+            let (key, call) = self.core.open_session(ttl_ms, Nonce(self.driver.rng.bytes_16()), local);
             (slot.session, slot.opening) = (Some(key), Some(call));
         }
     }
 
-    /// An idle task begins something.
-    fn begin(&mut self, at: usize, now: Moment) {
-        let slot = self.hands.slots[self.hands.tasks[at].slot].clone();
+    fn start_operation(&mut self, index: usize, now: SimTime) {
+        let slot = self.driver.slots[self.driver.tasks[index].slot].clone();
         let is_open = slot.opening.is_none();
-        let (Some(key), true, false) = (slot.session, is_open, self.hands.is_winding_down) else {
-            return self.hands.rest(at, now);
+        let (Some(key), true, false) = (slot.session, is_open, self.driver.is_winding_down) else {
+            return self.driver.set_idle(index, now);
         };
-        if self.hands.visit.is_some() {
-            return self.go_on_visiting(at, key, now);
+        if self.driver.probe.is_some() {
+            return self.advance_probe(index, key, now);
         }
-        let local = self.local(now);
-        let workload = self.hands.workload.clone();
-        let is_odd = self.hands.variety.percent(workload.odd_percent);
-        let stream = &mut self.hands.stream;
-        let name = self.hands.names.name(stream.place(workload.names));
-        let draw = stream.below(100);
-        let state = if is_odd {
-            self.begin_oddly(key, &name, now)
+        let local = self.local_time(now);
+        let workload = self.driver.workload.clone();
+        let is_edge_case = self.driver.variety_rng.percent(workload.edge_case_percent);
+        let rng = &mut self.driver.rng;
+        let name = self.driver.names.name(rng.index(workload.names));
+        let draw = rng.below(100);
+        let state = if is_edge_case {
+            self.start_edge_case(key, &name, now)
         } else if draw < workload.read_percent {
-            let question = self.hands.draw_look(name.clone(), self.core.session_id(key));
-            State::Looking { call: self.core.ask(question, local), name: Some(name) }
+            let query = self.driver.draw_read(name.clone(), self.core.session_id(key));
+            State::Reading { call: self.core.query(query, local), name: Some(name) }
         } else if draw < workload.read_percent + workload.close_percent {
             State::Closing { call: self.core.close_session(key, local) }
         } else {
-            let variety = &mut self.hands.variety;
-            let mode = if stream.percent(workload.shared_percent) {
+            let variety_rng = &mut self.driver.variety_rng;
+            let mode = if rng.percent(workload.shared_percent) {
                 Mode::Shared
-            } else if workload.permits_percent > 0 && variety.percent(workload.permits_percent) {
-                Mode::of_permits(variety.one_of(&[2, 2, 3, 4]))
+            } else if workload.permits_percent > 0 && variety_rng.percent(workload.permits_percent) {
+                Mode::from_permits(variety_rng.one_of(&[2, 2, 3, 4]))
             } else {
                 Mode::Exclusive
             };
-            let wait_ms = stream.one_of(&[0, 50, 500, 5_000, 20_000]);
-            let withdraws = stream.percent(workload.cancel_percent);
-            let withdraw_at = withdraws.then(|| now + stream.around(50 * MS));
-            let options = AcquireOptions { name: name.clone(), mode, wait_ms, data: Vec::new() };
-            State::Asking { call: self.core.acquire(key, options, local), name, mode, withdraw_at }
+            let wait_ms = rng.one_of(&[0, 50, 500, 5_000, 20_000]);
+            let cancels = rng.percent(workload.cancel_percent);
+            let cancel_at = cancels.then(|| now + rng.exponential(50 * MS));
+            let options = AcquireOptions { name: name.clone(), mode, wait_ms, value: Vec::new() };
+            State::Acquiring { call: self.core.acquire(key, options, local), name, mode, cancel_at }
         };
-        self.hands.tasks[at].state = state;
-        self.hands.tasks[at].due = NEVER;
+        self.driver.tasks[index].state = state;
+        self.driver.tasks[index].due = NEVER;
     }
 
-    /// Looks of every kind, an acquire with all that fits, and what cannot be asked.
-    fn begin_oddly(&mut self, key: SessionKey, name: &str, now: Moment) -> State {
-        let local = self.local(now);
-        let held = self.hands.holds().next().map(|hold| (hold.name.clone(), hold.token, hold.session));
-        let last = self.hands.last_token;
+    /// Starts an uncommon query, an acquire at the limits, or an invalid request.
+    fn start_edge_case(&mut self, key: SessionKey, name: &str, now: SimTime) -> State {
+        let local = self.local_time(now);
+        let held = self.driver.holds().next().map(|hold| (hold.name.clone(), hold.token, hold.session));
+        let last = self.driver.last_token;
         let mut options = AcquireOptions {
             name: name.to_owned(),
             mode: Mode::Exclusive,
             wait_ms: WAIT_MS_MAX,
-            data: vec![b'd'; DATA_BYTES_MAX],
+            value: vec![b'd'; VALUE_BYTES_MAX],
         };
-        let variety = &mut self.hands.variety;
-        let mut draw = variety.below(10);
-        // A name that has its home in another cell, which may have granted it.
+        let variety_rng = &mut self.driver.variety_rng;
+        let mut draw = variety_rng.below(10);
+        // Use a name that another cell owns and may have granted.
         if draw == 6
-            && let Some(foreign) = self.hands.names.foreign(variety.place(2))
+            && let Some(foreign) = self.driver.names.foreign(variety_rng.index(2))
         {
-            if variety.percent(50) {
-                return State::Looking {
-                    call: self.core.ask(Question::Lock { name: foreign.to_owned() }, local),
+            if variety_rng.percent(50) {
+                return State::Reading {
+                    call: self.core.query(Query::Lock { name: foreign.to_owned() }, local),
                     name: None,
                 };
             }
@@ -334,80 +332,80 @@ impl Client {
         let call = match draw {
             0 | 1 => match held {
                 Some((name, token, session)) => {
-                    let of = if variety.percent(50) { session } else { SessionId(0) };
-                    self.core.ask(Question::Token { name, token, of }, local)
+                    let owner = if variety_rng.percent(50) { session } else { SessionId(0) };
+                    self.core.query(Query::Token { name, token, session: owner }, local)
                 }
                 None => self
                     .core
-                    .ask(Question::Token { name: name.to_owned(), token: last, of: SessionId(0) }, local),
+                    .query(Query::Token { name: name.to_owned(), token: last, session: SessionId(0) }, local),
             },
-            2 => {
-                self.core.ask(Question::Token { name: name.to_owned(), token: last, of: SessionId(0) }, local)
-            }
-            3 => self.core.ask(
-                Question::Token {
-                    name: format!("/ls/{}/nobody", self.hands.names.home),
+            2 => self
+                .core
+                .query(Query::Token { name: name.to_owned(), token: last, session: SessionId(0) }, local),
+            3 => self.core.query(
+                Query::Token {
+                    name: format!("/ls/{}/nobody", self.driver.names.namespace),
                     token: last,
-                    of: SessionId(0),
+                    session: SessionId(0),
                 },
                 local,
             ),
             4 => self.core.get_session(key, local),
-            5 => self.core.ask(Question::Status, local),
-            6 => self.core.ask(Question::Members, local),
+            5 => self.core.query(Query::Status, local),
+            6 => self.core.query(Query::Members, local),
             7 => {
-                match variety.below(3) {
-                    0 => options.name = format!("/ls/{}/{}", self.hands.names.home, "n".repeat(513)),
+                match variety_rng.below(3) {
+                    0 => options.name = format!("/ls/{}/{}", self.driver.names.namespace, "n".repeat(513)),
                     1 => options.wait_ms += 1,
-                    _ => options.data.push(b'd'),
+                    _ => options.value.push(b'd'),
                 }
                 self.core.acquire(key, options, local)
             }
             draw => {
-                let withdraw_at = variety.percent(50).then(|| now + variety.around(500 * MS));
+                let cancel_at = variety_rng.percent(50).then(|| now + variety_rng.exponential(500 * MS));
                 if draw == 8 {
                     options.wait_ms = 1_000;
                 }
                 let (name, mode) = (options.name.clone(), options.mode);
                 let call = self.core.acquire(key, options, local);
-                return State::Asking { call, name, mode, withdraw_at };
+                return State::Acquiring { call, name, mode, cancel_at };
             }
         };
-        State::Looking { call, name: None }
+        State::Reading { call, name: None }
     }
 
-    /// A holder writes, or gives the lock back.
-    fn hold_on(&mut self, at: usize, hold: &TaskHold, around: &mut ClientSurroundings<'_>) {
-        let now = around.fabric.now();
-        let local = self.local(now);
+    /// Writes to the resource or releases the lock.
+    fn use_hold(&mut self, index: usize, hold: &TaskHold, env: &mut ClientEnv<'_>) {
+        let now = env.fabric.now();
+        let local = self.local_time(now);
         if now >= hold.release_at {
-            if self.hands.variety.percent(self.hands.workload.drop_percent) {
+            if self.driver.variety_rng.percent(self.driver.workload.drop_percent) {
                 self.core.cancel(hold.call, local);
-                return self.hands.rest(at, now);
+                return self.driver.set_idle(index, now);
             }
             let call = self.core.release(hold.call, local);
-            self.hands.tasks[at].state = State::Releasing { call, hold: hold.clone() };
-            self.hands.tasks[at].due = NEVER;
+            self.driver.tasks[index].state = State::Releasing { call, hold: hold.clone() };
+            self.driver.tasks[index].due = NEVER;
             return;
         }
-        if self.hands.variety.percent(self.hands.workload.odd_percent / 2) {
-            let data = vec![b's'; self.hands.variety.place(4)];
-            self.core.set_data(hold.call, data, local);
+        if self.driver.variety_rng.percent(self.driver.workload.edge_case_percent / 2) {
+            let value = vec![b's'; self.driver.variety_rng.index(4)];
+            self.core.set_value(hold.call, value, local);
         }
         if self.core.is_held(hold.call, local) {
             let write = Write {
                 resource: self.resource(&hold.name),
-                holder: (self.place, self.life, hold.call.0),
+                holder: (self.index, self.incarnation, hold.call.0),
                 mode: hold.mode,
                 fence: hold.fence,
                 slot: hold.slot,
             };
-            // The world may stand still between the look at the lease and the write: that is what fences are for.
-            let stream = &mut self.hands.stream;
-            let delay = if stream.percent(3) { stream.around(2_000 * MS) } else { stream.around(MS) };
-            around.fabric.schedule.after(delay, Scheduled::ResourceWrite(write));
+            // Model a pause between the lease check and the write, which fencing must handle.
+            let rng = &mut self.driver.rng;
+            let delay = if rng.percent(3) { rng.exponential(2_000 * MS) } else { rng.exponential(MS) };
+            env.fabric.schedule.after(delay, Scheduled::ResourceWrite(write));
         }
-        let pause = self.hands.stream.around(self.hands.workload.hold_mean / 3 + MS);
-        self.hands.tasks[at].due = (now + pause).min(hold.release_at.max(now + 1));
+        let pause = self.driver.rng.exponential(self.driver.workload.hold_mean / 3 + MS);
+        self.driver.tasks[index].due = (now + pause).min(hold.release_at.max(now + 1));
     }
 }

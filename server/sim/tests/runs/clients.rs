@@ -1,4 +1,4 @@
-//! What clients do and are told, over whole runs.
+//! Client behavior over full simulation runs.
 
 use lockstep_sim::search::run_plan;
 use lockstep_sim::world::World;
@@ -7,19 +7,19 @@ use lockstep_sim::world::schedule::MS;
 use lockstep_sim::world::trace::Trace;
 
 #[test]
-fn forged_requests_are_answered_as_the_contract_says_and_in_every_way() {
+fn adversaries_reach_every_reply_without_violations() {
     let mut lines = Vec::new();
     for seed in 1..=4 {
-        let mut plan = Plan::quiet(seed);
-        plan.forgers = 2;
-        plan.safety = 40_000 * MS;
+        let mut plan = Plan::fault_free(seed);
+        plan.adversaries = 2;
+        plan.fault_duration = 40_000 * MS;
         plan.faults =
             FaultPlan { gap_mean: Some(4_000 * MS), kills: true, resets: true, ..FaultPlan::default() };
         let (world, verdict) = World::run(plan, Trace::kept());
         assert_eq!(verdict, Ok(()), "seed {seed}");
-        lines.extend(world.lines().iter().filter(|line| line.contains("forger ")).cloned());
+        lines.extend(world.lines().iter().filter(|line| line.contains("adversary ")).cloned());
     }
-    for answer in [
+    for reply in [
         "Granted",
         "Queued",
         "TimedOut",
@@ -40,19 +40,19 @@ fn forged_requests_are_answered_as_the_contract_says_and_in_every_way() {
         "status: NotAttached",
         "status: Denied",
     ] {
-        assert!(lines.iter().any(|line| line.contains(answer)), "no forger was ever answered {answer}");
+        assert!(lines.iter().any(|line| line.contains(reply)), "no adversary received {reply}");
     }
 }
 
 #[test]
-fn clients_drop_and_withdraw_what_they_have_and_nothing_is_left_behind() {
+fn dropped_and_cancelled_claims_do_not_leak() {
     for seed in 1..=4 {
-        let mut plan = Plan::quiet(seed);
+        let mut plan = Plan::fault_free(seed);
         plan.workload.tasks = 4;
         plan.workload.drop_percent = 60;
         plan.workload.cancel_percent = 60;
-        plan.workload.odd_percent = 30;
-        plan.workload.has_odd_names = true;
+        plan.workload.edge_case_percent = 30;
+        plan.workload.has_edge_case_names = true;
         plan.faults = FaultPlan {
             gap_mean: Some(1_000 * MS),
             kills: true,

@@ -1,12 +1,14 @@
-//! Whole runs: the simulator's own promises, known-bad drivers, and scenarios from the field.
+//! Full simulation runs: determinism, mutants and real-world failure scenarios.
+//!
+//! All oracles are active in every run, in addition to each test's own assertions.
 
 mod clients;
-mod field;
-mod harm;
+mod degradation;
+mod faults;
 mod membership;
-mod restoration;
+mod mutants;
+mod restore;
 mod scenarios;
 mod seeds;
 mod snapshots;
 mod space;
-mod variants;

@@ -1,4 +1,4 @@
-//! Members that come and go, as an operator plays it. The judges look on in all of it; what a test asserts comes on top.
+//! Scripted membership changes.
 
 use lockstep_sim::mark::Mark;
 use lockstep_sim::world::World;
@@ -7,9 +7,9 @@ use lockstep_sim::world::operator::Change;
 use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::schedule::MS;
 
-use crate::scenarios::{CELL, at_work, leader, links, pass, rest};
+use crate::scenarios::{CELL, advance, finish, leader, links, running_world};
 
-/// An operator of whom a test has all he does.
+/// Adds spare nodes and load, and disables random operator actions.
 fn with_spares(plan: &mut Plan, spares: usize) {
     plan.spares = spares;
     plan.operator_gap_mean = u64::MAX / 4;
@@ -24,16 +24,16 @@ fn count(world: &World, mark: Mark) -> u64 {
     world.summary().marks.count(mark)
 }
 
-/// Asks until it is so.
-fn must_change(world: &mut World, change: &Change, is_so: impl Fn(&(Vec<usize>, Vec<usize>)) -> bool) {
+/// Retries `change` until `condition` holds.
+fn must_change(world: &mut World, change: &Change, condition: impl Fn(&(Vec<usize>, Vec<usize>)) -> bool) {
     for _ in 0..100 {
-        if is_so(&world.roster(CELL)) {
+        if condition(&world.membership(CELL)) {
             return;
         }
         world.change_members(CELL, change);
-        pass(world, 100);
+        advance(world, 100);
     }
-    panic!("{change:?} is not done: {:?}", world.roster(CELL));
+    panic!("{change:?} did not take effect: {:?}", world.membership(CELL));
 }
 
 fn must_add(world: &mut World, spare: usize) {
@@ -46,95 +46,97 @@ fn must_add(world: &mut World, spare: usize) {
 
 fn must_remove(world: &mut World, node: usize) {
     if leader(world) == node {
-        world.act(&Fault::Transfer(node, None));
-        pass(world, 500);
+        world.inject(&Fault::Transfer(node, None));
+        advance(world, 500);
     }
     must_change(world, &Change::Remove(Plan::node_id(node)), |(voters, _)| !voters.contains(&node));
 }
 
 #[test]
-fn a_member_that_gets_a_snapshot_over_its_uncommitted_change_has_the_members_of_the_snapshot() {
+fn install_overrides_uncommitted_membership_change() {
     for seed in 1..=3 {
-        let mut world = at_work(seed, |plan| with_spares(plan, 2));
+        let mut world = running_world(seed, |plan| with_spares(plan, 2));
         let old = leader(&mut world);
         let (one, other) = ((old + 1) % 3, (old + 2) % 3);
         let cuts = links(&[(old, one), (old, other), (old, 3), (old, 4)]);
-        world.act(&Fault::Cut(cuts.clone()));
-        // Two of three would be enough, if anybody else heard of it.
-        assert!(world.ask_for(old, CELL, &Change::Remove(Plan::node_id(one))), "seed {seed}");
-        pass(&mut world, 3_000);
+        world.inject(&Fault::Cut(cuts.clone()));
+        // The isolated leader appends a removal that cannot commit.
+        assert!(world.request_change(old, CELL, &Change::Remove(Plan::node_id(one))), "seed {seed}");
+        advance(&mut world, 3_000);
         assert_ne!(leader(&mut world), old, "seed {seed}");
         must_add(&mut world, 3);
         must_add(&mut world, 4);
-        pass(&mut world, 6_000);
-        let before = (count(&world, Mark::ChangeTakenBack), count(&world, Mark::InstallBroughtList));
-        world.act(&Fault::Mend(cuts));
-        pass(&mut world, 4_000);
-        let after = (count(&world, Mark::ChangeTakenBack), count(&world, Mark::InstallBroughtList));
+        advance(&mut world, 6_000);
+        let before =
+            (count(&world, Mark::MembershipChangeTruncated), count(&world, Mark::SnapshotChangedMembership));
+        world.inject(&Fault::Heal(cuts));
+        advance(&mut world, 4_000);
+        let after =
+            (count(&world, Mark::MembershipChangeTruncated), count(&world, Mark::SnapshotChangedMembership));
         assert_eq!(after, (before.0 + 1, before.1 + 1), "seed {seed}");
-        // It leads by the votes of three of five.
+        // The old leader now needs three of five votes.
         for _ in 0..20 {
             let now = leader(&mut world);
             if now == old {
                 break;
             }
-            world.act(&Fault::Transfer(now, Some(old)));
-            pass(&mut world, 500);
+            world.inject(&Fault::Transfer(now, Some(old)));
+            advance(&mut world, 500);
         }
         assert_eq!(leader(&mut world), old, "seed {seed}");
-        let mut voters = world.roster(CELL).0;
+        let mut voters = world.membership(CELL).0;
         voters.sort_unstable();
-        assert_eq!(voters, [0, 1, 2, 3, 4], "seed {seed}: nobody was removed");
-        rest(world);
+        assert_eq!(voters, [0, 1, 2, 3, 4], "seed {seed}: no node was removed");
+        finish(world);
     }
 }
 
 #[test]
-fn every_node_of_three_is_replaced_one_after_the_other_under_load_and_crashes() {
+fn rolling_replacement_survives_load_and_crashes() {
     for seed in 1..=3 {
-        let mut world = at_work(seed, |plan| with_spares(plan, 3));
+        let mut world = running_world(seed, |plan| with_spares(plan, 3));
         let writes = world.summary().writes;
         for node in 0..3 {
             let spare = node + 3;
             let replaced = count(&world, Mark::DeadNodeReplaced);
-            world.act(&if seed % 2 == 0 { Fault::Kill(node) } else { Fault::PowerLoss(node) });
-            pass(&mut world, 2_000);
+            world.inject(&if seed % 2 == 0 { Fault::Kill(node) } else { Fault::PowerLoss(node) });
+            advance(&mut world, 2_000);
             must_add(&mut world, spare);
-            // The newcomer falls over and the leader, too, before the dead one is out.
-            world.act(&Fault::Kill(spare));
-            pass(&mut world, 300);
-            world.act(&Fault::Start(spare));
-            pass(&mut world, 1_500);
-            let leads = leader(&mut world);
-            world.act(&Fault::Kill(leads));
-            pass(&mut world, 300);
-            world.act(&Fault::Start(leads));
-            pass(&mut world, 1_500);
+            // Crash the new member and then the leader before removing the dead node.
+            world.inject(&Fault::Kill(spare));
+            advance(&mut world, 300);
+            world.inject(&Fault::Start(spare));
+            advance(&mut world, 1_500);
+            let current = leader(&mut world);
+            world.inject(&Fault::Kill(current));
+            advance(&mut world, 300);
+            world.inject(&Fault::Start(current));
+            advance(&mut world, 1_500);
             must_remove(&mut world, node);
             assert_eq!(count(&world, Mark::DeadNodeReplaced), replaced + 1, "seed {seed}");
-            // It comes back, is told and ends.
-            world.act(&Fault::Start(node));
-            pass(&mut world, 2_000);
+            // The removed node restarts, learns of its removal and exits.
+            world.inject(&Fault::Start(node));
+            advance(&mut world, 2_000);
             assert!(!world.is_running(node), "seed {seed}: node {node} was removed");
         }
-        assert_eq!(world.roster(CELL), (vec![3, 4, 5], vec![]), "seed {seed}");
+        assert_eq!(world.membership(CELL), (vec![3, 4, 5], vec![]), "seed {seed}");
         assert!(world.summary().writes > writes + 500, "seed {seed}: {}", world.summary().writes - writes);
-        rest(world);
+        finish(world);
     }
 }
 
 #[test]
-fn a_node_that_waits_to_be_added_is_told_and_ends_when_its_id_is_left_out() {
+fn joining_node_exits_when_its_id_is_skipped() {
     for seed in 1..=3 {
-        let mut world = at_work(seed, |plan| with_spares(plan, 2));
+        let mut world = running_world(seed, |plan| with_spares(plan, 2));
         world.join(3);
-        pass(&mut world, 2_000);
-        assert!(world.is_running(3), "seed {seed}: it may yet be added");
+        advance(&mut world, 2_000);
+        assert!(world.is_running(3), "seed {seed}: the node can still be added");
         must_add(&mut world, 4);
-        pass(&mut world, 2_000);
+        advance(&mut world, 2_000);
         assert!(!world.is_running(3), "seed {seed}");
-        assert_eq!(count(&world, Mark::IdLeftOut), 1, "seed {seed}");
-        assert!(count(&world, Mark::LeftOutNodeEnded) > 0, "seed {seed}");
-        rest(world);
+        assert_eq!(count(&world, Mark::IdSkipped), 1, "seed {seed}");
+        assert!(count(&world, Mark::SkippedNodeExited) > 0, "seed {seed}");
+        finish(world);
     }
 }

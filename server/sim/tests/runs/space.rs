@@ -1,4 +1,4 @@
-//! Full disks: of one member, and of all. The judges look on in all of them; what a test asserts comes on top.
+//! Full disks on one member and on all members.
 
 use lockstep_sim::mark::Mark;
 use lockstep_sim::world::World;
@@ -6,7 +6,7 @@ use lockstep_sim::world::fault::Fault;
 use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::schedule::MS;
 
-use crate::scenarios::{CELL, at_work, leader, pass, rest};
+use crate::scenarios::{CELL, advance, finish, leader, running_world};
 
 /// Clients that keep the log growing.
 fn busy(plan: &mut Plan) {
@@ -19,87 +19,90 @@ fn busy(plan: &mut Plan) {
 
 fn on_all(world: &mut World, fault: impl Fn(usize) -> Fault) {
     for node in 0..3 {
-        world.act(&fault(node));
+        world.inject(&fault(node));
     }
 }
 
-/// Lets time pass in which whatever these nodes give back, an old snapshot above all, somebody else takes at once.
-fn pass_full(world: &mut World, full: &[usize], ms: u64) {
+/// Advances time while keeping these nodes' disks full, consuming any space that they free.
+fn advance_full(world: &mut World, full: &[usize], ms: u64) {
     for _ in 0..ms / 100 {
         for node in full {
-            world.act(&Fault::FullDisk(*node, 0));
+            world.inject(&Fault::FullDisk(*node, 0));
         }
-        pass(world, 100);
+        advance(world, 100);
     }
 }
 
-fn refusals(world: &World) -> u64 {
-    world.summary().marks.count(Mark::NoSpaceTold)
+fn rejections(world: &World) -> u64 {
+    world.summary().marks.count(Mark::NoSpaceReturned)
 }
 
 #[test]
-fn full_disks_end_no_session_refuse_what_is_new_and_need_no_repair() {
+fn full_disks_reject_acquires_keep_sessions_and_recover() {
     for seed in 1..=5 {
-        let mut world = at_work(seed, busy);
-        pass_full(&mut world, &[0, 1, 2], 12_000);
-        // Who stood in line before has a turn yet.
-        let is_over = (0..20).any(|_| {
+        let mut world = running_world(seed, busy);
+        advance_full(&mut world, &[0, 1, 2], 12_000);
+        // Existing waiters are still granted.
+        let is_drained = (0..20).any(|_| {
             let is_free = world.held().is_empty();
             if !is_free {
-                pass_full(&mut world, &[0, 1, 2], 1_000);
+                advance_full(&mut world, &[0, 1, 2], 1_000);
             }
             is_free
         });
-        assert!(is_over, "seed {seed}: what was held is given back, and nothing new is granted");
+        assert!(is_drained, "seed {seed}: holds are released and nothing new is granted");
         let full = world.summary();
-        assert!(refusals(&world) > 20, "seed {seed}");
-        assert_eq!(full.endings, 0, "seed {seed}: beats are answered all the time");
-        on_all(&mut world, Fault::Room);
-        pass(&mut world, 2_500);
-        assert!(world.summary().writes > full.writes + 20, "seed {seed}: it goes on once there is room");
-        let over = refusals(&world);
-        pass(&mut world, 5_000);
-        assert_eq!((refusals(&world), world.summary().endings), (over, 0), "seed {seed}");
-        rest(world);
+        assert!(rejections(&world) > 20, "seed {seed}");
+        assert_eq!(full.sessions_ended, 0, "seed {seed}: keep-alives are still acknowledged");
+        on_all(&mut world, Fault::FreeSpace);
+        advance(&mut world, 2_500);
+        assert!(world.summary().writes > full.writes + 20, "seed {seed}: writes resume once space is freed");
+        let total = rejections(&world);
+        advance(&mut world, 5_000);
+        assert_eq!((rejections(&world), world.summary().sessions_ended), (total, 0), "seed {seed}");
+        finish(world);
     }
 }
 
 #[test]
-fn one_full_disk_stops_nobody_whosever_it_is() {
+fn one_full_disk_does_not_block_writes() {
     for seed in 1..=6 {
-        let mut world = at_work(seed, busy);
+        let mut world = running_world(seed, busy);
         let full = (leader(&mut world) + usize::try_from(seed % 2).unwrap()) % 3;
-        pass_full(&mut world, &[full], 9_000);
-        assert_ne!(leader(&mut world), full, "seed {seed}: the office is with a member that has space");
-        let (before, refused) = (world.summary(), refusals(&world));
-        pass_full(&mut world, &[full], 5_000);
+        advance_full(&mut world, &[full], 9_000);
+        assert_ne!(leader(&mut world), full, "seed {seed}: leadership moves to a member with space");
+        let (before, rejected) = (world.summary(), rejections(&world));
+        advance_full(&mut world, &[full], 5_000);
         assert!(world.summary().writes > before.writes + 100, "seed {seed}");
-        assert!(world.summary().marks.count(Mark::GrantedBesideFullDisk) > 0, "seed {seed}");
-        assert_eq!((refusals(&world), world.summary().endings), (refused, 0), "seed {seed}");
-        rest(world);
+        assert!(world.summary().marks.count(Mark::GrantedWithOneFullDisk) > 0, "seed {seed}");
+        assert_eq!((rejections(&world), world.summary().sessions_ended), (rejected, 0), "seed {seed}");
+        finish(world);
     }
 }
 
 #[test]
-fn full_disks_cost_nothing_that_was_acknowledged_and_a_start_needs_no_room() {
+fn restart_on_full_disk_loses_nothing() {
     for seed in 1..=3 {
-        let mut world = at_work(seed, |plan| {
+        let mut world = running_world(seed, |plan| {
             busy(plan);
             plan.workload.ttl_ms = (20_000, 20_000);
         });
-        pass_full(&mut world, &[0, 1, 2], 15_000);
+        advance_full(&mut world, &[0, 1, 2], 15_000);
         let full = world.summary();
-        world.act(&Fault::Kill(0));
-        world.act(&Fault::Start(0));
-        pass_full(&mut world, &[0, 1, 2], 3_000);
+        world.inject(&Fault::Kill(0));
+        world.inject(&Fault::Start(0));
+        advance_full(&mut world, &[0, 1, 2], 3_000);
         assert!(world.is_running(0), "seed {seed}");
         assert!(world.summary().marks.count(Mark::StartedFull) > 0, "seed {seed}");
-        let refused = refusals(&world);
-        pass_full(&mut world, &[0, 1, 2], 3_000);
-        assert!(world.leader(CELL).is_some() && refusals(&world) > refused, "seed {seed}: it knows soon");
-        on_all(&mut world, Fault::Room);
-        pass(&mut world, 8_000);
-        assert!(world.summary().writes > full.writes + 20, "seed {seed}: it goes on once there is room");
-        rest(world);
+        let rejected = rejections(&world);
+        advance_full(&mut world, &[0, 1, 2], 3_000);
+        assert!(
+            world.leader(CELL).is_some() && rejections(&world) > rejected,
+            "seed {seed}: the full disk is detected after the restart"
+        );
+        on_all(&mut world, Fault::FreeSpace);
+        advance(&mut world, 8_000);
+        assert!(world.summary().writes > full.writes + 20, "seed {seed}: writes resume once space is freed");
+        finish(world);
     }
 }

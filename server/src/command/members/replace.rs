@@ -1,40 +1,43 @@
-//! `lockstep members replace`: a new node takes the place of an old one, in every cell.
+//! `lockstep members replace`: replaces a member with a new node in every cell.
 //!
-//! Invariant: nothing is changed before every step is known to be possible, and no step leaves a cell without a majority that
-//! is heard. Each step may be made again, so that a second run goes on where the first one stopped.
+//! All steps are validated before the first change, and each leaves a reachable quorum. Steps are idempotent,
+//! so a second run resumes an interrupted one.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use lockstep_client::Error;
-use lockstep_client::core::{MemberWish, MembersInfo};
-use lockstep_core::MemberObjection;
+use lockstep_client::core::{MembersInfo, MembershipChange};
+use lockstep_core::MembershipError;
 use lockstep_wire::{CellId, NodeId};
 use serde_json::json;
 
-use super::super::{chosen, complain, exit, named, print};
+use super::super::{exit, format_cells, print, print_stderr, select_cells};
 use super::wait::{self, Goal};
-use super::{Change, Made, MembersArgs, Seen, cells_of_change, give_up, list_of, make, splits, wish_of};
+use super::{
+    AppliedChange, CellView, Change, MembersArgs, abort, affected_cells, apply_change, build_request,
+    id_gap_error, to_membership,
+};
 
-/// Put a new node in the place of an old one, in every cell.
+/// Replace a member with a new node in all cells.
 ///
-/// The new node runs and waits to join, as for `add`. It is added, gets the log, is given its vote, and then the old node is
-/// removed for ever; a leader hands over first. A command that was interrupted is given again, and goes on.
+/// The new node must be running and waiting to join. It is added as a learner and promoted once it catches
+/// up. The old node then transfers any leadership and is permanently removed. If interrupted, rerun the
+/// command to resume.
 #[derive(Args, Debug)]
 pub(super) struct ReplaceArgs {
-    /// The node that goes; it may be dead.
+    /// Id of the node to replace; it may be down.
     #[arg(value_name = "OLD_ID", value_parser = clap::value_parser!(u16).range(1..))]
     old: u16,
-    /// Where the new node serves clients; it says itself who it is.
+    /// Client address of the new node.
     #[arg(value_name = "HOST:PORT", value_parser = super::super::parse_endpoint)]
     new: String,
-    /// Wait for the new node to catch up for so long.
+    /// Maximum time to wait for the new node to catch up.
     #[arg(long, default_value = "10m", value_parser = humantime::parse_duration, value_name = "DURATION")]
     wait: Duration,
 }
 
-/// What is done to the cells, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Add,
@@ -42,37 +45,39 @@ enum Step {
     Remove,
 }
 
-/// The old node goes last, so that each cell can lose as many members as before at every moment.
-const USUAL: [Step; 3] = [Step::Add, Step::Promote, Step::Remove];
-/// The new node serves where the old one did, which is therefore gone; two members cannot have one address.
-const SAME_ADDRESS: [Step; 3] = [Step::Remove, Step::Add, Step::Promote];
+/// Removing the old node last preserves fault tolerance throughout.
+const DEFAULT_ORDER: [Step; 3] = [Step::Add, Step::Promote, Step::Remove];
+/// Used when the new node reuses an address of the old one, which must then be down. Two members cannot share
+/// an address.
+const SAME_ADDRESS_ORDER: [Step; 3] = [Step::Remove, Step::Add, Step::Promote];
 
-pub(super) async fn run(mut args: MembersArgs, what: &ReplaceArgs) -> Result<u8, Error> {
+pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<u8, Error> {
     if args.cell.is_some() {
-        let detail = "a node is replaced in all cells: leave out --cell".to_owned();
-        return Err(Error::Invalid { what: format!("replacing node {}", what.old), detail });
+        let detail = "replace applies to all cells; omit --cell".to_owned();
+        return Err(Error::Invalid { operation: format!("replacing node {}", options.old), detail });
     }
-    args.cluster.find_alone(None).await?;
-    let add = Change::Add { node: what.new.clone() };
-    let cells = cells_of_change(&args, &add).await?;
-    let wish = match wish_of(&add, &args, &cells).await? {
-        Ok(wish) => wish,
-        Err(reason) => return Ok(give_up(&reason)),
+    args.cluster.discover_unique(None).await?;
+    let add = Change::Add { node: options.new.clone() };
+    let cells = affected_cells(&args, &add).await?;
+    let request = match build_request(&add, &args, &cells).await? {
+        Ok(request) => request,
+        Err(reason) => return Ok(abort(&reason)),
     };
-    let (old, new) = (NodeId(what.old), node_of(&wish));
-    let steps = order(&cells, old, &wish);
-    let objection = splits(&cells, |_| true, &wish).or_else(|| objection(&cells, old, &wish, &steps));
-    if let Some(reason) = objection {
-        return Ok(give_up(&reason));
+    let (old, new) = (NodeId(options.old), node_of(&request));
+    let steps = order(&cells, old, &request);
+    let error =
+        id_gap_error(&cells, |_| true, &request).or_else(|| validation_error(&cells, old, &request, &steps));
+    if let Some(reason) = error {
+        return Ok(abort(&reason));
     }
-    let all = chosen(args.cluster.cells, None)?;
+    let all = select_cells(args.cluster.cells, None)?;
     for step in steps {
-        let taken = take(&args, step, (old, new), (&add, &all), what.wait).await;
-        if !matches!(taken, Ok(Ok(()))) {
-            complain("not finished; what was done stays done: give the same command again to go on");
+        let result = run_step(&args, step, (old, new), (&add, &all), options.wait).await;
+        if !matches!(result, Ok(Ok(()))) {
+            print_stderr("replacement incomplete; rerun the same command to resume");
         }
-        if let Err(reason) = taken? {
-            complain(&reason);
+        if let Err(reason) = result? {
+            print_stderr(&reason);
             return Ok(exit::FAILED);
         }
     }
@@ -82,116 +87,122 @@ pub(super) async fn run(mut args: MembersArgs, what: &ReplaceArgs) -> Result<u8,
             print(&json!({ "cells": cells, "node": new.0, "replaced": old.0 }).to_string());
         }
         false => print(&format!(
-            "{}: node {new} is a voter in place of node {old}, which is removed for ever; delete its data directory",
-            named(&all)
+            "{}: node {new} replaced node {old}; delete the data directory of node {old}",
+            format_cells(&all)
         )),
     }
     Ok(0)
 }
 
-/// Takes one step in every cell, and says so; or says why it could not be taken.
-async fn take(
+/// Runs one step in every cell and reports progress. The inner error explains why the step could not run.
+async fn run_step(
     args: &MembersArgs,
     step: Step,
     (old, new): (NodeId, NodeId),
     (add, cells): (&Change, &[CellId]),
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Result<(), String>, Error> {
-    let made = match step {
-        Step::Add => make(args, add).await?,
+    let applied = match step {
+        Step::Add => apply_change(args, add).await?,
         Step::Promote => {
-            let end = Instant::now() + patience;
-            if let Err(reason) = wait::until(&args.cluster, cells, (new, Goal::Member), end).await {
+            let deadline = Instant::now() + timeout;
+            if let Err(reason) =
+                wait::until_caught_up(&args.cluster, cells, (new, Goal::Member), deadline).await
+            {
                 return Ok(Err(reason));
             }
-            let wait = end.saturating_duration_since(Instant::now()).max(args.cluster.timeout);
-            make(args, &Change::Promote { node: new.0, wait }).await?
+            let wait = deadline.saturating_duration_since(Instant::now()).max(args.cluster.timeout);
+            apply_change(args, &Change::Promote { node: new.0, wait }).await?
         }
-        Step::Remove => make(args, &Change::Remove { node: old.0 }).await?,
+        Step::Remove => apply_change(args, &Change::Remove { node: old.0 }).await?,
     };
-    Ok(made.map(|Made { .. }| {
-        complain(&match step {
-            Step::Add => format!("node {new} is a member, and gets the log"),
-            Step::Promote => format!("node {new} has its vote"),
-            Step::Remove => format!("node {old} is removed"),
+    Ok(applied.map(|AppliedChange { .. }| {
+        print_stderr(&match step {
+            Step::Add => format!("node {new} added; catching up"),
+            Step::Promote => format!("node {new} promoted to voter"),
+            Step::Remove => format!("node {old} removed"),
         });
     }))
 }
 
-fn node_of(wish: &MemberWish) -> NodeId {
-    let (MemberWish::AddLearner { node, .. }
-    | MemberWish::Promote { node }
-    | MemberWish::Remove { node }
-    | MemberWish::SetAddresses { node, .. }) = wish;
+fn node_of(request: &MembershipChange) -> NodeId {
+    let (MembershipChange::AddLearner { node, .. }
+    | MembershipChange::Promote { node }
+    | MembershipChange::Remove { node }
+    | MembershipChange::SetAddresses { node, .. }) = request;
     *node
 }
 
-/// Whether the old node has to go first.
-fn order(cells: &[Seen], old: NodeId, add: &MemberWish) -> [Step; 3] {
-    let MemberWish::AddLearner { peer_address, client_address, .. } = add else { return USUAL };
-    let mut listed = cells.iter().flat_map(|seen| &seen.members.members).filter(|member| member.node == old);
+/// Chooses the order of the steps.
+fn order(cells: &[CellView], old: NodeId, add: &MembershipChange) -> [Step; 3] {
+    let MembershipChange::AddLearner { peer_address, client_address, .. } = add else { return DEFAULT_ORDER };
+    let mut listed = cells.iter().flat_map(|view| &view.members.members).filter(|member| member.node == old);
     let is_taken = listed.any(|member| {
         [peer_address, client_address]
             .iter()
             .any(|at| [&member.peer_address, &member.client_address].contains(at))
     });
-    if is_taken { SAME_ADDRESS } else { USUAL }
+    if is_taken { SAME_ADDRESS_ORDER } else { DEFAULT_ORDER }
 }
 
-/// Why the old node cannot be replaced by the new one, before anything is changed.
-fn objection(cells: &[Seen], old: NodeId, add: &MemberWish, steps: &[Step; 3]) -> Option<String> {
+/// Returns why the replacement would fail, without changing anything.
+fn validation_error(
+    cells: &[CellView],
+    old: NodeId,
+    add: &MembershipChange,
+    steps: &[Step; 3],
+) -> Option<String> {
     let new = node_of(add);
     if old == new {
-        return Some(format!(
-            "node {old} itself serves there; give the address of the node that is to take its place"
-        ));
+        return Some(format!("that address belongs to node {old} itself; pass the address of the new node"));
     }
-    let nodes: BTreeSet<NodeId> = cells.iter().map(|seen| seen.members.node_max).collect();
+    let nodes: BTreeSet<NodeId> = cells.iter().map(|view| view.members.node_max).collect();
     if nodes.iter().all(|highest| *highest < old) {
-        return Some(format!("node {old} has never been a member; `lockstep members` shows who is"));
+        return Some(format!("node {old} was never a member; see `lockstep members`"));
     }
     if is_shrinking(cells, old, new) {
         return Some(format!(
-            "node {new} is a voter already, so that there would be one voter less: give the address of a new node, or say \
-             `lockstep members remove {old}` if that is what you want"
+            "node {new} is already a voter, so this would shrink the cluster; pass the address of a \
+             new node, or run `lockstep members remove {old}` to shrink it"
         ));
     }
-    cells.iter().find_map(|seen| {
-        let objection = try_all(&seen.members, old, add, steps).err()?;
-        Some(format!("cell {}: {objection}", seen.cell))
+    cells.iter().find_map(|view| {
+        let error = dry_run(&view.members, old, add, steps).err()?;
+        Some(format!("cell {}: {error}", view.cell))
     })
 }
 
-/// Whether nothing but the removal is left to do, and not because a replacement was interrupted before it: that has left
-/// one voter more than the usual odd number.
-fn is_shrinking(cells: &[Seen], old: NodeId, new: NodeId) -> bool {
-    let is_voter = |seen: &Seen, node| seen.members.members.iter().any(|it| it.node == node && it.is_voter);
-    let voters = |seen: &Seen| seen.members.members.iter().filter(|member| member.is_voter).count();
-    cells.iter().all(|seen| is_voter(seen, new))
-        && cells.iter().any(|seen| is_voter(seen, old) && voters(seen) % 2 == 1)
+/// Returns whether only the removal remains although no replacement was interrupted. An interrupted one
+/// leaves an even number of voters.
+fn is_shrinking(cells: &[CellView], old: NodeId, new: NodeId) -> bool {
+    let is_voter =
+        |view: &CellView, node| view.members.members.iter().any(|it| it.node == node && it.is_voter);
+    let voters = |view: &CellView| view.members.members.iter().filter(|member| member.is_voter).count();
+    cells.iter().all(|view| is_voter(view, new))
+        && cells.iter().any(|view| is_voter(view, old) && voters(view) % 2 == 1)
 }
 
-/// Takes all steps on paper. The new node counts as heard: it has just answered, and is waited for.
-fn try_all(
+/// Simulates all steps. The new node counts as reachable: it just responded, and promotion waits for it.
+fn dry_run(
     members: &MembersInfo,
     old: NodeId,
-    add: &MemberWish,
+    add: &MembershipChange,
     steps: &[Step; 3],
-) -> Result<(), MemberObjection> {
+) -> Result<(), MembershipError> {
     let new = node_of(add);
-    let is_heard =
-        |node| node == new || members.members.iter().any(|member| member.node == node && member.is_heard);
-    let mut list = list_of(members);
+    let is_reachable =
+        |node| node == new || members.members.iter().any(|member| member.node == node && member.is_reachable);
+    let mut membership = to_membership(members);
     for step in steps {
-        let wish = match step {
+        let request = match step {
             Step::Add => add.clone(),
-            Step::Promote => MemberWish::Promote { node: new },
-            // A cell that has never had it is passed over.
+            Step::Promote => MembershipChange::Promote { node: new },
+            // Skip cells that never had the old node.
             Step::Remove if old > members.node_max => continue,
-            Step::Remove => MemberWish::Remove { node: old },
+            Step::Remove => MembershipChange::Remove { node: old },
         };
-        list = list.changed(&wish.as_change(), &[])?;
-        list.must_be_heard(is_heard)?;
+        membership = membership.with_change(&request.as_change(), &[])?;
+        membership.check_quorum(is_reachable)?;
     }
     Ok(())
 }
@@ -205,12 +216,12 @@ mod tests {
 
     const THREE: NodeId = NodeId(3);
 
-    fn seen(members: MembersInfo) -> [Seen; 1] {
-        [Seen { cell: CellId(0), members, role: "leader".to_owned() }]
+    fn views(members: MembersInfo) -> [CellView; 1] {
+        [CellView { cell: CellId(0), members, role: "leader".to_owned() }]
     }
 
-    fn add(node: u16, at: u16) -> MemberWish {
-        MemberWish::AddLearner {
+    fn add(node: u16, at: u16) -> MembershipChange {
+        MembershipChange::AddLearner {
             node: NodeId(node),
             incarnation: Incarnation([7; 16]),
             peer_address: format!("10.0.0.{at}:7500"),
@@ -218,61 +229,60 @@ mod tests {
         }
     }
 
-    fn refusal(members: MembersInfo, old: u16, add: &MemberWish) -> Option<String> {
-        let (cells, old) = (seen(members), NodeId(old));
-        objection(&cells, old, add, &order(&cells, old, add))
+    fn rejection(members: MembersInfo, old: u16, add: &MembershipChange) -> Option<String> {
+        let (cells, old) = (views(members), NodeId(old));
+        validation_error(&cells, old, add, &order(&cells, old, add))
     }
 
     #[test]
-    fn a_dead_node_is_replaced_as_long_as_there_is_a_majority() {
-        assert_eq!(refusal(cell(), 3, &add(4, 4)), None, "node 3 is not heard");
+    fn replacing_dead_node_requires_quorum() {
+        assert_eq!(rejection(cell(), 3, &add(4, 4)), None, "node 3 is unreachable");
         let alone = MembersInfo {
             members: vec![member(1, true, true, 90), member(2, true, false, 0), member(3, true, false, 0)],
             ..cell()
         };
-        let said = refusal(alone, 3, &add(4, 4)).expect("one of three is no majority");
-        assert!(said.contains("of the 3 voters that there would be only 1 are heard"), "{said}");
+        let message = rejection(alone, 3, &add(4, 4)).expect("one of three is not a quorum");
+        assert!(message.contains("only 1 of 3 voters would be reachable"), "{message}");
     }
 
     #[test]
-    fn a_node_at_the_address_of_the_old_one_takes_its_place_once_that_is_removed() {
-        assert_eq!(order(&seen(cell()), THREE, &add(4, 4)), USUAL);
-        assert_eq!(order(&seen(cell()), THREE, &add(4, 3)), SAME_ADDRESS);
-        assert_eq!(refusal(cell(), 3, &add(4, 3)), None);
-        let said = refusal(cell(), 3, &add(4, 2)).expect("another member is there");
-        assert!(said.contains("node 2 serves at one of the addresses of node 4"), "{said}");
+    fn same_address_removes_old_node_first() {
+        assert_eq!(order(&views(cell()), THREE, &add(4, 4)), DEFAULT_ORDER);
+        assert_eq!(order(&views(cell()), THREE, &add(4, 3)), SAME_ADDRESS_ORDER);
+        assert_eq!(rejection(cell(), 3, &add(4, 3)), None);
+        let message = rejection(cell(), 3, &add(4, 2)).expect("address is in use");
+        assert!(message.contains("node 2 already uses one of the addresses of node 4"), "{message}");
         let alone = MembersInfo { members: vec![member(3, true, true, 90)], ..cell() };
-        assert!(refusal(alone, 3, &add(4, 3)).expect("nobody would be left").contains("is the last voter"));
-    }
-
-    #[test]
-    fn a_second_run_finds_every_step_possible() {
-        let mut members = MembersInfo { node_max: NodeId(4), ..cell() };
-        members.members.push(member(4, false, true, 90));
-        assert_eq!(refusal(members.clone(), 3, &add(4, 4)), None, "it was added");
-        members.members[3].is_voter = true;
-        assert_eq!(refusal(members.clone(), 3, &add(4, 4)), None, "it was promoted");
-        members.members.remove(2);
-        assert_eq!(refusal(members, 3, &add(4, 4)), None, "the old one was removed");
-    }
-
-    #[test]
-    fn a_member_of_old_does_not_take_the_place_of_another_one() {
-        let said = refusal(cell(), 3, &add(2, 2)).expect("two voters would be left");
-        assert!(said.contains("node 2 is a voter already"), "{said}");
-        let mut half = MembersInfo { node_max: NodeId(4), ..cell() };
-        half.members.push(member(4, true, true, 90));
-        let done = MembersInfo { members: half.members[1..].to_vec(), ..half.clone() };
-        let cells: Vec<Seen> = [half, done].into_iter().flat_map(seen).collect();
         assert!(
-            !is_shrinking(&cells, NodeId(1), NodeId(4)),
-            "one cell has removed it, the other one has yet to"
+            rejection(alone, 3, &add(4, 3)).expect("no voter would remain").contains("is the last voter")
         );
     }
 
     #[test]
-    fn who_was_never_there_or_is_the_same_is_not_replaced() {
-        assert!(refusal(cell(), 9, &add(4, 4)).expect("it is not there").contains("never been a member"));
-        assert!(refusal(cell(), 3, &add(3, 3)).expect("it is itself").contains("node 3 itself serves there"));
+    fn rerun_is_valid_after_each_step() {
+        let mut members = MembersInfo { node_max: NodeId(4), ..cell() };
+        members.members.push(member(4, false, true, 90));
+        assert_eq!(rejection(members.clone(), 3, &add(4, 4)), None, "it was added");
+        members.members[3].is_voter = true;
+        assert_eq!(rejection(members.clone(), 3, &add(4, 4)), None, "it was promoted");
+        members.members.remove(2);
+        assert_eq!(rejection(members, 3, &add(4, 4)), None, "the old one was removed");
+    }
+
+    #[test]
+    fn existing_voter_cannot_be_the_replacement() {
+        let message = rejection(cell(), 3, &add(2, 2)).expect("two voters would be left");
+        assert!(message.contains("node 2 is already a voter"), "{message}");
+        let mut half = MembersInfo { node_max: NodeId(4), ..cell() };
+        half.members.push(member(4, true, true, 90));
+        let done = MembersInfo { members: half.members[1..].to_vec(), ..half.clone() };
+        let cells: Vec<CellView> = [half, done].into_iter().flat_map(views).collect();
+        assert!(!is_shrinking(&cells, NodeId(1), NodeId(4)), "the removal was applied to only one cell");
+    }
+
+    #[test]
+    fn unknown_node_and_self_replacement_are_rejected() {
+        assert!(rejection(cell(), 9, &add(4, 4)).expect("unknown node").contains("never a member"));
+        assert!(rejection(cell(), 3, &add(3, 3)).expect("same node").contains("belongs to node 3 itself"));
     }
 }

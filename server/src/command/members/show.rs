@@ -1,53 +1,52 @@
-//! `lockstep members` without a change: who the members of each cell are, and how far they have come.
-//!
-//! Invariant: what is the same for several cells is shown once.
+//! Output of `lockstep members`: membership and replication lag. Cells with identical membership are grouped.
 
 use lockstep_client::Error;
-use lockstep_client::core::{MemberState, MembersInfo};
+use lockstep_client::core::{MemberDetailInfo, MembersInfo};
 use lockstep_wire::{CellId, LogIndex, NodeId};
 use serde_json::{Value, json};
 
-use super::super::{exit, named, of_each, print};
-use super::{MembersArgs, Seen, look};
+use super::super::{exit, format_cells, print, query_cells};
+use super::{CellView, MembersArgs, query_cell};
 
-/// Shows these cells; ends as if there were no cluster if one of them has no leader.
-pub(super) async fn show(args: &MembersArgs, wanted: &[CellId]) -> Result<u8, Error> {
-    let ask = |cell| {
+/// Prints the selected cells. Returns `exit::NO_CLUSTER` if any has no leader.
+pub(super) async fn show(args: &MembersArgs, selected: &[CellId]) -> Result<u8, Error> {
+    let query = |cell| {
         let cluster = args.cluster.clone();
-        async move { look(&cluster, cell).await }
+        async move { query_cell(&cluster, cell).await }
     };
-    let cells = of_each(wanted, ask).await.into_iter().collect::<Result<Vec<Seen>, Error>>()?;
+    let cells = query_cells(selected, query).await.into_iter().collect::<Result<Vec<CellView>, Error>>()?;
     if args.json {
         let cells: Vec<Value> = cells.iter().map(as_json).collect();
         print(&json!({ "cells": cells }).to_string());
     } else {
         print(&describe_all(&cells));
     }
-    let is_led = cells.iter().all(|seen| seen.members.leader != NodeId(0));
-    Ok(if is_led { 0 } else { exit::NO_CLUSTER })
+    let has_leader = cells.iter().all(|view| view.members.leader != NodeId(0));
+    Ok(if has_leader { 0 } else { exit::NO_CLUSTER })
 }
 
-/// How many entries a member lacks, if a leader has said so.
+/// Returns a member's lag in entries, which is known only if the reply came from the leader.
 fn lag(members: &MembersInfo, matched: LogIndex) -> Option<u64> {
     (members.leader == members.node).then(|| members.last.0.saturating_sub(matched.0))
 }
 
-/// Cells that have the same members are shown together.
-pub(super) fn describe_all(cells: &[Seen]) -> String {
-    let list = |seen: &Seen| -> Vec<(NodeId, bool, String, String)> {
-        let row =
-            |it: &MemberState| (it.node, it.is_voter, it.client_address.clone(), it.peer_address.clone());
-        seen.members.members.iter().map(row).collect()
-    };
-    let mut groups: Vec<Vec<&Seen>> = Vec::new();
-    for seen in cells {
-        let is_led = seen.members.leader != NodeId(0);
-        let is_alike = |group: &&mut Vec<&Seen>| {
-            is_led && group[0].members.leader != NodeId(0) && list(group[0]) == list(seen)
+/// Formats all cells, grouping those with the same members.
+pub(super) fn describe_all(cells: &[CellView]) -> String {
+    let list = |view: &CellView| -> Vec<(NodeId, bool, String, String)> {
+        let row = |it: &MemberDetailInfo| {
+            (it.node, it.is_voter, it.client_address.clone(), it.peer_address.clone())
         };
-        match groups.iter_mut().find(is_alike) {
-            Some(group) => group.push(seen),
-            None => groups.push(vec![seen]),
+        view.members.members.iter().map(row).collect()
+    };
+    let mut groups: Vec<Vec<&CellView>> = Vec::new();
+    for view in cells {
+        let has_leader = view.members.leader != NodeId(0);
+        let has_same_members = |group: &&mut Vec<&CellView>| {
+            has_leader && group[0].members.leader != NodeId(0) && list(group[0]) == list(view)
+        };
+        match groups.iter_mut().find(has_same_members) {
+            Some(group) => group.push(view),
+            None => groups.push(vec![view]),
         }
     }
     let texts =
@@ -55,85 +54,86 @@ pub(super) fn describe_all(cells: &[Seen]) -> String {
     texts.collect::<Vec<_>>().join("\n")
 }
 
-/// Several cells with the same members, each of which is led.
-fn describe_group(group: &[&Seen]) -> String {
-    let cells_where = |is_so: &dyn Fn(&Seen) -> bool| -> Vec<CellId> {
-        group.iter().filter(|seen| is_so(seen)).map(|seen| seen.cell).collect()
+/// Formats cells that have the same members and each have a leader.
+fn describe_group(group: &[&CellView]) -> String {
+    let cells_where = |predicate: &dyn Fn(&CellView) -> bool| -> Vec<CellId> {
+        group.iter().filter(|view| predicate(view)).map(|view| view.cell).collect()
     };
-    let mut text = format!("{}\n", named(&cells_where(&|_| true)));
-    for (at, member) in group[0].members.members.iter().enumerate() {
+    let mut text = format!("{}\n", format_cells(&cells_where(&|_| true)));
+    for (index, member) in group[0].members.members.iter().enumerate() {
         let mut states: Vec<(String, Vec<CellId>)> = Vec::new();
-        for seen in group {
-            let state = state(&seen.members, &seen.members.members[at]);
+        for view in group {
+            let state = state(&view.members, &view.members.members[index]);
             match states.iter_mut().find(|(other, _)| *other == state) {
-                Some((_, cells)) => cells.push(seen.cell),
-                None => states.push((state, vec![seen.cell])),
+                Some((_, cells)) => cells.push(view.cell),
+                None => states.push((state, vec![view.cell])),
             }
         }
         let is_same = states.len() == 1;
         let states = states.into_iter().map(|(state, cells)| match is_same {
             true => state,
-            false => format!("{state} in {}", named(&cells)),
+            false => format!("{state} in {}", format_cells(&cells)),
         });
-        let led = cells_where(&|seen| seen.members.leader == member.node);
-        let led = (!led.is_empty()).then(|| format!("leads {}", named(&led)));
+        let led = cells_where(&|view| view.members.leader == member.node);
+        let led = (!led.is_empty()).then(|| format!("leader of {}", format_cells(&led)));
         let states: Vec<String> = led.into_iter().chain(states).collect();
         text += &row(member, &states.join("; "));
     }
-    let changing = cells_where(&|seen| seen.members.is_changing);
+    let changing = cells_where(&|view| view.members.is_changing);
     if !changing.is_empty() {
-        text += &format!("  the last change is not committed yet in {}\n", named(&changing));
+        text += &format!("  membership change in progress in {}\n", format_cells(&changing));
     }
     text
 }
 
-/// How a member gets on.
-fn state(members: &MembersInfo, member: &MemberState) -> String {
-    match (member.is_heard, lag(members, member.matched)) {
-        (false, Some(_)) => "not heard".to_owned(),
-        (false, None) => "not connected, or refused".to_owned(),
+/// Describes a member's replication state.
+fn state(members: &MembersInfo, member: &MemberDetailInfo) -> String {
+    match (member.is_reachable, lag(members, member.matched)) {
+        (false, Some(_)) => "unreachable".to_owned(),
+        (false, None) => "disconnected or rejected".to_owned(),
         (true, None) => "connected".to_owned(),
-        (true, Some(0)) => "has everything".to_owned(),
-        (true, Some(1)) => "lacks 1 entry".to_owned(),
-        (true, Some(lag)) => format!("lacks {lag} entries"),
+        (true, Some(0)) => "up to date".to_owned(),
+        (true, Some(1)) => "1 entry behind".to_owned(),
+        (true, Some(lag)) => format!("{lag} entries behind"),
     }
 }
 
-fn row(member: &MemberState, state: &str) -> String {
+fn row(member: &MemberDetailInfo, state: &str) -> String {
     let role = if member.is_voter { "voter" } else { "learner" };
     format!(
-        "  node {}  {role:7}  {}  members {}  {state}\n",
+        "  node {}  {role:7}  {}  peer {}  {state}\n",
         member.node, member.client_address, member.peer_address
     )
 }
 
-pub(super) fn describe(seen: &Seen) -> String {
-    let Seen { cell, members, role } = seen;
+pub(super) fn describe(view: &CellView) -> String {
+    let CellView { cell, members, role } = view;
     let mut text = match members.leader {
-        NodeId(0) if role == "unborn" => {
-            // That it was formatted again itself is nothing that it knows.
+        NodeId(0) if role == "bootstrapping" => {
+            // A node cannot detect that it was reformatted, so its view may be wrong.
             format!(
-                "cell {cell}: not born yet, as far as node {} knows; `lockstep status` asks all members\n",
+                "cell {cell}: not bootstrapped according to node {}; run `lockstep status` to query \
+                 all members\n",
                 members.node
             )
         }
-        NodeId(0) => format!("cell {cell}: no leader; as node {} knows it\n", members.node),
-        leader => format!("cell {cell}: led by node {leader}\n"),
+        NodeId(0) => format!("cell {cell}: no leader; membership according to node {}\n", members.node),
+        leader => format!("cell {cell}: leader node {leader}\n"),
     };
-    if members.members.is_empty() && role != "unborn" {
-        text += "  none: this node waits to be added\n";
+    if members.members.is_empty() && role != "bootstrapping" {
+        text += "  no members: this node is waiting to join\n";
     }
     for member in &members.members {
         text += &row(member, &state(members, member));
     }
     if members.is_changing {
-        text += "  the last change is not committed yet\n";
+        text += "  membership change in progress\n";
     }
     text
 }
 
-pub(super) fn as_json(seen: &Seen) -> Value {
-    let Seen { cell, members, role } = seen;
+pub(super) fn as_json(view: &CellView) -> Value {
+    let CellView { cell, members, role } = view;
     let rows: Vec<Value> = members
         .members
         .iter()
@@ -144,7 +144,7 @@ pub(super) fn as_json(seen: &Seen) -> Value {
                 "voter": member.is_voter,
                 "client": member.client_address,
                 "peer": member.peer_address,
-                "heard": member.is_heard,
+                "reachable": member.is_reachable,
                 "lag": lag(members, member.matched).map(|lag| lag.to_string()),
             })
         })
@@ -152,7 +152,7 @@ pub(super) fn as_json(seen: &Seen) -> Value {
     json!({
         "cell": cell.0,
         "leader": (members.leader != NodeId(0)).then_some(members.leader.0),
-        "unborn": role == "unborn",
+        "bootstrapping": role == "bootstrapping",
         "changing": members.is_changing,
         "highest_node": members.node_max.0,
         "members": rows,

@@ -1,7 +1,7 @@
-//! `lockstep members wait`: until a member has caught up, in every cell.
+//! `lockstep members wait`: waits for a member to catch up in every cell.
 //!
-//! Invariant: who the members are, and what their disks have, the leader of each cell says; what a member has applied it says
-//! itself. It has caught up with the entries that the leader had when it was first asked: a busy cell always has newer ones.
+//! The leader reports membership and the match index, and the member reports its applied index. The target is
+//! the leader's last index at the first query, because a busy cell always has newer entries.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,124 +12,125 @@ use lockstep_client::{Error, status_of};
 use lockstep_wire::{CellId, LogIndex, NodeId};
 use serde_json::json;
 
-use super::super::{Cluster, complain, exit, joined, named, of_each, print, status};
-use super::{MembersArgs, Seen, by_leader};
+use super::super::{Cluster, exit, format_cells, group_by_message, print, print_stderr, query_cells, status};
+use super::{CellView, MembersArgs, query_leader};
 
-/// Wait until a node is a member with a vote that has caught up, for --timeout at most.
+/// Wait up to --timeout for a node to be a voter and catch up.
 #[derive(Args, Debug)]
 pub(super) struct WaitArgs {
-    /// The node.
+    /// Node id.
     #[arg(value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
     node: u16,
 }
 
-/// Between two lines that say what is still waited for.
-const PACE: Duration = Duration::from_secs(5);
+/// Minimum interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What is waited for.
+/// The state to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Goal {
-    /// The disk of the node has the log; its vote may come later.
+    /// The node has persisted the log. It may still be a learner.
     Member,
-    /// The node has a vote, and has applied the log: it could lead.
+    /// The node is a voter and has applied the log, so it could become leader.
     Voter,
 }
 
-/// How far a node is in one cell.
+/// A node's progress in one cell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Progress {
     CaughtUp,
-    /// Entries that its disk is known to lack.
-    Lacks(u64),
-    /// Something else comes first.
-    Waits(String),
-    /// It will never be there.
-    Never(String),
+    /// The node lags by this many entries.
+    Behind(u64),
+    /// Another condition must be met first.
+    Blocked(String),
+    /// The goal can never be reached.
+    Impossible(String),
 }
 
-pub(super) async fn run(mut args: MembersArgs, what: &WaitArgs, began: Instant) -> Result<u8, Error> {
-    let end = began + args.cluster.timeout;
-    let cells = args.cluster.find_alone(args.cell).await?;
-    let node = NodeId(what.node);
-    match until(&args.cluster, &cells, (node, Goal::Voter), end).await {
+pub(super) async fn run(mut args: MembersArgs, options: &WaitArgs, start: Instant) -> Result<u8, Error> {
+    let deadline = start + args.cluster.timeout;
+    let cells = args.cluster.discover_unique(args.cell).await?;
+    let node = NodeId(options.node);
+    match until_caught_up(&args.cluster, &cells, (node, Goal::Voter), deadline).await {
         Err(reason) => {
-            complain(&reason);
+            print_stderr(&reason);
             Ok(exit::FAILED)
         }
         Ok(()) => {
-            let said = format!("{}: node {node} is a voter and has caught up", named(&cells));
+            let message = format!("{}: node {node} is a voter and has caught up", format_cells(&cells));
             let json =
                 json!({ "node": node.0, "cells": cells.iter().map(|cell| cell.0).collect::<Vec<_>>() });
-            print(&if args.json { json.to_string() } else { said });
+            print(&if args.json { json.to_string() } else { message });
             Ok(0)
         }
     }
 }
 
-/// Waits until the node has caught up in all these cells, and says meanwhile what is missing; or says why it did not.
-pub(super) async fn until(
+/// Waits for the node to catch up in all `cells`, printing progress. Returns the reason on failure.
+pub(super) async fn until_caught_up(
     cluster: &Cluster,
     cells: &[CellId],
     (node, goal): (NodeId, Goal),
-    end: Instant,
+    deadline: Instant,
 ) -> Result<(), String> {
-    let (mut left, mut targets) = (cells.to_vec(), BTreeMap::new());
-    let (mut missing, mut said): (_, Option<(String, Instant)>) = ("no leader has answered".to_owned(), None);
+    let (mut pending, mut targets) = (cells.to_vec(), BTreeMap::new());
+    let (mut summary, mut last_report): (_, Option<(String, Instant)>) =
+        ("no response from a leader".to_owned(), None);
     loop {
-        let ask = |cell| {
-            let timeout = end.saturating_duration_since(Instant::now()).max(status::AGAIN);
+        let query = |cell| {
+            let timeout = deadline.saturating_duration_since(Instant::now()).max(status::RETRY_INTERVAL);
             let cluster = Cluster { timeout, ..cluster.clone() };
             async move {
-                let answer = by_leader(&cluster, cell, false).await.ok();
-                let applied = match &answer {
-                    Some(seen) => applied_by(&cluster, seen, node).await,
+                let reply = query_leader(&cluster, cell, false).await.ok();
+                let applied = match &reply {
+                    Some(view) => applied_by(&cluster, view, node).await,
                     None => None,
                 };
-                (cell, answer, applied)
+                (cell, reply, applied)
             }
         };
-        // What a silent member delays does not count any more when the time is over.
-        if let Ok(answers) = tokio::time::timeout_at(end.into(), of_each(&left, ask)).await {
-            let progress = answers.into_iter().map(|(cell, answer, applied)| match answer {
-                Some(Seen { members, .. }) => {
+        // An unresponsive member must not extend the wait past the deadline.
+        if let Ok(replies) = tokio::time::timeout_at(deadline.into(), query_cells(&pending, query)).await {
+            let progress = replies.into_iter().map(|(cell, reply, applied)| match reply {
+                Some(CellView { members, .. }) => {
                     let target = targets.entry(cell).or_insert(members.last);
                     (cell, progress(&members, (node, goal), target, applied))
                 }
-                None => (cell, Progress::Waits("no leader answers".to_owned())),
+                None => (cell, Progress::Blocked("no response from a leader".to_owned())),
             });
             let progress: Vec<_> = progress.filter(|(_, progress)| *progress != Progress::CaughtUp).collect();
-            if let Some((cell, Progress::Never(reason))) =
-                progress.iter().find(|(_, progress)| matches!(progress, Progress::Never(_)))
+            if let Some((cell, Progress::Impossible(reason))) =
+                progress.iter().find(|(_, progress)| matches!(progress, Progress::Impossible(_)))
             {
                 return Err(format!("cell {cell}: {reason}"));
             }
             if progress.is_empty() {
                 return Ok(());
             }
-            left = progress.iter().map(|(cell, _)| *cell).collect();
-            missing = describe(&progress);
+            pending = progress.iter().map(|(cell, _)| *cell).collect();
+            summary = describe(&progress);
         }
         let now = Instant::now();
-        if now >= end {
-            return Err(format!("node {node} has not caught up in time; {missing}"));
+        if now >= deadline {
+            return Err(format!("timed out waiting for node {node} to catch up; {summary}"));
         }
-        if said.as_ref().is_none_or(|(last, at)| *last != missing && now >= *at + PACE) {
-            complain(&format!("waiting for node {node}; {missing}"));
-            said = Some((missing.clone(), now));
+        if last_report.as_ref().is_none_or(|(last, at)| *last != summary && now >= *at + PROGRESS_INTERVAL) {
+            print_stderr(&format!("waiting for node {node}; {summary}"));
+            last_report = Some((summary.clone(), now));
         }
-        tokio::time::sleep(status::AGAIN.min(end - now)).await;
+        tokio::time::sleep(status::RETRY_INTERVAL.min(deadline - now)).await;
     }
 }
 
-/// What a member says that it has applied; nothing if it does not answer soon.
-async fn applied_by(cluster: &Cluster, seen: &Seen, node: NodeId) -> Option<LogIndex> {
-    let member = seen.members.members.iter().find(|member| member.node == node && member.is_heard)?;
-    let status = status_of(&member.client_address, (cluster.id, seen.cell), status::HASTE).await.ok()?;
+/// Queries a member's applied index with a short timeout.
+async fn applied_by(cluster: &Cluster, view: &CellView, node: NodeId) -> Option<LogIndex> {
+    let member = view.members.members.iter().find(|member| member.node == node && member.is_reachable)?;
+    let status =
+        status_of(&member.client_address, (cluster.id, view.cell), status::SHORT_TIMEOUT).await.ok()?;
     (status.node == node).then_some(status.applied)
 }
 
-/// How far a node is, as the leader of a cell says, and as it says itself what it has applied. `target` is the entry that it
-/// must have.
+/// Computes a node's progress toward `target` from the leader's view and the node's applied index.
 fn progress(
     members: &MembersInfo,
     (node, goal): (NodeId, Goal),
@@ -138,102 +139,110 @@ fn progress(
 ) -> Progress {
     let Some(member) = members.members.iter().find(|member| member.node == node) else {
         return match node <= members.node_max && !members.is_changing {
-            true => Progress::Never(format!("node {node} is no member, and cannot become one")),
-            false => Progress::Waits(format!("node {node} is no member yet")),
+            true => Progress::Impossible(format!("node {node} is not a member and its id is retired")),
+            false => Progress::Blocked(format!("node {node} is not a member yet")),
         };
     };
-    // Another leader may lack entries that the one before had, and nobody else.
+    // A new leader may lack uncommitted entries of the previous one.
     *target = members.last.min(*target);
-    let lag = |has: LogIndex| target.0.saturating_sub(has.0);
+    let lag = |index: LogIndex| target.0.saturating_sub(index.0);
     match (lag(member.matched), applied.map(lag)) {
-        _ if !member.is_heard => Progress::Waits(format!("node {node} is not heard")),
-        (lag @ 1.., _) => Progress::Lacks(lag),
+        _ if !member.is_reachable => Progress::Blocked(format!("node {node} is unreachable")),
+        (lag @ 1.., _) => Progress::Behind(lag),
         (0, _) if goal == Goal::Member => Progress::CaughtUp,
-        (0, _) if !member.is_voter => Progress::Waits(format!(
-            "node {node} has no vote; `lockstep members promote {node}` gives it one"
-        )),
-        (0, _) if members.is_changing => {
-            Progress::Waits("the last change of the members is not committed yet".to_owned())
+        (0, _) if !member.is_voter => {
+            Progress::Blocked(format!("node {node} is a learner; run `lockstep members promote {node}`"))
         }
-        (0, None) => Progress::Waits(format!("node {node} does not answer at {}", member.client_address)),
+        (0, _) if members.is_changing => Progress::Blocked("membership change in progress".to_owned()),
+        (0, None) => Progress::Blocked(format!("node {node} is not responding at {}", member.client_address)),
         (0, Some(0)) => Progress::CaughtUp,
-        (0, Some(lag)) => Progress::Lacks(lag),
+        (0, Some(lag)) => Progress::Behind(lag),
     }
 }
 
-/// What is missing, in one line. What several cells lack is added up.
+/// Summarizes progress in one line, summing the lag across cells.
 fn describe(progress: &[(CellId, Progress)]) -> String {
-    let lag = |progress: &Progress| if let Progress::Lacks(lag) = progress { *lag } else { 0 };
-    let lacks = match progress.iter().map(|(_, progress)| lag(progress)).sum() {
-        1_u64 => "it lacks 1 entry".to_owned(),
-        total => format!("it lacks {total} entries"),
+    let lag = |progress: &Progress| if let Progress::Behind(lag) = progress { *lag } else { 0 };
+    let behind = match progress.iter().map(|(_, progress)| lag(progress)).sum() {
+        1_u64 => "1 entry behind".to_owned(),
+        total => format!("{total} entries behind"),
     };
-    let said = progress.iter().map(|(cell, progress)| match progress {
-        Progress::Waits(reason) | Progress::Never(reason) => (*cell, reason.clone()),
-        Progress::Lacks(_) | Progress::CaughtUp => (*cell, lacks.clone()),
+    let messages = progress.iter().map(|(cell, progress)| match progress {
+        Progress::Blocked(reason) | Progress::Impossible(reason) => (*cell, reason.clone()),
+        Progress::Behind(_) | Progress::CaughtUp => (*cell, behind.clone()),
     });
-    joined(said).join("; ")
+    group_by_message(messages).join("; ")
 }
 
 #[cfg(test)]
 mod tests {
-    use lockstep_client::core::MemberState;
+    use lockstep_client::core::MemberDetailInfo;
 
     use super::super::tests::{cell, member};
     use super::*;
 
     const FOUR: NodeId = NodeId(4);
 
-    /// How node 4 is, of which the leader says this, with 90 entries in its log.
-    fn with(state: MemberState, goal: Goal, target: u64) -> Progress {
+    /// Returns node 4's progress when the leader has 90 entries and reports `state`.
+    fn progress_with(state: MemberDetailInfo, goal: Goal, target: u64) -> Progress {
         let members = MembersInfo { node_max: FOUR, members: vec![state], ..cell() };
         progress(&members, (FOUR, goal), &mut LogIndex(target), Some(LogIndex(90)))
     }
 
     #[test]
-    fn a_voter_has_caught_up_with_what_there_was_when_it_was_asked_for() {
-        assert_eq!(with(member(4, true, true, 80), Goal::Voter, 80), Progress::CaughtUp);
-        assert_eq!(with(member(4, true, true, 79), Goal::Voter, 80), Progress::Lacks(1));
-        assert_eq!(with(member(4, true, true, 90), Goal::Voter, 95), Progress::CaughtUp, "nobody has more");
-        assert!(matches!(with(member(4, true, false, 90), Goal::Voter, 80), Progress::Waits(_)));
+    fn voter_catches_up_to_initial_target() {
+        assert_eq!(progress_with(member(4, true, true, 80), Goal::Voter, 80), Progress::CaughtUp);
+        assert_eq!(progress_with(member(4, true, true, 79), Goal::Voter, 80), Progress::Behind(1));
+        assert_eq!(
+            progress_with(member(4, true, true, 90), Goal::Voter, 95),
+            Progress::CaughtUp,
+            "target is capped at the leader's log"
+        );
+        assert!(matches!(progress_with(member(4, true, false, 90), Goal::Voter, 80), Progress::Blocked(_)));
     }
 
     #[test]
-    fn a_voter_has_to_have_applied_what_its_disk_has() {
+    fn voter_must_apply_its_log() {
         let members = MembersInfo { node_max: FOUR, members: vec![member(4, true, true, 90)], ..cell() };
-        let of = |goal, applied| progress(&members, (FOUR, goal), &mut LogIndex(90), applied);
-        assert_eq!(of(Goal::Voter, Some(LogIndex(88))), Progress::Lacks(2));
-        assert!(matches!(of(Goal::Voter, None), Progress::Waits(_)), "nobody knows");
-        assert_eq!(of(Goal::Member, None), Progress::CaughtUp, "its disk is what counts");
+        let progress_of = |goal, applied| progress(&members, (FOUR, goal), &mut LogIndex(90), applied);
+        assert_eq!(progress_of(Goal::Voter, Some(LogIndex(88))), Progress::Behind(2));
+        assert!(matches!(progress_of(Goal::Voter, None), Progress::Blocked(_)), "applied index is unknown");
+        assert_eq!(progress_of(Goal::Member, None), Progress::CaughtUp, "only the match index counts");
     }
 
     #[test]
-    fn a_learner_is_waited_for_until_it_has_a_vote_if_that_is_the_goal() {
+    fn voter_goal_requires_committed_promotion() {
         let learner = member(4, false, true, 90);
-        assert_eq!(with(learner.clone(), Goal::Member, 90), Progress::CaughtUp);
-        let Progress::Waits(reason) = with(learner, Goal::Voter, 90) else { panic!("it has no vote") };
+        assert_eq!(progress_with(learner.clone(), Goal::Member, 90), Progress::CaughtUp);
+        let Progress::Blocked(reason) = progress_with(learner, Goal::Voter, 90) else {
+            panic!("a learner should be blocked")
+        };
         assert!(reason.contains("`lockstep members promote 4`"), "{reason}");
         let members = MembersInfo { is_changing: true, members: vec![member(4, true, true, 90)], ..cell() };
         let promoted = progress(&members, (FOUR, Goal::Voter), &mut LogIndex(90), Some(LogIndex(90)));
-        assert!(matches!(promoted, Progress::Waits(_)), "the promotion may be taken back");
+        assert!(matches!(promoted, Progress::Blocked(_)), "the promotion may be rolled back");
     }
 
     #[test]
-    fn who_was_removed_is_not_waited_for() {
-        let of = |node| progress(&cell(), (NodeId(node), Goal::Voter), &mut LogIndex(90), Some(LogIndex(90)));
-        assert!(matches!(of(4), Progress::Waits(_)), "it may be added yet");
+    fn removed_node_fails_immediately() {
+        let progress_of =
+            |node| progress(&cell(), (NodeId(node), Goal::Voter), &mut LogIndex(90), Some(LogIndex(90)));
+        assert!(matches!(progress_of(4), Progress::Blocked(_)), "the node may still be added");
         let removed = MembersInfo { node_max: FOUR, ..cell() };
         assert!(matches!(
             progress(&removed, (FOUR, Goal::Voter), &mut LogIndex(90), Some(LogIndex(90))),
-            Progress::Never(_)
+            Progress::Impossible(_)
         ));
     }
 
     #[test]
-    fn what_is_missing_is_one_line() {
-        let lacks = |cell, lag| (CellId(cell), Progress::Lacks(lag));
-        assert_eq!(describe(&[lacks(0, 5), lacks(1, 6)]), "cells 0 and 1: it lacks 11 entries");
-        let waits = (CellId(2), Progress::Waits("node 4 is not heard".to_owned()));
-        assert_eq!(describe(&[lacks(0, 1), waits]), "cell 0: it lacks 1 entry; cell 2: node 4 is not heard");
+    fn progress_is_one_line() {
+        let behind = |cell, lag| (CellId(cell), Progress::Behind(lag));
+        assert_eq!(describe(&[behind(0, 5), behind(1, 6)]), "cells 0 and 1: 11 entries behind");
+        let blocked = (CellId(2), Progress::Blocked("node 4 is unreachable".to_owned()));
+        assert_eq!(
+            describe(&[behind(0, 1), blocked]),
+            "cell 0: 1 entry behind; cell 2: node 4 is unreachable"
+        );
     }
 }

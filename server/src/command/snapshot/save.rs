@@ -1,15 +1,14 @@
-//! `lockstep snapshot save`: a backup of a cluster, from the leaders of its cells or from the data directory of a node that
-//! does not run.
+//! `lockstep snapshot save`: backs up a cluster from its leaders, or from a stopped node's data directory.
 //!
-//! Invariant: what is saved was loaded into a table, so that a file with the name that was asked for is whole and holds a
-//! state. A data directory is not changed. Deliberately absent: when backups are made, and where they are kept.
+//! Every snapshot is loaded into a table before the file gets its final name, so a saved backup is complete
+//! and valid. The data directory is never modified.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use lockstep_client::{Error, PIECES_AHEAD, SnapshotSave};
+use lockstep_client::{CHUNKS_IN_FLIGHT_MAX, Error, SnapshotDownload};
 use lockstep_core::hello::shard_of;
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
 use lockstep_core::{RecordHead, Restore};
@@ -17,68 +16,67 @@ use lockstep_server::backup::BackupWriter;
 use lockstep_wal::disk::{DiskError, ShardId};
 use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
 use lockstep_wal::{SnapshotInspection, Superblock, inspect, load_snapshot};
-use lockstep_wire::limit::SNAPSHOT_PIECE_BYTES_MAX;
+use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, SnapshotId, Term};
 use serde_json::{Value, json};
 
-use super::super::wal::{Opened, code_of, open};
-use super::super::{Cluster, code_of as code_of_error, complain, exit, on_this_thread, print, status};
-use super::Survey;
+use super::super::wal::{OpenDirectory, exit_code, open};
+use super::super::{Cluster, block_on, exit, exit_code as code_of_error, print, print_stderr, status};
+use super::SnapshotSummary;
 
-/// How often a save begins again because the snapshot went away, or another member leads.
-const BEGINNINGS_MAX: usize = 5;
+/// Maximum attempts per cell. A save restarts if the snapshot is replaced or the leader changes.
+const ATTEMPTS_MAX: usize = 5;
 
-/// Between two looks whether another member leads.
-const LOOK: Duration = Duration::from_secs(2);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Save the state of all cells to one file: as their leaders have it, with all that is committed; or, with --data, as a
-/// stopped node's logs end.
+/// Save a backup of the cluster to a file.
 ///
-/// The nonces of sessions, which are secrets, are in the file: keep it like the data directories.
+/// Fetches the committed state of each cell from its leader, or reads a stopped node's WAL with --data. The
+/// file contains session secrets; protect it like a data directory.
 #[derive(Args, Debug)]
 pub(super) struct SaveArgs {
-    /// The file to write.
+    /// Output file.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Only this cell; left out, every cell of the cluster.
+    /// Save only this cell (default: all cells).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
-    /// From this data directory of a node that does not run, instead of a cluster: the state after the last entry of its log,
-    /// committed or not. For forced recovery.
+    /// Read a stopped node's data directory, including uncommitted entries. Use this to recover from quorum
+    /// loss.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Replace the file if it is there.
+    /// Overwrite the file if it exists.
     #[arg(long)]
     force: bool,
-    /// Print JSON; 64-bit numbers as strings.
+    /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// Why nothing was saved: in words, and with which code to end.
-struct Failed(String, u8);
+/// An error message and exit code.
+struct SaveError(String, u8);
 
-impl Failed {
-    fn writing(file: &Path) -> impl Fn(std::io::Error) -> Failed {
+impl SaveError {
+    fn write_error(file: &Path) -> impl Fn(std::io::Error) -> SaveError {
         move |error| match error.kind() {
             std::io::ErrorKind::AlreadyExists => {
                 let file = file.display();
-                Failed(format!("{file} is there already; choose another name, or say --force"), exit::FAILED)
+                SaveError(format!("{file} already exists; choose another name or pass --force"), exit::FAILED)
             }
             std::io::ErrorKind::NotFound => {
                 let file = file.display();
-                Failed(format!("{file}: there is no such directory; nothing was saved"), exit::FAILED)
+                SaveError(format!("{file}: parent directory does not exist; nothing was saved"), exit::FAILED)
             }
-            _ => Failed(format!("{}: {error}; nothing was saved", file.display()), exit::FAILED),
+            _ => SaveError(format!("{}: {error}; nothing was saved", file.display()), exit::FAILED),
         }
     }
 }
 
-impl From<Error> for Failed {
-    fn from(error: Error) -> Failed {
-        Failed(error.to_string(), code_of_error(&error))
+impl From<Error> for SaveError {
+    fn from(error: Error) -> SaveError {
+        SaveError(error.to_string(), code_of_error(&error))
     }
 }
 
@@ -87,7 +85,7 @@ pub(super) fn run(args: &SaveArgs) -> u8 {
         Some(data) => from_directory(args, data),
         None => {
             let mut saved = None;
-            let code = on_this_thread(async {
+            let code = block_on(async {
                 saved = Some(from_cluster(args).await);
                 Ok(0)
             });
@@ -98,215 +96,219 @@ pub(super) fn run(args: &SaveArgs) -> u8 {
         }
     };
     match saved {
-        Ok(surveys) if args.json => {
-            let snapshots: Vec<Value> = surveys.iter().map(Survey::json).collect();
+        Ok(summaries) if args.json => {
+            let snapshots: Vec<Value> = summaries.iter().map(SnapshotSummary::json).collect();
             print(&json!({ "file": args.file.display().to_string(), "snapshots": snapshots }).to_string());
             0
         }
-        Ok(surveys) => {
-            let cells: Vec<String> = surveys.iter().map(Survey::describe).collect();
+        Ok(summaries) => {
+            let cells: Vec<String> = summaries.iter().map(SnapshotSummary::describe).collect();
             print(&format!("saved {}\n{}", args.file.display(), cells.join("\n")));
             0
         }
-        Err(Failed(why, code)) => {
-            complain(&why);
+        Err(SaveError(message, code)) => {
+            print_stderr(&message);
             code
         }
     }
 }
 
-async fn from_cluster(args: &SaveArgs) -> Result<Vec<Survey>, Failed> {
-    let mut known = args.cluster.clone();
-    let cells = known.find_alone(args.cell).await?;
-    let writing = Failed::writing(&args.file);
-    let mut file = BackupWriter::create(&args.file, known.id, known.cells, args.force).map_err(&writing)?;
-    let mut surveys = Vec::new();
+async fn from_cluster(args: &SaveArgs) -> Result<Vec<SnapshotSummary>, SaveError> {
+    let mut cluster = args.cluster.clone();
+    let cells = cluster.discover_unique(args.cell).await?;
+    let write_error = SaveError::write_error(&args.file);
+    let mut file =
+        BackupWriter::create(&args.file, cluster.id, cluster.cells, args.force).map_err(&write_error)?;
+    let mut summaries = Vec::new();
     for cell in cells {
-        surveys.push(save_cell(args, known.clone(), cell, &mut file).await?);
+        summaries.push(save_cell(args, cluster.clone(), cell, &mut file).await?);
     }
-    file.finish().map_err(&writing)?;
-    Ok(surveys)
+    file.finish().map_err(&write_error)?;
+    Ok(summaries)
 }
 
 async fn save_cell(
     args: &SaveArgs,
-    mut known: Cluster,
+    mut cluster: Cluster,
     cell: CellId,
     file: &mut BackupWriter,
-) -> Result<Survey, Failed> {
-    for _ in 0..BEGINNINGS_MAX {
-        file.begin(cell).map_err(Failed::writing(&args.file))?;
-        let (address, leading) = status::wait_for_leader(&known, cell).await?;
-        let addresses = leading.members.into_iter().map(|member| member.address);
-        known.endpoints.extend(addresses.filter(|address| !address.is_empty()));
-        known.endpoints.sort_unstable();
-        known.endpoints.dedup();
-        let others = known.endpoints.iter().filter(|other| **other != address).cloned();
+) -> Result<SnapshotSummary, SaveError> {
+    for _ in 0..ATTEMPTS_MAX {
+        file.begin(cell).map_err(SaveError::write_error(&args.file))?;
+        let (address, leader) = status::wait_for_leader(&cluster, cell).await?;
+        let addresses = leader.members.into_iter().map(|member| member.address);
+        cluster.endpoints.extend(addresses.filter(|address| !address.is_empty()));
+        cluster.endpoints.sort_unstable();
+        cluster.endpoints.dedup();
+        let others = cluster.endpoints.iter().filter(|other| **other != address).cloned();
         let endpoints = std::iter::once(address.clone()).chain(others).collect();
-        let save = SnapshotSave::connect(endpoints, (known.id, cell))?;
+        let save = SnapshotDownload::connect(endpoints, (cluster.id, cell))?;
         let saved = tokio::select! {
             biased;
             saved = save_once(args, cell, &save, file) => saved?,
-            () = another_leads(&known, cell, leading.term) => None,
+            () = leader_changed(&cluster, cell, leader.term) => None,
         };
-        if let Some(survey) = saved {
-            return Ok(survey);
+        if let Some(summary) = saved {
+            return Ok(summary);
         }
     }
-    let why = format!(
-        "cell {cell}: its snapshot went away, or its leader changed, {BEGINNINGS_MAX} times while it was saved; nothing was saved. Try again, from a machine that is nearer to the leader if this one is far away"
+    let message = format!(
+        "cell {cell}: download interrupted {ATTEMPTS_MAX} times by a newer snapshot or a leader \
+         change; nothing was saved. Retry, if possible from a host closer to the leader"
     );
-    Err(Failed(why, exit::FAILED))
+    Err(SaveError(message, exit::FAILED))
 }
 
-/// Waits until somebody leads in a later term: whoever led before may stand still, and gives no answer.
-async fn another_leads(cluster: &Cluster, cell: CellId, term: Term) {
+/// Resolves when a leader with a higher term exists. A stalled former leader might never reply.
+async fn leader_changed(cluster: &Cluster, cell: CellId, term: Term) {
     loop {
-        tokio::time::sleep(LOOK).await;
-        if let Ok((_, leading)) = status::find_leader(cluster, cell).await
-            && leading.term > term
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        if let Ok((_, leader)) = status::find_leader(cluster, cell).await
+            && leader.term > term
         {
             return;
         }
     }
 }
 
-/// Saves all pieces of one snapshot; none if it went away meanwhile.
+/// Downloads one snapshot. Returns `None` if it is replaced during the download.
 async fn save_once(
     args: &SaveArgs,
     cell: CellId,
-    save: &SnapshotSave,
+    save: &SnapshotDownload,
     file: &mut BackupWriter,
-) -> Result<Option<Survey>, Failed> {
+) -> Result<Option<SnapshotSummary>, SaveError> {
     let mut loader = TableLoader::new(Limits::default());
-    let Some(mut piece) = save.begin().await? else { return Ok(None) };
-    let (id, mut pieces) = (piece.snapshot, 1);
-    let (mut asked, mut asked_for) = (VecDeque::new(), 1);
-    let damaged = |error: SnapshotError| {
-        Failed(format!("cell {cell}: its leader sent no state: {error}; nothing was saved"), exit::DAMAGED)
+    let Some(mut chunk) = save.begin().await? else { return Ok(None) };
+    let (id, mut chunks) = (chunk.snapshot, 1);
+    let (mut in_flight, mut next_chunk) = (VecDeque::new(), 1);
+    let corrupt = |error: SnapshotError| {
+        SaveError(
+            format!("cell {cell}: the leader sent an invalid snapshot: {error}; nothing was saved"),
+            exit::CORRUPT,
+        )
     };
     loop {
-        loader.push(&piece.bytes).map_err(damaged)?;
-        file.write(id, piece.is_last, &piece.bytes).map_err(Failed::writing(&args.file))?;
-        if piece.is_last {
+        loader.push(&chunk.bytes).map_err(corrupt)?;
+        file.write(id, chunk.is_last, &chunk.bytes).map_err(SaveError::write_error(&args.file))?;
+        if chunk.is_last {
             break;
         }
-        // A leader that is far away need not be waited for with each piece.
-        while asked.len() < PIECES_AHEAD {
-            asked.push_back(Box::pin(save.next(id, asked_for)));
-            asked_for += 1;
+        // Pipeline requests to avoid a round trip per chunk.
+        while in_flight.len() < CHUNKS_IN_FLIGHT_MAX {
+            in_flight.push_back(Box::pin(save.next(id, next_chunk)));
+            next_chunk += 1;
         }
-        match asked.pop_front().expect("the next one was asked for").await? {
-            Some(next) if next.snapshot == id => piece = next,
+        match in_flight.pop_front().expect("a request is in flight").await? {
+            Some(next) if next.snapshot == id => chunk = next,
             Some(_) | None => return Ok(None),
         }
-        pieces += 1;
+        chunks += 1;
     }
-    let table = loader.finish().map_err(damaged)?;
+    let table = loader.finish().map_err(corrupt)?;
     if table.applied() != id.index {
-        return Err(damaged(SnapshotError::Contradiction("applied")));
+        return Err(corrupt(SnapshotError::Inconsistent("applied")));
     }
-    Ok(Some(survey_of(cell, id, pieces, piece.bytes.len(), &table)))
+    Ok(Some(summarize(cell, id, chunks, chunk.bytes.len(), &table)))
 }
 
-fn survey_of(cell: CellId, id: SnapshotId, pieces: u32, last_bytes: usize, table: &Table) -> Survey {
+fn summarize(cell: CellId, id: SnapshotId, chunks: u32, last_bytes: usize, table: &Table) -> SnapshotSummary {
     let mut last = Vec::new();
-    lockstep_wal::encode_snapshot_piece(cell, id, pieces - 1, true, &vec![0; last_bytes], &mut last);
-    let bytes = u64::from(pieces - 1) * SNAPSHOT_STRIDE_BYTES as u64 + last.len() as u64;
-    Survey::new(cell, SnapshotInspection { id, bytes, pieces }, table)
+    lockstep_wal::encode_snapshot_chunk(cell, id, chunks - 1, true, &vec![0; last_bytes], &mut last);
+    let bytes = u64::from(chunks - 1) * SNAPSHOT_STRIDE_BYTES as u64 + last.len() as u64;
+    SnapshotSummary::new(cell, SnapshotInspection { id, bytes, chunks }, table)
 }
 
-fn from_directory(args: &SaveArgs, data: &Path) -> Result<Vec<Survey>, Failed> {
-    let place = data.display();
-    let is_inside = args.file.parent().map(|parent| match parent.as_os_str().is_empty() {
+fn from_directory(args: &SaveArgs, data: &Path) -> Result<Vec<SnapshotSummary>, SaveError> {
+    let path = data.display();
+    let parent_directory = args.file.parent().map(|parent| match parent.as_os_str().is_empty() {
         true => Path::new(".").canonicalize(),
         false => parent.canonicalize(),
     });
-    if let (Some(Ok(parent)), Ok(data)) = (is_inside, data.canonicalize())
+    if let (Some(Ok(parent)), Ok(data)) = (parent_directory, data.canonicalize())
         && parent.starts_with(data)
     {
-        let why =
-            format!("{place}: nothing is written into a data directory; choose another place for the file");
-        return Err(Failed(why, exit::FAILED));
+        let message = format!("{path}: cannot save a backup inside the data directory; choose another path");
+        return Err(SaveError(message, exit::FAILED));
     }
-    let mut opened = open(data).map_err(|(why, code)| Failed(why, code))?;
+    let mut opened = open(data).map_err(|(message, code)| SaveError(message, code))?;
     let Superblock { cluster, cells, shards, .. } = opened.superblock;
-    let disk = |error: DiskError| Failed(format!("{place}: {error}"), exit::FAILED);
+    let disk = |error: DiskError| SaveError(format!("{path}: {error}"), exit::FAILED);
     opened.directory.lock().map_err(disk)?;
     let only = args.cell.map(CellId);
     let (mut states, mut missing) = (Vec::new(), Vec::new());
     for shard in (0..shards).map(ShardId) {
-        let wanted = (0..cells).map(CellId).filter(|cell| shard_of(*cell, shards) == shard.0);
-        let wanted: Vec<CellId> = wanted.filter(|cell| only.is_none_or(|only| only == *cell)).collect();
-        if !wanted.is_empty() {
-            last_states(data, &mut opened, shard, &wanted, &mut states, &mut missing)?;
+        let selected = (0..cells).map(CellId).filter(|cell| shard_of(*cell, shards) == shard.0);
+        let selected: Vec<CellId> = selected.filter(|cell| only.is_none_or(|only| only == *cell)).collect();
+        if !selected.is_empty() {
+            last_states(data, &mut opened, shard, &selected, &mut states, &mut missing)?;
         }
     }
     if states.is_empty() {
         let what = only.map_or("any cell".to_owned(), |cell| format!("cell {cell}"));
-        return Err(Failed(format!("{place}: there is nothing of {what}"), exit::FAILED));
+        return Err(SaveError(format!("{path}: no data for {what}"), exit::FAILED));
     }
     for cell in missing {
-        complain(&format!("{place}: there is nothing of cell {cell}; it is left out"));
+        print_stderr(&format!("{path}: no data for cell {cell}; skipped"));
     }
     states.sort_unstable_by_key(|(cell, ..)| *cell);
-    let writing = Failed::writing(&args.file);
-    let mut file = BackupWriter::create(&args.file, cluster, cells, args.force).map_err(&writing)?;
-    let mut surveys = Vec::new();
+    let write_error = SaveError::write_error(&args.file);
+    let mut file = BackupWriter::create(&args.file, cluster, cells, args.force).map_err(&write_error)?;
+    let mut summaries = Vec::new();
     for (cell, id, mut table) in states {
-        file.begin(cell).map_err(&writing)?;
+        file.begin(cell).map_err(&write_error)?;
         table.begin_snapshot();
-        let (mut bytes, mut pieces) = (Vec::new(), 0);
+        let (mut bytes, mut chunks) = (Vec::new(), 0);
         loop {
             bytes.clear();
-            let is_last = table.write_snapshot(&mut bytes, SNAPSHOT_PIECE_BYTES_MAX);
-            file.write(id, is_last, &bytes).map_err(&writing)?;
-            pieces += 1;
+            let is_last = table.write_snapshot(&mut bytes, SNAPSHOT_CHUNK_BYTES_MAX);
+            file.write(id, is_last, &bytes).map_err(&write_error)?;
+            chunks += 1;
             if is_last {
                 break;
             }
         }
-        surveys.push(survey_of(cell, id, pieces, bytes.len(), &table));
+        summaries.push(summarize(cell, id, chunks, bytes.len(), &table));
     }
-    file.finish().map_err(&writing)?;
-    Ok(surveys)
+    file.finish().map_err(&write_error)?;
+    Ok(summaries)
 }
 
-/// The states that the log of a shard ends with, and the cells that it has nothing of.
+/// Replays a shard's WAL into `states`, and adds cells without records to `missing`.
 fn last_states(
     data: &Path,
-    opened: &mut Opened,
+    opened: &mut OpenDirectory,
     shard: ShardId,
-    wanted: &[CellId],
+    selected: &[CellId],
     states: &mut Vec<(CellId, SnapshotId, Table)>,
     missing: &mut Vec<CellId>,
-) -> Result<(), Failed> {
-    let (place, directory) = (data.display(), &mut opened.directory);
-    directory.freeze(shard).map_err(|error| Failed(format!("{place}: {error}"), exit::FAILED))?;
+) -> Result<(), SaveError> {
+    let (path, directory) = (data.display(), &mut opened.directory);
+    directory.freeze(shard).map_err(|error| SaveError(format!("{path}: {error}"), exit::FAILED))?;
     let mut restores: BTreeMap<CellId, Restore> = BTreeMap::new();
     let inspected = inspect(directory, &opened.superblock, shard, &mut |_, record| {
-        if wanted.contains(&record.cell) {
+        if selected.contains(&record.cell) {
             let head = RecordHead { kind: record.kind, term: record.term, index: record.index };
             restores.entry(record.cell).or_default().on_record(head, record.payload);
         }
     });
-    let inspection = inspected.map_err(|refusal| Failed(format!("{place}: {refusal}"), code_of(&refusal)))?;
+    let inspection = inspected.map_err(|error| SaveError(format!("{path}: {error}"), exit_code(&error)))?;
     if inspection.is_torn {
-        complain(&format!(
-            "{place}: the last batch of the log is not whole; it was never confirmed, and is left out"
+        print_stderr(&format!(
+            "{path}: ignoring a torn batch at the end of the WAL; it was never acknowledged"
         ));
     }
-    missing.extend(wanted.iter().filter(|cell| !restores.contains_key(cell)));
+    missing.extend(selected.iter().filter(|cell| !restores.contains_key(cell)));
     for (cell, mut restore) in restores {
-        let counting = inspection.snapshots.get(&cell).cloned().unwrap_or_default();
-        let complaints = restore.load(Limits::default(), counting, |id, visit| {
-            load_snapshot(directory, cell, id, visit).map_err(|refusal| refusal.to_string())
+        let candidates = inspection.snapshots.get(&cell).cloned().unwrap_or_default();
+        let warnings = restore.load(Limits::default(), candidates, |id, visit| {
+            load_snapshot(directory, cell, id, visit).map_err(|error| error.to_string())
         });
-        for complaint in complaints {
-            complain(&format!("{place}: cell {cell}: {complaint}; it is left out"));
+        for warning in warnings {
+            print_stderr(&format!("{path}: cell {cell}: {warning}; skipped"));
         }
-        let (id, table) = restore.into_last_state(Limits::default()).map_err(|why| {
-            Failed(format!("{place}: cell {cell}: {why}; nothing was saved"), exit::DAMAGED)
+        let (id, table) = restore.into_last_state(Limits::default()).map_err(|message| {
+            SaveError(format!("{path}: cell {cell}: {message}; nothing was saved"), exit::CORRUPT)
         })?;
         states.push((cell, id, table));
     }

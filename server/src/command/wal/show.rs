@@ -1,34 +1,31 @@
-//! How a log is printed, for people and as JSON.
-//!
-//! Invariant: both forms say the same. Deliberately absent: reading.
+//! Text and JSON output for `lockstep wal`. Both formats carry the same information.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use lockstep_wal::{Refusal, SegmentState, Superblock};
+use lockstep_wal::{RecoveryError, SegmentState, Superblock};
 use lockstep_wire::CellId;
 use serde_json::{Value, json};
 
-use super::super::counted;
+use super::super::pluralize;
 use super::entry;
-use super::survey::{CellSurvey, Listed, ShardSurvey};
+use super::summary::{CellSummary, ListedEntry, ShardSummary};
 
-/// The directory's identity.
 pub(super) fn superblock(superblock: &Superblock) -> String {
     format!(
         "cluster {}  node {}  incarnation {}\n{}, {}, segments of {} bytes\n",
         superblock.cluster,
         superblock.node,
         superblock.incarnation,
-        counted(superblock.cells, "cell"),
-        counted(superblock.shards, "shard"),
+        pluralize(superblock.cells, "cell"),
+        pluralize(superblock.shards, "shard"),
         superblock.segment_bytes
     )
 }
 
-/// A shard's segments, and its cells.
-pub(super) fn shard(number: u16, survey: &ShardSurvey) -> String {
-    let inspection = &survey.inspection;
+/// Formats a shard's segments and cells.
+pub(super) fn shard(number: u16, summary: &ShardSummary) -> String {
+    let inspection = &summary.inspection;
     let mut text = format!("shard {number}: last lsn {}\n", inspection.last_lsn);
     for segment in &inspection.segments {
         let (sequence, state) = (segment.sequence.0, state_name(segment.state));
@@ -42,27 +39,28 @@ pub(super) fn shard(number: u16, survey: &ShardSurvey) -> String {
                 } else {
                     format!("{} batches", segment.batches)
                 },
-                counted(segment.records, "record")
+                pluralize(segment.records, "record")
             ),
         };
     }
     if inspection.is_torn {
-        text += "  behind the tail stands a batch that is not whole: torn, or being written right now; a start cuts it\n";
+        text +=
+            "  incomplete batch after the tail (torn or still being written); it is truncated on startup\n";
     }
-    for (id, cell) in &survey.cells {
+    for (id, cell) in &summary.cells {
         text += &describe_cell(*id, cell);
     }
     text
 }
 
-/// The cells of a shard whose log is damaged, as they are before that.
-pub(super) fn refused_shard(number: u16, cells: &BTreeMap<CellId, CellSurvey>) -> String {
+/// Formats a shard's cells up to the point of corruption.
+pub(super) fn corrupt_shard(number: u16, cells: &BTreeMap<CellId, CellSummary>) -> String {
     let cells: String = cells.iter().map(|(id, cell)| describe_cell(*id, cell)).collect();
-    let what = if cells.is_empty() { "no record can be read" } else { "what can be read before the damage" };
-    format!("shard {number}: {what}\n{cells}")
+    let heading = if cells.is_empty() { "no readable records" } else { "records before the corruption" };
+    format!("shard {number}: {heading}\n{cells}")
 }
 
-fn describe_cell(id: CellId, cell: &CellSurvey) -> String {
+fn describe_cell(id: CellId, cell: &CellSummary) -> String {
     let mut text = format!("  cell {id}: ");
     text += &match cell.hard_state {
         Some((term, Some(vote))) => format!("term {term}, voted for node {vote}"),
@@ -77,27 +75,27 @@ fn describe_cell(id: CellId, cell: &CellSurvey) -> String {
     if cell.range().is_some() {
         text += &format!("    commands  {}\n", counts(&cell.commands()));
     }
-    if let Some((index, why)) = &cell.unreadable {
-        text += &format!("    entry {index} cannot be read: {why}\n");
+    if let Some((index, reason)) = &cell.unreadable {
+        text += &format!("    entry {index} cannot be decoded: {reason}\n");
     }
-    if let Some((index, term)) = cell.mark {
-        text += &format!("    snapshot  through entry {index} (term {term})\n");
+    if let Some((index, term)) = cell.snapshot {
+        text += &format!("    snapshot  at index {index} (term {term})\n");
     }
     match &cell.manifest {
         Some(manifest) => {
-            let state = if cell.is_born { "born" } else { "not known to be born" };
-            let _ = writeln!(text, "    birth     {}, {state}", manifest.birth);
+            let state = if cell.is_bootstrapped { "complete" } else { "unconfirmed" };
+            let _ = writeln!(text, "    bootstrap {}, {state}", manifest.bootstrap_id);
             for (node, incarnation) in &manifest.members {
                 let _ = writeln!(text, "    member    node {node}  incarnation {incarnation}");
             }
         }
-        None => text += "    no manifest: this member knows of no birth\n",
+        None => text += "    no manifest: not bootstrapped\n",
     }
     text
 }
 
-fn counts(counted: &BTreeMap<&'static str, u64>) -> String {
-    let all: Vec<String> = counted.iter().map(|(name, count)| format!("{name} {count}")).collect();
+fn counts(by_name: &BTreeMap<&'static str, u64>) -> String {
+    let all: Vec<String> = by_name.iter().map(|(name, count)| format!("{name} {count}")).collect();
     all.join(", ")
 }
 
@@ -110,14 +108,13 @@ fn state_name(state: SegmentState) -> &'static str {
     }
 }
 
-/// One entry on one line.
-pub(super) fn entry(cell: CellId, listed: &Listed) -> String {
-    let Listed { index, term, lsn: _, command, fields } = listed;
+/// Formats an entry as one line.
+pub(super) fn entry(cell: CellId, listed: &ListedEntry) -> String {
+    let ListedEntry { index, term, lsn: _, command, fields } = listed;
     format!("cell {cell}  {index}  term {term}  {command}{}", entry::line(fields))
 }
 
-/// One entry as an object.
-pub(super) fn entry_json(cell: CellId, listed: &Listed) -> Value {
+pub(super) fn entry_json(cell: CellId, listed: &ListedEntry) -> Value {
     json!({
         "cell": cell.0,
         "index": listed.index.to_string(),
@@ -128,7 +125,6 @@ pub(super) fn entry_json(cell: CellId, listed: &Listed) -> Value {
     })
 }
 
-/// The directory's identity as an object.
 pub(super) fn superblock_json(superblock: &Superblock) -> Value {
     json!({
         "cluster": superblock.cluster.to_string(),
@@ -140,9 +136,8 @@ pub(super) fn superblock_json(superblock: &Superblock) -> Value {
     })
 }
 
-/// A shard as an object.
-pub(super) fn shard_json(number: u16, survey: &ShardSurvey) -> Value {
-    let inspection = &survey.inspection;
+pub(super) fn shard_json(number: u16, summary: &ShardSummary) -> Value {
+    let inspection = &summary.inspection;
     let segments: Vec<Value> = inspection
         .segments
         .iter()
@@ -161,26 +156,26 @@ pub(super) fn shard_json(number: u16, survey: &ShardSurvey) -> Value {
         "last_lsn": inspection.last_lsn.to_string(),
         "torn": inspection.is_torn,
         "segments": segments,
-        "cells": cells_json(&survey.cells),
+        "cells": cells_json(&summary.cells),
     })
 }
 
-/// A shard whose log is damaged as an object: the refusal, and the cells as they are before that.
-pub(super) fn refused_shard_json(
+/// Returns the error together with the cells up to the point of corruption.
+pub(super) fn corrupt_shard_json(
     number: u16,
-    refusal: &Refusal,
-    cells: &BTreeMap<CellId, CellSurvey>,
+    error: &RecoveryError,
+    cells: &BTreeMap<CellId, CellSummary>,
 ) -> Value {
-    let mut json = refusal_json(refusal);
+    let mut json = error_json(error);
     (json["shard"], json["cells"]) = (json!(number), cells_json(cells));
     json
 }
 
-fn cells_json(cells: &BTreeMap<CellId, CellSurvey>) -> Value {
+fn cells_json(cells: &BTreeMap<CellId, CellSummary>) -> Value {
     cells.iter().map(|(id, cell)| cell_json(*id, cell)).collect()
 }
 
-fn cell_json(id: CellId, cell: &CellSurvey) -> Value {
+fn cell_json(id: CellId, cell: &CellSummary) -> Value {
     let range = cell.range();
     json!({
         "cell": id.0,
@@ -191,10 +186,10 @@ fn cell_json(id: CellId, cell: &CellSurvey) -> Value {
         "last_term": range.map(|(.., term)| term.to_string()),
         "records": cell.records,
         "commands": cell.commands(),
-        "unreadable": cell.unreadable.as_ref().map(|(index, why)| json!({ "index": index.to_string(), "error": why })),
-        "snapshot_mark": cell.mark.map(|(index, term)| json!({ "index": index.to_string(), "term": term.to_string() })),
-        "born": cell.is_born,
-        "birth": cell.manifest.as_ref().map(|manifest| manifest.birth.clone()),
+        "unreadable": cell.unreadable.as_ref().map(|(index, reason)| json!({ "index": index.to_string(), "error": reason })),
+        "snapshot": cell.snapshot.map(|(index, term)| json!({ "index": index.to_string(), "term": term.to_string() })),
+        "bootstrapped": cell.is_bootstrapped,
+        "bootstrap_id": cell.manifest.as_ref().map(|manifest| manifest.bootstrap_id.clone()),
         "members": cell.manifest.as_ref().map(|manifest| {
             let members = manifest.members.iter();
             members.map(|(node, incarnation)| json!({ "node": node.0, "incarnation": incarnation })).collect::<Vec<_>>()
@@ -202,35 +197,37 @@ fn cell_json(id: CellId, cell: &CellSurvey) -> Value {
     })
 }
 
-/// A refusal as an object: the sentence, and the place where it names one.
-pub(super) fn refusal_json(refusal: &Refusal) -> Value {
-    let mut json = json!({ "refusal": refusal.to_string() });
-    match refusal {
-        Refusal::Rot(damage) | Refusal::Foreign(damage) | Refusal::Contradiction(damage) => {
-            json["file"] = json!(damage.file.to_string());
-            json["offset"] = json!(damage.offset.to_string());
-            for (side, place) in [("after", damage.after), ("before", damage.before)] {
-                json[side] = place.map_or(Value::Null, |place| {
+/// Returns the error message and, if known, its location.
+pub(super) fn error_json(error: &RecoveryError) -> Value {
+    let mut json = json!({ "error": error.to_string() });
+    match error {
+        RecoveryError::Corrupt(corruption)
+        | RecoveryError::Foreign(corruption)
+        | RecoveryError::Inconsistent(corruption) => {
+            json["file"] = json!(corruption.file.to_string());
+            json["offset"] = json!(corruption.offset.to_string());
+            for (side, position) in [("after", corruption.after), ("before", corruption.before)] {
+                json[side] = position.map_or(Value::Null, |position| {
                     json!({
-                        "cell": place.cell.0,
-                        "index": place.index.to_string(),
-                        "lsn": place.lsn.to_string(),
+                        "cell": position.cell.0,
+                        "index": position.index.to_string(),
+                        "lsn": position.lsn.to_string(),
                     })
                 });
             }
         }
-        Refusal::SegmentMissing { file }
-        | Refusal::SegmentHeaderless { file }
-        | Refusal::SegmentLength { file, .. }
-        | Refusal::AlreadyFormatted { file }
-        | Refusal::OtherVersion { file, .. }
-        | Refusal::Disk { file: Some(file), .. } => json["file"] = json!(file.to_string()),
-        Refusal::NotFormatted
-        | Refusal::SuperblockDamaged
-        | Refusal::SuperblocksDiffer
-        | Refusal::BadGeometry { .. }
-        | Refusal::NoSegments { .. }
-        | Refusal::Disk { file: None, .. } => {}
+        RecoveryError::SegmentMissing { file }
+        | RecoveryError::BadSegmentHeader { file }
+        | RecoveryError::SegmentLength { file, .. }
+        | RecoveryError::AlreadyFormatted { file }
+        | RecoveryError::UnsupportedVersion { file, .. }
+        | RecoveryError::Disk { file: Some(file), .. } => json["file"] = json!(file.to_string()),
+        RecoveryError::NotFormatted
+        | RecoveryError::SuperblockDamaged
+        | RecoveryError::SuperblocksDiffer
+        | RecoveryError::BadGeometry { .. }
+        | RecoveryError::NoSegments { .. }
+        | RecoveryError::Disk { file: None, .. } => {}
     }
     json
 }

@@ -1,7 +1,7 @@
-//! Clients as users have them, which note down everything that they do and are told.
+//! Real clients that record their operations in a shared history.
 //!
-//! Invariant: an asking is noted before it is sent, an answer after it has come, and a belief together with the clock at
-//! that moment, all in one list; so the order of the list is an order of time. Deliberately absent: judgement.
+//! A request is recorded before it is sent, a reply after it arrives, and a lease deadline together with the
+//! current time. The history is therefore in real-time order.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,48 +9,48 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use lockstep_client::core::{Condition, Loss};
+use lockstep_client::core::{Condition, LossReason};
 use lockstep_client::session::{Hold, Session};
 use lockstep_client::{Client, Error, clock};
 use lockstep_sim::oracle::history::{Event, Tag};
-use lockstep_sim::random::{Concern, Stream};
+use lockstep_sim::random::{Purpose, RngStream};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{LogIndex, SessionId};
 
-/// Names that everybody contends for.
+/// Number of contended locks.
 const NAMES: u64 = 8;
-/// TTLs of those who come and go.
+/// Maximum TTL of short-lived sessions.
 const TTL_MS_MAX: u64 = 3_000;
-/// The TTL of the session that is to outlive the storm, in ms.
+/// TTL of the keeper sessions, which must survive all faults.
 pub(super) const KEPT_TTL_MS: u64 = 60_000;
-/// Holds that each keeper has in the end.
+/// Maximum number of holds per keeper.
 const KEPT_MAX: usize = 40;
 
-/// What all clients have noted.
+/// The events recorded by all clients.
 #[derive(Debug, Default)]
-pub(super) struct Notes {
+pub(super) struct History {
     events: Mutex<Vec<Event>>,
-    /// Names acquires and reads.
-    numbers: AtomicU64,
+    /// Allocates ids for acquires and reads.
+    ids: AtomicU64,
     pub(super) stop: AtomicBool,
 }
 
-impl Notes {
-    fn list(&self) -> MutexGuard<'_, Vec<Event>> {
+impl History {
+    fn lock_events(&self) -> MutexGuard<'_, Vec<Event>> {
         self.events.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, event: Event) {
-        self.list().push(event);
+    fn record(&self, event: Event) {
+        self.lock_events().push(event);
     }
 
-    fn number(&self) -> u64 {
-        self.numbers.fetch_add(1, Ordering::Relaxed) + 1
+    fn next_id(&self) -> u64 {
+        self.ids.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// A holder writes to what the lock protects. What it believes is noted at the moment of the write.
+    /// Records a write to the protected resource, with the holder's current lease deadline.
     fn write(&self, tag: Tag, guard: &Hold) {
-        let mut events = self.list();
+        let mut events = self.lock_events();
         let safe_until = guard.safe_until().0;
         events.push(Event::Wrote { tag, safe_until, now: clock::now().0 });
     }
@@ -59,16 +59,16 @@ impl Notes {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// Whether each of these clients has been granted something.
+    /// Returns whether each of `clients` has received a grant.
     pub(super) fn all_have_been_granted(&self, clients: Range<usize>) -> bool {
-        let events = self.list();
+        let events = self.lock_events();
         let granted: BTreeSet<Tag> = events
             .iter()
             .filter_map(|event| if let Event::Granted { tag, .. } = event { Some(*tag) } else { None })
             .collect();
         let mut missing: BTreeSet<usize> = clients.collect();
         for event in events.iter() {
-            if let Event::Asked { client, tag, .. } = event
+            if let Event::Requested { client, tag, .. } = event
                 && granted.contains(tag)
             {
                 missing.remove(client);
@@ -77,192 +77,190 @@ impl Notes {
         missing.is_empty()
     }
 
-    /// Everything so far, in order.
     pub(super) fn events(&self) -> Vec<Event> {
-        self.list().clone()
+        self.lock_events().clone()
     }
 }
 
-/// The name of a lock that everybody contends for.
+/// Returns the name of a contended lock.
 fn name(number: u64) -> String {
     format!("/ls/chaos/{number}")
 }
 
-/// A client that acts, and its choices.
+/// A client with its own RNG stream.
 pub(super) struct Actor {
     pub(super) number: usize,
     pub(super) client: Client,
-    pub(super) notes: Arc<Notes>,
-    pub(super) stream: Stream,
+    pub(super) history: Arc<History>,
+    pub(super) rng: RngStream,
 }
 
 impl Actor {
-    /// The `number`th actor of a run.
-    pub(super) fn new(number: usize, client: Client, notes: Arc<Notes>, seed: u64) -> Actor {
-        Actor { number, client, notes, stream: Stream::new(seed, Concern::Workload, number as u64) }
+    pub(super) fn new(number: usize, client: Client, history: Arc<History>, seed: u64) -> Actor {
+        Actor { number, client, history, rng: RngStream::new(seed, Purpose::Workload, number as u64) }
     }
 
-    /// Opens a session; none when the cell could not be reached.
+    /// Opens a session. Returns `None` if the cell is unreachable.
     async fn open(&mut self, ttl_ms: u64) -> Option<Session> {
         let session = self.client.open_session(&name(0), Duration::from_millis(ttl_ms)).await.ok()?;
-        self.notes.note(Event::Opened { session: session.id().id });
+        self.history.record(Event::Opened { session: session.id().id });
         Some(session)
     }
 
-    /// Opens sessions and uses them until the storm is over.
-    pub(super) async fn come_and_go(mut self) {
-        while !self.notes.is_over() {
-            let ttl_ms = self.stream.between(1_000, TTL_MS_MAX);
+    /// Repeatedly opens, uses and closes sessions until the run ends.
+    pub(super) async fn churn(mut self) {
+        while !self.history.is_over() {
+            let ttl_ms = self.rng.between(1_000, TTL_MS_MAX);
             let Some(session) = self.open(ttl_ms).await else { continue };
             let id = session.id().id;
-            while !self.notes.is_over() && !matches!(session.condition(), Condition::Ended(_)) {
-                if self.stream.percent(2) {
+            while !self.history.is_over() && !matches!(session.condition(), Condition::Ended(_)) {
+                if self.rng.percent(2) {
                     break;
                 }
                 self.act(&session).await;
-                self.rest(20).await;
+                self.sleep_around(20).await;
             }
             if let Condition::Ended(loss) = session.condition() {
-                self.note_end(id, loss);
+                self.record_end(id, loss);
             } else if session.close().await.is_ok() {
-                self.notes.note(Event::Ended { session: id });
+                self.history.record(Event::Ended { session: id });
             }
         }
     }
 
-    fn note_end(&self, session: SessionId, loss: Loss) {
+    fn record_end(&self, session: SessionId, loss: LossReason) {
         match loss {
-            Loss::Ended(_) => self.notes.note(Event::Ended { session }),
-            Loss::Unconfirmed | Loss::Unknown => {}
+            LossReason::Ended(_) => self.history.record(Event::Ended { session }),
+            LossReason::Unconfirmed | LossReason::Unknown => {}
         }
     }
 
-    async fn rest(&mut self, mean_ms: u64) {
-        tokio::time::sleep(Duration::from_millis(self.stream.around(mean_ms))).await;
+    async fn sleep_around(&mut self, mean_ms: u64) {
+        tokio::time::sleep(Duration::from_millis(self.rng.exponential(mean_ms))).await;
     }
 
-    /// Looks at a lock, or asks for it.
+    /// Reads or acquires a random lock.
     async fn act(&mut self, session: &Session) {
-        let name = name(self.stream.below(NAMES));
-        if self.stream.percent(25) {
-            return self.look(&name).await;
+        let name = name(self.rng.below(NAMES));
+        if self.rng.percent(25) {
+            return self.read_lock(&name).await;
         }
-        let mode = if self.stream.percent(40) { Mode::Shared } else { Mode::Exclusive };
-        let wait_ms = self.stream.one_of(&[0, 50, 500, 3_000]);
-        let tag = Tag(self.notes.number());
-        let acquire = session.acquire(&name).data(tag.data()).wait(Duration::from_millis(wait_ms));
+        let mode = if self.rng.percent(40) { Mode::Shared } else { Mode::Exclusive };
+        let wait_ms = self.rng.one_of(&[0, 50, 500, 3_000]);
+        let tag = Tag(self.history.next_id());
+        let acquire = session.acquire(&name).value(tag.value()).wait(Duration::from_millis(wait_ms));
         let acquire = if mode == Mode::Shared { acquire.shared() } else { acquire };
-        self.note_asked(session, tag, &name, mode);
-        // Some lose patience, at whatever point their acquire is then.
-        let patience_ms = if self.stream.percent(15) { self.stream.around(30) } else { 60_000 };
-        match tokio::time::timeout(Duration::from_millis(patience_ms), acquire.into_future()).await {
+        self.record_request(session, tag, &name, mode);
+        // Cancel some acquires at a random point.
+        let timeout_ms = if self.rng.percent(15) { self.rng.exponential(30) } else { 60_000 };
+        match tokio::time::timeout(Duration::from_millis(timeout_ms), acquire.into_future()).await {
             Ok(Ok(guard)) => self.hold(tag, guard).await,
-            Ok(Err(error)) => self.note_denied(tag, &error),
+            Ok(Err(error)) => self.record_denied(tag, &error),
             Err(_) => {}
         }
     }
 
-    fn note_asked(&self, session: &Session, tag: Tag, name: &str, mode: Mode) {
+    fn record_request(&self, session: &Session, tag: Tag, name: &str, mode: Mode) {
         let (client, session, name) = (self.number, session.id().id, name.to_owned());
-        self.notes.note(Event::Asked { client, session, tag, name, mode });
+        self.history.record(Event::Requested { client, session, tag, name, mode });
     }
 
-    fn note_denied(&self, tag: Tag, error: &Error) {
-        if matches!(error, Error::Held { .. } | Error::TimedOut { .. } | Error::NoCluster { .. }) {
-            self.notes.note(Event::Denied { tag });
+    fn record_denied(&self, tag: Tag, error: &Error) {
+        if matches!(error, Error::Busy { .. } | Error::TimedOut { .. } | Error::Unavailable { .. }) {
+            self.history.record(Event::Denied { tag });
         }
     }
 
-    /// Notes a grant; says whether its token was still to be had.
-    fn note_granted(&self, tag: Tag, guard: &Hold) -> bool {
+    /// Records a grant. Returns `false` if the hold is already lost.
+    fn record_granted(&self, tag: Tag, guard: &Hold) -> bool {
         let (Some(token), Some(fence)) = (guard.token(), guard.fence()) else { return false };
-        self.notes.note(Event::Granted { tag, token, fence });
+        self.history.record(Event::Granted { tag, token, fence });
         true
     }
 
-    /// Writes for a while, whatever happens meanwhile, and gives the lock back.
+    /// Writes a few times without checking the lease, then releases or drops the hold.
     async fn hold(&mut self, tag: Tag, guard: Hold) {
-        if !self.note_granted(tag, &guard) {
+        if !self.record_granted(tag, &guard) {
             return;
         }
-        for _ in 0..self.stream.between(1, 4) {
-            self.notes.write(tag, &guard);
-            // Some hold for longer than their session may live without a word of its cell.
-            let mean_ms = if self.stream.percent(5) { 1_500 } else { 8 };
-            self.rest(mean_ms).await;
+        for _ in 0..self.rng.between(1, 4) {
+            self.history.write(tag, &guard);
+            // Sometimes hold for longer than the TTL.
+            let mean_ms = if self.rng.percent(5) { 1_500 } else { 8 };
+            self.sleep_around(mean_ms).await;
         }
-        self.notes.write(tag, &guard);
-        if self.stream.percent(80) && guard.release().await.is_ok() {
-            self.notes.note(Event::Released { tag });
+        self.history.write(tag, &guard);
+        if self.rng.percent(80) && guard.release().await.is_ok() {
+            self.history.record(Event::Released { tag });
         }
     }
 
-    async fn look(&mut self, name: &str) {
-        let read = self.notes.number();
-        self.notes.note(Event::Looking { read, name: name.to_owned() });
+    async fn read_lock(&mut self, name: &str) {
+        let read = self.history.next_id();
+        self.history.record(Event::ReadStarted { read, name: name.to_owned() });
         if let Ok(info) = self.client.get(name).await {
             let holders =
                 info.holders.iter().map(|held| (held.session.id, held.acquire_id, held.token)).collect();
             let revision = LogIndex(info.revision.0 & ((1 << 48) - 1));
-            self.notes.note(Event::Looked { read, revision, holders });
+            self.history.record(Event::ReadFinished { read, revision, holders });
         }
     }
 
-    /// Opens one session that outlives the storm and takes one lock after the other, and keeps them all.
+    /// Runs a keeper: one long-lived session that accumulates locks and releases none.
     pub(super) async fn keep(mut self) -> Vec<(Tag, Hold)> {
         let mut kept = Vec::new();
         let session = loop {
             match self.open(KEPT_TTL_MS).await {
                 Some(session) => break session,
-                None => assert!(!self.notes.is_over(), "keeper {} never had a session", self.number),
+                None => assert!(!self.history.is_over(), "keeper {} never had a session", self.number),
             }
         };
-        while !self.notes.is_over() {
+        while !self.history.is_over() {
             if kept.len() < KEPT_MAX {
-                let tag = Tag(self.notes.number());
+                let tag = Tag(self.history.next_id());
                 let name = format!("/ls/chaos/kept-{}-{}", self.number, tag.0);
-                self.note_asked(&session, tag, &name, Mode::Exclusive);
-                match session.acquire(&name).data(tag.data()).await {
-                    Ok(guard) if self.note_granted(tag, &guard) => kept.push((tag, guard)),
+                self.record_request(&session, tag, &name, Mode::Exclusive);
+                match session.acquire(&name).value(tag.value()).await {
+                    Ok(guard) if self.record_granted(tag, &guard) => kept.push((tag, guard)),
                     Ok(_) => {}
-                    Err(error) => self.note_denied(tag, &error),
+                    Err(error) => self.record_denied(tag, &error),
                 }
             }
             for (tag, guard) in &kept {
-                self.notes.write(*tag, guard);
+                self.history.write(*tag, guard);
             }
-            self.rest(300).await;
+            self.sleep_around(300).await;
         }
         kept
     }
 
-    /// Holds what was kept against what the cell says now, and gives it back.
-    pub(super) async fn give_back(&self, kept: Vec<(Tag, Hold)>) {
+    /// Checks that the cell still has every kept hold, then releases them.
+    pub(super) async fn verify_and_release(&self, kept: Vec<(Tag, Hold)>) {
         for (tag, guard) in kept {
-            assert!(guard.is_held(), "{} was kept and its client has lost it", guard.name());
-            self.notes.write(tag, &guard);
+            assert!(guard.is_held(), "the keeper lost {}", guard.name());
+            self.history.write(tag, &guard);
             let token = guard.token().expect("it is held");
-            let checked = self.client.check(guard.name(), token).await.expect("the cell answers");
+            let checked = self.client.check(guard.name(), token).await.expect("no reply from the cell");
             assert!(checked.is_current, "{} with token {token} is lost: {checked:?}", guard.name());
-            guard.release().await.expect("what was kept can be given back");
-            self.notes.note(Event::Released { tag });
+            guard.release().await.expect("release failed");
+            self.history.record(Event::Released { tag });
         }
     }
 
-    /// Asks for every lock once, in line with whoever is left, and gives it back.
-    pub(super) async fn visit_all(mut self) {
+    /// Acquires and releases every contended lock once.
+    pub(super) async fn acquire_each_lock(mut self) {
         let session = self.open(10_000).await.expect("the cell opens a session");
         for number in 0..NAMES {
-            let (tag, name) = (Tag(self.notes.number()), name(number));
-            self.note_asked(&session, tag, &name, Mode::Exclusive);
-            let guard = session.acquire(&name).data(tag.data()).wait(Duration::from_secs(15)).await;
-            let guard = guard.unwrap_or_else(|error| panic!("after the storm: {error}"));
-            assert!(self.note_granted(tag, &guard), "{name} was granted and is lost");
-            guard.release().await.expect("it can be given back");
-            self.notes.note(Event::Released { tag });
+            let (tag, name) = (Tag(self.history.next_id()), name(number));
+            self.record_request(&session, tag, &name, Mode::Exclusive);
+            let guard = session.acquire(&name).value(tag.value()).wait(Duration::from_secs(15)).await;
+            let guard = guard.unwrap_or_else(|error| panic!("after healing: {error}"));
+            assert!(self.record_granted(tag, &guard), "{name} was granted and is lost");
+            guard.release().await.expect("release failed");
+            self.history.record(Event::Released { tag });
         }
         let id = session.id().id;
         session.close().await.expect("a session can be closed");
-        self.notes.note(Event::Ended { session: id });
+        self.history.record(Event::Ended { session: id });
     }
 }

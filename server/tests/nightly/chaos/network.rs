@@ -1,10 +1,8 @@
-//! A network whose links can be cut: each node, and each group of clients, in a network namespace of its own, all on one
-//! bridge in one more.
+//! A partitionable network. Each node and client group has its own network namespace, connected to a bridge
+//! in another namespace.
 //!
-//! Invariant: the namespaces have no names; they live as long as this process or a node in them has them open, so nothing of
-//! them, their addresses or their links is left when the test ends in whatever way, and nothing outside of them is
-//! touched. A cut drops what comes in from one address, silently, as a lost cable would; it works in one direction, two cuts
-//! make both. Deliberately absent: delay and loss; those are the simulator's.
+//! The namespaces are anonymous, so they disappear however the test ends, and the host's network is
+//! untouched. A cut silently drops packets in one direction. The simulator covers delay and loss.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -15,17 +13,15 @@ use std::time::{Duration, Instant};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// How long a helper program may take.
-const HELPER_MAX: Duration = Duration::from_secs(5);
+const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A place in the network.
+/// A network namespace with one address.
 #[derive(Debug)]
 struct Site {
     namespace: File,
     address: Ipv4Addr,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Network {
     switch: File,
@@ -33,7 +29,7 @@ pub(super) struct Network {
 }
 
 impl Network {
-    /// A network with so many sites, or why there can be none.
+    /// Builds a network, or returns the reason why this host cannot.
     pub(super) fn build(sites: u8) -> Result<Network, String> {
         let switch = namespace()?;
         ip(&switch, "link add br0 type bridge")?;
@@ -45,29 +41,28 @@ impl Network {
         Ok(network)
     }
 
-    /// Where a site is.
     pub(super) fn address(&self, site: usize) -> Ipv4Addr {
         self.sites[site].address
     }
 
-    /// Runs something at a site, with all that it starts.
-    pub(super) fn at<T: Send>(&self, site: usize, run: impl FnOnce() -> T + Send) -> T {
-        within(&self.sites[site].namespace, run)
+    /// Runs a closure in a site's namespace. Its threads and child processes inherit the namespace.
+    pub(super) fn run_at<T: Send>(&self, site: usize, run: impl FnOnce() -> T + Send) -> T {
+        in_namespace(&self.sites[site].namespace, run)
     }
 
-    /// Runs something where every site can be reached always.
-    pub(super) fn at_the_switch<T: Send>(&self, run: impl FnOnce() -> T + Send) -> T {
-        within(&self.switch, run)
+    /// Runs a closure in the bridge's namespace, from which all sites are always reachable.
+    pub(super) fn run_at_switch<T: Send>(&self, run: impl FnOnce() -> T + Send) -> T {
+        in_namespace(&self.switch, run)
     }
 
-    /// Nothing that one site sends reaches the other any more. Not to be done twice.
+    /// Drops all packets from one site to another. The link must not already be cut.
     pub(super) fn cut(&self, from: usize, to: usize) {
-        self.rule("add", from, to).expect("a link that could be cut before can be cut");
+        self.rule("add", from, to).expect("failed to cut the link");
     }
 
-    /// It reaches it again.
-    pub(super) fn mend(&self, from: usize, to: usize) {
-        self.rule("del", from, to).expect("a link that was cut can be mended");
+    /// Undoes a cut.
+    pub(super) fn heal(&self, from: usize, to: usize) {
+        self.rule("del", from, to).expect("failed to heal the link");
     }
 
     fn rule(&self, verb: &str, from: usize, to: usize) -> Result<(), String> {
@@ -75,22 +70,24 @@ impl Network {
         ip(&self.sites[to].namespace, &format!("rule {verb} pref 10 from {source} iif eth0 blackhole"))
     }
 
-    /// A kernel may take a rule and not follow it.
+    /// Checks that cuts work: some kernels accept the rule but ignore it.
     fn probe(&self) -> Result<(), String> {
         let address = std::net::SocketAddr::from((self.address(1), 7400));
         let listener =
-            self.at(1, || std::net::TcpListener::bind(address)).map_err(|error| error.to_string())?;
+            self.run_at(1, || std::net::TcpListener::bind(address)).map_err(|error| error.to_string())?;
         let passes = || {
-            self.at(0, || std::net::TcpStream::connect_timeout(&address, Duration::from_millis(200)).is_ok())
+            self.run_at(0, || {
+                std::net::TcpStream::connect_timeout(&address, Duration::from_millis(200)).is_ok()
+            })
         };
         if !passes() {
-            return Err("a link between two namespaces carries nothing".to_owned());
+            return Err("no connectivity between namespaces".to_owned());
         }
         self.rule("add", 0, 1)?;
         let passed_a_cut = passes();
         self.rule("del", 0, 1)?;
         drop(listener);
-        if passed_a_cut { Err("a rule does not cut a link".to_owned()) } else { Ok(()) }
+        if passed_a_cut { Err("blackhole rules have no effect".to_owned()) } else { Ok(()) }
     }
 }
 
@@ -106,15 +103,15 @@ impl Site {
         ip(&namespace, &format!("addr add {address}/24 dev eth0"))?;
         ip(&namespace, "link set eth0 up")?;
         ip(&namespace, "link set lo up")?;
-        // Rules that cut must come before the one that finds the site's own address.
+        // Blackhole rules must take precedence over the local routing table.
         ip(&namespace, "rule add pref 100 lookup local")?;
         ip(&namespace, "rule del pref 0 lookup local")?;
         Ok(Site { namespace, address })
     }
 }
 
-/// Runs something in a thread of its own that has moved into a namespace.
-fn within<T: Send>(namespace: &File, run: impl FnOnce() -> T + Send) -> T {
+/// Runs a closure on a new thread inside `namespace`.
+fn in_namespace<T: Send>(namespace: &File, run: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
@@ -128,14 +125,14 @@ fn within<T: Send>(namespace: &File, run: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// A network namespace that nobody else has.
+/// Creates an anonymous network namespace.
 fn namespace() -> Result<File, String> {
-    // A child makes it; once it is open here the child is not needed any more.
+    // A child creates the namespace. The open file keeps it alive after the child is killed.
     let mut command = Command::new("unshare");
     command.args(["--net", "sleep", "60"]).stdin(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|error| format!("unshare: {error}"))?;
     let opened = open_namespace(&mut child);
-    // It may have ended by itself.
+    // The child may have exited already.
     let _ = child.kill();
     let output = child.wait_with_output().map_err(|error| format!("unshare: {error}"))?;
     opened.ok_or_else(|| String::from_utf8_lossy(&output.stderr).trim().to_owned())
@@ -144,7 +141,7 @@ fn namespace() -> Result<File, String> {
 fn open_namespace(child: &mut Child) -> Option<File> {
     let path = PathBuf::from(format!("/proc/{}/ns/net", child.id()));
     let own = std::fs::read_link("/proc/self/ns/net").ok()?;
-    let deadline = Instant::now() + HELPER_MAX;
+    let deadline = Instant::now() + HELPER_TIMEOUT;
     while Instant::now() < deadline && child.try_wait().ok()?.is_none() {
         if std::fs::read_link(&path).is_ok_and(|link| link != own) {
             return File::open(&path).ok();
@@ -154,9 +151,9 @@ fn open_namespace(child: &mut Child) -> Option<File> {
     None
 }
 
-/// Runs `ip` in a namespace, which must be content.
+/// Runs `ip` in a namespace. Fails on a non-zero exit status.
 fn ip(namespace: &File, arguments: &str) -> Result<(), String> {
-    let output = within(namespace, || {
+    let output = in_namespace(namespace, || {
         Command::new("ip").args(arguments.split_whitespace()).stdin(Stdio::null()).output()
     });
     let output = output.map_err(|error| format!("ip: {error}"))?;

@@ -1,4 +1,4 @@
-//! Leases without a cell: clocks, wheels and slots.
+//! Unit tests for the lease timers.
 
 use super::*;
 
@@ -7,270 +7,270 @@ fn slot() -> SessionSlot {
     SessionSlot::from_index(3)
 }
 
-fn at(leases: &mut Leases, ms: u64) -> bool {
-    // Steps come every 50 ms, as a leader's heartbeats make them come.
-    while leases.stepped < Time(ms * 1_000_000) {
-        let next = (leases.stepped + Span::from_ms(50)).min(Time(ms * 1_000_000));
+fn is_due_at(leases: &mut Leases, ms: u64) -> bool {
+    // Step every 50 ms, as a leader's heartbeat timer would.
+    while leases.last_step < Time(ms * 1_000_000) {
+        let next = (leases.last_step + Span::from_ms(50)).min(Time(ms * 1_000_000));
         leases.on_step(next);
-        drained(leases);
+        drain(leases);
     }
-    drained(leases)
+    drain(leases)
 }
 
-/// Logs the silence of whoever is silent; whether somebody is due.
-fn drained(leases: &mut Leases) -> bool {
-    while leases.notice() && !leases.silent.is_empty() {
+/// Logs all pending silence and returns whether any session is due.
+fn drain(leases: &mut Leases) -> bool {
+    while leases.collect_candidates() && !leases.silent.is_empty() {
         while let Some((slot, ms)) = leases.poll_silent() {
-            leases.on_silence(slot, ms, TTL, LogIndex(1));
+            leases.on_silence_proposed(slot, ms, TTL, LogIndex(1));
         }
     }
     !leases.due.is_empty()
 }
 
-/// As if all that was logged of its silence had been ended by another entry.
+/// Renews the lease as if a later entry had cleared its logged silence.
 fn renew(leases: &mut Leases) -> bool {
     leases.renew(slot(), TTL, 0, LogIndex(9)) == Renewal::Renewed
 }
 
-/// The silence that is to be logged of the slot by then.
+/// Advances to `ms` and returns the silence to log, if any.
 fn silence_due(leases: &mut Leases, ms: u64) -> Option<u32> {
-    while leases.stepped < Time(ms * 1_000_000) {
-        let next = (leases.stepped + Span::from_ms(50)).min(Time(ms * 1_000_000));
+    while leases.last_step < Time(ms * 1_000_000) {
+        let next = (leases.last_step + Span::from_ms(50)).min(Time(ms * 1_000_000));
         leases.on_step(next);
     }
-    leases.notice();
+    leases.collect_candidates();
     leases.poll_silent().map(|(_, ms)| ms)
 }
 
 fn leading() -> Leases {
     let mut leases = Leases::default();
     leases.on_step(Time(1));
-    leases.forget();
-    leases.take_office();
+    leases.reset();
+    leases.start_serving();
     leases
 }
 
 #[test]
-fn a_session_is_due_after_its_ttl_and_not_before() {
+fn session_is_due_only_after_its_ttl() {
     let mut leases = leading();
     leases.open(slot(), TTL);
-    assert!(!at(&mut leases, 1_000));
-    assert!(at(&mut leases, 1_000 + 2 * BUCKET.ms()));
+    assert!(!is_due_at(&mut leases, 1_000));
+    assert!(is_due_at(&mut leases, 1_000 + 2 * BUCKET.ms()));
     assert_eq!(leases.poll_due(), Some(slot()));
     assert_eq!(leases.poll_due(), None);
 }
 
 #[test]
-fn a_confirmed_beat_moves_the_deadline() {
+fn confirmed_keep_alive_extends_deadline() {
     let mut leases = leading();
     leases.open(slot(), TTL);
-    at(&mut leases, 900);
-    assert!(leases.on_beat(slot()));
-    assert!(!leases.on_beat(slot()), "one beat a session waits for its answer");
+    is_due_at(&mut leases, 900);
+    assert!(leases.on_keep_alive(slot()));
+    assert!(!leases.on_keep_alive(slot()), "at most one keep-alive per session is pending");
     assert!(renew(&mut leases));
-    assert!(!at(&mut leases, 1_900));
-    assert!(at(&mut leases, 1_950));
+    assert!(!is_due_at(&mut leases, 1_900));
+    assert!(is_due_at(&mut leases, 1_950));
 }
 
 #[test]
-fn a_beat_that_was_waiting_when_the_deadline_was_noticed_keeps_the_session() {
+fn pending_keep_alive_prevents_expiry() {
     let mut leases = leading();
     leases.open(slot(), TTL);
-    assert!(at(&mut leases, 1_100));
-    leases.on_beat(slot());
+    assert!(is_due_at(&mut leases, 1_100));
+    leases.on_keep_alive(slot());
     assert_eq!(leases.poll_due(), None);
     assert!(renew(&mut leases));
-    assert!(!at(&mut leases, 2_000));
-    assert!(at(&mut leases, 2_200), "it is still watched");
+    assert!(!is_due_at(&mut leases, 2_000));
+    assert!(is_due_at(&mut leases, 2_200), "the timer is still scheduled");
 }
 
 #[test]
-fn a_doomed_session_is_not_renewed() {
+fn expiring_session_is_not_renewed() {
     let mut leases = leading();
     leases.open(slot(), TTL);
-    leases.doom(slot());
+    leases.mark_expiring(slot());
     assert!(!renew(&mut leases));
-    leases.forget();
-    assert!(renew(&mut leases), "a new tenure knows no doom");
+    leases.reset();
+    assert!(renew(&mut leases), "a reset clears the expiring flag");
 }
 
 #[test]
-fn a_stalled_loop_ends_nobody_early() {
+fn stall_does_not_expire_sessions_early() {
     let mut leases = leading();
     leases.open(slot(), TTL);
-    at(&mut leases, 500);
+    is_due_at(&mut leases, 500);
     leases.on_step(Time(5_500 * 1_000_000));
-    assert!(!drained(&mut leases), "4,900 ms of the 5,000 do not count");
-    assert!(!at(&mut leases, 5_850));
-    assert!(at(&mut leases, 5_950));
+    assert!(!drain(&mut leases), "4,900 ms of the 5,000 do not count");
+    assert!(!is_due_at(&mut leases, 5_850));
+    assert!(is_due_at(&mut leases, 5_950));
 }
 
 #[test]
-fn a_reused_slot_knows_nothing_of_its_former_session() {
+fn reused_slot_starts_clean() {
     let mut leases = leading();
     leases.open(slot(), TTL);
-    leases.on_beat(slot());
-    leases.doom(slot());
+    leases.on_keep_alive(slot());
+    leases.mark_expiring(slot());
     leases.open(slot(), TTL);
-    assert!(!leases.is_doomed(slot()));
-    assert!(leases.on_beat(slot()));
+    assert!(!leases.is_expiring(slot()));
+    assert!(leases.on_keep_alive(slot()));
     renew(&mut leases);
-    assert!(at(&mut leases, 1_100));
+    assert!(is_due_at(&mut leases, 1_100));
     assert_eq!(leases.poll_due(), Some(slot()));
-    assert_eq!(leases.poll_due(), None, "an entry of the former session counts for nothing");
+    assert_eq!(leases.poll_due(), None, "the previous session's timer is ignored");
 }
 
 #[test]
-fn an_ended_session_is_not_looked_at_again_though_a_beat_of_it_waits() {
+fn closed_lease_ignores_pending_keep_alive() {
     let mut leases = leading();
     leases.open(slot(), TTL);
-    leases.on_beat(slot());
-    leases.doom(slot());
+    leases.on_keep_alive(slot());
+    leases.mark_expiring(slot());
     leases.close(slot());
-    assert!(!at(&mut leases, 1_100));
+    assert!(!is_due_at(&mut leases, 1_100));
     assert_eq!(leases.deadline(), Time::NEVER);
 }
 
 #[test]
-fn a_slot_that_is_opened_anew_while_it_stands_among_the_due_is_watched_once() {
+fn slot_reopened_while_due_is_scheduled_once() {
     let mut leases = leading();
     leases.open(slot(), TTL);
-    assert!(at(&mut leases, 1_100));
+    assert!(is_due_at(&mut leases, 1_100));
     leases.close(slot());
     leases.open(slot(), TTL);
     assert_eq!(leases.poll_due(), None);
-    assert!(at(&mut leases, 2_200));
+    assert!(is_due_at(&mut leases, 2_200));
     assert_eq!(leases.poll_due(), Some(slot()));
     assert_eq!(leases.poll_due(), None);
 }
 
 #[test]
-fn an_attach_that_waits_for_its_answer_keeps_the_session() {
+fn pending_attach_prevents_expiry() {
     let mut leases = leading();
     leases.open(slot(), TTL);
-    assert!(at(&mut leases, 1_100));
-    leases.on_return(slot());
+    assert!(is_due_at(&mut leases, 1_100));
+    leases.on_attach(slot());
     assert_eq!(leases.poll_due(), None);
     assert!(renew(&mut leases));
-    assert!(!at(&mut leases, 2_000));
-    assert!(at(&mut leases, 2_200));
+    assert!(!is_due_at(&mut leases, 2_000));
+    assert!(is_due_at(&mut leases, 2_200));
     assert_eq!(leases.poll_due(), Some(slot()));
 }
 
 #[test]
-fn many_deadlines_at_one_moment_are_looked_at_in_slices() {
+fn simultaneous_deadlines_are_checked_in_slices() {
     let mut leases = leading();
-    for index in 0..3 * LOOKS_PER_TURN {
+    for index in 0..3 * CHECKS_PER_ITERATION {
         leases.arm(SessionSlot::from_index(index), TTL, Span(0));
     }
-    let mut named = 0;
-    let mut turns = 0;
-    assert!(at(&mut leases, 1_100));
-    while drained(&mut leases) {
-        turns += 1;
-        let before = named;
+    let mut expired = 0;
+    let mut iterations = 0;
+    assert!(is_due_at(&mut leases, 1_100));
+    while drain(&mut leases) {
+        iterations += 1;
+        let before = expired;
         while leases.poll_due().is_some() {
-            named += 1;
+            expired += 1;
         }
-        assert!(named - before <= LOOKS_PER_TURN);
+        assert!(expired - before <= CHECKS_PER_ITERATION);
     }
-    assert_eq!((named, turns), (3 * LOOKS_PER_TURN, 3));
+    assert_eq!((expired, iterations), (3 * CHECKS_PER_ITERATION, 3));
 }
 
 #[test]
-fn a_reused_slot_with_a_shorter_ttl_is_due_in_time() {
+fn reused_slot_honors_shorter_ttl() {
     let mut leases = leading();
     leases.open(slot(), Span::from_ms(60_000));
     leases.open(slot(), TTL);
-    assert!(at(&mut leases, 1_100));
+    assert!(is_due_at(&mut leases, 1_100));
     assert_eq!(leases.poll_due(), Some(slot()));
 }
 
 #[test]
-fn silence_is_told_after_half_a_ttl_and_then_in_steps_that_add_up() {
+fn silence_is_logged_after_half_ttl_then_in_steps() {
     let mut leases = leading();
     leases.open(slot(), TTL);
     assert_eq!(silence_due(&mut leases, 500), None);
-    let first = silence_due(&mut leases, 520).expect("half a TTL is over");
+    let first = silence_due(&mut leases, 520).expect("half a TTL has elapsed");
     assert!((500..=520).contains(&first));
-    leases.on_silence(slot(), first, TTL, LogIndex(5));
+    leases.on_silence_proposed(slot(), first, TTL, LogIndex(5));
     assert_eq!(silence_due(&mut leases, 740), None, "the next step is a quarter of a TTL");
-    let second = silence_due(&mut leases, 800).expect("a step is over");
+    let second = silence_due(&mut leases, 800).expect("one step has elapsed");
     assert!((795..=800).contains(&(first + second)), "{first} + {second}");
-    leases.on_silence(slot(), second, TTL, LogIndex(6));
-    assert!(at(&mut leases, 1_050), "and the TTL ends when it would have ended");
+    leases.on_silence_proposed(slot(), second, TTL, LogIndex(6));
+    assert!(is_due_at(&mut leases, 1_050), "logging silence does not move the deadline");
     assert_eq!(leases.poll_due(), Some(slot()));
 }
 
 #[test]
-fn a_session_of_the_tenure_before_is_silent_after_a_step_and_due_when_its_ttl_has_been_used_up() {
+fn inherited_session_keeps_its_logged_silence() {
     let mut leases = leading();
     leases.arm(slot(), TTL, Span::from_ms(600));
     assert_eq!(silence_due(&mut leases, 250), None);
-    let first = silence_due(&mut leases, 270).expect("a quarter of a TTL is over");
-    assert!((250..=270).contains(&first), "what was logged before is not logged again: {first}");
-    leases.on_silence(slot(), first, TTL, LogIndex(5));
-    assert!(!at(&mut leases, 400));
-    assert!(at(&mut leases, 450));
+    let first = silence_due(&mut leases, 270).expect("a quarter of a TTL has elapsed");
+    assert!((250..=270).contains(&first), "logged silence is not logged again: {first}");
+    leases.on_silence_proposed(slot(), first, TTL, LogIndex(5));
+    assert!(!is_due_at(&mut leases, 400));
+    assert!(is_due_at(&mut leases, 450));
     assert_eq!(leases.poll_due(), Some(slot()));
 }
 
 #[test]
-fn a_session_that_was_silent_for_its_whole_ttl_is_due_once_its_leader_serves_and_has_drained() {
+fn fully_silent_session_expires_only_after_drain() {
     let mut leases = leading();
     leases.arm(slot(), TTL, Span::from_ms(60_000));
-    assert!(at(&mut leases, 50));
-    leases.on_return(slot());
-    assert_eq!(leases.poll_due(), None, "what came meanwhile counts");
+    assert!(is_due_at(&mut leases, 50));
+    leases.on_attach(slot());
+    assert_eq!(leases.poll_due(), None, "an attach during the drain prevents expiry");
 }
 
 #[test]
-fn a_stall_counts_as_silence_of_nobody() {
+fn stall_does_not_count_as_silence() {
     let mut leases = leading();
     leases.open(slot(), TTL);
-    at(&mut leases, 400);
+    is_due_at(&mut leases, 400);
     leases.on_step(Time(3_400 * 1_000_000));
-    assert!(!leases.notice(), "400 + 100 ms have counted");
-    let told = silence_due(&mut leases, 3_450).expect("half a TTL is over");
-    assert!((500..=550).contains(&told), "{told}");
+    assert!(!leases.collect_candidates(), "only 400 + 100 ms count");
+    let silence_ms = silence_due(&mut leases, 3_450).expect("half a TTL has elapsed");
+    assert!((500..=550).contains(&silence_ms), "{silence_ms}");
 }
 
 #[test]
-fn a_beat_that_was_waiting_when_the_quiet_was_noticed_is_no_silence() {
+fn pending_keep_alive_prevents_silence() {
     let mut leases = leading();
     leases.open(slot(), TTL);
     for ms in (0..=550).step_by(50) {
         leases.on_step(Time(ms * 1_000_000 + 1));
     }
-    assert!(leases.notice());
-    leases.on_beat(slot());
+    assert!(leases.collect_candidates());
+    leases.on_keep_alive(slot());
     assert_eq!(leases.poll_silent(), None);
     assert!(renew(&mut leases));
     assert_eq!(silence_due(&mut leases, 1_040), None);
-    assert!(silence_due(&mut leases, 1_100).is_some(), "it is still watched");
+    assert!(silence_due(&mut leases, 1_100).is_some(), "the timer is still scheduled");
 }
 
 #[test]
-fn whoever_is_silent_in_the_log_is_not_renewed() {
+fn session_with_logged_silence_is_not_renewed() {
     let mut leases = leading();
     leases.open(slot(), TTL);
-    let told = silence_due(&mut leases, 600).unwrap();
-    leases.on_silence(slot(), told, TTL, LogIndex(5));
+    let silence_ms = silence_due(&mut leases, 600).unwrap();
+    leases.on_silence_proposed(slot(), silence_ms, TTL, LogIndex(5));
     let (before, after) = (LogIndex(4), LogIndex(5));
-    assert_eq!(leases.renew(slot(), TTL, 0, before), Renewal::Silent, "it is appended");
-    assert_eq!(leases.renew(slot(), TTL, 1, after), Renewal::Silent, "it has applied");
-    assert_eq!(leases.renew(slot(), TTL, 0, after), Renewal::Renewed, "it was ended");
-    leases.doom(slot());
-    assert_eq!(leases.renew(slot(), TTL, 1, after), Renewal::Doomed);
+    assert_eq!(leases.renew(slot(), TTL, 0, before), Renewal::Silent, "silence is appended");
+    assert_eq!(leases.renew(slot(), TTL, 1, after), Renewal::Silent, "silence is applied");
+    assert_eq!(leases.renew(slot(), TTL, 0, after), Renewal::Renewed, "silence is cleared");
+    leases.mark_expiring(slot());
+    assert_eq!(leases.renew(slot(), TTL, 1, after), Renewal::Expiring);
 }
 
 #[test]
-fn silence_that_could_not_be_logged_is_told_again_and_whole() {
+fn requeued_silence_is_reported_in_full() {
     let mut leases = leading();
     leases.open(slot(), TTL);
     let first = silence_due(&mut leases, 550).unwrap();
-    leases.put_back_silent(slot());
-    assert!(leases.has_noticed());
+    leases.enqueue_silent(slot());
+    assert!(leases.has_candidates());
     let again = silence_due(&mut leases, 600).unwrap();
     assert!(again >= first + 50);
 }

@@ -1,32 +1,32 @@
-//! Locks as a client meets them: answers, retries, and who gets which.
+//! Lock operations as seen by clients: replies, retries and grant order.
 
 use expect_test::expect;
 use lockstep_wire::FencingToken;
 use lockstep_wire::request::Request;
 
-use super::asking::{acquire, cancel, release, token};
-use super::rig::Rig;
+use super::harness::Harness;
+use super::requests::{acquire, cancel, release, token};
 
 const NAME: &str = "/ls/a/b";
 
 #[test]
-fn a_lock_is_granted_tried_queued_cancelled_released_and_timed_out() {
-    let mut rig = Rig::serving(3);
-    let (a, b) = (rig.connect(rig.leader()), rig.connect(rig.leader()));
-    let (one, two) = (rig.open(a, 1, 60_000), rig.open(b, 2, 60_000));
-    let granted = rig.call(a, acquire(one, 1, NAME, 0));
+fn lock_is_granted_tried_queued_cancelled_released_and_timed_out() {
+    let mut harness = Harness::serving(3);
+    let (a, b) = (harness.connect(harness.leader()), harness.connect(harness.leader()));
+    let (one, two) = (harness.open(a, 1, 60_000), harness.open(b, 2, 60_000));
+    let granted = harness.call(a, acquire(one, 1, NAME, 0));
     let first = token(&granted[0]);
-    rig.ask(b, acquire(two, 1, NAME, 0));
-    rig.ask(b, acquire(two, 2, NAME, 60_000));
-    rig.ask(b, acquire(two, 3, NAME, 300));
-    rig.ask(b, cancel(two, 4, 2));
-    rig.advance(299);
-    rig.ask(b, Request::GetLock { name: NAME });
-    rig.advance(60);
-    rig.ask(b, acquire(two, 5, NAME, 60_000));
-    rig.ask(a, release(one, 2, 1, NAME, first + 1));
-    rig.ask(a, release(one, 3, 1, NAME, first));
-    rig.ask(a, Request::CheckToken { name: NAME, token: FencingToken(first), session: one });
+    harness.submit(b, acquire(two, 1, NAME, 0));
+    harness.submit(b, acquire(two, 2, NAME, 60_000));
+    harness.submit(b, acquire(two, 3, NAME, 300));
+    harness.submit(b, cancel(two, 4, 2));
+    harness.advance(299);
+    harness.submit(b, Request::GetLock { name: NAME });
+    harness.advance(60);
+    harness.submit(b, acquire(two, 5, NAME, 60_000));
+    harness.submit(a, release(one, 2, 1, NAME, first + 1));
+    harness.submit(a, release(one, 3, 1, NAME, first));
+    harness.submit(a, Request::CheckToken { name: NAME, token: FencingToken(first), session: one });
     expect![[r#"
         TIMED_OUT
         QUEUED 1
@@ -37,157 +37,158 @@ fn a_lock_is_granted_tried_queued_cancelled_released_and_timed_out() {
         TIMED_OUT
         QUEUED 1
         OK token 12 holders 1"#]]
-    .assert_eq(&rig.told(b).join("\n"));
+    .assert_eq(&harness.take_replies(b).join("\n"));
     expect![[r#"
         STALE_TOKEN
         OK
         OK current false latest 12 floor 0"#]]
-    .assert_eq(&rig.told(a).join("\n"));
-    assert_eq!(rig.unanswered(), 0);
+    .assert_eq(&harness.take_replies(a).join("\n"));
+    assert_eq!(harness.pending_calls(), 0);
 }
 
 #[test]
-fn a_request_sent_again_on_one_connection_has_one_outcome_and_two_answers() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 60_000);
-    rig.say(a, acquire(session, 1, NAME, 0));
-    rig.say(a, acquire(session, 1, NAME, 0));
-    rig.settle();
-    let told = rig.told(a);
-    assert_eq!(told[0], "OUTCOME_UNKNOWN (sent again under another number, which will be answered)");
-    let first = token(&told[1]);
-    assert_eq!(rig.call(a, acquire(session, 1, NAME, 0)), [format!("OK token {first} holders 1")]);
-    assert_eq!(rig.unanswered(), 0);
+fn duplicate_request_executes_once_and_gets_two_replies() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 60_000);
+    harness.send(a, acquire(session, 1, NAME, 0));
+    harness.send(a, acquire(session, 1, NAME, 0));
+    harness.settle();
+    let replies = harness.take_replies(a);
+    assert_eq!(replies[0], "OUTCOME_UNKNOWN (superseded by a retry with another correlation id)");
+    let first = token(&replies[1]);
+    assert_eq!(harness.call(a, acquire(session, 1, NAME, 0)), [format!("OK token {first} holders 1")]);
+    assert_eq!(harness.pending_calls(), 0);
 }
 
 #[test]
-fn another_request_under_the_same_id_is_not_given_the_answer_to_the_first() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 60_000);
-    rig.say(a, acquire(session, 1, NAME, 0));
-    rig.say(a, acquire(session, 1, "/ls/a/other", 0));
-    rig.settle();
-    assert_eq!(rig.told(a)[1..], ["INVALID (request_id)"]);
+fn reused_request_id_is_rejected() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 60_000);
+    harness.send(a, acquire(session, 1, NAME, 0));
+    harness.send(a, acquire(session, 1, "/ls/a/other", 0));
+    harness.settle();
+    assert_eq!(harness.take_replies(a)[1..], ["INVALID (request_id)"]);
 }
 
 #[test]
-fn a_hold_that_has_ended_is_lost_on_replay() {
-    let mut rig = Rig::serving(1);
-    let a = rig.connect(1);
-    let session = rig.open(a, 1, 60_000);
-    let granted = rig.call(a, acquire(session, 1, NAME, 0));
+fn hold_that_has_ended_is_lost_on_replay() {
+    let mut harness = Harness::serving(1);
+    let a = harness.connect(1);
+    let session = harness.open(a, 1, 60_000);
+    let granted = harness.call(a, acquire(session, 1, NAME, 0));
     let first = token(&granted[0]);
-    rig.ask(a, release(session, 2, 1, NAME, first));
-    rig.told(a);
-    rig.ask(a, acquire(session, 1, NAME, 0));
-    rig.ask(a, release(session, 2, 1, NAME, first));
-    assert_eq!(rig.told(a), [format!("LOST token {first} released"), "OK".to_owned()]);
+    harness.submit(a, release(session, 2, 1, NAME, first));
+    harness.take_replies(a);
+    harness.submit(a, acquire(session, 1, NAME, 0));
+    harness.submit(a, release(session, 2, 1, NAME, first));
+    assert_eq!(harness.take_replies(a), [format!("LOST token {first} released"), "OK".to_owned()]);
 }
 
 #[test]
-fn a_grant_that_finds_no_connection_is_there_when_its_session_comes_back() {
-    let mut rig = Rig::serving(1);
-    let (a, b) = (rig.connect(1), rig.connect(1));
-    let (holder, waiter) = (rig.open(a, 1, 60_000), rig.open(b, 2, 60_000));
-    let first = token(&rig.call(a, acquire(holder, 1, NAME, 0))[0]);
-    rig.ask(b, acquire(waiter, 1, NAME, 60_000));
-    rig.disconnect(b);
-    rig.ask(a, release(holder, 2, 1, NAME, first));
-    let c = rig.connect(1);
-    assert_eq!(rig.attach(c, waiter, 2), [format!("attached: {waiter} OK ttl 60000 next 2")]);
-    let told = rig.call(c, acquire(waiter, 1, NAME, 60_000));
-    assert!(token(&told[0]) > first);
+fn grant_while_disconnected_is_returned_on_retry() {
+    let mut harness = Harness::serving(1);
+    let (a, b) = (harness.connect(1), harness.connect(1));
+    let (holder, waiter) = (harness.open(a, 1, 60_000), harness.open(b, 2, 60_000));
+    let first = token(&harness.call(a, acquire(holder, 1, NAME, 0))[0]);
+    harness.submit(b, acquire(waiter, 1, NAME, 60_000));
+    harness.disconnect(b);
+    harness.submit(a, release(holder, 2, 1, NAME, first));
+    let c = harness.connect(1);
+    assert_eq!(harness.attach(c, waiter, 2), [format!("attached: {waiter} OK ttl 60000 next 2")]);
+    let replies = harness.call(c, acquire(waiter, 1, NAME, 60_000));
+    assert!(token(&replies[0]) > first);
 }
 
 #[test]
-fn a_wait_sent_again_ends_at_the_earlier_of_its_deadlines() {
-    let mut rig = Rig::serving(1);
-    let (a, b) = (rig.connect(1), rig.connect(1));
-    let (holder, waiter) = (rig.open(a, 1, 60_000), rig.open(b, 2, 60_000));
-    rig.ask(a, acquire(holder, 1, NAME, 0));
-    rig.ask(b, acquire(waiter, 1, NAME, 1_000));
-    rig.advance(500);
-    rig.ask(b, acquire(waiter, 1, NAME, 5_000));
-    rig.advance(400);
-    assert_eq!(rig.told(b).last().unwrap(), "QUEUED 1");
-    rig.advance(200);
-    assert_eq!(rig.told(b), ["TIMED_OUT"]);
+fn retried_wait_keeps_earlier_deadline() {
+    let mut harness = Harness::serving(1);
+    let (a, b) = (harness.connect(1), harness.connect(1));
+    let (holder, waiter) = (harness.open(a, 1, 60_000), harness.open(b, 2, 60_000));
+    harness.submit(a, acquire(holder, 1, NAME, 0));
+    harness.submit(b, acquire(waiter, 1, NAME, 1_000));
+    harness.advance(500);
+    harness.submit(b, acquire(waiter, 1, NAME, 5_000));
+    harness.advance(400);
+    assert_eq!(harness.take_replies(b).last().unwrap(), "QUEUED 1");
+    harness.advance(200);
+    assert_eq!(harness.take_replies(b), ["TIMED_OUT"]);
 }
 
 #[test]
-fn waits_that_run_out_together_end_in_slices_without_a_pause() {
-    let mut rig = Rig::serving(1);
-    let a = rig.connect(1);
-    let holder = rig.open(a, 1, 60_000);
-    rig.ask(a, acquire(holder, 1, NAME, 0));
+fn simultaneous_wait_timeouts_complete_promptly() {
+    let mut harness = Harness::serving(1);
+    let a = harness.connect(1);
+    let holder = harness.open(a, 1, 60_000);
+    harness.submit(a, acquire(holder, 1, NAME, 0));
     for client in 0..20 {
-        let session = rig.open(a, 100 + client, 60_000);
+        let session = harness.open(a, 100 + client, 60_000);
         for request in 1..=60 {
-            rig.say(a, acquire(session, request, NAME, 500));
+            harness.send(a, acquire(session, request, NAME, 500));
         }
-        rig.settle();
+        harness.settle();
     }
-    rig.advance(499);
-    rig.told(a);
-    rig.advance(51);
-    let told = rig.told(a);
-    assert_eq!(told.iter().filter(|line| *line == "TIMED_OUT").count(), 1_200);
-    assert_eq!(rig.unanswered(), 0);
+    harness.advance(499);
+    harness.take_replies(a);
+    harness.advance(51);
+    let replies = harness.take_replies(a);
+    assert_eq!(replies.iter().filter(|line| *line == "TIMED_OUT").count(), 1_200);
+    assert_eq!(harness.pending_calls(), 0);
 }
 
-/// Waiters that beat are as good after ten minutes as after one second, whoever lines up behind them.
+/// Waiters with live sessions are not pruned after 10 minutes, even when a new waiter arrives.
 #[test]
-fn live_waiters_of_ten_minutes_are_granted_in_order_and_a_late_arrival_prunes_nobody() {
-    let mut rig = Rig::serving(1);
+fn long_lived_waiters_keep_their_position() {
+    let mut harness = Harness::serving(1);
     let clients: Vec<_> = (1..=6)
         .map(|number| {
-            let connection = rig.connect(1);
-            (connection, rig.open(connection, number, 10_000))
+            let connection = harness.connect(1);
+            (connection, harness.open(connection, number, 10_000))
         })
         .collect();
     let (last, early) = clients.split_last().unwrap();
     for (connection, session) in early {
-        rig.ask(*connection, acquire(*session, 1, NAME, 3_600_000));
+        harness.submit(*connection, acquire(*session, 1, NAME, 3_600_000));
     }
-    rig.advance_beating(600_000, 3_000, &clients);
-    rig.advance(10);
-    rig.ask(last.0, acquire(last.1, 1, NAME, 3_600_000));
+    harness.advance_with_keep_alives(600_000, 3_000, &clients);
+    harness.advance(10);
+    harness.submit(last.0, acquire(last.1, 1, NAME, 3_600_000));
     for (at, (connection, session)) in clients.iter().enumerate() {
-        let told = rig.told(*connection);
-        let granted = told.iter().find(|line| line.starts_with("OK token"));
-        let granted = granted.unwrap_or_else(|| panic!("client {at} is next and was told {told:?}"));
-        let later: Vec<_> = clients[at + 1..].iter().map(|(later, _)| rig.told(*later)).collect();
+        let replies = harness.take_replies(*connection);
+        let granted = replies.iter().find(|line| line.starts_with("OK token"));
+        let granted = granted.unwrap_or_else(|| panic!("client {at} is next but received {replies:?}"));
+        let later: Vec<_> = clients[at + 1..].iter().map(|(later, _)| harness.take_replies(*later)).collect();
         assert!(later.iter().flatten().all(|line| !line.starts_with("OK token")), "{later:?}");
-        rig.ask(*connection, release(*session, 2, 1, NAME, token(granted)));
+        harness.submit(*connection, release(*session, 2, 1, NAME, token(granted)));
     }
-    assert_eq!(rig.unanswered(), 0);
+    assert_eq!(harness.pending_calls(), 0);
 }
 
 #[test]
-fn two_thousand_waiters_are_granted_in_order_and_a_handover_is_one_entry_that_wakes_one() {
-    let mut rig = Rig::serving(3);
-    let leader = rig.leader();
-    let mut line = Vec::new();
+fn handoff_takes_one_entry_and_wakes_one_waiter() {
+    let mut harness = Harness::serving(3);
+    let leader = harness.leader();
+    let mut queue = Vec::new();
     for client in 0..=2_000 {
-        let connection = rig.connect(leader);
-        line.push((connection, rig.open(connection, client, 60_000)));
+        let connection = harness.connect(leader);
+        queue.push((connection, harness.open(connection, client, 60_000)));
     }
-    // The order of arrival is not that of the sessions.
-    line.reverse();
-    let mut ask = |(connection, session): &(_, _)| rig.call(*connection, acquire(*session, 1, NAME, 60_000));
-    let mut held = token(&ask(&line[0])[0]);
-    for (position, waiter) in line.iter().enumerate().skip(1) {
-        assert_eq!(ask(waiter), [format!("QUEUED {position}")]);
+    // Make arrival order differ from session id order.
+    queue.reverse();
+    let mut request =
+        |(connection, session): &(_, _)| harness.call(*connection, acquire(*session, 1, NAME, 60_000));
+    let mut held = token(&request(&queue[0])[0]);
+    for (position, waiter) in queue.iter().enumerate().skip(1) {
+        assert_eq!(request(waiter), [format!("QUEUED {position}")]);
     }
-    for ((connection, session), (next, _)) in line.iter().zip(&line[1..]) {
-        let before = rig.cell(leader).applied();
-        assert_eq!(rig.call(*connection, release(*session, 2, 1, NAME, held)), ["OK"]);
-        assert_eq!(rig.cell(leader).applied().0, before.0 + 1);
-        let told = rig.told(*next);
-        assert_eq!(told.len(), 1, "a waiter hears nothing before its grant: {told:?}");
-        held = token(&told[0]);
+    for ((connection, session), (next, _)) in queue.iter().zip(&queue[1..]) {
+        let before = harness.cell(leader).applied();
+        assert_eq!(harness.call(*connection, release(*session, 2, 1, NAME, held)), ["OK"]);
+        assert_eq!(harness.cell(leader).applied().0, before.0 + 1);
+        let replies = harness.take_replies(*next);
+        assert_eq!(replies.len(), 1, "a waiter receives nothing before its grant: {replies:?}");
+        held = token(&replies[0]);
     }
-    assert!(line.iter().all(|(connection, _)| rig.told(*connection).is_empty()));
+    assert!(queue.iter().all(|(connection, _)| harness.take_replies(*connection).is_empty()));
 }

@@ -1,418 +1,434 @@
-//! Silence that outlives its leader: logged in time, never early, ended before anything is acknowledged.
+//! Logged silence: it survives failover, is logged on time, and is cleared before any acknowledgement.
 
 use lockstep_wire::request::Request;
 use lockstep_wire::{Rows, SessionId};
 
-use super::asking::{acquire, open, token};
-use super::rig::Rig;
+use super::harness::Harness;
+use super::requests::{acquire, open, token};
 use crate::{ConnectionId, Time};
 
 const NAME: &str = "/ls/a/b";
 
-fn silence_ms(rig: &Rig, session: SessionId) -> u32 {
-    rig.cell(rig.leader()).table().session(session).expect("it lives").silence_ms()
+fn silence_ms(harness: &Harness, session: SessionId) -> u32 {
+    harness.cell(harness.leader()).table().session(session).expect("the session is live").silence_ms()
 }
 
-fn lives(rig: &Rig, session: SessionId) -> bool {
-    rig.cell(rig.leader()).table().session(session).is_ok()
+fn is_live(harness: &Harness, session: SessionId) -> bool {
+    harness.cell(harness.leader()).table().session(session).is_ok()
 }
 
 fn alive(session: SessionId) -> String {
     format!("alive: {session} OK")
 }
 
-/// Deposes the leader, and lets the others go on with it as a follower.
-fn change_leader(rig: &mut Rig) -> u16 {
-    let (_, new) = rig.depose();
-    rig.heal();
+/// Forces a failover and lets the old leader rejoin as a follower.
+fn change_leader(harness: &mut Harness) -> u16 {
+    let (_, new) = harness.fail_over();
+    harness.heal();
     new
 }
 
-fn hold_followers(rig: &mut Rig) -> Vec<u16> {
-    let leader = rig.leader();
+fn hold_followers(harness: &mut Harness) -> Vec<u16> {
+    let leader = harness.leader();
     let followers: Vec<u16> = (1..=3).filter(|node| *node != leader).collect();
-    followers.iter().for_each(|node| rig.hold_disk(*node));
+    followers.iter().for_each(|node| harness.hold_disk(*node));
     followers
 }
 
 #[test]
 fn ordinary_traffic_leaves_no_silence_in_the_log() {
-    let mut rig = Rig::serving(3);
+    let mut harness = Harness::serving(3);
     let mut sessions: Vec<(ConnectionId, SessionId)> = Vec::new();
-    let a = rig.connect(rig.leader());
+    let a = harness.connect(harness.leader());
     for client in 0..20 {
-        sessions.push((a, rig.open(a, client, 3_000)));
+        sessions.push((a, harness.open(a, client, 3_000)));
     }
     for _ in 0..3 {
-        rig.advance_beating(7_000, 1_000, &sessions);
-        let new = change_leader(&mut rig);
-        let at = rig.connect(new);
+        harness.advance_with_keep_alives(7_000, 1_000, &sessions);
+        let new = change_leader(&mut harness);
+        let at = harness.connect(new);
         for (client, (connection, session)) in (0..).zip(&mut sessions) {
             *connection = at;
-            rig.say_attach(at, *session, client);
+            harness.send_attach(at, *session, client);
         }
-        rig.settle();
+        harness.settle();
     }
-    rig.advance_beating(7_000, 1_000, &sessions);
-    let leader = rig.leader();
+    harness.advance_with_keep_alives(7_000, 1_000, &sessions);
+    let leader = harness.leader();
     assert_eq!(
-        (rig.count(leader, "silent"), rig.count(leader, "returned"), rig.count(leader, "end")),
+        (harness.count(leader, "silent"), harness.count(leader, "returned"), harness.count(leader, "end")),
         (0, 0, 0)
     );
 }
 
 #[test]
-fn a_silent_session_is_logged_after_half_a_ttl_and_then_every_step() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 4_000);
-    rig.advance(1_990);
-    assert_eq!(rig.count(rig.leader(), "silent"), 0);
+fn silent_session_is_logged_after_half_a_ttl_and_then_every_step() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 4_000);
+    harness.advance(1_990);
+    assert_eq!(harness.count(harness.leader(), "silent"), 0);
     let mut logged = Vec::new();
     for ms in [60, 1_000, 950] {
-        rig.advance(ms);
-        logged.push((rig.count(rig.leader(), "silent"), silence_ms(&rig, session) / 100));
+        harness.advance(ms);
+        logged.push((harness.count(harness.leader(), "silent"), silence_ms(&harness, session) / 100));
     }
     assert_eq!(logged, [(1, 20), (2, 30), (2, 30)]);
-    rig.advance(250);
-    assert!(!lives(&rig, session), "silence in the log prolongs nothing");
+    harness.advance(250);
+    assert!(!is_live(&harness, session), "logging silence does not extend the lease");
 }
 
 #[test]
-fn a_beat_of_a_silent_session_is_acknowledged_once_its_return_is_committed() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 4_000);
-    rig.advance(2_100);
-    assert!(silence_ms(&rig, session) > 0);
-    let followers = hold_followers(&mut rig);
-    rig.told(a);
+fn silent_session_is_acknowledged_after_return_commits() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 4_000);
+    harness.advance(2_100);
+    assert!(silence_ms(&harness, session) > 0);
+    let followers = hold_followers(&mut harness);
+    harness.take_replies(a);
     for _ in 0..3 {
-        rig.beat(a, session);
-        rig.advance(100);
-        assert_eq!(rig.told(a), ["alive:"], "the leader answers at once, and says nothing of it");
+        harness.keep_alive(a, session);
+        harness.advance(100);
+        assert_eq!(harness.take_replies(a), ["alive:"], "the reply is immediate and omits the session");
     }
-    assert_eq!(rig.count(rig.leader(), "returned 1"), 1, "one return is on its way at a time");
-    followers.iter().for_each(|node| rig.release_disk(*node));
-    rig.advance(10);
-    assert_eq!(silence_ms(&rig, session), 0);
-    rig.beat(a, session);
-    rig.advance(10);
-    assert_eq!(rig.told(a), [alive(session)]);
-    rig.advance(3_900);
-    assert!(lives(&rig, session), "the whole TTL counts again");
-    rig.advance(350);
-    assert!(!lives(&rig, session));
+    assert_eq!(harness.count(harness.leader(), "returned 1"), 1, "at most one return entry is in flight");
+    followers.iter().for_each(|node| harness.release_disk(*node));
+    harness.advance(10);
+    assert_eq!(silence_ms(&harness, session), 0);
+    harness.keep_alive(a, session);
+    harness.advance(10);
+    assert_eq!(harness.take_replies(a), [alive(session)]);
+    harness.advance(3_900);
+    assert!(is_live(&harness, session), "the session has a full TTL again");
+    harness.advance(350);
+    assert!(!is_live(&harness, session));
 }
 
 #[test]
-fn a_session_whose_silence_is_appended_and_not_committed_is_not_acknowledged_either() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 4_000);
-    let followers = hold_followers(&mut rig);
-    rig.advance(2_100);
-    assert_eq!((rig.count(rig.leader(), "silent 1"), silence_ms(&rig, session)), (1, 0));
-    rig.told(a);
-    rig.beat(a, session);
-    rig.advance(100);
-    assert_eq!(rig.told(a), ["alive:"]);
-    followers.iter().for_each(|node| rig.release_disk(*node));
-    rig.advance(10);
-    rig.beat(a, session);
-    rig.advance(10);
-    assert_eq!(rig.told(a), [alive(session)]);
+fn uncommitted_silence_blocks_acknowledgement() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 4_000);
+    let followers = hold_followers(&mut harness);
+    harness.advance(2_100);
+    assert_eq!((harness.count(harness.leader(), "silent 1"), silence_ms(&harness, session)), (1, 0));
+    harness.take_replies(a);
+    harness.keep_alive(a, session);
+    harness.advance(100);
+    assert_eq!(harness.take_replies(a), ["alive:"]);
+    followers.iter().for_each(|node| harness.release_disk(*node));
+    harness.advance(10);
+    harness.keep_alive(a, session);
+    harness.advance(10);
+    assert_eq!(harness.take_replies(a), [alive(session)]);
 }
 
 #[test]
-fn who_beats_beside_a_silent_session_waits_for_no_entry() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let (silent, other) = (rig.open(a, 1, 4_000), rig.open(a, 2, 4_000));
-    rig.advance_beating(2_400, 600, &[(a, other)]);
-    rig.advance(10);
-    let followers = hold_followers(&mut rig);
-    rig.told(a);
-    rig.ask(a, Request::KeepAlive(Rows::Slice(&[silent, other])));
-    rig.advance(10);
-    assert_eq!(rig.told(a), [alive(other)], "the return of the silent one waits for disks");
-    rig.advance(1_000);
-    followers.iter().for_each(|node| rig.release_disk(*node));
-    rig.advance(10);
-    rig.beat(a, silent);
-    rig.advance(10);
-    assert_eq!(rig.told(a), [alive(silent)]);
-    rig.advance(3_900);
-    assert!(lives(&rig, silent));
+fn silent_session_does_not_delay_its_batch() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let (silent, other) = (harness.open(a, 1, 4_000), harness.open(a, 2, 4_000));
+    harness.advance_with_keep_alives(2_400, 600, &[(a, other)]);
+    harness.advance(10);
+    let followers = hold_followers(&mut harness);
+    harness.take_replies(a);
+    harness.submit(a, Request::KeepAlive(Rows::Slice(&[silent, other])));
+    harness.advance(10);
+    assert_eq!(harness.take_replies(a), [alive(other)], "the silent session's return is not durable yet");
+    harness.advance(1_000);
+    followers.iter().for_each(|node| harness.release_disk(*node));
+    harness.advance(10);
+    harness.keep_alive(a, silent);
+    harness.advance(10);
+    assert_eq!(harness.take_replies(a), [alive(silent)]);
+    harness.advance(3_900);
+    assert!(is_live(&harness, silent));
 }
 
 #[test]
-fn a_beat_in_the_last_moment_keeps_a_silent_session_however_long_its_return_takes() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 4_000);
-    rig.advance(3_900);
-    let followers = hold_followers(&mut rig);
-    rig.told(a);
-    rig.beat(a, session);
-    rig.advance(450);
-    followers.iter().for_each(|node| rig.release_disk(*node));
-    rig.advance(10);
-    assert_eq!((rig.told(a), rig.count(rig.leader(), "end")), (vec!["alive:".to_owned()], 0));
-    rig.beat(a, session);
-    rig.advance(10);
-    assert_eq!(rig.told(a), [alive(session)]);
-}
-
-#[test]
-fn an_attach_behind_a_return_that_is_on_its_way_waits_for_it_and_keeps_the_session() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 4_000);
-    rig.advance(3_900);
-    let followers = hold_followers(&mut rig);
-    rig.beat(a, session);
-    rig.advance(10);
-    rig.told(a);
-    let b = rig.connect(rig.leader());
-    rig.say_attach(b, session, 1);
-    rig.settle();
-    // Longer than a whole TTL.
-    rig.advance(9_000);
-    let leader = rig.leader();
-    assert_eq!((rig.count(leader, "returned 1"), rig.count(leader, "end"), rig.told(b).len()), (1, 0, 0));
-    followers.iter().for_each(|node| rig.release_disk(*node));
-    rig.advance(10);
-    assert_eq!(rig.told(b), [format!("attached: {session} OK ttl 4000 next 1")]);
-}
-
-#[test]
-fn who_has_been_heard_is_looked_at_again_unhurriedly_however_long_disks_take() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 4_000);
-    rig.advance(1_900);
-    hold_followers(&mut rig);
-    let b = rig.connect(rig.leader());
-    rig.say(b, acquire(session, 1, NAME, 0));
-    rig.say_attach(b, session, 1);
-    rig.settle();
-    let before = rig.drains();
-    rig.advance(1_000);
-    assert!(rig.drains() - before <= 12, "{} drains in a second", rig.drains() - before);
-}
-
-#[test]
-fn a_beat_that_reached_the_socket_when_half_a_ttl_was_over_is_no_silence() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 4_000);
-    rig.told(a);
-    rig.are_drains_held = true;
-    rig.advance(2_100);
-    assert_eq!((rig.drains_held(), rig.count(rig.leader(), "silent")), (1, 0));
-    rig.say_beat(a, session);
-    rig.release_drains();
-    rig.advance(10);
-    assert_eq!((rig.told(a), rig.count(rig.leader(), "silent")), (vec![alive(session)], 0));
-}
-
-#[test]
-fn an_open_that_finds_a_silent_session_ends_its_silence_by_itself() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 4_000);
-    rig.advance(2_100);
-    rig.told(a);
-    rig.ask(a, open(1, 4_000));
-    assert_eq!(rig.told(a), [format!("OK session {session} ttl 4000 next 1")]);
-    assert_eq!((silence_ms(&rig, session), rig.count(rig.leader(), "returned")), (0, 0));
-}
-
-#[test]
-fn a_successor_subtracts_what_was_logged() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 4_000);
-    rig.advance(3_100);
-    assert_eq!(silence_ms(&rig, session) / 100, 30);
-    change_leader(&mut rig);
-    let serves_since = rig.now;
-    rig.advance(900);
-    assert!(lives(&rig, session), "1,000 ms are left");
-    rig.advance_until(400, |rig| !lives(rig, session));
-    assert!(rig.now.since(serves_since).ms() <= 1_000 + 250);
-}
-
-#[test]
-fn an_attach_at_the_successor_ends_the_silence_before_it_is_answered() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, 4_000);
-    let first = token(&rig.call(a, acquire(session, 1, NAME, 0))[0]);
-    rig.advance(3_100);
-    let new = change_leader(&mut rig);
-    let b = rig.connect(new);
-    rig.say_attach(b, session, 1);
-    rig.settle();
-    rig.advance(10);
-    assert_eq!(rig.told(b), [format!("attached: {session} OK ttl 4000 next 2")]);
-    assert_eq!((silence_ms(&rig, session), rig.count(new, "returned 1")), (0, 1));
-    // And the one after that starts from there.
-    rig.advance(100);
-    let newest = change_leader(&mut rig);
-    rig.advance(3_800);
-    assert!(lives(&rig, session));
-    let c = rig.connect(newest);
-    rig.say_attach(c, session, 1);
-    rig.settle();
-    rig.advance(10);
-    rig.told(c);
-    assert_eq!(rig.call(c, acquire(session, 1, NAME, 0)), [format!("OK token {first} holders 1")]);
-}
-
-#[test]
-fn an_attach_that_came_before_its_leader_had_applied_the_silence_ends_it_too() {
-    let mut rig = Rig::serving(3);
-    let old = rig.leader();
-    let a = rig.connect(old);
-    let session = rig.open(a, 1, 4_000);
-    rig.advance(1_900);
-    // Every disk has the silence, and nobody else knows that it is committed.
-    rig.advance_until(200, |rig| rig.count(old, "silent") == 1);
-    rig.crash(old);
-    rig.is_bulk_cut = true;
-    let leads = |rig: &Rig, node: u16| node != old && rig.cell(node).raft().is_leader();
-    rig.advance_until(5_000, |rig| (1..=3).any(|node| node != old && leads(rig, node)));
-    let new = (1..=3).find(|node| *node != old && leads(&rig, *node)).unwrap();
-    assert_eq!(rig.cell(new).table().session(session).unwrap().silence_ms(), 0);
-    let b = rig.connect(new);
-    rig.say_attach(b, session, 1);
-    rig.settle();
-    rig.is_bulk_cut = false;
-    rig.advance_until(1_000, |rig| rig.unanswered() == 0);
-    assert_eq!(rig.told(b), [format!("attached: {session} OUTCOME_UNKNOWN")]);
-    assert_eq!(rig.attach(b, session, 1), [format!("attached: {session} OK ttl 4000 next 1")]);
+fn late_keep_alive_survives_slow_return_commit() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 4_000);
+    harness.advance(3_900);
+    let followers = hold_followers(&mut harness);
+    harness.take_replies(a);
+    harness.keep_alive(a, session);
+    harness.advance(450);
+    followers.iter().for_each(|node| harness.release_disk(*node));
+    harness.advance(10);
     assert_eq!(
-        (silence_ms(&rig, session), rig.count(new, "silent 1"), rig.count(new, "returned 1")),
+        (harness.take_replies(a), harness.count(harness.leader(), "end")),
+        (vec!["alive:".to_owned()], 0)
+    );
+    harness.keep_alive(a, session);
+    harness.advance(10);
+    assert_eq!(harness.take_replies(a), [alive(session)]);
+}
+
+#[test]
+fn attach_waits_for_in_flight_return() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 4_000);
+    harness.advance(3_900);
+    let followers = hold_followers(&mut harness);
+    harness.keep_alive(a, session);
+    harness.advance(10);
+    harness.take_replies(a);
+    let b = harness.connect(harness.leader());
+    harness.send_attach(b, session, 1);
+    harness.settle();
+    // Longer than a whole TTL.
+    harness.advance(9_000);
+    let leader = harness.leader();
+    assert_eq!(
+        (harness.count(leader, "returned 1"), harness.count(leader, "end"), harness.take_replies(b).len()),
+        (1, 0, 0)
+    );
+    followers.iter().for_each(|node| harness.release_disk(*node));
+    harness.advance(10);
+    assert_eq!(harness.take_replies(b), [format!("attached: {session} OK ttl 4000 next 1")]);
+}
+
+#[test]
+fn pending_attach_does_not_cause_busy_draining() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 4_000);
+    harness.advance(1_900);
+    hold_followers(&mut harness);
+    let b = harness.connect(harness.leader());
+    harness.send(b, acquire(session, 1, NAME, 0));
+    harness.send_attach(b, session, 1);
+    harness.settle();
+    let before = harness.drains();
+    harness.advance(1_000);
+    assert!(harness.drains() - before <= 12, "{} drains in a second", harness.drains() - before);
+}
+
+#[test]
+fn buffered_keep_alive_prevents_silence_entry() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 4_000);
+    harness.take_replies(a);
+    harness.are_drains_held = true;
+    harness.advance(2_100);
+    assert_eq!((harness.drains_held(), harness.count(harness.leader(), "silent")), (1, 0));
+    harness.send_keep_alive(a, session);
+    harness.release_drains();
+    harness.advance(10);
+    assert_eq!(
+        (harness.take_replies(a), harness.count(harness.leader(), "silent")),
+        (vec![alive(session)], 0)
+    );
+}
+
+#[test]
+fn reopen_clears_silence() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 4_000);
+    harness.advance(2_100);
+    harness.take_replies(a);
+    harness.submit(a, open(1, 4_000));
+    assert_eq!(harness.take_replies(a), [format!("OK session {session} ttl 4000 next 1")]);
+    assert_eq!((silence_ms(&harness, session), harness.count(harness.leader(), "returned")), (0, 0));
+}
+
+#[test]
+fn new_leader_subtracts_logged_silence() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 4_000);
+    harness.advance(3_100);
+    assert_eq!(silence_ms(&harness, session) / 100, 30);
+    change_leader(&mut harness);
+    let serves_since = harness.now;
+    harness.advance(900);
+    assert!(is_live(&harness, session), "1,000 ms are left");
+    harness.advance_until(400, |harness| !is_live(harness, session));
+    assert!(harness.now.since(serves_since).ms() <= 1_000 + 250);
+}
+
+#[test]
+fn attach_after_failover_clears_silence_before_reply() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 4_000);
+    let first = token(&harness.call(a, acquire(session, 1, NAME, 0))[0]);
+    harness.advance(3_100);
+    let new = change_leader(&mut harness);
+    let b = harness.connect(new);
+    harness.send_attach(b, session, 1);
+    harness.settle();
+    harness.advance(10);
+    assert_eq!(harness.take_replies(b), [format!("attached: {session} OK ttl 4000 next 2")]);
+    assert_eq!((silence_ms(&harness, session), harness.count(new, "returned 1")), (0, 1));
+    // The next leader also starts from zero silence.
+    harness.advance(100);
+    let newest = change_leader(&mut harness);
+    harness.advance(3_800);
+    assert!(is_live(&harness, session));
+    let c = harness.connect(newest);
+    harness.send_attach(c, session, 1);
+    harness.settle();
+    harness.advance(10);
+    harness.take_replies(c);
+    assert_eq!(harness.call(c, acquire(session, 1, NAME, 0)), [format!("OK token {first} holders 1")]);
+}
+
+#[test]
+fn attach_clears_silence_applied_after_it_arrived() {
+    let mut harness = Harness::serving(3);
+    let old = harness.leader();
+    let a = harness.connect(old);
+    let session = harness.open(a, 1, 4_000);
+    harness.advance(1_900);
+    // The silence entry is durable everywhere, but only the leader knows that it committed.
+    harness.advance_until(200, |harness| harness.count(old, "silent") == 1);
+    harness.crash(old);
+    harness.is_bulk_cut = true;
+    let is_leader = |harness: &Harness, node: u16| node != old && harness.cell(node).raft().is_leader();
+    harness.advance_until(5_000, |harness| (1..=3).any(|node| node != old && is_leader(harness, node)));
+    let new = (1..=3).find(|node| *node != old && is_leader(&harness, *node)).unwrap();
+    assert_eq!(harness.cell(new).table().session(session).unwrap().silence_ms(), 0);
+    let b = harness.connect(new);
+    harness.send_attach(b, session, 1);
+    harness.settle();
+    harness.is_bulk_cut = false;
+    harness.advance_until(1_000, |harness| harness.pending_calls() == 0);
+    assert_eq!(harness.take_replies(b), [format!("attached: {session} OUTCOME_UNKNOWN")]);
+    assert_eq!(harness.attach(b, session, 1), [format!("attached: {session} OK ttl 4000 next 1")]);
+    assert_eq!(
+        (silence_ms(&harness, session), harness.count(new, "silent 1"), harness.count(new, "returned 1")),
         (0, 1, 1)
     );
 }
 
 #[test]
-fn what_a_deposed_leader_alone_called_silence_is_none() {
-    let mut rig = Rig::serving(3);
-    let old = rig.leader();
-    let a = rig.connect(old);
-    let session = rig.open(a, 1, 1_000);
-    rig.isolate(old);
-    rig.advance(550);
-    assert_eq!(rig.count(old, "silent"), 1);
-    rig.advance_until(3_000, |rig| (1..=3).any(|at| at != old && rig.cell(at).raft().is_serving()));
-    let new = rig.leader();
-    assert_eq!(silence_ms(&rig, session), 0);
-    let b = rig.connect(new);
-    assert_eq!(rig.attach(b, session, 1), [format!("attached: {session} OK ttl 1000 next 1")]);
-    rig.heal();
-    rig.advance_beating(3_000, 300, &[(b, session)]);
-    assert_eq!((silence_ms(&rig, session), rig.count(old, "silent")), (0, 0));
+fn uncommitted_silence_is_discarded() {
+    let mut harness = Harness::serving(3);
+    let old = harness.leader();
+    let a = harness.connect(old);
+    let session = harness.open(a, 1, 1_000);
+    harness.isolate(old);
+    harness.advance(550);
+    assert_eq!(harness.count(old, "silent"), 1);
+    harness
+        .advance_until(3_000, |harness| (1..=3).any(|at| at != old && harness.cell(at).raft().is_serving()));
+    let new = harness.leader();
+    assert_eq!(silence_ms(&harness, session), 0);
+    let b = harness.connect(new);
+    assert_eq!(harness.attach(b, session, 1), [format!("attached: {session} OK ttl 1000 next 1")]);
+    harness.heal();
+    harness.advance_with_keep_alives(3_000, 300, &[(b, session)]);
+    assert_eq!((silence_ms(&harness, session), harness.count(old, "silent")), (0, 0));
 }
 
-/// Ten changes of leader, each after a while; how long leaders have served until a session that nobody keeps alive is
-/// gone, how many changes there were until then, and how much time had passed in all.
-fn outlived(ttl_ms: u32, tenure_ms: u64) -> (u64, u64, u64) {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let session = rig.open(a, 1, ttl_ms);
-    let opened: Time = rig.now;
+/// Abandons a session and forces up to 10 failovers, one every `term_ms`. Returns the leaders' total serving
+/// time, the number of failovers, and the elapsed time until the session expires.
+fn expire_across_failovers(ttl_ms: u32, term_ms: u64) -> (u64, u64, u64) {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, ttl_ms);
+    let opened: Time = harness.now;
     let (mut served, mut changes) = (0, 0);
     while changes < 10 {
-        let from = rig.now;
-        for _ in 0..tenure_ms / 10 {
-            rig.advance(10);
-            if !lives(&rig, session) {
-                return (served + rig.now.since(from).ms(), changes, rig.now.since(opened).ms());
+        let from = harness.now;
+        for _ in 0..term_ms / 10 {
+            harness.advance(10);
+            if !is_live(&harness, session) {
+                return (served + harness.now.since(from).ms(), changes, harness.now.since(opened).ms());
             }
         }
-        served += rig.now.since(from).ms();
-        change_leader(&mut rig);
+        served += harness.now.since(from).ms();
+        change_leader(&mut harness);
         changes += 1;
     }
-    let from = rig.now;
-    rig.advance_until(u64::from(ttl_ms) + 250, |rig| !lives(rig, session));
-    (served + rig.now.since(from).ms(), changes, rig.now.since(opened).ms())
+    let from = harness.now;
+    harness.advance_until(u64::from(ttl_ms) + 250, |harness| !is_live(harness, session));
+    (served + harness.now.since(from).ms(), changes, harness.now.since(opened).ms())
 }
 
 #[test]
-fn a_dead_holder_is_freed_within_a_bound_however_often_the_leader_changes_and_never_early() {
-    for (ttl_ms, tenure_ms) in
-        [(1_000, 500), (4_000, 2_000), (4_000, 1_100), (10_000, 5_000), (20_000, 2_100)]
+fn dead_session_expires_within_bounds_across_failovers() {
+    for (ttl_ms, term_ms) in [(1_000, 500), (4_000, 2_000), (4_000, 1_100), (10_000, 5_000), (20_000, 2_100)]
     {
         let ttl = u64::from(ttl_ms);
         let step = (ttl / 4).min(2_000);
-        let (served, changes, passed) = outlived(ttl_ms, tenure_ms);
-        // The first leader may log nothing of what it has seen, every other one all but a part of a step.
-        let lost_later = tenure_ms - (tenure_ms - 100) / step * step;
-        let lost = if changes == 0 { 0 } else { tenure_ms + (changes - 1) * lost_later };
+        let (served, changes, passed) = expire_across_failovers(ttl_ms, term_ms);
+        // The first leader may log none of the silence. Each later one loses at most a partial step.
+        let lost_later = term_ms - (term_ms - 100) / step * step;
+        let lost = if changes == 0 { 0 } else { term_ms + (changes - 1) * lost_later };
         assert!(lost <= changes * (ttl / 2 + step));
-        assert!(served <= ttl + 250 + lost, "ttl {ttl}, {tenure_ms} each: {served} ms, {changes} changes");
-        assert!(passed >= ttl, "ttl {ttl}, {tenure_ms} each: freed after {passed} ms");
+        assert!(served <= ttl + 250 + lost, "ttl {ttl}, {term_ms} each: {served} ms, {changes} changes");
+        assert!(passed >= ttl, "ttl {ttl}, {term_ms} each: freed after {passed} ms");
     }
 }
 
 #[test]
-fn a_holder_that_lives_is_never_freed_however_often_the_leader_changes() {
-    let mut rig = Rig::serving(3);
-    let mut at = rig.connect(rig.leader());
-    let session = rig.open(at, 1, 4_000);
+fn live_session_never_expires_across_failovers() {
+    let mut harness = Harness::serving(3);
+    let mut at = harness.connect(harness.leader());
+    let session = harness.open(at, 1, 4_000);
     for gap_ms in [100, 700, 1_300, 1_900, 2_500, 3_100] {
-        // It is heard of once in each tenure, and late.
-        rig.advance(gap_ms);
-        let new = change_leader(&mut rig);
-        let acknowledged = rig.now;
-        at = rig.connect(new);
-        rig.say_attach(at, session, 1);
-        rig.settle();
-        rig.advance(10);
-        assert_eq!(rig.told(at), [format!("attached: {session} OK ttl 4000 next 1")], "after {gap_ms}");
-        let newest = change_leader(&mut rig);
-        while rig.now.since(acknowledged).ms() < 3_950 {
-            rig.advance(10);
-            assert!(lives(&rig, session), "after {gap_ms} it believes for 4,000 ms from its last attach on");
+        // Each leader gets only one attach from the client.
+        harness.advance(gap_ms);
+        let new = change_leader(&mut harness);
+        let acknowledged = harness.now;
+        at = harness.connect(new);
+        harness.send_attach(at, session, 1);
+        harness.settle();
+        harness.advance(10);
+        assert_eq!(
+            harness.take_replies(at),
+            [format!("attached: {session} OK ttl 4000 next 1")],
+            "after {gap_ms}"
+        );
+        let newest = change_leader(&mut harness);
+        while harness.now.since(acknowledged).ms() < 3_950 {
+            harness.advance(10);
+            assert!(
+                is_live(&harness, session),
+                "gap {gap_ms}: the lease must last 4,000 ms from the last attach"
+            );
         }
-        at = rig.connect(newest);
-        rig.say_attach(at, session, 1);
-        rig.settle();
-        rig.advance(10);
-        assert_eq!(rig.told(at).len(), 1);
+        at = harness.connect(newest);
+        harness.send_attach(at, session, 1);
+        harness.settle();
+        harness.advance(10);
+        assert_eq!(harness.take_replies(at).len(), 1);
     }
 }
 
 #[test]
-fn silence_in_masses_is_logged_in_batches_while_others_are_kept_alive() {
-    let mut rig = Rig::serving(3);
-    let a = rig.connect(rig.leader());
-    let b = rig.connect(rig.leader());
-    let live = rig.open(b, 1, 4_000);
+fn mass_silence_is_logged_in_batches() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let b = harness.connect(harness.leader());
+    let live = harness.open(b, 1, 4_000);
     for client in 0..5_000 {
-        rig.say(a, open(1_000 + client, 4_000));
+        harness.send(a, open(1_000 + client, 4_000));
         if client % 1_000 == 999 {
-            rig.settle();
+            harness.settle();
         }
     }
-    rig.settle();
-    rig.told(b);
-    rig.advance_beating(2_200, 200, &[(b, live)]);
-    rig.advance(10);
-    assert_eq!(rig.told(b), vec![alive(live); 11]);
-    let log = rig.log(rig.leader());
+    harness.settle();
+    harness.take_replies(b);
+    harness.advance_with_keep_alives(2_200, 200, &[(b, live)]);
+    harness.advance(10);
+    assert_eq!(harness.take_replies(b), vec![alive(live); 11]);
+    let log = harness.log(harness.leader());
     let batches: Vec<_> = log.iter().filter(|command| command.starts_with("silent")).collect();
     assert!((5..20).contains(&batches.len()), "{batches:?}");
-    let new = change_leader(&mut rig);
-    rig.advance(2_300);
+    let new = change_leader(&mut harness);
+    harness.advance(2_300);
     assert_eq!(
-        rig.cell(new).table().sessions_len(),
+        harness.cell(new).table().sessions_len(),
         1,
-        "all of them have had 4,000 ms, but the one that beat"
+        "only the session with keep-alives outlives its TTL"
     );
 }

@@ -1,6 +1,4 @@
-//! What is said, in lines short enough to read.
-//!
-//! Deliberately absent: anything that decides.
+//! Formats commands, events and replies as short lines for assertions.
 
 use lockstep_wire::entry::Command;
 use lockstep_wire::list::{ListRows, LockRow};
@@ -9,15 +7,15 @@ use lockstep_wire::watch::Change;
 
 pub(super) fn command(command: &Command<'_>) -> String {
     match command {
-        Command::Blank => "blank".to_owned(),
+        Command::Noop => "noop".to_owned(),
         Command::OpenSession { client_id, .. } => format!("open {client_id}"),
         Command::Acquire(acquire) => {
             format!("acquire {}/{}", acquire.mutation.session, acquire.mutation.request_id)
         }
         Command::Cancel { mutation, acquire_id } => format!("cancel {}/{acquire_id}", mutation.session),
         Command::Release { mutation, acquire_id, .. } => format!("release {}/{acquire_id}", mutation.session),
-        Command::SetData { mutation, acquire_id, .. } => {
-            format!("set data {}/{acquire_id}", mutation.session)
+        Command::SetValue { mutation, acquire_id, .. } => {
+            format!("set value {}/{acquire_id}", mutation.session)
         }
         Command::CancelWait { session, acquire_id } => format!("cancel-wait {session}/{acquire_id}"),
         Command::EndSessions { reason, sessions } => {
@@ -27,7 +25,7 @@ pub(super) fn command(command: &Command<'_>) -> String {
         Command::SessionsSilent { silences } => format!("silent {}", silences.len()),
         Command::SessionsReturned { sessions } => format!("returned {}", sessions.len()),
         Command::Members(members) => format!("members {}", members.members.len()),
-        Command::EndQuiet => "end quiet".to_owned(),
+        Command::EndGracePeriod => "end grace period".to_owned(),
         Command::EndHold { session, acquire_id, reason, .. } => {
             format!("end hold {session}/{acquire_id} {}", reason.name())
         }
@@ -52,11 +50,11 @@ pub(super) fn event(event: &Event<'_>) -> String {
 pub(super) fn reply(reply: &Reply<'_>) -> String {
     let status = reply.status().name();
     match reply {
-        Reply::Refused(refusal) if refusal.leader.0 != 0 => {
-            format!("{status} ask node {} at {}", refusal.leader, refusal.leader_address)
+        Reply::Rejected(rejection) if rejection.leader.0 != 0 => {
+            format!("{status} ask node {} at {}", rejection.leader, rejection.leader_address)
         }
-        Reply::Refused(refusal) if refusal.detail.is_empty() => status.to_owned(),
-        Reply::Refused(refusal) => format!("{status} ({})", refusal.detail),
+        Reply::Rejected(rejection) if rejection.detail.is_empty() => status.to_owned(),
+        Reply::Rejected(rejection) => format!("{status} ({})", rejection.detail),
         Reply::Opened { session, ttl_ms, next_request_id } => {
             format!("{status} session {session} ttl {ttl_ms} next {next_request_id}")
         }
@@ -87,30 +85,33 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
         Reply::Lock(lock) => {
             let holders: String = lock.holders.iter().map(|row| format!(" {}", row.session)).collect();
             let waiters: String = lock.waiters.iter().map(|row| format!(" {}", row.session)).collect();
-            let quiet = if lock.is_quiet { ", quiet" } else { "" };
-            format!("{status} held by:{holders}, waiting:{waiters}{quiet}")
+            let grace = if lock.in_grace_period { ", grace period" } else { "" };
+            format!("{status} held by:{holders}, waiting:{waiters}{grace}")
         }
         Reply::Session(session) => format!("{status} claims {}", session.claims_total),
         Reply::Page(page) => {
             let next: String = page.next.iter().map(|byte| format!("{byte:02x}")).collect();
             format!("{status}:{} next={next}", rows(&page.rows))
         }
-        Reply::Status(view) if view.is_quiet => {
-            format!("{status} {} sessions {}, quiet for {} ms", view.role, view.sessions, view.quiet_left_ms)
+        Reply::Status(view) if view.in_grace_period => {
+            format!(
+                "{status} {} sessions {}, grace period for {} ms",
+                view.role, view.sessions, view.grace_left_ms
+            )
         }
         Reply::Status(view) => format!("{status} {} sessions {}", view.role, view.sessions),
         Reply::Members(view) => format!("{status} members {}", view.members.len()),
         Reply::Transferred { leader, term } => format!("{status} leader {leader} term {term}"),
-        Reply::SavedPiece(piece) => {
-            let end = if piece.is_last { " last" } else { "" };
-            format!("{status} piece {} of {}{end}", piece.piece, piece.snapshot)
+        Reply::BackupChunk(chunk) => {
+            let end = if chunk.is_last { " last" } else { "" };
+            format!("{status} chunk {} of {}{end}", chunk.chunk, chunk.snapshot)
         }
-        Reply::SnapshotGone | Reply::ChangesGone => status.to_owned(),
+        Reply::SnapshotCompacted | Reply::Compacted => status.to_owned(),
         Reply::Changes(changes) => {
-            let what = if changes.is_state { "state" } else { "changes" };
+            let label = if changes.is_initial_state { "state" } else { "changes" };
             let rows: String = changes.rows.iter().map(|row| change(&row)).collect();
             format!(
-                "{what} {}:{rows}{}",
+                "{label} {}:{rows}{}",
                 changes.revision,
                 if changes.is_complete { "" } else { " and more" }
             )
@@ -145,9 +146,9 @@ fn rows(rows: &ListRows<'_>) -> String {
 
 fn change(change: &Change<'_>) -> String {
     match change {
-        Change::Held { name, token, data: [], .. } => format!(" +{name} {token}"),
-        Change::Held { name, token, data, .. } => {
-            format!(" +{name} {token} {:?}", String::from_utf8_lossy(data))
+        Change::Held { name, token, value: [], .. } => format!(" +{name} {token}"),
+        Change::Held { name, token, value, .. } => {
+            format!(" +{name} {token} {:?}", String::from_utf8_lossy(value))
         }
         Change::Ended { name, token, reason, .. } => format!(" -{name} {token} {}", reason.name()),
     }

@@ -1,266 +1,290 @@
-//! Who watches locks, and what they are told.
+//! Watch notifications.
 
 use lockstep_wire::request::{Acquire, Request};
 use lockstep_wire::watch::Watch;
 use lockstep_wire::{Correlation, Revision, SessionId};
 
-use super::asking::{acquire, mutation, release, token};
-use super::rig::Rig;
+use super::harness::Harness;
+use super::requests::{acquire, mutation, release, token};
 use super::snapshot::grow;
 use crate::{ConnectionId, Input};
 
-const NAME: &str = "/ls/a/office";
+const NAME: &str = "/ls/a/leader";
 
 fn watch(path: &str) -> Watch<'_> {
     Watch { path, is_prefix: false, since: Revision(0), at_least: Revision(0) }
 }
 
-fn below(path: &str) -> Request<'_> {
+fn watch_prefix(path: &str) -> Request<'_> {
     Request::Watch(Watch { is_prefix: true, ..watch(path) })
 }
 
 /// A client of the leader, with a session.
-fn client(rig: &mut Rig, number: u64) -> (ConnectionId, SessionId) {
-    let connection = rig.connect(rig.leader());
-    (connection, rig.open(connection, number, 60_000))
+fn client(harness: &mut Harness, number: u64) -> (ConnectionId, SessionId) {
+    let connection = harness.connect(harness.leader());
+    (connection, harness.open(connection, number, 60_000))
 }
 
-fn granted(rig: &mut Rig, (connection, session): (ConnectionId, SessionId), id: u64, name: &str) -> u64 {
-    token(rig.call(connection, acquire(session, id, name, 0)).last().expect("it is answered"))
+fn granted(
+    harness: &mut Harness,
+    (connection, session): (ConnectionId, SessionId),
+    id: u64,
+    name: &str,
+) -> u64 {
+    token(harness.call(connection, acquire(session, id, name, 0)).last().expect("the acquire gets a reply"))
 }
 
 #[test]
-fn every_replica_tells_the_state_and_then_each_change_in_order() {
-    let mut rig = Rig::serving(3);
-    let (one, two) = (client(&mut rig, 1), client(&mut rig, 2));
-    let first = granted(&mut rig, one, 1, NAME);
-    // Followers learn with the next beat that an entry is committed.
-    rig.advance(60);
-    let watchers: Vec<ConnectionId> = (1..=3).map(|node| rig.connect(node)).collect();
+fn every_replica_sends_initial_state_then_changes() {
+    let mut harness = Harness::serving(3);
+    let (one, two) = (client(&mut harness, 1), client(&mut harness, 2));
+    let first = granted(&mut harness, one, 1, NAME);
+    // Followers learn the commit index from the next heartbeat.
+    harness.advance(60);
+    let watchers: Vec<ConnectionId> = (1..=3).map(|node| harness.connect(node)).collect();
     for watcher in &watchers {
-        let told = rig.call(*watcher, Request::Watch(watch(NAME)));
-        assert!(told.len() == 1 && told[0].ends_with(&format!(": +{NAME} {first}")), "{told:?}");
+        let replies = harness.call(*watcher, Request::Watch(watch(NAME)));
+        assert!(replies.len() == 1 && replies[0].ends_with(&format!(": +{NAME} {first}")), "{replies:?}");
     }
-    // One entry takes the lock from one client and gives it to the next: nobody sees two holders, or none.
-    rig.call(two.0, acquire(two.1, 1, NAME, 60_000));
-    granted(&mut rig, one, 2, "/ls/a/office-next-door");
-    rig.call(one.0, release(one.1, 3, 1, NAME, first));
-    rig.advance(60);
-    let second = rig.cell(rig.leader()).table().lock(NAME).holders().next().expect("it has gone over").token;
+    // The handoff is a single entry, so no watcher sees two holders or none.
+    harness.call(two.0, acquire(two.1, 1, NAME, 60_000));
+    granted(&mut harness, one, 2, "/ls/a/leader-sibling");
+    harness.call(one.0, release(one.1, 3, 1, NAME, first));
+    harness.advance(60);
+    let second = harness
+        .cell(harness.leader())
+        .table()
+        .lock(NAME)
+        .holders()
+        .next()
+        .expect("the lock was handed off")
+        .token;
     let change = format!("changes {second}: -{NAME} {first} released +{NAME} {second}");
     for watcher in &watchers {
-        assert_eq!(rig.told(*watcher), [change.as_str()]);
+        assert_eq!(harness.take_replies(*watcher), [change.as_str()]);
     }
 }
 
 #[test]
-fn a_path_stands_for_what_lies_below_it() {
-    let mut rig = Rig::serving(1);
-    let one = client(&mut rig, 1);
-    granted(&mut rig, one, 1, "/ls/a/team-b/x");
-    let inside = granted(&mut rig, one, 2, "/ls/a/team/x");
-    let watcher = rig.connect(1);
-    let told = rig.call(watcher, below("/ls/a/team"));
-    assert!(told[0].ends_with(&format!(": +/ls/a/team/x {inside}")), "{told:?}");
-    granted(&mut rig, one, 3, "/ls/a/team");
-    granted(&mut rig, one, 4, "/ls/a/other/x");
-    assert_eq!(rig.told(watcher).len(), 0);
-    let deep = granted(&mut rig, one, 5, "/ls/a/team/y/z");
-    assert_eq!(rig.told(watcher), [format!("changes {deep}: +/ls/a/team/y/z {deep}")]);
-    let all = rig.connect(1);
-    assert_eq!(rig.call(all, below("/ls/a"))[0].matches('+').count(), 5);
+fn prefix_watch_matches_only_descendants() {
+    let mut harness = Harness::serving(1);
+    let one = client(&mut harness, 1);
+    granted(&mut harness, one, 1, "/ls/a/team-b/x");
+    let inside = granted(&mut harness, one, 2, "/ls/a/team/x");
+    let watcher = harness.connect(1);
+    let replies = harness.call(watcher, watch_prefix("/ls/a/team"));
+    assert!(replies[0].ends_with(&format!(": +/ls/a/team/x {inside}")), "{replies:?}");
+    granted(&mut harness, one, 3, "/ls/a/team");
+    granted(&mut harness, one, 4, "/ls/a/other/x");
+    assert_eq!(harness.take_replies(watcher).len(), 0);
+    let deep = granted(&mut harness, one, 5, "/ls/a/team/y/z");
+    assert_eq!(harness.take_replies(watcher), [format!("changes {deep}: +/ls/a/team/y/z {deep}")]);
+    let all = harness.connect(1);
+    assert_eq!(harness.call(all, watch_prefix("/ls/a"))[0].matches('+').count(), 5);
 }
 
 #[test]
-fn a_replica_that_is_behind_says_nothing_before_it_is_as_new_as_was_asked_for() {
-    let mut rig = Rig::serving(3);
-    let one = client(&mut rig, 1);
-    let behind = rig.follower();
-    rig.isolate(behind);
-    let token = granted(&mut rig, one, 1, NAME);
-    let watcher = rig.connect(behind);
-    let told = rig.call(watcher, Request::Watch(Watch { at_least: Revision(token), ..watch(NAME) }));
-    assert_eq!(told.len(), 0, "{told:?}");
-    rig.heal();
-    rig.advance(3_000);
-    let told = rig.told(watcher);
-    assert!(told[0].ends_with(&format!(": +{NAME} {token}")), "{told:?}");
+fn lagging_replica_waits_for_requested_revision() {
+    let mut harness = Harness::serving(3);
+    let one = client(&mut harness, 1);
+    let behind = harness.follower();
+    harness.isolate(behind);
+    let token = granted(&mut harness, one, 1, NAME);
+    let watcher = harness.connect(behind);
+    let replies = harness.call(watcher, Request::Watch(Watch { at_least: Revision(token), ..watch(NAME) }));
+    assert_eq!(replies.len(), 0, "{replies:?}");
+    harness.heal();
+    harness.advance(3_000);
+    let replies = harness.take_replies(watcher);
+    assert!(replies[0].ends_with(&format!(": +{NAME} {token}")), "{replies:?}");
 }
 
 #[test]
-fn who_comes_back_goes_on_behind_what_was_told_at_any_replica() {
-    let mut rig = Rig::serving(3);
-    let one = client(&mut rig, 1);
-    let first = granted(&mut rig, one, 1, NAME);
-    rig.call(one.0, release(one.1, 2, 1, NAME, first));
-    let second = granted(&mut rig, one, 3, NAME);
-    rig.advance(60);
+fn watch_resumes_on_any_replica() {
+    let mut harness = Harness::serving(3);
+    let one = client(&mut harness, 1);
+    let first = granted(&mut harness, one, 1, NAME);
+    harness.call(one.0, release(one.1, 2, 1, NAME, first));
+    let second = granted(&mut harness, one, 3, NAME);
+    harness.advance(60);
     let since = Watch { since: Revision(first), ..watch(NAME) };
     for node in 1..=3 {
-        let watcher = rig.connect(node);
-        let told = rig.call(watcher, Request::Watch(since));
-        let rows = told[0].split_once(": ").expect("changes").1;
+        let watcher = harness.connect(node);
+        let replies = harness.call(watcher, Request::Watch(since));
+        let rows = replies[0].split_once(": ").expect("changes").1;
         assert_eq!(rows, format!("-{NAME} {first} released +{NAME} {second}"));
     }
-    // A replica that begins with a snapshot does not know what led to it.
-    rig.take_snapshot(1);
-    let through = rig.snapshots(1)[0].index;
-    rig.recycle(1, through);
-    rig.crash(1);
-    rig.start(1);
-    rig.advance(2_000);
-    let watcher = rig.connect(1);
-    assert_eq!(rig.call(watcher, Request::Watch(since)), ["COMPACTED"]);
-    assert!(rig.call(watcher, Request::Watch(watch(NAME)))[0].starts_with("state "));
-}
-
-/// What led to the state of a snapshot is not known to whoever gets one.
-#[test]
-fn who_watches_at_a_member_that_catches_up_by_a_snapshot_learns_that_changes_are_missing() {
-    let mut rig = Rig::uncached(3);
-    let one = client(&mut rig, 1);
-    let (leader, behind) = (rig.leader(), rig.follower());
-    let watcher = rig.connect(behind);
-    rig.call(watcher, Request::Watch(watch(NAME)));
-    rig.isolate(behind);
-    let first = granted(&mut rig, one, 1, NAME);
-    rig.call(one.0, release(one.1, 2, 1, NAME, first));
-    let second = granted(&mut rig, one, 3, NAME);
-    grow(&mut rig, one.0, 10..15);
-    rig.take_snapshot(leader);
-    let through = rig.snapshots(leader)[0].index;
-    rig.recycle(leader, through);
-    rig.heal();
-    rig.advance(5_000);
-    assert!(!rig.snapshots(behind).is_empty(), "it has caught up by a snapshot");
-    assert_eq!(rig.told(watcher), ["COMPACTED"]);
-    let told = rig.call(watcher, Request::Watch(watch(NAME)));
-    assert!(told[0].ends_with(&format!(": +{NAME} {second}")), "{told:?}");
+    // A replica that starts from a snapshot has no earlier history.
+    harness.take_snapshot(1);
+    let through = harness.snapshots(1)[0].index;
+    harness.recycle(1, through);
+    harness.crash(1);
+    harness.start(1);
+    harness.advance(2_000);
+    let watcher = harness.connect(1);
+    assert_eq!(harness.call(watcher, Request::Watch(since)), ["COMPACTED"]);
+    assert!(harness.call(watcher, Request::Watch(watch(NAME)))[0].starts_with("state "));
 }
 
 #[test]
-fn who_looked_for_a_leader_before_there_was_one_learns_of_the_one_that_won_and_of_no_candidate() {
-    let mut rig = Rig::serving(3);
-    let (one, two) = (client(&mut rig, 1), client(&mut rig, 2));
-    let watcher = rig.connect(rig.leader());
-    let told = rig.call(watcher, Request::Watch(watch(NAME))).remove(0);
-    let since = told.strip_prefix("state ").and_then(|it| it.strip_suffix(':')).expect("nobody leads");
+fn snapshot_install_ends_watches_with_compacted() {
+    let mut harness = Harness::uncached(3);
+    let one = client(&mut harness, 1);
+    let (leader, behind) = (harness.leader(), harness.follower());
+    let watcher = harness.connect(behind);
+    harness.call(watcher, Request::Watch(watch(NAME)));
+    harness.isolate(behind);
+    let first = granted(&mut harness, one, 1, NAME);
+    harness.call(one.0, release(one.1, 2, 1, NAME, first));
+    let second = granted(&mut harness, one, 3, NAME);
+    grow(&mut harness, one.0, 10..15);
+    harness.take_snapshot(leader);
+    let through = harness.snapshots(leader)[0].index;
+    harness.recycle(leader, through);
+    harness.heal();
+    harness.advance(5_000);
+    assert!(!harness.snapshots(behind).is_empty(), "it has caught up by a snapshot");
+    assert_eq!(harness.take_replies(watcher), ["COMPACTED"]);
+    let replies = harness.call(watcher, Request::Watch(watch(NAME)));
+    assert!(replies[0].ends_with(&format!(": +{NAME} {second}")), "{replies:?}");
+}
+
+#[test]
+fn resumed_watch_sees_holder_but_not_waiters() {
+    let mut harness = Harness::serving(3);
+    let (one, two) = (client(&mut harness, 1), client(&mut harness, 2));
+    let watcher = harness.connect(harness.leader());
+    let replies = harness.call(watcher, Request::Watch(watch(NAME))).remove(0);
+    let since =
+        replies.strip_prefix("state ").and_then(|it| it.strip_suffix(':')).expect("the lock has no holder");
     let since = Revision(since.parse().expect("a revision"));
-    rig.disconnect(watcher);
-    let first = granted(&mut rig, one, 1, NAME);
-    rig.call(two.0, acquire(two.1, 1, NAME, 60_000));
-    let watcher = rig.connect(rig.leader());
-    let told = rig.call(watcher, Request::Watch(Watch { since, at_least: since, ..watch(NAME) }));
-    assert!(told.len() == 1 && told[0].ends_with(&format!(": +{NAME} {first}")), "{told:?}");
-    rig.call(one.0, release(one.1, 2, 1, NAME, first));
-    let told = rig.told(watcher);
-    assert!(told.len() == 1 && told[0].contains(&format!("-{NAME} {first} released +{NAME} ")), "{told:?}");
+    harness.disconnect(watcher);
+    let first = granted(&mut harness, one, 1, NAME);
+    harness.call(two.0, acquire(two.1, 1, NAME, 60_000));
+    let watcher = harness.connect(harness.leader());
+    let replies = harness.call(watcher, Request::Watch(Watch { since, at_least: since, ..watch(NAME) }));
+    assert!(replies.len() == 1 && replies[0].ends_with(&format!(": +{NAME} {first}")), "{replies:?}");
+    harness.call(one.0, release(one.1, 2, 1, NAME, first));
+    let replies = harness.take_replies(watcher);
+    assert!(
+        replies.len() == 1 && replies[0].contains(&format!("-{NAME} {first} released +{NAME} ")),
+        "{replies:?}"
+    );
 }
 
 #[test]
-fn who_does_not_read_is_told_no_more_until_there_is_room_and_then_everything() {
-    let mut rig = Rig::serving(1);
+fn slow_watcher_is_paused_and_then_catches_up() {
+    let mut harness = Harness::serving(1);
     // A session has a window of 64 requests.
-    let clients: Vec<_> = (1..=8).map(|number| client(&mut rig, number)).collect();
-    let [lazy, quick] = [rig.connect(1), rig.connect(1)];
-    rig.call(lazy, below("/ls/a"));
-    rig.call(quick, below("/ls/a"));
+    let clients: Vec<_> = (1..=8).map(|number| client(&mut harness, number)).collect();
+    let [slow, fast] = [harness.connect(1), harness.connect(1)];
+    harness.call(slow, watch_prefix("/ls/a"));
+    harness.call(fast, watch_prefix("/ls/a"));
     let names: Vec<String> = (0..400).map(|number| format!("/ls/a/{number}")).collect();
-    let data = [7; 1_000];
-    let (mut told, mut heard) = (String::new(), 0);
+    let value = [7; 1_000];
+    let (mut replies, mut received) = (String::new(), 0);
     for (name, number) in names.iter().zip(0..) {
         let (connection, session) = clients[number / 50];
         let mutation = mutation(session, (number % 50) as u64 + 1);
-        rig.call(connection, Request::Acquire(Acquire { data: &data, ..Acquire::exclusive(mutation, name) }));
-        told += &rig.told(lazy).concat();
-        heard += rig.told(quick).len();
-        // The other one reads what it is sent.
-        if std::mem::take(&mut rig.awaiting_room).contains(&quick) {
-            rig.step(1, Input::Room { connection: quick });
-            rig.settle();
+        harness.call(
+            connection,
+            Request::Acquire(Acquire { value: &value, ..Acquire::exclusive(mutation, name) }),
+        );
+        replies += &harness.take_replies(slow).concat();
+        received += harness.take_replies(fast).len();
+        // The fast watcher keeps reading.
+        if std::mem::take(&mut harness.awaiting_writable).contains(&fast) {
+            harness.step(1, Input::Writable { connection: fast });
+            harness.settle();
         }
     }
-    assert!(heard >= 399, "{heard} words to the one that reads");
-    assert!(told.matches('+').count() < 40, "{} changes to the one that does not", told.matches('+').count());
+    assert!(received >= 399, "{received} notifications to the fast watcher");
+    assert!(
+        replies.matches('+').count() < 40,
+        "{} changes to the slow watcher",
+        replies.matches('+').count()
+    );
     for _ in 0..8 {
-        rig.step(1, Input::Room { connection: lazy });
-        rig.settle();
-        told += &rig.told(lazy).concat();
+        harness.step(1, Input::Writable { connection: slow });
+        harness.settle();
+        replies += &harness.take_replies(slow).concat();
     }
-    assert_eq!(told.matches('+').count(), 400);
+    assert_eq!(replies.matches('+').count(), 400);
 }
 
 #[test]
-fn who_does_not_read_is_not_told_again_and_again_that_nothing_happens() {
-    let mut rig = Rig::serving(1);
-    let lazy = rig.connect(1);
+fn progress_notifications_respect_backpressure() {
+    let mut harness = Harness::serving(1);
+    let slow = harness.connect(1);
     for number in 0..100 {
-        rig.ask(lazy, Request::Watch(watch(&format!("/ls/a/{number}"))));
+        harness.submit(slow, Request::Watch(watch(&format!("/ls/a/{number}"))));
     }
-    assert_eq!(rig.told(lazy).len(), 100, "the state");
-    rig.advance(300_000);
-    let told = rig.told(lazy).len();
-    assert!((1..=500).contains(&told), "{told} words");
+    assert_eq!(harness.take_replies(slow).len(), 100, "one initial state per watch");
+    harness.advance(300_000);
+    let replies = harness.take_replies(slow).len();
+    assert!((1..=500).contains(&replies), "{replies} notifications");
 }
 
-/// Whoever takes a lock that thousands watch does not wait until they know.
+/// A grant does not wait until thousands of watchers are notified.
 #[test]
-fn a_crowd_is_told_of_a_change_a_few_at_a_time_and_everybody_the_same() {
-    let mut rig = Rig::serving(1);
-    let one = client(&mut rig, 1);
-    let watchers: Vec<ConnectionId> = (0..100).map(|_| rig.connect(1)).collect();
+fn fan_out_is_spread_over_iterations() {
+    let mut harness = Harness::serving(1);
+    let one = client(&mut harness, 1);
+    let watchers: Vec<ConnectionId> = (0..100).map(|_| harness.connect(1)).collect();
     for watcher in watchers.iter().cycle().take(3_000) {
-        rig.ask(*watcher, Request::Watch(watch(NAME)));
+        harness.submit(*watcher, Request::Watch(watch(NAME)));
     }
-    let told = |rig: &mut Rig| watchers.iter().flat_map(|it| rig.told(*it)).collect::<Vec<String>>();
-    assert_eq!(told(&mut rig).len(), 3_000, "the state");
-    let token = granted(&mut rig, one, 1, NAME);
-    let mut heard = told(&mut rig);
-    assert!((1..=256).contains(&heard.len()), "{} words in the turn of the grant", heard.len());
-    for _ in 0..200 {
-        let before = heard.len();
-        rig.advance(1);
-        heard.extend(told(&mut rig));
-        assert!(heard.len() <= before + 256, "{} words in a ms", heard.len() - before);
-    }
-    assert_eq!(heard, vec![format!("changes {token}: +{NAME} {token}"); 3_000]);
-}
-
-#[test]
-fn a_watcher_that_nothing_happens_to_hears_how_new_its_replica_is_and_ends_when_it_wishes() {
-    let mut rig = Rig::serving(3);
-    let one = client(&mut rig, 1);
-    let watcher = rig.connect(rig.follower());
-    rig.call(watcher, Request::Watch(watch("/ls/a/quiet")));
-    let token = granted(&mut rig, one, 1, NAME);
-    rig.advance(5_100);
-    assert_eq!(rig.told(watcher), [format!("changes {token}:")]);
-    let other = rig.connect(rig.leader());
-    let refused = rig.call(other, Request::Watch(watch("office")));
-    assert!(refused[0].starts_with("INVALID"), "{refused:?}");
-    rig.disconnect(watcher);
-    granted(&mut rig, one, 2, "/ls/a/quiet");
-    rig.advance(6_000);
-    assert_eq!(rig.told(watcher).len(), 0);
-}
-
-#[test]
-fn a_number_that_is_used_again_stands_for_one_watch() {
-    let mut rig = Rig::serving(1);
-    let one = client(&mut rig, 1);
-    let connection = ConnectionId(999);
-    let say = |rig: &mut Rig, correlation, request| {
-        rig.step(1, Input::Request { connection, correlation: Correlation(correlation), request });
-        rig.settle();
+    let replies = |harness: &mut Harness| {
+        watchers.iter().flat_map(|it| harness.take_replies(*it)).collect::<Vec<String>>()
     };
-    let next = Revision(rig.cell(1).table().revision().0 + 1);
-    say(&mut rig, 7, Request::Watch(Watch { at_least: next, ..watch(NAME) }));
-    say(&mut rig, 8, Request::Unwatch { watch: Correlation(7) });
-    say(&mut rig, 7, Request::Watch(watch(NAME)));
-    rig.advance(1_000);
-    granted(&mut rig, one, 1, "/ls/a/other");
-    rig.step(1, Input::Disconnected { connection });
-    // Nobody is left who could be due.
-    rig.advance(12_000);
-    assert!(rig.has_leader());
+    assert_eq!(replies(&mut harness).len(), 3_000, "one initial state per watch");
+    let token = granted(&mut harness, one, 1, NAME);
+    let mut received = replies(&mut harness);
+    assert!((1..=256).contains(&received.len()), "{} notifications in the grant's iteration", received.len());
+    for _ in 0..200 {
+        let before = received.len();
+        harness.advance(1);
+        received.extend(replies(&mut harness));
+        assert!(received.len() <= before + 256, "{} notifications in 1 ms", received.len() - before);
+    }
+    assert_eq!(received, vec![format!("changes {token}: +{NAME} {token}"); 3_000]);
+}
+
+#[test]
+fn idle_watcher_gets_progress_until_disconnect() {
+    let mut harness = Harness::serving(3);
+    let one = client(&mut harness, 1);
+    let watcher = harness.connect(harness.follower());
+    harness.call(watcher, Request::Watch(watch("/ls/a/idle")));
+    let token = granted(&mut harness, one, 1, NAME);
+    harness.advance(5_100);
+    assert_eq!(harness.take_replies(watcher), [format!("changes {token}:")]);
+    let other = harness.connect(harness.leader());
+    let rejected = harness.call(other, Request::Watch(watch("leader")));
+    assert!(rejected[0].starts_with("INVALID"), "{rejected:?}");
+    harness.disconnect(watcher);
+    granted(&mut harness, one, 2, "/ls/a/idle");
+    harness.advance(6_000);
+    assert_eq!(harness.take_replies(watcher).len(), 0);
+}
+
+#[test]
+fn reused_correlation_id_leaves_no_stale_watch() {
+    let mut harness = Harness::serving(1);
+    let one = client(&mut harness, 1);
+    let connection = ConnectionId(999);
+    let send = |harness: &mut Harness, correlation, request| {
+        harness.step(1, Input::Request { connection, correlation: Correlation(correlation), request });
+        harness.settle();
+    };
+    let next = Revision(harness.cell(1).table().revision().0 + 1);
+    send(&mut harness, 7, Request::Watch(Watch { at_least: next, ..watch(NAME) }));
+    send(&mut harness, 8, Request::Unwatch { watch: Correlation(7) });
+    send(&mut harness, 7, Request::Watch(watch(NAME)));
+    harness.advance(1_000);
+    granted(&mut harness, one, 1, "/ls/a/other");
+    harness.step(1, Input::Disconnected { connection });
+    // A stale progress timer would panic here.
+    harness.advance(12_000);
+    assert!(harness.has_leader());
 }

@@ -1,19 +1,19 @@
-//! A cell of real Raft nodes over a simulated network, disk and clock.
+//! A test cluster of real Raft nodes on a simulated network, disk and clock.
 //!
-//! Invariant: one seed decides everything, and whatever a node loses in a crash is what its disk had not
-//! confirmed. [`super::oracle`] watches every step.
+//! A seed determines the whole run. A crash loses only unconfirmed writes. [`super::oracle`] checks every
+//! step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
-use lockstep_wire::peer::{Beat, PeerMessage};
-use lockstep_wire::{BirthId, CellId, Incarnation, LogIndex, NodeId, RoundId, Term};
+use lockstep_wire::peer::{Heartbeat, PeerMessage};
+use lockstep_wire::{BootstrapId, CellId, Incarnation, LogIndex, NodeId, RoundId, Term};
 
 use super::super::{Raft, RaftConfig, RaftEvent, Restored, Urgency};
 use super::oracle::Oracle;
-use super::script::{describe, describe_beat, describe_record};
+use super::trace::{describe, describe_heartbeat, describe_record};
 use crate::{AppendId, Effect, Effects, LogRead, RecordHead, RecordKind, Report, Span, Time};
 
 pub(super) const CELL: CellId = CellId(7);
@@ -22,12 +22,12 @@ pub(super) const ELECTION_MIN: Span = Span::from_ms(500);
 pub(super) const ELECTION_MAX: Span = Span::from_ms(1_000);
 const LATENCY: Span = Span(200_000);
 
-/// A stream of random numbers of the test's own.
-pub(super) struct Random(u64);
+/// A xorshift generator.
+pub(super) struct Rng(u64);
 
-impl Random {
-    pub(super) fn new(seed: u64) -> Random {
-        Random(seed.wrapping_mul(0x2545_f491_4f6c_dd1d) | 1)
+impl Rng {
+    pub(super) fn new(seed: u64) -> Rng {
+        Rng(seed.wrapping_mul(0x2545_f491_4f6c_dd1d) | 1)
     }
 
     pub(super) fn below(&mut self, limit: u64) -> u64 {
@@ -42,7 +42,7 @@ impl Random {
     }
 }
 
-/// What the network does to a message, in percent.
+/// Per-message fault probabilities, in percent.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Faults {
     pub(super) drop: u64,
@@ -50,29 +50,29 @@ pub(super) struct Faults {
     pub(super) delay: u64,
 }
 
-enum Happening {
+enum Event {
     Frame { from: NodeId, to: NodeId, link: u64, bytes: Vec<u8> },
-    Beat { from: NodeId, to: NodeId, link: u64, beat: Beat },
-    Disk { node: NodeId, life: u64, append: AppendId, records: usize },
-    LogRead { node: NodeId, life: u64, first: LogIndex, last: LogIndex, bytes_max: usize },
+    Heartbeat { from: NodeId, to: NodeId, link: u64, heartbeat: Heartbeat },
+    Disk { node: NodeId, generation: u64, append: AppendId, records: usize },
+    LogRead { node: NodeId, generation: u64, first: LogIndex, last: LogIndex, bytes_max: usize },
     LinkUp { node: NodeId, peer: NodeId, link: u64 },
     LinkDown { node: NodeId, peer: NodeId, link: u64, is_refused: bool },
 }
 
-impl Happening {
-    /// Whom it happens to.
+impl Event {
+    /// The node that receives the event.
     fn node(&self) -> NodeId {
         match self {
-            Happening::Frame { to, .. } | Happening::Beat { to, .. } => *to,
-            Happening::Disk { node, .. }
-            | Happening::LogRead { node, .. }
-            | Happening::LinkUp { node, .. }
-            | Happening::LinkDown { node, .. } => *node,
+            Event::Frame { to, .. } | Event::Heartbeat { to, .. } => *to,
+            Event::Disk { node, .. }
+            | Event::LogRead { node, .. }
+            | Event::LinkUp { node, .. }
+            | Event::LinkDown { node, .. } => *node,
         }
     }
 }
 
-/// One member: its node while it runs, and its disk.
+/// A member's disk and, while it is running, its Raft node.
 pub(super) struct Member {
     pub(super) node: NodeId,
     pub(super) raft: Option<Raft>,
@@ -81,14 +81,14 @@ pub(super) struct Member {
     pub(super) is_disk_stuck: bool,
     pub(super) reports: BTreeSet<String>,
     pub(super) has_stopped: bool,
-    /// Until then its process gets no turn, and everything for it waits.
+    /// The process is suspended and its events are queued until this time.
     pub(super) paused_until: Time,
     pub(super) log_reads: usize,
-    life: u64,
+    generation: u64,
     pub(super) records: Vec<(RecordHead, Vec<u8>)>,
     pub(super) records_durable: usize,
     disk_free_at: Time,
-    /// The entries that the disk has, as its records add up to.
+    /// The log that results from replaying the durable records.
     pub(super) disk_log: Vec<(Term, Vec<u8>)>,
     pub(super) applied: u64,
     pub(super) rounds: BTreeMap<RoundId, LogIndex>,
@@ -106,7 +106,7 @@ impl Member {
             has_stopped: false,
             paused_until: Time(0),
             log_reads: 0,
-            life: 0,
+            generation: 0,
             records: Vec::new(),
             records_durable: 0,
             disk_free_at: Time(0),
@@ -126,21 +126,21 @@ pub(super) struct Disk {
 pub(super) struct Cluster {
     pub(super) now: Time,
     pub(super) members: Vec<Member>,
-    /// How many were there at the birth.
-    pub(super) born: u16,
-    /// Those of them that are configured to join all the same.
-    pub(super) misled: BTreeSet<NodeId>,
+    /// Number of initial members.
+    pub(super) initial_count: u16,
+    /// Initial members that wrongly have `join = true`.
+    pub(super) misconfigured: BTreeSet<NodeId>,
     pub(super) faults: Faults,
-    pub(super) random: Random,
+    pub(super) rng: Rng,
     pub(super) cache_bytes_max: usize,
-    pub(super) preference: Span,
-    /// Pairs between which packets vanish, in this direction.
+    pub(super) rebalance_delay: Span,
+    /// Directed `(from, to)` pairs that drop all packets.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
-    /// Kinds of frames that vanish from a node.
+    /// `(sender, frame kind)` pairs to drop.
     pub(super) muted: BTreeSet<(NodeId, u16)>,
     pub(super) trace: Option<String>,
-    pub(super) has_beats_in_trace: bool,
-    queue: BTreeMap<(Time, u64), Happening>,
+    pub(super) trace_heartbeats: bool,
+    queue: BTreeMap<(Time, u64), Event>,
     sequence: u64,
     links: BTreeMap<(NodeId, NodeId), u64>,
     pub(super) oracle: Oracle,
@@ -153,16 +153,16 @@ impl Cluster {
         Cluster {
             now: Time(0),
             members: (1..=count).map(Member::new).collect(),
-            born: count,
-            misled: BTreeSet::new(),
+            initial_count: count,
+            misconfigured: BTreeSet::new(),
             faults: Faults::default(),
-            random: Random::new(seed + 1),
+            rng: Rng::new(seed + 1),
             cache_bytes_max: 1 << 20,
-            preference: Span(0),
+            rebalance_delay: Span(0),
             cut: BTreeSet::new(),
             muted: BTreeSet::new(),
             trace: None,
-            has_beats_in_trace: false,
+            trace_heartbeats: false,
             queue: BTreeMap::new(),
             sequence: 0,
             links: BTreeMap::new(),
@@ -171,7 +171,7 @@ impl Cluster {
         }
     }
 
-    /// Members 1 to `count`, born, with a leader that serves.
+    /// A bootstrapped cluster with a serving leader.
     pub(super) fn serving(count: u16, seed: u64) -> Cluster {
         let mut cluster = Cluster::new(count, seed);
         cluster.start_all();
@@ -180,7 +180,7 @@ impl Cluster {
         cluster
     }
 
-    /// One more node, which was not there at the birth; it is started, and has yet to be added.
+    /// Starts a joining node without adding it to the membership.
     pub(super) fn add_node(&mut self) -> NodeId {
         let member = Member::new(u16::try_from(self.members.len()).unwrap() + 1);
         let node = member.node;
@@ -204,42 +204,42 @@ impl Cluster {
     }
 
     pub(super) fn raft(&self, node: u16) -> &Raft {
-        self.members[usize::from(node) - 1].raft.as_ref().expect("the member runs")
+        self.members[usize::from(node) - 1].raft.as_ref().expect("the member is running")
     }
 
     pub(super) fn oracle(&self) -> &Oracle {
         &self.oracle
     }
 
-    /// Starts a member from what its disk has, and links it to those that run.
+    /// Starts a member from its disk and links it to the running members.
     pub(super) fn start(&mut self, node: NodeId) {
-        let members: Vec<NodeId> = (1..=self.born).map(NodeId).collect();
-        let is_joining = node.0 > self.born || self.misled.contains(&node);
-        let seed = self.random.below(u64::MAX);
-        let (now, cache_bytes_max, preference) = (self.now, self.cache_bytes_max, self.preference);
+        let members: Vec<NodeId> = (1..=self.initial_count).map(NodeId).collect();
+        let is_joining = node.0 > self.initial_count || self.misconfigured.contains(&node);
+        let seed = self.rng.below(u64::MAX);
+        let (now, cache_bytes_max, rebalance_delay) = (self.now, self.cache_bytes_max, self.rebalance_delay);
         let member = self.member(node.0);
         assert!(member.raft.is_none());
         let mut restored = Restored::new();
         for (head, payload) in &member.records {
             restored.on_record(*head, payload);
         }
-        member.life += 1;
+        member.generation += 1;
         let config = RaftConfig {
             cell: CELL,
             node,
             members,
             is_joining,
             incarnation: member.incarnation,
-            birth_id: BirthId([u8::try_from(member.life).unwrap_or(255); 16]),
+            bootstrap_id: BootstrapId([u8::try_from(member.generation).unwrap_or(255); 16]),
             heartbeat: HEARTBEAT,
             election_min: ELECTION_MIN,
             election_max: ELECTION_MAX,
             seed,
-            blank: b"blank".to_vec(),
+            noop_payload: b"no-op".to_vec(),
             cache_bytes_max,
             inflight_bytes_max: 64 * 1024,
-            round_pace: Span::from_ms(3),
-            preference,
+            round_interval: Span::from_ms(3),
+            rebalance_delay,
         };
         member.applied = 0;
         member.rounds.clear();
@@ -255,14 +255,14 @@ impl Cluster {
         }
     }
 
-    /// Kills a member: what its disk has not confirmed is lost, and its port refuses.
+    /// Kills a member. Unconfirmed writes may be lost, and peers see "connection refused".
     pub(super) fn crash(&mut self, node: NodeId) {
         let member = self.member(node.0);
         let outstanding = (member.records.len() - member.records_durable) as u64;
-        // Some of it may be on the disk although nobody has heard so.
-        let survives = if self.faults.drop > 0 { self.random.below(outstanding + 1) } else { 0 };
+        // Some unconfirmed writes may have reached the disk.
+        let survives = if self.faults.drop > 0 { self.rng.below(outstanding + 1) } else { 0 };
         let member = self.member(node.0);
-        member.on_disk(member.records_durable + usize::try_from(survives).unwrap());
+        member.persist(member.records_durable + usize::try_from(survives).unwrap());
         member.raft = None;
         member.records.truncate(member.records_durable);
         for peer in self.nodes() {
@@ -270,7 +270,7 @@ impl Cluster {
         }
     }
 
-    /// Kills a member and formats its directory again.
+    /// Kills a member and reformats its directory.
     pub(super) fn wipe(&mut self, node: NodeId) {
         self.crash(node);
         let member = self.member(node.0);
@@ -280,13 +280,13 @@ impl Cluster {
         member.incarnation.0[0] ^= 0x80;
     }
 
-    /// What a member's directory holds, while it does not run.
+    /// Copies the directory of a stopped member.
     pub(super) fn copy_disk(&mut self, node: NodeId) -> Disk {
         let member = self.member(node.0);
         Disk { records: member.records.clone(), log: member.disk_log.clone() }
     }
 
-    /// Puts an older copy of a directory in its place.
+    /// Rolls a member's directory back to a copy.
     pub(super) fn restore_disk(&mut self, node: NodeId, disk: Disk) {
         let member = self.member(node.0);
         member.records_durable = disk.records.len();
@@ -298,19 +298,19 @@ impl Cluster {
         let link = self.sequence;
         self.links.insert((a.min(b), a.max(b)), link);
         for (node, peer) in [(a, b), (b, a)] {
-            self.schedule(LATENCY, Happening::LinkUp { node, peer, link });
+            self.schedule(LATENCY, Event::LinkUp { node, peer, link });
         }
     }
 
     pub(super) fn disconnect(&mut self, a: NodeId, b: NodeId, is_refused: bool) {
         if let Some(link) = self.links.remove(&(a.min(b), a.max(b))) {
             for (node, peer) in [(a, b), (b, a)] {
-                self.schedule(LATENCY, Happening::LinkDown { node, peer, link, is_refused });
+                self.schedule(LATENCY, Event::LinkDown { node, peer, link, is_refused });
             }
         }
     }
 
-    /// Lets packets between a node and all others vanish, both ways, while the links stay up.
+    /// Drops all packets to and from `node` while its links stay up.
     pub(super) fn isolate(&mut self, node: NodeId) {
         for peer in self.nodes() {
             self.cut.insert((node, peer));
@@ -326,17 +326,17 @@ impl Cluster {
         let now = self.now;
         let member = self.member(node);
         member.is_disk_stuck = false;
-        let (life, records) = (member.life, member.records.len());
+        let (generation, records) = (member.generation, member.records.len());
         let append = member.raft.as_ref().map(|raft| raft.durability.last_append());
         member.disk_free_at = now;
         if let Some(append) = append {
-            self.schedule(Span(1), Happening::Disk { node: NodeId(node), life, append, records });
+            self.schedule(Span(1), Event::Disk { node: NodeId(node), generation, append, records });
         }
     }
 
-    fn schedule(&mut self, span: Span, happening: Happening) {
+    fn schedule(&mut self, span: Span, event: Event) {
         self.sequence += 1;
-        self.queue.insert((self.now + span, self.sequence), happening);
+        self.queue.insert((self.now + span, self.sequence), event);
     }
 
     pub(super) fn run_for(&mut self, span: Span) {
@@ -345,16 +345,16 @@ impl Cluster {
         self.now = end;
     }
 
-    /// Runs until `is_done`; fails when that takes longer than `span`.
-    pub(super) fn run_until(&mut self, span: Span, what: &str, is_done: impl Fn(&Cluster) -> bool) {
+    /// Runs until `is_done`. Panics if that takes longer than `span`.
+    pub(super) fn run_until(&mut self, span: Span, message: &str, is_done: impl Fn(&Cluster) -> bool) {
         let end = self.now + span;
         while !is_done(self) {
-            assert!(self.advance(end), "after {span}: {what}");
+            assert!(self.advance(end), "after {span}: {message}");
         }
     }
 
     pub(super) fn run_until_serving(&mut self, span: Span) -> NodeId {
-        self.run_until(span, "nobody serves", |cluster| cluster.serving_leader().is_some());
+        self.run_until(span, "no serving leader", |cluster| cluster.serving_leader().is_some());
         self.serving_leader().unwrap()
     }
 
@@ -365,7 +365,7 @@ impl Cluster {
         serving.max_by_key(|(_, raft)| raft.term()).map(|(node, _)| node)
     }
 
-    /// Lets the next thing happen, unless it is behind `end`.
+    /// Runs the next event or timer. Returns `false` if there is none by `end`.
     fn advance(&mut self, end: Time) -> bool {
         let queued = self.queue.first_key_value().map(|(key, _)| key.0).unwrap_or(Time::NEVER);
         let running = self.members.iter().filter_map(|member| {
@@ -377,20 +377,20 @@ impl Cluster {
         }
         if queued <= deadline {
             self.now = self.now.max(queued);
-            let ((_, sequence), happening) = self.queue.pop_first().expect("something is queued");
-            let paused_until = self.member(happening.node().0).paused_until;
+            let ((_, sequence), event) = self.queue.pop_first().expect("something is queued");
+            let paused_until = self.member(event.node().0).paused_until;
             if self.now < paused_until {
-                // After the pause what waited comes first, or a timer does.
-                let at = paused_until + Span(u64::from(happening.node().0) % 2);
-                self.queue.insert((at, sequence), happening);
+                // Vary by node whether queued events or timers run first after the pause.
+                let at = paused_until + Span(u64::from(event.node().0) % 2);
+                self.queue.insert((at, sequence), event);
             } else {
-                self.happen(happening);
+                self.dispatch(event);
             }
         } else {
             self.now = self.now.max(deadline);
             self.step(node, |raft, now, fx| raft.on_tick(now, fx));
             let next = self.members[usize::from(node.0) - 1].raft.as_ref().map(Raft::deadline);
-            assert!(next.is_none_or(|next| next > self.now), "node {node} wants to be woken for ever");
+            assert!(next.is_none_or(|next| next > self.now), "node {node} did not advance its deadline");
         }
         true
     }
@@ -399,38 +399,38 @@ impl Cluster {
         self.links.get(&(a.min(b), a.max(b))) == Some(&link)
     }
 
-    fn happen(&mut self, happening: Happening) {
-        match happening {
-            Happening::Frame { from, to, link, bytes } if self.is_linked(from, to, link) => {
+    fn dispatch(&mut self, event: Event) {
+        match event {
+            Event::Frame { from, to, link, bytes } if self.is_linked(from, to, link) => {
                 let mut assembler = Assembler::default();
                 let mut input = &bytes[..];
                 let frame = assembler.next(&mut input, PEER_FRAME_BYTES_MAX).unwrap().unwrap();
                 let message = PeerMessage::decode(&frame).unwrap();
                 self.step(to, |raft, now, fx| raft.on_message(from, &message, now, fx));
             }
-            Happening::Beat { from, to, link, beat } if self.is_linked(from, to, link) => {
-                self.step(to, |raft, now, fx| raft.on_beat(from, beat, now, fx));
+            Event::Heartbeat { from, to, link, heartbeat } if self.is_linked(from, to, link) => {
+                self.step(to, |raft, now, fx| raft.on_heartbeat(from, heartbeat, now, fx));
             }
-            Happening::Frame { .. } | Happening::Beat { .. } => {}
-            Happening::Disk { node, life, append, records } => {
+            Event::Frame { .. } | Event::Heartbeat { .. } => {}
+            Event::Disk { node, generation, append, records } => {
                 let member = self.member(node.0);
-                if member.life == life && member.raft.is_some() && !member.is_disk_stuck {
-                    member.on_disk(records);
-                    self.note_bound();
+                if member.generation == generation && member.raft.is_some() && !member.is_disk_stuck {
+                    member.persist(records);
+                    self.record_manifests();
                     self.step(node, |raft, now, fx| raft.on_durable(append, now, fx));
                 }
             }
-            Happening::LogRead { node, life, first, last, bytes_max } => {
+            Event::LogRead { node, generation, first, last, bytes_max } => {
                 let member = self.member(node.0);
-                if member.life == life && member.raft.is_some() {
+                if member.generation == generation && member.raft.is_some() {
                     self.read_log(node, first, last, bytes_max);
                 }
             }
-            Happening::LinkUp { node, peer, link } if self.is_linked(node, peer, link) => {
+            Event::LinkUp { node, peer, link } if self.is_linked(node, peer, link) => {
                 self.step(node, |raft, now, fx| raft.on_link_up(peer, ELECTION_MIN, now, fx));
             }
-            Happening::LinkUp { .. } => {}
-            Happening::LinkDown { node, peer, link, is_refused } => {
+            Event::LinkUp { .. } => {}
+            Event::LinkDown { node, peer, link, is_refused } => {
                 let current = self.links.get(&(node.min(peer), node.max(peer)));
                 if current.is_none_or(|current| *current < link) {
                     self.step(node, |raft, now, _| raft.on_link_down(peer, is_refused, now));
@@ -455,29 +455,29 @@ impl Cluster {
         self.step(node, |raft, now, fx| raft.on_log_read(&read, now, fx));
     }
 
-    /// One turn of a member's loop.
+    /// Runs one event-loop iteration on a member.
     pub(super) fn step<T>(
         &mut self,
         node: NodeId,
-        turn: impl FnOnce(&mut Raft, Time, &mut Effects) -> T,
+        action: impl FnOnce(&mut Raft, Time, &mut Effects) -> T,
     ) -> Option<T> {
         let now = self.now;
         let mut fx = std::mem::take(&mut self.fx);
         let mut raft = self.member(node.0).raft.take()?;
-        let result = turn(&mut raft, now, &mut fx);
-        self.take_committed(node, &mut raft);
-        raft.on_end_of_turn(now, &mut fx);
-        self.take_committed(node, &mut raft);
+        let result = action(&mut raft, now, &mut fx);
+        self.apply_committed(node, &mut raft);
+        raft.on_end_of_iteration(now, &mut fx);
+        self.apply_committed(node, &mut raft);
         self.member(node.0).raft = Some(raft);
         for effect in fx.list() {
-            self.carry_out(node, effect, fx.bytes());
+            self.execute(node, effect, fx.bytes());
         }
         fx.clear();
         self.fx = fx;
         Some(result)
     }
 
-    fn take_committed(&mut self, node: NodeId, raft: &mut Raft) {
+    fn apply_committed(&mut self, node: NodeId, raft: &mut Raft) {
         let term_now = raft.term();
         let member = &mut self.members[usize::from(node.0) - 1];
         while let Some(entry) = raft.poll_committed() {
@@ -510,34 +510,37 @@ impl Cluster {
                 format!("elected in term {term}")
             }
             RaftEvent::Serving { term } => format!("serves in term {term}"),
-            RaftEvent::Deposed { term, reason, is_planned } => {
-                self.oracle.deposed += 1;
-                format!("deposed in term {term}{}: {reason}", if is_planned { " as planned" } else { "" })
+            RaftEvent::SteppedDown { term, reason, is_planned } => {
+                self.oracle.step_downs += 1;
+                format!(
+                    "stepped down in term {term}{}: {reason}",
+                    if is_planned { " as planned" } else { "" }
+                )
             }
             RaftEvent::LeaderChanged { leader } => format!("follows {leader}"),
             RaftEvent::RoundConfirmed(round) => {
                 self.check_round(node, raft, round);
                 format!("round {round} confirmed")
             }
-            RaftEvent::SnapshotWanted | RaftEvent::SnapshotTaken(_) | RaftEvent::SnapshotInstalled(_) => {
-                panic!("nobody takes snapshots here")
+            RaftEvent::SnapshotNeeded | RaftEvent::SnapshotTaken(_) | RaftEvent::SnapshotInstalled(_) => {
+                panic!("this harness does not support snapshots")
             }
-            RaftEvent::Born => {
-                self.check_birth();
-                "born".to_string()
+            RaftEvent::Bootstrapped => {
+                self.check_bootstrap();
+                "bootstrapped".to_string()
             }
-            RaftEvent::WaitsToBeAdded => "waits to be added".to_string(),
+            RaftEvent::WaitingToBeAdded => "waits to be added".to_string(),
             RaftEvent::MembersChanged => return,
             RaftEvent::Removed => "removed".to_string(),
         };
-        if !matches!(event, RaftEvent::RoundConfirmed(_)) || self.has_beats_in_trace {
-            self.say(format_args!("{node}    {text}"));
+        if !matches!(event, RaftEvent::RoundConfirmed(_)) || self.trace_heartbeats {
+            self.trace_line(format_args!("{node}    {text}"));
         }
     }
 
-    pub(super) fn ask_round(&mut self, node: NodeId, urgency: Urgency) -> Option<RoundId> {
+    pub(super) fn request_round(&mut self, node: NodeId, urgency: Urgency) -> Option<RoundId> {
         let seen = LogIndex(self.oracle.committed.len() as u64);
-        let round = self.step(node, |raft, _, _| raft.ask_round(urgency)).flatten()?;
+        let round = self.step(node, |raft, _, _| raft.request_round(urgency)).flatten()?;
         let rounds = &mut self.member(node.0).rounds;
         if rounds.last_key_value().is_some_and(|(last, _)| *last > round) {
             rounds.clear();
@@ -550,59 +553,64 @@ impl Cluster {
         self.step(node, |raft, now, fx| raft.propose(now, fx, |out| out.extend_from_slice(payload))).flatten()
     }
 
-    fn carry_out(&mut self, node: NodeId, effect: &Effect, bytes: &[u8]) {
+    fn execute(&mut self, node: NodeId, effect: &Effect, bytes: &[u8]) {
         match effect {
             Effect::Append { append, head, payload } => {
                 self.oracle.truncations += usize::from(head.kind == RecordKind::Truncate);
                 let record = describe_record(head, &bytes[payload.clone()]);
-                self.say(format_args!("{node}    log {}: {record}", append.0));
+                self.trace_line(format_args!("{node}    log {}: {record}", append.0));
                 let member = &mut self.members[usize::from(node.0) - 1];
                 member.records.push((*head, bytes[payload.clone()].to_vec()));
-                let (life, records) = (member.life, member.records.len());
+                let (generation, records) = (member.generation, member.records.len());
                 let done_at = (self.now + member.disk_delay).max(member.disk_free_at);
                 member.disk_free_at = done_at;
-                let happening = Happening::Disk { node, life, append: *append, records };
+                let event = Event::Disk { node, generation, append: *append, records };
                 if !member.is_disk_stuck {
-                    self.schedule(done_at.since(self.now), happening);
+                    self.schedule(done_at.since(self.now), event);
                 }
             }
             Effect::Send { to, lane: _, frame } => self.send(node, *to, &bytes[frame.clone()]),
-            Effect::Beat { to, beat } => {
-                if self.has_beats_in_trace {
-                    self.say(format_args!("{node}>{to}  {}", describe_beat(beat)));
+            Effect::Heartbeat { to, heartbeat } => {
+                if self.trace_heartbeats {
+                    self.trace_line(format_args!("{node}>{to}  {}", describe_heartbeat(heartbeat)));
                 }
                 let Some(link) = self.link(node, *to) else { return };
-                for span in self.fates() {
-                    self.schedule(span, Happening::Beat { from: node, to: *to, link, beat: *beat });
+                for span in self.delivery_delays() {
+                    self.schedule(
+                        span,
+                        Event::Heartbeat { from: node, to: *to, link, heartbeat: *heartbeat },
+                    );
                 }
             }
             Effect::ReadLog { first, last, bytes_max } => {
                 let member = &mut self.members[usize::from(node.0) - 1];
                 member.log_reads += 1;
-                assert!(last.0 <= member.disk_log.len() as u64, "only what is durable is read");
-                let (life, first, last, bytes_max) = (member.life, *first, *last, *bytes_max);
-                self.schedule(Span(300_000), Happening::LogRead { node, life, first, last, bytes_max });
+                assert!(last.0 <= member.disk_log.len() as u64, "only durable entries are read");
+                let (generation, first, last, bytes_max) = (member.generation, *first, *last, *bytes_max);
+                self.schedule(Span(300_000), Event::LogRead { node, generation, first, last, bytes_max });
             }
             Effect::Report(report) => {
                 let reason = match report {
-                    Report::Refused { reason, .. } | Report::Distrusted { reason, .. } => reason.clone(),
-                    Report::GivingWay { to } => format!("giving way to {to}"),
+                    Report::Rejected { reason, .. } | Report::IntegrityFailure { reason, .. } => {
+                        reason.clone()
+                    }
+                    Report::Rebalancing { to } => format!("rebalancing to {to}"),
                     other => panic!("the cell reports {other:?}"),
                 };
-                self.say(format_args!("{node}    reports: {reason}"));
+                self.trace_line(format_args!("{node}    reports: {reason}"));
                 self.member(node.0).reports.insert(reason.clone());
             }
             Effect::Stopped => {
-                self.say(format_args!("{node}    stopped"));
+                self.trace_line(format_args!("{node}    stopped"));
                 self.member(node.0).has_stopped = true;
             }
             Effect::Halt(halt) => panic!("node {node} halts: {}", halt.reason),
             Effect::StageSnapshot { .. } | Effect::DropSnapshot | Effect::ReadSnapshot { .. } => {
-                panic!("nobody takes snapshots here")
+                panic!("this harness does not support snapshots")
             }
-            Effect::PeersChanged | Effect::Removed => panic!("the cell says that"),
-            Effect::Reply { .. } | Effect::AwaitRoom { .. } | Effect::Drain(_) => {
-                panic!("Raft knows no clients")
+            Effect::PeersChanged | Effect::Removed => panic!("only the cell emits this effect"),
+            Effect::Reply { .. } | Effect::AwaitWritable { .. } | Effect::Drain(_) => {
+                panic!("Raft emits no client effects")
             }
         }
     }
@@ -612,14 +620,14 @@ impl Cluster {
         let mut input = frame;
         let read = assembler.next(&mut input, PEER_FRAME_BYTES_MAX).unwrap().unwrap();
         let message = PeerMessage::decode(&read).unwrap();
-        self.say(format_args!("{from}>{to}  {}", describe(&message)));
-        self.check_promise(from, to, &message);
+        self.trace_line(format_args!("{from}>{to}  {}", describe(&message)));
+        self.check_durability(from, to, &message);
         if self.muted.contains(&(from, message.kind())) {
             return;
         }
         let Some(link) = self.link(from, to) else { return };
-        for span in self.fates() {
-            self.schedule(span, Happening::Frame { from, to, link, bytes: frame.to_vec() });
+        for span in self.delivery_delays() {
+            self.schedule(span, Event::Frame { from, to, link, bytes: frame.to_vec() });
         }
     }
 
@@ -630,25 +638,25 @@ impl Cluster {
         self.links.get(&(from.min(to), from.max(to))).copied()
     }
 
-    /// When the copies of a message arrive.
-    fn fates(&mut self) -> Vec<Span> {
+    /// The delay of each delivered copy of a message. Empty if it is dropped.
+    fn delivery_delays(&mut self) -> Vec<Span> {
         let Faults { drop, duplicate, delay } = self.faults;
         if drop + duplicate + delay == 0 {
             return vec![LATENCY];
         }
-        if self.random.is_percent(drop) {
+        if self.rng.is_percent(drop) {
             return Vec::new();
         }
-        let copies = if self.random.is_percent(duplicate) { 2 } else { 1 };
+        let copies = if self.rng.is_percent(duplicate) { 2 } else { 1 };
         (0..copies)
             .map(|_| {
-                let slow = if self.random.is_percent(delay) { 40_000_000 } else { 1_000_000 };
-                Span(LATENCY.0 + self.random.below(slow))
+                let slow = if self.rng.is_percent(delay) { 40_000_000 } else { 1_000_000 };
+                Span(LATENCY.0 + self.rng.below(slow))
             })
             .collect()
     }
 
-    fn say(&mut self, line: std::fmt::Arguments<'_>) {
+    fn trace_line(&mut self, line: std::fmt::Arguments<'_>) {
         let now = self.now;
         if let Some(trace) = &mut self.trace {
             let at = format!("{}.{}", now.0 / 1_000_000, now.0 / 100_000 % 10);
@@ -661,26 +669,26 @@ impl Cluster {
     }
 
     pub(super) fn note(&mut self, text: &str) {
-        self.say(format_args!("-- {text}"));
+        self.trace_line(format_args!("-- {text}"));
     }
 
     pub(super) fn end_trace(&mut self) -> String {
-        self.trace.take().expect("a trace was begun")
+        self.trace.take().expect("tracing is on")
     }
 }
 
 impl Member {
-    /// The disk has the first `records` records.
-    fn on_disk(&mut self, records: usize) {
+    /// Makes the first `records` records durable.
+    fn persist(&mut self, records: usize) {
         while self.records_durable < records {
             let (head, payload) = &self.records[self.records_durable];
             match head.kind {
                 RecordKind::Entry => self.disk_log.push((head.term, payload.clone())),
                 RecordKind::Truncate => self.disk_log.truncate(usize::try_from(head.index.0 - 1).unwrap()),
                 RecordKind::HardState
-                | RecordKind::SnapshotMark
+                | RecordKind::Snapshot
                 | RecordKind::Manifest
-                | RecordKind::Born => {}
+                | RecordKind::Bootstrapped => {}
             }
             self.records_durable += 1;
         }

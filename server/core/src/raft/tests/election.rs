@@ -1,7 +1,7 @@
-//! Who leads, and who must not: silence, crashes, flapping links, hung disks, transfers.
+//! Tests of elections and leadership transfer under crashes, partitions and hung disks.
 
 use expect_test::expect;
-use lockstep_wire::peer::{Ballot, Beat, BeatKind, PeerMessage, kind};
+use lockstep_wire::peer::{Heartbeat, HeartbeatKind, PeerMessage, VoteKind, kind};
 use lockstep_wire::{CellId, LogIndex, NodeId, RoundId, Term};
 
 use super::cluster::{Cluster, ELECTION_MAX};
@@ -13,9 +13,9 @@ const SECOND: Span = Span::from_ms(1_000);
 fn first_election_begins_with_a_pre_vote() {
     let mut cluster = Cluster::new(3, 1);
     cluster.start_all();
-    cluster.run_until(SECOND, "unborn", |cluster| cluster.raft(1).role_name() != "unborn");
+    cluster.run_until(SECOND, "bootstrapping", |cluster| cluster.raft(1).role_name() != "bootstrapping");
     cluster.begin_trace();
-    cluster.has_beats_in_trace = true;
+    cluster.trace_heartbeats = true;
     cluster.run_for(Span::from_ms(3));
     expect![[r#"
         1.3    2    born
@@ -98,7 +98,7 @@ fn crashed_leader_is_replaced_within_milliseconds() {
 }
 
 #[test]
-fn crashed_leader_is_replaced_within_milliseconds_whoever_notices_first() {
+fn failover_is_fast_in_any_detection_order() {
     for seed in 0..200 {
         let mut cluster = Cluster::serving(5, seed);
         let leader = cluster.serving_leader().unwrap();
@@ -106,7 +106,7 @@ fn crashed_leader_is_replaced_within_milliseconds_whoever_notices_first() {
         // The links of a process break at slightly different times.
         cluster.members[usize::from(leader.0) - 1].raft = None;
         for peer in cluster.nodes() {
-            let pause = Span(cluster.random.below(3_000_000));
+            let pause = Span(cluster.rng.below(3_000_000));
             cluster.disconnect(leader, peer, true);
             cluster.run_for(pause);
         }
@@ -116,20 +116,20 @@ fn crashed_leader_is_replaced_within_milliseconds_whoever_notices_first() {
 }
 
 #[test]
-fn crashed_leader_is_replaced_quickly_although_disks_are_slower_than_the_stagger() {
+fn failover_is_fast_with_slow_disks() {
     for seed in 0..500 {
         let mut cluster = Cluster::serving(5, seed);
         let leader = cluster.serving_leader().unwrap();
         cluster.faults.duplicate = 1;
         for node in cluster.nodes() {
-            let slow = Span(cluster.random.below(20_000_000));
+            let slow = Span(cluster.rng.below(20_000_000));
             cluster.member(node.0).disk_delay = slow;
         }
         let crashed_at = cluster.now;
         cluster.crash(leader);
         cluster.run_until(SECOND, "no new leader", |cluster| cluster.serving_leader().is_some());
-        let took = cluster.now.since(crashed_at);
-        assert!(took < Span::from_ms(150), "seed {seed}: {took}");
+        let elapsed = cluster.now.since(crashed_at);
+        assert!(elapsed < Span::from_ms(150), "seed {seed}: {elapsed}");
     }
 }
 
@@ -139,19 +139,19 @@ fn leader_that_restarts_at_once_does_not_block_the_cell() {
     let leader = cluster.serving_leader().unwrap();
     cluster.crash(leader);
     cluster.start(leader);
-    cluster.run_until(Span::from_ms(300), "nobody serves", |cluster| cluster.serving_leader().is_some());
+    cluster.run_until(Span::from_ms(300), "no serving leader", |cluster| cluster.serving_leader().is_some());
 }
 
 #[test]
-fn survivors_of_a_silent_leader_elect_one_for_every_seed() {
+fn isolated_leader_is_always_replaced() {
     for seed in 0..3_000 {
         let mut cluster = Cluster::serving(3, seed);
         let leader = cluster.serving_leader().unwrap();
         cluster.isolate(leader);
-        // Both survivors run out of patience nearly together.
+        // Both followers time out at almost the same time.
         let at = cluster.now + Span::from_ms(600);
         for member in cluster.members.iter_mut().filter(|member| member.node != leader) {
-            let offset = Span(cluster.random.below(500_000));
+            let offset = Span(cluster.rng.below(500_000));
             member.raft.as_mut().unwrap().election_at = at + offset;
         }
         cluster.run_until(Span::from_ms(10_000), "no leader", |cluster| {
@@ -191,18 +191,18 @@ fn flapping_member_changes_neither_leader_nor_term() {
 }
 
 #[test]
-fn member_that_does_not_hear_the_leader_deposes_it_with_nobodys_help() {
-    // The link stays up and only this direction is silent, for longer than any timeout.
+fn partitioned_follower_cannot_disrupt_leader() {
+    // The link stays up but drops packets in one direction for longer than any timeout.
     let mut cluster = Cluster::serving(3, 14);
     let leader = cluster.serving_leader().unwrap();
-    let deaf = NodeId(if leader.0 == 3 { 2 } else { 3 });
-    cluster.cut.insert((leader, deaf));
+    let cut_off = NodeId(if leader.0 == 3 { 2 } else { 3 });
+    cluster.cut.insert((leader, cut_off));
     cluster.run_for(Span::from_ms(20_000));
-    assert_eq!(cluster.raft(deaf.0).role_name(), "pre-candidate");
+    assert_eq!(cluster.raft(cut_off.0).role_name(), "pre-candidate");
     cluster.cut.clear();
     cluster.run_for(SECOND);
     assert_eq!(cluster.serving_leader(), Some(leader));
-    assert_eq!(cluster.raft(deaf.0).leader(), Some(leader));
+    assert_eq!(cluster.raft(cut_off.0).leader(), Some(leader));
     assert_eq!(cluster.oracle().leaders.len(), 1);
 }
 
@@ -219,7 +219,7 @@ fn leader_without_a_majority_steps_down() {
 }
 
 #[test]
-fn one_way_silence_from_the_leader_is_noticed() {
+fn leader_that_cannot_send_is_replaced() {
     let mut cluster = Cluster::serving(3, 6);
     let leader = cluster.serving_leader().unwrap();
     for peer in cluster.nodes() {
@@ -231,8 +231,8 @@ fn one_way_silence_from_the_leader_is_noticed() {
 }
 
 #[test]
-fn vote_leaves_only_once_it_is_durable_and_is_remembered() {
-    // Crashes at every point between a vote's request and its reply; the oracle notices a second vote.
+fn vote_is_durable_before_it_is_sent() {
+    // Crash at every point between vote request and reply. The oracle detects double votes.
     for after in 0..60u64 {
         let mut cluster = Cluster::serving(3, after);
         let leader = cluster.serving_leader().unwrap();
@@ -258,13 +258,13 @@ fn vote_leaves_only_once_it_is_durable_and_is_remembered() {
 }
 
 #[test]
-fn transfer_hands_over_in_order() {
+fn transfer_moves_leadership() {
     let mut cluster = Cluster::serving(3, 7);
     let leader = cluster.serving_leader().unwrap();
     let to = NodeId(if leader.0 == 2 { 3 } else { 2 });
     cluster.begin_trace();
     assert_eq!(cluster.step(leader, |raft, now, fx| raft.transfer(to, now, fx)), Some(true));
-    assert_eq!(cluster.propose(leader, b"refused meanwhile"), None);
+    assert_eq!(cluster.propose(leader, b"during transfer"), None);
     cluster.run_for(Span::from_ms(2));
     expect![[r#"
         62.6   1>2  take over from term 1
@@ -311,28 +311,28 @@ fn transfer_to_an_unreachable_member_ends_and_writes_resume() {
     assert_eq!(cluster.serving_leader(), Some(to));
 }
 
-/// The member that should lead is the second of three: the cell's number is 7.
+/// Cell 7 prefers voter `7 % 3`, the second one.
 const PREFERRED: NodeId = NodeId(2);
 
-fn with_preference(seed: u64) -> Cluster {
+fn with_rebalancing(seed: u64) -> Cluster {
     let mut cluster = Cluster::new(3, seed);
-    cluster.preference = Span::from_ms(5_000);
+    cluster.rebalance_delay = Span::from_ms(5_000);
     cluster.start_all();
     cluster.run_until_serving(SECOND);
     cluster
 }
 
 #[test]
-fn leadership_goes_to_the_preferred_member_once_that_has_been_well_for_a_while() {
-    let mut cluster = with_preference(21);
-    assert_eq!(cluster.raft(1).preferred(), Some(PREFERRED));
-    assert_eq!(cluster.serving_leader(), Some(NodeId(1)), "the birth has begun with it");
+fn rebalances_to_healthy_preferred_leader() {
+    let mut cluster = with_rebalancing(21);
+    assert_eq!(cluster.raft(1).preferred_leader(), Some(PREFERRED));
+    assert_eq!(cluster.serving_leader(), Some(NodeId(1)), "the coordinator is elected first");
     cluster.run_for(Span::from_ms(4_000));
     cluster.crash(PREFERRED);
     cluster.run_for(Span::from_ms(2_000));
     cluster.start(PREFERRED);
     cluster.run_for(Span::from_ms(4_500));
-    assert_eq!(cluster.serving_leader(), Some(NodeId(1)), "the while begins anew when it comes back");
+    assert_eq!(cluster.serving_leader(), Some(NodeId(1)), "a restart resets the delay");
     cluster.run_for(Span::from_ms(1_000));
     assert_eq!(cluster.serving_leader(), Some(PREFERRED));
     let term = cluster.raft(1).term();
@@ -341,36 +341,36 @@ fn leadership_goes_to_the_preferred_member_once_that_has_been_well_for_a_while()
 }
 
 #[test]
-fn leadership_stays_while_the_leader_counts_what_would_begin_anew() {
-    let mut cluster = with_preference(25);
-    cluster.step(NodeId(1), |raft, _, _| raft.settle_down(true));
+fn pinned_leader_is_not_rebalanced() {
+    let mut cluster = with_rebalancing(25);
+    cluster.step(NodeId(1), |raft, _, _| raft.set_leader_pinned(true));
     cluster.run_for(Span::from_ms(60_000));
     assert_eq!(cluster.serving_leader(), Some(NodeId(1)));
-    cluster.step(NodeId(1), |raft, _, _| raft.settle_down(false));
+    cluster.step(NodeId(1), |raft, _, _| raft.set_leader_pinned(false));
     cluster.run_for(Span::from_ms(4_500));
-    assert_eq!(cluster.serving_leader(), Some(NodeId(1)), "the while begins then");
+    assert_eq!(cluster.serving_leader(), Some(NodeId(1)), "the delay starts on unpinning");
     cluster.run_for(Span::from_ms(1_000));
     assert_eq!(cluster.serving_leader(), Some(PREFERRED));
 }
 
 #[test]
-fn where_an_operator_puts_leadership_it_stays() {
-    let mut cluster = with_preference(22);
+fn requested_leader_is_not_rebalanced() {
+    let mut cluster = with_rebalancing(22);
     cluster.run_for(Span::from_ms(6_000));
     assert_eq!(cluster.serving_leader(), Some(PREFERRED));
     let to = NodeId(3);
     cluster.step(PREFERRED, |raft, now, fx| assert!(raft.transfer(to, now, fx)));
     cluster.run_for(Span::from_ms(60_000));
     assert_eq!(cluster.serving_leader(), Some(to));
-    // Until that leader is gone.
+    // Rebalancing resumes once that leader fails.
     cluster.crash(to);
     cluster.run_for(Span::from_ms(8_000));
     assert_eq!(cluster.serving_leader(), Some(PREFERRED));
 }
 
 #[test]
-fn a_preferred_member_that_is_cut_off_is_not_given_the_office() {
-    let mut cluster = with_preference(23);
+fn does_not_rebalance_to_isolated_member() {
+    let mut cluster = with_rebalancing(23);
     cluster.isolate(PREFERRED);
     cluster.run_for(Span::from_ms(60_000));
     assert_eq!(cluster.serving_leader(), Some(NodeId(1)));
@@ -378,19 +378,19 @@ fn a_preferred_member_that_is_cut_off_is_not_given_the_office() {
 }
 
 #[test]
-fn a_preferred_member_whose_disk_hangs_is_not_given_the_office_again_and_again() {
-    let mut cluster = with_preference(24);
+fn does_not_rebalance_to_member_with_hung_disk() {
+    let mut cluster = with_rebalancing(24);
     cluster.member(PREFERRED.0).is_disk_stuck = true;
-    let refused = (0..400).filter(|_| {
+    let rejected = (0..400).filter(|_| {
         cluster.run_for(Span::from_ms(100));
         cluster.propose(NodeId(1), b"ten a second, so that it lags little").is_none()
     });
-    assert_eq!(refused.count(), 0, "it answers beats, and acknowledges nothing");
+    assert_eq!(rejected.count(), 0, "no transfer may block proposals");
     assert_eq!(cluster.serving_leader(), Some(NodeId(1)));
 }
 
 #[test]
-fn orderly_stop_hands_over_first() {
+fn graceful_stop_transfers_leadership() {
     let mut cluster = Cluster::serving(3, 9);
     let leader = cluster.serving_leader().unwrap();
     cluster.step(leader, |raft, now, fx| raft.on_stop(now, fx));
@@ -400,11 +400,11 @@ fn orderly_stop_hands_over_first() {
     assert_ne!(new, leader);
     let follower = cluster.nodes().into_iter().find(|node| *node != new && *node != leader).unwrap();
     cluster.step(follower, |raft, now, fx| raft.on_stop(now, fx));
-    assert!(cluster.member(follower.0).has_stopped, "a follower has nothing to hand over");
+    assert!(cluster.member(follower.0).has_stopped, "a follower stops immediately");
 }
 
 #[test]
-fn orderly_stop_of_a_leader_that_nobody_answers_ends_after_an_election_timeout() {
+fn graceful_stop_of_isolated_leader_times_out() {
     let mut cluster = Cluster::serving(3, 10);
     let leader = cluster.serving_leader().unwrap();
     cluster.isolate(leader);
@@ -415,16 +415,16 @@ fn orderly_stop_of_a_leader_that_nobody_answers_ends_after_an_election_timeout()
 }
 
 #[test]
-fn leader_with_a_hung_disk_steps_down_and_does_not_come_back_before_its_disk() {
+fn leader_with_hung_disk_steps_down_until_it_recovers() {
     let mut cluster = Cluster::serving(3, 11);
     let leader = cluster.serving_leader().unwrap();
     cluster.member(leader.0).is_disk_stuck = true;
     cluster.begin_trace();
     cluster.propose(leader, b"x");
     cluster.run_for(Span::from_ms(1_200));
-    let deposed = format!("{leader}    deposed in term 1: its disk");
-    assert!(cluster.end_trace().contains(&deposed));
-    let new = cluster.serving_leader().expect("another leads");
+    let stepped_down = format!("{leader}    stepped down in term 1: its disk");
+    assert!(cluster.end_trace().contains(&stepped_down));
+    let new = cluster.serving_leader().expect("a new leader was elected");
     assert_ne!(new, leader);
     assert!(cluster.oracle().committed.iter().any(|entry| entry.1 == b"x"), "the followers have it");
 
@@ -436,15 +436,15 @@ fn leader_with_a_hung_disk_steps_down_and_does_not_come_back_before_its_disk() {
 }
 
 #[test]
-fn paused_leader_is_replaced_and_proves_nothing_afterwards() {
+fn paused_leader_is_replaced_and_serves_no_stale_read() {
     for seed in 0..100 {
         let mut cluster = Cluster::serving(3, seed);
         let leader = cluster.serving_leader().unwrap();
         cluster.member(leader.0).paused_until = cluster.now + Span::from_ms(4_000);
-        // Asked for just before the pause; its answers wait in the socket.
-        cluster.ask_round(leader, super::super::Urgency::Now);
-        cluster.ask_round(leader, super::super::Urgency::Now);
-        cluster.run_until(Span::from_ms(2_000), "nobody took over", |cluster| {
+        // Requested just before the pause, so the responses wait in the socket.
+        cluster.request_round(leader, super::super::Urgency::Now);
+        cluster.request_round(leader, super::super::Urgency::Now);
+        cluster.run_until(Span::from_ms(2_000), "no new leader", |cluster| {
             cluster.serving_leader().is_some_and(|new| new != leader)
         });
         let new = cluster.serving_leader().unwrap();
@@ -457,7 +457,7 @@ fn paused_leader_is_replaced_and_proves_nothing_afterwards() {
 }
 
 #[test]
-fn beats_and_rounds_do_not_wait_for_the_disk() {
+fn heartbeats_and_rounds_do_not_wait_for_the_disk() {
     let mut cluster = Cluster::serving(3, 12);
     let leader = cluster.serving_leader().unwrap();
     for node in cluster.nodes() {
@@ -466,7 +466,7 @@ fn beats_and_rounds_do_not_wait_for_the_disk() {
     cluster.propose(leader, b"x");
     cluster.run_for(Span::from_ms(600));
     let confirmed = cluster.oracle().rounds_confirmed;
-    cluster.ask_round(leader, super::super::Urgency::Now);
+    cluster.request_round(leader, super::super::Urgency::Now);
     cluster.run_for(Span::from_ms(1));
     assert_eq!(cluster.oracle().rounds_confirmed, confirmed + 1);
     assert_eq!(cluster.raft(leader.0).term(), Term(1));
@@ -484,63 +484,67 @@ fn stalled_commit_is_noticed() {
     assert!(!cluster.raft(leader.0).is_commit_stalled(cluster.now));
     cluster.run_for(Span::from_ms(1));
     assert!(cluster.raft(leader.0).is_commit_stalled(cluster.now));
-    assert!(cluster.raft(leader.0).is_leader(), "it hears a majority all the same");
+    assert!(cluster.raft(leader.0).is_leader(), "the leader still has quorum contact");
     cluster.muted.clear();
     cluster.run_for(SECOND);
     assert!(!cluster.raft(leader.0).is_commit_stalled(cluster.now));
 }
 
 #[test]
-fn a_leader_that_stops_hands_over_to_a_full_disk_rather_than_to_one_that_hangs() {
+fn stopping_leader_prefers_full_disk_to_hung_disk() {
     let mut cluster = Cluster::serving(3, 24);
     let leader = cluster.serving_leader().unwrap();
-    let others: Vec<NodeId> = cluster.nodes().into_iter().filter(|it| *it != leader).collect();
+    let others: Vec<NodeId> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
     let (full, hung) = (others[0], others[1]);
-    cluster.step(full, |raft, _, _| raft.on_space(true));
+    cluster.step(full, |raft, _, _| raft.set_low_on_space(true));
     cluster.member(hung.0).is_disk_stuck = true;
     cluster.run_for(Span::from_ms(200));
     for _ in 0..10 {
         cluster.propose(leader, b"work");
     }
     cluster.run_for(SECOND);
-    assert_eq!(cluster.raft(leader.0).successor(cluster.now), None, "as long as it need not go it stays");
+    assert_eq!(
+        cluster.raft(leader.0).successor(cluster.now),
+        None,
+        "no successor unless the leader is stopping"
+    );
     let from = cluster.now;
     cluster.step(leader, |raft, now, fx| raft.on_stop(now, fx));
     let has_taken_over = |cluster: &Cluster| cluster.serving_leader() == Some(full);
-    cluster.run_until(Span::from_ms(10_000), "nobody leads", has_taken_over);
-    let took = cluster.now.since(from).ms();
-    assert!(took < 100, "{took} ms without a leader");
+    cluster.run_until(Span::from_ms(10_000), "no new leader", has_taken_over);
+    let elapsed = cluster.now.since(from).ms();
+    assert!(elapsed < 100, "{elapsed} ms without a leader");
 }
 
-/// Whoever reaches the port for members can say so, until members prove who they are.
+/// Peers are not authenticated, so any host that reaches the peer port could send this.
 #[test]
-fn one_message_with_the_last_term_ends_no_cell() {
+fn one_message_cannot_exhaust_terms() {
     let mut cluster = Cluster::serving(3, 7);
     let leader = cluster.serving_leader().unwrap();
-    let liar = NodeId(leader.0 % 3 + 1);
+    let adversary = NodeId(leader.0 % 3 + 1);
     let last = Term(u64::MAX - 1);
-    let beat = |kind| Beat {
+    let heartbeat = |kind| Heartbeat {
         cell: CellId(0),
         kind,
         term: last,
         round: RoundId(0),
         committed: LogIndex(0),
-        is_short_of_space: false,
+        is_low_on_space: false,
     };
-    for kind in [BeatKind::Deposed, BeatKind::Ask, BeatKind::Answer] {
-        cluster.step(leader, |raft, now, fx| raft.on_beat(liar, beat(kind), now, fx));
+    for kind in [HeartbeatKind::HigherTerm, HeartbeatKind::Request, HeartbeatKind::Response] {
+        cluster.step(leader, |raft, now, fx| raft.on_heartbeat(adversary, heartbeat(kind), now, fx));
     }
     let vote = PeerMessage::Vote {
-        ballot: Ballot::Real,
+        vote_kind: VoteKind::Vote,
         term: last,
         last_index: LogIndex(u64::MAX),
         last_term: last,
     };
-    cluster.step(leader, |raft, now, fx| raft.on_message(liar, &vote, now, fx));
+    cluster.step(leader, |raft, now, fx| raft.on_message(adversary, &vote, now, fx));
     let next = cluster.run_until_serving(Span::from_ms(10_000));
     assert!(
         cluster.raft(next.0).term() < Term(1 << 40),
-        "there are terms left: {}",
+        "term jumped too far: {}",
         cluster.raft(next.0).term()
     );
 }

@@ -1,52 +1,55 @@
-//! What must hold whatever happens (Raft, figure 3), checked while a cluster runs.
-//!
-//! Invariant: the oracle knows messages, records and committed entries, not how the nodes arrive at them.
+//! Checks Raft's safety properties (figure 3) from the messages, records and committed entries of a running
+//! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_wire::peer::{AppendOutcome, Ballot, PeerMessage};
+use lockstep_wire::peer::{AppendOutcome, PeerMessage, VoteKind};
 use lockstep_wire::{LogIndex, NodeId, RoundId, Term};
 
 use super::super::Raft;
 use super::cluster::{Cluster, Member};
 use crate::RecordKind;
 
-/// What has been seen of the whole cell so far.
+/// The observed history of the cell.
 #[derive(Default)]
 pub(super) struct Oracle {
     pub(super) leaders: BTreeMap<Term, NodeId>,
     pub(super) committed: Vec<(Term, Vec<u8>)>,
-    /// The newest term in which each of them can have been committed.
+    /// For each committed entry, the latest term in which it can have been committed.
     pub(super) committed_in: Vec<Term>,
     pub(super) rounds_confirmed: usize,
     pub(super) truncations: usize,
     pub(super) conflicts: usize,
-    pub(super) deposed: usize,
-    pub(super) handed_over: usize,
+    pub(super) step_downs: usize,
+    pub(super) transfers: usize,
     votes: BTreeMap<(Term, NodeId), NodeId>,
-    /// Whose disk has had a manifest, whatever has become of it since.
-    bound: BTreeSet<NodeId>,
+    /// Nodes that have ever stored a manifest durably.
+    manifest_holders: BTreeSet<NodeId>,
 }
 
 impl Cluster {
-    /// Some disk may have a manifest that it did not have before.
-    pub(super) fn note_bound(&mut self) {
-        let is_bound = |member: &&Member| {
+    pub(super) fn record_manifests(&mut self) {
+        let has_manifest = |member: &&Member| {
             let mut durable = member.records[..member.records_durable].iter();
             durable.any(|(head, _)| head.kind == RecordKind::Manifest)
         };
-        self.oracle.bound.extend(self.members.iter().filter(is_bound).map(|member| member.node));
+        self.oracle
+            .manifest_holders
+            .extend(self.members.iter().filter(has_manifest).map(|member| member.node));
     }
 
-    /// Nobody takes the cell for born before everybody whom it is born with has stored the manifest.
-    pub(super) fn check_birth(&mut self) {
-        self.note_bound();
-        for node in (1..=self.born).map(NodeId) {
-            assert!(self.oracle.bound.contains(&node), "born, and node {node} has not stored the manifest");
+    /// Bootstrap completes only after all initial members have stored the manifest.
+    pub(super) fn check_bootstrap(&mut self) {
+        self.record_manifests();
+        for node in (1..=self.initial_count).map(NodeId) {
+            assert!(
+                self.oracle.manifest_holders.contains(&node),
+                "bootstrapped before node {node} stored the manifest"
+            );
         }
     }
 
-    /// A read that joined a round sees everything that anybody had seen committed when it was asked for.
+    /// A read sees every entry that was committed before its round was requested.
     pub(super) fn check_round(&mut self, node: NodeId, raft: &Raft, round: RoundId) {
         assert!(raft.is_serving(), "only a serving leader's rounds are confirmed");
         self.oracle.rounds_confirmed += 1;
@@ -57,17 +60,17 @@ impl Cluster {
         }
     }
 
-    /// A leader has what was committed in earlier terms.
+    /// Leader Completeness: a leader has all entries committed in earlier terms.
     pub(super) fn check_completeness(&self, raft: &Raft) {
         let committed = self.oracle.committed.iter().zip(&self.oracle.committed_in);
         for (at, ((term, _), committed_in)) in committed.enumerate() {
             let index = LogIndex(at as u64 + 1);
-            let has_it = raft.log.term_at(index) == Some(*term);
-            assert!(has_it || *committed_in >= raft.term(), "leader completeness at {index}");
+            let has_entry = raft.log.term_at(index) == Some(*term);
+            assert!(has_entry || *committed_in >= raft.term(), "leader completeness at {index}");
         }
     }
 
-    /// What a leader takes for committed is on a majority of disks.
+    /// The leader's commit index is durable on a majority.
     pub(super) fn check_commit(&self, raft: &Raft) {
         let index = raft.committed();
         if index == LogIndex(0) {
@@ -75,18 +78,22 @@ impl Cluster {
         }
         let term = raft.log.term_at(index).unwrap();
         let at = usize::try_from(index.0 - 1).unwrap();
-        let has = |member: &&Member| member.disk_log.get(at).is_some_and(|entry| entry.0 == term);
+        let has_entry = |member: &&Member| member.disk_log.get(at).is_some_and(|entry| entry.0 == term);
         let voters = raft.membership();
         let is_voter = |member: &&Member| voters.is_voter(member.node);
-        let count = self.members.iter().filter(is_voter).filter(has).count();
+        let count = self.members.iter().filter(is_voter).filter(has_entry).count();
         assert!(count >= voters.majority(), "entry {index} is on {count} disks only");
     }
 
-    /// A vote and an acknowledgement promise what the disk has.
-    pub(super) fn check_promise(&mut self, from: NodeId, to: NodeId, message: &PeerMessage<'_>) {
+    /// Votes and acknowledgements are sent only for durable state.
+    pub(super) fn check_durability(&mut self, from: NodeId, to: NodeId, message: &PeerMessage<'_>) {
         let member = &self.members[usize::from(from.0) - 1];
         match message {
-            PeerMessage::VoteReply { ballot: Ballot::Real | Ballot::TakeOver, term, is_granted: true } => {
+            PeerMessage::VoteReply {
+                vote_kind: VoteKind::Vote | VoteKind::Transfer,
+                term,
+                is_granted: true,
+            } => {
                 let durable = member.records[..member.records_durable].iter();
                 let newest = durable.rev().find(|(head, _)| head.kind == RecordKind::HardState);
                 let vote = to.0.to_le_bytes().to_vec();
@@ -103,12 +110,12 @@ impl Cluster {
             PeerMessage::AppendReply { outcome: AppendOutcome::Conflict { .. }, .. } => {
                 self.oracle.conflicts += 1;
             }
-            PeerMessage::Vote { ballot: Ballot::TakeOver, .. } => self.oracle.handed_over += 1,
+            PeerMessage::Vote { vote_kind: VoteKind::Transfer, .. } => self.oracle.transfers += 1,
             _ => {}
         }
     }
 
-    /// Wherever two logs agree on an index and its term they agree on everything before.
+    /// Log Matching: logs that agree on an entry's index and term agree on all earlier entries.
     pub(super) fn check_logs_match(&self) {
         let rafts: Vec<&Raft> = self.members.iter().filter_map(|member| member.raft.as_ref()).collect();
         for (at, a) in rafts.iter().enumerate() {

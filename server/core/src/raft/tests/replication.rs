@@ -1,4 +1,4 @@
-//! How entries reach a majority, and what happens to those that did not.
+//! Tests of log replication, commit and ReadIndex rounds.
 
 use expect_test::expect;
 use lockstep_wire::peer::kind;
@@ -15,7 +15,7 @@ fn roles(cluster: &Cluster) -> (NodeId, Vec<NodeId>) {
 }
 
 #[test]
-fn entries_are_sent_before_the_own_disk_has_them_and_committed_by_a_majority_of_disks() {
+fn leader_replicates_in_parallel_with_its_own_write() {
     let mut cluster = Cluster::serving(3, 1);
     let (leader, followers) = roles(&cluster);
     cluster.member(leader.0).disk_delay = Span::from_ms(2);
@@ -96,11 +96,11 @@ fn conflicting_suffix_is_truncated_and_replaced() {
 }
 
 #[test]
-fn follower_acknowledges_replaced_entries_only_by_their_own_write() {
+fn replacement_entries_are_acknowledged_only_when_durable() {
     let mut cluster = Cluster::serving(5, 4);
     let (old, followers) = roles(&cluster);
     let follower = followers[3];
-    // Only one follower gets the old leader's entries, and its disk takes its time with them.
+    // Only one follower, with a slow disk, receives the old leader's entries.
     for peer in &followers[..3] {
         cluster.cut.insert((old, *peer));
         cluster.cut.insert((*peer, old));
@@ -142,7 +142,7 @@ fn follower_acknowledges_replaced_entries_only_by_their_own_write() {
 }
 
 #[test]
-fn new_leader_confirms_no_round_before_its_blank_entry_is_committed() {
+fn new_leader_confirms_no_round_before_noop_commits() {
     let mut cluster = Cluster::serving(3, 5);
     let (old, followers) = roles(&cluster);
     cluster.propose(old, b"granted");
@@ -157,14 +157,14 @@ fn new_leader_confirms_no_round_before_its_blank_entry_is_committed() {
     });
     let new = *followers.iter().find(|node| cluster.raft(node.0).is_leader()).unwrap();
     let before = cluster.oracle().rounds_confirmed;
-    assert!(cluster.ask_round(new, Urgency::Now).is_some());
+    assert!(cluster.request_round(new, Urgency::Now).is_some());
     cluster.run_for(Span::from_ms(300));
-    assert_eq!(cluster.oracle().rounds_confirmed, before, "everybody has answered; the read waits");
+    assert_eq!(cluster.oracle().rounds_confirmed, before, "the read must wait for the no-op entry");
     assert!(!cluster.raft(new.0).is_serving());
     cluster.muted.clear();
     cluster.run_for(Span::from_ms(700));
     assert_eq!(cluster.oracle().rounds_confirmed, before + 1);
-    assert!(cluster.member(new.0).applied >= 3, "the grant and the blank entry are applied");
+    assert!(cluster.member(new.0).applied >= 3, "the grant and the no-op entry are applied");
 }
 
 #[test]
@@ -172,18 +172,18 @@ fn rounds_batch_and_only_keep_alives_are_paced() {
     let mut cluster = Cluster::serving(3, 6);
     let (leader, _) = roles(&cluster);
     cluster.begin_trace();
-    cluster.has_beats_in_trace = true;
-    cluster.ask_round(leader, Urgency::Paced);
+    cluster.trace_heartbeats = true;
+    cluster.request_round(leader, Urgency::Paced);
     cluster.note("both of these join the second round");
-    cluster.ask_round(leader, Urgency::Now);
-    cluster.ask_round(leader, Urgency::Paced);
+    cluster.request_round(leader, Urgency::Now);
+    cluster.request_round(leader, Urgency::Paced);
     cluster.run_for(Span::from_ms(1));
-    cluster.ask_round(leader, Urgency::Now);
+    cluster.request_round(leader, Urgency::Now);
     cluster.run_for(Span::from_ms(1));
     cluster.note("keep-alives wait until 3 ms after the last round began, and share one");
-    cluster.ask_round(leader, Urgency::Paced);
+    cluster.request_round(leader, Urgency::Paced);
     cluster.run_for(Span::from_ms(1));
-    cluster.ask_round(leader, Urgency::Paced);
+    cluster.request_round(leader, Urgency::Paced);
     cluster.run_for(Span::from_ms(5));
     expect![[r#"
         62.6   1>2  beat term 1 round 1 committed 1
@@ -234,7 +234,7 @@ fn follower_far_behind_catches_up_from_the_leaders_disk() {
 }
 
 #[test]
-fn bytes_on_their_way_to_a_silent_follower_are_bounded() {
+fn in_flight_bytes_are_bounded() {
     let mut cluster = Cluster::serving(3, 8);
     let (leader, followers) = roles(&cluster);
     cluster.muted.insert((followers[0], kind::APPEND_REPLY));
@@ -269,7 +269,7 @@ fn lost_append_is_sent_again() {
 }
 
 #[test]
-fn directory_rolled_back_to_an_older_copy_is_reported_when_it_shows() {
+fn rolled_back_directory_is_reported() {
     let mut cluster = Cluster::serving(3, 10);
     let (leader, followers) = roles(&cluster);
     cluster.crash(followers[0]);
@@ -288,7 +288,7 @@ fn directory_rolled_back_to_an_older_copy_is_reported_when_it_shows() {
 
 #[test]
 fn entry_of_an_older_term_is_not_committed_by_counting() {
-    // Raft, figure 8: it would not be safe even on a majority of disks before the own term's entry is.
+    // Raft, figure 8: an old entry on a majority is not safe until an entry of the current term is too.
     let mut cluster = Cluster::serving(3, 11);
     let (leader, followers) = roles(&cluster);
     for node in &followers {
@@ -298,8 +298,8 @@ fn entry_of_an_older_term_is_not_committed_by_counting() {
     cluster.run_for(Span::from_ms(1));
     cluster.crash(leader);
     cluster.start_all();
-    // The log with more in it wins; the other disks confirm entry by entry.
-    cluster.run_until(Span::from_ms(5_000), "nobody serves", |cluster| {
+    // The longest log wins. The other disks confirm one entry at a time.
+    cluster.run_until(Span::from_ms(5_000), "no serving leader", |cluster| {
         let is_counted = cluster.nodes().iter().any(|node| cluster.raft(node.0).committed() == LogIndex(2));
         assert!(!is_counted, "the old entry was committed alone");
         cluster.serving_leader().is_some()
@@ -324,7 +324,7 @@ fn long_conflicting_suffix_is_found_in_few_messages() {
         cluster.propose(new, b"kept");
     }
     cluster.run_for(Span::from_ms(20));
-    // The next leader begins to look at its own end, far from where they part.
+    // The next leader starts probing at the end of its log, far from the divergence.
     let next = followers.into_iter().find(|node| *node != old).unwrap();
     cluster.step(new, |raft, now, fx| raft.transfer(next, now, fx));
     cluster.run_for(Span::from_ms(20));
@@ -339,24 +339,28 @@ fn long_conflicting_suffix_is_found_in_few_messages() {
 }
 
 #[test]
-fn a_leader_beats_as_often_as_the_most_impatient_member_needs() {
+fn heartbeat_adapts_to_shortest_election_timeout() {
     let mut cluster = Cluster::serving(3, 9);
     let (leader, followers) = roles(&cluster);
-    assert_eq!(cluster.raft(leader.0).heartbeat(), HEARTBEAT);
-    let link = |cluster: &mut Cluster, node: NodeId, patience: Span| {
+    assert_eq!(cluster.raft(leader.0).heartbeat_interval(), HEARTBEAT);
+    let link = |cluster: &mut Cluster, node: NodeId, election_timeout: Span| {
         cluster
             .step(leader, |raft, now, fx| {
                 raft.on_link_down(node, false, now);
-                raft.on_link_up(node, patience, now, fx);
-                raft.leading.heartbeat_at.since(now)
+                raft.on_link_up(node, election_timeout, now, fx);
+                raft.leadership.heartbeat_at.since(now)
             })
             .expect("the leader runs")
     };
     let next = link(&mut cluster, followers[0], Span::from_ms(80));
-    assert!(next <= Span::from_ms(8), "the next beat does not wait for the old pace: {next}");
-    assert_eq!(cluster.raft(leader.0).heartbeat(), Span::from_ms(8));
+    assert!(next <= Span::from_ms(8), "the next heartbeat must use the new interval: {next}");
+    assert_eq!(cluster.raft(leader.0).heartbeat_interval(), Span::from_ms(8));
     link(&mut cluster, followers[0], Span(0));
-    assert_eq!(cluster.raft(leader.0).heartbeat(), Span::from_ms(1), "there is a bound");
+    assert_eq!(
+        cluster.raft(leader.0).heartbeat_interval(),
+        Span::from_ms(1),
+        "the interval has a lower bound"
+    );
     link(&mut cluster, followers[0], ELECTION_MIN);
-    assert_eq!(cluster.raft(leader.0).heartbeat(), HEARTBEAT);
+    assert_eq!(cluster.raft(leader.0).heartbeat_interval(), HEARTBEAT);
 }

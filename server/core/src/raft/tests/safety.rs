@@ -1,5 +1,5 @@
-//! Random runs: loss, duplication, reordering, partitions, crashes and slow disks, then a healed network
-//! that has to make progress. The oracles of [`super::cluster`] watch every step.
+//! Randomized runs with message loss, duplication, reordering, partitions, crashes and slow disks. Safety is
+//! checked at every step, and liveness after healing.
 
 use lockstep_wire::NodeId;
 
@@ -8,36 +8,36 @@ use super::cluster::{Cluster, Faults};
 use crate::Span;
 
 #[test]
-fn no_run_breaks_an_invariant_and_every_healed_cell_makes_progress() {
-    let mut reached = Reached::default();
+fn random_runs_are_safe_and_live() {
+    let mut coverage = Coverage::default();
     for seed in 0..900 {
-        reached.add(&run(3, seed));
+        coverage.add(&run(3, seed));
     }
     for seed in 900..1_200 {
-        reached.add(&run(5, seed));
+        coverage.add(&run(5, seed));
     }
-    println!("{reached:?}");
-    let Reached { committed, leaders, rounds, truncations, conflicts, deposed, handed_over, log_reads } =
-        reached;
+    println!("{coverage:?}");
+    let Coverage { committed, leaders, rounds, truncations, conflicts, step_downs, transfers, log_reads } =
+        coverage;
     let least = committed.min(leaders).min(rounds).min(truncations).min(conflicts);
-    let least = least.min(deposed).min(handed_over).min(log_reads);
-    assert!(least > 100, "a rare branch was not reached: {reached:?}");
+    let least = least.min(step_downs).min(transfers).min(log_reads);
+    assert!(least > 100, "a rare branch was not reached: {coverage:?}");
 }
 
-/// Marks that prove that the runs got to the rare branches.
+/// Counters showing that the runs reached rare branches.
 #[derive(Clone, Copy, Debug, Default)]
-struct Reached {
+struct Coverage {
     committed: usize,
     leaders: usize,
     rounds: usize,
     truncations: usize,
     conflicts: usize,
-    deposed: usize,
-    handed_over: usize,
+    step_downs: usize,
+    transfers: usize,
     log_reads: usize,
 }
 
-impl Reached {
+impl Coverage {
     fn add(&mut self, cluster: &Cluster) {
         let oracle = cluster.oracle();
         self.committed += oracle.committed.len();
@@ -45,57 +45,57 @@ impl Reached {
         self.rounds += oracle.rounds_confirmed;
         self.truncations += oracle.truncations;
         self.conflicts += oracle.conflicts;
-        self.deposed += oracle.deposed;
-        self.handed_over += oracle.handed_over;
+        self.step_downs += oracle.step_downs;
+        self.transfers += oracle.transfers;
         self.log_reads += cluster.members.iter().map(|member| member.log_reads).sum::<usize>();
     }
 }
 
 fn run(count: u16, seed: u64) -> Cluster {
     let mut cluster = Cluster::new(count, seed);
-    // Now and then so little memory that followers are served from the disk.
+    // Some runs disable the cache, so that followers are served from disk.
     let has_small_cache = seed.is_multiple_of(3);
     cluster.cache_bytes_max = if has_small_cache { 0 } else { 1 << 20 };
     cluster.start_all();
     cluster.run_until_serving(Span::from_ms(5_000));
-    let percent = |cluster: &mut Cluster| cluster.random.below(12);
+    let percent = |cluster: &mut Cluster| cluster.rng.below(12);
     cluster.faults = Faults {
         drop: 1 + percent(&mut cluster),
         duplicate: percent(&mut cluster),
         delay: percent(&mut cluster),
     };
     for member in 0..usize::from(count) {
-        let slow = if cluster.random.is_percent(20) { 50_000_000 } else { 500_000 };
-        cluster.members[member].disk_delay = Span(50_000 + cluster.random.below(slow));
+        let slow = if cluster.rng.is_percent(20) { 50_000_000 } else { 500_000 };
+        cluster.members[member].disk_delay = Span(50_000 + cluster.rng.below(slow));
     }
-    for turn in 0..120 {
-        disturb(&mut cluster, count);
+    for step in 0..120 {
+        inject_fault(&mut cluster, count);
         for node in cluster.nodes() {
             if cluster.is_paused(node) {
                 continue;
             }
-            if cluster.random.is_percent(70) {
-                let mut payload = format!("{seed}.{turn}.{node}").into_bytes();
+            if cluster.rng.is_percent(70) {
+                let mut payload = format!("{seed}.{step}.{node}").into_bytes();
                 payload.resize(if has_small_cache { 9_000 } else { payload.len() }, b' ');
                 cluster.propose(node, &payload);
             }
-            if cluster.random.is_percent(40) {
-                let urgency = if cluster.random.is_percent(50) { Urgency::Now } else { Urgency::Paced };
-                cluster.ask_round(node, urgency);
+            if cluster.rng.is_percent(40) {
+                let urgency = if cluster.rng.is_percent(50) { Urgency::Now } else { Urgency::Paced };
+                cluster.request_round(node, urgency);
             }
         }
-        let span = Span(cluster.random.below(120_000_000));
+        let span = Span(cluster.rng.below(120_000_000));
         cluster.run_for(span);
     }
     cluster.check_logs_match();
-    heal_and_demand_progress(&mut cluster, seed);
+    heal_and_check_progress(&mut cluster, seed);
     cluster
 }
 
-fn disturb(cluster: &mut Cluster, count: u16) {
-    let pick = |cluster: &mut Cluster| NodeId(1 + u16::try_from(cluster.random.below(count.into())).unwrap());
+fn inject_fault(cluster: &mut Cluster, count: u16) {
+    let pick = |cluster: &mut Cluster| NodeId(1 + u16::try_from(cluster.rng.below(count.into())).unwrap());
     let (a, b) = (pick(cluster), pick(cluster));
-    match cluster.random.below(27) {
+    match cluster.rng.below(27) {
         0 | 1 if cluster.member(a.0).raft.is_some() => cluster.crash(a),
         2..=5 if cluster.member(a.0).raft.is_none() => cluster.start(a),
         6 => cluster.isolate(a),
@@ -112,14 +112,14 @@ fn disturb(cluster: &mut Cluster, count: u16) {
         17 => cluster.member(a.0).is_disk_stuck = true,
         18 | 19 => cluster.unstick_disk(a.0),
         20 | 21 => {
-            let pause = Span(cluster.random.below(3_000_000_000));
+            let pause = Span(cluster.rng.below(3_000_000_000));
             cluster.member(a.0).paused_until = cluster.now + pause;
         }
         _ => {}
     }
 }
 
-fn heal_and_demand_progress(cluster: &mut Cluster, seed: u64) {
+fn heal_and_check_progress(cluster: &mut Cluster, seed: u64) {
     cluster.faults = Faults::default();
     cluster.cut.clear();
     for node in cluster.nodes() {
@@ -138,7 +138,7 @@ fn heal_and_demand_progress(cluster: &mut Cluster, seed: u64) {
         }
     }
     cluster.run_for(Span::from_ms(10_000));
-    let leader = cluster.serving_leader().unwrap_or_else(|| panic!("seed {seed}: nobody serves"));
+    let leader = cluster.serving_leader().unwrap_or_else(|| panic!("seed {seed}: no serving leader"));
     let index = cluster.propose(leader, b"last").unwrap_or_else(|| panic!("seed {seed}: no proposal"));
     cluster.run_for(Span::from_ms(1_000));
     for node in cluster.nodes() {

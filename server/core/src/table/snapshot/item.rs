@@ -1,33 +1,32 @@
-//! The items of a snapshot as bytes: `put` and `read` of each, side by side.
+//! Encoding and decoding of individual snapshot items.
 //!
-//! Invariant: what is put is read back as it was, and no slot is put: records are named by ids and names. Deliberately
-//! absent: whether items agree with each other.
+//! Items refer to records by id or name, never by slab slot. The loader checks consistency between items.
 
 use std::num::NonZeroU64;
 
 use lockstep_wire::cursor::{Reader, Writer};
 use lockstep_wire::frame::LEVEL;
-use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, DATA_BYTES_MAX, NAME_BYTES_MAX, REQUEST_WINDOW_MAX};
+use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, REQUEST_WINDOW_MAX, VALUE_BYTES_MAX};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mode;
-use lockstep_wire::{DecodeError, Decoded, Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
+use lockstep_wire::{DecodeError, DecodeResult, Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
 
 use crate::members::Membership;
 use crate::table::digest;
 use crate::table::limits::Limits;
-use crate::table::outcome::Settled;
-use crate::table::record::{self, Hold, Kept, Lock, Session, Title, Wait};
-use crate::table::state::CellNumbers;
+use crate::table::outcome::FinalResult;
+use crate::table::record::{self, GrantInfo, Hold, Lock, Retained, Session, Wait};
+use crate::table::state::TableMeta;
 
-/// The length in front of an item, in bytes.
+/// Size of an item's length prefix.
 pub(super) const LENGTH_BYTES: usize = 4;
-/// The two numbers that a lock's item ends with.
-const FOLLOWERS_BYTES: usize = 2 * size_of::<u32>();
+/// Size of the hold and wait counts at the end of a lock item.
+const CLAIM_COUNTS_BYTES: usize = 2 * size_of::<u32>();
 
-/// What a snapshot begins with.
+/// The first item of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
-    pub(super) numbers: CellNumbers,
+    pub(super) meta: TableMeta,
     pub(super) digest: u64,
     /// [`Limits::fields`].
     pub(super) limits: [u32; Limits::FIELDS],
@@ -35,73 +34,71 @@ pub(super) struct Header {
     pub(super) locks: u32,
 }
 
-/// A lock without its holds and waits. [`read_followers`] tells how many there are.
+/// A lock without its holds and waits. See also [`read_claim_counts`].
 pub(super) struct LockHead<'a> {
     pub(super) name: &'a str,
-    pub(super) mark: Option<NonZeroU64>,
+    pub(super) promotion_seq: Option<NonZeroU64>,
     pub(super) holds: u32,
 }
 
-/// A hold.
 pub(super) struct HoldItem<'a> {
     pub(super) session: SessionId,
     pub(super) acquire_id: RequestId,
-    pub(super) content: u64,
+    pub(super) fingerprint: u64,
     pub(super) mode: Mode,
-    pub(super) title: Title,
-    pub(super) data: &'a [u8],
+    pub(super) grant_info: GrantInfo,
+    pub(super) value: &'a [u8],
     pub(super) is_seen: bool,
 }
 
-/// A wait.
 pub(super) struct WaitItem<'a> {
     pub(super) session: SessionId,
     pub(super) acquire_id: RequestId,
-    pub(super) content: u64,
+    pub(super) fingerprint: u64,
     pub(super) mode: Mode,
-    pub(super) data: &'a [u8],
+    pub(super) value: &'a [u8],
     pub(super) wait_ms: u32,
     pub(super) position: u32,
-    pub(super) since: LogIndex,
+    pub(super) enqueue_index: LogIndex,
     pub(super) since_ms: u64,
 }
 
-/// Puts an item behind its length.
+/// Appends a length-prefixed item.
 fn put_item(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>)) {
-    let at = out.len();
+    let start = out.len();
     out.put_u32(0);
     put(out);
-    let length = count(out.len() - at - LENGTH_BYTES);
-    out[at..at + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
+    let length = count(out.len() - start - LENGTH_BYTES);
+    out[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
 }
 
 fn count(len: usize) -> u32 {
-    u32::try_from(len).expect("the limits keep every count below 2^32")
+    u32::try_from(len).expect("counts fit in u32")
 }
 
 impl Header {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         put_item(out, |out| {
-            let at = out.len();
+            let start = out.len();
             out.put_u16(LEVEL.0);
-            out.put_u16(self.numbers.epoch.0);
-            out.put_u64(self.numbers.applied.0);
+            out.put_u16(self.meta.epoch.0);
+            out.put_u64(self.meta.applied.0);
             out.put_u64(self.digest);
-            out.put_u64(self.numbers.reap_places);
-            out.put_u64(self.numbers.mark_places);
-            out.put_bool(self.numbers.is_quiet);
-            out.put_u64(self.numbers.wall_ms);
+            out.put_u64(self.meta.last_reap_seq);
+            out.put_u64(self.meta.last_promotion_seq);
+            out.put_bool(self.meta.in_grace_period);
+            out.put_u64(self.meta.wall_ms);
             for field in self.limits {
                 out.put_u32(field);
             }
             out.put_u32(self.sessions);
             out.put_u32(self.locks);
-            let check = digest::bytes(&out[at..]);
-            out.put_u64(check);
+            let checksum = digest::bytes(&out[start..]);
+            out.put_u64(checksum);
         });
     }
 
-    pub(super) fn read(item: &[u8]) -> Decoded<Header> {
+    pub(super) fn read(item: &[u8]) -> DecodeResult<Header> {
         let reader = &mut Reader::new(item);
         let level = reader.u16("feature_level")?;
         if level != LEVEL.0 {
@@ -113,9 +110,9 @@ impl Header {
             return Err(DecodeError::Invalid("applied"));
         }
         let digest = reader.u64("digest")?;
-        let reap_places = reader.u64("reap_places")?;
-        let mark_places = reader.u64("mark_places")?;
-        let is_quiet = reader.bool("quiet")?;
+        let last_reap_seq = reader.u64("last_reap_seq")?;
+        let last_promotion_seq = reader.u64("last_promotion_seq")?;
+        let in_grace_period = reader.bool("grace_period")?;
         let wall_ms = reader.u64("wall_ms")?;
         let mut limits = [0; Limits::FIELDS];
         for field in &mut limits {
@@ -123,12 +120,12 @@ impl Header {
         }
         let (sessions, locks) = (reader.u32("sessions")?, reader.u32("locks")?);
         let hashed = &item[..item.len() - reader.remaining()];
-        if reader.u64("check")? != digest::bytes(hashed) {
-            return Err(DecodeError::Invalid("check"));
+        if reader.u64("checksum")? != digest::bytes(hashed) {
+            return Err(DecodeError::Invalid("checksum"));
         }
         reader.finish()?;
-        let numbers = CellNumbers { epoch, applied, reap_places, mark_places, is_quiet, wall_ms };
-        Ok(Header { numbers, digest, limits, sessions, locks })
+        let meta = TableMeta { epoch, applied, last_reap_seq, last_promotion_seq, in_grace_period, wall_ms };
+        Ok(Header { meta, digest, limits, sessions, locks })
     }
 }
 
@@ -140,7 +137,7 @@ pub(super) fn put_members(members: Option<&Membership>, out: &mut Vec<u8>) {
     });
 }
 
-pub(super) fn read_members(item: &[u8]) -> Decoded<Option<Membership>> {
+pub(super) fn read_members(item: &[u8]) -> DecodeResult<Option<Membership>> {
     if item.is_empty() {
         return Ok(None);
     }
@@ -161,30 +158,30 @@ pub(super) fn put_session(session: &Session, out: &mut Vec<u8>) {
         out.put_bool(!session.is_live());
         if let Some(reason) = session.ended {
             out.put_u8(reason as u8);
-            out.put_u64(session.reap_place);
+            out.put_u64(session.reap_seq);
         }
         out.put_u16(u16::try_from(session.gaps.len()).expect("the window is bounded"));
         for gap in &session.gaps {
             out.put_u64(gap.0);
         }
-        out.put_u32(count(session.kept.len()));
-        for kept in &session.kept {
-            put_kept(kept, out);
+        out.put_u32(count(session.retained.len()));
+        for retained in &session.retained {
+            put_retained(retained, out);
         }
     });
 }
 
-/// Reads a session, which has no claims yet.
-pub(super) fn read_session(item: &[u8]) -> Decoded<Session> {
+/// Decodes a session. Its claims are added later.
+pub(super) fn read_session(item: &[u8]) -> DecodeResult<Session> {
     let reader = &mut Reader::new(item);
     let id = SessionId(reader.u64("session")?);
     let client_id = reader.text(CLIENT_ID_BYTES_MAX, "client_id")?;
     let ttl_ms = reader.u32("ttl_ms")?;
-    let nonce = Nonce(reader.random("nonce")?);
+    let nonce = Nonce(reader.bytes16("nonce")?);
     let silence_ms = reader.u32("silence_ms")?;
     let highest = RequestId(reader.u64("highest")?);
-    let (ended, reap_place) = match reader.bool("ended")? {
-        true => (Some(EndReason::read(reader)?), reader.u64("reap_place")?),
+    let (ended, reap_seq) = match reader.bool("ended")? {
+        true => (Some(EndReason::read(reader)?), reader.u64("reap_seq")?),
         false => (None, 0),
     };
     let gaps_len = usize::from(reader.u16("gaps")?);
@@ -195,9 +192,9 @@ pub(super) fn read_session(item: &[u8]) -> Decoded<Session> {
     for _ in 0..gaps_len {
         gaps.push(RequestId(reader.u64("gaps")?));
     }
-    let mut kept = Vec::new();
+    let mut retained = Vec::new();
     for _ in 0..reader.u32("outcomes")? {
-        kept.push(read_kept(reader)?);
+        retained.push(read_retained(reader)?);
     }
     reader.finish()?;
     Ok(Session {
@@ -205,53 +202,55 @@ pub(super) fn read_session(item: &[u8]) -> Decoded<Session> {
         client_id: Box::from(client_id),
         ttl_ms,
         nonce,
-        identity: record::identity(id, client_id, ttl_ms, nonce),
+        identity_hash: record::identity_hash(id, client_id, ttl_ms, nonce),
         ended,
-        reap_place,
+        reap_seq,
         silence_ms,
         highest,
         gaps,
         claims: Vec::new(),
-        kept,
+        retained,
         waiting: 0,
         unseen: 0,
         copied_for: 0,
     })
 }
 
-fn put_kept(kept: &Kept, out: &mut Vec<u8>) {
-    out.put_u64(kept.id.0);
-    out.put_u64(kept.content);
-    let [kind, ..] = kept.settled.words();
-    out.put_u8(u8::try_from(kind).expect("there are few kinds"));
-    match kept.settled {
-        Settled::TimedOut | Settled::Cancelled | Settled::Done | Settled::StaleToken => {}
-        Settled::Lost { token, reason } => {
+fn put_retained(retained: &Retained, out: &mut Vec<u8>) {
+    out.put_u64(retained.id.0);
+    out.put_u64(retained.fingerprint);
+    let [kind, ..] = retained.result.words();
+    out.put_u8(u8::try_from(kind).expect("result kinds fit in u8"));
+    match retained.result {
+        FinalResult::TimedOut | FinalResult::Cancelled | FinalResult::Done | FinalResult::StaleToken => {}
+        FinalResult::Lost { token, reason } => {
             out.put_u64(token.0);
             out.put_u8(reason as u8);
         }
     }
 }
 
-fn read_kept(reader: &mut Reader<'_>) -> Decoded<Kept> {
+fn read_retained(reader: &mut Reader<'_>) -> DecodeResult<Retained> {
     let id = RequestId(reader.u64("outcome")?);
-    let content = reader.u64("content")?;
-    let settled = match reader.u8("kind")? {
-        1 => Settled::TimedOut,
-        2 => Settled::Cancelled,
-        3 => Settled::Lost { token: FencingToken(reader.u64("token")?), reason: EndReason::read(reader)? },
-        4 => Settled::Done,
-        5 => Settled::StaleToken,
+    let fingerprint = reader.u64("fingerprint")?;
+    let result = match reader.u8("kind")? {
+        1 => FinalResult::TimedOut,
+        2 => FinalResult::Cancelled,
+        3 => {
+            FinalResult::Lost { token: FencingToken(reader.u64("token")?), reason: EndReason::read(reader)? }
+        }
+        4 => FinalResult::Done,
+        5 => FinalResult::StaleToken,
         _ => return Err(DecodeError::Invalid("kind")),
     };
-    Ok(Kept { id, content, settled })
+    Ok(Retained { id, fingerprint, result })
 }
 
-/// The name is the lock's own, from wherever it is at hand.
+/// `name` must equal `lock.name`. The caller passes a copy that is already in the CPU cache.
 pub(super) fn put_lock_head(name: &str, lock: &Lock, out: &mut Vec<u8>) {
     put_item(out, |out| {
         out.put_bytes(name.as_bytes());
-        out.put_u64(lock.mark.map_or(0, NonZeroU64::get));
+        out.put_u64(lock.promotion_seq.map_or(0, NonZeroU64::get));
         out.put_u32(lock.holds.len());
         out.put_u32(lock.waits.len());
     });
@@ -259,21 +258,21 @@ pub(super) fn put_lock_head(name: &str, lock: &Lock, out: &mut Vec<u8>) {
 
 impl<'a> LockHead<'a> {
     #[inline]
-    pub(super) fn read(item: &'a [u8]) -> Decoded<LockHead<'a>> {
+    pub(super) fn read(item: &'a [u8]) -> DecodeResult<LockHead<'a>> {
         let reader = &mut Reader::new(item);
         let name = reader.text(NAME_BYTES_MAX, "name")?;
-        let mark = NonZeroU64::new(reader.u64("mark")?);
+        let promotion_seq = NonZeroU64::new(reader.u64("promotion_seq")?);
         let holds = reader.u32("holds")?;
         reader.u32("waits")?;
         reader.finish()?;
-        Ok(LockHead { name, mark, holds })
+        Ok(LockHead { name, promotion_seq, holds })
     }
 }
 
-/// How many holds and how many waits follow a lock: what its item ends with.
+/// Reads the hold and wait counts from the end of a lock item.
 #[inline]
-pub(super) fn read_followers(item: &[u8]) -> Decoded<(u32, u32)> {
-    let (_, end) = item.split_last_chunk::<FOLLOWERS_BYTES>().ok_or(DecodeError::Truncated("holds"))?;
+pub(super) fn read_claim_counts(item: &[u8]) -> DecodeResult<(u32, u32)> {
+    let (_, end) = item.split_last_chunk::<CLAIM_COUNTS_BYTES>().ok_or(DecodeError::Truncated("holds"))?;
     let reader = &mut Reader::new(end);
     Ok((reader.u32("holds")?, reader.u32("waits")?))
 }
@@ -282,33 +281,33 @@ pub(super) fn put_hold(hold: &Hold, out: &mut Vec<u8>) {
     put_item(out, |out| {
         out.put_u64(hold.session_id.0);
         out.put_u64(hold.acquire_id.0);
-        out.put_u64(hold.content);
+        out.put_u64(hold.fingerprint);
         hold.mode.put(out);
         out.put_u64(hold.token.0);
         out.put_u64(hold.fence.0);
         out.put_u16(hold.slot);
         out.put_u64(hold.since_ms);
-        out.put_bytes(&hold.data);
+        out.put_bytes(&hold.value);
         out.put_bool(hold.is_seen);
     });
 }
 
 impl<'a> HoldItem<'a> {
     #[inline]
-    pub(super) fn read(item: &'a [u8]) -> Decoded<HoldItem<'a>> {
+    pub(super) fn read(item: &'a [u8]) -> DecodeResult<HoldItem<'a>> {
         let reader = &mut Reader::new(item);
         let hold = HoldItem {
             session: SessionId(reader.u64("session")?),
             acquire_id: RequestId(reader.u64("acquire_id")?),
-            content: reader.u64("content")?,
+            fingerprint: reader.u64("fingerprint")?,
             mode: Mode::read(reader)?,
-            title: Title {
+            grant_info: GrantInfo {
                 token: FencingToken(reader.u64("token")?),
                 fence: FencingToken(reader.u64("fence")?),
                 slot: reader.u16("slot")?,
                 since_ms: reader.u64("since_ms")?,
             },
-            data: reader.bytes(DATA_BYTES_MAX, "data")?,
+            value: reader.bytes(VALUE_BYTES_MAX, "value")?,
             is_seen: reader.bool("seen")?,
         };
         reader.finish()?;
@@ -320,28 +319,28 @@ pub(super) fn put_wait(wait: &Wait, out: &mut Vec<u8>) {
     put_item(out, |out| {
         out.put_u64(wait.session_id.0);
         out.put_u64(wait.acquire_id.0);
-        out.put_u64(wait.content);
+        out.put_u64(wait.fingerprint);
         wait.mode.put(out);
-        out.put_bytes(&wait.data);
+        out.put_bytes(&wait.value);
         out.put_u32(wait.wait_ms);
         out.put_u32(wait.position);
-        out.put_u64(wait.since.0);
+        out.put_u64(wait.enqueue_index.0);
         out.put_u64(wait.since_ms);
     });
 }
 
 impl<'a> WaitItem<'a> {
-    pub(super) fn read(item: &'a [u8]) -> Decoded<WaitItem<'a>> {
+    pub(super) fn read(item: &'a [u8]) -> DecodeResult<WaitItem<'a>> {
         let reader = &mut Reader::new(item);
         let wait = WaitItem {
             session: SessionId(reader.u64("session")?),
             acquire_id: RequestId(reader.u64("acquire_id")?),
-            content: reader.u64("content")?,
+            fingerprint: reader.u64("fingerprint")?,
             mode: Mode::read(reader)?,
-            data: reader.bytes(DATA_BYTES_MAX, "data")?,
+            value: reader.bytes(VALUE_BYTES_MAX, "value")?,
             wait_ms: reader.u32("wait_ms")?,
             position: reader.u32("position")?,
-            since: LogIndex(reader.u64("since")?),
+            enqueue_index: LogIndex(reader.u64("enqueue_index")?),
             since_ms: reader.u64("since_ms")?,
         };
         reader.finish()?;

@@ -1,12 +1,11 @@
-//! The table that comes of a snapshot's bytes, as they arrive, in two stages: sessions with their claims, then locks with
-//! their holds and waits. The second follows the first piece by piece, so that whoever is in a hurry lets each have a
-//! processor.
+//! Streaming snapshot loader.
 //!
-//! Every record goes through the step of the table that adds it, so that indexes and digest come of what was read.
+//! Loading has two stages that read the same chunks and can be pipelined on two threads: first sessions and
+//! their claims, then locks with their holds and waits. Records are inserted through the normal mutators,
+//! which rebuild the indexes and the digest.
 //!
-//! Invariant: whatever the bytes are, nothing is allocated by a length that they claim, and the answer is a table or a typed
-//! error. A table that is given has the digest that the snapshot says, and its records name each other. Deliberately absent:
-//! where the bytes come from, and threads.
+//! Any input yields either a typed error or a consistent table with the digest given in the header. No
+//! allocation is sized by an unchecked length from the input.
 
 mod items;
 mod locks;
@@ -23,53 +22,53 @@ use crate::table::limits::Limits;
 use crate::table::record::SessionSlot;
 use crate::table::state::Table;
 
-/// Makes a table of a snapshot that comes in pieces.
+/// Builds a table from snapshot chunks.
 #[derive(Debug)]
 pub struct TableLoader {
     sessions: SessionLoader,
     locks: LockLoader,
-    /// Whose the holds and waits of a piece are.
-    claimants: Vec<SessionSlot>,
+    /// The owning session of each hold and wait in the current chunk.
+    owners: Vec<SessionSlot>,
     error: Option<SnapshotError>,
 }
 
-type Loaded<T> = Result<T, SnapshotError>;
+type LoadResult<T> = Result<T, SnapshotError>;
 
 impl TableLoader {
-    /// For the table of a cell with these limits.
+    /// Creates a loader for a cell with the given limits.
     ///
     /// # Panics
-    /// When the limits contradict each other.
+    /// Panics if the limits are inconsistent.
     pub fn new(limits: Limits) -> TableLoader {
-        TableLoader::of_stages(SessionLoader::new(limits), LockLoader::new(limits))
+        TableLoader::from_stages(SessionLoader::new(limits), LockLoader::new(limits))
     }
 
-    /// Of two stages that took the same bytes.
-    pub fn of_stages(sessions: SessionLoader, locks: LockLoader) -> TableLoader {
-        TableLoader { sessions, locks, claimants: Vec::new(), error: None }
+    /// Combines two stages that have consumed the same bytes.
+    pub fn from_stages(sessions: SessionLoader, locks: LockLoader) -> TableLoader {
+        TableLoader { sessions, locks, owners: Vec::new(), error: None }
     }
 
-    /// Takes the next bytes of the snapshot. Once it has failed, it fails alike for ever.
+    /// Consumes the next chunk.
     ///
     /// # Errors
-    /// When the bytes are not part of a snapshot.
+    /// Fails if the snapshot is invalid. All later calls return the same error.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.unless_failed(|loader| {
-            loader.claimants.clear();
-            loader.sessions.push(bytes, &mut loader.claimants)?;
-            loader.locks.push(bytes, &loader.claimants)
+            loader.owners.clear();
+            loader.sessions.push(bytes, &mut loader.owners)?;
+            loader.locks.push(bytes, &loader.owners)
         })
     }
 
-    /// The last entry that the state of the snapshot has, once the header has come.
+    /// Returns the snapshot's applied index, once the header has been read.
     pub fn applied(&self) -> Option<LogIndex> {
-        self.locks.header().map(|header| header.numbers.applied)
+        self.locks.header().map(|header| header.meta.applied)
     }
 
-    /// The table, when all bytes have come. Once it has been given, nothing is left here.
+    /// Moves the table out of the loader. Call this after the last chunk.
     ///
     /// # Errors
-    /// When they were refused, or are not a whole snapshot; then no more bytes are taken.
+    /// Fails if the snapshot is invalid or incomplete. All later calls return the same error.
     pub fn finish(&mut self) -> Result<Table, SnapshotError> {
         self.unless_failed(|loader| {
             let (table, recorded) = loader.locks.finish()?;
@@ -79,25 +78,26 @@ impl TableLoader {
                 table.forget_windows();
             }
             if recorded != loaded {
-                return Err(SnapshotError::OtherDigest { recorded, loaded });
+                return Err(SnapshotError::DigestMismatch { recorded, loaded });
             }
-            let nothing = unborn(table.limits);
-            Ok(std::mem::replace(table, nothing))
+            let empty = empty_table(table.limits);
+            Ok(std::mem::replace(table, empty))
         })
     }
 
-    /// Does the next step, unless one has failed.
-    fn unless_failed<T>(&mut self, step: impl FnOnce(&mut TableLoader) -> Loaded<T>) -> Loaded<T> {
+    /// Runs `step` unless an earlier step failed, and records its error.
+    fn unless_failed<T>(&mut self, step: impl FnOnce(&mut TableLoader) -> LoadResult<T>) -> LoadResult<T> {
         if let Some(error) = self.error {
             return Err(error);
         }
         step(self).inspect_err(|error| self.error = Some(*error))
     }
 
-    /// Frees a part of what has been loaded, when nothing is wanted of it any more; tells whether something is left. What
-    /// is left can be freed, and nothing else.
-    pub fn free_part(&mut self) -> bool {
-        self.sessions.free_part() | self.locks.free_part()
+    /// Frees a bounded part of an abandoned load. Returns `true` if more remains.
+    ///
+    /// After the first call, the loader may only be freed further or dropped.
+    pub fn free_slice(&mut self) -> bool {
+        self.sessions.free_slice() | self.locks.free_slice()
     }
 
     #[cfg(test)]
@@ -106,23 +106,22 @@ impl TableLoader {
     }
 }
 
-/// What is there before the header.
-fn unborn(limits: Limits) -> Table {
+/// A placeholder until the header has been read.
+fn empty_table(limits: Limits) -> Table {
     Table::new(Epoch(0), limits)
 }
 
-/// Begins the table that a header speaks of.
-fn begin(table: &mut Table, header: &Header) -> Loaded<()> {
+fn init_from_header(table: &mut Table, header: &Header) -> LoadResult<()> {
     let limits = table.limits;
     if header.limits != limits.fields() {
-        return Err(SnapshotError::OtherLimits);
+        return Err(SnapshotError::LimitsMismatch);
     }
     check(header.sessions <= limits.sessions_max, "sessions")?;
     check(header.locks <= limits.locks_max, "locks")?;
-    *table = Table::without_records(limits, header.numbers);
+    *table = Table::from_meta(limits, header.meta);
     Ok(())
 }
 
-fn check(is_so: bool, field: &'static str) -> Loaded<()> {
-    if is_so { Ok(()) } else { Err(SnapshotError::Contradiction(field)) }
+fn check(condition: bool, field: &'static str) -> LoadResult<()> {
+    if condition { Ok(()) } else { Err(SnapshotError::Inconsistent(field)) }
 }

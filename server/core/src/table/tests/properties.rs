@@ -1,6 +1,7 @@
-//! Random entries: whatever comes, in whatever order, the contract holds.
+//! Property tests over random sequences of entries.
 //!
-//! Few sessions, names and request ids, so that they meet; small limits, so that they bind.
+//! The tests use few sessions, names and request ids to force collisions, and small limits so that they are
+//! reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,30 +11,30 @@ use lockstep_wire::request::{Acquire, Mode, Mutation};
 use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, Rows, SessionId};
 use proptest::prelude::*;
 
-use super::invariants::assert_coherent;
-use crate::table::{Answer, Limits, Outcome, Outcomes, Table};
+use super::invariants::assert_invariants;
+use crate::table::{Limits, Outcome, Outcomes, Response, Table};
 
 const NAMES: [&str; 3] = ["/ls/t/a", "/ls/t/a1", "/ls/t/a/1"];
 const EPOCH: Epoch = Epoch(3);
 
-/// One random entry; numbers are reduced to what exists.
+/// One random entry. Indexes wrap around the existing sessions, names and claims.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Open { nonce: u8 },
-    Acquire { who: u8, id: Id, name: u8, data: u8, permits: u16, wait_ms: u32, seen: Vec<u8> },
-    SetData { who: u8, id: Id, back: u8, data: u8 },
-    Release { who: u8, id: Id, of: u8, is_stale: bool },
-    Cancel { who: u8, id: Id, back: u8 },
-    CancelWait { who: u8, back: u8 },
-    End { who: Vec<u8>, is_closed: bool },
-    Silent { who: u8, ms: u32 },
-    Returned { who: u8 },
+    Acquire { client: u8, id: Id, name: u8, value: u8, permits: u16, wait_ms: u32, seen: Vec<u8> },
+    SetValue { client: u8, id: Id, back: u8, value: u8 },
+    Release { client: u8, id: Id, claim_index: u8, is_stale: bool },
+    Cancel { client: u8, id: Id, back: u8 },
+    CancelWait { client: u8, back: u8 },
+    End { client: Vec<u8>, is_closed: bool },
+    Silent { client: u8, ms: u32 },
+    Returned { client: u8 },
     Reap,
-    Blank,
-    EndQuiet,
+    Noop,
+    EndGracePeriod,
 }
 
-/// Which request id: one of a step ahead, or one from the past.
+/// A request id relative to the session's next id.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Id {
     Ahead(u8),
@@ -56,22 +57,22 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
     );
     prop_oneof![
         2 => (0u8..8).prop_map(|nonce| Step::Open { nonce }),
-        14 => acquire.prop_map(|(who, id, name, data, permits, wait_ms, seen)| Step::Acquire {
-            who, id, name, data, permits, wait_ms, seen,
+        14 => acquire.prop_map(|(client, id, name, value, permits, wait_ms, seen)| Step::Acquire {
+            client, id, name, value, permits, wait_ms, seen,
         }),
         5 => (any::<u8>(), id(), any::<u8>(), prop::bool::weighted(0.1))
-            .prop_map(|(who, id, of, is_stale)| Step::Release { who, id, of, is_stale }),
-        2 => (any::<u8>(), id(), 0u8..6).prop_map(|(who, id, back)| Step::Cancel { who, id, back }),
+            .prop_map(|(client, id, claim_index, is_stale)| Step::Release { client, id, claim_index, is_stale }),
+        2 => (any::<u8>(), id(), 0u8..6).prop_map(|(client, id, back)| Step::Cancel { client, id, back }),
         2 => (any::<u8>(), id(), 0u8..6, any::<u8>())
-            .prop_map(|(who, id, back, data)| Step::SetData { who, id, back, data }),
-        1 => (any::<u8>(), 0u8..6).prop_map(|(who, back)| Step::CancelWait { who, back }),
+            .prop_map(|(client, id, back, value)| Step::SetValue { client, id, back, value }),
+        1 => (any::<u8>(), 0u8..6).prop_map(|(client, back)| Step::CancelWait { client, back }),
         1 => (prop::collection::vec(any::<u8>(), 1..4), any::<bool>())
-            .prop_map(|(who, is_closed)| Step::End { who, is_closed }),
-        1 => (any::<u8>(), 0u32..4_000).prop_map(|(who, ms)| Step::Silent { who, ms }),
-        1 => any::<u8>().prop_map(|who| Step::Returned { who }),
+            .prop_map(|(client, is_closed)| Step::End { client, is_closed }),
+        1 => (any::<u8>(), 0u32..4_000).prop_map(|(client, ms)| Step::Silent { client, ms }),
+        1 => any::<u8>().prop_map(|client| Step::Returned { client }),
         2 => Just(Step::Reap),
-        1 => Just(Step::Blank),
-        1 => Just(Step::EndQuiet),
+        1 => Just(Step::Noop),
+        1 => Just(Step::EndGracePeriod),
     ]
 }
 
@@ -88,30 +89,29 @@ pub(super) fn limits() -> impl Strategy<Value = Limits> {
     })
 }
 
-/// A table, and what an observer of its outcomes knows.
-pub(super) struct Run {
+/// A table and the history observed through its outcomes.
+pub(super) struct Harness {
     pub(super) table: Table,
     sessions: Vec<SessionId>,
-    /// The greatest token of every name.
+    /// Highest token per lock.
     tokens: BTreeMap<&'static str, FencingToken>,
-    /// The greatest token of every name that was not granted to a sharer.
+    /// Highest token of a non-shared grant per lock.
     exclusive: BTreeMap<&'static str, FencingToken>,
-    /// Acquires whose cancel was answered `OK`.
+    /// Acquires whose cancel returned `OK`.
     cancelled: BTreeSet<(SessionId, RequestId)>,
-    /// Every entry.
     pub(super) log: Vec<Applied>,
 }
 
-/// An entry, and what came of it.
+/// An applied entry and its results.
 pub(super) struct Applied {
     pub(super) payload: Vec<u8>,
     pub(super) outcomes: Outcomes,
     pub(super) digest: u64,
 }
 
-impl Run {
-    pub(super) fn new(limits: Limits) -> Run {
-        Run {
+impl Harness {
+    pub(super) fn new(limits: Limits) -> Harness {
+        Harness {
             table: Table::new(EPOCH, limits),
             sessions: Vec::new(),
             tokens: BTreeMap::new(),
@@ -121,10 +121,10 @@ impl Run {
         }
     }
 
-    fn session(&self, who: u8) -> SessionId {
+    fn session(&self, client: u8) -> SessionId {
         match self.sessions.len() {
             0 => SessionId(0),
-            len => self.sessions[usize::from(who) % len],
+            len => self.sessions[usize::from(client) % len],
         }
     }
 
@@ -147,8 +147,8 @@ impl Run {
                 let (client_id, nonce) = ("client", Nonce([*nonce; 16]));
                 self.apply(&Command::OpenSession { client_id, ttl_ms: 5_000, nonce });
             }
-            Step::Acquire { who, id, name, data, permits, wait_ms, seen } => {
-                let session = self.session(*who);
+            Step::Acquire { client, id, name, value, permits, wait_ms, seen } => {
+                let session = self.session(*client);
                 let next = self.next_id(session);
                 let seen: Vec<RequestId> =
                     seen.iter().map(|back| RequestId(next.saturating_sub(u64::from(*back)))).collect();
@@ -158,109 +158,113 @@ impl Run {
                         request_id: self.request_id(session, *id),
                         seen: Rows::Slice(&seen),
                     },
-                    mode: Mode::of_permits(*permits),
+                    mode: Mode::from_permits(*permits),
                     wait_ms: *wait_ms,
                     lock_delay_ms: 0,
                     max_hold_ms: 0,
                     name: NAMES[usize::from(*name) % NAMES.len()],
-                    data: &[*data],
+                    value: &[*value],
                 }));
             }
-            Step::Release { who, id, of, is_stale } => {
-                let session = self.session(*who);
+            Step::Release { client, id, claim_index, is_stale } => {
+                let session = self.session(*client);
                 let claims: Vec<_> =
                     self.table.session(session).into_iter().flat_map(|session| session.claims()).collect();
                 if claims.is_empty() {
                     return;
                 }
-                let claim = claims[usize::from(*of) % claims.len()];
+                let claim = claims[usize::from(*claim_index) % claims.len()];
                 let (acquire_id, name) = (claim.acquire_id, claim.name.to_owned());
                 let token = FencingToken(claim.token.0 + u64::from(*is_stale));
                 let mutation = Mutation { session, request_id: self.request_id(session, *id), seen: no_ids };
                 self.request(&Command::Release { mutation, acquire_id, name: &name, token });
             }
-            Step::Cancel { who, id, back } => {
-                let session = self.session(*who);
+            Step::Cancel { client, id, back } => {
+                let session = self.session(*client);
                 let acquire_id = RequestId(self.next_id(session).saturating_sub(u64::from(*back)));
                 let mutation = Mutation { session, request_id: self.request_id(session, *id), seen: no_ids };
                 self.request(&Command::Cancel { mutation, acquire_id });
             }
-            Step::SetData { who, id, back, data } => {
-                let session = self.session(*who);
+            Step::SetValue { client, id, back, value } => {
+                let session = self.session(*client);
                 let acquire_id = RequestId(self.next_id(session).saturating_sub(u64::from(*back)));
                 let mutation = Mutation { session, request_id: self.request_id(session, *id), seen: no_ids };
-                self.request(&Command::SetData { mutation, acquire_id, data: &[*data] });
+                self.request(&Command::SetValue { mutation, acquire_id, value: &[*value] });
             }
-            Step::CancelWait { who, back } => {
-                let session = self.session(*who);
+            Step::CancelWait { client, back } => {
+                let session = self.session(*client);
                 let acquire_id = RequestId(self.next_id(session).saturating_sub(u64::from(*back)));
                 self.apply(&Command::CancelWait { session, acquire_id });
             }
-            Step::End { who, is_closed } => {
+            Step::End { client, is_closed } => {
                 let reason = if *is_closed { EndReason::Closed } else { EndReason::Expired };
-                let ids: Vec<SessionId> = who.iter().map(|who| self.session(*who)).collect();
+                let ids: Vec<SessionId> = client.iter().map(|client| self.session(*client)).collect();
                 self.apply(&Command::EndSessions { reason, sessions: Rows::Slice(&ids) });
             }
-            Step::Silent { who, ms } => {
-                let silences = [Silence { session: self.session(*who), ms: *ms }];
+            Step::Silent { client, ms } => {
+                let silences = [Silence { session: self.session(*client), ms: *ms }];
                 self.apply(&Command::SessionsSilent { silences: Rows::Slice(&silences) });
             }
-            Step::Returned { who } => {
-                let sessions = [self.session(*who)];
+            Step::Returned { client } => {
+                let sessions = [self.session(*client)];
                 self.apply(&Command::SessionsReturned { sessions: Rows::Slice(&sessions) });
             }
             Step::Reap => drop(self.apply(&Command::Reap)),
-            Step::Blank => drop(self.apply(&Command::Blank)),
-            Step::EndQuiet => drop(self.apply(&Command::EndQuiet)),
+            Step::Noop => drop(self.apply(&Command::Noop)),
+            Step::EndGracePeriod => drop(self.apply(&Command::EndGracePeriod)),
         }
     }
 
-    /// Goes on with what the cell is restored to under the next epoch. Its sessions are still asked for.
+    /// Restores the table under the next epoch. Later steps still use the old sessions too.
     pub(super) fn restore(&mut self) {
         let epoch = Epoch(self.table.epoch().0 + 1);
-        self.table = self.table.restored(epoch).expect("the epoch is above");
-        assert_coherent(&self.table);
+        self.table = self.table.restored(epoch).expect("the epoch is greater");
+        assert_invariants(&self.table);
         self.cancelled.clear();
         self.log.clear();
     }
 
-    /// Applies a request twice: what was foreseen is answered, and the retry changes nothing.
+    /// Applies a request twice. Checks that `replay` predicts the response and that the retry has no effect.
     fn request(&mut self, command: &Command<'_>) {
-        let foreseen = self.table.replay(command);
-        let answer = self.own_answer(command);
-        if let (Some(foreseen), false) = (foreseen, has_seen(command)) {
-            assert_eq!(answer, foreseen, "a retry is answered without an entry as with one");
+        let predicted = self.table.replay(command);
+        let response = self.apply_request(command);
+        if let (Some(predicted), false) = (predicted, has_seen(command)) {
+            assert_eq!(response, predicted, "replay and apply must agree");
         }
         let digest = self.table.digest();
-        let (foreseen, again) = (self.table.replay(command), self.own_answer(command));
-        let is_refused = matches!(answer, Answer::Limit(_) | Answer::Invalid(_) | Answer::Unsupported(_));
-        if !is_refused {
-            assert_eq!(foreseen, Some(again), "what was consumed is a retry");
-            assert!(is_repeat(answer, again), "{answer:?} became {again:?} at {command:?}");
+        let (predicted, retried) = (self.table.replay(command), self.apply_request(command));
+        let is_rejected =
+            matches!(response, Response::Limit(_) | Response::Invalid(_) | Response::Unsupported(_));
+        if !is_rejected {
+            assert_eq!(predicted, Some(retried), "a consumed request id must be replayed");
+            assert!(
+                is_valid_retry_response(response, retried),
+                "{response:?} became {retried:?} at {command:?}"
+            );
         }
         assert_eq!(self.table.digest(), digest, "a retry changes nothing");
     }
 
-    fn own_answer(&mut self, command: &Command<'_>) -> Answer {
+    fn apply_request(&mut self, command: &Command<'_>) -> Response {
         let (own_session, own_id) = match command {
             Command::Acquire(acquire) => (acquire.mutation.session, acquire.mutation.request_id),
             Command::Cancel { mutation, .. }
             | Command::Release { mutation, .. }
-            | Command::SetData { mutation, .. } => (mutation.session, mutation.request_id),
+            | Command::SetValue { mutation, .. } => (mutation.session, mutation.request_id),
             other => panic!("{other:?} is not a request"),
         };
         let out = self.apply(command);
         let own = out.iter().find_map(|outcome| match outcome {
-            Outcome::Reply { session, request_id, answer } => {
-                (*session == own_session && *request_id == own_id).then_some(*answer)
+            Outcome::Reply { session, request_id, response } => {
+                (*session == own_session && *request_id == own_id).then_some(*response)
             }
             _ => None,
         });
-        let answer = own.expect("every request is answered by its entry");
-        if let (Command::Cancel { acquire_id, .. }, Answer::Done) = (command, answer) {
+        let response = own.expect("every request gets a response");
+        if let (Command::Cancel { acquire_id, .. }, Response::Done) = (command, response) {
             self.cancelled.insert((own_session, *acquire_id));
         }
-        answer
+        response
     }
 
     fn apply(&mut self, command: &Command<'_>) -> Outcomes {
@@ -268,21 +272,22 @@ impl Run {
             NAMES.iter().map(|name| (*name, self.waiting(name))).collect();
         let mut payload = Vec::new();
         command.encode(&mut payload);
-        let command = Command::decode(&payload).expect("what was encoded decodes");
-        // Only large tables are looked ahead of in earnest. What it finds may be there no more, or not yet.
+        let command = Command::decode(&payload).expect("the command round-trips");
+        // Production code prefetches only for large tables. Exercise it here, including on records that no
+        // longer exist or do not exist yet.
         let before = self.log.iter().rev().map(|applied| &applied.payload[..]);
-        self.table.look_ahead(std::iter::once(&payload[..]).chain(before));
+        self.table.prefetch(std::iter::once(&payload[..]).chain(before));
         let mut out = Vec::new();
         self.table.apply(self.table.applied().next(), &command, &mut out);
-        assert_coherent(&self.table);
+        assert_invariants(&self.table);
         let (outcomes, digest) = (out.clone(), self.table.digest());
         for outcome in &out {
             match outcome {
                 Outcome::Opened { session, is_new: true, .. } => self.sessions.push(*session),
-                Outcome::Reply { session, request_id, answer: Answer::Granted(grant) }
+                Outcome::Reply { session, request_id, response: Response::Granted(grant) }
                     if grant.token.0 == self.table.revision().0 =>
                 {
-                    assert!(!self.table.is_quiet(), "nothing is granted while the cell is quiet");
+                    assert!(!self.table.in_grace_period(), "lock granted during the grace period");
                     self.observe_grant(*session, *request_id, grant.token, grant.fence, &waiting);
                 }
                 _ => {}
@@ -291,10 +296,13 @@ impl Run {
         self.observe_tokens();
         for (session, acquire_id) in &self.cancelled {
             let mut claims = self.table.session(*session).into_iter().flat_map(|session| session.claims());
-            assert!(claims.all(|claim| claim.acquire_id != *acquire_id), "what was cancelled stays so");
+            assert!(
+                claims.all(|claim| claim.acquire_id != *acquire_id),
+                "cancelled acquire still has a claim"
+            );
         }
         let is_needed = out.last() == Some(&Outcome::ReapNeeded);
-        assert_eq!(is_needed, self.table.needs_reaping(), "what is left over is told");
+        assert_eq!(is_needed, self.table.needs_reaping(), "ReapNeeded must match needs_reaping");
         self.log.push(Applied { payload, outcomes, digest });
         out
     }
@@ -303,8 +311,8 @@ impl Run {
         self.table.lock(name).waiters().map(|waiter| (waiter.session, waiter.acquire_id)).collect()
     }
 
-    /// A grant by this entry: its token is the greatest so far, its fence is above every exclusive one before, and
-    /// nobody who was ahead of it in line is still waiting.
+    /// Checks a new grant: its token is the highest so far, its fence exceeds all earlier non-shared tokens,
+    /// and it overtook no waiter.
     fn observe_grant(
         &mut self,
         session: SessionId,
@@ -313,9 +321,10 @@ impl Run {
         fence: FencingToken,
         waiting: &BTreeMap<&str, Vec<(SessionId, RequestId)>>,
     ) {
-        let reading = self.table.session(session).expect("nobody is granted and ended in one entry");
-        let claim = reading.claims().find(|claim| claim.acquire_id == acquire_id).expect("a grant is a hold");
-        let name = NAMES.into_iter().find(|name| *name == claim.name).expect("the name is one of ours");
+        let session_ref = self.table.session(session).expect("the granted session is live");
+        let claim =
+            session_ref.claims().find(|claim| claim.acquire_id == acquire_id).expect("a grant is a hold");
+        let name = NAMES.into_iter().find(|name| *name == claim.name).expect("the name is in NAMES");
         assert_eq!((claim.token, claim.fence), (token, fence));
         let greatest = self.tokens.get(name).copied().unwrap_or_default();
         assert!(token > greatest, "{name} was granted {greatest} before {token}");
@@ -323,9 +332,9 @@ impl Run {
         assert!(fence > exclusive, "{name}: fence {fence} is not above {exclusive}");
         let before = &waiting[name];
         let ahead = before.iter().take_while(|waiter| **waiter != (session, acquire_id));
-        let still = self.waiting(name);
+        let still_waiting = self.waiting(name);
         for waiter in ahead {
-            assert!(!still.contains(waiter), "{waiter:?} was passed by {session}.{acquire_id}");
+            assert!(!still_waiting.contains(waiter), "{waiter:?} was overtaken by {session}.{acquire_id}");
         }
     }
 
@@ -341,8 +350,8 @@ impl Run {
         }
     }
 
-    /// Reaps to the end, then ends everybody: nothing is left.
-    fn wind_up(&mut self) {
+    /// Expires and reaps all sessions, then checks that the table is empty.
+    fn expire_and_reap_all(&mut self) {
         let sessions = self.sessions.clone();
         self.apply(&Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(&sessions) });
         for name in NAMES {
@@ -354,7 +363,7 @@ impl Run {
             }
             self.apply(&Command::Reap);
         }
-        assert!(!self.table.needs_reaping(), "reaping comes to its end");
+        assert!(!self.table.needs_reaping(), "reaping did not terminate");
         assert_eq!((self.table.sessions_len(), self.table.locks_len()), (0, 0), "nothing is left");
     }
 }
@@ -363,11 +372,10 @@ fn has_seen(command: &Command<'_>) -> bool {
     matches!(command, Command::Acquire(acquire) if !acquire.mutation.seen.is_empty())
 }
 
-/// Whether the second answer is what a retry of a request with the first may be told.
-fn is_repeat(first: Answer, again: Answer) -> bool {
-    match (first, again) {
-        (Answer::Done | Answer::StaleToken, Answer::StaleRequest) => true,
-        _ => first == again,
+fn is_valid_retry_response(first: Response, retried: Response) -> bool {
+    match (first, retried) {
+        (Response::Done | Response::StaleToken, Response::StaleRequest) => true,
+        _ => first == retried,
     }
 }
 
@@ -375,36 +383,36 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_random_history_keeps_the_contract(
+    fn random_histories_preserve_invariants(
         limits in limits(),
         steps in prop::collection::vec(step(), 1..150),
     ) {
-        let mut run = Run::new(limits);
+        let mut harness = Harness::new(limits);
         for nonce in 0..3 {
-            run.step(&Step::Open { nonce });
+            harness.step(&Step::Open { nonce });
         }
-        steps.iter().for_each(|step| run.step(step));
-        run.wind_up();
+        steps.iter().for_each(|step| harness.step(step));
+        harness.expire_and_reap_all();
     }
 
     #[test]
-    fn a_restored_cell_keeps_the_contract_with_the_old_ones_tokens_and_sessions(
+    fn invariants_hold_across_restore(
         limits in limits(),
         before in prop::collection::vec(step(), 1..80),
         after in prop::collection::vec(step(), 1..150),
     ) {
-        let mut run = Run::new(limits);
-        before.iter().for_each(|step| run.step(step));
-        run.restore();
-        for session in run.sessions.clone() {
-            prop_assert_eq!(run.table.session(session).err(), Some(Answer::SessionExpired));
+        let mut harness = Harness::new(limits);
+        before.iter().for_each(|step| harness.step(step));
+        harness.restore();
+        for session in harness.sessions.clone() {
+            prop_assert_eq!(harness.table.session(session).err(), Some(Response::SessionExpired));
         }
         for nonce in 0..3 {
-            run.step(&Step::Open { nonce });
+            harness.step(&Step::Open { nonce });
         }
-        after.iter().for_each(|step| run.step(step));
-        run.step(&Step::EndQuiet);
-        run.wind_up();
+        after.iter().for_each(|step| harness.step(step));
+        harness.step(&Step::EndGracePeriod);
+        harness.expire_and_reap_all();
     }
 
     #[test]
@@ -412,8 +420,8 @@ proptest! {
         limits in limits(),
         steps in prop::collection::vec(step(), 1..80),
     ) {
-        let mut one = Run::new(limits);
-        let mut other = Run::new(limits);
+        let mut one = Harness::new(limits);
+        let mut other = Harness::new(limits);
         for step in &steps {
             one.step(step);
             other.step(step);
@@ -422,31 +430,31 @@ proptest! {
     }
 
     #[test]
-    fn walks_in_pieces_visit_every_live_session_and_wait_once(
+    fn scans_visit_each_live_session_and_wait_once(
         limits in limits(),
         steps in prop::collection::vec(step(), 1..80),
-        piece in 1u32..4,
+        slots_max in 1u32..4,
     ) {
-        let mut run = Run::new(limits);
-        steps.iter().for_each(|step| run.step(step));
+        let mut harness = Harness::new(limits);
+        steps.iter().for_each(|step| harness.step(step));
         let (mut sessions, mut waits, mut cursor) = (Vec::new(), Vec::new(), Some(0));
         while let Some(from) = cursor {
-            cursor = run.table.walk_sessions(from, piece, |step| sessions.push((step.session, step.slot)));
+            cursor = harness.table.scan_sessions(from, slots_max, |step| sessions.push((step.session, step.slot)));
         }
         cursor = Some(0);
         while let Some(from) = cursor {
-            cursor = run.table.walk_waits(from, piece, |step| waits.push((step.session, step.acquire_id)));
+            cursor = harness.table.scan_waits(from, slots_max, |step| waits.push((step.session, step.acquire_id)));
         }
         for (session, slot) in &sessions {
-            prop_assert_eq!(run.table.slot_of(*session), Some(*slot));
+            prop_assert_eq!(harness.table.slot_of(*session), Some(*slot));
         }
         let mut live: Vec<SessionId> =
-            run.sessions.iter().copied().filter(|id| run.table.session(*id).is_ok()).collect();
+            harness.sessions.iter().copied().filter(|id| harness.table.session(*id).is_ok()).collect();
         let mut visited: Vec<SessionId> = sessions.into_iter().map(|(session, _)| session).collect();
         live.sort();
         visited.sort();
         prop_assert_eq!(visited, live);
-        let mut waiting: Vec<_> = NAMES.iter().flat_map(|name| run.waiting(name)).collect();
+        let mut waiting: Vec<_> = NAMES.iter().flat_map(|name| harness.waiting(name)).collect();
         waiting.sort();
         waits.sort();
         prop_assert_eq!(waits, waiting);
@@ -454,9 +462,9 @@ proptest! {
 }
 
 #[test]
-#[should_panic(expected = "comes after")]
-fn an_entry_is_not_applied_twice() {
+#[should_panic(expected = "applied out of order")]
+fn applying_an_entry_twice_panics() {
     let mut table = Table::new(EPOCH, Limits::default());
-    table.apply(LogIndex(1), &Command::Blank, &mut Vec::new());
-    table.apply(LogIndex(1), &Command::Blank, &mut Vec::new());
+    table.apply(LogIndex(1), &Command::Noop, &mut Vec::new());
+    table.apply(LogIndex(1), &Command::Noop, &mut Vec::new());
 }

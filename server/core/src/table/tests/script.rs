@@ -1,9 +1,13 @@
-//! Interaction scripts: one entry or reading a line, and under it what came of it.
+//! A script interpreter for table tests. The trace echoes each line, followed by its results.
 //!
-//! `open A`, `A acquire 1 job x wait=9 seen=1,2`, `A release 2 of=1 job token=3`, `A cancel 2 of=1`, `A data 2 of=1 data=new`,
-//! `timeout A 1`, `expire A B`, `close A`, `end A`, `revoke A 1 job`, `clock 5000`, `reap`, `end-quiet`, `get job`, `check job 3`, `session A`, `replay <request>`. Every
-//! line but the readings is an entry; the first has index 1, and with epoch 0 an index is a token. `restore 1` goes on
-//! with what the table is restored to under epoch 1.
+//! - Requests: `A acquire 1 job x wait=9 seen=1,2`, `A release 2 of=1 job token=3`, `A cancel 2 of=1`, `A
+//!   set-value 2 of=1 value=new`.
+//! - Other entries: `open A`, `timeout A 1`, `expire A B`, `close A`, `end A`, `revoke A 1 job`, `silent 700
+//!   A`, `returned A`, `clock 5000`, `reap`, `noop`, `end-grace`.
+//! - Reads: `get job`, `check job 3`, `session A`, `replay <request>`.
+//! - `restore 1` restores the table under epoch 1.
+//!
+//! The first entry has index 1. In epoch 0, a token equals the index of the granting entry.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -13,24 +17,24 @@ use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
 use lockstep_wire::{Epoch, FencingToken, Nonce, RequestId, Rows, SessionId};
 
-use super::invariants::assert_coherent;
-use crate::table::{Answer, LimitKind, Limits, Outcome, Table};
+use super::invariants::assert_invariants;
+use crate::table::{LimitKind, Limits, Outcome, Response, Table};
 
-/// A table and the names that a script has given its sessions.
+/// A table and the script's names for its sessions.
 pub(super) struct Script {
     pub(super) table: Table,
     sessions: BTreeMap<String, SessionId>,
     pub(super) trace: String,
 }
 
-/// Runs a script on a new table and gives its trace.
+/// Runs a script on a new table and returns the trace.
 pub(super) fn run(limits: Limits, script: &str) -> String {
     let mut run = Script::new(limits);
     run.lines(script);
     run.trace
 }
 
-/// The words of a line, and its `key=value` options by key.
+/// A line split into words and `key=value` options.
 struct Line<'a> {
     words: Vec<&'a str>,
     options: BTreeMap<&'a str, &'a str>,
@@ -71,7 +75,7 @@ impl Script {
     pub(super) fn lines(&mut self, script: &str) {
         for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
             self.line(line);
-            assert_coherent(&self.table);
+            assert_invariants(&self.table);
         }
     }
 
@@ -85,8 +89,9 @@ impl Script {
             ["restore", epoch] => self.restore(epoch.parse().unwrap()),
             ["replay", ..] => {
                 let line = Line { words: line.words[1..].to_vec(), options: line.options };
-                let answer = self.request(&line, |table, command| table.replay(command).map(show_answer));
-                writeln!(self.trace, "  {}", answer.unwrap_or("new".to_owned())).unwrap();
+                let response =
+                    self.request(&line, |table, command| table.replay(command).map(format_response));
+                writeln!(self.trace, "  {}", response.unwrap_or("new".to_owned())).unwrap();
             }
             _ => self.entry(&line),
         }
@@ -127,8 +132,8 @@ impl Script {
             ["clock", ms] => {
                 self.table.apply(index, &Command::Clock { wall_ms: ms.parse().unwrap() }, &mut out);
             }
-            [how @ ("expire" | "close" | "end"), ref names @ ..] => {
-                let reason = match how {
+            [verb @ ("expire" | "close" | "end"), ref names @ ..] => {
+                let reason = match verb {
                     "close" => EndReason::Closed,
                     "end" => EndReason::Revoked,
                     _ => EndReason::Expired,
@@ -148,9 +153,9 @@ impl Script {
                 let command = Command::SessionsReturned { sessions: Rows::Slice(&ids) };
                 self.table.apply(index, &command, &mut out);
             }
-            ["end-quiet"] => self.table.apply(index, &Command::EndQuiet, &mut out),
+            ["end-grace"] => self.table.apply(index, &Command::EndGracePeriod, &mut out),
             ["reap"] => self.table.apply(index, &Command::Reap, &mut out),
-            ["blank"] => self.table.apply(index, &Command::Blank, &mut out),
+            ["noop"] => self.table.apply(index, &Command::Noop, &mut out),
             _ => {
                 out = self.request(line, |table, command| {
                     let mut out = Vec::new();
@@ -160,12 +165,12 @@ impl Script {
             }
         }
         for outcome in &out {
-            let shown = self.show(outcome);
-            writeln!(self.trace, "  {shown}").unwrap();
+            let text = self.format_outcome(outcome);
+            writeln!(self.trace, "  {text}").unwrap();
         }
     }
 
-    fn request<T>(&mut self, line: &Line<'_>, act: impl FnOnce(&mut Table, &Command<'_>) -> T) -> T {
+    fn request<T>(&mut self, line: &Line<'_>, execute: impl FnOnce(&mut Table, &Command<'_>) -> T) -> T {
         let [session, verb, id, ref rest @ ..] = line.words[..] else { panic!("{:?}", line.words) };
         let seen = line.seen();
         let mutation = Mutation {
@@ -183,25 +188,25 @@ impl Script {
                     mode: match *mode {
                         "s" => Mode::Shared,
                         "x" => Mode::Exclusive,
-                        permits => Mode::of_permits(permits.parse().expect("a number of permits")),
+                        permits => Mode::from_permits(permits.parse().expect("a number of permits")),
                     },
                     wait_ms: u32::try_from(line.number("wait")).unwrap(),
                     lock_delay_ms: u32::try_from(line.number("delay")).unwrap(),
                     max_hold_ms: u32::try_from(line.number("max_hold")).unwrap(),
                     name: &path,
-                    data: line.options.get("data").copied().unwrap_or_default().as_bytes(),
+                    value: line.options.get("value").copied().unwrap_or_default().as_bytes(),
                 };
-                act(&mut self.table, &Command::Acquire(acquire))
+                execute(&mut self.table, &Command::Acquire(acquire))
             }
             ("release", [name]) => {
                 let (path, token) = (format!("/ls/t/{name}"), FencingToken(line.number("token")));
-                act(&mut self.table, &Command::Release { mutation, acquire_id, name: &path, token })
+                execute(&mut self.table, &Command::Release { mutation, acquire_id, name: &path, token })
             }
-            ("data", []) => {
-                let data = line.options.get("data").copied().unwrap_or_default().as_bytes();
-                act(&mut self.table, &Command::SetData { mutation, acquire_id, data })
+            ("set-value", []) => {
+                let value = line.options.get("value").copied().unwrap_or_default().as_bytes();
+                execute(&mut self.table, &Command::SetValue { mutation, acquire_id, value })
             }
-            ("cancel", []) => act(&mut self.table, &Command::Cancel { mutation, acquire_id }),
+            ("cancel", []) => execute(&mut self.table, &Command::Cancel { mutation, acquire_id }),
             _ => panic!("no such command: {verb}"),
         }
     }
@@ -214,21 +219,26 @@ impl Script {
             (true, floor) => format!("  vacant, floor {floor}\n"),
         };
         for holder in lock.holders() {
-            let mode = show_mode(lock.mode().expect("a lock with a holder has a mode"));
+            let mode = format_mode(lock.mode().expect("a lock with a holder has a mode"));
             let slot = if holder.slot == 0 { String::new() } else { format!(" slot {}", holder.slot) };
-            let data = String::from_utf8_lossy(holder.data);
-            let since = since(holder.since_ms);
+            let value = String::from_utf8_lossy(holder.value);
+            let since = format_since(holder.since_ms);
             writeln!(
                 trace,
-                "  {mode} {}.{} token {} fence {}{slot}{since} {data:?}",
+                "  {mode} {}.{} token {} fence {}{slot}{since} {value:?}",
                 holder.client_id, holder.acquire_id, holder.token, holder.fence
             )
             .unwrap();
         }
         for waiter in lock.waiters() {
-            let (client, id, mode) = (waiter.client_id, waiter.acquire_id, show_mode(waiter.mode));
-            writeln!(trace, "  waits {}: {client}.{id} {mode}{}", waiter.position, since(waiter.since_ms))
-                .unwrap();
+            let (client, id, mode) = (waiter.client_id, waiter.acquire_id, format_mode(waiter.mode));
+            writeln!(
+                trace,
+                "  waits {}: {client}.{id} {mode}{}",
+                waiter.position,
+                format_since(waiter.since_ms)
+            )
+            .unwrap();
         }
         self.trace.push_str(&trace);
     }
@@ -257,18 +267,18 @@ impl Script {
                         "  {} {} {} {}",
                         claim.acquire_id,
                         claim.name,
-                        show_mode(claim.mode),
+                        format_mode(claim.mode),
                         claim.token
                     )
                     .unwrap();
                 }
             }
-            Err(answer) => writeln!(trace, "  {}", show_answer(answer)).unwrap(),
+            Err(response) => writeln!(trace, "  {}", format_response(response)).unwrap(),
         }
         self.trace.push_str(&trace);
     }
 
-    /// A session by the name that the script gave it, or by number.
+    /// Resolves a session name or numeric id.
     fn id(&self, name: &str) -> SessionId {
         match self.sessions.get(name) {
             Some(session) => *session,
@@ -281,15 +291,15 @@ impl Script {
         named.next().map_or_else(|| id.to_string(), |(name, _)| name.clone())
     }
 
-    fn show(&self, outcome: &Outcome) -> String {
+    fn format_outcome(&self, outcome: &Outcome) -> String {
         match outcome {
-            Outcome::Reply { session, request_id, answer } => {
-                format!("{}.{request_id} {}", self.name(*session), show_answer(*answer))
+            Outcome::Reply { session, request_id, response } => {
+                format!("{}.{request_id} {}", self.name(*session), format_response(*response))
             }
             Outcome::Opened { session, ttl_ms, is_new } => {
                 format!("opened {session} ttl {ttl_ms}{}", if *is_new { "" } else { " existing" })
             }
-            Outcome::OpenRefused { answer } => format!("refused {}", show_answer(*answer)),
+            Outcome::OpenRejected { response } => format!("rejected {}", format_response(*response)),
             Outcome::WaitStarted { session, acquire_id, wait_ms } => {
                 format!("timer {}.{acquire_id} {wait_ms}", self.name(*session))
             }
@@ -307,44 +317,44 @@ impl Script {
                 let reason = reason.name();
                 format!("gone {}: {reason}, released {released_total} {names:?}", self.name(*session))
             }
-            Outcome::DataReplaced { session, acquire_id } => {
-                format!("shown by {}.{acquire_id}", self.name(*session))
+            Outcome::ValueChanged { session, acquire_id } => {
+                format!("value changed {}.{acquire_id}", self.name(*session))
             }
-            Outcome::HoldNotEnded => "no such hold".to_owned(),
+            Outcome::HoldNotFound => "no such hold".to_owned(),
             Outcome::ReapNeeded => "reap needed".to_owned(),
         }
     }
 }
 
-/// For whom the cell has a clock.
-fn since(ms: u64) -> String {
+/// Returns an empty string if the time is unknown.
+fn format_since(ms: u64) -> String {
     if ms == 0 { String::new() } else { format!(" since {ms}") }
 }
 
-fn show_mode(mode: Mode) -> String {
+fn format_mode(mode: Mode) -> String {
     match mode {
         Mode::Exclusive | Mode::Shared => mode.name().to_owned(),
-        Mode::Permits(permits) => format!("{permits} at once"),
+        Mode::Permits(permits) => format!("semaphore({permits})"),
     }
 }
 
-fn show_answer(answer: Answer) -> String {
-    let status = answer.status().name();
-    match answer {
-        Answer::Granted(grant) => {
+fn format_response(response: Response) -> String {
+    let status = response.status().name();
+    match response {
+        Response::Granted(grant) => {
             let slot = if grant.slot == 0 { String::new() } else { format!(" slot {}", grant.slot) };
             format!("GRANTED token {} fence {}{slot} holders {}", grant.token, grant.fence, grant.holders)
         }
-        Answer::Queued { position } => format!("{status} {position}"),
-        Answer::Lost { token, reason } => format!("{status} token {token}: {}", reason.name()),
-        Answer::Limit(kind) => format!("{status} {}", LimitKind::name(kind)),
-        Answer::Invalid(field) | Answer::Unsupported(field) => format!("{status} {field}"),
-        Answer::TimedOut
-        | Answer::Cancelled
-        | Answer::Done
-        | Answer::StaleToken
-        | Answer::StaleRequest
-        | Answer::SessionExpired
-        | Answer::SessionUnknown => status.to_owned(),
+        Response::Queued { position } => format!("{status} {position}"),
+        Response::Lost { token, reason } => format!("{status} token {token}: {}", reason.name()),
+        Response::Limit(kind) => format!("{status} {}", LimitKind::name(kind)),
+        Response::Invalid(field) | Response::Unsupported(field) => format!("{status} {field}"),
+        Response::TimedOut
+        | Response::Cancelled
+        | Response::Done
+        | Response::StaleToken
+        | Response::StaleRequest
+        | Response::SessionExpired
+        | Response::SessionUnknown => status.to_owned(),
     }
 }

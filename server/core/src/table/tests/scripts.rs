@@ -1,8 +1,8 @@
-//! Scripts for the rows of docs/SEMANTICS.md, and how a script is held against its trace.
+//! Scripted tests for the rules in `docs/SEMANTICS.md`.
 
 mod locks;
 mod requests;
-mod restoration;
+mod restore;
 mod sessions;
 
 use expect_test::Expect;

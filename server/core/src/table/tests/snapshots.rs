@@ -1,5 +1,4 @@
-//! Snapshots: the same state gives the same bytes whatever goes on while they are written, the bytes give the same state,
-//! and nothing else is taken for a snapshot.
+//! Snapshot tests: isolation from concurrent entries, round trips, and rejection of invalid input.
 
 use std::collections::BTreeSet;
 
@@ -13,18 +12,18 @@ use lockstep_wire::{
 };
 use proptest::prelude::*;
 
-use super::invariants::assert_coherent;
-use super::properties::{Run, Step, limits, step};
+use super::invariants::assert_invariants;
+use super::properties::{Harness, Step, limits, step};
 use super::script::Script;
 use crate::members::Membership;
 use crate::table::digest;
 use crate::table::{Limits, SnapshotError, Table, TableLoader};
 
-/// A whole snapshot in one go.
+/// Writes a complete snapshot in one slice.
 fn snapshot(table: &mut Table) -> Vec<u8> {
     let mut bytes = Vec::new();
     table.begin_snapshot();
-    assert!(table.write_snapshot(&mut bytes, usize::MAX), "all of it fits");
+    assert!(table.write_snapshot(&mut bytes, usize::MAX), "the snapshot fits in one slice");
     bytes
 }
 
@@ -34,12 +33,12 @@ fn load(limits: Limits, bytes: &[u8]) -> Result<Table, SnapshotError> {
     loader.finish()
 }
 
-/// A table with so many sessions, each of which holds one lock.
-fn holding(sessions: u64) -> Table {
-    holding_under(Limits::default(), sessions)
+/// Builds a table in which each session holds one lock.
+fn table_with_holds(sessions: u64) -> Table {
+    table_with_limits_and_holds(Limits::default(), sessions)
 }
 
-fn holding_under(limits: Limits, sessions: u64) -> Table {
+fn table_with_limits_and_holds(limits: Limits, sessions: u64) -> Table {
     let mut table = Table::new(Epoch(0), limits);
     for number in 1..=sessions {
         let nonce = Nonce(u128::from(number).to_le_bytes());
@@ -56,7 +55,7 @@ fn holding_under(limits: Limits, sessions: u64) -> Table {
             lock_delay_ms: 0,
             max_hold_ms: 0,
             name: &format!("/ls/a/{number:05}"),
-            data: b"",
+            value: b"",
         });
         table.apply(LogIndex(2 * number), &acquire, &mut Vec::new());
     }
@@ -64,7 +63,6 @@ fn holding_under(limits: Limits, sessions: u64) -> Table {
     table
 }
 
-/// All of them release their locks.
 fn release_all(table: &mut Table, sessions: u64) {
     for number in 1..=sessions {
         let release = Command::Release {
@@ -82,34 +80,34 @@ fn release_all(table: &mut Table, sessions: u64) {
     assert_eq!(table.locks_len(), 0);
 }
 
-/// How many parts it takes until nothing is left.
-fn parts(mut free: impl FnMut() -> bool) -> usize {
+/// Calls `free` until it returns `false`, and returns the number of calls.
+fn count_slices(mut free: impl FnMut() -> bool) -> usize {
     1 + std::iter::from_fn(|| free().then_some(())).count()
 }
 
 #[test]
-fn a_table_that_was_replaced_is_freed_in_small_parts() {
-    let mut table = holding(5_000);
-    let parts = parts(|| table.free_part());
-    assert!(parts > 5_000 / 1_024, "{parts} parts");
+fn replaced_table_is_freed_incrementally() {
+    let mut table = table_with_holds(5_000);
+    let slices = count_slices(|| table.free_slice());
+    assert!(slices > 5_000 / 1_024, "{slices} slices");
     assert_eq!(table.locks_from("").count(), 0);
 }
 
 #[test]
-fn what_was_loaded_of_a_snapshot_that_never_came_to_its_end_is_freed_in_small_parts() {
-    // An entry takes little away, so that most of those that have ended are left.
-    let mut table = holding_under(few(), 5_000);
+fn partial_load_is_freed_incrementally() {
+    // With a small budget, most ended sessions stay unreaped.
+    let mut table = table_with_limits_and_holds(small_budget(), 5_000);
     let sessions: Vec<SessionId> = (1..=5_000).map(|number| SessionId(2 * number - 1)).collect();
     for (batch, index) in sessions.chunks(1_000).zip(10_001..) {
         let end = Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(batch) };
         table.apply(LogIndex(index), &end, &mut Vec::new());
     }
     let bytes = snapshot(&mut table);
-    let mut loader = TableLoader::new(few());
+    let mut loader = TableLoader::new(small_budget());
     loader.push(&bytes[..bytes.len() / 2]).unwrap();
     let mut ended_len = loader.ended_len();
     assert!(ended_len > 2 * 1_024, "{ended_len} sessions that ended");
-    while loader.free_part() {
+    while loader.free_slice() {
         assert!(ended_len - loader.ended_len() <= 1_024);
         ended_len = loader.ended_len();
     }
@@ -117,74 +115,74 @@ fn what_was_loaded_of_a_snapshot_that_never_came_to_its_end_is_freed_in_small_pa
 }
 
 #[test]
-fn what_was_copied_for_a_snapshot_that_is_given_up_is_freed_in_small_parts() {
-    let mut table = holding(20_000);
+fn abandoned_snapshot_is_freed_incrementally() {
+    let mut table = table_with_holds(20_000);
     table.begin_snapshot();
     release_all(&mut table, 20_000);
-    assert!(!table.has_remains());
+    assert!(!table.has_garbage());
     table.abandon_snapshot();
-    assert!(table.has_remains());
-    let parts = parts(|| table.free_some());
-    assert!(parts > 20_000 / 1_024, "{parts} parts");
-    assert!(!table.has_remains());
+    assert!(table.has_garbage());
+    let slices = count_slices(|| table.free_garbage_slice());
+    assert!(slices > 20_000 / 1_024, "{slices} slices");
+    assert!(!table.has_garbage());
 }
 
 #[test]
-fn a_snapshot_into_which_all_copies_went_leaves_nothing_behind_for_long() {
-    let mut table = holding(20_000);
+fn completed_snapshot_leaves_little_garbage() {
+    let mut table = table_with_holds(20_000);
     table.begin_snapshot();
     release_all(&mut table, 20_000);
     let mut bytes = Vec::new();
     while !write_slice(&mut table, &mut bytes, 128 * 1024) {}
-    let parts = parts(|| table.free_some());
-    assert!(parts <= 2, "{parts} parts are left");
+    let slices = count_slices(|| table.free_garbage_slice());
+    assert!(slices <= 2, "{slices} slices remain");
     let loaded = load(Limits::default(), &bytes).expect("a snapshot loads");
     assert_eq!((loaded.applied(), loaded.locks_len()), (LogIndex(40_000), 20_000));
 }
 
-/// The next slice, which has just this length unless it is the last. Tells whether it is.
+/// Writes one slice and checks its length. Returns whether it was the last.
 fn write_slice(table: &mut Table, out: &mut Vec<u8>, bytes: usize) -> bool {
     let before = out.len();
     let is_end = table.write_snapshot(out, bytes);
     let written = out.len() - before;
     assert!(written == bytes || is_end && written < bytes, "{written} bytes of {bytes}");
-    assert_eq!(table.is_snapshot_under_way(), !is_end, "it is over with its end");
+    assert_eq!(table.is_snapshot_in_progress(), !is_end, "the last slice ends the snapshot");
     is_end
 }
 
-/// Entries may do little, so that there is always something left to be reaped and promoted.
-fn few() -> Limits {
+/// Limits with a small per-entry budget, so that reaping and promotions stay pending.
+fn small_budget() -> Limits {
     Limits { transitions_per_entry_max: 4, ..Limits::default() }
 }
 
 fn members(ids: &[u16]) -> Membership {
-    let life = |id: &u16| MemberIncarnation { node: NodeId(*id), incarnation: Incarnation([0xaa; 16]) };
-    Membership::of_birth(&ids.iter().map(life).collect::<Vec<_>>())
+    let member = |id: &u16| MemberIncarnation { node: NodeId(*id), incarnation: Incarnation([0xaa; 16]) };
+    Membership::from_manifest(&ids.iter().map(member).collect::<Vec<_>>())
 }
 
 #[test]
-fn members_that_change_while_a_snapshot_is_written_are_not_in_it() {
-    let mut script = everything();
+fn snapshot_excludes_concurrent_membership_change() {
+    let mut script = fixture();
     let mut bytes = Vec::new();
     script.table.begin_snapshot();
     script.table.set_members(members(&[1, 4, 5]));
     assert!(script.table.write_snapshot(&mut bytes, usize::MAX));
-    assert_eq!(load(few(), &bytes).unwrap().members(), Some(&members(&[1, 4])));
+    assert_eq!(load(small_budget(), &bytes).unwrap().members(), Some(&members(&[1, 4])));
     assert_eq!(script.table.digest(), script.table.recomputed_digest());
 }
 
-/// A table with something of everything: holds that were seen and not, lines, gaps, outcomes of every kind, an
-/// ended session and a mark.
-fn everything() -> Script {
-    let mut script = Script::new(few());
+/// Builds a table with seen and unseen holds, wait queues, gaps, every kind of result, an ended session and a
+/// pending promotion.
+fn fixture() -> Script {
+    let mut script = Script::new(small_budget());
     script.lines(
         "
         open A ttl=9000
         open B ttl=9000
         open C ttl=9000
         open D ttl=9000
-        A acquire 1 job x data=first
-        B acquire 1 job s wait=9 data=second
+        A acquire 1 job x value=first
+        B acquire 1 job s wait=9 value=second
         B acquire 4 job s wait=9
         C acquire 1 job s wait=9
         C acquire 2 job s wait=9
@@ -207,11 +205,11 @@ fn everything() -> Script {
         ",
     );
     script.table.set_members(members(&[1, 4]));
-    assert!(script.table.needs_reaping() && !script.table.marks.is_empty());
+    assert!(script.table.needs_reaping() && !script.table.pending_promotions.is_empty());
     script
 }
 
-/// The items of a snapshot, each with its length.
+/// Splits a snapshot into items, including their length prefixes.
 fn items(mut bytes: &[u8]) -> Vec<&[u8]> {
     let mut items = Vec::new();
     while let Some(length) = bytes.first_chunk() {
@@ -226,61 +224,61 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn slices_between_entries_give_the_state_at_the_beginning(
+    fn interleaved_snapshot_captures_initial_state(
         limits in limits(),
         before in prop::collection::vec(step(), 0..100),
-        meanwhile in prop::collection::vec((step(), 0usize..120), 1..100),
+        concurrent in prop::collection::vec((step(), 0usize..120), 1..100),
         last_slices in prop::collection::vec(1usize..400, 1..8),
         is_restored in any::<bool>(),
     ) {
-        let mut run = Run::new(limits);
+        let mut harness = Harness::new(limits);
         if is_restored {
-            run.restore();
+            harness.restore();
         }
-        (0..5).for_each(|nonce| run.step(&Step::Open { nonce }));
-        before.iter().for_each(|step| run.step(step));
-        let undisturbed = snapshot(&mut run.table.clone());
-        let at = run.log.len();
+        (0..5).for_each(|nonce| harness.step(&Step::Open { nonce }));
+        before.iter().for_each(|step| harness.step(step));
+        let expected = snapshot(&mut harness.table.clone());
+        let at = harness.log.len();
 
-        run.table.begin_snapshot();
+        harness.table.begin_snapshot();
         let (mut bytes, mut is_end) = (Vec::new(), false);
-        for (step, slice) in &meanwhile {
-            run.step(step);
-            is_end = is_end || write_slice(&mut run.table, &mut bytes, *slice);
+        for (step, slice) in &concurrent {
+            harness.step(step);
+            is_end = is_end || write_slice(&mut harness.table, &mut bytes, *slice);
         }
         let mut slices = last_slices.iter().cycle();
         while !is_end {
-            is_end = write_slice(&mut run.table, &mut bytes, *slices.next().expect("a cycle has no end"));
+            is_end = write_slice(&mut harness.table, &mut bytes, *slices.next().expect("a cycle has no end"));
         }
-        prop_assert!(bytes == undisturbed, "the bytes are those of the state at the beginning");
+        prop_assert!(bytes == expected, "the snapshot must match the initial state");
 
         let mut loaded = load(limits, &bytes).expect("a snapshot loads");
-        assert_coherent(&loaded);
-        prop_assert!(snapshot(&mut loaded) == bytes, "a loaded table gives the bytes that it came of");
-        for applied in &run.log[at..] {
+        assert_invariants(&loaded);
+        prop_assert!(snapshot(&mut loaded) == bytes, "the snapshot must round-trip");
+        for applied in &harness.log[at..] {
             let command = Command::decode(&applied.payload).expect("the log decodes");
             let mut outcomes = Vec::new();
             loaded.apply(loaded.applied().next(), &command, &mut outcomes);
-            prop_assert_eq!(&outcomes, &applied.outcomes, "what an entry tells goes by the state alone");
+            prop_assert_eq!(&outcomes, &applied.outcomes, "outcomes depend only on the state");
             prop_assert_eq!(loaded.digest(), applied.digest);
         }
-        prop_assert_eq!(loaded.revision(), run.table.revision());
+        prop_assert_eq!(loaded.revision(), harness.table.revision());
         prop_assert!(
-            snapshot(&mut loaded) == snapshot(&mut run.table),
-            "a state gives the same bytes however it was reached"
+            snapshot(&mut loaded) == snapshot(&mut harness.table),
+            "equal states must encode to equal bytes"
         );
     }
 
     #[test]
-    fn a_snapshot_loads_however_it_is_cut(
+    fn snapshot_loads_with_any_chunking(
         limits in limits(),
         steps in prop::collection::vec(step(), 0..100),
         cuts in prop::collection::vec(0usize..90, 1..20),
     ) {
-        let mut run = Run::new(limits);
-        (0..5).for_each(|nonce| run.step(&Step::Open { nonce }));
-        steps.iter().for_each(|step| run.step(step));
-        let bytes = snapshot(&mut run.table);
+        let mut harness = Harness::new(limits);
+        (0..5).for_each(|nonce| harness.step(&Step::Open { nonce }));
+        steps.iter().for_each(|step| harness.step(step));
+        let bytes = snapshot(&mut harness.table);
         let mut loader = TableLoader::new(limits);
         let (mut rest, mut cuts) = (&bytes[..], cuts.iter().chain(&[1]).cycle());
         while !rest.is_empty() {
@@ -290,42 +288,42 @@ proptest! {
             rest = tail;
         }
         let loaded = loader.finish().expect("a snapshot loads");
-        prop_assert_eq!(loaded.digest(), run.table.digest());
-        prop_assert_eq!(loaded.revision(), run.table.revision());
+        prop_assert_eq!(loaded.digest(), harness.table.digest());
+        prop_assert_eq!(loaded.revision(), harness.table.revision());
     }
 
     #[test]
-    fn random_bytes_are_no_snapshot(
+    fn random_bytes_are_rejected(
         bytes in prop::collection::vec(any::<u8>(), 0..300),
         at in any::<prop::sample::Index>(),
     ) {
         prop_assert!(load(Limits::default(), &bytes).is_err());
-        let mut everything = everything();
-        let whole = snapshot(&mut everything.table);
+        let mut fixture = fixture();
+        let whole = snapshot(&mut fixture.table);
         let at = at.index(whole.len());
-        let mut damaged = whole.clone();
-        damaged.splice(at..whole.len().min(at + bytes.len()), bytes);
-        prop_assert!(damaged == whole || load(few(), &damaged).is_err());
+        let mut corrupted = whole.clone();
+        corrupted.splice(at..whole.len().min(at + bytes.len()), bytes);
+        prop_assert!(corrupted == whole || load(small_budget(), &corrupted).is_err());
     }
 }
 
 #[test]
-fn the_layout_is_the_one_that_is_documented() {
+fn encoding_is_stable() {
     let mut script = Script::new(Limits::default());
     script.lines(
         "
         open A ttl=9000
-        A acquire 2 job x data=me
+        A acquire 2 job x value=me
         A acquire 3 job x wait=30
         A release 4 of=9 job token=1
         ",
     );
     script.table.set_members(members(&[2]));
-    let mut shown = String::new();
+    let mut hex = String::new();
     for item in items(&snapshot(&mut script.table)) {
         let bytes: Vec<String> = item.iter().map(|byte| format!("{byte:02x}")).collect();
-        bytes.chunks(32).for_each(|line| shown += &format!("{}\n", line.join(" ")));
-        shown += "\n";
+        bytes.chunks(32).for_each(|line| hex += &format!("{}\n", line.join(" ")));
+        hex += "\n";
     }
     expect![[r#"
         69 00 00 00 02 00 00 00 04 00 00 00 00 00 00 00 5c f1 db 02 cf ca d2 b2 00 00 00 00 00 00 00 00
@@ -348,11 +346,11 @@ fn the_layout_is_the_one_that_is_documented() {
         1e 00 00 00 01 00 00 00 03 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00
 
     "#]]
-    .assert_eq(&shown);
+    .assert_eq(&hex);
 }
 
 #[test]
-fn what_changes_in_every_way_before_it_was_written_is_written_as_it_was() {
+fn snapshot_excludes_changes_at_any_offset() {
     let changes = expect![[r#"
         open E ttl=9000
           opened 26 ttl 9000
@@ -406,9 +404,9 @@ fn what_changes_in_every_way_before_it_was_written_is_written_as_it_was() {
         reap
         reap
     "#]];
-    let undisturbed = snapshot(&mut everything().table);
-    for slice in 0..undisturbed.len() {
-        let mut script = everything();
+    let expected = snapshot(&mut fixture().table);
+    for slice in 0..expected.len() {
+        let mut script = fixture();
         let (unchanged, mut bytes) = (script.trace.len(), Vec::new());
         script.table.begin_snapshot();
         write_slice(&mut script.table, &mut bytes, slice);
@@ -434,7 +432,7 @@ fn what_changes_in_every_way_before_it_was_written_is_written_as_it_was() {
             ",
         );
         while !write_slice(&mut script.table, &mut bytes, 7) {}
-        assert!(bytes == undisturbed, "changed behind {slice} bytes");
+        assert!(bytes == expected, "table modified after {slice} bytes");
         if slice == 0 {
             changes.assert_eq(&script.trace[unchanged..]);
         }
@@ -442,21 +440,21 @@ fn what_changes_in_every_way_before_it_was_written_is_written_as_it_was() {
 }
 
 #[test]
-fn a_grant_that_is_seen_meanwhile_was_not_seen() {
-    let mut script = Script::new(few());
+fn snapshot_excludes_concurrent_acknowledgement() {
+    let mut script = Script::new(small_budget());
     script.lines("open A ttl=9000\nA acquire 1 job x");
-    let undisturbed = snapshot(&mut script.table);
+    let expected = snapshot(&mut script.table);
     script.table.begin_snapshot();
     script.lines("A acquire 2 another x seen=1");
     let mut bytes = Vec::new();
     assert!(write_slice(&mut script.table, &mut bytes, usize::MAX));
-    assert!(bytes == undisturbed);
-    assert!(snapshot(&mut script.table) != undisturbed);
+    assert!(bytes == expected);
+    assert!(snapshot(&mut script.table) != expected);
 }
 
 #[test]
 fn copies_are_held_only_until_they_are_written() {
-    let mut script = everything();
+    let mut script = fixture();
     let table_copies = |script: &Script| script.table.snapshot_copies_len();
     script.table.begin_snapshot();
     script.lines("B release 11 of=5 lent token=15");
@@ -464,40 +462,40 @@ fn copies_are_held_only_until_they_are_written() {
     script.lines("B release 12 of=6 lent token=15");
     assert_eq!(table_copies(&script), Some(2), "each was copied once");
     let mut bytes = Vec::new();
-    while script.table.is_snapshot_under_way() && table_copies(&script) > Some(0) {
+    while script.table.is_snapshot_in_progress() && table_copies(&script) > Some(0) {
         write_slice(&mut script.table, &mut bytes, 1);
     }
-    assert!(script.table.is_snapshot_under_way(), "the locks behind it are still to come");
+    assert!(script.table.is_snapshot_in_progress(), "later locks are not written yet");
     script.lines("B acquire 13 late x");
-    assert_eq!(table_copies(&script), Some(0), "what was written is not copied, nor what is younger");
+    assert_eq!(table_copies(&script), Some(0), "written and new records are not copied");
     while !write_slice(&mut script.table, &mut bytes, 100) {}
     assert_eq!(table_copies(&script), None);
 }
 
 #[test]
-fn an_abandoned_snapshot_leaves_no_trace_in_the_next() {
-    let mut script = everything();
+fn abandoned_snapshot_does_not_affect_the_next() {
+    let mut script = fixture();
     script.table.begin_snapshot();
     write_slice(&mut script.table, &mut Vec::new(), 300);
     script.lines("B acquire 11 new x\nB release 12 of=5 lent token=15");
     script.table.abandon_snapshot();
-    assert!(!script.table.is_snapshot_under_way());
+    assert!(!script.table.is_snapshot_in_progress());
     let bytes = snapshot(&mut script.table);
-    let loaded = load(few(), &bytes).expect("a snapshot loads");
+    let loaded = load(small_budget(), &bytes).expect("a snapshot loads");
     assert_eq!(loaded.digest(), script.table.digest());
     assert_eq!(loaded.lock("/ls/t/new").holders().count(), 1);
 }
 
 #[test]
-#[should_panic(expected = "one snapshot is taken at a time")]
-fn two_snapshots_at_once_are_not_taken() {
+#[should_panic(expected = "a snapshot is already in progress")]
+fn concurrent_snapshots_panic() {
     let mut table = Table::new(Default::default(), Limits::default());
     table.begin_snapshot();
     table.begin_snapshot();
 }
 
 #[test]
-fn what_was_acquired_and_released_leaves_nothing_behind() {
+fn released_locks_leave_no_state() {
     let mut script = Script::new(Limits::default());
     script.lines("open A ttl=9000\nA acquire 1 job x");
     let before = snapshot(&mut script.table);
@@ -512,70 +510,70 @@ fn what_was_acquired_and_released_leaves_nothing_behind() {
     assert_eq!((script.table.locks_len(), script.table.sessions_len()), (1, 1));
     let after = snapshot(&mut script.table);
     let (before, after) = (items(&before), items(&after));
-    assert_ne!(before[0], after[0], "the header has other numbers");
+    assert_ne!(before[0], after[0], "the headers differ");
     assert_eq!(before[1..], after[1..]);
 }
 
 #[test]
-fn every_truncated_or_extended_snapshot_is_refused() {
-    let bytes = snapshot(&mut everything().table);
-    assert!(load(few(), &bytes).is_ok());
+fn truncated_or_extended_snapshot_is_rejected() {
+    let bytes = snapshot(&mut fixture().table);
+    assert!(load(small_budget(), &bytes).is_ok());
     for len in 0..bytes.len() {
-        let mut loader = TableLoader::new(few());
-        assert_eq!(loader.push(&bytes[..len]), Ok(()), "nothing is wrong with the first {len} bytes");
+        let mut loader = TableLoader::new(small_budget());
+        assert_eq!(loader.push(&bytes[..len]), Ok(()), "the first {len} bytes are valid");
         assert_eq!(loader.finish().err(), Some(SnapshotError::Incomplete), "{len} of {}", bytes.len());
     }
     for more in 1..10 {
         let extended = [&bytes[..], &vec![0; more]].concat();
-        assert_eq!(load(few(), &extended).err(), Some(SnapshotError::Trailing));
+        assert_eq!(load(small_budget(), &extended).err(), Some(SnapshotError::Trailing));
     }
 }
 
 #[test]
-fn every_flipped_bit_and_every_item_out_of_its_place_is_refused() {
-    let bytes = snapshot(&mut everything().table);
-    let mut contradicted = BTreeSet::new();
-    let mut refuse = |damaged: &[u8], what: &str| {
-        let error = load(few(), damaged).err().unwrap_or_else(|| panic!("{what} is not refused"));
-        if let SnapshotError::Contradiction(field) = error {
-            contradicted.insert(field);
+fn bit_flips_and_duplicate_or_missing_items_are_rejected() {
+    let bytes = snapshot(&mut fixture().table);
+    let mut inconsistent_fields = BTreeSet::new();
+    let mut assert_rejected = |corrupted: &[u8], case: &str| {
+        let error = load(small_budget(), corrupted).err().unwrap_or_else(|| panic!("{case} was accepted"));
+        if let SnapshotError::Inconsistent(field) = error {
+            inconsistent_fields.insert(field);
         }
     };
     for bit in 0..bytes.len() * 8 {
         let mut flipped = bytes.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
-        refuse(&flipped, &format!("bit {} of byte {}", bit % 8, bit / 8));
+        assert_rejected(&flipped, &format!("bit {} of byte {}", bit % 8, bit / 8));
     }
     let items = items(&bytes);
     for at in 0..items.len() {
         let twice = [&items[..=at], &items[at..]].concat();
-        refuse(&twice.concat(), &format!("item {at} twice"));
+        assert_rejected(&twice.concat(), &format!("item {at} twice"));
         let mut without = items.clone();
         without.remove(at);
-        refuse(&without.concat(), &format!("without item {at}"));
+        assert_rejected(&without.concat(), &format!("without item {at}"));
     }
-    let contradicted: Vec<&str> = contradicted.into_iter().collect();
-    expect!["acquire_id fence gaps highest holds mark name nonce outcomes reap_place session silence_ms since token"].assert_eq(&contradicted.join(" "));
+    let inconsistent_fields: Vec<&str> = inconsistent_fields.into_iter().collect();
+    expect!["acquire_id enqueue_index fence gaps highest holds name nonce outcomes promotion_seq reap_seq session silence_ms token"].assert_eq(&inconsistent_fields.join(" "));
 }
 
 #[test]
-fn an_acquire_that_holds_twice_is_refused() {
-    const ACQUIRE_ID_AT: usize = 4 + 8;
-    let mut script = Script::new(few());
+fn duplicate_acquire_id_is_rejected() {
+    const ACQUIRE_ID_OFFSET: usize = 4 + 8;
+    let mut script = Script::new(small_budget());
     script.lines("open A\nA acquire 1 one x\nA acquire 2 two s");
     let bytes = snapshot(&mut script.table);
     let mut items: Vec<Vec<u8>> = items(&bytes).iter().map(|item| item.to_vec()).collect();
     let is_head = |item: &Vec<u8>| item.windows(4).any(|part| part == b"/two");
     let hold = items.iter().position(is_head).expect("the lock is there") + 1;
-    assert_eq!(items[hold][ACQUIRE_ID_AT], 2);
-    items[hold][ACQUIRE_ID_AT] = 1;
-    assert_eq!(load(few(), &items.concat()).err(), Some(SnapshotError::Contradiction("acquire_id")));
+    assert_eq!(items[hold][ACQUIRE_ID_OFFSET], 2);
+    items[hold][ACQUIRE_ID_OFFSET] = 1;
+    assert_eq!(load(small_budget(), &items.concat()).err(), Some(SnapshotError::Inconsistent("acquire_id")));
 }
 
 #[test]
-fn more_records_than_the_limits_allow_are_refused_before_the_first() {
-    let limits = Limits { sessions_max: 4, locks_max: 6, ..few() };
-    let mut script = everything();
+fn header_counts_over_limits_are_rejected() {
+    let limits = Limits { sessions_max: 4, locks_max: 6, ..small_budget() };
+    let mut script = fixture();
     script.table.limits = limits;
     let bytes = snapshot(&mut script.table);
     let header = items(&bytes)[0];
@@ -583,50 +581,50 @@ fn more_records_than_the_limits_allow_are_refused_before_the_first() {
     for (at, field) in [(counts, "sessions"), (counts + 4, "locks")] {
         let mut header = header.to_vec();
         header[at] = 7;
-        let check = digest::bytes(&header[4..counts + 8]);
-        header[counts + 8..].copy_from_slice(&check.to_le_bytes());
+        let checksum = digest::bytes(&header[4..counts + 8]);
+        header[counts + 8..].copy_from_slice(&checksum.to_le_bytes());
         let mut loader = TableLoader::new(limits);
-        assert_eq!(loader.push(&header), Err(SnapshotError::Contradiction(field)));
+        assert_eq!(loader.push(&header), Err(SnapshotError::Inconsistent(field)));
     }
 }
 
 #[test]
-fn a_restored_cell_begins_alike_whatever_was_in_the_old_one() {
-    let full = everything();
-    let mut empty = Table::new(Epoch(0), few());
+fn restored_table_is_independent_of_old_records() {
+    let full = fixture();
+    let mut empty = Table::new(Epoch(0), small_budget());
     empty.advance(full.table.applied());
     let bytes = [&full.table, &empty].map(|table| snapshot(&mut table.restored(Epoch(1)).unwrap()));
-    assert!(bytes[0] == bytes[1], "members that are restored alike have the same bytes");
-    let loaded = load(few(), &bytes[0]).expect("a snapshot loads");
-    assert!(loaded.is_quiet() && loaded.members().is_none());
+    assert!(bytes[0] == bytes[1], "restored tables must be identical");
+    let loaded = load(small_budget(), &bytes[0]).expect("a snapshot loads");
+    assert!(loaded.in_grace_period() && loaded.members().is_none());
     assert_eq!((loaded.sessions_len(), loaded.locks_len(), loaded.epoch()), (0, 0, Epoch(1)));
 }
 
 #[test]
-fn a_quiet_cell_in_which_somebody_holds_something_is_refused() {
+fn hold_in_grace_period_is_rejected() {
     let mut script = Script::new(Limits::default());
     script.lines("open A\nA acquire 1 job x");
     let mut bytes = snapshot(&mut script.table);
     let header = items(&bytes)[0].len();
     bytes[4 + 36] = 1;
-    let check = digest::bytes(&bytes[4..header - 8]);
-    bytes[header - 8..header].copy_from_slice(&check.to_le_bytes());
-    assert_eq!(load(Limits::default(), &bytes).err(), Some(SnapshotError::Contradiction("quiet")));
+    let checksum = digest::bytes(&bytes[4..header - 8]);
+    bytes[header - 8..header].copy_from_slice(&checksum.to_le_bytes());
+    assert_eq!(load(Limits::default(), &bytes).err(), Some(SnapshotError::Inconsistent("grace_period")));
 }
 
 #[test]
-fn a_loader_that_has_failed_fails_alike_for_ever() {
-    let mut bytes = snapshot(&mut everything().table);
+fn loader_error_is_sticky() {
+    let mut bytes = snapshot(&mut fixture().table);
     bytes[4] ^= 2;
-    let mut loader = TableLoader::new(few());
-    let error = SnapshotError::Layout(DecodeError::UnknownLevel(0));
+    let mut loader = TableLoader::new(small_budget());
+    let error = SnapshotError::Decode(DecodeError::UnknownLevel(0));
     assert_eq!(loader.push(&bytes), Err(error));
     assert_eq!(loader.push(&[]), Err(error));
     assert_eq!(loader.finish().err(), Some(error));
 }
 
 #[test]
-fn a_snapshot_under_other_limits_is_refused() {
-    let bytes = snapshot(&mut everything().table);
-    assert_eq!(load(Limits::default(), &bytes).err(), Some(SnapshotError::OtherLimits));
+fn mismatched_limits_are_rejected() {
+    let bytes = snapshot(&mut fixture().table);
+    assert_eq!(load(Limits::default(), &bytes).err(), Some(SnapshotError::LimitsMismatch));
 }

@@ -1,12 +1,12 @@
-//! The second stage of loading: locks with their holds and waits.
+//! The second loader stage: locks, holds and waits.
 //!
-//! Invariant: holds and waits are put in the order of the snapshot, by which the first stage has named them in the sessions'
-//! claims. Deliberately absent: sessions; whose a hold or wait is the first stage says.
+//! Holds and waits must be inserted in snapshot order, because the first stage derived their slots from that
+//! order.
 
 use lockstep_wire::{FencingToken, LogIndex};
 
-use super::items::{Item, Items};
-use super::{Loaded, begin, check, unborn};
+use super::items::{Item, ItemParser};
+use super::{LoadResult, check, empty_table, init_from_header};
 use crate::table::digest;
 use crate::table::limits::Limits;
 use crate::table::record::{LockSlot, SessionSlot};
@@ -14,10 +14,10 @@ use crate::table::snapshot::SnapshotError;
 use crate::table::snapshot::item::{Header, HoldItem, LockHead, WaitItem, read_members};
 use crate::table::state::{Candidate, Table};
 
-/// Loads all of a snapshot but its sessions.
+/// Loads everything in a snapshot except the sessions.
 #[derive(Debug)]
 pub struct LockLoader {
-    items: Items,
+    items: ItemParser,
     locks: Locks,
 }
 
@@ -26,96 +26,98 @@ struct Locks {
     /// Has no sessions.
     table: Table,
     header: Option<Header>,
-    /// The lock that came last.
+    /// The most recently loaded lock.
     last: Option<OpenLock>,
 }
 
-/// A lock whose holds and waits come.
+/// The lock whose holds and waits are being loaded.
 #[derive(Clone, Copy, Debug)]
 struct OpenLock {
     lock: LockSlot,
-    /// The token of the hold before.
+    /// Token of the previous hold.
     last_token: FencingToken,
-    /// With which entry the wait before lined up.
-    last_since: LogIndex,
+    /// Enqueue index of the previous wait.
+    last_enqueue_index: LogIndex,
 }
 
 impl LockLoader {
-    /// For the table of a cell with these limits.
+    /// Creates the stage for a cell with the given limits.
     ///
     /// # Panics
-    /// When the limits contradict each other.
+    /// Panics if the limits are inconsistent.
     pub fn new(limits: Limits) -> LockLoader {
-        let locks = Locks { table: unborn(limits), header: None, last: None };
-        LockLoader { items: Items::default(), locks }
+        let locks = Locks { table: empty_table(limits), header: None, last: None };
+        LockLoader { items: ItemParser::default(), locks }
     }
 
-    /// Takes the next bytes of the snapshot, and whose each hold and wait in them is, as
-    /// [`SessionLoader::push`](super::SessionLoader::push) has told of the same bytes.
+    /// Consumes the next chunk. `owners` must be the output of
+    /// [`SessionLoader::push`](super::SessionLoader::push) for the same chunk.
     ///
     /// # Errors
-    /// When the bytes are not part of a snapshot; then this is of no use any more.
-    pub fn push(&mut self, mut bytes: &[u8], claimants: &[SessionSlot]) -> Result<(), SnapshotError> {
+    /// Fails if the snapshot is invalid. The loader must not be used afterwards.
+    pub fn push(&mut self, mut bytes: &[u8], owners: &[SessionSlot]) -> Result<(), SnapshotError> {
         let LockLoader { items, locks } = self;
-        let mut claimants = claimants.iter().copied();
-        let mut claimant = || claimants.next().ok_or(SnapshotError::Contradiction("session"));
+        let mut owners = owners.iter().copied();
+        let mut next_owner = || owners.next().ok_or(SnapshotError::Inconsistent("session"));
         while let Some(item) = items.next(&mut bytes)? {
             match item {
                 Item::Header(header) => {
-                    begin(&mut locks.table, &header)?;
+                    init_from_header(&mut locks.table, &header)?;
                     locks.header = Some(header);
                 }
                 Item::Members(item) => {
                     read_members(item)?.into_iter().for_each(|members| locks.table.set_members(members));
                 }
                 Item::Session(_) => {}
-                Item::Lock(item) => locks.take_lock(&LockHead::read(item)?)?,
-                Item::Hold(item) => locks.take_hold(claimant()?, &HoldItem::read(item)?)?,
-                Item::Wait(item) => locks.take_wait(claimant()?, &WaitItem::read(item)?)?,
+                Item::Lock(item) => locks.load_lock(&LockHead::read(item)?)?,
+                Item::Hold(item) => locks.load_hold(next_owner()?, &HoldItem::read(item)?)?,
+                Item::Wait(item) => locks.load_wait(next_owner()?, &WaitItem::read(item)?)?,
             }
         }
-        assert!(claimant().is_err(), "both stages take the same bytes");
+        assert!(next_owner().is_err(), "both stages must consume the same chunks");
         Ok(())
     }
 
-    /// What the snapshot begins with, once it has come.
     pub(super) fn header(&self) -> Option<&Header> {
         self.locks.header.as_ref()
     }
 
-    /// The table without sessions, when all bytes have come, and the digest that the whole one ought to have.
-    pub(super) fn finish(&mut self) -> Loaded<(&mut Table, u64)> {
+    /// Returns the table without its sessions, and the expected digest of the complete table.
+    pub(super) fn finish(&mut self) -> LoadResult<(&mut Table, u64)> {
         self.items.finish()?;
         let Locks { table, header, .. } = &mut self.locks;
-        let header = header.expect("a whole snapshot has a header");
+        let header = header.expect("a complete snapshot has a header");
         Ok((table, header.digest))
     }
 
-    /// See [`super::TableLoader::free_part`].
-    pub(super) fn free_part(&mut self) -> bool {
-        self.locks.table.free_part()
+    /// See [`super::TableLoader::free_slice`].
+    pub(super) fn free_slice(&mut self) -> bool {
+        self.locks.table.free_slice()
     }
 }
 
 impl Locks {
-    fn take_lock(&mut self, head: &LockHead<'_>) -> Loaded<()> {
+    fn load_lock(&mut self, head: &LockHead<'_>) -> LoadResult<()> {
         let last = self.last.map(|last| &self.table.locks[last.lock].name);
         check(last.is_none_or(|last| **last < *head.name), "name")?;
-        check(!self.table.is_quiet() || (head.holds == 0 && head.mark.is_some()), "quiet")?;
-        let lock = self.table.add_last_lock(head.name, digest::bytes(head.name.as_bytes()));
-        if let Some(place) = head.mark {
-            let is_place = place.get() <= self.table.numbers().mark_places;
-            check(is_place && !self.table.marks.contains_key(&place), "mark")?;
-            self.table.put_mark(lock, place);
+        check(
+            !self.table.in_grace_period() || (head.holds == 0 && head.promotion_seq.is_some()),
+            "grace_period",
+        )?;
+        let lock = self.table.append_lock(head.name, digest::bytes(head.name.as_bytes()));
+        if let Some(seq) = head.promotion_seq {
+            let is_in_range = seq.get() <= self.table.meta().last_promotion_seq;
+            check(is_in_range && !self.table.pending_promotions.contains_key(&seq), "promotion_seq")?;
+            self.table.insert_promotion(lock, seq);
         }
-        self.last = Some(OpenLock { lock, last_token: FencingToken(0), last_since: LogIndex(0) });
+        self.last = Some(OpenLock { lock, last_token: FencingToken(0), last_enqueue_index: LogIndex(0) });
         Ok(())
     }
 
-    fn take_hold(&mut self, session: SessionSlot, hold: &HoldItem<'_>) -> Loaded<()> {
+    fn load_hold(&mut self, session: SessionSlot, hold: &HoldItem<'_>) -> LoadResult<()> {
         let open = self.last.as_mut().expect("a hold follows its lock");
-        let token = hold.title.token;
-        check(hold.title.fence <= token, "fence")?;
+        let token = hold.grant_info.token;
+        check(hold.grant_info.fence <= token, "fence")?;
         check(open.last_token <= token && token <= self.table.token(), "token")?;
         open.last_token = token;
         let candidate = Candidate {
@@ -123,30 +125,33 @@ impl Locks {
             session_id: hold.session,
             lock: open.lock,
             acquire_id: hold.acquire_id,
-            content: hold.content,
+            fingerprint: hold.fingerprint,
             mode: hold.mode,
-            data: Box::from(hold.data),
-            data_hash: digest::bytes(hold.data),
+            value: Box::from(hold.value),
+            value_hash: digest::bytes(hold.value),
         };
-        self.table.put_hold(candidate, hold.title, hold.is_seen);
+        self.table.insert_hold(candidate, hold.grant_info, hold.is_seen);
         Ok(())
     }
 
-    fn take_wait(&mut self, session: SessionSlot, wait: &WaitItem<'_>) -> Loaded<()> {
+    fn load_wait(&mut self, session: SessionSlot, wait: &WaitItem<'_>) -> LoadResult<()> {
         let open = self.last.as_mut().expect("a wait follows its lock");
-        check(open.last_since < wait.since && wait.since <= self.table.applied(), "since")?;
-        open.last_since = wait.since;
+        check(
+            open.last_enqueue_index < wait.enqueue_index && wait.enqueue_index <= self.table.applied(),
+            "enqueue_index",
+        )?;
+        open.last_enqueue_index = wait.enqueue_index;
         let candidate = Candidate {
             session,
             session_id: wait.session,
             lock: open.lock,
             acquire_id: wait.acquire_id,
-            content: wait.content,
+            fingerprint: wait.fingerprint,
             mode: wait.mode,
-            data: Box::from(wait.data),
-            data_hash: digest::bytes(wait.data),
+            value: Box::from(wait.value),
+            value_hash: digest::bytes(wait.value),
         };
-        self.table.put_wait(candidate, wait.wait_ms, wait.position, (wait.since, wait.since_ms));
+        self.table.insert_wait(candidate, wait.wait_ms, wait.position, (wait.enqueue_index, wait.since_ms));
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
-//! The first stage of loading: sessions, and what they claim.
+//! The first loader stage: sessions and their claims.
 //!
-//! Invariant: a claim names the slot that its hold or wait gets in the second stage, which puts them one after the other into
-//! a new table. Deliberately absent: locks.
+//! A claim stores the slot that its hold or wait will get in the second stage. Slots are predictable because
+//! that stage inserts sequentially into an empty table.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hint::black_box;
@@ -10,94 +10,94 @@ use lockstep_wire::cursor::Reader;
 use lockstep_wire::limit::REQUEST_ID_LIMIT;
 use lockstep_wire::{RequestId, SessionId};
 
-use super::items::{Item, Items};
-use super::{Loaded, begin, check, unborn};
-use crate::table::freeing::ROWS;
+use super::items::{Item, ItemParser};
+use super::{LoadResult, check, empty_table, init_from_header};
 use crate::table::limits::Limits;
-use crate::table::lookahead::touch_session;
+use crate::table::prefetch::touch_session;
 use crate::table::record::{HoldSlot, Session, SessionSlot, WaitSlot};
 use crate::table::slab::Slot;
 use crate::table::snapshot::SnapshotError;
 use crate::table::snapshot::item::{HoldItem, WaitItem, read_session};
 use crate::table::state::Table;
+use crate::table::teardown::ENTRIES_PER_SLICE;
 
-/// Loads the sessions of a snapshot, and tells whose the holds and waits are that follow.
+/// Loads a snapshot's sessions and resolves the owner of each hold and wait.
 #[derive(Debug)]
 pub struct SessionLoader {
-    items: Items,
+    items: ItemParser,
     sessions: Sessions,
 }
 
 #[derive(Debug)]
 struct Sessions {
-    /// Has nothing else.
+    /// Contains only sessions.
     table: Table,
-    /// Each at the number of its slot, which is also their order: quicker to look through than their index.
+    /// Session ids indexed by slot. Sorted, and faster to search than `sessions_by_id`.
     ids: Vec<SessionId>,
-    /// The ended ones by their places in the reap queue.
+    /// Ended sessions by reap sequence number.
     ended: BTreeMap<u64, SessionSlot>,
-    /// How many have been claimed.
+    /// Number of holds claimed so far.
     holds: u32,
     waits: u32,
-    /// Whose the next holds and waits are, which was asked for together.
-    ahead: VecDeque<Option<SessionSlot>>,
+    /// Prefetched owners of the upcoming holds and waits.
+    prefetched: VecDeque<Option<SessionSlot>>,
 }
 
-/// Sessions that are asked for together.
-const SESSIONS_AHEAD: usize = 32;
+/// Number of sessions prefetched per batch.
+const PREFETCH_SESSIONS: usize = 32;
 
 impl SessionLoader {
-    /// For the table of a cell with these limits.
+    /// Creates the stage for a cell with the given limits.
     ///
     /// # Panics
-    /// When the limits contradict each other.
+    /// Panics if the limits are inconsistent.
     pub fn new(limits: Limits) -> SessionLoader {
         let sessions = Sessions {
-            table: unborn(limits),
+            table: empty_table(limits),
             ids: Vec::new(),
             ended: BTreeMap::new(),
             holds: 0,
             waits: 0,
-            ahead: VecDeque::new(),
+            prefetched: VecDeque::new(),
         };
-        SessionLoader { items: Items::default(), sessions }
+        SessionLoader { items: ItemParser::default(), sessions }
     }
 
-    /// Takes the next bytes of the snapshot, and adds whose each hold and wait in them is to the claimants.
+    /// Consumes the next chunk and appends the owner of each hold and wait in it to `owners`.
     ///
     /// # Errors
-    /// When the bytes are not part of a snapshot; then this is of no use any more.
-    pub fn push(&mut self, mut bytes: &[u8], claimants: &mut Vec<SessionSlot>) -> Result<(), SnapshotError> {
+    /// Fails if the snapshot is invalid. The loader must not be used afterwards.
+    pub fn push(&mut self, mut bytes: &[u8], owners: &mut Vec<SessionSlot>) -> Result<(), SnapshotError> {
         let SessionLoader { items, sessions } = self;
         loop {
-            if sessions.ahead.is_empty() {
-                sessions.look_ahead(items.claims_ahead(bytes));
+            if sessions.prefetched.is_empty() {
+                sessions.prefetch(items.peek_claims(bytes));
             }
             match items.next(&mut bytes)? {
                 None => return Ok(()),
-                Some(Item::Header(header)) => begin(&mut sessions.table, &header)?,
+                Some(Item::Header(header)) => init_from_header(&mut sessions.table, &header)?,
                 Some(Item::Members(_) | Item::Lock(_)) => {}
-                Some(Item::Session(item)) => sessions.take_session(read_session(item)?)?,
-                Some(Item::Hold(item)) => claimants.push(sessions.claim_hold(&HoldItem::read(item)?)?),
-                Some(Item::Wait(item)) => claimants.push(sessions.claim_wait(&WaitItem::read(item)?)?),
+                Some(Item::Session(item)) => sessions.load_session(read_session(item)?)?,
+                Some(Item::Hold(item)) => owners.push(sessions.claim_hold(&HoldItem::read(item)?)?),
+                Some(Item::Wait(item)) => owners.push(sessions.claim_wait(&WaitItem::read(item)?)?),
             }
         }
     }
 
-    /// The table with the sessions, when all bytes have come.
-    pub(super) fn finish(&mut self) -> Loaded<&mut Table> {
+    /// Returns the table of sessions. Call this after the last chunk.
+    pub(super) fn finish(&mut self) -> LoadResult<&mut Table> {
         self.items.finish()?;
-        self.sessions.line_up(usize::MAX);
+        self.sessions.enqueue_ended(usize::MAX);
         Ok(&mut self.sessions.table)
     }
 
-    /// See [`super::TableLoader::free_part`].
-    pub(super) fn free_part(&mut self) -> bool {
-        let mut is_left = self.sessions.table.free_part();
-        for _ in 0..ROWS {
-            is_left |= self.sessions.ended.pop_first().is_some();
+    /// See [`super::TableLoader::free_slice`].
+    pub(super) fn free_slice(&mut self) -> bool {
+        let mut has_more = self.sessions.table.free_slice();
+        for _ in 0..ENTRIES_PER_SLICE {
+            has_more |= self.sessions.ended.pop_first().is_some();
         }
-        is_left
+        has_more
     }
 
     #[cfg(test)]
@@ -107,85 +107,86 @@ impl SessionLoader {
 }
 
 impl Sessions {
-    fn take_session(&mut self, session: Session) -> Loaded<()> {
-        let numbers = self.table.numbers();
+    fn load_session(&mut self, session: Session) -> LoadResult<()> {
+        let meta = self.table.meta();
         check(self.ids.last().is_none_or(|last| *last < session.id), "session")?;
         check(session.id.0 <= self.table.token().0, "session")?;
         check(session.silence_ms <= session.ttl_ms, "silence_ms")?;
         check(session.highest.0 < REQUEST_ID_LIMIT, "highest")?;
-        check(session.gaps.is_sorted_by(|one, next| one < next), "gaps")?;
+        check(session.gaps.is_sorted_by(|prev, next| prev < next), "gaps")?;
         check(session.gaps.iter().all(|gap| RequestId(0) < *gap && *gap < session.highest), "gaps")?;
-        check(session.kept.is_sorted_by(|one, next| one.id < next.id), "outcomes")?;
-        check(session.kept.iter().all(|kept| is_consumed(&session, kept.id)), "outcomes")?;
-        let (id, place, is_live) = (session.id, session.reap_place, session.is_live());
+        check(session.retained.is_sorted_by(|prev, next| prev.id < next.id), "outcomes")?;
+        check(session.retained.iter().all(|retained| is_consumed(&session, retained.id)), "outcomes")?;
+        let (id, seq, is_live) = (session.id, session.reap_seq, session.is_live());
         if is_live {
             check(!self.table.sessions_by_nonce.contains_key(&session.nonce), "nonce")?;
         } else {
-            let is_place = 0 < place && place <= numbers.reap_places;
-            check(is_place && !self.ended.contains_key(&place), "reap_place")?;
+            let is_in_range = 0 < seq && seq <= meta.last_reap_seq;
+            check(is_in_range && !self.ended.contains_key(&seq), "reap_seq")?;
         }
         let slot = self.table.add_session(session);
         if !is_live {
-            self.ended.insert(place, slot);
+            self.ended.insert(seq, slot);
         }
-        assert!(slot.index() == self.ids.len(), "a new table gives its slots in their order");
+        assert!(slot.index() == self.ids.len(), "an empty table assigns slots sequentially");
         self.ids.push(id);
         Ok(())
     }
 
-    fn claim_hold(&mut self, hold: &HoldItem<'_>) -> Loaded<SessionSlot> {
-        let session = self.claimant(hold.session)?;
+    fn claim_hold(&mut self, hold: &HoldItem<'_>) -> LoadResult<SessionSlot> {
+        let session = self.next_owner(hold.session)?;
         self.check_claim(session, hold.acquire_id)?;
         self.table.claim_hold(session, HoldSlot::new(self.holds), hold.acquire_id, hold.is_seen);
         self.holds += 1;
         Ok(session)
     }
 
-    fn claim_wait(&mut self, wait: &WaitItem<'_>) -> Loaded<SessionSlot> {
-        let session = self.claimant(wait.session)?;
+    fn claim_wait(&mut self, wait: &WaitItem<'_>) -> LoadResult<SessionSlot> {
+        let session = self.next_owner(wait.session)?;
         self.check_claim(session, wait.acquire_id)?;
         self.table.claim_wait(session, WaitSlot::new(self.waits), wait.acquire_id);
         self.waits += 1;
         Ok(session)
     }
 
-    /// Whose the next hold or wait is.
-    fn claimant(&mut self, id: SessionId) -> Loaded<SessionSlot> {
-        // Not all at once in the end; what has ended and is not reaped has something, mostly.
-        self.line_up(1);
-        let session = self.ahead.pop_front().unwrap_or_else(|| self.find(id));
-        session.ok_or(SnapshotError::Contradiction("session"))
+    /// Returns the session that owns the next hold or wait.
+    fn next_owner(&mut self, id: SessionId) -> LoadResult<SessionSlot> {
+        // Build the reap queue incrementally to keep `finish` short. Most unreaped sessions have a claim.
+        self.enqueue_ended(1);
+        let session = self.prefetched.pop_front().unwrap_or_else(|| self.find(id));
+        session.ok_or(SnapshotError::Inconsistent("session"))
     }
 
     fn find(&self, id: SessionId) -> Option<SessionSlot> {
-        let number = u32::try_from(place_of(&self.ids, id)?).expect("slots have numbers of 32 bits");
+        let number = u32::try_from(interpolation_search(&self.ids, id)?).expect("slot numbers fit in u32");
         Some(SessionSlot::new(number))
     }
 
-    /// Lets so many of the ended sessions, all of which have come, join the reap queue.
-    fn line_up(&mut self, sessions: usize) {
-        let ended = std::iter::from_fn(|| self.ended.pop_first()).take(sessions);
+    /// Moves up to `count` ended sessions to the reap queue. All sessions must already be loaded.
+    fn enqueue_ended(&mut self, count: usize) {
+        let ended = std::iter::from_fn(|| self.ended.pop_first()).take(count);
         self.table.reap_queue.extend(ended.map(|(_, session)| session));
     }
 
-    /// Asks for the sessions of the next holds and waits, which are anywhere in memory, before they are needed one by one.
-    fn look_ahead<'a>(&mut self, claims: impl Iterator<Item = &'a [u8]>) {
-        for claim in claims.take(SESSIONS_AHEAD) {
-            // What both of them begin with.
+    /// Prefetches the owners of the upcoming holds and waits, which are scattered in memory.
+    fn prefetch<'a>(&mut self, claims: impl Iterator<Item = &'a [u8]>) {
+        for claim in claims.take(PREFETCH_SESSIONS) {
+            // Hold and wait items both start with the session id.
             let session = Reader::new(claim).u64("session").ok().map(SessionId);
-            self.ahead.push_back(session.and_then(|session| self.find(session)));
+            self.prefetched.push_back(session.and_then(|session| self.find(session)));
         }
-        let slots = self.ahead.iter().flatten().copied();
-        black_box(slots.clone().fold(0, |seen, slot| seen ^ touch_session(&self.table.sessions[slot])));
+        let slots = self.prefetched.iter().flatten().copied();
+        black_box(slots.clone().fold(0, |sink, slot| sink ^ touch_session(&self.table.sessions[slot])));
         self.table.touch_claims(slots);
     }
 
-    /// Whether a session can have another claim, and with this id. (Nothing has lowered the limit since it took them.)
-    fn check_claim(&self, session: SessionSlot, id: RequestId) -> Loaded<()> {
+    /// Checks that the session can have another claim with this id. Assumes that the limit has not been
+    /// lowered since the claims were made.
+    fn check_claim(&self, session: SessionSlot, id: RequestId) -> LoadResult<()> {
         let limit = self.table.limits.locks_per_session_max as usize;
         let session = &self.table.sessions[session];
         check(session.claims.len() < limit, "claims")?;
-        let is_free = session.claim(id).is_none() && session.kept(id).is_none();
+        let is_free = session.claim(id).is_none() && session.retained(id).is_none();
         check(is_free && is_consumed(session, id), "acquire_id")
     }
 }
@@ -194,19 +195,19 @@ fn is_consumed(session: &Session, id: RequestId) -> bool {
     RequestId(0) < id && !session.is_new(id)
 }
 
-/// Where a session is. Looks first where it would be if those in between had been opened at an even pace, then ever further
-/// from there: halving all of a long list waits for memory at each step.
-fn place_of(sessions: &[SessionId], id: SessionId) -> Option<usize> {
+/// Finds `id` by interpolating its position and galloping from there. A binary search of a long list would
+/// miss the cache at every step.
+fn interpolation_search(sessions: &[SessionId], id: SessionId) -> Option<usize> {
     let (first, last) = (*sessions.first()?, *sessions.last()?);
     if id < first || last < id {
         return None;
     }
-    let (above, range) = (id.0 - first.0, last.0 - first.0);
-    // The upper bits do for a guess, and their product with a place has room.
-    let spare = u32::BITS.saturating_sub(range.leading_zeros());
-    let guess = (above >> spare) * (sessions.len() as u64 - 1) / (range >> spare).max(1);
-    let guess = usize::try_from(guess).expect("it is a place in the list");
-    // What is at `low` is at most what is looked for, and what is at `high` is above it.
+    let (offset, range) = (id.0 - first.0, last.0 - first.0);
+    // Use only the top 32 bits so that the product cannot overflow.
+    let shift = u32::BITS.saturating_sub(range.leading_zeros());
+    let guess = (offset >> shift) * (sessions.len() as u64 - 1) / (range >> shift).max(1);
+    let guess = usize::try_from(guess).expect("the guess is a valid index");
+    // Widen the range until `sessions[low] <= id < sessions[high]`.
     let (mut low, mut high, mut step) = (guess, guess + 1, 1);
     while sessions[low] > id {
         (low, high) = (low.saturating_sub(step), low);
@@ -216,7 +217,7 @@ fn place_of(sessions: &[SessionId], id: SessionId) -> Option<usize> {
         (low, high) = (high, (high + step).min(sessions.len()));
         step *= 2;
     }
-    sessions[low..high].binary_search(&id).ok().map(|at| low + at)
+    sessions[low..high].binary_search(&id).ok().map(|index| low + index)
 }
 
 #[cfg(test)]
@@ -224,19 +225,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_is_found_however_unevenly_they_were_opened() {
-        let even = |number: u64| 7 + number;
-        let ever_faster = |number: u64| number * number * number;
-        let in_two_crowds = |number: u64| if number < 90 { number } else { u64::MAX - 100 + number };
-        let alone_behind_a_crowd = |number: u64| if number < 99 { number } else { u64::MAX };
-        let paces: [&dyn Fn(u64) -> u64; 4] = [&even, &ever_faster, &in_two_crowds, &alone_behind_a_crowd];
-        for pace in paces {
+    fn interpolation_search_handles_skewed_ids() {
+        let uniform = |number: u64| 7 + number;
+        let cubic = |number: u64| number * number * number;
+        let two_clusters = |number: u64| if number < 90 { number } else { u64::MAX - 100 + number };
+        let one_outlier = |number: u64| if number < 99 { number } else { u64::MAX };
+        let distributions: [&dyn Fn(u64) -> u64; 4] = [&uniform, &cubic, &two_clusters, &one_outlier];
+        for distribution in distributions {
             for len in [0, 1, 2, 3, 100] {
-                let ids: Vec<SessionId> = (0..len).map(|number| SessionId(pace(number))).collect();
+                let ids: Vec<SessionId> = (0..len).map(|number| SessionId(distribution(number))).collect();
                 let around = |id: &SessionId| [id.0.saturating_sub(1), id.0, id.0.saturating_add(1)];
-                let asked = ids.iter().flat_map(around).chain([0, 1 << 40, u64::MAX]).map(SessionId);
-                for id in asked {
-                    assert_eq!(place_of(&ids, id), ids.binary_search(&id).ok(), "{id} of {ids:?}");
+                let queries = ids.iter().flat_map(around).chain([0, 1 << 40, u64::MAX]).map(SessionId);
+                for id in queries {
+                    assert_eq!(
+                        interpolation_search(&ids, id),
+                        ids.binary_search(&id).ok(),
+                        "{id} of {ids:?}"
+                    );
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Scripts for the rows of docs/SEMANTICS.md: who gets a lock, and in which order.
+//! Grant rules and queue order.
 
 use expect_test::expect;
 
@@ -6,13 +6,13 @@ use super::{check, check_with};
 use crate::table::Limits;
 
 #[test]
-fn exclusive_holders_follow_each_other_in_order_of_arrival() {
+fn exclusive_lock_is_granted_in_fifo_order() {
     check(
         "
         open A
         open B
         open C
-        A acquire 1 job x data=a
+        A acquire 1 job x value=a
         B acquire 1 job x wait=1000
         C acquire 1 job x wait=2000
         C acquire 2 job x
@@ -36,7 +36,7 @@ fn exclusive_holders_follow_each_other_in_order_of_arrival() {
               opened 2 ttl 1000
             open C
               opened 3 ttl 1000
-            A acquire 1 job x data=a
+            A acquire 1 job x value=a
               A.1 GRANTED token 4 fence 4 holders 1
             B acquire 1 job x wait=1000
               B.1 QUEUED 1
@@ -85,7 +85,7 @@ fn exclusive_holders_follow_each_other_in_order_of_arrival() {
 }
 
 #[test]
-fn waiters_are_granted_in_order_however_long_they_have_waited() {
+fn long_waits_keep_fifo_order() {
     check(
         "
         open A
@@ -153,7 +153,7 @@ fn waiters_are_granted_in_order_however_long_they_have_waited() {
 }
 
 #[test]
-fn sharers_behind_a_writer_are_granted_together_and_nobody_overtakes() {
+fn adjacent_shared_waiters_are_granted_together() {
     check(
         "
         open W
@@ -241,7 +241,7 @@ fn sharers_behind_a_writer_are_granted_together_and_nobody_overtakes() {
 }
 
 #[test]
-fn a_departure_from_the_middle_of_the_line_lets_sharers_join() {
+fn removing_exclusive_waiter_unblocks_shared_waiters() {
     check(
         "
         open A
@@ -298,7 +298,7 @@ fn a_departure_from_the_middle_of_the_line_lets_sharers_join() {
 }
 
 #[test]
-fn names_that_begin_alike_are_unrelated_locks() {
+fn locks_with_common_prefix_are_independent() {
     check(
         "
         open A
@@ -422,7 +422,7 @@ fn two_acquires_of_one_session_contend_like_two_clients() {
 }
 
 #[test]
-fn a_semaphore_has_as_many_holders_as_the_least_of_them_allows_and_each_has_its_place() {
+fn semaphore_uses_minimum_permits_and_distinct_slots() {
     check(
         "
         open A
@@ -505,7 +505,7 @@ fn a_semaphore_has_as_many_holders_as_the_least_of_them_allows_and_each_has_its_
 }
 
 #[test]
-fn whoever_is_granted_a_lock_finds_nothing_of_those_whose_sessions_have_ended() {
+fn grant_first_reaps_holds_of_ended_sessions() {
     let limits = Limits { transitions_per_entry_max: 4, holders_per_lock_max: 4, ..Limits::default() };
     check_with(
         limits,
@@ -560,41 +560,41 @@ fn whoever_is_granted_a_lock_finds_nothing_of_those_whose_sessions_have_ended() 
 }
 
 #[test]
-fn an_acquire_shows_other_data_from_when_it_is_told_to_whether_it_waits_or_holds() {
+fn set_value_updates_holds_and_waits() {
     check(
         "
         open A
         open B
-        A acquire 1 job x data=old
-        B acquire 1 job x wait=9 data=old
-        A data 2 of=1 data=new
-        A data 2 of=1 data=new
-        A acquire 1 job x data=old
-        B data 2 of=1 data=newer
+        A acquire 1 job x value=old
+        B acquire 1 job x wait=9 value=old
+        A set-value 2 of=1 value=new
+        A set-value 2 of=1 value=new
+        A acquire 1 job x value=old
+        B set-value 2 of=1 value=newer
         get job
         A release 3 of=1 job token=3
         get job
-        A data 4 of=1 data=late
-        A data 5 of=6 data=early
+        A set-value 4 of=1 value=late
+        A set-value 5 of=6 value=early
         ",
         expect![[r#"
             open A
               opened 1 ttl 1000
             open B
               opened 2 ttl 1000
-            A acquire 1 job x data=old
+            A acquire 1 job x value=old
               A.1 GRANTED token 3 fence 3 holders 1
-            B acquire 1 job x wait=9 data=old
+            B acquire 1 job x wait=9 value=old
               B.1 QUEUED 1
               timer B.1 9
-            A data 2 of=1 data=new
+            A set-value 2 of=1 value=new
               shown by A.1
               A.2 OK
-            A data 2 of=1 data=new
+            A set-value 2 of=1 value=new
               A.2 OK
-            A acquire 1 job x data=old
+            A acquire 1 job x value=old
               A.1 GRANTED token 3 fence 3 holders 1
-            B data 2 of=1 data=newer
+            B set-value 2 of=1 value=newer
               B.2 OK
             get job
               exclusive A.1 token 3 fence 3 "new"
@@ -606,16 +606,16 @@ fn an_acquire_shows_other_data_from_when_it_is_told_to_whether_it_waits_or_holds
               B.1 GRANTED token 9 fence 9 holders 1
             get job
               exclusive B.1 token 9 fence 9 "newer"
-            A data 4 of=1 data=late
+            A set-value 4 of=1 value=late
               A.4 STALE_TOKEN
-            A data 5 of=6 data=early
+            A set-value 5 of=6 value=early
               A.5 INVALID acquire_id
         "#]],
     );
 }
 
 #[test]
-fn a_revoked_hold_ends_and_nothing_else_does() {
+fn revoke_ends_only_the_named_hold() {
     check(
         "
         open A

@@ -1,4 +1,4 @@
-//! Scripts for the rows of docs/SEMANTICS.md: retries, cancels, the request window and the limits.
+//! Retries, cancellation, the request window and limits.
 
 use expect_test::expect;
 
@@ -7,7 +7,7 @@ use crate::table::Limits;
 use crate::table::tests::script::run;
 
 #[test]
-fn a_cancel_withdraws_its_acquire_wherever_it_is() {
+fn cancel_withdraws_acquire_in_any_state() {
     check(
         "
         open A
@@ -72,7 +72,7 @@ fn a_cancel_withdraws_its_acquire_wherever_it_is() {
 }
 
 #[test]
-fn a_cancel_of_a_granted_acquire_grants_the_next_in_line() {
+fn cancelling_a_hold_promotes_next_waiter() {
     check(
         "
         open A
@@ -107,7 +107,7 @@ fn a_cancel_of_a_granted_acquire_grants_the_next_in_line() {
 }
 
 #[test]
-fn retries_are_answered_as_the_first_time_and_run_once() {
+fn retries_are_idempotent() {
     check(
         "
         open A
@@ -179,7 +179,7 @@ fn retries_are_answered_as_the_first_time_and_run_once() {
 }
 
 #[test]
-fn a_grant_that_was_seen_leaves_no_record_behind() {
+fn acknowledged_grant_retains_no_result() {
     check(
         "
         open A
@@ -259,7 +259,7 @@ fn request_ids_may_arrive_out_of_order_within_the_window() {
 }
 
 #[test]
-fn limits_refuse_by_name_and_change_nothing() {
+fn exceeded_limit_is_named_and_has_no_effect() {
     let limits = Limits {
         sessions_max: 2,
         locks_max: 2,
@@ -268,7 +268,7 @@ fn limits_refuse_by_name_and_change_nothing() {
         locks_per_session_max: 3,
         name_bytes_max: 10,
         client_id_bytes_max: 3,
-        data_bytes_max: 4,
+        value_bytes_max: 4,
         ..Limits::default()
     };
     check_with(
@@ -279,7 +279,7 @@ fn limits_refuse_by_name_and_change_nothing() {
         open B
         open C
         A acquire 1 toolong x
-        A acquire 1 a x data=12345
+        A acquire 1 a x value=12345
         A acquire 1 a x delay=1
         A acquire 1 a x max_hold=1
         A acquire 1 a s
@@ -302,7 +302,7 @@ fn limits_refuse_by_name_and_change_nothing() {
               refused LIMIT sessions
             A acquire 1 toolong x
               A.1 LIMIT name_bytes
-            A acquire 1 a x data=12345
+            A acquire 1 a x value=12345
               A.1 LIMIT data_bytes
             A acquire 1 a x delay=1
               A.1 UNSUPPORTED lock_delay_ms
@@ -330,7 +330,7 @@ fn limits_refuse_by_name_and_change_nothing() {
 }
 
 #[test]
-fn outcomes_that_nobody_acknowledges_stop_acquires_but_never_releases() {
+fn full_window_blocks_acquires_but_not_releases() {
     let mut script = String::from("open A\nopen B\nB acquire 1 busy x\nA acquire 1 mine x\n");
     for id in 2..=64 {
         script += &format!("A acquire {id} busy x\n");

@@ -1,4 +1,4 @@
-//! Scripts for the rows of docs/SEMANTICS.md: how sessions begin and end.
+//! The session lifecycle.
 
 use expect_test::expect;
 
@@ -49,7 +49,7 @@ fn opening_is_idempotent_by_nonce_and_clamps_the_ttl() {
 }
 
 #[test]
-fn a_waiter_whose_session_expired_is_passed_over_and_gets_no_token() {
+fn expired_waiter_is_skipped() {
     check(
         "
         open A
@@ -95,7 +95,7 @@ fn a_waiter_whose_session_expired_is_passed_over_and_gets_no_token() {
 }
 
 #[test]
-fn ended_sessions_answer_nothing_and_hold_nothing() {
+fn ended_session_loses_locks_and_rejects_requests() {
     check(
         "
         open A
@@ -150,7 +150,7 @@ fn ended_sessions_answer_nothing_and_hold_nothing() {
 }
 
 #[test]
-fn a_mass_expiry_is_reaped_in_slices_and_vacates_at_once() {
+fn mass_expiry_vacates_immediately_and_reaps_in_slices() {
     let limits = Limits { transitions_per_entry_max: 4, ..Limits::default() };
     check_with(
         limits,
@@ -243,7 +243,7 @@ fn a_mass_expiry_is_reaped_in_slices_and_vacates_at_once() {
 }
 
 #[test]
-fn a_promotion_over_the_bound_is_marked_and_continued() {
+fn promotion_over_budget_resumes_on_reap() {
     let limits = Limits { transitions_per_entry_max: 4, ..Limits::default() };
     check_with(
         limits,
@@ -319,7 +319,7 @@ fn a_promotion_over_the_bound_is_marked_and_continued() {
 }
 
 #[test]
-fn silence_adds_up_to_the_ttl_at_most_and_only_a_return_or_an_open_ends_it() {
+fn silence_is_capped_at_ttl_and_reset_by_return_or_open() {
     check(
         "
         open A ttl=2000
@@ -398,7 +398,7 @@ fn silence_adds_up_to_the_ttl_at_most_and_only_a_return_or_an_open_ends_it() {
 }
 
 #[test]
-fn a_session_that_an_operator_ends_is_told_what_it_held() {
+fn revoked_session_reports_released_locks() {
     check(
         "
         open A

@@ -1,0 +1,94 @@
+//! The systems under comparison, each using the locking recipe from its own documentation.
+//!
+//! Dropping a system stops its processes and removes its files.
+
+pub(crate) mod etcd;
+pub(crate) mod lockstep;
+pub(crate) mod redis;
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use clap::ValueEnum;
+use lockstep_local::interruption;
+use lockstep_local::process::Process;
+use serde::Serialize;
+use tempfile::TempDir;
+
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval between readiness probes.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Lines of output to show when a server exits during startup.
+const LAST_LINES: usize = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum System {
+    Etcd,
+    Redis,
+    Lockstep,
+}
+
+impl System {
+    pub(crate) fn title(self) -> &'static str {
+        match self {
+            System::Etcd => "etcd",
+            System::Redis => "Redis",
+            System::Lockstep => "Lockstep",
+        }
+    }
+
+    /// Describes the deployment and locking recipe.
+    pub(crate) fn usage(self) -> &'static str {
+        match self {
+            System::Etcd => {
+                "five members; one lease per client; uncontended locks use the concurrency package's \
+                 recipe, contended locks the v3 lock service; clients connect to the leader"
+            }
+            System::Redis => {
+                "ONE node without replication, appendfsync always; SET NX PX with a random value, and \
+                 a compare-and-delete script. This is a weaker guarantee: losing the node or its disk \
+                 loses the locks"
+            }
+            System::Lockstep => {
+                "five nodes with eight cells; a session per client, kept alive by the client crate"
+            }
+        }
+    }
+}
+
+/// Creates an empty data directory that is removed on drop or interrupt.
+fn directory(parent_dir: &Path, system: System) -> anyhow::Result<TempDir> {
+    let prefix = format!("versus-{}-", system.title().to_lowercase());
+    let directory = tempfile::Builder::new().prefix(&prefix).tempdir_in(parent_dir);
+    let directory =
+        directory.with_context(|| format!("cannot create a directory in {}", parent_dir.display()))?;
+    interruption::register_directory(directory.path().to_owned());
+    Ok(directory)
+}
+
+/// Polls `probe` until it succeeds. Fails if a server exits or startup times out.
+async fn wait_until_ready<T>(
+    system: System,
+    servers: &mut [Process],
+    mut probe: impl AsyncFnMut() -> Option<T>,
+) -> anyhow::Result<T> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        // Retry a probe that hangs.
+        if let Ok(Some(found)) = tokio::time::timeout(Duration::from_secs(1), probe()).await {
+            return Ok(found);
+        }
+        if let Some(ended) = servers.iter_mut().find_map(|server| (!server.is_running()).then_some(server)) {
+            let all = ended.said() + &ended.complained();
+            let lines: Vec<&str> = all.lines().filter(|line| !line.trim().is_empty()).collect();
+            let last = lines[lines.len().saturating_sub(LAST_LINES)..].join("\n  ");
+            bail!("{} exited during startup; last output:\n  {last}", system.title());
+        }
+        if Instant::now() > deadline {
+            bail!("{} was not ready within {START_TIMEOUT:?}", system.title());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

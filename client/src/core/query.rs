@@ -1,0 +1,164 @@
+//! Sessionless requests (reads and admin operations), and their mapping to wire requests and outcomes.
+
+use lockstep_wire::list::{List, ListTarget};
+use lockstep_wire::reply::Reply;
+use lockstep_wire::request::Request;
+use lockstep_wire::{
+    CellId, ClusterId, FencingToken, Name, NodeId, RequestId, SessionId, SnapshotId, routing_name,
+};
+
+use super::call::MembershipChange;
+use super::outcome::Outcome;
+use super::view::{Listing, LockInfo, MembersInfo, PageInfo};
+
+/// A request that needs no session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Query {
+    /// Reads a lock's holders and waiters. Yields [`Outcome::Lock`].
+    Lock {
+        /// The lock name.
+        name: String,
+    },
+    /// Checks whether a token is current. Yields [`Outcome::Checked`].
+    Token {
+        /// The lock.
+        name: String,
+        /// The token.
+        token: FencingToken,
+        /// The expected holder, or 0 for any.
+        session: SessionId,
+    },
+    /// Reads a session's holds and waits. Yields [`Outcome::Session`].
+    Session {
+        /// The session to read.
+        session: SessionId,
+    },
+    /// Reads one page of a list. Yields [`Outcome::Page`].
+    List {
+        /// The list to read.
+        listing: Listing,
+        /// The previous page's [`PageInfo::next`], or empty for the first page.
+        after: Vec<u8>,
+    },
+    /// Forcibly ends a hold. Yields [`Outcome::Revoked`].
+    Revoke {
+        /// The lock.
+        name: String,
+        /// The holder's session.
+        session: SessionId,
+        /// Request id of the acquire.
+        acquire_id: RequestId,
+    },
+    /// Forcibly ends a session. Yields [`Outcome::Closed`].
+    EndSession {
+        /// The session to end.
+        session: SessionId,
+    },
+    /// Reads the connected member's view of the cell. Yields [`Outcome::Status`].
+    Status,
+    /// Reads the connected member's view of the membership. Yields [`Outcome::Members`].
+    Members,
+    /// Reads a snapshot chunk for a backup. Yields [`Outcome::Chunk`] or [`Outcome::SnapshotGone`].
+    Chunk {
+        /// The snapshot. Index 0 requests one that covers everything applied so far.
+        snapshot: SnapshotId,
+        /// The chunk index.
+        chunk: u32,
+    },
+    /// Changes the membership. Yields [`Outcome::MembersChanged`].
+    ChangeMembers(MembershipChange),
+    /// Transfers leadership. Yields [`Outcome::Transferred`].
+    TransferLeader {
+        /// The target, or 0 to let the leader choose.
+        to: NodeId,
+    },
+}
+
+impl Query {
+    pub(super) fn validation_error(&self) -> Option<String> {
+        match self {
+            Query::Lock { name }
+            | Query::Token { name, .. }
+            | Query::Revoke { name, .. }
+            | Query::List { listing: Listing::Holders { name } | Listing::Waiters { name }, .. } => {
+                name_error(name)
+            }
+            Query::List { listing: Listing::Locks { path }, .. } if !path.is_empty() => {
+                name_error(&routing_name(path))
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether the query is idempotent. Otherwise retries are left to the caller, who may need to pick
+    /// another member.
+    pub(super) fn is_read(&self) -> bool {
+        !matches!(self, Query::ChangeMembers(_) | Query::TransferLeader { .. })
+    }
+
+    pub(super) fn request(&self) -> Request<'_> {
+        match self {
+            Query::Lock { name } => Request::GetLock { name },
+            Query::Token { name, token, session } => {
+                Request::CheckToken { name, token: *token, session: *session }
+            }
+            Query::Session { session } => Request::GetSession { session: *session },
+            Query::List { listing, after } => {
+                let target = match listing {
+                    Listing::Locks { path } => ListTarget::Locks { path },
+                    Listing::Holders { name } => ListTarget::Holders { name },
+                    Listing::Waiters { name } => ListTarget::Waiters { name },
+                    Listing::Sessions => ListTarget::Sessions,
+                    Listing::Claims { session } => ListTarget::Claims { session: *session },
+                };
+                Request::List(List { target, after })
+            }
+            Query::Revoke { name, session, acquire_id } => {
+                Request::Revoke { name, session: *session, acquire_id: *acquire_id }
+            }
+            Query::EndSession { session } => Request::EndSession { session: *session },
+            Query::Status => Request::Status,
+            Query::Members => Request::Members,
+            Query::Chunk { snapshot, chunk } => Request::SaveSnapshot { snapshot: *snapshot, chunk: *chunk },
+            Query::ChangeMembers(change) => Request::ChangeMembers(change.as_change()),
+            Query::TransferLeader { to } => Request::TransferLeader { to: *to },
+        }
+    }
+
+    /// Converts a reply to an outcome. Returns `None` if the reply does not match the query.
+    pub(super) fn outcome(&self, (cluster, cell): (ClusterId, CellId), reply: &Reply<'_>) -> Option<Outcome> {
+        Some(match (self, reply) {
+            (Query::Lock { .. }, Reply::Lock(view)) => Outcome::Lock(LockInfo::from_wire(cell, *view)),
+            (Query::Token { .. }, Reply::Checked { is_current, latest_token, fence_floor }) => {
+                Outcome::Checked {
+                    is_current: *is_current,
+                    latest_token: *latest_token,
+                    fence_floor: *fence_floor,
+                }
+            }
+            (Query::Session { .. }, Reply::Session(view)) => Outcome::Session((*view).into()),
+            (Query::List { .. }, Reply::Page(page)) => Outcome::Page(PageInfo::from_wire(cell, *page)),
+            (Query::Revoke { .. }, Reply::Done) => Outcome::Revoked { was_held: true },
+            (Query::Revoke { .. }, Reply::StaleToken) => Outcome::Revoked { was_held: false },
+            (Query::EndSession { .. }, Reply::Closed { released_total, released }) => Outcome::Closed {
+                released_total: *released_total,
+                released: released.iter().map(str::to_owned).collect(),
+            },
+            (Query::Status, Reply::Status(view)) => Outcome::Status((*view).into()),
+            (Query::Members, Reply::Members(view)) => {
+                Outcome::Members(MembersInfo::from_wire(cluster, *view))
+            }
+            (Query::Chunk { .. }, Reply::BackupChunk(chunk)) => Outcome::Chunk((*chunk).into()),
+            (Query::Chunk { .. }, Reply::SnapshotCompacted) => Outcome::SnapshotGone,
+            (Query::ChangeMembers(_), Reply::Done) => Outcome::MembersChanged,
+            (Query::TransferLeader { .. }, Reply::Transferred { leader, term }) => {
+                Outcome::Transferred { leader: *leader, term: *term }
+            }
+            (_, _) => return None,
+        })
+    }
+}
+
+fn name_error(name: &str) -> Option<String> {
+    Name::parse(name).err().map(|error| error.to_string())
+}

@@ -1,0 +1,257 @@
+//! Guards and handles for held locks.
+//!
+//! Every validity check reads the clock, so it is correct even after a suspend. The fence is available only
+//! while the lock is held, and a reported loss is final.
+
+use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use lockstep_wire::FencingToken;
+use lockstep_wire::reply::Grant;
+
+use crate::claim::Claim;
+use crate::error::Error;
+use crate::hold::Hold;
+
+/// A number to send with every write to the resource that a lock protects.
+///
+/// The resource must reject a fence lower than the highest it has seen. This stops a paused holder that has
+/// not noticed losing its lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Fence(pub u64);
+
+impl fmt::Display for Fence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl From<Fence> for u64 {
+    fn from(fence: Fence) -> u64 {
+        fence.0
+    }
+}
+
+impl From<Fence> for i64 {
+    /// For databases without unsigned integers. Fences stay below 2^63, so order is preserved.
+    fn from(fence: Fence) -> i64 {
+        i64::try_from(fence.0).unwrap_or(i64::MAX)
+    }
+}
+
+impl From<FencingToken> for Fence {
+    fn from(token: FencingToken) -> Fence {
+        Fence(token.0)
+    }
+}
+
+/// A cloneable handle to one or more held locks.
+///
+/// It does not keep them held: they are released when the work finishes or the [`LockGuard`] is dropped.
+#[derive(Clone)]
+pub struct LockHandle(
+    /// Sorted by name; never empty.
+    Arc<[Arc<Hold>]>,
+);
+
+impl LockHandle {
+    /// Returns the fence to send with every write.
+    ///
+    /// # Errors
+    /// Fails if the lock is lost, in which case the work must stop. Also fails if the handle covers several
+    /// locks; use [`LockHandle::fence_of`] for those.
+    pub fn fence(&self) -> Result<Fence, Error> {
+        self.fence_of(self.single_name("fence")?)
+    }
+
+    /// Returns the fence of one of several locks.
+    ///
+    /// # Errors
+    /// Fails if any of the locks is lost, or `name` is not one of them.
+    pub fn fence_of(&self, name: &str) -> Result<Fence, Error> {
+        Ok(self.grant_of(name)?.fence.into())
+    }
+
+    /// Returns this hold's [semaphore](crate::Lock::permits) slot: the lowest number, from 0, that was free
+    /// at grant time. The resource must track one fence per slot. Other locks use slot 0.
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence`].
+    pub fn slot(&self) -> Result<u16, Error> {
+        self.slot_of(self.single_name("slot")?)
+    }
+
+    /// Returns the slot in one of several semaphores.
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence_of`].
+    pub fn slot_of(&self, name: &str) -> Result<u16, Error> {
+        Ok(self.grant_of(name)?.slot)
+    }
+
+    /// Returns the lock names in sorted order.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|hold| hold.name())
+    }
+
+    /// Replaces the value that readers and watchers see, up to 1 KiB.
+    ///
+    /// # Errors
+    /// Fails if the value is too large, a lock is lost, or its cell is unavailable.
+    #[doc(alias = "proclaim")]
+    pub async fn set_value(&self, value: impl Into<Vec<u8>>) -> Result<(), Error> {
+        let value = value.into();
+        for hold in &*self.0 {
+            self.ensure_held()?;
+            hold.set_value(value.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// Releases the locks immediately, as if they were lost. Under [`Lock::lead`](crate::Lock::lead), the
+    /// next candidate takes over and this client rejoins the wait queue.
+    pub fn resign(&self) {
+        self.0.iter().for_each(|hold| hold.release_in_background());
+    }
+
+    /// Returns whether all locks are currently held.
+    pub fn is_held(&self) -> bool {
+        !self.remaining().is_zero()
+    }
+
+    /// Returns the remaining lease time, which each acknowledged keep-alive extends. Once any lock is lost,
+    /// it stays zero.
+    pub fn remaining(&self) -> Duration {
+        self.0.iter().map(|hold| hold.remaining()).min().unwrap_or_default()
+    }
+
+    /// Resolves when any of the locks is lost. This happens before the cell grants the lock to another
+    /// client, unless an operator revoked it. Cancel-safe.
+    pub async fn lost(&self) {
+        self.expires_within(Duration::ZERO).await;
+    }
+
+    /// Resolves when at most `margin` of the lease remains, so that the work can stop gracefully and
+    /// [resign](LockHandle::resign). With a 10 s TTL, a healthy lease has at least 6 s remaining.
+    /// Cancel-safe.
+    pub async fn expires_within(&self, margin: Duration) {
+        let mut all: Vec<_> = self.0.iter().map(|hold| Box::pin(hold.expires_within(margin))).collect();
+        std::future::poll_fn(|cx| {
+            all.iter_mut().map(|one| one.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+        })
+        .await;
+    }
+
+    /// The blocking version of [`LockHandle::set_value`].
+    ///
+    /// # Errors
+    /// See [`LockHandle::set_value`].
+    ///
+    /// # Panics
+    /// Panics if called from a tokio task.
+    pub fn blocking_set_value(&self, value: impl Into<Vec<u8>>) -> Result<(), Error> {
+        self.runtime().block_on(self.set_value(value))
+    }
+
+    /// The blocking version of [`LockHandle::lost`].
+    ///
+    /// # Panics
+    /// Panics if called from a tokio task.
+    pub fn blocking_lost(&self) {
+        self.runtime().block_on(self.lost());
+    }
+
+    pub(crate) fn runtime(&self) -> &tokio::runtime::Handle {
+        self.0[0].host().runtime()
+    }
+
+    fn ensure_held(&self) -> Result<(), Error> {
+        if self.is_held() {
+            return Ok(());
+        }
+        let lost = self.0.iter().find(|hold| !hold.is_held()).unwrap_or(&self.0[0]);
+        Err(Error::NotHeld { name: lost.name().to_owned() })
+    }
+
+    fn grant_of(&self, name: &str) -> Result<&Grant, Error> {
+        let hold = self.0.iter().find(|hold| hold.name() == name).ok_or_else(|| Error::Invalid {
+            operation: format!("looking up {name}"),
+            detail: "not one of this handle's locks".to_owned(),
+        })?;
+        self.ensure_held().map(|()| hold.grant())
+    }
+
+    /// Returns the lock name, or an error if the handle covers several locks.
+    fn single_name(&self, property: &str) -> Result<&str, Error> {
+        match &self.0[..] {
+            [only] => Ok(only.name()),
+            several => Err(Error::Invalid {
+                operation: format!("getting the {property}"),
+                detail: format!("this handle covers {} locks; use `{property}_of`", several.len()),
+            }),
+        }
+    }
+}
+
+impl fmt::Debug for LockHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LockHandle ")?;
+        f.debug_map().entries(self.0.iter().map(|hold| (hold.name(), hold.fence()))).finish()
+    }
+}
+
+/// Holds one or more locks until dropped.
+///
+/// If one of several locks is lost, the others stay held, so drop the guard before reacquiring them. Dropping
+/// on the main thread blocks for a few microseconds until the release is sent, because the process may be
+/// about to exit.
+#[must_use = "the lock is released when the guard is dropped"]
+pub struct LockGuard {
+    claims: Vec<Arc<Claim>>,
+    handle: LockHandle,
+}
+
+impl LockGuard {
+    pub(crate) fn new(claims: Vec<Arc<Claim>>) -> LockGuard {
+        let holds = claims.iter().map(|claim| Arc::clone(claim.hold.get().expect("the lock was granted")));
+        LockGuard { handle: LockHandle(holds.collect()), claims }
+    }
+
+    /// Returns a handle for use in other tasks. The guard still controls the release.
+    pub fn handle(&self) -> LockHandle {
+        self.handle.clone()
+    }
+
+    /// Releases the locks and waits for confirmation. A [reentrant](crate::Lock::reentrant) lock stays held
+    /// while its owner has another guard. If the future is dropped, the release continues in the background.
+    ///
+    /// # Errors
+    /// Fails if a lock was already lost or its cell is unavailable. The lock is then freed when its TTL
+    /// expires, at the latest.
+    pub async fn release(self) -> Result<(), Error> {
+        let mut outcome = self.ensure_held();
+        for (claim, hold) in self.claims.into_iter().zip(&*self.handle.0).rev() {
+            if let Some(_last) = Arc::into_inner(claim) {
+                outcome = hold.release_and_wait().await.and(outcome);
+            }
+        }
+        outcome
+    }
+}
+
+impl Deref for LockGuard {
+    type Target = LockHandle;
+
+    fn deref(&self) -> &LockHandle {
+        &self.handle
+    }
+}
+
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("LockGuard").field(&self.handle).finish()
+    }
+}

@@ -1,0 +1,227 @@
+//! The local cluster that is started when no `--endpoints` are given.
+//!
+//! It stops when dropped, or when this process receives SIGINT or SIGTERM.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use lockstep_local::cluster::{Cluster, free_port};
+use lockstep_local::process::{self, Layout, error_message, layout};
+use lockstep_local::{WAIT_TIMEOUT, cleanup, find_program};
+use lockstep_wire::CellId;
+use tempfile::TempDir;
+
+use crate::output::progress;
+
+/// The size of a typical production cluster.
+const NODES: u16 = 5;
+/// The default cell count of `lockstep format`.
+pub const CELLS: u16 = 8;
+/// The server's default WAL segment size.
+const SEGMENT_MIB: u64 = 64;
+/// A WAL needs the active segment and the next one.
+const SEGMENTS_MIN: u64 = 2;
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The cluster is idle once its nodes write fewer than this many bytes in this interval.
+const IDLE_THRESHOLD: (f64, Duration) = (256.0 * 1024.0, Duration::from_millis(300));
+
+/// Layout and location of the local cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+#[group(skip)]
+#[command(next_help_heading = "Local cluster (without --endpoints)")]
+pub struct Options {
+    /// Number of cells [default: 8]
+    #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..))]
+    pub cells: Option<u16>,
+    /// Shards per node [default: 1]
+    #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..))]
+    pub shards: Option<u16>,
+    /// Directory for the nodes' data [default: next to `lockstep`]
+    #[arg(long, global = true, value_name = "DIR")]
+    pub disk: Option<PathBuf>,
+}
+
+/// Starts five local `lockstep serve` processes and waits until they are ready for measurement.
+///
+/// # Errors
+/// Fails if `lockstep` is missing, the disk is full or a node does not start.
+pub fn start(options: &Options) -> anyhow::Result<Cluster> {
+    let program = program()?;
+    cleanup::install_signal_handler();
+    let layout = layout(options.cells.unwrap_or(CELLS), options.shards.unwrap_or(1));
+    let mut cluster = format(directory(options.disk.as_deref())?, NODES, layout, "")?;
+    progress(&format!("Starting a local cluster: {NODES} processes of {}.", program.display()));
+    cluster.start_all();
+    // Otherwise leader rebalancing would do this after 30 s, in the middle of the run.
+    prepare(&mut cluster, |cell| cell % usize::from(NODES))?;
+    Ok(cluster)
+}
+
+/// Waits until the nodes have zero-filled their first segments, then assigns each cell its leader.
+pub(crate) fn prepare(cluster: &mut Cluster, leader_of: impl Fn(usize) -> usize) -> anyhow::Result<()> {
+    leaders(cluster)?;
+    let written =
+        || -> f64 { cluster.processes.iter().flatten().filter_map(|node| written_bytes(node.id())).sum() };
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while Instant::now() < deadline {
+        let before = written();
+        std::thread::sleep(IDLE_THRESHOLD.1);
+        if written() - before < IDLE_THRESHOLD.0 {
+            break;
+        }
+    }
+    (0..usize::from(cluster.layout.cells))
+        .try_for_each(|cell| transfer_leader(cluster, cell, leader_of(cell)))
+}
+
+/// Returns the bytes that a process has written to storage, including with `O_DIRECT`.
+pub(crate) fn written_bytes(process: u32) -> Option<f64> {
+    let text = std::fs::read_to_string(format!("/proc/{process}/io")).ok()?;
+    text.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.trim().parse().ok()
+}
+
+/// Creates a temporary directory under `disk`, or next to `lockstep` by default.
+pub(crate) fn directory(disk: Option<&Path>) -> anyhow::Result<TempDir> {
+    let program = program()?;
+    let parent = disk.or(program.parent()).context("`lockstep` has no parent directory")?;
+    match tempfile::Builder::new().prefix("cluster-").tempdir_in(parent) {
+        Ok(directory) => Ok(directory),
+        Err(error) => bail!(
+            "failed to create a cluster directory in {}: {}; choose another location with --disk",
+            parent.display(),
+            error.kind()
+        ),
+    }
+}
+
+/// Formats the nodes of a cluster. `extra_config` is added to each configuration file.
+pub(crate) fn format(
+    directory: TempDir,
+    nodes: u16,
+    layout: Layout,
+    extra_config: &str,
+) -> anyhow::Result<Cluster> {
+    let disk = directory.path().parent().unwrap_or(directory.path()).display().to_string();
+    let space = rustix::fs::statvfs(directory.path())
+        .with_context(|| format!("failed to query free space in {disk}"))?;
+    let free_mib = space.f_bavail.saturating_mul(space.f_frsize) >> 20;
+    let needed_mib = u64::from(nodes) * u64::from(layout.shards) * SEGMENTS_MIN * SEGMENT_MIB;
+    ensure!(
+        free_mib >= needed_mib,
+        "{disk} has {free_mib} MiB free, but the WALs of {nodes} nodes need {needed_mib} MiB; free up \
+         space or choose another location with --disk"
+    );
+    let addresses: Vec<_> = (0..nodes).map(|_| (free_port(), free_port())).collect();
+    Cluster::try_format_at(directory, &addresses, layout, SEGMENT_MIB, extra_config)
+        .with_context(|| format!("failed to format a cluster in {disk}"))
+}
+
+/// Waits until every cell has a leader. Returns the leaders' node indexes, by cell.
+pub(crate) fn leaders(cluster: &mut Cluster) -> anyhow::Result<Vec<usize>> {
+    let nodes: Vec<usize> = (0..cluster.nodes.len()).collect();
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        ensure_running(cluster)?;
+        let leaders = (0..cluster.layout.cells).map(|cell| cluster.leader_among(&nodes, CellId(cell)));
+        if let Some(leaders) = leaders.collect() {
+            return Ok(leaders);
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "a cell of the local cluster has no leader after {WAIT_TIMEOUT:?}; run `lockstep \
+             check-host` to see whether the disk is too slow"
+        );
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Transfers a cell's leadership to the node at index `to`.
+pub(crate) fn transfer_leader(cluster: &Cluster, cell: usize, to: usize) -> anyhow::Result<()> {
+    let (node, cell) = (cluster.nodes[to].id.to_string(), cell.to_string());
+    let endpoints = endpoints(cluster).join(",");
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    // Retry: on a busy machine the transfer can time out, or another member can win the election.
+    loop {
+        let (status, _, stderr) =
+            process::run(["transfer-leader", "--to", &node, "--cell", &cell, "--endpoints", &endpoints]);
+        if status.success() {
+            return Ok(());
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "failed to transfer leadership of cell {cell} to node {node}: {}",
+            error_message(&stderr)
+        );
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns the client addresses of all nodes.
+pub fn endpoints(cluster: &Cluster) -> Vec<String> {
+    cluster.endpoints().iter().map(ToString::to_string).collect()
+}
+
+/// Checks that no node has exited. The cluster would keep working, but the results would be misleading.
+///
+/// # Errors
+/// Returns the exit status and error message of the first node that has exited.
+pub fn ensure_running(cluster: &mut Cluster) -> anyhow::Result<()> {
+    for (node, process) in cluster.nodes.iter().zip(&mut cluster.processes) {
+        if let Some(process) = process
+            && let Some(status) = process.wait(Duration::ZERO)
+        {
+            bail!("node {} exited ({status}): {}", node.id, error_message(&process.stderr()));
+        }
+    }
+    Ok(())
+}
+
+/// Finds `lockstep`. `cargo run` builds only the program that it runs, so a missing `lockstep` is built here.
+fn program() -> anyhow::Result<PathBuf> {
+    if find_program().is_none()
+        && let (Some(cargo), Some(package)) = (env::var_os("CARGO"), env::var_os("CARGO_MANIFEST_DIR"))
+    {
+        let current_exe = env::current_exe().context("failed to locate the current executable")?;
+        let (target, profile) =
+            cargo_layout(&current_exe).context("this executable is not in a Cargo target directory")?;
+        progress("Building `lockstep` for the local cluster.");
+        let mut build = Command::new(cargo);
+        build.args(["build", "--package", "lockstep", "--profile", profile, "--target-dir"]).arg(target);
+        let status =
+            build.current_dir(package).status().context("failed to run cargo to build `lockstep`")?;
+        ensure!(status.success(), "failed to build `lockstep`; see the cargo output above");
+    }
+    find_program().context(
+        "`lockstep` not found next to this executable; build it (cargo build --release) or use \
+         --endpoints to target an existing cluster",
+    )
+}
+
+/// Derives the Cargo target directory and profile from a binary's path.
+fn cargo_layout(program: &Path) -> Option<(&Path, &str)> {
+    let directory = program.parent()?;
+    let name = directory.file_name()?.to_str()?;
+    Some((directory.parent()?, if name == "debug" { "dev" } else { name }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn target_dir_and_profile_are_derived_from_path() {
+        assert_eq!(cargo_layout(Path::new("/t/release/loadgen")), Some((Path::new("/t"), "release")));
+        assert_eq!(cargo_layout(Path::new("/t/debug/loadgen")), Some((Path::new("/t"), "dev")));
+    }
+
+    #[test]
+    fn insufficient_disk_space_is_a_one_line_error() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let error = format(directory, u16::MAX, layout(1, u16::MAX), "").expect_err("no disk is that large");
+        let error = format!("{error:#}");
+        assert!(error.contains("MiB free") && error.contains("--disk") && !error.contains('\n'), "{error}");
+    }
+}

@@ -1,0 +1,83 @@
+//! Load profiles. Each module defines its options, workload and report.
+//!
+//! Workloads are sans-io, like the client core: the driver supplies events and time.
+
+pub mod contend;
+pub mod failover;
+mod failure;
+pub mod heartbeats;
+mod idle;
+pub mod overload;
+mod paced;
+pub mod pairs;
+pub mod peak;
+pub mod scorecard;
+pub mod soak;
+pub mod storm;
+
+use lockstep_client::core::{AcquireOptions, ClientCore, Event, SessionKey, Time};
+use lockstep_wire::request::Mode;
+
+use crate::tally::Tally;
+
+/// The simulated clients of one connection.
+pub(crate) trait Workload {
+    /// Handles an event from the client core.
+    fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time);
+
+    /// Performs the work that is due.
+    fn on_tick(&mut self, core: &mut ClientCore, now: Time);
+
+    /// Returns when [`Workload::on_tick`] is next due.
+    fn deadline(&self) -> Option<Time>;
+
+    /// Returns the outage to simulate on this connection, if any.
+    fn outage(&self) -> Option<Outage> {
+        None
+    }
+
+    /// Called when the outage ends. After a simulated restart, `core` is new and has no sessions.
+    fn on_outage_end(&mut self, _core: &mut ClientCore, _now: Time) {}
+
+    /// Stops issuing requests and closes all sessions.
+    fn close(&mut self, core: &mut ClientCore, now: Time);
+}
+
+/// A simulated connection outage.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Outage {
+    /// When the connection drops.
+    pub(crate) from: Time,
+    /// When the clients notice and reconnect.
+    pub(crate) until: Time,
+    /// Whether the clients restart and lose their sessions.
+    pub(crate) is_restart: bool,
+}
+
+/// Returns the options for an exclusive acquire without a value.
+fn exclusive(name: String, wait_ms: u32) -> AcquireOptions {
+    AcquireOptions { name, mode: Mode::Exclusive, wait_ms, value: Vec::new() }
+}
+
+/// A client's state at the end of the run.
+struct ClosingClient {
+    session: Option<SessionKey>,
+    /// Start time of the pending acquire or release.
+    since: Option<Time>,
+}
+
+/// Closes the clients' sessions and records the age of the oldest pending request.
+fn close_sessions(
+    clients: impl Iterator<Item = ClosingClient>,
+    tally: &mut Tally,
+    core: &mut ClientCore,
+    now: Time,
+) {
+    for ClosingClient { session, since } in clients {
+        let pending_ms = since.map_or(0, |since| now.ms_since(since));
+        tally.pending_ms_max = tally.pending_ms_max.max(pending_ms);
+        if let Some(session) = session {
+            core.close_session(session, now);
+        }
+    }
+}

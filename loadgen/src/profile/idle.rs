@@ -1,0 +1,237 @@
+//! A workload of idle clients, each with a session and optionally one lock. A client is ready once it has
+//! both.
+//!
+//! The client core batches the keep-alives of a connection, as a proxy would. The connection can drop once.
+//! Its clients then either resume their sessions or restart with new ones. A restarted client gets its lock
+//! once the old session expires.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use lockstep_client::core::{CallId, ClientCore, Condition, Event, Outcome, SessionKey, Time};
+
+use super::{Outage, Workload, exclusive, failure};
+use crate::fleet::Routes;
+use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
+use crate::rng::Rng;
+use crate::tally::{Monitor, Tally};
+
+/// Maximum number of clients per connection that start up concurrently.
+const STARTING_MAX: usize = 64;
+/// Retry delay after a failure.
+const BACKOFF_MS: u64 = 100;
+/// Acquire timeout. Longer than any abandoned session can survive.
+const WAIT_MS: u32 = 90_000;
+
+/// Parameters shared by all clients of a run.
+#[derive(Debug)]
+pub(super) struct Plan {
+    /// Makes lock names unique to this run.
+    pub(super) run_id: u64,
+    pub(super) routes: Routes,
+    pub(super) ttl_ms: u32,
+    /// One entry per client.
+    pub(super) ledger: Arc<Ledger>,
+    pub(super) has_locks: bool,
+    /// The first client's start time, and the interval between clients in nanoseconds.
+    pub(super) arrivals: (Time, u64),
+    pub(super) storm: Option<Storm>,
+}
+
+/// All connections drop at the same time.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Storm {
+    /// Offset from the start of the measurement.
+    pub(super) after_ms: u64,
+    /// Reconnects are spread over this window.
+    pub(super) window_ms: u32,
+    /// Whether clients restart and lose their sessions.
+    pub(super) is_restart: bool,
+}
+
+/// A client that is opening its session or acquiring its lock.
+#[derive(Clone, Copy, Debug)]
+struct Starting {
+    client: u32,
+    session: SessionKey,
+}
+
+/// The clients of one connection.
+pub(super) struct IdleClients {
+    plan: Arc<Plan>,
+    rng: Rng,
+    cell: u32,
+    /// Clients without a session.
+    unopened: Vec<u32>,
+    /// The earliest time for the next open.
+    due: Time,
+    /// Keyed by the pending call: first the open, then the acquire.
+    starting: BTreeMap<CallId, Starting>,
+    ready: BTreeMap<SessionKey, u32>,
+    /// Duration of this connection's outage.
+    outage_ns: u64,
+    /// The end of the outage, and the number of clients yet to recover.
+    recovery: Option<(Time, u32)>,
+    is_closing: bool,
+    tally: Rc<RefCell<Tally>>,
+    monitor: Arc<Monitor>,
+}
+
+impl IdleClients {
+    pub(super) fn new(
+        plan: &Arc<Plan>,
+        clients: Range<u32>,
+        tally: Rc<RefCell<Tally>>,
+        monitor: Arc<Monitor>,
+    ) -> IdleClients {
+        let mut rng = Rng::new(plan.run_id ^ (u64::from(clients.start) << 32));
+        let window_ms = plan.storm.map_or(0, |storm| storm.window_ms);
+        IdleClients {
+            plan: Arc::clone(plan),
+            outage_ns: u64::from(rng.below(window_ms.max(1))) * 1_000_000,
+            rng,
+            cell: plan.routes.cell_of(clients.start),
+            due: plan.arrivals.0.plus_ns(plan.arrivals.1 * u64::from(clients.start)),
+            unopened: clients.rev().collect(),
+            starting: BTreeMap::new(),
+            ready: BTreeMap::new(),
+            recovery: None,
+            is_closing: false,
+            tally,
+            monitor,
+        }
+    }
+
+    /// Opens sessions a few at a time, to avoid flooding the cell.
+    fn open_sessions(&mut self, core: &mut ClientCore, now: Time) {
+        while self.starting.len() < STARTING_MAX
+            && self.due <= now
+            && let Some(client) = self.unopened.pop()
+        {
+            let (session, call) = core.open_session(self.plan.ttl_ms, self.rng.nonce(), now);
+            self.starting.insert(call, Starting { client, session });
+        }
+    }
+
+    fn acquire(&mut self, starting: Starting, core: &mut ClientCore, now: Time) {
+        let namespace = self.plan.routes.namespace(self.cell);
+        let name = format!("/ls/{namespace}/{:016x}/{}", self.plan.run_id, starting.client);
+        let call = core.acquire(starting.session, exclusive(name, WAIT_MS), now);
+        self.starting.insert(call, starting);
+    }
+
+    fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut ClientCore, now: Time) {
+        let Some(starting) = self.starting.remove(&call) else { return };
+        if let Outcome::Granted(grant) = outcome {
+            // A restarted client is a different holder: the old lease must have expired.
+            let is_new = self.recovery.is_some() && self.plan.storm.is_some_and(|storm| storm.is_restart);
+            let client = ClientIndex(2 * starting.client + u32::from(is_new));
+            let lease = Lease { client, token: grant.token, until: core.safe_until(call).unwrap_or(now) };
+            self.plan.ledger.on_granted(NameIndex(starting.client), lease, now);
+        }
+        match outcome {
+            Outcome::Opened { .. } if self.plan.has_locks => self.acquire(starting, core, now),
+            Outcome::Opened { .. } | Outcome::Granted(_) => {
+                self.ready.insert(starting.session, starting.client);
+                self.monitor.sessions.fetch_add(1, Ordering::Relaxed);
+                if self.plan.storm.is_some_and(|storm| storm.is_restart) {
+                    self.on_recovered(1, now);
+                }
+            }
+            _ => {
+                let (status, detail) = failure::describe(outcome);
+                self.tally.borrow_mut().on_error(status, &detail, now, &self.monitor);
+                core.close_session(starting.session, now);
+                self.unopened.push(starting.client);
+                self.due = now.plus_ms(BACKOFF_MS);
+            }
+        }
+        self.open_sessions(core, now);
+    }
+
+    /// Records that `clients` clients have recovered from the outage.
+    fn on_recovered(&mut self, clients: u32, now: Time) {
+        if let Some((since, missing)) = &mut self.recovery {
+            let clients = clients.min(*missing);
+            *missing -= clients;
+            if clients > 0 {
+                self.tally.borrow_mut().on_recovered(clients, *since, now, &self.monitor);
+            }
+        }
+    }
+
+    /// Counts a ready client's session as lost and queues the client to reopen.
+    fn on_session_lost(&mut self, session: SessionKey) {
+        if let Some(client) = self.ready.remove(&session) {
+            self.monitor.sessions.fetch_sub(1, Ordering::Relaxed);
+            self.tally.borrow_mut().sessions_lost += 1;
+            self.unopened.push(client);
+        }
+    }
+}
+
+impl Workload for IdleClients {
+    fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
+        if self.is_closing {
+            return;
+        }
+        match event {
+            Event::Confirmed { sessions, sent_at } => {
+                self.tally.borrow_mut().on_keep_alive(sessions, sent_at, now, &self.monitor);
+                self.tally.borrow_mut().on_done(self.cell, sessions, now, &self.monitor);
+                if self.plan.storm.is_some_and(|storm| !storm.is_restart) {
+                    self.on_recovered(sessions, now);
+                }
+            }
+            Event::Finished { call, outcome } => self.on_finished(call, &outcome, core, now),
+            Event::SessionChanged { session, condition: Condition::Ended(_) } => {
+                self.on_session_lost(session);
+                self.open_sessions(core, now);
+            }
+            Event::HoldLost { .. } => {
+                self.tally.borrow_mut().on_error("HOLD_LOST", "", now, &self.monitor);
+            }
+            Event::SessionChanged { .. } | Event::Queued { .. } | Event::MembersLearned { .. } => {}
+        }
+    }
+
+    fn on_tick(&mut self, core: &mut ClientCore, now: Time) {
+        if !self.is_closing {
+            self.open_sessions(core, now);
+        }
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        (!self.is_closing && !self.unopened.is_empty() && self.starting.len() < STARTING_MAX)
+            .then_some(self.due)
+    }
+
+    fn outage(&self) -> Option<Outage> {
+        let Storm { after_ms, is_restart, .. } = self.plan.storm?;
+        let started_at = Some(self.monitor.started_at()).filter(|started_at| *started_at != Time::NEVER)?;
+        let from = started_at.plus_ms(after_ms);
+        Some(Outage { from, until: from.plus_ns(self.outage_ns), is_restart })
+    }
+
+    fn on_outage_end(&mut self, core: &mut ClientCore, now: Time) {
+        self.recovery = Some((now, u32::try_from(self.ready.len()).expect("a connection has few clients")));
+        if self.plan.storm.is_some_and(|storm| storm.is_restart) {
+            self.monitor.sessions.fetch_sub(self.ready.len() as u64, Ordering::Relaxed);
+            self.unopened.extend(std::mem::take(&mut self.ready).into_values());
+            self.unopened
+                .extend(std::mem::take(&mut self.starting).into_values().map(|starting| starting.client));
+            self.open_sessions(core, now);
+        }
+    }
+
+    fn close(&mut self, core: &mut ClientCore, now: Time) {
+        self.is_closing = true;
+        for session in self.ready.keys().chain(self.starting.values().map(|starting| &starting.session)) {
+            core.close_session(*session, now);
+        }
+    }
+}

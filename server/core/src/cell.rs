@@ -1,0 +1,455 @@
+//! One replica of a cell: Raft, the lock table, and the leader's in-memory state. The host provides all I/O
+//! and time.
+//!
+//! Invariants:
+//! - Only committed entries change the table.
+//! - Replies about sessions and locks come from the leader, after a ReadIndex round or the commit of an entry
+//!   of its own term.
+//! - A leader that steps down replies to every pending request.
+
+mod apply;
+mod backpressure;
+mod backup;
+mod calls;
+mod digest;
+mod garbage;
+mod last_state;
+mod leader;
+mod lease;
+mod list;
+mod loading;
+mod members;
+mod query;
+mod request;
+mod snapshot;
+mod transfer;
+mod view;
+mod waits;
+mod watches;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+
+use lockstep_wire::entry::Command;
+use lockstep_wire::peer::PeerMessage;
+use lockstep_wire::reply::KeptAlive;
+use lockstep_wire::{BootstrapId, CellId, Epoch, Incarnation, LogIndex, NodeId, SessionId, SnapshotId};
+
+use crate::effect::{DrainId, Effect, Effects, Halt, RecordHead};
+use crate::input::Input;
+use crate::raft::{Raft, RaftConfig, Restored};
+use crate::stats::LeaderStats;
+use crate::table::{Limits, Outcomes, SessionSlot, Table};
+use crate::time::{Span, Time};
+
+use backpressure::Backpressure;
+use backup::Saves;
+use calls::{Attachments, Calls};
+use digest::DigestTracker;
+use garbage::Garbage;
+use leader::LeaderState;
+use lease::Leases;
+use query::Queries;
+use snapshot::Snapshots;
+use transfer::PendingTransfer;
+use waits::WaitTimers;
+use watches::Watches;
+
+pub use loading::LoadedSnapshot;
+pub use snapshot::SNAPSHOT_SLICE_BYTES;
+
+/// Default size of the in-memory entry cache used for replication.
+pub const CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Default apply budget per iteration for all cells of a shard, counting entries, the sessions they list, and
+/// their outcomes. It amounts to about 10 ms, so heartbeats still go out under a large backlog.
+pub const APPLY_PER_ITERATION: usize = 16_384;
+/// Maximum error of reported wall-clock timestamps.
+const WALL_CLOCK_STEP_MS: u64 = 1_000;
+/// Maximum bytes of entries in flight to one follower.
+const INFLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// A member of the cell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// Node id.
+    pub node: NodeId,
+    /// Address for clients, as `host:port`.
+    pub client_address: String,
+    /// Address for peers, as `host:port`.
+    pub peer_address: String,
+}
+
+/// Startup configuration of a replica.
+#[derive(Clone, Debug)]
+pub struct CellConfig {
+    /// Cell id.
+    pub cell: CellId,
+    /// Number of cells in the cluster, which determines the cell that owns each namespace.
+    pub cells: u16,
+    /// Number of shards that the data directory was formatted with. Only used for reporting.
+    pub shards: u16,
+    /// This node's id.
+    pub node: NodeId,
+    /// The initial members including this node, sorted by id. For a joining node, the nodes to contact.
+    pub members: Vec<Member>,
+    /// Whether this node waits to be added to an existing cell instead of bootstrapping.
+    pub is_joining: bool,
+    /// Incarnation of this node's data directory.
+    pub incarnation: Incarnation,
+    /// Random id, used if this node coordinates the bootstrap.
+    pub bootstrap_id: BootstrapId,
+    /// Epoch that the cell's tokens and session ids start from.
+    pub epoch: Epoch,
+    /// Resource limits of the lock table.
+    pub limits: Limits,
+    /// Heartbeat interval.
+    pub heartbeat: Span,
+    /// Minimum election timeout.
+    pub election_min: Span,
+    /// Maximum election timeout.
+    pub election_max: Span,
+    /// Minimum interval between ReadIndex rounds that only confirm keep-alives.
+    pub round_interval: Span,
+    /// How long the preferred leader must be healthy before leadership moves to it. Zero disables
+    /// rebalancing.
+    pub rebalance_delay: Span,
+    /// Bytes of applied entries cached for followers. Older entries are read from disk.
+    pub cache_bytes_max: usize,
+    /// Apply budget per iteration, in the units of [`APPLY_PER_ITERATION`].
+    pub apply_per_iteration: usize,
+    /// Snapshot bytes serialized per slice. Must be at least 1.
+    pub snapshot_slice_bytes: usize,
+    /// Seed for election timeout jitter.
+    pub seed: u64,
+}
+
+/// One cell's replica.
+#[derive(Debug)]
+pub struct Cell {
+    config: CellConfig,
+    raft: Raft,
+    table: Table,
+    leader_state: LeaderState,
+    leases: Leases,
+    waits: WaitTimers,
+    calls: Calls,
+    attachments: Attachments,
+    queries: Queries,
+    digests: DigestTracker,
+    transfer: Option<PendingTransfer>,
+    outcomes: Outcomes,
+    /// Remaining apply budget in this iteration.
+    apply_budget: usize,
+    /// Last log index at startup.
+    replay_through: LogIndex,
+    /// Last entry whose table records have been prefetched.
+    prefetched_through: LogIndex,
+    /// Sessions ended by the entry being applied, in the entry's order.
+    ending: VecDeque<(SessionId, SessionSlot)>,
+    snapshots: Snapshots,
+    saves: Saves,
+    backpressure: Backpressure,
+    watches: Watches,
+    /// Last wall-clock reading: when it was taken, and its value in Unix milliseconds.
+    wall_clock: Option<(Time, u64)>,
+    /// See [`Input::DuplicateNode`].
+    duplicate_node: NodeId,
+    garbage: Garbage,
+    /// Reusable buffer for the rows of a keep-alive reply.
+    kept_alive: Vec<KeptAlive>,
+    drains: u64,
+    /// Number of requests received.
+    arrivals: u64,
+    counts: LeaderStats,
+    is_stopping: bool,
+    is_halted: bool,
+}
+
+/// Recovers a replica at startup: first from its WAL records, in order, and then from a snapshot.
+#[derive(Debug, Default)]
+pub struct Restore {
+    restored: Restored,
+    table: Option<Table>,
+}
+
+impl Restore {
+    /// Creates an empty recovery state.
+    pub fn new() -> Restore {
+        Restore::default()
+    }
+
+    /// Replays the next WAL record.
+    ///
+    /// # Panics
+    /// Panics if the payload does not match the record kind. The WAL has verified the checksum, so this is a
+    /// bug.
+    pub fn on_record(&mut self, head: RecordHead, payload: &[u8]) {
+        self.restored.on_record(head, payload);
+    }
+
+    /// Loads the first intact snapshot. Call this after the last record.
+    ///
+    /// `snapshots` lists those recorded in the WAL, newest first. `read` passes a snapshot's bytes in order
+    /// to the callback. Returns one error per snapshot that failed to load. The replica falls back to an
+    /// older one, or fetches the state from the leader.
+    pub fn load(
+        &mut self,
+        limits: Limits,
+        snapshots: impl IntoIterator<Item = SnapshotId>,
+        mut read: impl FnMut(SnapshotId, &mut dyn FnMut(&[u8])) -> Result<(), String>,
+    ) -> Vec<String> {
+        let mut errors = Vec::new();
+        for snapshot in snapshots {
+            match LoadedSnapshot::load(limits, |visit| read(snapshot, visit).map(|()| snapshot)) {
+                Ok(loaded) => {
+                    self.adopt(loaded);
+                    break;
+                }
+                Err(reason) => errors.push(format!("snapshot {snapshot}: {reason}")),
+            }
+        }
+        errors
+    }
+
+    fn adopt(&mut self, LoadedSnapshot { snapshot, table }: LoadedSnapshot) {
+        self.restored.on_loaded(snapshot, table.epoch(), table.members().cloned());
+        self.table = Some(table);
+    }
+}
+
+impl Cell {
+    /// Creates a replica from its recovered state.
+    ///
+    /// # Panics
+    /// Panics if `config` is inconsistent. The caller must validate it.
+    pub fn new(config: CellConfig, restore: Restore, now: Time) -> Cell {
+        let mut noop = Vec::new();
+        Command::Noop.encode(&mut noop);
+        let raft = Raft::new(
+            RaftConfig {
+                cell: config.cell,
+                node: config.node,
+                members: config.members.iter().map(|member| member.node).collect(),
+                is_joining: config.is_joining,
+                incarnation: config.incarnation,
+                bootstrap_id: config.bootstrap_id,
+                heartbeat: config.heartbeat,
+                election_min: config.election_min,
+                election_max: config.election_max,
+                seed: config.seed,
+                noop_payload: noop,
+                cache_bytes_max: config.cache_bytes_max,
+                inflight_bytes_max: INFLIGHT_BYTES_MAX,
+                round_interval: config.round_interval,
+                rebalance_delay: config.rebalance_delay,
+            },
+            restore.restored,
+            now,
+        );
+        let replay_through = raft.last_index();
+        let table = restore.table.unwrap_or_else(|| Table::new(config.epoch, config.limits));
+        let mut watches = Watches::default();
+        watches.on_state_replaced(table.revision());
+        Cell {
+            apply_budget: config.apply_per_iteration,
+            config,
+            raft,
+            table,
+            leader_state: LeaderState::default(),
+            leases: Leases::default(),
+            waits: WaitTimers::default(),
+            calls: Calls::default(),
+            attachments: Attachments::default(),
+            queries: Queries::default(),
+            digests: DigestTracker::default(),
+            transfer: None,
+            outcomes: Outcomes::new(),
+            replay_through,
+            prefetched_through: LogIndex(0),
+            ending: VecDeque::new(),
+            snapshots: Snapshots::default(),
+            saves: Saves::default(),
+            backpressure: Backpressure::default(),
+            watches,
+            wall_clock: None,
+            duplicate_node: NodeId(0),
+            garbage: Garbage::default(),
+            kept_alive: Vec::new(),
+            drains: 0,
+            arrivals: 0,
+            counts: LeaderStats::default(),
+            is_stopping: false,
+            is_halted: false,
+        }
+    }
+
+    /// Processes one input and appends the resulting effects to `fx`. Does nothing after a halt.
+    ///
+    /// `now` must be monotonic and no earlier than the input's arrival.
+    pub fn step(&mut self, now: Time, input: Input<'_>, fx: &mut Effects) {
+        if self.is_halted {
+            return;
+        }
+        self.leases.on_step(now);
+        let is_end_of_iteration = matches!(input, Input::EndOfIteration);
+        let before = fx.list().len();
+        match input {
+            Input::Tick => self.on_tick(now, fx),
+            Input::SliceDue => self.write_slice(now, fx),
+            Input::EndOfIteration => {
+                self.run_leader_duties(now, fx);
+                self.raft.on_end_of_iteration(now, fx);
+            }
+            Input::Drained(drain) => self.on_drained(drain, now, fx),
+            Input::Durable(append) => self.raft.on_durable(append, now, fx),
+            Input::LogRead(read) => self.raft.on_log_read(&read, now, fx),
+            Input::SnapshotDue => self.take_snapshot(now, fx),
+            Input::LogBudgetUsed { millionths } => self.snapshots.on_log_budget_used(millionths),
+            Input::SnapshotStaged { snapshot, chunk } => self.on_snapshot_staged(snapshot, chunk, fx),
+            Input::SnapshotStored { snapshot } => self.on_snapshot_stored(snapshot, now, fx),
+            Input::SnapshotDropped { snapshot } => self.on_snapshot_dropped(snapshot, now, fx),
+            Input::SnapshotRead(read) => self.on_snapshot_read(&read, now, fx),
+            Input::LinkUp { peer, election_timeout } => self.raft.on_link_up(peer, election_timeout, now, fx),
+            Input::LinkDown { peer, is_refused } => self.raft.on_link_down(peer, is_refused, now),
+            Input::Peer { from, message } => self.on_peer(from, &message, now, fx),
+            Input::Heartbeat { from, heartbeat } => self.raft.on_heartbeat(from, heartbeat, now, fx),
+            Input::Request { connection, correlation, request } => {
+                self.on_request(connection, correlation, &request, now, fx);
+            }
+            Input::Malformed { connection, head, error } => self.on_malformed(connection, head, error, fx),
+            Input::Disconnected { connection } => {
+                self.attachments.on_disconnected(connection);
+                self.saves.on_disconnected(connection);
+                self.backpressure.on_disconnected(connection);
+                self.watches.on_disconnected(connection);
+            }
+            Input::Writable { connection } => self.on_writable(connection, fx),
+            Input::DuplicateNode { node } => self.duplicate_node = node,
+            Input::WallClock { ms } => self.wall_clock = Some((now, ms)),
+            Input::DiskSpace { is_low } => self.raft.set_low_on_space(is_low),
+            Input::Stop => self.on_stop(now, fx),
+        }
+        self.is_halted |= fx.list()[before..].iter().any(|effect| matches!(effect, Effect::Halt(_)));
+        self.settle(now, fx);
+        if is_end_of_iteration {
+            self.notify_watchers(now, fx);
+            self.apply_budget = self.config.apply_per_iteration;
+        }
+        self.check_transfer(now, fx);
+    }
+
+    /// Deadline for the next tick. It is in the past while committed entries remain to be applied.
+    pub fn deadline(&self) -> Time {
+        if self.is_halted {
+            return Time::NEVER;
+        }
+        if self.raft.has_more_to_apply() {
+            return Time(0);
+        }
+        let core = self.raft.deadline().min(self.leader_deadline()).min(self.transfer_deadline());
+        core.min(self.garbage_deadline()).min(self.watches.deadline())
+    }
+
+    /// Whether entries recovered at startup are still being applied.
+    fn is_replaying(&self) -> bool {
+        self.table.applied() < self.replay_through && self.raft.has_more_to_apply()
+    }
+
+    /// The known leader (0 if none) and its client address.
+    pub fn leader(&self) -> (NodeId, &str) {
+        let leader = self.raft.leader().unwrap_or_default();
+        (leader, self.client_address(leader))
+    }
+
+    /// The replicated state.
+    pub fn table(&self) -> &Table {
+        &self.table
+    }
+
+    /// The Raft state, for inspection.
+    pub fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    /// Counters accumulated while this replica was the leader.
+    pub fn counts(&self) -> &LeaderStats {
+        &self.counts
+    }
+
+    /// Index of the last applied entry.
+    pub fn applied(&self) -> LogIndex {
+        self.table.applied()
+    }
+
+    fn on_tick(&mut self, now: Time, fx: &mut Effects) {
+        self.raft.set_leader_pinned(self.table.in_grace_period());
+        self.raft.on_tick(now, fx);
+        self.run_leader_duties(now, fx);
+        self.free_garbage(now);
+    }
+
+    fn on_peer(&mut self, from: NodeId, message: &PeerMessage<'_>, now: Time, fx: &mut Effects) {
+        match message {
+            PeerMessage::Digest { index, digest } => {
+                if self.raft.accepts(from) && self.raft.is_leader() {
+                    self.on_digest(from, *index, *digest, fx);
+                }
+            }
+            PeerMessage::DigestMismatch { index, digest } => {
+                if self.raft.accepts(from) && self.digests.own(*index).is_some_and(|own| own != *digest) {
+                    self.halt(fx, divergence_message(self.config.cell, *index));
+                }
+            }
+            PeerMessage::CellHello(_)
+            | PeerMessage::Rejected { .. }
+            | PeerMessage::Manifest(_)
+            | PeerMessage::ManifestStored { .. }
+            | PeerMessage::Bootstrapped { .. }
+            | PeerMessage::Vote { .. }
+            | PeerMessage::VoteReply { .. }
+            | PeerMessage::TimeoutNow { .. }
+            | PeerMessage::Append(_)
+            | PeerMessage::AppendReply { .. }
+            | PeerMessage::SnapshotReply(_) => self.raft.on_message(from, message, now, fx),
+            PeerMessage::SnapshotChunk(chunk) => self.on_snapshot_chunk(from, chunk, now, fx),
+        }
+    }
+
+    /// Appends an entry. Returns `None` if this replica is not the leader or is transferring leadership.
+    pub(crate) fn propose(&mut self, command: &Command<'_>, now: Time, fx: &mut Effects) -> Option<LogIndex> {
+        self.log_wall_clock(now, fx);
+        self.raft.propose(now, fx, |out| command.encode(out))
+    }
+
+    /// Proposes a `Clock` entry if the last one is stale. This runs only before another proposal, so an idle
+    /// cell logs nothing.
+    fn log_wall_clock(&mut self, now: Time, fx: &mut Effects) {
+        let Some((at, ms)) = self.wall_clock else { return };
+        let wall_ms = ms + now.since(at).ms();
+        if self.leader_state.logged_wall_ms.abs_diff(wall_ms) >= WALL_CLOCK_STEP_MS
+            && self.raft.propose(now, fx, |out| Command::Clock { wall_ms }.encode(out)).is_some()
+        {
+            self.leader_state.logged_wall_ms = wall_ms;
+        }
+    }
+
+    fn drain(&mut self, fx: &mut Effects) -> DrainId {
+        self.drains += 1;
+        fx.push(Effect::Drain(DrainId(self.drains)));
+        DrainId(self.drains)
+    }
+
+    fn halt(&mut self, fx: &mut Effects, reason: String) {
+        self.is_halted = true;
+        fx.push(Effect::Halt(Halt { reason }));
+    }
+}
+
+fn divergence_message(cell: CellId, index: LogIndex) -> String {
+    format!(
+        "the state of cell {cell} at entry {index} differs from the majority; do not restart this \
+         replica, and keep its data directory for investigation"
+    )
+}

@@ -1,0 +1,270 @@
+//! Restoring a cell from a backup: invalidated state, the grace period and mismatched members.
+
+use lockstep_wire::request::Request;
+use lockstep_wire::watch::Watch;
+use lockstep_wire::{Epoch, FencingToken, NodeId, Revision, SessionId, SnapshotId, Term};
+
+use super::harness::Harness;
+use super::requests::{acquire, cancel, release, token};
+use crate::table::{Limits, Table};
+use crate::{ConnectionId, Input, Report, Span};
+
+const NAME: &str = "/ls/a/b";
+const GRACE_MS: u64 = 60_000;
+
+/// A backup, with a session and a token from the original cell.
+struct Backup {
+    snapshot: SnapshotId,
+    table: Table,
+    session: SessionId,
+    token: u64,
+}
+
+fn backup() -> Backup {
+    let mut harness = Harness::serving(1);
+    let client = harness.connect(1);
+    let session = harness.open(client, 1, 60_000);
+    let granted = harness.call(client, acquire(session, 1, NAME, 0));
+    harness.take_snapshot(1);
+    let snapshot = harness.snapshots(1)[0];
+    Backup { snapshot, table: harness.cell(1).table().clone(), session, token: token(&granted[0]) }
+}
+
+/// Starts one member per epoch, restored from `backup`. Epoch 0 starts the member empty.
+fn restored(backup: &Backup, epochs: &[u16]) -> Harness {
+    let count = u16::try_from(epochs.len()).unwrap();
+    let mut harness = Harness::unstarted(count, Limits::default(), crate::CACHE_BYTES_MAX);
+    for (node, epoch) in (1..).zip(epochs) {
+        if *epoch > 0 {
+            let mut table = backup.table.restored(Epoch(*epoch)).unwrap();
+            harness.seed_from_snapshot(node, backup.snapshot, &mut table);
+        }
+        harness.start(node);
+    }
+    harness
+}
+
+fn serving(backup: &Backup, epoch: u16) -> Harness {
+    let mut harness = restored(backup, &[epoch; 3]);
+    harness.advance_until(5_000, Harness::has_leader);
+    harness
+}
+
+/// Connects to the leader and opens a session.
+fn new_client(harness: &mut Harness) -> (ConnectionId, SessionId) {
+    let client = harness.connect(harness.leader());
+    let session = harness.open(client, 2, 60_000);
+    (client, session)
+}
+
+#[test]
+fn restored_members_bootstrap_from_snapshot() {
+    let backup = backup();
+    let mut harness = serving(&backup, 1);
+    let leader = harness.cell(harness.leader());
+    assert!(leader.raft().term() > backup.snapshot.term, "the election starts a new term");
+    assert_eq!(leader.applied(), backup.snapshot.index.next(), "the leader's no-op entry is applied");
+    harness.advance(1_000);
+    let states: Vec<_> =
+        (1..=3).map(|node| (harness.cell(node).applied(), harness.cell(node).table().digest())).collect();
+    assert_eq!(states, [states[0]; 3]);
+    // Restart all members, this time with a manifest.
+    for node in 1..=3 {
+        harness.crash(node);
+    }
+    for node in 1..=3 {
+        harness.start(node);
+    }
+    harness.advance_until(5_000, Harness::has_leader);
+    assert!(harness.cell(harness.leader()).table().in_grace_period());
+}
+
+#[test]
+fn restore_invalidates_old_sessions_and_tokens() {
+    let backup = backup();
+    let mut harness = serving(&backup, 9);
+    let client = harness.connect(harness.leader());
+    let old = backup.session;
+    // A session opened after the backup, unknown to the restored cell.
+    let unknown = SessionId(old.0 + 1_000);
+    for id in [old, unknown] {
+        assert_eq!(harness.attach(client, id, 1), [format!("attached: {id} SESSION_EXPIRED")]);
+        harness.keep_alive(client, id);
+        harness.advance(10);
+        assert_eq!(harness.take_replies(client), [format!("alive: {id} SESSION_EXPIRED")]);
+        assert_eq!(harness.call(client, Request::GetSession { session: id }), ["SESSION_EXPIRED"]);
+    }
+    assert_eq!(
+        harness.call(client, release(old, 2, 1, NAME, backup.token)),
+        ["NOT_ATTACHED (the session is not attached to this connection)"]
+    );
+    let check = Request::CheckToken { name: NAME, token: FencingToken(backup.token), session: SessionId(0) };
+    let floor = Epoch(9).with_index(harness.cell(harness.leader()).applied());
+    assert_eq!(harness.call(client, check), [format!("OK current false latest 0 floor {floor}")]);
+    let session = harness.open(client, 1, 10_000);
+    assert!(session.0 > Epoch(9).with_index(backup.snapshot.index), "the old nonce opens a new session");
+}
+
+#[test]
+fn nothing_is_granted_until_the_leader_has_served_for_the_longest_ttl() {
+    let backup = backup();
+    let mut harness = serving(&backup, 1);
+    let served_from = harness.now;
+    let (client, session) = new_client(&mut harness);
+    assert_eq!(harness.call(client, acquire(session, 1, NAME, 0)), ["TIMED_OUT"]);
+    assert_eq!(harness.call(client, acquire(session, 2, NAME, 90_000)), ["QUEUED 1"]);
+    assert_eq!(harness.call(client, acquire(session, 3, "/ls/a/c", 90_000)), ["QUEUED 1"]);
+    assert_eq!(harness.call(client, acquire(session, 4, "/ls/a/d", 5_000)), ["QUEUED 1"]);
+    assert_eq!(harness.call(client, cancel(session, 5, 3)), ["CANCELLED", "OK"]);
+    harness.advance_with_keep_alives(6_000, 2_000, &[(client, session)]);
+    assert!(harness.take_replies(client).contains(&"TIMED_OUT".to_owned()), "waits still time out");
+    let left = GRACE_MS - harness.now.since(served_from).ms();
+    harness.advance_with_keep_alives(left - 10, 2_000, &[(client, session)]);
+    let replies = harness.take_replies(client);
+    assert!(replies.iter().all(|line| line.starts_with("alive")), "{replies:?}");
+    assert_eq!(harness.count(harness.leader(), "end grace period"), 0);
+    harness.advance(20);
+    let granted = token(&harness.take_replies(client)[0]);
+    assert!(granted > backup.token + (1 << 47), "{granted} belongs to the new epoch");
+    assert_eq!(harness.count(harness.leader(), "end grace period"), 1);
+    assert_eq!(harness.count(harness.leader(), "reap"), 1);
+    assert!(token(&harness.call(client, acquire(session, 6, "/ls/a/e", 0))[0]) > granted);
+    harness.advance(2 * GRACE_MS);
+    assert_eq!(harness.count(harness.leader(), "end grace period"), 1, "it ends once");
+}
+
+#[test]
+fn status_reports_grace_period() {
+    let mut harness = serving(&backup(), 1);
+    let (leader, follower) = (harness.leader(), harness.follower());
+    let served_from = harness.now;
+    let grace = Report::GracePeriod { left: Span::from_ms(GRACE_MS) };
+    assert_eq!(harness.reports(leader).iter().filter(|report| **report == grace).count(), 1);
+    assert!(!harness.reports(follower).contains(&grace), "only the leader knows the duration");
+    harness.advance(10_000);
+    let (client, other) = (harness.connect(leader), harness.connect(follower));
+    let left = GRACE_MS - harness.now.since(served_from).ms();
+    assert_eq!(
+        harness.call(client, Request::Status),
+        [format!("OK leader sessions 0, grace period for {left} ms")]
+    );
+    assert_eq!(harness.call(other, Request::Status), ["OK follower sessions 0, grace period for 0 ms"]);
+    assert_eq!(
+        harness.call(client, Request::GetLock { name: NAME }),
+        ["OK held by:, waiting:, grace period"]
+    );
+    assert!(!harness.reports(leader).contains(&Report::GracePeriodEnded));
+    harness.advance(left + 10);
+    assert_eq!(harness.call(client, Request::Status), ["OK leader sessions 0"]);
+    assert_eq!(harness.call(client, Request::GetLock { name: NAME }), ["OK held by:, waiting:"]);
+    assert_eq!(
+        harness.reports(leader).iter().filter(|report| **report == Report::GracePeriodEnded).count(),
+        1
+    );
+    assert!(
+        !harness.reports(follower).contains(&Report::GracePeriodEnded),
+        "only the leader reports the end"
+    );
+}
+
+#[test]
+fn grace_period_restarts_after_failover() {
+    let mut harness = serving(&backup(), 1);
+    harness.advance(GRACE_MS - 1_000);
+    let (_, new) = harness.fail_over();
+    let served_from = harness.now;
+    harness.advance(GRACE_MS - 10);
+    assert!(harness.cell(new).table().in_grace_period(), "the new leader waits the full period");
+    harness.advance_until(20, |harness| !harness.cell(new).table().in_grace_period());
+    assert!(harness.now.since(served_from).ms() >= GRACE_MS);
+    // Once ended, the grace period does not restart.
+    harness.heal();
+    harness.advance(1_000);
+    let (_, new) = harness.fail_over();
+    let client = harness.connect(new);
+    let session = harness.open(client, 2, 10_000);
+    token(&harness.call(client, acquire(session, 1, NAME, 0))[0]);
+}
+
+#[test]
+fn full_disk_does_not_transfer_leadership_in_grace_period() {
+    let mut harness = serving(&backup(), 1);
+    let full = harness.leader();
+    harness.advance(1_100);
+    harness.step(full, Input::DiskSpace { is_low: true });
+    harness.advance(GRACE_MS - 2_000);
+    assert_eq!(harness.leader(), full, "a new leader would restart the grace period");
+    harness.advance_until(2_000, |harness| !harness.cell(full).table().in_grace_period());
+    harness.advance(2_000);
+    assert_ne!(harness.leader(), full);
+}
+
+#[test]
+fn mismatched_restores_do_not_bootstrap() {
+    let backup = backup();
+    for epochs in [[1, 1, 0], [0, 1, 1], [2, 1, 1]] {
+        let mut harness = restored(&backup, &epochs);
+        harness.advance(3_000);
+        assert!(!harness.has_leader(), "{epochs:?}");
+        let reasons = harness.rejections();
+        let is_mismatch = |reason: &String| reason.contains("from the same backup and with the same epoch");
+        assert!(reasons.iter().any(is_mismatch), "{reasons:?}");
+        // The reason is logged repeatedly, so that an operator can still find it later.
+        harness.advance(30_000);
+        for node in 1..=3 {
+            let reports = harness.reports(node).iter().filter(|report| match report {
+                Report::Rejected { reason, .. } => is_mismatch(reason) && !reason.starts_with("rejected by"),
+                _ => false,
+            });
+            assert!(reports.count() >= 3, "{epochs:?}, node {node}");
+        }
+        assert!(!harness.rejections().iter().any(|reason| reason.contains("waiting for node")), "{epochs:?}");
+    }
+    let mut harness = Harness::unstarted(2, Limits::default(), crate::CACHE_BYTES_MAX);
+    for (node, term) in [(1, 1), (2, 2)] {
+        let snapshot = SnapshotId { term: Term(term), ..backup.snapshot };
+        harness.seed_from_snapshot(node, snapshot, &mut backup.table.restored(Epoch(1)).unwrap());
+        harness.start(node);
+    }
+    harness.advance(3_000);
+    assert!(!harness.has_leader() && !harness.cell(1).raft().accepts(NodeId(2)), "the snapshots differ");
+}
+
+/// `join = true` remains in the configuration of an added node, and is easy to overlook during a restore.
+#[test]
+fn restore_ignores_join_setting() {
+    let backup = backup();
+    let mut harness = Harness::unstarted(3, Limits::default(), crate::CACHE_BYTES_MAX);
+    harness.is_joining = true;
+    for node in 1..=3 {
+        harness.seed_from_snapshot(node, backup.snapshot, &mut backup.table.restored(Epoch(1)).unwrap());
+        harness.start(node);
+    }
+    harness.advance_until(5_000, Harness::has_leader);
+}
+
+#[test]
+fn single_member_can_be_restored() {
+    let mut harness = restored(&backup(), &[3]);
+    harness.advance_until(5_000, Harness::has_leader);
+    harness.advance_until(GRACE_MS + 10, |harness| !harness.cell(1).table().in_grace_period());
+    let (client, session) = new_client(&mut harness);
+    token(&harness.call(client, acquire(session, 1, NAME, 0))[0]);
+}
+
+/// The old cell may have advanced past the backup. A watcher must not wait for a revision that will never
+/// exist.
+#[test]
+fn watch_from_old_epoch_gets_compacted() {
+    let backup = backup();
+    let mut harness = serving(&backup, 1);
+    for since in [backup.token, backup.token + 1_000_000] {
+        let watcher = harness.connect(harness.leader());
+        let since = Revision(since);
+        let watch = Watch { path: NAME, is_prefix: false, since, at_least: since };
+        assert_eq!(harness.call(watcher, Request::Watch(watch)), ["COMPACTED"]);
+        let restarted = Watch { since: Revision(0), ..watch };
+        let replies = harness.call(watcher, Request::Watch(restarted));
+        assert!(replies.len() == 1 && replies[0].starts_with("state "), "{replies:?}");
+    }
+}

@@ -1,0 +1,703 @@
+//! The sans-I/O Raft node of one cell (`docs/design/raft.md`).
+//!
+//! Every emitted effect is safe to execute immediately. Actions that depend on the disk wait in `durability`;
+//! heartbeats and ReadIndex rounds never wait for it. Snapshots and entries, except memberships, are opaque
+//! to Raft.
+//!
+//! This file holds the state and dispatches to:
+//!
+//! - `bootstrap`, `membership`: initial members and membership changes
+//! - `election`: terms, votes and roles
+//! - `transfer`, `rebalance`: leadership transfer
+//! - `replication`: log replication, heartbeats and commit
+//! - `install`: snapshot transfer
+//! - `round`: ReadIndex rounds
+//! - `space`: low disk space
+
+mod bootstrap;
+mod durability;
+mod election;
+mod event;
+mod install;
+mod log;
+mod membership;
+mod origin;
+mod progress;
+mod rebalance;
+mod replication;
+mod restore;
+mod round;
+mod space;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use lockstep_wire::limit::MEMBERS_MAX;
+use lockstep_wire::peer::{CellHello, Heartbeat, HeartbeatKind, PeerMessage, PeerRejection};
+use lockstep_wire::{BootstrapId, CellId, Incarnation, LogIndex, NodeId, RoundId, SnapshotId, Term};
+
+use self::bootstrap::Bootstrap;
+use self::durability::Durability;
+use self::install::SnapshotTransfer;
+use self::log::Log;
+use self::progress::Progress;
+use self::round::Rounds;
+use self::transfer::Transfer;
+use crate::members::MembershipHistory;
+use crate::{AppendId, Effect, Effects, Halt, LogRead, RecordHead, RecordKind, SnapshotRead, Span, Time};
+
+pub(crate) use self::bootstrap::rejection_message;
+pub use self::event::{Committed, RaftEvent};
+pub use self::restore::Restored;
+pub use self::round::Urgency;
+
+/// The identity, timeouts and limits of a Raft node.
+#[derive(Clone, Debug)]
+pub struct RaftConfig {
+    /// The cell.
+    pub cell: CellId,
+    /// This node.
+    pub node: NodeId,
+    /// The initial voters including this node, sorted by id. For a joining node, the members to contact.
+    pub members: Vec<NodeId>,
+    /// Whether this node joins an existing cell instead of bootstrapping one.
+    pub is_joining: bool,
+    /// The incarnation of this node's data directory.
+    pub incarnation: Incarnation,
+    /// A fresh random id, used if this node coordinates the bootstrap.
+    pub bootstrap_id: BootstrapId,
+    /// The heartbeat interval.
+    pub heartbeat: Span,
+    /// The minimum election timeout.
+    pub election_min: Span,
+    /// The maximum election timeout. Also how long a leader tolerates a lost quorum or a hung disk.
+    pub election_max: Span,
+    /// Seed for randomizing election timeouts.
+    pub seed: u64,
+    /// The payload of a new leader's no-op entry.
+    pub noop_payload: Vec<u8>,
+    /// Cache limit for payloads that are applied and durable.
+    pub cache_bytes_max: usize,
+    /// Limit on unacknowledged payload bytes per follower.
+    pub inflight_bytes_max: usize,
+    /// How long the preferred leader must be healthy before it receives leadership. 0 disables rebalancing.
+    pub rebalance_delay: Span,
+    /// Minimum interval between ReadIndex rounds that serve only keep-alives.
+    pub round_interval: Span,
+}
+
+impl RaftConfig {
+    fn assert_valid(&self) {
+        assert!(self.members.is_sorted_by(|a, b| a < b), "members must be sorted and unique");
+        assert!(self.is_joining || self.members.contains(&self.node), "members must include this node");
+        assert!(self.members.len() <= MEMBERS_MAX, "a cell has at most {MEMBERS_MAX} members");
+        assert!(self.members.iter().all(|node| node.0 != 0), "node id 0 is invalid");
+        assert!(self.heartbeat < self.election_min, "heartbeat must be less than election_min");
+        assert!(self.election_min <= self.election_max, "election_min must not exceed election_max");
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Role {
+    Follower,
+    PreCandidate,
+    Candidate,
+    Leader,
+}
+
+/// Another member, or a guest.
+#[derive(Debug)]
+struct Peer {
+    node: NodeId,
+    is_linked: bool,
+    /// The peer's latest hello on this link, if it was accepted.
+    hello: Option<CellHello>,
+    /// Why its hello was rejected. Its Raft messages are then ignored.
+    rejection: Option<PeerRejection>,
+    has_rejected_us: bool,
+    /// Pre-bootstrap hellos received on this link since bootstrap.
+    stale_hellos: u8,
+    hello_sent_at: Option<Time>,
+    has_stored_manifest: bool,
+    /// Whether it is in the effective membership.
+    is_member: bool,
+    is_voter: bool,
+    /// Whether it voted for this node in the current campaign.
+    has_voted: bool,
+    progress: Progress,
+}
+
+impl Peer {
+    fn new(node: NodeId) -> Peer {
+        Peer {
+            node,
+            is_linked: false,
+            hello: None,
+            rejection: None,
+            has_rejected_us: false,
+            stale_hellos: 0,
+            hello_sent_at: None,
+            has_stored_manifest: false,
+            is_member: false,
+            is_voter: false,
+            has_voted: false,
+            progress: Progress::default(),
+        }
+    }
+}
+
+/// State used only while this node is the leader.
+#[derive(Debug)]
+struct Leadership {
+    rounds: Rounds,
+    heartbeat_at: Time,
+    noop_index: LogIndex,
+    is_serving: bool,
+    transfer: Option<Transfer>,
+    snapshot_transfer: Option<SnapshotTransfer>,
+    /// Round-robin position in `peers` for snapshot transfers.
+    snapshot_cursor: usize,
+    /// When the commit index last advanced, or an entry was appended to a fully committed log.
+    commit_progress_at: Time,
+    /// Earliest time to transfer leadership because of low disk space.
+    low_space_transfer_at: Time,
+    /// An operator requested this leader, so rebalancing is off.
+    is_requested: bool,
+    preferred_healthy_since: Time,
+}
+
+/// The Raft node of one cell.
+#[derive(Debug)]
+pub struct Raft {
+    config: RaftConfig,
+    /// Sorted by id.
+    peers: Vec<Peer>,
+    /// The minimum election timeout of each linked node, including those not in `peers`.
+    linked: BTreeMap<NodeId, Span>,
+    memberships: MembershipHistory,
+    /// A membership has committed, and removed peers have not been notified yet.
+    are_removal_notices_due: bool,
+    is_removed: bool,
+    bootstrap: Bootstrap,
+    rng: election::Rng,
+
+    term: Term,
+    vote: Option<NodeId>,
+    role: Role,
+    leader: Option<NodeId>,
+    election_at: Time,
+    last_leader_contact: Time,
+    /// The link to the leader has failed since the last contact.
+    is_leader_link_broken: bool,
+    /// Until this time, failed pre-votes are retried quickly because the leader is known to be down.
+    fast_retry_until: Time,
+    /// This process has neither seen a leader nor campaigned yet.
+    is_fresh: bool,
+    /// The current campaign was triggered by `TimeoutNow`.
+    is_transfer_target: bool,
+    /// An operator requested that transfer.
+    is_transfer_requested: bool,
+
+    log: Log,
+    durability: Durability,
+    committed: LogIndex,
+    applied: LogIndex,
+    /// The log is known to match the current leader's through this index.
+    verified: LogIndex,
+    is_ack_due: bool,
+    /// The newest recorded snapshot that is not known to be corrupt.
+    snapshot: Option<SnapshotId>,
+    /// The previous snapshot, retained for a while.
+    older_snapshot: Option<SnapshotId>,
+    /// The index of the latest snapshot record, durable or not.
+    snapshot_record_index: LogIndex,
+    /// The newest recorded snapshot, if neither it nor an older one could be loaded. The node then has no
+    /// state.
+    missing_snapshot: Option<SnapshotId>,
+    snapshot_requested_at: Time,
+    /// The first index of the log read in flight.
+    pending_read: Option<LogIndex>,
+    /// Round-robin position in `peers` for log reads.
+    read_cursor: usize,
+    /// The local disk has no space for the next log segment.
+    is_low_on_space: bool,
+    /// Automatic transfers are off, because a new leader would restart the grace period.
+    is_leader_pinned: bool,
+
+    leadership: Leadership,
+    stop: Option<transfer::Stop>,
+    events: VecDeque<RaftEvent>,
+    /// An error found at startup. The first tick halts with it.
+    fatal_error: Option<String>,
+}
+
+impl Raft {
+    /// Creates a node from its recovered records.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `config` is invalid, or if `restored` dropped payloads that the loaded snapshot does not
+    /// cover.
+    pub fn new(mut config: RaftConfig, restored: Restored, now: Time) -> Raft {
+        // After a cluster restore, a node that originally joined is an initial member.
+        config.is_joining &= restored.loaded.is_none() || restored.manifest.is_some();
+        config.assert_valid();
+        assert!(restored.has_payloads(), "unapplied payloads must be in memory");
+        let through = restored.loaded.map_or(LogIndex(0), |snapshot| snapshot.index);
+        let missing_snapshot = restored.recorded_snapshot.filter(|_| restored.lacks_state());
+        // Snapshots contain only committed entries, so the latest record gives a commit index even if an
+        // older snapshot was loaded.
+        let committed = restored
+            .recorded_snapshot
+            .filter(|_| missing_snapshot.is_none())
+            .map_or(through, |snapshot| snapshot.index);
+        let mut memberships = restored.memberships(&config);
+        memberships.commit(committed);
+        let bootstrap = Bootstrap::new(&restored, now);
+        // A lost snapshot takes its membership with it. Fall back on the manifest, the log and the
+        // configuration.
+        let listed = memberships.current().members().iter().map(|member| member.node);
+        let is_alone = listed.chain(config.members.iter().copied()).all(|node| node == config.node);
+        let alone_without_state =
+            missing_snapshot.filter(|_| is_alone && !config.is_joining).map(|missing| {
+                format!(
+                    "cell {}: snapshot {missing} is corrupt, and this node knows no other member to fetch \
+                 it from. If the cell has other members, list them under `nodes` and restart; \
+                 otherwise restore the cell from a backup",
+                    config.cell
+                )
+            });
+        let mut raft = Raft {
+            peers: Vec::new(),
+            linked: BTreeMap::new(),
+            memberships,
+            are_removal_notices_due: false,
+            is_removed: false,
+            rng: election::Rng::new(config.seed),
+            term: restored.term.max(restored.log.last_term()),
+            vote: restored.vote,
+            role: Role::Follower,
+            leader: None,
+            election_at: Time::NEVER,
+            last_leader_contact: Time(0),
+            is_leader_link_broken: true,
+            fast_retry_until: Time(0),
+            is_fresh: true,
+            is_transfer_target: false,
+            is_transfer_requested: false,
+            durability: Durability::new(restored.log.last_index(), Span(config.election_min.0 / 16)),
+            log: restored.log,
+            committed,
+            applied: through,
+            verified: LogIndex(0),
+            is_ack_due: false,
+            snapshot: restored.loaded,
+            older_snapshot: None,
+            snapshot_record_index: restored.recorded_snapshot.map_or(LogIndex(0), |snapshot| snapshot.index),
+            missing_snapshot,
+            snapshot_requested_at: Time(0),
+            pending_read: None,
+            read_cursor: 0,
+            is_low_on_space: false,
+            is_leader_pinned: false,
+            leadership: Leadership {
+                rounds: Rounds::new(config.round_interval),
+                heartbeat_at: Time::NEVER,
+                noop_index: LogIndex(0),
+                is_serving: false,
+                transfer: None,
+                snapshot_transfer: None,
+                snapshot_cursor: 0,
+                commit_progress_at: now,
+                low_space_transfer_at: now,
+                is_requested: false,
+                preferred_healthy_since: now,
+            },
+            stop: None,
+            events: VecDeque::new(),
+            fatal_error: bootstrap.incarnation_error(&config).or(alone_without_state),
+            bootstrap,
+            config,
+        };
+        assert!(restored.term == raft.term, "an entry's term exceeds the stored term");
+        raft.on_members_changed(now);
+        if raft.is_bootstrapped() {
+            raft.arm_election(now);
+            if raft.peers.is_empty() {
+                raft.election_at = now;
+            }
+        }
+        raft
+    }
+
+    /// Runs expired timers.
+    pub fn on_tick(&mut self, now: Time, fx: &mut Effects) {
+        if let Some(reason) = self.fatal_error.take() {
+            fx.push(Effect::Halt(Halt { reason }));
+        }
+        self.tick_bootstrap(now, fx);
+        if self.role == Role::Leader {
+            self.tick_leader(now, fx);
+        } else if now >= self.election_at {
+            self.start_pre_vote(now, fx);
+        }
+        self.tick_stop(now, fx);
+    }
+
+    /// Sends the messages batched during this event-loop iteration.
+    pub fn on_end_of_iteration(&mut self, now: Time, fx: &mut Effects) {
+        self.notify_removed_peers(fx);
+        if self.role == Role::Leader {
+            self.begin_round_if_due(now, fx);
+            self.replicate(now, fx);
+        } else {
+            self.acknowledge(fx);
+        }
+        let through = self.applied.min(self.durability.durable_index());
+        self.log.evict(self.config.cache_bytes_max, through);
+    }
+
+    /// Handles the completion of all appends up to and including `append`.
+    pub fn on_durable(&mut self, append: AppendId, now: Time, fx: &mut Effects) {
+        let durable_before = self.durability.durable_index();
+        let was_hard_state_durable = self.durability.is_hard_state_durable();
+        self.durability.on_durable(append);
+        while let Some(deferred) = self.durability.poll_deferred() {
+            self.on_deferred(deferred, now, fx);
+        }
+        let has_advanced = self.durability.durable_index() > durable_before || !was_hard_state_durable;
+        if self.role == Role::Leader {
+            self.advance_commit(now);
+        } else if has_advanced && self.verified > LogIndex(0) {
+            self.is_ack_due = true;
+        }
+        self.tick_stop(now, fx);
+    }
+
+    /// Handles a completed log read.
+    pub fn on_log_read(&mut self, read: &LogRead<'_>, now: Time, fx: &mut Effects) {
+        self.send_read_entries(read, now, fx);
+    }
+
+    /// Handles a completed snapshot chunk read.
+    pub fn on_snapshot_read(&mut self, read: &SnapshotRead<'_>, now: Time, fx: &mut Effects) {
+        self.send_chunk(read, now, fx);
+    }
+
+    /// Handles a link that is now up in both directions. `election_timeout` is the peer's minimum.
+    pub fn on_link_up(&mut self, peer: NodeId, election_timeout: Span, now: Time, fx: &mut Effects) {
+        self.linked.insert(peer, election_timeout);
+        self.leadership.heartbeat_at = self.leadership.heartbeat_at.min(now + self.heartbeat_interval());
+        let Some(peer_index) = self.find_peer(peer).or_else(|| self.add_guest(peer)) else { return };
+        self.peers[peer_index].is_linked = true;
+        self.peers[peer_index].has_rejected_us = false;
+        self.send_hello(peer_index, now, fx);
+        self.on_accepted(peer_index, now);
+    }
+
+    /// Handles a link failure. May be called again with `is_refused` after a failed reconnect.
+    pub fn on_link_down(&mut self, peer: NodeId, is_refused: bool, now: Time) {
+        self.linked.remove(&peer);
+        let Some(peer_index) = self.find_peer(peer) else { return };
+        let peer = &mut self.peers[peer_index];
+        peer.is_linked = false;
+        peer.hello = None;
+        peer.rejection = None;
+        peer.has_rejected_us = false;
+        peer.stale_hellos = 0;
+        peer.hello_sent_at = None;
+        peer.progress.probe();
+        let node = peer.node;
+        self.cancel_snapshot_transfer(node);
+        if self.leader == Some(node) {
+            self.on_leader_link_broken(is_refused, now);
+        }
+        self.drop_if_guest(peer_index);
+    }
+
+    /// Handles a message from a peer.
+    pub fn on_message(&mut self, from: NodeId, message: &PeerMessage<'_>, now: Time, fx: &mut Effects) {
+        let is_accepted = self.accepts(from);
+        if is_accepted && message.term().is_some_and(|term| !self.check_term_jump(term, now, fx)) {
+            return;
+        }
+        match message {
+            PeerMessage::CellHello(hello) => self.on_hello(from, hello, now, fx),
+            PeerMessage::Rejected { reason } => self.on_rejected(from, *reason, now, fx),
+            PeerMessage::Manifest(manifest) => self.on_manifest(from, manifest, now, fx),
+            PeerMessage::ManifestStored { bootstrap_id } => {
+                self.on_manifest_stored(from, *bootstrap_id, now, fx)
+            }
+            PeerMessage::Bootstrapped { bootstrap_id } => self.on_bootstrapped(from, *bootstrap_id, now, fx),
+            PeerMessage::Vote { vote_kind, term, last_index, last_term } if is_accepted => {
+                let request = election::VoteRequest {
+                    vote_kind: *vote_kind,
+                    term: *term,
+                    last: (*last_term, *last_index),
+                };
+                self.on_vote(from, request, now, fx);
+            }
+            PeerMessage::VoteReply { vote_kind, term, is_granted } if is_accepted => {
+                self.on_vote_reply(from, *vote_kind, *term, *is_granted, now, fx);
+            }
+            PeerMessage::TimeoutNow { term, is_requested } if is_accepted => {
+                self.on_timeout_now(from, *term, *is_requested, now, fx);
+            }
+            PeerMessage::Append(append) if is_accepted => self.on_append(from, append, now, fx),
+            PeerMessage::AppendReply { term, outcome } if is_accepted => {
+                self.on_append_reply(from, *term, *outcome, now, fx);
+            }
+            PeerMessage::SnapshotReply(reply) if is_accepted => self.on_snapshot_reply(from, reply, now, fx),
+            // The sender has not completed the cell handshake.
+            PeerMessage::Vote { .. }
+            | PeerMessage::VoteReply { .. }
+            | PeerMessage::TimeoutNow { .. }
+            | PeerMessage::Append(_)
+            | PeerMessage::AppendReply { .. }
+            | PeerMessage::SnapshotReply(_) => {}
+            // Handled by the cell.
+            PeerMessage::SnapshotChunk(_)
+            | PeerMessage::Digest { .. }
+            | PeerMessage::DigestMismatch { .. } => {}
+        }
+        self.tick_stop(now, fx);
+    }
+
+    /// Handles a heartbeat request or response.
+    pub fn on_heartbeat(&mut self, from: NodeId, heartbeat: Heartbeat, now: Time, fx: &mut Effects) {
+        if !self.accepts(from) || !self.check_term_jump(heartbeat.term, now, fx) {
+            return;
+        }
+        match heartbeat.kind {
+            HeartbeatKind::Request => self.on_heartbeat_request(from, heartbeat, now, fx),
+            HeartbeatKind::Response => self.on_heartbeat_response(from, heartbeat, now),
+            HeartbeatKind::HigherTerm => self.on_newer_term(heartbeat.term, now, fx),
+        }
+        self.tick_stop(now, fx);
+    }
+
+    /// Appends an entry encoded by the `payload` closure. Returns `None` if this node is not the leader, is
+    /// transferring leadership or is stopping.
+    pub fn propose(
+        &mut self,
+        now: Time,
+        fx: &mut Effects,
+        payload: impl FnOnce(&mut Vec<u8>),
+    ) -> Option<LogIndex> {
+        let may_append = self.role == Role::Leader && !self.is_transferring() && self.stop.is_none();
+        may_append.then(|| self.append_as_leader(now, fx, payload))
+    }
+
+    /// Returns the next committed entry, which the caller must apply immediately.
+    ///
+    /// Reads of a confirmed round may be served only after polling all entries committed at the time of
+    /// confirmation.
+    pub fn poll_committed(&mut self) -> Option<Committed<'_>> {
+        if !self.has_more_to_apply() {
+            return None;
+        }
+        let index = self.applied.next();
+        self.applied = index;
+        if self.role == Role::Leader && index == self.leadership.noop_index {
+            self.leadership.is_serving = true;
+            self.events.push_back(RaftEvent::Serving { term: self.term });
+            self.announce_rounds();
+        }
+        let term = self.log.term_at(index).expect("a committed entry is in the log");
+        let payload = self.log.payload(index).expect("unapplied entries are cached");
+        Some(Committed { index, term, payload })
+    }
+
+    /// Whether committed entries are left to be polled.
+    pub fn has_more_to_apply(&self) -> bool {
+        self.applied < self.committed && !self.lacks_state()
+    }
+
+    /// The payloads of committed entries that have not been applied yet.
+    pub fn upcoming(&self) -> impl Iterator<Item = &[u8]> {
+        let entries = usize::try_from(self.committed.0 - self.applied.0).unwrap_or(usize::MAX);
+        self.log.payloads_from(self.applied.next()).take(entries)
+    }
+
+    /// Requests a ReadIndex round that starts after this call. Returns `None` if this node is not the leader.
+    pub fn request_round(&mut self, urgency: Urgency) -> Option<RoundId> {
+        (self.role == Role::Leader).then(|| self.leadership.rounds.request(urgency))
+    }
+
+    /// Returns the next pending event.
+    pub fn poll_event(&mut self) -> Option<RaftEvent> {
+        self.events.pop_front()
+    }
+
+    /// The latest confirmed and the latest started ReadIndex round.
+    pub fn rounds(&self) -> (RoundId, RoundId) {
+        (self.leadership.rounds.confirmed(), self.leadership.rounds.started())
+    }
+
+    /// Whether this node is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.role == Role::Leader
+    }
+
+    /// Whether this node is the leader and has applied its no-op entry.
+    pub fn is_serving(&self) -> bool {
+        self.role == Role::Leader && self.leadership.is_serving
+    }
+
+    /// Whether a leadership transfer is in progress, which blocks proposals.
+    pub fn is_transferring(&self) -> bool {
+        self.leadership.transfer.is_some()
+    }
+
+    /// Whether `TimeoutNow` was sent to the transfer target.
+    pub fn has_sent_timeout_now(&self) -> bool {
+        self.leadership.transfer.is_some_and(|transfer| transfer.is_timeout_now_sent())
+    }
+
+    /// The current leader, if known.
+    pub fn leader(&self) -> Option<NodeId> {
+        self.leader
+    }
+
+    /// The current term.
+    pub fn term(&self) -> Term {
+        self.term
+    }
+
+    /// The last index known to be committed.
+    pub fn committed(&self) -> LogIndex {
+        self.committed
+    }
+
+    /// The last index that is durable locally.
+    pub fn durable(&self) -> LogIndex {
+        self.durability.durable_index()
+    }
+
+    /// The last index of the log.
+    pub fn last_index(&self) -> LogIndex {
+        self.log.last_index()
+    }
+
+    /// The role, for display.
+    pub fn role_name(&self) -> &'static str {
+        match self.role {
+            Role::Follower if self.is_removed => "removed",
+            Role::Follower if self.is_bootstrapped() && self.membership().get(self.config.node).is_none() => {
+                "joining"
+            }
+            Role::Follower if !self.is_bootstrapped() && self.config.is_joining => "joining",
+            Role::Follower if !self.is_bootstrapped() => "bootstrapping",
+            Role::Follower if !self.is_voter(self.config.node) => "learner",
+            Role::Follower => "follower",
+            Role::PreCandidate => "pre-candidate",
+            Role::Candidate => "candidate",
+            Role::Leader => "leader",
+        }
+    }
+
+    /// A follower's match index, or `None` if this node is not the leader.
+    pub fn progress(&self, peer: NodeId) -> Option<LogIndex> {
+        let peer_index = self.find_peer(peer)?;
+        (self.role == Role::Leader).then(|| self.peers[peer_index].progress.matched)
+    }
+
+    /// Whether Raft messages from this peer are processed: the cell is bootstrapped and the peer's hello was
+    /// accepted.
+    pub fn accepts(&self, from: NodeId) -> bool {
+        self.is_bootstrapped()
+            && self.find_peer(from).is_some_and(|peer_index| self.peers[peer_index].hello.is_some())
+    }
+
+    /// Whether a leader had contact with a majority, or a follower with its leader, within an election
+    /// timeout.
+    pub fn has_quorum_contact(&self, now: Time) -> bool {
+        if self.role != Role::Leader {
+            return self.leader.is_some() && now.since(self.last_leader_contact) <= self.config.election_max;
+        }
+        self.voters().filter(|peer| !self.is_unresponsive(peer, now)).count() + 1 >= self.majority()
+    }
+
+    /// Whether this leader has pending entries and has committed none for an election timeout.
+    pub fn is_commit_stalled(&self, now: Time) -> bool {
+        self.role == Role::Leader
+            && self.log.last_index() > self.committed
+            && now.since(self.leadership.commit_progress_at) > self.config.election_max
+    }
+
+    /// The latest time at which to call [`Raft::on_tick`].
+    pub fn deadline(&self) -> Time {
+        if self.fatal_error.is_some() {
+            return Time(0);
+        }
+        let role = match self.role {
+            Role::Leader => self.leader_deadline(),
+            Role::Follower | Role::PreCandidate | Role::Candidate => self.election_at,
+        };
+        role.min(self.bootstrap_deadline()).min(self.stop_deadline())
+    }
+
+    /// Whether this replica knows that bootstrap is complete.
+    pub fn is_bootstrapped(&self) -> bool {
+        self.bootstrap.is_bootstrapped()
+    }
+
+    fn find_peer(&self, node: NodeId) -> Option<usize> {
+        self.peers.iter().position(|peer| peer.node == node)
+    }
+
+    /// Whether the link is up and the peer's hello was accepted.
+    fn is_connected(&self, peer_index: usize) -> bool {
+        self.peers[peer_index].is_linked && self.peers[peer_index].hello.is_some()
+    }
+
+    /// Whether Raft messages can be sent to this peer.
+    fn is_active(&self, peer_index: usize) -> bool {
+        self.is_bootstrapped() && self.is_connected(peer_index)
+    }
+
+    /// Whether an election timeout has passed since the peer's last response, this leader's election and the
+    /// peer's addition.
+    fn is_unresponsive(&self, peer: &Peer, now: Time) -> bool {
+        now.since(peer.progress.last_contact) > self.config.election_max
+    }
+
+    /// Whether this peer receives entries and heartbeats.
+    fn replicates_to(&self, peer_index: usize) -> bool {
+        self.peers[peer_index].is_member && self.is_active(peer_index)
+    }
+
+    /// Starts replication, or expedites the first election, if the peer is now active.
+    fn on_accepted(&mut self, peer_index: usize, now: Time) {
+        if !self.is_active(peer_index) {
+            return;
+        }
+        if self.role == Role::Leader {
+            self.peers[peer_index].progress.probe();
+        } else {
+            self.expedite_first_election(now);
+        }
+    }
+
+    fn append_hard_state(&mut self, now: Time, fx: &mut Effects) {
+        let append = self.durability.append_hard_state(now);
+        let head = RecordHead { kind: RecordKind::HardState, term: self.term, index: LogIndex(0) };
+        let vote = self.vote.unwrap_or_default().0.to_le_bytes();
+        fx.append(append, head, |out| out.extend_from_slice(&vote));
+    }
+
+    fn on_deferred(&mut self, deferred: durability::Deferred, now: Time, fx: &mut Effects) {
+        match deferred {
+            durability::Deferred::Manifest => self.on_manifest_durable(now, fx),
+            durability::Deferred::Bootstrapped => self.on_bootstrapped_durable(now, fx),
+            durability::Deferred::SnapshotTaken(snapshot) => self.on_snapshot_recorded(snapshot),
+            durability::Deferred::SnapshotInstalled(snapshot) => self.on_installed(snapshot, fx),
+            durability::Deferred::Campaign { term } => self.request_votes(term, now, fx),
+            durability::Deferred::VoteReply { to, vote_kind, term } => {
+                self.grant_vote(to, vote_kind, term, fx)
+            }
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Formats records and messages as trace lines.
+
+use lockstep_wire::peer::{AppendOutcome, Heartbeat, HeartbeatKind, PeerMessage};
+
+use crate::{RecordHead, RecordKind};
+
+pub(super) fn describe_record(head: &RecordHead, payload: &[u8]) -> String {
+    match head.kind {
+        RecordKind::Entry => {
+            format!("entry {}@{} {}", head.index, head.term, String::from_utf8_lossy(payload))
+        }
+        RecordKind::HardState => {
+            format!("term {} vote {}", head.term, u16::from_le_bytes(payload.try_into().unwrap()))
+        }
+        RecordKind::Truncate => format!("truncate from {}", head.index),
+        RecordKind::Snapshot => "snapshot record".to_string(),
+        RecordKind::Manifest => "manifest".to_string(),
+        RecordKind::Bootstrapped => "bootstrapped".to_string(),
+    }
+}
+
+pub(super) fn describe_heartbeat(heartbeat: &Heartbeat) -> String {
+    let Heartbeat { term, round, committed, .. } = heartbeat;
+    match heartbeat.kind {
+        HeartbeatKind::Request => format!("heartbeat term {term} round {round} committed {committed}"),
+        HeartbeatKind::Response => format!("heartbeat response term {term} round {round}"),
+        HeartbeatKind::HigherTerm => format!("higher term {term}"),
+    }
+}
+
+pub(super) fn describe(message: &PeerMessage<'_>) -> String {
+    match message {
+        PeerMessage::CellHello(hello) => match (hello.bootstrap_id, hello.is_bootstrapped) {
+            (None, _) => "hello".to_string(),
+            (Some(_), false) => "hello with manifest".to_string(),
+            (Some(_), true) => "hello bootstrapped".to_string(),
+        },
+        PeerMessage::Rejected { reason } => format!("rejected {reason:?}"),
+        PeerMessage::Manifest(manifest) => format!("manifest of {}", manifest.members.len()),
+        PeerMessage::ManifestStored { .. } => "manifest stored".to_string(),
+        PeerMessage::Bootstrapped { .. } => "bootstrapped".to_string(),
+        PeerMessage::Vote { vote_kind, term, last_index, last_term } => {
+            format!("vote? {vote_kind:?} term {term} log {last_index}@{last_term}")
+        }
+        PeerMessage::VoteReply { vote_kind, term, is_granted } => {
+            format!("vote {} {vote_kind:?} term {term}", if *is_granted { "yes" } else { "no" })
+        }
+        PeerMessage::TimeoutNow { term, .. } => format!("timeout now term {term}"),
+        PeerMessage::Append(append) => {
+            let first = append.prev_index.next();
+            let count = append.entries.len() as u64;
+            let prev = format!("{}@{}", append.prev_index, append.prev_term);
+            let entries = match count {
+                0 => "nothing".to_string(),
+                _ => format!("{first}..{}", append.prev_index.0 + count),
+            };
+            format!("append term {} after {prev}: {entries}, committed {}", append.term, append.committed)
+        }
+        PeerMessage::AppendReply { term, outcome } => match outcome {
+            AppendOutcome::Durable { through } => format!("durable through {through} term {term}"),
+            AppendOutcome::Conflict { prev_index, hint, hint_term } => {
+                format!("conflict at {prev_index}, try {hint}@{hint_term} term {term}")
+            }
+        },
+        PeerMessage::SnapshotChunk(_)
+        | PeerMessage::SnapshotReply(_)
+        | PeerMessage::Digest { .. }
+        | PeerMessage::DigestMismatch { .. } => panic!("unexpected message in a Raft-only test"),
+    }
+}

@@ -1,0 +1,69 @@
+//! Tests how peers observe the kill of a process with an active ring.
+
+use std::io::Read;
+use std::net::{SocketAddr, TcpListener};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use lockstep_ring::net::{SocketOptions, listen, local_address, outgoing};
+use lockstep_ring::{Completion, Token};
+
+use crate::{run_until, small_ring};
+
+/// Environment variable that gives the child process the address to connect to.
+const VICTIM: &str = "RING_TEST_VICTIM";
+
+/// Elections start when a dead leader's connections close, so the close must be prompt.
+#[test]
+fn killed_process_closes_connections_promptly() {
+    if let Ok(address) = std::env::var(VICTIM) {
+        run_victim(address.parse().expect("an address"));
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a listener");
+    let address = listener.local_addr().expect("an address").to_string();
+    for _ in 0..5 {
+        let mut victim = Command::new(std::env::current_exe().expect("current executable"))
+            .args([
+                "kill::killed_process_closes_connections_promptly",
+                "death::peers_of_a_killed_process_see_its_connections_end_within_moments",
+            ])
+            .env(VICTIM, &address)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("starts");
+        let (mut connection, _) = listener.accept().expect("the victim connects");
+        let mut port = [0; 2];
+        connection.read_exact(&mut port).expect("read the victim's port");
+        let killed_at = Instant::now();
+        victim.kill().expect("killed");
+        // Expect EOF or a reset.
+        let result = connection.read(&mut [0; 16]);
+        let elapsed = killed_at.elapsed();
+        assert!(matches!(result, Ok(0) | Err(_)), "{result:?}");
+        assert!(elapsed < Duration::from_millis(500), "close took {elapsed:?}");
+        victim.wait().expect("reaped");
+        let port = SocketAddr::from(([127, 0, 0, 1], u16::from_le_bytes(port)));
+        listen(port, 16, &SocketOptions::default()).expect("its port is free for the next start");
+    }
+}
+
+fn run_victim(address: SocketAddr) -> ! {
+    let ring = small_ring();
+    let group = ring.add_buffer_group(4, 4096).expect("a group");
+    let listener = listen("127.0.0.1:0".parse().expect("an address"), 16, &SocketOptions::default());
+    let listener = listener.expect("a listener");
+    let port = local_address(&listener).expect("its address").port();
+    ring.accept_multishot(ring.adopt_socket(listener), Token(1));
+    let socket = ring.adopt_socket(outgoing(address, None, &SocketOptions::default()).expect("a socket"));
+    ring.connect(socket, address, Token(2));
+    run_until(&ring, |ring, completion| {
+        if let Completion::Connected { result, .. } = completion {
+            result.expect("connected");
+            ring.receive_multishot(socket, group, Token(3));
+            ring.send(socket, port.to_le_bytes().to_vec(), Token(4));
+        }
+        None::<()>
+    });
+    unreachable!("the victim is killed before it times out")
+}

@@ -1,0 +1,248 @@
+//! Accepts connections, runs the Hello handshake and migrates each connection to its shard.
+//!
+//! Until the Hello is valid, reads are small and one-shot because the connection may still migrate. Pending
+//! handshakes are limited in time and number. `lockstep_core::hello` validates the Hello.
+
+use std::collections::VecDeque;
+use std::fmt::Debug;
+
+use lockstep_core::hello::{self, Accepted, HelloRejection, Port, accept, shard_of};
+use lockstep_core::{ConnectionId, Span, Time};
+use lockstep_wire::Status;
+use lockstep_wire::frame::{Assembler, Header};
+use lockstep_wire::hello::{Hello, Role};
+use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
+use lockstep_wire::request::kind;
+
+use crate::connections::{PeerActivity, Stage};
+use crate::host::{Host, LogEvent, ReadMode};
+use crate::shard::{Shard, ShardExit};
+
+const HANDSHAKE_TIMEOUT: Span = Span::from_ms(5_000);
+/// Time allowed between the first and last byte of a frame.
+const FRAME_TIMEOUT: Span = Span::from_ms(10_000);
+/// Beyond this many pending handshakes, the oldest is closed once it reaches [`HANDSHAKE_TIME_MIN`].
+const HANDSHAKES_MAX: usize = 1_024;
+/// Time that every handshake gets, even under overload. A busy client may not send its Hello immediately.
+const HANDSHAKE_TIME_MIN: Span = Span::from_ms(250);
+/// Extra connections allowed on the peer port. The node reserves file descriptors for them.
+const PEERS_RESERVED: usize = 64;
+/// Delay after a failed accept, such as `EMFILE`.
+const ACCEPT_BACKOFF: Span = Span::from_ms(100);
+/// Send backlog limit during the handshake.
+pub(crate) const HANDSHAKE_BACKLOG_BYTES_MAX: usize = 64 * 1024;
+
+/// Handshake, frame and accept timers.
+#[derive(Debug, Default)]
+pub(crate) struct Listener {
+    /// In accept order. Completed handshakes are removed lazily.
+    handshakes: VecDeque<(Time, ConnectionId)>,
+    /// Connections with a partial frame, and when their timer started.
+    pub(crate) partial_frames: VecDeque<(Time, ConnectionId)>,
+    /// When to resume accepting on each paused port.
+    paused: Vec<(Time, Port)>,
+}
+
+impl Listener {
+    /// Backs off after a failed accept.
+    pub(crate) fn pause(&mut self, port: Port, now: Time) {
+        self.paused.push((now + ACCEPT_BACKOFF, port));
+    }
+
+    /// The earliest timer.
+    pub(crate) fn deadline(&self) -> Time {
+        let handshake = self.handshakes.front().map(|(started_at, _)| *started_at + HANDSHAKE_TIMEOUT);
+        let partial_frames = self.partial_frames.front().map(|(started_at, _)| *started_at + FRAME_TIMEOUT);
+        let paused = self.paused.iter().map(|(due, _)| *due);
+        handshake.into_iter().chain(partial_frames).chain(paused).min().unwrap_or(Time::NEVER)
+    }
+}
+
+impl<S: Copy + Debug> Shard<S> {
+    /// Starts the handshake, or closes the connection if the shard is full.
+    pub(crate) fn on_accepted(&mut self, port: Port, socket: S, host: &mut impl Host<Socket = S>) {
+        let id = self.connections.insert(socket, Stage::Handshake { port, bytes: Vec::new() });
+        if self.has_capacity(port, host) {
+            self.listener.handshakes.push_back((self.now, id));
+            host.read(id, socket, ReadMode::Once(FIRST_FRAME_BYTES_MAX));
+        } else {
+            self.connections.close(host, id, false);
+        }
+    }
+
+    /// Checks the connection limit after an insert, and logs if it is exceeded.
+    fn has_capacity(&mut self, port: Port, host: &mut impl Host<Socket = S>) -> bool {
+        let connections_max = match port {
+            Port::Client => self.config.connections_max,
+            // Clients must not be able to lock out peers, which would cut this node off from its cells.
+            Port::Peer => self.config.connections_max + PEERS_RESERVED,
+        };
+        let has_capacity = self.connections.len() <= connections_max;
+        if !has_capacity {
+            host.log(LogEvent::ConnectionLimit { connections_max });
+        }
+        has_capacity
+    }
+
+    /// Adopts a connection that another shard accepted.
+    pub(crate) fn on_migrated(
+        &mut self,
+        port: Port,
+        socket: S,
+        bytes: &[u8],
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let id = self.connections.insert(socket, Stage::Handshake { port, bytes: Vec::new() });
+        if self.has_capacity(port, host) {
+            return self.on_handshake_bytes(id, bytes, host);
+        }
+        self.connections.close(host, id, false);
+        Ok(())
+    }
+
+    /// Buffers input until the Hello is complete.
+    pub(crate) fn on_handshake_bytes(
+        &mut self,
+        id: ConnectionId,
+        more: &[u8],
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let Some(connection) = self.connections.get(id) else { return Ok(()) };
+        let socket = connection.socket;
+        let Stage::Handshake { port, bytes } = &mut connection.stage else { return Ok(()) };
+        bytes.extend_from_slice(more);
+        let (port, bytes) = (*port, std::mem::take(bytes));
+        let mut assembler = Assembler::default();
+        let mut rest = bytes.as_slice();
+        let hello = match assembler.next(&mut rest, FIRST_FRAME_BYTES_MAX) {
+            Ok(Some(frame)) if frame.header.kind == kind::HELLO => Hello::decode(frame.body)
+                .map(|hello| (frame.header, hello))
+                .map_err(|error| error.to_string()),
+            Ok(Some(frame)) => {
+                Err(format!("expected Hello, received a frame of kind {:#06x}", frame.header.kind))
+            }
+            Ok(None) => {
+                if let Some(Stage::Handshake { bytes: kept, .. }) =
+                    self.connections.get(id).map(|connection| &mut connection.stage)
+                {
+                    *kept = bytes;
+                }
+                host.read(id, socket, ReadMode::Once(FIRST_FRAME_BYTES_MAX));
+                return Ok(());
+            }
+            Err(error) => Err(error.to_string()),
+        };
+        match hello {
+            Ok((head, hello)) => self.on_hello((id, socket), port, (head, &hello), (&bytes, rest), host),
+            Err(reason) => {
+                host.log(LogEvent::ProtocolError { from: socket, reason: &reason });
+                self.close_connection(id, false, host)
+            }
+        }
+    }
+
+    /// Handles a decoded Hello. `bytes` is all input so far, and `rest` is the part after the Hello.
+    fn on_hello(
+        &mut self,
+        (id, socket): (ConnectionId, S),
+        port: Port,
+        (head, hello): (Header, &Hello<'_>),
+        (bytes, rest): (&[u8], &[u8]),
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let identity = &self.config.identity;
+        let accepted = match accept(identity, self.cells.values(), port, head.cell, hello) {
+            Ok(accepted) => accepted,
+            Err(HelloRejection { status, detail }) => {
+                host.log(LogEvent::HelloRejected { from: socket, detail: &detail });
+                self.reply_to_hello(id, head, status, &detail);
+                return self.close_connection(id, true, host);
+            }
+        };
+        let shard = match accepted {
+            Accepted::Client(cell) => shard_of(cell, identity.shards),
+            Accepted::Peer { shard, .. } => shard,
+        };
+        if shard != self.config.shard {
+            self.connections.remove(id);
+            if !host.migrate(socket, shard, port, bytes.to_vec()) {
+                host.log(LogEvent::ConnectionLimit { connections_max: self.config.connections_max });
+            }
+            return Ok(());
+        }
+        self.reply_to_hello(id, head, Status::Ok, "");
+        let Some(connection) = self.connections.get(id) else { return Ok(()) };
+        connection.stage = match accepted {
+            Accepted::Client(cell) => {
+                host.on_client(cell, socket);
+                Stage::Client { cell }
+            }
+            Accepted::Peer { node, incarnation, .. } => Stage::Peer { node, incarnation },
+        };
+        if matches!(hello.role, Role::PeerControl(_)) {
+            let (connected_at, last_contact) = (self.now, self.now);
+            connection.activity =
+                Some(PeerActivity { address: hello.peer_address.to_owned(), connected_at, last_contact });
+        }
+        if let Accepted::Peer { node, .. } = accepted {
+            self.on_peer_connected(node, hello.peer_address);
+        }
+        self.resume_reading(id, host);
+        self.on_bytes(id, rest, host)
+    }
+
+    fn reply_to_hello(&mut self, id: ConnectionId, head: Header, status: Status, detail: &str) {
+        let cell = self.cells.get(&head.cell).or_else(|| self.cells.values().next());
+        self.scratch.clear();
+        hello::encode_reply(&self.config.identity, cell, head, (status, detail), &mut self.scratch);
+        self.connections.write(id, &self.scratch, HANDSHAKE_BACKLOG_BYTES_MAX);
+    }
+
+    /// Closes timed-out or excess handshakes and stalled frames, and resumes paused ports.
+    pub(crate) fn close_timed_out(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        let now = self.now;
+        let is_excess =
+            |started_at: Time, len: usize| len > HANDSHAKES_MAX && now >= started_at + HANDSHAKE_TIME_MIN;
+        if self
+            .listener
+            .handshakes
+            .front()
+            .is_some_and(|(started_at, _)| is_excess(*started_at, self.listener.handshakes.len()))
+        {
+            // Completed handshakes do not count towards the limit.
+            self.listener.handshakes.retain(|(_, id)| self.connections.is_in_handshake(*id));
+        }
+        while let Some((started_at, id)) = self.listener.handshakes.front().copied() {
+            let is_in_handshake = self.connections.is_in_handshake(id);
+            let is_expired = now >= started_at + HANDSHAKE_TIMEOUT
+                || is_excess(started_at, self.listener.handshakes.len());
+            if is_in_handshake && !is_expired {
+                break;
+            }
+            self.listener.handshakes.pop_front();
+            if let Some(socket) = self.connections.socket(id).filter(|_| is_in_handshake) {
+                host.log(LogEvent::HandshakeTimeout { from: socket });
+                self.connections.close(host, id, false);
+            }
+        }
+        while let Some((started_at, id)) = self.listener.partial_frames.front().copied()
+            && now >= started_at + FRAME_TIMEOUT
+        {
+            self.listener.partial_frames.pop_front();
+            let Some(connection) = self.connections.get(id) else { continue };
+            match connection.partial_frame_since() {
+                Some(frame_started_at) if now >= frame_started_at + FRAME_TIMEOUT => {
+                    let reason = "timed out waiting for the rest of a frame";
+                    host.log(LogEvent::ProtocolError { from: connection.socket, reason });
+                    self.close_connection(id, false, host)?;
+                }
+                Some(_) => self.listener.partial_frames.push_back((now, id)),
+                None => {}
+            }
+        }
+        for (_, port) in self.listener.paused.extract_if(.., |(due, _)| *due <= now).collect::<Vec<_>>() {
+            host.accept(port);
+        }
+        Ok(())
+    }
+}

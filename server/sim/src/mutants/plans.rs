@@ -1,0 +1,125 @@
+//! Plans tuned to expose mutants that random plans rarely trigger. Every plan passes without a mutant.
+
+use crate::world::plan::{FaultPlan, Plan};
+use crate::world::schedule::MS;
+
+fn short(seed: u64) -> Plan {
+    Plan { fault_duration: 15_000 * MS, ..Plan::fault_free(seed) }
+}
+
+fn faults(gap_ms: u64) -> FaultPlan {
+    FaultPlan { gap_mean: Some(gap_ms * MS), ..FaultPlan::default() }
+}
+
+/// A single node with a slow disk and frequent power loss.
+pub(super) fn single_node_power_loss(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.nodes = 1;
+    plan.disk_latency_mean = 5 * MS;
+    plan.faults = FaultPlan { power_losses: true, ..faults(700) };
+    plan
+}
+
+/// Clients send keep-alives at the last moment, and servers read one input at a time.
+pub(super) fn last_moment_keep_alives(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.workload.clients = 8;
+    plan.workload.ttl_ms = (1_000, 1_000);
+    plan.arrivals_max = 1;
+    plan.faults = FaultPlan { client_pauses: true, stalls: true, ..faults(60) };
+    plan
+}
+
+/// A single node whose event loop stalls.
+pub(super) fn late_iterations(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.nodes = 1;
+    plan.workload.clients = 8;
+    plan.workload.ttl_ms = (1_000, 1_000);
+    plan.faults = FaultPlan { client_pauses: true, stalls: true, ..faults(100) };
+    plan
+}
+
+/// Holders whose machines are suspended.
+pub(crate) fn suspended_clients(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.workload.ttl_ms = (1_000, 1_500);
+    plan.workload.hold_mean = 1_000 * MS;
+    plan.faults = FaultPlan { client_pauses: true, ..faults(300) };
+    plan
+}
+
+/// An isolated leader stays active long enough for its successor to be elected and expire a session.
+pub(super) fn two_leaders(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.nodes = 5;
+    plan.timing_ms = (20, 100, 2_000);
+    plan.workload.clients = 8;
+    plan.workload.ttl_ms = (1_000, 1_000);
+    plan.workload.hold_mean = 500 * MS;
+    plan.workload.read_percent = 30;
+    plan.faults = FaultPlan { cuts: true, ..faults(500) };
+    plan
+}
+
+/// Clients pause for most of a long TTL while leaders crash.
+pub(super) fn silence_and_failover(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.fault_duration = 40_000 * MS;
+    plan.workload.clients = 8;
+    plan.workload.ttl_ms = (8_000, 8_000);
+    plan.workload.close_percent = 0;
+    plan.faults = FaultPlan { client_pauses: true, kills: true, ..faults(400) };
+    plan
+}
+
+/// Clients with a long TTL crash, and the leader crashes once or twice per TTL.
+pub(super) fn abandoned_sessions(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.fault_duration = 60_000 * MS;
+    plan.workload.clients = 10;
+    plan.workload.ttl_ms = (8_000, 8_000);
+    plan.workload.close_percent = 0;
+    plan.faults = FaultPlan { client_crashes: true, kills: true, ..faults(2_000) };
+    plan
+}
+
+/// Expiry entries commit so slowly that keep-alives arrive in the meantime, and other sessions become due
+/// before their silence is logged.
+pub(super) fn slow_expiries(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.fault_duration = 30_000 * MS;
+    plan.disk_latency_mean = 100 * MS;
+    plan.workload.clients = 10;
+    plan.workload.ttl_ms = (1_000, 1_000);
+    plan.workload.close_percent = 0;
+    plan.faults = FaultPlan { client_pauses: true, slow_disks: true, ..faults(100) };
+    plan
+}
+
+/// Disk errors followed by power loss.
+pub(super) fn failing_disks(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.disk_error_ppm = 1_000;
+    plan.workload.think_mean = 10 * MS;
+    plan.workload.hold_mean = 10 * MS;
+    plan.faults = FaultPlan { power_losses: true, ..faults(1_000) };
+    plan
+}
+
+/// Nodes wait to join before the cells are bootstrapped.
+pub(super) fn early_spares(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    (plan.spares, plan.early_spares) = (2, 2);
+    plan.start_mean = 20 * MS;
+    plan
+}
+
+/// Frequent membership changes.
+pub(super) fn changing_members(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.spares = 3;
+    plan.operator_gap_mean = 300 * MS;
+    plan.faults = FaultPlan { kills: true, transfers: true, ..faults(2_000) };
+    plan
+}

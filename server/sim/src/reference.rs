@@ -1,0 +1,234 @@
+//! Reference model of the lock table, written only from `docs/SEMANTICS.md`, independently of the real table.
+//!
+//! It follows the specification step by step with plain lists and linear scans, so that the two can be
+//! reviewed side by side. It is not optimized and computes no digest.
+
+mod command;
+pub mod compare;
+pub mod differential;
+mod promotion;
+pub mod search;
+mod session;
+mod view;
+
+use lockstep_core::table::{Limits, Outcome, Response};
+use lockstep_wire::entry::Command;
+use lockstep_wire::reply::EndReason;
+use lockstep_wire::request::{Acquire, Mode};
+use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
+
+/// Maximum number of unseen outcomes, and of request id gaps, per session (`docs/SEMANTICS.md`, section 9).
+pub(crate) const WINDOW_MAX: usize = 64;
+
+/// The state of one cell (`docs/SEMANTICS.md`, section 1).
+#[derive(Clone, Debug)]
+pub struct Model {
+    pub(crate) epoch: Epoch,
+    pub(crate) limits: Limits,
+    pub(crate) applied: LogIndex,
+    pub(crate) sessions: Vec<Session>,
+    pub(crate) locks: Vec<Lock>,
+    /// Ended sessions, oldest first.
+    pub(crate) reap_queue: Vec<SessionId>,
+    /// Locks with an unfinished promotion, oldest first.
+    pub(crate) pending_promotions: Vec<String>,
+    /// Nothing is granted during the post-restore grace period.
+    pub(crate) in_grace_period: bool,
+    pub(crate) clock_ms: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Session {
+    pub(crate) id: SessionId,
+    pub(crate) client_id: String,
+    pub(crate) ttl_ms: u32,
+    pub(crate) nonce: Option<Nonce>,
+    pub(crate) ended: Option<EndReason>,
+    pub(crate) silence_ms: u64,
+    pub(crate) highest: u64,
+    pub(crate) gaps: Vec<u64>,
+    pub(crate) outcomes: Vec<StoredOutcome>,
+}
+
+/// A final response, retained until the client reports it as seen.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredOutcome {
+    pub(crate) id: RequestId,
+    pub(crate) content: Content,
+    pub(crate) response: Response,
+}
+
+/// The part of a request that must match on a retry: everything except its id, remaining wait and seen list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Content {
+    Acquire { name: String, mode: Mode, value: Vec<u8>, lock_delay_ms: u32, max_hold_ms: u32 },
+    Cancel { acquire_id: RequestId },
+    Release { acquire_id: RequestId, name: String, token: FencingToken },
+    SetValue { acquire_id: RequestId, value: Vec<u8> },
+}
+
+impl Content {
+    pub(crate) fn from_acquire(acquire: &Acquire<'_>) -> Content {
+        Content::Acquire {
+            name: acquire.name.to_owned(),
+            mode: acquire.mode,
+            value: acquire.value.to_vec(),
+            lock_delay_ms: acquire.lock_delay_ms,
+            max_hold_ms: acquire.max_hold_ms,
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Lock {
+    pub(crate) name: String,
+    /// In grant order.
+    pub(crate) holds: Vec<Hold>,
+    /// In arrival order.
+    pub(crate) waits: Vec<Wait>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Hold {
+    pub(crate) session: SessionId,
+    pub(crate) id: RequestId,
+    pub(crate) content: Content,
+    pub(crate) mode: Mode,
+    pub(crate) token: FencingToken,
+    pub(crate) fence: FencingToken,
+    pub(crate) slot: u16,
+    pub(crate) since_ms: u64,
+    pub(crate) value: Vec<u8>,
+    pub(crate) is_seen: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Wait {
+    pub(crate) session: SessionId,
+    pub(crate) id: RequestId,
+    pub(crate) content: Content,
+    pub(crate) mode: Mode,
+    pub(crate) since_ms: u64,
+    pub(crate) value: Vec<u8>,
+    pub(crate) position: u32,
+}
+
+impl Model {
+    /// The state before the first entry.
+    pub fn new(epoch: Epoch, limits: Limits) -> Model {
+        Model {
+            epoch,
+            limits,
+            applied: LogIndex(0),
+            sessions: Vec::new(),
+            locks: Vec::new(),
+            reap_queue: Vec::new(),
+            pending_promotions: Vec::new(),
+            in_grace_period: false,
+            clock_ms: 0,
+        }
+    }
+
+    /// The initial state of a cell restored under `epoch` from a backup taken at `applied`.
+    pub fn restored(epoch: Epoch, limits: Limits, applied: LogIndex) -> Model {
+        Model { applied, in_grace_period: true, ..Model::new(epoch, limits) }
+    }
+
+    /// Index of the last applied entry.
+    pub fn applied(&self) -> LogIndex {
+        self.applied
+    }
+
+    /// Applies one entry and returns its outcomes.
+    pub fn apply(&mut self, index: LogIndex, command: &Command<'_>) -> Vec<Outcome> {
+        self.applied = index;
+        let mut out = Vec::new();
+        match command {
+            // Membership does not affect locks and has its own oracle.
+            Command::Noop | Command::Members(_) => {}
+            Command::OpenSession { client_id, ttl_ms, nonce } => {
+                self.open_session(client_id, *ttl_ms, *nonce, &mut out);
+            }
+            Command::Acquire(acquire) => self.acquire(acquire, &mut out),
+            Command::Cancel { mutation, acquire_id } => self.cancel(mutation, *acquire_id, &mut out),
+            Command::Release { mutation, acquire_id, name, token } => {
+                self.release(mutation, *acquire_id, name, *token, &mut out);
+            }
+            Command::SetValue { mutation, acquire_id, value } => {
+                self.set_value(mutation, *acquire_id, value, &mut out);
+            }
+            Command::CancelWait { session, acquire_id } => self.cancel_wait(*session, *acquire_id, &mut out),
+            Command::EndSessions { reason, sessions } => {
+                let ids: Vec<SessionId> = sessions.iter().collect();
+                self.end_sessions(*reason, &ids, &mut out);
+            }
+            Command::Reap => self.reap_slice(&mut out),
+            Command::SessionsSilent { silences } => {
+                for silence in
+                    silences.iter().filter(|silence| self.is_live(silence.session)).collect::<Vec<_>>()
+                {
+                    let session = self.session_mut(silence.session);
+                    let silence_ms = session.silence_ms + u64::from(silence.ms);
+                    session.silence_ms = silence_ms.min(u64::from(session.ttl_ms));
+                }
+            }
+            Command::SessionsReturned { sessions } => {
+                for id in sessions.iter().filter(|id| self.is_live(*id)).collect::<Vec<_>>() {
+                    self.session_mut(id).silence_ms = 0;
+                }
+            }
+            Command::EndGracePeriod => self.in_grace_period = false,
+            Command::EndHold { session, acquire_id, name, reason } => {
+                self.revoke(*session, *acquire_id, name, *reason, &mut out);
+            }
+            Command::Clock { wall_ms } => self.clock_ms = *wall_ms,
+        }
+        if self.needs_reaping() {
+            out.push(Outcome::ReapNeeded);
+        }
+        out
+    }
+
+    /// The epoch combined with the current index: `at(index)` in section 1.
+    pub(crate) fn now(&self) -> u64 {
+        self.epoch.with_index(self.applied)
+    }
+
+    pub(crate) fn session_record(&self, id: SessionId) -> Option<&Session> {
+        self.sessions.iter().find(|session| session.id == id)
+    }
+
+    pub(crate) fn session_mut(&mut self, id: SessionId) -> &mut Session {
+        self.sessions.iter_mut().find(|session| session.id == id).expect("the session exists")
+    }
+
+    pub(crate) fn is_live(&self, id: SessionId) -> bool {
+        self.session_record(id).is_some_and(|session| session.ended.is_none())
+    }
+
+    pub(crate) fn lock_record(&self, name: &str) -> Option<&Lock> {
+        self.locks.iter().find(|lock| lock.name == name)
+    }
+
+    /// Returns a lock's record, creating it if necessary.
+    pub(crate) fn lock_mut(&mut self, name: &str) -> &mut Lock {
+        let at = match self.locks.iter().position(|lock| lock.name == name) {
+            Some(at) => at,
+            None => {
+                self.locks.push(Lock { name: name.to_owned(), holds: Vec::new(), waits: Vec::new() });
+                self.locks.len() - 1
+            }
+        };
+        &mut self.locks[at]
+    }
+
+    /// Deletes a lock without holds or waits, along with its pending promotion.
+    pub(crate) fn delete_if_empty(&mut self, name: &str) {
+        let is_empty =
+            self.lock_record(name).is_some_and(|lock| lock.holds.is_empty() && lock.waits.is_empty());
+        if is_empty {
+            self.locks.retain(|lock| lock.name != name);
+            self.pending_promotions.retain(|pending| pending != name);
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Simulates losing the whole cluster and restoring it from a backup.
+//!
+//! All members get new disks and incarnations with the same state, and bootstrap again. Clients keep running.
+//! The state is built by the same call that the restore command uses.
+
+use lockstep_core::table::{Limits, Table, TableLoader};
+use lockstep_wal::disk::ShardId;
+use lockstep_wal::memory::{MemoryDisk, Rng};
+use lockstep_wal::{Log, RecordKind, load_snapshot, lock_directory};
+use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
+use lockstep_wire::{CellId, Epoch, LogIndex, SnapshotId};
+
+use super::World;
+use super::fault::Fault;
+use super::machine::Machine;
+use super::plan::Plan;
+
+const SHARD: ShardId = ShardId(0);
+
+struct Backup {
+    cell: CellId,
+    snapshot: SnapshotId,
+    table: Table,
+}
+
+impl World {
+    /// Restores the cluster from `node`'s snapshots. Returns false if a cell has no intact snapshot or the
+    /// plan changes membership.
+    pub(super) fn restore(&mut self, node: usize, is_older: bool) -> bool {
+        if self.plan.spares > 0 {
+            return false;
+        }
+        let cells = (0..self.plan.cells).map(CellId);
+        let Some(backups) = self.nodes[node].machine.backups(cells, self.plan.limits, is_older) else {
+            return false;
+        };
+        self.epoch = Epoch(self.epoch.0 + 1);
+        let restore = |backup: Backup| Backup {
+            table: backup.table.restored(self.epoch).expect("the new epoch is higher"),
+            ..backup
+        };
+        let mut restored: Vec<Backup> = backups.into_iter().map(restore).collect();
+        for node in 0..self.nodes.len() {
+            self.inject(&Fault::Kill(node));
+        }
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            node.machine.restore(&self.plan, index, &mut restored);
+            node.lost_cells.clear();
+        }
+        self.checkers.on_cluster_restored();
+        for Backup { cell, snapshot, table } in restored {
+            self.checkers.on_cell_restored(cell, snapshot.term, table);
+        }
+        for node in 0..self.nodes.len() {
+            self.inject(&Fault::Start(node));
+        }
+        true
+    }
+}
+
+impl Machine {
+    /// Loads each cell's newest intact snapshot or, with `is_older`, the previous one if it exists.
+    fn backups(
+        &self,
+        cells: impl Iterator<Item = CellId>,
+        limits: Limits,
+        is_older: bool,
+    ) -> Option<Vec<Backup>> {
+        // Use a crashed copy, so that in-flight operations do not interfere.
+        let mut disk = self.disk.clone();
+        disk.kill(&mut Rng::new(1));
+        let superblock = lock_directory(&mut disk).ok()?;
+        let (log, _) = Log::open(&mut disk, &superblock, SHARD, 1, &mut |_, _| {}).ok()?;
+        let backup = |cell| {
+            let intact = log.snapshots(cell).filter_map(|snapshot| {
+                let table = load(&mut disk, cell, snapshot, limits)?;
+                Some(Backup { cell, snapshot, table })
+            });
+            let mut intact: Vec<Backup> = intact.collect();
+            intact.truncate(if is_older { 2 } else { 1 });
+            intact.pop()
+        };
+        cells.map(backup).collect()
+    }
+
+    /// Installs a new disk that contains `states`.
+    fn restore(&mut self, plan: &Plan, index: usize, states: &mut [Backup]) {
+        let superblock = self.replace_disk(plan, index);
+        let salt = self.identity.next_u64();
+        let opened = Log::open(&mut self.disk, &superblock, SHARD, salt, &mut |_, _| {});
+        let (mut log, _) = opened.expect("a fresh disk holds an empty log");
+        for Backup { cell, snapshot, table } in states {
+            let mut bytes = Vec::new();
+            table.begin_snapshot();
+            assert!(table.write_snapshot(&mut bytes, usize::MAX), "an unbounded write completes");
+            log.begin_snapshot(*cell, *snapshot);
+            let count = bytes.len().div_ceil(SNAPSHOT_CHUNK_BYTES_MAX);
+            for (chunk, bytes) in bytes.chunks(SNAPSHOT_CHUNK_BYTES_MAX).enumerate() {
+                let number = u32::try_from(chunk).expect("chunk number fits in u32");
+                log.write_snapshot(*cell, number, chunk + 1 == count, bytes);
+                self.disk.run_until_idle(&mut log, &mut self.fault_rng);
+                log.poll_snapshot().expect("a fresh disk has free space");
+            }
+            let SnapshotId { index, term } = *snapshot;
+            let first = LogIndex(1);
+            log.append(*cell, RecordKind::Truncate, term, first, b"")
+                .expect("a fresh log takes a truncation");
+            log.append(*cell, RecordKind::Snapshot, term, index, b"")
+                .expect("a fresh log accepts a snapshot record");
+            self.disk.run_until_idle(&mut log, &mut self.fault_rng);
+        }
+        self.set_error_rate(plan.disk_error_ppm);
+    }
+}
+
+fn load(disk: &mut MemoryDisk, cell: CellId, snapshot: SnapshotId, limits: Limits) -> Option<Table> {
+    let mut loader = TableLoader::new(limits);
+    let probe = &mut |bytes: &[u8]| {
+        // `finish` reports the error again.
+        let _ = loader.push(bytes);
+    };
+    load_snapshot(disk, cell, snapshot, probe).ok()?;
+    loader.finish().ok()
+}

@@ -1,0 +1,61 @@
+//! Waits for nodes to exit after a shutdown signal or a fatal error.
+
+use anyhow::{Context, Result};
+use lockstep_server::{Node, NodeError};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc;
+
+/// Signals that trigger a graceful shutdown.
+pub(crate) struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+    hang_up: Signal,
+    on_hang_up: OnHangUp,
+}
+
+/// How to handle SIGHUP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnHangUp {
+    /// Assume that log rotation sent it. There is no log file to reopen.
+    Ignore,
+    /// Assume that the terminal was closed, and shut down.
+    Stop,
+}
+
+impl Signals {
+    /// Installs the handlers; signals that arrive before [`wait`] are kept. Call this inside a runtime and
+    /// before starting any node, so that a shutdown signal never kills one abruptly.
+    pub(crate) fn listen(on_hang_up: OnHangUp) -> Result<Signals> {
+        let interrupt = signal(SignalKind::interrupt()).context("cannot install SIGINT handler")?;
+        let terminate = signal(SignalKind::terminate()).context("cannot install SIGTERM handler")?;
+        let hang_up = signal(SignalKind::hangup()).context("cannot install SIGHUP handler")?;
+        Ok(Signals { interrupt, terminate, hang_up, on_hang_up })
+    }
+}
+
+/// Waits for all nodes to exit, shutting them down gracefully on SIGINT or SIGTERM. Returns on the first
+/// failure.
+pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>) -> Result<()> {
+    let handles: Vec<_> = nodes.iter().map(Node::stop_handle).collect();
+    let mut running = nodes.len();
+    let (exit_sender, mut exits) = mpsc::unbounded_channel::<Result<(), NodeError>>();
+    for node in nodes {
+        let exit_sender = exit_sender.clone();
+        std::thread::spawn(move || exit_sender.send(node.wait()).unwrap_or_default());
+    }
+    while running > 0 {
+        tokio::select! {
+            _ = signals.interrupt.recv() => handles.iter().for_each(lockstep_server::StopHandle::stop),
+            _ = signals.terminate.recv() => handles.iter().for_each(lockstep_server::StopHandle::stop),
+            _ = signals.hang_up.recv() => match signals.on_hang_up {
+                OnHangUp::Ignore => tracing::info!("ignoring SIGHUP; restart the node to apply configuration changes"),
+                OnHangUp::Stop => handles.iter().for_each(lockstep_server::StopHandle::stop),
+            },
+            exit = exits.recv() => {
+                exit.context("a node exited without reporting a result")??;
+                running -= 1;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,182 @@
+//! The shard event loop: one thread and one ring per shard. See `docs/design/shard.md`.
+//!
+//! Each iteration makes one system call to submit queued I/O and wait, then passes the completions to the
+//! shard, which queues more I/O. A snapshot slice that is due runs between submitting and waiting. The loop
+//! and [`host::RingHost`] leave all decisions to `lockstep_shard`.
+
+pub(crate) mod handoff;
+mod host;
+mod recovery;
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::time::{Duration, Instant};
+
+use lockstep_core::Time;
+use lockstep_core::hello::Identity;
+use lockstep_ring::{Ring, RingConfig};
+use lockstep_shard::{Event, Shard, ShardConfig, ShardExit};
+use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
+use lockstep_wire::NodeId;
+
+use crate::resolver::Resolver;
+use handoff::{Handoff, Mailboxes};
+use host::RingHost;
+
+/// Client receive buffers, as `(count, bytes)`.
+pub(crate) const CLIENT_BUFFERS: (u16, u32) = (256, 16 * 1024);
+/// Peer receive buffers, as `(count, bytes)`.
+pub(crate) const PEER_BUFFERS: (u16, u32) = (64, 64 * 1024);
+/// Queue sizes of a shard's ring.
+pub(crate) const RING: RingConfig =
+    RingConfig { submission_entries: 1_024, completion_entries: 8_192, registered_files: 1_024 };
+
+/// Maximum time that an iteration waits for completions.
+const WAIT_MAX: Duration = Duration::from_millis(50);
+
+/// Startup parameters passed to a shard's thread.
+pub(crate) struct ShardPlan {
+    pub(crate) shard: u16,
+    pub(crate) identity: Identity,
+    pub(crate) data: PathBuf,
+    pub(crate) superblock: lockstep_wal::Superblock,
+    /// Distinguishes this run's WAL batches from those of earlier runs.
+    pub(crate) salt: u64,
+    pub(crate) cells: Vec<lockstep_core::CellConfig>,
+    /// This node's advertised peer address.
+    pub(crate) peer_address: String,
+    pub(crate) resolver: Resolver,
+    /// Set only for the shard that accepts connections.
+    pub(crate) listeners: Option<Listeners>,
+    pub(crate) mailboxes: Mailboxes,
+    pub(crate) stop: Arc<AtomicBool>,
+    /// Number of cells that have removed this node.
+    pub(crate) removed: Arc<AtomicU16>,
+    pub(crate) connections_max: usize,
+    /// The instant that corresponds to `Time(0)`.
+    pub(crate) origin: Instant,
+}
+
+/// A node's listening sockets.
+#[derive(Debug)]
+pub(crate) struct Listeners {
+    pub(crate) client: OwnedFd,
+    pub(crate) peer: OwnedFd,
+}
+
+/// A fatal shard error.
+#[derive(Debug, thiserror::Error)]
+pub enum ShardError {
+    /// The WAL is corrupt.
+    #[error("{0}")]
+    Corrupt(String),
+    /// A replica halted and must not be restarted.
+    #[error("{0}")]
+    Halted(String),
+    /// A disk failure or an internal error occurred.
+    #[error("{0}")]
+    Failed(String),
+    /// The node was removed from every cell.
+    #[error(
+        "node {node} was permanently removed from the cluster; delete its data directory. To reuse \
+         this host, format and add it with a new node id"
+    )]
+    Removed {
+        /// The removed node.
+        node: NodeId,
+    },
+    /// A required system call failed.
+    #[error("{what}")]
+    Kernel {
+        /// The operation that failed.
+        what: &'static str,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
+}
+
+impl ShardError {
+    /// Returns whether a restart would fail again, or be unsafe, until an operator intervenes.
+    pub fn is_permanent(&self) -> bool {
+        match self {
+            ShardError::Corrupt(_) | ShardError::Halted(_) | ShardError::Removed { .. } => true,
+            ShardError::Failed(_) | ShardError::Kernel { .. } => false,
+        }
+    }
+
+    fn from_exit(end: ShardExit, node: NodeId) -> ShardError {
+        match end {
+            ShardExit::Halted(reason) => ShardError::Halted(reason),
+            ShardExit::Failed(reason) => ShardError::Failed(reason),
+            ShardExit::Removed => ShardError::Removed { node },
+        }
+    }
+}
+
+/// Recovers the shard's WAL, calls `ready`, and runs the event loop until shutdown.
+pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), ShardError> {
+    let ring = Ring::new(RING).map_err(kernel("cannot set up io_uring"))?;
+    let started = time_since(plan.origin, Instant::now());
+    let recovered = recovery::recover(&plan)?;
+    let mut host = RingHost::new(&ring, &mut plan)?;
+    plan.mailboxes[usize::from(plan.shard)].open(ring.doorbell(), ring.waker());
+    let config = ShardConfig {
+        shard: plan.shard,
+        identity: plan.identity.clone(),
+        peer_address: plan.peer_address,
+        connections_max: plan.connections_max,
+        uncovered_entries_max: UNCOVERED_ENTRIES_MAX,
+    };
+    let mut shard = Shard::new(config, recovered, plan.cells, started);
+    shard.start_accepting(&mut host);
+    ready();
+    let node = plan.identity.node;
+    let mailbox = &plan.mailboxes[usize::from(plan.shard)];
+    loop {
+        let before = time_since(plan.origin, Instant::now());
+        shard.record_iteration(before);
+        mailbox.publish_status(|| shard.status());
+        let mut timeout = wait_timeout(shard.deadline(&host), before);
+        if shard.is_slice_due(before) {
+            // Submit the previous iteration's sends and writes first, so that the slice does not delay them.
+            ring.submit().map_err(kernel("io_uring submission failed"))?;
+            shard.run_slice(before, &mut host).map_err(|end| ShardError::from_exit(end, node))?;
+            timeout = Duration::ZERO;
+        }
+        ring.submit_and_wait(Some(timeout)).map_err(kernel("io_uring submission failed"))?;
+        // Collect events before reading the clock, so that none is newer than its timestamp. Collect doorbell
+        // completions before the mailbox, so that no doorbell is consumed without its message.
+        let completions = ring.completions();
+        let handoffs = mailbox.take_all();
+        shard.begin_iteration(time_since(plan.origin, Instant::now()));
+        let end = completions
+            .into_iter()
+            .try_for_each(|completion| host::deliver(completion, &mut shard, &mut host))
+            .and_then(|()| {
+                handoffs.into_iter().try_for_each(|Handoff { fd, port, bytes }| {
+                    let socket = ring.adopt_socket(fd);
+                    shard.on_event(Event::Migrated { port, socket, bytes }, &mut host)
+                })
+            })
+            .and_then(|()| if plan.stop.load(Ordering::Acquire) { shard.stop(&mut host) } else { Ok(()) })
+            .and_then(|()| shard.end_iteration(&mut host));
+        if end.map_err(|end| ShardError::from_exit(end, node))? {
+            return Ok(());
+        }
+    }
+}
+
+fn kernel(what: &'static str) -> impl FnOnce(io::Error) -> ShardError {
+    move |source| ShardError::Kernel { what, source }
+}
+
+fn time_since(origin: Instant, now: Instant) -> Time {
+    Time(u64::try_from(now.duration_since(origin).as_nanos()).expect("uptime is less than 500 years"))
+}
+
+fn wait_timeout(deadline: Time, now: Time) -> Duration {
+    Duration::from_nanos(deadline.since(now).0).min(WAIT_MAX)
+}

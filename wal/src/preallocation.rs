@@ -1,0 +1,252 @@
+//! Background preallocation, recycling and removal of segments.
+//!
+//! - New segment: create a staging file, zero-fill, sync, rename, sync the directory, write the header.
+//! - Recycled segment: rename, sync the directory, write the header. Its old batches do not verify under the
+//!   new sequence number.
+//!
+//! A segment becomes a spare only after its contents, name and header are durable, in that order, so the
+//! commit path can use it without extra I/O. A segment is released only when no cell needs its entries, all
+//! carried records are durable in later segments, and a durable batch has announced a later `oldest_needed`.
+//!
+//! The driver throttles the background lane, and the caller triggers retries after ENOSPC.
+
+use lockstep_wire::mutant::{self, Mutant};
+
+use crate::disk::{Action, DiskError, DiskOp, FileName, Lane, OpId, SegmentSequence};
+use crate::layout::{BLOCK_BYTES, RETIRED_SEGMENTS_MAX, SPARE_SEGMENTS, ZERO_CHUNK_BYTES};
+use crate::log::{Failure, Log};
+use crate::superblock::SegmentHeader;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    CreateStaging,
+    FillZeros {
+        offset: u64,
+    },
+    SyncStaging,
+    RenameStaging,
+    RenameRetired(SegmentSequence),
+    SyncDirectory,
+    WriteHeader,
+    /// The disk is full, so remove the partly written segment.
+    RemoveStaging,
+    RemoveRetired(SegmentSequence),
+    SyncRemoval,
+}
+
+/// State of the background lane.
+#[derive(Debug, Default)]
+pub(crate) struct Preallocator {
+    spares: usize,
+    step: Option<Step>,
+    in_flight: Option<OpId>,
+    is_low_on_space: bool,
+    should_retry: bool,
+}
+
+impl Preallocator {
+    pub(crate) fn with_spares(spares: usize) -> Preallocator {
+        Preallocator { spares, ..Preallocator::default() }
+    }
+
+    pub(crate) fn spares(&self) -> usize {
+        self.spares
+    }
+
+    pub(crate) fn take_spare(&mut self) {
+        assert!(self.spares > 0, "a segment is sealed only when the next one is ready");
+        self.spares -= 1;
+    }
+
+    pub(crate) fn is_in_flight(&self, op: OpId) -> bool {
+        self.in_flight == Some(op)
+    }
+}
+
+impl Log {
+    /// Whether segment allocation failed because the disk is full.
+    ///
+    /// In this state, the caller rejects new writes with NO_SPACE, which reserves the remaining segments for
+    /// releases and hard state. The state clears when space becomes available (see
+    /// [`Log::update_free_space`]) or segments are recycled.
+    pub fn is_low_on_space(&self) -> bool {
+        self.preallocator.is_low_on_space
+    }
+
+    /// Reports the free disk space, which determines the snapshot interval. Also retries segment allocation
+    /// if the disk was full. Call about once per second.
+    pub fn update_free_space(&mut self, free_bytes: u64) {
+        self.preallocator.should_retry = self.preallocator.is_low_on_space;
+        self.update_snapshot_interval(free_bytes);
+    }
+
+    /// Number of preallocated segments that are ready for use.
+    pub fn spare_segments(&self) -> usize {
+        self.preallocator.spares
+    }
+
+    /// The oldest segment, if it should be recycled or removed now. It may still hold carried records.
+    pub(crate) fn segment_to_vacate(&self) -> Option<SegmentSequence> {
+        if self.preallocator.step.is_some() {
+            return None;
+        }
+        let retired = self.catalog.retired_count();
+        // With a shorter snapshot interval, each snapshot frees fewer segments.
+        let retired_max =
+            RETIRED_SEGMENTS_MAX.min(usize::try_from(self.catalog.snapshot_segments).unwrap_or(0));
+        let is_wanted = self.preallocator.spares < SPARE_SEGMENTS || retired > retired_max;
+        (retired > 0 && is_wanted).then(|| self.catalog.oldest())
+    }
+
+    /// Whether a batch, possibly empty, must be written to announce that the oldest segment is no longer
+    /// needed.
+    pub(crate) fn needs_announcement(&self) -> bool {
+        self.segment_to_vacate().is_some_and(|segment| {
+            self.announced_oldest <= segment && self.catalog.is_carried_past(segment, self.durable)
+        })
+    }
+
+    fn can_drop(&self, segment: SegmentSequence) -> bool {
+        // The in-flight batch may still list the segment as needed.
+        self.announced_oldest.min(self.in_flight_oldest()) > segment
+            && self.catalog.is_carried_past(segment, self.durable)
+            && self.catch_up.reading_segment().is_none_or(|reading| reading > segment)
+    }
+
+    fn choose_step(&mut self) -> Option<Step> {
+        let wants_spare = self.preallocator.spares < SPARE_SEGMENTS;
+        if let Some(segment) = self.segment_to_vacate() {
+            if self.can_drop(segment) {
+                if self.catalog.drop_oldest() {
+                    self.snapshots.schedule_sweep();
+                }
+                return Some(if wants_spare {
+                    Step::RenameRetired(segment)
+                } else {
+                    Step::RemoveRetired(segment)
+                });
+            }
+            // Wait for the segment to become recyclable, unless there is no spare: its carried records may
+            // then need a new segment.
+            if self.preallocator.spares > 0 {
+                return None;
+            }
+        }
+        let may_allocate = !self.preallocator.is_low_on_space || self.preallocator.should_retry;
+        (wants_spare && may_allocate && self.needs_spare_soon()).then_some(Step::CreateStaging)
+    }
+
+    /// Zero-filling competes with commits and is unnecessary if a segment can be recycled in time. With one
+    /// spare ready, defer the next until the tail is half full. When low on space, try immediately so that
+    /// the state clears promptly.
+    fn needs_spare_soon(&self) -> bool {
+        let is_half_used = self.tail.position.offset >= self.superblock.segment_bytes / 2;
+        self.preallocator.spares == 0 || is_half_used || self.preallocator.is_low_on_space
+    }
+
+    pub(crate) fn poll_preallocation(&mut self) -> Option<DiskOp> {
+        if self.preallocator.in_flight.is_some() {
+            return None;
+        }
+        if self.preallocator.step.is_none() {
+            self.preallocator.step = self.choose_step();
+        }
+        let staging = FileName::Staging { shard: self.shard };
+        let spare = self.segment_file(self.spare_sequence());
+        let action = match self.preallocator.step? {
+            Step::CreateStaging => {
+                self.preallocator.should_retry = false;
+                Action::Create { file: staging }
+            }
+            Step::FillZeros { offset } => {
+                let left = self.superblock.segment_bytes - offset;
+                let len = usize::try_from(left).map_or(ZERO_CHUNK_BYTES, |left| left.min(ZERO_CHUNK_BYTES));
+                Action::WriteZeros { file: staging, offset, len }
+            }
+            Step::SyncStaging => Action::Sync { file: staging },
+            Step::RenameStaging => Action::Rename { from: staging, to: spare },
+            Step::RenameRetired(segment) => Action::Rename { from: self.segment_file(segment), to: spare },
+            Step::SyncDirectory | Step::SyncRemoval => Action::SyncDirectory,
+            Step::WriteHeader => Action::Write { file: spare, offset: 0, len: BLOCK_BYTES },
+            Step::RemoveStaging => Action::Remove { file: staging },
+            Step::RemoveRetired(segment) => Action::Remove { file: self.segment_file(segment) },
+        };
+        let op = self.next_op(Lane::Background, action);
+        self.preallocator.in_flight = Some(op.id);
+        Some(op)
+    }
+
+    pub(crate) fn fill_segment_header(&mut self, op: OpId, bytes: &mut [u8]) {
+        let is_header =
+            self.preallocator.is_in_flight(op) && self.preallocator.step == Some(Step::WriteHeader);
+        assert!(is_header, "operation is not an in-flight write");
+        SegmentHeader::new(&self.superblock, self.shard, self.spare_sequence()).encode(bytes);
+    }
+
+    pub(crate) fn on_preallocation_done(&mut self, result: Result<(), DiskError>) {
+        self.preallocator.in_flight = None;
+        let step = self.preallocator.step.expect("an operation in flight has its step");
+        if let Err(error) = result {
+            self.on_preallocation_error(step, error);
+            return;
+        }
+        self.preallocator.step = match step {
+            Step::CreateStaging => Some(Step::FillZeros { offset: 0 }),
+            Step::FillZeros { offset } => {
+                let offset = (offset + ZERO_CHUNK_BYTES as u64).min(self.superblock.segment_bytes);
+                let is_full = offset == self.superblock.segment_bytes;
+                Some(if is_full { Step::SyncStaging } else { Step::FillZeros { offset } })
+            }
+            Step::SyncStaging => Some(Step::RenameStaging),
+            Step::RenameStaging | Step::RenameRetired(_) if mutant::is(Mutant::SkipDirectorySync) => {
+                Some(Step::WriteHeader)
+            }
+            Step::RenameStaging | Step::RenameRetired(_) => Some(Step::SyncDirectory),
+            Step::SyncDirectory => Some(Step::WriteHeader),
+            Step::WriteHeader => {
+                self.preallocator.spares += 1;
+                if self.preallocator.is_low_on_space && self.preallocator.spares == SPARE_SEGMENTS {
+                    self.preallocator.is_low_on_space = false;
+                    self.update_snapshot_interval(0);
+                }
+                // One segment succeeded, so try the next immediately.
+                self.preallocator.should_retry = self.preallocator.is_low_on_space;
+                None
+            }
+            Step::RemoveRetired(_) => Some(Step::SyncRemoval),
+            Step::RemoveStaging | Step::SyncRemoval => None,
+        };
+    }
+
+    /// ENOSPC is recoverable while allocating a segment. All other errors are fatal.
+    fn on_preallocation_error(&mut self, step: Step, error: DiskError) {
+        let file = match step {
+            Step::CreateStaging | Step::FillZeros { .. } if error == DiskError::NoSpace => {
+                self.preallocator.is_low_on_space = true;
+                self.update_snapshot_interval(0);
+                self.preallocator.step = Some(Step::RemoveStaging);
+                return;
+            }
+            // The file does not exist if its creation failed with ENOSPC.
+            Step::RemoveStaging if error == DiskError::NotFound => {
+                self.preallocator.step = None;
+                return;
+            }
+            Step::CreateStaging
+            | Step::FillZeros { .. }
+            | Step::SyncStaging
+            | Step::RenameStaging
+            | Step::RemoveStaging => Some(FileName::Staging { shard: self.shard }),
+            Step::RenameRetired(segment) | Step::RemoveRetired(segment) => Some(self.segment_file(segment)),
+            Step::WriteHeader => Some(self.segment_file(self.spare_sequence())),
+            Step::SyncDirectory | Step::SyncRemoval => None,
+        };
+        self.fail(Failure::Disk { file, error });
+    }
+
+    /// Sequence number of the next spare. Unaffected by rotation, which advances the tail and consumes a
+    /// spare.
+    fn spare_sequence(&self) -> SegmentSequence {
+        SegmentSequence(self.tail.position.segment.0 + self.preallocator.spares as u64 + 1)
+    }
+}
