@@ -2,12 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
-/// Concatenates all files under a directory, joining string continuation lines.
+/// Concatenates the files under a directory, except tests, joining string continuation lines.
 fn sources(directory: &Path) -> String {
     let (mut text, mut directories) = (String::new(), vec![directory.to_owned()]);
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory).unwrap() {
             let path: PathBuf = entry.unwrap().path();
+            if path.file_stem().is_some_and(|stem| stem == "tests") {
+                continue;
+            }
             if path.is_dir() {
                 directories.push(path);
             } else {
@@ -25,12 +28,12 @@ fn sources(directory: &Path) -> String {
 fn runbook_messages_exist_in_the_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let manual = std::fs::read_to_string(root.join("docs/OPERATIONS.md")).unwrap();
-    let source_text: String = ["server/src", "server/core/src", "server/ring/src", "wal/src"]
+    let source_text = ["client/cli/src", "server/src", "server/core/src", "server/shard/src", "wal/src"]
         .map(|directory| sources(&root.join(directory)))
         .concat();
-    let table = manual.split("\n## ").find(|section| section.starts_with("Runbook")).unwrap();
+    let runbook = manual.split("\n## ").find(|section| section.starts_with("Runbook")).unwrap();
     let mut quotes = 0;
-    for row in table.lines().filter(|line| line.starts_with("| ")).skip(1) {
+    for row in runbook.lines().filter(|line| line.starts_with("| ")) {
         let message = row.split(" | ").next().unwrap();
         // Text in backticks is a literal quote, with an ellipsis as a wildcard.
         for quoted in message.split('`').skip(1).step_by(2).flat_map(|quoted| quoted.split('…')) {
@@ -38,5 +41,5 @@ fn runbook_messages_exist_in_the_source() {
             quotes += 1;
         }
     }
-    assert!(quotes > 20, "{quotes} quotes");
+    assert!(quotes > 40, "{quotes} quotes");
 }
