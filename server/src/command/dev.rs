@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use lockstep_cli::pluralize;
 use lockstep_ring::probe;
 use lockstep_server::dev::{DevCluster, Topology};
 use lockstep_server::format::DEFAULT_CELLS;
 
 use super::logging::{self, LogFormat};
-use super::{pluralize, shutdown};
+use super::shutdown;
 
 /// Run a local development cluster in a single process.
 #[derive(Debug, Args)]

@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::Args;
+use lockstep_cli::{block_on, parse_address, parse_endpoint, print, print_stderr};
 use lockstep_server::NodeError;
 use lockstep_server::format::{DEFAULT_CELLS, FormatOptions, format, random_cluster};
 use lockstep_wire::{ClusterId, NodeId};
 
-use super::{block_on, members, print, print_stderr, report_server_exit};
+use super::report_server_exit;
 
 const DEFAULT_SHARDS: u16 = 1;
 
@@ -48,15 +49,15 @@ pub(crate) struct FormatArgs {
         long,
         value_name = "HOST:PORT,...",
         value_delimiter = ',',
-        value_parser = super::parse_endpoint,
+        value_parser = parse_endpoint,
         requires_all = ["client", "peer", "config"]
     )]
     join: Vec<String>,
     /// Client address to advertise (with --join)
-    #[arg(long, value_name = "HOST:PORT", value_parser = members::parse_address, requires = "join")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address, requires = "join")]
     client: Option<String>,
     /// Peer address to advertise (with --join)
-    #[arg(long, value_name = "HOST:PORT", value_parser = members::parse_address, requires = "join")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address, requires = "join")]
     peer: Option<String>,
     /// Configuration file to create; must not exist (with --join)
     #[arg(long, value_name = "FILE", requires = "join")]

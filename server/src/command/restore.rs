@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use lockstep_cli::{exit, pluralize, print, print_stderr};
 use lockstep_core::table::{Limits, Table};
 use lockstep_server::backup::BackupFile;
 use lockstep_server::restore::{InitialState, RestoreOutcome, restore};
@@ -16,7 +17,6 @@ use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, SnapshotId, Term};
 use serde_json::json;
 
 use super::snapshot::{load, open_backup};
-use super::{exit, pluralize, print, print_stderr};
 
 /// Restore a backup into a freshly formatted data directory.
 ///

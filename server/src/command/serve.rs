@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
+use lockstep_cli::print;
 use lockstep_server::node::check_host;
 use lockstep_server::{LockedDirectory, Node, Ports, config, control, resolve_listen_address};
 
 use super::logging::{self, LogFormat};
-use super::{print, report_server_exit, server_exit_code, shutdown};
+use super::{report_server_exit, server_exit_code, shutdown};
 
 /// Run a cluster node.
 #[derive(Debug, Args)]

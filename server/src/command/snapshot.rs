@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use lockstep_cli::{exit, pluralize, print, print_stderr};
 use lockstep_core::table::Table;
 use lockstep_ring::storage::ReadOnlyDirectory;
 use lockstep_server::backup::BackupFile;
@@ -22,7 +23,6 @@ use serde_json::{Value, json};
 use self::loading::LoadError;
 pub(super) use self::loading::{load, open_backup};
 use super::wal::{OpenDirectory, READ_ATTEMPTS_MAX, no_such_cell, open};
-use super::{exit, pluralize, print, print_stderr};
 
 /// Save, inspect or verify snapshots.
 #[derive(Debug, Args)]

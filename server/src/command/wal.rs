@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use lockstep_cli::{exit, pluralize, print, print_stderr};
 use lockstep_ring::storage::ReadOnlyDirectory;
 use lockstep_wal::disk::{DiskError, FileName, ShardId};
 use lockstep_wal::layout::BLOCK_BYTES;
@@ -22,7 +23,6 @@ use lockstep_wire::{CellId, LogIndex};
 use serde_json::{Value, json};
 
 use self::summary::{CellSummary, Selection, ShardSummary};
-use super::{exit, pluralize, print, print_stderr};
 
 /// A running node may rotate its WAL during a scan, causing spurious errors. Scans are retried until the same
 /// error occurs twice in a row.

@@ -9,13 +9,13 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
+use lockstep_cli::{Cluster, all_memberships, exit, print, print_stderr};
 use lockstep_client::Error;
 use lockstep_client::core::MembersInfo;
 use lockstep_server::format::FormatOptions;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::{ClusterId, NodeId};
 
-use super::super::{Cluster, exit, members, print, print_stderr};
 use super::{FormatArgs, prepare};
 
 /// Timeout for finding the cell leaders.
@@ -68,7 +68,7 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
     let endpoints = arguments.join.clone();
     let mut cluster = Cluster { endpoints, timeout: TIMEOUT, id: ClusterId::default(), cells: 0 };
     cluster.discover_unique(None).await?;
-    let cells = members::all_memberships(&cluster).await?;
+    let cells = all_memberships(&cluster).await?;
     let FormatArgs { cluster: id, node, cells: cell_count, shards, .. } = arguments;
     let requested = Requested { cluster: *id, node: *node, cells: *cell_count, shards: *shards };
     let plan = match plan(&cells, requested, arguments.segment_mib * 1024 * 1024) {
@@ -159,10 +159,41 @@ fn next_steps(endpoints: &[String], new_node: &NewNode<'_>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use lockstep_client::core::MemberDetailInfo;
     use lockstep_server::config;
+    use lockstep_wire::{Incarnation, LogIndex};
 
-    use super::super::super::members::tests::{cell, member};
     use super::*;
+
+    fn member(node: u16) -> MemberDetailInfo {
+        MemberDetailInfo {
+            node: NodeId(node),
+            incarnation: Incarnation([7; 16]),
+            is_voter: true,
+            peer_address: format!("10.0.0.{node}:7500"),
+            client_address: format!("10.0.0.{node}:7400"),
+            is_reachable: true,
+            matched: LogIndex(90),
+        }
+    }
+
+    fn cell() -> MembersInfo {
+        MembersInfo {
+            cluster: ClusterId([1; 16]),
+            node: NodeId(1),
+            incarnation: Incarnation([7; 16]),
+            peer_address: "10.0.0.1:7500".to_owned(),
+            client_address: "10.0.0.1:7400".to_owned(),
+            cells: 2,
+            shards: 2,
+            leader: NodeId(1),
+            leader_address: String::new(),
+            last: LogIndex(90),
+            is_changing: false,
+            node_max: NodeId(3),
+            members: (1..=3).map(member).collect(),
+        }
+    }
 
     fn addresses(at: u16) -> (String, String) {
         (format!("10.0.0.{at}:7400"), format!("10.0.0.{at}:7500"))
@@ -222,7 +253,7 @@ mod tests {
         let new_node = NewNode { client: &client, peer: &peer, config: Path::new("node.toml") };
         let ids: Vec<u16> = others(&[cell()], &new_node).iter().map(|(node, ..)| node.0).collect();
         assert_eq!(ids, [1, 2]);
-        let members = (1..=15).map(|node| member(node, true, true, 90)).collect();
+        let members = (1..=15).map(member).collect();
         let full = MembersInfo { members, ..cell() };
         let (client, peer) = self::addresses(16);
         let new_node = NewNode { client: &client, peer: &peer, config: Path::new("node.toml") };

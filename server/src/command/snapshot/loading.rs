@@ -5,6 +5,7 @@
 use std::fmt;
 use std::path::Path;
 
+use lockstep_cli::exit;
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
 use lockstep_server::backup::{BackupError, BackupFile};
 use lockstep_wal::disk::{DiskError, FileName, StorageRead};
@@ -12,8 +13,6 @@ use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
 use lockstep_wal::{SnapshotFileError, SnapshotInspection, inspect_snapshot};
 use lockstep_wire::{CellId, DecodeError, LogIndex};
 use serde_json::{Value, json};
-
-use super::super::exit;
 
 /// An error loading a snapshot.
 #[derive(Clone, Copy, Debug)]

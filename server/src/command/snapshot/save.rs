@@ -8,6 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use lockstep_cli::{
+    Cluster, block_on, exit, exit_code as code_of_error, find_leader, print, print_stderr, wait_for_leader,
+};
 use lockstep_client::{CHUNKS_IN_FLIGHT_MAX, Error, SnapshotDownload};
 use lockstep_core::hello::shard_of;
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
@@ -21,7 +24,6 @@ use lockstep_wire::{CellId, SnapshotId, Term};
 use serde_json::{Value, json};
 
 use super::super::wal::{OpenDirectory, exit_code, open};
-use super::super::{Cluster, block_on, exit, exit_code as code_of_error, print, print_stderr, status};
 use super::SnapshotSummary;
 
 /// Maximum attempts per cell. A save restarts if the snapshot is replaced or the leader changes.
@@ -135,7 +137,7 @@ async fn save_cell(
 ) -> Result<SnapshotSummary, SaveError> {
     for _ in 0..ATTEMPTS_MAX {
         file.begin(cell).map_err(SaveError::write_error(&args.file))?;
-        let (address, leader) = status::wait_for_leader(&cluster, cell).await?;
+        let (address, leader) = wait_for_leader(&cluster, cell).await?;
         let addresses = leader.members.into_iter().map(|member| member.address);
         cluster.endpoints.extend(addresses.filter(|address| !address.is_empty()));
         cluster.endpoints.sort_unstable();
@@ -163,7 +165,7 @@ async fn save_cell(
 async fn leader_changed(cluster: &Cluster, cell: CellId, term: Term) {
     loop {
         tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-        if let Ok((_, leader)) = status::find_leader(cluster, cell).await
+        if let Ok((_, leader)) = find_leader(cluster, cell).await
             && leader.term > term
         {
             return;

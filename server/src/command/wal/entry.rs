@@ -1,12 +1,11 @@
 //! Converts log entries to fields for text and JSON output. Session nonces are secrets and are never
 //! included.
 
+use lockstep_cli::rfc3339;
 use lockstep_wire::entry::{Command, kind};
 use lockstep_wire::request::Mutation;
 use lockstep_wire::{CellId, SessionId, SessionName};
 use serde_json::{Map, Value, json};
-
-use crate::command::timestamp::rfc3339;
 
 /// Placeholder kind for an entry that cannot be decoded.
 pub(super) const UNREADABLE: u16 = u16::MAX;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use lockstep_cli::pluralize;
 use lockstep_wal::{RecoveryError, SegmentState, Superblock};
 use lockstep_wire::CellId;
 use serde_json::{Value, json};
 
-use super::super::pluralize;
 use super::entry;
 use super::summary::{CellSummary, ListedEntry, ShardSummary};
 

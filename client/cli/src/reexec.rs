@@ -16,7 +16,7 @@ use super::{exit, print_stderr};
 
 /// Run a command that is killed when its parent dies.
 #[derive(Args, Debug)]
-pub(crate) struct ExecUnderArgs {
+pub struct ExecUnderArgs {
     /// Parent pid. The command does not run if the parent has already exited.
     parent: i32,
     /// Wait until this process group is in the foreground.
@@ -29,14 +29,14 @@ pub(crate) struct ExecUnderArgs {
 
 /// Set the terminal's foreground process group.
 #[derive(Args, Debug)]
-pub(crate) struct GiveTerminalArgs {
+pub struct GiveTerminalArgs {
     /// Process group id.
     group: i32,
 }
 
 /// Terminate by raising a signal.
 #[derive(Args, Debug)]
-pub(crate) struct RaiseArgs {
+pub struct RaiseArgs {
     /// Signal number.
     signal: i32,
 }

@@ -16,7 +16,7 @@ use super::{Cluster, diagnose_cell, escape, print};
 
 /// List locks that have holders or waiters.
 #[derive(Args, Debug)]
-pub(crate) struct ListArgs {
+pub struct ListArgs {
     /// List only locks at or below this path, such as /ls/shop (default: all locks).
     #[arg(default_value = "", hide_default_value = true)]
     path: String,

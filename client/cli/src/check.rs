@@ -13,7 +13,7 @@ use super::{Cluster, diagnose, exit, print};
 ///
 /// Exits with 0 if the token is current and 1 if it is stale.
 #[derive(Args, Debug)]
-pub(crate) struct CheckArgs {
+pub struct CheckArgs {
     /// Lock name (/ls/<namespace>/...)
     name: String,
     /// Fencing token, as in LOCKSTEP_TOKEN.

@@ -48,7 +48,7 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Supervise a command for `lockstep lock` (internal).
 #[derive(Args, Debug)]
-pub(crate) struct SuperviseArgs {
+pub struct SuperviseArgs {
     /// Abstract socket on which `lockstep lock` listens.
     name: String,
     /// How long before the deadline to send SIGTERM, in milliseconds.

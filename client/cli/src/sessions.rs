@@ -12,7 +12,7 @@ use super::{Cluster, diagnose_cell, escape, exit, pluralize, print, print_stderr
 
 /// List, inspect or end client sessions.
 #[derive(Args, Debug)]
-pub(crate) struct SessionsArgs {
+pub struct SessionsArgs {
     /// Print one JSON object per line (64-bit integers as strings).
     #[arg(long, global = true)]
     json: bool,

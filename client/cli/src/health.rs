@@ -23,7 +23,7 @@ use super::{CONCURRENT_CELLS_MAX, Cluster, exit, format_cells, pluralize, print,
 /// Exit codes: 0 healthy; 1 degraded (all cells still grant locks); 2 unavailable (a cell cannot grant locks,
 /// or no member responded); 3 unknown (invalid arguments or no such cell).
 #[derive(Args, Debug)]
-pub(crate) struct HealthArgs {
+pub struct HealthArgs {
     /// Check only this cell (default: all cells).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,

@@ -17,7 +17,7 @@ use super::{Cluster, exit, exit_code, group_by_message, print, print_stderr, sta
 /// A node does this automatically during graceful shutdown. A transfer restarts any post-restore grace period
 /// that is in progress.
 #[derive(Args, Debug)]
-pub(crate) struct TransferLeaderArgs {
+pub struct TransferLeaderArgs {
     /// Target node (default: the most up-to-date member).
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
     to: Option<u16>,

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Prints the current holders, then one line per change. Continues across leader elections and restarts until
 /// interrupted or its output is closed.
 #[derive(Args, Debug)]
-pub(crate) struct WatchArgs {
+pub struct WatchArgs {
     /// Lock name (/ls/<namespace>/...); add a trailing slash to watch all locks below it.
     path: String,
     /// Print one JSON object per line (64-bit integers as strings).
@@ -37,7 +37,7 @@ pub(crate) struct WatchArgs {
 /// Prints the current leader, then one line per change. The leader is the holder of the lock, and its fence
 /// identifies the leadership term.
 #[derive(Args, Debug)]
-pub(crate) struct ObserveArgs {
+pub struct ObserveArgs {
     /// Election lock name (/ls/<namespace>/...)
     name: String,
     /// Print one JSON object per line (64-bit integers as strings).

@@ -11,7 +11,7 @@ use super::{Cluster, GRACE_PERIOD_NOTICE, diagnose, escape, print};
 
 /// Show the holders and waiters of a lock.
 #[derive(Args, Debug)]
-pub(crate) struct GetArgs {
+pub struct GetArgs {
     /// Lock name (/ls/<namespace>/...)
     name: String,
     /// List all holders and waiters instead of truncating long lists.

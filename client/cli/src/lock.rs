@@ -52,7 +52,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// unreachable; 70 request rejected; 74 cluster out of disk space; 75 lock not acquired; 76 lock lost; 126
 /// command not executable; 127 command not found.
 #[derive(Args, Debug)]
-pub(crate) struct LockArgs {
+pub struct LockArgs {
     /// Lock name (/ls/<namespace>/...)
     #[arg(required = true, index = 1, value_name = "NAME")]
     names: Vec<String>,
@@ -91,7 +91,7 @@ pub(crate) struct LockArgs {
     mut_arg("shared", |arg| arg.hide(true)),
     mut_arg("permits", |arg| arg.hide(true)),
 )]
-pub(crate) struct ElectArgs {
+pub struct ElectArgs {
     /// Campaign again after losing leadership or after an outage, until SIGINT, SIGTERM or SIGQUIT.
     #[arg(long)]
     again: bool,

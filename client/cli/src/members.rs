@@ -25,7 +25,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// List or change cluster members.
 #[derive(Args, Debug)]
-pub(crate) struct MembersArgs {
+pub struct MembersArgs {
     /// Operate only on this cell (default: all cells).
     #[arg(long, value_name = "ID", global = true)]
     cell: Option<u16>,
@@ -96,7 +96,11 @@ impl Change {
 }
 
 /// Parses an advertised address without resolving it, since the name may only resolve on other hosts.
-pub(super) fn parse_address(text: &str) -> Result<String, String> {
+///
+/// # Errors
+///
+/// Returns a usage message if the address is malformed or cannot be advertised.
+pub fn parse_address(text: &str) -> Result<String, String> {
     let text = super::parse_endpoint(text)?;
     text.parse().map_or(Ok(()), validate_routable)?;
     Ok(text)
@@ -464,7 +468,11 @@ async fn affected_cells(args: &MembersArgs, change: &Change) -> Result<Vec<CellV
 }
 
 /// Returns each cell's membership according to its leader.
-pub(super) async fn all_memberships(cluster: &Cluster) -> Result<Vec<MembersInfo>, Error> {
+///
+/// # Errors
+///
+/// Fails if a cell has no reachable leader within the timeout.
+pub async fn all_memberships(cluster: &Cluster) -> Result<Vec<MembersInfo>, Error> {
     Ok(all_cells(cluster).await?.into_iter().map(|view| view.members).collect())
 }
 
@@ -585,4 +593,4 @@ fn describe_result(request: &MembershipChange, before: &CellView) -> String {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;

@@ -41,7 +41,7 @@ const LEADERLESS: &str =
 
 /// Show cell status and unhealthy members.
 #[derive(Args, Debug)]
-pub(crate) struct StatusArgs {
+pub struct StatusArgs {
     /// Show only this cell, with all its members (default: all cells).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
@@ -96,12 +96,20 @@ pub(super) async fn query_with_retry(cluster: &Cluster, cell: CellId) -> StatusR
 
 /// Returns the leader's address and status as soon as it is confirmed, without waiting for unresponsive
 /// members.
-pub(super) async fn find_leader(cluster: &Cluster, cell: CellId) -> Result<(String, StatusInfo), Error> {
+///
+/// # Errors
+///
+/// Fails if the cell has no reachable leader.
+pub async fn find_leader(cluster: &Cluster, cell: CellId) -> Result<(String, StatusInfo), Error> {
     leader_of(cell, &query_until(cluster, cell, is_leader_confirmed).await)
 }
 
 /// Like [`find_leader`], but retries until the timeout while an election is possible.
-pub(super) async fn wait_for_leader(cluster: &Cluster, cell: CellId) -> Result<(String, StatusInfo), Error> {
+///
+/// # Errors
+///
+/// Fails if the cell has no reachable leader within the timeout.
+pub async fn wait_for_leader(cluster: &Cluster, cell: CellId) -> Result<(String, StatusInfo), Error> {
     let deadline = Instant::now() + cluster.timeout;
     loop {
         let timeout = deadline.saturating_duration_since(Instant::now()).max(TIMEOUT_MIN);

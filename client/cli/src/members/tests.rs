@@ -5,12 +5,7 @@ use lockstep_wire::{ClusterId, Incarnation, LogIndex};
 use super::show::{as_json, describe, describe_all};
 use super::*;
 
-pub(in crate::command) fn member(
-    node: u16,
-    is_voter: bool,
-    is_reachable: bool,
-    matched: u64,
-) -> MemberDetailInfo {
+pub(super) fn member(node: u16, is_voter: bool, is_reachable: bool, matched: u64) -> MemberDetailInfo {
     MemberDetailInfo {
         node: NodeId(node),
         incarnation: Incarnation([7; 16]),
@@ -22,7 +17,7 @@ pub(in crate::command) fn member(
     }
 }
 
-pub(in crate::command) fn cell() -> MembersInfo {
+pub(super) fn cell() -> MembersInfo {
     MembersInfo {
         cluster: ClusterId([1; 16]),
         node: NodeId(1),

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Formats Unix milliseconds as `2026-12-23T08:11:02Z`, or `-` for 0 (unknown).
-pub(super) fn rfc3339(ms: u64) -> String {
+pub fn rfc3339(ms: u64) -> String {
     // RFC 3339 and the formatter end at year 9999.
     const END_MS: u64 = 253_402_300_800_000;
     match ms {

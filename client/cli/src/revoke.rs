@@ -16,7 +16,7 @@ use super::{Cluster, diagnose, escape, exit, print, print_stderr};
 /// only resources that check fences are protected. Only the hold with the given token is revoked, so the
 /// command is safe to retry.
 #[derive(Args, Debug)]
-pub(crate) struct RevokeArgs {
+pub struct RevokeArgs {
     /// Lock name (/ls/<namespace>/...)
     name: String,
     /// Token of the hold, as shown by `lockstep get`.
