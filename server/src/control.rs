@@ -23,6 +23,7 @@ use axum::routing::get;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use lockstep_shard::CellStatus;
 use lockstep_wire::NodeId;
 use serde_json::json;
 use tokio::task::JoinHandle;
@@ -139,36 +140,53 @@ async fn accept(listener: TcpListener, routes: Router) -> std::io::Result<()> {
 async fn metrics(State(handle): State<StatusHandle>) -> impl IntoResponse {
     let statuses = handle.statuses().await;
     let text = exposition::write(handle.0.started, &statuses);
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
+    ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text)
 }
 
-/// Builds a probe response: a summary line, then one line per failure.
-fn probe_response(failures: &[String], is_verbose: bool) -> (StatusCode, String) {
-    let (code, summary) = match failures.is_empty() {
+/// The description of a check that passed or failed.
+type Check = Result<String, String>;
+
+/// Builds a probe response: a summary line, then one line per failure, or per check with `?verbose`.
+fn probe_response(checks: &[Check], query: Option<&str>) -> (StatusCode, String) {
+    let mut parameters = query.unwrap_or_default().split('&');
+    let is_verbose = parameters.any(|parameter| parameter.split('=').next() == Some("verbose"));
+    let (code, summary) = match checks.iter().all(Result::is_ok) {
         true => (StatusCode::OK, "ok"),
         false => (StatusCode::SERVICE_UNAVAILABLE, "not ok"),
     };
-    let detail = if is_verbose || !failures.is_empty() { failures.join("\n") } else { String::new() };
-    (code, format!("{summary}\n{detail}{}", if detail.is_empty() { "" } else { "\n" }))
+    let lines = checks.iter().filter_map(|check| match check {
+        Ok(text) => is_verbose.then(|| format!("[+] {text}\n")),
+        Err(text) => Some(format!("[-] {text}\n")),
+    });
+    (code, format!("{summary}\n{}", lines.collect::<String>()))
 }
 
-/// Describes the shards that did not reply.
-fn stalled(statuses: &[Option<StatusReport>]) -> Vec<String> {
-    let shards = statuses.iter().enumerate().filter(|(_, status)| status.is_none());
-    shards.map(|(shard, _)| format!("shard {shard} did not respond within {STATUS_TIMEOUT:?}")).collect()
+fn check_shards(statuses: &[Option<StatusReport>]) -> Vec<Check> {
+    let checks = statuses.iter().enumerate().map(|(shard, status)| match status {
+        Some(_) => Ok(format!("shard {shard} is responsive")),
+        None => Err(format!("shard {shard} did not respond within {STATUS_TIMEOUT:?}")),
+    });
+    checks.collect()
 }
 
-async fn livez(State(handle): State<StatusHandle>) -> (StatusCode, String) {
-    probe_response(&stalled(&handle.statuses().await), false)
+fn check_cell(status: &CellStatus) -> Check {
+    let cell = status.cell;
+    if !status.has_leader {
+        Err(format!("cell {cell} has no known leader"))
+    } else {
+        Ok(format!("cell {cell} is ready"))
+    }
+}
+
+async fn livez(State(handle): State<StatusHandle>, RawQuery(query): RawQuery) -> (StatusCode, String) {
+    probe_response(&check_shards(&handle.statuses().await), query.as_deref())
 }
 
 async fn readyz(State(handle): State<StatusHandle>, RawQuery(query): RawQuery) -> (StatusCode, String) {
     let statuses = handle.statuses().await;
-    let mut failures = stalled(&statuses);
-    let cells = statuses.iter().flatten().flat_map(|status| &status.shard.cells);
-    let leaderless = cells.filter(|cell| !cell.has_leader);
-    failures.extend(leaderless.map(|cell| format!("cell {} has no known leader", cell.cell)));
-    probe_response(&failures, query.is_some_and(|query| query.contains("verbose")))
+    let mut checks = check_shards(&statuses);
+    checks.extend(statuses.iter().flatten().flat_map(|status| &status.shard.cells).map(check_cell));
+    probe_response(&checks, query.as_deref())
 }
 
 async fn version(State(handle): State<StatusHandle>) -> impl IntoResponse {

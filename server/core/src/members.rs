@@ -94,6 +94,8 @@ pub enum MembershipError {
     NotMember(NodeId),
     /// Another change is not committed yet.
     ChangeInProgress,
+    /// The leader is transferring leadership or shutting down.
+    SteppingDown,
     /// The learner is too far behind the leader.
     NotCaughtUp {
         /// The learner.
@@ -130,6 +132,7 @@ impl MembershipError {
             | MembershipError::NotMember(_) => true,
             MembershipError::Full
             | MembershipError::ChangeInProgress
+            | MembershipError::SteppingDown
             | MembershipError::NotCaughtUp { .. }
             | MembershipError::ProgressUnknown(_)
             | MembershipError::Unreachable(_)
@@ -164,6 +167,9 @@ impl fmt::Display for MembershipError {
             ),
             MembershipError::Full => write!(f, "a cell has at most {MEMBERS_MAX} members; remove one first"),
             MembershipError::NotMember(node) => write!(f, "node {node} is not a member of this cell"),
+            MembershipError::SteppingDown => {
+                f.write_str("the leader is stepping down; retry with the next leader")
+            }
             MembershipError::ChangeInProgress => {
                 f.write_str("the previous membership change is not committed yet; retry later")
             }

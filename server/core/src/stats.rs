@@ -39,13 +39,9 @@ impl Histogram {
         self.sum.0 = self.sum.0.saturating_add(span.0);
     }
 
-    /// Returns each bucket's inclusive upper bound (`None` for `+Inf`) and cumulative count.
-    pub fn cumulative(&self) -> impl Iterator<Item = (Option<Span>, u64)> + '_ {
-        let mut total = 0;
-        self.counts.iter().enumerate().map(move |(bucket, count)| {
-            total += count;
-            ((bucket < BUCKETS).then_some(Span(self.first_bound.0 << bucket)), total)
-        })
+    /// Returns each bucket's inclusive upper bound (`None` for `+Inf`) and count.
+    pub fn buckets(&self) -> impl Iterator<Item = (Option<Span>, u64)> + '_ {
+        (0..BUCKETS).map(|bucket| Some(Span(self.first_bound.0 << bucket))).chain([None]).zip(self.counts)
     }
 
     /// Sum of all recorded durations.
@@ -115,9 +111,9 @@ mod tests {
         for us in [1, 50, 51, 100, 20_000_000] {
             histogram.observe(Span(us * 1_000));
         }
-        let counts: Vec<u64> = histogram.cumulative().map(|(_, count)| count).collect();
-        assert_eq!((counts[0], counts[1], counts[BUCKETS - 1], counts[BUCKETS]), (2, 4, 4, 5));
-        let last = histogram.cumulative().nth(BUCKETS - 1).and_then(|(bound, _)| bound);
+        let counts: Vec<u64> = histogram.buckets().map(|(_, count)| count).collect();
+        assert_eq!((counts[0], counts[1], counts[BUCKETS - 1], counts[BUCKETS]), (2, 2, 0, 1));
+        let last = histogram.buckets().nth(BUCKETS - 1).and_then(|(bound, _)| bound);
         assert_eq!(last.map(Span::ms), Some(13_107));
     }
 

@@ -84,9 +84,7 @@ impl<S: Copy + Debug> Shard<S> {
                 }
             }
             Effect::Reply { connection, frame, request_time } => {
-                if let Some(metrics) = self.metrics.cells.get_mut(&cell) {
-                    metrics.on_reply(&bytes[frame.clone()], *request_time, self.now);
-                }
+                self.metrics.on_reply(cell, &bytes[frame.clone()], *request_time, self.now);
                 let bytes_max = match self.connections.backlog_bytes() < TOTAL_BACKLOG_BYTES_MAX {
                     true => CLIENT_BACKLOG_BYTES_MAX,
                     false => CLIENT_BACKLOG_BYTES_MIN,
@@ -124,8 +122,8 @@ impl<S: Copy + Debug> Shard<S> {
                 }
             }
             Effect::Report(report) => {
-                if let (Report::Leading { .. }, Some(metrics)) = (report, self.metrics.cells.get_mut(&cell)) {
-                    metrics.elections += 1;
+                if let Some(metrics) = self.metrics.cells.get_mut(&cell) {
+                    metrics.on_report(report);
                 }
                 let requested_by = match report {
                     Report::MembershipChange { connection, .. } => self.connections.socket(*connection),

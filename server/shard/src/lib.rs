@@ -18,6 +18,8 @@ mod shard;
 mod tests;
 
 pub use host::{DialTarget, Host, LogEvent, ReadMode};
-pub use metrics::{CellMetrics, CellStatus, ShardMetrics, ShardStatus};
+pub use metrics::{
+    CallMetrics, CellMetrics, CellStatus, MemberStatus, RequestMetrics, ShardMetrics, ShardStatus,
+};
 pub use recovery::{Recovery, ShardRecoveryError, SnapshotCandidate, UnusableSnapshot, load_candidate};
 pub use shard::{Event, Shard, ShardConfig, ShardExit};

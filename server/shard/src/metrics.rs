@@ -2,13 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use lockstep_core::{Cell, Histogram, LeaderStats, RequestTime, Span, Time};
+use lockstep_core::{Cell, Histogram, LeaderStats, Report, RequestTime, Span, Time};
 use lockstep_wire::frame::HEADER_BYTES;
-use lockstep_wire::request::kind;
-use lockstep_wire::{CellId, LogIndex, NodeId};
+use lockstep_wire::request::{Kind, kind};
+use lockstep_wire::{CellId, LogIndex, NodeId, Status, Term};
 
 /// First bucket bound for queue waits, which puts the last at about 17 minutes.
 const WAIT_FIRST_BOUND: Span = Span::from_ms(4);
+/// The outcomes of a wait that have their own histogram.
+const WAIT_OUTCOMES: [Status; 4] = [Status::Ok, Status::TimedOut, Status::Cancelled, Status::SessionExpired];
+/// Stands for all unknown request kinds, so that clients cannot create series.
+const UNKNOWN_KIND: u16 = 0;
 
 /// A shard's counters since startup.
 #[derive(Clone, Debug, Default)]
@@ -19,44 +23,85 @@ pub struct ShardMetrics {
     pub log_writes: Histogram,
     /// Records that those writes made durable.
     pub log_records: u64,
+    /// Client requests to all cells.
+    pub requests: RequestMetrics,
     /// Per-cell counters.
     pub cells: BTreeMap<CellId, CellMetrics>,
+}
+
+impl ShardMetrics {
+    pub(crate) fn on_reply(&mut self, cell: CellId, frame: &[u8], request_time: RequestTime, now: Time) {
+        // The kind is at a fixed offset in the header. The status is the first byte of the body.
+        let (Some(head), Some(status)) = (frame.get(8..10), frame.get(HEADER_BYTES)) else { return };
+        let Ok(status) = Status::from_code(*status) else { return };
+        let kind = u16::from_le_bytes([head[0], head[1]]) & !kind::REPLY;
+        let call =
+            self.requests.calls.entry(Kind::from_code(kind).map_or(UNKNOWN_KIND, |_| kind)).or_default();
+        match request_time {
+            RequestTime::Unsolicited => return,
+            RequestTime::At(since) => call.latency.observe(now.since(since)),
+            RequestTime::QueuedSince(since) => {
+                let outcome = WAIT_OUTCOMES.contains(&status).then_some(status);
+                self.requests.waits.entry(outcome).and_modify(|waits| waits.observe(now.since(since)));
+            }
+        }
+        call.replies[status as usize] += 1;
+        self.cells.entry(cell).and_modify(|cell| cell.replies += 1);
+    }
+}
+
+/// Request counters. The keys are fixed at startup.
+#[derive(Clone, Debug)]
+pub struct RequestMetrics {
+    /// By request kind, with 0 for unknown kinds.
+    pub calls: BTreeMap<u16, CallMetrics>,
+    /// Time from `Queued` to the final reply, by final status, with `None` for uncommon ones.
+    pub waits: BTreeMap<Option<Status>, Histogram>,
+}
+
+impl Default for RequestMetrics {
+    fn default() -> RequestMetrics {
+        let kinds = Kind::ALL.iter().map(|kind| *kind as u16).chain([UNKNOWN_KIND]);
+        let outcomes = WAIT_OUTCOMES.into_iter().map(Some).chain([None]);
+        RequestMetrics {
+            calls: kinds.map(|kind| (kind, CallMetrics::default())).collect(),
+            waits: outcomes.map(|outcome| (outcome, Histogram::with_first_bound(WAIT_FIRST_BOUND))).collect(),
+        }
+    }
+}
+
+/// The counters of one request kind.
+#[derive(Clone, Debug, Default)]
+pub struct CallMetrics {
+    /// Reply counts, indexed by status code.
+    pub replies: [u64; Status::ALL.len()],
+    /// Request latency. A blocked acquire is measured up to its `Queued` reply.
+    pub latency: Histogram,
 }
 
 /// The counters of one cell.
 #[derive(Clone, Debug, Default)]
 pub struct CellMetrics {
-    /// Reply counts by request kind and status.
-    pub replies: BTreeMap<(u16, u8), u64>,
-    /// Latency by request kind. A blocked acquire is measured up to its `Queued` reply.
-    pub requests: BTreeMap<u16, Histogram>,
-    /// Time from `Queued` to the final reply, by final status.
-    pub waits: BTreeMap<u8, Histogram>,
+    /// Number of replies to clients.
+    pub replies: u64,
     /// Append-to-commit latency on the leader, sampled one entry at a time.
     pub commits: Histogram,
-    /// Number of elections won.
-    pub elections: u64,
+    /// Number of terms in which this replica has seen a leader.
+    pub leader_changes: u64,
+    /// The latest such term.
+    leader_term: Term,
     /// The entry being timed, and when it was appended.
     commit_sample: Option<(LogIndex, Time)>,
 }
 
 impl CellMetrics {
-    pub(crate) fn on_reply(&mut self, frame: &[u8], request_time: RequestTime, now: Time) {
-        // The kind is at a fixed offset in the header. The status is the first byte of the body.
-        let (Some(head), Some(status)) = (frame.get(8..10), frame.get(HEADER_BYTES)) else { return };
-        let kind = u16::from_le_bytes([head[0], head[1]]);
-        match request_time {
-            RequestTime::Unsolicited => return,
-            RequestTime::At(since) => {
-                self.requests.entry(kind & !kind::REPLY).or_default().observe(now.since(since))
-            }
-            RequestTime::QueuedSince(since) => self
-                .waits
-                .entry(*status)
-                .or_insert_with(|| Histogram::with_first_bound(WAIT_FIRST_BOUND))
-                .observe(now.since(since)),
+    pub(crate) fn on_report(&mut self, report: &Report) {
+        if let Report::Leading { term } | Report::Following { term, .. } = report
+            && *term > self.leader_term
+        {
+            self.leader_term = *term;
+            self.leader_changes += 1;
         }
-        *self.replies.entry((kind & !kind::REPLY, *status)).or_default() += 1;
     }
 
     /// Starts timing a leader's entry, unless one is already being timed.
@@ -77,17 +122,28 @@ impl CellMetrics {
     }
 }
 
+/// The status of a follower, as seen by its leader.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberStatus {
+    /// The follower.
+    pub node: NodeId,
+    /// Whether it responded within an election timeout.
+    pub is_reachable: bool,
+    /// Number of entries that it has not acknowledged.
+    pub lag: u64,
+}
+
 /// The status of a cell, as seen by the local replica.
 #[derive(Clone, Debug)]
 pub struct CellStatus {
     /// The cell.
     pub cell: CellId,
-    /// Whether this replica knows a leader.
+    /// Whether this replica is the leader or had contact with one within an election timeout.
     pub has_leader: bool,
     /// Whether it is the leader.
     pub is_leader: bool,
-    /// On the leader, each other member's id, reachability and lag in entries.
-    pub members: Vec<(NodeId, bool, u64)>,
+    /// On the leader, the other members.
+    pub members: Vec<MemberStatus>,
     /// Whether the cell is in its post-restore grace period.
     pub in_grace_period: bool,
     /// Number of lock records.
@@ -108,11 +164,11 @@ impl CellStatus {
         let others = raft.membership().members().iter().filter(|member| member.node != own);
         let member_status = |node: NodeId| {
             let lag = last.0.saturating_sub(raft.progress(node).unwrap_or_default().0);
-            (node, raft.is_reachable(node, now), lag)
+            MemberStatus { node, is_reachable: raft.is_reachable(node, now), lag }
         };
         CellStatus {
             cell: id,
-            has_leader: raft.leader().is_some(),
+            has_leader: raft.has_quorum_contact(now),
             is_leader: raft.is_leader(),
             members: match raft.is_leader() {
                 true => others.map(|member| member_status(member.node)).collect(),
@@ -146,8 +202,8 @@ pub struct ShardStatus {
 
 #[cfg(test)]
 mod tests {
-    use lockstep_wire::reply::Reply;
-    use lockstep_wire::{Correlation, Status};
+    use lockstep_wire::Correlation;
+    use lockstep_wire::reply::{Rejection, Reply};
 
     use super::*;
 
@@ -168,17 +224,40 @@ mod tests {
 
     #[test]
     fn request_latency_excludes_queue_time() {
-        let mut metrics = CellMetrics::default();
+        let mut metrics = ShardMetrics::default();
         let at = |ms: u64| Time(ms * 1_000_000);
         let mut record = |reply: Reply<'_>, request_time, now| {
             let mut frame = Vec::new();
             reply.encode(kind::ACQUIRE, CellId(0), Correlation(1), &mut frame);
-            metrics.on_reply(&frame, request_time, now);
+            metrics.on_reply(CellId(0), &frame, request_time, now);
         };
         record(Reply::Queued { position: 1 }, RequestTime::At(at(1)), at(3));
         record(Reply::TimedOut, RequestTime::QueuedSince(at(3)), at(5_003));
-        assert_eq!(metrics.requests[&kind::ACQUIRE].sum(), Span::from_ms(2));
-        assert_eq!(metrics.waits[&(Status::TimedOut as u8)].sum(), Span::from_ms(5_000));
-        assert_eq!(metrics.replies.values().sum::<u64>(), 2);
+        assert_eq!(metrics.requests.calls[&kind::ACQUIRE].latency.sum(), Span::from_ms(2));
+        assert_eq!(metrics.requests.waits[&Some(Status::TimedOut)].sum(), Span::from_ms(5_000));
+        assert_eq!(metrics.requests.calls[&kind::ACQUIRE].replies.iter().sum::<u64>(), 2);
+    }
+
+    #[test]
+    fn unknown_request_kinds_share_one_series() {
+        let mut metrics = ShardMetrics::default();
+        for kind in 0x7000..0x7010 {
+            let mut frame = Vec::new();
+            let reply = Reply::Rejected(Rejection::new(Status::Unsupported, ""));
+            reply.encode(kind, CellId(0), Correlation(1), &mut frame);
+            metrics.on_reply(CellId(0), &frame, RequestTime::At(Time(0)), Time(1));
+        }
+        assert_eq!(metrics.requests.calls.len(), Kind::ALL.len() + 1);
+        assert_eq!(metrics.requests.calls[&UNKNOWN_KIND].replies[Status::Unsupported as usize], 16);
+    }
+
+    #[test]
+    fn leader_changes_are_counted_once_per_term_in_any_role() {
+        let mut metrics = CellMetrics::default();
+        let following = |term| Report::Following { term: Term(term), leader: NodeId(2) };
+        for report in [following(1), following(1), Report::Leading { term: Term(2) }, following(5)] {
+            metrics.on_report(&report);
+        }
+        assert_eq!(metrics.leader_changes, 3);
     }
 }

@@ -1,250 +1,244 @@
-//! Renders metrics in the Prometheus text format.
+//! Renders metrics in the OpenMetrics text format.
 //!
-//! Metrics use base units and low-cardinality labels, never lock names or client ids.
+//! Metrics use base units and low-cardinality labels, never lock names or client ids. Every counter and
+//! histogram series exists from startup, so that `increase()` sees its first event.
 
-use std::fmt::{Display, Write as _};
+#![allow(clippy::cast_precision_loss, reason = "Prometheus samples are f64")]
+
+use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use lockstep_core::{Histogram, LeaderStats, MARGIN_BUCKETS, Span};
-use lockstep_shard::{CellMetrics, CellStatus};
 use lockstep_wire::Status;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Kind;
-use rustix::process::{Resource, getrlimit};
+use procfs::process::{LimitValue, Process};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet, text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
 
 use crate::shard::handoff::StatusReport;
 
-/// Reads a gauge from a cell's status.
-type GaugeFn = fn(&CellStatus) -> u64;
+pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Selects a cell's counters that are indexed by end reason.
-type CountsByReasonFn = fn(&LeaderStats) -> &[u64];
-
-/// A page of metrics under construction.
-#[derive(Default)]
-struct Page(String);
-
-impl Page {
-    /// Writes a metric's `HELP` and `TYPE` lines.
-    fn metric(&mut self, name: &str, kind: &str, help: &str) {
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
-    }
-
-    fn sample(&mut self, name: &str, labels: &str, value: impl Display) {
-        let labels = if labels.is_empty() { String::new() } else { format!("{{{labels}}}") };
-        let _ = writeln!(self.0, "{name}{labels} {value}");
-    }
-
-    /// Writes a gauge or counter without labels.
-    fn single(&mut self, name: &str, kind: &str, help: &str, value: impl Display) {
-        self.metric(name, kind, help);
-        self.sample(name, "", value);
-    }
-
-    fn histogram(&mut self, name: &str, labels: &str, histogram: &Histogram) {
-        let mut total = 0;
-        for (bound, count) in histogram.cumulative() {
-            let bound = bound.map_or_else(|| "+Inf".to_owned(), |bound| seconds(bound).to_string());
-            self.sample(&format!("{name}_bucket"), &format!("{labels},le=\"{bound}\""), count);
-            total = count;
-        }
-        self.sample(&format!("{name}_sum"), labels, seconds(histogram.sum()));
-        self.sample(&format!("{name}_count"), labels, total);
-    }
-}
-
-#[allow(clippy::cast_precision_loss, reason = "Prometheus samples are f64")]
-fn seconds(span: Span) -> f64 {
-    span.0 as f64 / 1e9
-}
+type Labels = Vec<(&'static str, String)>;
 
 /// Renders all of a node's metrics.
 pub(super) fn write(started: SystemTime, statuses: &[Option<StatusReport>]) -> String {
-    let mut page = Page::default();
-    page.metric("lockstep_build_info", "gauge", "Build information. Always 1.");
-    page.sample("lockstep_build_info", &format!("version=\"{}\"", env!("CARGO_PKG_VERSION")), 1);
-    let shards: Vec<&StatusReport> = statuses.iter().flatten().collect();
-    write_shards(&mut page, &shards);
-    write_cells(&mut page, &shards);
-    write_durations(&mut page, &shards);
-    write_process(&mut page, started);
-    page.0
+    let mut registry = Registry::default();
+    let shards = statuses.iter().flatten().cloned().collect();
+    registry.sub_registry_with_prefix("lockstep").register_collector(Box::new(NodeCollector { shards }));
+    let process = ProcessCollector { started };
+    registry.sub_registry_with_prefix("process").register_collector(Box::new(process));
+    let mut page = String::new();
+    text::encode(&mut page, &registry).expect("writing to a String cannot fail");
+    page
 }
 
-fn write_shards(page: &mut Page, shards: &[&StatusReport]) {
-    let label = |status: &StatusReport| format!("shard=\"{}\"", status.shard.shard);
-    let name = "lockstep_shard_iteration_duration_seconds";
-    page.metric(name, "histogram", "Duration of shard event loop iterations.");
-    shards.iter().for_each(|it| page.histogram(name, &label(it), &it.shard.metrics.iterations));
-    let name = "lockstep_shard_cpu_seconds_total";
-    page.metric(name, "counter", "Total CPU time used by the shard thread.");
-    shards.iter().for_each(|it| page.sample(name, &label(it), it.cpu.as_secs_f64()));
-    let name = "lockstep_wal_write_duration_seconds";
-    page.metric(name, "histogram", "Latency of durable WAL writes.");
-    shards.iter().for_each(|it| page.histogram(name, &label(it), &it.shard.metrics.log_writes));
-    let name = "lockstep_wal_records_total";
-    page.metric(name, "counter", "Total number of records written to the WAL.");
-    shards.iter().for_each(|it| page.sample(name, &label(it), it.shard.metrics.log_records));
-    let name = "lockstep_wal_low_on_space";
-    page.metric(name, "gauge", "Whether the disk lacks space for the next WAL segment (1) or not (0).");
-    shards.iter().for_each(|it| page.sample(name, &label(it), u8::from(it.shard.is_low_on_space)));
-    let name = "lockstep_disk_bytes";
-    page.metric(name, "gauge", "Disk space used by the shard.");
-    for it in shards {
-        let (segments, snapshots) = it.shard.disk_bytes;
-        page.sample(name, &format!("{},kind=\"wal\"", label(it)), segments);
-        page.sample(name, &format!("{},kind=\"snapshots\"", label(it)), snapshots);
+/// The metrics of the shards that responded.
+#[derive(Debug)]
+struct NodeCollector {
+    shards: Vec<StatusReport>,
+}
+
+impl Collector for NodeCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let out = &mut encoder;
+        let build = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
+        Series(vec![(build, ())])
+            .encode(out, "build_info", "Build information. Always 1.", |()| gauge(true))?;
+        let node = Series::of(&self.shards);
+        let kinds = node.split("kind", |shards| {
+            let counts = shards.iter().map(|it| it.shard.connections);
+            [("client", counts.clone().map(|it| it.0).sum::<u64>()), ("member", counts.map(|it| it.1).sum())]
+        });
+        kinds.encode(out, "connections", "Open connections.", gauge)?;
+        let shards = node.split("shard", |shards| shards.iter().map(|it| (it.shard.shard, it)));
+        encode_shards(out, &shards)?;
+        encode_requests(out, &shards)?;
+        encode_cells(out, &self.shards)
     }
-    let (clients, members) = shards.iter().fold((0, 0), |sum, it| {
-        let (clients, members) = it.shard.connections;
-        (sum.0 + clients, sum.1 + members)
+}
+
+fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>) -> fmt::Result {
+    shards.encode(out, "shard_iteration_duration_seconds", "Duration of event-loop iterations.", |it| {
+        durations(&it.shard.metrics.iterations)
+    })?;
+    shards.encode(out, "shard_cpu_seconds", "CPU time used by the shard thread.", |it| {
+        ConstCounter::new(it.cpu.as_secs_f64())
+    })?;
+    shards.encode(out, "wal_write_duration_seconds", "Latency of durable WAL writes.", |it| {
+        durations(&it.shard.metrics.log_writes)
+    })?;
+    shards.encode(out, "wal_records", "Records written to the WAL.", |it| {
+        ConstCounter::new(it.shard.metrics.log_records)
+    })?;
+    shards.encode(out, "wal_low_on_space", "Whether the disk lacks space for the next segment.", |it| {
+        gauge(it.shard.is_low_on_space)
+    })?;
+    let kinds =
+        shards.split("kind", |it| [("wal", it.shard.disk_bytes.0), ("snapshots", it.shard.disk_bytes.1)]);
+    kinds.encode(out, "disk_bytes", "Disk space used by the shard.", gauge)
+}
+
+fn encode_requests(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>) -> fmt::Result {
+    let name = |kind: u16| Kind::from_code(kind).map_or_else(|_| "other".to_owned(), Kind::name);
+    let calls = shards
+        .split("call", |it| it.shard.metrics.requests.calls.iter().map(|(kind, call)| (name(*kind), call)));
+    calls.encode(out, "request_duration_seconds", "Request latency, excluding queue time.", |call| {
+        durations(&call.latency)
+    })?;
+    let replies = calls.split("status", |call| Status::ALL.iter().map(|it| it.name()).zip(call.replies));
+    replies.encode(out, "requests", "Replies to clients.", ConstCounter::new)?;
+    let waits = shards.split("outcome", |it| {
+        let waits = it.shard.metrics.requests.waits.iter();
+        waits.map(|(status, waits)| (status.map_or("other", Status::name), waits))
     });
-    page.metric("lockstep_connections", "gauge", "Number of open connections, by kind.");
-    page.sample("lockstep_connections", "kind=\"client\"", clients);
-    page.sample("lockstep_connections", "kind=\"member\"", members);
+    waits.encode(out, "wait_duration_seconds", "Time spent in a wait queue.", durations)
 }
 
-fn write_cells(page: &mut Page, shards: &[&StatusReport]) {
-    let cells = || shards.iter().flat_map(|status| &status.shard.cells);
-    let metrics = || shards.iter().flat_map(|status| &status.shard.metrics.cells);
-    let gauges: [(&str, &str, GaugeFn); 6] = [
-        ("lockstep_raft_has_leader", "Whether this replica knows a leader.", |cell| {
-            u64::from(cell.has_leader)
-        }),
-        ("lockstep_raft_is_leader", "Whether this replica is the leader.", |cell| u64::from(cell.is_leader)),
-        ("lockstep_cell_in_grace_period", "Whether the cell is in its post-restore grace period.", |cell| {
-            u64::from(cell.in_grace_period)
-        }),
-        ("lockstep_locks", "Number of locks with holders or waiters.", |cell| cell.locks),
-        ("lockstep_waiters", "Number of queued acquires.", |cell| cell.waits),
-        ("lockstep_sessions", "Number of open sessions.", |cell| cell.sessions),
-    ];
-    for (name, help, value) in gauges {
-        page.metric(name, "gauge", help);
-        cells().for_each(|cell| page.sample(name, &format!("cell=\"{}\"", cell.cell), value(cell)));
-    }
-    let members = || {
-        cells().flat_map(|cell| {
-            cell.members
-                .iter()
-                .map(move |member| (format!("cell=\"{}\",member=\"{}\"", cell.cell, member.0), member))
-        })
-    };
-    let name = "lockstep_raft_member_reachable";
-    page.metric(name, "gauge", "Whether the leader can reach the member. Reported by the leader.");
-    members().for_each(|(labels, member)| page.sample(name, &labels, u8::from(member.1)));
-    let name = "lockstep_raft_member_lag_entries";
-    page.metric(name, "gauge", "Replication lag of the member in entries. Reported by the leader.");
-    members().for_each(|(labels, member)| page.sample(name, &labels, member.2));
-    let name = "lockstep_raft_leader_changes_total";
-    page.metric(name, "counter", "Total number of times this replica became leader.");
-    metrics().for_each(|(cell, metrics)| page.sample(name, &format!("cell=\"{cell}\""), metrics.elections));
-    let name = "lockstep_commit_duration_seconds";
-    page.metric(name, "histogram", "Latency from append to commit, sampled one entry at a time.");
-    metrics().for_each(|(cell, metrics)| page.histogram(name, &format!("cell=\"{cell}\""), &metrics.commits));
-    let name = "lockstep_requests_total";
-    page.metric(name, "counter", "Total number of client replies, by call and status.");
-    for (cell, CellMetrics { replies, .. }) in metrics() {
-        for ((kind, status), count) in replies {
-            let call = call_name(*kind);
-            let status = Status::from_code(*status).map_or("other", Status::name);
-            page.sample(name, &format!("cell=\"{cell}\",call=\"{call}\",status=\"{status}\""), count);
+fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt::Result {
+    let node = Series::of(shards);
+    let counters = node.split("cell", |shards| shards.iter().flat_map(|it| &it.shard.metrics.cells));
+    counters.encode(out, "cell_requests", "Replies to clients.", |it| ConstCounter::new(it.replies))?;
+    counters.encode(out, "raft_leader_changes", "Leader changes seen by this replica.", |it| {
+        ConstCounter::new(it.leader_changes)
+    })?;
+    counters.encode(out, "commit_duration_seconds", "Sampled latency from append to commit.", |it| {
+        durations(&it.commits)
+    })?;
+
+    let cells =
+        node.split("cell", |shards| shards.iter().flat_map(|it| &it.shard.cells).map(|it| (it.cell, it)));
+    cells.encode(out, "raft_has_leader", "Whether this replica has a leader.", |it| gauge(it.has_leader))?;
+    cells.encode(out, "raft_is_leader", "Whether this replica is the leader.", |it| gauge(it.is_leader))?;
+    cells.encode(out, "cell_in_grace_period", "Whether grants are suspended after a restore.", |it| {
+        gauge(it.in_grace_period)
+    })?;
+    cells.encode(out, "locks", "Locks with holders or waiters.", |it| gauge(it.locks))?;
+    cells.encode(out, "waiters", "Queued acquires.", |it| gauge(it.waits))?;
+    cells.encode(out, "sessions", "Open sessions.", |it| gauge(it.sessions))?;
+
+    let members = cells.split("member", |cell| cell.members.iter().map(|it| (it.node, it)));
+    members.encode(out, "raft_member_reachable", "Whether the leader can reach the member.", |it| {
+        gauge(it.is_reachable)
+    })?;
+    members.encode(out, "raft_member_lag_entries", "Entries behind the leader.", |it| gauge(it.lag))?;
+
+    let reasons = || EndReason::ALL.iter().map(|reason| reason.name());
+    let holds = cells.split("reason", |it| reasons().zip(it.leader_stats.holds_ended));
+    holds.encode(out, "holds_ended", "Holds ended while this replica led.", ConstCounter::new)?;
+    let sessions = cells.split("reason", |it| reasons().zip(it.leader_stats.sessions_ended));
+    sessions.encode(out, "sessions_ended", "Sessions ended while this replica led.", ConstCounter::new)?;
+    cells.encode(out, "hold_duration_seconds", "Time that locks were held, to about 1 s.", |it| {
+        durations(&it.leader_stats.hold_durations)
+    })?;
+    cells.encode(out, "keep_alive_margin_ratio", "Fraction of the TTL left at a keep-alive.", |it| {
+        margins(&it.leader_stats)
+    })?;
+    cells.encode(out, "session_expiry_delay_seconds", "Delay in detecting an expired session.", |it| {
+        durations(&it.leader_stats.expiry_delays)
+    })
+}
+
+/// The standard process metrics. Those that `/proc` does not provide are omitted.
+#[derive(Debug)]
+struct ProcessCollector {
+    started: SystemTime,
+}
+
+impl Collector for ProcessCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let out = &mut encoder;
+        let started = self.started.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        Series::of(started).encode(out, "start_time_seconds", "Unix time of startup.", ConstGauge::new)?;
+        let Ok(process) = Process::myself() else { return Ok(()) };
+        if let Ok(stat) = process.stat() {
+            let cpu = (stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64;
+            Series::of(cpu).encode(out, "cpu_seconds", "User and system CPU time.", ConstCounter::new)?;
+            let resident = stat.rss * procfs::page_size();
+            Series::of(resident).encode(out, "resident_memory_bytes", "Resident memory size.", gauge)?;
         }
+        if let Ok(count) = process.fd_count() {
+            Series::of(count as u64).encode(out, "open_fds", "Open file descriptors.", gauge)?;
+        }
+        if let Ok(LimitValue::Value(limit)) = process.limits().map(|it| it.max_open_files.soft_limit) {
+            Series::of(limit).encode(out, "max_fds", "Limit on open file descriptors.", gauge)?;
+        }
+        Ok(())
     }
 }
 
-fn call_name(kind: u16) -> String {
-    Kind::from_code(kind).map_or_else(|_| "other".to_owned(), Kind::name)
-}
+/// Label sets, each with the data that its samples are read from.
+struct Series<T>(Vec<(Labels, T)>);
 
-/// Writes the request, wait, hold and session metrics recorded while this node was leader.
-fn write_durations(page: &mut Page, shards: &[&StatusReport]) {
-    let metrics = || shards.iter().flat_map(|status| &status.shard.metrics.cells);
-    let name = "lockstep_request_duration_seconds";
-    page.metric(name, "histogram", "Request latency, excluding time spent in a wait queue.");
-    for (cell, CellMetrics { requests, .. }) in metrics() {
-        for (kind, durations) in requests {
-            page.histogram(name, &format!("cell=\"{cell}\",call=\"{}\"", call_name(*kind)), durations);
-        }
+impl<T: Copy> Series<T> {
+    /// A single series without labels.
+    fn of(source: T) -> Series<T> {
+        Series(vec![(Labels::new(), source)])
     }
-    let name = "lockstep_wait_duration_seconds";
-    page.metric(name, "histogram", "Time spent in a wait queue, by outcome.");
-    for (cell, CellMetrics { waits, .. }) in metrics() {
-        for (status, durations) in waits {
-            let outcome = Status::from_code(*status).map_or("other", Status::name);
-            page.histogram(name, &format!("cell=\"{cell}\",outcome=\"{outcome}\""), durations);
-        }
-    }
-    let counts =
-        || shards.iter().flat_map(|status| &status.shard.cells).map(|cell| (cell.cell, &cell.leader_stats));
-    let name = "lockstep_hold_duration_seconds";
-    page.metric(name, "histogram", "Time that locks were held, with about 1 s resolution.");
-    counts()
-        .for_each(|(cell, counts)| page.histogram(name, &format!("cell=\"{cell}\""), &counts.hold_durations));
-    let ended: [(&str, &str, CountsByReasonFn); 2] = [
-        ("lockstep_holds_ended_total", "Total number of ended holds, by reason.", |counts| {
-            &counts.holds_ended
-        }),
-        ("lockstep_sessions_ended_total", "Total number of ended sessions, by reason.", |counts| {
-            &counts.sessions_ended
-        }),
-    ];
-    for (name, help, by_reason) in ended {
-        page.metric(name, "counter", help);
-        for (cell, counts) in counts() {
-            for (reason, count) in
-                EndReason::ALL.iter().zip(by_reason(counts)).filter(|(_, count)| **count > 0)
-            {
-                page.sample(name, &format!("cell=\"{cell}\",reason=\"{}\"", reason.name()), count);
+
+    /// Adds a label, splitting each series into the `(label value, data)` pairs that `parts` returns.
+    fn split<V: ToString, U, I: IntoIterator<Item = (V, U)>>(
+        &self,
+        label: &'static str,
+        parts: impl Fn(T) -> I,
+    ) -> Series<U> {
+        let mut series = Vec::new();
+        for (labels, source) in &self.0 {
+            for (value, part) in parts(*source) {
+                series.push((labels.iter().cloned().chain([(label, value.to_string())]).collect(), part));
             }
         }
+        Series(series)
     }
-    let name = "lockstep_keep_alive_margin_ratio";
-    page.metric(
-        name,
-        "histogram",
-        "Fraction of the TTL remaining when a keep-alive arrived. Low values precede lost locks.",
-    );
-    for (cell, counts) in counts() {
-        let mut total = 0;
-        for (tenth, count) in (1..).zip(&counts.margins) {
-            total += count;
-            let bound = if tenth == MARGIN_BUCKETS { "+Inf".to_owned() } else { format!("0.{tenth}") };
-            page.sample(&format!("{name}_bucket"), &format!("cell=\"{cell}\",le=\"{bound}\""), total);
-        }
-        let sum = seconds(Span(counts.margins_sum * 1_000_000));
-        page.sample(&format!("{name}_sum"), &format!("cell=\"{cell}\""), sum);
-        page.sample(&format!("{name}_count"), &format!("cell=\"{cell}\""), total);
+
+    /// Encodes one metric family. The encoder appends `_total` to the names of counters.
+    fn encode<M: EncodeMetric>(
+        &self,
+        out: &mut DescriptorEncoder<'_>,
+        name: &str,
+        help: &str,
+        metric: impl Fn(T) -> M,
+    ) -> fmt::Result {
+        let Some((_, first)) = self.0.first() else { return Ok(()) };
+        let mut family = out.encode_descriptor(name, help, None, metric(*first).metric_type())?;
+        self.0.iter().try_for_each(|(labels, source)| metric(*source).encode(family.encode_family(labels)?))
     }
-    let name = "lockstep_session_expiry_delay_seconds";
-    page.metric(name, "histogram", "Delay between a session's deadline and the detection of its expiry.");
-    counts()
-        .for_each(|(cell, counts)| page.histogram(name, &format!("cell=\"{cell}\""), &counts.expiry_delays));
 }
 
-/// Writes the standard Prometheus process metrics.
-fn write_process(page: &mut Page, started: SystemTime) {
-    let since = started.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-    page.single("process_start_time_seconds", "gauge", "Process start time in Unix seconds.", since);
-    let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    let used = std::time::Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0));
-    page.single(
-        "process_cpu_seconds_total",
-        "counter",
-        "Total user and system CPU time.",
-        used.as_secs_f64(),
-    );
-    if let Some(pages) = std::fs::read_to_string("/proc/self/statm")
-        .ok()
-        .and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok())
-    {
-        let bytes = pages * rustix::param::page_size() as u64;
-        page.single("process_resident_memory_bytes", "gauge", "Resident memory size in bytes.", bytes);
+/// A histogram that a shard has already aggregated.
+struct ConstHistogram {
+    sum: f64,
+    /// Upper bounds and non-cumulative counts.
+    buckets: Vec<(f64, u64)>,
+}
+
+impl EncodeMetric for ConstHistogram {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        let count = self.buckets.iter().map(|(_, count)| count).sum();
+        encoder.encode_histogram::<NoLabelSet>(self.sum, count, &self.buckets, None)
     }
-    if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
-        page.single("process_open_fds", "gauge", "Number of open file descriptors.", files.count());
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Histogram
     }
-    if let Some(limit) = getrlimit(Resource::Nofile).current {
-        page.single("process_max_fds", "gauge", "Maximum number of open file descriptors.", limit);
-    }
+}
+
+fn gauge(value: impl Into<u64>) -> ConstGauge<i64> {
+    ConstGauge::new(i64::try_from(value.into()).unwrap_or(i64::MAX))
+}
+
+fn durations(histogram: &Histogram) -> ConstHistogram {
+    let seconds = |span: Span| span.0 as f64 / 1e9;
+    let buckets = histogram.buckets().map(|(bound, count)| (bound.map_or(f64::INFINITY, seconds), count));
+    ConstHistogram { sum: seconds(histogram.sum()), buckets: buckets.collect() }
+}
+
+fn margins(stats: &LeaderStats) -> ConstHistogram {
+    let bounds = (1..MARGIN_BUCKETS).map(|step| step as f64 / MARGIN_BUCKETS as f64).chain([f64::INFINITY]);
+    ConstHistogram { sum: stats.margins_sum as f64 / 1e3, buckets: bounds.zip(stats.margins).collect() }
 }

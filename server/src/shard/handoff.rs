@@ -71,7 +71,9 @@ impl Mailbox {
 
     /// Requests the shard's status from another thread. Returns `None` on timeout.
     pub(crate) fn request_status(&self, timeout: Duration) -> Option<StatusReport> {
-        let status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        // Discard a late reply to an earlier request.
+        *status = None;
         self.is_status_requested.store(true, Ordering::Release);
         self.wake();
         let waited = self.status_ready.wait_timeout_while(status, timeout, |status| status.is_none());
@@ -104,5 +106,27 @@ impl Mailbox {
     /// Drains the queue.
     pub(crate) fn take_all(&self) -> VecDeque<Handoff> {
         std::mem::take(&mut *self.queue.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_shard::ShardMetrics;
+
+    use super::*;
+
+    #[test]
+    fn late_status_reply_is_discarded() {
+        let mailbox = Mailbox::default();
+        assert!(mailbox.request_status(Duration::ZERO).is_none());
+        mailbox.publish_status(|| ShardStatus {
+            shard: 0,
+            metrics: ShardMetrics::default(),
+            cells: Vec::new(),
+            connections: (0, 0),
+            is_low_on_space: false,
+            disk_bytes: (0, 0),
+        });
+        assert!(mailbox.request_status(Duration::ZERO).is_none());
     }
 }

@@ -107,6 +107,12 @@ fn http_get(address: SocketAddr, path: &str) -> (u16, String) {
     (code, response)
 }
 
+/// The names and labels of all samples, except the gauges that only a leader reports.
+fn series(metrics: &str) -> Vec<&str> {
+    let samples = metrics.lines().filter(|line| line.starts_with("lockstep_") && !line.contains("member="));
+    samples.filter_map(|line| line.split(' ').next()).collect()
+}
+
 #[test]
 fn http_probes_and_metrics_are_served() {
     let http = free_port();
@@ -124,6 +130,7 @@ fn http_probes_and_metrics_are_served() {
     assert_eq!(http_get(http, "/livez").0, 200, "live even without a leader");
     assert!(start.elapsed().as_secs() < 3, "the probe has waited behind idle connections");
     drop(idle);
+    let initial_metrics = http_get(http, "/metrics").1;
     cluster.start_node(1);
     cluster.start_node(2);
     wait_until("it is ready", WAIT_TIMEOUT, || (http_get(http, "/readyz?verbose").0 == 200).then_some(()));
@@ -134,10 +141,14 @@ fn http_probes_and_metrics_are_served() {
     for sample in [
         "lockstep_raft_has_leader{cell=\"3\"} 1",
         "lockstep_shard_turn_duration_seconds_count{shard=\"1\"} ",
-        "lockstep_log_write_duration_seconds_bucket{shard=\"0\",le=\"+Inf\"} ",
+        "lockstep_log_write_duration_seconds_bucket{le=\"+Inf\",shard=\"0\"} ",
         "process_open_fds ",
     ] {
         assert!(metrics.contains(sample), "{sample} is missing in:\n{metrics}");
     }
+    assert!(initial_metrics.contains("lockstep_holds_ended_total{cell=\"0\",reason=\"expired\"} 0"));
+    assert_eq!(series(&initial_metrics), series(&metrics), "all series exist from startup");
+    assert!(http_get(http, "/readyz?verbose").1.contains("[+] shard 1 is responsive\n"));
+    assert!(!http_get(http, "/readyz").1.contains("[+]"));
     assert_eq!(http_get(http, "/locks").0, 404);
 }

@@ -97,7 +97,7 @@ impl Raft {
         let mut payload = Vec::new();
         next.with_rows(|members| Command::Members(*members).encode(&mut payload));
         let index = self.propose(now, fx, |out| out.extend_from_slice(&payload));
-        index.map(Some).ok_or(MembershipError::ChangeInProgress)
+        index.map(Some).ok_or(MembershipError::SteppingDown)
     }
 
     /// Checks that a valid change is safe in the current cluster state.

@@ -261,6 +261,21 @@ fn concurrent_change_and_reused_id_are_rejected() {
 }
 
 #[test]
+fn change_during_transfer_or_shutdown_reports_the_cause() {
+    for is_stopping in [false, true] {
+        let mut cluster = Cluster::serving(3, 6);
+        cluster.run_for(Span::from_ms(100));
+        let (leader, node) = (cluster.serving_leader().unwrap(), cluster.add_node());
+        let request = learner(&mut cluster, node);
+        cluster.step(leader, |raft, now, fx| match is_stopping {
+            true => raft.on_stop(now, fx),
+            false => assert!(raft.transfer(raft.successor(now).unwrap(), now, fx)),
+        });
+        assert_eq!(change(&mut cluster, &request), Err(MembershipError::SteppingDown));
+    }
+}
+
+#[test]
 fn truncation_reverts_uncommitted_change() {
     let mut cluster = Cluster::serving(3, 7);
     let old = cluster.serving_leader().unwrap();
