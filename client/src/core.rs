@@ -16,7 +16,6 @@ mod link;
 mod outcome;
 mod query;
 mod reply;
-mod rng;
 mod send;
 mod session;
 #[cfg(test)]
@@ -29,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, ClusterId, SessionId};
 
 pub use call::{AcquireOptions, MembershipChange};
@@ -45,7 +45,6 @@ use self::call::{Body, Call, InFlight, Purpose};
 pub(crate) use self::link::truncate_utf8;
 
 use self::link::{Link, Phase};
-use self::rng::Rng;
 use self::session::Session;
 use self::time::Timers;
 

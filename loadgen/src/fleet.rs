@@ -16,6 +16,7 @@ use glommio::{LocalExecutor, LocalExecutorPoolBuilder, PoolPlacement, PoolThread
 use lockstep_client::core::{ClientConfig, SESSIONS_MAX, Time};
 use lockstep_client::{cluster_at, is_endpoint};
 use lockstep_wire::limit::{TTL_MS_MAX, TTL_MS_MIN};
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, namespace_in_cell};
 use rustix::process::{Resource, getrlimit};
 
@@ -24,7 +25,6 @@ use crate::driver::{Driver, SLEEP_MS_MAX};
 use crate::host;
 use crate::output::progress;
 use crate::profile::Workload;
-use crate::rng::Rng;
 use crate::tally::{Monitor, Tally, lag_warning};
 use crate::timeline::{Operation, interval_ms};
 
@@ -397,7 +397,7 @@ where
         let clients = options.clients_of(connection);
         let cell = CellId(u16::try_from(routes.cell_of(clients.start)).expect("cell count fits in u16"));
         let workload = make(clients, Rc::clone(&tally), Arc::clone(monitor));
-        let seed = Rng::new(seed ^ u64::from(connection)).next();
+        let seed = Rng::new(seed ^ u64::from(connection)).next_u64();
         let config = ClientConfig::new(cell, options.endpoints.clone(), CLIENT_ID, seed);
         tasks.push(glommio::spawn_local(Driver::new(config, workload, Arc::clone(monitor)).run()));
     }

@@ -22,7 +22,6 @@ mod clock;
 mod driver;
 mod host;
 mod recent;
-mod rng;
 mod socket;
 mod tally;
 pub mod timeline;

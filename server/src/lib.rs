@@ -19,8 +19,3 @@ pub use node::{
     resolve_listen_address,
 };
 pub use shard::ShardError;
-
-const _: () = assert!(
-    !lockstep_wire::mutant::ENABLED,
-    "mutants are for the simulator only: build the server without the `mutants` feature"
-);

@@ -109,6 +109,9 @@ pub struct NodeConfig {
 /// An error starting or running a node.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
+    /// The binary contains the simulator's deliberate bugs.
+    #[error("this build contains deliberate bugs for testing; rebuild it without the `mutants` feature")]
+    MutantBuild,
     /// The host does not meet a requirement.
     #[error(transparent)]
     Host(#[from] probe::ProbeError),
@@ -167,7 +170,7 @@ impl NodeError {
     /// Returns whether a restart would fail the same way until an operator intervenes.
     pub fn is_permanent(&self) -> bool {
         match self {
-            NodeError::Host(_) | NodeError::Unusable { .. } => true,
+            NodeError::MutantBuild | NodeError::Host(_) | NodeError::Unusable { .. } => true,
             NodeError::Shard(error) => error.is_permanent(),
             NodeError::Unresolved { .. }
             | NodeError::Listen { .. }
@@ -252,8 +255,11 @@ impl Node {
     /// # Errors
     ///
     /// Fails if the host does not meet the requirements, a thread cannot be spawned, or a shard fails to
-    /// recover.
+    /// recover. Always fails in a build with the `mutants` feature.
     pub fn start(config: NodeConfig, locked: LockedDirectory, ports: Ports) -> Result<Node, NodeError> {
+        if lockstep_wire::mutant::ENABLED {
+            return Err(NodeError::MutantBuild);
+        }
         let open_files = raise_open_files(&config)?;
         let LockedDirectory { directory, superblock } = locked;
         let mailboxes: Mailboxes = Arc::new((0..superblock.shards).map(|_| Mailbox::default()).collect());

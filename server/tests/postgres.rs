@@ -17,7 +17,7 @@ use lockstep_client::{Client, FencingToken};
 use lockstep_wire::CellId;
 use rustix::process::{Pid, Signal, getuid, kill_process};
 
-#[path = "support/mod.rs"]
+#[path = "support/lib.rs"]
 #[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;
 

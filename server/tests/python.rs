@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_wire::CellId;
 
-#[path = "support/mod.rs"]
+#[path = "support/lib.rs"]
 #[allow(dead_code, unused_imports, reason = "the `processes` target detects unused helpers")]
 mod support;
 

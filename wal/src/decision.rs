@@ -8,7 +8,7 @@
 //! - A seal is written only after the next segment's header and directory entry are durable.
 //! - A segment's first batch is written only after the previous seal is durable.
 
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 
 /// Where the scan of a segment's batches stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,10 +62,14 @@ pub(crate) enum Decision {
 }
 
 pub(crate) fn decide(evidence: Evidence) -> Decision {
+    mutant!(TruncateAtCorruption, {
+        if matches!(evidence.end, End::Open) {
+            return Decision::Tail;
+        }
+    });
     match evidence {
         Evidence { end: End::Foreign, .. } => Decision::ForeignBatch,
         Evidence { end: End::NoFirstBatch, .. } => Decision::Corrupt,
-        Evidence { end: End::Open, .. } if mutant::is(Mutant::TruncateAtCorruption) => Decision::Tail,
         // A valid batch after a seal or an invalid batch contradicts the write order.
         Evidence { has_later_batch: true, .. } => Decision::Corrupt,
         Evidence { end: End::Sealed, next_header: NextHeader::Valid, .. } => Decision::Advance,

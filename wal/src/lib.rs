@@ -27,6 +27,7 @@ mod error;
 mod format;
 pub mod layout;
 mod log;
+#[cfg(feature = "memory")]
 pub mod memory;
 mod preallocation;
 mod record;

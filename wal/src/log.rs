@@ -9,7 +9,7 @@
 
 use std::fmt;
 
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::{CellId, LogIndex, RecordKind, SnapshotId, Term};
 
 use crate::batch::{BatchHeader, prefix_that_fits};
@@ -277,9 +277,11 @@ impl Log {
         match self.commit {
             Some(commit) if commit.op == done.op => match done.result {
                 Ok(_) => self.on_committed(commit),
-                Err(_) if mutant::is(Mutant::ContinueAfterFailedSync) => self.on_committed(commit),
-                Err(error) => self
-                    .fail(Failure::Disk { file: Some(self.segment_file(self.tail.position.segment)), error }),
+                Err(error) => {
+                    mutant!(ContinueAfterFailedSync, { return self.on_committed(commit) });
+                    let file = Some(self.segment_file(self.tail.position.segment));
+                    self.fail(Failure::Disk { file, error });
+                }
             },
             _ if self.preallocator.is_in_flight(done.op) => {
                 self.on_preallocation_done(done.result.map(|_| ()))

@@ -10,14 +10,14 @@
 mod corruption;
 mod fault;
 mod inode;
-mod rng;
 
 use std::collections::{BTreeMap, VecDeque};
 
 pub use corruption::Corruption;
 pub use fault::{Fault, FaultRates};
 use inode::{Inode, Survival};
-pub use rng::Rng;
+
+use lockstep_wire::rng::Rng;
 
 use crate::disk::{Action, DiskDone, DiskError, DiskOp, FileName, OpId, Storage, StorageRead};
 use crate::layout::{BLOCK_BYTES, SECTOR_BYTES, ZERO_CHUNK_BYTES};

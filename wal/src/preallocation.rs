@@ -10,7 +10,7 @@
 //!
 //! The driver throttles the background lane, and the caller triggers retries after ENOSPC.
 
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 
 use crate::disk::{Action, DiskError, DiskOp, FileName, Lane, OpId, SegmentSequence};
 use crate::layout::{BLOCK_BYTES, RETIRED_SEGMENTS_MAX, SPARE_SEGMENTS, ZERO_CHUNK_BYTES};
@@ -198,10 +198,11 @@ impl Log {
                 Some(if is_full { Step::SyncStaging } else { Step::FillZeros { offset } })
             }
             Step::SyncStaging => Some(Step::RenameStaging),
-            Step::RenameStaging | Step::RenameRetired(_) if mutant::is(Mutant::SkipDirectorySync) => {
-                Some(Step::WriteHeader)
+            Step::RenameStaging | Step::RenameRetired(_) => {
+                let next = Step::SyncDirectory;
+                mutant!(SkipDirectorySync, next = Step::WriteHeader);
+                Some(next)
             }
-            Step::RenameStaging | Step::RenameRetired(_) => Some(Step::SyncDirectory),
             Step::SyncDirectory => Some(Step::WriteHeader),
             Step::WriteHeader => {
                 self.preallocator.spares += 1;

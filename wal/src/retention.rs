@@ -9,7 +9,7 @@
 //! idle cell cannot pin old segments. A snapshot that is known to be damaged releases nothing. See `layout`
 //! for the resulting size bound.
 
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::{CellId, LogIndex, SnapshotId, Term};
 
 use crate::bytes::get_u64;
@@ -80,9 +80,11 @@ impl RetainedSnapshots {
     /// The highest index that is no longer needed in a segment `segment_age` older than the tail, given a
     /// snapshot interval of `snapshot_segments`.
     pub(crate) fn released_through(&self, segment_age: u64, snapshot_segments: u64) -> LogIndex {
-        if mutant::is(Mutant::RecycleUncoveredEntries) && self.newest.is_some() {
-            return LogIndex(u64::MAX);
-        }
+        mutant!(RecycleUncoveredEntries, {
+            if self.newest.is_some() {
+                return LogIndex(u64::MAX);
+            }
+        });
         let id = if segment_age > 2 * snapshot_segments { self.newest_good() } else { self.previous };
         id.map_or(LogIndex(0), |id| id.index)
     }

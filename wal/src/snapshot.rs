@@ -17,7 +17,7 @@ use crate::disk::{Action, DiskError, DiskOp, FileName, Lane, OpId};
 use crate::layout::SNAPSHOT_WRITE_BYTES_MAX;
 use crate::log::{Failure, Log};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 
 /// The progress of a snapshot write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -375,10 +375,8 @@ impl Log {
             Step::Create => writer.step = Step::Write,
             Step::Write if writer.is_last => {
                 writer.bytes = bytes;
-                writer.step = match mutant::is(Mutant::SnapshotRecordedBeforeSync) {
-                    true => Step::Rename,
-                    false => Step::Sync,
-                };
+                writer.step = Step::Sync;
+                mutant!(SnapshotRecordedBeforeSync, { writer.step = Step::Rename });
             }
             Step::Write => {
                 writer.bytes = bytes;

@@ -17,6 +17,7 @@ pub mod peer;
 mod record;
 pub mod reply;
 pub mod request;
+pub mod rng;
 mod rows;
 mod snapshot;
 mod status;

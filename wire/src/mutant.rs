@@ -1,13 +1,29 @@
 //! Mutants: deliberate bugs that the simulator must detect (`docs/TESTING.md`).
 //!
-//! Each mutant is a short `if mutant::is(..)` in production code. Without the `mutants` feature, [`is`] is
-//! constant `false` and the branches are compiled out. With it, at most one mutant is active per thread. The
-//! server fails to compile if the feature is enabled.
+//! Each mutant is a separate [`mutant!`](crate::mutant!) statement in production code. Without the `mutants`
+//! feature it is compiled out. With the feature, at most one mutant is active per thread, and the server
+//! refuses to start.
 //!
 //! The list is in this crate because the WAL, the core and the client all depend on it.
 
 /// Whether mutants are compiled in. Must be `false` in production builds.
 pub const ENABLED: bool = cfg!(feature = "mutants");
+
+/// Injects a deliberate bug while the named [`Mutant`] is active. Does nothing in a normal build.
+///
+/// - `mutant!(Name, variable = value);` shadows a local variable.
+/// - `mutant!(Name, { ... });` runs a block, which may return early.
+///
+/// Deleting the statement must leave correct code.
+#[macro_export]
+macro_rules! mutant {
+    ($name:ident, $variable:ident = $value:expr) => {
+        let $variable = if $crate::mutant::is($crate::mutant::Mutant::$name) { $value } else { $variable };
+    };
+    ($name:ident, $bug:block) => {
+        if $crate::mutant::is($crate::mutant::Mutant::$name) $bug
+    };
+}
 
 macro_rules! mutants {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)+) => {
@@ -148,6 +164,7 @@ mutants! {
 
 /// Returns whether the mutant is active. Always `false` in this build.
 #[cfg(not(feature = "mutants"))]
+#[inline]
 #[must_use]
 pub const fn is(_: Mutant) -> bool {
     false

@@ -3,7 +3,7 @@
 //! Each end is reported once, and no hold is valid after its session has ended (see `docs/design/client.md`).
 
 use lockstep_wire::Status;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::reply::EndReason;
 
 use super::call::Body;
@@ -21,7 +21,7 @@ impl ClientCore {
         if session.is_closing {
             return;
         }
-        let sent_at = if mutant::is(Mutant::DeadlineFromReceipt) { self.now } else { sent_at };
+        mutant!(DeadlineFromReceipt, sent_at = self.now);
         session.safe_until = session.safe_until.max(sent_at.plus_ns(lease_ns(ttl_ms)));
         if self.now >= session.safe_until {
             // The acknowledgement arrived after the lease it granted had expired.

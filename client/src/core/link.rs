@@ -4,8 +4,9 @@
 //! when a session or a sessionless call is confirmed. This avoids hammering a member that accepts connections
 //! but makes no progress.
 
+use lockstep_wire::rng::Rng;
+
 use super::outcome::ConnectionId;
-use super::rng::Rng;
 use super::time::Time;
 
 /// Maximum consecutive leader hints to follow. Breaks redirect loops.

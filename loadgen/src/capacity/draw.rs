@@ -3,8 +3,7 @@
 //! Invariant: pure; the same chance gives the same durations. Deliberately absent: any assumption about their shape.
 
 use lockstep_tuning::{Bucket, DurableWrites, Durations};
-
-use crate::rng::Rng;
+use lockstep_wire::rng::Rng;
 
 /// Where durations come from.
 #[derive(Clone, Debug)]
@@ -54,10 +53,10 @@ impl Draw {
     )]
     pub(super) fn next(&self, chance: &mut Rng) -> u64 {
         let Some((total, _)) = self.buckets.last() else { return self.more_ns };
-        let wanted = chance.next() % total;
+        let wanted = chance.next_u64() % total;
         let at = self.buckets.partition_point(|(until, _)| *until <= wanted);
         let Bucket { from_us, to_us, .. } = self.buckets[at].1;
-        let part = (chance.next() >> 11) as f64 / (1_u64 << 53) as f64;
+        let part = (chance.next_u64() >> 11) as f64 / (1_u64 << 53) as f64;
         self.more_ns + ((from_us + (to_us - from_us) * part) * 1e3) as u64
     }
 }

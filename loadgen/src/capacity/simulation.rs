@@ -10,10 +10,11 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
+use lockstep_wire::rng::Rng;
+
 use super::costs::Costs;
 use super::draw::{Disk, Draw};
 use super::pauses::Pauses;
-use crate::rng::Rng;
 
 /// The most nodes that can be simulated.
 pub(super) const NODES_MAX: usize = 7;
@@ -269,7 +270,7 @@ impl World<'_> {
     fn want_next(&mut self) {
         if self.wanted_left > 0 {
             self.wanted_left -= 1;
-            let part = ((self.chance.next() >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
+            let part = ((self.chance.next_u64() >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
             let gap_ns = -part.ln() * 2e9 / self.scene.writes_per_second;
             self.next_wanted = self.now + gap_ns as u64;
             self.at(self.next_wanted, Event::Wanted);

@@ -13,11 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use lockstep_client::core::{CallId, ClientCore, Condition, Event, Outcome, SessionKey, Time};
+use lockstep_wire::Nonce;
+use lockstep_wire::rng::Rng;
 
 use super::{Outage, Workload, exclusive, failure};
 use crate::fleet::Routes;
 use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
-use crate::rng::Rng;
 use crate::tally::{Monitor, Tally};
 
 /// Maximum number of clients per connection that start up concurrently.
@@ -92,7 +93,7 @@ impl IdleClients {
         let window_ms = plan.storm.map_or(0, |storm| storm.window_ms);
         IdleClients {
             plan: Arc::clone(plan),
-            outage_ns: u64::from(rng.below(window_ms.max(1))) * 1_000_000,
+            outage_ns: u64::from(rng.below_u32(window_ms.max(1))) * 1_000_000,
             rng,
             cell: plan.routes.cell_of(clients.start),
             due: plan.arrivals.0.plus_ns(plan.arrivals.1 * u64::from(clients.start)),
@@ -112,7 +113,7 @@ impl IdleClients {
             && self.due <= now
             && let Some(client) = self.unopened.pop()
         {
-            let (session, call) = core.open_session(self.plan.ttl_ms, self.rng.nonce(), now);
+            let (session, call) = core.open_session(self.plan.ttl_ms, Nonce(self.rng.bytes_16()), now);
             self.starting.insert(call, Starting { client, session });
         }
     }

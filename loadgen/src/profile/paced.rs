@@ -11,11 +11,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use lockstep_client::core::{CallId, ClientCore, Condition, Event, Outcome, Query, SessionKey, Time};
+use lockstep_wire::Nonce;
+use lockstep_wire::rng::Rng;
 
 use super::{Workload, exclusive, failure};
 use crate::fleet::Routes;
 use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
-use crate::rng::Rng;
 use crate::tally::{Monitor, Tally};
 use crate::timeline::Operation;
 
@@ -113,7 +114,7 @@ impl Paced {
         if per_second <= 0.0 {
             return Time::NEVER;
         }
-        let uniform = (f64::from(self.rng.below(1 << 24)) + 0.5) / f64::from(1 << 24);
+        let uniform = (f64::from(self.rng.below_u32(1 << 24)) + 0.5) / f64::from(1 << 24);
         at.plus_ns((-uniform.ln() * 1e9 / per_second) as u64)
     }
 
@@ -127,7 +128,7 @@ impl Paced {
         while self.opening < OPENING_MAX
             && let Some(client) = self.unopened.pop()
         {
-            let (session, call) = core.open_session(self.plan.ttl_ms, self.rng.nonce(), now);
+            let (session, call) = core.open_session(self.plan.ttl_ms, Nonce(self.rng.bytes_16()), now);
             self.calls.insert(call, (client, session, PendingCall::Open));
             self.opening += 1;
         }
@@ -160,7 +161,7 @@ impl Paced {
     /// Reads the lock of a random client.
     fn send_read(&mut self, due: Time, core: &mut ClientCore, now: Time) {
         let clients = u32::try_from(self.free.len().max(1)).expect("a connection has few clients");
-        let client = self.free.get(self.rng.below(clients) as usize).map_or(0, |(client, _)| *client);
+        let client = self.free.get(self.rng.below_u32(clients) as usize).map_or(0, |(client, _)| *client);
         let name = format!("{}/{client}", self.name_prefix);
         self.reads.insert(core.query(Query::Lock { name }, now), due);
     }

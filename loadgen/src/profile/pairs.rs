@@ -13,16 +13,16 @@ use std::sync::atomic::Ordering;
 use lockstep_client::core::{
     AcquireOptions, CallId, ClientCore, Condition, Event, Outcome, SessionKey, Time,
 };
-use lockstep_wire::FencingToken;
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
+use lockstep_wire::rng::Rng;
+use lockstep_wire::{FencingToken, Nonce};
 
 use super::contend::{FifoChecker, Handoff};
 use super::{ClosingClient, Workload, close_sessions, failure};
 use crate::fleet::{self, Fleet, Progress, Routes};
 use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
 use crate::report::Report;
-use crate::rng::Rng;
 use crate::tally::{Monitor, Tally};
 use crate::timeline::Operation;
 
@@ -247,7 +247,7 @@ impl Pairs {
     }
 
     fn open(&mut self, at: usize, core: &mut ClientCore, now: Time) {
-        let nonce = self.rng.nonce();
+        let nonce = Nonce(self.rng.bytes_16());
         let (session, call) = core.open_session(self.plan.ttl_ms, nonce, now);
         self.clients[at].session = Some(session);
         self.by_session.insert(session, at);
@@ -257,8 +257,8 @@ impl Pairs {
 
     fn acquire(&mut self, at: usize, core: &mut ClientCore, now: Time) {
         let Some(session) = self.clients[at].session else { return };
-        let name = if self.rng.chance_ppm(self.plan.contended_ppm) {
-            let number = self.rng.below(self.plan.names);
+        let name = if self.rng.bool_ppm(self.plan.contended_ppm) {
+            let number = self.rng.below_u32(self.plan.names);
             self.plan.shared(self.clients[at].index, number)
         } else {
             self.plan.private(self.clients[at].index)
@@ -399,7 +399,7 @@ impl Pairs {
     }
 
     fn backoff_deadline(&mut self, now: Time) -> Time {
-        now.plus_ms(BACKOFF_MS + u64::from(self.rng.below(10)) * BACKOFF_MS / 10)
+        now.plus_ms(BACKOFF_MS + u64::from(self.rng.below_u32(10)) * BACKOFF_MS / 10)
     }
 
     fn set_state(&mut self, at: usize, state: State, due: Option<Time>) {

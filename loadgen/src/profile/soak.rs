@@ -22,14 +22,14 @@ use anyhow::ensure;
 use lockstep_client::core::{
     AcquireOptions, CallId, ClientCore, Condition, Event, Outcome, SessionKey, Time,
 };
-use lockstep_wire::FencingToken;
 use lockstep_wire::request::Mode;
+use lockstep_wire::rng::Rng;
+use lockstep_wire::{FencingToken, Nonce};
 
 use self::plan::{Counters, Plan};
 use self::report::{Gauges, ProgressLine};
 use super::{ClosingClient, Workload, close_sessions, failure};
 use crate::fleet::{self, Fleet};
-use crate::rng::Rng;
 use crate::tally::{Monitor, Tally};
 use crate::timeline::Operation;
 
@@ -224,7 +224,7 @@ impl Soak {
     }
 
     fn open(&mut self, at: usize, core: &mut ClientCore, now: Time) {
-        let nonce = self.rng.nonce();
+        let nonce = Nonce(self.rng.bytes_16());
         let (session, call) = core.open_session(self.plan.ttl_ms, nonce, now);
         self.clients[at].session = Some(session);
         self.clients[at].state = State::Opening;

@@ -39,6 +39,7 @@ use lockstep_wire::{BootstrapId, CellId, Epoch, Incarnation, LogIndex, NodeId, S
 
 use crate::effect::{DrainId, Effect, Effects, Halt, RecordHead};
 use crate::input::Input;
+use crate::members::Member;
 use crate::raft::{Raft, RaftConfig, Restored};
 use crate::stats::LeaderStats;
 use crate::table::{Limits, Outcomes, SessionSlot, Table};
@@ -69,17 +70,6 @@ pub const APPLY_PER_ITERATION: usize = 16_384;
 const WALL_CLOCK_STEP_MS: u64 = 1_000;
 /// Maximum bytes of entries in flight to one follower.
 const INFLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
-
-/// A member of the cell.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
-    /// Node id.
-    pub node: NodeId,
-    /// Address for clients, as `host:port`.
-    pub client_address: String,
-    /// Address for peers, as `host:port`.
-    pub peer_address: String,
-}
 
 /// Startup configuration of a replica.
 #[derive(Clone, Debug)]

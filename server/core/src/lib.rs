@@ -15,14 +15,13 @@ pub mod table;
 mod time;
 
 pub use cell::{
-    APPLY_PER_ITERATION, CACHE_BYTES_MAX, Cell, CellConfig, LoadedSnapshot, Member, Restore,
-    SNAPSHOT_SLICE_BYTES,
+    APPLY_PER_ITERATION, CACHE_BYTES_MAX, Cell, CellConfig, LoadedSnapshot, Restore, SNAPSHOT_SLICE_BYTES,
 };
 pub use effect::{
     AppendId, ConnectionId, DrainId, Effect, Effects, Halt, Lane, RecordHead, Report, RequestTime,
 };
 pub use input::{Input, LogRead, SnapshotRead};
 pub use lockstep_wire::RecordKind;
-pub use members::{MemberInfo, Membership, MembershipError};
+pub use members::{Member, MemberInfo, Membership, MembershipError};
 pub use stats::{BUCKETS, Histogram, LeaderStats, MARGIN_BUCKETS};
 pub use time::{Span, Time};

@@ -6,15 +6,24 @@ use std::fmt;
 
 use lockstep_wire::cursor::Reader;
 use lockstep_wire::limit::MEMBERS_MAX;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::peer::MemberIncarnation;
 use lockstep_wire::{DecodeResult, Incarnation, LogIndex, MemberChange, MemberRow, Members, NodeId, Rows};
-
-use crate::cell::Member;
 
 /// Maximum number of ids that a new member may skip. Gaps arise from changes that only other cells have
 /// applied.
 const ID_GAP_MAX: u32 = 16;
+
+/// A member of the cell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// Node id.
+    pub node: NodeId,
+    /// Address for clients, as `host:port`.
+    pub client_address: String,
+    /// Address for peers, as `host:port`.
+    pub peer_address: String,
+}
 
 /// The members of a cell as of some log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -350,9 +359,12 @@ impl Membership {
     /// never be used.
     fn validate_id(&self, node: NodeId) -> Result<(), MembershipError> {
         let next = u32::from(self.node_max.0) + 1;
-        let is_reused = node <= self.node_max && self.get(node).is_none() && mutant::is(Mutant::NodeIdReused);
+        mutant!(NodeIdReused, {
+            if node <= self.node_max && self.get(node).is_none() {
+                return Ok(());
+            }
+        });
         match u32::from(node.0) {
-            _ if is_reused => Ok(()),
             id if id < next => Err(MembershipError::IdTaken { node, next }),
             // Allow for changes that other cells have applied and this one has not.
             id if id <= next + ID_GAP_MAX => Ok(()),

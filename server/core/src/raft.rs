@@ -36,6 +36,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::peer::{CellHello, Heartbeat, HeartbeatKind, PeerMessage, PeerRejection};
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{BootstrapId, CellId, Incarnation, LogIndex, NodeId, RoundId, SnapshotId, Term};
 
 use self::bootstrap::Bootstrap;
@@ -181,7 +182,7 @@ pub struct Raft {
     are_removal_notices_due: bool,
     is_removed: bool,
     bootstrap: Bootstrap,
-    rng: election::Rng,
+    rng: Rng,
 
     term: Term,
     vote: Option<NodeId>,
@@ -275,7 +276,7 @@ impl Raft {
             memberships,
             are_removal_notices_due: false,
             is_removed: false,
-            rng: election::Rng::new(config.seed),
+            rng: Rng::new(config.seed),
             term: restored.term.max(restored.log.last_term()),
             vote: restored.vote,
             role: Role::Follower,

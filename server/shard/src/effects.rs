@@ -7,7 +7,7 @@ use std::fmt::Debug;
 
 use lockstep_core::{Effect, Halt, Input, Lane, RecordKind, Report};
 use lockstep_wire::CellId;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::peer::encode_heartbeats;
 
 use crate::host::{Host, LogEvent};
@@ -39,11 +39,11 @@ impl<S: Copy + Debug> Shard<S> {
         });
         self.fx = fx;
         result?;
-        if mutant::is(Mutant::DrainWithoutInput) {
+        mutant!(DrainWithoutInput, {
             for (cell, drain) in std::mem::take(&mut self.drains) {
                 self.step(cell, Input::Drained(drain), host)?;
             }
-        }
+        });
         Ok(())
     }
 

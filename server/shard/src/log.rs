@@ -9,7 +9,7 @@ use lockstep_core::{AppendId, RecordHead, Span, Time};
 use lockstep_wal::disk::{Action, DiskDone, DiskOp, Lane, OpId};
 use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
 use lockstep_wal::{Log, LoggedRecord, Lsn, ReadDone, ReadId, ReadOutcome, ReadsFull, SnapshotDone};
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::{CellId, LogIndex, SnapshotId};
 
 use crate::ShardExit;
@@ -124,10 +124,8 @@ impl ShardLog {
 
     /// Returns the next cell with newly durable appends, and the last of those appends.
     pub(crate) fn poll_durable(&mut self) -> Option<(CellId, AppendId)> {
-        let durable = match mutant::is(Mutant::ReportBeforeWritten) {
-            true => self.log.appended(),
-            false => self.log.durable(),
-        };
+        let durable = self.log.durable();
+        mutant!(ReportBeforeWritten, durable = self.log.appended());
         let mut done: Option<(CellId, AppendId)> = None;
         while let Some((lsn, cell, append)) = self.appended.front().copied() {
             if lsn > durable || done.is_some_and(|(owner, _)| owner != cell) {

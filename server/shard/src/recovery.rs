@@ -14,7 +14,7 @@ use lockstep_wal::{
     Inspection, Log, Record, RecoveryError, SnapshotFileError, Superblock, inspect, inspect_snapshot,
     load_snapshot,
 };
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::{CellId, LogIndex, RecordKind};
 
 /// A cell's newest snapshot file, to be loaded speculatively.
@@ -213,7 +213,7 @@ pub fn load_candidate(
 fn replay_record(restores: &mut BTreeMap<CellId, Restore>, record: &Record<'_>) {
     let Some(restore) = restores.get_mut(&record.cell) else { return };
     let head = RecordHead { kind: record.kind, term: record.term, index: record.index };
-    if mutant::is(Mutant::HardStateForgotten) {
+    mutant!(HardStateForgotten, {
         match record.kind {
             RecordKind::HardState => return,
             RecordKind::Entry => {
@@ -225,6 +225,6 @@ fn replay_record(restores: &mut BTreeMap<CellId, Restore>, record: &Record<'_>) 
             RecordKind::Truncate | RecordKind::Snapshot | RecordKind::Manifest | RecordKind::Bootstrapped => {
             }
         }
-    }
+    });
     restore.on_record(head, record.payload);
 }

@@ -7,12 +7,13 @@ use lockstep_core::{
 };
 use lockstep_wal::disk::{DiskOp, ShardId};
 use lockstep_wal::layout::SEGMENT_BYTES_MIN;
-use lockstep_wal::memory::{MemoryDisk, Rng};
+use lockstep_wal::memory::MemoryDisk;
 use lockstep_wal::{Log, Superblock, format};
 use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Hello, HelloReply, PROTOCOL, Role, Timing};
 use lockstep_wire::limit::CLIENT_FRAME_BYTES_MAX;
 use lockstep_wire::request::{Request, kind};
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, NodeId, Status};
 
 use crate::{DialTarget, Event, Host, LogEvent, ReadMode, Recovery, Shard, ShardConfig};

@@ -3,11 +3,11 @@
 //! Each purpose has its own stream, so that an extra draw for the network does not change the behavior of the
 //! disk.
 
-/// A stream of pseudo-random numbers (SplitMix64; Steele, Lea, Flood 2014).
+use lockstep_wire::rng::Rng;
+
+/// An [`Rng`] for one [`Purpose`], with the distributions that the simulator needs.
 #[derive(Clone, Debug)]
-pub struct RngStream {
-    state: u64,
-}
+pub struct RngStream(Rng);
 
 /// The purpose of a stream. The discriminant salts the seed, so reordering variants changes every run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,19 +44,14 @@ impl RngStream {
     /// Creates a stream. `number` distinguishes streams with the same purpose, e.g. one per node.
     pub fn new(seed: u64, purpose: Purpose, number: u64) -> RngStream {
         let salt = (purpose as u64 + 1).wrapping_mul(0xd1b5_4a32_d192_ed03);
-        let mut rng = RngStream { state: seed ^ salt };
-        rng.state = rng.next_u64() ^ number.wrapping_mul(0x8cb9_2ba7_2f3d_8dd7);
+        let mut rng = Rng::new(Rng::new(seed ^ salt).next_u64() ^ number.wrapping_mul(0x8cb9_2ba7_2f3d_8dd7));
         rng.next_u64();
-        rng
+        RngStream(rng)
     }
 
     /// Returns 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.state;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        self.0.next_u64()
     }
 
     /// Returns a number in `0..bound`.
@@ -66,12 +61,12 @@ impl RngStream {
     /// Panics if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "bound must be positive");
-        self.next_u64() % bound
+        self.0.below(bound)
     }
 
     /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
-        low + self.below(high - low + 1)
+        self.0.between(low, high)
     }
 
     /// Returns an index in `0..len`.
@@ -92,7 +87,7 @@ impl RngStream {
 
     /// Returns true with the given probability in percent.
     pub fn percent(&mut self, probability: u64) -> bool {
-        self.below(100) < probability
+        self.0.percent(probability)
     }
 
     /// Samples an exponential distribution, capped at `10 * mean`.
@@ -109,10 +104,7 @@ impl RngStream {
 
     /// Returns 16 random bytes.
     pub fn bytes_16(&mut self) -> [u8; 16] {
-        let mut bytes = [0; 16];
-        bytes[..8].copy_from_slice(&self.next_u64().to_le_bytes());
-        bytes[8..].copy_from_slice(&self.next_u64().to_le_bytes());
-        bytes
+        self.0.bytes_16()
     }
 }
 

@@ -3,7 +3,7 @@
 
 mod chaos;
 mod kills;
-#[path = "../support/mod.rs"]
+#[path = "../support/lib.rs"]
 #[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;
 

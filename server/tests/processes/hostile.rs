@@ -13,6 +13,7 @@ use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::peer::{PeerMessage, VoteKind, kind as peer_kind};
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof, kind};
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{
     CellId, ClusterId, Correlation, FencingToken, Incarnation, LogIndex, NodeId, Nonce, RequestId, Rows,
     SessionId, SnapshotId, Status, Term,
@@ -79,11 +80,8 @@ fn invalid_hellos() -> Vec<(&'static str, Vec<u8>)> {
     let good = hello(CELL, ClusterId::default(), Role::Client);
     let mut tls = vec![0x16, 0x03, 0x01, 0x02, 0x00, 0x01, 0x00, 0x01, 0xfc, 0x03, 0x03];
     tls.resize(517, 0x2a);
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    let random = std::iter::repeat_with(|| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        state.to_be_bytes()[0]
-    });
+    let mut rng = Rng::new(1);
+    let random = std::iter::repeat_with(|| rng.next_u64().to_le_bytes()).flatten();
     let mut status = Vec::new();
     Request::Status.encode(CELL, Correlation(1), &mut status);
     let mut garbled = good.clone();

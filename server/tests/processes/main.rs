@@ -25,7 +25,7 @@ mod snapshot;
 mod snapshot_command;
 mod space;
 mod startup_errors;
-#[path = "../support/mod.rs"]
+#[path = "../support/lib.rs"]
 mod support;
 mod wal;
 mod watchers;

@@ -4,7 +4,9 @@
 //! from a torn write, and a power loss can make the previous batch the last. [`MemoryDisk::corrupt_snapshot`]
 //! targets snapshot files.
 
-use super::{MemoryDisk, Rng};
+use lockstep_wire::rng::Rng;
+
+use super::MemoryDisk;
 use crate::batch::Batch;
 use crate::disk::{FileName, SegmentSequence, ShardId};
 use crate::layout::{BATCH_BYTES_MAX, BLOCK_BYTES, SNAPSHOT_STRIDE_BYTES, SUPERBLOCK_COPIES};

@@ -3,7 +3,8 @@
 //! Each fault applies only to operations that could suffer it on a real disk. Crashes and bit rot are methods
 //! of the disk itself.
 
-use super::Rng;
+use lockstep_wire::rng::Rng;
+
 use crate::disk::Action;
 
 /// A fault injected into one operation.

@@ -1,5 +1,6 @@
 //! Fuzz tests of the scan.
 
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{ClusterId, Incarnation, NodeId};
 
 use super::*;
@@ -7,7 +8,7 @@ use crate::batch::BatchHeader;
 use crate::bytes::{checksum_excluding, put};
 use crate::disk::Storage;
 use crate::layout::{BATCH_HEADER_BYTES, SEGMENT_BYTES_MIN};
-use crate::memory::{MemoryDisk, Rng};
+use crate::memory::MemoryDisk;
 
 fn superblock() -> Superblock {
     Superblock {

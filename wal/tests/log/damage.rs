@@ -2,9 +2,10 @@
 
 use lockstep_wal::disk::{FileName, SegmentSequence, Storage, StorageRead};
 use lockstep_wal::layout::{BATCH_BYTES_MAX, BLOCK_BYTES, SEGMENT_BYTES_MIN};
-use lockstep_wal::memory::{Fault, FaultRates, Rng};
+use lockstep_wal::memory::{Fault, FaultRates};
 use lockstep_wal::{Failure, RecoveryError};
 use lockstep_wire::LogIndex;
+use lockstep_wire::rng::Rng;
 
 use crate::harness::{CELL, Harness, SHARD, indexes, payload, segment};
 

@@ -2,8 +2,9 @@
 
 use lockstep_wal::disk::{DiskError, FileName, SegmentSequence, ShardId, Storage, StorageRead};
 use lockstep_wal::layout::BLOCK_BYTES;
-use lockstep_wal::memory::{MemoryDisk, Rng};
+use lockstep_wal::memory::MemoryDisk;
 use lockstep_wal::{Log, RecoveryError, Superblock, format, lock_directory};
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, Incarnation, LogIndex, NodeId};
 
 use crate::harness::{CELL, Harness, SHARD, segment, superblock};

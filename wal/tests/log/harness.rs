@@ -4,12 +4,13 @@ use std::rc::Rc;
 
 use lockstep_wal::disk::{FileName, SegmentSequence, ShardId};
 use lockstep_wal::layout::SEGMENT_BYTES_MIN;
-use lockstep_wal::memory::{MemoryDisk, Rng};
+use lockstep_wal::memory::MemoryDisk;
 use lockstep_wal::{
     Inspection, Log, Lsn, ReadOutcome, Record, RecordKind, RecoveryError, SnapshotDone, SnapshotId,
     SnapshotOutcome, Superblock, format, inspect, lock_directory,
 };
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, ClusterId, Incarnation, LogIndex, NodeId, Term};
 
 pub(crate) const SHARD: ShardId = ShardId(0);

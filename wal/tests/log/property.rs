@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use lockstep_wal::disk::{FileName, Lane, StorageRead};
 use lockstep_wal::layout::SNAPSHOT_WRITE_BYTES_MAX;
-use lockstep_wal::memory::Rng;
 use lockstep_wal::{
     Lsn, ReadOutcome, RecordKind, RecoveryError, SnapshotDone, SnapshotId, SnapshotOutcome, load_snapshot,
 };
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, LogIndex, Term};
 
 use crate::harness::{CELL, Harness, OTHER, OwnedRecord, chunks, payload};

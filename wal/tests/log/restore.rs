@@ -2,9 +2,10 @@
 
 use lockstep_wal::disk::{DiskError, FileName, StorageRead};
 use lockstep_wal::layout::SNAPSHOT_WRITE_BYTES_MAX;
-use lockstep_wal::memory::{MemoryDisk, Rng};
+use lockstep_wal::memory::MemoryDisk;
 use lockstep_wal::{Failure, Log, RecordKind, SnapshotId, encode_snapshot_chunk, format, lock_directory};
 use lockstep_wire::CellId;
+use lockstep_wire::rng::Rng;
 
 use crate::harness::{CELL, Harness, OTHER, OwnedRecord, SHARD, chunks, payload, snapshot_id, superblock};
 use crate::snapshot::load;

@@ -9,8 +9,8 @@ use lockstep_wal::layout::{
     LIVE_SEGMENTS_MAX, SEGMENT_BYTES_MIN, SNAPSHOT_FILES_MAX, SNAPSHOT_SEGMENTS, SPARE_SEGMENTS,
     UNCOVERED_ENTRIES_MAX,
 };
-use lockstep_wal::memory::Rng;
 use lockstep_wal::{SnapshotDone, SnapshotOutcome};
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, LogIndex};
 
 use crate::harness::{CELL, Harness, OTHER, payload, snapshot_id};

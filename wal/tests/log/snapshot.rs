@@ -2,11 +2,12 @@
 
 use lockstep_wal::disk::{Action, DiskError, FileName, Lane, StorageRead};
 use lockstep_wal::layout::{BATCH_BYTES_MAX, SNAPSHOT_STRIDE_BYTES, SNAPSHOT_WRITE_BYTES_MAX};
-use lockstep_wal::memory::{Fault, Rng};
+use lockstep_wal::memory::Fault;
 use lockstep_wal::{
     Failure, Lsn, RecordKind, SnapshotDone, SnapshotFileError, SnapshotId, SnapshotOutcome, load_snapshot,
 };
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, LogIndex};
 
 use crate::harness::{CELL, Harness, OTHER, OwnedRecord, chunks, indexes, payload, snapshot_id};

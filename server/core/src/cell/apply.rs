@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use lockstep_wire::entry::Command;
 use lockstep_wire::hello::Endpoint;
 use lockstep_wire::limit::MEMBERS_MAX;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::reply::{Attached, EndReason, Event, KeptAlive, Rejection, Reply};
 use lockstep_wire::request::SessionProof;
 use lockstep_wire::{LogIndex, RequestId, Rows, SessionId, Status};
@@ -138,7 +138,7 @@ impl Cell {
                 }
             }
             Outcome::WaitStarted { session, acquire_id, wait_ms } => {
-                let wait_ms = if mutant::is(Mutant::WaitCutShort) { wait_ms / 2 } else { wait_ms };
+                mutant!(WaitCutShort, wait_ms = wait_ms / 2);
                 self.waits.start(session, acquire_id, now + Span::from_ms(u64::from(wait_ms)));
             }
             Outcome::WaitEnded { session, acquire_id } => self.waits.stop(session, acquire_id),
@@ -337,8 +337,11 @@ impl Cell {
         let mut silent = Vec::new();
         for proof in proofs {
             let session = proof.session;
-            let row = match self.table.session(session) {
-                Ok(view) if view.is_opened_by(&proof.nonce) || mutant::is(Mutant::AttachWithoutNonce) => {
+            let view = self.table.session(session);
+            let is_owner = view.as_ref().is_ok_and(|view| view.is_opened_by(&proof.nonce));
+            mutant!(AttachWithoutNonce, is_owner = true);
+            let row = match view {
+                Ok(view) if is_owner => {
                     let (slot, ttl_ms) = (view.slot(), view.ttl_ms());
                     let next_request_id = view.next_request_id();
                     self.attach(session, slot, call, fx);

@@ -8,7 +8,7 @@
 
 use lockstep_wire::entry::{Command, Silence};
 use lockstep_wire::limit::{SESSIONS_PER_BATCH_MAX, TTL_MS_MAX};
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::reply::{EndReason, Event, Rejection, Reply};
 use lockstep_wire::{LogIndex, NodeId, Rows, Status};
 
@@ -118,10 +118,11 @@ impl Cell {
         self.leases.start_serving();
         self.waits.clear();
         self.digests.clear_reports();
-        let waits_cursor = (!mutant::is(Mutant::WaitForgottenAtFailover)).then_some(0);
+        let waits_cursor = Some(0);
+        mutant!(WaitForgottenAtFailover, waits_cursor = None);
         // Always wait the full period. The log does not record how long previous leaders waited.
-        let grace_ms = if mutant::is(Mutant::RestoreWithoutGracePeriod) { 0 } else { TTL_MS_MAX };
-        let grace_ends_at = now + Span::from_ms(u64::from(grace_ms));
+        let grace_ends_at = now + Span::from_ms(u64::from(TTL_MS_MAX));
+        mutant!(RestoreWithoutGracePeriod, grace_ends_at = now);
         self.leader_state = LeaderState {
             is_serving: true,
             sessions_cursor: Some(0),
@@ -150,10 +151,8 @@ impl Cell {
         self.waits.clear();
         let (leader, address) = self.leader();
         let address = address.to_owned();
-        let status = match mutant::is(Mutant::StepDownReportsNotExecuted) {
-            true => Status::NotLeader,
-            false => Status::OutcomeUnknown,
-        };
+        let status = Status::OutcomeUnknown;
+        mutant!(StepDownReportsNotExecuted, status = Status::NotLeader);
         for call in self.calls.take_all() {
             let detail = "leadership lost; retry with the same request id";
             let rejection = Rejection { leader, leader_address: &address, ..Rejection::new(status, detail) };
@@ -214,11 +213,11 @@ impl Cell {
             && self.leader_state.ending.is_none()
             && self.leases.collect_candidates()
         {
-            if mutant::is(Mutant::ExpireWithoutDrain) {
+            mutant!(ExpireWithoutDrain, {
                 self.expire(now, fx);
                 self.log_silence(now, fx);
                 return;
-            }
+            });
             let drain = self.drain(fx);
             self.leader_state.draining = Some(drain);
         }

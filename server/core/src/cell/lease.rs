@@ -14,7 +14,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::LogIndex;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 
 use crate::table::SessionSlot;
 use crate::time::{Span, Time};
@@ -79,7 +79,8 @@ pub(crate) fn silence_step(ttl: Span) -> Span {
 
 /// When to log the first silence entry of a session renewed or armed at `last_contact`.
 fn silence_due(last_contact: LeaseTime, span: Span) -> LeaseTime {
-    LeaseTime(if mutant::is(Mutant::SilenceNeverLogged) { u64::MAX } else { last_contact.0 + span.0 })
+    mutant!(SilenceNeverLogged, { return LeaseTime(u64::MAX) });
+    LeaseTime(last_contact.0 + span.0)
 }
 
 /// All of the leader's leases. Incrementing `generation` resets them without a scan.
@@ -156,9 +157,9 @@ impl Leases {
         let start = self.serving_since;
         let lease = self.lease(slot);
         if lease.bucket == 0 && !lease.is_expiring {
-            let silence = if mutant::is(Mutant::SuccessorIgnoresSilence) { Span(0) } else { silence };
-            let doubled = if mutant::is(Mutant::DeadlineDoubledAtFailover) { ttl } else { Span(0) };
-            lease.deadline = LeaseTime(start.0 + doubled.0 + ttl.0.saturating_sub(silence.0));
+            mutant!(SuccessorIgnoresSilence, silence = Span(0));
+            lease.deadline = LeaseTime(start.0 + ttl.0.saturating_sub(silence.0));
+            mutant!(DeadlineDoubledAtFailover, { lease.deadline.0 += ttl.0 });
             lease.counted_until = start;
             lease.silence_due = silence_due(start, silence_step(ttl));
             self.schedule(slot);
@@ -194,8 +195,8 @@ impl Leases {
     /// Whether the session has logged silence, either in the table (`silence_ms`) or in an entry after
     /// `applied`.
     pub(crate) fn is_silent(&mut self, slot: SessionSlot, silence_ms: u32, applied: LogIndex) -> bool {
-        let is_logged = silence_ms > 0 || self.lease(slot).silence_index > applied;
-        is_logged && !mutant::is(Mutant::AcknowledgeSilent)
+        mutant!(AcknowledgeSilent, { return false });
+        silence_ms > 0 || self.lease(slot).silence_index > applied
     }
 
     /// Extends the lease by a full TTL if the session may be acknowledged. See [`Leases::is_silent`] for the
@@ -207,8 +208,9 @@ impl Leases {
         silence_ms: u32,
         applied: LogIndex,
     ) -> Renewal {
-        let lease = self.lease(slot);
-        if lease.is_expiring && !mutant::is(Mutant::AcknowledgeExpiring) {
+        let is_expiring = self.lease(slot).is_expiring;
+        mutant!(AcknowledgeExpiring, is_expiring = false);
+        if is_expiring {
             self.clear_pending(slot);
             return Renewal::Expiring;
         }
@@ -373,9 +375,8 @@ impl Leases {
         let lease = self.lease(slot);
         let counted_until = LeaseTime(lease.counted_until.0 + Span::from_ms(u64::from(ms)).0);
         lease.silence_due = LeaseTime(counted_until.0 + silence_step(ttl).0);
-        if !mutant::is(Mutant::SilenceAddedTwice) {
-            lease.counted_until = counted_until;
-        }
+        mutant!(SilenceAddedTwice, counted_until = lease.counted_until);
+        lease.counted_until = counted_until;
         lease.silence_index = index;
         self.schedule(slot);
     }

@@ -8,7 +8,7 @@
 use lockstep_wire::entry::Command;
 use lockstep_wire::frame::Header;
 use lockstep_wire::limit::{LOCK_DELAY_MS_MAX, WAIT_MS_MAX};
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::reply::{EndReason, Rejection, Reply};
 use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof, kind};
 use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, Name, RoundId, Rows, SessionId, Status};
@@ -214,7 +214,8 @@ impl Cell {
                 return false;
             }
         };
-        let is_owner = owner == self.config.cell || mutant::is(Mutant::GrantsForeignNames);
+        let is_owner = owner == self.config.cell;
+        mutant!(GrantsForeignNames, is_owner = true);
         if !is_owner {
             let detail = format!("{name} belongs to cell {owner}, not to cell {}", self.config.cell);
             self.reject_wrong_cell(call, owner, &detail, fx);
@@ -268,9 +269,7 @@ impl Cell {
             return None;
         }
         if self.raft.is_commit_stalled(now) {
-            if mutant::is(Mutant::StallReportsNotExecuted) {
-                let _ = self.propose(command, now, fx);
-            }
+            mutant!(StallReportsNotExecuted, { _ = self.propose(command, now, fx) });
             self.reject(call, Status::NoQuorum, "no entry has committed within an election timeout", fx);
             return None;
         }
@@ -297,7 +296,8 @@ impl Cell {
         if self.raft.has_space(now) {
             return false;
         }
-        let frees = admission == Admission::Release && !mutant::is(Mutant::ReleaseRejectedForSpace);
+        let frees = admission == Admission::Release;
+        mutant!(ReleaseRejectedForSpace, frees = false);
         let is_duplicate = if let Command::OpenSession { nonce, .. } = command {
             self.table.session_by_nonce(nonce).is_some()
         } else {
@@ -391,7 +391,7 @@ impl Cell {
     pub(crate) fn enqueue_query(&mut self, call: Call, query: Query, fx: &mut Effects) {
         if let Some(round) = self.admit_query(call, self.queries.reads_len(), fx) {
             self.attachments.on_connected(call.connection);
-            let round = if mutant::is(Mutant::ReadWithoutReadIndex) { RoundId(0) } else { round };
+            mutant!(ReadWithoutReadIndex, round = RoundId(0));
             self.queries.push(round, call, query);
         }
     }
@@ -435,7 +435,7 @@ impl Cell {
         if count == 0 && self.queries.keep_alives_len() >= QUERIES_MAX {
             return self.reject_overloaded(call, fx);
         }
-        let round = if mutant::is(Mutant::KeepAliveWithoutReadIndex) { RoundId(0) } else { round };
+        mutant!(KeepAliveWithoutReadIndex, round = RoundId(0));
         self.queries.push_keep_alive(round, call, count);
     }
 

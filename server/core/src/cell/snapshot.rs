@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::{NodeId, SnapshotChunk, SnapshotId, SnapshotOutcome};
 
 use super::Cell;
@@ -103,10 +103,7 @@ impl Cell {
         }
         let Some(snapshot) = self.raft.next_snapshot() else { return };
         assert!(snapshot.index == applied, "every entry polled from Raft has been applied");
-        let snapshot = match mutant::is(Mutant::SnapshotIndexAhead) {
-            true => SnapshotId { index: self.raft.last_index(), ..snapshot },
-            false => snapshot,
-        };
+        mutant!(SnapshotIndexAhead, snapshot = SnapshotId { index: self.raft.last_index(), ..snapshot });
         self.table.begin_snapshot();
         self.snapshots.taking = Some(snapshot);
         (self.snapshots.sliced_at, self.snapshots.slices_written) = (now, 0);
@@ -219,10 +216,9 @@ impl Cell {
                 return fx.push(Effect::DropSnapshot);
             }
             let members = table.members().cloned();
-            if !mutant::is(Mutant::InstallKeepsTable) {
-                self.garbage.add(std::mem::replace(&mut self.table, table));
-                self.watches.on_state_replaced(self.table.revision());
-            }
+            mutant!(InstallKeepsTable, { return self.raft.install(snapshot, members, now, fx) });
+            self.garbage.add(std::mem::replace(&mut self.table, table));
+            self.watches.on_state_replaced(self.table.revision());
             self.raft.install(snapshot, members, now, fx);
         }
     }

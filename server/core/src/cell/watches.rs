@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use lockstep_wire::limit::{WATCH_ROWS_MAX, WATCHES_PER_CONNECTION_MAX};
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::reply::{EndReason, Reply};
 use lockstep_wire::request::Mode;
 use lockstep_wire::watch::{Change, Changes, Watch};
@@ -410,9 +410,8 @@ impl Cell {
                         self.table.held(*session, *acquire_id).expect("a hold whose value changed exists");
                     self.watches.on_held(revision, *session, *acquire_id, &held);
                 }
-                Outcome::HoldEnded { session, acquire_id, name, token, reason, since_ms: _ }
-                    if !mutant::is(Mutant::WatchForgetsEnds) =>
-                {
+                Outcome::HoldEnded { session, acquire_id, name, token, reason, since_ms: _ } => {
+                    mutant!(WatchForgetsEnds, { continue });
                     let (session, acquire_id, token) = (*session, *acquire_id, *token);
                     let (name, kind) = (Arc::clone(name), ChangeKind::Ended(*reason));
                     self.watches.push_change(ChangeRecord {

@@ -12,7 +12,7 @@
 //! A node that joins later is not in the manifest. It stores the manifest to bind itself to the cell, and
 //! becomes a member through the log.
 
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::peer::{CellHello, Manifest, MemberIncarnation, PeerMessage, PeerRejection};
 use lockstep_wire::{BootstrapId, CellId, Incarnation, LogIndex, NodeId, Rows, Term};
 
@@ -91,9 +91,7 @@ impl StoredManifest {
     }
 
     fn contains_incarnation(&self, node: NodeId, incarnation: lockstep_wire::Incarnation) -> bool {
-        if mutant::is(Mutant::WipedNodeVotes) {
-            return self.contains(node);
-        }
+        mutant!(WipedNodeVotes, { return self.contains(node) });
         self.members.contains(&MemberIncarnation { node, incarnation })
     }
 }
@@ -188,7 +186,9 @@ impl Raft {
             self.peers[peer_index].rejection = Some(reason);
             return self.reject(from, reason, fx);
         }
-        if hello.bootstrap_id.is_none() && self.is_bootstrapped() && !mutant::is(Mutant::WipedNodeVotes) {
+        let predates_bootstrap = hello.bootstrap_id.is_none() && self.is_bootstrapped();
+        mutant!(WipedNodeVotes, predates_bootstrap = false);
+        if predates_bootstrap {
             return match self.bootstrap.manifest.as_ref().is_some_and(|manifest| manifest.contains(from)) {
                 true => self.on_stale_hello(peer_index, fx),
                 // A joining node needs the manifest, and accepts it only after a post-bootstrap hello.
@@ -269,7 +269,8 @@ impl Raft {
     pub fn incarnation_conflict(&self, node: NodeId, incarnation: Incarnation) -> Option<PeerRejection> {
         // Until there is a manifest, the membership holds placeholder incarnations.
         let known = self.known_incarnation(node).filter(|_| self.bootstrap.has_manifest());
-        if known.is_none_or(|known| known == incarnation) || mutant::is(Mutant::WipedNodeVotes) {
+        mutant!(WipedNodeVotes, known = None);
+        if known.is_none_or(|known| known == incarnation) {
             return None;
         }
         let never_bootstrapped = self.is_coordinator() && !self.bootstrap.is_completion_appended;
@@ -380,8 +381,8 @@ impl Raft {
     fn send_manifest(&mut self, peer_index: usize, fx: &mut Effects) {
         let node = self.peers[peer_index].node;
         let is_initial_member =
-            self.bootstrap.manifest.as_ref().is_some_and(|manifest| manifest.contains(node))
-                || mutant::is(Mutant::ManifestBeforeBootstrap);
+            self.bootstrap.manifest.as_ref().is_some_and(|manifest| manifest.contains(node));
+        mutant!(ManifestBeforeBootstrap, is_initial_member = true);
         if is_initial_member
             && self.is_coordinator()
             && self.bootstrap.is_manifest_durable

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::peer::VoteKind;
 use lockstep_wire::{LogIndex, NodeId, SnapshotId, Term};
 
@@ -86,9 +86,7 @@ impl Durability {
 
     pub(super) fn append_entry(&mut self, index: LogIndex, now: Time) -> AppendId {
         let append = self.append(now);
-        if mutant::is(Mutant::AcknowledgeBeforeDurable) {
-            self.durable_index = index;
-        }
+        mutant!(AcknowledgeBeforeDurable, { self.durable_index = index });
         match self.entries.back_mut() {
             Some(run) if run.append + run.count == append.0 && run.index + run.count == index.0 => {
                 run.count += 1;
@@ -128,9 +126,7 @@ impl Durability {
 
     /// Invalidates pending completions for entries at `first` and later.
     pub(super) fn on_truncated(&mut self, first: LogIndex) {
-        if mutant::is(Mutant::AcknowledgementSurvivesTruncation) {
-            return;
-        }
+        mutant!(AcknowledgementSurvivesTruncation, { return });
         while let Some(run) = self.entries.back_mut() {
             if run.index >= first.0 {
                 self.entries.pop_back();

@@ -5,7 +5,7 @@
 //! sending it. A node in contact with its leader rejects other candidates, except during a leadership
 //! transfer.
 
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::peer::{PeerMessage, VoteKind};
 use lockstep_wire::{LogIndex, NodeId, Term};
 
@@ -18,28 +18,6 @@ use crate::{Effect, Effects, Halt, Lane, Span, Time};
 const STAGGER: Span = Span::from_ms(4);
 /// Delay before the first campaign, so that the other members detect the crash too.
 const STAGGER_FIRST: Span = Span::from_ms(1);
-
-/// SplitMix64, used to randomize election timeouts.
-#[derive(Debug)]
-pub(super) struct Rng(u64);
-
-impl Rng {
-    pub(super) fn new(seed: u64) -> Rng {
-        Rng(seed)
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut bits = self.0;
-        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        bits ^ (bits >> 31)
-    }
-
-    fn between(&mut self, min: Span, max: Span) -> Span {
-        Span(min.0 + self.next() % (max.0 - min.0 + 1))
-    }
-}
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VoteRequest {
@@ -59,7 +37,8 @@ impl Raft {
             self.election_at = Time::NEVER;
             return;
         }
-        self.election_at = now + self.rng.between(self.config.election_min, self.config.election_max);
+        self.election_at =
+            now + Span(self.rng.between(self.config.election_min.0, self.config.election_max.0));
     }
 
     /// This node's campaign delay, based on its rank among the voters other than the leader.
@@ -108,7 +87,8 @@ impl Raft {
 
     pub(super) fn start_pre_vote(&mut self, now: Time, fx: &mut Effects) {
         self.arm_election(now);
-        let lacks_state = self.lacks_state() && !mutant::is(Mutant::CampaignWithoutState);
+        let lacks_state = self.lacks_state();
+        mutant!(CampaignWithoutState, lacks_state = false);
         let is_ineligible = !self.is_bootstrapped() || self.stop.is_some() || !self.may_campaign();
         if is_ineligible || self.is_disk_hung(now) || lacks_state {
             return;
@@ -302,7 +282,8 @@ impl Raft {
         }
         self.arm_election(now);
         let reply = Deferred::VoteReply { to: from, vote_kind: request.vote_kind, term: self.term };
-        if self.durability.is_hard_state_durable() || mutant::is(Mutant::VoteBeforeDurable) {
+        mutant!(VoteBeforeDurable, { return self.grant_vote(from, request.vote_kind, self.term, fx) });
+        if self.durability.is_hard_state_durable() {
             self.grant_vote(from, request.vote_kind, self.term, fx);
         } else {
             self.durability.defer(self.durability.hard_state(), reply);

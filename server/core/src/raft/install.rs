@@ -5,7 +5,7 @@
 //! resumes after a link failure or leader change. The follower truncates a conflicting log together with
 //! writing the snapshot record.
 
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::{LogIndex, NodeId, SnapshotChunk, SnapshotId, SnapshotOutcome, SnapshotReply, Term};
 
@@ -264,14 +264,7 @@ impl Raft {
         let SnapshotId { index, term } = snapshot;
         let matches = self.log.term_at(index) == Some(term);
         if !matches {
-            // Truncate even an empty log: a snapshot record may be ahead of the entries only after a
-            // truncation record.
-            let first = self.log.base().next();
-            if !mutant::is(Mutant::InstallWithoutTruncation) {
-                self.append_truncation(first, now, fx);
-            }
-            self.durability.on_truncated(first);
-            self.log.restart_at(index, term);
+            self.discard_log(snapshot, now, fx);
         }
         self.install_members(index, members, matches, now);
         self.committed = self.committed.max(index);
@@ -293,6 +286,20 @@ impl Raft {
         let append = self.durability.append(now);
         self.append_snapshot_record(append, snapshot, fx);
         self.durability.defer(append, Deferred::SnapshotTaken(snapshot));
+    }
+
+    /// Discards all entries and restarts the log at `snapshot`.
+    fn discard_log(&mut self, snapshot: SnapshotId, now: Time, fx: &mut Effects) {
+        let first = self.log.base().next();
+        mutant!(InstallWithoutTruncation, {
+            self.durability.on_truncated(first);
+            return self.log.restart_at(snapshot.index, snapshot.term);
+        });
+        // Truncate even an empty log: a snapshot record may be ahead of the entries only after a truncation
+        // record.
+        self.append_truncation(first, now, fx);
+        self.durability.on_truncated(first);
+        self.log.restart_at(snapshot.index, snapshot.term);
     }
 
     fn append_snapshot_record(&mut self, append: crate::AppendId, snapshot: SnapshotId, fx: &mut Effects) {

@@ -7,13 +7,12 @@
 //!   receive no entries and do not count towards a quorum.
 
 use lockstep_wire::entry::Command;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::peer::PeerRejection;
 use lockstep_wire::{Incarnation, LogIndex, MemberChange, Members, NodeId};
 
 use super::{Peer, Raft, RaftEvent, Role};
-use crate::cell::Member;
-use crate::members::{MemberInfo, Membership, MembershipError};
+use crate::members::{Member, MemberInfo, Membership, MembershipError};
 use crate::{Effects, Time};
 
 /// Maximum lag, in entries, for promoting a learner or choosing a successor. A busy leader appends this many
@@ -67,8 +66,10 @@ impl Raft {
 
     /// The voters other than this node.
     pub(super) fn voters(&self) -> impl Iterator<Item = &Peer> {
-        let counts = |peer: &&Peer| peer.is_voter || peer.is_member && mutant::is(Mutant::LearnerCounts);
-        self.peers.iter().filter(counts)
+        self.peers.iter().filter(|peer| {
+            mutant!(LearnerCounts, { return peer.is_voter || peer.is_member });
+            peer.is_voter
+        })
     }
 
     /// Proposes a membership change. Returns its index, or `None` if it changes nothing. `configured`
@@ -153,7 +154,7 @@ impl Raft {
             self.memberships.push(index, membership);
             self.on_members_changed(now);
             if self.role == Role::Leader {
-                self.are_removal_notices_due |= mutant::is(Mutant::RemovalNoticeBeforeCommit);
+                mutant!(RemovalNoticeBeforeCommit, { self.are_removal_notices_due = true });
                 // A ReadIndex round may have been waiting only for the removed voter.
                 self.confirm_rounds();
             }
@@ -174,10 +175,9 @@ impl Raft {
         is_log_kept: bool,
         now: Time,
     ) {
-        if !mutant::is(Mutant::MembershipKeptAtInstall) {
-            self.memberships.install(index, membership, is_log_kept);
-            self.on_members_changed(now);
-        }
+        mutant!(MembershipKeptAtInstall, { return });
+        self.memberships.install(index, membership, is_log_kept);
+        self.on_members_changed(now);
     }
 
     /// Rebuilds the peer list from the membership, keeping the state of existing peers.
@@ -249,9 +249,11 @@ impl Raft {
     }
 
     pub(super) fn is_removal_committed(&self, node: NodeId) -> bool {
-        if self.role == Role::Leader && mutant::is(Mutant::RemovalNoticeBeforeCommit) {
-            return self.memberships.current().has_removed(node);
-        }
+        mutant!(RemovalNoticeBeforeCommit, {
+            if self.role == Role::Leader {
+                return self.memberships.current().has_removed(node);
+            }
+        });
         self.memberships.committed().has_removed(node) && self.member_info(node).is_none()
     }
 

@@ -8,7 +8,7 @@
 use std::ops::Range;
 
 use lockstep_wire::limit::{APPEND_BYTES_MAX, MEMBERS_MAX};
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::peer::{
     Append, AppendOutcome, EntryRow, Heartbeat, HeartbeatKind, PeerMessage, PeerRejection,
 };
@@ -125,9 +125,9 @@ impl Raft {
 
     /// Emits confirmed rounds, but only once all entries of earlier terms are applied.
     pub(super) fn announce_rounds(&mut self) {
-        if (self.leadership.is_serving || mutant::is(Mutant::ServeBeforeNoop))
-            && let Some(round) = self.leadership.rounds.announce()
-        {
+        let is_serving = self.leadership.is_serving;
+        mutant!(ServeBeforeNoop, is_serving = true);
+        if is_serving && let Some(round) = self.leadership.rounds.announce() {
             self.events.push_back(RaftEvent::RoundConfirmed(round));
         }
     }
@@ -475,7 +475,8 @@ impl Raft {
         let durable = self.durability.durable_index();
         let index = self.quorum_value(durable, |peer| peer.progress.matched);
         let is_current_term = self.log.term_at(index) == Some(self.term);
-        if index > self.committed && (is_current_term || mutant::is(Mutant::CommitOlderTerm)) {
+        mutant!(CommitOlderTerm, is_current_term = true);
+        if index > self.committed && is_current_term {
             self.committed = index;
             self.leadership.commit_progress_at = now;
             self.commit_members(now);

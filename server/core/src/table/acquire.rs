@@ -3,7 +3,7 @@
 //! An acquire is granted immediately only if the queue has no live waiter. It never promotes other waiters.
 
 use lockstep_wire::limit::REQUEST_WINDOW_MAX;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::request::{Acquire, Mode};
 
 use super::digest;
@@ -81,9 +81,10 @@ impl Table {
         out: &mut Outcomes,
     ) -> Response {
         let occupancy = self.occupancy(lock);
-        let barges = mutant::is(Mutant::SharedBargesPast) && acquire.mode == Mode::Shared;
         let is_free = !self.in_grace_period() && self.admits(occupancy, acquire.mode);
-        if is_free && (barges || !self.has_live_wait(lock)) {
+        let can_grant = is_free && !self.has_live_wait(lock);
+        mutant!(SharedBargesPast, can_grant = can_grant || is_free && acquire.mode == Mode::Shared);
+        if can_grant {
             self.consume(slot, acquire.mutation.request_id);
             while let Some(dead) = self.dead_hold(lock, occupancy) {
                 self.reap_hold(dead, out);

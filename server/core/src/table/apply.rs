@@ -1,7 +1,7 @@
 //! Dispatches log entries to the table's state transitions (`docs/SEMANTICS.md`).
 
 use lockstep_wire::entry::{Command, Silence};
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::{LogIndex, Nonce, RequestId, SessionId};
 
 use super::limits::LimitKind;
@@ -21,9 +21,7 @@ impl Table {
         self.advance(index);
         match command {
             Command::Noop => {
-                if mutant::is(Mutant::WindowLostAtFailover) {
-                    self.forget_windows();
-                }
+                mutant!(WindowLostAtFailover, { self.forget_windows() });
             }
             Command::OpenSession { client_id, ttl_ms, nonce } => {
                 out.push(self.open_session(client_id, *ttl_ms, *nonce));

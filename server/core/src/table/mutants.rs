@@ -1,4 +1,4 @@
-//! Deliberate bugs for the [`Mutant`](lockstep_wire::mutant::Mutant)s that need more than an inline `if`.
+//! Helpers for the longer [`Mutant`](lockstep_wire::mutant::Mutant)s.
 //!
 //! This code runs only if a mutant is selected, which is impossible in a normal build.
 
@@ -23,6 +23,12 @@ impl Table {
         let vacated = held.map(|hold| self.end_hold(hold, EndReason::Released, out));
         out.push(Outcome::Reply { session, request_id, response: Response::Done });
         self.promote_vacated(vacated, out);
+    }
+
+    /// Returns the hold that a repeated revoke wrongly ends.
+    pub(super) fn first_hold_if_live(&self, name: &str) -> Option<HoldSlot> {
+        let lock = &self.locks[*self.locks_by_name.get(name)?];
+        lock.holds.first().filter(|hold| self.is_live(self.holds[*hold].session))
     }
 
     /// Clears every session's retained results and highest request id.

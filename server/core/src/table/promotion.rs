@@ -4,7 +4,7 @@
 //! removed before the lock is granted again.
 
 use lockstep_wire::FencingToken;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
 
@@ -72,10 +72,8 @@ impl Table {
             (Occupancy::Vacant, _) => true,
             (Occupancy::Shared { holders, .. }, Mode::Shared) => holders < limit,
             (Occupancy::Shared { .. }, _) | (Occupancy::Counted { .. }, Mode::Shared) => false,
-            (Occupancy::Counted { holders, .. }, mode) if mutant::is(Mutant::HoldersPermitsIgnored) => {
-                holders < limit.min(u32::from(mode.permits()))
-            }
             (Occupancy::Counted { holders, permits }, mode) => {
+                mutant!(HoldersPermitsIgnored, permits = mode.permits());
                 holders < limit.min(u32::from(permits.min(mode.permits())))
             }
         }
@@ -84,7 +82,8 @@ impl Table {
     /// Finds an unreaped hold of an ended session. `occupancy` avoids the scan if there is none.
     pub(crate) fn dead_hold(&self, lock: LockSlot, occupancy: Occupancy) -> Option<HoldSlot> {
         let holds = &self.locks[lock].holds;
-        if holds.len() <= occupancy.holders() || mutant::is(Mutant::DeadHoldsLinger) {
+        mutant!(DeadHoldsLinger, { return None });
+        if holds.len() <= occupancy.holders() {
             return None;
         }
         holds.iter(&self.holds).find(|(_, hold)| !self.is_live(hold.session)).map(|(slot, _)| slot)
@@ -94,9 +93,7 @@ impl Table {
     #[expect(clippy::cast_possible_truncation, reason = "a bit index is below 64")]
     fn free_slot(&self, lock: LockSlot) -> u16 {
         let holds = &self.locks[lock].holds;
-        if mutant::is(Mutant::SlotByCount) {
-            return holds.len() as u16;
-        }
+        mutant!(SlotByCount, { return holds.len() as u16 });
         let free = (0..u16::MAX).step_by(64).find_map(|first| {
             let taken =
                 holds.iter(&self.holds).fold(0_u64, |taken, (_, hold)| match hold.slot.checked_sub(first) {
@@ -134,10 +131,11 @@ impl Table {
 
     /// Grants the lock. `occupancy` must admit the candidate, and dead holds must already be removed.
     pub(crate) fn grant(&mut self, candidate: Candidate, occupancy: Occupancy) -> Grant {
-        let token = match mutant::is(Mutant::TokenFromCounter) {
-            true => FencingToken(u64::from(self.locks[candidate.lock].holds.len()) + 1),
-            false => self.token(),
-        };
+        let token = self.token();
+        mutant!(
+            TokenFromCounter,
+            token = FencingToken(u64::from(self.locks[candidate.lock].holds.len()) + 1)
+        );
         let fence = match occupancy {
             Occupancy::Shared { fence, .. } => fence,
             Occupancy::Vacant | Occupancy::Counted { .. } => token,

@@ -5,7 +5,7 @@
 
 use lockstep_wire::SessionId;
 use lockstep_wire::limit::VIEW_ROWS_MAX;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::reply::EndReason;
 
 use super::outcome::{Outcome, Outcomes};
@@ -33,9 +33,7 @@ impl Table {
             }
             self.end_session(slot, reason);
             out.push(Outcome::SessionEnded { session, reason, released_total, released });
-            if mutant::is(Mutant::PromoteInsideRemovals) {
-                self.reap_slice(out);
-            }
+            mutant!(PromoteInsideRemovals, { self.reap_slice(out) });
         }
         self.reap_slice(out);
     }

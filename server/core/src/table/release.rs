@@ -2,7 +2,7 @@
 //!
 //! The entry that removes a hold or wait also promotes the waiters that become eligible.
 
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mutation;
 use lockstep_wire::{FencingToken, RequestId, SessionId};
@@ -39,10 +39,14 @@ impl Table {
         let fingerprint = release.fingerprint();
         let slot = match self.admit(release.mutation, Ok(()), fingerprint) {
             Ok(slot) => slot,
-            Err(Response::Done) if mutant::is(Mutant::ReleaseRunsTwice) => {
-                return self.release_again(&release, out);
+            Err(response) => {
+                mutant!(ReleaseRunsTwice, {
+                    if matches!(response, Response::Done) {
+                        return self.release_again(&release, out);
+                    }
+                });
+                return out.push(Outcome::Reply { session, request_id, response });
             }
-            Err(response) => return out.push(Outcome::Reply { session, request_id, response }),
         };
         self.consume(slot, request_id);
         let Some(hold) = self.find_hold(slot, &release) else {
@@ -73,10 +77,11 @@ impl Table {
                 let lock = self.end_wait(wait, FinalResult::Cancelled, out);
                 (Some(lock), self.complete(slot, request_id, fingerprint, FinalResult::Done))
             }
-            Some(ClaimState::Holding(_)) if mutant::is(Mutant::CancelForgetsGrant) => {
-                (None, self.complete(slot, request_id, fingerprint, FinalResult::Done))
-            }
             Some(ClaimState::Holding(hold)) => {
+                mutant!(CancelForgetsGrant, {
+                    let response = self.complete(slot, request_id, fingerprint, FinalResult::Done);
+                    return out.push(Outcome::Reply { session, request_id, response });
+                });
                 let lock = self.end_hold(hold, EndReason::Cancelled, out);
                 (Some(lock), self.complete(slot, request_id, fingerprint, FinalResult::Done))
             }
@@ -113,17 +118,11 @@ impl Table {
     ) {
         let claim = self.live_session(session).ok().and_then(|slot| self.sessions[slot].claim(acquire_id));
         let hold = match claim.map(|claim| claim.state) {
-            Some(ClaimState::Holding(hold)) => hold,
-            Some(ClaimState::Waiting(_)) | None if mutant::is(Mutant::RevokeEndsNext) => {
-                let lock = self.locks_by_name.get(name).map(|lock| &self.locks[*lock]);
-                let live = |slot: &HoldSlot| self.is_live(self.holds[*slot].session);
-                match lock.and_then(|lock| lock.holds.first()).filter(live) {
-                    Some(next) => next,
-                    None => return out.push(Outcome::HoldNotFound),
-                }
-            }
-            Some(ClaimState::Waiting(_)) | None => return out.push(Outcome::HoldNotFound),
+            Some(ClaimState::Holding(hold)) => Some(hold),
+            Some(ClaimState::Waiting(_)) | None => None,
         };
+        mutant!(RevokeEndsNext, hold = hold.or_else(|| self.first_hold_if_live(name)));
+        let Some(hold) = hold else { return out.push(Outcome::HoldNotFound) };
         if *self.locks[self.holds[hold].lock].name != *name {
             return out.push(Outcome::HoldNotFound);
         }

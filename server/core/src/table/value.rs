@@ -4,7 +4,7 @@
 
 use lockstep_wire::RequestId;
 use lockstep_wire::limit::REQUEST_WINDOW_MAX;
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::request::Mutation;
 
 use super::limits::LimitKind;
@@ -57,11 +57,11 @@ impl Table {
     }
 
     fn set_value(&mut self, slot: SessionSlot, acquire_id: RequestId, value: &[u8]) -> FinalResult {
-        match self.sessions[slot].claim(acquire_id).map(|claim| claim.state) {
-            Some(_) if mutant::is(Mutant::SetValueIgnored) => {}
-            Some(ClaimState::Waiting(wait)) => self.set_wait_value(wait, value),
-            Some(ClaimState::Holding(hold)) => self.set_hold_value(hold, value),
-            None => return FinalResult::StaleToken,
+        let Some(claim) = self.sessions[slot].claim(acquire_id) else { return FinalResult::StaleToken };
+        mutant!(SetValueIgnored, { return FinalResult::Done });
+        match claim.state {
+            ClaimState::Waiting(wait) => self.set_wait_value(wait, value),
+            ClaimState::Holding(hold) => self.set_hold_value(hold, value),
         }
         FinalResult::Done
     }

@@ -3,7 +3,7 @@
 //! A request id is consumed at most once.
 
 use lockstep_wire::limit::{REQUEST_ID_LIMIT, REQUEST_WINDOW_MAX};
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::{Acquire, Mutation};
 use lockstep_wire::{FencingToken, RequestId, SessionId};
@@ -105,17 +105,12 @@ impl Table {
             return Some(if original == fingerprint { response } else { Response::Invalid("request_id") });
         }
         if let Some(retained) = session.retained(id) {
-            if mutant::is(Mutant::ReplayIgnoresHold)
-                && let FinalResult::Lost { token, .. } = retained.result
-            {
-                return Some(Response::Granted(Grant {
-                    token,
-                    fence: token,
-                    slot: 0,
-                    hold_left_ms: 0,
-                    holders: 1,
-                }));
-            }
+            mutant!(ReplayIgnoresHold, {
+                if let FinalResult::Lost { token, .. } = retained.result {
+                    let grant = Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1 };
+                    return Some(Response::Granted(grant));
+                }
+            });
             let is_same = retained.fingerprint == fingerprint;
             return Some(if is_same { retained.result.response() } else { Response::Invalid("request_id") });
         }

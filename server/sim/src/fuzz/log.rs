@@ -9,8 +9,9 @@
 
 use lockstep_wal::disk::{FileName, ShardId, Storage, StorageRead};
 use lockstep_wal::layout::{BLOCK_BYTES, SEGMENT_BYTES_MIN};
-use lockstep_wal::memory::{MemoryDisk, Rng};
+use lockstep_wal::memory::MemoryDisk;
 use lockstep_wal::{Log, RecordKind, Superblock, format, lock_directory};
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, ClusterId, Incarnation, LogIndex, NodeId, Term};
 
 use crate::random::RngStream;

@@ -7,8 +7,9 @@
 //! indistinguishable from a torn write (guarantee 8).
 
 use lockstep_wal::disk::{DiskError, FileName, SegmentSequence, ShardId, Storage, StorageRead};
-use lockstep_wal::memory::{Corruption, FaultRates, MemoryDisk, Rng};
+use lockstep_wal::memory::{Corruption, FaultRates, MemoryDisk};
 use lockstep_wal::{Failure, RecoveryError, SnapshotFileError, Superblock, format};
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, Incarnation};
 
 use super::plan::Plan;

@@ -5,9 +5,10 @@
 
 use lockstep_core::table::{Limits, Table, TableLoader};
 use lockstep_wal::disk::ShardId;
-use lockstep_wal::memory::{MemoryDisk, Rng};
+use lockstep_wal::memory::MemoryDisk;
 use lockstep_wal::{Log, RecordKind, load_snapshot, lock_directory};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, Epoch, LogIndex, SnapshotId};
 
 use super::World;

@@ -9,6 +9,7 @@ use std::fmt::Write;
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::peer::{Heartbeat, PeerMessage};
+use lockstep_wire::rng::Rng;
 use lockstep_wire::{BootstrapId, CellId, Incarnation, LogIndex, NodeId, RoundId, Term};
 
 use super::super::{Raft, RaftConfig, RaftEvent, Restored, Urgency};
@@ -21,26 +22,6 @@ pub(super) const HEARTBEAT: Span = Span::from_ms(50);
 pub(super) const ELECTION_MIN: Span = Span::from_ms(500);
 pub(super) const ELECTION_MAX: Span = Span::from_ms(1_000);
 const LATENCY: Span = Span(200_000);
-
-/// A xorshift generator.
-pub(super) struct Rng(u64);
-
-impl Rng {
-    pub(super) fn new(seed: u64) -> Rng {
-        Rng(seed.wrapping_mul(0x2545_f491_4f6c_dd1d) | 1)
-    }
-
-    pub(super) fn below(&mut self, limit: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) % limit
-    }
-
-    pub(super) fn is_percent(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
 
 /// Per-message fault probabilities, in percent.
 #[derive(Clone, Copy, Default)]
@@ -644,13 +625,13 @@ impl Cluster {
         if drop + duplicate + delay == 0 {
             return vec![LATENCY];
         }
-        if self.rng.is_percent(drop) {
+        if self.rng.percent(drop) {
             return Vec::new();
         }
-        let copies = if self.rng.is_percent(duplicate) { 2 } else { 1 };
+        let copies = if self.rng.percent(duplicate) { 2 } else { 1 };
         (0..copies)
             .map(|_| {
-                let slow = if self.rng.is_percent(delay) { 40_000_000 } else { 1_000_000 };
+                let slow = if self.rng.percent(delay) { 40_000_000 } else { 1_000_000 };
                 Span(LATENCY.0 + self.rng.below(slow))
             })
             .collect()

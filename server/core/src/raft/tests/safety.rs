@@ -65,7 +65,7 @@ fn run(count: u16, seed: u64) -> Cluster {
         delay: percent(&mut cluster),
     };
     for member in 0..usize::from(count) {
-        let slow = if cluster.rng.is_percent(20) { 50_000_000 } else { 500_000 };
+        let slow = if cluster.rng.percent(20) { 50_000_000 } else { 500_000 };
         cluster.members[member].disk_delay = Span(50_000 + cluster.rng.below(slow));
     }
     for step in 0..120 {
@@ -74,13 +74,13 @@ fn run(count: u16, seed: u64) -> Cluster {
             if cluster.is_paused(node) {
                 continue;
             }
-            if cluster.rng.is_percent(70) {
+            if cluster.rng.percent(70) {
                 let mut payload = format!("{seed}.{step}.{node}").into_bytes();
                 payload.resize(if has_small_cache { 9_000 } else { payload.len() }, b' ');
                 cluster.propose(node, &payload);
             }
-            if cluster.rng.is_percent(40) {
-                let urgency = if cluster.rng.is_percent(50) { Urgency::Now } else { Urgency::Paced };
+            if cluster.rng.percent(40) {
+                let urgency = if cluster.rng.percent(50) { Urgency::Now } else { Urgency::Paced };
                 cluster.request_round(node, urgency);
             }
         }

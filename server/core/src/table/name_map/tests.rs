@@ -1,27 +1,19 @@
 use std::collections::BTreeMap;
 
+use lockstep_wire::rng::Rng;
+
 use super::*;
 
-/// A deterministic linear congruential generator.
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % end
-    }
-
-    /// Generates names with long, short or no common prefixes, names that are prefixes of each other, and
-    /// names with equal heads.
-    fn name(&mut self) -> String {
-        let number = self.below(3_000);
-        match self.below(5) {
-            0 => format!("/ls/jobs/{number}"),
-            1 => format!("/ls/jobs/a-rather-long-way-before-names-differ/{number:08}"),
-            2 => format!("/ls/ж{}/{number}", "ы".repeat(usize::try_from(number % 7).unwrap())),
-            3 => "/ls/same/same/same".chars().take(usize::try_from(number % 19).unwrap()).collect(),
-            _ => format!("/ls/{}", "x\0".repeat(usize::try_from(number % 12).unwrap())),
-        }
+/// Generates names with long, short or no common prefixes, names that are prefixes of each other, and
+/// names with equal heads.
+fn random_name(rng: &mut Rng) -> String {
+    let number = rng.below(3_000);
+    match rng.below(5) {
+        0 => format!("/ls/jobs/{number}"),
+        1 => format!("/ls/jobs/a-rather-long-way-before-names-differ/{number:08}"),
+        2 => format!("/ls/ж{}/{number}", "ы".repeat(usize::try_from(number % 7).unwrap())),
+        3 => "/ls/same/same/same".chars().take(usize::try_from(number % 19).unwrap()).collect(),
+        _ => format!("/ls/{}", "x\0".repeat(usize::try_from(number % 12).unwrap())),
     }
 }
 
@@ -63,9 +55,9 @@ fn depth<V>(node: &Node<V>, is_root: bool) -> usize {
 
 #[test]
 fn random_operations_match_btree_map() {
-    let (mut names, mut expected, mut rng) = (NameMap::new(), BTreeMap::new(), Rng(1));
+    let (mut names, mut expected, mut rng) = (NameMap::new(), BTreeMap::new(), Rng::new(1));
     for round in 0..60_000_u64 {
-        let name = rng.name();
+        let name = random_name(&mut rng);
         // The map grows, shrinks to empty, and grows again.
         let is_growing = round % 30_000 < 14_000;
         if rng.below(8) < if is_growing { 6 } else { 1 } {
@@ -80,7 +72,7 @@ fn random_operations_match_btree_map() {
             assert_eq!(names.first().map(|(name, value)| (name.to_owned(), *value)), first);
             assert_eq!(names.remove_first(), first.map(|(_, value)| value));
         }
-        let name = rng.name();
+        let name = random_name(&mut rng);
         assert_eq!(names.get(&name), expected.get(&name), "{name:?}");
         if round % 64 == 0 {
             let from = expected.range(name.clone()..).map(|(name, value)| (name.as_str(), value));

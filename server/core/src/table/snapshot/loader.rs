@@ -11,7 +11,7 @@ mod items;
 mod locks;
 mod sessions;
 
-use lockstep_wire::mutant::{self, Mutant};
+use lockstep_wire::mutant;
 use lockstep_wire::{Epoch, LogIndex};
 
 pub use self::locks::LockLoader;
@@ -74,9 +74,7 @@ impl TableLoader {
             let (table, recorded) = loader.locks.finish()?;
             table.take_sessions(loader.sessions.finish()?);
             let loaded = table.digest();
-            if mutant::is(Mutant::WindowLostInSnapshot) {
-                table.forget_windows();
-            }
+            mutant!(WindowLostInSnapshot, { table.forget_windows() });
             if recorded != loaded {
                 return Err(SnapshotError::DigestMismatch { recorded, loaded });
             }
