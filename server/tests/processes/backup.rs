@@ -190,7 +190,7 @@ fn backup_under_load_restores_above_every_token() {
 
     // The file is valid, matches the report, and is only overwritten with `--force`.
     let shown = json(&[&"snapshot", &"inspect", &"--json", &path]);
-    for field in ["cell", "index", "term", "bytes", "pieces", "epoch", "digest", "sessions", "locks", "holds"]
+    for field in ["cell", "index", "term", "bytes", "chunks", "epoch", "digest", "sessions", "locks", "holds"]
     {
         assert_eq!(shown["snapshots"][0][field], saved[field], "{field}");
     }
@@ -199,13 +199,13 @@ fn backup_under_load_restores_above_every_token() {
         format!("ok: 1 snapshot, {} bytes\n", number(&saved["bytes"]))
     );
     let (code, _, stderr) = run_cli(&[&"snapshot", &"save", &"--endpoints", &from, &path]);
-    assert!(code == FAILED && stderr.contains("is there already"), "{stderr}");
+    assert!(code == FAILED && stderr.contains("already exists"), "{stderr}");
     let again = json(&[&"snapshot", &"save", &"--json", &"--force", &"--endpoints", &from, &path]);
     let again = &again["snapshots"][0];
     let link = format!("{path}.link");
     std::os::unix::fs::symlink("/dev/zero", &link).expect("a link can be made");
     let (code, _, stderr) = run_cli(&[&"snapshot", &"save", &"--force", &"--endpoints", &from, &link]);
-    assert!(code == FAILED && stderr.contains("is no regular file"), "{stderr}");
+    assert!(code == FAILED && stderr.contains("not a regular file"), "{stderr}");
     assert!(number(&again["index"]) > number(&saved["index"]));
 
     // These grants are not in the backup.
@@ -224,13 +224,13 @@ fn backup_under_load_restores_above_every_token() {
     for at in 0..3 {
         let report = restore(&new, at, &file, &[&"--above-token", &old.token_max]);
         let cell = &report["cells"][0];
-        assert_eq!((&report["epoch"], &cell["epoch_before"]), (&1.into(), &0.into()));
-        assert_eq!((&cell["index"], &cell["void_sessions"]), (&again["index"], &again["sessions"]));
+        assert_eq!((&report["epoch"], &cell["previous_epoch"]), (&1.into(), &0.into()));
+        assert_eq!((&cell["index"], &cell["discarded_sessions"]), (&again["index"], &again["sessions"]));
         assert_eq!(number(&cell["first_token"]), (1 << 48) + number(&again["index"]) + 1);
-        assert_eq!(report["was_done_before"], false);
+        assert_eq!(report["already_restored"], false);
         // Restoring is idempotent.
         let before = contents(&new.nodes[at].data);
-        assert_eq!(restore(&new, at, &file, &[&"--epoch", &1])["was_done_before"], true);
+        assert_eq!(restore(&new, at, &file, &[&"--epoch", &1])["already_restored"], true);
         assert!(contents(&new.nodes[at].data) == before);
     }
     new.start_all();
@@ -274,7 +274,7 @@ fn restore_from_surviving_node_stays_above_acknowledged_tokens() {
     let before = contents(&data);
     let inside = data.join("left.backup");
     let (code, _, stderr) = run_cli(&[&"snapshot", &"save", &"--data", &from, &inside.display()]);
-    assert!(code == FAILED && stderr.contains("nothing is written into a data directory"), "{stderr}");
+    assert!(code == FAILED && stderr.contains("cannot save a backup inside the data directory"), "{stderr}");
     let saved = json(&[&"snapshot", &"save", &"--json", &"--data", &from, &path]);
     let saved = &saved["snapshots"][0];
     assert!(number(&saved["index"]) >= durable.applied, "{saved}, applied before: {durable:?}");
@@ -282,9 +282,9 @@ fn restore_from_surviving_node_stays_above_acknowledged_tokens() {
     assert!(contents(&data) == before, "the directory was changed");
     let (code, _, stderr) =
         run_cli(&[&"snapshot", &"save", &"--data", &from, &"--cell", &5, &path, &"--force"]);
-    assert!(code == FAILED && stderr.contains("there is nothing of cell 5"), "{stderr}");
+    assert!(code == FAILED && stderr.contains("no data for cell 5"), "{stderr}");
     let (code, _, stderr) = run_cli(&[&"restore", &"--data", &from, &"--epoch", &1, &path]);
-    assert!(code == FAILED && stderr.contains("there is data of a cluster here already"), "{stderr}");
+    assert!(code == FAILED && stderr.contains("already contains cluster data"), "{stderr}");
     assert!(contents(&data) == before, "the directory was changed");
 
     let mut new = Cluster::format(3, SINGLE_CELL, "");
@@ -313,7 +313,7 @@ fn inconsistently_restored_members_do_not_bootstrap() {
         new.start_all();
         wait_until("the odd one is named", WAIT_TIMEOUT, || {
             let stderr = new.process(0).stderr();
-            stderr.contains("node 3 begins with another state").then_some(())
+            stderr.contains("node 3 has a different initial state").then_some(())
         });
         let deadline = Instant::now() + Duration::from_secs(2);
         while Instant::now() < deadline {
@@ -363,7 +363,7 @@ fn each_cell_is_restored_from_its_newest_backup() {
         let new = Cluster::format(1, layout(4, 2), "");
         let report = restore_all(&new, 0, &files, &[&"--epoch", &1]);
         for (cell, old) in old.iter().enumerate() {
-            assert_eq!(report["cells"][cell]["void_holds"], old.holds.len(), "cell {cell}: {report}");
+            assert_eq!(report["cells"][cell]["discarded_holds"], old.holds.len(), "cell {cell}: {report}");
         }
     }
 
@@ -379,7 +379,7 @@ fn each_cell_is_restored_from_its_newest_backup() {
     let smaller = Cluster::format(1, layout(2, 2), "");
     let (data, path) = (smaller.nodes[0].data.display(), early.display());
     let (code, _, stderr) = run_cli(&[&"restore", &"--data", &data, &"--epoch", &1, &path]);
-    assert!(code == FAILED && stderr.contains("formatted with --cells 2, and the cluster has 4"), "{stderr}");
+    assert!(code == FAILED && stderr.contains("formatted with --cells 2, but the backup has 4"), "{stderr}");
 }
 
 #[test]
@@ -398,7 +398,7 @@ fn invalid_restore_is_rejected_without_changes() {
         assert_eq!((found, stdout.as_str()), (code, ""), "{stderr}");
         assert!(stderr.contains(expected), "{stderr}");
     };
-    assert_rejected(&[&"--data", &data, &path], Some(2), "nothing was changed yet");
+    assert_rejected(&[&"--data", &data, &path], Some(2), "nothing was changed: restore needs an epoch");
     let (_, _, proposed) = run_cli(&[&"restore", &"--data", &data, &path]);
     let command = format!("lockstep restore --data {data} --epoch ");
     assert!(proposed.lines().any(|line| line.trim().starts_with(&command)), "{proposed}");
@@ -408,27 +408,31 @@ fn invalid_restore_is_rejected_without_changes() {
         "cannot be used with",
     );
     assert_rejected(&[&"--data", &data, &"--epoch", &0, &path], Some(2), "0 is not in 1..32768");
-    assert_rejected(&[&"--data", &data, &"--above-token", &u64::MAX, &path], FAILED, "no epoch is above");
+    assert_rejected(
+        &[&"--data", &data, &"--above-token", &u64::MAX, &path],
+        FAILED,
+        "no higher epoch exists",
+    );
     assert_rejected(
         &[&"--data", &data, &"--above-token", &(u64::MAX >> 1), &path],
         FAILED,
-        "no epoch is above",
+        "no higher epoch exists",
     );
     let used = cluster.nodes[0].data.display();
     assert_rejected(&[&"--data", &used, &"--epoch", &1, &path], FAILED, "in use by another process");
     let nowhere = new.directory.path().join("nowhere");
-    assert_rejected(&[&"--data", &nowhere.display(), &"--epoch", &1, &path], FAILED, "no such directory");
+    assert_rejected(
+        &[&"--data", &nowhere.display(), &"--epoch", &1, &path],
+        FAILED,
+        "directory does not exist",
+    );
     let elsewhere = new.directory.path().display();
     assert_rejected(&[&"--data", &elsewhere, &"--epoch", &1, &path], FAILED, "not formatted");
     let config = new.nodes[0].config.display();
-    assert_rejected(&[&"--data", &data, &"--epoch", &1, &config], DAMAGED, "does not begin as a backup does");
+    assert_rejected(&[&"--data", &data, &"--epoch", &1, &config], DAMAGED, "not a backup file");
     assert_rejected(&[&"--data", &data, &"--epoch", &1, &nowhere.display()], FAILED, "No such file");
     flip_bit(&file, 100);
-    assert_rejected(
-        &[&"--data", &data, &"--epoch", &1, &path],
-        DAMAGED,
-        "its first 4096 bytes, which say what is in it",
-    );
+    assert_rejected(&[&"--data", &data, &"--epoch", &1, &path], DAMAGED, "backup header (first 4096 bytes)");
     flip_bit(&file, 100);
     flip_bit(&file, 4_196);
     let damaged = format!("lockstep: {path} (cell 0) is damaged at offset 0");
@@ -443,7 +447,7 @@ fn invalid_restore_is_rejected_without_changes() {
     let nowhere = nowhere.join("x");
     let (code, _, stderr) =
         run_cli(&[&"snapshot", &"save", &"--endpoints", &endpoints(&cluster), &nowhere.display()]);
-    let expected = format!("{}: there is no such directory; nothing was saved", nowhere.display());
+    let expected = format!("{}: parent directory does not exist; nothing was saved", nowhere.display());
     assert!(code == FAILED && stderr.contains(&expected) && !stderr.contains("partial"), "{stderr}");
 
     cluster.kill(0);

@@ -28,7 +28,7 @@ fn serve_check_reports_startup_errors_without_serving() {
     let text = spec.config.display().to_string();
     let (status, stdout, stderr) = run(["serve", "--check", "--config", &text]);
     assert!(status.success(), "{stderr}");
-    assert!(stdout.starts_with("node 1 can be started"), "{stdout}");
+    assert!(stdout.starts_with("node 1 is ready to start"), "{stdout}");
     assert!(TcpStream::connect(spec.client).is_err(), "--check must not listen");
 
     let port = TcpListener::bind(spec.peer).expect("the check has left the port");
@@ -39,8 +39,8 @@ fn serve_check_reports_startup_errors_without_serving() {
     let other = cluster.nodes[1].data.display().to_string();
     for (from, to, expected) in [
         ("node = 1", "node = 9", "`node`"),
-        (&*spec.data.display().to_string(), &*other, "the directory belongs to node 2"),
-        (&*spec.data.display().to_string(), "/nowhere/at/all", "there is no such directory"),
+        (&*spec.data.display().to_string(), &*other, "directory belongs to node 2"),
+        (&*spec.data.display().to_string(), "/nowhere/at/all", "directory does not exist"),
     ] {
         std::fs::write(&bad, good.replacen(from, to, 1)).expect("a file can be written");
         assert_check_and_start_fail(&bad, expected);
@@ -59,12 +59,12 @@ fn check_host_passes_and_leaves_no_files() {
     let json: Value = serde_json::from_str(&stdout).expect("JSON");
     let observations = json["observations"].as_array().expect("a list");
     for subject in
-        ["io_uring", "locked memory", "open files", "direct durable writes", "durable write latency"]
+        ["io_uring", "locked memory", "open file limit", "direct durable writes", "durable write latency"]
     {
         let observation = observations.iter().find(|observation| observation["subject"] == subject);
         let observation = observation.unwrap_or_else(|| panic!("{subject} was not checked"));
-        assert_eq!(observation["standing"], "fine", "{observation}");
-        assert!(!observation["why"].as_str().expect("text").is_empty());
+        assert_eq!(observation["status"], "ok", "{observation}");
+        assert!(!observation["rationale"].as_str().expect("text").is_empty());
     }
     let figures = &json["figures"];
     assert!(figures["cores"].as_u64().is_some_and(|cores| cores > 0), "{figures}");
@@ -79,5 +79,5 @@ fn check_host_reports_problem_and_fix() {
     assert_eq!(status.code(), Some(1));
     assert!(stdout.contains("direct durable writes [MISSING]"), "{stdout}");
     assert!(stdout.contains("/does/not/exist") && stdout.contains("create it"), "{stdout}");
-    assert!(stdout.ends_with("no node will start here: see what is MISSING\n"), "{stdout}");
+    assert!(stdout.ends_with("a node cannot start on this host: fix the items marked MISSING\n"), "{stdout}");
 }

@@ -326,7 +326,7 @@ fn lock_is_held_until_all_descendants_exit() {
     let mut holder =
         spawn_cli(&endpoints, &["lock", NAME, "--", "sh", "-c", &format!("({helper}) & exit 5")]);
     wait_until("the background process is reported", WAIT_TIMEOUT, || {
-        holder.stderr().contains("the lock is kept for sh (process").then_some(())
+        holder.stderr().contains("holding the lock for sh (process").then_some(())
     });
     let (code, ..) = run_cli(&endpoints, &["lock", NAME, "--try", "--", "true"]);
     assert_eq!(code, NOT_ACQUIRED);
@@ -389,7 +389,7 @@ fn locks_and_sessions_can_be_listed_and_revoked() {
     let (code, stdout, _) = run_cli(&endpoints, &[&revoke[..], &["--session", "0:1"]].concat());
     assert!(code == Some(1) && stdout.contains("not held") && stdout.contains("by session 0:1"), "{stdout}");
     let (code, stdout, stderr) = run_cli(&endpoints, &revoke);
-    assert!(code == Some(0) && stdout.contains("does not hold"), "{stdout}{stderr}");
+    assert!(code == Some(0) && stdout.contains(&format!("revoked {NAME} from")), "{stdout}{stderr}");
     let (code, stdout, _) = run_cli(&endpoints, &revoke);
     assert!(code == Some(1) && stdout.contains("nothing changed"), "{stdout}");
     assert_eq!(holder.wait(WAIT_TIMEOUT).expect("the process exits").code(), LOST, "{}", holder.stderr());
@@ -402,7 +402,7 @@ fn locks_and_sessions_can_be_listed_and_revoked() {
     let (code, stdout, _) = run_cli(&endpoints, &["sessions", "end", next]);
     assert!(code == Some(0) && stdout.contains(NAME), "{stdout}");
     assert_eq!(waiter.wait(WAIT_TIMEOUT).expect("the process exits").code(), LOST, "{}", waiter.stderr());
-    assert!(run_cli(&endpoints, &["sessions", "end", next]).1.contains("there is no session"));
+    assert!(run_cli(&endpoints, &["sessions", "end", next]).1.contains("not found"));
     assert_eq!(listed().len(), 0);
 }
 
@@ -454,7 +454,9 @@ fn lock_reports_cell_not_bootstrapped() {
         let arguments = ["lock", NAME, "--timeout", "1s", "--", "true"];
         let (code, stdout, stderr) = run_cli(&cluster.endpoints()[..1], &arguments);
         assert_eq!((code, stdout.as_str()), (Some(69), ""), "{stderr}");
-        stderr.contains("cell 0: whoever answers knows nothing of it; start the other members").then_some(())
+        stderr
+            .contains("cell 0: no responding node has state for this cell; start the other members")
+            .then_some(())
     });
 }
 

@@ -87,7 +87,7 @@ fn bit_flip_fails_startup_with_location_and_no_truncation() {
         let stderr = process.stderr();
         assert!(!status.success(), "the node started with a corrupt WAL: {stderr}");
         let name = file.file_name().and_then(|name| name.to_str()).expect("a name");
-        for part in [name, &format!("offset {batch}"), "cell 0 index ", "mend the disk"] {
+        for part in [name, &format!("offset {batch}"), "cell 0 index ", "repair the disk"] {
             assert!(stderr.contains(part), "`{part}` is not in: {stderr}");
         }
         assert!(contents(&data) == before, "the failed command changed the directory");
@@ -113,7 +113,7 @@ fn corrupt_superblock_copy_is_reported_with_repair_command() {
         let line = stderr.lines().find(|line| line.contains(&superblock.display().to_string()));
         let line = line.unwrap_or_else(|| panic!("nothing about the superblock in: {stderr}"));
         assert!(line.contains("WARN") && line.contains(&format!("at offset {offset})")), "{line}");
-        let (_, command) = line.split_once("over it: ").expect("it says what to do");
+        let (_, command) = line.split_once("repair it with: ").expect("it says what to do");
         let repaired = Command::new("sh").args(["-c", command]).stderr(Stdio::null()).status();
         assert!(repaired.expect("a shell runs").success(), "{command}");
         assert!(

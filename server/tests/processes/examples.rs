@@ -17,9 +17,9 @@ fn client_examples_run() {
     let examples = Path::new(PROGRAM).with_file_name("examples");
     for (name, expected) in [
         ("worker", "job 3: UPDATE jobs"),
-        ("transfer", "10 from /ls/bank/anna to /ls/bank/ben, under the fences"),
+        ("transfer", "10 from /ls/bank/anna to /ls/bank/ben with fences"),
         ("scheduler", "send jobs to 10.0.0.1:80"),
-        ("encoders", "on encoder 2, under the fence"),
+        ("encoders", "on encoder 2 with fence"),
         ("import", "200 lines imported"),
     ] {
         let mut command = Command::new(examples.join(name));

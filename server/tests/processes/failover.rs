@@ -90,18 +90,19 @@ fn transfer_leader_fails_no_call() {
         let (from, to) = (cluster.leader(CELL), (cluster.leader(CELL) + 1) % 3);
         let (code, stdout, stderr) = transfer(&cluster, &["--to", &(to + 1).to_string()]);
         assert_eq!(code, Some(0), "{stdout}{stderr}");
-        assert!(stdout.starts_with(&format!("cell 0: node {} leads in term ", to + 1)), "{stdout}");
-        assert!(stdout.ends_with(&format!(", in place of node {}\n", from + 1)), "{stdout}");
+        let expected =
+            format!("cell 0: leadership transferred from node {} to node {} (term ", from + 1, to + 1);
+        assert!(stdout.starts_with(&expected), "{stdout}");
         assert_eq!(cluster.leader(CELL), to);
     }
     let from = cluster.leader(CELL);
     let stdout = cluster.process(from).stderr();
     assert!(
-        stdout.contains("INFO not leading any more, as planned") && !stdout.contains("WARN not leading"),
+        stdout.contains("INFO stepped down as planned") && !stdout.contains("WARN lost leadership"),
         "{stdout}"
     );
     let (code, stdout, _) = transfer(&cluster, &["--to", &(from + 1).to_string()]);
-    assert_eq!((code, stdout.contains("leads already")), (Some(0), true), "{stdout}");
+    assert_eq!((code, stdout.contains("is already the leader")), (Some(0), true), "{stdout}");
     let (code, stdout, stderr) = transfer(&cluster, &["--json"]);
     assert_eq!(code, Some(0), "{stderr}");
     let json: serde_json::Value = serde_json::from_str(&stdout).expect("JSON");
@@ -118,21 +119,22 @@ fn transfer_leader_fails_no_call() {
     // It must not delay leader discovery either.
     let (code, stdout, stderr) =
         transfer(&cluster, &["--to", &(leader_index + 1).to_string(), "--timeout", "1s"]);
-    assert_eq!((code, stdout.contains("leads already")), (Some(0), true), "{stdout}{stderr}");
+    assert_eq!((code, stdout.contains("is already the leader")), (Some(0), true), "{stdout}{stderr}");
     load.await_successes(100);
     let row = format!("  node {} ", frozen + 1);
     wait_until("the frozen node is reported as unreachable", WAIT_TIMEOUT, || {
         let (_, out, _) = members(&cluster, &[]);
-        out.lines().any(|line| line.starts_with(&row) && line.ends_with("  not heard")).then_some(())
+        out.lines().any(|line| line.starts_with(&row) && line.ends_with("  unreachable")).then_some(())
     });
     let (code, _, stderr) = transfer(&cluster, &["--to", &(frozen + 1).to_string()]);
-    let expected = format!("node {} is not heard by node {}; start it first", frozen + 1, leader_index + 1);
+    let expected =
+        format!("node {} is unreachable from node {}; start it first", frozen + 1, leader_index + 1);
     assert_eq!((code, stderr.contains(&expected)), (Some(70), true), "{stderr}");
     cluster.process(frozen).signal(Signal::CONT);
     let (code, _, stderr) = transfer(&cluster, &["--to", "9"]);
-    assert_eq!((code, stderr.contains("no member of this cell")), (Some(70), true), "{stderr}");
+    assert_eq!((code, stderr.contains("not a member of this cell")), (Some(70), true), "{stderr}");
     let (code, _, stderr) = transfer(&cluster, &["--cell", "9"]);
-    assert_eq!((code, stderr.contains("there is no cell 9")), (Some(2), true), "{stderr}");
+    assert_eq!((code, stderr.contains("cell 9 does not exist")), (Some(2), true), "{stderr}");
     load.verify_kept();
     load.finish();
     cluster.assert_converged(CELL);
@@ -169,5 +171,5 @@ fn admin_commands_wait_for_a_leader() {
     assert_eq!(status.code(), Some(0), "{stdout}{stderr}");
     // The transfer may still fail, because the new leader may have no eligible target yet.
     let (_, stdout, stderr) = moving.join().expect("it was run");
-    assert!(!stderr.contains("nobody who was asked leads it"), "{stdout}{stderr}");
+    assert!(!stderr.contains("no leader found"), "{stdout}{stderr}");
 }

@@ -35,7 +35,7 @@ fn health_reports_state_by_exit_code_within_timeout() {
     let (code, stdout) = health(&endpoint, &[]);
     assert_eq!(code, Some(2), "{stdout}");
     assert!(
-        stdout.starts_with(&format!("not granting: no answer\nno member answers at {endpoint}")),
+        stdout.starts_with(&format!("unavailable: no response\nno response from {endpoint}")),
         "{stdout}"
     );
 
@@ -44,23 +44,24 @@ fn health_reports_state_by_exit_code_within_timeout() {
     wait_until("every cell is reported as not bootstrapped", WAIT_TIMEOUT, || {
         let (code, stdout) = health(&endpoint, &[]);
         assert_eq!(code, Some(2), "{stdout}");
-        stdout.starts_with("not granting: 10 of 10 cells; unborn").then_some(())
+        stdout.starts_with("unavailable: 10 of 10 cells; not bootstrapped").then_some(())
     });
 
     cluster.start_all();
     wait_until("all is fine", WAIT_TIMEOUT, || {
         let (code, stdout) = health(&endpoint, &[]);
-        (code == Some(0)).then(|| assert_eq!(stdout, "fine: all 10 cells grant\n"))
+        (code == Some(0)).then(|| assert_eq!(stdout, "healthy: all 10 cells available\n"))
     });
 
     let victim = cluster.nodes[1].client;
     cluster.kill(1);
-    let expected = format!("cells 0 to 9: node 2 does not answer at {victim}, nor does the leader hear it\n");
+    let expected =
+        format!("cells 0 to 9: node 2 is not responding at {victim} and is unreachable from the leader\n");
     wait_until("the dead member is reported", WAIT_TIMEOUT, || {
         let (code, stdout) = health(&endpoint, &[]);
         (code == Some(1) && stdout.contains(&expected)).then(|| {
             assert!(
-                stdout.starts_with("degraded: all 10 cells grant; none to spare, member silent\n"),
+                stdout.starts_with("degraded: all 10 cells available; quorum at risk, member unreachable\n"),
                 "{stdout}"
             );
         })
@@ -74,7 +75,7 @@ fn health_reports_state_by_exit_code_within_timeout() {
     });
     cluster.process(2).signal(Signal::CONT);
     let json: Value = serde_json::from_str(&stdout).expect("JSON");
-    assert_eq!(json["verdict"], "not granting", "{stdout}");
+    assert_eq!(json["state"], "unavailable", "{stdout}");
 }
 
 #[test]
@@ -91,7 +92,7 @@ fn usage_error_and_outage_have_different_exit_codes() {
     assert_eq!(code(&["health", "--endpoints", &endpoint]), Some(0));
     let (status, stdout, stderr) = run(["health", "--endpoints", &endpoint, "--cell", "1"]);
     assert_eq!((status.code(), stdout.as_str()), (Some(3), ""), "{stderr}");
-    assert!(stderr.contains("there is no cell 1"), "{stderr}");
+    assert!(stderr.contains("cell 1 does not exist"), "{stderr}");
     cluster.kill(0);
 }
 
@@ -124,7 +125,7 @@ fn http_probes_and_metrics_are_served() {
     let (code, response) = wait_until("the port is open", WAIT_TIMEOUT, || {
         TcpStream::connect(http).is_ok().then(|| http_get(http, "/readyz"))
     });
-    assert!(code == 503 && response.contains("cell 3 has no leader"), "{response}");
+    assert!(code == 503 && response.contains("cell 3 has no known leader"), "{response}");
     let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(http).expect("connect failed")).collect();
     let start = std::time::Instant::now();
     assert_eq!(http_get(http, "/livez").0, 200, "live even without a leader");
@@ -140,8 +141,8 @@ fn http_probes_and_metrics_are_served() {
     assert_eq!(code, 200);
     for sample in [
         "lockstep_raft_has_leader{cell=\"3\"} 1",
-        "lockstep_shard_turn_duration_seconds_count{shard=\"1\"} ",
-        "lockstep_log_write_duration_seconds_bucket{le=\"+Inf\",shard=\"0\"} ",
+        "lockstep_shard_iteration_duration_seconds_count{shard=\"1\"} ",
+        "lockstep_wal_write_duration_seconds_bucket{le=\"+Inf\",shard=\"0\"} ",
         "process_open_fds ",
     ] {
         assert!(metrics.contains(sample), "{sample} is missing in:\n{metrics}");

@@ -147,7 +147,7 @@ fn leader_status(cluster: &Cluster, leader: usize) -> NodeStatus {
 }
 
 fn bad_lines(stderr: &str) -> usize {
-    stderr.lines().filter(|line| line.contains("does not speak this protocol")).count()
+    stderr.lines().filter(|line| line.contains("closed connection: protocol error")).count()
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn idle_connections_use_little_memory_and_block_no_client() {
     assert!(grown < 16 * 1024, "{count} silent connections cost {grown} KiB");
     assert_eq!(leader_status(&cluster, leader), before);
     let stderr = cluster.process(leader).stderr();
-    let lines = stderr.lines().filter(|line| line.contains("said no Hello")).count();
+    let lines = stderr.lines().filter(|line| line.contains("timed out waiting for Hello")).count();
     assert!((1..=20).contains(&lines), "{lines} lines:\n{stderr}");
 }
 
@@ -273,7 +273,7 @@ fn client_connections_cannot_lock_out_peers() {
             .filter(|connection| usize::from(connection.leader.0) == leader_index + 1)
     });
     let stderr = cluster.process(leader_index).stderr();
-    let lines = stderr.lines().filter(|line| line.contains("there are too many")).count();
+    let lines = stderr.lines().filter(|line| line.contains("too many connections")).count();
     assert!((1..=20).contains(&lines), "{lines} lines:\n{stderr}");
     // Freed capacity is reused.
     drop(clients);

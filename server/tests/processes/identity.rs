@@ -45,7 +45,7 @@ fn stray_node_with_member_id_does_not_disturb_member() {
     std::fs::write(&stray.config, config(&stray, &specs, "")).expect("a file can be written");
     let stray_process = Process::start(["serve", "--config", &stray.config.display().to_string()]);
     wait_until("the stray node is rejected", WAIT_TIMEOUT, || {
-        stray_process.stderr().contains("another directory than").then_some(())
+        stray_process.stderr().contains("a different data directory than").then_some(())
     });
     // After a restart, the links still go to the listed member.
     cluster.kill(healthy);
@@ -87,7 +87,7 @@ fn duplicate_node_is_reported() {
     std::fs::write(&copy.config, config(&copy, &specs, "")).expect("a file can be written");
     cluster.start_node(healthy);
     let _copied = Process::start(["serve", "--config", &copy.config.display().to_string()]);
-    let expected = format!("two processes run as node {}", healthy + 1);
+    let expected = format!("two processes are running as node {}", healthy + 1);
     wait_until("a peer logs the duplicate", WAIT_TIMEOUT, || {
         (0..3).any(|at| at != healthy && cluster.process(at).stderr().contains(&expected)).then_some(())
     });
@@ -125,7 +125,11 @@ fn stray_node_at_old_address_is_not_taken_for_member() {
     wait_until("the stray serves", WAIT_TIMEOUT, || Connection::open(stray.client, CELL).ok());
     cluster.start_node(restarted);
     wait_until("the stray is not taken for the member", WAIT_TIMEOUT, || {
-        cluster.process(restarted).stderr().contains("another directory than the member's").then_some(())
+        cluster
+            .process(restarted)
+            .stderr()
+            .contains("a different data directory than the member")
+            .then_some(())
     });
     cluster.nodes[moved].peer = free_port();
     let spec = &cluster.nodes[moved];
@@ -156,7 +160,7 @@ fn joining_node_is_rejected_once_its_id_is_taken() {
     std::fs::write(&stray.config, config(&stray, &specs, "join = true")).expect("a file can be written");
     let stray_process = Process::start(["serve", "--config", &stray.config.display().to_string()]);
     wait_until("the node has met the cell", WAIT_TIMEOUT, || {
-        stray_process.stderr().contains("the cell is born").then_some(())
+        stray_process.stderr().contains("cell bootstrapped").then_some(())
     });
     let mut connection = leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT);
     let add = MemberChange::AddLearner {
@@ -168,7 +172,7 @@ fn joining_node_is_rejected_once_its_id_is_taken() {
     let response = connection.call(&Request::ChangeMembers(add)).expect("no reply from the leader");
     assert_eq!(response.reply().status(), Status::Ok);
     wait_until("the node is rejected", WAIT_TIMEOUT, || {
-        stray_process.stderr().contains("another directory than the member's").then_some(())
+        stray_process.stderr().contains("a different data directory than the member").then_some(())
     });
 }
 

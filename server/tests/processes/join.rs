@@ -50,10 +50,10 @@ fn printed_join_commands_replace_a_node() {
         run(&replace).0.success().then_some(())
     });
     let (_, removed) = cluster.wait(2, WAIT_TIMEOUT);
-    assert!(removed.contains("was removed from every cell of the cluster, for ever"), "{removed}");
+    assert!(removed.contains("was permanently removed from the cluster"), "{removed}");
 
     let (code, _, stderr) = join(&cluster.directory.path().join("more"), &config, &endpoint, &[]);
-    assert!(code == Some(70) && stderr.contains("is there already"), "{stderr}");
+    assert!(code == Some(70) && stderr.contains("already exists"), "{stderr}");
     cluster.leader(CellId(0));
 }
 
@@ -69,7 +69,7 @@ fn format_rejects_unreachable_cluster_and_non_empty_directory() {
     std::fs::write(data.join("photo.jpeg"), "").expect("a file can be written");
     let (status, _, stderr) = run(["format", "--node", "1", "--data", &data.display().to_string()]);
     assert!(!status.success(), "{stderr}");
-    assert!(stderr.contains("holds other files, such as photo.jpeg"), "{stderr}");
+    assert!(stderr.contains("contains unrelated files, such as photo.jpeg"), "{stderr}");
     assert_eq!(std::fs::read_dir(&data).expect("a directory").count(), 1, "nothing was added");
 
     let text = data.display().to_string();

@@ -66,7 +66,7 @@ fn all_nodes_are_replaced_under_load_without_loss() {
             let (is_ok, out, _) = members(&cluster, &["add", &address]);
             is_ok.then_some(out)
         });
-        assert!(added.contains(&format!("cell 0: node {id} is a learner")), "{added}");
+        assert!(added.contains(&format!("cell 0: node {id} added as a learner")), "{added}");
         members_ok(&cluster, &["promote", &id]);
         let removed = cluster.nodes[old].id.to_string();
         if old == 0 {
@@ -77,7 +77,7 @@ fn all_nodes_are_replaced_under_load_without_loss() {
         if old > 0 {
             let (status, stderr) = cluster.wait(old, WAIT_TIMEOUT);
             assert_eq!(status.code(), Some(78), "{stderr}");
-            assert!(stderr.contains("was removed from every cell of the cluster, for ever"), "{stderr}");
+            assert!(stderr.contains("was permanently removed from the cluster"), "{stderr}");
         }
         load.await_successes(50);
     }
@@ -95,14 +95,14 @@ fn all_nodes_are_replaced_under_load_without_loss() {
     let (status, stderr) = cluster.wait(1, WAIT_TIMEOUT);
     assert_eq!(status.code(), Some(78), "{stderr}");
     let (is_ok, _, err) = members(&cluster, &["promote", "2"]);
-    assert!(!is_ok && err.contains("node 2 is no member of this cell"), "{err}");
+    assert!(!is_ok && err.contains("node 2 is not a member of this cell"), "{err}");
     let out = members_ok(&cluster, &["remove", "2"]);
-    assert_eq!(out, "cell 0: node 2 is no member, and cannot become one; nothing was to do\n");
+    assert_eq!(out, "cell 0: node 2 is not a member and its id is retired; nothing to do\n");
     let peer = cluster.nodes[3].peer.to_string();
     for command in [&["members"][..], &["transfer-leader"], &["members", "remove", "4", "--timeout", "1s"]] {
         let (status, _, err) = run(command.iter().chain(&["--endpoints", &peer]));
         assert_eq!(status.code(), Some(69), "{err}");
-        assert!(err.contains(&format!("{peer}: ")) && err.contains("this is the port for members"), "{err}");
+        assert!(err.contains(&format!("{peer}: ")) && err.contains("this is the peer port"), "{err}");
     }
 }
 
@@ -121,22 +121,22 @@ fn partial_add_blocks_further_adds_and_can_be_undone() {
         });
     };
     let four = cluster.add_node("");
-    added(&cluster, four, &["--cell", "0"], "cell 0: node 4 is a learner");
+    added(&cluster, four, &["--cell", "0"], "cell 0: node 4 added as a learner");
     let five = cluster.add_node("");
     for extra_args in [&[][..], &["--cell", "1"]] {
-        added(&cluster, five, extra_args, "node 4 is a member of cell 0 and not of cell 1");
+        added(&cluster, five, extra_args, "node 4 is a member of cell 0 but not of cell 1");
     }
     let out = members_ok(&cluster, &["remove", "4"]);
-    assert!(out.contains("cell 0: node 4 is removed, for ever"), "{out}");
-    assert!(out.contains("cell 1: node 4 has never been a member; passed over"), "{out}");
-    assert!(out.contains("does not end by itself: stop it"), "{out}");
+    assert!(out.contains("cell 0: node 4 permanently removed"), "{out}");
+    assert!(out.contains("cell 1: node 4 was never a member; skipped"), "{out}");
+    assert!(out.contains("will not exit on its own; stop it"), "{out}");
     cluster.kill(four);
-    added(&cluster, five, &[], "cells 0 and 1: node 5 is a learner");
+    added(&cluster, five, &[], "cells 0 and 1: node 5 added as a learner");
     // The id is now also retired in the cell that skipped it.
     let out = members_ok(&cluster, &["remove", "4"]);
-    assert!(out.contains("cells 0 and 1: node 4 is no member, and cannot become one"), "{out}");
+    assert!(out.contains("cells 0 and 1: node 4 is not a member and its id is retired"), "{out}");
     let (is_ok, _, err) = members(&cluster, &["remove", "9"]);
-    assert!(!is_ok && err.contains("node 9 is no member of this cell; nothing was changed"), "{err}");
+    assert!(!is_ok && err.contains("node 9 is not a member of this cell; nothing was changed"), "{err}");
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn leaderless_cell_is_not_skipped_because_of_a_joining_node() {
     let endpoints = format!("{},{address}", cluster.nodes[joining].client);
     let (status, out, err) = run(["members", "remove", "4", "--endpoints", &endpoints]);
     assert!(status.success(), "{err}");
-    assert!(out.contains("cells 0 and 1: node 4 is removed, for ever"), "{out}");
+    assert!(out.contains("cells 0 and 1: node 4 permanently removed"), "{out}");
     let (status, stderr) = cluster.wait(four, WAIT_TIMEOUT);
     assert_eq!(status.code(), Some(78), "{stderr}");
 }
@@ -172,7 +172,7 @@ fn node_without_join_flag_is_not_added() {
     let error = wait_until("it is refused", WAIT_TIMEOUT, || {
         let (is_ok, _, err) = members(&cluster, &["add", &address]);
         assert!(!is_ok, "{err}");
-        err.contains("does not wait to join").then_some(err)
+        err.contains("is not waiting to join").then_some(err)
     });
     assert!(error.contains("nothing was changed"), "{error}");
     assert_eq!(voters(&cluster, 0), [1, 2, 3]);
@@ -189,7 +189,7 @@ fn timed_out_removal_reports_unknown_outcome() {
     let (is_ok, out, err) = members(&cluster, &["remove", &id, "--timeout", "3s"]);
     cluster.process(frozen).signal(Signal::CONT);
     assert!(!is_ok, "{out}");
-    assert!(err.contains("whether it was executed is not known"), "{err}");
+    assert!(err.contains("outcome unknown"), "{err}");
     // A new leader may have discarded the change. A retry succeeds either way.
     wait_until("it is done", WAIT_TIMEOUT, || members(&cluster, &["remove", &id]).0.then_some(()));
     assert_eq!(voters(&cluster, 0).len(), 2);
@@ -241,21 +241,21 @@ fn unsafe_changes_are_rejected_with_a_reason() {
     });
     // Adding applies to every cell and is idempotent.
     let out = members_ok(&cluster, &["add", &address]);
-    assert!(out.starts_with("cells 0 to 2: node 4 is a learner"), "{out}");
+    assert!(out.starts_with("cells 0 to 2: node 4 added as a learner"), "{out}");
     // An initial member is listed without addresses.
     let first = cluster.nodes[0].client.to_string();
     let out = members_ok(&cluster, &["add", &first]);
-    assert!(out.lines().all(|line| line.contains("node 1 is a member already, with a vote")), "{out}");
+    assert!(out.lines().all(|line| line.contains("node 1 is already a voter")), "{out}");
     let [peer, client] = [cluster.nodes[1].peer, cluster.nodes[1].client].map(|it| it.to_string());
     let (is_ok, _, err) = members(&cluster, &["move", "1", "--peer", &peer, "--client", &client]);
-    assert!(!is_ok && err.contains("node 2 serves at one of the addresses of node 1 already"), "{err}");
+    assert!(!is_ok && err.contains("node 2 already uses one of the addresses of node 1"), "{err}");
     assert!(err.contains("nothing was changed"), "{err}");
     cluster.kill(new);
     std::thread::sleep(Duration::from_millis(1_500));
     let start = Instant::now();
     let (is_ok, _, err) = members(&cluster, &["promote", "4", "--wait", "3s"]);
-    let lines: Vec<&str> = err.lines().filter(|line| line.contains("node 4 is not heard")).collect();
-    assert!(!is_ok && lines.len() == 2 && lines[0].ends_with("; trying again for 2 s"), "{err}");
+    let lines: Vec<&str> = err.lines().filter(|line| line.contains("node 4 is unreachable")).collect();
+    assert!(!is_ok && lines.len() == 2 && lines[0].ends_with("; retrying for 2 s"), "{err}");
     let waited = start.elapsed();
     assert!((Duration::from_secs(3)..Duration::from_secs(10)).contains(&waited), "{waited:?} of 3s");
     let victim = (cluster.leader(CELL) + 1) % 3;
@@ -264,7 +264,7 @@ fn unsafe_changes_are_rejected_with_a_reason() {
     let other = (0..3).find(|at| *at != victim && *at != cluster.leader(CELL)).expect("there is a third");
     let id = cluster.nodes[other].id.to_string();
     let (is_ok, _, err) = members(&cluster, &["remove", &id, "--cell", "0"]);
-    assert!(!is_ok && err.contains("which is no majority"), "{err}");
+    assert!(!is_ok && err.contains("would lose quorum"), "{err}");
     let (is_ok, _, err) = members(&cluster, &["--cell", "3"]);
     assert!(!is_ok && err.contains("3 cells"), "{err}");
 }
@@ -309,9 +309,9 @@ fn replace_handles_leader_and_resumes_after_interruption() {
     });
     members_ok(&cluster, &["promote", "4", "--cell", "0"]);
     let out = members_ok(&cluster, &["replace", &old_id, &address]);
-    assert!(out.starts_with(&format!("cells 0 and 1: node 4 is a voter in place of node {old_id}")), "{out}");
+    assert!(out.starts_with(&format!("cells 0 and 1: node 4 replaced node {old_id}")), "{out}");
     let (_, stderr) = cluster.wait(old, WAIT_TIMEOUT);
-    assert!(stderr.contains("was removed from every cell of the cluster, for ever"), "{stderr}");
+    assert!(stderr.contains("was permanently removed from the cluster"), "{stderr}");
     for cell in 0..2 {
         let voters = voters(&cluster, cell);
         assert!(voters.len() == 3 && voters.contains(&4), "{voters:?}");
@@ -320,7 +320,9 @@ fn replace_handles_leader_and_resumes_after_interruption() {
     assert!(status.success(), "{}", waiting.stderr());
     assert_eq!(waiting.stdout(), "cells 0 and 1: node 4 is a voter and has caught up\n");
     assert!(waiting.stderr().contains("waiting for node 4; "), "{}", waiting.stderr());
-    for (id, reason) in [("9", "node 9 is no member yet"), (&old_id, "is no member, and cannot become one")] {
+    for (id, reason) in
+        [("9", "node 9 is not a member yet"), (&old_id, "is not a member and its id is retired")]
+    {
         let (is_ok, _, err) = members(&cluster, &["wait", id, "--timeout", "1s"]);
         assert!(!is_ok && err.contains(reason), "{err}");
     }
@@ -333,7 +335,7 @@ fn replace_handles_leader_and_resumes_after_interruption() {
     let existing = (0..3).filter(|at| *at != old).map(|at| &cluster.nodes[at]).collect::<Vec<_>>();
     let (is_ok, _, err) =
         members(&cluster, &["replace", &existing[0].id.to_string(), &existing[1].client.to_string()]);
-    assert!(!is_ok && err.contains("is a voter already") && err.contains("nothing was changed"), "{err}");
+    assert!(!is_ok && err.contains("is already a voter") && err.contains("nothing was changed"), "{err}");
 
     // Replace a node that lost its disk with a new node at the same address.
     let dead = (0..3).find(|at| *at != old).expect("there are others");
@@ -344,7 +346,7 @@ fn replace_handles_leader_and_resumes_after_interruption() {
     let address = client.to_string();
     wait_until("the replacement succeeds", WAIT_TIMEOUT, || {
         let (is_ok, out, err) = members(&cluster, &["replace", &dead_id, &address]);
-        assert!(is_ok || !err.contains("what was done stays done"), "{out}{err}");
+        assert!(is_ok || !err.contains("replacement incomplete"), "{out}{err}");
         is_ok.then_some(())
     });
     let voters = voters(&cluster, 1);

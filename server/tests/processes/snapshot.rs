@@ -59,7 +59,7 @@ fn node_with_corrupt_snapshots_fetches_one_from_leader() {
     cluster.start_node(victim);
     cluster.await_caught_up(victim, CELL);
     await_log_message(&mut cluster, victim, ".snapshot is damaged at offset 0");
-    await_log_message(&mut cluster, victim, "the leader's snapshot was installed");
+    await_log_message(&mut cluster, victim, "installed snapshot from the leader");
     load.finish();
     cluster.assert_converged(CELL);
 }

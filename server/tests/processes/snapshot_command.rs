@@ -89,12 +89,12 @@ fn inspect_and_verify_are_read_only() {
     let one = ["--cell", "0", "--index", &newest.to_string()];
     let (code, stdout, stderr) = snapshot("inspect", &data, &one);
     assert_eq!(code, Some(0), "{stderr}");
-    assert!(stdout.starts_with(&format!("cell 0: snapshot through entry {newest} (term ")), "{stdout}");
+    assert!(stdout.starts_with(&format!("cell 0: snapshot at index {newest} (term ")), "{stdout}");
     assert!(stdout.contains("  sessions ") && stdout.lines().count() == 2, "{stdout}");
     for subcommand in ["inspect", "verify"] {
         let (code, stdout, stderr) = snapshot(subcommand, &data, &["--cell", "3"]);
         assert_eq!((code, stdout.as_str()), (FAILED, ""));
-        assert!(stderr.contains("there is no cell 3; the log has records of these: 0"), "{stderr}");
+        assert!(stderr.contains("cell 3 not found; the WAL contains cells: 0"), "{stderr}");
     }
     let (code, _, stderr) = snapshot("verify", &data, &["--cell", "0", "--index", "1"]);
     assert_eq!(code, FAILED);
@@ -152,7 +152,7 @@ fn corrupt_snapshot_is_reported_with_location_and_exit_code() {
     let shown = json["snapshots"].as_array().expect("snapshots");
     assert_eq!(shown.len(), files.len(), "the others are shown, too");
     let corrupt = shown.iter().find(|shown| shown["index"] == index).expect("it is shown");
-    assert!(corrupt["refusal"].is_string() && corrupt["sessions"].is_null(), "{corrupt}");
+    assert!(corrupt["error"].is_string() && corrupt["sessions"].is_null(), "{corrupt}");
     flip_bit(file, 100);
     assert_eq!(snapshot("verify", &data, &[]).0, Some(0), "valid after the repair");
     assert_eq!(wal_verify().0.code(), Some(0));
@@ -166,7 +166,7 @@ fn corrupt_snapshot_is_reported_with_location_and_exit_code() {
     std::fs::write(file, &original[..original.len() - BLOCK_BYTES]).expect("a snapshot can be written");
     let (code, _, stderr) = snapshot("verify", &data, &[]);
     assert_eq!(code, DAMAGED);
-    assert!(stderr.contains(name) && stderr.contains("cut short"), "{stderr}");
+    assert!(stderr.contains(name) && stderr.contains("is truncated"), "{stderr}");
     let (older, older_index) = files.first().expect("a snapshot");
     assert!(*older_index < index.parse().expect("a number"), "there are two");
     flip_bit(older, 100);

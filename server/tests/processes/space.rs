@@ -268,9 +268,9 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
     let (code, _, stderr) =
         command(&spec, &["lock", "/ls/space/new"], &["--", "true"], || holder.keep_alive(&mut connection));
     assert_eq!(code, Some(74), "{stderr}");
-    assert!(stderr.contains("the disks of this cell are full"), "{stderr}");
+    assert!(stderr.contains("the cell's disks are full"), "{stderr}");
     let (code, stdout, _) = command(&spec, &["status"], &[], || holder.keep_alive(&mut connection));
-    assert!(code == Some(0) && stdout.contains("its disk is full"), "{stdout}");
+    assert!(code == Some(0) && stdout.contains("  disk full"), "{stdout}");
 
     // The node can restart on a full disk, and an existing hold can be released.
     node.kill();

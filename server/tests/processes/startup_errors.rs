@@ -114,13 +114,13 @@ fn unresolvable_peer_does_not_prevent_startup() {
     let node = Process::spawn(serve(&other));
     wait_until("the node serves and logs a warning", WAIT_TIMEOUT, || {
         let stderr = node.stderr();
-        let is_logged = stderr.contains("the name of a member, gone.invalid:7401, cannot be resolved");
+        let is_logged = stderr.contains("cannot resolve peer address gone.invalid:7401");
         (is_logged && stderr.contains("serving")).then_some(())
     });
     drop(node);
     let own = rewritten("own.toml", &cluster.nodes[0].peer.to_string(), "gone.invalid:7401");
     let (stderr, code) = expect_failure_with_code(serve(&own));
-    assert!(stderr.contains("the name in gone.invalid:7401, where this node is to listen"), "{stderr}");
+    assert!(stderr.contains("cannot resolve listen address gone.invalid:7401"), "{stderr}");
     assert_eq!(code, EXIT_RETRYABLE);
 }
 
@@ -155,7 +155,7 @@ fn invalid_config_error_names_the_key() {
         ("node = 1", "node = 1\ntiming.heartbeat_ms = 600", "timing.heartbeat_ms"),
         ("node = 1", "node = 1\ntiming.heartbeat_ms = 0", "timing.heartbeat_ms"),
         ("node = 1", "node = 1\ntiming.election_ms_max = 400", "timing.election_ms_max"),
-        ("node = 1", "node = 1\ntiming.round_pace_ms = 60", "timing.round_pace_ms"),
+        ("node = 1", "node = 1\ntiming.read_index_interval_ms = 60", "timing.read_index_interval_ms"),
         ("node = 1", "node = 1\ntiming.election = 5", "election"),
         ("node = 1", "node = 1\nunknown = 5", "unknown"),
         ("node = 1", "node = 9", "`node`"),

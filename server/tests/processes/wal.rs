@@ -69,7 +69,7 @@ fn inspect_and_verify_are_read_only() {
         "  spare\n",
         "voted for node 1; entries 1 to ",
         "acquire ",
-        ", born\n",
+        ", complete\n",
         "member    node 1  incarnation ",
     ] {
         assert!(stdout.contains(part), "`{part}` is not in:\n{stdout}");
@@ -82,7 +82,10 @@ fn inspect_and_verify_are_read_only() {
     assert_eq!(json["node"], 1);
     assert_eq!(number(&cell["term"]), node_status.term);
     assert!(number(&cell["last_index"]) >= node_status.applied);
-    assert_eq!((&cell["born"], &cell["vote"], &shard["torn"]), (&true.into(), &1.into(), &false.into()));
+    assert_eq!(
+        (&cell["bootstrapped"], &cell["vote"], &shard["torn"]),
+        (&true.into(), &1.into(), &false.into())
+    );
     let total = |counted: &Value| {
         counted.as_object().expect("counts").values().filter_map(Value::as_u64).sum::<u64>()
     };
@@ -107,7 +110,7 @@ fn inspect_and_verify_are_read_only() {
     }
     let (code, stdout, stderr) = wal("inspect", &data, &["--entries", "--cell", "3"]);
     assert_eq!((code, stdout.as_str()), (FAILED, ""));
-    assert!(stderr.contains("there is no cell 3; the log has records of these: 0"), "{stderr}");
+    assert!(stderr.contains("cell 3 not found; the WAL contains cells: 0"), "{stderr}");
     assert!(contents(&data) == before, "a read-only command changed the directory");
 }
 
@@ -154,8 +157,7 @@ fn corruption_is_reported_with_location_and_exit_code() {
         for subcommand in ["inspect", "verify"] {
             let (code, stdout, stderr) = wal(subcommand, &data, &[]);
             assert_eq!(code, DAMAGED, "{stderr}");
-            let expected =
-                "what can be read before the damage\n  cell 0: term 1, voted for node 1; entries 1 to ";
+            let expected = "records before the corruption\n  cell 0: term 1, voted for node 1; entries 1 to ";
             assert_eq!(stdout.contains(expected), subcommand == "inspect", "{stdout}");
             for part in ["the log is damaged", name, &format!("offset {batch}"), "cell 0 index "] {
                 assert!(stderr.contains(part), "`{part}` is not in: {stderr}");
@@ -167,7 +169,7 @@ fn corruption_is_reported_with_location_and_exit_code() {
         assert_eq!(json["after"]["cell"], 0);
         assert!(json["before"]["index"].as_str().is_some_and(|index| index != "0"), "{json}");
         let shard = &wal_json("inspect", &data, DAMAGED)["shards"][0];
-        assert!(shard["refusal"].is_string());
+        assert!(shard["error"].is_string());
         assert_eq!(shard["cells"][0]["last_index"], json["after"]["index"], "{shard}");
         flip_bit(file, batch + 100);
     }
@@ -176,10 +178,10 @@ fn corruption_is_reported_with_location_and_exit_code() {
     flip_bit(&data.join("superblock"), BLOCK_BYTES as u64 + 20);
     let (code, _, stderr) = wal("verify", &data, &[]);
     assert_eq!(code, Some(0), "nothing is lost yet");
-    for part in ["superblock: one of its two copies is damaged (at offset 4096)", "the other one is used"] {
+    for part in ["superblock: superblock copy at offset 4096 is corrupt", "using the other copy"] {
         assert!(stderr.contains(part), "{stderr}");
     }
-    assert_eq!(wal_json("verify", &data, Some(0))["damaged_superblock_copy"], 1);
+    assert_eq!(wal_json("verify", &data, Some(0))["corrupt_superblock_copy"], 1);
 }
 
 #[test]

@@ -61,7 +61,7 @@ fn observers_agree_on_leader_sequence_across_node_failures() {
         .collect();
     assert!(observers.iter().all(|observer| observer.next() == "null"), "no leader yet");
     let elect = |address: &str| {
-        let wait = ["elect", LEADER_LOCK, "--show", address, "--ttl", "1s", "--", "sleep", "600"];
+        let wait = ["elect", LEADER_LOCK, "--value", address, "--ttl", "1s", "--", "sleep", "600"];
         spawn_cli(&endpoints, &wait)
     };
     let mut fences = BTreeSet::new();
@@ -79,7 +79,7 @@ fn observers_agree_on_leader_sequence_across_node_failures() {
                 }
             })
             .collect();
-        assert!(seen.iter().all(|leader| *leader == seen[0] && leader["data"] == address), "{seen:?}");
+        assert!(seen.iter().all(|leader| *leader == seen[0] && leader["value"] == address), "{seen:?}");
         let fence: u64 = seen[0]["fence"].as_str().and_then(|fence| fence.parse().ok()).expect("a number");
         assert!(fences.last().is_none_or(|last| *last < fence), "{fence} after {fences:?}");
         fences.insert(fence);
@@ -126,9 +126,7 @@ fn elect_again_retries_only_after_loss() {
 
     let between = elect("echo $LOCKSTEP_TOKEN; exec sleep 600");
     revoke(&line(&between, 0));
-    wait_until("it pauses", WAIT_TIMEOUT, || {
-        between.stderr().contains("standing for election").then_some(())
-    });
+    wait_until("it pauses", WAIT_TIMEOUT, || between.stderr().contains("campaigning for").then_some(()));
     between.signal(Signal::TERM);
     assert_eq!(code(between), Some(143));
 }
@@ -173,10 +171,10 @@ fn outage_and_recovery_are_reported_on_stderr_only() {
     ];
     let stdout = wait_until("the watchers know who leads", WAIT_TIMEOUT, || {
         let stdout: Vec<String> = waiting.iter().map(|(_, process)| process.stdout()).collect();
-        (stdout[0].contains("leads") && stdout[1].contains("is held")).then_some(stdout)
+        (stdout[0].contains("leader: ") && stdout[1].contains("is held")).then_some(stdout)
     });
     wait_until("the candidate is queued", WAIT_TIMEOUT, || {
-        run_cli(&endpoints, &["get", LEADER_LOCK]).1.contains("waiting").then_some(())
+        run_cli(&endpoints, &["get", LEADER_LOCK]).1.contains("  waiter ").then_some(())
     });
     // The remaining node accepts connections but cannot become leader.
     cluster.kill(0);
@@ -184,15 +182,15 @@ fn outage_and_recovery_are_reported_on_stderr_only() {
     for (activity, process) in &waiting {
         let warnings = wait_until("the outage is reported", WAIT_TIMEOUT, || {
             let stderr = process.stderr();
-            stderr.contains("nothing was heard from the cluster since 20").then_some(stderr)
+            stderr.contains("no contact with the cluster since 20").then_some(stderr)
         });
         assert!(warnings.contains(&format!("Z; still {activity} /ls/team/")), "{warnings}");
-        assert!(!warnings.contains("answers again"), "{warnings}");
+        assert!(!warnings.contains("is reachable again"), "{warnings}");
     }
     cluster.start_all();
     for (_, process) in &waiting {
         wait_until("the recovery is reported", WAIT_TIMEOUT, || {
-            process.stderr().contains("answers again").then_some(())
+            process.stderr().contains("is reachable again").then_some(())
         });
     }
     assert_eq!(waiting.iter().map(|(_, process)| process.stdout()).collect::<Vec<_>>(), stdout);

@@ -173,13 +173,13 @@ mod tests {
     fn backup_errors_name_the_file_once() {
         let file = FileName::Snapshot { cell: CellId(0), index: LogIndex(80) };
         let corrupt = LoadError::File(SnapshotFileError::Damaged { file, offset: 0 });
-        assert_eq!(corrupt.backup_message(Path::new("/b/x")), "/b/x (cell 0) is corrupt at offset 0");
+        assert_eq!(corrupt.backup_message(Path::new("/b/x")), "/b/x (cell 0) is damaged at offset 0");
         let state = LoadError::State { file, offset: 9, error: SnapshotError::Trailing }
             .backup_message(Path::new("/b/x"));
         assert!(state.starts_with("/b/x (cell 0), chunk at offset 9: "), "{state}");
         let json = corrupt.backup_json(Path::new("/b/x"));
         let expected =
-            json!({ "error": "/b/x (cell 0) is corrupt at offset 0", "file": "/b/x", "offset": "0" });
+            json!({ "error": "/b/x (cell 0) is damaged at offset 0", "file": "/b/x", "offset": "0" });
         assert_eq!(json, expected);
         let disk = LoadError::File(SnapshotFileError::Disk { file: None, error: DiskError::NotFound });
         assert!(disk.backup_message(Path::new("/b/x")).starts_with("/b/x: "), "{disk}");
