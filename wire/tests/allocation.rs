@@ -13,7 +13,7 @@ use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::peer::{self, Manifest, PeerMessage};
 use lockstep_wire::reply::{Event, Reply};
 use lockstep_wire::request::Request;
-use lockstep_wire::{CellId, Correlation, DecodeResult};
+use lockstep_wire::{CellId, Correlation, DecodeError, DecodeResult};
 use proptest::prelude::*;
 
 /// The frames of `golden.txt`.
@@ -151,14 +151,16 @@ proptest! {
         prop_assert_eq!(count, 1);
         prop_assert_eq!(info.count_total, 0, "{:?}", info);
     }
+
     #[test]
     fn decoding_any_log_entry_allocates_nothing(
-        kind in 0u16..0x30,
+        kind in 0u16..0x50,
         fields in prop::collection::vec(prop_oneof![3 => 0u8..4, 1 => any::<u8>()], 0..300),
     ) {
-        let mut payload = vec![1, 0];
+        let mut payload = frame::LEVEL.0.to_le_bytes().to_vec();
         payload.extend(kind.to_le_bytes());
         payload.extend(fields);
+        prop_assert!(!matches!(Command::decode(&payload), Err(DecodeError::UnknownLevel(_))));
         let mut sink = Sink { bytes: 0 };
         let info = measure(|| match Command::decode(&payload) {
             Ok(command) => write!(sink, "{command:?}").expect("Sink never fails"),

@@ -1,10 +1,11 @@
 //! Checks the codes, kinds and limits in `docs/PROTOCOL.md` against the code.
 
 use super::message::all_kinds;
+use crate::frame::LEVEL;
 use crate::limit::*;
 use crate::reply::DETAIL_BYTES_MAX;
 use crate::request::kind::REPLY;
-use crate::{Retry, Status, entry};
+use crate::{DecodeError, Retry, Status, entry};
 
 const DOCUMENT: &str = include_str!("../../../docs/PROTOCOL.md");
 const GOLDEN: &str = include_str!("../../golden.txt");
@@ -55,20 +56,12 @@ fn frame_kinds_are_documented() {
 #[test]
 fn entry_kinds_are_documented() {
     let (_, section) = DOCUMENT.split_once("\n## 11. Log entries\n").expect("the section is there");
-    for kind in [
-        entry::kind::NOOP,
-        entry::kind::OPEN_SESSION,
-        entry::kind::ACQUIRE,
-        entry::kind::CANCEL,
-        entry::kind::RELEASE,
-        entry::kind::SET_VALUE,
-        entry::kind::CANCEL_WAIT,
-        entry::kind::END_SESSIONS,
-        entry::kind::REAP,
-        entry::kind::SESSIONS_SILENT,
-        entry::kind::SESSIONS_RETURNED,
-    ] {
-        assert!(section.contains(&format!("\n| {kind:#06x} | ")), "{kind:#06x}");
+    // Ask the decoder which kinds exist, so that a new one cannot be missed.
+    let rows: Vec<&str> = section.lines().filter_map(|line| line.strip_prefix("| 0x")?.get(..4)).collect();
+    for kind in 0..=u16::MAX {
+        let payload = [LEVEL.0.to_le_bytes(), kind.to_le_bytes()].concat();
+        let exists = !matches!(entry::Command::decode(&payload), Err(DecodeError::UnknownKind(_)));
+        assert_eq!(rows.contains(&format!("{kind:04x}").as_str()), exists, "{kind:#06x}");
     }
 }
 

@@ -106,7 +106,7 @@ fn hellos() -> Vec<(&'static str, Message<'static>)> {
         ("hello.client", hello(Role::Client)),
         ("hello.peer-control", hello(Role::PeerControl(identity))),
         ("hello.peer-bulk", hello(Role::PeerBulk(identity))),
-        ("hello-reply.welcome", Message::HelloReply(accepted)),
+        ("hello-reply.accepted", Message::HelloReply(accepted)),
         (
             "hello-reply.wrong-cell",
             Message::HelloReply(HelloReply {
@@ -143,7 +143,7 @@ fn requests() -> Vec<(&'static str, Message<'static>)> {
         ("acquire.permits-try", Request::Acquire(shared)),
         ("cancel", Request::Cancel { mutation: MUTATION, acquire_id }),
         ("release", Request::Release { mutation: MUTATION, acquire_id, name: NAME, token: TOKEN }),
-        ("set-data", Request::SetValue { mutation: MUTATION, acquire_id, value: b"host-2" }),
+        ("set-value", Request::SetValue { mutation: MUTATION, acquire_id, value: b"host-2" }),
         ("check-token", Request::CheckToken { name: NAME, token: TOKEN, session: SessionId(0) }),
         ("get-lock", Request::GetLock { name: NAME }),
         ("get-session", Request::GetSession { session: SESSION }),
@@ -177,7 +177,7 @@ fn requests() -> Vec<(&'static str, Message<'static>)> {
         ),
         ("transfer-leader", Request::TransferLeader { to: NodeId(3) }),
         ("save-snapshot.begin", Request::SaveSnapshot { snapshot: SnapshotId::default(), chunk: 0 }),
-        ("save-snapshot.piece", Request::SaveSnapshot { snapshot: BACKUP_CHUNK.snapshot, chunk: 2 }),
+        ("save-snapshot.chunk", Request::SaveSnapshot { snapshot: BACKUP_CHUNK.snapshot, chunk: 2 }),
         (
             "watch",
             Request::Watch(Watch { path: NAME, is_prefix: false, since: Revision(0), at_least: REVISION }),
@@ -220,7 +220,7 @@ fn session_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
         ("cancel-reply", kind::CANCEL, Reply::Done),
         ("release-reply", kind::RELEASE, Reply::Done),
         ("release-reply.stale-token", kind::RELEASE, Reply::StaleToken),
-        ("set-data-reply", kind::SET_VALUE, Reply::Done),
+        ("set-value-reply", kind::SET_VALUE, Reply::Done),
         ("revoke-reply", kind::REVOKE, Reply::Done),
         ("revoke-reply.stale-token", kind::REVOKE, Reply::StaleToken),
         (
@@ -229,7 +229,7 @@ fn session_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
             Reply::Closed { released_total: 0, released: Rows::Slice(&[]) },
         ),
         (
-            "refusal.not-leader",
+            "rejection.not-leader",
             kind::ACQUIRE,
             Reply::Rejected(Rejection {
                 leader: NodeId(1),
@@ -238,19 +238,23 @@ fn session_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
             }),
         ),
         (
-            "refusal.wrong-cell",
+            "rejection.wrong-cell",
             kind::GET_LOCK,
             Reply::Rejected(Rejection { cell: CellId(5), ..Rejection::new(Status::WrongCell, "ask cell 5") }),
         ),
         (
-            "refusal.overloaded",
+            "rejection.overloaded",
             kind::OPEN_SESSION,
             Reply::Rejected(Rejection {
                 retry_after_ms: 250,
                 ..Rejection::new(Status::Overloaded, "requests")
             }),
         ),
-        ("refusal.unknown-call", 0x0177, Reply::Rejected(Rejection::new(Status::Unsupported, "kind 0x0177"))),
+        (
+            "rejection.unknown-call",
+            0x0177,
+            Reply::Rejected(Rejection::new(Status::Unsupported, "kind 0x0177")),
+        ),
     ]
 }
 
@@ -424,10 +428,10 @@ fn read_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
             kind::TRANSFER_LEADER,
             Reply::Transferred { leader: NodeId(3), term: Term(9) },
         ),
-        ("save-snapshot-reply.piece", kind::SAVE_SNAPSHOT, Reply::BackupChunk(BACKUP_CHUNK)),
-        ("save-snapshot-reply.gone", kind::SAVE_SNAPSHOT, Reply::SnapshotCompacted),
+        ("save-snapshot-reply.chunk", kind::SAVE_SNAPSHOT, Reply::BackupChunk(BACKUP_CHUNK)),
+        ("save-snapshot-reply.compacted", kind::SAVE_SNAPSHOT, Reply::SnapshotCompacted),
         ("watch-reply.changes", kind::WATCH, Reply::Changes(CHANGES)),
-        ("watch-reply.gone", kind::WATCH, Reply::Compacted),
+        ("watch-reply.compacted", kind::WATCH, Reply::Compacted),
         ("unwatch-reply", kind::UNWATCH, Reply::Done),
     ]
 }
@@ -484,19 +488,19 @@ fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
     let conflict =
         AppendOutcome::Conflict { prev_index: LogIndex(90), hint: LogIndex(80), hint_term: Term(2) };
     [
-        ("peer.cell-hello.unborn", PeerMessage::CellHello(fresh)),
+        ("peer.cell-hello.not-bootstrapped", PeerMessage::CellHello(fresh)),
         (
-            "peer.cell-hello.born",
+            "peer.cell-hello.bootstrapped",
             PeerMessage::CellHello(CellHello {
                 bootstrap_id: Some(BOOTSTRAP_ID),
                 is_bootstrapped: true,
                 ..fresh
             }),
         ),
-        ("peer.refused", PeerMessage::Rejected { reason: PeerRejection::IncarnationMismatch }),
+        ("peer.rejected", PeerMessage::Rejected { reason: PeerRejection::IncarnationMismatch }),
         ("peer.manifest", PeerMessage::Manifest(manifest)),
         ("peer.manifest-stored", PeerMessage::ManifestStored { bootstrap_id: BOOTSTRAP_ID }),
-        ("peer.born", PeerMessage::Bootstrapped { bootstrap_id: BOOTSTRAP_ID }),
+        ("peer.bootstrapped", PeerMessage::Bootstrapped { bootstrap_id: BOOTSTRAP_ID }),
         (
             "peer.vote",
             PeerMessage::Vote { vote_kind: VoteKind::PreVote, term: Term(5), last_index, last_term },
@@ -505,20 +509,20 @@ fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
             "peer.vote-reply",
             PeerMessage::VoteReply { vote_kind: VoteKind::Vote, term: Term(5), is_granted: true },
         ),
-        ("peer.take-over", PeerMessage::TimeoutNow { term, is_requested: true }),
+        ("peer.timeout-now", PeerMessage::TimeoutNow { term, is_requested: true }),
         ("peer.append", PeerMessage::Append(append)),
         (
             "peer.append-reply.durable",
             PeerMessage::AppendReply { term, outcome: AppendOutcome::Durable { through: LogIndex(92) } },
         ),
         ("peer.append-reply.conflict", PeerMessage::AppendReply { term, outcome: conflict }),
-        ("peer.snapshot-piece", PeerMessage::SnapshotChunk(chunk)),
-        ("peer.snapshot-reply.wanted", reply(SnapshotOutcome::NeedChunk { chunk: 3 })),
+        ("peer.snapshot-chunk", PeerMessage::SnapshotChunk(chunk)),
+        ("peer.snapshot-reply.need-chunk", reply(SnapshotOutcome::NeedChunk { chunk: 3 })),
         ("peer.snapshot-reply.installed", reply(SnapshotOutcome::Installed)),
-        ("peer.snapshot-reply.refused", reply(SnapshotOutcome::Rejected)),
+        ("peer.snapshot-reply.rejected", reply(SnapshotOutcome::Rejected)),
         ("peer.snapshot-reply.missing", reply(SnapshotOutcome::Missing)),
         ("peer.digest", PeerMessage::Digest { index: LogIndex(4096), digest: 0xfeed }),
-        ("peer.digest-disagrees", PeerMessage::DigestMismatch { index: LogIndex(4096), digest: 0xbeef }),
+        ("peer.digest-mismatch", PeerMessage::DigestMismatch { index: LogIndex(4096), digest: 0xbeef }),
     ]
     .map(|(name, message)| (name, Message::Peer(message)))
     .to_vec()
@@ -559,7 +563,7 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     all.extend(replies.map(|(name, request_kind, reply)| (name, Message::Reply(request_kind, reply))));
     all.extend(events());
     all.extend(peer_messages());
-    all.push(("peer.beats", Message::Heartbeats(Rows::Slice(HEARTBEATS))));
+    all.push(("peer.heartbeats", Message::Heartbeats(Rows::Slice(HEARTBEATS))));
     all
 }
 
@@ -570,7 +574,7 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn encodings_match_golden_file() {
     let mut text = format!(
-        "# One frame a line: its name, its head, its body, in hex. docs/PROTOCOL.md says what each byte means.\n\
+        "# One frame per line: name, header and body in hex. See docs/PROTOCOL.md for the layout.\n\
          # Cell {CELL} and correlation {:#018x} where a message has them.\n",
         CORRELATION.0
     );

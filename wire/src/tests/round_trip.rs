@@ -616,6 +616,7 @@ fn peer_message() -> impl Strategy<Value = PeerMessage<'static>> {
         PeerRejection::BootstrapMismatch,
         PeerRejection::NotBootstrapped,
         PeerRejection::NotMember,
+        PeerRejection::Removed,
         PeerRejection::InitialStateMismatch,
     ];
     let outcome = prop_oneof![

@@ -23,7 +23,7 @@ use crate::random::{Purpose, RngStream};
 
 const REPLY_TIMEOUT: SimTime = 2_000 * MS;
 /// Written to the log, so changing it changes the runs of existing seeds.
-const CLIENT_ID: &str = "forger";
+const CLIENT_ID: &str = "attack";
 
 #[derive(Debug)]
 struct Connection {
