@@ -19,12 +19,12 @@ use lockstep_wire::{Correlation, FencingToken, RequestId, Rows, SessionId, Statu
 use crate::connections::{Connections, Handler, ReceiveConfig};
 use crate::setup::{CELL, SESSION_CORRELATION, check_hello_reply, open_session_request, put_hello};
 
-pub(crate) const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// Timeout for opening or closing all sessions.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Upper bound of the latency histogram.
 const LATENCY_NS_MAX: u64 = 60_000_000_000;
-pub(crate) const RING: RingConfig =
+const RING: RingConfig =
     RingConfig { submission_entries: 1_024, completion_entries: 8_192, registered_files: 0 };
 
 /// Load parameters.
@@ -305,7 +305,7 @@ impl<'r> Handler<'r> for Driver<'r> {
     }
 }
 
-pub(crate) fn next_mutation<'s>(
+fn next_mutation<'s>(
     session: SessionId,
     last_request: &mut RequestId,
     seen: &'s [RequestId],

@@ -42,11 +42,6 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Returns a copy of the clients and their current holds.
-    pub fn holders(&self) -> Vec<(Client, Vec<Hold>)> {
-        self.clients.clone()
-    }
-
     /// Returns the next client, with the name and hold of one of its locks.
     pub fn next_hold(&mut self) -> (&mut Client, String, &mut Hold) {
         let (round, at) = (self.cursor / self.clients.len(), self.cursor % self.clients.len());

@@ -6,13 +6,10 @@
 pub mod baseline;
 pub mod client;
 mod connections;
-pub mod cpu;
 pub mod large_state;
-pub mod pace;
 pub mod setup;
-pub mod soak;
+pub mod slices;
 pub mod table;
-pub mod windows;
 
 use std::path::Path;
 

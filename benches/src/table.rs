@@ -11,8 +11,6 @@ use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, Rows, Sessi
 pub struct Client {
     /// The session id.
     pub session: SessionId,
-    /// The nonce that proves ownership of the session.
-    pub nonce: Nonce,
     /// The latest request id. The next request acknowledges its outcome.
     pub last: RequestId,
 }
@@ -106,7 +104,7 @@ impl Bench {
         let mut nonce = Nonce::default();
         nonce.0[..8].copy_from_slice(&number.to_le_bytes());
         self.apply(&Command::OpenSession { client_id: "bench", ttl_ms: TTL_MS_MAX, nonce });
-        Client { session: SessionId(self.index.0), nonce, last: RequestId(0) }
+        Client { session: SessionId(self.index.0), last: RequestId(0) }
     }
 
     /// Acquires a lock or joins its wait queue.

@@ -71,7 +71,7 @@ impl Source {
 }
 
 /// Returns the disk space allocated to a file.
-pub fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
+pub(crate) fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
     metadata.blocks() * STAT_BLOCK_BYTES
 }
 

@@ -8,7 +8,6 @@
 
 pub mod capacity;
 pub mod fleet;
-pub mod gauge;
 pub mod ledger;
 pub mod local_cluster;
 pub mod log;
@@ -20,6 +19,7 @@ pub mod slo;
 
 mod clock;
 mod driver;
+mod gauge;
 mod host;
 mod recent;
 mod socket;

@@ -78,9 +78,9 @@ pub(crate) fn prepare(cluster: &mut Cluster, leader_of: impl Fn(usize) -> usize)
 }
 
 /// Returns the bytes that a process has written to storage, including with `O_DIRECT`.
+#[expect(clippy::cast_precision_loss, reason = "byte counts are far below 2^52")]
 pub(crate) fn written_bytes(process: u32) -> Option<f64> {
-    let text = std::fs::read_to_string(format!("/proc/{process}/io")).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.trim().parse().ok()
+    Some(procfs::process::Process::new(process.cast_signed()).ok()?.io().ok()?.write_bytes as f64)
 }
 
 /// Creates a temporary directory under `disk`, or next to `lockstep` by default.

@@ -188,6 +188,15 @@ fn run(
     }
     reporting.prepare()?;
     reporting.warnings.extend(profile.fleet().and_then(fleet::Options::fit_to_open_files));
+    if let Profile::Soak(options) = &profile
+        && options.check.is_enabled
+    {
+        ensure!(
+            local.cells.or(local.shards).is_none() && reporting.slo.is_none(),
+            "--check has a fixed layout and its own pass criteria; remove --cells, --shards and --slo"
+        );
+        return reporting.publish("soak", None, &soak::check::run(options.clone(), local.disk.as_deref())?);
+    }
     // Dropping the cluster stops it, so keep it until the run ends.
     let mut cluster = None;
     match profile.fleet() {

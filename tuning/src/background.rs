@@ -4,6 +4,12 @@
 
 use std::time::{Duration, Instant};
 
+use procfs::process::{Stat, all_processes};
+use procfs::{CpuTime, CurrentSI, KernelStats};
+
+/// The parent of all kernel threads.
+const KTHREADD_PID: i32 = 2;
+
 /// Tracks system-wide CPU usage from a starting point.
 #[derive(Clone, Copy, Debug)]
 pub struct BackgroundLoad {
@@ -28,42 +34,31 @@ impl BackgroundLoad {
 
 /// Number of CPUs, ignoring affinity and cgroup limits.
 fn cpu_count() -> u32 {
-    let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let lines = text.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu "));
-    u32::try_from(lines.count()).unwrap_or(1).max(1)
+    let count = KernelStats::current().map_or(1, |stats| stats.cpu_time.len());
+    u32::try_from(count).unwrap_or(1).max(1)
 }
 
 /// Total CPU time since boot, including steal time and excluding kernel threads.
 fn busy_time() -> Option<Duration> {
-    let text = std::fs::read_to_string("/proc/stat").ok()?;
-    Some(ticks_to_duration(busy_ticks(text.lines().next()?)?).saturating_sub(kernel_time()))
+    Some(ticks_to_duration(busy_ticks(&KernelStats::current().ok()?.total)).saturating_sub(kernel_time()))
 }
 
 fn ticks_to_duration(ticks: u64) -> Duration {
-    Duration::from_millis(ticks * 1_000 / rustix::param::clock_ticks_per_second().max(1))
+    Duration::from_millis(ticks * 1_000 / procfs::ticks_per_second())
 }
 
 /// Total CPU time of kernel threads since boot.
 pub fn kernel_time() -> Duration {
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let stats = processes.filter_map(|process| std::fs::read_to_string(process.path().join("stat")).ok());
+    let stats = all_processes().into_iter().flatten().flatten().filter_map(|process| process.stat().ok());
     ticks_to_duration(stats.filter_map(|stat| kernel_thread_ticks(&stat)).sum())
 }
 
-/// Parses `/proc/<pid>/stat`. Returns `utime + stime` if the parent is kthreadd (pid 2).
-fn kernel_thread_ticks(stat: &str) -> Option<u64> {
-    // The parenthesized command name may contain spaces.
-    let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
-    let ticks = |index: usize| fields.get(index)?.parse::<u64>().ok();
-    (*fields.get(1)? == "2").then_some(ticks(11)? + ticks(12)?)
+fn kernel_thread_ticks(stat: &Stat) -> Option<u64> {
+    (stat.ppid == KTHREADD_PID).then_some(stat.utime + stat.stime)
 }
 
-/// Parses the first line of `/proc/stat`.
-fn busy_ticks(line: &str) -> Option<u64> {
-    let fields = line.strip_prefix("cpu ")?.split_whitespace();
-    let fields: Vec<u64> = fields.map_while(|field| field.parse().ok()).collect();
-    let [user, nice, system, _idle, _iowait, _irq, _softirq, steal] = fields.get(..8)? else { return None };
-    Some(user + nice + system + steal)
+fn busy_ticks(cpu: &CpuTime) -> u64 {
+    cpu.user + cpu.nice + cpu.system + cpu.steal.unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -72,19 +67,18 @@ mod tests {
 
     #[test]
     fn busy_time_includes_steal_but_not_iowait() {
-        assert_eq!(busy_ticks("cpu  100 10 50 9000 700 1 2 37 0 0"), Some(197));
-        assert_eq!(busy_ticks("cpu0 1 2 3 4 5 6 7 8"), None);
-        assert_eq!(busy_ticks("cpu  1 2 3"), None);
+        let mut cpu = KernelStats::current().unwrap().total;
+        (cpu.user, cpu.nice, cpu.system, cpu.iowait, cpu.steal) = (100, 10, 50, Some(700), Some(37));
+        assert_eq!(busy_ticks(&cpu), 197);
     }
 
     #[test]
     fn only_kernel_threads_count_as_kernel_time() {
-        let stat = |parent| {
-            format!("348 (kworker/1:1H (x)) I {parent} 0 0 0 -1 69238880 0 0 0 0 30 12 0 0 0 -20 1 0 5 0 0")
-        };
-        assert_eq!(kernel_thread_ticks(&stat(2)), Some(42));
-        assert_eq!(kernel_thread_ticks(&stat(1)), None);
-        assert_eq!(kernel_thread_ticks("348 (x)"), None);
+        let mut stat = procfs::process::Process::myself().unwrap().stat().unwrap();
+        (stat.ppid, stat.utime, stat.stime) = (KTHREADD_PID, 30, 12);
+        assert_eq!(kernel_thread_ticks(&stat), Some(42));
+        stat.ppid = 1;
+        assert_eq!(kernel_thread_ticks(&stat), None);
     }
 
     #[test]

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-const BUCKETS_PER_DOUBLING: f64 = 8.0;
-
-/// A histogram of durations with logarithmic buckets, each about 9% wide.
+/// The buckets of an HdrHistogram, each 3% to 6% wide, in a form that is readable as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Durations {
@@ -28,17 +27,18 @@ pub struct Bucket {
 
 impl Durations {
     /// Builds a histogram from samples.
+    #[expect(clippy::cast_precision_loss, reason = "durations are far below 2^52 ns")]
     pub fn from_samples(times: &[Duration]) -> Durations {
-        let mut indexes: Vec<i32> = times.iter().map(|time| bucket_index(time.as_secs_f64() * 1e6)).collect();
-        indexes.sort_unstable();
-        // Round to two decimals to keep the JSON readable.
-        let bound = |index: i32| ((f64::from(index) / BUCKETS_PER_DOUBLING).exp2() * 100.0).round() / 100.0;
-        let bucket = |run: &[i32]| Bucket {
-            from_us: bound(run[0]),
-            to_us: bound(run[0] + 1),
-            count: run.len() as u64,
-        };
-        Durations { buckets: indexes.chunk_by(|one, next| one == next).map(bucket).collect() }
+        let mut histogram = Histogram::<u64>::new(1).expect("valid precision");
+        for time in times {
+            histogram += u64::try_from(time.as_nanos()).expect("a sample is shorter than a century");
+        }
+        let buckets = histogram.iter_recorded().map(|step| Bucket {
+            from_us: histogram.lowest_equivalent(step.value_iterated_to()) as f64 / 1e3,
+            to_us: histogram.next_non_equivalent(step.value_iterated_to()) as f64 / 1e3,
+            count: step.count_at_value(),
+        });
+        Durations { buckets: buckets.collect() }
     }
 
     /// The non-empty buckets, in ascending order.
@@ -82,12 +82,6 @@ impl Durations {
         let overlap = self.buckets.windows(2).find(|pair| pair[1].from_us < pair[0].to_us);
         overlap.map(|pair| format!("the bucket starting at {} us overlaps the previous one", pair[1].from_us))
     }
-}
-
-/// Durations up to 1 us map to bucket 0.
-#[allow(clippy::cast_possible_truncation, reason = "the logarithm of a duration is small")]
-fn bucket_index(us: f64) -> i32 {
-    (us.max(1.0).log2() * BUCKETS_PER_DOUBLING).floor() as i32
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Compares a five-replica cell with the I/O baseline, using the same client.
 //!
 //! The two run alternately, each with fresh files, and the median is reported. Only ratios within one
-//! invocation are meaningful (see `docs/TESTING.md`).
+//! invocation are meaningful.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -14,6 +14,7 @@ use lockstep_benches::client::{Load, Measurement, drive};
 use lockstep_benches::describe_machine;
 use lockstep_benches::setup::find_leader;
 use lockstep_loadgen::local_cluster;
+use lockstep_local::summary::{median, table};
 use lockstep_server::dev::{DevCluster, Topology};
 
 /// Compare a five-replica cell with the I/O baseline (the same network and disk I/O, without consensus or
@@ -89,14 +90,7 @@ impl Samples {
 
     /// Returns the median of `metric` for one load across all runs.
     fn median(&self, load: usize, metric: impl Fn(&Measurement) -> f64) -> f64 {
-        let mut values: Vec<f64> = self.0.iter().map(|run| metric(&run[load])).collect();
-        values.sort_by(f64::total_cmp);
-        let middle = values.len() / 2;
-        if values.len().is_multiple_of(2) {
-            f64::midpoint(values[middle - 1], values[middle])
-        } else {
-            values[middle]
-        }
+        median(self.0.iter().map(|run| metric(&run[load]))).expect("there is at least one run")
     }
 }
 
@@ -153,31 +147,31 @@ fn print_table(cells: &Samples, baselines: &Samples, arguments: &Arguments) {
         arguments.runs, arguments.seconds
     );
     println!();
-    println!("clients x depth          writes/s    pairs/s   acquire p50   acquire p99");
+    let mut table = table(["clients x depth", "", "writes/s", "pairs/s", "acquire p50", "acquire p99"]);
     for (index, (connections, depth)) in LOADS.iter().enumerate() {
         let writes = |samples: &Samples| samples.median(index, Measurement::writes_per_second);
         let p50 = |samples: &Samples| samples.median(index, |measurement| measurement.acquire_us(0.50));
         let p99 = |samples: &Samples| samples.median(index, |measurement| measurement.acquire_us(0.99));
         for (side, samples) in [("cell", cells), ("baseline", baselines)] {
-            println!(
-                "{connections:>7} x {depth:<3} {side:<9} {:>10.0} {:>10.0} {:>10.0} us {:>10.0} us",
-                writes(samples),
-                writes(samples) / 2.0,
-                p50(samples),
-                p99(samples),
-            );
+            table.add_row([
+                format!("{connections} x {depth}"),
+                side.to_owned(),
+                format!("{:.0}", writes(samples)),
+                format!("{:.0}", writes(samples) / 2.0),
+                format!("{:.0} us", p50(samples)),
+                format!("{:.0} us", p99(samples)),
+            ]);
         }
-        println!(
-            "{:>13} {:<9} {:>9.0}% {:>10} {:>11.2} x {:>11.2} x",
-            "",
-            "ratio",
-            100.0 * writes(cells) / writes(baselines),
-            "",
-            p50(cells) / p50(baselines),
-            p99(cells) / p99(baselines),
-        );
+        table.add_row([
+            String::new(),
+            "ratio".to_owned(),
+            format!("{:.0}%", 100.0 * writes(cells) / writes(baselines)),
+            String::new(),
+            format!("{:.2} x", p50(cells) / p50(baselines)),
+            format!("{:.2} x", p99(cells) / p99(baselines)),
+        ]);
     }
-    println!();
+    println!("{table}\n");
     let throughput_percent = 100.0 * cells.median(1, Measurement::writes_per_second)
         / baselines.median(1, Measurement::writes_per_second);
     let latency_ratio = cells.median(0, |measurement| measurement.acquire_us(0.50))

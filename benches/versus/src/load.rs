@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::processor;
+use crate::cpu;
 use crate::workload::{KEEP_ALIVE_INTERVAL, Work, Workload};
 
 pub(crate) const WARM_UP: Duration = Duration::from_secs(1);
@@ -121,9 +121,9 @@ struct Sample {
 impl Sample {
     fn now(counters: &Counters, processes: &[u32]) -> anyhow::Result<Sample> {
         Ok(Sample {
-            servers: processor::cpu_time(processes)?,
-            clients: processor::client_cpu_time(),
-            machine: processor::machine_cpu_time().unwrap_or_default(),
+            servers: cpu::cpu_time(processes)?,
+            clients: cpu::client_cpu_time(),
+            machine: cpu::machine_cpu_time().unwrap_or_default(),
             done: counters.done.load(Ordering::Relaxed),
             errors: counters.errors.load(Ordering::Relaxed),
             at: Instant::now(),
@@ -150,7 +150,13 @@ pub(crate) async fn drive<S: Servers>(
     }
     let mut clients = JoinSet::new();
     for (number, connection) in (0..workload.clients()).zip(connections.iter().cycle()) {
-        clients.spawn(run_client(connection.clone(), workload, number, Arc::clone(&opening), Arc::clone(&counters)));
+        clients.spawn(run_client(
+            connection.clone(),
+            workload,
+            number,
+            Arc::clone(&opening),
+            Arc::clone(&counters),
+        ));
     }
     drop(connections);
 
@@ -203,9 +209,9 @@ pub(crate) async fn drive<S: Servers>(
 async fn idle<S: Servers>(servers: &S, measured: Duration) -> anyhow::Result<f64> {
     tokio::time::sleep(WARM_UP).await;
     let processes = servers.processes();
-    let before = processor::cpu_time(&processes)?;
+    let before = cpu::cpu_time(&processes)?;
     tokio::time::sleep(measured).await;
-    Ok(processor::cpu_time(&processes)?.saturating_sub(before).as_secs_f64())
+    Ok(cpu::cpu_time(&processes)?.saturating_sub(before).as_secs_f64())
 }
 
 /// Runs one client until its task is aborted. Returns only if the client cannot be opened.

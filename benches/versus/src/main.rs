@@ -10,8 +10,8 @@
 //! One system runs at a time, all clients use the same runtime configuration in this process, and all servers
 //! are stopped on exit.
 
+mod cpu;
 mod load;
-mod processor;
 mod program;
 mod report;
 mod system;
@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
-use lockstep_local::interruption;
+use lockstep_local::cleanup;
 
 use crate::load::{Measurement, drive};
 use crate::program::Program;
@@ -85,7 +85,7 @@ fn main() -> ExitCode {
 
 /// Runs all measurements. Returns `false` if any failed.
 fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    interruption::install_signal_handler();
+    cleanup::install_signal_handler();
     let is_included = |system: &System| !arguments.without.contains(system);
     let systems: Vec<System> = System::value_variants().iter().copied().filter(is_included).collect();
     ensure!(!systems.is_empty(), "--without leaves no system to measure");
@@ -117,7 +117,8 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         workloads.iter().map(|workload| Row::new(*workload, systems.iter().copied())).collect();
     for (number, (workload, system)) in (1..).zip(&schedule) {
         let program = &programs.iter().find(|(other, _)| other == system).expect("system is included").1;
-        let mut progress = Progress::new(format!("{number}/{}", schedule.len()), *system, *workload, measured);
+        let mut progress =
+            Progress::new(format!("{number}/{}", schedule.len()), *system, *workload, measured);
         progress.show("starting");
         let outcome = measure(*system, program, &data, *workload, measured, &mut progress);
         progress.end(&outcome);
@@ -153,7 +154,9 @@ fn schedule(systems: &[System], workloads: &[Workload], rounds: u32) -> Vec<(Wor
     for round in 0..rounds as usize {
         for workload in workloads {
             let order = systems.iter().cycle().skip(round % systems.len()).take(systems.len());
-            schedule.extend(order.filter(|system| is_supported(*workload, **system)).map(|system| (*workload, *system)));
+            schedule.extend(
+                order.filter(|system| is_supported(*workload, **system)).map(|system| (*workload, *system)),
+            );
         }
     }
     schedule
@@ -248,10 +251,15 @@ mod tests {
     #[test]
     fn system_order_rotates_each_round() {
         use System::{Etcd, Lockstep, Redis};
-        let order = |schedule: Vec<(Workload, System)>| schedule.into_iter().map(|entry| entry.1).collect::<Vec<_>>();
+        let order =
+            |schedule: Vec<(Workload, System)>| schedule.into_iter().map(|entry| entry.1).collect::<Vec<_>>();
         let all = [Etcd, Redis, Lockstep];
         let three = [Etcd, Redis, Lockstep, Redis, Lockstep, Etcd, Lockstep, Etcd, Redis];
         assert_eq!(order(schedule(&all, &[Workload::One], 3)), three);
-        assert_eq!(order(schedule(&all, &[Workload::Handoffs], 1)), [Etcd, Lockstep], "Redis has no wait queue");
+        assert_eq!(
+            order(schedule(&all, &[Workload::Handoffs], 1)),
+            [Etcd, Lockstep],
+            "Redis has no wait queue"
+        );
     }
 }

@@ -71,10 +71,7 @@ fn build() -> anyhow::Result<PathBuf> {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let found = Command::new(&cargo).arg("--version").output();
-    ensure!(
-        found.is_ok(),
-        "cannot build `lockstep`: cargo not found; install it or pass --lockstep PATH"
-    );
+    ensure!(found.is_ok(), "cannot build `lockstep`: cargo not found; install it or pass --lockstep PATH");
     let mut command = Command::new(cargo);
     command.args(["build", "--release", "--locked", "-p", "lockstep", "--bin", "lockstep"]);
     command.arg("--message-format=json-render-diagnostics").current_dir(root);
@@ -83,7 +80,7 @@ fn build() -> anyhow::Result<PathBuf> {
     if !status.success() {
         bail!("failed to build `lockstep` in {root}; see cargo's output above");
     }
-    built_executable(&building.said()).context("cargo did not report the path of `lockstep`")
+    built_executable(&building.stdout()).context("cargo did not report the path of `lockstep`")
 }
 
 /// Extracts the executable path from cargo's JSON messages.

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use lockstep_local::summary::{median, table};
 use serde::Serialize;
 
 use crate::load::Measurement;
@@ -11,10 +12,6 @@ use crate::workload::{Work, Workload};
 
 const NO_WAIT_QUEUE: &str =
     "Redis has no wait queue: clients must poll, so handoffs/s would only measure the polling rate.";
-/// Column widths.
-const WORKLOAD_WIDTH: usize = 42;
-const SYSTEM_WIDTH: usize = 17;
-const RATIO_WIDTH: usize = 10;
 const LINE_WIDTH: usize = 118;
 /// Fraction of CPUs that other processes may use before the report warns of noise.
 const OTHERS_MAX: f64 = 0.1;
@@ -106,7 +103,7 @@ impl Row {
             Ok(measurement) => cell.rounds.push(measurement),
             Err(error) => cell.failures.push(format!("{error:#}")),
         }
-let median = |metric: &dyn Fn(&Measurement) -> f64| median(cell.rounds.iter().map(metric).collect());
+        let median = |metric: &dyn Fn(&Measurement) -> f64| median(cell.rounds.iter().map(metric));
         cell.median = median(&|measurement| score(self.workload, measurement));
         cell.client_cpus = median(&|measurement| measurement.clients_cpu_seconds / measurement.seconds);
         cell.server_cpus = median(&|measurement| measurement.servers_cpu_seconds / measurement.seconds);
@@ -133,12 +130,6 @@ pub(crate) fn score(workload: Workload, measurement: &Measurement) -> f64 {
 
 pub(crate) fn is_supported(workload: Workload, system: System) -> bool {
     !(workload.work() == Work::Handoffs && system == System::Redis)
-}
-
-fn median(mut values: Vec<f64>) -> Option<f64> {
-    values.sort_by(f64::total_cmp);
-    let (low, high) = (values.get(values.len().checked_sub(1)? / 2)?, values.get(values.len() / 2)?);
-    Some(f64::midpoint(*low, *high))
 }
 
 /// Returns the largest deviation of a round from the median, in percent.
@@ -175,28 +166,19 @@ impl Report {
         rest: impl Fn(&Row) -> Vec<String>,
     ) -> fmt::Result {
         let systems = self.systems.iter().map(|info| format!("{} {}", info.system.title(), info.version));
-        let mut lines = vec![(title.to_owned(), systems.chain(more.iter().cloned()).collect::<Vec<_>>())];
+        let mut table = table([title.to_owned()].into_iter().chain(systems).chain(more.iter().cloned()));
         for row in &self.workloads {
             let cells = row.cells.iter().map(|each| cell(row, each).unwrap_or("-".to_owned()));
-            lines.push((row.title.to_owned(), cells.chain(rest(row)).collect()));
+            table.add_row([row.title.to_owned()].into_iter().chain(cells).chain(rest(row)));
         }
-        for (mut line, cells) in lines {
-            line = format!("{line:<WORKLOAD_WIDTH$}");
-            for (at, cell) in cells.iter().enumerate() {
-                let width = if at < self.systems.len() { SYSTEM_WIDTH } else { RATIO_WIDTH };
-                line += &format!("{cell:>width$}");
-            }
-            writeln!(f, "{line}")?;
-        }
-        Ok(())
+        writeln!(f, "{table}")
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rounds = self.workloads.iter().flat_map(|row| &row.cells).map(|cell| cell.rounds.len()).max();
-        let heading =
-            format!("median of {} x {} s, ± max deviation", rounds.unwrap_or(0), self.seconds);
+        let heading = format!("median of {} x {} s, ± max deviation", rounds.unwrap_or(0), self.seconds);
         let has = |system| self.systems.iter().any(|info| info.system == system);
         let others = [System::Etcd, System::Redis].into_iter();
         let others: Vec<System> = others.filter(|other| has(*other) && has(System::Lockstep)).collect();
@@ -252,14 +234,8 @@ impl Report {
             note(f, &format!("{}: {}.", info.system.title(), info.usage))?;
         }
         let Machine { kernel, cpus, sched_autogroup_enabled, data } = &self.machine;
-        note(
-            f,
-            &format!("Linux {kernel}, {cpus} CPUs shared by clients and servers; data in {data}."),
-        )?;
-        note(
-            f,
-            "Each measurement starts one system with empty directories and stops it afterwards.",
-        )?;
+        note(f, &format!("Linux {kernel}, {cpus} CPUs shared by clients and servers; data in {data}."))?;
+        note(f, "Each measurement starts one system with empty directories and stops it afterwards.")?;
         note(
             f,
             match sched_autogroup_enabled {
@@ -378,9 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn median_of_even_count_is_the_midpoint() {
-        assert_eq!(median(vec![4.0, 1.0, 2.0, 8.0]), Some(3.0));
-        assert_eq!(median(vec![]), None);
+    fn thousands_are_separated() {
         assert_eq!((grouped(999.6), grouped(1_234_567.0)), ("1,000".to_owned(), "1,234,567".to_owned()));
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
-use lockstep_local::interruption;
+use lockstep_local::cleanup;
 use lockstep_local::process::Process;
 use serde::Serialize;
 use tempfile::TempDir;
@@ -64,7 +64,7 @@ fn directory(parent_dir: &Path, system: System) -> anyhow::Result<TempDir> {
     let directory = tempfile::Builder::new().prefix(&prefix).tempdir_in(parent_dir);
     let directory =
         directory.with_context(|| format!("cannot create a directory in {}", parent_dir.display()))?;
-    interruption::register_directory(directory.path().to_owned());
+    cleanup::register_directory(directory.path().to_owned());
     Ok(directory)
 }
 
@@ -81,7 +81,7 @@ async fn wait_until_ready<T>(
             return Ok(found);
         }
         if let Some(ended) = servers.iter_mut().find_map(|server| (!server.is_running()).then_some(server)) {
-            let all = ended.said() + &ended.complained();
+            let all = ended.stdout() + &ended.stderr();
             let lines: Vec<&str> = all.lines().filter(|line| !line.trim().is_empty()).collect();
             let last = lines[lines.len().saturating_sub(LAST_LINES)..].join("\n  ");
             bail!("{} exited during startup; last output:\n  {last}", system.title());

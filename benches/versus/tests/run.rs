@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use lockstep_local::process::{Process, Signal};
-use lockstep_local::until;
+use lockstep_local::wait_until;
 
 /// Long enough to build `lockstep` first.
 const RUN_TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -27,9 +27,9 @@ fn is_empty(directory: &Path) -> bool {
 /// Counts processes whose command line mentions `directory`.
 fn processes_at(directory: &Path) -> usize {
     let directory = directory.display().to_string();
-    let all = std::fs::read_dir("/proc").expect("there is /proc").filter_map(Result::ok);
-    all.filter_map(|entry| std::fs::read_to_string(entry.path().join("cmdline")).ok())
-        .filter(|line| line.contains(&directory))
+    let all = procfs::process::all_processes().expect("/proc is mounted").flatten();
+    all.filter_map(|process| process.cmdline().ok())
+        .filter(|arguments| arguments.iter().any(|argument| argument.contains(&directory)))
         .count()
 }
 
@@ -39,8 +39,8 @@ fn runs_all_systems_and_cleans_up() {
     let options = ["--seconds", "1", "--rounds", "1", "--only", "shared,handoffs,keep-alives", "--json"];
     let mut process = versus(data.path(), &options);
     let status = process.wait(RUN_TIMEOUT).expect("versus exits");
-    assert!(status.success(), "{}", process.complained());
-    let report: serde_json::Value = serde_json::from_str(&process.said()).expect("valid JSON");
+    assert!(status.success(), "{}", process.stderr());
+    let report: serde_json::Value = serde_json::from_str(&process.stdout()).expect("valid JSON");
     let results = report["workloads"].as_array().expect("workloads").iter().flat_map(|row| {
         row["cells"].as_array().expect("cells").iter().map(|cell| cell["median"].as_f64().is_some())
     });
@@ -54,10 +54,10 @@ fn runs_all_systems_and_cleans_up() {
 fn interrupt_stops_servers_and_removes_files() {
     let data = directory();
     let mut process = versus(data.path(), &["--without", "etcd,redis", "--only", "one", "--seconds", "60"]);
-    until("all servers run", RUN_TIMEOUT, || (processes_at(data.path()) > 5).then_some(()));
+    wait_until("all servers run", RUN_TIMEOUT, || (processes_at(data.path()) > 5).then_some(()));
     process.signal(Signal::INT);
-    let status = process.wait(lockstep_local::PATIENCE).expect("versus exits");
-    assert_eq!(status.code(), Some(130), "{}", process.complained());
+    let status = process.wait(lockstep_local::WAIT_TIMEOUT).expect("versus exits");
+    assert_eq!(status.code(), Some(130), "{}", process.stderr());
     assert!(is_empty(data.path()));
     assert_eq!(processes_at(data.path()), 0);
 }

@@ -7,6 +7,7 @@ pub mod cleanup;
 pub mod cluster;
 pub mod connection;
 pub mod process;
+pub mod summary;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;

@@ -63,12 +63,9 @@ impl Process {
     }
 
     fn is_frozen(&self) -> bool {
-        let tasks = std::fs::read_dir(format!("/proc/{}/task", self.child.id())).expect("it has threads");
-        tasks.filter_map(Result::ok).all(|task| {
-            // The thread may have exited since the directory was read.
-            let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
-            stat.rsplit(')').next().is_none_or(|rest| rest.trim_start().starts_with('T'))
-        })
+        let tasks = inspect(self.id()).and_then(|process| process.tasks()).expect("the process exists");
+        // Skip threads that have exited since they were listed.
+        tasks.flatten().filter_map(|task| task.stat().ok()).all(|stat| stat.state == 'T')
     }
 
     /// Sends SIGKILL and reaps the process.
@@ -133,11 +130,24 @@ impl Drop for Process {
 /// # Errors
 /// Fails if the process has exited.
 pub fn rss_bytes(process: u32) -> io::Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
-    kib.map(|kib| kib << 10)
+    let status = inspect(process).and_then(|process| process.status()).map_err(io::Error::other)?;
+    status
+        .vmrss
+        .map(|kib| kib << 10)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no VmRSS in the process status"))
+}
+
+/// Returns the user and system CPU time of a process.
+///
+/// # Errors
+/// Fails if the process has exited.
+pub fn cpu_time(process: u32) -> io::Result<Duration> {
+    let stat = inspect(process).and_then(|process| process.stat()).map_err(io::Error::other)?;
+    Ok(Duration::from_millis((stat.utime + stat.stime) * 1_000 / procfs::ticks_per_second()))
+}
+
+fn inspect(process: u32) -> procfs::ProcResult<procfs::process::Process> {
+    procfs::process::Process::new(process.cast_signed())
 }
 
 fn start(mut command: Command) -> Child {

@@ -232,13 +232,12 @@ impl Paced {
     /// Counts a lost session and queues its client to reopen.
     fn on_session_lost(&mut self, lost: SessionKey) {
         let free = self.free.iter().position(|(_, session)| *session == lost);
-        let busy = || self.calls.iter().find(|(_, (_, session, _))| *session == lost).map(|(call, _)| *call);
+        // A session that never opened was never counted. `on_finished` handles its failed open.
+        let mut opened = self.calls.iter().filter(|(_, (.., pending))| !matches!(pending, PendingCall::Open));
+        let busy = opened.find(|(_, (_, session, _))| *session == lost).map(|(call, _)| *call);
         let client = match free {
             Some(at) => Some(self.free.swap_remove(at).0),
-            None => busy().and_then(|call| self.calls.remove(&call)).map(|(client, _, pending)| {
-                self.opening -= usize::from(matches!(pending, PendingCall::Open));
-                client
-            }),
+            None => busy.and_then(|call| self.calls.remove(&call)).map(|(client, ..)| client),
         };
         if let Some(client) = client {
             self.monitor.sessions.fetch_sub(1, Ordering::Relaxed);
@@ -290,5 +289,34 @@ impl Workload for Paced {
         for session in self.free.iter().map(|(_, session)| session).chain(busy) {
             core.close_session(*session, now);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_client::core::ClientConfig;
+    use lockstep_wire::CellId;
+
+    use super::*;
+
+    #[test]
+    fn session_that_never_opened_is_not_counted_as_lost() {
+        let plan = Arc::new(Plan {
+            run_id: 7,
+            routes: Routes::new("load", 1, 16),
+            ttl_ms: 10_000,
+            ledger: Arc::new(Ledger::new(1)),
+            phases: Vec::new(),
+            reads: 0.0,
+            backlog_timeout_ms: 0,
+        });
+        let monitor = Arc::new(Monitor::new(Operation::Release));
+        let mut paced = Paced::new(&plan, 0..1, Rc::new(RefCell::new(Tally::new())), monitor);
+        let config = ClientConfig::new(CellId(0), vec!["127.0.0.1:1".to_owned()], "test", 7);
+        paced.open(&mut ClientCore::new(config, Time(0)), Time(0));
+        let (_, session, _) = *paced.calls.values().next().expect("an open is pending");
+        paced.on_session_lost(session);
+        assert_eq!(paced.monitor.sessions.load(Ordering::Relaxed), 0);
+        assert_eq!(paced.tally.borrow().sessions_lost, 0);
     }
 }

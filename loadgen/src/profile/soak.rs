@@ -4,11 +4,13 @@
 //! locks, alternating between a reused name, whose token must increase, and a fresh name. At the write or
 //! time limit it releases the long-lived locks, all of which it must still hold.
 //!
-//! A client has at most one request in flight. The first failed call ends the run. The profile injects no
-//! faults itself.
+//! A client has at most one request in flight. The first failed call ends the run. Only [`check`] injects
+//! faults.
 
+pub mod check;
 mod plan;
 mod report;
+mod usage;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -67,19 +69,20 @@ pub struct Options {
     /// Seconds between progress lines.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=3_600))]
     pub every: u32,
+    /// Fault injection and resource checks.
+    #[command(flatten)]
+    pub check: check::Options,
 }
 
 /// The progress of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Progress {
-    /// Seconds since all sessions were open.
-    pub second: u32,
+struct Progress {
     /// Acquires and releases that have succeeded.
-    pub writes: u64,
+    writes: u64,
     /// Long-lived locks currently held.
-    pub held: u64,
+    held: u64,
     /// Whether the long-lived locks are being released.
-    pub is_draining: bool,
+    is_draining: bool,
 }
 
 /// Runs the profile to completion.
@@ -91,10 +94,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
 }
 
 /// Like [`run`], but calls `on_second` every second. The callback can stop the run.
-///
-/// # Errors
-/// See [`run`].
-pub fn run_with_callback(
+fn run_with_callback(
     options: &Options,
     mut on_second: impl FnMut(Progress) -> ControlFlow<()>,
 ) -> anyhow::Result<Report> {
@@ -134,7 +134,6 @@ pub fn run_with_callback(
             line.print(second, counters, &gauges);
         }
         let progress = Progress {
-            second,
             writes: counters.writes.load(Ordering::Relaxed),
             held: counters.held.load(Ordering::Relaxed),
             is_draining: counters.is_draining.load(Ordering::Relaxed),
@@ -192,6 +191,7 @@ struct Soak {
     plan: Arc<Plan>,
     clients: Vec<Client>,
     by_call: HashMap<CallId, usize>,
+    /// Open sessions only.
     by_session: HashMap<SessionKey, usize>,
     rng: Rng,
     /// Whether the clients have started opening sessions.
@@ -228,7 +228,6 @@ impl Soak {
         let (session, call) = core.open_session(self.plan.ttl_ms, nonce, now);
         self.clients[at].session = Some(session);
         self.clients[at].state = State::Opening;
-        self.by_session.insert(session, at);
         self.by_call.insert(call, at);
     }
 
@@ -248,7 +247,7 @@ impl Soak {
         }
         let held = client.long_lived.len();
         if held < plan.share(number) {
-            return self.acquire(at, plan.name(number, "lasting", held as u64), true, core, now);
+            return self.acquire(at, plan.name(number, "long-lived", held as u64), true, core, now);
         }
         let name = plan.short_lived_name(number, client.pairs);
         client.pairs += 1;
@@ -273,6 +272,7 @@ impl Soak {
         let Some(at) = self.by_call.remove(&call) else { return };
         match (self.clients[at].state, outcome) {
             (State::Opening, Outcome::Opened { .. }) => {
+                self.by_session.extend(self.clients[at].session.map(|session| (session, at)));
                 self.monitor.sessions.fetch_add(1, Ordering::Relaxed);
                 self.advance(at, core, now);
             }

@@ -79,6 +79,19 @@ fn mib(bytes: u64) -> String {
     (bytes >> 20).to_string()
 }
 
+/// The result of one check of `soak --check`.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Check {
+    pub(super) passed: bool,
+    detail: String,
+}
+
+impl Check {
+    pub(super) fn new(passed: bool, detail: impl Into<String>) -> Check {
+        Check { passed, detail: detail.into() }
+    }
+}
+
 /// Results of a `soak` run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
@@ -114,6 +127,8 @@ pub struct Report {
     memory: Vec<Gauge>,
     /// Disk usage of the `--data` directories.
     disk: Vec<Gauge>,
+    /// Results of `--check`, by name.
+    pub(super) checks: BTreeMap<String, Check>,
     /// Per-interval results.
     #[serde(skip)]
     pub timeline: Timeline,
@@ -141,6 +156,7 @@ impl Report {
             gap_ms_max: result.gap_ms_max,
             memory: gauges.memory,
             disk: gauges.disk,
+            checks: BTreeMap::new(),
             timeline: result.tally.timeline,
         }
     }
@@ -161,7 +177,10 @@ impl ProfileReport for Report {
 
     /// Passes if the run completed without failures.
     fn is_success(&self) -> bool {
-        self.is_complete && self.failures == 0 && self.writes > 0
+        self.is_complete
+            && self.failures == 0
+            && self.writes > 0
+            && self.checks.values().all(|check| check.passed)
     }
 }
 
@@ -190,6 +209,9 @@ impl fmt::Display for Report {
         writeln!(f, "  failures   {} ({errors})", self.failures)?;
         if !self.last_error.is_empty() {
             writeln!(f, "  last error {}", self.last_error)?;
+        }
+        for (name, Check { passed, detail }) in &self.checks {
+            writeln!(f, "  {}       {name}: {detail}", if *passed { "pass" } else { "FAIL" })?;
         }
         Ok(())
     }

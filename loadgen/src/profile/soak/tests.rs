@@ -164,3 +164,12 @@ fn lost_long_lived_lock_is_a_failure() {
     assert!(harness.counters().has_failed());
     assert_eq!(harness.soak.tally.borrow().errors["HOLD_LOST"], 1);
 }
+
+#[test]
+fn session_that_never_opened_is_not_counted_as_lost() {
+    let Harness { mut soak, mut core, .. } = Harness::opened(plan(1, 0, 1));
+    soak.open(0, &mut core, START);
+    soak.on_session_ended(soak.clients[0].session.expect("an open is pending"), "rejected", START);
+    assert_eq!(soak.monitor.sessions.load(Ordering::Relaxed), 1);
+    assert_eq!(soak.tally.borrow().sessions_lost, 0);
+}

@@ -6,19 +6,19 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use procfs::process::Process;
+use procfs::{CurrentSI, KernelStats};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Returns the total CPU time of all threads of `processes`.
 pub(crate) fn cpu_time(processes: &[u32]) -> anyhow::Result<Duration> {
     let mut total = Duration::ZERO;
     for process in processes {
-        let tasks = format!("/proc/{process}/task");
-        for task in std::fs::read_dir(&tasks).with_context(|| format!("server exited: cannot read {tasks}"))? {
-            // The thread may have just exited.
-            let Ok(line) = std::fs::read_to_string(task?.path().join("schedstat")) else { continue };
-            let ns = line.split_whitespace().next().and_then(|ns| ns.parse().ok());
-            total +=
-                Duration::from_nanos(ns.context("malformed schedstat")?);
+        let tasks = Process::new(process.cast_signed()).and_then(|process| process.tasks());
+        let tasks = tasks.with_context(|| format!("server process {process} exited"))?;
+        // Skip threads that have just exited.
+        for stat in tasks.flatten().filter_map(|task| task.schedstat().ok()) {
+            total += Duration::from_nanos(stat.sum_exec_runtime);
         }
     }
     Ok(total)
@@ -26,14 +26,9 @@ pub(crate) fn cpu_time(processes: &[u32]) -> anyhow::Result<Duration> {
 
 /// Returns the busy time of all CPUs, or `None` if `/proc/stat` is unavailable.
 pub(crate) fn machine_cpu_time() -> Option<Duration> {
-    let stat = std::fs::read_to_string("/proc/stat").ok()?;
-    let ticks: Vec<u64> =
-        stat.lines().next()?.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-    // user, nice, system, idle, iowait, irq, softirq, steal
-    let [user, nice, system, _, _, interrupts, soft, stolen, ..] = ticks[..] else { return None };
-    let busy = user + nice + system + interrupts + soft + stolen;
-    let ticks_per_second = u32::try_from(rustix::param::clock_ticks_per_second()).ok()?;
-    Some(Duration::from_secs(busy) / ticks_per_second)
+    let cpu = KernelStats::current().ok()?.total;
+    let busy = cpu.user + cpu.nice + cpu.system + cpu.irq? + cpu.softirq? + cpu.steal?;
+    Some(Duration::from_millis(busy * 1_000 / procfs::ticks_per_second()))
 }
 
 /// Returns the CPU time of this process, which runs the clients.

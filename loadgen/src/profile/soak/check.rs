@@ -1,0 +1,218 @@
+//! `soak --check`: stops one node of a local cluster for the middle third of the writes, and checks catch-up,
+//! resource bounds and convergence.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use lockstep_local::cluster::{Cluster, free_port};
+use lockstep_local::process::{SINGLE_CELL, Signal, rss_bytes};
+use lockstep_local::{WAIT_TIMEOUT, cleanup};
+use lockstep_wire::CellId;
+
+use super::report::Check;
+use super::usage::{DiskUsage, check_memory};
+use super::{Progress, Report, run_with_callback};
+use crate::local_cluster;
+use crate::output::progress;
+
+const NODES: usize = 3;
+const CELL: CellId = CellId(0);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The server's log message for a snapshot install.
+const INSTALLED: &str = "installed snapshot from the leader";
+
+/// Options of `soak --check`.
+#[derive(Clone, Debug, clap::Args)]
+#[group(skip)]
+pub struct Options {
+    /// Run three local nodes with one cell, and kill the leader for the middle third of the writes. Fail unless
+    /// it catches up and disk, memory and snapshot sizes stay bounded.
+    #[arg(long = "check", conflicts_with = "endpoints")]
+    pub is_enabled: bool,
+    /// With --check: WAL segment size in MiB.
+    #[arg(long, requires = "is_enabled", default_value_t = 64)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=1_024))]
+    pub segment_mib: u64,
+    /// With --check: stop a follower instead of the leader.
+    #[arg(long, requires = "is_enabled")]
+    pub follower: bool,
+    /// With --check: stop the node with SIGTERM instead of SIGKILL.
+    #[arg(long, requires = "is_enabled")]
+    pub graceful: bool,
+}
+
+/// Starts a cluster with its data under `disk`, and runs the soak and its checks.
+///
+/// # Errors
+/// Fails if the run cannot start or a node exits unexpectedly. Failed checks are recorded in the report.
+pub fn run(mut options: super::Options, disk: Option<&Path>) -> anyhow::Result<Report> {
+    let (directory, segment_mib) = (local_cluster::directory(disk)?, options.check.segment_mib);
+    cleanup::install_signal_handler();
+    let addresses = [(); NODES].map(|()| (free_port(), free_port()));
+    let mut cluster = Cluster::try_format_at(directory, &addresses, SINGLE_CELL, segment_mib, "")?;
+    cluster.start_all();
+    local_cluster::leaders(&mut cluster)?;
+    options.fleet.endpoints = local_cluster::endpoints(&cluster);
+    let data: Vec<PathBuf> = cluster.nodes.iter().map(|node| node.data.clone()).collect();
+    options.data.extend_from_slice(&data);
+
+    let (stop_sampling, stopped) = mpsc::channel();
+    let sampler = thread::spawn(move || sample_disks(&data, &stopped));
+    let mut run = Run { cluster, outage: Outage::Pending, memory_kib: Default::default(), steady: None };
+    let mut result = Ok(());
+    let report = run_with_callback(&options, |now| {
+        if result.is_ok() {
+            result = run.on_second(&options, now);
+        }
+        if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    drop(stop_sampling);
+    let disks =
+        sampler.join().expect("the sampler does not panic").context("failed to read a data directory")?;
+    let mut report = result.and(report)?;
+
+    let Report { writes, names_new, names_reused, .. } = report;
+    let checks = [
+        ("load", Check::new(writes >= options.writes, format!("{writes} of {} writes", options.writes))),
+        (
+            "tokens",
+            Check::new(names_new > 0 && names_reused > 0, format!("{names_reused} increases verified")),
+        ),
+        ("catch-up", run.outage.check()),
+        ("convergence", check_convergence(&run.cluster)),
+    ];
+    report.checks = BTreeMap::from(checks.map(|(name, check)| (name.to_owned(), check)));
+    let (first, last) = run.steady.unwrap_or_default();
+    for (node, disk) in disks.iter().enumerate() {
+        let checks = [
+            ("disk", disk.check_peak(segment_mib << 20)),
+            ("memory", check_memory(&run.memory_kib[node])),
+            ("snapshots", disk.check_snapshots(first..=last, options.fleet.clients)),
+        ];
+        report.checks.extend(checks.map(|(name, check)| (format!("node {} {name}", node + 1), check)));
+        run.terminate(node)?;
+    }
+    Ok(report)
+}
+
+/// Samples the directories until the channel is closed.
+fn sample_disks(data: &[PathBuf], stopped: &Receiver<()>) -> std::io::Result<Vec<DiskUsage>> {
+    let mut disks = vec![DiskUsage::default(); data.len()];
+    while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        disks.iter_mut().zip(data).try_for_each(|(disk, path)| disk.sample(path))?;
+    }
+    Ok(disks)
+}
+
+#[derive(Clone, Copy)]
+enum Outage {
+    Pending,
+    Down { node: usize },
+    CatchingUp { node: usize, since: Instant },
+    CaughtUp { after: Duration, used_snapshot: bool },
+}
+
+impl Outage {
+    fn check(self) -> Check {
+        match self {
+            Outage::CaughtUp { after, used_snapshot: true } => {
+                Check::new(true, format!("installed a snapshot and caught up in {after:.1?}"))
+            }
+            Outage::CaughtUp { .. } => {
+                Check::new(false, "no snapshot was needed; increase --writes or reduce --segment-mib")
+            }
+            Outage::CatchingUp { .. } => Check::new(false, "the node was still behind when the load ended"),
+            Outage::Pending | Outage::Down { .. } => Check::new(false, "the load ended before the restart"),
+        }
+    }
+}
+
+struct Run {
+    cluster: Cluster,
+    outage: Outage,
+    /// RSS samples per node, taken while all long-lived locks were held.
+    memory_kib: [Vec<u64>; NODES],
+    /// The first and last commit indexes seen while all long-lived locks were held.
+    steady: Option<(u64, u64)>,
+}
+
+impl Run {
+    fn on_second(&mut self, options: &super::Options, now: Progress) -> anyhow::Result<()> {
+        local_cluster::ensure_running(&mut self.cluster)?;
+        if now.is_draining {
+            return Ok(());
+        }
+        let Some(leader) = self.cluster.leader_among(&[0, 1, 2], CELL) else { return Ok(()) };
+        let Some(status) = self.cluster.node_status(leader, CELL) else { return Ok(()) };
+        let committed = status.committed;
+        match self.outage {
+            Outage::Pending if now.writes >= options.writes / 3 => {
+                let node = if options.check.follower { (leader + 1) % NODES } else { leader };
+                progress(&format!("Stopping node {} after {} writes.", node + 1, now.writes));
+                if options.check.graceful {
+                    self.terminate(node)?;
+                } else {
+                    self.cluster.kill(node);
+                }
+                self.outage = Outage::Down { node };
+            }
+            Outage::Down { node } if now.writes >= options.writes / 3 * 2 => {
+                progress(&format!("Restarting node {} after {} writes.", node + 1, now.writes));
+                self.cluster.start_node(node);
+                self.outage = Outage::CatchingUp { node, since: Instant::now() };
+            }
+            Outage::CatchingUp { node, since }
+                if committed > 0
+                    && self.cluster.node_status(node, CELL).is_some_and(|own| own.applied >= committed) =>
+            {
+                let used_snapshot = self.cluster.process(node).stderr().contains(INSTALLED);
+                self.outage = Outage::CaughtUp { after: since.elapsed(), used_snapshot };
+                // Compare the new process only with itself.
+                self.memory_kib[node].clear();
+            }
+            _ => {}
+        }
+        if now.held == u64::from(options.live) {
+            self.steady = Some((self.steady.map_or(committed, |(first, _)| first), committed));
+            for (samples, process) in self.memory_kib.iter_mut().zip(&self.cluster.processes) {
+                samples
+                    .extend(process.as_ref().and_then(|process| Some(rss_bytes(process.id()).ok()? >> 10)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops a node gracefully, if it is running.
+    fn terminate(&mut self, node: usize) -> anyhow::Result<()> {
+        let Some(process) = &self.cluster.processes[node] else { return Ok(()) };
+        process.signal(Signal::TERM);
+        let (status, stderr) = self.cluster.wait(node, WAIT_TIMEOUT);
+        ensure!(status.success(), "node {} did not stop cleanly ({status}): {stderr}", node + 1);
+        Ok(())
+    }
+}
+
+/// Waits until all nodes have the same, empty state.
+fn check_convergence(cluster: &Cluster) -> Check {
+    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+    loop {
+        let all: Option<Vec<_>> = (0..NODES).map(|node| cluster.node_status(node, CELL)).collect();
+        let Some(all) = all else { return Check::new(false, "a node is unreachable") };
+        let first = &all[0];
+        let is_same = all.iter().all(|other| (other.applied, other.digest) == (first.applied, first.digest));
+        let passed = is_same && first.locks == 0 && first.sessions == 0;
+        if passed || Instant::now() > deadline {
+            let states = if is_same { "match" } else { "differ" };
+            let detail =
+                format!("states {states}; {} locks and {} sessions remain", first.locks, first.sessions);
+            return Check::new(passed, detail);
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
