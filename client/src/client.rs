@@ -3,12 +3,11 @@
 //! Each request goes to the cell that owns the lock name, and cells never block each other. When a session
 //! has many pending acquires, the client opens another, so that waiters do not block unrelated acquires.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
-use lockstep_wire::{CellId, ClusterId, FencingToken, Name, Nonce, SessionId};
+use lockstep_wire::{CellId, ClusterId, FencingToken, Name, Nonce, SessionId, routing_name};
 use tokio::sync::Mutex;
 
 use crate::claim::Owners;
@@ -139,7 +138,6 @@ struct Shared {
     host: Arc<dyn Host>,
     owners: Owners,
     config: Config,
-    cluster: ClusterId,
     /// Indexed by cell id.
     cells: Vec<Cell>,
 }
@@ -197,7 +195,7 @@ impl Client {
         });
         let cell = |handle| Cell { handle, sessions: Mutex::default() };
         let cells = start(&host, configs.collect(), cells).into_iter().map(cell).collect();
-        Client(Arc::new(Shared { host, owners: Owners::default(), config, cluster, cells }))
+        Client(Arc::new(Shared { host, owners: Owners::default(), config, cells }))
     }
 
     pub(crate) fn host(&self) -> &Arc<dyn Host> {
@@ -245,17 +243,24 @@ impl Client {
     }
 
     fn watch_path(&self, path: &str, is_prefix: bool) -> Watch {
-        Watch::start(self.clone(), self.0.cluster, path.to_owned(), is_prefix)
+        let handle = match is_prefix {
+            true => self.cell_of(&routing_name(path)).map_err(|_| Error::Invalid {
+                operation: format!("watching prefix {path:?}"),
+                detail: "the prefix must be a namespace such as /ls/shop, or a valid path within one"
+                    .to_owned(),
+            }),
+            false => self.cell_of(path),
+        };
+        Watch::start(handle.map(|cell| &cell.handle), path, is_prefix, self.host().now())
     }
 
-    /// Returns the configured and discovered endpoints.
-    pub(crate) fn endpoints(&self) -> BTreeSet<String> {
-        let learned = self.0.cells.first().into_iter().flat_map(|cell| cell.handle.members());
-        learned.chain(self.0.config.endpoints.iter().cloned()).collect()
+    /// Describes why requests to the cell that owns `name` are not completing.
+    pub(crate) async fn last_error(&self, name: &str) -> Result<String, Error> {
+        self.cell_of(name)?.handle.request(name, |reply| Command::LastError { reply }).await
     }
 
     /// Releases all locks of this client and its clones, and waits up to 2 s for confirmation. Pending and
-    /// future acquires fail with [`Error::Closed`].
+    /// future acquires and watches fail with [`Error::Closed`].
     ///
     /// Running work loses its locks immediately, as if they were revoked. To shut down gracefully, wait for
     /// the work first.

@@ -4,6 +4,9 @@
 //! and ticks the core at [`ClientCore::deadline`]. The async client, the simulator and the load generator all
 //! use this core.
 //!
+//! [`ClientCore`] is the session layer. It is built on the link layer, [`link::Link`] and [`Watches`], which
+//! can also be used without sessions.
+//!
 //! Only an acknowledgement extends a lease, counted from when the acknowledged request was sent.
 //! [`ClientCore::is_held`] is never true past that deadline, however late the driver runs. The core is
 //! deterministic for given inputs and seed, and all its queues are bounded.
@@ -12,7 +15,7 @@ mod call;
 mod command;
 mod keep_alive;
 mod lifecycle;
-mod link;
+pub mod link;
 mod outcome;
 mod query;
 mod reply;
@@ -23,12 +26,10 @@ mod tests;
 mod time;
 mod view;
 mod watch_state;
+mod watches;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use lockstep_wire::frame::Assembler;
-use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
-use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, ClusterId, SessionId};
 
 pub use call::{AcquireOptions, MembershipChange};
@@ -39,12 +40,14 @@ pub use view::{
     ChunkInfo, ClaimInfo, HolderInfo, Listing, LockInfo, LockSummary, MemberDetailInfo, MemberInfo,
     MembersInfo, PageInfo, PageRows, SessionInfo, SessionSummary, StatusInfo, WaiterInfo,
 };
-pub use watch_state::{Batch, Change, HoldInfo, WatchState, WatchStep};
+pub use watch_state::{Batch, Change, HoldInfo};
+pub use watches::{WATCHES_MAX, WatchEvent, WatchId, Watches};
 
 use self::call::{Body, Call, InFlight, Purpose};
 pub(crate) use self::link::truncate_utf8;
+pub(crate) use self::watch_state::HoldSet;
 
-use self::link::{Link, Phase};
+use self::link::{Incoming, Link, LinkEvent, ReadBuffer, Target};
 use self::session::Session;
 use self::time::Timers;
 
@@ -77,6 +80,8 @@ pub struct ClientConfig {
     pub is_pinned: bool,
     /// Index of the endpoint to try first. Random if `None`.
     pub first_endpoint: Option<usize>,
+    /// Size of a watch's unconsumed batches above which the watch is paused.
+    pub watch_buffer_bytes: usize,
 }
 
 impl ClientConfig {
@@ -93,16 +98,9 @@ impl ClientConfig {
             grace_ms: 45_000,
             is_pinned: false,
             first_endpoint: None,
+            watch_buffer_bytes: 1024 * 1024,
         }
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Timer {
-    /// A call's retry time or deadline.
-    Call(CallId),
-    /// The timeout of an in-flight request, by correlation id.
-    Attempt(u64),
 }
 
 /// The client state machine for one cell.
@@ -110,18 +108,14 @@ enum Timer {
 pub struct ClientCore {
     config: ClientConfig,
     now: Time,
-    rng: Rng,
-    link: Link,
-    attempt_timeout_ms: u64,
-    assembler: Assembler,
-    /// Outgoing frames for the current connection.
-    out: Vec<u8>,
-    actions: VecDeque<Action>,
+    link: Link<InFlight>,
+    buffer: ReadBuffer,
+    watches: Watches,
+    /// The pending read of the revision for new watches.
+    revision_read: Option<CallId>,
     events: VecDeque<Event>,
-    last_correlation: u64,
     /// When the member last proved its leadership with a reply that requires a ReadIndex round.
     leader_confirmed_at: Option<Time>,
-    in_flight: BTreeMap<u64, InFlight>,
     calls: BTreeMap<CallId, Call>,
     /// Sessionless calls waiting to be sent.
     unsent: BTreeSet<CallId>,
@@ -132,7 +126,8 @@ pub struct ClientCore {
     grants: u64,
     /// Sessions that may have something to send.
     dirty: BTreeSet<SessionKey>,
-    timers: Timers<Timer>,
+    /// Each call's retry time or deadline.
+    timers: Timers<CallId>,
     /// End of each session's lease or grace period.
     leases: Timers<SessionKey>,
     /// Next attach or keep-alive of each open session that has none in flight.
@@ -146,20 +141,16 @@ impl ClientCore {
     /// # Panics
     /// Panics if `config.endpoints` is empty.
     pub fn new(config: ClientConfig, now: Time) -> ClientCore {
-        let mut rng = Rng::new(config.seed);
+        let target = if config.is_pinned { Target::Pinned } else { Target::Leader };
         ClientCore {
-            link: Link::new(config.endpoints.clone(), config.first_endpoint, &mut rng),
-            attempt_timeout_ms: config.attempt_timeout_ms.max(1),
-            rng,
+            link: Link::new(&config, target, 0),
+            buffer: ReadBuffer::default(),
+            watches: Watches::new(&config),
+            revision_read: None,
             config,
             now,
-            assembler: Assembler::default(),
-            out: Vec::new(),
-            actions: VecDeque::new(),
             events: VecDeque::new(),
-            last_correlation: 0,
             leader_confirmed_at: None,
-            in_flight: BTreeMap::new(),
             calls: BTreeMap::new(),
             unsent: BTreeSet::new(),
             sessions: BTreeMap::new(),
@@ -177,9 +168,8 @@ impl ClientCore {
     /// Handles an established connection.
     pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
         self.advance_time(now);
-        if matches!(self.link.phase, Phase::Connecting(expected, _) if expected == connection) {
-            self.send_hello(connection);
-        }
+        self.link.on_connected(connection, self.now);
+        self.watches.on_connected(connection, self.now);
         self.flush();
     }
 
@@ -191,63 +181,58 @@ impl ClientCore {
     /// Handles a lost connection. `reason` is used in error messages.
     pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
         self.advance_time(now);
-        if self.link.connection() == Some(connection) {
-            self.drop_connection();
-            self.link.fail_over(self.now, reason, "", &mut self.rng);
-        }
+        self.link.on_disconnected(connection, reason, self.now);
+        self.watches.on_disconnected(connection, reason, self.now);
         self.flush();
     }
 
     /// Handles received bytes.
-    pub fn on_bytes(&mut self, connection: ConnectionId, bytes: &[u8], now: Time) {
+    pub fn on_bytes(&mut self, connection: ConnectionId, mut bytes: &[u8], now: Time) {
         self.advance_time(now);
-        let is_awaited = match self.link.phase {
-            Phase::Handshaking(expected, _) | Phase::Ready(expected) => expected == connection,
-            Phase::Idle | Phase::Backoff(_) | Phase::Connecting(..) => false,
-        };
-        if is_awaited {
-            self.read_frames(connection, bytes);
+        self.watches.on_bytes(connection, bytes, self.now);
+        let mut buffer = std::mem::take(&mut self.buffer);
+        while let Some(incoming) = self.link.read(connection, &mut buffer, &mut bytes, self.now) {
+            match incoming {
+                Incoming::Reply(correlation, reply) => self.on_reply(correlation, reply),
+                Incoming::Event(event) => self.on_server_event(&event),
+                Incoming::Handled => {}
+            }
         }
+        self.buffer = buffer;
         self.flush();
     }
 
     /// Fires expired timers. Call no later than [`ClientCore::deadline`].
     pub fn on_tick(&mut self, now: Time) {
         self.advance_time(now);
-        while let Some(timer) = self.timers.take_due(self.now) {
-            match timer {
-                Timer::Call(call) => self.on_call_due(call),
-                Timer::Attempt(correlation) => self.on_attempt_timeout(correlation),
-            }
+        while let Some(call) = self.timers.take_due(self.now) {
+            self.on_call_due(call);
         }
-        if self.link.deadline() <= self.now {
-            match self.link.phase {
-                Phase::Connecting(..) => self.fail_over_unresponsive("connect timed out"),
-                Phase::Handshaking(..) => self.fail_over_unresponsive("handshake timed out"),
-                Phase::Idle | Phase::Backoff(_) | Phase::Ready(_) => {}
-            }
+        while let Some(correlation) = self.link.poll_timed_out(self.now) {
+            self.on_attempt_timeout(correlation);
         }
+        self.link.on_tick(self.now);
+        self.watches.on_tick(self.now);
         self.flush();
     }
 
     /// Returns when [`ClientCore::on_tick`] must be called next.
     pub fn deadline(&self) -> Option<Time> {
-        let keep_alive = self.link.ready().and_then(|_| self.keep_alives.first());
-        let link = self.link.deadline();
-        let link = (link < Time::NEVER).then_some(link);
-        [self.timers.first(), self.leases.first(), keep_alive, link].into_iter().flatten().min()
+        let keep_alive = self.keep_alives.first().filter(|_| self.link.is_ready());
+        [self.timers.first(), self.leases.first(), keep_alive, self.link.deadline(), self.watches.deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the next action for the driver. Drain this after every input.
     pub fn poll_action(&mut self) -> Option<Action> {
-        if let Some(action) = self.actions.pop_front() {
-            return Some(action);
-        }
-        if self.out.is_empty() {
-            return None;
-        }
-        let connection = self.link.connection().expect("pending output implies a connection");
-        Some(Action::Send { connection, bytes: std::mem::take(&mut self.out) })
+        self.link.poll_action().or_else(|| self.watches.poll_action())
+    }
+
+    /// Returns the next watch event. Drain this after every input.
+    pub fn poll_watch_event(&mut self) -> Option<WatchEvent> {
+        self.watches.poll_event()
     }
 
     /// Returns the next event for the user. Drain this after every input.
@@ -256,10 +241,9 @@ impl ClientCore {
     }
 
     /// Adds member addresses that another core has discovered.
-    pub fn learn_members<'m>(&mut self, members: impl Iterator<Item = &'m str>) {
-        if !self.config.is_pinned {
-            self.link.learn(members, &mut self.rng);
-        }
+    pub fn learn_members(&mut self, members: &[String]) {
+        self.link.learn_members(members.iter().map(String::as_str));
+        self.watches.learn_members(members);
     }
 
     /// Returns whether the hold is valid at `now`.
@@ -291,9 +275,9 @@ impl ClientCore {
         session.holds.get(&acquire).map(|hold| hold.acquire_id)
     }
 
-    /// Returns a human-readable description of the latest failure.
-    pub fn last_error(&self) -> &str {
-        &self.link.last_error
+    /// Describes why requests are not completing.
+    pub fn last_error(&self) -> String {
+        self.link.last_error()
     }
 
     /// Returns the number of pending calls, including cancelled ones that await a reply.
@@ -308,7 +292,7 @@ impl ClientCore {
 
     /// Returns whether the connection is ready for requests.
     pub fn is_connected(&self) -> bool {
-        self.link.ready().is_some()
+        self.link.is_ready()
     }
 
     /// Returns whether there are no sessions and no pending calls.
@@ -326,58 +310,51 @@ impl ClientCore {
 
     /// Runs after every input: connects if needed and sends pending requests.
     fn flush(&mut self) {
-        if let Phase::Backoff(at) = self.link.phase
-            && at <= self.now
-        {
-            self.link.phase = Phase::Idle;
+        self.handle_link_events();
+        if let Some(members) = self.watches.flush(self.now) {
+            self.on_members(members);
         }
-        if self.link.phase == Phase::Idle && !self.is_idle() {
-            let until = self.now.plus_ms(self.attempt_timeout_ms);
-            let (connection, endpoint) = self.link.connect(self.now, until);
-            self.actions.push_back(Action::Connect { connection, endpoint });
+        if let Some(name) = self.watches.poll_revision_read() {
+            let call = self.new_call(None, Body::Query(Query::Lock { name }));
+            self.revision_read = Some(call);
+            self.requeue(call);
         }
-        if self.link.ready().is_some() {
+        self.link.connect_if(!self.is_idle(), self.now);
+        if self.link.is_ready() {
             self.send_due();
         }
     }
 
-    fn read_frames(&mut self, connection: ConnectionId, mut bytes: &[u8]) {
-        let mut assembler = std::mem::take(&mut self.assembler);
-        loop {
-            match assembler.next(&mut bytes, REPLY_FRAME_BYTES_MAX) {
-                Ok(Some(frame)) => self.on_frame(&frame),
-                Ok(None) => break,
-                Err(error) => self.fail_over(&error.to_string(), ""),
-            }
-            if self.link.connection() != Some(connection) {
-                return;
+    fn handle_link_events(&mut self) {
+        while let Some(event) = self.link.poll_event() {
+            match event {
+                LinkEvent::Ready => {
+                    for key in self.by_id.values() {
+                        self.keep_alives.set(*key, self.now);
+                    }
+                }
+                LinkEvent::Lost(requests) => self.on_connection_lost(requests),
+                LinkEvent::MembersLearned(members) => self.on_members(members),
+                LinkEvent::Failed(failure) => self.fail_all(&failure),
             }
         }
-        self.assembler = assembler;
     }
 
-    /// Fails over after a timeout, and avoids this member for two attempt timeouts.
-    fn fail_over_unresponsive(&mut self, reason: &str) {
-        self.link.mark_unresponsive(self.now.plus_ms(self.attempt_timeout_ms.saturating_mul(2)));
-        self.fail_over(reason, "");
+    fn on_members(&mut self, members: Vec<String>) {
+        self.learn_members(&members);
+        self.events.push_back(Event::MembersLearned { members });
     }
 
     /// Closes the connection and moves on to another member.
     fn fail_over(&mut self, reason: &str, hint: &str) {
-        if let Some(connection) = self.link.connection() {
-            self.actions.push_back(Action::Disconnect { connection });
-            self.drop_connection();
-            self.link.fail_over(self.now, reason, hint, &mut self.rng);
-        }
+        self.link.fail_over(reason, hint, self.now);
+        self.handle_link_events();
     }
 
     /// Marks in-flight calls as in doubt and queues them for the next connection.
-    fn drop_connection(&mut self) {
-        self.out.clear();
+    fn on_connection_lost(&mut self, requests: Vec<InFlight>) {
         self.leader_confirmed_at = None;
-        self.assembler = Assembler::default();
-        for (correlation, request) in std::mem::take(&mut self.in_flight) {
-            self.timers.clear(Timer::Attempt(correlation));
+        for request in requests {
             if let Purpose::Call(call) = request.purpose
                 && let Some(state) = self.calls.get_mut(&call)
             {

@@ -1,4 +1,4 @@
-//! The task that connects one cell's core to a socket, a clock and the public API.
+//! The task that connects one cell's core to sockets, a clock and the public API.
 //!
 //! Lease deadlines are published before any event that depends on them is delivered. Dropping the last handle
 //! waits briefly until pending releases have been written to the socket.
@@ -15,13 +15,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::core::{
     AcquireOptions, Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure,
-    LossReason, Outcome, Query, SessionKey, Time,
+    LossReason, Outcome, Query, SessionKey, Time, WatchId,
 };
 use crate::error::Error;
 use crate::hold::Hold;
 use crate::host::Host;
 use crate::session::{Session, SessionState};
-use crate::socket::{Socket, SocketEvent};
+use crate::socket::{SocketEvent, Sockets};
+use crate::watch::{Publishers, WatchCommand};
 
 /// Bounds each sleep, because tokio timers stop during suspend while lease deadlines do not.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
@@ -82,7 +83,11 @@ pub(crate) enum Command {
         reply: ReplySender<Outcome>,
         operation: String,
     },
-    /// Closes all sessions and rejects new ones. Replies with one receiver per session.
+    Watch(WatchId, WatchCommand),
+    LastError {
+        reply: ReplySender<String>,
+    },
+    /// Closes all sessions and watches, and rejects new ones. Replies with one receiver per session.
     CloseAll {
         reply: ReplySender<Vec<oneshot::Receiver<Result<Outcome, Error>>>>,
     },
@@ -133,9 +138,8 @@ impl Handle {
         Handle(Arc::new(HandleInner { host, commands, pid, cells, member_list }))
     }
 
-    /// Returns the members' client addresses; empty until a member has responded.
-    pub(crate) fn members(&self) -> Vec<String> {
-        self.0.member_list.borrow().clone()
+    pub(crate) fn commands(&self) -> mpsc::UnboundedSender<Command> {
+        self.0.commands.clone()
     }
 
     pub(crate) fn host(&self) -> &dyn Host {
@@ -246,7 +250,8 @@ struct Driver {
     inbox: mpsc::UnboundedReceiver<Command>,
     /// Weak, so that the driver stops once all handles, sessions and holds are dropped.
     inner: Weak<HandleInner>,
-    socket: Socket,
+    sockets: Sockets,
+    watches: Publishers,
     buffer: Vec<u8>,
     /// Completion signal of a pending `Shutdown`.
     flushed: Option<SyncSender<()>>,
@@ -271,7 +276,8 @@ impl Driver {
             member_list: inner.member_list.clone(),
             inbox,
             inner: Arc::downgrade(inner),
-            socket: Socket::new(),
+            sockets: Sockets::default(),
+            watches: Publishers::default(),
             buffer: vec![0; READ_BYTES],
             flushed: None,
             is_closed: false,
@@ -312,7 +318,7 @@ impl Driver {
                     }
                     None => ends_at = Some(tokio::time::Instant::now() + LINGER),
                 },
-                (connection, event) = self.socket.next(&mut self.buffer) => self.on_socket_event(connection, event),
+                (connection, event) = self.sockets.next(&mut self.buffer) => self.on_socket_event(connection, event),
                 Ok(()) = self.member_updates.changed() => self.learn_members(),
                 () = sleep.as_mut() => {
                     sleeps_until = Time(0);
@@ -327,7 +333,7 @@ impl Driver {
 
     /// Whether no release remains to be written.
     fn is_flushed(&self) -> bool {
-        !self.core.has_sessions() || (self.core.is_connected() && self.socket.is_flushed())
+        !self.core.has_sessions() || (self.core.is_connected() && self.sockets.is_flushed())
     }
 
     fn on_socket_event(&mut self, connection: ConnectionId, event: SocketEvent) {
@@ -340,7 +346,7 @@ impl Driver {
     }
 
     fn learn_members(&mut self) {
-        self.core.learn_members(self.member_updates.borrow_and_update().iter().map(String::as_str));
+        self.core.learn_members(&self.member_updates.borrow_and_update());
     }
 
     fn on_command(&mut self, command: Command) {
@@ -381,7 +387,10 @@ impl Driver {
                 self.register_reply(call, Some(reply), operation);
             }
             Command::Close { session, reply } => self.close(session, reply),
+            Command::Watch(id, command) => self.watches.on_command(id, command, &mut self.core, now),
+            Command::LastError { reply } => drop(reply.send(Ok(self.core.last_error()))),
             Command::CloseAll { reply } => {
+                self.watches.close(&mut self.core, now);
                 self.is_closed = true;
                 let mut outcomes = Vec::new();
                 for session in self.sessions.keys().copied().collect::<Vec<_>>() {
@@ -428,14 +437,21 @@ impl Driver {
             match action {
                 Action::Connect { connection, endpoint } => {
                     tracing::debug!(%endpoint, "connecting");
-                    self.socket.connect(connection, self.host.connect(endpoint));
+                    self.sockets.connect(connection, self.host.connect(endpoint));
                 }
-                Action::Send { connection, bytes } => self.socket.send(connection, &bytes),
+                Action::Send { connection, bytes } => self.sockets.send(connection, &bytes),
                 Action::Disconnect { connection } => {
-                    tracing::debug!(reason = self.core.last_error(), "disconnecting from member");
-                    self.socket.disconnect(connection);
+                    tracing::debug!(
+                        connection = connection.0,
+                        last_error = self.core.last_error(),
+                        "disconnecting from member"
+                    );
+                    self.sockets.disconnect(connection);
                 }
             }
+        }
+        while let Some(event) = self.core.poll_watch_event() {
+            self.watches.deliver(event, self.host.now());
         }
         let mut is_published = false;
         while let Some(event) = self.core.poll_event() {
@@ -521,6 +537,8 @@ impl Driver {
                 };
                 if opened.is_err() {
                     self.sessions.remove(&key);
+                    // A watch may keep the driver running, which would keep the session alive.
+                    self.close(key, None);
                 }
                 let _ = reply.send(opened);
             }

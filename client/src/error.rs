@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lockstep_wire::reply::EndReason;
-use lockstep_wire::{FencingToken, Status};
+use lockstep_wire::{ClusterId, FencingToken, Status};
 
 use crate::core::{Failure, LossReason};
 
@@ -131,6 +131,20 @@ pub enum Error {
         /// The lock.
         name: String,
     },
+    /// The endpoints now belong to another cluster, for example after `lockstep dev` restarted without
+    /// `--data`. The client never switches clusters, because fences of different clusters are not comparable.
+    #[error(
+        "{operation}: the cluster was replaced (expected {expected}, found {found}); all locks are lost and \
+         fences start over. If this is intended, reset any stored fences and create a new client"
+    )]
+    ClusterChanged {
+        /// The attempted operation.
+        operation: String,
+        /// The cluster that the client connected to.
+        expected: ClusterId,
+        /// The cluster that responds now.
+        found: ClusterId,
+    },
     /// The client was used in a forked child process.
     #[error("{operation}: a client cannot be used after fork; reconnect in the child process")]
     Forked {
@@ -184,6 +198,9 @@ impl Error {
                 Error::OutcomeUnknown { operation, last_error, advice: DEFAULT_ADVICE }
             }
             Failure::NoSpace => Error::NoSpace { operation },
+            Failure::ClusterChanged { expected, found } => {
+                Error::ClusterChanged { operation, expected, found }
+            }
             Failure::Backlog => Error::Backlog { operation },
         }
     }
@@ -215,6 +232,7 @@ impl Error {
             Error::Invalid { .. }
             | Error::Rejected { .. }
             | Error::WrongCell { .. }
+            | Error::ClusterChanged { .. }
             | Error::Forked { .. }
             | Error::Closed { .. }
             | Error::Stopped { .. } => ErrorKind::Invalid,

@@ -211,11 +211,13 @@ impl Lock {
     /// Makes one attempt, waiting until `deadline` or the cell's maximum wait time.
     async fn try_one(&self, name: &str, mode: Mode, deadline: Time) -> Result<Hold, Error> {
         let operation = || format!("acquiring {name}");
-        let no_response = || format!("no response within {:?}", self.wait);
+        let no_response = |cause| format!("no response within {:?}; {cause}", self.wait);
         let timed_out = || Error::TimedOut { name: name.to_owned(), waited: self.wait };
         let session = self.with_deadline(deadline, self.client.session(name)).await;
-        let session = session
-            .ok_or_else(|| Error::Unavailable { operation: operation(), last_error: no_response() })??;
+        let Some(session) = session.transpose()? else {
+            let last_error = no_response(self.client.last_error(name).await?);
+            return Err(Error::Unavailable { operation: operation(), last_error });
+        };
         let wait = self.client.host().until(deadline).min(self.wait);
         let acquire = session.acquire(name).mode(mode).value(self.value.clone()).wait(wait);
         let is_queued = acquire.is_queued();
@@ -226,7 +228,7 @@ impl Lock {
             None if is_queued.load(Ordering::Relaxed) => Err(timed_out()),
             None => Err(Error::OutcomeUnknown {
                 operation: operation(),
-                last_error: no_response(),
+                last_error: no_response(self.client.last_error(name).await?),
                 advice: "the acquire is being cancelled",
             }),
         }

@@ -56,7 +56,7 @@ pub async fn members_of(
     }
 }
 
-/// Sends a membership change to `endpoint`, which should be the cell's leader. Rejections are not retried.
+/// Sends a membership change to `endpoint`, which should be the cell's leader. It is sent at most once.
 /// Repeating a completed change is safe.
 ///
 /// # Errors
@@ -99,39 +99,43 @@ pub(crate) async fn discover(endpoints: &[String], timeout: Duration) -> Result<
     let handles = start(&system()?, configs.collect::<Result<_, _>>()?, 0);
     let requests = handles.iter().map(|handle| handle.query(Query::Members, &operation));
     let result = first_success(requests.map(Box::pin).collect()).await;
-    match result.map_err(|error| rejection_to_unavailable(&operation, error))? {
+    match result.map_err(|errors| all_unavailable(&operation, endpoints, errors))? {
         (index, Outcome::Members(members)) => Ok((index, members)),
         (_, other) => Err(unexpected_outcome(&operation, &other)),
     }
 }
 
-fn rejection_to_unavailable(operation: &str, error: Error) -> Error {
-    match error {
-        Error::Rejected { detail, .. } => {
-            Error::Unavailable { operation: operation.to_owned(), last_error: detail }
-        }
-        other => other,
+/// Combines the errors of all endpoints.
+fn all_unavailable(operation: &str, endpoints: &[String], errors: Vec<Error>) -> Error {
+    let causes = endpoints.iter().zip(errors).map(|(endpoint, error)| match error {
+        Error::Rejected { detail, .. } => Ok(format!("{endpoint}: {detail}")),
+        Error::Unavailable { last_error, .. } => Ok(last_error),
+        other => Err(other),
+    });
+    match causes.collect::<Result<Vec<_>, _>>() {
+        Ok(causes) => Error::Unavailable { operation: operation.to_owned(), last_error: causes.join("; ") },
+        Err(error) => error,
     }
 }
 
-/// Returns the index and output of the first future to succeed, or the last error.
-async fn first_success<T, F>(mut requests: Vec<Pin<Box<F>>>) -> Result<(usize, T), Error>
+/// Returns the index and output of the first future to succeed, or all errors in order.
+async fn first_success<T, F>(mut requests: Vec<Pin<Box<F>>>) -> Result<(usize, T), Vec<Error>>
 where
     F: Future<Output = Result<T, Error>>,
 {
-    let mut is_pending = vec![true; requests.len()];
+    let mut errors = vec![None; requests.len()];
     poll_fn(|cx| {
         for index in 0..requests.len() {
-            if !is_pending[index] {
+            if errors[index].is_some() {
                 continue;
             }
             match requests[index].as_mut().poll(cx) {
                 Poll::Pending => {}
                 Poll::Ready(Ok(reply)) => return Poll::Ready(Ok((index, reply))),
                 Poll::Ready(Err(error)) => {
-                    is_pending[index] = false;
-                    if !is_pending.contains(&true) {
-                        return Poll::Ready(Err(error));
+                    errors[index] = Some(error);
+                    if !errors.contains(&None) {
+                        return Poll::Ready(Err(errors.drain(..).flatten().collect()));
                     }
                 }
             }
@@ -142,7 +146,7 @@ where
 }
 
 /// Requests that the leader at `endpoint` transfer leadership to `to`, or to the most up-to-date member.
-/// Returns the new leader and term. Rejections are not retried.
+/// Returns the new leader and term. It is sent at most once.
 ///
 /// # Errors
 ///

@@ -1,8 +1,10 @@
-//! The driver's single connection. Output is written in order, as soon as the socket accepts it.
+//! The driver's connections. Output is written in order, as soon as the socket accepts it.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -18,110 +20,89 @@ pub(crate) enum SocketEvent {
     Closed(String),
 }
 
-enum State {
-    None,
-    Connecting(ConnectionId, Connecting),
-    Open(ConnectionId, Box<dyn Stream>),
-}
+/// Sockets are polled in rotation, so that a busy watch connection cannot starve keep-alives.
+#[derive(Default)]
+pub(crate) struct Sockets(VecDeque<Socket>);
 
-pub(crate) struct Socket {
-    state: State,
-    /// Bytes from `sent` onwards are not yet written. Bounded by the core's request windows.
-    outgoing: Vec<u8>,
-    sent: usize,
-}
-
-impl Socket {
-    pub(crate) fn new() -> Socket {
-        Socket { state: State::None, outgoing: Vec::new(), sent: 0 }
-    }
-
+impl Sockets {
     pub(crate) fn connect(&mut self, connection: ConnectionId, connecting: Connecting) {
-        self.reset();
-        self.state = State::Connecting(connection, connecting);
+        self.0.push_back(Socket {
+            connection,
+            state: State::Connecting(connecting),
+            outgoing: VecDeque::new(),
+        });
     }
 
     pub(crate) fn disconnect(&mut self, connection: ConnectionId) {
-        if self.connection() == Some(connection) {
-            self.reset();
-        }
-    }
-
-    fn reset(&mut self) {
-        self.state = State::None;
-        self.outgoing.clear();
-        self.sent = 0;
-    }
-
-    fn connection(&self) -> Option<ConnectionId> {
-        match &self.state {
-            State::None => None,
-            State::Connecting(connection, _) | State::Open(connection, _) => Some(*connection),
-        }
+        self.0.retain(|socket| socket.connection != connection);
     }
 
     pub(crate) fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
-        let is_flushed = self.is_flushed();
-        let State::Open(open, stream) = &mut self.state else { return };
-        if *open != connection {
-            return;
-        }
+        let socket = self.0.iter_mut().find(|socket| socket.connection == connection);
+        let Some(Socket { state: State::Open(stream), outgoing, .. }) = socket else { return };
         // Fast path: the write usually completes immediately. `poll` handles any remainder or error.
         let write = || Pin::new(stream).poll_write(&mut Context::from_waker(Waker::noop()), bytes);
-        let written = if let Some(Poll::Ready(Ok(written))) = is_flushed.then(write) { written } else { 0 };
-        self.outgoing.extend_from_slice(&bytes[written..]);
+        let written =
+            if let Some(Poll::Ready(Ok(count))) = outgoing.is_empty().then(write) { count } else { 0 };
+        outgoing.extend(&bytes[written..]);
     }
 
-    /// Whether all output has been written to the socket.
+    /// Whether all output has been written to the sockets.
     pub(crate) fn is_flushed(&self) -> bool {
-        self.sent == self.outgoing.len()
+        self.0.iter().all(|socket| socket.outgoing.is_empty())
     }
 
     /// Waits for the next event. Cancel-safe.
     pub(crate) async fn next(&mut self, buffer: &mut [u8]) -> (ConnectionId, SocketEvent) {
-        poll_fn(|cx| self.poll(cx, buffer)).await
+        poll_fn(|cx| {
+            for _ in 0..self.0.len() {
+                self.0.rotate_left(1);
+                let connection = self.0[0].connection;
+                if let Poll::Ready(result) = self.0[0].poll(cx, buffer) {
+                    let event = result.unwrap_or_else(|error| {
+                        self.disconnect(connection);
+                        SocketEvent::Closed(error.to_string())
+                    });
+                    return Poll::Ready((connection, event));
+                }
+            }
+            Poll::Pending
+        })
+        .await
     }
+}
 
-    fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<(ConnectionId, SocketEvent)> {
-        match &mut self.state {
-            State::None => Poll::Pending,
-            State::Connecting(connection, connecting) => {
-                let connection = *connection;
-                match std::task::ready!(connecting.as_mut().poll(cx)) {
-                    Ok(stream) => {
-                        self.state = State::Open(connection, stream);
-                        Poll::Ready((connection, SocketEvent::Connected))
-                    }
-                    Err(error) => self.close(connection, &error.to_string()),
-                }
+enum State {
+    Connecting(Connecting),
+    Open(Box<dyn Stream>),
+}
+
+struct Socket {
+    connection: ConnectionId,
+    state: State,
+    /// Unwritten bytes. Bounded by the core's request windows and timeouts.
+    outgoing: VecDeque<u8>,
+}
+
+impl Socket {
+    fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<SocketEvent>> {
+        let stream = match &mut self.state {
+            State::Connecting(connecting) => {
+                self.state = State::Open(ready!(connecting.as_mut().poll(cx))?);
+                return Poll::Ready(Ok(SocketEvent::Connected));
             }
-            State::Open(connection, stream) => {
-                let connection = *connection;
-                while self.sent < self.outgoing.len() {
-                    match Pin::new(&mut *stream).poll_write(cx, &self.outgoing[self.sent..]) {
-                        Poll::Ready(Ok(count)) => self.sent += count,
-                        Poll::Ready(Err(error)) => return self.close(connection, &error.to_string()),
-                        Poll::Pending => break,
-                    }
-                }
-                if self.sent == self.outgoing.len() {
-                    self.outgoing.clear();
-                    self.sent = 0;
-                }
-                let mut buffer = ReadBuf::new(buffer);
-                match std::task::ready!(Pin::new(stream).poll_read(cx, &mut buffer)) {
-                    Ok(()) if buffer.filled().is_empty() => {
-                        self.close(connection, "the member closed the connection")
-                    }
-                    Ok(()) => Poll::Ready((connection, SocketEvent::Received(buffer.filled().len()))),
-                    Err(error) => self.close(connection, &error.to_string()),
-                }
-            }
+            State::Open(stream) => stream,
+        };
+        while !self.outgoing.is_empty()
+            && let Poll::Ready(count) = Pin::new(&mut *stream).poll_write(cx, self.outgoing.as_slices().0)?
+        {
+            self.outgoing.drain(..count);
         }
-    }
-
-    fn close(&mut self, connection: ConnectionId, reason: &str) -> Poll<(ConnectionId, SocketEvent)> {
-        self.reset();
-        Poll::Ready((connection, SocketEvent::Closed(reason.to_owned())))
+        let mut buffer = ReadBuf::new(buffer);
+        ready!(Pin::new(stream).poll_read(cx, &mut buffer))?;
+        Poll::Ready(match buffer.filled().len() {
+            0 => Err(io::Error::other("the member closed the connection")),
+            count => Ok(SocketEvent::Received(count)),
+        })
     }
 }

@@ -18,6 +18,7 @@ use crate::session::Hold;
 use crate::{Client, Config, Error, SnapshotDownload};
 
 mod lock;
+mod watch;
 
 const NAME: &str = "/ls/demo/job";
 
@@ -356,4 +357,13 @@ fn only_the_main_thread_waits_for_a_flush() {
         flush.unwrap().join().unwrap();
         assert_eq!(matches!(inbox.try_recv(), Ok(crate::driver::Command::Flush { .. })), waits);
     }
+}
+
+#[tokio::test]
+async fn failed_discovery_reports_every_endpoint() {
+    let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let endpoints = listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
+    let result = crate::cluster_at(&endpoints, Duration::from_millis(50)).await;
+    let Err(Error::Unavailable { last_error, .. }) = result else { panic!("{result:?}") };
+    assert!(endpoints.iter().all(|endpoint| last_error.contains(endpoint)), "{last_error}");
 }

@@ -103,6 +103,8 @@ mutants! {
     RevokeEndsNext = "revoke-ends-next",
     /// Watchers are not notified when holds end (guarantee 7).
     WatchForgetsEnds = "watch-forgets-ends",
+    /// A client resumes a watch one revision early, and repeats changes (guarantee 7).
+    WatchResumesEarly = "watch-resumes-early",
     /// A keep-alive is acknowledged after the session's end was proposed (guarantee 2).
     AcknowledgeExpiring = "acknowledge-expiring",
     /// A keep-alive is acknowledged while logged silence remains, which the next leader would subtract

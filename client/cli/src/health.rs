@@ -254,7 +254,13 @@ impl CellFindings {
                  node with `lockstep members add HOST:PORT`",
             );
         }
-        let kind = if status::is_none_bootstrapped(members) { "not bootstrapped" } else { "no leader" };
+        let kind = if status::is_none_bootstrapped(members) {
+            "not bootstrapped"
+        } else if status::unreachable_leader(members).is_some() {
+            "leader unreachable"
+        } else {
+            "no leader"
+        };
         self.unavailable(kind, status::leaderless_reason(members));
         // Use the membership of the most up-to-date node.
         let replies = members.values().flatten().filter(|status| status.role != "joining");

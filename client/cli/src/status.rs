@@ -142,6 +142,9 @@ fn leader_of(cell: CellId, members: &StatusReplies) -> Result<(String, StatusInf
 
 /// Lists each member's reply for a "no leader" error.
 fn describe_replies(members: &StatusReplies) -> String {
+    if let Some(reason) = unreachable_leader(members) {
+        return reason;
+    }
     let lines = members.iter().map(|(address, reply)| match reply {
         Ok(status) => format!("{address}: node {} is {}", status.node, status.role),
         Err(error) => {
@@ -310,11 +313,19 @@ pub(super) fn is_none_bootstrapped(members: &StatusReplies) -> bool {
     replies.clone().any(|status| status.role == "bootstrapping") && !replies.any(has_seen_bootstrap)
 }
 
-pub(super) fn leaderless_reason(members: &StatusReplies) -> &'static str {
+pub(super) fn leaderless_reason(members: &StatusReplies) -> String {
     if !is_none_bootstrapped(members) {
-        return LEADERLESS;
+        return unreachable_leader(members).unwrap_or_else(|| LEADERLESS.to_owned());
     }
-    if members.values().all(Result::is_ok) { NOT_BOOTSTRAPPED } else { BOOTSTRAP_UNKNOWN }
+    let reason = if members.values().all(Result::is_ok) { NOT_BOOTSTRAPPED } else { BOOTSTRAP_UNKNOWN };
+    reason.to_owned()
+}
+
+/// Explains why the leader that the other members report did not respond.
+pub(super) fn unreachable_leader(members: &StatusReplies) -> Option<String> {
+    let newest = members.values().flatten().max_by_key(|status| (status.term, status.leader))?;
+    let error = members.get(&newest.leader_address)?.as_ref().err()?;
+    Some(format!("cannot reach the leader, node {}: {}", newest.leader, error_cause(error)))
 }
 
 /// Briefly queries a cell's members and, if it has no leader, explains why.
@@ -327,8 +338,8 @@ fn outage_reason(members: &StatusReplies) -> Option<String> {
     if leader(members).is_some() || is_joining(members) {
         return None;
     }
-    if is_none_bootstrapped(members) {
-        return Some(leaderless_reason(members).to_owned());
+    if is_none_bootstrapped(members) || unreachable_leader(members).is_some() {
+        return Some(leaderless_reason(members));
     }
     let with_membership = members.values().flatten().filter(|status| !status.members.is_empty());
     let newest = with_membership.max_by_key(|status| (has_seen_bootstrap(status), status.term))?;
@@ -543,6 +554,22 @@ mod tests {
         ]);
         let expected = "no leader found; a:1: node 1 is candidate; b:1: refused; c:1: does not lead";
         assert_eq!(describe_replies(&members), expected);
+    }
+
+    #[test]
+    fn unreachable_leader_is_reported_with_its_cause() {
+        let follower =
+            StatusInfo { leader: NodeId(2), leader_address: "b:1".to_owned(), ..status(1, "follower") };
+        let error =
+            Error::Unavailable { operation: String::new(), last_error: "b:1: unknown host".to_owned() };
+        let members = StatusReplies::from([("a:1".to_owned(), Ok(follower)), ("b:1".to_owned(), Err(error))]);
+        for text in [
+            outage_reason(&members).unwrap(),
+            describe_replies(&members),
+            describe(CellId(0), &members, false),
+        ] {
+            assert!(text.contains("cannot reach the leader, node 2: b:1: unknown host"), "{text}");
+        }
     }
 
     #[test]

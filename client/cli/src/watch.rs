@@ -145,7 +145,7 @@ fn describe(change: &Change) -> String {
             let client = escape(client_id);
             format!("{name} is held ({}) by {client}{}, token {token}\n", mode.name(), value_suffix(holding))
         }
-        Change::Ended { name, token, reason } => {
+        Change::Ended { name, token, reason, .. } => {
             format!("{name} hold ended: {}, token {token}\n", reason.name())
         }
     }
@@ -175,7 +175,7 @@ fn holding_json(holding: &HoldInfo) -> Value {
 fn as_json(change: &Change) -> Value {
     match change {
         Change::Held(holding) => json!({ "held": holding_json(holding) }),
-        Change::Ended { name, token, reason } => {
+        Change::Ended { name, token, reason, .. } => {
             json!({ "ended": { "name": name, "token": token.to_string(), "reason": reason.name() } })
         }
     }

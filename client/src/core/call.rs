@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use lockstep_wire::request::Mode;
-use lockstep_wire::{FencingToken, Incarnation, MemberChange, NodeId, RequestId};
+use lockstep_wire::{Correlation, FencingToken, Incarnation, MemberChange, NodeId, RequestId};
 
 use super::outcome::{CallId, SessionKey};
 use super::query::Query;
@@ -122,9 +122,9 @@ impl Body {
         }
     }
 
-    /// Whether retrying a rejection is left to the caller, who may need to pick another member.
+    /// Whether the call is sent at most once.
     pub(super) fn is_single_attempt(&self) -> bool {
-        matches!(self, Body::Query(query) if !query.is_read())
+        matches!(self, Body::Query(query) if query.is_single_attempt())
     }
 
     /// Whether the reply waits for a log entry, and thus for disk writes.
@@ -132,7 +132,7 @@ impl Body {
         self.is_mutation() || matches!(self, Body::Open | Body::Close)
     }
 
-    /// Whether the call is idempotent, so that a lost reply leaves no doubt.
+    /// Whether the call changes nothing, so that a lost reply leaves no doubt.
     pub(super) fn is_read(&self) -> bool {
         match self {
             Body::Query(query) => query.is_read(),
@@ -156,7 +156,7 @@ pub(super) struct Call {
     /// Outcomes acknowledged by the latest send.
     pub(super) seen: Vec<RequestId>,
     /// Correlation id, while in flight on the current connection.
-    pub(super) in_flight: Option<u64>,
+    pub(super) in_flight: Option<Correlation>,
     /// An earlier attempt may have executed: its connection was lost, or the cell reported an unknown
     /// outcome.
     pub(super) is_in_doubt: bool,
@@ -170,6 +170,8 @@ pub(super) struct Call {
     pub(super) not_before: Time,
     /// Time of the first `NoSpace` rejection.
     pub(super) no_space_since: Option<Time>,
+    /// The latest rejection that was retried on the same connection.
+    pub(super) last_rejection: Option<String>,
 }
 
 impl Call {
@@ -186,6 +188,7 @@ impl Call {
             deadline,
             not_before: Time(0),
             no_space_since: None,
+            last_rejection: None,
         }
     }
 }
@@ -193,8 +196,6 @@ impl Call {
 /// A request awaiting its reply on the current connection.
 #[derive(Debug)]
 pub(super) struct InFlight {
-    /// Frame kind of the request.
-    pub(super) kind: u16,
     pub(super) sent_at: Time,
     /// Start of the current attempt timeout. Reset when the member proves that it is still the leader.
     pub(super) attempt_started: Time,

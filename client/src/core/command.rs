@@ -14,7 +14,7 @@ use super::outcome::{CallId, Event, Failure, LossReason, Outcome, SessionKey};
 use super::query::Query;
 use super::session::{BACKLOG_MAX, Session};
 use super::time::Time;
-use super::{ClientCore, READS_MAX, SESSIONS_MAX};
+use super::{ClientCore, READS_MAX, SESSIONS_MAX, WatchId};
 
 impl ClientCore {
     /// Opens a session, which accepts acquires immediately. `nonce` must be 128 random bits.
@@ -156,6 +156,27 @@ impl ClientCore {
         self.requeue(call);
         self.flush();
         call
+    }
+
+    /// Starts a watch on a lock or prefix. [`ClientCore::poll_watch_event`] returns its batches.
+    pub fn watch(&mut self, id: WatchId, path: &str, is_prefix: bool, now: Time) {
+        self.advance_time(now);
+        self.watches.add(id, path, is_prefix);
+        self.flush();
+    }
+
+    /// Ends a watch.
+    pub fn unwatch(&mut self, id: WatchId, now: Time) {
+        self.advance_time(now);
+        self.watches.remove(id);
+        self.flush();
+    }
+
+    /// See [`Watches::on_consumed`](super::Watches::on_consumed).
+    pub fn on_consumed(&mut self, id: WatchId, bytes: usize, now: Time) {
+        self.advance_time(now);
+        self.watches.on_consumed(id, bytes);
+        self.flush();
     }
 
     /// Registers a call with the configured timeout.

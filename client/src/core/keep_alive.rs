@@ -136,7 +136,7 @@ impl ClientCore {
         session.is_attached = false;
         // If a keep-alive is in flight, its reply schedules the next one.
         if !session.is_keep_alive_pending {
-            let delay_ms = RETRY_MS + self.rng.below(RETRY_MS);
+            let delay_ms = RETRY_MS + self.link.rng.below(RETRY_MS);
             self.keep_alives.set(key, self.now.plus_ms(delay_ms));
         }
     }
@@ -181,7 +181,7 @@ impl ClientCore {
             return;
         }
         let third_ns = u64::from(ttl_ms) * 1_000_000 / 3;
-        let jitter_ns = self.rng.below(third_ns / 10);
+        let jitter_ns = self.link.rng.below(third_ns / 10);
         self.keep_alives.set(key, sent_at.plus_ns(third_ns - jitter_ns));
     }
 

@@ -2,21 +2,20 @@
 //!
 //! Each end is reported once, and no hold is valid after its session has ended (see `docs/design/client.md`).
 
-use lockstep_wire::Status;
 use lockstep_wire::mutant;
 use lockstep_wire::reply::EndReason;
 
+use super::ClientCore;
 use super::call::Body;
 use super::outcome::{CallId, Condition, Event, Failure, LossReason, Outcome, SessionKey};
 use super::session::{Hold, lease_ns};
 use super::time::Time;
-use super::{ClientCore, Timer};
 
 impl ClientCore {
     /// Extends the lease after the cell acknowledged a request sent at `sent_at`.
     pub(super) fn confirm(&mut self, key: SessionKey, sent_at: Time, ttl_ms: u32) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        self.link.reset_backoff();
+        self.link.on_progress();
         session.unconfirmed = 0;
         if session.is_closing {
             return;
@@ -147,6 +146,7 @@ impl ClientCore {
         let outcome = match loss {
             LossReason::Ended(EndReason::Expired | EndReason::Closed)
             | LossReason::Unconfirmed
+            | LossReason::ClusterChanged
             | LossReason::Unknown => Outcome::Failed(Failure::SessionEnded(loss)),
             LossReason::Ended(reason) => Outcome::Lost { token: hold.grant.token, reason },
         };
@@ -156,7 +156,14 @@ impl ClientCore {
     /// Reports a call's outcome and removes the call.
     pub(super) fn finish(&mut self, call: CallId, outcome: Outcome) {
         let Some(state) = self.calls.get(&call) else { return };
-        if !state.is_background {
+        if self.revision_read.take_if(|read| *read == call).is_some() {
+            let result = match outcome {
+                Outcome::Lock(lock) => Ok(lock.revision),
+                Outcome::Failed(failure) => Err(failure),
+                other => unreachable!("a lock query cannot yield {other:?}"),
+            };
+            self.watches.on_revision(self.link.cluster(), result);
+        } else if !state.is_background {
             self.events.push_back(Event::Finished { call, outcome });
         }
         self.remove_call(call);
@@ -177,11 +184,10 @@ impl ClientCore {
     /// Removes a call from all queues and timers.
     pub(super) fn remove_call(&mut self, call: CallId) {
         let Some(state) = self.calls.remove(&call) else { return };
-        self.timers.clear(Timer::Call(call));
+        self.timers.clear(call);
         self.unsent.remove(&call);
         if let Some(correlation) = state.in_flight {
-            self.in_flight.remove(&correlation);
-            self.timers.clear(Timer::Attempt(correlation));
+            self.link.finish(correlation);
         }
         let Some(session) = state.session.and_then(|key| self.sessions.get_mut(&key)) else { return };
         session.calls.remove(&call);
@@ -209,7 +215,8 @@ impl ClientCore {
     /// Fails a call as either not executed or of unknown outcome.
     pub(super) fn time_out(&mut self, call: CallId) {
         let Some(state) = self.calls.get(&call) else { return };
-        let last_error = self.link.last_error.clone();
+        let rejection = state.last_rejection.clone().filter(|_| self.link.is_ready());
+        let last_error = rejection.unwrap_or_else(|| self.link.last_error());
         // The user cannot retry a release or cancel, so the core retries for as long as the session lives.
         let keeps_retrying = matches!(state.body, Body::Release { .. } | Body::Cancel { .. });
         let is_sent = state.in_flight.is_some() || state.is_in_doubt;
@@ -238,11 +245,21 @@ impl ClientCore {
         }
     }
 
-    /// Fails all calls after the pinned member rejected Hello.
-    pub(super) fn reject_all(&mut self, status: Status, detail: &str) {
-        for call in self.calls.keys().copied().collect::<Vec<_>>() {
-            let detail = detail.to_owned();
-            self.finish(call, Outcome::Failed(Failure::Rejected { status, detail }));
+    /// Ends all watches, calls and sessions after a permanent failure of the link.
+    pub(super) fn fail_all(&mut self, failure: &Failure) {
+        let is_replaced = matches!(failure, Failure::ClusterChanged { .. });
+        self.watches.fail_all(failure);
+        while let Some((&call, state)) = self.calls.first_key_value() {
+            // A rejected handshake says nothing about an earlier attempt.
+            let failure = match !is_replaced && state.is_in_doubt && !state.body.is_read() {
+                true => Failure::OutcomeUnknown { last_error: self.link.last_error() },
+                false => failure.clone(),
+            };
+            self.finish(call, Outcome::Failed(failure));
+        }
+        let loss = if is_replaced { LossReason::ClusterChanged } else { LossReason::Unconfirmed };
+        while let Some((&key, _)) = self.sessions.first_key_value() {
+            self.end_session(key, loss);
         }
     }
 

@@ -1,279 +1,408 @@
-//! Endpoint selection and reconnect backoff.
+//! The link layer: one connection to a cell, without sessions.
 //!
-//! There is at most one connection, to the presumed leader. Backoff grows with each failover and resets only
-//! when a session or a sessionless call is confirmed. This avoids hammering a member that accepts connections
-//! but makes no progress.
+//! A [`Link`] finds a suitable member, performs the handshake, batches outgoing frames, matches replies to
+//! requests and fails over. It never resends a request, because only its owner knows whether that is safe.
+//!
+//! A reply is accepted only for a request in flight on the same connection. A protocol violation closes the
+//! connection and never causes a panic.
 
+mod endpoints;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use lockstep_wire::frame::{self, Assembler, Frame, Header};
+use lockstep_wire::hello::{self, Endpoint, Hello, HelloReply, Role};
+use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
+use lockstep_wire::reply::{Event as ServerEvent, Reply};
+use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
+use lockstep_wire::{CellId, ClusterId, Correlation, NodeId, Rows, Status};
 
-use super::outcome::ConnectionId;
-use super::time::Time;
+use self::endpoints::Endpoints;
+pub(crate) use self::endpoints::truncate_utf8;
+use super::ClientConfig;
+use super::outcome::{Action, ConnectionId, Failure};
+use super::time::{Time, Timers};
 
-/// Maximum consecutive leader hints to follow. Breaks redirect loops.
-const HOPS_MAX: u32 = 3;
-/// Initial backoff; doubles with each failover.
-const BACKOFF_MS_MIN: u64 = 10;
-const BACKOFF_MS_MAX: u64 = 1_000;
-/// Addresses to remember in addition to the configured endpoints and current members.
-const FORMER_MEMBERS_MAX: usize = 32;
-/// Maximum length of `last_error`.
-const ERROR_BYTES_MAX: usize = 600;
-
-/// Connection state.
+/// The member that a link connects to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub enum Target {
+    /// The cell's leader.
+    Leader,
+    /// Any member that knows a leader.
+    AnyMember,
+    /// A configured endpoint, whatever its role.
+    Pinned,
+}
+
+/// A change of a link's state.
+#[derive(Debug)]
+pub enum LinkEvent<T> {
+    /// The handshake succeeded, so requests can be sent.
+    Ready,
+    /// The connection ended. The requests with these tags were in flight and may have executed.
+    Lost(Vec<T>),
+    /// The members' client addresses changed.
+    MembersLearned(Vec<String>),
+    /// Reconnecting will not help: the cluster was replaced, or a pinned member rejected the handshake.
+    Failed(Failure),
+}
+
+/// A received frame.
+#[derive(Debug)]
+pub enum Incoming<'f> {
+    /// A reply. The request stays in flight until [`Link::finish`], because more replies may follow.
+    Reply(Correlation, Reply<'f>),
+    /// An event about a session or a hold.
+    Event(ServerEvent<'f>),
+    /// The link consumed the frame.
+    Handled,
+}
+
+/// Buffers a partial frame. It is separate from the link, so that a reply does not borrow the link.
+#[derive(Debug, Default)]
+pub struct ReadBuffer {
+    connection: Option<ConnectionId>,
+    assembler: Assembler,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
     /// No connection is needed.
     Idle,
     /// Waiting until the given time to try the next member.
     Backoff(Time),
     /// The driver is connecting, with a deadline.
-    Connecting(ConnectionId, Time),
+    Connecting(Time),
     /// Waiting for the Hello reply, with a deadline.
-    Handshaking(ConnectionId, Time),
-    /// The handshake succeeded.
-    Ready(ConnectionId),
+    Handshaking(Time),
+    Ready,
 }
 
+/// A reconnecting connection to a cell. Each request in flight carries a tag of type `T`.
 #[derive(Debug)]
-pub(super) struct Link {
-    /// In connection order: current members first, then other known addresses.
-    endpoints: Vec<String>,
-    /// Number of current members at the front of `endpoints`.
-    members: usize,
-    /// The initial endpoints, which are never evicted.
-    configured: Vec<String>,
-    /// Endpoints tried in the current pass. Each is tried once before any is repeated; otherwise two removed
-    /// members with different member lists could trap the client.
-    tried: Vec<String>,
-    hint: Option<String>,
-    hops: u32,
-    /// A member that timed out, and until when to avoid it.
-    unresponsive: Option<(String, Time)>,
-    /// Failovers since the last confirmation.
-    failures: u32,
-    connections: u64,
-    pub(super) phase: Phase,
-    /// The current or most recent endpoint.
-    pub(super) address: String,
-    /// Human-readable description of the latest failure.
-    pub(super) last_error: String,
+pub struct Link<T> {
+    cell: CellId,
+    cluster: ClusterId,
+    target: Target,
+    /// Timeout for connecting, and for the handshake.
+    pub(super) attempt_timeout_ms: u64,
+    pub(super) rng: Rng,
+    endpoints: Endpoints,
+    phase: Phase,
+    /// The current or most recent connection.
+    connection: ConnectionId,
+    out: Vec<u8>,
+    last_correlation: u64,
+    /// The frame kind and tag of each request.
+    in_flight: BTreeMap<Correlation, (u16, T)>,
+    timeouts: Timers<Correlation>,
+    actions: VecDeque<Action>,
+    events: VecDeque<LinkEvent<T>>,
 }
 
-impl Link {
-    /// Starts at the endpoint with index `first`, or at a random one.
-    pub(super) fn new(mut endpoints: Vec<String>, first: Option<usize>, rng: &mut Rng) -> Link {
-        assert!(!endpoints.is_empty(), "a client needs at least one endpoint");
-        let random = usize::try_from(rng.below(endpoints.len() as u64));
-        let first = first.unwrap_or(random.expect("index fits in usize")) % endpoints.len();
-        endpoints.rotate_left(first);
+impl<T> Link<T> {
+    /// Creates an idle link. Links with different numbers never use the same [`ConnectionId`].
+    ///
+    /// # Panics
+    /// Panics if `config.endpoints` is empty.
+    pub fn new(config: &ClientConfig, target: Target, number: u16) -> Link<T> {
+        let id_base = u64::from(number) << 48;
+        let mut rng = Rng::new(config.seed ^ id_base);
         Link {
-            tried: Vec::new(),
-            configured: endpoints.clone(),
-            endpoints,
-            members: 0,
-            hint: None,
-            hops: 0,
-            unresponsive: None,
-            failures: 0,
-            connections: 0,
+            cell: config.cell,
+            cluster: config.cluster,
+            target,
+            attempt_timeout_ms: config.attempt_timeout_ms.max(1),
+            endpoints: Endpoints::new(config.endpoints.clone(), config.first_endpoint, &mut rng),
+            rng,
             phase: Phase::Idle,
-            address: String::new(),
-            last_error: "no connection attempted yet".to_owned(),
+            connection: ConnectionId(id_base),
+            out: Vec::new(),
+            last_correlation: 0,
+            in_flight: BTreeMap::new(),
+            timeouts: Timers::new(),
+            actions: VecDeque::new(),
+            events: VecDeque::new(),
         }
     }
 
-    /// Updates the member list and returns whether it changed. The list is rotated randomly to spread
-    /// reconnects after a leader failure.
-    pub(super) fn learn<'m>(&mut self, members: impl Iterator<Item = &'m str>, rng: &mut Rng) -> bool {
-        let mut members: Vec<String> = members.map(str::to_owned).collect();
-        members.sort_unstable();
-        members.dedup();
-        let known = &self.endpoints[..self.members];
-        if members.is_empty() || members.len() == known.len() && members.iter().all(|it| known.contains(it)) {
-            return false;
+    /// Starts connecting if a connection is needed and the backoff has passed. Call after every input.
+    pub fn connect_if(&mut self, is_needed: bool, now: Time) {
+        if matches!(self.phase, Phase::Backoff(at) if at <= now) {
+            self.phase = Phase::Idle;
         }
-        let first = usize::try_from(rng.below(members.len() as u64)).expect("index fits in usize");
-        members.rotate_left(first);
-        self.members = members.len();
-        for address in self.configured.iter().chain(&self.endpoints) {
-            let is_kept = members.len() < self.members + self.configured.len() + FORMER_MEMBERS_MAX;
-            if is_kept && !members.contains(address) {
-                members.push(address.clone());
-            }
-        }
-        self.endpoints = members;
-        true
-    }
-
-    pub(super) fn connection(&self) -> Option<ConnectionId> {
-        match self.phase {
-            Phase::Idle | Phase::Backoff(_) => None,
-            Phase::Connecting(connection, _)
-            | Phase::Handshaking(connection, _)
-            | Phase::Ready(connection) => Some(connection),
+        if self.phase == Phase::Idle && is_needed {
+            self.connection.0 += 1;
+            self.phase = Phase::Connecting(now.plus_ms(self.attempt_timeout_ms));
+            let endpoint = self.endpoints.select(now);
+            self.actions.push_back(Action::Connect { connection: self.connection, endpoint });
         }
     }
 
-    pub(super) fn ready(&self) -> Option<ConnectionId> {
-        match self.phase {
-            Phase::Ready(connection) => Some(connection),
-            Phase::Idle | Phase::Backoff(_) | Phase::Connecting(..) | Phase::Handshaking(..) => None,
-        }
-    }
-
-    /// Returns when the current phase times out.
-    pub(super) fn deadline(&self) -> Time {
-        match self.phase {
-            Phase::Backoff(at) | Phase::Connecting(_, at) | Phase::Handshaking(_, at) => at,
-            Phase::Idle | Phase::Ready(_) => Time::NEVER,
-        }
-    }
-
-    /// Avoids the current member until `until`. Other members keep hinting at a dead leader until they detect
-    /// the failure, and each attempt would cost a full timeout.
-    pub(super) fn mark_unresponsive(&mut self, until: Time) {
-        self.unresponsive = Some((self.address.clone(), until));
-    }
-
-    fn is_unresponsive(&self, address: &str, now: Time) -> bool {
-        self.unresponsive
-            .as_ref()
-            .is_some_and(|(unresponsive, until)| unresponsive == address && now < *until)
-    }
-
-    /// Abandons the current member. Follows a usable `hint` immediately, and otherwise backs off.
-    pub(super) fn fail_over(&mut self, now: Time, reason: &str, hint: &str, rng: &mut Rng) {
-        self.last_error = format!("{}: {reason}", self.address);
-        truncate_utf8(&mut self.last_error, ERROR_BYTES_MAX);
-        let is_usable = !hint.is_empty()
-            && hint != self.address
-            && self.hops < HOPS_MAX
-            && !self.is_unresponsive(hint, now);
-        if is_usable {
-            self.hops += 1;
-            self.hint = Some(hint.to_owned());
-            self.phase = Phase::Backoff(now);
+    /// Handles an established connection. Like all inputs, it is ignored for any other connection.
+    pub fn on_connected(&mut self, connection: ConnectionId, now: Time) {
+        if connection != self.connection || !matches!(self.phase, Phase::Connecting(_)) {
             return;
         }
-        self.hops = 0;
-        self.hint = None;
-        self.phase = Phase::Backoff(now.plus_ns(self.backoff_ns(rng)));
-        self.failures = self.failures.saturating_add(1);
+        self.phase = Phase::Handshaking(now.plus_ms(self.attempt_timeout_ms));
+        let hello = Hello {
+            protocol_min: hello::PROTOCOL.0,
+            protocol_max: hello::PROTOCOL.1,
+            cluster: self.cluster,
+            role: Role::Client,
+            peer_address: "",
+            credentials: b"",
+        };
+        let head = Header { kind: kind::HELLO, cell: self.cell, correlation: self.next_correlation() };
+        frame::encode(&mut self.out, head, |out| hello.put(out));
     }
 
-    /// Zero after the first failure, then exponential with 50% jitter.
-    fn backoff_ns(&self, rng: &mut Rng) -> u64 {
-        let Some(doublings) = self.failures.checked_sub(1) else { return 0 };
-        let ms = BACKOFF_MS_MAX.min(BACKOFF_MS_MIN << doublings.min(10));
-        let half = ms * 500_000;
-        half + rng.below(half)
-    }
-
-    /// Starts connecting to the hinted member or the next endpoint.
-    pub(super) fn connect(&mut self, now: Time, until: Time) -> (ConnectionId, String) {
-        self.address = self.hint.take().unwrap_or_else(|| self.next_endpoint(now));
-        if !self.tried.contains(&self.address) {
-            self.tried.push(self.address.clone());
+    /// Handles a lost connection or a failed connection attempt.
+    pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+        if connection == self.connection && self.is_open() {
+            self.drop_connection();
+            self.back_off(reason, "", now);
         }
-        self.connections += 1;
-        let connection = ConnectionId(self.connections);
-        self.phase = Phase::Connecting(connection, until);
-        (connection, self.address.clone())
     }
 
-    /// Picks the next untried endpoint, avoiding the previous and unresponsive members if possible.
-    fn next_endpoint(&mut self, now: Time) -> String {
-        let is_eligible =
-            |endpoint: &&String| **endpoint != self.address && !self.is_unresponsive(endpoint, now);
-        let next = self.endpoints.iter().filter(is_eligible).find(|endpoint| !self.tried.contains(endpoint));
-        if let Some(next) = next {
-            return next.clone();
+    /// Consumes the next frame of `bytes`. Call until it returns `None`.
+    pub fn read<'f, 'i: 'f>(
+        &mut self,
+        connection: ConnectionId,
+        buffer: &'f mut ReadBuffer,
+        bytes: &mut &'i [u8],
+        now: Time,
+    ) -> Option<Incoming<'f>> {
+        if connection != self.connection || !matches!(self.phase, Phase::Handshaking(_) | Phase::Ready) {
+            return None;
         }
-        let next = self.endpoints.iter().find(is_eligible).unwrap_or(&self.endpoints[0]).clone();
-        self.tried.clear();
-        next
+        if buffer.connection.replace(connection) != Some(connection) {
+            buffer.assembler = Assembler::default();
+        }
+        let result = match buffer.assembler.next(bytes, REPLY_FRAME_BYTES_MAX) {
+            Ok(frame) => self.on_frame(&frame?, now),
+            Err(error) => Err(error.to_string()),
+        };
+        Some(result.unwrap_or_else(|violation| {
+            self.fail_over(&violation, "", now);
+            Incoming::Handled
+        }))
     }
 
-    pub(super) fn reset_backoff(&mut self) {
-        self.failures = 0;
-        self.tried.clear();
-        self.hops = 0;
+    /// Times out a connection attempt. Call no later than [`Link::deadline`].
+    pub fn on_tick(&mut self, now: Time) {
+        match self.phase {
+            Phase::Connecting(at) if at <= now => self.fail_over_unresponsive("connect timed out", now),
+            Phase::Handshaking(at) if at <= now => self.fail_over_unresponsive("handshake timed out", now),
+            _ => {}
+        }
     }
-}
 
-/// Truncates `text` to at most `bytes_max` bytes at a character boundary.
-pub(crate) fn truncate_utf8(text: &mut String, bytes_max: usize) {
-    let boundary = (0..=bytes_max.min(text.len())).rev().find(|at| text.is_char_boundary(*at));
-    text.truncate(boundary.unwrap_or(0));
-}
+    /// Returns when the next timeout or backoff expires.
+    pub fn deadline(&self) -> Option<Time> {
+        match self.phase {
+            Phase::Backoff(at) | Phase::Connecting(at) | Phase::Handshaking(at) => Some(at),
+            Phase::Idle | Phase::Ready => self.timeouts.first(),
+        }
+    }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    /// Queues a request. All requests queued before the next [`Link::poll_action`] are written together.
+    ///
+    /// # Panics
+    /// Panics unless the link [is ready](Link::is_ready).
+    pub fn send(&mut self, request: &Request<'_>, tag: T, timeout_at: Time) -> Correlation {
+        assert!(self.is_ready(), "requests need a ready link");
+        let correlation = self.next_correlation();
+        request.encode(self.cell, correlation, &mut self.out);
+        self.in_flight.insert(correlation, (request.kind(), tag));
+        self.timeouts.set(correlation, timeout_at);
+        correlation
+    }
 
-    #[test]
-    fn unresponsive_member_is_skipped_despite_hints() {
-        let endpoints: Vec<String> = ["a:1", "b:1", "c:1"].map(str::to_owned).into();
-        let (now, until) = (Time(0), Time(2_000));
-        for (seed, hint) in (0..20).flat_map(|seed| endpoints.iter().map(move |hint| (seed, hint))) {
-            let mut rng = Rng::new(seed);
-            let mut link = Link::new(endpoints.clone(), None, &mut rng);
-            link.connect(now, Time::NEVER);
-            link.fail_over(now, "not the leader", hint, &mut rng);
-            let (_, unresponsive) = link.connect(now, Time::NEVER);
-            link.mark_unresponsive(until);
-            link.fail_over(now, "request timed out", "", &mut rng);
-            for _ in 0..6 {
-                let (_, next) = link.connect(now, Time::NEVER);
-                assert_ne!(next, unresponsive);
-                link.fail_over(now, "not the leader", &unresponsive, &mut rng);
+    /// Returns the tag of a request in flight.
+    pub fn tag_mut(&mut self, correlation: Correlation) -> Option<&mut T> {
+        self.in_flight.get_mut(&correlation).map(|(_, tag)| tag)
+    }
+
+    /// Forgets a request and returns its tag. Further replies to it are ignored.
+    pub fn finish(&mut self, correlation: Correlation) -> Option<T> {
+        self.timeouts.clear(correlation);
+        self.in_flight.remove(&correlation).map(|(_, tag)| tag)
+    }
+
+    /// Replaces the timeout of a request in flight. Any reply cancels the timeout.
+    pub fn set_timeout(&mut self, correlation: Correlation, at: Time) {
+        self.timeouts.set(correlation, at);
+    }
+
+    /// Returns the next request whose timeout has expired. It stays in flight.
+    pub fn poll_timed_out(&mut self, now: Time) -> Option<Correlation> {
+        self.timeouts.take_due(now)
+    }
+
+    /// Returns the next action for the driver.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.actions.pop_front().or_else(|| {
+            let connection = self.connection;
+            (!self.out.is_empty()).then(|| Action::Send { connection, bytes: std::mem::take(&mut self.out) })
+        })
+    }
+
+    /// Returns the next event for the owner.
+    pub fn poll_event(&mut self) -> Option<LinkEvent<T>> {
+        self.events.pop_front()
+    }
+
+    /// Closes the connection and moves on to another member. `hint` is the leader's address, or empty.
+    pub fn fail_over(&mut self, reason: &str, hint: &str, now: Time) {
+        if self.is_open() {
+            self.close();
+            self.back_off(reason, hint, now);
+        }
+    }
+
+    /// Fails over after a timeout, and avoids this member for two attempt timeouts.
+    pub fn fail_over_unresponsive(&mut self, reason: &str, now: Time) {
+        self.endpoints.mark_unresponsive(now.plus_ms(self.attempt_timeout_ms.saturating_mul(2)));
+        self.fail_over(reason, "", now);
+    }
+
+    /// Closes the connection without recording a failure.
+    pub fn close(&mut self) {
+        if self.is_open() {
+            self.actions.push_back(Action::Disconnect { connection: self.connection });
+            self.drop_connection();
+        }
+    }
+
+    /// Resets the backoff and the recorded errors, because the member served a request.
+    pub fn on_progress(&mut self) {
+        self.endpoints.reset();
+    }
+
+    /// Updates the member list and returns whether it changed.
+    pub fn learn_members<'m>(&mut self, members: impl Iterator<Item = &'m str>) -> bool {
+        self.target != Target::Pinned && self.endpoints.learn(members, &mut self.rng)
+    }
+
+    /// Records an error of the current member without failing over.
+    pub fn record_error(&mut self, reason: &str) {
+        self.endpoints.record_error(reason);
+    }
+
+    /// Describes each endpoint's latest failure since the last progress, starting with the leader's.
+    pub fn last_error(&self) -> String {
+        self.endpoints.describe_errors(match self.phase {
+            Phase::Idle | Phase::Backoff(_) => "not connected",
+            Phase::Connecting(_) => "still connecting",
+            Phase::Handshaking(_) | Phase::Ready => "no reply",
+        })
+    }
+
+    /// Returns the cluster id, which is zero until it is configured or learned.
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// Returns whether requests can be sent.
+    pub fn is_ready(&self) -> bool {
+        self.phase == Phase::Ready
+    }
+
+    fn is_open(&self) -> bool {
+        !matches!(self.phase, Phase::Idle | Phase::Backoff(_))
+    }
+
+    fn next_correlation(&mut self) -> Correlation {
+        self.last_correlation += 1;
+        Correlation(self.last_correlation)
+    }
+
+    fn drop_connection(&mut self) {
+        self.phase = Phase::Idle;
+        self.out.clear();
+        self.timeouts = Timers::new();
+        let tags = std::mem::take(&mut self.in_flight).into_values().map(|(_, tag)| tag);
+        self.events.push_back(LinkEvent::Lost(tags.collect()));
+    }
+
+    fn back_off(&mut self, reason: &str, hint: &str, now: Time) {
+        let hint = if self.target == Target::Leader { hint } else { "" };
+        self.phase = Phase::Backoff(self.endpoints.fail_over(now, reason, hint, &mut self.rng));
+        if let Some(found) = self.endpoints.take_replacement() {
+            let failure = Failure::ClusterChanged { expected: self.cluster, found };
+            self.events.push_back(LinkEvent::Failed(failure));
+        }
+    }
+
+    /// Returns a protocol violation as an error.
+    fn on_frame<'f>(&mut self, frame: &Frame<'f>, now: Time) -> Result<Incoming<'f>, String> {
+        let Header { kind, cell, correlation } = frame.header;
+        if !self.is_ready() {
+            if kind != kind::HELLO | kind::REPLY {
+                return Err("expected a Hello reply; this may not be a Lockstep server".to_owned());
             }
-            link.fail_over(until, "not the leader", &unresponsive, &mut rng);
-            assert_eq!(link.connect(until, Time::NEVER).1, unresponsive, "the hint is followed again");
-        }
-    }
-
-    #[test]
-    fn preferred_endpoint_is_tried_first() {
-        let endpoints: Vec<String> = ["a:1", "b:1", "c:1"].map(str::to_owned).into();
-        for seed in 0..20 {
-            let mut rng = Rng::new(seed);
-            let mut link = Link::new(endpoints.clone(), Some(2), &mut rng);
-            assert_eq!(link.connect(Time(0), Time::NEVER).1, "c:1");
-            link.fail_over(Time(0), "not the leader", "", &mut rng);
-            assert_eq!(link.connect(Time(0), Time::NEVER).1, "a:1");
-        }
-    }
-
-    /// Two removed members each advertise a different list that contains the other.
-    #[test]
-    fn stale_member_lists_do_not_trap_the_client() {
-        let endpoints: Vec<String> = ["a:1", "b:1", "c:1", "d:1"].map(str::to_owned).into();
-        for seed in 0..20 {
-            let mut rng = Rng::new(seed);
-            let mut link = Link::new(endpoints.clone(), None, &mut rng);
-            let mut tried = Vec::new();
-            for _ in 0..6 {
-                let (_, next) = link.connect(Time(0), Time::NEVER);
-                match next.as_str() {
-                    "a:1" => drop(link.learn(["a:1", "b:1", "x:1"].into_iter(), &mut rng)),
-                    "b:1" => drop(link.learn(["a:1", "b:1"].into_iter(), &mut rng)),
-                    _ => {}
+            self.on_hello(&HelloReply::decode(frame.body).map_err(|error| error.to_string())?, now);
+        } else if cell != self.cell {
+            return Err("received a frame for another cell".to_owned());
+        } else if kind == kind::EVENT {
+            match ServerEvent::decode(frame).map_err(|error| error.to_string())? {
+                ServerEvent::ShuttingDown { leader_address, .. } => {
+                    self.fail_over("shutting down", leader_address, now);
                 }
-                tried.push(next);
-                link.fail_over(Time(0), "no known leader", "", &mut rng);
+                ServerEvent::MembersChanged { members } => self.on_members(&members),
+                event => return Ok(Incoming::Event(event)),
             }
-            assert!(endpoints.iter().all(|endpoint| tried.contains(endpoint)), "seed {seed}: {tried:?}");
+        } else if let Some((request_kind, _)) = self.in_flight.get(&correlation) {
+            if kind != request_kind | kind::REPLY {
+                return Err("reply kind does not match the request".to_owned());
+            }
+            self.timeouts.clear(correlation);
+            return Ok(Incoming::Reply(
+                correlation,
+                Reply::decode(frame).map_err(|error| error.to_string())?,
+            ));
         }
+        Ok(Incoming::Handled)
     }
 
-    #[test]
-    fn sole_member_is_retried_even_if_unresponsive() {
-        let mut rng = Rng::new(1);
-        let mut link = Link::new(vec!["a:1".to_owned()], None, &mut rng);
-        link.connect(Time(0), Time::NEVER);
-        link.mark_unresponsive(Time(2_000));
-        link.fail_over(Time(0), "request timed out", "", &mut rng);
-        assert_eq!(link.connect(Time(0), Time::NEVER).1, "a:1");
+    fn on_hello(&mut self, hello: &HelloReply<'_>, now: Time) {
+        let HelloReply { status, detail, cluster, .. } = *hello;
+        if status != Status::Ok && self.target == Target::Pinned {
+            self.fail_over(&describe_rejection(status, detail), "", now);
+            let failure = Failure::Rejected { status, detail: detail.to_owned() };
+            return self.events.push_back(LinkEvent::Failed(failure));
+        }
+        if self.cluster != ClusterId::default() && self.cluster != cluster {
+            self.endpoints.on_foreign_node(cluster, hello.node);
+            let reason = format!("belongs to cluster {cluster}, expected {}", self.cluster);
+            return self.fail_over(&reason, "", now);
+        }
+        self.endpoints.on_own_node();
+        if status != Status::Ok {
+            return self.fail_over(&describe_rejection(status, detail), hello.leader_address, now);
+        }
+        self.cluster = cluster;
+        self.on_members(&hello.members);
+        if self.target != Target::Pinned && hello.leader == NodeId(0) {
+            return self.fail_over("no known leader", "", now);
+        }
+        if self.target == Target::Leader && hello.leader != hello.node {
+            return self.fail_over("not the leader", hello.leader_address, now);
+        }
+        self.phase = Phase::Ready;
+        self.events.push_back(LinkEvent::Ready);
     }
+
+    fn on_members(&mut self, members: &Rows<'_, Endpoint<'_>>) {
+        let members = || members.iter().map(|member| member.0);
+        if self.learn_members(members()) {
+            self.events.push_back(LinkEvent::MembersLearned(members().map(str::to_owned).collect()));
+        }
+    }
+}
+
+pub(super) fn describe_rejection(status: Status, detail: &str) -> String {
+    if detail.is_empty() { status.name().to_owned() } else { format!("{}: {detail}", status.name()) }
 }

@@ -5,7 +5,7 @@
 use std::fmt;
 
 use lockstep_wire::reply::{EndReason, Grant};
-use lockstep_wire::{FencingToken, NodeId, Status, Term};
+use lockstep_wire::{ClusterId, FencingToken, NodeId, Status, Term};
 
 use super::time::Time;
 use super::view::{ChunkInfo, LockInfo, MembersInfo, PageInfo, SessionInfo, StatusInfo};
@@ -115,6 +115,8 @@ pub enum LossReason {
     Unconfirmed,
     /// The cell has no record of it.
     Unknown,
+    /// Another cluster has replaced the one that granted it.
+    ClusterChanged,
 }
 
 impl fmt::Display for LossReason {
@@ -123,6 +125,7 @@ impl fmt::Display for LossReason {
             LossReason::Ended(reason) => f.write_str(reason.name()),
             LossReason::Unconfirmed => f.write_str("not confirmed by the cell in time"),
             LossReason::Unknown => f.write_str("unknown to the cell"),
+            LossReason::ClusterChanged => f.write_str("the cluster was replaced"),
         }
     }
 }
@@ -232,4 +235,11 @@ pub enum Failure {
     NoSpace,
     /// This client has too many pending calls. The call was not executed.
     Backlog,
+    /// The endpoints now belong to another cluster, which did not execute the call.
+    ClusterChanged {
+        /// The cluster that the client connected to.
+        expected: ClusterId,
+        /// The cluster that responds now.
+        found: ClusterId,
+    },
 }

@@ -90,10 +90,27 @@ impl Query {
         }
     }
 
-    /// Whether the query is idempotent. Otherwise retries are left to the caller, who may need to pick
-    /// another member.
+    /// Whether the query changes nothing.
     pub(super) fn is_read(&self) -> bool {
-        !matches!(self, Query::ChangeMembers(_) | Query::TransferLeader { .. })
+        match self {
+            Query::Lock { .. }
+            | Query::Token { .. }
+            | Query::Session { .. }
+            | Query::List { .. }
+            | Query::Status
+            | Query::Members
+            | Query::Chunk { .. } => true,
+            Query::Revoke { .. }
+            | Query::EndSession { .. }
+            | Query::ChangeMembers(_)
+            | Query::TransferLeader { .. } => false,
+        }
+    }
+
+    /// Whether retries are left to the caller. A repeated transfer could move leadership twice, and a
+    /// repeated address change could undo a later one.
+    pub(super) fn is_single_attempt(&self) -> bool {
+        matches!(self, Query::ChangeMembers(_) | Query::TransferLeader { .. })
     }
 
     pub(super) fn request(&self) -> Request<'_> {

@@ -1,22 +1,16 @@
 //! Handling of replies and server events.
-//!
-//! A reply is accepted only for a request in flight on the same connection. A protocol violation closes the
-//! connection and never causes a panic.
 
 use std::sync::Arc;
 
-use lockstep_wire::frame::Frame;
-use lockstep_wire::hello::{Endpoint, HelloReply};
 use lockstep_wire::reply::{EndReason, Event as ServerEvent, Grant, Rejection, Reply};
-use lockstep_wire::request::kind;
-use lockstep_wire::{ClusterId, NodeId, Retry, Rows, Status};
+use lockstep_wire::{Correlation, Retry, Status};
 
+use super::ClientCore;
 use super::call::{Body, InFlight, Purpose};
-use super::link::Phase;
+use super::link::describe_rejection;
 use super::outcome::{CallId, Event, Failure, LossReason, Outcome, SessionKey};
 use super::session::Hold;
 use super::view::{ClaimInfo, SessionInfo};
-use super::{ClientCore, Timer};
 
 /// Minimum retry delay, also used when the server gives none.
 const RETRY_MS: u64 = 20;
@@ -27,67 +21,7 @@ const RETRY_AFTER_MS_MAX: u64 = 5_000;
 const NO_SPACE_MS_MAX: u64 = 3_000;
 
 impl ClientCore {
-    pub(super) fn on_frame(&mut self, frame: &Frame<'_>) {
-        match (self.link.phase, frame.header.kind) {
-            (Phase::Handshaking(..), kind) if kind == kind::HELLO | kind::REPLY => self.on_hello(frame),
-            (Phase::Ready(_), _) if frame.header.cell != self.config.cell => {
-                self.fail_over("received a frame for another cell", "");
-            }
-            (Phase::Ready(_), kind::EVENT) => match ServerEvent::decode(frame) {
-                Ok(event) => self.on_server_event(&event),
-                Err(error) => self.fail_over(&error.to_string(), ""),
-            },
-            (Phase::Ready(_), _) => self.on_reply(frame),
-            (Phase::Handshaking(..) | Phase::Idle | Phase::Backoff(_) | Phase::Connecting(..), _) => {
-                self.fail_over(
-                    "unexpected frame before the Hello reply; this may not be a Lockstep server",
-                    "",
-                );
-            }
-        }
-    }
-
-    fn on_hello(&mut self, frame: &Frame<'_>) {
-        let hello = match HelloReply::decode(frame.body) {
-            Ok(hello) => hello,
-            Err(error) => return self.fail_over(&error.to_string(), ""),
-        };
-        if hello.status != Status::Ok {
-            let reason = describe_rejection(hello.status, hello.detail);
-            self.fail_over(&reason, hello.leader_address);
-            if self.config.is_pinned {
-                self.reject_all(hello.status, hello.detail);
-            }
-            return;
-        }
-        let is_foreign = self.config.cluster != ClusterId::default() && self.config.cluster != hello.cluster;
-        if is_foreign {
-            let reason = format!("belongs to cluster {}, expected {}", hello.cluster, self.config.cluster);
-            return self.fail_over(&reason, "");
-        }
-        self.config.cluster = hello.cluster;
-        self.on_members(&hello.members);
-        if hello.leader != hello.node && !self.config.is_pinned {
-            let reason = if hello.leader == NodeId(0) { "no known leader" } else { "not the leader" };
-            return self.fail_over(reason, hello.leader_address);
-        }
-        let connection = self.link.connection().expect("a frame implies a connection");
-        self.link.phase = Phase::Ready(connection);
-        let waiting: Vec<SessionKey> =
-            self.sessions.iter().filter(|(_, session)| session.id.is_some()).map(|(key, _)| *key).collect();
-        for key in waiting {
-            self.keep_alives.set(key, self.now);
-        }
-    }
-
-    fn on_members(&mut self, members: &Rows<'_, Endpoint<'_>>) {
-        let members = || members.iter().map(|member| member.0);
-        if !self.config.is_pinned && self.link.learn(members(), &mut self.rng) {
-            self.events.push_back(Event::MembersLearned { members: members().map(str::to_owned).collect() });
-        }
-    }
-
-    fn on_server_event(&mut self, event: &ServerEvent<'_>) {
+    pub(super) fn on_server_event(&mut self, event: &ServerEvent<'_>) {
         match event {
             ServerEvent::HoldEnded { session, acquire_id, token, reason, name: _ } => {
                 let session = self.by_id.get(session).and_then(|key| self.sessions.get(key));
@@ -101,30 +35,18 @@ impl ClientCore {
                     self.end_session(*key, LossReason::Ended(*reason));
                 }
             }
-            ServerEvent::ShuttingDown { leader: _, leader_address } => {
-                self.fail_over("shutting down", leader_address);
-            }
-            ServerEvent::MembersChanged { members } => self.on_members(members),
+            // The link handles these.
+            ServerEvent::ShuttingDown { .. } | ServerEvent::MembersChanged { .. } => {}
         }
     }
 
-    fn on_reply(&mut self, frame: &Frame<'_>) {
-        let correlation = frame.header.correlation.0;
-        // Ignore replies to cancelled calls.
-        let Some(request) = self.in_flight.get(&correlation) else { return };
-        if frame.header.kind != request.kind | kind::REPLY {
-            return self.fail_over("reply kind does not match the request", "");
-        }
-        let reply = match Reply::decode(frame) {
-            Ok(reply) => reply,
-            Err(error) => return self.fail_over(&error.to_string(), ""),
-        };
-        self.timers.clear(Timer::Attempt(correlation));
+    pub(super) fn on_reply(&mut self, correlation: Correlation, reply: Reply<'_>) {
+        let Some(request) = self.link.tag_mut(correlation) else { return };
         if let (Reply::Queued { position }, Purpose::Call(call)) = (&reply, &request.purpose) {
             let call = *call;
             return self.on_queued(call, *position);
         }
-        let Some(request) = self.in_flight.remove(&correlation) else { return };
+        let Some(request) = self.link.finish(correlation) else { return };
         match (reply, request) {
             (Reply::Rejected(rejection), InFlight { purpose: Purpose::KeepAlive(keys), .. }) => {
                 self.on_batch_rejected(&rejection, &keys);
@@ -150,8 +72,8 @@ impl ClientCore {
                             opened.skip_to(next_request_id);
                             self.by_id.insert(session, key);
                             self.dirty.insert(key);
-                            self.attempt_timeout_ms =
-                                self.attempt_timeout_ms.min(u64::from(ttl_ms / 4).max(1));
+                            self.link.attempt_timeout_ms =
+                                self.link.attempt_timeout_ms.min(u64::from(ttl_ms / 4).max(1));
                         }
                         self.confirm(key, sent_at, ttl_ms);
                         self.schedule_keep_alive(key, sent_at, ttl_ms);
@@ -167,6 +89,7 @@ impl ClientCore {
         self.mark_processed(call);
         let Some(state) = self.calls.get_mut(&call) else { return };
         state.no_space_since = None;
+        state.last_rejection = None;
         if !state.is_background {
             self.events.push_back(Event::Queued { call, position });
         }
@@ -189,10 +112,10 @@ impl ClientCore {
         let Some(state) = self.calls.get(&call) else { return };
         let body = state.body.clone();
         if state.session.is_none() {
-            self.link.reset_backoff();
+            self.link.on_progress();
         }
         if let Body::Query(query) = &body
-            && let Some(outcome) = query.outcome((self.config.cluster, self.config.cell), reply)
+            && let Some(outcome) = query.outcome((self.link.cluster(), self.config.cell), reply)
         {
             return self.finish(call, outcome);
         }
@@ -323,6 +246,7 @@ impl ClientCore {
         match rejection.status {
             Status::Overloaded | Status::NoSpace | Status::OutcomeUnknown | Status::NotAttached => {
                 let ms = u64::from(rejection.retry_after_ms).clamp(RETRY_MS, RETRY_AFTER_MS_MAX);
+                self.link.record_error(&describe_rejection(rejection.status, rejection.detail));
                 self.retry_keep_alives(keys, ms);
             }
             _ => self
@@ -339,8 +263,7 @@ impl ClientCore {
         match (status.retry(), status) {
             (Retry::Anywhere, Status::Overloaded | Status::NoSpace) => {
                 let ms = u64::from(rejection.retry_after_ms).clamp(RETRY_MS, RETRY_AFTER_MS_MAX);
-                self.link.last_error =
-                    format!("{}: {}", self.link.address, describe_rejection(status, rejection.detail));
+                state.last_rejection = Some(describe_rejection(status, rejection.detail));
                 let is_full = status == Status::NoSpace;
                 let since = is_full.then(|| *state.no_space_since.get_or_insert(self.now));
                 if since.is_some_and(|since| since.plus_ms(NO_SPACE_MS_MAX) <= self.now) {
@@ -364,6 +287,7 @@ impl ClientCore {
             }
             (Retry::SameRequestId, _) => {
                 state.is_in_doubt = true;
+                state.last_rejection = Some(describe_rejection(status, rejection.detail));
                 self.delay(call, RETRY_MS);
             }
             (Retry::Done | Retry::Never, Status::SessionExpired | Status::SessionUnknown) => {
@@ -382,8 +306,7 @@ impl ClientCore {
 
     /// Leaves the retry to the caller, because the leader may have changed.
     fn on_single_attempt_rejected(&mut self, call: CallId, rejection: &Rejection<'_>) {
-        let was_sent_before = self.calls.get(&call).is_some_and(|state| state.is_in_doubt);
-        let failure = if was_sent_before || rejection.status.retry() == Retry::SameRequestId {
+        let failure = if rejection.status.retry() == Retry::SameRequestId {
             Failure::OutcomeUnknown { last_error: describe_rejection(rejection.status, rejection.detail) }
         } else {
             Failure::Rejected { status: rejection.status, detail: rejection.detail.to_owned() }
@@ -408,8 +331,4 @@ impl ClientCore {
             (_, _) => self.finish(call, Outcome::Failed(failure)),
         }
     }
-}
-
-fn describe_rejection(status: Status, detail: &str) -> String {
-    if detail.is_empty() { status.name().to_owned() } else { format!("{}: {detail}", status.name()) }
 }

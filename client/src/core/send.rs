@@ -3,43 +3,23 @@
 //! A session's mutations are sent in request id order, on an attached connection, and within the request
 //! window (see `docs/design/lock-table.md`). Releases and cancels never queue behind acquires.
 
-use lockstep_wire::frame::{self, Header};
-use lockstep_wire::hello::{self, Hello, Role};
-use lockstep_wire::request::{Acquire, Mutation, Request, kind};
+use lockstep_wire::request::{Acquire, Mutation, Request};
 use lockstep_wire::{Correlation, RequestId, Rows, SessionId};
 
+use super::ClientCore;
 use super::call::{Body, Call, InFlight, Purpose};
-use super::link::Phase;
-use super::outcome::{CallId, ConnectionId, SessionKey};
+use super::outcome::{CallId, SessionKey};
 use super::time::Time;
-use super::{ClientCore, Timer};
 
 impl ClientCore {
-    pub(super) fn send_hello(&mut self, connection: ConnectionId) {
-        let until = self.now.plus_ms(self.attempt_timeout_ms);
-        self.link.phase = Phase::Handshaking(connection, until);
-        let hello = Hello {
-            protocol_min: hello::PROTOCOL.0,
-            protocol_max: hello::PROTOCOL.1,
-            cluster: self.config.cluster,
-            role: Role::Client,
-            peer_address: "",
-            credentials: b"",
-        };
-        self.last_correlation += 1;
-        let head = Header {
-            kind: kind::HELLO,
-            cell: self.config.cell,
-            correlation: Correlation(self.last_correlation),
-        };
-        frame::encode(&mut self.out, head, |out| hello.put(out));
-    }
-
     /// Adds a call to the appropriate send queue.
     pub(super) fn requeue(&mut self, call: CallId) {
         let Some(state) = self.calls.get(&call) else { return };
         if state.is_cancelled || state.in_flight.is_some() || state.not_before > self.now {
             return;
+        }
+        if state.is_in_doubt && state.body.is_single_attempt() {
+            return self.time_out(call);
         }
         let key = state.session.filter(|_| !matches!(state.body, Body::Open));
         let Some(key) = key else {
@@ -63,7 +43,7 @@ impl ClientCore {
 
     /// Delays a call's retry by `ms` plus jitter.
     pub(super) fn delay(&mut self, call: CallId, ms: u64) {
-        let ms = ms + self.rng.below(ms / 2 + 1);
+        let ms = ms + self.link.rng.below(ms / 2 + 1);
         let until = self.now.plus_ms(ms);
         if let Some(state) = self.calls.get_mut(&call) {
             state.not_before = until;
@@ -76,7 +56,7 @@ impl ClientCore {
         if let Some(state) = self.calls.get(&call) {
             let is_delayed = state.not_before > self.now;
             let due = if is_delayed { state.not_before.min(state.deadline) } else { state.deadline };
-            self.timers.set(Timer::Call(call), due);
+            self.timers.set(call, due);
         }
     }
 
@@ -146,8 +126,6 @@ impl ClientCore {
             (Some(session), Some(request_id)) => session.seen_below(request_id),
             (_, _) => Vec::new(),
         };
-        self.last_correlation += 1;
-        let correlation = self.last_correlation;
         let request = match (&state.body, session) {
             (Body::Open, Some(session)) => Request::OpenSession {
                 client_id: &self.config.client_id,
@@ -157,15 +135,9 @@ impl ClientCore {
             (Body::Acquire { .. }, _) => Request::Acquire(acquire(state, id, self.now)),
             (body, _) => simple_request(body, id, mutation(state, id)),
         };
-        request.encode(self.config.cell, Correlation(correlation), &mut self.out);
-        let kind = request.kind();
-        state.in_flight = Some(correlation);
-        let timeout_ms =
-            if state.body.is_logged() { self.attempt_timeout_ms / 2 } else { self.attempt_timeout_ms };
-        self.timers.set(Timer::Attempt(correlation), self.now.plus_ms(timeout_ms));
-        let purpose = Purpose::Call(call);
-        self.in_flight
-            .insert(correlation, InFlight { kind, sent_at: self.now, attempt_started: self.now, purpose });
+        let timeout_ms = self.link.attempt_timeout_ms / if state.body.is_logged() { 2 } else { 1 };
+        let tag = InFlight { sent_at: self.now, attempt_started: self.now, purpose: Purpose::Call(call) };
+        state.in_flight = Some(self.link.send(&request, tag, self.now.plus_ms(timeout_ms)));
         self.arm_call_timer(call);
     }
 
@@ -174,34 +146,31 @@ impl ClientCore {
     /// A logged request may just be waiting for slow disks, in which case failing over would not help. So a
     /// keep-alive probes the leader halfway through the timeout, and the client fails over only if leadership
     /// has not been confirmed since.
-    pub(super) fn on_attempt_timeout(&mut self, correlation: u64) {
-        let Some(request) = self.in_flight.get_mut(&correlation) else { return };
-        let end = request.attempt_started.plus_ms(self.attempt_timeout_ms);
-        let half_ms = self.attempt_timeout_ms / 2;
+    pub(super) fn on_attempt_timeout(&mut self, correlation: Correlation) {
+        let timeout_ms = self.link.attempt_timeout_ms;
+        let Some(request) = self.link.tag_mut(correlation) else { return };
+        let end = request.attempt_started.plus_ms(timeout_ms);
+        let half_ms = timeout_ms / 2;
         let is_logged = match &request.purpose {
             Purpose::Call(call) => self.calls.get(call).is_some_and(|state| state.body.is_logged()),
             Purpose::KeepAlive(_) => false,
         };
         if is_logged && self.now < end {
-            self.timers.set(Timer::Attempt(correlation), end);
+            self.link.set_timeout(correlation, end);
             self.send_keep_alive_early();
         } else if is_logged && self.leader_confirmed_at >= Some(request.attempt_started.plus_ms(half_ms)) {
             request.attempt_started = self.now;
-            self.timers.set(Timer::Attempt(correlation), self.now.plus_ms(half_ms));
+            self.link.set_timeout(correlation, self.now.plus_ms(half_ms));
         } else {
-            self.fail_over_unresponsive("request timed out");
+            self.link.fail_over_unresponsive("request timed out", self.now);
         }
     }
 
     /// Sends a batch of attaches or keep-alives.
     pub(super) fn send_batch(&mut self, request: &Request<'_>, keys: Vec<SessionKey>) {
-        self.last_correlation += 1;
-        let correlation = self.last_correlation;
-        request.encode(self.config.cell, Correlation(correlation), &mut self.out);
-        self.timers.set(Timer::Attempt(correlation), self.now.plus_ms(self.attempt_timeout_ms));
-        let purpose = Purpose::KeepAlive(keys);
-        let (kind, sent_at) = (request.kind(), self.now);
-        self.in_flight.insert(correlation, InFlight { kind, sent_at, attempt_started: sent_at, purpose });
+        let tag =
+            InFlight { sent_at: self.now, attempt_started: self.now, purpose: Purpose::KeepAlive(keys) };
+        self.link.send(request, tag, self.now.plus_ms(self.link.attempt_timeout_ms));
     }
 }
 

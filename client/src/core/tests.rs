@@ -3,6 +3,7 @@
 mod cancel;
 mod lease;
 mod link;
+mod watches;
 
 use std::collections::VecDeque;
 

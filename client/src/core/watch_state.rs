@@ -2,13 +2,15 @@
 //!
 //! Each batch is delivered complete and exactly once, even across failovers.
 
-use lockstep_wire::reply::{EndReason, Reply};
+use std::collections::BTreeMap;
+
+use lockstep_wire::mutant;
+use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Mode, Request};
 use lockstep_wire::watch::{self, Changes};
-use lockstep_wire::{CellId, Correlation, FencingToken, Retry, Revision, SessionName, Status};
+use lockstep_wire::{CellId, FencingToken, Name, RequestId, Revision, SessionId, SessionName, routing_name};
 
-/// Correlation id of the connection's only watch.
-const WATCH: Correlation = Correlation(1);
+use super::outcome::Failure;
 
 /// A hold, as reported by a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +19,8 @@ pub struct HoldInfo {
     pub name: String,
     /// The session.
     pub session: SessionName,
+    /// Request id of the acquire. Together with the session, it identifies the hold.
+    pub acquire_id: RequestId,
     /// The lock mode.
     pub mode: Mode,
     /// Semaphore slot, or 0 for other locks.
@@ -43,7 +47,11 @@ pub enum Change {
     Ended {
         /// The lock.
         name: String,
-        /// Token of the ended hold.
+        /// The session.
+        session: SessionName,
+        /// Request id of the acquire.
+        acquire_id: RequestId,
+        /// Token of the ended hold. Holds that were granted together can share a token.
         token: FencingToken,
         /// Why it ended.
         reason: EndReason,
@@ -58,108 +66,133 @@ pub struct Batch {
     /// The batch is the full state and replaces everything received earlier. Set on the first batch and after
     /// a gap.
     pub is_initial_state: bool,
-    /// The changes, oldest first.
+    /// The changes, oldest first. An initial state has one [`Change::Held`] per hold, by name and token.
     pub changes: Vec<Change>,
 }
 
-/// The result of handling a watch reply.
-#[derive(Clone, Debug, PartialEq)]
-pub enum WatchStep {
-    /// A complete batch to deliver.
-    Batch(Batch),
-    /// A partial batch or a progress notification; nothing to deliver.
-    Idle,
-    /// This member cannot continue the watch. Try another.
-    FailOver(String),
-    /// The watch was rejected permanently.
-    Rejected(Status, String),
+impl Batch {
+    /// Returns the approximate memory use.
+    pub fn size_bytes(&self) -> usize {
+        let heap_bytes = |change: &Change| match change {
+            Change::Held(hold) => hold.name.len() + hold.client_id.len() + hold.value.len(),
+            Change::Ended { name, .. } => name.len(),
+        };
+        size_of::<Batch>() + size_of_val(&*self.changes) + self.changes.iter().map(heap_bytes).sum::<usize>()
+    }
+}
+
+/// A set of holds, ordered by lock name and token.
+#[derive(Debug, Default)]
+pub(crate) struct HoldSet(BTreeMap<(String, FencingToken, SessionId, RequestId), HoldInfo>);
+
+impl HoldSet {
+    /// Applies a change, which may be repeated or may end an unknown hold.
+    pub(crate) fn apply(&mut self, change: Change) {
+        match change {
+            Change::Held(hold) => {
+                self.0.insert((hold.name.clone(), hold.token, hold.session.id, hold.acquire_id), hold)
+            }
+            Change::Ended { name, token, session, acquire_id, .. } => {
+                self.0.remove(&(name, token, session.id, acquire_id))
+            }
+        };
+    }
+
+    pub(crate) fn first(&self) -> Option<&HoldInfo> {
+        self.0.values().next()
+    }
 }
 
 /// Tracks the progress of one watch across connections.
 #[derive(Debug)]
-pub struct WatchState {
+pub(super) struct WatchState {
     cell: CellId,
     path: String,
     is_prefix: bool,
+    /// The last complete revision, or 0 if the watch needs an initial state.
     since: Revision,
     at_least: Revision,
-    partial: Vec<Change>,
+    partial_changes: Vec<Change>,
+    /// A member streams a state while the locks keep changing, so later rows correct earlier ones.
+    partial_state: HoldSet,
 }
 
 impl WatchState {
-    /// Creates a watch on a lock or prefix. Its initial state is no older than `at_least`.
-    pub fn new(cell: CellId, path: &str, is_prefix: bool, at_least: Revision) -> WatchState {
-        WatchState {
+    pub(super) fn new(cell: CellId, path: &str, is_prefix: bool) -> Result<WatchState, Failure> {
+        let state = WatchState {
             cell,
             path: path.to_owned(),
             is_prefix,
             since: Revision(0),
-            at_least,
-            partial: Vec::new(),
+            at_least: Revision(0),
+            partial_changes: Vec::new(),
+            partial_state: HoldSet::default(),
+        };
+        Name::parse(&state.lock_name()).map_err(|error| Failure::Invalid { detail: error.to_string() })?;
+        Ok(state)
+    }
+
+    /// Returns a lock name in the watched namespace.
+    pub(super) fn lock_name(&self) -> String {
+        if self.is_prefix { routing_name(&self.path) } else { self.path.clone() }
+    }
+
+    /// Sets the oldest acceptable revision of the initial state.
+    pub(super) fn start_at(&mut self, revision: Revision) {
+        self.at_least = revision;
+    }
+
+    /// Returns the request that starts or resumes the watch.
+    pub(super) fn request(&self) -> Request<'_> {
+        let WatchState { is_prefix, since, at_least, .. } = *self;
+        Request::Watch(watch::Watch { path: &self.path, is_prefix, since, at_least })
+    }
+
+    /// Discards an interrupted batch, which the next request fetches in full.
+    pub(super) fn discard_partial(&mut self) {
+        self.partial_changes = Vec::new();
+        self.partial_state = HoldSet::default();
+    }
+
+    pub(super) fn on_compacted(&mut self) {
+        self.since = Revision(0);
+    }
+
+    /// Adds one part of a batch. Returns the batch once it is complete, unless it only reports progress.
+    pub(super) fn on_changes(&mut self, part: &Changes<'_>) -> Option<Batch> {
+        let Changes { revision, is_initial_state, is_complete, .. } = *part;
+        self.partial_changes.extend(part.rows.iter().map(|row| to_owned_change(self.cell, &row)));
+        if is_initial_state {
+            self.partial_changes.drain(..).for_each(|change| self.partial_state.apply(change));
         }
-    }
-
-    /// Returns the watched cell.
-    pub fn cell(&self) -> CellId {
-        self.cell
-    }
-
-    /// Returns the last delivered revision, or 0 if there is none.
-    pub fn since(&self) -> Revision {
-        self.since
-    }
-
-    /// Encodes the request that starts or resumes the watch on a new connection.
-    pub fn encode_request(&mut self, out: &mut Vec<u8>) {
-        // The member resends an interrupted batch in full.
-        self.partial.clear();
-        let WatchState { path, is_prefix, since, at_least, .. } = self;
-        let watch = watch::Watch { path, is_prefix: *is_prefix, since: *since, at_least: *at_least };
-        Request::Watch(watch).encode(self.cell, WATCH, out);
-    }
-
-    /// Handles a reply to the watch request.
-    pub fn on_reply(&mut self, reply: &Reply<'_>) -> WatchStep {
-        match reply {
-            Reply::Changes(changes) => self.on_changes(changes),
-            Reply::Compacted => {
-                self.since = Revision(0);
-                WatchStep::FailOver("the requested revision was compacted".to_owned())
-            }
-            Reply::Rejected(rejection) if rejection.status.retry() == Retry::Never => {
-                WatchStep::Rejected(rejection.status, rejection.detail.to_owned())
-            }
-            Reply::Rejected(rejection) => WatchStep::FailOver(rejection.status.name().to_owned()),
-            other => WatchStep::FailOver(format!("unexpected reply: {other:?}")),
+        if !is_complete {
+            return None;
         }
-    }
-
-    fn on_changes(&mut self, changes: &Changes<'_>) -> WatchStep {
-        let cell = self.cell;
-        self.partial.extend(changes.rows.iter().map(|change| to_owned_change(cell, &change)));
-        if !changes.is_complete {
-            return WatchStep::Idle;
-        }
-        let all = std::mem::take(&mut self.partial);
-        (self.since, self.at_least) = (changes.revision, changes.revision);
-        if all.is_empty() && !changes.is_initial_state {
-            return WatchStep::Idle;
-        }
-        WatchStep::Batch(Batch {
-            revision: changes.revision,
-            is_initial_state: changes.is_initial_state,
-            changes: all,
-        })
+        (self.since, self.at_least) = (revision, revision);
+        mutant!(WatchResumesEarly, { self.since = Revision(revision.0 - 1) });
+        let mut changes = std::mem::take(&mut self.partial_changes);
+        changes.extend(std::mem::take(&mut self.partial_state).0.into_values().map(Change::Held));
+        (is_initial_state || !changes.is_empty()).then_some(Batch { revision, is_initial_state, changes })
     }
 }
 
 fn to_owned_change(cell: CellId, change: &watch::Change<'_>) -> Change {
     match *change {
         watch::Change::Held {
-            name, session, mode, slot, token, fence, since_ms, client_id, value, ..
+            name,
+            session,
+            acquire_id,
+            mode,
+            slot,
+            token,
+            fence,
+            since_ms,
+            client_id,
+            value,
         } => Change::Held(HoldInfo {
             name: name.to_owned(),
             session: SessionName { cell, id: session },
+            acquire_id,
             mode,
             slot,
             token,
@@ -168,8 +201,12 @@ fn to_owned_change(cell: CellId, change: &watch::Change<'_>) -> Change {
             client_id: client_id.to_owned(),
             value: value.to_vec(),
         }),
-        watch::Change::Ended { name, token, reason, .. } => {
-            Change::Ended { name: name.to_owned(), token, reason }
-        }
+        watch::Change::Ended { name, session, acquire_id, token, reason } => Change::Ended {
+            name: name.to_owned(),
+            session: SessionName { cell, id: session },
+            acquire_id,
+            token,
+            reason,
+        },
     }
 }

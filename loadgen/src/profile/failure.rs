@@ -17,6 +17,7 @@ pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {
             ("NO_SPACE", "the cluster's disks are full; free up space".to_owned())
         }
         Outcome::Failed(Failure::Backlog) => ("BACKLOG", String::new()),
+        Outcome::Failed(Failure::ClusterChanged { found, .. }) => ("CLUSTER_CHANGED", found.to_string()),
         Outcome::Opened { .. }
         | Outcome::Granted(_)
         | Outcome::Released

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use lockstep_client::{Change, Client};
+use lockstep_client::{Change, Client, Error};
 use lockstep_wire::CellId;
 use serde_json::Value;
 
@@ -250,4 +250,37 @@ fn watcher_sees_each_change_once_across_restarts() {
     let pairs = tokens[2..].iter().flat_map(|token| [*token, *token]);
     let expected: Vec<u64> = [tokens[0]; 3].into_iter().chain(pairs).collect();
     assert_eq!(observed, expected);
+}
+
+#[tokio::test]
+async fn replaced_cluster_fails_pending_and_new_operations() {
+    let directory = crate::directory();
+    let options = ["--replicas", "1", "--cells", "1"];
+    let (mut old, endpoints) = crate::support::dev::start_dev(&directory.path().join("old"), &options);
+    let client = Client::connect(client_config(&endpoints)).await.expect("a client");
+    let guard = client.lock(LEADER_LOCK).acquire().await.expect("the lock is free");
+    let mut watch = client.watch(LEADER_LOCK);
+    watch.next().await.expect("the initial state");
+    let standby = client.lock(LEADER_LOCK).lead(async |_| Ok::<_, Error>(()));
+    let (data, listen) = (directory.path().join("new").display().to_string(), endpoints[0].to_string());
+    let replace = async {
+        while client.get(LEADER_LOCK).await.expect("the lock").waiters_total == 0 {}
+        old.kill();
+        wait_until("the port is free", WAIT_TIMEOUT, || std::net::TcpListener::bind(&listen).ok());
+        Process::start(["dev", "--data", &data, "--listen", &listen].into_iter().chain(options))
+    };
+    let results = tokio::time::timeout(WAIT_TIMEOUT, async {
+        let (led, watched, _new) = tokio::join!(standby, watch.next(), replace);
+        guard.lost().await;
+        [
+            led,
+            watched.map(drop),
+            client.get(LEADER_LOCK).await.map(drop),
+            client.lock(LEADER_LOCK).acquire().await.map(drop),
+            client.observe(LEADER_LOCK).next().await.map(drop),
+        ]
+    });
+    for result in results.await.expect("no operation hangs") {
+        assert!(matches!(result, Err(Error::ClusterChanged { .. })), "{result:?}");
+    }
 }

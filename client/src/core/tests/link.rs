@@ -382,3 +382,38 @@ fn session_reattaches_with_a_keep_alive_in_flight() {
     assert_eq!(harness.conditions(key), [Condition::Safe]);
     assert_eq!(harness.tried.len(), 1);
 }
+
+#[test]
+fn admin_request_without_a_reply_has_an_unknown_outcome() {
+    let (session, node) = (SessionId(1), lockstep_wire::NodeId(2));
+    let revoke = Query::Revoke { name: NAME.to_owned(), session, acquire_id: lockstep_wire::RequestId(1) };
+    for (query, is_retried) in [
+        (revoke, true),
+        (Query::EndSession { session }, true),
+        (Query::TransferLeader { to: node }, false),
+        (Query::ChangeMembers(MembershipChange::Remove { node }), false),
+    ] {
+        let mut harness = Harness::new();
+        harness.open(60_000);
+        let call = harness.core.query(query, harness.now);
+        harness.drain_outputs();
+        harness.is_refusing = true;
+        harness.disconnect();
+        assert_eq!(harness.outcome(call).is_none(), is_retried);
+        harness.advance_ms(10_000);
+        let outcome = harness.outcome(call);
+        assert!(matches!(outcome, Some(Outcome::Failed(Failure::OutcomeUnknown { .. }))), "{outcome:?}");
+    }
+}
+
+#[test]
+fn timeout_reports_the_retried_rejection() {
+    for status in [Status::Overloaded, Status::OutcomeUnknown] {
+        let mut harness = Harness::new();
+        harness.cell.rejections.extend(std::iter::repeat_n((kind::STATUS, status), 1_000));
+        let call = harness.core.query(Query::Status, harness.now);
+        harness.advance_ms(10_000);
+        let last_error = format!("{}: injected", status.name());
+        assert_eq!(harness.outcome(call), Some(Outcome::Failed(Failure::NotExecuted { last_error })));
+    }
+}

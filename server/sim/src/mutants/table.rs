@@ -45,6 +45,7 @@ pub const TABLE: &[Case] = &[
     product(Mutant::SetValueIgnored, Trial::Random, 300),
     product(Mutant::RevokeEndsNext, Trial::Random, 300),
     product(Mutant::WatchForgetsEnds, Trial::Random, 300),
+    product(Mutant::WatchResumesEarly, Trial::Random, 300),
     product(Mutant::WindowLostAtFailover, Trial::Random, 300),
     product(Mutant::CancelForgetsGrant, Trial::Random, 300).with_first_seed(2),
     product(Mutant::TokenFromCounter, Trial::Random, 300),

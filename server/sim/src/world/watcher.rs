@@ -1,13 +1,10 @@
-//! A client that watches all locks of a cell and keeps switching members. Every batch is checked against the
-//! committed log.
+//! A client that multiplexes several watches over the production client core. It replaces watches, consumes
+//! batches late and loses its connections. Every batch is checked against the committed log.
 
-use lockstep_client::core::{WatchState, WatchStep};
-use lockstep_wire::frame::{self, Assembler, Frame, Header};
-use lockstep_wire::hello::{Hello, HelloReply, PROTOCOL, Role};
-use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
-use lockstep_wire::reply::Reply;
-use lockstep_wire::request::kind;
-use lockstep_wire::{CellId, ClusterId, Correlation, FencingToken, Revision, Status};
+use std::collections::BTreeMap;
+
+use lockstep_client::core::{Action, ClientConfig, ClientCore, ConnectionId, Time, WatchEvent, WatchId};
+use lockstep_wire::{CellId, FencingToken, LogIndex};
 
 use super::client::{ClientArrival, ClientEnv};
 use super::network::{End, Listener, Site, WireId};
@@ -16,21 +13,29 @@ use super::schedule::{MS, SimTime};
 use crate::mark::Mark;
 use crate::random::{Purpose, RngStream};
 
-const CONNECTION_TIME_MEAN: SimTime = 3_000 * MS;
-/// Longer than the interval between messages from a member that knows a leader.
-const CONNECTION_TIME_MAX: SimTime = 8_000 * MS;
+const WATCHES: usize = 3;
+const STEP_INTERVAL_MEAN: SimTime = 400 * MS;
+
+#[derive(Debug)]
+struct Consumer {
+    id: WatchId,
+    path: String,
+    /// Index of the last batch. It is tracked apart from the core, to detect a resume at the wrong revision.
+    since: LogIndex,
+    unconsumed_bytes: usize,
+}
 
 #[derive(Debug)]
 pub(super) struct Watcher {
     index: usize,
     cell: CellId,
-    cluster: ClusterId,
-    nodes: usize,
-    path: String,
+    namespace: String,
     rng: RngStream,
-    watch: WatchState,
-    connection: Option<(WireId, Assembler)>,
-    reconnect_at: SimTime,
+    core: ClientCore,
+    consumers: Vec<Consumer>,
+    watches_started: u64,
+    wires: BTreeMap<ConnectionId, WireId>,
+    next_step: SimTime,
     is_done: bool,
     pub(super) next_wake: Option<SimTime>,
 }
@@ -39,17 +44,20 @@ impl Watcher {
     /// `index` is the client index on the network.
     pub(super) fn new(plan: &Plan, number: usize, index: usize) -> Watcher {
         let cell = plan.cell_of(number);
-        let path = format!("/ls/{}", plan.names(cell).namespace);
+        let mut rng = RngStream::new(plan.seed, Purpose::Watching, number as u64);
+        let endpoints = (0..plan.nodes_total()).map(Plan::address).collect();
+        let mut config = ClientConfig::new(cell, endpoints, "watcher", rng.next_u64());
+        config.watch_buffer_bytes = rng.one_of(&[0, 4_096, config.watch_buffer_bytes]);
         Watcher {
             index,
             cell,
-            cluster: plan.cluster(),
-            nodes: plan.nodes_total(),
-            rng: RngStream::new(plan.seed, Purpose::Watching, number as u64),
-            watch: WatchState::new(cell, &path, true, Revision(0)),
-            path,
-            connection: None,
-            reconnect_at: 0,
+            namespace: plan.names(cell).namespace,
+            rng,
+            core: ClientCore::new(config, Time(0)),
+            consumers: Vec::new(),
+            watches_started: 0,
+            wires: BTreeMap::new(),
+            next_step: 0,
             is_done: false,
             next_wake: None,
         }
@@ -61,103 +69,102 @@ impl Watcher {
     }
 
     pub(super) fn next_deadline(&self, now: SimTime) -> Option<SimTime> {
-        (!self.is_done).then(|| self.reconnect_at.max(now + MS))
+        let core = self.core.deadline().unwrap_or(Time::NEVER);
+        (!self.is_done).then(|| self.next_step.min(core.0).max(now + MS))
     }
 
     pub(super) fn poll(&mut self, env: &mut ClientEnv<'_>) {
-        let now = env.fabric.now();
-        if self.is_done || now < self.reconnect_at {
+        if self.is_done {
             return;
         }
-        self.disconnect(env);
-        let node = self.rng.index(self.nodes);
-        let wire = env.fabric.dial(Site::Client(self.index), node, Listener::Client);
-        self.connection = Some((wire, Assembler::default()));
-        self.reconnect_at = now + self.rng.exponential(CONNECTION_TIME_MEAN).min(CONNECTION_TIME_MAX);
-    }
-
-    fn disconnect(&mut self, env: &mut ClientEnv<'_>) {
-        if let Some((wire, _)) = self.connection.take() {
-            env.fabric.close(wire, End::Dialer);
+        let now = env.fabric.now();
+        if self.next_step <= now {
+            self.next_step = now + self.rng.exponential(STEP_INTERVAL_MEAN);
+            self.step(env);
         }
+        self.core.on_tick(Time(now));
+        self.drain_core(env);
     }
 
     pub(super) fn on_arrival(&mut self, arrival: ClientArrival, env: &mut ClientEnv<'_>) {
+        use ClientArrival::{Bytes, Closed, Connected, Refused};
+        let (Connected(wire) | Refused(wire) | Closed(wire) | Bytes(wire, _)) = &arrival;
+        let Some((&connection, _)) = self.wires.iter().find(|(_, open)| *open == wire) else { return };
+        let now = Time(env.fabric.now());
         match arrival {
-            ClientArrival::Connected(wire) if self.is_current(wire) => self.send_hello(wire, env),
-            ClientArrival::Bytes(wire, bytes) if self.is_current(wire) => self.on_bytes(wire, &bytes, env),
-            ClientArrival::Refused(wire) | ClientArrival::Closed(wire) if self.is_current(wire) => {
-                self.connection = None;
-                self.reconnect_at = env.fabric.now() + self.rng.exponential(100 * MS);
+            Connected(_) => self.core.on_connected(connection, now),
+            Bytes(_, bytes) => self.core.on_bytes(connection, &bytes, now),
+            Refused(_) | Closed(_) => {
+                self.wires.remove(&connection);
+                self.core.on_disconnected(connection, "closed by the member", now);
             }
-            _ => {}
+        }
+        self.drain_core(env);
+    }
+
+    fn step(&mut self, env: &mut ClientEnv<'_>) {
+        let now = Time(env.fabric.now());
+        if self.rng.percent(10) {
+            self.disconnect(env);
+        }
+        if !self.consumers.is_empty() && self.rng.percent(15) {
+            let dropped = self.consumers.swap_remove(self.rng.index(WATCHES));
+            self.core.unwatch(dropped.id, now);
+        }
+        while self.consumers.len() < WATCHES {
+            self.watches_started += 1;
+            let id = WatchId(self.watches_started);
+            // A prefix without locks detects batches that reach the wrong watch.
+            let path = format!("/ls/{}{}", self.namespace, self.rng.one_of(&["", "", "/unused"]));
+            self.core.watch(id, &path, true, now);
+            self.consumers.push(Consumer { id, path, since: LogIndex(0), unconsumed_bytes: 0 });
+        }
+        for consumer in self.consumers.iter_mut().filter(|_| self.rng.percent(60)) {
+            self.core.on_consumed(consumer.id, std::mem::take(&mut consumer.unconsumed_bytes), now);
         }
     }
 
-    fn is_current(&self, wire: WireId) -> bool {
-        self.connection.as_ref().is_some_and(|(current, _)| *current == wire)
+    fn disconnect(&mut self, env: &mut ClientEnv<'_>) {
+        for (connection, wire) in std::mem::take(&mut self.wires) {
+            env.fabric.close(wire, End::Dialer);
+            self.core.on_disconnected(connection, "connection reset", Time(env.fabric.now()));
+        }
     }
 
-    fn send_hello(&mut self, wire: WireId, env: &mut ClientEnv<'_>) {
-        let (protocol_min, protocol_max) = PROTOCOL;
-        let cluster = self.cluster;
-        let hello = Hello {
-            protocol_min,
-            protocol_max,
-            cluster,
-            role: Role::Client,
-            peer_address: "",
-            credentials: b"",
-        };
-        let mut bytes = Vec::new();
-        let head = Header { kind: kind::HELLO, cell: self.cell, correlation: Correlation(0) };
-        frame::encode(&mut bytes, head, |out| hello.put(out));
-        env.fabric.write(wire, End::Dialer, bytes);
-    }
-
-    fn on_bytes(&mut self, wire: WireId, mut bytes: &[u8], env: &mut ClientEnv<'_>) {
-        while let Some((_, assembler)) = self.connection.as_mut().filter(|(current, _)| *current == wire) {
-            let mut assembler = std::mem::take(assembler);
-            let frame = assembler.next(&mut bytes, REPLY_FRAME_BYTES_MAX).expect("a server sends frames");
-            let Some(frame) = frame else {
-                self.connection = Some((wire, assembler));
-                return;
+    fn drain_core(&mut self, env: &mut ClientEnv<'_>) {
+        while let Some(action) = self.core.poll_action() {
+            match action {
+                Action::Connect { connection, endpoint } => {
+                    let node = Plan::node_index(&endpoint).expect("every endpoint is a node's address");
+                    self.wires.insert(
+                        connection,
+                        env.fabric.dial(Site::Client(self.index), node, Listener::Client),
+                    );
+                }
+                Action::Send { connection, bytes } => {
+                    env.fabric.write(self.wires[&connection], End::Dialer, bytes)
+                }
+                Action::Disconnect { connection } => {
+                    if let Some(wire) = self.wires.remove(&connection) {
+                        env.fabric.close(wire, End::Dialer);
+                    }
+                }
+            }
+        }
+        while self.core.poll_event().is_some() {}
+        while let Some(event) = self.core.poll_watch_event() {
+            let (id, batch) = match event {
+                WatchEvent::Batch(id, batch) => (id, batch),
+                WatchEvent::Failed(_, failure) => panic!("a valid watch failed: {failure:?}"),
+                WatchEvent::Progress(_) | WatchEvent::Stalled(_) => continue,
             };
-            self.on_frame(wire, &frame, env);
-            if let Some((_, slot)) = self.connection.as_mut().filter(|(current, _)| *current == wire) {
-                *slot = assembler;
-            }
-        }
-    }
-
-    fn on_frame(&mut self, wire: WireId, frame: &Frame<'_>, env: &mut ClientEnv<'_>) {
-        if frame.header.kind == kind::EVENT {
-            return;
-        }
-        if frame.header.kind == kind::HELLO | kind::REPLY {
-            let hello = HelloReply::decode(frame.body).expect("valid Hello reply");
-            if hello.status != Status::Ok {
-                self.reconnect_at = env.fabric.now() + self.rng.exponential(100 * MS);
-                return;
-            }
-            let mut out = Vec::new();
-            self.watch.encode_request(&mut out);
-            env.fabric.write(wire, End::Dialer, out);
-            return;
-        }
-        let reply = Reply::decode(frame).expect("valid reply");
-        let since = FencingToken(self.watch.since().0).index();
-        match self.watch.on_reply(&reply) {
-            WatchStep::Idle => {}
-            WatchStep::Batch(batch) => {
-                let mark = if batch.is_initial_state { Mark::StateWatched } else { Mark::ChangesWatched };
-                env.checkers.hit(mark);
-                let verdict = env.checkers.cell(self.cell).changes.on_batch(&self.path, since, &batch);
-                env.checkers.record(verdict);
-            }
-            WatchStep::FailOver(_) | WatchStep::Rejected(..) => {
-                self.reconnect_at = env.fabric.now() + self.rng.exponential(100 * MS);
-            }
+            let consumer =
+                self.consumers.iter_mut().find(|it| it.id == id).expect("the watch was not dropped");
+            let since = std::mem::replace(&mut consumer.since, FencingToken(batch.revision.0).index());
+            consumer.unconsumed_bytes += batch.size_bytes();
+            env.checkers.hit(if batch.is_initial_state { Mark::StateWatched } else { Mark::ChangesWatched });
+            let verdict = env.checkers.cell(self.cell).changes.on_batch(&consumer.path, since, &batch);
+            env.checkers.record(verdict);
         }
     }
 }

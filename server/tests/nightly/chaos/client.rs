@@ -131,7 +131,7 @@ impl Actor {
     fn record_end(&self, session: SessionId, loss: LossReason) {
         match loss {
             LossReason::Ended(_) => self.history.record(Event::Ended { session }),
-            LossReason::Unconfirmed | LossReason::Unknown => {}
+            LossReason::Unconfirmed | LossReason::Unknown | LossReason::ClusterChanged => {}
         }
     }
 
