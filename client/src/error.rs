@@ -110,10 +110,10 @@ pub enum Error {
         /// The next step, by the client or the caller.
         advice: &'static str,
     },
-    /// The cell's disks are full.
+    /// The cell's disks are full, or its state has reached the memory quota.
     #[error(
-        "{operation}: the cell's disks are full; not executed. Existing locks remain held and can be \
-         released. Retry after freeing disk space (see `lockstep status`)"
+        "{operation}: the cell's disks are full or it is at its memory quota; not executed. Existing locks \
+         remain held and can be released. Retry after freeing disk space (see `lockstep status`) or locks"
     )]
     NoSpace {
         /// The attempted operation.

@@ -63,6 +63,7 @@ struct ConfigFile {
     node: u16,
     #[serde(default)]
     join: bool,
+    cell_memory_mib: Option<u32>,
     #[serde(default)]
     listen: Listen,
     #[serde(default)]
@@ -169,8 +170,19 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
             format!("client and peer listeners cannot share {client}; use different ports"),
         );
     }
-    let node =
-        NodeConfig { data: file.data, node: own.node, nodes: nodes.clone(), is_joining: file.join, timing };
+    let state_bytes_max = match file.cell_memory_mib {
+        None => lockstep_core::STATE_BYTES_MAX,
+        Some(0) => return invalid("cell_memory_mib", "must be at least 1"),
+        Some(mib) => mib as usize * 1024 * 1024,
+    };
+    let node = NodeConfig {
+        data: file.data,
+        node: own.node,
+        nodes: nodes.clone(),
+        is_joining: file.join,
+        state_bytes_max,
+        timing,
+    };
     if let Some(http) = &file.listen.http {
         split_address("listen.http", http)?;
         if (*http == client || *http == peer) && !http.ends_with(":0") {
@@ -324,6 +336,7 @@ mod tests {
     fn errors_name_the_invalid_key() {
         for (from, to, key) in [
             ("node = 2", "node = 3", "`node`"),
+            ("node = 2", "node = 2\ncell_memory_mib = 0", "`cell_memory_mib`"),
             ("id = 2", "id = 1", "`nodes[1].id`"),
             ("id = 2", "id = 0", "`nodes[1].id`"),
             ("node = 2", "node = 2\ncells = 8", "`cells`"),

@@ -12,8 +12,8 @@ mod exposition;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
 
 use axum::Router;
 use axum::extract::{RawQuery, State};
@@ -26,6 +26,7 @@ use hyper_util::service::TowerToHyperService;
 use lockstep_shard::CellStatus;
 use lockstep_wire::NodeId;
 use serde_json::json;
+use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::node::NodeError;
@@ -33,6 +34,11 @@ use crate::shard::handoff::{Mailboxes, StatusReport};
 
 /// Timeout for a shard's status reply. Far longer than the longest iteration.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Minimum interval between status queries, each of which scans a shard's connections.
+const STATUS_INTERVAL: Duration = Duration::from_millis(10);
+/// Buffer limit per connection, which also limits the size of a request's headers.
+const BUFFER_BYTES_MAX: usize = 32 * 1024;
 
 /// Connection limit. A new connection evicts the oldest, so that idle connections cannot make a probe fail.
 const CONNECTIONS_MAX: usize = 256;
@@ -49,24 +55,42 @@ struct Shared {
     mailboxes: Mailboxes,
     started: SystemTime,
     /// Serializes status queries.
-    query_lock: Mutex<()>,
+    last_query: Arc<Mutex<Option<Query>>>,
+}
+
+/// A completed status query.
+#[derive(Debug)]
+struct Query {
+    started: Instant,
+    statuses: Vec<Option<StatusReport>>,
 }
 
 impl StatusHandle {
     pub(crate) fn new(node: NodeId, mailboxes: Mailboxes) -> StatusHandle {
-        let (started, query_lock) = (SystemTime::now(), Mutex::default());
-        StatusHandle(Arc::new(Shared { node, mailboxes, started, query_lock }))
+        let (started, last_query) = (SystemTime::now(), Arc::default());
+        StatusHandle(Arc::new(Shared { node, mailboxes, started, last_query }))
     }
 
     /// Returns each shard's status, or `None` for a shard that times out.
-    fn query(&self) -> Vec<Option<StatusReport>> {
-        let _guard = self.0.query_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        self.0.mailboxes.iter().map(|mailbox| mailbox.request_status(STATUS_TIMEOUT)).collect()
-    }
-
+    ///
+    /// All waiting requests share the next query. They wait outside the blocking pool, where an aborted
+    /// request would leave its task behind.
     async fn statuses(&self) -> Vec<Option<StatusReport>> {
-        let handle = self.clone();
-        tokio::task::spawn_blocking(move || handle.query()).await.unwrap_or_default()
+        let arrived = Instant::now();
+        let mut last = Arc::clone(&self.0.last_query).lock_owned().await;
+        if let Some(last) = &*last {
+            if last.started > arrived {
+                return last.statuses.clone();
+            }
+            tokio::time::sleep(STATUS_INTERVAL.saturating_sub(last.started.elapsed())).await;
+        }
+        let mailboxes = Arc::clone(&self.0.mailboxes);
+        let query = move || {
+            let started = Instant::now();
+            let statuses = mailboxes.iter().map(|mailbox| mailbox.request_status(STATUS_TIMEOUT)).collect();
+            last.insert(Query { started, statuses }).statuses.clone()
+        };
+        tokio::task::spawn_blocking(query).await.unwrap_or_default()
     }
 }
 
@@ -114,7 +138,7 @@ async fn accept(listener: TcpListener, routes: Router) -> std::io::Result<()> {
     let mut open: VecDeque<JoinHandle<()>> = VecDeque::new();
     let mut http = http1::Builder::new();
     // Clients such as `printf ... | nc` close their write side before reading the response.
-    http.half_close(true).keep_alive(false);
+    http.half_close(true).keep_alive(false).max_buf_size(BUFFER_BYTES_MAX);
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             // Most likely out of file descriptors. Back off and retry.
@@ -192,4 +216,22 @@ async fn readyz(State(handle): State<StatusHandle>, RawQuery(query): RawQuery) -
 async fn version(State(handle): State<StatusHandle>) -> impl IntoResponse {
     let version = json!({ "version": env!("CARGO_PKG_VERSION"), "node": handle.0.node.0 });
     ([(header::CONTENT_TYPE, "application/json")], version.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn waiting_requests_share_a_status_query() {
+        let handle = StatusHandle::new(NodeId(1), Vec::new().into());
+        let mut running = handle.0.last_query.lock().await;
+        let (statuses, ()) = tokio::join!(biased; handle.statuses(), async move {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            *running = Some(Query { started: Instant::now(), statuses: vec![None] });
+            drop(running);
+        });
+        assert_eq!(statuses.len(), 1);
+        assert!(handle.statuses().await.is_empty(), "a later request gets a fresh result");
+    }
 }

@@ -95,6 +95,7 @@ impl DevCluster {
             node,
             nodes: nodes.clone(),
             is_joining: false,
+            state_bytes_max: lockstep_core::STATE_BYTES_MAX,
             timing: Timing::default(),
         };
         // Start the nodes in parallel, since each must replay its WAL.

@@ -102,6 +102,8 @@ pub struct NodeConfig {
     pub nodes: Vec<NodeAddress>,
     /// Whether the node waits to be added to an existing cluster instead of bootstrapping.
     pub is_joining: bool,
+    /// Memory quota of each cell's replicated state.
+    pub state_bytes_max: usize,
     /// Raft timing parameters.
     pub timing: Timing,
 }
@@ -518,6 +520,7 @@ fn cell_configs(
                 rebalance_delay: Span::from_ms(config.timing.rebalance_delay_ms),
                 cache_bytes_max: CACHE_BYTES_MAX,
                 apply_per_iteration,
+                state_bytes_max: config.state_bytes_max,
                 snapshot_slice_bytes: SNAPSHOT_SLICE_BYTES,
                 seed: random()?,
             })

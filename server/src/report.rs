@@ -133,7 +133,11 @@ impl Reporter {
             }
             LogEvent::SlowClient { from: socket } => {
                 let from = from(socket);
-                tracing::warn!(from, suppressed, "closed connection: client is not reading replies");
+                tracing::warn!(
+                    from,
+                    suppressed,
+                    "closed connection: client is not reading replies or is sending too fast"
+                );
             }
             LogEvent::PeerHandshakeFailed { node, detail } => {
                 tracing::warn!(%node, detail, suppressed, "failed to establish peer link");

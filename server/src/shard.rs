@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use lockstep_core::Time;
 use lockstep_core::hello::Identity;
 use lockstep_ring::{Ring, RingConfig};
-use lockstep_shard::{Event, Shard, ShardConfig, ShardExit};
+use lockstep_shard::{ClientBudget, Event, Shard, ShardConfig, ShardExit};
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
 use lockstep_wire::NodeId;
 
@@ -128,6 +128,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         identity: plan.identity.clone(),
         peer_address: plan.peer_address,
         connections_max: plan.connections_max,
+        budget: ClientBudget::per_shard(plan.identity.shards),
         uncovered_entries_max: UNCOVERED_ENTRIES_MAX,
     };
     let mut shard = Shard::new(config, recovered, plan.cells, started);

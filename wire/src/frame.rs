@@ -221,6 +221,11 @@ impl Assembler {
         *input = rest;
     }
 
+    /// Returns the bytes allocated for buffering incomplete frames.
+    pub fn capacity(&self) -> usize {
+        self.partial.capacity()
+    }
+
     /// Returns whether an incomplete frame is buffered.
     pub fn has_partial_frame(&self) -> bool {
         !self.is_consumed && !self.partial.is_empty()

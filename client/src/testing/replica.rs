@@ -280,6 +280,7 @@ fn config() -> CellConfig {
         rebalance_delay: Span(0),
         cache_bytes_max: 0,
         apply_per_iteration: APPLY_PER_ITERATION,
+        state_bytes_max: lockstep_core::STATE_BYTES_MAX,
         snapshot_slice_bytes: SNAPSHOT_SLICE_BYTES,
         seed: 1,
     }

@@ -66,6 +66,8 @@ pub const CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Default apply budget per iteration for all cells of a shard, counting entries, the sessions they list, and
 /// their outcomes. It amounts to about 10 ms, so heartbeats still go out under a large backlog.
 pub const APPLY_PER_ITERATION: usize = 16_384;
+/// Default memory quota of a cell's replicated state.
+pub const STATE_BYTES_MAX: usize = 2 * 1024 * 1024 * 1024;
 /// Maximum error of reported wall-clock timestamps.
 const WALL_CLOCK_STEP_MS: u64 = 1_000;
 /// Maximum bytes of entries in flight to one follower.
@@ -107,8 +109,11 @@ pub struct CellConfig {
     pub rebalance_delay: Span,
     /// Bytes of applied entries cached for followers. Older entries are read from disk.
     pub cache_bytes_max: usize,
-    /// Apply budget per iteration, in the units of [`APPLY_PER_ITERATION`].
+    /// Apply budget per iteration, in the units of [`APPLY_PER_ITERATION`]. Views have a separate budget of
+    /// the same size.
     pub apply_per_iteration: usize,
+    /// While [`Table::memory_bytes`] is at least this, the leader rejects requests that add state.
+    pub state_bytes_max: usize,
     /// Snapshot bytes serialized per slice. Must be at least 1.
     pub snapshot_slice_bytes: usize,
     /// Seed for election timeout jitter.
@@ -315,7 +320,7 @@ impl Cell {
                 self.backpressure.on_disconnected(connection);
                 self.watches.on_disconnected(connection);
             }
-            Input::Writable { connection } => self.on_writable(connection, fx),
+            Input::Writable { connection } => self.on_writable(connection),
             Input::DuplicateNode { node } => self.duplicate_node = node,
             Input::WallClock { ms } => self.wall_clock = Some((now, ms)),
             Input::DiskSpace { is_low } => self.raft.set_low_on_space(is_low),
@@ -324,6 +329,8 @@ impl Cell {
         self.is_halted |= fx.list()[before..].iter().any(|effect| matches!(effect, Effect::Halt(_)));
         self.settle(now, fx);
         if is_end_of_iteration {
+            self.send_deferred_views(fx);
+            self.queries.reset_budgets();
             self.notify_watchers(now, fx);
             self.apply_budget = self.config.apply_per_iteration;
         }
@@ -335,7 +342,10 @@ impl Cell {
         if self.is_halted {
             return Time::NEVER;
         }
-        if self.raft.has_more_to_apply() {
+        if self.raft.has_more_to_apply()
+            || self.backpressure.has_ready()
+            || self.queries.has_ready(self.table.applied())
+        {
             return Time(0);
         }
         let core = self.raft.deadline().min(self.leader_deadline()).min(self.transfer_deadline());

@@ -10,12 +10,14 @@ pub mod hello;
 mod input;
 mod members;
 pub mod raft;
+mod round_robin;
 mod stats;
 pub mod table;
 mod time;
 
 pub use cell::{
     APPLY_PER_ITERATION, CACHE_BYTES_MAX, Cell, CellConfig, LoadedSnapshot, Restore, SNAPSHOT_SLICE_BYTES,
+    STATE_BYTES_MAX,
 };
 pub use effect::{
     AppendId, ConnectionId, DrainId, Effect, Effects, Halt, Lane, RecordHead, Report, RequestTime,
@@ -23,5 +25,6 @@ pub use effect::{
 pub use input::{Input, LogRead, SnapshotRead};
 pub use lockstep_wire::RecordKind;
 pub use members::{Member, MemberInfo, Membership, MembershipError};
+pub use round_robin::RoundRobin;
 pub use stats::{BUCKETS, Histogram, LeaderStats, MARGIN_BUCKETS};
 pub use time::{Span, Time};

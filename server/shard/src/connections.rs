@@ -3,6 +3,7 @@
 //! Connection ids are never reused within a process. Each connection has at most one send in flight; later
 //! writes are batched into the next.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
@@ -15,6 +16,8 @@ use crate::host::Host;
 
 /// The low bits of an id are the slot index. The rest are the slot's generation.
 const INDEX_BITS: u32 = 20;
+/// Upper bound of the connection limit. The remaining slots are for peers and for rejected connections.
+pub(crate) const CONNECTIONS_MAX: usize = 1 << (INDEX_BITS - 1);
 /// Maximum capacity of a send buffer that is kept for reuse.
 const SPARE_BYTES_MAX: usize = 256 * 1024;
 
@@ -60,7 +63,13 @@ pub(crate) struct Connection<S> {
     /// Bytes buffered for the next send.
     out: Vec<u8>,
     spare: Vec<u8>,
+    /// Capacity of the buffer being sent, or 0.
     in_flight_bytes: usize,
+    send_started_at: Time,
+    /// The charge for input that is not yet decoded.
+    deferred_charge: usize,
+    /// This connection's part of [`Connections::charged_bytes`].
+    charged_bytes: usize,
     is_dirty: bool,
     closes_after_send: bool,
     /// When the first byte of the current partial frame arrived.
@@ -78,8 +87,9 @@ pub(crate) struct Connections<S> {
     free: Vec<usize>,
     dirty: VecDeque<ConnectionId>,
     len: usize,
-    /// Buffered and in-flight bytes across all connections.
-    backlog_bytes: usize,
+    charged_bytes: usize,
+    /// The time of the current iteration.
+    pub(crate) now: Time,
 }
 
 #[derive(Debug)]
@@ -90,7 +100,14 @@ struct Slot<S> {
 
 impl<S: Copy> Connections<S> {
     pub(crate) fn new() -> Connections<S> {
-        Connections { slots: Vec::new(), free: Vec::new(), dirty: VecDeque::new(), len: 0, backlog_bytes: 0 }
+        Connections {
+            slots: Vec::new(),
+            free: Vec::new(),
+            dirty: VecDeque::new(),
+            len: 0,
+            charged_bytes: 0,
+            now: Time(0),
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -159,6 +176,9 @@ impl<S: Copy> Connections<S> {
             out: Vec::new(),
             spare: Vec::new(),
             in_flight_bytes: 0,
+            send_started_at: self.now,
+            deferred_charge: 0,
+            charged_bytes: 0,
             is_dirty: false,
             closes_after_send: false,
             frame_started_at: None,
@@ -199,12 +219,55 @@ impl<S: Copy> Connections<S> {
         self.free.push(index);
         self.len -= 1;
         let connection = self.slots[index].connection.take()?;
-        self.backlog_bytes -= connection.out.len() + connection.in_flight_bytes;
+        self.charged_bytes -= connection.charged_bytes;
         Some(connection)
     }
 
-    pub(crate) fn backlog_bytes(&self) -> usize {
-        self.backlog_bytes
+    /// The buffer memory of all clients, including unused capacity.
+    pub(crate) fn charged_bytes(&self) -> usize {
+        self.charged_bytes
+    }
+
+    /// Updates the total after a connection's buffers have changed.
+    pub(crate) fn update_charge(&mut self, id: ConnectionId) {
+        let Some(connection) = self.get(id) else { return };
+        let charge = connection.charge();
+        let previous = mem::replace(&mut connection.charged_bytes, charge);
+        self.charged_bytes = self.charged_bytes - previous + charge;
+    }
+
+    pub(crate) fn set_deferred_charge(&mut self, id: ConnectionId, bytes: usize) {
+        let Some(connection) = self.get(id) else { return };
+        connection.deferred_charge = bytes;
+        self.update_charge(id);
+    }
+
+    /// Frees the buffers that are only kept for reuse.
+    pub(crate) fn free_idle_buffers(&mut self) {
+        self.charged_bytes = 0;
+        for connection in self.slots.iter_mut().filter_map(|slot| slot.connection.as_mut()) {
+            connection.spare = Vec::new();
+            if connection.out.is_empty() {
+                connection.out = Vec::new();
+            }
+            if !connection.assembler.has_partial_frame() {
+                connection.assembler = Assembler::default();
+            }
+            connection.charged_bytes = connection.charge();
+            self.charged_bytes += connection.charged_bytes;
+        }
+    }
+
+    /// The clients that hold memory, by descending `bytes * time stalled`. Size alone would evict a busy,
+    /// healthy client before many small, stalled ones.
+    pub(crate) fn eviction_order(&self) -> Vec<(ConnectionId, S)> {
+        let mut clients: Vec<_> = self.iter().filter(|(_, client)| client.charged_bytes > 0).collect();
+        clients.sort_by_cached_key(|(_, client)| {
+            let send = (client.in_flight_bytes > 0).then_some(client.send_started_at);
+            let since = send.into_iter().chain(client.frame_started_at).min().unwrap_or(self.now);
+            Reverse((client.charged_bytes as u64).saturating_mul(self.now.since(since).ms() + 1))
+        });
+        clients.into_iter().map(|(id, client)| (id, client.socket)).collect()
     }
 
     /// Buffers bytes for the end of the iteration. Returns `false` if the buffer would exceed `bytes_max`.
@@ -216,9 +279,12 @@ impl<S: Copy> Connections<S> {
         if connection.out.len() + bytes.len() > bytes_max {
             return false;
         }
+        let grows = connection.out.len() + bytes.len() > connection.out.capacity();
         connection.out.extend_from_slice(bytes);
         let was_dirty = mem::replace(&mut connection.is_dirty, true);
-        self.backlog_bytes += bytes.len();
+        if grows {
+            self.update_charge(id);
+        }
         if !was_dirty {
             self.dirty.push_back(id);
         }
@@ -227,10 +293,11 @@ impl<S: Copy> Connections<S> {
 
     /// Starts a send on every connection with buffered bytes and no send in flight.
     pub(crate) fn flush(&mut self, host: &mut impl Host<Socket = S>) {
+        let now = self.now;
         while let Some(id) = self.dirty.pop_front() {
             if let Some(connection) = self.get(id) {
                 connection.is_dirty = false;
-                connection.send(host, id);
+                connection.send(host, id, now);
             }
         }
     }
@@ -243,15 +310,16 @@ impl<S: Copy> Connections<S> {
         id: ConnectionId,
         buffer: Vec<u8>,
     ) -> bool {
+        let now = self.now;
         let Some(connection) = self.get(id) else { return false };
-        let sent = mem::take(&mut connection.in_flight_bytes);
+        connection.in_flight_bytes = 0;
         if buffer.capacity() <= SPARE_BYTES_MAX {
             connection.spare = buffer;
             connection.spare.clear();
         }
-        connection.send(host, id);
+        connection.send(host, id, now);
         let should_close = connection.closes_after_send && connection.in_flight_bytes == 0;
-        self.backlog_bytes -= sent;
+        self.update_charge(id);
         should_close
     }
 
@@ -269,15 +337,16 @@ impl<S: Copy> Connections<S> {
 
     /// Closes a connection immediately or, with `after_send`, once it is flushed.
     pub(crate) fn close(&mut self, host: &mut impl Host<Socket = S>, id: ConnectionId, after_send: bool) {
+        let now = self.now;
         let Some(connection) = self.get(id) else { return };
-        connection.send(host, id);
+        connection.send(host, id, now);
         if after_send && connection.in_flight_bytes > 0 {
             connection.closes_after_send = true;
         } else if !matches!(connection.stage, Stage::Closing) {
             connection.stage = Stage::Closing;
-            let dropped = mem::take(&mut connection.out).len();
+            connection.out = Vec::new();
             host.close(id, connection.socket);
-            self.backlog_bytes -= dropped;
+            self.update_charge(id);
         }
     }
 }
@@ -291,11 +360,20 @@ fn index(id: ConnectionId) -> usize {
 }
 
 impl<S: Copy> Connection<S> {
-    fn send(&mut self, host: &mut impl Host<Socket = S>, id: ConnectionId) {
+    fn charge(&self) -> usize {
+        if !matches!(self.stage, Stage::Client { .. }) {
+            return 0;
+        }
+        let output = self.out.capacity() + self.spare.capacity() + self.in_flight_bytes;
+        output + self.assembler.capacity() + self.deferred_charge
+    }
+
+    fn send(&mut self, host: &mut impl Host<Socket = S>, id: ConnectionId, now: Time) {
         if self.in_flight_bytes > 0 || self.out.is_empty() || matches!(self.stage, Stage::Closing) {
             return;
         }
-        self.in_flight_bytes = self.out.len();
+        self.in_flight_bytes = self.out.capacity();
+        self.send_started_at = now;
         let buffer = mem::replace(&mut self.out, mem::take(&mut self.spare));
         host.send(id, self.socket, buffer);
     }

@@ -16,10 +16,6 @@ use crate::shard::{Shard, ShardExit};
 
 /// Send backlog limit per client.
 const CLIENT_BACKLOG_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Total send backlog above which each client is limited to [`CLIENT_BACKLOG_BYTES_MIN`].
-const TOTAL_BACKLOG_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Send backlog that a client is always allowed.
-const CLIENT_BACKLOG_BYTES_MIN: usize = 64 * 1024;
 /// Send backlog limit per peer connection. Raft flow control stays well below it.
 const PEER_BACKLOG_BYTES_MAX: usize = 64 * 1024 * 1024;
 
@@ -85,11 +81,7 @@ impl<S: Copy + Debug> Shard<S> {
             }
             Effect::Reply { connection, frame, request_time } => {
                 self.metrics.on_reply(cell, &bytes[frame.clone()], *request_time, self.now);
-                let bytes_max = match self.connections.backlog_bytes() < TOTAL_BACKLOG_BYTES_MAX {
-                    true => CLIENT_BACKLOG_BYTES_MAX,
-                    false => CLIENT_BACKLOG_BYTES_MIN,
-                };
-                if !self.connections.write(*connection, &bytes[frame.clone()], bytes_max) {
+                if !self.connections.write(*connection, &bytes[frame.clone()], CLIENT_BACKLOG_BYTES_MAX) {
                     if let Some(from) = self.connections.socket(*connection) {
                         host.log(LogEvent::SlowClient { from });
                     }

@@ -147,7 +147,7 @@ pub enum LogEvent<'a, S> {
         /// The limit.
         connections_max: usize,
     },
-    /// A client is not reading its replies.
+    /// A client has too many unread replies or unprocessed requests.
     SlowClient {
         /// The connection, which is being closed.
         from: S,

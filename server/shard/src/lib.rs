@@ -3,6 +3,7 @@
 //! The shard consumes events and performs I/O through a [`Host`], which is io_uring in the server and a
 //! simulated machine in the simulator. The simulator therefore tests the production code.
 
+mod budget;
 mod connections;
 mod effects;
 mod host;
@@ -17,6 +18,7 @@ mod shard;
 #[cfg(test)]
 mod tests;
 
+pub use budget::ClientBudget;
 pub use host::{DialTarget, Host, LogEvent, ReadMode};
 pub use metrics::{
     CallMetrics, CellMetrics, CellStatus, MemberStatus, RequestMetrics, ShardMetrics, ShardStatus,

@@ -11,6 +11,7 @@ use lockstep_wire::peer::{PeerMessage, decode_heartbeats, kind as peer_kind};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::{CellId, NodeId};
 
+use crate::budget::frame_cost;
 use crate::connections::Stage;
 use crate::host::{Host, LogEvent, ReadMode};
 use crate::shard::{Shard, ShardExit};
@@ -48,15 +49,16 @@ impl<S: Copy + Debug> Shard<S> {
         host.read(id, connection.socket, mode);
     }
 
-    /// Splits received bytes into frames and dispatches them.
-    pub(crate) fn on_bytes(
+    /// Takes frames from `bytes` and dispatches them until the work reaches `budget`. Returns the work done.
+    pub(crate) fn decode(
         &mut self,
         id: ConnectionId,
-        bytes: &[u8],
+        bytes: &mut &[u8],
+        budget: usize,
         host: &mut impl Host<Socket = S>,
-    ) -> Result<(), ShardExit> {
+    ) -> Result<usize, ShardExit> {
         let Some(connection) = self.connections.get(id).filter(|connection| !connection.is_closing()) else {
-            return Ok(());
+            return Ok(0);
         };
         let socket = connection.socket;
         if let Some(activity) = &mut connection.activity {
@@ -68,36 +70,38 @@ impl<S: Copy + Debug> Shard<S> {
             Stage::Link { node, lane, incarnation } => {
                 Sender::Link { node, lane, is_established: incarnation.is_some() }
             }
-            Stage::Handshake { .. } => return self.on_handshake_bytes(id, bytes, host),
-            Stage::Closing => return Ok(()),
+            Stage::Handshake { .. } => return self.on_handshake_bytes(id, bytes, host).map(|()| 0),
+            Stage::Closing => return Ok(0),
         };
         // Frames borrow the assembler, so take it out of the connection while dispatching.
         let mut assembler = std::mem::take(&mut connection.assembler);
-        let (mut rest, mut is_new) = (bytes, false);
-        loop {
-            let outcome = match assembler.next(&mut rest, sender.frame_bytes_max()) {
+        let mut work = 0;
+        while work < budget {
+            let outcome = match assembler.next(bytes, sender.frame_bytes_max()) {
                 Ok(Some(frame)) => {
-                    is_new = true;
-                    self.on_frame((id, socket), sender, &frame, host)?
+                    let outcome = self.on_frame((id, socket), sender, &frame, host)?;
+                    work += frame_cost(&frame, self.fx.bytes().len());
+                    outcome
                 }
                 Ok(None) => break,
                 Err(error) => Err(error.to_string()),
             };
             if let Err(reason) = outcome {
                 host.log(LogEvent::ProtocolError { from: socket, reason: &reason });
-                return self.close_connection(id, false, host);
+                return self.close_connection(id, false, host).map(|()| work);
             }
             // Handling the frame may have closed the connection. If so, drop the remaining input.
             if self.connections.get(id).is_none_or(|connection| connection.is_closing()) {
-                return Ok(());
+                return Ok(work);
             }
         }
         if let Some(connection) = self.connections.get(id)
-            && connection.restore_assembler(assembler, is_new, self.now)
+            && connection.restore_assembler(assembler, work > 0, self.now)
         {
             self.listener.partial_frames.push_back((self.now, id));
         }
-        Ok(())
+        self.connections.update_charge(id);
+        Ok(work)
     }
 
     fn on_frame(
@@ -171,6 +175,7 @@ impl<S: Copy + Debug> Shard<S> {
             Stage::Handshake { .. } | Stage::Closing => (None, None, None),
         };
         self.connections.close(host, id, after_send);
+        self.deferred.discard(id);
         if let Some(node) = peer {
             self.on_peer_disconnected(node);
         }

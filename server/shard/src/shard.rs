@@ -15,7 +15,8 @@ use lockstep_wal::disk::DiskDone;
 use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
 use lockstep_wire::{CellId, NodeId, Term};
 
-use crate::connections::{Connection, Connections};
+use crate::budget::{ClientBudget, DeferredInput};
+use crate::connections::{CONNECTIONS_MAX, Connection, Connections};
 use crate::host::{Host, LogEvent};
 use crate::link::Link;
 use crate::listener::Listener;
@@ -40,6 +41,8 @@ pub struct ShardConfig {
     pub peer_address: String,
     /// The connection limit of this shard.
     pub connections_max: usize,
+    /// Limits on the work and memory that clients can cause.
+    pub budget: ClientBudget,
     /// A snapshot is due once this many entries, across all cells, are not covered by one.
     pub uncovered_entries_max: u64,
 }
@@ -129,6 +132,7 @@ pub struct Shard<S> {
     pub(crate) cells: BTreeMap<CellId, Cell>,
     pub(crate) log: ShardLog,
     pub(crate) connections: Connections<S>,
+    pub(crate) deferred: DeferredInput,
     pub(crate) listener: Listener,
     pub(crate) links: BTreeMap<NodeId, Link>,
     /// `links` may no longer match the cells' peers.
@@ -146,6 +150,8 @@ pub struct Shard<S> {
     /// Drains waiting for a receive barrier. Those covered by the current one are in `barrier_drains`.
     pub(crate) drains: Vec<(CellId, DrainId)>,
     barrier_drains: Vec<(CellId, DrainId)>,
+    /// Drains whose barrier was reached, waiting for deferred input to be decoded.
+    decoding_drains: Vec<(CellId, DrainId)>,
     pub(crate) stopped: usize,
     stop_deadline: Option<Time>,
     wall_clock_due: Time,
@@ -177,7 +183,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         Shard {
             cells: cells.collect(),
             log: ShardLog::new(log, config.uncovered_entries_max, now),
-            config,
+            config: ShardConfig { connections_max: config.connections_max.min(CONNECTIONS_MAX), ..config },
+            deferred: DeferredInput::default(),
             connections: Connections::new(),
             listener: Listener::default(),
             links: BTreeMap::new(),
@@ -190,6 +197,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             awaiting_writable: Vec::new(),
             drains: Vec::new(),
             barrier_drains: Vec::new(),
+            decoding_drains: Vec::new(),
             stopped: 0,
             stop_deadline: None,
             wall_clock_due: now,
@@ -242,6 +250,9 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         if let Some(end) = self.linger_until {
             return end;
         }
+        if !self.deferred.is_empty() || !self.decoding_drains.is_empty() {
+            return self.now;
+        }
         let cells = self.cells.values().map(|cell| cell.deadline().min(cell.slice_deadline()));
         let links = self.links.values().filter(|link| !link.is_up).map(|link| link.due);
         let others =
@@ -272,6 +283,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     /// Starts an iteration for the events that have arrived by `now`.
     pub fn begin_iteration(&mut self, now: Time) {
         self.now = now;
+        self.connections.now = now;
     }
 
     /// Handles a network event.
@@ -303,7 +315,11 @@ impl<S: Copy + fmt::Debug> Shard<S> {
                 let is_in_handshake = self.connections.is_in_handshake(id);
                 self.on_bytes(id, bytes, host)?;
                 if !is_still_reading && !is_in_handshake {
-                    self.resume_reading(id, host);
+                    // A receive barrier needs every socket to be read.
+                    let is_paused = self.barrier_drains.is_empty() && self.deferred.defer_read(id);
+                    if !is_paused {
+                        self.resume_reading(id, host);
+                    }
                 }
             }
             Event::Sent { id, buffer, is_complete } => {
@@ -314,7 +330,11 @@ impl<S: Copy + fmt::Debug> Shard<S> {
                 let writable = self.connections.get(id).and_then(Connection::take_writable);
                 self.awaiting_writable.extend(writable.map(|cell| (cell, id)));
             }
-            Event::Disconnected { id } => return self.close_connection(id, false, host),
+            Event::Disconnected { id } => {
+                if !self.deferred.defer_disconnect(id) {
+                    return self.close_connection(id, false, host);
+                }
+            }
             Event::Closed { id } => {
                 self.connections.remove(id);
             }
@@ -338,6 +358,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             self.connections.shutdown_idle(host);
             return Ok(self.now >= end);
         }
+        self.decode_deferred(host)?;
         self.deliver_durable(host)?;
         self.deliver_drained(host)?;
         self.deliver_writable(host)?;
@@ -346,6 +367,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.step_all(|_| Input::EndOfIteration, host)?;
         self.flush_heartbeats();
         self.close_overflowed(host)?;
+        self.enforce_buffer_budget(host)?;
         self.connections.flush(host);
         self.log.submit(self.now, host)?;
         let has_stopped = |deadline| self.stopped >= self.cells.len() || self.now >= deadline;
@@ -478,12 +500,20 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     /// Completes the drains whose barrier was reached, and sets a barrier for new ones.
     fn deliver_drained(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         if !self.barrier_drains.is_empty() && host.is_receive_barrier_reached() {
-            for (cell, drain) in std::mem::take(&mut self.barrier_drains) {
-                self.step(cell, Input::Drained(drain), host)?;
-            }
+            self.decoding_drains.append(&mut self.barrier_drains);
+            self.deferred.set_barrier();
         }
-        if self.barrier_drains.is_empty() && !self.drains.is_empty() && host.set_receive_barrier() {
-            std::mem::swap(&mut self.drains, &mut self.barrier_drains);
+        if !self.deferred.is_barrier_reached() {
+            return Ok(());
+        }
+        for (cell, drain) in std::mem::take(&mut self.decoding_drains) {
+            self.step(cell, Input::Drained(drain), host)?;
+        }
+        if self.barrier_drains.is_empty() && !self.drains.is_empty() {
+            self.resume_paused(host);
+            if host.set_receive_barrier() {
+                std::mem::swap(&mut self.drains, &mut self.barrier_drains);
+            }
         }
         Ok(())
     }

@@ -1,5 +1,7 @@
 //! Shard tests against a mock host.
 
+mod budget;
+
 use lockstep_core::hello::{Identity, Port};
 use lockstep_core::table::Limits;
 use lockstep_core::{
@@ -25,6 +27,7 @@ pub(crate) struct MockHost {
     pub(crate) free_bytes: Option<u64>,
     ids: Vec<ConnectionId>,
     sent: Vec<(usize, Vec<u8>)>,
+    reads: usize,
     closed: Vec<usize>,
     logged: Vec<String>,
     is_accepting: bool,
@@ -38,6 +41,7 @@ impl Host for MockHost {
     }
 
     fn read(&mut self, id: ConnectionId, socket: usize, _: ReadMode) {
+        self.reads += 1;
         if self.ids.len() == socket {
             self.ids.push(id);
         }
@@ -140,6 +144,7 @@ impl Harness {
             rebalance_delay: Span::from_ms(0),
             cache_bytes_max: CACHE_BYTES_MAX,
             apply_per_iteration: APPLY_PER_ITERATION,
+            state_bytes_max: lockstep_core::STATE_BYTES_MAX,
             snapshot_slice_bytes: SNAPSHOT_SLICE_BYTES,
             seed: 1,
         }];
@@ -159,6 +164,7 @@ impl Harness {
             },
             peer_address: "a:2".to_owned(),
             connections_max: 3,
+            budget: crate::ClientBudget::per_shard(1),
             uncovered_entries_max: 1_000,
         };
         let now = Time(1_000_000_000);

@@ -24,6 +24,9 @@ use crate::effect::{ConnectionId, Effect, Effects, Report};
 use crate::table::{Outcome, Outcomes, PREFETCH_ENTRIES, Response, SessionSlot, Table};
 use crate::time::{Span, Time};
 
+/// Scanned records that count as one unit of the apply budget. Such a scan only follows a lock's links.
+const SCANS_PER_UNIT: usize = 256;
+
 /// A session that an `OpenSession` entry created or found by its nonce.
 struct Opened {
     session: SessionId,
@@ -68,6 +71,7 @@ impl Cell {
         let Some(committed) = self.raft.poll_committed() else { return false };
         let index = committed.index;
         let mut work = 1;
+        let scanned = self.table.scanned();
         let has_new_members;
         match Command::decode(committed.payload) {
             Ok(command) => {
@@ -91,6 +95,7 @@ impl Cell {
         let mut outcomes = std::mem::take(&mut self.outcomes);
         self.record_changes(&outcomes);
         work += outcomes.len() + sessions.saturating_sub(self.table.sessions_len());
+        work += (self.table.scanned() - scanned) / SCANS_PER_UNIT;
         self.apply_budget = self.apply_budget.saturating_sub(work);
         if self.leader_state.is_serving() {
             for outcome in outcomes.drain(..) {
@@ -311,15 +316,8 @@ impl Cell {
         match query {
             Query::KeepAlive { count } => self.acknowledge(call, count, now, fx),
             Query::Attach(proofs) => self.complete_attach(call, &proofs, now, fx),
-            Query::Lock(_) | Query::Session(_) | Query::List(_) => self.send_view(call, query, fx),
-            Query::Token { name, token, session } => {
-                let checked = self.table.check(&name, token, session);
-                let reply = Reply::Checked {
-                    is_current: checked.is_current,
-                    latest_token: checked.latest_token,
-                    fence_floor: checked.fence_floor,
-                };
-                self.reply(call, &reply, fx);
+            Query::Lock(_) | Query::Session(_) | Query::List(_) | Query::Token { .. } => {
+                self.send_view(call, query, fx);
             }
             Query::Members => self.reply(call, &Reply::Done, fx),
             Query::Gone(session) => match self.table.session(session) {

@@ -1,24 +1,31 @@
-//! Per-connection backpressure for views (lock, session and list replies), which can be 1,000x larger than
-//! their requests.
+//! Backpressure for views (lock, session and list replies), which can cost 1,000x more than their requests.
 //!
-//! Invariant: a connection buffers little more than [`UNSENT_BYTES_MAX`] of views. Further views are not
-//! built until the host reports [`crate::Input::Writable`]. Other connections are unaffected.
+//! Invariants:
+//! - A connection buffers little more than [`UNSENT_BYTES_MAX`] of views. Further views are not built until
+//!   the host reports [`crate::Input::Writable`]. Other connections are unaffected.
+//! - Views are built on confirmation until the iteration's budget is spent. The rest are deferred, and built
+//!   round-robin under a second budget of the same size.
 
 use std::collections::{BTreeMap, VecDeque};
-
-use lockstep_wire::Status;
 
 use super::calls::Call;
 use super::query::Query;
 use super::{Cell, view};
 use crate::effect::{ConnectionId, Effect, Effects};
+use crate::round_robin::RoundRobin;
 
 /// Bytes of views after which a connection must flush before it gets more.
 const UNSENT_BYTES_MAX: usize = 256 * 1024;
-/// Minimum charge for a list page. Even an empty page can be expensive to build.
-const PAGE_BYTES_MIN: usize = 8 * 1024;
+/// Scanned records that count as one unit of work.
+const SCANS_PER_UNIT: usize = 16;
+/// Reply bytes that count as one unit of work.
+const BYTES_PER_UNIT: usize = 256;
 /// Maximum number of queries deferred per connection.
-const WAITING_MAX: usize = 4_096;
+const WAITING_MAX: usize = 8_192;
+/// Number of deferred queries per cell at which each connection is limited to [`WAITING_MIN`].
+pub(super) const WAITING_TOTAL_MAX: usize = 32_768;
+/// Number of queries that a connection may always defer.
+const WAITING_MIN: usize = 4;
 
 /// Flow-control state of one connection.
 #[derive(Debug, Default)]
@@ -27,7 +34,9 @@ struct SendWindow {
     used: usize,
     /// Whether an `AwaitWritable` effect is outstanding.
     is_blocked: bool,
-    /// Confirmed queries, deferred until the connection is writable.
+    /// Whether the connection is in [`Backpressure::ready`].
+    is_scheduled: bool,
+    /// Confirmed queries, deferred until the connection is writable and the budget allows.
     waiting: VecDeque<(Call, Query)>,
 }
 
@@ -35,11 +44,48 @@ struct SendWindow {
 #[derive(Debug, Default)]
 pub(crate) struct Backpressure {
     connections: BTreeMap<ConnectionId, SendWindow>,
+    /// Connections whose queries wait only for the budget.
+    ready: RoundRobin,
+    /// Deferred queries across all connections.
+    waiting_len: usize,
+    /// Work on views that were not deferred in this iteration.
+    spent: usize,
 }
 
 impl Backpressure {
     pub(crate) fn on_disconnected(&mut self, connection: ConnectionId) {
-        self.connections.remove(&connection);
+        self.waiting_len -= self.connections.remove(&connection).map_or(0, |window| window.waiting.len());
+    }
+
+    /// Whether deferred views can be built in the next iteration.
+    pub(crate) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Queues a connection with `push` if it is writable and has deferred queries.
+    fn schedule(&mut self, connection: ConnectionId, push: fn(&mut RoundRobin, ConnectionId)) {
+        let Some(window) = self.connections.get_mut(&connection) else { return };
+        if !window.is_blocked && !window.is_scheduled && !window.waiting.is_empty() {
+            window.is_scheduled = true;
+            push(&mut self.ready, connection);
+        }
+    }
+
+    /// Takes the oldest query of the next writable connection.
+    fn pop_ready(&mut self) -> Option<(Call, Query)> {
+        loop {
+            let Some(window) = self.connections.get_mut(&self.ready.pop()?) else { continue };
+            window.is_scheduled = false;
+            if !window.is_blocked
+                && let Some(next) = window.waiting.pop_front()
+            {
+                if window.waiting.len() <= window.waiting.capacity() / 4 {
+                    window.waiting.shrink_to(window.waiting.len() * 2);
+                }
+                self.waiting_len -= 1;
+                return Some(next);
+            }
+        }
     }
 
     pub(crate) fn is_writable(&self, connection: ConnectionId) -> bool {
@@ -48,36 +94,59 @@ impl Backpressure {
 
     /// Removes and returns all deferred calls.
     pub(crate) fn take_all(&mut self) -> Vec<Call> {
+        self.waiting_len = 0;
         let windows = self.connections.values_mut();
-        windows.flat_map(|window| window.waiting.drain(..).map(|(call, _)| call)).collect()
+        windows.flat_map(|window| std::mem::take(&mut window.waiting)).map(|(call, _)| call).collect()
     }
 }
 
 impl Cell {
-    /// Replies to a query with a potentially large result, or defers it if the connection is blocked.
+    /// Replies to a potentially expensive query, or defers it.
     pub(super) fn send_view(&mut self, call: Call, query: Query, fx: &mut Effects) {
-        let window = self.backpressure.connections.entry(call.connection).or_default();
-        if !window.is_blocked {
-            return self.send_view_now(call, &query, fx);
+        // The window of a closed connection would never be removed.
+        if !self.attachments.is_connected(call.connection) {
+            return;
         }
-        if window.waiting.len() < WAITING_MAX {
+        let state = &mut self.backpressure;
+        let window = state.connections.entry(call.connection).or_default();
+        let waiting_max = if state.waiting_len < WAITING_TOTAL_MAX { WAITING_MAX } else { WAITING_MIN };
+        if !window.is_blocked && window.waiting.is_empty() && state.spent < self.config.apply_per_iteration {
+            self.backpressure.spent += self.send_view_now(call, &query, fx);
+        } else if window.waiting.len() < waiting_max {
             window.waiting.push_back((call, query));
+            state.waiting_len += 1;
+            state.schedule(call.connection, RoundRobin::push);
         } else {
-            self.reject(call, Status::Overloaded, "too many unread replies on this connection", fx);
+            self.reject_overloaded(call, "too many reads are pending on this connection", fx);
         }
     }
 
-    fn send_view_now(&mut self, call: Call, query: &Query, fx: &mut Effects) {
-        let before = fx.bytes().len();
+    /// Builds one iteration's share of the deferred views.
+    pub(super) fn send_deferred_views(&mut self, fx: &mut Effects) {
+        self.backpressure.spent = 0;
+        let mut work = 0;
+        while work < self.config.apply_per_iteration
+            && !self.is_halted
+            && let Some((call, query)) = self.backpressure.pop_ready()
+        {
+            work += self.send_view_now(call, &query, fx);
+            self.backpressure.schedule(call.connection, RoundRobin::requeue);
+        }
+    }
+
+    /// Returns the work done.
+    fn send_view_now(&mut self, call: Call, query: &Query, fx: &mut Effects) -> usize {
+        let (before, scanned) = (fx.bytes().len(), self.table.scanned());
         match query {
             Query::Lock(name) => view::lock(self, call, name, fx),
             Query::Session(session) => view::session(self, call, *session, fx),
             Query::List(encoded) => self.reply_list(call, encoded, fx),
+            Query::Token { name, token, session } => view::token(self, call, name, *token, *session, fx),
             other => unreachable!("{other:?} does not return a view"),
         }
         let used = fx.bytes().len() - before;
-        let charge_min = if matches!(query, Query::List(_)) { PAGE_BYTES_MIN } else { 0 };
-        self.charge_window(call.connection, (used.max(charge_min), UNSENT_BYTES_MAX), fx);
+        self.charge_window(call.connection, (used, UNSENT_BYTES_MAX), fx);
+        1 + used / BYTES_PER_UNIT + (self.table.scanned() - scanned) / SCANS_PER_UNIT
     }
 
     /// Charges `bytes` to a connection's window, and blocks the connection once it reaches `bytes_max`.
@@ -96,17 +165,10 @@ impl Cell {
     }
 
     /// Resets the window of a flushed connection and resumes its deferred queries.
-    pub(super) fn on_writable(&mut self, connection: ConnectionId, fx: &mut Effects) {
+    pub(super) fn on_writable(&mut self, connection: ConnectionId) {
         let Some(window) = self.backpressure.connections.get_mut(&connection) else { return };
         (window.used, window.is_blocked) = (0, false);
         self.watches.on_writable(connection);
-        while let Some(window) = self.backpressure.connections.get_mut(&connection)
-            && !window.is_blocked
-        {
-            match window.waiting.pop_front() {
-                Some((call, query)) => self.send_view_now(call, &query, fx),
-                None => break,
-            }
-        }
+        self.backpressure.schedule(connection, RoundRobin::requeue);
     }
 }

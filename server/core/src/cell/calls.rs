@@ -161,6 +161,10 @@ impl Attachments {
         self.connections.insert(connection);
     }
 
+    pub(crate) fn is_connected(&self, connection: ConnectionId) -> bool {
+        self.connections.contains(&connection)
+    }
+
     /// Attaches a session to the call's connection, unless that is closed. The call that arrived last wins,
     /// regardless of reply order. Returns whether the session moved from another connection.
     pub(crate) fn attach(&mut self, session: SessionId, slot: SessionSlot, call: Call) -> bool {

@@ -157,14 +157,13 @@ fn locks_under<'t>(table: &'t Table, path: &str, after: &str) -> PageRows<LockRo
     let from = if after > prefix.as_str() { after } else { &prefix };
     let others = table.locks_from(from).skip_while(|(name, _)| *name == after);
     let others = others.take_while(|(name, _)| name.starts_with(&prefix));
-    let (mut rows, mut last, mut scanned) = (Vec::new(), "", 0);
+    let (mut rows, mut last, start) = (Vec::new(), "", table.scanned());
     for (name, lock) in exact.into_iter().chain(others) {
-        if rows.len() == VIEW_ROWS_MAX || scanned >= RECORDS_PER_PAGE {
+        if rows.len() == VIEW_ROWS_MAX || table.scanned() - start > RECORDS_PER_PAGE {
             return (rows, last.as_bytes().to_vec());
         }
         last = name;
         let (holders, waiters) = (lock.holders_total(), lock.waiters_total());
-        scanned += 1 + lock.records_scanned();
         // Hide locks that have only unreaped claims of ended sessions.
         if holders + waiters > 0 {
             let oldest = lock.holders().next();

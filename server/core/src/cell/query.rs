@@ -13,6 +13,10 @@ use lockstep_wire::{FencingToken, LogIndex, RoundId, SessionId};
 
 use super::calls::Call;
 
+/// Maximum number of rows that each queue releases per iteration. This exceeds what a shard decodes per
+/// iteration, so only a delayed round reaches it and a flood cannot build a standing queue.
+pub(super) const ROWS_PER_ITERATION: usize = 49_152;
+
 /// A request that needs confirmed leadership but no log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Query {
@@ -36,6 +40,17 @@ pub(crate) enum Query {
     Snapshot,
 }
 
+impl Query {
+    /// The number of sessions in a batch, and at least 1.
+    fn rows(&self) -> usize {
+        match self {
+            Query::KeepAlive { count } => (*count).max(1),
+            Query::Attach(proofs) => proofs.len().max(1),
+            _ => 1,
+        }
+    }
+}
+
 #[derive(Debug)]
 struct PendingQuery {
     round: RoundId,
@@ -43,6 +58,12 @@ struct PendingQuery {
     after: LogIndex,
     call: Call,
     query: Query,
+}
+
+impl PendingQuery {
+    fn is_ready(&self, confirmed: RoundId, applied: LogIndex) -> bool {
+        self.round <= confirmed && self.after <= applied
+    }
 }
 
 /// Pending queries, in three independent FIFO queues.
@@ -59,6 +80,10 @@ pub(crate) struct Queries {
     confirmations: VecDeque<(RoundId, LogIndex)>,
     /// The latest confirmed round whose commit index has been applied.
     confirmed: RoundId,
+    /// Total number of sessions in pending attaches.
+    attach_sessions_len: usize,
+    /// Rows that each queue has released in this iteration.
+    released: [usize; 3],
 }
 
 impl Queries {
@@ -70,6 +95,20 @@ impl Queries {
     /// Total number of sessions in pending keep-alive requests.
     pub(crate) fn keep_alive_sessions_len(&self) -> usize {
         self.keep_alive_sessions.len()
+    }
+
+    pub(crate) fn attach_sessions_len(&self) -> usize {
+        self.attach_sessions_len
+    }
+
+    pub(crate) fn reset_budgets(&mut self) {
+        self.released = [0; 3];
+    }
+
+    /// Whether a query waits only for the next iteration's budget.
+    pub(crate) fn has_ready(&self, applied: LogIndex) -> bool {
+        let queues = [&self.keep_alives, &self.reads, &self.awaiting_apply];
+        queues.into_iter().filter_map(VecDeque::front).any(|front| front.is_ready(self.confirmed, applied))
     }
 
     pub(crate) fn reads_len(&self) -> usize {
@@ -88,6 +127,9 @@ impl Queries {
     /// Queues a query until `round` is confirmed and `after` is applied. `after` must not decrease between
     /// calls.
     pub(crate) fn push_after(&mut self, round: RoundId, after: LogIndex, call: Call, query: Query) {
+        if let Query::Attach(proofs) = &query {
+            self.attach_sessions_len += proofs.len();
+        }
         self.awaiting_apply.push_back(PendingQuery { round, after, call, query });
     }
 
@@ -121,19 +163,24 @@ impl Queries {
             self.confirmed = self.confirmed.max(round);
             self.confirmations.pop_front();
         }
-        let confirmed = self.confirmed;
-        [&mut self.keep_alives, &mut self.reads, &mut self.awaiting_apply].into_iter().find_map(|queue| {
-            let front = queue.front()?;
-            if front.round > confirmed || front.after > applied {
+        let queues = [&mut self.keep_alives, &mut self.reads, &mut self.awaiting_apply];
+        queues.into_iter().zip(&mut self.released).find_map(|(queue, released)| {
+            if !queue.front()?.is_ready(self.confirmed, applied) || *released >= ROWS_PER_ITERATION {
                 return None;
             }
-            queue.pop_front().map(|pending| (pending.call, pending.query))
+            let PendingQuery { call, query, .. } = queue.pop_front()?;
+            *released += query.rows();
+            if let Query::Attach(proofs) = &query {
+                self.attach_sessions_len -= proofs.len();
+            }
+            Some((call, query))
         })
     }
 
     /// Removes all pending calls and resets the round counter for the next term.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = Call> + use<> {
         self.keep_alive_sessions.clear();
+        self.attach_sessions_len = 0;
         self.confirmations.clear();
         self.confirmed = RoundId(0);
         let queues = [&mut self.keep_alives, &mut self.reads, &mut self.awaiting_apply].map(std::mem::take);

@@ -29,7 +29,10 @@ pub(crate) const BACKLOG_MAX: u64 = 32_768;
 /// Maximum length of each query queue.
 const QUERIES_MAX: usize = 32_768;
 /// Number of pending session keep-alives at which those of unattached sessions are dropped.
-const UNATTACHED_KEEP_ALIVES_MAX: usize = 1 << 20;
+const UNATTACHED_KEEP_ALIVES_MAX: usize = 65_536;
+/// Number of sessions in pending attaches at which only batches up to [`SMALL_ATTACH_MAX`] are admitted.
+pub(super) const ATTACH_SESSIONS_MAX: usize = 262_144;
+const SMALL_ATTACH_MAX: usize = 8;
 /// Retry hint for `Overloaded`.
 const RETRY_AFTER_MS: u32 = 50;
 /// Retry hint for `NoSpace`. Free space is checked once per second.
@@ -223,11 +226,9 @@ impl Cell {
         is_owner
     }
 
-    fn reject_overloaded(&self, call: Call, fx: &mut Effects) {
-        let rejection = Rejection {
-            retry_after_ms: RETRY_AFTER_MS,
-            ..Rejection::new(Status::Overloaded, "too many entries are waiting to be committed or applied")
-        };
+    pub(super) fn reject_overloaded(&self, call: Call, detail: &str, fx: &mut Effects) {
+        let rejection =
+            Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(Status::Overloaded, detail) };
         self.reply(call, &Reply::Rejected(rejection), fx);
     }
 
@@ -261,10 +262,12 @@ impl Cell {
             return None;
         }
         if self.lacks_space_for(admission, command, now) {
-            let rejection = Rejection {
-                retry_after_ms: SPACE_RETRY_AFTER_MS,
-                ..Rejection::new(Status::NoSpace, "this cell is out of disk space")
+            let detail = match self.raft.has_space(now) {
+                true => "this cell is at its memory quota; release locks or raise cell_memory_mib",
+                false => "this cell is out of disk space",
             };
+            let rejection =
+                Rejection { retry_after_ms: SPACE_RETRY_AFTER_MS, ..Rejection::new(Status::NoSpace, detail) };
             self.reply(call, &Reply::Rejected(rejection), fx);
             return None;
         }
@@ -279,7 +282,7 @@ impl Cell {
             Admission::Open => self.backlog() >= BACKLOG_MAX / 2,
         };
         if is_busy {
-            self.reject_overloaded(call, fx);
+            self.reject_overloaded(call, "too many entries are waiting to be committed or applied", fx);
             return None;
         }
         let index = self.propose(command, now, fx);
@@ -289,11 +292,11 @@ impl Cell {
         index
     }
 
-    /// Whether to reject a command because disk space is low. The remaining space is reserved for commands
+    /// Whether to reject a command for lack of disk space or memory. The remainder is reserved for commands
     /// that free resources and for the leader's own entries. Retries of executed requests add no state and
     /// are admitted.
     fn lacks_space_for(&self, admission: Admission, command: &Command<'_>, now: Time) -> bool {
-        if self.raft.has_space(now) {
+        if self.raft.has_space(now) && self.table.memory_bytes() < self.config.state_bytes_max {
             return false;
         }
         let frees = admission == Admission::Release;
@@ -405,7 +408,7 @@ impl Cell {
     /// Returns the ReadIndex round for a new query, or rejects the call if its queue is full.
     pub(super) fn admit_query(&mut self, call: Call, waiting: usize, fx: &mut Effects) -> Option<RoundId> {
         if waiting >= QUERIES_MAX {
-            self.reject_overloaded(call, fx);
+            self.reject_overloaded(call, "too many queries are pending", fx);
             return None;
         }
         let round = self.raft.request_round(Urgency::Now);
@@ -433,13 +436,16 @@ impl Cell {
         }
         // A session's first pending keep-alive is never rejected. Those are bounded by the session count.
         if count == 0 && self.queries.keep_alives_len() >= QUERIES_MAX {
-            return self.reject_overloaded(call, fx);
+            return self.reject_overloaded(call, "too many keep-alives are pending", fx);
         }
         mutant!(KeepAliveWithoutReadIndex, round = RoundId(0));
         self.queries.push_keep_alive(round, call, count);
     }
 
     fn on_attach(&mut self, call: Call, proofs: &Rows<'_, SessionProof>, now: Time, fx: &mut Effects) {
+        if proofs.len() > SMALL_ATTACH_MAX && self.queries.attach_sessions_len() >= ATTACH_SESSIONS_MAX {
+            return self.reject_overloaded(call, "too many attaches are pending", fx);
+        }
         let waiting = self.queries.awaiting_apply_len();
         let Some(round) = self.admit_query(call, waiting, fx) else { return };
         self.attachments.on_connected(call.connection);

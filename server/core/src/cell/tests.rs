@@ -6,6 +6,7 @@ mod admission;
 mod apply_budget;
 mod backpressure;
 mod backup;
+mod bounds;
 mod expiry;
 mod failover;
 mod handshake;

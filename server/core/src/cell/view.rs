@@ -6,11 +6,12 @@ use lockstep_wire::reply::{
     ClaimView, HolderView, LockView, MemberView, Reply, SessionView, StatusView, WaiterView,
 };
 use lockstep_wire::request::Mode;
-use lockstep_wire::{Rows, SessionId};
+use lockstep_wire::{FencingToken, Rows, SessionId};
 
 use super::Cell;
 use super::calls::Call;
 use crate::effect::Effects;
+use crate::table::TokenCheck;
 use crate::time::Time;
 
 /// Replies with a lock's holders and waiters.
@@ -30,6 +31,19 @@ pub(crate) fn lock(cell: &Cell, call: Call, name: &str, fx: &mut Effects) {
         waiters: Rows::Slice(&waiters),
     });
     cell.reply(call, &reply, fx);
+}
+
+/// Replies with whether a fencing token is current.
+pub(crate) fn token(
+    cell: &Cell,
+    call: Call,
+    name: &str,
+    token: FencingToken,
+    session: Option<SessionId>,
+    fx: &mut Effects,
+) {
+    let TokenCheck { is_current, latest_token, fence_floor } = cell.table.check(name, token, session);
+    cell.reply(call, &Reply::Checked { is_current, latest_token, fence_floor }, fx);
 }
 
 /// Replies with a session's holds and waits.

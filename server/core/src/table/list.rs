@@ -93,6 +93,7 @@ impl<'a, K: Slot, T: Linked<K>> Iterator for ListIter<'a, K, T> {
 
     fn next(&mut self) -> Option<(K, &'a T)> {
         let slot = self.next?;
+        self.slab.count_scan();
         let record = &self.slab[slot];
         self.next = record.links().next;
         Some((slot, record))

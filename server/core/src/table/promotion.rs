@@ -94,13 +94,16 @@ impl Table {
     fn free_slot(&self, lock: LockSlot) -> u16 {
         let holds = &self.locks[lock].holds;
         mutant!(SlotByCount, { return holds.len() as u16 });
-        let free = (0..u16::MAX).step_by(64).find_map(|first| {
-            let taken =
-                holds.iter(&self.holds).fold(0_u64, |taken, (_, hold)| match hold.slot.checked_sub(first) {
-                    Some(bit @ 0..64) => taken | (1 << bit),
-                    Some(_) | None => taken,
-                });
-            (taken != u64::MAX).then(|| first + taken.trailing_ones() as u16)
+        // One pass over the holds covers the default holder limit.
+        let free = (0..u16::MAX).step_by(16 * 64).find_map(|first| {
+            let mut taken = [0_u64; 16];
+            for bit in holds.iter(&self.holds).filter_map(|(_, hold)| hold.slot.checked_sub(first)) {
+                if let Some(word) = taken.get_mut(usize::from(bit / 64)) {
+                    *word |= 1 << (bit % 64);
+                }
+            }
+            let (index, word) = (0_u16..).zip(taken).find(|(_, word)| *word != u64::MAX)?;
+            Some(first + index * 64 + word.trailing_ones() as u16)
         });
         free.expect("a semaphore always has a free slot")
     }

@@ -4,6 +4,7 @@
 //! a page without moving records, so insert latency is independent of size. Replicated behaviour must not
 //! depend on slot order.
 
+use std::cell::Cell;
 use std::marker::PhantomData;
 use std::ops::{Index, IndexMut};
 
@@ -26,12 +27,14 @@ pub(crate) struct Slab<K, T> {
     pages: Vec<Vec<Entry<T>>>,
     free: Option<u32>,
     len: usize,
+    /// Records visited by scans, for work accounting.
+    scanned: Cell<usize>,
     kind: PhantomData<K>,
 }
 
 impl<K: Slot, T> Slab<K, T> {
     pub(crate) fn new() -> Slab<K, T> {
-        Slab { pages: Vec::new(), free: None, len: 0, kind: PhantomData }
+        Slab { pages: Vec::new(), free: None, len: 0, scanned: Cell::new(0), kind: PhantomData }
     }
 
     /// Memory used per slot.
@@ -42,6 +45,14 @@ impl<K: Slot, T> Slab<K, T> {
 
     pub(crate) fn len(&self) -> usize {
         self.len
+    }
+
+    pub(crate) fn count_scan(&self) {
+        self.scanned.set(self.scanned.get() + 1);
+    }
+
+    pub(crate) fn scanned(&self) -> usize {
+        self.scanned.get()
     }
 
     /// Returns one past the highest slot ever used.

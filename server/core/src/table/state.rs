@@ -49,6 +49,8 @@ pub struct Table {
     pub(crate) pending_promotions: BTreeMap<NonZeroU64, LockSlot>,
     last_promotion_seq: u64,
     digest: Digest,
+    /// Total length of all values, and of both copies of each lock name.
+    pub(super) payload_bytes: usize,
     /// The snapshot in progress.
     pub(super) snapshot: Option<Box<SnapshotWriter>>,
     pub(super) snapshot_generation: u64,
@@ -101,6 +103,7 @@ impl Table {
             pending_promotions: BTreeMap::new(),
             last_promotion_seq,
             digest: Digest::default(),
+            payload_bytes: 0,
             snapshot: None,
             snapshot_generation: 0,
             retired_writers: Vec::new(),
@@ -152,6 +155,18 @@ impl Table {
     /// Returns the number of waits, including unreaped waits of ended sessions.
     pub fn waits_len(&self) -> usize {
         self.waits.len()
+    }
+
+    /// Estimates the table's memory from typical record sizes, including indexes, and actual payload sizes.
+    pub fn memory_bytes(&self) -> usize {
+        let claims = self.holds.len() + self.waits.len();
+        self.sessions.len() * 512 + self.locks.len() * 128 + claims * 160 + self.payload_bytes
+    }
+
+    /// Returns a running count of the records visited by scans. The difference across an operation measures
+    /// its work. The count is local to this replica.
+    pub fn scanned(&self) -> usize {
+        self.sessions.scanned() + self.locks.scanned() + self.holds.scanned() + self.waits.scanned()
     }
 
     /// Returns whether a `Reap` entry would make progress.

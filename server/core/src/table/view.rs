@@ -132,12 +132,12 @@ impl Table {
         after: SessionId,
     ) -> impl Iterator<Item = (SessionId, Option<SessionRef<'_>>)> {
         let sessions = self.sessions_by_id.range((Bound::Excluded(after), Bound::Unbounded));
-        sessions.map(|(id, slot)| (*id, self.session_at(*slot)))
+        sessions.inspect(|_| self.sessions.count_scan()).map(|(id, slot)| (*id, self.session_at(*slot)))
     }
 
     /// Iterates in order over the locks with a name `>= from`.
     pub fn locks_from(&self, from: &str) -> impl Iterator<Item = (&str, LockRef<'_>)> {
-        let locks = self.locks_by_name.iter_from(from);
+        let locks = self.locks_by_name.iter_from(from).inspect(|_| self.locks.count_scan());
         locks.map(|(name, slot)| (name, LockRef { table: self, lock: Some(*slot) }))
     }
 }
@@ -210,13 +210,6 @@ impl<'a> LockRef<'a> {
         self.lock.map_or(0, |lock| self.table.live_holds_len(lock))
     }
 
-    /// Returns how many records the two totals have to scan. This is 0 unless reaping is pending.
-    pub fn records_scanned(&self) -> usize {
-        let Some(lock) = self.lock.filter(|_| !self.table.reap_queue.is_empty()) else { return 0 };
-        let lock = &self.table.locks[lock];
-        (lock.holds.len() + lock.waits.len()) as usize
-    }
-
     /// Returns the number of live waiters.
     pub fn waiters_total(&self) -> u32 {
         self.lock.map_or(0, |lock| self.table.live_waits_len(lock))
@@ -273,7 +266,8 @@ impl<'a> SessionRef<'a> {
     /// Iterates over the holds and waits in acquire id order.
     pub fn claims(&self) -> impl Iterator<Item = ClaimView<'a>> + use<'a> {
         let table = self.table;
-        table.sessions[self.slot].claims.iter().map(move |claim| match claim.state {
+        let claims = table.sessions[self.slot].claims.iter().inspect(|_| table.sessions.count_scan());
+        claims.map(move |claim| match claim.state {
             ClaimState::Holding(hold) => {
                 let hold = &table.holds[hold];
                 ClaimView {

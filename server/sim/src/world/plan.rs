@@ -130,7 +130,7 @@ pub struct Plan {
     pub arrivals_max: u64,
     /// Size of a replica's entry cache for followers.
     pub cache_bytes_max: usize,
-    /// Maximum apply work per iteration.
+    /// Maximum work per iteration, for each of applying, building views and decoding client input.
     pub apply_per_iteration: usize,
     /// Snapshot bytes serialized per slice.
     pub snapshot_slice_bytes: usize,
@@ -386,6 +386,7 @@ impl Plan {
                     rebalance_delay: Span::from_ms(if self.faults.transfers { 4_000 } else { 0 }),
                     cache_bytes_max: self.cache_bytes_max,
                     apply_per_iteration: self.apply_per_iteration,
+                    state_bytes_max: lockstep_core::STATE_BYTES_MAX,
                     snapshot_slice_bytes: self.snapshot_slice_bytes,
                     seed: rng.next_u64(),
                 }

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use lockstep_core::hello::Identity;
 use lockstep_core::{Cell, ConnectionId, Input, Time};
 use lockstep_shard::{
-    Event, Recovery, Shard, ShardConfig, ShardExit, ShardRecoveryError, UnusableSnapshot, load_candidate,
+    ClientBudget, Event, Recovery, Shard, ShardConfig, ShardExit, ShardRecoveryError, UnusableSnapshot,
+    load_candidate,
 };
 use lockstep_wal::disk::{DiskDone, DiskError, ShardId};
 use lockstep_wal::memory::Completion;
@@ -117,6 +118,10 @@ impl Process {
             },
             peer_address: Plan::address(index),
             connections_max: CONNECTIONS_MAX,
+            budget: ClientBudget {
+                input_per_iteration: plan.apply_per_iteration,
+                ..ClientBudget::per_shard(1)
+            },
             uncovered_entries_max: UNCOVERED_ENTRIES_MAX,
         };
         Ok(Process {

@@ -55,6 +55,16 @@ fn random_runs_have_no_violations() {
     assert!(sum.stale_writes > 10 && sum.sessions_ended > 10, "{sum:?}");
 }
 
+#[test]
+fn tiny_work_budgets_cause_no_violations() {
+    for seed in 21..=25 {
+        let plan = Plan { apply_per_iteration: 2, fault_duration: 5_000_000_000, ..Plan::from_seed(seed) };
+        if let Err(failure) = run_plan(&plan, Trace::silent()) {
+            panic!("{failure}");
+        }
+    }
+}
+
 /// Seeds that once exposed a bug in production code or in an oracle:
 /// - 57: a Hello that raced with bootstrap disconnected two members permanently.
 /// - 204: a leader accepted a reformatted node under a learner's id while that membership was uncommitted.

@@ -65,6 +65,7 @@ pub(super) struct Harness {
     pub(super) cells: u16,
     cache_bytes_max: usize,
     pub(super) apply_per_iteration: usize,
+    pub(super) state_bytes_max: usize,
     /// Configures members to join an existing cell.
     pub(super) is_joining: bool,
     /// Reports the log budget as exhausted, so that snapshots complete within `settle`.
@@ -135,6 +136,7 @@ impl Harness {
             cells: 1,
             cache_bytes_max,
             apply_per_iteration: crate::APPLY_PER_ITERATION,
+            state_bytes_max: crate::STATE_BYTES_MAX,
             is_joining: false,
             skips_snapshot_pacing: true,
             ticks: 0,
@@ -210,6 +212,7 @@ impl Harness {
     /// Starts a member from its disk.
     pub(super) fn start(&mut self, node: u16) {
         let (now, limits, cells) = (self.now, self.limits, self.cells);
+        let state_bytes_max = self.state_bytes_max;
         let (cache_bytes_max, apply_per_iteration) = (self.cache_bytes_max, self.apply_per_iteration);
         let is_joining = self.is_joining;
         let members = (1..=u16::try_from(self.nodes.len()).unwrap())
@@ -242,6 +245,7 @@ impl Harness {
             rebalance_delay: Span(0),
             cache_bytes_max,
             apply_per_iteration,
+            state_bytes_max,
             snapshot_slice_bytes: crate::SNAPSHOT_SLICE_BYTES,
             seed: u64::from(node) * 1_000 + this.starts,
         };

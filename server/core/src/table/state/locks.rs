@@ -43,6 +43,7 @@ impl Table {
     }
 
     fn insert_lock(&mut self, name: &str, name_hash: u64) -> LockSlot {
+        self.payload_bytes += 2 * name.len();
         self.locks.insert(Lock {
             name: Arc::from(name),
             name_hash,
@@ -59,6 +60,7 @@ impl Table {
         if self.locks[slot].is_empty() {
             self.clear_promotion(slot);
             let lock = self.locks.remove(slot);
+            self.payload_bytes -= 2 * lock.name.len();
             self.locks_by_name.remove(&lock.name);
         }
     }
@@ -131,6 +133,7 @@ impl Table {
             links,
         };
         self.digest.add(hold.fact(self.locks[lock].name_hash));
+        self.payload_bytes += hold.value.len();
         let slot = self.holds.insert(hold);
         self.locks[lock].holds.push(&mut self.holds, slot);
         slot
@@ -160,6 +163,7 @@ impl Table {
     }
 
     pub(crate) fn set_hold_value(&mut self, slot: HoldSlot, value: &[u8]) {
+        self.payload_bytes = self.payload_bytes - self.holds[slot].value.len() + value.len();
         self.update_hold(slot, |hold| {
             (hold.value, hold.value_hash) = (Box::from(value), digest::bytes(value));
         });
@@ -170,6 +174,7 @@ impl Table {
         self.before_lock_change(lock);
         let (wait, name_hash) = (&mut self.waits[slot], self.locks[lock].name_hash);
         self.digest.remove(wait.fact(name_hash));
+        self.payload_bytes = self.payload_bytes - wait.value.len() + value.len();
         (wait.value, wait.value_hash) = (Box::from(value), digest::bytes(value));
         self.digest.add(wait.fact(name_hash));
     }
@@ -180,6 +185,7 @@ impl Table {
         self.before_lock_change(lock);
         self.locks[lock].holds.unlink(&mut self.holds, slot);
         let hold = self.holds.remove(slot);
+        self.payload_bytes -= hold.value.len();
         let session = &mut self.sessions[hold.session];
         session.unseen -= usize::from(!hold.is_seen);
         remove_claim(&mut session.claims, hold.acquire_id);
@@ -224,6 +230,7 @@ impl Table {
             links,
         };
         self.digest.add(wait.fact(self.locks[lock].name_hash));
+        self.payload_bytes += wait.value.len();
         let slot = self.waits.insert(wait);
         self.locks[lock].waits.push(&mut self.waits, slot);
         slot
@@ -242,6 +249,7 @@ impl Table {
         self.before_lock_change(lock);
         self.locks[lock].waits.unlink(&mut self.waits, slot);
         let wait = self.waits.remove(slot);
+        self.payload_bytes -= wait.value.len();
         let session = &mut self.sessions[wait.session];
         session.waiting -= 1;
         remove_claim(&mut session.claims, wait.acquire_id);

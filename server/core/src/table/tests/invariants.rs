@@ -10,6 +10,10 @@ use crate::table::promotion::Occupancy;
 use crate::table::record::{ClaimState, LockSlot, SessionSlot};
 
 pub(super) fn assert_invariants(table: &Table) {
+    let names = table.locks.iter().map(|(_, lock)| 2 * lock.name.len());
+    let holds = table.holds.iter().map(|(_, hold)| hold.value.len());
+    let waits = table.waits.iter().map(|(_, wait)| wait.value.len());
+    assert_eq!(table.payload_bytes, names.chain(holds).chain(waits).sum::<usize>());
     assert_eq!(table.digest(), table.recomputed_digest(), "incremental digest is out of date");
     let mut claims = 0;
     for (slot, session) in table.sessions.iter() {

@@ -1,0 +1,155 @@
+//! Bounds on the work and memory that many connections can cause together.
+
+use lockstep_wire::list::{List, ListTarget};
+use lockstep_wire::request::{Acquire, Mode, Request, SessionProof};
+use lockstep_wire::{FencingToken, Rows, SessionId};
+
+use super::harness::Harness;
+use super::requests::{acquire, cancel, mutation, nonce, open};
+use crate::cell::backpressure::WAITING_TOTAL_MAX;
+use crate::cell::query::ROWS_PER_ITERATION;
+use crate::cell::request::ATTACH_SESSIONS_MAX;
+use crate::table::Limits;
+use crate::{CACHE_BYTES_MAX, ConnectionId, Input};
+
+const NAME: &str = "/ls/a/b";
+const GET_LOCK: Request<'static> = Request::GetLock { name: NAME };
+
+fn single_node(configure: impl FnOnce(&mut Harness)) -> (Harness, ConnectionId) {
+    let mut harness = Harness::unstarted(1, Limits::default(), CACHE_BYTES_MAX);
+    configure(&mut harness);
+    harness.start(1);
+    harness.advance_until(5_000, Harness::has_leader);
+    let connection = harness.connect(1);
+    (harness, connection)
+}
+
+/// Gives a semaphore 1,024 holders and 1,024 waiters. Returns one of their sessions.
+fn fill_semaphore(harness: &mut Harness, connection: ConnectionId) -> SessionId {
+    let sessions: Vec<_> = (0..64).map(|client| harness.open(connection, client, 60_000)).collect();
+    for session in &sessions {
+        for id in 1..=32 {
+            let exclusive = Acquire::exclusive(mutation(*session, id), NAME);
+            let acquire = Acquire { mode: Mode::from_permits(1_024), wait_ms: 60_000, ..exclusive };
+            let scanned = harness.cell(1).table().scanned();
+            assert_eq!(harness.call(connection, Request::Acquire(acquire)).len(), 1);
+            assert!(harness.cell(1).table().scanned() - scanned <= 3 * 1_024);
+        }
+    }
+    assert!(harness.cell(1).table().lock(NAME).holders().map(|holder| holder.slot).eq(0..1_024));
+    sessions[0]
+}
+
+/// Runs iterations until `count` replies have arrived. Returns the most that one iteration produced.
+fn largest_batch(harness: &mut Harness, connections: &[ConnectionId], mut count: usize) -> usize {
+    let mut largest = 0;
+    for _ in 0..count + 2 {
+        harness.step(1, Input::EndOfIteration);
+        let replies: usize = connections.iter().map(|it| harness.take_replies(*it).len()).sum();
+        (count, largest) = (count - replies, largest.max(replies));
+        if count == 0 {
+            return largest;
+        }
+        assert!(harness.cell(1).deadline() <= harness.now, "deferred work is due immediately");
+    }
+    panic!("{count} replies are missing");
+}
+
+#[test]
+fn expensive_reads_are_spread_over_iterations() {
+    let (mut harness, connection) = single_node(|harness| harness.apply_per_iteration = 32);
+    let session = fill_semaphore(&mut harness, connection);
+    let list = |target, after| Request::List(List { target, after });
+    for request in [
+        GET_LOCK,
+        Request::GetSession { session },
+        Request::CheckToken { name: NAME, token: FencingToken(1), session },
+        list(ListTarget::Locks { path: "" }, &[]),
+        list(ListTarget::Holders { name: NAME }, &[]),
+        // Scans the whole queue and returns no rows.
+        list(ListTarget::Waiters { name: NAME }, &[255; 8]),
+        list(ListTarget::Sessions, &[]),
+        list(ListTarget::Claims { session }, &[]),
+    ] {
+        let readers: Vec<_> = (0..40).map(|_| harness.connect(1)).collect();
+        readers.iter().for_each(|reader| harness.send(*reader, request));
+        let largest = largest_batch(&mut harness, &readers, 40);
+        assert!(largest <= 10, "{largest} replies to {request:?}");
+    }
+}
+
+#[test]
+fn scans_count_towards_apply_budget() {
+    let (mut harness, connection) = single_node(|harness| harness.apply_per_iteration = 32);
+    let session = fill_semaphore(&mut harness, connection);
+    harness.hold_disk(1);
+    (33..=62).for_each(|id| harness.submit(connection, acquire(session, id, NAME, 0)));
+    harness.release_disk(1);
+    let left = 30 - harness.take_replies(connection).len();
+    assert_eq!(largest_batch(&mut harness, &[connection], left), 6);
+}
+
+#[test]
+fn deferred_reads_are_bounded_and_do_not_block_other_connections() {
+    let (mut harness, other) = single_node(|harness| harness.apply_per_iteration = 2);
+    let readers: Vec<_> = (0..9).map(|_| harness.connect(1)).collect();
+    for reader in &readers {
+        (0..4_000).for_each(|_| harness.send(*reader, GET_LOCK));
+        harness.settle();
+    }
+    assert!(harness.pending_calls() <= WAITING_TOTAL_MAX);
+    assert!(harness.take_replies(readers[8]).iter().any(|reply| reply.starts_with("OVERLOADED")));
+    (0..3).for_each(|_| harness.send(other, GET_LOCK));
+    harness.settle();
+    assert_eq!(harness.take_replies(other).iter().filter(|reply| reply.starts_with("OK")).count(), 3);
+}
+
+#[test]
+fn read_confirmed_after_disconnect_leaves_no_state() {
+    let mut harness = Harness::serving(3);
+    let leader = harness.leader();
+    let before = format!("{:?}", harness.cell(leader).backpressure);
+    let reader = harness.connect(leader);
+    harness.send(reader, GET_LOCK);
+    harness.disconnect(reader);
+    harness.advance(100);
+    assert_eq!(format!("{:?}", harness.cell(leader).backpressure), before);
+}
+
+#[test]
+fn attach_batches_are_bounded_and_spread_over_iterations() {
+    let (mut harness, connection) = single_node(|_| {});
+    let proofs = [SessionProof { session: SessionId(9), nonce: nonce(9) }; 1_024];
+    let admitted = ATTACH_SESSIONS_MAX / proofs.len();
+    // Attaches wait for this entry.
+    harness.hold_disk(1);
+    harness.submit(connection, open(1, 60_000));
+    (0..=admitted).for_each(|_| harness.send(connection, Request::AttachSessions(Rows::Slice(&proofs))));
+    let replies = harness.attach(connection, SessionId(9), 9);
+    assert!(replies.len() == 1 && replies[0].starts_with("OVERLOADED"), "{replies:?}");
+    harness.release_disk(1);
+    let left = admitted + 2 - harness.take_replies(connection).len();
+    assert_eq!(largest_batch(&mut harness, &[connection], left), ROWS_PER_ITERATION / proofs.len());
+}
+
+#[test]
+fn memory_quota_rejects_only_new_state() {
+    let (mut harness, connection) = single_node(|harness| harness.state_bytes_max = 2_048);
+    let session = harness.open(connection, 1, 60_000);
+    let large = |id| {
+        let exclusive = Acquire::exclusive(mutation(session, id), NAME);
+        Request::Acquire(Acquire { mode: Mode::Shared, value: &[7; 1_024], ..exclusive })
+    };
+    for (request, status) in [
+        (large(1), "OK"),
+        (large(2), "OK"),
+        (large(3), "NO_SPACE"),
+        (open(2, 60_000), "NO_SPACE"),
+        (large(2), "OK"),
+        (cancel(session, 4, 1), "OK"),
+        (large(5), "OK"),
+    ] {
+        let replies = harness.call(connection, request);
+        assert!(replies[0].starts_with(status), "{replies:?}, expected {status}");
+    }
+}

@@ -1,0 +1,213 @@
+//! Limits the client input decoded per iteration and the memory of client buffers (`docs/design/shard.md`).
+//!
+//! Input is decoded on arrival until the iteration's budget is spent. The rest is deferred, and decoded
+//! round-robin under a second budget of the same size. Peer input is never deferred.
+//!
+//! Invariants:
+//! - A connection's frames and its end of stream are handled in order.
+//! - A drain completes only after all input from before its receive barrier has been decoded.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
+
+use lockstep_core::{ConnectionId, RoundRobin};
+use lockstep_wire::frame::Frame;
+use lockstep_wire::request::kind;
+
+use crate::connections::Stage;
+use crate::host::{Host, LogEvent};
+use crate::shard::{Shard, ShardExit};
+
+/// Client buffer memory per node, divided among its shards.
+const NODE_BUFFER_BYTES: usize = 256 * 1024 * 1024;
+/// Lower bound of a shard's share, so that one busy connection always fits.
+const SHARD_BUFFER_BYTES_MIN: usize = 64 * 1024 * 1024;
+/// Work after which a connection yields to the next one.
+const QUANTUM: usize = 16;
+/// Extra charge per byte of deferred input. It delays session expiry, so little of it is tolerated.
+const DEFERRED_WEIGHT: usize = 7;
+
+/// The resources that all clients of a shard may use together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientBudget {
+    /// Input decoded per iteration, in units of one small request. Must be at least 1.
+    pub input_per_iteration: usize,
+    /// Memory for unsent replies, partial frames and deferred input.
+    pub buffer_bytes: usize,
+}
+
+impl ClientBudget {
+    /// The default budget of each of a node's `shards`.
+    pub fn per_shard(shards: u16) -> ClientBudget {
+        let share = NODE_BUFFER_BYTES / usize::from(shards.max(1));
+        ClientBudget { input_per_iteration: 4_096, buffer_bytes: share.max(SHARD_BUFFER_BYTES_MIN) }
+    }
+}
+
+/// The work of handling a client frame that produced `output_bytes`.
+pub(crate) fn frame_cost(frame: &Frame<'_>, output_bytes: usize) -> usize {
+    // Batches need a session lookup for every few bytes.
+    let is_batch = matches!(frame.header.kind, kind::KEEP_ALIVE | kind::ATTACH_SESSIONS);
+    1 + frame.body.len() / if is_batch { 32 } else { 1_024 } + output_bytes / 1_024
+}
+
+/// Client input that was received but not yet decoded.
+#[derive(Debug, Default)]
+pub(crate) struct DeferredInput {
+    backlogs: BTreeMap<ConnectionId, Backlog>,
+    order: RoundRobin,
+    /// Work done on arrival in this iteration.
+    spent: usize,
+    /// The sum of [`Backlog::barrier_bytes`].
+    barrier_bytes: usize,
+}
+
+#[derive(Debug, Default)]
+struct Backlog {
+    bytes: VecDeque<u8>,
+    /// Leading bytes that the current drains wait for.
+    barrier_bytes: usize,
+    /// The host has stopped reading, and resumes when the backlog is empty.
+    is_paused: bool,
+    /// The end of the stream follows the backlog.
+    is_disconnected: bool,
+}
+
+impl Backlog {
+    fn charge(&self) -> usize {
+        self.bytes.capacity() + self.bytes.len() * DEFERRED_WEIGHT
+    }
+}
+
+impl DeferredInput {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.backlogs.is_empty()
+    }
+
+    /// Postpones the next read until the connection's backlog is decoded. Returns `false` if it has none.
+    pub(crate) fn defer_read(&mut self, id: ConnectionId) -> bool {
+        self.backlogs.get_mut(&id).map(|backlog| backlog.is_paused = true).is_some()
+    }
+
+    /// Postpones a disconnect until the connection's backlog is decoded. Returns `false` if it has none.
+    pub(crate) fn defer_disconnect(&mut self, id: ConnectionId) -> bool {
+        self.backlogs.get_mut(&id).map(|backlog| backlog.is_disconnected = true).is_some()
+    }
+
+    /// Discards the backlog of a closed connection.
+    pub(crate) fn discard(&mut self, id: ConnectionId) {
+        self.barrier_bytes -= self.backlogs.remove(&id).map_or(0, |backlog| backlog.barrier_bytes);
+    }
+
+    /// Sets a barrier after the input deferred so far.
+    pub(crate) fn set_barrier(&mut self) {
+        self.barrier_bytes = 0;
+        for backlog in self.backlogs.values_mut() {
+            backlog.barrier_bytes = backlog.bytes.len();
+            self.barrier_bytes += backlog.barrier_bytes;
+        }
+    }
+
+    pub(crate) fn is_barrier_reached(&self) -> bool {
+        self.barrier_bytes == 0
+    }
+}
+
+impl<S: Copy + Debug> Shard<S> {
+    /// Decodes received bytes, and defers the part of a client's that exceeds the budget.
+    pub(crate) fn on_bytes(
+        &mut self,
+        id: ConnectionId,
+        mut bytes: &[u8],
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        if !self.is_open_client(id) {
+            return self.decode(id, &mut bytes, usize::MAX, host).map(drop);
+        }
+        if !self.deferred.backlogs.contains_key(&id) {
+            let budget = self.config.budget.input_per_iteration.saturating_sub(self.deferred.spent);
+            self.deferred.spent += self.decode(id, &mut bytes, budget, host)?;
+            if bytes.is_empty() || !self.is_open_client(id) {
+                return Ok(());
+            }
+            self.deferred.order.push(id);
+        }
+        let backlog = self.deferred.backlogs.entry(id).or_default();
+        backlog.bytes.extend(bytes);
+        self.connections.set_deferred_charge(id, backlog.charge());
+        Ok(())
+    }
+
+    fn is_open_client(&mut self, id: ConnectionId) -> bool {
+        self.connections
+            .get(id)
+            .is_some_and(|it| matches!(it.stage, Stage::Client { .. }) && !it.is_closing())
+    }
+
+    /// Decodes one iteration's share of the deferred input.
+    pub(crate) fn decode_deferred(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        self.deferred.spent = 0;
+        let mut budget = self.config.budget.input_per_iteration;
+        while budget > 0
+            && let Some(id) = self.deferred.order.pop()
+        {
+            let Some(backlog) = self.deferred.backlogs.get_mut(&id) else { continue };
+            let mut bytes = std::mem::take(&mut backlog.bytes);
+            let (front, _) = bytes.as_slices();
+            let mut rest = front;
+            budget = budget.saturating_sub(self.decode(id, &mut rest, budget.min(QUANTUM), host)?.max(1));
+            let decoded = front.len() - rest.len();
+            // A protocol error closes the connection, which discards its backlog.
+            let Some(backlog) = self.deferred.backlogs.get_mut(&id) else { continue };
+            bytes.drain(..decoded);
+            backlog.bytes = bytes;
+            let before_barrier = decoded.min(backlog.barrier_bytes);
+            backlog.barrier_bytes -= before_barrier;
+            self.deferred.barrier_bytes -= before_barrier;
+            if !backlog.bytes.is_empty() {
+                self.connections.set_deferred_charge(id, backlog.charge());
+                self.deferred.order.requeue(id);
+            } else if backlog.is_disconnected {
+                self.close_connection(id, false, host)?;
+            } else {
+                if backlog.is_paused {
+                    self.resume_reading(id, host);
+                }
+                self.deferred.discard(id);
+                self.connections.set_deferred_charge(id, 0);
+            }
+        }
+        Ok(())
+    }
+
+    /// Resumes all paused reads, so that a receive barrier covers every socket.
+    pub(crate) fn resume_paused(&mut self, host: &mut impl Host<Socket = S>) {
+        let backlogs = self.deferred.backlogs.iter_mut();
+        let paused =
+            backlogs.filter_map(|(id, backlog)| std::mem::take(&mut backlog.is_paused).then_some(*id));
+        for id in paused.collect::<Vec<_>>() {
+            self.resume_reading(id, host);
+        }
+    }
+
+    /// If client buffers exceed the budget, frees idle ones and then closes the worst offenders.
+    pub(crate) fn enforce_buffer_budget(
+        &mut self,
+        host: &mut impl Host<Socket = S>,
+    ) -> Result<(), ShardExit> {
+        let bytes_max = self.config.budget.buffer_bytes;
+        if self.connections.charged_bytes() <= bytes_max {
+            return Ok(());
+        }
+        // Both steps scan all connections. Freeing a quarter of the budget makes that rare.
+        self.connections.free_idle_buffers();
+        for (id, from) in self.connections.eviction_order() {
+            if self.connections.charged_bytes() <= bytes_max / 4 * 3 {
+                break;
+            }
+            host.log(LogEvent::SlowClient { from });
+            self.close_connection(id, false, host)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,150 @@
+//! The input and buffer budgets.
+
+use lockstep_wire::{Nonce, Rows, SessionId};
+
+use super::*;
+
+const INPUT: usize = 64;
+const BUFFER_BYTES: usize = 1024 * 1024;
+
+/// A shard with small budgets, whose clients have the sockets `0..clients`.
+fn with_clients(clients: usize) -> Harness {
+    let mut harness = Harness::new();
+    harness.shard.config.connections_max = clients;
+    harness.shard.config.budget =
+        crate::ClientBudget { input_per_iteration: INPUT, buffer_bytes: BUFFER_BYTES };
+    (0..clients).for_each(|socket| assert_eq!(harness.client(), socket));
+    harness
+}
+
+fn encode(request: Request<'_>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    request.encode(CellId(0), Correlation(1), &mut bytes);
+    bytes
+}
+
+fn frame_of(kind: u16, body_bytes: usize) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let head = Header { kind, cell: CellId(0), correlation: Correlation(1) };
+    frame::encode(&mut bytes, head, |out| out.resize(out.len() + body_bytes, 0));
+    bytes
+}
+
+impl Harness {
+    fn received<'a>(&self, socket: usize, bytes: &'a [u8]) -> Event<'a, usize> {
+        Event::Received { id: self.host.ids[socket], bytes, is_still_reading: true }
+    }
+
+    fn replies(&self) -> usize {
+        self.shard.metrics.cells[&CellId(0)].replies.try_into().unwrap()
+    }
+
+    /// Opens a session with a TTL of one second.
+    fn open(&mut self, socket: usize) -> SessionId {
+        let nonce = Nonce([1; 16]);
+        self.send(socket, &encode(Request::OpenSession { client_id: "a", ttl_ms: 1_000, nonce }));
+        self.advance(10);
+        self.shard.cells[&CellId(0)].table().session_by_nonce(&nonce).unwrap().id()
+    }
+
+    fn is_live(&self, session: SessionId) -> bool {
+        self.shard.cells[&CellId(0)].table().session(session).is_ok()
+    }
+}
+
+#[test]
+fn input_is_bounded_per_iteration_and_fair() {
+    for request in [status_request(), encode(Request::Members), frame_of(0x7777, 0)] {
+        let mut harness = with_clients(21);
+        let flood = request.repeat(100);
+        harness.iterate((0..20).map(|socket| harness.received(socket, &flood)).collect());
+        assert_eq!(harness.replies(), 2 * INPUT);
+        harness.send(20, &request);
+        assert!(harness.host.sent.iter().any(|(to, _)| *to == 20), "a new request overtakes the flood");
+        while harness.replies() < 2_001 {
+            assert!(harness.shard.deadline(&harness.host) <= harness.now);
+            let before = harness.replies();
+            harness.iterate(Vec::new());
+            assert!((1..=INPUT).contains(&(harness.replies() - before)));
+        }
+        assert!(harness.shard.deadline(&harness.host) > harness.now && harness.host.closed.is_empty());
+    }
+}
+
+#[test]
+fn deferred_input_is_decoded_before_disconnect() {
+    let mut harness = with_clients(1);
+    let flood = status_request().repeat(500);
+    harness.iterate(vec![harness.received(0, &flood), Event::Disconnected { id: harness.host.ids[0] }]);
+    harness.advance(20);
+    assert_eq!((harness.replies(), &harness.host.closed[..]), (500, &[0][..]));
+    assert_eq!(harness.shard.connections.charged_bytes(), 0);
+}
+
+#[test]
+fn reading_resumes_when_deferred_input_is_decoded() {
+    let mut harness = with_clients(1);
+    let (bytes, reads) = (&status_request().repeat(500), harness.host.reads);
+    harness.iterate(vec![Event::Received { id: harness.host.ids[0], bytes, is_still_reading: false }]);
+    assert_eq!(harness.host.reads, reads);
+    harness.advance(20);
+    assert_eq!(harness.host.reads, reads + 1);
+}
+
+#[test]
+fn deferred_keep_alive_prevents_expiry() {
+    let mut harness = with_clients(1);
+    let session = harness.open(0);
+    harness.advance(900);
+    harness.shard.config.budget.input_per_iteration = 1;
+    let keep_alive = encode(Request::KeepAlive(Rows::Slice(&[session])));
+    // At one frame per millisecond, the keep-alive is decoded long after the deadline.
+    harness.send(0, &[status_request().repeat(500), keep_alive].concat());
+    harness.advance(900);
+    assert!(harness.is_live(session));
+}
+
+#[test]
+fn continuous_flood_does_not_prevent_expiry() {
+    let mut harness = with_clients(2);
+    let session = harness.open(0);
+    harness.shard.config.budget.input_per_iteration = 1;
+    harness.send(1, &status_request().repeat(10));
+    for _ in 0..300 {
+        harness.now = harness.now + Span::from_ms(5);
+        harness.send(1, &status_request());
+        assert!(!harness.shard.deferred.is_empty());
+    }
+    assert!(!harness.is_live(session));
+}
+
+#[test]
+fn buffers_are_bounded_across_connections() {
+    let partial_frame = frame_of(0x7777, 60_000)[..50_000].to_vec();
+    let (unread_replies, deferred_input) = (status_request().repeat(300), status_request().repeat(3_000));
+    for attack in [partial_frame, unread_replies, deferred_input] {
+        let mut harness = with_clients(51);
+        for socket in 0..50 {
+            harness.send(socket, &attack);
+            assert!(harness.shard.connections.charged_bytes() <= BUFFER_BYTES);
+            harness.advance(5);
+            harness.send(50, &status_request());
+            assert!(!harness.take_sent(50).is_empty(), "the healthy client is served");
+        }
+        assert!((1..50).contains(&harness.host.closed.len()), "{:?}", harness.host.closed);
+    }
+}
+
+#[test]
+fn idle_buffers_are_freed_without_eviction() {
+    let mut harness = with_clients(50);
+    let frame = frame_of(0x7777, 60_000);
+    for socket in 0..50 {
+        frame.chunks(16_384).for_each(|chunk| harness.send(socket, chunk));
+        let (id, buffer) = (harness.host.ids[socket], Vec::with_capacity(100_000));
+        harness.iterate(vec![Event::Sent { id, buffer, is_complete: true }]);
+        let charged = harness.shard.connections.charged_bytes();
+        assert!(charged <= BUFFER_BYTES && (socket > 0 || charged >= 160_000), "{charged} bytes");
+    }
+    assert!(harness.host.closed.is_empty());
+}
