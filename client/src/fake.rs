@@ -291,6 +291,8 @@ impl FakeCell {
                     in_grace_period: false,
                     grace_left_ms: 0,
                     duplicate_node: NodeId(0),
+                    is_commit_stalled: false,
+                    is_disk_stalled: false,
                     members: Rows::Slice(&[]),
                 };
                 self.send_reply(port, request_kind, correlation, &Reply::Status(view));

@@ -2,7 +2,7 @@
 //!
 //! - `/metrics`: Prometheus metrics.
 //! - `/livez`: every shard's event loop is responsive.
-//! - `/readyz`: in addition, every cell has a known leader.
+//! - `/readyz`: in addition, every cell has a known leader and is committing entries to a working disk.
 //! - `/version`: the version and node id.
 //!
 //! The server runs on its own thread and shards reply between iterations, so HTTP clients cannot stall them.
@@ -195,8 +195,12 @@ fn check_shards(statuses: &[Option<StatusReport>]) -> Vec<Check> {
 
 fn check_cell(status: &CellStatus) -> Check {
     let cell = status.cell;
-    if !status.has_leader {
+    if status.is_disk_stalled {
+        Err(format!("cell {cell} is waiting for a stalled disk"))
+    } else if !status.has_leader {
         Err(format!("cell {cell} has no known leader"))
+    } else if status.is_commit_stalled {
+        Err(format!("cell {cell} is not committing entries"))
     } else {
         Ok(format!("cell {cell} is ready"))
     }

@@ -8,6 +8,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use lockstep_core::Report;
+use lockstep_core::raft::Stall;
 use lockstep_ring::{Ring, Socket, net};
 use lockstep_shard::LogEvent;
 use lockstep_wire::{CellId, NodeId};
@@ -209,6 +210,18 @@ fn log_cell_report(
             tracing::info!(%node, %cell, left_ms, "post-restore grace period started; requests are queued");
         }
         Report::GracePeriodEnded => tracing::info!(%node, %cell, "post-restore grace period ended"),
+        Report::Stalled(Stall::Commit) => {
+            tracing::error!(%node, %cell, "commits are stalled; run `lockstep health` to find the cause");
+        }
+        Report::Stalled(Stall::Disk) => {
+            tracing::error!(%node, %cell, "WAL writes are stalled; check the disk")
+        }
+        Report::Stalled(Stall::Member(peer)) => {
+            tracing::warn!(%node, %cell, %peer, "replication is stalled; check the peer's disk and network");
+        }
+        Report::Recovered(Stall::Commit) => tracing::info!(%node, %cell, "commits resumed"),
+        Report::Recovered(Stall::Disk) => tracing::info!(%node, %cell, "WAL writes resumed"),
+        Report::Recovered(Stall::Member(peer)) => tracing::info!(%node, %cell, %peer, "replication resumed"),
         Report::SteppedDown { term, reason, is_planned: true } => {
             tracing::info!(%node, %cell, %term, reason, "stepped down as planned");
         }

@@ -307,6 +307,8 @@ pub struct MemberView<'a> {
     /// Whether the member is the replying node or has a link to it. A leader also requires contact in its
     /// term and within an election timeout.
     pub is_reachable: bool,
+    /// Whether the member has stopped acknowledging entries. Known only to the leader.
+    pub is_stalled: bool,
     /// The member's match index. Known only to the leader.
     pub matched: LogIndex,
     /// The member's client address.
@@ -347,6 +349,10 @@ pub struct StatusView<'a> {
     pub grace_left_ms: u32,
     /// A node id in use by two processes with copies of one data directory, or 0 if none was detected.
     pub duplicate_node: NodeId,
+    /// Whether the node's commit index has stopped advancing while it has pending entries or no leader.
+    pub is_commit_stalled: bool,
+    /// Whether a WAL write on the node is overdue.
+    pub is_disk_stalled: bool,
     /// The cell's members.
     pub members: Rows<'a, MemberView<'a>>,
 }

@@ -208,6 +208,7 @@ pub(super) fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
             Some(leader) => cell_findings.check_with_leader(leader, members, grace_left),
             None => cell_findings.check_leaderless(members),
         }
+        cell_findings.check_disks(members);
         cell_findings.check_duplicates(members);
         for mut finding in cell_findings.0 {
             let is_same = |other: &&mut Finding| other.kind == finding.kind && other.text == finding.text;
@@ -282,6 +283,12 @@ impl CellFindings {
         let has_space = |node| reply_from(members, node).is_none_or(|status| !status.is_low_on_space);
         let (voters, usable) =
             (voters.count(), reachable.iter().filter(|member| has_space(member.node)).count());
+        let is_healthy = |member: &MemberInfo| {
+            let is_disk_stalled =
+                reply_from(members, member.node).is_some_and(|status| status.is_disk_stalled);
+            has_space(member.node) && !member.is_stalled && !is_disk_stalled
+        };
+        let healthy = reachable.iter().filter(|member| is_healthy(member)).count();
         let (reachable, majority) = (reachable.len(), voters / 2 + 1);
         if reachable < majority {
             let text = format!(
@@ -296,8 +303,10 @@ impl CellFindings {
                  acquires are rejected until space is freed"
             );
             self.unavailable("no quorum with disk space", text);
-        } else if usable == majority && usable < voters {
-            let text = format!("{usable} of {voters} voters are healthy; one more failure loses quorum");
+        } else if leader.is_commit_stalled {
+            self.unavailable("commits stalled", status::COMMITS_STALLED);
+        } else if healthy <= majority && healthy < voters {
+            let text = format!("{healthy} of {voters} voters are healthy; one more failure loses quorum");
             self.degraded("quorum at risk", None, text);
         }
         if leader.in_grace_period {
@@ -315,9 +324,16 @@ impl CellFindings {
     }
 
     /// Checks one member against the leader's view and its own reply.
-    fn check_member(&mut self, leader: &StatusInfo, check_member: &MemberInfo, reply: Option<&StatusInfo>) {
-        let MemberInfo { node, address, is_reachable, .. } = check_member;
+    fn check_member(&mut self, leader: &StatusInfo, member: &MemberInfo, reply: Option<&StatusInfo>) {
+        let MemberInfo { node, address, is_reachable, is_stalled, .. } = member;
         let subject = Some(*node);
+        if *is_reachable && *is_stalled && !reply.is_some_and(|reply| reply.is_disk_stalled) {
+            let text = format!(
+                "node {node} responds to heartbeats but acknowledges no entries; unless it is receiving a \
+                 snapshot, check its disk and the peer network"
+            );
+            self.degraded("member stalled", subject, text);
+        }
         let Some(reply) = reply else {
             match is_reachable {
                 false => {
@@ -361,6 +377,15 @@ impl CellFindings {
                 status::LAG_MAX
             );
             self.degraded("member lagging", subject, text);
+        }
+    }
+
+    /// Reports nodes whose WAL writes do not complete.
+    fn check_disks(&mut self, members: &StatusReplies) {
+        let stalled = members.values().flatten().filter(|status| status.is_disk_stalled);
+        for node in stalled.map(|status| status.node).collect::<BTreeSet<_>>() {
+            let text = format!("node {node} is not completing WAL writes; check its disk");
+            self.degraded("disk stalled", Some(node), text);
         }
     }
 

@@ -1,6 +1,6 @@
 //! `lockstep status`, and the leader discovery that other subcommands share.
 //!
-//! Each member is queried directly. Exit code 0 means that every cell has a leader.
+//! Each member is queried directly. Exit code 0 means that every cell has a leader that commits entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -36,6 +36,8 @@ const NOT_BOOTSTRAPPED: &str =
 /// Used when some members are down, since a reformatted node also reports that it is not bootstrapped.
 const BOOTSTRAP_UNKNOWN: &str = "no responding node has state for this cell; start the other members (a new cell bootstraps once all \
  of them are online)";
+pub(crate) const COMMITS_STALLED: &str =
+    "commits are stalled; locks cannot be granted until a majority can receive and store entries";
 const LEADERLESS: &str =
     "no leader; locks cannot be granted until a majority of members is online and elects one";
 
@@ -70,8 +72,9 @@ pub(super) async fn run(mut args: StatusArgs) -> Result<u8, Error> {
         let texts = all.iter().map(|(cell, members)| describe(*cell, members, is_brief));
         print(&texts.collect::<String>());
     }
-    let all_have_leaders = all.iter().all(|(_, members)| leader(members).is_some());
-    Ok(if all_have_leaders { 0 } else { exit::NO_CLUSTER })
+    let are_all_committing =
+        all.iter().all(|(_, members)| leader(members).is_some_and(|leader| !leader.is_commit_stalled));
+    Ok(if are_all_committing { 0 } else { exit::NO_CLUSTER })
 }
 
 /// Queries the endpoints and every member they list, and waits for all results.
@@ -240,13 +243,18 @@ fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String {
         }
         None => format!("cell {cell}: {}\n", leaderless_reason(members)),
     };
+    if leader(members).is_some_and(|leader| leader.is_commit_stalled) {
+        text += &format!("  {COMMITS_STALLED}\n");
+    }
     let is_bootstrapped = members.values().flatten().any(has_seen_bootstrap);
     let committed = leader(members).map_or(LogIndex(0), |leader| leader.committed);
     let is_member = |address: &str| {
         leader(members).is_none_or(|leader| leader.members.iter().any(|member| member.address == address))
     };
     let is_shown = |(address, reply): &(&String, &Result<StatusInfo, Error>)| {
-        let is_healthy = reply.as_ref().is_ok_and(|status| is_healthy(status, committed));
+        let is_healthy = reply
+            .as_ref()
+            .is_ok_and(|status| is_caught_up(status, committed) && fault(status, members).is_none());
         !is_brief || leader(members).is_none() || !is_healthy && (reply.is_ok() || is_member(address))
     };
     let shown: Vec<_> = members.iter().filter(is_shown).collect();
@@ -264,7 +272,7 @@ fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String {
                 status.term,
                 status.applied,
                 status.durable,
-                if status.is_low_on_space { "  disk full" } else { "" }
+                fault(status, members).map_or(String::new(), |fault| format!("  {fault}"))
             ),
             Err(_) if !is_member(address) => format!("  {address:width$}  not a member\n"),
             Err(error) => format!("  {address:width$}  no response: {}\n", error_cause(error)),
@@ -273,11 +281,24 @@ fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String {
     text
 }
 
-/// Returns whether a member is a leader or follower, has disk space and is not lagging.
-fn is_healthy(status: &StatusInfo, committed: LogIndex) -> bool {
-    ["leader", "follower"].contains(&status.role.as_str())
-        && !status.is_low_on_space
-        && status.applied.0 + LAG_MAX >= committed.0
+/// Returns why a member cannot store entries, if it cannot.
+fn fault(status: &StatusInfo, members: &StatusReplies) -> Option<&'static str> {
+    if status.is_low_on_space {
+        Some("disk full")
+    } else if status.is_disk_stalled {
+        Some("disk stalled")
+    } else {
+        is_replication_stalled(status.node, members).then_some("replication stalled")
+    }
+}
+
+fn is_replication_stalled(node: NodeId, members: &StatusReplies) -> bool {
+    leader(members).is_some_and(|leader| leader.members.iter().any(|it| it.node == node && it.is_stalled))
+}
+
+/// Returns whether a member is a leader or follower and is not lagging.
+fn is_caught_up(status: &StatusInfo, committed: LogIndex) -> bool {
+    ["leader", "follower"].contains(&status.role.as_str()) && status.applied.0 + LAG_MAX >= committed.0
 }
 
 fn grace_period_line(leader: &StatusInfo) -> String {
@@ -328,14 +349,17 @@ pub(super) fn unreachable_leader(members: &StatusReplies) -> Option<String> {
     Some(format!("cannot reach the leader, node {}: {}", newest.leader, error_cause(error)))
 }
 
-/// Briefly queries a cell's members and, if it has no leader, explains why.
+/// Briefly queries a cell's members and, if it has no leader or is stalled, explains why.
 pub(super) async fn diagnose_outage(cluster: &Cluster, cell: CellId) -> Option<String> {
     let quick = Cluster { timeout: cluster.timeout.min(SHORT_TIMEOUT), ..cluster.clone() };
     outage_reason(&query_until(&quick, cell, |members| leader(members).is_some()).await)
 }
 
 fn outage_reason(members: &StatusReplies) -> Option<String> {
-    if leader(members).is_some() || is_joining(members) {
+    if let Some(leader) = leader(members) {
+        return leader.is_commit_stalled.then(|| COMMITS_STALLED.to_owned());
+    }
+    if is_joining(members) {
         return None;
     }
     if is_none_bootstrapped(members) || unreachable_leader(members).is_some() {
@@ -376,6 +400,9 @@ fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "sessions": status.sessions.to_string(),
                 "locks": status.locks.to_string(),
                 "low_on_space": status.is_low_on_space,
+                "commit_stalled": status.is_commit_stalled,
+                "disk_stalled": status.is_disk_stalled,
+                "replication_stalled": is_replication_stalled(status.node, members),
                 "in_grace_period": status.in_grace_period,
                 "grace_left_ms": status.grace_left_ms,
                 "duplicate_node": (status.duplicate_node != NodeId(0)).then_some(status.duplicate_node.0),
@@ -415,6 +442,8 @@ mod tests {
             in_grace_period: false,
             grace_left_ms: 0,
             duplicate_node: NodeId(0),
+            is_commit_stalled: false,
+            is_disk_stalled: false,
             members: match role {
                 "leader" => ["a:1", "b:1", "bb:1", "c:1", "d:1"].map(member).to_vec(),
                 _ => Vec::new(),
@@ -427,6 +456,7 @@ mod tests {
             node: NodeId(node),
             is_voter: true,
             is_reachable: false,
+            is_stalled: false,
             matched: LogIndex(0),
             address: String::new(),
         }
@@ -485,6 +515,22 @@ mod tests {
         for shown in ["b:1  node 2", "c:1  node 3", "d:1  no response: refused"] {
             assert!(text.contains(shown), "{text}");
         }
+    }
+
+    #[test]
+    fn brief_output_shows_stalls() {
+        let stalled = vec![MemberInfo { is_stalled: true, ..unreachable_member(3) }];
+        let leader = StatusInfo { is_commit_stalled: true, members: stalled, ..status(1, "leader") };
+        let members = StatusReplies::from([
+            ("a:1".to_owned(), Ok(leader)),
+            ("b:1".to_owned(), Ok(status(3, "follower"))),
+            ("c:1".to_owned(), Ok(StatusInfo { is_disk_stalled: true, ..status(4, "follower") })),
+        ]);
+        let text = describe(CellId(0), &members, true);
+        for expected in [COMMITS_STALLED, "replication stalled", "disk stalled"] {
+            assert!(text.contains(expected), "{text}");
+        }
+        assert_eq!(outage_reason(&members).as_deref(), Some(COMMITS_STALLED));
     }
 
     #[test]

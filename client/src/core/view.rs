@@ -203,6 +203,8 @@ pub struct MemberInfo {
     /// Whether the member is the responding node or is connected to it. A leader also requires contact in its
     /// term, within an election timeout.
     pub is_reachable: bool,
+    /// Whether the member has stopped acknowledging entries. Known only to the leader.
+    pub is_stalled: bool,
     /// Raft match index. Known only to the leader.
     pub matched: LogIndex,
     /// Address for client connections.
@@ -242,6 +244,10 @@ pub struct StatusInfo {
     pub grace_left_ms: u32,
     /// A node id that two processes use, each with a copy of its data directory. 0 if none was detected.
     pub duplicate_node: NodeId,
+    /// Whether the node's commit index has stopped advancing while it has pending entries or no leader.
+    pub is_commit_stalled: bool,
+    /// Whether a WAL write on the node is overdue.
+    pub is_disk_stalled: bool,
     /// The cell's members.
     pub members: Vec<MemberInfo>,
 }
@@ -434,6 +440,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             node: row.node,
             is_voter: row.is_voter,
             is_reachable: row.is_reachable,
+            is_stalled: row.is_stalled,
             matched: row.matched,
             address: row.address.to_owned(),
         });
@@ -453,6 +460,8 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             in_grace_period: view.in_grace_period,
             grace_left_ms: view.grace_left_ms,
             duplicate_node: view.duplicate_node,
+            is_commit_stalled: view.is_commit_stalled,
+            is_disk_stalled: view.is_disk_stalled,
             members: members.collect(),
         }
     }

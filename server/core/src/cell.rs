@@ -70,6 +70,8 @@ pub const APPLY_PER_ITERATION: usize = 16_384;
 pub const STATE_BYTES_MAX: usize = 2 * 1024 * 1024 * 1024;
 /// Maximum error of reported wall-clock timestamps.
 const WALL_CLOCK_STEP_MS: u64 = 1_000;
+/// Interval between the entries of an idle cell.
+const IDLE_PROBE_INTERVAL: Span = Span::from_ms(5_000);
 /// Maximum bytes of entries in flight to one follower.
 const INFLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
@@ -296,6 +298,7 @@ impl Cell {
             Input::EndOfIteration => {
                 self.run_leader_duties(now, fx);
                 self.raft.on_end_of_iteration(now, fx);
+                self.raft.detect_stalls(now, fx);
             }
             Input::Drained(drain) => self.on_drained(drain, now, fx),
             Input::Durable(append) => self.raft.on_durable(append, now, fx),
@@ -423,8 +426,7 @@ impl Cell {
         self.raft.propose(now, fx, |out| command.encode(out))
     }
 
-    /// Proposes a `Clock` entry if the last one is stale. This runs only before another proposal, so an idle
-    /// cell logs nothing.
+    /// Proposes a `Clock` entry if the last one is stale. This runs before every other proposal.
     fn log_wall_clock(&mut self, now: Time, fx: &mut Effects) {
         let Some((at, ms)) = self.wall_clock else { return };
         let wall_ms = ms + now.since(at).ms();
@@ -432,6 +434,14 @@ impl Cell {
             && self.raft.propose(now, fx, |out| Command::Clock { wall_ms }.encode(out)).is_some()
         {
             self.leader_state.logged_wall_ms = wall_ms;
+        }
+    }
+
+    /// Proposes a `Clock` entry in an idle cell, so that a stall is detected before a client runs into it. A
+    /// cell without disk space keeps its reserve for releases.
+    fn probe_if_idle(&mut self, now: Time, fx: &mut Effects) {
+        if self.raft.is_idle_for(IDLE_PROBE_INTERVAL, now) && self.raft.has_space(now) {
+            self.log_wall_clock(now, fx);
         }
     }
 

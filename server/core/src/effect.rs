@@ -9,6 +9,7 @@ use lockstep_wire::peer::{Heartbeat, PeerMessage};
 use lockstep_wire::reply::{Event, Reply};
 use lockstep_wire::{CellId, Correlation, LogIndex, NodeId, RecordKind, SnapshotId, Term, frame};
 
+use crate::raft::Stall;
 use crate::time::{Span, Time};
 
 /// Identifies a client connection. Assigned by the driver and never reused within a process.
@@ -178,6 +179,10 @@ pub enum Report {
     },
     /// The post-restore grace period ended.
     GracePeriodEnded,
+    /// Progress has stopped.
+    Stalled(Stall),
+    /// Progress has resumed.
+    Recovered(Stall),
     /// This node is no longer the leader.
     SteppedDown {
         /// The term in which it led.

@@ -13,11 +13,13 @@
 //! - `install`: snapshot transfer
 //! - `round`: ReadIndex rounds
 //! - `space`: low disk space
+//! - `health`: stall detection
 
 mod bootstrap;
 mod durability;
 mod election;
 mod event;
+mod health;
 mod install;
 mod log;
 mod membership;
@@ -41,6 +43,7 @@ use lockstep_wire::{BootstrapId, CellId, Incarnation, LogIndex, NodeId, RoundId,
 
 use self::bootstrap::Bootstrap;
 use self::durability::Durability;
+use self::health::Watchdog;
 use self::install::SnapshotTransfer;
 use self::log::Log;
 use self::progress::Progress;
@@ -51,6 +54,7 @@ use crate::{AppendId, Effect, Effects, Halt, LogRead, RecordHead, RecordKind, Sn
 
 pub(crate) use self::bootstrap::rejection_message;
 pub use self::event::{Committed, RaftEvent};
+pub use self::health::Stall;
 pub use self::restore::Restored;
 pub use self::round::Urgency;
 
@@ -226,6 +230,8 @@ pub struct Raft {
     is_low_on_space: bool,
     /// Automatic transfers are off, because a new leader would restart the grace period.
     is_leader_pinned: bool,
+    commit_watchdog: Watchdog,
+    is_disk_stalled: bool,
 
     leadership: Leadership,
     stop: Option<transfer::Stop>,
@@ -303,6 +309,8 @@ impl Raft {
             read_cursor: 0,
             is_low_on_space: false,
             is_leader_pinned: false,
+            commit_watchdog: Watchdog::default(),
+            is_disk_stalled: false,
             leadership: Leadership {
                 rounds: Rounds::new(config.round_interval),
                 heartbeat_at: Time::NEVER,

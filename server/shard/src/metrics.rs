@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_core::raft::Stall;
 use lockstep_core::{Cell, Histogram, LeaderStats, Report, RequestTime, Span, Time};
 use lockstep_wire::frame::HEADER_BYTES;
 use lockstep_wire::request::{Kind, kind};
@@ -129,6 +130,8 @@ pub struct MemberStatus {
     pub node: NodeId,
     /// Whether it responded within an election timeout.
     pub is_reachable: bool,
+    /// See [`Stall::Member`].
+    pub is_stalled: bool,
     /// Number of entries that it has not acknowledged.
     pub lag: u64,
 }
@@ -142,6 +145,10 @@ pub struct CellStatus {
     pub has_leader: bool,
     /// Whether it is the leader.
     pub is_leader: bool,
+    /// See [`Stall::Commit`].
+    pub is_commit_stalled: bool,
+    /// See [`Stall::Disk`].
+    pub is_disk_stalled: bool,
     /// On the leader, the other members.
     pub members: Vec<MemberStatus>,
     /// Whether the cell is in its post-restore grace period.
@@ -164,12 +171,19 @@ impl CellStatus {
         let others = raft.membership().members().iter().filter(|member| member.node != own);
         let member_status = |node: NodeId| {
             let lag = last.0.saturating_sub(raft.progress(node).unwrap_or_default().0);
-            MemberStatus { node, is_reachable: raft.is_reachable(node, now), lag }
+            MemberStatus {
+                node,
+                is_reachable: raft.is_reachable(node, now),
+                is_stalled: raft.is_stalled(Stall::Member(node)),
+                lag,
+            }
         };
         CellStatus {
             cell: id,
             has_leader: raft.has_quorum_contact(now),
             is_leader: raft.is_leader(),
+            is_commit_stalled: raft.is_stalled(Stall::Commit),
+            is_disk_stalled: raft.is_stalled(Stall::Disk),
             members: match raft.is_leader() {
                 true => others.map(|member| member_status(member.node)).collect(),
                 false => Vec::new(),

@@ -76,6 +76,9 @@ fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>
     shards.encode(out, "wal_records", "Records written to the WAL.", |it| {
         ConstCounter::new(it.shard.metrics.log_records)
     })?;
+    shards.encode(out, "wal_stalled", "Whether a WAL write is overdue.", |it| {
+        gauge(it.shard.cells.iter().any(|cell| cell.is_disk_stalled))
+    })?;
     shards.encode(out, "wal_low_on_space", "Whether the disk lacks space for the next segment.", |it| {
         gauge(it.shard.is_low_on_space)
     })?;
@@ -118,6 +121,9 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     cells.encode(out, "cell_in_grace_period", "Whether grants are suspended after a restore.", |it| {
         gauge(it.in_grace_period)
     })?;
+    cells.encode(out, "raft_commit_stalled", "Whether commits have stopped on this replica.", |it| {
+        gauge(it.is_commit_stalled)
+    })?;
     cells.encode(out, "locks", "Locks with holders or waiters.", |it| gauge(it.locks))?;
     cells.encode(out, "waiters", "Queued acquires.", |it| gauge(it.waits))?;
     cells.encode(out, "sessions", "Open sessions.", |it| gauge(it.sessions))?;
@@ -125,6 +131,9 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     let members = cells.split("member", |cell| cell.members.iter().map(|it| (it.node, it)));
     members.encode(out, "raft_member_reachable", "Whether the leader can reach the member.", |it| {
         gauge(it.is_reachable)
+    })?;
+    members.encode(out, "raft_member_stalled", "Whether the member acknowledges no entries.", |it| {
+        gauge(it.is_stalled)
     })?;
     members.encode(out, "raft_member_lag_entries", "Entries behind the leader.", |it| gauge(it.lag))?;
 

@@ -2,6 +2,7 @@
 //! `tests/processes`.
 
 mod chaos;
+mod frozen_disks;
 mod kills;
 #[path = "../support/lib.rs"]
 #[allow(dead_code, reason = "the `processes` target detects unused helpers")]

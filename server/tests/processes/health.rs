@@ -1,7 +1,6 @@
 //! `lockstep health` and the HTTP endpoints, as used by monitoring.
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use lockstep_wire::CellId;
@@ -11,6 +10,7 @@ use serde_json::Value;
 use crate::cluster::{Cluster, config, free_port};
 use crate::commands::run_cli;
 use crate::process::{layout, run};
+use crate::support::http::http_get;
 use crate::{WAIT_TIMEOUT, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -94,18 +94,6 @@ fn usage_error_and_outage_have_different_exit_codes() {
     assert_eq!((status.code(), stdout.as_str()), (Some(3), ""), "{stderr}");
     assert!(stderr.contains("cell 1 does not exist"), "{stderr}");
     cluster.kill(0);
-}
-
-/// Returns the status code and the full response.
-fn http_get(address: SocketAddr, path: &str) -> (u16, String) {
-    let mut stream = TcpStream::connect(address).expect("connect failed");
-    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").expect("write failed");
-    stream.shutdown(Shutdown::Write).expect("failed to shut down the socket");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).expect("it answers in time");
-    let code = response.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status line");
-    (code, response)
 }
 
 /// The names and labels of all samples, except the gauges that only a leader reports.

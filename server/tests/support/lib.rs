@@ -4,6 +4,7 @@
 
 pub(crate) mod dev;
 pub(crate) mod filler;
+pub(crate) mod http;
 pub(crate) mod load;
 pub(crate) mod log;
 pub(crate) mod worker;

@@ -106,6 +106,7 @@ impl<'a> Row<'a> for MemberView<'a> {
         out.put_u16(self.node.0);
         out.put_bool(self.is_voter);
         out.put_bool(self.is_reachable);
+        out.put_bool(self.is_stalled);
         out.put_u64(self.matched.0);
         out.put_bytes(self.address.as_bytes());
     }
@@ -114,6 +115,7 @@ impl<'a> Row<'a> for MemberView<'a> {
             node: NodeId(reader.u16("node")?),
             is_voter: reader.bool("is_voter")?,
             is_reachable: reader.bool("is_reachable")?,
+            is_stalled: reader.bool("is_stalled")?,
             matched: LogIndex(reader.u64("matched")?),
             address: reader.text(ADDRESS_BYTES_MAX, "address")?,
         })
@@ -378,6 +380,8 @@ impl<'a> StatusView<'a> {
         out.put_bool(self.in_grace_period);
         out.put_u32(self.grace_left_ms);
         out.put_u16(self.duplicate_node.0);
+        out.put_bool(self.is_commit_stalled);
+        out.put_bool(self.is_disk_stalled);
         self.members.put(out);
     }
 
@@ -398,6 +402,8 @@ impl<'a> StatusView<'a> {
             in_grace_period: reader.bool("in_grace_period")?,
             grace_left_ms: reader.u32("grace_left_ms")?,
             duplicate_node: NodeId(reader.u16("duplicate_node")?),
+            is_commit_stalled: reader.bool("is_commit_stalled")?,
+            is_disk_stalled: reader.bool("is_disk_stalled")?,
             members: Rows::read(reader, MEMBERS_MAX, "members")?,
         })
     }

@@ -320,10 +320,13 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     in_grace_period: true,
     grace_left_ms: 59_000,
     duplicate_node: NodeId(3),
+    is_commit_stalled: true,
+    is_disk_stalled: false,
     members: Rows::Slice(&[MemberView {
         node: NodeId(2),
         is_voter: true,
         is_reachable: true,
+        is_stalled: false,
         matched: LogIndex(95),
         address: "127.0.0.1:7401",
     }]),

@@ -494,11 +494,12 @@ fn members_view() -> impl Strategy<Value = MembersView<'static>> {
 }
 
 fn status_view() -> impl Strategy<Value = StatusView<'static>> {
-    let member = (node(), any::<(bool, bool)>(), index(), text(ADDRESS_BYTES_MAX)).prop_map(
-        |(node, (is_voter, is_reachable), matched, address)| MemberView {
+    let member = (node(), any::<(bool, bool, bool)>(), index(), text(ADDRESS_BYTES_MAX)).prop_map(
+        |(node, (is_voter, is_reachable, is_stalled), matched, address)| MemberView {
             node,
             is_voter,
             is_reachable,
+            is_stalled,
             matched,
             address,
         },
@@ -506,7 +507,7 @@ fn status_view() -> impl Strategy<Value = StatusView<'static>> {
     let identity = (node(), text(16), term(), node(), text(ADDRESS_BYTES_MAX));
     let indexes = (index(), index(), index());
     let counts = any::<(u64, u64, u64)>();
-    (identity, indexes, counts, any::<(bool, bool, u32)>(), rows(member, MEMBERS_MAX)).prop_map(
+    (identity, indexes, counts, any::<(bool, bool, u32, bool, bool)>(), rows(member, MEMBERS_MAX)).prop_map(
         |((node, role, term, leader, leader_address), indexes, counts, health, members)| StatusView {
             node,
             role,
@@ -523,6 +524,8 @@ fn status_view() -> impl Strategy<Value = StatusView<'static>> {
             in_grace_period: health.1,
             grace_left_ms: health.2,
             duplicate_node: leader,
+            is_commit_stalled: health.3,
+            is_disk_stalled: health.4,
             members,
         },
     )

@@ -9,6 +9,7 @@ fn member(node: u16) -> MemberInfo {
         node: NodeId(node),
         is_voter: true,
         is_reachable: true,
+        is_stalled: false,
         matched: LogIndex(9_000),
         address: format!("n{node}:1"),
     }
@@ -31,6 +32,8 @@ fn status(node: u16, role: &str) -> StatusInfo {
         in_grace_period: false,
         grace_left_ms: 0,
         duplicate_node: NodeId(0),
+        is_commit_stalled: false,
+        is_disk_stalled: false,
         members: (1..=3).map(member).collect(),
     }
 }
@@ -254,4 +257,18 @@ fn json_contains_findings() {
 fn duplicate_node_detected_by_follower_is_reported() {
     let text = report(healthy_except(3, |follower| follower.duplicate_node = NodeId(2)), 1);
     assert!(text.contains("two processes are running as node 2"), "{text}");
+}
+
+#[test]
+fn stalled_commits_are_unavailable_despite_heartbeats() {
+    let text = report(healthy_except(1, |leader| leader.is_commit_stalled = true), 2);
+    assert!(text.starts_with("unavailable: 1 of 1 cell; commits stalled\n"), "{text}");
+}
+
+#[test]
+fn stalled_follower_puts_quorum_at_risk() {
+    let text = report(healthy_except(1, |leader| leader.members[2].is_stalled = true), 1);
+    assert!(text.contains("quorum at risk, member stalled\n"), "{text}");
+    let text = report(healthy_except(3, |follower| follower.is_disk_stalled = true), 1);
+    assert!(text.contains("quorum at risk, disk stalled\n"), "{text}");
 }

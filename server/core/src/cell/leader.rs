@@ -200,6 +200,7 @@ impl Cell {
             return;
         }
         self.cancel_waits(now, fx);
+        self.probe_if_idle(now, fx);
         if self.table.in_grace_period()
             && self.leader_state.ending_grace.is_none()
             && now >= self.leader_state.grace_ends_at

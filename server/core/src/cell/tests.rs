@@ -11,6 +11,7 @@ mod expiry;
 mod failover;
 mod handshake;
 mod harness;
+mod health;
 mod lists;
 mod locks;
 mod members;

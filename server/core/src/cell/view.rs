@@ -11,6 +11,7 @@ use lockstep_wire::{FencingToken, Rows, SessionId};
 use super::Cell;
 use super::calls::Call;
 use crate::effect::Effects;
+use crate::raft::Stall;
 use crate::table::TokenCheck;
 use crate::time::Time;
 
@@ -77,6 +78,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
                 node: member.node,
                 is_voter: member.is_voter,
                 is_reachable: cell.raft.is_reachable(member.node, now),
+                is_stalled: cell.raft.is_stalled(Stall::Member(member.node)),
                 matched: if is_self { cell.raft.durable() } else { progress },
                 address: cell.client_address(member.node),
             }
@@ -99,6 +101,8 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         in_grace_period: cell.table.in_grace_period(),
         grace_left_ms: cell.grace_left_ms(now),
         duplicate_node: cell.duplicate_node,
+        is_commit_stalled: cell.raft.is_stalled(Stall::Commit),
+        is_disk_stalled: cell.raft.is_stalled(Stall::Disk),
         members: Rows::Slice(&members),
     });
     cell.reply(call, &reply, fx);

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 
 use lockstep_wire::{LogIndex, RoundId, SnapshotId};
 
+use super::health::Watchdog;
 use crate::{Span, Time};
 
 #[derive(Debug, Default)]
@@ -27,6 +28,8 @@ pub(super) struct Progress {
     /// The minimum index that the snapshot must cover.
     pub(super) snapshot_index_min: LogIndex,
     pub(super) last_snapshot_sent: Option<SnapshotId>,
+    /// Watches `matched`.
+    pub(super) watchdog: Watchdog,
     /// The entries that it needs were compacted.
     needs_snapshot: bool,
     /// It has a log but has lost its state machine.
@@ -47,6 +50,7 @@ impl Progress {
         self.acked_round = RoundId(0);
         self.last_contact = now;
         self.has_responded = false;
+        self.watchdog = Watchdog::default();
         self.is_low_on_space = false;
         self.snapshot_retry_at = now;
         self.snapshot_index_min = LogIndex(0);

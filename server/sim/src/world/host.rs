@@ -515,6 +515,8 @@ impl SimulatedHost<'_, '_> {
             | Report::Leading { .. }
             | Report::GracePeriod { .. }
             | Report::GracePeriodEnded
+            | Report::Stalled(_)
+            | Report::Recovered(_)
             | Report::SteppedDown { .. }
             | Report::Following { .. }
             | Report::Rejected { .. }

@@ -74,6 +74,8 @@ pub(super) struct Harness {
     pub(super) ticks: usize,
     /// Drops messages on the bulk lane, which carries entries.
     pub(super) is_bulk_cut: bool,
+    /// Like `is_bulk_cut`, for one recipient.
+    pub(super) bulk_cut_to: Option<u16>,
     pub(super) are_drains_held: bool,
     /// Connections blocked until the test sends `Input::Writable`.
     pub(super) awaiting_writable: Vec<ConnectionId>,
@@ -141,6 +143,7 @@ impl Harness {
             skips_snapshot_pacing: true,
             ticks: 0,
             is_bulk_cut: false,
+            bulk_cut_to: None,
             are_drains_held: false,
             awaiting_writable: Vec::new(),
             nodes: (0..count).map(|_| node()).collect(),
@@ -521,7 +524,8 @@ impl Harness {
                 }
             }
             Effect::Send { to, lane, frame } => {
-                let is_lost = self.cut.contains(&(node, *to)) || (self.is_bulk_cut && *lane == Lane::Bulk);
+                let is_bulk_cut = self.is_bulk_cut || self.bulk_cut_to == Some(to.0);
+                let is_lost = self.cut.contains(&(node, *to)) || (is_bulk_cut && *lane == Lane::Bulk);
                 if !is_lost && self.node(*to).cell.is_some() {
                     let bytes = bytes[frame.clone()].to_vec();
                     self.count_chunk(&bytes);

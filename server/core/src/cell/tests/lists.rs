@@ -186,7 +186,7 @@ fn grant_time_comes_from_leader_clock() {
     assert!(since[0] >= 1_000_000 && since[1] == since[0] && since[2] >= since[0] + 1_000, "{since:?}");
     assert_eq!(harness.count(leader, "clock"), 2);
     harness.advance(5_000);
-    assert_eq!(harness.count(leader, "clock"), 2, "an idle cell logs no clock entries");
+    assert_eq!(harness.count(leader, "clock"), 3, "an idle cell logs only its health probe");
 
     harness.call(client, cancel(session, 4, 1));
     let counts = harness.cell(leader).counts();

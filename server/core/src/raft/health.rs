@@ -1,0 +1,99 @@
+//! Stall detection for monitoring (`docs/design/raft.md`). It never affects the protocol.
+//!
+//! Heartbeats bypass the disk and the entry stream, so they do not prove that a cell can commit. Commits and
+//! members are stalled only if they make no progress at all, however large the backlog.
+
+use lockstep_wire::{LogIndex, NodeId};
+
+use super::Raft;
+use crate::{Effect, Effects, Report, Span, Time};
+
+/// Election timeouts without progress that count as a stall. Long enough for a normal failover.
+const STALL_TIMEOUTS: u64 = 2;
+
+/// An activity that can stop making progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stall {
+    /// This replica has pending entries or no leader, and its commit index is not advancing.
+    Commit,
+    /// A local WAL write is not completing.
+    Disk,
+    /// A follower responds to this leader's heartbeats but acknowledges no entries.
+    Member(NodeId),
+}
+
+/// Detects an index that should advance but does not.
+#[derive(Debug, Default)]
+pub(super) struct Watchdog {
+    /// The index, and when it was first seen waiting at that value.
+    waiting: Option<(LogIndex, Time)>,
+    is_stalled: bool,
+}
+
+impl Watchdog {
+    /// Returns how long the index has been waiting at its current value. `None` means that it is not waiting.
+    fn observe(&mut self, index: Option<LogIndex>, now: Time) -> Span {
+        if self.waiting.map(|(index, _)| index) != index {
+            self.waiting = index.map(|index| (index, now));
+        }
+        self.waiting.map_or(Span(0), |(_, since)| now.since(since))
+    }
+}
+
+impl Raft {
+    /// Whether `stall` was detected in the last iteration.
+    pub fn is_stalled(&self, stall: Stall) -> bool {
+        match stall {
+            Stall::Commit => self.commit_watchdog.is_stalled,
+            Stall::Disk => self.is_disk_stalled,
+            Stall::Member(node) => {
+                self.is_leader()
+                    && self.peers.iter().any(|peer| peer.node == node && peer.progress.watchdog.is_stalled)
+            }
+        }
+    }
+
+    /// Whether this leader has had no uncommitted entry for `span`.
+    pub(crate) fn is_idle_for(&self, span: Span, now: Time) -> bool {
+        self.committed == self.last_index() && now.since(self.leadership.commit_progress_at) >= span
+    }
+
+    /// Reports stalls that began or ended. Call this after an iteration's inputs, so that progress made during
+    /// a slow iteration is counted.
+    pub(crate) fn detect_stalls(&mut self, now: Time, fx: &mut Effects) {
+        let timeout = Span(self.config.election_max.0.saturating_mul(STALL_TIMEOUTS));
+        let mut update =
+            |stall, flag: &mut bool, is_stalled| match (std::mem::replace(flag, is_stalled), is_stalled) {
+                (false, true) => fx.push(Effect::Report(Report::Stalled(stall))),
+                (true, false) => fx.push(Effect::Report(Report::Recovered(stall))),
+                (false, false) | (true, true) => {}
+            };
+        update(Stall::Disk, &mut self.is_disk_stalled, self.durability.is_hung(now, timeout));
+        let waited = self.commit_watchdog.observe(self.expects_commit(now).then_some(self.committed), now);
+        update(Stall::Commit, &mut self.commit_watchdog.is_stalled, waited > timeout);
+        if !self.is_leader() {
+            return;
+        }
+        for peer_index in 0..self.peers.len() {
+            let is_reachable = self.is_reachable(self.peers[peer_index].node, now);
+            let peer = &mut self.peers[peer_index];
+            let (matched, watchdog) = (peer.progress.matched, &mut peer.progress.watchdog);
+            // Unreachable members are reported separately, but becoming unreachable is not a recovery.
+            let is_watched = (peer.is_member && is_reachable) || watchdog.is_stalled;
+            let waited =
+                watchdog.observe((is_watched && matched < self.log.last_index()).then_some(matched), now);
+            update(Stall::Member(peer.node), &mut watchdog.is_stalled, waited > timeout);
+        }
+    }
+
+    /// Whether the commit index should advance soon. Stays true through any number of elections, until a leader
+    /// commits an entry.
+    fn expects_commit(&self, now: Time) -> bool {
+        let is_member =
+            self.is_bootstrapped() && !self.is_removed && self.membership().get(self.config.node).is_some();
+        let is_current = self.has_quorum_contact(now)
+            && self.committed >= self.last_index()
+            && self.log.last_term() == self.term;
+        is_member && !is_current
+    }
+}
