@@ -156,9 +156,9 @@ impl Bench {
             nodes.push(Used {
                 thread_us: sum("lockstep_shard_cpu_seconds_total") * 1e6,
                 process_us: sum("process_cpu_seconds_total") * 1e6,
-                turns: sum("lockstep_shard_turn_duration_seconds_count"),
-                records: sum("lockstep_log_records_total"),
-                disk_writes: sum("lockstep_log_write_duration_seconds_count"),
+                turns: sum("lockstep_shard_iteration_duration_seconds_count"),
+                records: sum("lockstep_wal_records_total"),
+                disk_writes: sum("lockstep_wal_write_duration_seconds_count"),
                 disk_bytes: local_cluster::written_bytes(id).unwrap_or(0.0),
             });
         }
