@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use lockstep_client::{Client, Error, Fence};
+use lockstep_client::{Client, Error, FencingToken};
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
@@ -22,7 +22,7 @@ async fn main() -> Result<(), Error> {
 }
 
 /// The database rejects a fence lower than the highest it has seen.
-async fn work(job: u32, fence: Fence) {
+async fn work(job: u32, fence: FencingToken) {
     println!("job {job}: UPDATE jobs SET done = true, fence = {fence} WHERE id = {job} AND fence <= {fence}");
     tokio::time::sleep(Duration::from_millis(100)).await;
 }

@@ -24,7 +24,11 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use crate::{Batch, Config, Error, FencingToken, HoldInfo, LockHandle, LockInfo, TokenInfo, host};
+use crate::election::unless;
+use crate::{
+    Batch, Config, Error, FencingToken, HoldInfo, LockHandle, LockInfo, SessionName, Shutdown, TokenInfo,
+    host,
+};
 
 /// A blocking client. Clones share the same connections and sessions.
 #[derive(Clone, Debug)]
@@ -46,12 +50,25 @@ impl Client {
         host::system()?.runtime().block_on(crate::Client::connect(config)).map(Client)
     }
 
+    /// Creates a client that connects on first use. See [`crate::Client::connect_lazy`].
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid.
+    pub fn connect_lazy(config: impl Into<Config>) -> Result<Client, Error> {
+        crate::Client::connect_lazy(config).map(Client)
+    }
+
     /// Connects to the endpoints in `LOCKSTEP_ENDPOINTS`.
     ///
     /// # Errors
     /// Fails if the variable is unset or invalid, or no member responds.
     pub fn from_env() -> Result<Client, Error> {
         Client::connect(Config::from_env()?)
+    }
+
+    /// Returns this client's [`Config::client_id`].
+    pub fn id(&self) -> &str {
+        self.0.id()
     }
 
     /// Returns a builder for acquiring a lock such as `/ls/shop/worker`.
@@ -72,12 +89,17 @@ impl Client {
         self.runtime().block_on(self.0.get(name))
     }
 
-    /// Checks whether `token` belongs to a current hold.
+    /// Checks whether `session` holds the lock with `token`. The session is optional for exclusive locks.
     ///
     /// # Errors
-    /// See [`Client::get`].
-    pub fn check(&self, name: &str, token: FencingToken) -> Result<TokenInfo, Error> {
-        self.runtime().block_on(self.0.check(name, token))
+    /// See [`crate::Client::check`].
+    pub fn check(
+        &self,
+        name: &str,
+        token: FencingToken,
+        session: Option<SessionName>,
+    ) -> Result<TokenInfo, Error> {
+        self.runtime().block_on(self.0.check(name, token, session))
     }
 
     /// Observes the holder of an exclusive lock, such as an elected leader.
@@ -153,14 +175,30 @@ impl Lock {
     ///
     /// # Errors
     /// See [`crate::Lock::lead`].
-    pub fn lead<T, E: From<Error>>(self, mut work: impl FnMut(LockHandle) -> Result<T, E>) -> Result<T, E> {
-        loop {
-            let LockGuard(guard) = self.acquire()?;
-            let result = work(guard.handle());
-            if let Some(outcome) = self.block_on(self.0.finish_term(guard, Some(result))) {
-                return outcome;
+    pub fn lead<T, E: From<Error>>(self, work: impl FnMut(LockHandle) -> Result<T, E>) -> Result<T, E> {
+        Ok(self.lead_until(&Shutdown::new(), work)?.expect("the signal is never triggered"))
+    }
+
+    /// Like [`Lock::lead`], but starts no new term once `shutdown` is triggered. A standby returns `None`,
+    /// and a leader keeps the lock until `work` returns.
+    ///
+    /// # Errors
+    /// See [`crate::Lock::lead`].
+    pub fn lead_until<T, E: From<Error>>(
+        self,
+        shutdown: &Shutdown,
+        mut work: impl FnMut(LockHandle) -> Result<T, E>,
+    ) -> Result<Option<T>, E> {
+        let mut campaign = self.0.clone().campaign();
+        while let Some(leadership) =
+            self.block_on(unless(shutdown.triggered(), campaign.next())).transpose()?
+        {
+            let result = work(leadership.guard.handle());
+            if let Some(output) = self.block_on(leadership.finish(Some(result)))? {
+                return Ok(Some(output));
             }
         }
+        Ok(None)
     }
 
     /// Acquires the lock and returns a guard that releases it on drop.
@@ -169,6 +207,14 @@ impl Lock {
     /// See [`crate::Lock::acquire`].
     pub fn acquire(&self) -> Result<LockGuard, Error> {
         self.block_on(self.0.acquire()).map(LockGuard)
+    }
+
+    /// Acquires the lock without queueing, or returns `None` if it is taken.
+    ///
+    /// # Errors
+    /// See [`crate::Lock::try_acquire`].
+    pub fn try_acquire(&self) -> Result<Option<LockGuard>, Error> {
+        Ok(self.block_on(self.0.try_acquire())?.map(LockGuard))
     }
 
     fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
@@ -182,6 +228,11 @@ impl Lock {
 pub struct LockGuard(crate::LockGuard);
 
 impl LockGuard {
+    /// Returns a handle for use in other threads. The guard still controls the release.
+    pub fn handle(&self) -> LockHandle {
+        self.0.handle()
+    }
+
     /// Releases the locks and waits for confirmation.
     ///
     /// # Errors

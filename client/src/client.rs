@@ -3,21 +3,22 @@
 //! Each request goes to the cell that owns the lock name, and cells never block each other. When a session
 //! has many pending acquires, the client opens another, so that waiters do not block unrelated acquires.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
-use lockstep_wire::{CellId, ClusterId, FencingToken, Name, Nonce, SessionId, routing_name};
+use lockstep_wire::{CellId, ClusterId, Name, Nonce, routing_name};
 use tokio::sync::Mutex;
 
 use crate::claim::Owners;
-use crate::core::{ClientConfig, Condition, LockInfo, Outcome, Query, StatusInfo, truncate_utf8};
+use crate::core::{ClientConfig, Condition, LockInfo, Outcome, Query, StatusInfo, Time, truncate_utf8};
 use crate::driver::{Command, Handle, start};
-use crate::error::Error;
+use crate::election::{Shutdown, unless};
+use crate::error::{Error, ErrorKind};
 use crate::host::{self, Host};
-use crate::lock::Lock;
+use crate::lock::{BACKOFF_MAX, Lock};
 use crate::probe::discover;
-use crate::session::{Session, TokenInfo, unexpected_outcome};
+use crate::session::{Session, unexpected_outcome};
 use crate::watch::{Observer, Watch};
 
 /// How long `Client::close` waits for confirmation.
@@ -129,6 +130,8 @@ pub struct Client(Arc<Shared>);
 pub(crate) struct Discovery {
     pub(crate) cluster: ClusterId,
     pub(crate) cells: u16,
+    /// The configured and discovered endpoints.
+    pub(crate) endpoints: Vec<String>,
     /// Index of that member in the endpoint list.
     pub(crate) first: usize,
 }
@@ -138,8 +141,11 @@ struct Shared {
     host: Arc<dyn Host>,
     owners: Owners,
     config: Config,
-    /// Indexed by cell id.
-    cells: Vec<Cell>,
+    /// Indexed by cell id. Unset until the cluster is discovered.
+    cells: OnceLock<Vec<Cell>>,
+    /// Held during discovery. Stores the latest failure, which callers that were waiting for it share.
+    discovery: Mutex<Option<(Time, Error)>>,
+    closed: Shutdown,
 }
 
 /// Per-cell client state.
@@ -158,17 +164,20 @@ impl Client {
     /// # Errors
     /// Fails if the configuration is invalid or no member responds within the call timeout.
     pub async fn connect(config: impl Into<Config>) -> Result<Client, Error> {
-        let mut config = config.into();
+        let client = Client::connect_lazy(config)?;
+        client.connected().await?;
+        Ok(client)
+    }
+
+    /// Creates a client that connects on first use, so that a service can start while the cluster is down.
+    /// Until a member responds, calls behave as in any other outage.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid.
+    pub fn connect_lazy(config: impl Into<Config>) -> Result<Client, Error> {
+        let config = config.into();
         config.validate()?;
-        let (first, info) = discover(&config.endpoints, config.call_timeout).await?;
-        // Remember all members, in case this one fails before the first request.
-        for address in info.members.into_iter().map(|member| member.client_address) {
-            if is_endpoint(&address) && !config.endpoints.contains(&address) {
-                config.endpoints.push(address);
-            }
-        }
-        let discovery = Discovery { cluster: info.cluster, cells: info.cells, first };
-        Ok(Client::start(host::system()?, config, discovery, random_seed()?))
+        Ok(Client::new(host::system()?, config))
     }
 
     /// Connects to the endpoints in `LOCKSTEP_ENDPOINTS`.
@@ -179,23 +188,57 @@ impl Client {
         Client::connect(Config::from_env()?).await
     }
 
-    pub(crate) fn start(host: Arc<dyn Host>, config: Config, discovery: Discovery, seed: u64) -> Client {
-        let Discovery { cluster, cells, first } = discovery;
+    pub(crate) fn new(host: Arc<dyn Host>, config: Config) -> Client {
+        let (owners, cells, discovery, closed) = Default::default();
+        Client(Arc::new(Shared { host, owners, config, cells, discovery, closed }))
+    }
+
+    /// Returns the cells, discovering the cluster first if necessary.
+    async fn connected(&self) -> Result<&[Cell], Error> {
+        let cells = match self.0.cells.get() {
+            Some(cells) => Some(&cells[..]),
+            None => Box::pin(unless(self.0.closed.triggered(), self.discover())).await.transpose()?,
+        };
+        // Checked last, because `close` may have missed drivers that just started.
+        let cells = cells.filter(|_| !self.0.closed.is_triggered());
+        cells.ok_or_else(|| Error::Closed { operation: "sending a request".to_owned() })
+    }
+
+    async fn discover(&self) -> Result<&[Cell], Error> {
+        let started = self.host().now();
+        let mut failure = self.0.discovery.lock().await;
+        match (self.0.cells.get(), &*failure) {
+            (Some(cells), _) => return Ok(cells),
+            (None, Some((at, error))) if *at > started => return Err(error.clone()),
+            (None, _) => {}
+        }
+        let mut endpoints = self.0.config.endpoints.clone();
+        let found = discover(&endpoints, self.0.config.call_timeout).await;
+        let (first, info) = found.inspect_err(|error| *failure = Some((self.host().now(), error.clone())))?;
+        // Remember all members, in case this one fails before the first request.
+        for address in info.members.into_iter().map(|member| member.client_address) {
+            if is_endpoint(&address) && !endpoints.contains(&address) {
+                endpoints.push(address);
+            }
+        }
+        self.start(Discovery { cluster: info.cluster, cells: info.cells, endpoints, first }, random_seed()?);
+        Ok(self.0.cells.get().expect("the drivers were started"))
+    }
+
+    /// Starts one driver per cell.
+    pub(crate) fn start(&self, discovery: Discovery, seed: u64) {
+        let (Discovery { cluster, cells, endpoints, first }, config) = (discovery, &self.0.config);
         let configs = (0..cells).map(|cell| ClientConfig {
             call_timeout_ms: call_timeout_ms(config.call_timeout),
             grace_ms: call_timeout_ms(config.grace),
             first_endpoint: Some(first),
             cluster,
-            ..ClientConfig::new(
-                CellId(cell),
-                config.endpoints.clone(),
-                &config.client_id,
-                seed ^ u64::from(cell),
-            )
+            ..ClientConfig::new(CellId(cell), endpoints.clone(), &config.client_id, seed ^ u64::from(cell))
         });
         let cell = |handle| Cell { handle, sessions: Mutex::default() };
-        let cells = start(&host, configs.collect(), cells).into_iter().map(cell).collect();
-        Client(Arc::new(Shared { host, owners: Owners::default(), config, cells }))
+        self.0
+            .cells
+            .get_or_init(|| start(self.host(), configs.collect(), cells).into_iter().map(cell).collect());
     }
 
     pub(crate) fn host(&self) -> &Arc<dyn Host> {
@@ -243,20 +286,29 @@ impl Client {
     }
 
     fn watch_path(&self, path: &str, is_prefix: bool) -> Watch {
-        let handle = match is_prefix {
-            true => self.cell_of(&routing_name(path)).map_err(|_| Error::Invalid {
+        let routing_name = routing_name(path);
+        let name = match is_prefix {
+            true => parse_name(&routing_name).map_err(|_| Error::Invalid {
                 operation: format!("watching prefix {path:?}"),
                 detail: "the prefix must be a namespace such as /ls/shop, or a valid path within one"
                     .to_owned(),
             }),
-            false => self.cell_of(path),
+            false => parse_name(path),
         };
-        Watch::start(handle.map(|cell| &cell.handle), path, is_prefix, self.host().now())
+        Watch::start(self, name, path, is_prefix)
+    }
+
+    /// Returns the driver of the cell that owns `name`, or `None` before the cluster is discovered.
+    pub(crate) fn driver_of(&self, name: Name<'_>) -> Option<&Handle> {
+        self.0.cells.get().map(|cells| &owner_of(name, cells).handle)
     }
 
     /// Describes why requests to the cell that owns `name` are not completing.
     pub(crate) async fn last_error(&self, name: &str) -> Result<String, Error> {
-        self.cell_of(name)?.handle.request(name, |reply| Command::LastError { reply }).await
+        match self.driver_of(parse_name(name)?) {
+            Some(handle) => handle.request(name, |reply| Command::LastError { reply }).await,
+            None => Ok(format!("still connecting to {}", self.0.config.endpoints.join(", "))),
+        }
     }
 
     /// Releases all locks of this client and its clones, and waits up to 2 s for confirmation. Pending and
@@ -265,10 +317,11 @@ impl Client {
     /// Running work loses its locks immediately, as if they were revoked. To shut down gracefully, wait for
     /// the work first.
     pub async fn close(self) {
+        self.0.closed.trigger();
         // Send to all cells before waiting for any.
         let close_cell =
             |cell: &Cell| cell.handle.send("closing the client", |reply| Command::CloseAll { reply }).ok();
-        let pending: Vec<_> = self.0.cells.iter().filter_map(close_cell).collect();
+        let pending: Vec<_> = self.0.cells.get().into_iter().flatten().filter_map(close_cell).collect();
         let confirmed = async {
             for cell in pending {
                 let Ok(Ok(sessions)) = cell.await else { continue };
@@ -286,7 +339,7 @@ impl Client {
 
     /// Returns a shared session with spare capacity in the cell that owns `name`.
     pub(crate) async fn session(&self, name: &str) -> Result<Session, Error> {
-        let mut sessions = self.cell_of(name)?.sessions.lock().await;
+        let mut sessions = self.cell_of(name).await?.sessions.lock().await;
         sessions.retain(|session| !matches!(session.condition(), Condition::Ended(_)));
         if let Some(index) = sessions.iter().position(Session::has_capacity) {
             let session = sessions[index].clone();
@@ -309,7 +362,7 @@ impl Client {
     /// session.
     pub async fn open_session(&self, name: &str, ttl: Duration) -> Result<Session, Error> {
         let ttl_ms = ttl_ms(ttl)?;
-        let handle = &self.cell_of(name)?.handle;
+        let handle = &self.cell_of(name).await?.handle;
         let mut nonce = [0; 16];
         fill_random(&mut nonce)?;
         let nonce = Nonce(nonce);
@@ -329,54 +382,40 @@ impl Client {
         }
     }
 
-    /// Checks whether `token` belongs to a current hold.
+    /// Returns a cell's status, as reported by its leader.
     ///
     /// # Errors
     ///
-    /// Fails if the name is invalid or the cell is unavailable.
-    pub async fn check(&self, name: &str, token: FencingToken) -> Result<TokenInfo, Error> {
-        let query = Query::Token { name: name.to_owned(), token, session: SessionId(0) };
-        match self.query(name, query, &format!("checking a token of {name}")).await? {
-            Outcome::Checked { is_current, latest_token, fence_floor } => {
-                Ok(TokenInfo { is_current, latest_token, fence_floor })
-            }
-            other => Err(unexpected_outcome("checking a token", &other)),
+    /// Fails if the cell does not exist or is unavailable.
+    pub async fn status(&self, cell: CellId) -> Result<StatusInfo, Error> {
+        let operation = format!("querying the status of cell {cell}");
+        match self.query_cell(cell, Query::Status, &operation).await? {
+            Outcome::Status(status) => Ok(status),
+            other => Err(unexpected_outcome(&operation, &other)),
         }
-    }
-
-    /// Returns the status of each cell, as reported by its leader.
-    pub async fn status(&self) -> Vec<(CellId, Result<StatusInfo, Error>)> {
-        let mut all = Vec::new();
-        for (cell, Cell { handle, .. }) in (0..).map(CellId).zip(&self.0.cells) {
-            let operation = format!("querying the status of cell {cell}");
-            let status = match handle.query(Query::Status, &operation).await {
-                Ok(Outcome::Status(status)) => Ok(status),
-                Ok(other) => Err(unexpected_outcome(&operation, &other)),
-                Err(error) => Err(error),
-            };
-            all.push((cell, status));
-        }
-        all
     }
 
     /// Returns the number of cells in the cluster. Cell ids start at 0.
-    pub fn cells(&self) -> u16 {
-        u16::try_from(self.0.cells.len()).expect("cell count fits in u16")
+    ///
+    /// # Errors
+    ///
+    /// Fails if the client is closed, or is lazy and cannot connect.
+    pub async fn cells(&self) -> Result<u16, Error> {
+        self.connected().await.map(count)
     }
 
     /// Returns the cell that owns `name`.
     ///
     /// # Errors
     ///
-    /// Fails if the name is invalid.
-    pub fn cell(&self, name: &str) -> Result<CellId, Error> {
-        let invalid = |detail: String| Error::Invalid { operation: format!("{name:?}"), detail };
-        Ok(Name::parse(name).map_err(|error| invalid(error.to_string()))?.cell(self.cells()))
+    /// Fails if the name is invalid, or like [`Client::cells`].
+    pub async fn cell(&self, name: &str) -> Result<CellId, Error> {
+        Ok(parse_name(name)?.cell(self.cells().await?))
     }
 
     /// Queries the cell that owns `name`.
     async fn query(&self, name: &str, query: Query, operation: &str) -> Result<Outcome, Error> {
-        self.cell_of(name)?.handle.query(query, operation).await
+        self.cell_of(name).await?.handle.query(query, operation).await
     }
 
     pub(crate) async fn query_cell(
@@ -385,18 +424,44 @@ impl Client {
         query: Query,
         operation: &str,
     ) -> Result<Outcome, Error> {
-        let found = self.0.cells.get(usize::from(cell.0));
+        let cells = self.connected().await?;
+        let found = cells.get(usize::from(cell.0));
         let invalid = || Error::Invalid {
             operation: operation.to_owned(),
-            detail: format!("the cluster has {} cells", self.cells()),
+            detail: format!("the cluster has {} cells", cells.len()),
         };
         found.ok_or_else(invalid)?.handle.query(query, operation).await
     }
 
-    fn cell_of(&self, name: &str) -> Result<&Cell, Error> {
-        let cell = self.cell(name)?;
-        Ok(&self.0.cells[usize::from(cell.0)])
+    /// Like [`Client::driver_of`], but retries discovery until it succeeds or fails permanently.
+    pub(crate) async fn wait_for_driver(self, name: &str) -> Result<Handle, Error> {
+        loop {
+            match self.cell_of(name).await {
+                Err(error) if error.kind() != ErrorKind::Invalid => {
+                    tracing::warn!(%error, "connect failed; retrying")
+                }
+                result => return result.map(|cell| cell.handle.clone()),
+            }
+            unless(self.0.closed.triggered(), self.host().sleep(BACKOFF_MAX)).await;
+        }
     }
+
+    async fn cell_of(&self, name: &str) -> Result<&Cell, Error> {
+        Ok(owner_of(parse_name(name)?, self.connected().await?))
+    }
+}
+
+pub(crate) fn parse_name(name: &str) -> Result<Name<'_>, Error> {
+    Name::parse(name)
+        .map_err(|error| Error::Invalid { operation: format!("{name:?}"), detail: error.to_string() })
+}
+
+fn owner_of<'a>(name: Name<'_>, cells: &'a [Cell]) -> &'a Cell {
+    &cells[usize::from(name.cell(count(cells)).0)]
+}
+
+fn count(cells: &[Cell]) -> u16 {
+    u16::try_from(cells.len()).expect("cell count fits in u16")
 }
 
 fn ttl_ms(ttl: Duration) -> Result<u32, Error> {

@@ -18,7 +18,7 @@ use crate::core::{
     LossReason, Outcome, Query, SessionKey, Time, WatchId,
 };
 use crate::error::Error;
-use crate::hold::Hold;
+use crate::hold::{Hold, LossNotifier};
 use crate::host::Host;
 use crate::session::{Session, SessionState};
 use crate::socket::{SocketEvent, Sockets};
@@ -91,9 +91,9 @@ pub(crate) enum Command {
     CloseAll {
         reply: ReplySender<Vec<oneshot::Receiver<Result<Outcome, Error>>>>,
     },
-    /// Signals `done` once earlier commands have been sent, if there is a connection.
-    Flush {
-        done: SyncSender<()>,
+    /// A guard saw its lease deadline pass, so its lock is lost even if the session recovers.
+    Expire {
+        call: CallId,
     },
     /// The final command. Signals `flushed` once all requests have been written to the socket.
     Shutdown {
@@ -185,16 +185,6 @@ impl Handle {
         Ok(receiver)
     }
 
-    /// On the main thread, blocks until earlier commands have been sent. The process exits when `main`
-    /// returns, even if other threads still have handles.
-    pub(crate) fn flush_on_main_thread(&self) {
-        if std::thread::current().name() == Some("main") && self.host().runs_on_other_thread() {
-            let (done, is_done) = sync_channel(1);
-            self.notify(Command::Flush { done });
-            let _ = is_done.recv_timeout(FLUSH_TIMEOUT);
-        }
-    }
-
     /// Sends a command without waiting for a reply.
     pub(crate) fn notify(&self, command: Command) {
         if !self.is_forked() {
@@ -259,7 +249,7 @@ struct Driver {
     pending: BTreeMap<CallId, PendingCall>,
     tickets: BTreeMap<u64, CallId>,
     sessions: BTreeMap<SessionKey, Arc<SessionState>>,
-    holds: BTreeMap<CallId, watch::Sender<Option<LossReason>>>,
+    holds: BTreeMap<CallId, LossNotifier>,
 }
 
 impl Driver {
@@ -408,9 +398,12 @@ impl Driver {
                 let call = self.core.get_session(session, now);
                 self.register_reply(call, Some(reply), operation);
             }
-            Command::Flush { done } => {
+            Command::Expire { call } => {
+                // Prefer the core's reason, if it has one.
                 self.drain_core();
-                let _ = done.try_send(());
+                if let Some(lost) = self.holds.remove(&call) {
+                    lost.notify(LossReason::Unconfirmed);
+                }
             }
             Command::Shutdown { flushed } => self.flushed = Some(flushed),
         }
@@ -490,7 +483,7 @@ impl Driver {
             }
             Event::HoldLost { acquire, reason, .. } => {
                 if let Some(lost) = self.holds.remove(&acquire) {
-                    lost.send_replace(Some(reason));
+                    lost.notify(reason);
                 }
             }
             Event::Finished { call, outcome } => self.finish(call, outcome),
@@ -504,10 +497,10 @@ impl Driver {
                 tracing::warn!(%cell, last_error, "session in jeopardy: the cell is not responding; do not rely on its locks");
             }
             (Condition::Jeopardy, Condition::Safe) => {
-                tracing::info!(%cell, "session recovered; its locks are still held")
+                tracing::info!(%cell, "session recovered")
             }
             (_, Condition::Ended(loss)) if loss != LossReason::Ended(EndReason::Closed) => {
-                tracing::warn!(%cell, %loss, "session ended; its locks are lost");
+                tracing::warn!(%cell, %loss, "session ended");
             }
             (_, _) => tracing::debug!(%cell, ?condition, "session condition changed"),
         }
@@ -559,9 +552,9 @@ impl Driver {
     ) -> Result<Hold, Error> {
         match outcome {
             Outcome::Granted(grant) => {
-                let (lost, watcher) = watch::channel(None);
+                let (hold, lost) = Hold::new(session, call, name, grant);
                 self.holds.insert(call, lost);
-                Ok(Hold::new(session, call, name, grant, watcher))
+                Ok(hold)
             }
             Outcome::TimedOut if wait_ms == 0 => Err(Error::Busy { name }),
             Outcome::TimedOut => {

@@ -125,8 +125,19 @@ pub enum Error {
         /// The attempted operation.
         operation: String,
     },
+    /// A token was given without the session that is needed to identify its hold.
+    #[error(
+        "token {token} is ambiguous: shared and semaphore holders of {name} can have the same \
+         token; specify the session"
+    )]
+    AmbiguousToken {
+        /// The lock.
+        name: String,
+        /// The token.
+        token: FencingToken,
+    },
     /// The lock and the session belong to different cells.
-    #[error("{name} is not in this session's cell; open a session for that name")]
+    #[error("{name} is not in this session's cell; use a session opened for that name")]
     WrongCell {
         /// The lock.
         name: String,
@@ -231,17 +242,13 @@ impl Error {
             }
             Error::Invalid { .. }
             | Error::Rejected { .. }
+            | Error::AmbiguousToken { .. }
             | Error::WrongCell { .. }
             | Error::ClusterChanged { .. }
             | Error::Forked { .. }
             | Error::Closed { .. }
             | Error::Stopped { .. } => ErrorKind::Invalid,
         }
-    }
-
-    /// Returns whether the request may have executed despite the error.
-    pub fn is_outcome_unknown(&self) -> bool {
-        matches!(self, Error::OutcomeUnknown { .. })
     }
 }
 

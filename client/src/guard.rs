@@ -6,64 +6,38 @@
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use lockstep_wire::FencingToken;
-use lockstep_wire::reply::Grant;
+use lockstep_wire::{FencingToken, SessionName};
 
 use crate::claim::Claim;
 use crate::error::Error;
 use crate::hold::Hold;
 
-/// A number to send with every write to the resource that a lock protects.
-///
-/// The resource must reject a fence lower than the highest it has seen. This stops a paused holder that has
-/// not noticed losing its lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Fence(pub u64);
-
-impl fmt::Display for Fence {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl From<Fence> for u64 {
-    fn from(fence: Fence) -> u64 {
-        fence.0
-    }
-}
-
-impl From<Fence> for i64 {
-    /// For databases without unsigned integers. Fences stay below 2^63, so order is preserved.
-    fn from(fence: Fence) -> i64 {
-        i64::try_from(fence.0).unwrap_or(i64::MAX)
-    }
-}
-
-impl From<FencingToken> for Fence {
-    fn from(token: FencingToken) -> Fence {
-        Fence(token.0)
-    }
-}
-
 /// A cloneable handle to one or more held locks.
 ///
 /// It does not keep them held: they are released when the work finishes or the [`LockGuard`] is dropped.
 #[derive(Clone)]
-pub struct LockHandle(
+pub struct LockHandle(Arc<Shared>);
+
+struct Shared {
     /// Sorted by name; never empty.
-    Arc<[Arc<Hold>]>,
-);
+    holds: Vec<Arc<Hold>>,
+    has_resigned: AtomicBool,
+    /// Whether a method has failed because a lock was no longer held.
+    has_reported_loss: AtomicBool,
+}
 
 impl LockHandle {
-    /// Returns the fence to send with every write.
+    /// Returns the fence to send with every write. The resource must reject a fence lower than the highest it
+    /// has seen, which stops a paused holder that has not noticed losing its lock.
     ///
     /// # Errors
     /// Fails if the lock is lost, in which case the work must stop. Also fails if the handle covers several
     /// locks; use [`LockHandle::fence_of`] for those.
-    pub fn fence(&self) -> Result<Fence, Error> {
+    pub fn fence(&self) -> Result<FencingToken, Error> {
         self.fence_of(self.single_name("fence")?)
     }
 
@@ -71,8 +45,8 @@ impl LockHandle {
     ///
     /// # Errors
     /// Fails if any of the locks is lost, or `name` is not one of them.
-    pub fn fence_of(&self, name: &str) -> Result<Fence, Error> {
-        Ok(self.grant_of(name)?.fence.into())
+    pub fn fence_of(&self, name: &str) -> Result<FencingToken, Error> {
+        Ok(self.hold_of(name)?.grant().fence)
     }
 
     /// Returns this hold's [semaphore](crate::Lock::permits) slot: the lowest number, from 0, that was free
@@ -89,12 +63,45 @@ impl LockHandle {
     /// # Errors
     /// See [`LockHandle::fence_of`].
     pub fn slot_of(&self, name: &str) -> Result<u16, Error> {
-        Ok(self.grant_of(name)?.slot)
+        Ok(self.hold_of(name)?.grant().slot)
+    }
+
+    /// Returns the token for [`Client::check`](crate::Client::check). It equals the fence, except in shared
+    /// mode.
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence`].
+    pub fn token(&self) -> Result<FencingToken, Error> {
+        self.token_of(self.single_name("token")?)
+    }
+
+    /// Returns the token of one of several locks.
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence_of`].
+    pub fn token_of(&self, name: &str) -> Result<FencingToken, Error> {
+        Ok(self.hold_of(name)?.grant().token)
+    }
+
+    /// Returns the session that holds the lock, for [`Client::check`](crate::Client::check).
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence`].
+    pub fn session(&self) -> Result<SessionName, Error> {
+        self.session_of(self.single_name("session")?)
+    }
+
+    /// Returns the session that holds one of several locks.
+    ///
+    /// # Errors
+    /// See [`LockHandle::fence_of`].
+    pub fn session_of(&self, name: &str) -> Result<SessionName, Error> {
+        Ok(self.hold_of(name)?.session().id())
     }
 
     /// Returns the lock names in sorted order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().map(|hold| hold.name())
+        self.0.holds.iter().map(|hold| hold.name())
     }
 
     /// Replaces the value that readers and watchers see, up to 1 KiB.
@@ -104,9 +111,9 @@ impl LockHandle {
     #[doc(alias = "proclaim")]
     pub async fn set_value(&self, value: impl Into<Vec<u8>>) -> Result<(), Error> {
         let value = value.into();
-        for hold in &*self.0 {
+        for hold in &self.0.holds {
             self.ensure_held()?;
-            hold.set_value(value.clone()).await?;
+            hold.set_value(value.clone()).await.or_else(|error| self.ensure_held().and(Err(error)))?;
         }
         Ok(())
     }
@@ -114,7 +121,8 @@ impl LockHandle {
     /// Releases the locks immediately, as if they were lost. Under [`Lock::lead`](crate::Lock::lead), the
     /// next candidate takes over and this client rejoins the wait queue.
     pub fn resign(&self) {
-        self.0.iter().for_each(|hold| hold.release_in_background());
+        self.0.has_resigned.fetch_or(self.is_held(), Ordering::AcqRel);
+        self.0.holds.iter().for_each(|hold| hold.release_in_background());
     }
 
     /// Returns whether all locks are currently held.
@@ -125,7 +133,7 @@ impl LockHandle {
     /// Returns the remaining lease time, which each acknowledged keep-alive extends. Once any lock is lost,
     /// it stays zero.
     pub fn remaining(&self) -> Duration {
-        self.0.iter().map(|hold| hold.remaining()).min().unwrap_or_default()
+        self.0.holds.iter().map(|hold| hold.remaining()).min().unwrap_or_default()
     }
 
     /// Resolves when any of the locks is lost. This happens before the cell grants the lock to another
@@ -138,7 +146,7 @@ impl LockHandle {
     /// [resign](LockHandle::resign). With a 10 s TTL, a healthy lease has at least 6 s remaining.
     /// Cancel-safe.
     pub async fn expires_within(&self, margin: Duration) {
-        let mut all: Vec<_> = self.0.iter().map(|hold| Box::pin(hold.expires_within(margin))).collect();
+        let mut all: Vec<_> = self.0.holds.iter().map(|hold| Box::pin(hold.expires_within(margin))).collect();
         std::future::poll_fn(|cx| {
             all.iter_mut().map(|one| one.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
         })
@@ -165,28 +173,34 @@ impl LockHandle {
     }
 
     pub(crate) fn runtime(&self) -> &tokio::runtime::Handle {
-        self.0[0].host().runtime()
+        self.0.holds[0].host().runtime()
+    }
+
+    /// Whether the holder resigned, and no method has failed as a result.
+    pub(crate) fn has_resigned_cleanly(&self) -> bool {
+        self.0.has_resigned.load(Ordering::Acquire) && !self.0.has_reported_loss.load(Ordering::Acquire)
     }
 
     fn ensure_held(&self) -> Result<(), Error> {
         if self.is_held() {
             return Ok(());
         }
-        let lost = self.0.iter().find(|hold| !hold.is_held()).unwrap_or(&self.0[0]);
+        self.0.has_reported_loss.store(true, Ordering::Release);
+        let lost = self.0.holds.iter().find(|hold| !hold.is_held()).unwrap_or(&self.0.holds[0]);
         Err(Error::NotHeld { name: lost.name().to_owned() })
     }
 
-    fn grant_of(&self, name: &str) -> Result<&Grant, Error> {
-        let hold = self.0.iter().find(|hold| hold.name() == name).ok_or_else(|| Error::Invalid {
+    fn hold_of(&self, name: &str) -> Result<&Hold, Error> {
+        let hold = self.0.holds.iter().find(|hold| hold.name() == name).ok_or_else(|| Error::Invalid {
             operation: format!("looking up {name}"),
             detail: "not one of this handle's locks".to_owned(),
         })?;
-        self.ensure_held().map(|()| hold.grant())
+        self.ensure_held().map(|()| &**hold)
     }
 
     /// Returns the lock name, or an error if the handle covers several locks.
     fn single_name(&self, property: &str) -> Result<&str, Error> {
-        match &self.0[..] {
+        match &self.0.holds[..] {
             [only] => Ok(only.name()),
             several => Err(Error::Invalid {
                 operation: format!("getting the {property}"),
@@ -199,15 +213,15 @@ impl LockHandle {
 impl fmt::Debug for LockHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("LockHandle ")?;
-        f.debug_map().entries(self.0.iter().map(|hold| (hold.name(), hold.fence()))).finish()
+        f.debug_map().entries(self.0.holds.iter().map(|hold| (hold.name(), hold.fence().ok()))).finish()
     }
 }
 
 /// Holds one or more locks until dropped.
 ///
 /// If one of several locks is lost, the others stay held, so drop the guard before reacquiring them. Dropping
-/// on the main thread blocks for a few microseconds until the release is sent, because the process may be
-/// about to exit.
+/// releases the locks in the background. When `main` returns, the process waits briefly for the releases that
+/// the main thread started.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
     claims: Vec<Arc<Claim>>,
@@ -217,7 +231,9 @@ pub struct LockGuard {
 impl LockGuard {
     pub(crate) fn new(claims: Vec<Arc<Claim>>) -> LockGuard {
         let holds = claims.iter().map(|claim| Arc::clone(claim.hold.get().expect("the lock was granted")));
-        LockGuard { handle: LockHandle(holds.collect()), claims }
+        let shared =
+            Shared { holds: holds.collect(), has_resigned: false.into(), has_reported_loss: false.into() };
+        LockGuard { handle: LockHandle(Arc::new(shared)), claims }
     }
 
     /// Returns a handle for use in other tasks. The guard still controls the release.
@@ -233,7 +249,7 @@ impl LockGuard {
     /// expires, at the latest.
     pub async fn release(self) -> Result<(), Error> {
         let mut outcome = self.ensure_held();
-        for (claim, hold) in self.claims.into_iter().zip(&*self.handle.0).rev() {
+        for (claim, hold) in self.claims.into_iter().zip(&self.handle.0.holds).rev() {
             if let Some(_last) = Arc::into_inner(claim) {
                 outcome = hold.release_and_wait().await.and(outcome);
             }

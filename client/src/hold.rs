@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use crate::core::{CallId, Condition, LossReason, Outcome, Time};
 use crate::driver::Command;
 use crate::error::Error;
+use crate::exit;
 use crate::host::Host;
 use crate::session::{Session, loss_of, unexpected_outcome};
 
@@ -34,15 +35,11 @@ pub struct Hold {
 }
 
 impl Hold {
-    pub(crate) fn new(
-        session: Session,
-        call: CallId,
-        name: String,
-        grant: Grant,
-        lost: watch::Receiver<Option<LossReason>>,
-    ) -> Hold {
+    pub(crate) fn new(session: Session, call: CallId, name: String, grant: Grant) -> (Hold, LossNotifier) {
+        let (sender, lost) = watch::channel(None);
+        let notifier = LossNotifier { name: name.clone(), fence: grant.fence, lost: sender };
         session.holds().fetch_add(1, Ordering::Relaxed);
-        Hold {
+        let hold = Hold {
             session,
             call,
             name,
@@ -50,7 +47,8 @@ impl Hold {
             lost,
             is_released: AtomicBool::new(false),
             expiry_check: Mutex::new(()),
-        }
+        };
+        (hold, notifier)
     }
 
     /// Returns the lock name.
@@ -68,15 +66,20 @@ impl Hold {
         !self.is_released.load(Ordering::Acquire) && self.lost.borrow().is_none() && self.session.is_safe()
     }
 
-    /// Returns the fencing token, or `None` if the lock is not held.
-    pub fn token(&self) -> Option<FencingToken> {
-        self.is_held().then_some(self.grant.token)
+    /// Returns the [token](crate::LockHandle::token).
+    ///
+    /// # Errors
+    /// Fails unless the lock [is held](Hold::is_held).
+    pub fn token(&self) -> Result<FencingToken, Error> {
+        self.is_held().then_some(self.grant.token).ok_or_else(|| Error::NotHeld { name: self.name.clone() })
     }
 
-    /// Returns the fence to send with every write, or `None` if the lock is not held. For an exclusive hold
-    /// it equals the token; concurrent shared holders have the same fence.
-    pub fn fence(&self) -> Option<FencingToken> {
-        self.is_held().then_some(self.grant.fence)
+    /// Returns the [fence](crate::LockHandle::fence) to send with every write.
+    ///
+    /// # Errors
+    /// Fails unless the lock [is held](Hold::is_held).
+    pub fn fence(&self) -> Result<FencingToken, Error> {
+        self.token().map(|_| self.grant.fence)
     }
 
     /// Returns the zero-based semaphore slot, or 0 for other locks. The resource must track one fence per
@@ -92,11 +95,6 @@ impl Hold {
         if has_ended { Time(0) } else { self.session.safe_until() }
     }
 
-    /// Returns the time until [`Hold::safe_until`].
-    pub fn safe_for(&self) -> Duration {
-        self.host().until(self.safe_until())
-    }
-
     pub(crate) fn grant(&self) -> &Grant {
         &self.grant
     }
@@ -105,12 +103,13 @@ impl Hold {
         self.session.handle().host()
     }
 
-    /// Like [`Hold::safe_for`], but releases the lock on reaching zero. A session can recover from jeopardy,
-    /// but cancelled work cannot.
+    /// Returns the remaining lease time, and releases the lock if it is zero. A session can recover from
+    /// jeopardy, but cancelled work cannot.
     pub(crate) fn remaining(&self) -> Duration {
         let _guard = self.expiry_check.lock();
-        let remaining = self.safe_for();
-        if remaining.is_zero() {
+        let remaining = self.host().until(self.safe_until());
+        if remaining.is_zero() && !self.is_released.load(Ordering::Acquire) {
+            self.session.handle().notify(Command::Expire { call: self.call });
             self.release_in_background();
         }
         remaining
@@ -129,7 +128,7 @@ impl Hold {
     }
 
     /// Resolves when the hold is permanently lost: the cell reported its end, or the grace period ran out.
-    /// See [`Hold::at_risk`] for the earlier signal.
+    /// Work must stop earlier, at [`Hold::safe_until`].
     pub async fn lost(&self) -> LossReason {
         let mut lost = self.lost.clone();
         match lost.wait_for(Option::is_some).await {
@@ -141,7 +140,7 @@ impl Hold {
 
     /// Resolves as soon as the lock is lost or its lease deadline passes. If the session recovers from
     /// jeopardy, [`Hold::is_held`] becomes true again, and no other client held the lock in between.
-    pub async fn at_risk(&self) {
+    pub(crate) async fn at_risk(&self) {
         let mut conditions = self.session.conditions();
         tokio::select! {
             _ = self.lost() => {}
@@ -204,7 +203,13 @@ impl Hold {
         let advice = "the release is retried until it succeeds or the session ends";
         match request.await.map_err(|error| error.with_advice(advice))? {
             Outcome::Released => Ok(()),
-            Outcome::StaleToken => Err(Error::Stale { name: self.name.clone(), token: self.grant.token }),
+            Outcome::StaleToken => {
+                // Otherwise the driver has logged the loss.
+                if self.lost.borrow().is_none() {
+                    log_loss(&self.name, self.grant.fence, "ended before its release");
+                }
+                Err(Error::Stale { name: self.name.clone(), token: self.grant.token })
+            }
             other => Err(unexpected_outcome(&operation, &other)),
         }
     }
@@ -213,10 +218,28 @@ impl Hold {
     pub(crate) fn release_in_background(&self) {
         if !self.is_released.swap(true, Ordering::AcqRel) {
             let operation = format!("releasing {}", self.name);
-            self.session.handle().notify(Command::Release { call: self.call, reply: None, operation });
-            self.session.handle().flush_on_main_thread();
+            let reply = self.host().runs_on_other_thread().then(exit::track_release).flatten();
+            self.session.handle().notify(Command::Release { call: self.call, reply, operation });
         }
     }
+}
+
+/// The driver's side of a [`Hold`]. Reporting a loss consumes it, so each loss is logged once.
+pub(crate) struct LossNotifier {
+    name: String,
+    fence: FencingToken,
+    lost: watch::Sender<Option<LossReason>>,
+}
+
+impl LossNotifier {
+    pub(crate) fn notify(self, reason: LossReason) {
+        log_loss(&self.name, self.fence, &reason.to_string());
+        self.lost.send_replace(Some(reason));
+    }
+}
+
+fn log_loss(lock: &str, fence: FencingToken, reason: &str) {
+    tracing::warn!(lock, fence = fence.0, reason, "lock lost");
 }
 
 impl Drop for Hold {

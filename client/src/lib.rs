@@ -22,7 +22,8 @@
 //! - [`Client::observe`] follows the current leader.
 //!
 //! The futures work on any executor. [`blocking`] has a synchronous API, the `testing` feature adds an
-//! in-memory cell for application tests, and [`core`] is the underlying sans-io state machine.
+//! in-memory cell for application tests, and [`admin`] manages a cluster. [`session`] and the sans-io [`core`]
+//! are the lower layers.
 //!
 //! # Fencing
 //!
@@ -34,6 +35,7 @@
 pub mod clock;
 pub mod core;
 
+pub mod admin;
 pub mod blocking;
 pub mod session;
 #[cfg(feature = "testing")]
@@ -42,35 +44,34 @@ pub mod testing;
 mod claim;
 mod client;
 mod driver;
+mod election;
 mod error;
+mod exit;
 #[cfg(test)]
 mod fake;
 mod guard;
 mod hold;
 mod host;
-mod list;
 mod lock;
+mod name;
 mod probe;
 mod socket;
 #[cfg(test)]
 mod tests;
+mod token;
 mod watch;
 
-pub use crate::core::{Batch, Change, HoldInfo, Listing, LockInfo, PageInfo, PageRows};
+pub use crate::core::{Batch, Change, HoldInfo, HolderInfo, LockInfo, LossReason, WaiterInfo};
 pub use client::{Client, Config, is_endpoint};
+pub use election::{Campaign, Leadership, Shutdown};
 pub use error::{Error, ErrorKind};
-pub use guard::{Fence, LockGuard, LockHandle};
-pub use list::Pages;
+pub use guard::{LockGuard, LockHandle};
 pub use lock::Lock;
 pub use lockstep_wire::reply::EndReason;
 pub use lockstep_wire::request::Mode;
 pub use lockstep_wire::{
-    CellId, ClusterId, FencingToken, NodeId, RequestId, Revision, SessionId, SessionName, SnapshotId, Status,
-    Term,
+    CellId, ClusterId, FencingToken, RequestId, Revision, SessionId, SessionName, Status,
 };
-pub use probe::{
-    CHUNKS_IN_FLIGHT_MAX, SnapshotDownload, change_members, cluster_at, members_of, status_of,
-    transfer_leader,
-};
-pub use session::TokenInfo;
+pub use name::escape_segment;
+pub use token::TokenInfo;
 pub use watch::{Observer, Watch};

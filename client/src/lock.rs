@@ -6,21 +6,22 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
 
 use crate::claim::Claim;
-use crate::client::Client;
-use crate::core::Time;
+use crate::client::{Client, parse_name};
+use crate::core::{AcquireOptions, Time};
 use crate::error::{Error, ErrorKind};
 use crate::guard::{LockGuard, LockHandle};
-use crate::hold::Hold;
+use crate::session::{Hold, Session};
 
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(50);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How long finished work waits for its release, which then continues in the background.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -122,30 +123,6 @@ impl Lock {
         self.finish_run(guard, result).await
     }
 
-    /// Runs `work` each time this client acquires the lock, for leader election or an active/standby worker.
-    ///
-    /// If the lock is lost or [resigned](LockHandle::resign), `work` is cancelled and the client waits for
-    /// the lock again. Returns once `work` finishes with the lock still held.
-    ///
-    /// Each term runs a fresh clone of the closure. Borrow state that must outlive a term, or put it in an
-    /// `Arc`.
-    ///
-    /// # Errors
-    /// Returns errors from [`Lock::acquire`], and errors that `work` returns while the lock is held.
-    #[doc(alias = "campaign", alias = "elect")]
-    pub async fn lead<T, E: From<Error>>(
-        self,
-        work: impl AsyncFnOnce(LockHandle) -> Result<T, E> + Clone,
-    ) -> Result<T, E> {
-        loop {
-            let guard = self.acquire().await?;
-            let result = while_held(&guard, work.clone()(guard.handle())).await;
-            if let Some(outcome) = self.finish_term(guard, result).await {
-                return outcome;
-            }
-        }
-    }
-
     /// Acquires the lock and returns a guard that releases it on drop.
     ///
     /// # Errors
@@ -176,6 +153,40 @@ impl Lock {
         }
     }
 
+    /// Acquires the lock without queueing, or returns `None` if it is taken. Ignores [`Lock::wait`].
+    ///
+    /// # Errors
+    /// Fails if the options are invalid, or the cell does not respond within
+    /// [`Config::call_timeout`](crate::Config::call_timeout).
+    #[doc(alias = "try_lock")]
+    pub async fn try_acquire(&self) -> Result<Option<LockGuard>, Error> {
+        match self.clone().wait(Duration::ZERO).acquire().await {
+            Err(error) if error.kind() == ErrorKind::Busy => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Acquires the lock in an explicit [session](crate::session). This makes a single attempt, in which
+    /// [`Lock::wait`] limits only the time in the wait queue, to at most one day.
+    ///
+    /// # Errors
+    /// See [`Session::acquire`]. Also fails for several locks or a reentrant one.
+    pub async fn acquire_in(self, session: &Session) -> Result<Hold, Error> {
+        let mode = self.validate()?;
+        let ([name], None) = (&self.names[..], &self.owner) else {
+            return Err(Error::Invalid {
+                operation: format!("acquiring {:?}", self.names),
+                detail: "`acquire_in` requires a single, non-reentrant lock".to_owned(),
+            });
+        };
+        session.acquire_with(self.options(name, mode, self.wait), Arc::default()).await
+    }
+
+    fn options(&self, name: &str, mode: Mode, wait: Duration) -> AcquireOptions {
+        let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).min(WAIT_MS_MAX);
+        AcquireOptions { name: name.to_owned(), mode, wait_ms, value: self.value.clone() }
+    }
+
     /// Validates all options before waiting for any lock.
     fn validate(&self) -> Result<Mode, Error> {
         let invalid = |detail| Error::Invalid { operation: format!("acquiring {:?}", self.names), detail };
@@ -183,7 +194,7 @@ impl Lock {
             return Err(invalid("no lock names given".to_owned()));
         }
         for name in &self.names {
-            self.client.cell(name)?;
+            parse_name(name)?;
         }
         let Some(permits) = self.permits else { return Ok(Mode::Shared) };
         let mode = u16::try_from(permits).ok().filter(|permits| *permits > 0).map(Mode::from_permits);
@@ -219,10 +230,10 @@ impl Lock {
             return Err(Error::Unavailable { operation: operation(), last_error });
         };
         let wait = self.client.host().until(deadline).min(self.wait);
-        let acquire = session.acquire(name).mode(mode).value(self.value.clone()).wait(wait);
-        let is_queued = acquire.is_queued();
+        let is_queued = Arc::new(AtomicBool::new(false));
+        let acquire = session.acquire_with(self.options(name, mode, wait), Arc::clone(&is_queued));
         // Dropping the future cancels the acquire.
-        match self.with_deadline(deadline, acquire.into_future()).await {
+        match self.with_deadline(deadline, acquire).await {
             Some(Err(error)) if error.kind() == ErrorKind::Busy && deadline < Time::NEVER => Err(timed_out()),
             Some(outcome) => outcome,
             None if is_queued.load(Ordering::Relaxed) => Err(timed_out()),
@@ -255,17 +266,8 @@ impl Lock {
         result.unwrap_or_else(|| Err(Error::NotHeld { name: self.names.join(", ") }.into()))
     }
 
-    /// Releases the lock after a term of `lead`. Discards the result if the lock was lost first.
-    pub(crate) async fn finish_term<T>(&self, guard: LockGuard, result: Option<T>) -> Option<T> {
-        if self.release(guard).await {
-            return result;
-        }
-        tracing::warn!(locks = self.names.join(", "), "leadership lost; waiting to reacquire");
-        None
-    }
-
     /// Releases the lock and returns whether it was still held. If the release fails, the TTL frees the lock.
-    async fn release(&self, guard: LockGuard) -> bool {
+    pub(crate) async fn release(&self, guard: LockGuard) -> bool {
         if !guard.is_held() {
             return false;
         }
@@ -276,7 +278,7 @@ impl Lock {
 }
 
 /// Awaits `work`, or returns `None` if the lock is lost first.
-async fn while_held<T>(handle: &LockHandle, work: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn while_held<T>(handle: &LockHandle, work: impl Future<Output = T>) -> Option<T> {
     let (mut work, mut lost) = (pin!(work), pin!(handle.lost()));
     poll_fn(|cx| {
         // After a process pause, the work may wake before any timer fires, so check the clock.

@@ -1,24 +1,23 @@
 //! Explicit sessions, the layer below [`Client::lock`](crate::Client::lock).
 //!
 //! The client normally manages sessions itself. Use [`Client::open_session`](crate::Client::open_session) to
-//! choose a TTL or inspect a session's holds.
+//! choose a TTL per lock or to read lease deadlines. Unlike a [`LockGuard`](crate::LockGuard), a [`Hold`]
+//! becomes valid again if its session recovers from jeopardy.
 //!
 //! A session closes when its last clone and last [`Hold`] are dropped. Dropping an acquire's future cancels
 //! the acquire.
 
-use std::future::IntoFuture;
-use std::num::NonZeroU16;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
-use lockstep_wire::{CellId, FencingToken, Name, SessionId, SessionName};
+use lockstep_wire::{CellId, Name, SessionId, SessionName};
 use tokio::sync::watch;
 
-use crate::core::{AcquireOptions, Condition, Failure, LossReason, Outcome, SessionInfo, SessionKey, Time};
+use crate::core::{AcquireOptions, Failure, LossReason, Outcome, SessionKey};
+pub use crate::core::{ClaimInfo, Condition, SessionInfo, Time};
 use crate::driver::{Command, Handle};
 use crate::error::Error;
 pub use crate::hold::Hold;
@@ -113,17 +112,6 @@ pub struct ClosedSessionInfo {
     pub released: Vec<String>,
 }
 
-/// The result of a token check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TokenInfo {
-    /// Whether the token belongs to a current hold.
-    pub is_current: bool,
-    /// The lock's latest token, or 0 if it is free.
-    pub latest_token: FencingToken,
-    /// All past tokens are at most this value, and all future tokens are greater. 0 while the lock is held.
-    pub fence_floor: FencingToken,
-}
-
 impl Session {
     pub(crate) fn new(state: Arc<SessionState>, handle: Handle) -> Session {
         Session(Arc::new(Inner { state, acquires: AtomicUsize::new(0), holds: AtomicUsize::new(0), handle }))
@@ -139,12 +127,7 @@ impl Session {
 
     /// Returns the session's cluster-wide name: its cell and id.
     pub fn id(&self) -> SessionName {
-        SessionName { cell: self.cell(), id: SessionId(self.0.state.id.load(Ordering::Relaxed)) }
-    }
-
-    /// Returns the session's cell.
-    pub fn cell(&self) -> CellId {
-        self.0.state.cell
+        SessionName { cell: self.0.state.cell, id: SessionId(self.0.state.id.load(Ordering::Relaxed)) }
     }
 
     /// Returns the TTL granted by the cell.
@@ -159,7 +142,7 @@ impl Session {
     }
 
     /// Reads the clock and returns whether the lease is valid.
-    pub fn is_safe(&self) -> bool {
+    pub(crate) fn is_safe(&self) -> bool {
         self.safe_until() > self.handle().host().now()
     }
 
@@ -184,19 +167,47 @@ impl Session {
     }
 
     /// Subscribes to changes of the session's condition.
-    pub fn conditions(&self) -> watch::Receiver<Condition> {
+    pub(crate) fn conditions(&self) -> watch::Receiver<Condition> {
         self.0.state.condition.subscribe()
     }
 
-    /// Returns an awaitable acquire builder. By default it waits for up to one day.
-    pub fn acquire(&self, name: &str) -> Acquire {
+    /// Acquires an exclusive lock, waiting for up to one day. For other options, use
+    /// [`Lock::acquire_in`](crate::Lock::acquire_in).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid or in another cell, the wait times out, the session ends, or the cell is
+    /// unavailable.
+    pub async fn acquire(&self, name: &str) -> Result<Hold, Error> {
         let options = AcquireOptions {
             name: name.to_owned(),
             mode: Mode::Exclusive,
             wait_ms: WAIT_MS_MAX,
             value: Vec::new(),
         };
-        Acquire { session: self.clone(), options, is_queued: Arc::default() }
+        self.acquire_with(options, Arc::default()).await
+    }
+
+    /// Sets `is_queued` once the acquire is in the cell's wait queue.
+    pub(crate) async fn acquire_with(
+        &self,
+        options: AcquireOptions,
+        is_queued: Arc<AtomicBool>,
+    ) -> Result<Hold, Error> {
+        let name = &options.name;
+        let operation = format!("acquiring {name}");
+        if Name::parse(name).is_ok_and(|name| name.cell(self.handle().cells()) != self.0.state.cell) {
+            return Err(Error::WrongCell { name: name.clone() });
+        }
+        if let Condition::Ended(reason) = self.condition() {
+            return Err(Error::SessionEnded { operation, reason });
+        }
+        let ticket = TICKETS.fetch_add(1, Ordering::Relaxed);
+        let mut cancel_on_drop = CancelOnDrop::new(self.clone(), ticket);
+        let command = |reply| Command::Acquire { session: self.clone(), options, ticket, is_queued, reply };
+        let hold = self.handle().request(&operation, command).await;
+        cancel_on_drop.ticket = None;
+        hold
     }
 
     /// Fetches the session's holds and waits from the cell.
@@ -240,85 +251,6 @@ impl Session {
 pub(crate) fn unexpected_outcome(operation: &str, outcome: &Outcome) -> Error {
     let last_error = format!("unexpected outcome: {outcome:?}");
     Error::from_failure(operation, Failure::OutcomeUnknown { last_error })
-}
-
-/// An acquire builder. Await it to get the [`Hold`].
-#[must_use = "an acquire does nothing until it is awaited"]
-pub struct Acquire {
-    session: Session,
-    options: AcquireOptions,
-    is_queued: Arc<AtomicBool>,
-}
-
-impl Acquire {
-    pub(crate) fn mode(mut self, mode: Mode) -> Acquire {
-        self.options.mode = mode;
-        self
-    }
-
-    /// Returns a flag that is set once the acquire is in the cell's wait queue.
-    pub(crate) fn is_queued(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.is_queued)
-    }
-
-    /// Acquires the lock in shared mode.
-    pub fn shared(mut self) -> Acquire {
-        self.options.mode = Mode::Shared;
-        self
-    }
-
-    /// Uses the lock as a semaphore. One permit is the same as an exclusive lock.
-    pub fn permits(mut self, permits: NonZeroU16) -> Acquire {
-        self.options.mode = Mode::from_permits(permits.get());
-        self
-    }
-
-    /// Limits the time in the wait queue. Capped at one day.
-    pub fn wait(mut self, wait: Duration) -> Acquire {
-        self.options.wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).min(WAIT_MS_MAX);
-        self
-    }
-
-    /// Fails with [`Error::Busy`] instead of waiting.
-    pub fn try_once(mut self) -> Acquire {
-        self.options.wait_ms = 0;
-        self
-    }
-
-    /// Sets the value that other clients see on the hold, up to 1 KiB.
-    pub fn value(mut self, value: impl Into<Vec<u8>>) -> Acquire {
-        self.options.value = value.into();
-        self
-    }
-
-    async fn run(self) -> Result<Hold, Error> {
-        let session = self.session;
-        let name = &self.options.name;
-        let operation = format!("acquiring {name}");
-        if Name::parse(name).is_ok_and(|name| name.cell(session.handle().cells()) != session.cell()) {
-            return Err(Error::WrongCell { name: name.clone() });
-        }
-        if let Condition::Ended(reason) = session.condition() {
-            return Err(Error::SessionEnded { operation, reason });
-        }
-        let ticket = TICKETS.fetch_add(1, Ordering::Relaxed);
-        let mut cancel_on_drop = CancelOnDrop::new(session.clone(), ticket);
-        let (handle, options, is_queued) = (session.handle().clone(), self.options, self.is_queued);
-        let hold = handle
-            .request(&operation, |reply| Command::Acquire { session, options, ticket, is_queued, reply })
-            .await;
-        cancel_on_drop.ticket = None;
-        hold
-    }
-}
-
-impl IntoFuture for Acquire {
-    type Output = Result<Hold, Error>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
-    }
 }
 
 /// Cancels the acquire when its future is dropped.

@@ -67,7 +67,11 @@ impl Cell {
         let seed = self.0.next_client();
         let config = Config { client_id: format!("client-{seed}"), ttl, ..Config::from(replica::ENDPOINT) };
         let host = self.0.host_of(&config.client_id);
-        Client::start(host, config, Discovery { cluster: replica::CLUSTER, cells: 1, first: 0 }, seed)
+        let discovery =
+            Discovery { cluster: replica::CLUSTER, cells: 1, endpoints: config.endpoints.clone(), first: 0 };
+        let client = Client::new(host, config);
+        client.start(discovery, seed);
+        client
     }
 
     /// Ends all holds of a lock, like `lockstep revoke`, and grants it to the next waiter. As in production,

@@ -12,11 +12,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
+use crate::admin::{self, SnapshotDownload};
 use crate::core::{Condition, LossReason};
 use crate::fake::{CELL, FakeCell, Port, SNAPSHOT};
 use crate::session::Hold;
-use crate::{Client, Config, Error, SnapshotDownload};
+use crate::{Client, Config, Error, ErrorKind};
 
+mod election;
 mod lock;
 mod watch;
 
@@ -121,7 +123,7 @@ async fn hold(client: &Client, name: &str) -> Result<Hold, Error> {
 }
 
 async fn try_hold(client: &Client, name: &str) -> Result<Hold, Error> {
-    client.session(name).await?.acquire(name).try_once().await
+    client.lock(name).wait(Duration::ZERO).acquire_in(&client.session(name).await?).await
 }
 
 #[tokio::test]
@@ -130,10 +132,10 @@ async fn hold_is_valid_until_released() {
     let client = server.client().await;
     let guard = hold(&client, NAME).await.unwrap();
     assert!(guard.is_held());
-    assert_eq!(guard.token(), server.with(|cell| cell.holder(NAME).map(|claim| claim.token)));
+    assert_eq!(guard.token().ok(), server.with(|cell| cell.holder(NAME).map(|claim| claim.token)));
     assert_eq!(guard.fence(), guard.token());
-    assert!(guard.safe_for() > Duration::from_secs(8));
-    assert!(client.check(NAME, guard.token().unwrap()).await.unwrap().is_current);
+    assert!(guard.remaining() > Duration::from_secs(8));
+    assert!(client.check(NAME, guard.token().unwrap(), None).await.unwrap().is_current);
     assert_eq!(client.get(NAME).await.unwrap().holders.len(), 1);
     assert_eq!(guard.session().info().await.unwrap().claims.len(), 1);
     guard.release().await.unwrap();
@@ -205,7 +207,7 @@ async fn session_end_notifies_its_holds() {
     let reason = tokio::time::timeout(Duration::from_secs(2), guard.lost()).await.unwrap();
     assert_eq!(reason, LossReason::Ended(EndReason::Expired));
     assert!(!guard.is_held());
-    assert_eq!(guard.token(), None);
+    assert_eq!(guard.token().ok(), None);
     assert!(matches!(guard.release().await, Err(Error::SessionEnded { .. })));
     assert!(matches!(session.acquire(NAME).await, Err(Error::SessionEnded { .. })));
     // The client's shared session is unaffected.
@@ -278,19 +280,19 @@ async fn unresponsive_endpoints_do_not_delay_connect() {
 #[tokio::test]
 async fn member_reports_its_status() {
     let server = Server::start().await;
-    let status = crate::status_of(&server.address, (ClusterId::default(), CELL), Duration::from_secs(1))
+    let status = admin::status_of(&server.address, (ClusterId::default(), CELL), Duration::from_secs(1))
         .await
         .unwrap();
     assert_eq!(status.role, "leader");
     let endpoints = [server.address.clone()];
-    assert_eq!(crate::cluster_at(&endpoints, Duration::from_secs(1)).await.unwrap().cells, 1);
+    assert_eq!(admin::cluster_at(&endpoints, Duration::from_secs(1)).await.unwrap().cells, 1);
 }
 
 #[tokio::test]
 async fn leadership_transfer_is_not_retried() {
     let server = Server::start().await;
     let transfer = || {
-        crate::transfer_leader(
+        admin::transfer_leader(
             &server.address,
             (ClusterId::default(), CELL),
             Some(NodeId(3)),
@@ -302,7 +304,7 @@ async fn leadership_transfer_is_not_retried() {
     let error = transfer().await.unwrap_err();
     assert!(matches!(error, Error::Rejected { status: Status::NoQuorum, .. }), "{error}");
     server.with(|cell| cell.transfer_rejection = Some(Status::OutcomeUnknown));
-    assert!(transfer().await.unwrap_err().is_outcome_unknown());
+    assert_eq!(transfer().await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     let received =
         server.with(|cell| cell.received.iter().filter(|received| *received == "TransferLeader 3").count());
     assert_eq!(received, 3, "no reply triggers a retry");
@@ -345,25 +347,11 @@ async fn forked_child_gets_an_error() {
     .assert_eq(&result.unwrap_err().to_string());
 }
 
-#[test]
-fn only_the_main_thread_waits_for_a_flush() {
-    for (thread, waits) in [("main", true), ("worker", false)] {
-        let (commands, mut inbox) = mpsc::unbounded_channel();
-        let host = crate::host::system().unwrap();
-        let handle = crate::driver::Handle::new(host, commands, std::process::id(), 1, Default::default());
-        let clone = handle.clone();
-        let flush =
-            std::thread::Builder::new().name(thread.to_owned()).spawn(move || clone.flush_on_main_thread());
-        flush.unwrap().join().unwrap();
-        assert_eq!(matches!(inbox.try_recv(), Ok(crate::driver::Command::Flush { .. })), waits);
-    }
-}
-
 #[tokio::test]
 async fn failed_discovery_reports_every_endpoint() {
     let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let endpoints = listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
-    let result = crate::cluster_at(&endpoints, Duration::from_millis(50)).await;
+    let result = admin::cluster_at(&endpoints, Duration::from_millis(50)).await;
     let Err(Error::Unavailable { last_error, .. }) = result else { panic!("{result:?}") };
     assert!(endpoints.iter().all(|endpoint| last_error.contains(endpoint)), "{last_error}");
 }

@@ -1,7 +1,7 @@
 //! Watches on lock holders, served by any member.
 //!
 //! Changes are delivered once and in order, even across failovers. After a gap, the full state is delivered
-//! again and flagged as such. Waiters are not reported; use [`Client::get`](crate::Client::get) for those.
+//! again and flagged as such. Waiters are not reported; use [`Client::get`] for those.
 
 mod publisher;
 
@@ -12,12 +12,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
+use lockstep_wire::Name;
 use tokio::sync::{mpsc, watch};
 
 use self::publisher::Publisher;
 pub(crate) use self::publisher::{Publishers, WatchCommand};
+use crate::client::Client;
 use crate::core::{Batch, Change, HoldInfo, HoldSet, Time, WatchId};
-use crate::driver::{Command, Handle};
+use crate::driver::Command;
+use crate::election::unless;
 use crate::error::Error;
 
 /// A stream of lock changes. Dropping it cancels the watch.
@@ -38,19 +41,37 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub(crate) fn start(handle: Result<&Handle, Error>, path: &str, is_prefix: bool, now: Time) -> Watch {
+    pub(crate) fn start(
+        client: &Client,
+        name: Result<Name<'_>, Error>,
+        path: &str,
+        is_prefix: bool,
+    ) -> Watch {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let id = WatchId(NEXT_ID.fetch_add(1, Ordering::Relaxed));
         let (sender, batches) = mpsc::unbounded_channel();
-        let (contact, last_contact) = watch::channel(now);
+        let (contact, last_contact) = watch::channel(client.host().now());
         let publisher =
             Publisher { path: path.to_owned(), is_prefix, batches: sender, last_contact: contact };
         let mut watch = Watch { id, driver: None, batches, last_contact, error: None };
-        match handle {
-            Ok(handle) if handle.is_forked() => publisher.fail(|operation| Error::Forked { operation }),
-            Ok(handle) => {
+        match name.map(|name| (name, client.driver_of(name))) {
+            Ok((_, Some(handle))) if handle.is_forked() => {
+                publisher.fail(|operation| Error::Forked { operation })
+            }
+            Ok((_, Some(handle))) => {
                 watch.driver = Some(handle.commands());
                 watch.notify(WatchCommand::Start(publisher));
+            }
+            Ok((name, None)) => {
+                let (relay, commands) = mpsc::unbounded_channel();
+                watch.driver = Some(relay);
+                client.host().runtime().spawn(start_lazily(
+                    client.clone(),
+                    name.to_string(),
+                    id,
+                    publisher,
+                    commands,
+                ));
             }
             Err(error) => publisher.fail(|_| error),
         }
@@ -89,6 +110,25 @@ impl Watch {
         if let Some(driver) = &self.driver {
             let _ = driver.send(Command::Watch(self.id, command));
         }
+    }
+}
+
+/// Starts a watch once a lazy client has connected, then relays its commands to the driver.
+async fn start_lazily(
+    client: Client,
+    name: String,
+    id: WatchId,
+    publisher: Publisher,
+    mut commands: mpsc::UnboundedReceiver<Command>,
+) {
+    let driver = match unless(publisher.batches.closed(), client.wait_for_driver(&name)).await {
+        Some(Ok(handle)) => handle.commands(),
+        Some(Err(error)) => return publisher.fail(|_| error),
+        None => return,
+    };
+    let _ = driver.send(Command::Watch(id, WatchCommand::Start(publisher)));
+    while let Some(command) = commands.recv().await {
+        let _ = driver.send(command);
     }
 }
 

@@ -13,8 +13,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail, ensure};
 use glommio::{LocalExecutor, LocalExecutorPoolBuilder, PoolPlacement, PoolThreadHandles};
+use lockstep_client::admin::cluster_at;
 use lockstep_client::core::{ClientConfig, SESSIONS_MAX, Time};
-use lockstep_client::{cluster_at, is_endpoint};
+use lockstep_client::is_endpoint;
 use lockstep_wire::limit::{TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, namespace_in_cell};

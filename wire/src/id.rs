@@ -118,6 +118,19 @@ impl Epoch {
     }
 }
 
+impl From<FencingToken> for u64 {
+    fn from(token: FencingToken) -> u64 {
+        token.0
+    }
+}
+
+impl From<FencingToken> for i64 {
+    /// For databases without unsigned integers. Tokens stay below 2^63, so order is preserved.
+    fn from(token: FencingToken) -> i64 {
+        i64::try_from(token.0).unwrap_or(i64::MAX)
+    }
+}
+
 impl FencingToken {
     /// Returns the index of the granting entry.
     pub fn index(self) -> LogIndex {

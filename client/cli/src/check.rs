@@ -4,20 +4,24 @@
 
 use clap::Args;
 use lockstep_client::Error;
-use lockstep_wire::FencingToken;
+use lockstep_wire::{FencingToken, SessionName};
 use serde_json::json;
 
 use super::{Cluster, diagnose, exit, print};
 
 /// Check whether a fencing token is current.
 ///
-/// Exits with 0 if the token is current and 1 if it is stale.
+/// Exits with 0 if the token is current and 1 if it is stale. Holders of a shared lock or semaphore can have
+/// the same token, so checking one without --session exits with 2.
 #[derive(Args, Debug)]
 pub struct CheckArgs {
     /// Lock name (/ls/<namespace>/...)
     name: String,
     /// Fencing token, as in LOCKSTEP_TOKEN.
     token: u64,
+    /// Holder's session, as in LOCKSTEP_SESSION; required for shared locks and semaphores.
+    #[arg(long, value_name = "CELL:ID")]
+    session: Option<SessionName>,
     /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
@@ -26,7 +30,9 @@ pub struct CheckArgs {
 }
 
 pub(super) async fn run(args: CheckArgs) -> Result<u8, Error> {
-    let request = async { args.cluster.connect().await?.check(&args.name, FencingToken(args.token)).await };
+    let request = async {
+        args.cluster.connect().await?.check(&args.name, FencingToken(args.token), args.session).await
+    };
     let checked = match request.await {
         Ok(checked) => checked,
         Err(error) => return Err(diagnose(&args.cluster, &args.name, error).await),
@@ -42,18 +48,26 @@ pub(super) async fn run(args: CheckArgs) -> Result<u8, Error> {
         });
         print(&text.to_string());
     } else {
-        print(&describe(&args.name, args.token, &checked));
+        print(&describe(&args.name, args.token, args.session, &checked));
     }
     Ok(if checked.is_current { 0 } else { exit::STALE })
 }
 
-fn describe(name: &str, token: u64, checked: &lockstep_client::TokenInfo) -> String {
+fn describe(
+    name: &str,
+    token: u64,
+    session: Option<SessionName>,
+    checked: &lockstep_client::TokenInfo,
+) -> String {
     if checked.is_current {
         return format!("current: {name} is held with token {token}");
     }
     if checked.latest_token == FencingToken(0) {
         let floor = checked.fence_floor;
         return format!("stale: {name} is not held; fence floor {floor}");
+    }
+    if let Some(session) = session {
+        return format!("stale: session {session} does not hold {name} with token {token}");
     }
     format!("stale: {name} is held with token {}, not {token}", checked.latest_token)
 }
@@ -68,11 +82,11 @@ mod tests {
     fn check_result_is_one_line() {
         let mut checked =
             TokenInfo { is_current: true, latest_token: FencingToken(7), fence_floor: FencingToken(0) };
-        assert_eq!(describe("/ls/a/b", 7, &checked), "current: /ls/a/b is held with token 7");
+        assert_eq!(describe("/ls/a/b", 7, None, &checked), "current: /ls/a/b is held with token 7");
         checked.is_current = false;
-        assert_eq!(describe("/ls/a/b", 5, &checked), "stale: /ls/a/b is held with token 7, not 5");
+        assert_eq!(describe("/ls/a/b", 5, None, &checked), "stale: /ls/a/b is held with token 7, not 5");
         checked.latest_token = FencingToken(0);
         checked.fence_floor = FencingToken(9);
-        assert_eq!(describe("/ls/a/b", 5, &checked), "stale: /ls/a/b is not held; fence floor 9");
+        assert_eq!(describe("/ls/a/b", 5, None, &checked), "stale: /ls/a/b is not held; fence floor 9");
     }
 }

@@ -40,7 +40,7 @@ pub(super) async fn run(args: GetArgs) -> Result<u8, Error> {
 /// Pages through the holders and waiters if the first reply was truncated.
 async fn fetch_remaining(args: &GetArgs, lock: &mut LockInfo) -> Result<(), Error> {
     let client = args.cluster.connect().await?;
-    let cell = client.cell(&args.name)?;
+    let cell = client.cell(&args.name).await?;
     if lock.holders.len() < lock.holders_total as usize {
         lock.holders.clear();
         let mut pages = client.list(cell, Listing::Holders { name: args.name.clone() });

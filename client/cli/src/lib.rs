@@ -27,8 +27,9 @@ mod watch;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use lockstep_client::admin::{cluster_at, members_of};
 use lockstep_client::core::LossReason;
-use lockstep_client::{Client, Config, Error, cluster_at, is_endpoint, members_of};
+use lockstep_client::{Client, Config, Error, is_endpoint};
 use lockstep_wire::{CellId, ClusterId, Name};
 use tokio::task::JoinSet;
 
@@ -300,7 +301,7 @@ async fn diagnose_cell(cluster: &Cluster, cell: CellId, error: Error) -> Error {
 /// Returns the exit code for a client error.
 pub fn exit_code(error: &Error) -> u8 {
     match error {
-        Error::Invalid { .. } => 2,
+        Error::Invalid { .. } | Error::AmbiguousToken { .. } | Error::WrongCell { .. } => 2,
         Error::Busy { .. } | Error::TimedOut { .. } => exit::NOT_ACQUIRED,
         Error::NoSpace { .. } => exit::NO_SPACE,
         Error::Unavailable { .. } | Error::SessionEnded { reason: LossReason::Unconfirmed, .. } => {

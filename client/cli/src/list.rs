@@ -5,8 +5,9 @@
 use std::collections::VecDeque;
 
 use clap::Args;
+use lockstep_client::Error;
+use lockstep_client::admin::Pages;
 use lockstep_client::core::{Listing, LockSummary, PageRows};
-use lockstep_client::{Error, Pages};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{CellId, routing_name};
 use serde_json::{Value, json};
@@ -46,8 +47,8 @@ pub(super) async fn run(args: ListArgs) -> Result<u8, Error> {
         path => path,
     };
     let cells: Vec<CellId> = match path {
-        "" => (0..client.cells()).map(CellId).collect(),
-        path => vec![client.cell(&routing_name(path))?],
+        "" => (0..client.cells().await?).map(CellId).collect(),
+        path => vec![client.cell(&routing_name(path)).await?],
     };
     let listing = Listing::Locks { path: path.to_owned() };
     let stream = |cell| Stream { cell, pages: client.list(cell, listing.clone()), rows: VecDeque::new() };

@@ -228,7 +228,7 @@ async fn acquire_all(args: &LockArgs) -> Result<Result<Vec<Hold>, String>, Error
         args.wait.map(|wait| clock::now().plus_ms(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)));
     // Validate all names before waiting for any lock.
     for name in &args.names {
-        client.cell(name)?;
+        client.cell(name).await?;
     }
     loop {
         let mut holds = Vec::new();
@@ -272,21 +272,21 @@ async fn acquire_in_session(
     wait: Option<Duration>,
 ) -> Result<Result<Hold, String>, Error> {
     let session = client.open_session(name, args.ttl).await?;
-    let mut acquire = session.acquire(name);
+    let mut acquire = client.lock(name);
     if args.shared {
         acquire = acquire.shared();
     } else if let Some(permits) = args.permits {
-        acquire = acquire.permits(permits);
+        acquire = acquire.permits(permits.get().into());
     }
     if let Some(value) = &args.value {
         acquire = acquire.value(value.as_str());
     }
     if args.is_try {
-        acquire = acquire.try_once();
+        acquire = acquire.wait(Duration::ZERO);
     } else if let Some(wait) = wait {
         acquire = acquire.wait(wait);
     }
-    let granted = acquire.into_future();
+    let granted = acquire.acquire_in(&session);
     let guard = tokio::select! {
         guard = granted => guard,
         never = report_wait_status(client, name, &session) => match never {},
@@ -354,7 +354,7 @@ fn variables(guard: &Hold) -> Vec<(&'static str, String)> {
     // A hold past its deadline exposes no token. The command is then stopped immediately and must not see one
     // either.
     let number =
-        |token: Option<lockstep_wire::FencingToken>| token.map_or(String::new(), |it| it.to_string());
+        |token: Result<lockstep_wire::FencingToken, Error>| token.map_or(String::new(), |it| it.to_string());
     vec![
         ("LOCKSTEP_TOKEN", number(guard.token())),
         ("LOCKSTEP_FENCE", number(guard.fence())),
@@ -374,7 +374,7 @@ fn margin(ttl: Duration) -> Duration {
 async fn release(guard: Hold, mut outcome: RunOutcome) -> RunOutcome {
     let session = guard.session().clone();
     // After the deadline there is nothing left to release.
-    let timeout = guard.safe_for().max(CANCEL_TIMEOUT);
+    let timeout = clock::until(guard.safe_until()).max(CANCEL_TIMEOUT);
     let name = guard.name().to_owned();
     match tokio::time::timeout(timeout, guard.release()).await {
         Ok(Ok(())) => {}

@@ -12,8 +12,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use lockstep_client::admin::{change_members, members_of, status_of, transfer_leader};
 use lockstep_client::core::{MemberDetailInfo, MembersInfo, MembershipChange};
-use lockstep_client::{Error, change_members, is_endpoint, members_of, status_of, transfer_leader};
+use lockstep_client::{Error, is_endpoint};
 use lockstep_core::{MemberInfo, Membership, MembershipError};
 use lockstep_wire::{CellId, ClusterId, NodeId, Status};
 use serde_json::json;

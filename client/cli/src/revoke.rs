@@ -3,8 +3,7 @@
 //! Only the specified hold ends, so the command is idempotent. The user is warned about the risk first.
 
 use clap::Args;
-use lockstep_client::core::{HolderInfo, Listing, PageRows};
-use lockstep_client::{Client, Error, FencingToken, SessionName};
+use lockstep_client::{Error, FencingToken, HolderInfo, SessionName};
 use serde_json::json;
 
 use super::timestamp::ago;
@@ -21,7 +20,8 @@ pub struct RevokeArgs {
     name: String,
     /// Token of the hold, as shown by `lockstep get`.
     token: u64,
-    /// Holder's session, such as 3:42; required if several holds share the token.
+    /// Holder's session, such as 3:42; required for shared locks and semaphores, whose holders can have the
+    /// same token. All holds of this session with the token are revoked.
     #[arg(long, value_name = "CELL:ID")]
     session: Option<SessionName>,
     /// Revoke the hold. Without this flag, only describe the effect.
@@ -37,7 +37,7 @@ pub struct RevokeArgs {
 pub(super) async fn run(args: RevokeArgs) -> Result<u8, Error> {
     let client = args.cluster.connect().await?;
     let (name, token) = (&args.name, FencingToken(args.token));
-    let holders = match holders_of(&client, name).await {
+    let holders = match client.holders(name).await {
         Ok(holders) => holders,
         Err(error) => return Err(diagnose(&args.cluster, name, error).await),
     };
@@ -64,19 +64,12 @@ pub(super) async fn run(args: RevokeArgs) -> Result<u8, Error> {
             });
             return Ok(exit::STALE);
         }
-        [holder] => *holder,
-        several => {
-            let sessions: Vec<String> = several.iter().map(|holder| holder.session.to_string()).collect();
-            return Err(Error::Invalid {
-                operation: format!("revoking {name}"),
-                detail: format!(
-                    "{} holds have token {token}; select one with --session: {}",
-                    several.len(),
-                    sessions.join(", ")
-                ),
-            });
-        }
+        [holder, ..] => *holder,
     };
+    if args.session.is_none() {
+        // Reject an ambiguous token even if only one hold matches: the intended one may have ended.
+        client.check(name, token, None).await?;
+    }
     let client_id = escape(&holder.client_id);
     let since = ago(holder.since_ms).map_or(String::new(), |ago| format!(" (held for {ago})"));
     if !args.force {
@@ -92,7 +85,7 @@ pub(super) async fn run(args: RevokeArgs) -> Result<u8, Error> {
         "revoking {name} from {client_id}{since}; the client may keep running until notified, so only \
          resources that check fences are protected"
     ));
-    let was_held = client.revoke(name, holder.session, holder.acquire_id).await?;
+    let was_held = client.revoke(name, token, holder.session).await?;
     print(&match (args.json, was_held) {
         (true, revoked) => {
             json!({ "name": name, "token": token.to_string(), "revoked": revoked }).to_string()
@@ -101,21 +94,4 @@ pub(super) async fn run(args: RevokeArgs) -> Result<u8, Error> {
         (false, false) => format!("{name} was already released; nothing changed"),
     });
     Ok(0)
-}
-
-/// Lists all holders, removing duplicates caused by changes between pages.
-async fn holders_of(client: &Client, name: &str) -> Result<Vec<HolderInfo>, Error> {
-    let mut found: Vec<HolderInfo> = Vec::new();
-    let mut pages = client.list(client.cell(name)?, Listing::Holders { name: name.to_owned() });
-    while let Some(page) = pages.next().await? {
-        let PageRows::Holders(rows) = page.rows else { continue };
-        for row in rows {
-            let is_new =
-                |other: &HolderInfo| (other.session, other.acquire_id) != (row.session, row.acquire_id);
-            if found.iter().all(is_new) {
-                found.push(row);
-            }
-        }
-    }
-    Ok(found)
 }

@@ -61,7 +61,7 @@ fn report_not_found(session: SessionName) -> u8 {
 
 async fn list(client: &Client, is_json: bool) -> Result<u8, Error> {
     let mut total = 0_u64;
-    for cell in (0..client.cells()).map(CellId) {
+    for cell in (0..client.cells().await?).map(CellId) {
         let mut pages = client.list(cell, Listing::Sessions);
         while let Some(page) = pages.next().await? {
             let PageRows::Sessions(rows) = page.rows else { continue };

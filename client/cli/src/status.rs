@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use lockstep_client::Error;
+use lockstep_client::admin::status_of;
 use lockstep_client::core::StatusInfo;
-use lockstep_client::{Error, status_of};
 use lockstep_wire::{CellId, LogIndex, NodeId, Status};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;

@@ -6,7 +6,8 @@
 use std::time::Instant;
 
 use clap::Args;
-use lockstep_client::{Error, transfer_leader};
+use lockstep_client::Error;
+use lockstep_client::admin::transfer_leader;
 use lockstep_wire::{CellId, NodeId, Status, Term};
 use serde_json::json;
 

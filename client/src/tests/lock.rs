@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{NAME, Server};
 use crate::testing::Cell;
-use crate::{Error, ErrorKind, blocking};
+use crate::{Client, Config, Error, ErrorKind, blocking};
 
 const TTL: Duration = Duration::from_secs(10);
 const OTHER: &str = "/ls/demo/other";
@@ -81,7 +81,7 @@ async fn lead_reacquires_a_lost_lock() {
         let terms = Arc::clone(&terms);
         tokio::spawn(async move {
             let lock = client.lock(NAME).value("10.0.0.1:80");
-            lock.lead(async |_| match terms.fetch_add(1, Ordering::Relaxed) {
+            lock.lead(async move |_| match terms.fetch_add(1, Ordering::Relaxed) {
                 0 => forever().await.map(|()| 0),
                 term => Ok::<_, Error>(term),
             })
@@ -394,4 +394,76 @@ fn dropping_the_last_handle_flushes_releases() {
         runtime.block_on(server.wait_until("the lock is free", |cell| cell.holder(NAME).is_none()));
         assert!(started.elapsed() < Duration::from_millis(500));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_acquire_distinguishes_a_taken_lock_from_an_outage() {
+    let cell = Cell::new();
+    let client = cell.client();
+    let _guard = client.lock(NAME).try_acquire().await.unwrap().unwrap();
+    assert!(client.lock(NAME).try_acquire().await.unwrap().is_none());
+    cell.partition(&client);
+    assert!(client.lock(OTHER).try_acquire().await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_distinguishes_holders_with_the_same_token() {
+    let cell = Cell::new();
+    let (client, other) = (cell.client(), cell.occupy(NAME));
+    let (mine, theirs) = (client.lock(NAME).permits(3), cell.client().lock(NAME).permits(3));
+    let (one, sibling, two, ()) = tokio::try_join!(mine.acquire(), mine.acquire(), theirs.acquire(), async {
+        sleep(TTL).await;
+        drop(other);
+        Ok(())
+    })
+    .unwrap();
+    let (token, session) = (one.token().unwrap(), one.session().unwrap());
+    assert_eq!((sibling.token(), two.token()), (Ok(token), Ok(token)));
+    assert_eq!(client.revoke(NAME, token, session).await, Ok(true));
+    assert_eq!(client.revoke(NAME, token, session).await, Ok(false));
+    assert!(!client.check(NAME, token, Some(session)).await.unwrap().is_current);
+    assert!(client.check(NAME, token, two.session().ok()).await.unwrap().is_current);
+    assert!(matches!(client.check(NAME, token, None).await, Err(Error::AmbiguousToken { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_lost_lock_is_logged_once() {
+    // With a single dispatcher, tracing would cache the disinterest of other tests' threads.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let (reader, writer) = std::io::pipe().unwrap();
+    let log = tracing_subscriber::fmt().with_ansi(false).with_writer(Arc::new(writer)).finish();
+    let log = tracing::subscriber::set_default(log);
+    let (cell, mut expected) = (Cell::new(), Vec::new());
+    let client = cell.client();
+    drop(client.lock(OTHER).acquire().await.unwrap());
+    client.lock(OTHER).acquire().await.unwrap().resign();
+    for reason in ["revoked", "not confirmed by the cell in time", "closed"] {
+        let guard = client.lock(NAME).acquire().await.unwrap();
+        expected.push(format!("lock={NAME:?} fence={} reason={reason:?}", guard.fence().unwrap()));
+        match reason {
+            "revoked" => cell.revoke(NAME),
+            "closed" => client.clone().close().await,
+            _ => cell.partition(&client),
+        }
+        guard.lost().await;
+        sleep(TTL).await;
+        cell.reconnect(&client);
+        assert!(guard.release().await.is_err());
+    }
+    drop(log);
+    let text = std::io::read_to_string(reader).unwrap();
+    let losses: Vec<_> = text.lines().filter_map(|line| Some(line.split_once("lock lost ")?.1)).collect();
+    assert_eq!(losses, expected);
+}
+
+#[tokio::test]
+async fn lazy_client_reports_an_outage_and_can_be_closed() {
+    assert!(Client::connect_lazy("no port").is_err());
+    let config = Config { call_timeout: Duration::from_millis(50), ..Config::from("127.0.0.1:1") };
+    let client = Client::connect_lazy(config).unwrap();
+    assert_eq!(client.get(NAME).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    let (lock, mut watch) = (client.lock(NAME), client.watch(NAME));
+    let all = async { tokio::join!(lock.acquire(), watch.next(), client.close()) };
+    let closed = timeout(TTL, all).await.unwrap();
+    assert!(matches!(closed, (Err(Error::Closed { .. }), Err(Error::Closed { .. }), ())), "{closed:?}");
 }

@@ -42,11 +42,12 @@ fn dropped_acquire_never_blocks_others() {
             // Some acquires are queued when they are dropped.
             let held = if step % 4 == 3 { Some(next.acquire(NAME).await.expect("the lock")) } else { None };
             let timeout = Duration::from_micros(u64::from(step) * 30);
-            let outcome = tokio::time::timeout(timeout, dropping.acquire(NAME).into_future()).await;
+            let outcome = tokio::time::timeout(timeout, dropping.acquire(NAME)).await;
             dropped += u32::from(outcome.is_err());
             drop((outcome, held));
             let start = Instant::now();
-            let granted = next.acquire(NAME).wait(Duration::from_secs(10)).await.expect("it is granted");
+            let granted =
+                two.lock(NAME).wait(Duration::from_secs(10)).acquire_in(&next).await.expect("it is granted");
             longest = longest.max(start.elapsed());
             granted.release().await.expect("release failed");
         }

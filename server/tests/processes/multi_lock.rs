@@ -26,7 +26,7 @@ fn two_cells() -> Cluster {
 async fn tasks_locking_the_same_two_locks_are_serialized() {
     let cluster = two_cells();
     let client = Client::connect(client_config(&cluster.endpoints())).await.expect("a client");
-    assert_ne!(client.cell(FIRST), client.cell(SECOND));
+    assert_ne!(client.cell(FIRST).await, client.cell(SECOND).await);
     let (mut tasks, is_taken) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
     for names in [[FIRST, SECOND], [SECOND, FIRST]].repeat(25) {
         let is_taken = Arc::clone(&is_taken);
@@ -64,4 +64,40 @@ fn command_holds_all_locks_or_none_and_stops_on_loss() {
     assert_eq!(run_cli(&endpoints, &["revoke", SECOND, expected[2], "--force"]).0, Some(0));
     assert_eq!(both.wait(WAIT_TIMEOUT).expect("the command is stopped").code(), Some(76));
     assert!(is_free(FIRST));
+}
+
+#[tokio::test]
+async fn semaphore_tokens_need_a_session_of_the_same_cell() {
+    let cluster = two_cells();
+    let client = Client::connect(client_config(&cluster.endpoints())).await.expect("a client");
+    let guard = client.locks([FIRST, SECOND]).permits(2).acquire().await.expect("the locks");
+    let token = guard.token_of(FIRST).expect("it is held").to_string();
+    let [session, foreign] =
+        [FIRST, SECOND].map(|name| guard.session_of(name).expect("it is held").to_string());
+    for (args, expected) in [
+        (&["check", FIRST, &token][..], 2),
+        (&["revoke", FIRST, &token, "--force"], 2),
+        (&["check", FIRST, &token, "--session", &foreign], 2),
+        (&["check", FIRST, &token, "--session", &session], 0),
+        (&["revoke", FIRST, &token, "--force", "--session", &session], 0),
+        (&["check", FIRST, &token, "--session", &session], 1),
+    ] {
+        let (code, stdout, stderr) = run_cli(&cluster.endpoints(), args);
+        assert_eq!(code, Some(expected), "{args:?}: {stdout}{stderr}");
+    }
+}
+
+#[tokio::test]
+async fn lazy_client_can_start_before_the_cluster() {
+    let mut cluster = Cluster::format(1, layout(2, 1), "");
+    let client = Client::connect_lazy(client_config(&cluster.endpoints())).expect("a client");
+    let mut observer = client.observe(SECOND);
+    cluster.start_all();
+    let observe = async {
+        assert_eq!(observer.next().await?, None);
+        let guard = client.locks([FIRST, SECOND]).acquire().await?;
+        assert_eq!(observer.next().await?.map(|hold| hold.fence), Some(guard.fence_of(SECOND)?));
+        Ok::<_, Error>(())
+    };
+    assert_eq!(tokio::time::timeout(WAIT_TIMEOUT, observe).await, Ok(Ok(())));
 }

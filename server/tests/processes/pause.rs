@@ -174,7 +174,7 @@ fn holder_process() {
         // Blocking is fine here, because the client library runs on its own thread.
         let mut line = String::new();
         while io::stdin().read_line(&mut line).is_ok_and(|count| count > 0) {
-            println!("guard {} {:?} {:?}", guard.is_held(), guard.token(), guard.fence());
+            println!("guard {} {:?} {:?}", guard.is_held(), guard.token().ok(), guard.fence().ok());
             line.clear();
         }
         let lost = tokio::time::timeout(Duration::from_secs(5), guard.lost()).await;

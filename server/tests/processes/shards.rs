@@ -55,7 +55,7 @@ fn client_routes_by_name_and_opens_sessions_lazily() {
         let client = Client::connect(client_config(&endpoints)).await.expect("a client");
         let mut guards = Vec::new();
         for (name, cell) in [("/ls/demo/x", 0), ("/ls/pay/x", 4), ("/ls/shop/x", 2), ("/ls/pay/y", 4)] {
-            assert_eq!(client.cell(name).expect("a name"), CellId(cell));
+            assert_eq!(client.cell(name).await.expect("a name"), CellId(cell));
             let guard = client.lock(name).acquire().await.expect("the lock");
             assert_eq!(client.get(name).await.expect("read failed").holders[0].session.cell, CellId(cell));
             guards.push(guard);

@@ -94,7 +94,8 @@ impl Load {
         let kept = lock(&self.records.kept);
         for (guard, token) in kept.iter() {
             assert!(guard.is_held(), "the client has lost {}", guard.name());
-            let checked = self.runtime.block_on(self.client.check(guard.name(), *token));
+            let checked =
+                self.runtime.block_on(self.client.check(guard.name(), *token, Some(guard.session().id())));
             let checked = checked.expect("no reply from the cell");
             assert!(checked.is_current, "{} with token {token} is lost: {checked:?}", guard.name());
         }
@@ -151,7 +152,7 @@ async fn work(client: &Client, records: &Records, namespace: &str, number: usize
 async fn hold_once(session: &Session, records: &Records, name: &str) -> Result<(), String> {
     let guard = session.acquire(name).await.map_err(|error| format!("acquiring: {error}"))?;
     lock(&records.successes).push(Instant::now());
-    let token = guard.token().ok_or_else(|| format!("{name} was granted and is not held"))?;
+    let token = guard.token().map_err(|_| format!("{name} was granted and is not held"))?;
     let previous = lock(&records.tokens).insert(name.to_owned(), token);
     if previous.is_some_and(|previous| previous >= token) {
         return Err(format!("{name} was granted with token {token} after {previous:?}"));

@@ -4,8 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
-use lockstep_client::core::{Condition, Time};
-use lockstep_client::session::Session;
+use lockstep_client::session::{Condition, Session, Time};
 use lockstep_client::{Client as Api, Config};
 use lockstep_local::cluster::{Cluster, free_port};
 use lockstep_local::process::{Process, layout};

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use lockstep_client::Error;
+use lockstep_client::admin::status_of;
 use lockstep_client::core::MembersInfo;
-use lockstep_client::{Error, status_of};
 use lockstep_wire::{CellId, LogIndex, NodeId};
 use serde_json::json;
 

@@ -11,7 +11,8 @@ use clap::Args;
 use lockstep_cli::{
     Cluster, block_on, exit, exit_code as code_of_error, find_leader, print, print_stderr, wait_for_leader,
 };
-use lockstep_client::{CHUNKS_IN_FLIGHT_MAX, Error, SnapshotDownload};
+use lockstep_client::Error;
+use lockstep_client::admin::{CHUNKS_IN_FLIGHT_MAX, SnapshotDownload};
 use lockstep_core::hello::shard_of;
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
 use lockstep_core::{RecordHead, Restore};

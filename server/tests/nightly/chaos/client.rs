@@ -148,12 +148,12 @@ impl Actor {
         let mode = if self.rng.percent(40) { Mode::Shared } else { Mode::Exclusive };
         let wait_ms = self.rng.one_of(&[0, 50, 500, 3_000]);
         let tag = Tag(self.history.next_id());
-        let acquire = session.acquire(&name).value(tag.value()).wait(Duration::from_millis(wait_ms));
+        let acquire = self.client.lock(&name).value(tag.value()).wait(Duration::from_millis(wait_ms));
         let acquire = if mode == Mode::Shared { acquire.shared() } else { acquire };
         self.record_request(session, tag, &name, mode);
         // Cancel some acquires at a random point.
         let timeout_ms = if self.rng.percent(15) { self.rng.exponential(30) } else { 60_000 };
-        match tokio::time::timeout(Duration::from_millis(timeout_ms), acquire.into_future()).await {
+        match tokio::time::timeout(Duration::from_millis(timeout_ms), acquire.acquire_in(session)).await {
             Ok(Ok(guard)) => self.hold(tag, guard).await,
             Ok(Err(error)) => self.record_denied(tag, &error),
             Err(_) => {}
@@ -173,7 +173,7 @@ impl Actor {
 
     /// Records a grant. Returns `false` if the hold is already lost.
     fn record_granted(&self, tag: Tag, guard: &Hold) -> bool {
-        let (Some(token), Some(fence)) = (guard.token(), guard.fence()) else { return false };
+        let (Ok(token), Ok(fence)) = (guard.token(), guard.fence()) else { return false };
         self.history.record(Event::Granted { tag, token, fence });
         true
     }
@@ -220,7 +220,7 @@ impl Actor {
                 let tag = Tag(self.history.next_id());
                 let name = format!("/ls/chaos/kept-{}-{}", self.number, tag.0);
                 self.record_request(&session, tag, &name, Mode::Exclusive);
-                match session.acquire(&name).value(tag.value()).await {
+                match self.client.lock(&name).value(tag.value()).acquire_in(&session).await {
                     Ok(guard) if self.record_granted(tag, &guard) => kept.push((tag, guard)),
                     Ok(_) => {}
                     Err(error) => self.record_denied(tag, &error),
@@ -240,7 +240,11 @@ impl Actor {
             assert!(guard.is_held(), "the keeper lost {}", guard.name());
             self.history.write(tag, &guard);
             let token = guard.token().expect("it is held");
-            let checked = self.client.check(guard.name(), token).await.expect("no reply from the cell");
+            let checked = self
+                .client
+                .check(guard.name(), token, Some(guard.session().id()))
+                .await
+                .expect("no reply from the cell");
             assert!(checked.is_current, "{} with token {token} is lost: {checked:?}", guard.name());
             guard.release().await.expect("release failed");
             self.history.record(Event::Released { tag });
@@ -253,7 +257,13 @@ impl Actor {
         for number in 0..NAMES {
             let (tag, name) = (Tag(self.history.next_id()), name(number));
             self.record_request(&session, tag, &name, Mode::Exclusive);
-            let guard = session.acquire(&name).value(tag.value()).wait(Duration::from_secs(15)).await;
+            let guard = self
+                .client
+                .lock(&name)
+                .value(tag.value())
+                .wait(Duration::from_secs(15))
+                .acquire_in(&session)
+                .await;
             let guard = guard.unwrap_or_else(|error| panic!("after healing: {error}"));
             assert!(self.record_granted(tag, &guard), "{name} was granted and is lost");
             guard.release().await.expect("release failed");

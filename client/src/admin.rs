@@ -1,15 +1,21 @@
-//! Admin operations: paginated lists, revoking holds and ending sessions.
-//!
-//! Pages are fetched on demand, so a list of any length needs the memory of one page.
+//! Cluster administration: lists, status, membership and backups. Applications rarely need this module.
 
-use lockstep_wire::{CellId, RequestId, SessionName};
+use std::collections::BTreeSet;
+
+use lockstep_wire::{CellId, SessionName};
+pub use lockstep_wire::{NodeId, SnapshotId, Term};
 
 use crate::client::Client;
-use crate::core::{Listing, LossReason, Outcome, PageInfo, Query};
+pub use crate::core::{
+    ChunkInfo, Listing, LockSummary, MemberDetailInfo, MemberInfo, MembersInfo, MembershipChange, PageInfo,
+    PageRows, SessionSummary, StatusInfo,
+};
+use crate::core::{HolderInfo, LossReason, Outcome, Query};
 use crate::error::Error;
+pub use crate::probe::*;
 use crate::session::{ClosedSessionInfo, unexpected_outcome};
 
-/// A paginated list from one cell.
+/// A paginated list from one cell. Pages are fetched on demand.
 #[derive(Debug)]
 pub struct Pages {
     client: Client,
@@ -45,23 +51,19 @@ impl Client {
         Pages { client: self.clone(), cell, listing, after: Some(Vec::new()) }
     }
 
-    /// Forcibly ends a hold and returns whether it still existed. The holder may keep working until it is
-    /// notified, so only resources that check fences are protected.
+    /// Lists all holders of a lock, whereas [`Client::get`] may truncate them.
     ///
     /// # Errors
-    /// Fails if the name is invalid or the cell is unavailable. Retrying is safe.
-    pub async fn revoke(
-        &self,
-        name: &str,
-        session: SessionName,
-        acquire_id: RequestId,
-    ) -> Result<bool, Error> {
-        let operation = format!("revoking a hold of {name}");
-        let query = Query::Revoke { name: name.to_owned(), session: session.id, acquire_id };
-        match self.query_cell(self.cell(name)?, query, &operation).await? {
-            Outcome::Revoked { was_held } => Ok(was_held),
-            other => Err(unexpected_outcome(&operation, &other)),
+    /// Fails if the name is invalid or the cell is unavailable.
+    pub async fn holders(&self, name: &str) -> Result<Vec<HolderInfo>, Error> {
+        let mut pages = self.list(self.cell(name).await?, Listing::Holders { name: name.to_owned() });
+        let (mut holders, mut seen) = (Vec::new(), BTreeSet::new());
+        while let Some(page) = pages.next().await? {
+            let PageRows::Holders(rows) = page.rows else { continue };
+            // Changes between pages can repeat a row.
+            holders.extend(rows.into_iter().filter(|row| seen.insert((row.session.id, row.acquire_id))));
         }
+        Ok(holders)
     }
 
     /// Forcibly ends a session and its holds. Returns `None` if it had already ended. The caveat of

@@ -1,0 +1,110 @@
+//! Tests of leader election against an in-memory cell.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::NAME;
+use crate::testing::Cell;
+use crate::{Error, LockHandle, Shutdown, blocking};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn failure() -> Result<(), Error> {
+    Err(Error::Backlog { operation: "working".to_owned() })
+}
+
+fn resign(handle: &LockHandle, result: Result<(), Error>) -> Result<(), Error> {
+    handle.resign();
+    result
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_after_resigning_is_returned() {
+    let lead = Cell::new().client().lock(NAME).lead(async |handle| resign(&handle, failure()));
+    assert_eq!(timeout(SECOND, lead).await, Ok(failure()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_terms_back_off() {
+    let mut terms = 0;
+    let lead = Cell::new().client().lock(NAME).lead(async |handle| {
+        terms += 1;
+        resign(&handle, if terms < 100 { Ok(()) } else { failure() })
+    });
+    assert!(timeout(3 * SECOND, lead).await.is_err());
+    assert_eq!(terms, 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn spawned_lead_keeps_moved_state_across_terms() {
+    let mut fences = Vec::new();
+    let lead = tokio::spawn(Cell::new().client().lock(NAME).lead(async move |handle| {
+        fences.push(handle.fence()?);
+        if fences.len() < 3 {
+            handle.resign();
+        }
+        Ok::<_, Error>(fences.len())
+    }));
+    assert_eq!(timeout(SECOND, lead).await.unwrap().unwrap(), Ok(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn spawned_campaign_borrows_mutably() {
+    let mut campaign = Cell::new().client().lock(NAME).campaign();
+    let task = tokio::spawn(async move {
+        let mut terms = 0;
+        for _ in 0..2 {
+            let term = campaign.next().await?.run(async |handle| {
+                terms += 1;
+                handle.set_value(terms.to_string()).await
+            });
+            term.await?;
+        }
+        Ok::<_, Error>(terms)
+    });
+    assert_eq!(task.await.unwrap(), Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_dequeues_the_standby_and_lets_the_leader_finish() {
+    let (cell, shutdown) = (Cell::new(), Shutdown::new());
+    let client = cell.client();
+    let spawn = || {
+        tokio::spawn(client.lock(NAME).lead_until(shutdown.triggered(), async |handle| {
+            sleep(60 * SECOND).await;
+            handle.slot()
+        }))
+    };
+    let leader = spawn();
+    cell.wait_until_held(NAME).await;
+    let standby = spawn();
+    sleep(SECOND).await;
+    assert_eq!(client.get(NAME).await.unwrap().waiters_total, 1);
+    shutdown.trigger();
+    assert_eq!(standby.await.unwrap(), Ok(None));
+    sleep(SECOND).await;
+    let lock = client.get(NAME).await.unwrap();
+    assert_eq!((lock.holders_total, lock.waiters_total), (1, 0));
+    assert_eq!(leader.await.unwrap(), Ok(Some(0)));
+    assert_eq!(spawn().await.unwrap(), Ok(None), "no term starts after the signal");
+}
+
+#[test]
+fn blocking_lead_returns_only_its_own_errors_and_stops_on_shutdown() {
+    let (cell, shutdown, mut terms) = (Cell::new(), Shutdown::new(), 0);
+    let lock = blocking::Client::from(cell.client()).lock(NAME);
+    let result = lock.clone().lead(|handle| {
+        terms += 1;
+        assert!(terms <= 2);
+        handle.resign();
+        if terms == 1 { handle.fence().map(drop) } else { failure() }
+    });
+    assert_eq!(result, failure());
+    let _other = cell.occupy(NAME);
+    assert!(lock.try_acquire().unwrap().is_none());
+    std::thread::scope(|scope| {
+        scope.spawn(|| shutdown.trigger());
+        assert_eq!(lock.lead_until(&shutdown, |_| failure()), Ok(None));
+    });
+}
