@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lockstep_ring::storage::{DataDirectory, LogDisk};
-use lockstep_ring::{Ring, RingConfig, Token};
+use lockstep_ring::{Driver, Ring, RingConfig, Token};
 use lockstep_wal::disk::ShardId;
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
 use lockstep_wal::{Log, RecordKind, SnapshotId, SnapshotOutcome, lock_directory};

@@ -278,6 +278,7 @@ impl FakeCell {
                 let view = StatusView {
                     node: NodeId(1),
                     role: "leader",
+                    io_backend: "epoll",
                     term: Term(1),
                     leader: NodeId(1),
                     leader_address: "",

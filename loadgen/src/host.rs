@@ -16,8 +16,20 @@ const PROCESS_FILES: u64 = 32;
 /// process's limit.
 const NODE_FILES: u64 = 320;
 
+/// Checks for io_uring up front, because glommio panics without it.
+///
+/// # Errors
+///
+/// Fails with the reason why io_uring is unusable.
+pub fn require_io_uring() -> anyhow::Result<()> {
+    lockstep_ring::probe::io_uring(512 * 1024).context(
+        "the load generator needs io_uring (the server does not); run it on a host that allows io_uring",
+    )
+}
+
 /// Raises the open-file limit if needed, and checks that an executor can start.
 pub(crate) fn prepare(executors: u64, connections: u64) -> anyhow::Result<()> {
+    require_io_uring()?;
     let limit = getrlimit(Resource::Nofile);
     if let Some(required) = required_file_limit(executors, connections, limit.current) {
         if limit.maximum.is_some_and(|maximum| maximum < required) {

@@ -25,3 +25,5 @@ mod recent;
 mod socket;
 mod tally;
 pub mod timeline;
+
+pub use host::require_io_uring;

@@ -1,6 +1,8 @@
 //! `lockstep-loadgen`: load-tests a Lockstep cluster with simulated clients.
 
+use std::collections::BTreeSet;
 use std::fs::File;
+use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -16,7 +18,9 @@ use lockstep_loadgen::report::{Merged, ProfileReport};
 use lockstep_loadgen::slo::Slo;
 use lockstep_loadgen::{capacity, fleet, local_cluster, log};
 use lockstep_local::cluster::Cluster;
+use lockstep_local::connection::Connection;
 use lockstep_local::process::Process;
+use lockstep_wire::CellId;
 
 /// Exit code for a safety violation.
 const EXIT_VIOLATION: u8 = 3;
@@ -56,6 +60,9 @@ struct ReportOptions {
     /// Warnings about the open-file limit or uneven load, appended to the summary.
     #[arg(skip)]
     warnings: Vec<String>,
+    /// The I/O backends of the nodes under test.
+    #[arg(skip)]
+    io_backends: BTreeSet<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -186,6 +193,9 @@ fn run(
     if let Profile::Capacity(options) = &profile {
         return reporting.plan(options, local);
     }
+    if !matches!(profile, Profile::Merge { .. }) {
+        lockstep_loadgen::require_io_uring()?;
+    }
     reporting.prepare()?;
     reporting.warnings.extend(profile.fleet().and_then(fleet::Options::fit_to_open_files));
     if let Profile::Soak(options) = &profile
@@ -220,14 +230,24 @@ fn run(
     {
         reporting.warnings.extend(fleet.spread_over_cells()?);
     }
+    if let Some(fleet) = profile.fleet() {
+        reporting.io_backends = io_backends(&fleet.endpoints);
+    }
     // If the run failed and a node has exited, report the exit as the cause.
-    load(profile, &reporting, local, cluster.as_mut())
+    load(profile, &mut reporting, local, cluster.as_mut())
         .or_else(|error| cluster.as_mut().map_or(Ok(()), local_cluster::ensure_running).and(Err(error)))
+}
+
+/// Asks each reachable endpoint for its I/O backend.
+fn io_backends(endpoints: &[impl ToSocketAddrs]) -> BTreeSet<String> {
+    let addresses = endpoints.iter().flat_map(ToSocketAddrs::to_socket_addrs).flatten();
+    let statuses = addresses.flat_map(|address| Connection::open(address, CellId(0))?.status());
+    statuses.map(|status| status.io_backend).collect()
 }
 
 fn load(
     profile: Profile,
-    reporting: &ReportOptions,
+    reporting: &mut ReportOptions,
     local: &local_cluster::Options,
     cluster: Option<&mut Cluster>,
 ) -> anyhow::Result<ExitCode> {
@@ -243,7 +263,9 @@ fn load(
         Profile::Heartbeats(options) => reporting.publish(name, cluster, &heartbeats::run(&options)?),
         Profile::Storm(options) => reporting.publish(name, cluster, &storm::run(&options)?),
         Profile::Failover(options) => {
-            reporting.publish(name, cluster, &failover::run(&options, &mut local_cluster::start(local)?)?)
+            let mut nodes = local_cluster::start(local)?;
+            reporting.io_backends = io_backends(&nodes.endpoints());
+            reporting.publish(name, cluster, &failover::run(&options, &mut nodes)?)
         }
         Profile::Soak(options) => reporting.publish(name, cluster, &soak::run(&options)?),
         Profile::Scorecard(options) => reporting.publish(name, cluster, &scorecard::run(&options)?),
@@ -299,6 +321,10 @@ impl ReportOptions {
         let is_success = missed.as_ref().map_or_else(|| report.is_success(), Vec::is_empty);
         let is_success = is_success && !has_violation && timeline.flaws.is_empty();
         let mut summary = report.to_string();
+        let io_backends = Vec::from_iter(self.io_backends.clone());
+        if !io_backends.is_empty() {
+            summary += &format!("server I/O backend: {}\n", io_backends.join(", "));
+        }
         let unreported = timeline.flaws.iter().filter(|flaw| !summary.contains(*flaw));
         let mut warnings: Vec<String> = unreported.map(|flaw| format!("INVALID RUN: {flaw}")).collect();
         warnings.extend(self.warnings.iter().chain(missed.iter().flatten()).cloned());
@@ -307,6 +333,7 @@ impl ReportOptions {
         let printed = if self.json {
             warnings.iter().for_each(|warning| progress(warning));
             let mut json = serde_json::to_value(report).context("failed to serialize the report")?;
+            json["io_backends"] = io_backends.into();
             json["flaws"] = timeline.flaws.clone().into();
             output::print(&format!("{json:#}\n"))
         } else {

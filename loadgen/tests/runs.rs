@@ -6,6 +6,9 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use lockstep_loadgen::require_io_uring;
+use lockstep_local::skip_unless;
+use lockstep_server::IoMode;
 use lockstep_server::dev::{DevCluster, Topology};
 use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{self, Hello, HelloReply, Role};
@@ -49,7 +52,8 @@ fn start() -> (TempDir, DevCluster, String) {
     let directory = tempfile::tempdir_in(Path::new(env!("CARGO_TARGET_TMPDIR"))).expect("a directory");
     let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let shape = Topology { replicas: 3, cells: 1 };
-    let cluster = DevCluster::start(&directory.path().join("cluster"), shape, listen).expect("a cluster");
+    let cluster =
+        DevCluster::start(&directory.path().join("cluster"), shape, listen, IoMode::Auto).expect("a cluster");
     let endpoints = cluster.endpoints.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     (directory, cluster, endpoints)
 }
@@ -80,6 +84,7 @@ fn leader_known_at(endpoint: SocketAddr) -> NodeId {
 
 #[test]
 fn contending_pairs_succeed_without_a_violation() {
+    skip_unless!(require_io_uring());
     let (_directory, cluster, endpoints) = start();
     let extra_args = ["--seconds", "2", "--clients", "24", "--sessions-per-connection", "8"];
     let output = loadgen(
@@ -88,6 +93,7 @@ fn contending_pairs_succeed_without_a_violation() {
     );
     let report = report(&output);
     assert!(output.status.success(), "{report:#}");
+    assert_eq!(report["io_backends"], serde_json::json!(["uring"]));
     assert_eq!(report["sessions"], 24, "{report:#}");
     assert_eq!(report["check"]["violations_total"], 0, "{report:#}");
     assert_eq!(report["sessions_lost"], 0, "{report:#}");
@@ -115,6 +121,7 @@ fn disk() -> TempDir {
 
 #[test]
 fn run_without_endpoints_loads_every_local_cell() {
+    skip_unless!(require_io_uring());
     let disk = disk();
     let output = with_local_cluster(disk.path(), "pairs --seconds 2").output().expect("the binary starts");
     let report = report(&output);
@@ -125,6 +132,7 @@ fn run_without_endpoints_loads_every_local_cell() {
 
 #[test]
 fn cluster_start_failure_is_a_one_line_error() {
+    skip_unless!(require_io_uring());
     let disk = disk();
     for (subdir, arguments, part) in [("missing", "pairs", "--disk"), ("", "pairs --cells 60000", "cells")] {
         let output =
@@ -138,6 +146,7 @@ fn cluster_start_failure_is_a_one_line_error() {
 
 #[test]
 fn failover_reports_downtime_and_no_violation() {
+    skip_unless!(require_io_uring());
     let output =
         with_local_cluster(disk().path(), "failover --rounds 1").output().expect("the binary starts");
     let report = report(&output);
@@ -154,6 +163,7 @@ fn failover_reports_downtime_and_no_violation() {
 
 #[test]
 fn scorecard_has_one_row_per_benchmark() {
+    skip_unless!(require_io_uring());
     let (_directory, cluster, endpoints) = start();
     let output = run(
         "scorecard",
@@ -170,6 +180,7 @@ fn scorecard_has_one_row_per_benchmark() {
 
 #[test]
 fn pairs_continue_after_leader_stops() {
+    skip_unless!(require_io_uring());
     let (_directory, mut cluster, endpoints) = start();
     let endpoint = cluster.endpoints[0];
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
@@ -196,6 +207,7 @@ fn pairs_continue_after_leader_stops() {
 
 #[test]
 fn losing_the_cluster_fails_the_run_regardless_of_slo() {
+    skip_unless!(require_io_uring());
     let (_directory, cluster, endpoints) = start();
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
     command.args(["pairs", "--json", "--seconds", "6", "--slo", "lost=0", "--endpoints", &endpoints]);
@@ -212,6 +224,7 @@ fn losing_the_cluster_fails_the_run_regardless_of_slo() {
 
 #[test]
 fn unresponsive_cluster_times_out_with_a_reason() {
+    skip_unless!(require_io_uring());
     // The listener never accepts, so connections succeed but get no reply.
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
     let endpoint = silent.local_addr().expect("an address").to_string();
@@ -224,6 +237,7 @@ fn unresponsive_cluster_times_out_with_a_reason() {
 
 #[test]
 fn soak_holds_locks_and_reports_resource_usage() {
+    skip_unless!(require_io_uring());
     let (directory, cluster, endpoints) = start();
     let (data, pid) = (directory.path().display().to_string(), std::process::id().to_string());
     let small = ["--clients", "8", "--live", "100", "--writes", "3000", "--names", "16", "--every", "1"];
@@ -257,6 +271,7 @@ fn soak_holds_locks_and_reports_resource_usage() {
 
 #[test]
 fn broken_pipe_is_ignored() {
+    skip_unless!(require_io_uring());
     let (_directory, cluster, endpoints) = start();
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
     command.args(["pairs", "--seconds", "1", "--clients", "4", "--endpoints", &endpoints]);
@@ -270,6 +285,7 @@ fn broken_pipe_is_ignored() {
 
 #[test]
 fn soak_stops_at_first_failure() {
+    skip_unless!(require_io_uring());
     let (_directory, cluster, endpoints) = start();
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
     command.args(["soak", "--json", "--clients", "8", "--live", "8", "--seconds", "60", "--every", "1"]);
@@ -290,6 +306,7 @@ fn soak_stops_at_first_failure() {
 
 #[test]
 fn heartbeats_reach_target_rate() {
+    skip_unless!(require_io_uring());
     let (_directory, cluster, endpoints) = start();
     let args = ["--clients", "600", "--sessions-per-connection", "100", "--seconds", "4", "--ttl-ms", "3000"];
     let output = run("heartbeats", &endpoints, &args);
@@ -303,6 +320,7 @@ fn heartbeats_reach_target_rate() {
 
 #[test]
 fn after_a_storm_every_client_has_its_lock_again() {
+    skip_unless!(require_io_uring());
     let (_directory, cluster, endpoints) = start();
     let args = ["--clients", "200", "--sessions-per-connection", "20", "--seconds", "8", "--ttl-ms", "2000"];
     for restart in [false, true] {
@@ -323,6 +341,7 @@ fn after_a_storm_every_client_has_its_lock_again() {
 
 #[test]
 fn peak_reaches_a_sustainable_rate() {
+    skip_unless!(require_io_uring());
     let (_directory, cluster, endpoints) = start();
     let args = ["--clients", "64", "--seconds", "3", "--rate", "400", "--saturation", "0"];
     let report = report(&run("peak", &endpoints, &args));
@@ -340,6 +359,7 @@ fn peak_reaches_a_sustainable_rate() {
 
 #[test]
 fn contend_is_fifo_and_writes_html_and_mergeable_log() {
+    skip_unless!(require_io_uring());
     let (directory, cluster, endpoints) = start();
     let [page, log, merged] = ["page.html", "log", "merged.html"].map(|name| directory.path().join(name));
     let [page, log, merged] = [&page, &log, &merged].map(|path| path.to_str().expect("a path of ours"));
@@ -371,6 +391,7 @@ fn contend_is_fifo_and_writes_html_and_mergeable_log() {
 
 #[test]
 fn overload_loses_no_session_and_day_mixes_operations() {
+    skip_unless!(require_io_uring());
     let (_directory, cluster, endpoints) = start();
     let output = run("overload", &endpoints, &["--clients", "200", "--seconds", "8", "--saturation", "600"]);
     let report = report(&output);

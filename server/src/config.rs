@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use lockstep_ring::IoMode;
 use lockstep_wire::NodeId;
 use lockstep_wire::limit::MEMBERS_MAX;
 use serde::Deserialize;
@@ -48,6 +49,8 @@ pub enum ConfigError {
 pub struct ServeConfig {
     /// The node configuration.
     pub node: NodeConfig,
+    /// The requested I/O backend.
+    pub io: IoMode,
     /// Client listen address, as `host:port`.
     pub client: String,
     /// Peer listen address, as `host:port`.
@@ -61,6 +64,7 @@ pub struct ServeConfig {
 struct ConfigFile {
     data: PathBuf,
     node: u16,
+    io: Option<String>,
     #[serde(default)]
     join: bool,
     cell_memory_mib: Option<u32>,
@@ -192,7 +196,8 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
             );
         }
     }
-    Ok(ServeConfig { node, client, peer, http: file.listen.http })
+    let io = file.io.map_or(Ok(IoMode::Auto), |io| io.parse()).or_else(|reason| invalid("io", reason))?;
+    Ok(ServeConfig { node, io, client, peer, http: file.listen.http })
 }
 
 fn check_timing(table: &TimingTable) -> Result<Timing, InvalidKey> {
@@ -337,6 +342,7 @@ mod tests {
         for (from, to, key) in [
             ("node = 2", "node = 3", "`node`"),
             ("node = 2", "node = 2\ncell_memory_mib = 0", "`cell_memory_mib`"),
+            ("node = 2", "node = 2\nio = \"kqueue\"", "`io`"),
             ("id = 2", "id = 1", "`nodes[1].id`"),
             ("id = 2", "id = 0", "`nodes[1].id`"),
             ("node = 2", "node = 2\ncells = 8", "`cells`"),

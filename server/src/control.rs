@@ -23,6 +23,7 @@ use axum::routing::get;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use lockstep_ring::Backend;
 use lockstep_shard::CellStatus;
 use lockstep_wire::NodeId;
 use serde_json::json;
@@ -53,6 +54,7 @@ pub struct StatusHandle(Arc<Shared>);
 struct Shared {
     node: NodeId,
     mailboxes: Mailboxes,
+    backend: Backend,
     started: SystemTime,
     /// Serializes status queries.
     last_query: Arc<Mutex<Option<Query>>>,
@@ -66,9 +68,9 @@ struct Query {
 }
 
 impl StatusHandle {
-    pub(crate) fn new(node: NodeId, mailboxes: Mailboxes) -> StatusHandle {
+    pub(crate) fn new(node: NodeId, backend: Backend, mailboxes: Mailboxes) -> StatusHandle {
         let (started, last_query) = (SystemTime::now(), Arc::default());
-        StatusHandle(Arc::new(Shared { node, mailboxes, started, last_query }))
+        StatusHandle(Arc::new(Shared { node, backend, mailboxes, started, last_query }))
     }
 
     /// Returns each shard's status, or `None` for a shard that times out.
@@ -163,7 +165,7 @@ async fn accept(listener: TcpListener, routes: Router) -> std::io::Result<()> {
 
 async fn metrics(State(handle): State<StatusHandle>) -> impl IntoResponse {
     let statuses = handle.statuses().await;
-    let text = exposition::write(handle.0.started, &statuses);
+    let text = exposition::write(handle.0.backend, handle.0.started, &statuses);
     ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text)
 }
 
@@ -228,7 +230,7 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_requests_share_a_status_query() {
-        let handle = StatusHandle::new(NodeId(1), Vec::new().into());
+        let handle = StatusHandle::new(NodeId(1), Backend::Epoll, Vec::new().into());
         let mut running = handle.0.last_query.lock().await;
         let (statuses, ()) = tokio::join!(biased; handle.statuses(), async move {
             tokio::time::sleep(Duration::from_millis(1)).await;

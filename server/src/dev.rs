@@ -6,12 +6,14 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use lockstep_ring::IoMode;
+use lockstep_ring::storage::DataDirectory;
 use lockstep_wire::NodeId;
 use lockstep_wire::limit::CELLS_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::format::{FormatOptions, format, random_cluster};
-use crate::node::{LockedDirectory, Node, NodeAddress, NodeConfig, NodeError, Ports, Timing};
+use crate::node::{LockedDirectory, Node, NodeAddress, NodeConfig, NodeError, Ports, Timing, check_host};
 
 /// Small segments keep the disk usage of five replicas low.
 const SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
@@ -62,7 +64,12 @@ impl DevCluster {
     ///
     /// Fails if the topology is invalid or differs from the existing data, or if a node cannot be formatted
     /// or started.
-    pub fn start(data: &Path, topology: Topology, listen: SocketAddr) -> Result<DevCluster, NodeError> {
+    pub fn start(
+        data: &Path,
+        topology: Topology,
+        listen: SocketAddr,
+        io: IoMode,
+    ) -> Result<DevCluster, NodeError> {
         let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
         if !(1..=7).contains(&topology.replicas) || topology.replicas.is_multiple_of(2) {
             return Err(data_error(format!("replicas must be 1, 3, 5 or 7, got {}", topology.replicas)));
@@ -80,6 +87,7 @@ impl DevCluster {
             .collect();
         let directories = directories?;
         let ports = bind(topology, listen)?;
+        let backend = check_host(data, io, topology.replicas)?;
         let nodes: Vec<NodeAddress> = ports
             .iter()
             .zip(1..)
@@ -105,7 +113,9 @@ impl DevCluster {
                 .zip(directories)
                 .zip(&nodes)
                 .map(|((ports, directory), node)| (config(node.node), directory, ports))
-                .map(|(config, directory, ports)| scope.spawn(move || Node::start(config, directory, ports)))
+                .map(|(config, directory, ports)| {
+                    scope.spawn(move || Node::start(config, directory, ports, backend))
+                })
                 .collect();
             starting
                 .into_iter()
@@ -147,7 +157,7 @@ fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
         }
         return Ok(());
     }
-    std::fs::create_dir_all(data).map_err(|error| data_error(error.to_string()))?;
+    DataDirectory::create(data).map_err(|error| data_error(error.to_string()))?;
     if std::fs::read_dir(data).map_err(|error| data_error(error.to_string()))?.next().is_some() {
         return Err(data_error(format!(
             "directory is not empty and has no {TOPOLOGY_FILE}; use an empty or new directory"
@@ -176,5 +186,9 @@ fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
     })?;
     // Written last, so its presence means that formatting completed.
     let text = toml::to_string(&topology).map_err(|error| data_error(error.to_string()))?;
-    std::fs::write(&file, text).map_err(|error| data_error(format!("{TOPOLOGY_FILE}: {error}")))
+    let sync = |path: &Path| std::fs::File::open(path)?.sync_all();
+    std::fs::write(&file, text)
+        .and_then(|()| sync(&file))
+        .and_then(|()| sync(data))
+        .map_err(|error| data_error(format!("{TOPOLOGY_FILE}: {error}")))
 }

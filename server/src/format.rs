@@ -48,8 +48,8 @@ pub fn random_cluster() -> Result<ClusterId, NodeError> {
 ///
 /// # Errors
 ///
-/// Fails if the options are invalid, the directory is already formatted or contains other files, direct I/O
-/// is unsupported, or a system call fails.
+/// Fails if the options are invalid, the directory is already formatted or contains other files, or a
+/// system call fails.
 pub fn format(path: &Path, format: &FormatOptions) -> Result<Option<String>, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: path.to_owned(), reason };
     let mut incarnation = [0; 16];
@@ -71,7 +71,10 @@ pub fn format(path: &Path, format: &FormatOptions) -> Result<Option<String>, Nod
         )));
     }
     let mut directory = DataDirectory::create(path).map_err(|error| data_error(error.to_string()))?;
-    probe::direct_io(path)?;
+    match probe::direct_io(path) {
+        Ok(_) | Err(probe::ProbeError::NoDirectIo { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
     lockstep_wal::format(&mut directory, &superblock).map_err(|error| data_error(error.to_string()))?;
     Ok(low_space_warning(&mut directory, &superblock))
 }

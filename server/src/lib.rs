@@ -14,6 +14,7 @@ pub mod restore;
 mod shard;
 
 pub use config::ConfigError;
+pub use lockstep_ring::{Backend, IoMode};
 pub use node::{
     LockedDirectory, Node, NodeAddress, NodeConfig, NodeError, Ports, StopHandle, Timing,
     resolve_listen_address,

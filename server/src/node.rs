@@ -18,6 +18,7 @@ use lockstep_core::{APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, Member, SN
 use lockstep_ring::net::{self, SocketOptions};
 use lockstep_ring::probe::{self, Requirements};
 use lockstep_ring::storage::DataDirectory;
+use lockstep_ring::{Backend, IoMode};
 use lockstep_wal::disk::{FileName, Storage as _, StorageRead as _};
 use lockstep_wal::layout::BLOCK_BYTES;
 use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
@@ -243,6 +244,7 @@ impl StopHandle {
 /// A running node.
 #[derive(Debug)]
 pub struct Node {
+    backend: Backend,
     node: NodeId,
     stop_handle: StopHandle,
     shards: Vec<JoinHandle<()>>,
@@ -252,17 +254,23 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts all shards, and returns once each has recovered its WAL and is serving.
+    /// Starts all shards, and returns once each has recovered its WAL and is serving. [`check_host`] selects
+    /// the `backend`.
     ///
     /// # Errors
     ///
-    /// Fails if the host does not meet the requirements, a thread cannot be spawned, or a shard fails to
-    /// recover. Always fails in a build with the `mutants` feature.
-    pub fn start(config: NodeConfig, locked: LockedDirectory, ports: Ports) -> Result<Node, NodeError> {
+    /// Fails if a thread cannot be spawned or a shard fails to recover.
+    /// Always fails in a build with the `mutants` feature.
+    pub fn start(
+        config: NodeConfig,
+        locked: LockedDirectory,
+        ports: Ports,
+        backend: Backend,
+    ) -> Result<Node, NodeError> {
         if lockstep_wire::mutant::ENABLED {
             return Err(NodeError::MutantBuild);
         }
-        let open_files = raise_open_files(&config)?;
+        let open_files = raise_open_files();
         let LockedDirectory { directory, superblock } = locked;
         let mailboxes: Mailboxes = Arc::new((0..superblock.shards).map(|_| Mailbox::default()).collect());
         let stop = Arc::new(AtomicBool::new(false));
@@ -274,9 +282,11 @@ impl Node {
         let (ready, is_ready) = mpsc::channel();
         let mut listeners = Some(ports.listeners);
         let mut shards = Vec::new();
-        let connections_max = usize::try_from((open_files - RESERVED_FILES) / u64::from(superblock.shards));
+        let connections_max =
+            usize::try_from(open_files.saturating_sub(RESERVED_FILES) / u64::from(superblock.shards));
         for shard in 0..superblock.shards {
             let plan = ShardPlan {
+                backend,
                 shard,
                 identity: Identity {
                     cluster: superblock.cluster,
@@ -289,7 +299,7 @@ impl Node {
                 data: config.data.clone(),
                 superblock,
                 salt: random()?,
-                cells: cell_configs(&config, &superblock, shard)?,
+                cells: cell_configs(&config, &superblock, shard, backend)?,
                 peer_address: peer_address.clone(),
                 resolver: resolver.clone(),
                 listeners: listeners.take(),
@@ -317,7 +327,7 @@ impl Node {
         }
         drop((exit_sender, ready));
         let stop_handle = StopHandle { mailboxes, stop };
-        let node = Node { node: config.node, stop_handle, shards, exits, _directory: directory };
+        let node = Node { backend, node: config.node, stop_handle, shards, exits, _directory: directory };
         for _ in 0..superblock.shards {
             // A shard that fails to start drops its `ready` sender and reports an error.
             if is_ready.recv().is_err() {
@@ -337,7 +347,7 @@ impl Node {
 
     /// Returns a handle for querying shard status.
     pub fn status_handle(&self) -> StatusHandle {
-        StatusHandle::new(self.node, Arc::clone(&self.stop_handle.mailboxes))
+        StatusHandle::new(self.node, self.backend, Arc::clone(&self.stop_handle.mailboxes))
     }
 
     /// Waits for all shards to exit. If one fails, the others are stopped.
@@ -373,9 +383,10 @@ fn catch_shard_panic(shard: u16, run: impl FnOnce() -> Result<(), ShardError>) -
 }
 
 /// Returns the host requirements for the given number of rings (one per shard) and connections.
-pub fn host_requirements(directory: &Path, rings: u32, connections: u64) -> Requirements {
+pub fn host_requirements(directory: &Path, io: IoMode, rings: u32, connections: u64) -> Requirements {
     Requirements {
         directory: directory.to_owned(),
+        io,
         rings,
         ring: RING,
         buffer_groups: vec![CLIENT_BUFFERS, PEER_BUFFERS],
@@ -383,23 +394,26 @@ pub fn host_requirements(directory: &Path, rings: u32, connections: u64) -> Requ
     }
 }
 
-/// Runs the startup host checks.
+/// Checks that the host can run this many shards, logs any warnings, and returns the backend to use.
 ///
 /// # Errors
 ///
 /// Fails if the host does not meet a requirement.
-pub fn check_host(config: &NodeConfig) -> Result<(), NodeError> {
-    raise_open_files(config).map(|_| ())
+pub fn check_host(data: &Path, io: IoMode, shards: u16) -> Result<Backend, NodeError> {
+    let (backend, warnings) = probe::require(&host_requirements(data, io, shards.into(), CONNECTIONS_MIN))?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+    Ok(backend)
 }
 
-/// Checks the host requirements, raises the open file limit to the hard limit and returns it.
-fn raise_open_files(config: &NodeConfig) -> Result<u64, NodeError> {
-    probe::require(&host_requirements(&config.data, 1, CONNECTIONS_MIN))?;
+/// Raises the open file limit to the hard limit and returns it.
+fn raise_open_files() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     // The soft limit only exists to protect programs that use `select`. A failure is harmless, because the
     // limit is read back.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-    Ok(getrlimit(Resource::Nofile).current.unwrap_or(OPEN_FILES_MAX).min(OPEN_FILES_MAX))
+    getrlimit(Resource::Nofile).current.unwrap_or(OPEN_FILES_MAX).min(OPEN_FILES_MAX)
 }
 
 /// A data directory that this process has locked exclusively.
@@ -410,6 +424,11 @@ pub struct LockedDirectory {
 }
 
 impl LockedDirectory {
+    /// The shard count that the directory was formatted with.
+    pub fn shards(&self) -> u16 {
+        self.superblock.shards
+    }
+
     /// Opens and locks the data directory of `node`.
     ///
     /// # Errors
@@ -481,6 +500,7 @@ fn cell_configs(
     config: &NodeConfig,
     superblock: &Superblock,
     shard: u16,
+    backend: Backend,
 ) -> Result<Vec<CellConfig>, NodeError> {
     let members: Vec<Member> = config
         .nodes
@@ -509,6 +529,7 @@ fn cell_configs(
                 node: config.node,
                 members: members.clone(),
                 is_joining: config.is_joining,
+                io_backend: backend.name(),
                 incarnation: superblock.incarnation,
                 bootstrap_id: BootstrapId(bootstrap_id),
                 epoch: Epoch(0),

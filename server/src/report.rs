@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_core::Report;
 use lockstep_core::raft::Stall;
-use lockstep_ring::{Ring, Socket, net};
+use lockstep_ring::{Driver, Socket};
 use lockstep_shard::LogEvent;
 use lockstep_wire::{CellId, NodeId};
 
@@ -81,7 +81,7 @@ impl Reporter {
     /// Logs a shard event. `disk` returns the data directory's path and free bytes.
     pub(crate) fn log(
         &mut self,
-        ring: &Ring,
+        driver: &dyn Driver,
         event: &LogEvent<'_, Socket>,
         disk: impl FnOnce() -> (String, u64),
     ) {
@@ -113,7 +113,7 @@ impl Reporter {
         };
         let Some(suppressed) = kind.map_or(Some(0), |kind| self.admit(kind, Instant::now())) else { return };
         let own = self.node;
-        let from = |socket: &Socket| address(ring, *socket);
+        let from = |socket: &Socket| address(driver, *socket);
         match event {
             LogEvent::ProtocolError { from: socket, reason } => {
                 let from = from(socket);
@@ -247,8 +247,8 @@ fn log_cell_report(
 }
 
 /// Returns a socket's remote address.
-fn address(ring: &Ring, socket: Socket) -> String {
-    let address = ring.with_socket(socket, |fd| net::peer_address(fd).ok()).flatten();
+fn address(driver: &dyn Driver, socket: Socket) -> String {
+    let address = driver.peer_address(socket);
     address.map_or_else(|| "unknown".to_owned(), |address| address.to_string())
 }
 

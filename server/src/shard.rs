@@ -1,8 +1,8 @@
-//! The shard event loop: one thread and one ring per shard. See `docs/design/shard.md`.
+//! The shard event loop: one thread and one driver per shard. See `docs/design/shard.md`.
 //!
-//! Each iteration makes one system call to submit queued I/O and wait, then passes the completions to the
+//! Each iteration submits queued I/O and waits, then passes the completions to the
 //! shard, which queues more I/O. A snapshot slice that is due runs between submitting and waiting. The loop
-//! and [`host::RingHost`] leave all decisions to `lockstep_shard`.
+//! and [`host::SystemHost`] leave all decisions to `lockstep_shard`.
 
 pub(crate) mod handoff;
 mod host;
@@ -17,14 +17,14 @@ use std::time::{Duration, Instant};
 
 use lockstep_core::Time;
 use lockstep_core::hello::Identity;
-use lockstep_ring::{Ring, RingConfig};
+use lockstep_ring::{Backend, RingConfig};
 use lockstep_shard::{ClientBudget, Event, Shard, ShardConfig, ShardExit};
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
 use lockstep_wire::NodeId;
 
 use crate::resolver::Resolver;
 use handoff::{Handoff, Mailboxes};
-use host::RingHost;
+use host::SystemHost;
 
 /// Client receive buffers, as `(count, bytes)`.
 pub(crate) const CLIENT_BUFFERS: (u16, u32) = (256, 16 * 1024);
@@ -40,6 +40,7 @@ const WAIT_MAX: Duration = Duration::from_millis(50);
 /// Startup parameters passed to a shard's thread.
 pub(crate) struct ShardPlan {
     pub(crate) shard: u16,
+    pub(crate) backend: Backend,
     pub(crate) identity: Identity,
     pub(crate) data: PathBuf,
     pub(crate) superblock: lockstep_wal::Superblock,
@@ -118,11 +119,11 @@ impl ShardError {
 
 /// Recovers the shard's WAL, calls `ready`, and runs the event loop until shutdown.
 pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), ShardError> {
-    let ring = Ring::new(RING).map_err(kernel("cannot set up io_uring"))?;
+    let driver = plan.backend.open(RING).map_err(kernel("cannot set up the I/O backend"))?;
     let started = time_since(plan.origin, Instant::now());
     let recovered = recovery::recover(&plan)?;
-    let mut host = RingHost::new(&ring, &mut plan)?;
-    plan.mailboxes[usize::from(plan.shard)].open(ring.doorbell(), ring.waker());
+    let mut host = SystemHost::new(&*driver, &mut plan)?;
+    plan.mailboxes[usize::from(plan.shard)].open(driver.waker());
     let config = ShardConfig {
         shard: plan.shard,
         identity: plan.identity.clone(),
@@ -143,14 +144,14 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         let mut timeout = wait_timeout(shard.deadline(&host), before);
         if shard.is_slice_due(before) {
             // Submit the previous iteration's sends and writes first, so that the slice does not delay them.
-            ring.submit().map_err(kernel("io_uring submission failed"))?;
+            driver.submit().map_err(kernel("I/O submission failed"))?;
             shard.run_slice(before, &mut host).map_err(|end| ShardError::from_exit(end, node))?;
             timeout = Duration::ZERO;
         }
-        ring.submit_and_wait(Some(timeout)).map_err(kernel("io_uring submission failed"))?;
-        // Collect events before reading the clock, so that none is newer than its timestamp. Collect doorbell
-        // completions before the mailbox, so that no doorbell is consumed without its message.
-        let completions = ring.completions();
+        driver.submit_and_wait(Some(timeout)).map_err(kernel("I/O submission failed"))?;
+        // Collect events before reading the clock, so that none is newer than its timestamp. Collect wake-up
+        // completions before the mailbox, so that no wake-up is consumed without its message.
+        let completions = driver.completions();
         let handoffs = mailbox.take_all();
         shard.begin_iteration(time_since(plan.origin, Instant::now()));
         let end = completions
@@ -158,7 +159,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
             .try_for_each(|completion| host::deliver(completion, &mut shard, &mut host))
             .and_then(|()| {
                 handoffs.into_iter().try_for_each(|Handoff { fd, port, bytes }| {
-                    let socket = ring.adopt_socket(fd);
+                    let socket = driver.adopt_socket(fd);
                     shard.on_event(Event::Migrated { port, socket, bytes }, &mut host)
                 })
             })

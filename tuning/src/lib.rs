@@ -66,12 +66,12 @@ impl Check {
     }
 }
 
-/// Checks the host against `needs`, and measures it if the directory supports direct I/O. Creates and removes
+/// Checks the host against `needs`, and measures it if the directory is writable. Creates and removes
 /// small temporary files there.
 pub fn check_host(needs: &Requirements) -> (Vec<Check>, Option<Measurements>) {
     let findings = probe::run_checks(needs);
     let is_writable =
-        findings.iter().all(|finding| finding.check != probe::HostCheck::DirectIo || finding.outcome.is_ok());
+        findings.iter().all(|finding| finding.check != probe::HostCheck::DirectIo || !finding.is_fatal);
     let mut checks: Vec<Check> = findings.iter().map(requirement_check).collect();
     checks.extend(disk::observe(&needs.directory));
     let measurements = is_writable.then(|| Measurements::measure(&needs.directory));
@@ -103,7 +103,8 @@ pub fn is_sufficient(checks: &[Check]) -> bool {
 fn requirement_check(finding: &CheckResult) -> Check {
     let (status, observed, advice) = match &finding.outcome {
         Ok(observed) => (CheckStatus::Ok, observed.clone(), None),
-        Err(error) => (CheckStatus::Missing, error.to_string(), Some(error.remedy())),
+        Err(error) if finding.is_fatal => (CheckStatus::Missing, error.to_string(), Some(error.remedy())),
+        Err(error) => (CheckStatus::Warning, error.to_string(), Some(error.remedy())),
     };
     let subject = finding.check.to_string();
     Check { subject, status, observed, rationale: finding.check.rationale().to_owned(), advice }

@@ -12,7 +12,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use lockstep_ring::AlignedBuf;
-use rustix::fs::{Mode, OFlags};
+use lockstep_ring::storage::open_or_buffered;
+use rustix::fs::{CWD, OFlags};
 use rustix::io::ReadWriteFlags;
 use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 use rustix::time::{ClockId, clock_gettime};
@@ -83,7 +84,7 @@ impl Measurements {
 ///
 /// # Errors
 ///
-/// Fails if a file cannot be created or written with `O_DIRECT`.
+/// Fails if a file cannot be created or written.
 pub fn durable_writes(directory: &Path, writers: &[u32]) -> io::Result<Vec<DurableWrites>> {
     let measure = |writers: &u32| {
         Ok(DurableWrites { writers: *writers, times: measure_concurrent_writes(directory, *writers)? })
@@ -107,7 +108,7 @@ fn measure_concurrent_writes(directory: &Path, writers: u32) -> io::Result<Durat
 fn create_scratch_file(directory: &Path, number: u32) -> io::Result<OwnedFd> {
     let path = directory.join(format!(".latency-sample-{}-{number}", std::process::id()));
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::DIRECT | OFlags::CLOEXEC;
-    let file = rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)?;
+    let file = open_or_buffered(CWD, &path, flags)?;
     fs::remove_file(&path)?;
     let zeros = AlignedBuf::zeroed(BLOCK_BYTES);
     for offset in (0..FILE_BYTES).step_by(BLOCK_BYTES) {

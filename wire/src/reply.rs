@@ -323,6 +323,8 @@ pub struct StatusView<'a> {
     /// One of `leader`, `follower`, `learner`, `pre-candidate`, `candidate`, `bootstrapping`, `joining` or
     /// `removed`.
     pub role: &'a str,
+    /// The node's I/O backend: `uring` or `epoll`.
+    pub io_backend: &'a str,
     /// The current term.
     pub term: Term,
     /// The current leader, or 0 if unknown.

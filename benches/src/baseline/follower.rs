@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::bail;
-use lockstep_ring::{Completion, Ring};
+use lockstep_ring::{Completion, Ring, SocketIo};
 use lockstep_wire::frame::Frame;
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::peer::{AppendOutcome, PeerMessage};
@@ -29,7 +29,7 @@ struct Follower<'r> {
 /// Runs until `stop` is set or the leader disconnects.
 pub(super) fn run(ring: &Ring, stop: &AtomicBool, file: OwnedFd, listener: OwnedFd) -> anyhow::Result<()> {
     let group = ring.add_buffer_group(PEER_BUFFERS.0, PEER_BUFFERS.1)?;
-    ring.accept(ring.adopt_socket(listener), ACCEPT);
+    ring.accept_multishot(ring.adopt_socket(listener), ACCEPT);
     let mut follower = Follower {
         connections: Connections::new(ring),
         leader: ReceiveConfig { group, frame_bytes_max: PEER_FRAME_BYTES_MAX },

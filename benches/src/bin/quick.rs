@@ -106,7 +106,7 @@ fn measure_cell(parent_dir: &Path, arguments: &Arguments) -> anyhow::Result<Vec<
     let directory = tempfile::Builder::new().prefix("quick-cell-").tempdir_in(parent_dir)?;
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let shape = Topology { replicas: u16::try_from(baseline::NODES)?, cells: 1 };
-    let cluster = DevCluster::start(directory.path(), shape, any_port)?;
+    let cluster = DevCluster::start(directory.path(), shape, any_port, lockstep_server::IoMode::Auto)?;
     let measurement = measure(&cluster.endpoints, arguments).context("measuring the cell")?;
     for node in &cluster.nodes {
         node.stop_handle().stop();

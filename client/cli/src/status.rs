@@ -71,7 +71,8 @@ pub(super) async fn run(mut args: StatusArgs) -> Result<u8, Error> {
         print(&json!({ "cells": cells }).to_string());
     } else {
         let texts = all.iter().map(|(cell, members)| describe(*cell, members, is_brief));
-        print(&texts.collect::<String>());
+        let statuses = all.iter().flat_map(|(_, members)| members.values().flatten());
+        print(&texts.chain(describe_backends(statuses)).collect::<String>());
     }
     let are_all_committing =
         all.iter().all(|(_, members)| leader(members).is_some_and(|leader| !leader.is_commit_stalled));
@@ -302,6 +303,17 @@ fn is_caught_up(status: &StatusInfo, committed: LogIndex) -> bool {
     ["leader", "follower"].contains(&status.role.as_str()) && status.applied.0 + LAG_MAX >= committed.0
 }
 
+/// Names the I/O backend of the responding nodes, per node if they differ.
+fn describe_backends<'a>(statuses: impl Iterator<Item = &'a StatusInfo>) -> Option<String> {
+    let nodes: BTreeMap<NodeId, &str> = statuses.map(|status| (status.node, &*status.io_backend)).collect();
+    let first = nodes.values().next()?;
+    if nodes.values().all(|backend| backend == first) {
+        return Some(format!("I/O backend: {first}\n"));
+    }
+    let each: Vec<String> = nodes.iter().map(|(node, backend)| format!("node {node} {backend}")).collect();
+    Some(format!("I/O backend: {}\n", each.join(", ")))
+}
+
 fn grace_period_line(leader: &StatusInfo) -> String {
     match leader.in_grace_period {
         true => format!(
@@ -393,6 +405,7 @@ fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "address": address,
                 "node": status.node.0,
                 "role": status.role,
+                "io_backend": status.io_backend,
                 "term": status.term.to_string(),
                 "leader": status.leader.0,
                 "committed": status.committed.to_string(),
@@ -430,6 +443,7 @@ mod tests {
         StatusInfo {
             node: NodeId(node),
             role: role.to_owned(),
+            io_backend: "uring".to_owned(),
             term: Term(4),
             leader: NodeId(1),
             leader_address: String::new(),

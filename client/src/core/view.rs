@@ -218,6 +218,8 @@ pub struct StatusInfo {
     pub node: NodeId,
     /// Its role, such as `leader`, `follower`, `learner`, `candidate`, `joining` or `removed`.
     pub role: String,
+    /// The node's I/O backend: `uring` or `epoll`.
+    pub io_backend: String,
     /// Its term.
     pub term: Term,
     /// The known leader, or 0.
@@ -447,6 +449,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
         StatusInfo {
             node: view.node,
             role: view.role.to_owned(),
+            io_backend: view.io_backend.to_owned(),
             term: view.term,
             leader: view.leader,
             leader_address: view.leader_address.to_owned(),

@@ -269,6 +269,7 @@ fn config() -> CellConfig {
             peer_address: "memory:7401".to_owned(),
         }],
         is_joining: false,
+        io_backend: "simulated",
         incarnation,
         bootstrap_id: BootstrapId([3; 16]),
         epoch: Epoch(0),

@@ -48,6 +48,8 @@ pub struct Response {
 pub struct NodeStatus {
     /// The node's role, such as "leader".
     pub role: String,
+    /// The node's I/O backend: `uring` or `epoll`.
+    pub io_backend: String,
     /// Current term.
     pub term: u64,
     /// The leader's node id, or 0 if unknown.
@@ -154,6 +156,7 @@ impl Connection {
         };
         Ok(NodeStatus {
             role: status.role.to_owned(),
+            io_backend: status.io_backend.to_owned(),
             term: status.term.0,
             leader: status.leader.0,
             committed: status.committed.0,

@@ -9,6 +9,8 @@ pub mod connection;
 pub mod process;
 pub mod summary;
 
+use std::fmt::Display;
+use std::io::Write;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -32,6 +34,27 @@ pub fn wait_until<T>(condition: &str, timeout: Duration, mut poll: impl FnMut() 
         assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting for: {condition}");
         std::thread::sleep(Duration::from_millis(5));
     }
+}
+
+/// Reports that the current test cannot run on this host.
+///
+/// # Panics
+/// Panics if `LOCKSTEP_NO_SKIP` is set, as it is in CI.
+pub fn skip(reason: impl Display) {
+    let line = format!("SKIPPED {}: {reason}\n", std::thread::current().name().unwrap_or("test"));
+    assert!(std::env::var_os("LOCKSTEP_NO_SKIP").is_none(), "LOCKSTEP_NO_SKIP is set: {line}");
+    // Unlike `eprintln!`, this bypasses the test harness's output capture.
+    let _ = std::io::stderr().write_all(line.as_bytes());
+}
+
+/// Calls [`skip`] and returns from the test if a prerequisite is `Err`.
+#[macro_export]
+macro_rules! skip_unless {
+    ($prerequisite:expr) => {
+        if let Err(reason) = $prerequisite {
+            return $crate::skip(reason);
+        }
+    };
 }
 
 static PROGRAM_OVERRIDE: OnceLock<PathBuf> = OnceLock::new();

@@ -90,6 +90,8 @@ pub struct CellConfig {
     pub members: Vec<Member>,
     /// Whether this node waits to be added to an existing cell instead of bootstrapping.
     pub is_joining: bool,
+    /// The name of the node's I/O backend, for Status replies.
+    pub io_backend: &'static str,
     /// Incarnation of this node's data directory.
     pub incarnation: Incarnation,
     /// Random id, used if this node coordinates the bootstrap.

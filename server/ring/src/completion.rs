@@ -1,4 +1,4 @@
-//! Completion events returned by a ring.
+//! Completion events returned by a driver.
 //!
 //! Every operation yields exactly one final completion, which returns any buffers it was given. For multishot
 //! operations, `is_armed` indicates whether more completions follow. Cancelled operations fail with
@@ -12,44 +12,52 @@ use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 
 use crate::aligned::AlignedBuf;
-use crate::doorbell::DoorbellId;
-use crate::ring::{GroupId, Ring};
+use crate::driver::GroupId;
+use crate::epoll::BufferPool;
+use crate::ring::Ring;
 
 /// An opaque, caller-chosen identifier that is returned with each completion of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Token(pub u64);
 
-/// Received bytes in a provided buffer. Dropping the chunk returns the buffer to the kernel.
+/// Received bytes. Dropping the chunk returns the buffer to its group.
 ///
 /// Drop it within the current event-loop iteration: until then, its group is short one buffer.
-pub struct Chunk<'r> {
-    pub(crate) ring: &'r Ring,
-    pub(crate) group: GroupId,
-    pub(crate) buffer_id: u16,
-    pub(crate) base: NonNull<u8>,
-    pub(crate) len: usize,
+pub struct Chunk<'r>(pub(crate) ChunkBuffer<'r>);
+
+pub(crate) enum ChunkBuffer<'r> {
+    Provided { ring: &'r Ring, group: GroupId, buffer_id: u16, base: NonNull<u8>, len: usize },
+    Pooled { pool: BufferPool, buffer: Vec<u8>, len: usize },
 }
 
 impl Deref for Chunk<'_> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the buffer is zero-initialized, and the kernel has written `len` bytes and released it. It
-        // is not provided again until `drop`. The group's memory lives as long as the ring, which `self`
-        // borrows.
-        unsafe { std::slice::from_raw_parts(self.base.as_ptr(), self.len) }
+        match &self.0 {
+            ChunkBuffer::Provided { base, len, .. } => {
+                // SAFETY: the buffer is zero-initialized, and the kernel has written `len` bytes and released
+                // it. It is not provided again until `drop`. The group's memory lives as long as the ring,
+                // which `self` borrows.
+                unsafe { std::slice::from_raw_parts(base.as_ptr(), *len) }
+            }
+            ChunkBuffer::Pooled { buffer, len, .. } => &buffer[..*len],
+        }
     }
 }
 
 impl Drop for Chunk<'_> {
     fn drop(&mut self) {
-        self.ring.recycle_buffer(self.group, self.buffer_id);
+        match &mut self.0 {
+            ChunkBuffer::Provided { ring, group, buffer_id, .. } => ring.recycle_buffer(*group, *buffer_id),
+            ChunkBuffer::Pooled { pool, buffer, .. } => pool.borrow_mut().push(std::mem::take(buffer)),
+        }
     }
 }
 
 impl fmt::Debug for Chunk<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Chunk({} bytes)", self.len)
+        write!(f, "Chunk({} bytes)", self.len())
     }
 }
 
@@ -57,7 +65,7 @@ impl fmt::Debug for Chunk<'_> {
 #[derive(Debug)]
 pub enum Completion<'r> {
     /// A connection was accepted. The caller owns it and may set options before calling
-    /// [`Ring::adopt_socket`].
+    /// [`adopt_socket`](crate::SocketIo::adopt_socket).
     Accepted {
         /// The accept's token.
         token: Token,
@@ -108,27 +116,11 @@ pub enum Completion<'r> {
         /// `Ok` if the kernel accepted all bytes.
         result: io::Result<()>,
     },
-    /// A vectored send completed. On error, some bytes may have been sent.
-    SentVectored {
-        /// The send's token.
-        token: Token,
-        /// The buffers, unchanged, for reuse.
-        buffers: Vec<Vec<u8>>,
-        /// `Ok` if the kernel accepted all bytes.
-        result: io::Result<()>,
-    },
     /// A connect completed.
     Connected {
         /// The connect's token.
         token: Token,
         /// `Ok` if the socket is connected.
-        result: io::Result<()>,
-    },
-    /// A shutdown completed.
-    ShutDown {
-        /// The shutdown's token.
-        token: Token,
-        /// The result of the shutdown.
         result: io::Result<()>,
     },
     /// A socket or file was closed. Follows the final completion of every operation on it.
@@ -172,7 +164,7 @@ pub enum Completion<'r> {
     Opened {
         /// The open's token.
         token: Token,
-        /// The opened file, to be passed to [`Ring::adopt_file`].
+        /// The opened file, to be passed to [`adopt_file`](crate::FileIo::adopt_file).
         result: io::Result<OwnedFd>,
     },
     /// A rename completed.
@@ -189,34 +181,12 @@ pub enum Completion<'r> {
         /// The result of the unlink.
         result: io::Result<()>,
     },
-    /// A timer fired.
-    TimerFired {
-        /// The timer's token.
-        token: Token,
-    },
-    /// A timer was cancelled.
-    TimerCancelled {
-        /// The timer's token.
-        token: Token,
-    },
-    /// Another ring rang this ring's [`Doorbell`](crate::Doorbell).
-    DoorbellRang {
-        /// The value passed by the sender.
-        payload: u32,
-    },
-    /// Ringing another ring's doorbell failed, usually for lack of kernel memory. The caller should retry.
-    DoorbellFailed {
-        /// The target doorbell.
-        doorbell: DoorbellId,
-        /// The cause.
-        error: io::Error,
-    },
     /// A [`Waker`](crate::Waker) was invoked at least once since the previous `Woken`.
     Woken,
 }
 
 impl Completion<'_> {
-    /// Returns the operation's token, or `None` for doorbell and waker events.
+    /// Returns the operation's token, or `None` for a wake-up.
     pub fn token(&self) -> Option<Token> {
         match self {
             Self::Accepted { token, .. }
@@ -226,9 +196,7 @@ impl Completion<'_> {
             | Self::EndOfStream { token }
             | Self::ReceiveFailed { token, .. }
             | Self::Sent { token, .. }
-            | Self::SentVectored { token, .. }
             | Self::Connected { token, .. }
-            | Self::ShutDown { token, .. }
             | Self::Closed { token }
             | Self::Written { token, .. }
             | Self::Read { token, .. }
@@ -236,10 +204,8 @@ impl Completion<'_> {
             | Self::Allocated { token, .. }
             | Self::Opened { token, .. }
             | Self::Renamed { token, .. }
-            | Self::Unlinked { token, .. }
-            | Self::TimerFired { token }
-            | Self::TimerCancelled { token } => Some(*token),
-            Self::DoorbellRang { .. } | Self::DoorbellFailed { .. } | Self::Woken => None,
+            | Self::Unlinked { token, .. } => Some(*token),
+            Self::Woken => None,
         }
     }
 }

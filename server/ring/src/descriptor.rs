@@ -1,12 +1,18 @@
-//! Bookkeeping for the files and sockets that a ring owns.
+//! Bookkeeping for the files and sockets that a driver owns.
 //!
 //! A descriptor is passed to the kernel only while its slot is open. A slot is reused only after all its
 //! operations have completed and it is closed, so an operation can never hit a reused descriptor number.
 //! Using a stale handle panics.
 
+use std::io;
+use std::net::{Shutdown, SocketAddr};
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
-use crate::Token;
+use socket2::SockRef;
+
+use crate::readable::ReadableSet;
+use crate::{Token, net};
 
 /// A generational index into the descriptor table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -15,17 +21,18 @@ pub(crate) struct Key {
     generation: u32,
 }
 
-/// Handle to a socket. Valid only for the ring that owns it, until it is closed or detached.
+/// Handle to a socket. Valid only for the driver that owns it, until it is closed or detached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Socket(pub(crate) Key);
 
-/// Handle to a file. Valid only for the ring that owns it, until `close_file`.
+/// Handle to a file. Valid only for the driver that owns it, until `close_file`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct File(pub(crate) Key);
 
 pub(crate) struct Descriptor {
     generation: u32,
-    fd: Option<OwnedFd>,
+    /// Shared with a disk worker only while its operation is in flight.
+    fd: Option<Arc<OwnedFd>>,
     /// The receive barrier applies only to sockets.
     is_socket: bool,
     /// Index in the kernel's registered file table, if registered.
@@ -44,19 +51,28 @@ pub(crate) struct Descriptor {
     sends_inline: bool,
 }
 
-/// The descriptor table of one ring.
-#[derive(Default)]
+/// The descriptor table of one driver.
 pub(crate) struct Descriptors {
     slots: Vec<Descriptor>,
     free: Vec<u32>,
     /// Free indexes in the registered file table.
     pub(crate) registered_free: Vec<u32>,
+    readable: ReadableSet,
+    /// The sockets that had unread data when the barrier was set.
+    barrier_sockets: Vec<Key>,
     behind_barrier: usize,
 }
 
 impl Descriptors {
-    pub(crate) fn new(registered_files: u32) -> Self {
-        Self { registered_free: (0..registered_files).rev().collect(), ..Self::default() }
+    pub(crate) fn new(registered_files: u32) -> io::Result<Self> {
+        Ok(Self {
+            slots: Vec::new(),
+            free: Vec::new(),
+            registered_free: (0..registered_files).rev().collect(),
+            readable: ReadableSet::new()?,
+            barrier_sockets: Vec::new(),
+            behind_barrier: 0,
+        })
     }
 
     pub(crate) fn insert_socket(&mut self, fd: OwnedFd) -> Socket {
@@ -86,8 +102,11 @@ impl Descriptors {
             });
             index
         });
+        if is_socket {
+            self.readable.insert(&fd, index);
+        }
         let slot = &mut self.slots[index as usize];
-        slot.fd = Some(fd);
+        slot.fd = Some(Arc::new(fd));
         slot.is_socket = is_socket;
         slot.received = 0;
         slot.sends_inline = true;
@@ -111,9 +130,30 @@ impl Descriptors {
         slot
     }
 
-    pub(crate) fn fd(&self, key: Key) -> Option<&OwnedFd> {
+    pub(crate) fn fd(&self, key: Key) -> Option<&Arc<OwnedFd>> {
         let slot = &self.slots[key.index as usize];
         if slot.generation == key.generation { slot.fd.as_ref() } else { None }
+    }
+
+    pub(crate) fn shutdown(&self, socket: Socket, how: Shutdown) {
+        if let Some(fd) = self.fd(socket.0) {
+            // Fails only if the connection has already ended.
+            let _ = SockRef::from(fd).shutdown(how);
+        }
+    }
+
+    pub(crate) fn peer_address(&self, socket: Socket) -> Option<SocketAddr> {
+        net::peer_address(self.fd(socket.0)?).ok()
+    }
+
+    pub(crate) fn file_bytes(&self, file: File) -> io::Result<u64> {
+        let stat = rustix::fs::fstat(self.fd(file.0).ok_or(io::ErrorKind::NotFound)?)?;
+        Ok(u64::try_from(stat.st_size).unwrap_or(0))
+    }
+
+    pub(crate) fn free_bytes(&self, file: File) -> io::Result<u64> {
+        let stat = rustix::fs::fstatvfs(self.fd(file.0).ok_or(io::ErrorKind::NotFound)?)?;
+        Ok(crate::storage::available_bytes(&stat))
     }
 
     pub(crate) fn op_started(&mut self, key: Key) {
@@ -125,6 +165,10 @@ impl Descriptors {
         let slot = self.slot(key);
         slot.ops_in_flight -= 1;
         slot.ops_in_flight == 0 && slot.closing.is_some() && slot.fd.is_some()
+    }
+
+    pub(crate) fn close_token(&mut self, key: Key) -> Option<Token> {
+        self.slot(key).closing
     }
 
     pub(crate) fn is_closing(&mut self, key: Key) -> bool {
@@ -142,8 +186,8 @@ impl Descriptors {
     /// Takes the descriptor out of its slot. A registered file needs two close operations, any other needs
     /// one.
     pub(crate) fn take_for_close(&mut self, key: Key) -> (OwnedFd, Option<u32>) {
+        let fd = self.take_fd(key);
         let slot = self.slot(key);
-        let fd = slot.fd.take().expect("a descriptor is closed once");
         slot.closes_left = 1 + u8::from(slot.registered.is_some());
         (fd, slot.registered)
     }
@@ -167,9 +211,18 @@ impl Descriptors {
             return None;
         }
         assert!(slot.registered.is_none(), "registered files cannot be detached");
-        let fd = slot.fd.take();
+        let fd = self.take_fd(key);
         self.clear_barrier(key);
         self.free(key);
+        Some(fd)
+    }
+
+    fn take_fd(&mut self, key: Key) -> OwnedFd {
+        let slot = self.slot(key);
+        let fd = slot.fd.take().and_then(Arc::into_inner).expect("the descriptor is open and idle");
+        if slot.is_socket {
+            self.readable.remove(&fd, key.index);
+        }
         fd
     }
 
@@ -221,24 +274,22 @@ impl Descriptors {
         }
     }
 
-    /// Sets each socket's barrier to the bytes delivered so far plus its `unread` bytes.
-    pub(crate) fn set_barrier(&mut self, unread: impl Fn(&OwnedFd) -> u64) {
-        self.behind_barrier = 0;
-        for slot in &mut self.slots {
-            slot.barrier = None;
-            if let (Some(fd), None, true) = (&slot.fd, slot.closing, slot.is_socket) {
-                let waiting = unread(fd);
-                if waiting > 0 {
-                    slot.barrier = Some(slot.received + waiting);
-                    self.behind_barrier += 1;
-                }
+    /// Sets a barrier after the unread bytes of each socket that has any, and returns those sockets.
+    pub(crate) fn set_barrier(&mut self) -> &[Key] {
+        for key in self.barrier_sockets.drain(..) {
+            self.slots[key.index as usize].barrier = None;
+        }
+        for index in self.readable.poll() {
+            let slot = &mut self.slots[index as usize];
+            if let (Some(fd), None) = (&slot.fd, slot.closing)
+                && let Ok(unread @ 1..) = rustix::io::ioctl_fionread(fd)
+            {
+                slot.barrier = Some(slot.received + unread);
+                self.barrier_sockets.push(Key { index, generation: slot.generation });
             }
         }
-    }
-
-    /// Whether the socket still has undelivered bytes from before the barrier.
-    pub(crate) fn is_behind_barrier(&mut self, key: Key) -> bool {
-        self.slot(key).barrier.is_some()
+        self.behind_barrier = self.barrier_sockets.len();
+        &self.barrier_sockets
     }
 
     /// Number of sockets with undelivered bytes from before the barrier.

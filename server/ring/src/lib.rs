@@ -1,7 +1,7 @@
-//! Safe wrapper around io_uring and aligned buffers. This is the only crate with unsafe code.
+//! The io_uring and epoll I/O backends. This is the only crate with unsafe code.
 //!
-//! - [`Ring`] is a single-threaded io_uring. One system call per event-loop iteration submits all queued
-//!   operations and waits. Completions carry the caller's [`Token`]. See `docs/design/shard.md`.
+//! - [`Driver`] is a single-threaded, completion-based I/O interface. [`Ring`] implements it on io_uring, and
+//!   a fallback on epoll and worker threads. [`Backend::open`] creates either. See `docs/design/shard.md`.
 //! - [`storage`] implements the WAL's disk interface.
 //! - [`net`] creates sockets.
 //! - [`probe`] checks that the host meets the server's requirements.
@@ -17,22 +17,24 @@ pub mod probe;
 pub mod storage;
 
 mod aligned;
+mod backend;
 mod completion;
 mod descriptor;
-mod doorbell;
+mod driver;
+mod epoll;
 mod files;
 mod group;
 mod op;
+mod readable;
 mod reap;
 mod ring;
 mod sockets;
-mod vectored;
+mod waker;
 
 pub use aligned::{ALIGNMENT, AlignedBuf};
+pub use backend::{Backend, IoMode};
 pub use completion::{Chunk, Completion, Token};
 pub use descriptor::{File, Socket};
-pub use doorbell::{Doorbell, DoorbellId, Waker};
-pub use files::{Durability, OpenMode};
-pub use op::OpId;
-pub use reap::Completions;
-pub use ring::{GroupId, Ring, RingConfig, WaitOutcome};
+pub use driver::{Completions, Driver, Durability, FileIo, GroupId, OpenMode, SocketIo};
+pub use ring::{Ring, RingConfig};
+pub use waker::Waker;

@@ -1,22 +1,20 @@
 //! The table of in-flight operations.
 //!
-//! An operation owns every buffer, path, address and timespec that it passes to the kernel. It stays in the
+//! An operation owns every buffer, path and address that it passes to the kernel. It stays in the
 //! table from before submission until its final completion is reaped. The kernel only gets pointers to
 //! separate heap allocations, so the table itself may move.
 
 use std::ffi::CString;
 
-use io_uring::types::Timespec;
 use socket2::SockAddr;
 
 use crate::Token;
 use crate::aligned::{AlignedBuf, Pinned};
 use crate::descriptor::Key;
-use crate::vectored::Vectored;
 
-/// Identifies an in-flight operation for cancellation. Using it after completion has no effect.
+/// Identifies an in-flight operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct OpId {
+pub(crate) struct OpId {
     index: u32,
     generation: u32,
 }
@@ -40,10 +38,8 @@ impl OpId {
 pub(crate) enum Op {
     Accept { token: Token, listener: Key },
     Receive { token: Token, socket: Key, group: u16 },
-    Send { token: Token, socket: Key, buffer: Vec<u8>, sent: usize, is_cancelled: bool },
-    SendVectored { token: Token, socket: Key, message: Pinned<Vectored>, is_cancelled: bool },
+    Send { token: Token, socket: Key, buffer: Vec<u8>, sent: usize },
     Connect { token: Token, socket: Key, address: Pinned<SockAddr> },
-    Shutdown { token: Token, socket: Key },
     Close { descriptor: Key },
     Write { token: Token, file: Key, buffer: AlignedBuf },
     Read { token: Token, file: Key, buffer: AlignedBuf },
@@ -52,7 +48,6 @@ pub(crate) enum Op {
     Open { token: Token, path: Pinned<CString> },
     Rename { token: Token, from: Pinned<CString>, to: Pinned<CString> },
     Unlink { token: Token, path: Pinned<CString> },
-    Timer { token: Token, after: Pinned<Timespec> },
     Wake { counter: Pinned<u64> },
 }
 
@@ -63,9 +58,7 @@ impl Op {
             Self::Accept { listener: key, .. }
             | Self::Receive { socket: key, .. }
             | Self::Send { socket: key, .. }
-            | Self::SendVectored { socket: key, .. }
             | Self::Connect { socket: key, .. }
-            | Self::Shutdown { socket: key, .. }
             | Self::Write { file: key, .. }
             | Self::Read { file: key, .. }
             | Self::Sync { file: key, .. }
@@ -75,7 +68,6 @@ impl Op {
             | Self::Open { .. }
             | Self::Rename { .. }
             | Self::Unlink { .. }
-            | Self::Timer { .. }
             | Self::Wake { .. } => None,
         }
     }
@@ -129,18 +121,18 @@ impl Ops {
 mod tests {
     use super::*;
 
-    fn insert_timer(ops: &mut Ops) -> OpId {
-        ops.insert(Op::Timer { token: Token(1), after: Pinned::new(Timespec::new()) })
+    fn insert(ops: &mut Ops) -> OpId {
+        ops.insert(Op::Wake { counter: Pinned::new(0) })
     }
 
     #[test]
     fn reused_slot_gets_a_new_id() {
         let mut ops = Ops::default();
-        let first = insert_timer(&mut ops);
+        let first = insert(&mut ops);
         assert_eq!(ops.in_flight(), 1);
         ops.remove(first);
         assert_eq!(ops.in_flight(), 0);
-        let second = insert_timer(&mut ops);
+        let second = insert(&mut ops);
         assert_ne!(first, second);
         assert!(ops.get_mut(first).is_none());
         assert!(ops.get_mut(second).is_some());

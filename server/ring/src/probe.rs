@@ -11,6 +11,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 
 use io_uring::{IoUring, Probe, opcode};
+use procfs::process::Process;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -18,13 +19,16 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use error::ProbeError;
 
 use crate::aligned::AlignedBuf;
-use crate::ring::{Ring, RingConfig};
+use crate::storage::open_or_buffered;
+use crate::{Backend, IoMode, Ring, RingConfig, SocketIo};
 
 /// The resources that the server requires from the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Requirements {
     /// The data directory, which must exist.
     pub directory: PathBuf,
+    /// The requested backend.
+    pub io: IoMode,
     /// Number of rings (one per shard).
     pub rings: u32,
     /// Configuration of each ring.
@@ -48,15 +52,24 @@ pub enum HostCheck {
     LockedMemory,
     /// The data directory supports durable O_DIRECT writes.
     DirectIo,
+    /// The mount does not ignore syncs.
+    Syncs,
 }
 
 impl HostCheck {
+    fn concerns_io_uring(self) -> bool {
+        matches!(self, Self::IoUring | Self::RingFeatures | Self::LockedMemory)
+    }
+
     /// Explains why the server has this requirement.
     pub fn rationale(self) -> &'static str {
         match self {
-            Self::IoUring => "the server uses io_uring for all network and disk I/O and has no fallback",
+            Self::IoUring => {
+                "without io_uring, the server falls back to epoll, which needs more system calls"
+            }
+            Self::Syncs => "a node that loses acknowledged writes can cause a lock to be granted twice",
             Self::RingFeatures => {
-                "the shard loop relies on deferred task work, multishot receives, provided buffers and ring messages"
+                "the shard loop relies on deferred task work, multishot receives and provided buffers"
             }
             Self::LockedMemory => {
                 "some kernels count ring memory against the memlock limit (6.18 does, unless the \
@@ -78,6 +91,7 @@ impl fmt::Display for HostCheck {
             Self::RingFeatures => "io_uring features",
             Self::LockedMemory => "locked memory",
             Self::OpenFiles => "open files",
+            Self::Syncs => "syncs",
             Self::DirectIo => "direct durable writes",
         })
     }
@@ -90,53 +104,115 @@ pub struct CheckResult {
     pub check: HostCheck,
     /// A human-readable summary, or the unmet requirement.
     pub outcome: Result<String, ProbeError>,
+    /// Whether the outcome prevents the server from starting. Other errors are warnings.
+    pub is_fatal: bool,
 }
 
-/// Runs all checks in [`HostCheck`] order. Checks that depend on io_uring are skipped if it is unavailable.
+/// Runs all checks in [`HostCheck`] order. Checks that depend on io_uring are skipped if it is unavailable or
+/// epoll was requested.
 pub fn run_checks(requirements: &Requirements) -> Vec<CheckResult> {
+    let needs_io_uring = requirements.io == IoMode::Only(Backend::Uring);
     let mut results = Vec::new();
-    let memory_needed = ring_bytes(requirements);
-    raise_limit(Resource::Memlock, memory_needed);
-    // The kernel rejects a registered file table larger than RLIMIT_NOFILE.
-    let files_needed = requirements.open_files.max(u64::from(requirements.ring.registered_files));
-    match small_ring(memory_needed) {
-        Ok(uring) => {
-            let version = format!("available, kernel {}", kernel_release());
-            results.push(CheckResult { check: HostCheck::IoUring, outcome: Ok(version) });
-            results.push(CheckResult { check: HostCheck::RingFeatures, outcome: check_features(&uring) });
-            drop(uring);
-            // Check RLIMIT_NOFILE first: the rings' file tables count against it, and this check gives the
-            // clearer error.
-            results
-                .push(CheckResult { check: HostCheck::OpenFiles, outcome: check_open_files(files_needed) });
-            results.push(CheckResult {
-                check: HostCheck::LockedMemory,
-                outcome: check_locked_memory(requirements),
-            });
-        }
-        Err(error) => {
-            results.push(CheckResult { check: HostCheck::IoUring, outcome: Err(error) });
-            results
-                .push(CheckResult { check: HostCheck::OpenFiles, outcome: check_open_files(files_needed) });
+    let mut record = |check: HostCheck, outcome: Result<String, ProbeError>| {
+        let is_fatal = match outcome {
+            Ok(_) | Err(ProbeError::NoDirectIo { .. } | ProbeError::VolatileOverlay { .. }) => false,
+            Err(_) => needs_io_uring || !check.concerns_io_uring(),
+        };
+        results.push(CheckResult { check, outcome, is_fatal });
+    };
+    let mut has_io_uring = false;
+    if requirements.io != IoMode::Only(Backend::Epoll) {
+        let memory_needed = ring_bytes(requirements);
+        raise_limit(Resource::Memlock, memory_needed);
+        match small_ring(memory_needed) {
+            Ok(uring) => {
+                has_io_uring = true;
+                record(HostCheck::IoUring, Ok(format!("available, kernel {}", kernel_release())));
+                record(HostCheck::RingFeatures, check_features(&uring));
+            }
+            Err(error) => record(HostCheck::IoUring, Err(error)),
         }
     }
-    results.push(CheckResult { check: HostCheck::DirectIo, outcome: direct_io(&requirements.directory) });
+    record(HostCheck::OpenFiles, check_open_files(requirements.open_files));
+    if has_io_uring {
+        // The kernel rejects a registered file table larger than RLIMIT_NOFILE.
+        let table = check_open_files(requirements.ring.registered_files.into());
+        record(HostCheck::LockedMemory, table.and_then(|_| check_locked_memory(requirements)));
+    }
+    record(HostCheck::DirectIo, direct_io(&requirements.directory));
+    record(HostCheck::Syncs, check_syncs(&requirements.directory));
     results
 }
 
-/// Verifies that the server can start on this host.
+/// Verifies that the server can start on this host. Returns the backend to use and the warnings to log.
 ///
 /// # Errors
 ///
 /// Returns the first unmet requirement.
-pub fn require(requirements: &Requirements) -> Result<(), ProbeError> {
-    run_checks(requirements).into_iter().try_for_each(|result| result.outcome.map(|_| ()))
+pub fn require(requirements: &Requirements) -> Result<(Backend, Vec<String>), ProbeError> {
+    let mut backend = match requirements.io {
+        IoMode::Auto => Backend::Uring,
+        IoMode::Only(backend) => backend,
+    };
+    let mut warnings = Vec::new();
+    for CheckResult { check, outcome, is_fatal } in run_checks(requirements) {
+        let Err(error) = outcome else { continue };
+        if is_fatal {
+            return Err(error);
+        } else if !check.concerns_io_uring() {
+            warnings.push(format!("{error}. For production, {}", error.remedy()));
+        } else if backend == Backend::Uring {
+            backend = Backend::Epoll;
+            warnings.push(format!("using the epoll backend: {error}"));
+        }
+    }
+    Ok((backend, warnings))
+}
+
+/// Checks that this process can use io_uring and may lock `memlock_bytes` of memory for it.
+///
+/// # Errors
+///
+/// Returns the reason why it cannot.
+pub fn io_uring(memlock_bytes: u64) -> Result<(), ProbeError> {
+    raise_limit(Resource::Memlock, memlock_bytes);
+    check_features(&small_ring(memlock_bytes)?)?;
+    match limit(Resource::Memlock) {
+        (soft @ Some(bytes), hard) if bytes < memlock_bytes => {
+            Err(ProbeError::LockedMemory { soft, hard, needed: memlock_bytes })
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_syncs(directory: &Path) -> Result<String, ProbeError> {
+    let mounts = Process::myself().and_then(|process| process.mountinfo());
+    let (Ok(stat), Ok(mounts)) = (rustix::fs::stat(directory), mounts) else {
+        return Ok("not checked: the mount options are unavailable".to_owned());
+    };
+    let device = format!("{}:{}", rustix::fs::major(stat.st_dev), rustix::fs::minor(stat.st_dev));
+    let is_volatile = mounts.into_iter().filter(|mount| mount.majmin == device).any(|mount| {
+        // The spelling depends on the kernel version.
+        mount.super_options.contains_key("volatile")
+            || mount.super_options.get("fsync").is_some_and(|mode| mode.as_deref() == Some("volatile"))
+    });
+    if is_volatile {
+        return Err(ProbeError::VolatileOverlay { directory: directory.to_owned() });
+    }
+    Ok("not a volatile overlay mount".to_owned())
+}
+
+fn has_seccomp_filter() -> bool {
+    let status = Process::myself().and_then(|process| process.status());
+    status.is_ok_and(|status| status.seccomp == Some(libc::SECCOMP_MODE_FILTER))
 }
 
 /// Creates a minimal ring with the same setup flags as [`Ring`].
 fn small_ring(memory_needed: u64) -> Result<IoUring, ProbeError> {
-    let plain = IoUring::new(2).map_err(|error| ring_setup_error(&error, memory_needed))?;
-    drop(plain);
+    // A filter can allow `io_uring_setup` and still block `io_uring_enter`.
+    IoUring::new(2)
+        .and_then(|plain| plain.submit())
+        .map_err(|error| ring_setup_error(&error, memory_needed))?;
     IoUring::builder()
         .setup_single_issuer()
         .setup_defer_taskrun()
@@ -151,11 +227,14 @@ fn small_ring(memory_needed: u64) -> Result<IoUring, ProbeError> {
 
 fn ring_setup_error(error: &io::Error, memory_needed: u64) -> ProbeError {
     match error.raw_os_error() {
+        // Podman's default filter returns ENOSYS, and Docker's EPERM.
+        Some(libc::ENOSYS) if has_seccomp_filter() => ProbeError::IoUringFiltered,
         Some(libc::ENOSYS) => ProbeError::IoUringMissing { release: kernel_release() },
         Some(libc::EPERM | libc::EACCES) => {
             let setting = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
             match setting.trim() {
                 level @ ("1" | "2") => ProbeError::IoUringDisabled { level: level.to_owned() },
+                _ if has_seccomp_filter() => ProbeError::IoUringFiltered,
                 _ => ProbeError::IoUringForbidden,
             }
         }
@@ -176,7 +255,6 @@ fn check_features(uring: &IoUring) -> Result<String, ProbeError> {
         ("SUBMIT_STABLE", parameters.is_feature_submit_stable()),
         ("FAST_POLL", parameters.is_feature_fast_poll()),
         ("EXT_ARG", parameters.is_feature_ext_arg()),
-        ("CQE_SKIP", parameters.is_feature_skip_cqe_on_success()),
     ];
     let mut operations = Probe::new();
     uring
@@ -188,12 +266,8 @@ fn check_features(uring: &IoUring) -> Result<String, ProbeError> {
         ("CONNECT", opcode::Connect::CODE),
         ("RECV", opcode::Recv::CODE),
         ("SEND", opcode::Send::CODE),
-        ("SENDMSG", opcode::SendMsg::CODE),
-        ("SHUTDOWN", opcode::Shutdown::CODE),
         ("CLOSE", opcode::Close::CODE),
         ("ASYNC_CANCEL", opcode::AsyncCancel::CODE),
-        ("MSG_RING", opcode::MsgRingData::CODE),
-        ("TIMEOUT", opcode::Timeout::CODE),
         ("READ", opcode::Read::CODE),
         ("WRITE", opcode::Write::CODE),
         ("FSYNC", opcode::Fsync::CODE),
@@ -303,7 +377,8 @@ fn raise_limit(resource: Resource, needed: u64) {
 ///
 /// # Errors
 ///
-/// Fails if the directory is not writable or its file system rejects O_DIRECT or RWF_DSYNC.
+/// Fails if the directory is not writable or the write fails. [`ProbeError::NoDirectIo`] means that only a
+/// buffered write succeeded, which is sufficient.
 pub fn direct_io(directory: &Path) -> Result<String, ProbeError> {
     let unusable = |error: Errno| ProbeError::DirectoryUnusable {
         directory: directory.to_owned(),
@@ -326,12 +401,13 @@ pub fn direct_io(directory: &Path) -> Result<String, ProbeError> {
     let outcome = write_direct(&opened, &name);
     let removal = rustix::fs::unlinkat(&opened, &name, AtFlags::empty());
     match outcome {
-        Ok(()) => {
+        Ok(is_direct) => {
             removal.map_err(unusable)?;
+            if !is_direct {
+                return Err(ProbeError::NoDirectIo { directory: directory.to_owned(), filesystem });
+            }
             Ok(format!("a 4,096-byte O_DIRECT write with RWF_DSYNC succeeded on {filesystem}"))
         }
-        // Unsupported file systems reject O_DIRECT at open, which succeeded. Nothing more can be tested on a
-        // full disk.
         Err(Errno::NOSPC | Errno::DQUOT) => {
             removal.map_err(unusable)?;
             full()
@@ -344,14 +420,19 @@ pub fn direct_io(directory: &Path) -> Result<String, ProbeError> {
     }
 }
 
-fn write_direct(directory: impl std::os::fd::AsFd, name: &str) -> rustix::io::Result<()> {
+/// Returns whether the write used O_DIRECT.
+fn write_direct(directory: impl std::os::fd::AsFd, name: &str) -> rustix::io::Result<bool> {
     let flags = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
-    let file = rustix::fs::openat(directory, name, flags, Mode::empty())?;
+    let file = open_or_buffered(directory, name, flags)?;
     let block = AlignedBuf::zeroed(4096);
     let written = rustix::io::retry_on_intr(|| {
         rustix::io::pwritev2(&file, &[IoSlice::new(&block)], 0, ReadWriteFlags::DSYNC)
     })?;
-    if written == block.len() { Ok(()) } else { Err(Errno::IO) }
+    if written == block.len() {
+        Ok(rustix::fs::fcntl_getfl(&file)?.contains(OFlags::DIRECT))
+    } else {
+        Err(Errno::IO)
+    }
 }
 
 fn kernel_release() -> String {
@@ -368,7 +449,7 @@ pub fn filesystem(path: &Path) -> io::Result<String> {
 }
 
 /// Maps a `statfs` magic number to a file system name.
-fn filesystem_name(magic: i64) -> String {
+fn filesystem_name(magic: rustix::fs::FsWord) -> String {
     let name = match magic {
         0xef53 => "ext4",
         0x5846_5342 => "xfs",

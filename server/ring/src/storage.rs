@@ -1,10 +1,11 @@
 //! File system drivers for the WAL.
 //!
 //! - [`DataDirectory`] does blocking I/O for formatting and recovery.
-//! - [`LogDisk`] executes a running log's operations on a [`Ring`](crate::Ring).
+//! - [`LogDisk`] executes a running log's operations on a [`Driver`](crate::Driver).
 //! - [`ReadOnlyDirectory`] inspects a directory that may be in use.
 //!
-//! The first two use O_DIRECT and make writes durable with RWF_DSYNC. Interrupted calls and short transfers
+//! The first two use O_DIRECT where the file system supports it. They make writes durable with RWF_DSYNC,
+//! which on a buffered file is a write followed by `fdatasync`. Interrupted calls and short transfers
 //! are retried internally, so every returned error is final.
 
 mod directory;
@@ -16,8 +17,41 @@ pub use log_disk::LogDisk;
 pub use read_only::ReadOnlyDirectory;
 
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 
 use lockstep_wal::disk::DiskError;
+use rustix::fs::{Advice, OFlags, StatVfs, fadvise, openat};
+use rustix::io::Errno;
+
+use crate::driver::CREATE_MODE;
+
+/// Like `openat`, but falls back to buffered I/O if `flags` contains O_DIRECT and the file system refuses it.
+///
+/// # Errors
+///
+/// Returns any other error from `openat`.
+pub fn open_or_buffered(
+    directory: impl AsFd,
+    path: impl AsRef<Path>,
+    flags: OFlags,
+) -> rustix::io::Result<OwnedFd> {
+    match openat(&directory, path.as_ref(), flags, CREATE_MODE) {
+        Err(Errno::INVAL) if flags.contains(OFlags::DIRECT) => {
+            // The kernel creates the file before it refuses O_DIRECT.
+            let file = openat(&directory, path.as_ref(), flags - OFlags::DIRECT - OFlags::EXCL, CREATE_MODE)?;
+            // A failed sync leaves its pages cached and clean. Recovery must not mistake them for durable data.
+            fadvise(&file, 0, None, Advice::DontNeed)?;
+            Ok(file)
+        }
+        outcome => outcome,
+    }
+}
+
+/// Returns the free space. File systems that report no size, such as ramfs and some FUSE ones, count as 1 PiB.
+pub(crate) fn available_bytes(stat: &StatVfs) -> u64 {
+    if stat.f_blocks == 0 { 1 << 50 } else { stat.f_bavail.saturating_mul(stat.f_frsize) }
+}
 
 fn disk_error(error: &io::Error) -> DiskError {
     match error.raw_os_error() {

@@ -34,8 +34,23 @@ pub struct DialTarget<'a> {
     pub failures: usize,
 }
 
-/// A shard's I/O backend: io_uring or the simulator.
-pub trait Host {
+/// A shard's environment: the operating system or the simulator.
+pub trait Host: Network + Disk + Observer<<Self as Network>::Socket> {
+    /// Unix time in milliseconds, for display only.
+    fn wall_clock_ms(&mut self) -> u64;
+
+    /// Records that a cell removed this node. Returns the total across all shards.
+    fn count_removal(&mut self) -> u16;
+}
+
+/// A shard's sockets.
+///
+/// Leases rely on two rules:
+///
+/// 1. Read the sockets before the clock, so that no event is newer than its iteration's time.
+/// 2. Report a receive barrier as reached only after delivering all earlier input. The shard waits for one
+///    before it expires a session.
+pub trait Network {
     /// The host's handle for a connection.
     type Socket: Copy + Debug;
 
@@ -76,16 +91,16 @@ pub trait Host {
 
     /// Whether all data before the barrier has been delivered.
     fn is_receive_barrier_reached(&mut self) -> bool;
+}
 
+/// A shard's WAL and snapshot files.
+pub trait Disk {
     /// Starts a disk operation, taking its data from [`Log::fill`]. Completes through
     /// [`crate::Shard::on_disk_done`].
     fn start_disk_op(&mut self, op: DiskOp, log: &mut Log);
 
     /// Free disk space, if known.
     fn free_bytes(&mut self) -> Option<u64>;
-
-    /// Unix time in milliseconds, for display only.
-    fn wall_clock_ms(&mut self) -> u64;
 
     /// Whether deleted files still occupy disk space.
     fn has_space_to_reclaim(&self) -> bool {
@@ -94,18 +109,18 @@ pub trait Host {
 
     /// Frees a bounded part of the space held by deleted files.
     fn reclaim_step(&mut self) {}
+}
 
-    /// Records that a cell removed this node. Returns the total across all shards.
-    fn count_removal(&mut self) -> u16;
-
+/// Logging, and hooks for the simulator's checkers. `S` is the host's socket type.
+pub trait Observer<S> {
     /// Logs an event. Remote hosts can trigger floods of these, so rate-limit them.
-    fn log(&mut self, event: LogEvent<'_, Self::Socket>);
+    fn log(&mut self, event: LogEvent<'_, S>);
 
     /// Checker hook: a client completed the handshake.
-    fn on_client(&mut self, _id: CellId, _socket: Self::Socket) {}
+    fn on_client(&mut self, _id: CellId, _socket: S) {}
 
     /// Checker hook: a cell is about to handle a request.
-    fn on_request(&mut self, _cell: &Cell, _id: CellId, _socket: Self::Socket, _request: &Request<'_>) {}
+    fn on_request(&mut self, _cell: &Cell, _id: CellId, _socket: S, _request: &Request<'_>) {}
 
     /// Checker hook: an effect is about to be executed.
     fn on_effect(&mut self, _cell: &Cell, _id: CellId, _effect: &Effect, _bytes: &[u8]) {}

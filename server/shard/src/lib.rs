@@ -1,6 +1,6 @@
 //! A sans-I/O shard: its cells, their shared log, and client and peer connections (`docs/design/shard.md`).
 //!
-//! The shard consumes events and performs I/O through a [`Host`], which is io_uring in the server and a
+//! The shard consumes events and performs I/O through a [`Host`], which is io_uring or epoll in the server and a
 //! simulated machine in the simulator. The simulator therefore tests the production code.
 
 mod budget;
@@ -19,7 +19,7 @@ mod shard;
 mod tests;
 
 pub use budget::ClientBudget;
-pub use host::{DialTarget, Host, LogEvent, ReadMode};
+pub use host::{DialTarget, Disk, Host, LogEvent, Network, Observer, ReadMode};
 pub use metrics::{
     CallMetrics, CellMetrics, CellStatus, MemberStatus, RequestMetrics, ShardMetrics, ShardStatus,
 };

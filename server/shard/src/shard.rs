@@ -102,7 +102,7 @@ pub enum Event<'a, S> {
         id: ConnectionId,
         /// The data.
         bytes: &'a [u8],
-        /// Whether the host keeps reading without another call to [`Host::read`].
+        /// Whether the host keeps reading without another call to [`crate::Network::read`].
         is_still_reading: bool,
     },
     /// A send completed.
@@ -119,7 +119,7 @@ pub enum Event<'a, S> {
         /// The connection.
         id: ConnectionId,
     },
-    /// A [`Host::close`] completed.
+    /// A [`crate::Network::close`] completed.
     Closed {
         /// The connection.
         id: ConnectionId,

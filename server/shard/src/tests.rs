@@ -18,7 +18,9 @@ use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, NodeId, Status};
 
-use crate::{DialTarget, Event, Host, LogEvent, ReadMode, Recovery, Shard, ShardConfig};
+use crate::{
+    DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode, Recovery, Shard, ShardConfig,
+};
 
 /// Records the shard's calls. Sockets are numbered from 0.
 #[derive(Debug, Default)]
@@ -33,7 +35,7 @@ pub(crate) struct MockHost {
     is_accepting: bool,
 }
 
-impl Host for MockHost {
+impl Network for MockHost {
     type Socket = usize;
 
     fn dial(&mut self, _: ConnectionId, _: DialTarget<'_>) -> Result<(usize, String), String> {
@@ -76,7 +78,9 @@ impl Host for MockHost {
     fn is_receive_barrier_reached(&mut self) -> bool {
         true
     }
+}
 
+impl Disk for MockHost {
     fn start_disk_op(&mut self, op: DiskOp, log: &mut Log) {
         self.disk.submit(log, op);
     }
@@ -84,7 +88,9 @@ impl Host for MockHost {
     fn free_bytes(&mut self) -> Option<u64> {
         self.free_bytes
     }
+}
 
+impl Host for MockHost {
     fn wall_clock_ms(&mut self) -> u64 {
         1_000_000
     }
@@ -92,7 +98,9 @@ impl Host for MockHost {
     fn count_removal(&mut self) -> u16 {
         1
     }
+}
 
+impl Observer<usize> for MockHost {
     fn log(&mut self, event: LogEvent<'_, usize>) {
         self.logged.push(format!("{event:?}"));
     }
@@ -133,6 +141,7 @@ impl Harness {
                 peer_address: "a:2".to_owned(),
             }],
             is_joining: false,
+            io_backend: "simulated",
             incarnation: superblock.incarnation,
             bootstrap_id: BootstrapId([3; 16]),
             epoch: Epoch(0),

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use lockstep_cli::{exit, print};
+use lockstep_server::IoMode;
 use lockstep_server::node::{CONNECTIONS_MIN, host_requirements};
 use lockstep_tuning::{check_host, is_sufficient};
 use serde_json::json;
@@ -29,14 +30,21 @@ pub(crate) struct CheckHostArgs {
         value_parser = clap::value_parser!(u64).range(1..=10_000_000)
     )]
     connections: u64,
+    /// I/O backend: auto, uring or epoll
+    #[arg(long, env = "LOCKSTEP_IO", value_name = "BACKEND", default_value = "auto")]
+    io: IoMode,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 pub(crate) fn run(arguments: &CheckHostArgs) -> u8 {
-    let (observations, figures) =
-        check_host(&host_requirements(&arguments.directory, arguments.shards, arguments.connections));
+    let (observations, figures) = check_host(&host_requirements(
+        &arguments.directory,
+        arguments.io,
+        arguments.shards,
+        arguments.connections,
+    ));
     let passed = is_sufficient(&observations);
     if arguments.json {
         print(&json!({ "sufficient": passed, "observations": observations, "figures": figures }).to_string());

@@ -4,10 +4,11 @@ use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::Args;
 use lockstep_cli::pluralize;
 use lockstep_ring::probe;
+use lockstep_server::IoMode;
 use lockstep_server::dev::{DevCluster, Topology};
 use lockstep_server::format::DEFAULT_CELLS;
 
@@ -29,6 +30,9 @@ pub(crate) struct DevArgs {
     /// Client address of the first replica; the others use consecutive ports. Port 0 picks free ports
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7400")]
     listen: SocketAddr,
+    /// I/O backend: auto, uring or epoll
+    #[arg(long, env = "LOCKSTEP_IO", value_name = "BACKEND", default_value = "auto")]
+    io: IoMode,
 }
 
 /// Runs the cluster until it receives a shutdown signal.
@@ -51,7 +55,7 @@ pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Stop) })?;
-    let cluster = DevCluster::start(&data, shape, arguments.listen)?;
+    let cluster = DevCluster::start(&data, shape, arguments.listen, arguments.io)?;
     print_banner(&cluster, shape, arguments, &data);
     runtime.block_on(shutdown::wait(signals, cluster.nodes))
 }
@@ -91,16 +95,11 @@ const DEFAULT_REPLICAS: u16 = 5;
 /// The default value of `--endpoints`.
 const DEFAULT_ENDPOINT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7_400);
 
-/// Creates a temporary directory on a disk-backed file system.
+/// Creates a temporary directory, preferably on a disk. A container may have no writable disk.
 fn temporary_directory() -> Result<tempfile::TempDir> {
-    let current = std::env::current_dir().context("cannot get the current directory")?;
-    let candidates = [std::env::temp_dir(), PathBuf::from("/var/tmp"), current];
-    let is_disk =
-        |path: &&PathBuf| probe::filesystem(path).is_ok_and(|name| name != "tmpfs" && name != "ramfs");
-    let Some(parent) = candidates.iter().find(is_disk) else {
-        bail!("no disk-backed temporary directory found; pass --data DIR");
-    };
-    tempfile::Builder::new().prefix("lockstep-dev-").tempdir_in(parent).with_context(|| {
-        format!("cannot create a temporary directory in {}; pass --data DIR", parent.display())
-    })
+    let mut candidates = [std::env::temp_dir(), "/var/tmp".into(), ".".into(), "/dev/shm".into()];
+    candidates
+        .sort_by_key(|path| probe::filesystem(path).is_ok_and(|name| name == "tmpfs" || name == "ramfs"));
+    let create = |parent| tempfile::Builder::new().prefix("lockstep-dev-").tempdir_in(parent).ok();
+    candidates.iter().find_map(create).context("no writable temporary directory found; pass --data DIR")
 }

@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Args;
 use lockstep_cli::print;
 use lockstep_server::node::check_host;
-use lockstep_server::{LockedDirectory, Node, Ports, config, control, resolve_listen_address};
+use lockstep_server::{IoMode, LockedDirectory, Node, Ports, config, control, resolve_listen_address};
 
 use super::logging::{self, LogFormat};
 use super::{report_server_exit, server_exit_code, shutdown};
@@ -20,6 +20,9 @@ pub(crate) struct ServeArgs {
     /// Validate the configuration, data directory, ports and host, then exit without starting
     #[arg(long)]
     check: bool,
+    /// I/O backend: auto, uring or epoll (default: `io` in the configuration, or auto)
+    #[arg(long, env = "LOCKSTEP_IO", value_name = "BACKEND")]
+    io: Option<IoMode>,
     /// Format of logs and fatal errors on stderr
     #[arg(long, value_enum, default_value = "text", value_name = "FORMAT")]
     log_format: LogFormat,
@@ -57,8 +60,8 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         None => control::bind(control::DEFAULT_ADDRESS).ok(),
     };
     let (client, peer, node) = (ports.client, ports.peer, settings.node.node);
+    let backend = check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), directory.shards())?;
     if arguments.check {
-        check_host(&settings.node)?;
         let data = settings.node.data.display();
         print(&format!(
             "node {node} is ready to start: client address {client}, peer address {peer}, data in \
@@ -67,7 +70,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         ));
         return Ok(());
     }
-    let running = Node::start(settings.node, directory, ports)?;
+    let running = Node::start(settings.node, directory, ports, backend)?;
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {
         Some((address, listener)) => {
@@ -76,7 +79,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         }
         None => "none".to_owned(),
     };
-    tracing::info!(%node, %client, %peer, http, "serving");
+    tracing::info!(%node, %client, %peer, http, io = %backend, "serving");
     runtime.block_on(shutdown::wait(signals, vec![running]))?;
     tracing::info!(%node, "stopped");
     Ok(())

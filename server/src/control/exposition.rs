@@ -9,6 +9,7 @@ use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use lockstep_core::{Histogram, LeaderStats, MARGIN_BUCKETS, Span};
+use lockstep_ring::Backend;
 use lockstep_wire::Status;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Kind;
@@ -27,10 +28,12 @@ pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0
 type Labels = Vec<(&'static str, String)>;
 
 /// Renders all of a node's metrics.
-pub(super) fn write(started: SystemTime, statuses: &[Option<StatusReport>]) -> String {
+pub(super) fn write(backend: Backend, started: SystemTime, statuses: &[Option<StatusReport>]) -> String {
     let mut registry = Registry::default();
     let shards = statuses.iter().flatten().cloned().collect();
-    registry.sub_registry_with_prefix("lockstep").register_collector(Box::new(NodeCollector { shards }));
+    registry
+        .sub_registry_with_prefix("lockstep")
+        .register_collector(Box::new(NodeCollector { backend, shards }));
     let process = ProcessCollector { started };
     registry.sub_registry_with_prefix("process").register_collector(Box::new(process));
     let mut page = String::new();
@@ -41,13 +44,14 @@ pub(super) fn write(started: SystemTime, statuses: &[Option<StatusReport>]) -> S
 /// The metrics of the shards that responded.
 #[derive(Debug)]
 struct NodeCollector {
+    backend: Backend,
     shards: Vec<StatusReport>,
 }
 
 impl Collector for NodeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let out = &mut encoder;
-        let build = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
+        let build = vec![("version", env!("CARGO_PKG_VERSION").to_owned()), ("io", self.backend.to_string())];
         Series(vec![(build, ())])
             .encode(out, "build_info", "Build information. Always 1.", |()| gauge(true))?;
         let node = Series::of(&self.shards);

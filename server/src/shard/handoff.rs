@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use lockstep_core::hello::Port;
-use lockstep_ring::{Doorbell, Waker};
+use lockstep_ring::Waker;
 use lockstep_shard::ShardStatus;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -30,7 +30,6 @@ pub(crate) struct Handoff {
 #[derive(Debug, Default)]
 pub(crate) struct Mailbox {
     queue: Mutex<VecDeque<Handoff>>,
-    doorbell: OnceLock<Doorbell>,
     waker: OnceLock<Waker>,
     is_status_requested: AtomicBool,
     /// The shard's reply, signalled through `status_ready`.
@@ -49,15 +48,9 @@ pub(crate) struct StatusReport {
 pub(crate) type Mailboxes = Arc<Vec<Mailbox>>;
 
 impl Mailbox {
-    /// Registers the doorbell and waker. The owning shard calls this once.
-    pub(crate) fn open(&self, doorbell: Doorbell, waker: Waker) {
-        assert!(self.doorbell.set(doorbell).is_ok(), "mailbox opened twice");
+    /// Registers the waker. The owning shard calls this once.
+    pub(crate) fn open(&self, waker: Waker) {
         assert!(self.waker.set(waker).is_ok(), "mailbox opened twice");
-    }
-
-    /// Returns the shard's doorbell, or `None` if it has not started.
-    pub(crate) fn doorbell(&self) -> Option<Doorbell> {
-        self.doorbell.get().cloned()
     }
 
     /// Wakes the shard from any thread.

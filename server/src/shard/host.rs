@@ -1,7 +1,7 @@
-//! Executes a shard's I/O on io_uring and translates completions into events. Contains no protocol logic.
+//! Executes a shard's I/O on a driver and translates completions into events. Contains no protocol logic.
 
-use std::collections::BTreeMap;
 use std::io;
+use std::net::Shutdown;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,11 +10,12 @@ use lockstep_core::ConnectionId;
 use lockstep_core::hello::Port;
 use lockstep_ring::net::{SocketOptions, outgoing};
 use lockstep_ring::storage::LogDisk;
-use lockstep_ring::{Completion, DoorbellId, GroupId, Ring, Socket, Token};
-use lockstep_shard::{DialTarget, Event, Host, LogEvent, ReadMode, Shard, ShardExit};
+use lockstep_ring::{Completion, Driver, GroupId, Socket, Token};
+use lockstep_shard::{
+    DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode, Shard, ShardExit,
+};
 use lockstep_wal::Log;
 use lockstep_wal::disk::DiskOp;
-use rustix::net::{Shutdown, shutdown};
 
 use super::handoff::{Handoff, Mailboxes};
 use super::{CLIENT_BUFFERS, PEER_BUFFERS, ShardError, ShardPlan, kernel};
@@ -51,36 +52,35 @@ fn connection(token: Token) -> ConnectionId {
     ConnectionId(token.0 >> OP_BITS)
 }
 
-/// The io_uring implementation of [`Host`].
-pub(super) struct RingHost<'r> {
-    ring: &'r Ring,
+/// The [`Host`] of a real node, on either backend.
+pub(super) struct SystemHost<'d> {
+    driver: &'d dyn Driver,
     clients: GroupId,
     members: GroupId,
     listeners: Option<(Socket, Socket)>,
     disk: LogDisk,
     mailboxes: Mailboxes,
-    doorbells: BTreeMap<u16, DoorbellId>,
     resolver: Resolver,
     removed: Arc<AtomicU16>,
     reporter: Reporter,
 }
 
-impl<'r> RingHost<'r> {
+impl<'d> SystemHost<'d> {
     /// Creates the host, taking any listeners out of `plan`.
-    pub(super) fn new(ring: &'r Ring, plan: &mut ShardPlan) -> Result<RingHost<'r>, ShardError> {
+    pub(super) fn new(driver: &'d dyn Driver, plan: &mut ShardPlan) -> Result<SystemHost<'d>, ShardError> {
         let group = |(count, bytes)| {
-            ring.add_buffer_group(count, bytes).map_err(kernel("cannot register receive buffers"))
+            driver.add_buffer_group(count, bytes).map_err(kernel("cannot register receive buffers"))
         };
         let listeners = plan.listeners.take();
-        Ok(RingHost {
-            ring,
+        Ok(SystemHost {
+            driver,
             clients: group(CLIENT_BUFFERS)?,
             members: group(PEER_BUFFERS)?,
-            listeners: listeners
-                .map(|listeners| (ring.adopt_socket(listeners.client), ring.adopt_socket(listeners.peer))),
-            disk: LogDisk::new(ring, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?,
+            listeners: listeners.map(|listeners| {
+                (driver.adopt_socket(listeners.client), driver.adopt_socket(listeners.peer))
+            }),
+            disk: LogDisk::new(driver, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?,
             mailboxes: Arc::clone(&plan.mailboxes),
-            doorbells: BTreeMap::new(),
             resolver: plan.resolver.clone(),
             removed: Arc::clone(&plan.removed),
             reporter: Reporter::new(plan.identity.node),
@@ -92,12 +92,12 @@ impl<'r> RingHost<'r> {
 pub(super) fn deliver(
     completion: Completion<'_>,
     shard: &mut Shard<Socket>,
-    host: &mut RingHost<'_>,
+    host: &mut SystemHost<'_>,
 ) -> Result<(), ShardExit> {
-    // Doorbells and wakers only interrupt the wait. The mailbox is checked in every iteration.
+    // Wakers only interrupt the wait. The mailbox is checked in every iteration.
     let Some(token) = completion.token() else { return Ok(()) };
     if host.disk.owns(token) {
-        host.disk.on_completion(host.ring, completion, |done| shard.on_disk_done(done));
+        host.disk.on_completion(host.driver, completion, |done| shard.on_disk_done(done));
         return Ok(());
     }
     let id = connection(token);
@@ -107,7 +107,7 @@ pub(super) fn deliver(
             if !is_armed {
                 host.accept(port);
             }
-            Event::Accepted { port, socket: host.ring.adopt_socket(fd) }
+            Event::Accepted { port, socket: host.driver.adopt_socket(fd) }
         }
         // The listeners were shut down.
         Completion::AcceptFailed { .. } if host.listeners.is_none() => return Ok(()),
@@ -137,7 +137,7 @@ fn port_of(token: Token) -> Port {
     if token == ACCEPT_CLIENTS { Port::Client } else { Port::Peer }
 }
 
-impl Host for RingHost<'_> {
+impl Network for SystemHost<'_> {
     type Socket = Socket;
 
     fn dial(&mut self, id: ConnectionId, target: DialTarget<'_>) -> Result<(Socket, String), String> {
@@ -151,8 +151,8 @@ impl Host for RingHost<'_> {
             self.reporter.accept_failed(&error);
             format!("cannot create a socket for {address}: {error}")
         })?;
-        let socket = self.ring.adopt_socket(fd);
-        self.ring.connect(socket, address, token(id, SocketOp::Connect));
+        let socket = self.driver.adopt_socket(fd);
+        self.driver.connect(socket, address, token(id, SocketOp::Connect));
         Ok((socket, address.to_string()))
     }
 
@@ -161,32 +161,31 @@ impl Host for RingHost<'_> {
         match reading {
             ReadMode::Once(bytes_max) => {
                 let bytes_max = u32::try_from(bytes_max).expect("first frame size fits in a u32");
-                self.ring.receive(socket, self.clients, bytes_max, token);
+                self.driver.receive(socket, self.clients, bytes_max, token);
             }
             ReadMode::Client => {
-                self.ring.receive_multishot(socket, self.clients, token);
+                self.driver.receive_multishot(socket, self.clients, token);
             }
             ReadMode::Peer => {
-                self.ring.receive_multishot(socket, self.members, token);
+                self.driver.receive_multishot(socket, self.members, token);
             }
         }
     }
 
     fn send(&mut self, id: ConnectionId, socket: Socket, bytes: Vec<u8>) {
-        self.ring.send(socket, bytes, token(id, SocketOp::Send));
+        self.driver.send(socket, bytes, token(id, SocketOp::Send));
     }
 
     fn shutdown_write(&mut self, socket: Socket) {
-        // On failure, the socket is closed when the process exits shortly afterwards.
-        let _ = self.ring.with_socket(socket, |fd| shutdown(fd, Shutdown::Write));
+        self.driver.shutdown(socket, Shutdown::Write);
     }
 
     fn close(&mut self, id: ConnectionId, socket: Socket) {
-        self.ring.close(socket, token(id, SocketOp::Close));
+        self.driver.close(socket, token(id, SocketOp::Close));
     }
 
     fn migrate(&mut self, socket: Socket, shard: u16, port: Port, bytes: Vec<u8>) -> bool {
-        let Some(fd) = self.ring.detach_socket(socket) else {
+        let Some(fd) = self.driver.detach_socket(socket) else {
             unreachable!("no operation is in flight between two receives")
         };
         let mailbox = &self.mailboxes[usize::from(shard)];
@@ -194,49 +193,41 @@ impl Host for RingHost<'_> {
             return false;
         }
         // A shard that has not started yet checks its mailbox when it does.
-        if let Some(doorbell) = mailbox.doorbell() {
-            let ring = self.ring;
-            let id = self.doorbells.entry(shard).or_insert_with(|| ring.connect_doorbell(doorbell));
-            ring.ring_doorbell(*id, 0);
-        }
+        mailbox.wake();
         true
     }
 
     fn accept(&mut self, port: Port) {
         if let Some((client, peer)) = self.listeners {
             match port {
-                Port::Client => self.ring.accept_multishot(client, ACCEPT_CLIENTS),
-                Port::Peer => self.ring.accept_multishot(peer, ACCEPT_PEERS),
+                Port::Client => self.driver.accept_multishot(client, ACCEPT_CLIENTS),
+                Port::Peer => self.driver.accept_multishot(peer, ACCEPT_PEERS),
             };
         }
     }
 
     fn stop_accepting(&mut self) {
         for socket in self.listeners.take().into_iter().flat_map(|(client, peer)| [client, peer]) {
-            // On failure, the listener is closed when the process exits shortly afterwards.
-            let _ = self.ring.with_socket(socket, |fd| shutdown(fd, Shutdown::Both));
+            self.driver.shutdown(socket, Shutdown::Both);
         }
     }
 
     fn set_receive_barrier(&mut self) -> bool {
-        self.ring.set_receive_barrier()
+        self.driver.set_receive_barrier()
     }
 
     fn is_receive_barrier_reached(&mut self) -> bool {
-        self.ring.receive_barrier_reached()
+        self.driver.receive_barrier_reached()
     }
+}
 
+impl Disk for SystemHost<'_> {
     fn start_disk_op(&mut self, op: DiskOp, log: &mut Log) {
-        self.disk.start(self.ring, op, |bytes| log.fill(op.id, bytes));
+        self.disk.start(self.driver, op, |bytes| log.fill(op.id, bytes));
     }
 
     fn free_bytes(&mut self) -> Option<u64> {
-        self.disk.free_bytes(self.ring).ok()
-    }
-
-    fn wall_clock_ms(&mut self) -> u64 {
-        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(unix_time.as_millis()).unwrap_or(u64::MAX)
+        self.disk.free_bytes(self.driver).ok()
     }
 
     fn has_space_to_reclaim(&self) -> bool {
@@ -244,17 +235,26 @@ impl Host for RingHost<'_> {
     }
 
     fn reclaim_step(&mut self) {
-        self.disk.reclaim_step(self.ring);
+        self.disk.reclaim_step(self.driver);
+    }
+}
+
+impl Host for SystemHost<'_> {
+    fn wall_clock_ms(&mut self) -> u64 {
+        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(unix_time.as_millis()).unwrap_or(u64::MAX)
     }
 
     fn count_removal(&mut self) -> u16 {
         self.removed.fetch_add(1, Ordering::AcqRel) + 1
     }
+}
 
+impl Observer<Socket> for SystemHost<'_> {
     fn log(&mut self, event: LogEvent<'_, Socket>) {
         let disk = &self.disk;
-        self.reporter.log(self.ring, &event, || {
-            (disk.path().display().to_string(), disk.free_bytes(self.ring).unwrap_or(0))
+        self.reporter.log(self.driver, &event, || {
+            (disk.path().display().to_string(), disk.free_bytes(self.driver).unwrap_or(0))
         });
     }
 }

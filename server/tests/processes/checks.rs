@@ -52,6 +52,7 @@ fn serve_check_reports_startup_errors_without_serving() {
 
 #[test]
 fn check_host_passes_and_leaves_no_files() {
+    lockstep_local::skip_unless!(lockstep_ring::probe::io_uring(1 << 20));
     let directory = directory();
     let path = directory.path().display().to_string();
     let (status, stdout, stderr) = run(["check-host", &path, "--json"]);
@@ -59,7 +60,7 @@ fn check_host_passes_and_leaves_no_files() {
     let json: Value = serde_json::from_str(&stdout).expect("JSON");
     let observations = json["observations"].as_array().expect("a list");
     for subject in
-        ["io_uring", "locked memory", "open file limit", "direct durable writes", "durable write latency"]
+        ["io_uring", "locked memory", "open files", "direct durable writes", "durable write latency"]
     {
         let observation = observations.iter().find(|observation| observation["subject"] == subject);
         let observation = observation.unwrap_or_else(|| panic!("{subject} was not checked"));

@@ -132,6 +132,7 @@ fn http_probes_and_metrics_are_served() {
         "lockstep_shard_iteration_duration_seconds_count{shard=\"1\"} ",
         "lockstep_wal_write_duration_seconds_bucket{le=\"+Inf\",shard=\"0\"} ",
         "process_open_fds ",
+        "\",io=\"",
     ] {
         assert!(metrics.contains(sample), "{sample} is missing in:\n{metrics}");
     }

@@ -22,6 +22,7 @@ use lockstep_wire::{
 use crate::cluster::Cluster;
 use crate::connection::{Connection, NodeStatus, hello, leader, read_frame};
 use crate::process::{SINGLE_CELL, layout};
+use crate::support::reserve_files;
 use crate::{WAIT_TIMEOUT, wait_until};
 
 const CELL: CellId = CellId(0);
@@ -254,6 +255,7 @@ fn fill(client: SocketAddr, count: usize) -> Vec<Connection> {
 
 #[test]
 fn client_connections_cannot_lock_out_peers() {
+    let Some(_files) = reserve_files() else { return };
     let mut cluster = Cluster::format(3, SINGLE_CELL, SLOW_ELECTIONS);
     for at in 0..3 {
         cluster.start_limited(at, "-n 1100");
@@ -284,6 +286,7 @@ fn client_connections_cannot_lock_out_peers() {
 
 #[test]
 fn established_clients_do_not_evict_slow_handshake() {
+    let Some(_files) = reserve_files() else { return };
     let mut cluster = Cluster::format(1, SINGLE_CELL, "");
     cluster.start_limited(0, "-n 2000");
     drop(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT));
@@ -299,6 +302,7 @@ fn established_clients_do_not_evict_slow_handshake() {
 
 #[test]
 fn connection_flood_leaves_time_for_handshake() {
+    let Some(_files) = reserve_files() else { return };
     let mut cluster = Cluster::format(1, SINGLE_CELL, "");
     cluster.start_all();
     drop(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT));
@@ -320,11 +324,12 @@ fn connection_flood_leaves_time_for_handshake() {
         }
         drop(crowd);
     }
-    println!("SKIPPED: 1,200 connections take longer than {grace:?} here");
+    println!("inconclusive: 1,200 connections take longer than {grace:?} here");
 }
 
 #[test]
 fn non_listening_shard_reserves_descriptors_for_peers() {
+    let Some(_files) = reserve_files() else { return };
     let mut cluster = Cluster::format(1, layout(2, 2), "");
     cluster.start_limited(0, "-n 1100");
     let other = CellId(1);
@@ -336,11 +341,7 @@ fn non_listening_shard_reserves_descriptors_for_peers() {
 
 #[test]
 fn node_raises_soft_open_file_limit() {
-    let hard = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
-    if hard.is_some_and(|hard| hard < 2_500) {
-        println!("SKIPPED: no process may open 2,500 files here");
-        return;
-    }
+    let Some(_files) = reserve_files() else { return };
     let mut cluster = Cluster::format(1, SINGLE_CELL, "");
     cluster.start_limited(0, "-S -n 900");
     drop(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT));

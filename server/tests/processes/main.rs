@@ -3,6 +3,7 @@
 //! The simulator covers hardware faults such as torn writes and clock skew. Slow tests are in
 //! `tests/nightly`.
 
+mod backends;
 mod backup;
 mod checks;
 mod commands;

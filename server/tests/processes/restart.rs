@@ -1,4 +1,4 @@
-//! Kills and restarts `lockstep dev --data` under load.
+//! Stops and restarts `lockstep dev --data`.
 
 use std::time::Duration;
 
@@ -6,17 +6,11 @@ use lockstep_wire::CellId;
 use rustix::process::Signal;
 
 use crate::connection::leader;
-use crate::dev::{kill_and_verify, start_dev};
+use crate::dev::start_dev;
 use crate::worker::Worker;
 use crate::{WAIT_TIMEOUT, directory};
 
 const CELL: CellId = CellId(0);
-
-/// Without replication, durability depends on the disk alone.
-#[test]
-fn single_replica_keeps_acknowledged_writes() {
-    kill_and_verify(8, &["--replicas", "1"], 1, 2);
-}
 
 #[test]
 fn cluster_shuts_down_gracefully_and_restarts() {

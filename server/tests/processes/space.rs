@@ -216,7 +216,7 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
     let path = directory.path().canonicalize().expect("the path exists");
     let disk = match SmallDisk::mount(&path) {
         Ok(disk) => disk,
-        Err(reason) => return println!("SKIPPED: cannot mount a small disk ({reason})"),
+        Err(reason) => return lockstep_local::skip(format!("cannot mount a small disk ({reason})")),
     };
     let spec = node_spec(1, disk.mount_point.join("data"), &path);
     disk.format(1, &spec.data);

@@ -249,7 +249,7 @@ fn is_installed(tool: &str) -> bool {
 #[test]
 fn low_rlimits_are_reported_with_required_values() {
     if rustix::process::geteuid().is_root() && !is_installed("setpriv") {
-        println!("SKIPPED: root bypasses limits, and setpriv is not installed");
+        lockstep_local::skip("root bypasses limits, and setpriv is not installed");
         return;
     }
     let cluster = Cluster::format(1, SINGLE_CELL, "");
@@ -258,6 +258,12 @@ fn low_rlimits_are_reported_with_required_values() {
     let stderr = expect_failure(limited("ulimit -n 128", &serve));
     assert!(stderr.contains("RLIMIT_NOFILE") && stderr.contains("128"), "{stderr}");
     assert!(stderr.contains("are needed"), "{stderr}");
+    let node = Process::spawn(limited("ulimit -l 64 && ulimit -n 800", &serve));
+    leader(&cluster.endpoints(), CellId(0), WAIT_TIMEOUT);
+    wait_until("the node falls back", WAIT_TIMEOUT, || node.stderr().contains("io=epoll").then_some(()));
+    drop(node);
+    lockstep_local::skip_unless!(lockstep_ring::probe::io_uring(0));
+    let serve = ["serve", "--config", &config, "--io", "uring"];
     // Linux 6.18 counts rings against this limit, but 7.3 does not. If the node starts, it must grant locks.
     let mut node = Process::spawn(limited("ulimit -l 64", &serve));
     let Some(status) = node.wait(EXIT_TIMEOUT) else {
@@ -268,29 +274,4 @@ fn low_rlimits_are_reported_with_required_values() {
     assert!(status.code().is_some_and(|code| code != 0), "{status}: {stderr}");
     assert!(stderr.contains("RLIMIT_MEMLOCK") && stderr.contains("64 KiB"), "{stderr}");
     assert!(stderr.contains("are needed"), "{stderr}");
-}
-
-#[test]
-fn missing_direct_io_error_names_the_file_system() {
-    let directory = directory();
-    let mounted = directory.path().join("ramfs");
-    std::fs::create_dir(&mounted).expect("a directory can be made");
-    let mounted = mounted.display().to_string();
-    // The mount lives in a private namespace and disappears with the process.
-    let mut unshare = vec!["--mount"];
-    if !rustix::process::geteuid().is_root() {
-        unshare.push("--map-root-user");
-    }
-    let mount = "mount -t ramfs lockstep-test \"$0\"";
-    let probe = Command::new("unshare").args(&unshare).args(["sh", "-c", mount, &mounted]).status();
-    if !probe.is_ok_and(|status| status.success()) {
-        println!("SKIPPED: no ramfs can be mounted here");
-        return;
-    }
-    let mut command = Command::new("unshare");
-    command.args(&unshare).args(["sh", "-c", &format!("{mount} && exec \"$@\""), &mounted, PROGRAM]);
-    command.args(["dev", "--replicas", "1", "--listen", "127.0.0.1:0", "--data", &format!("{mounted}/data")]);
-    let stderr = expect_failure(command);
-    assert!(stderr.contains("ramfs") && stderr.contains("O_DIRECT"), "{stderr}");
-    assert!(stderr.contains(&mounted), "{stderr}");
 }

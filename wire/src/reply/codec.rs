@@ -362,11 +362,14 @@ impl<'a> SessionView<'a> {
 
 /// Maximum length of a role name.
 const ROLE_BYTES_MAX: usize = 16;
+/// Maximum length of an I/O backend name.
+const BACKEND_BYTES_MAX: usize = 16;
 
 impl<'a> StatusView<'a> {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u16(self.node.0);
         out.put_bytes(self.role.as_bytes());
+        out.put_bytes(self.io_backend.as_bytes());
         out.put_u64(self.term.0);
         out.put_u16(self.leader.0);
         out.put_bytes(self.leader_address.as_bytes());
@@ -389,6 +392,7 @@ impl<'a> StatusView<'a> {
         Ok(StatusView {
             node: NodeId(reader.u16("node")?),
             role: reader.text(ROLE_BYTES_MAX, "role")?,
+            io_backend: reader.text(BACKEND_BYTES_MAX, "io_backend")?,
             term: Term(reader.u64("term")?),
             leader: NodeId(reader.u16("leader")?),
             leader_address: reader.text(ADDRESS_BYTES_MAX, "leader_address")?,

@@ -307,6 +307,7 @@ const SESSION_VIEW: SessionView<'static> = SessionView {
 const STATUS_VIEW: StatusView<'static> = StatusView {
     node: NodeId(1),
     role: "leader",
+    io_backend: "epoll",
     term: Term(4),
     leader: NodeId(1),
     leader_address: ADDRESS,

@@ -511,6 +511,7 @@ fn status_view() -> impl Strategy<Value = StatusView<'static>> {
         |((node, role, term, leader, leader_address), indexes, counts, health, members)| StatusView {
             node,
             role,
+            io_backend: "epoll",
             term,
             leader,
             leader_address,

@@ -19,6 +19,7 @@ fn status(node: u16, role: &str) -> StatusInfo {
     StatusInfo {
         node: NodeId(node),
         role: role.to_owned(),
+        io_backend: "uring".to_owned(),
         term: Term(4),
         leader: NodeId(1),
         leader_address: String::new(),

@@ -88,6 +88,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
     let reply = Reply::Status(StatusView {
         node: cell.config.node,
         role: cell.raft.role_name(),
+        io_backend: cell.config.io_backend,
         term: cell.raft.term(),
         leader,
         leader_address,

@@ -1,7 +1,6 @@
 //! Errors for unmet host requirements.
 //!
-//! Each message is self-contained: it states the limit, its current value and the required value. The errors
-//! are fatal, so causes are stored as text.
+//! Each message is self-contained: it states the limit, its current value and the required value.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -19,7 +18,9 @@ pub enum ProbeError {
         /// The value of the setting.
         level: String,
     },
-    /// io_uring is blocked by another mechanism, usually a container's seccomp filter.
+    /// io_uring failed with ENOSYS or EPERM under a seccomp filter.
+    IoUringFiltered,
+    /// io_uring is denied by another mechanism, such as SELinux.
     IoUringForbidden,
     /// The kernel's io_uring lacks SINGLE_ISSUER and DEFER_TASKRUN.
     KernelTooOld {
@@ -63,7 +64,19 @@ pub enum ProbeError {
         /// The OS error message.
         error: String,
     },
-    /// The data directory's file system rejects O_DIRECT or RWF_DSYNC.
+    /// The file system refuses O_DIRECT, so writes go through the page cache.
+    NoDirectIo {
+        /// The data directory.
+        directory: PathBuf,
+        /// The file system type.
+        filesystem: String,
+    },
+    /// The data directory is on an overlay mount that ignores syncs.
+    VolatileOverlay {
+        /// The data directory.
+        directory: PathBuf,
+    },
+    /// A durable write in the data directory failed.
     DirectIo {
         /// The data directory.
         directory: PathBuf,
@@ -96,9 +109,20 @@ impl fmt::Display for ProbeError {
                 "io_uring is disabled for this process: kernel.io_uring_disabled is {level}, but must \
                  be 0 (or 1, with membership in kernel.io_uring_group)"
             ),
-            Self::IoUringForbidden => f.write_str(
-                "io_uring is forbidden for this process (EPERM, usually from a container's seccomp \
-                 filter); io_uring_setup, io_uring_enter and io_uring_register must be allowed",
+            Self::IoUringFiltered => {
+                f.write_str("io_uring is blocked by a seccomp filter, as in most containers")
+            }
+            Self::IoUringForbidden => f.write_str("io_uring is denied by a security policy, such as SELinux"),
+            Self::NoDirectIo { directory, filesystem } => write!(
+                f,
+                "{} is on {filesystem}, which does not support O_DIRECT; using synced buffered writes",
+                directory.display()
+            ),
+            Self::VolatileOverlay { directory } => write!(
+                f,
+                "{} is on a volatile overlay mount, where syncs do nothing; a host crash can lose \
+                 acknowledged writes",
+                directory.display()
             ),
             Self::KernelTooOld { release } => write!(
                 f,
@@ -133,7 +157,7 @@ impl fmt::Display for ProbeError {
             Self::DirectIo { directory, filesystem, error } => write!(
                 f,
                 "durable write failed in the data directory {} on {filesystem}: {error}; the file \
-                 system must support O_DIRECT and RWF_DSYNC",
+                 system must support RWF_DSYNC",
                 directory.display()
             ),
         }
@@ -150,10 +174,10 @@ impl ProbeError {
                 "run Linux 6.1 or later, built with CONFIG_IO_URING".to_owned()
             }
             Self::IoUringDisabled { .. } => "set it with: sysctl -w kernel.io_uring_disabled=0".to_owned(),
-            Self::IoUringForbidden => {
-                "allow the three system calls in the container's seccomp profile, or run outside of it"
-                    .to_owned()
+            Self::IoUringFiltered | Self::IoUringForbidden => {
+                "allow io_uring_setup, io_uring_enter and io_uring_register, or use --io epoll".to_owned()
             }
+            Self::VolatileOverlay { .. } => "put the data directory on a volume".to_owned(),
             Self::RingFailed { .. } => "check the OS error and the cgroup memory limit".to_owned(),
             Self::LockedMemory { needed, .. } => format!(
                 "raise it (systemd: LimitMEMLOCK={needed}; shell, as root: ulimit -l {}), or grant CAP_IPC_LOCK",
@@ -167,7 +191,9 @@ impl ProbeError {
             Self::DirectoryUnusable { .. } => {
                 "create it, make it writable for this user, or free space on its disk".to_owned()
             }
-            Self::DirectIo { .. } => "put the data directory on ext4 or xfs on a local disk".to_owned(),
+            Self::DirectIo { .. } | Self::NoDirectIo { .. } => {
+                "put the data directory on ext4 or xfs on a local disk".to_owned()
+            }
         }
     }
 }

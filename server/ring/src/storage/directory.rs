@@ -14,7 +14,7 @@ use lockstep_wal::layout::BLOCK_BYTES;
 use rustix::fs::{AtFlags, Dir, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
-use super::disk_error;
+use super::{disk_error, open_or_buffered};
 use crate::aligned::AlignedBuf;
 
 /// How long to retry a contended lock. The kernel closes a killed process's files shortly after it exits, and
@@ -48,16 +48,13 @@ impl DataDirectory {
         Ok(Self { path: path.to_owned(), directory, is_locked: false, files: BTreeMap::new(), bounce })
     }
 
-    /// Creates the directory and any missing ancestors, syncs its parent, and opens it.
+    /// Durably creates the directory and any missing ancestors, and opens it.
     ///
     /// # Errors
     ///
     /// Returns any I/O error from these steps.
     pub fn create(path: &Path) -> io::Result<Self> {
-        std::fs::create_dir_all(path)?;
-        if let Some(parent) = path.canonicalize()?.parent() {
-            std::fs::File::open(parent)?.sync_all()?;
-        }
+        create_all(path, |parent| std::fs::File::open(parent)?.sync_all())?;
         Self::open(path)
     }
 
@@ -68,8 +65,7 @@ impl DataDirectory {
 
     fn open_file(&self, file: FileName, flags: OFlags) -> Result<OwnedFd, DiskError> {
         let flags = flags | OFlags::RDWR | OFlags::CLOEXEC;
-        let mode = Mode::RUSR | Mode::WUSR;
-        retry(|| rustix::fs::openat(&self.directory, file.to_string(), flags, mode))
+        retry(|| open_or_buffered(&self.directory, file.to_string(), flags))
     }
 
     fn file(&mut self, file: FileName) -> Result<(&OwnedFd, &mut AlignedBuf), DiskError> {
@@ -79,6 +75,13 @@ impl DataDirectory {
         }
         Ok((&self.files[&file], &mut self.bounce))
     }
+}
+
+/// Creates `path`, then calls `sync` on its parent and on the parent of every other new directory.
+fn create_all(path: &Path, sync: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
+    let missing = std::path::absolute(path)?.ancestors().take_while(|ancestor| !ancestor.exists()).count();
+    std::fs::create_dir_all(path)?;
+    path.canonicalize()?.ancestors().skip(1).take(missing.max(1)).try_for_each(sync)
 }
 
 pub(super) fn retry<T>(mut call: impl FnMut() -> rustix::io::Result<T>) -> Result<T, DiskError> {
@@ -221,6 +224,24 @@ impl Storage for DataDirectory {
 
     fn free_bytes(&mut self) -> Result<u64, DiskError> {
         let stat = retry(|| rustix::fs::fstatvfs(&self.directory))?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        Ok(super::available_bytes(&stat))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parent_of_every_new_directory_is_synced() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let mut synced = Vec::new();
+        create_all(&root.join("a/b/c"), |parent| {
+            synced.push(parent.to_owned());
+            Ok(())
+        })
+        .unwrap();
+        assert_eq!(synced, [root.join("a/b"), root.join("a"), root]);
     }
 }

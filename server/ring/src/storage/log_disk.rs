@@ -1,4 +1,4 @@
-//! Executes a running log's disk operations on a ring.
+//! Executes a running log's disk operations on a [`Driver`].
 //!
 //! Each lane has its own buffer and at most one operation in flight. A batch is a single O_DIRECT write with
 //! RWF_DSYNC to an open file, so the commit path does not allocate.
@@ -22,8 +22,7 @@ use super::disk_error;
 use crate::aligned::AlignedBuf;
 use crate::completion::{Completion, Token};
 use crate::descriptor::File;
-use crate::files::{Durability, OpenMode};
-use crate::ring::Ring;
+use crate::driver::{Driver, Durability, OpenMode};
 
 const LANES: usize = 4;
 /// Token offsets for operations without a lane follow those of the lanes.
@@ -32,7 +31,7 @@ const RECLAIM_TOKEN: u64 = LANES as u64 + 1;
 /// Bytes reclaimed per step. A step takes a few hundred microseconds.
 const RECLAIM_STEP_BYTES: u64 = 1024 * 1024;
 
-/// The io_uring disk driver for one log.
+/// The files, buffers and in-flight operations of one log.
 pub struct LogDisk {
     path: PathBuf,
     first_token: u64,
@@ -63,6 +62,8 @@ struct RunningOp {
     op: DiskOp,
     /// Bytes transferred so far.
     transferred: usize,
+    /// Cleared to retry an open after the file system refused O_DIRECT.
+    direct: bool,
 }
 
 impl LogDisk {
@@ -75,13 +76,13 @@ impl LogDisk {
     /// # Errors
     ///
     /// Fails if the directory cannot be resolved or opened.
-    pub fn new(ring: &Ring, path: &Path, first_token: Token) -> io::Result<Self> {
+    pub fn new(driver: &dyn Driver, path: &Path, first_token: Token) -> io::Result<Self> {
         // An absolute path is unaffected by changes of the working directory.
         let path = path.canonicalize()?;
         let directory: OwnedFd = std::fs::File::open(&path)?.into();
         let lane = |len| LaneState { buffer: Some(AlignedBuf::zeroed(len)), running: None };
         Ok(Self {
-            directory: ring.adopt_file(directory),
+            directory: driver.adopt_file(directory),
             path,
             first_token: first_token.0,
             files: BTreeMap::new(),
@@ -110,11 +111,11 @@ impl LogDisk {
     /// Starts an operation. For [`Action::Write`] and [`Action::Extend`], `fill` supplies the data.
     ///
     /// Panics if the lane is busy. The log never issues an operation on a busy lane.
-    pub fn start(&mut self, ring: &Ring, op: DiskOp, fill: impl FnOnce(&mut [u8])) {
+    pub fn start(&mut self, driver: &dyn Driver, op: DiskOp, fill: impl FnOnce(&mut [u8])) {
         let index = lane_index(op.lane);
         let lane = &mut self.lanes[index];
         assert!(lane.running.is_none(), "lane is busy");
-        lane.running = Some(RunningOp { op, transferred: 0 });
+        lane.running = Some(RunningOp { op, transferred: 0, direct: true });
         match op.action {
             Action::Write { len, .. } | Action::Extend { len, .. } => fill(&mut lane.buffer_for(len)[..len]),
             Action::Read { len, .. } => {
@@ -129,15 +130,15 @@ impl LogDisk {
             | Action::Remove { .. }
             | Action::SyncDirectory => {}
         }
-        self.submit(ring, index);
+        self.submit(driver, index);
     }
 
     /// Starts all of the log's pending operations. Call once per iteration, before submitting.
-    pub fn start_all(&mut self, ring: &Ring, log: &mut Log) {
+    pub fn start_all(&mut self, driver: &dyn Driver, log: &mut Log) {
         while let Some(op) = log.poll_op() {
-            self.start(ring, op, |bytes| log.fill(op.id, bytes));
+            self.start(driver, op, |bytes| log.fill(op.id, bytes));
         }
-        self.reclaim_step(ring);
+        self.reclaim_step(driver);
     }
 
     /// The data directory.
@@ -150,9 +151,9 @@ impl LogDisk {
     /// # Errors
     ///
     /// Fails if the file system cannot be queried.
-    pub fn free_bytes(&self, ring: &Ring) -> io::Result<u64> {
+    pub fn free_bytes(&self, driver: &dyn Driver) -> io::Result<u64> {
         let removed: u64 = self.removed.iter().map(|removed| removed.bytes).sum();
-        Ok(ring.free_bytes(self.directory)? + removed)
+        Ok(driver.free_bytes(self.directory)? + removed)
     }
 
     /// Whether a reclaim step can start now.
@@ -161,7 +162,7 @@ impl LogDisk {
     }
 
     /// Starts freeing the next range of a removed file, unless there is none or a step is in flight.
-    pub fn reclaim_step(&mut self, ring: &Ring) {
+    pub fn reclaim_step(&mut self, driver: &dyn Driver) {
         if !self.can_reclaim() {
             return;
         }
@@ -170,15 +171,15 @@ impl LogDisk {
         let freed = *bytes - left;
         *bytes = left;
         self.is_reclaiming = true;
-        ring.punch_hole(*file, left, freed, Token(self.first_token + RECLAIM_TOKEN));
+        driver.punch_hole(*file, left, freed, Token(self.first_token + RECLAIM_TOKEN));
     }
 
-    fn on_reclaimed(&mut self, ring: &Ring, result: &io::Result<()>) {
+    fn on_reclaimed(&mut self, driver: &dyn Driver, result: &io::Result<()>) {
         self.is_reclaiming = false;
         // If hole punching fails, closing the file frees all its blocks at once.
         let is_finished = |removed: &mut UnlinkedFile| removed.bytes == 0 || result.is_err();
         if let Some(UnlinkedFile { file, .. }) = self.removed.pop_if(is_finished) {
-            self.close(ring, file);
+            self.close(driver, file);
         }
     }
 
@@ -186,14 +187,14 @@ impl LogDisk {
     /// operation.
     pub fn on_completion(
         &mut self,
-        ring: &Ring,
+        driver: &dyn Driver,
         completion: Completion<'_>,
         on_done: impl FnOnce(DiskDone<'_>),
     ) {
         let Some(token) = completion.token() else { return };
         assert!(self.owns(token), "completion belongs to another driver");
         if let Completion::Allocated { result, .. } = completion {
-            return self.on_reclaimed(ring, &result);
+            return self.on_reclaimed(driver, &result);
         }
         let Some(index) = usize::try_from(token.0 - self.first_token).ok().filter(|index| *index < LANES)
         else {
@@ -203,7 +204,13 @@ impl LogDisk {
         let running = self.lanes[index].running.expect("lane has a running operation");
         let action = running.op.action;
         let outcome = match completion {
-            Completion::Opened { result, .. } => self.on_opened(ring, action, result),
+            Completion::Opened { result: Err(error), .. }
+                if running.direct && error.raw_os_error() == Some(libc::EINVAL) =>
+            {
+                self.lanes[index].running = Some(RunningOp { direct: false, ..running });
+                Outcome::Continue
+            }
+            Completion::Opened { result, .. } => self.on_opened(driver, action, result),
             Completion::Written { buffer, result, .. } => {
                 self.return_buffer(index, action, buffer);
                 self.on_transferred(index, result, DiskError::Io(libc::EIO))
@@ -215,20 +222,20 @@ impl LogDisk {
             Completion::Synced { result, .. } => outcome_of(result),
             Completion::Renamed { result, .. } => {
                 if let (Ok(()), Action::Rename { from, to }) = (&result, action) {
-                    self.on_renamed(ring, from, to);
+                    self.on_renamed(driver, from, to);
                 }
                 outcome_of(result)
             }
             Completion::Unlinked { result, .. } => {
                 if let (Ok(()), Action::Remove { file }) = (&result, action) {
-                    self.on_removed(ring, file);
+                    self.on_removed(driver, file);
                 }
                 outcome_of(result)
             }
             other => unreachable!("unexpected completion in the log driver: {other:?}"),
         };
         match outcome {
-            Outcome::Continue => self.submit(ring, index),
+            Outcome::Continue => self.submit(driver, index),
             Outcome::Done(result) => {
                 self.lanes[index].running = None;
                 let bytes = match action {
@@ -243,26 +250,27 @@ impl LogDisk {
     }
 
     /// Submits the next step of the lane's operation.
-    fn submit(&mut self, ring: &Ring, index: usize) {
-        let RunningOp { op, transferred } = self.lanes[index].running.expect("lane has a running operation");
+    fn submit(&mut self, driver: &dyn Driver, index: usize) {
+        let RunningOp { op, transferred, direct } =
+            self.lanes[index].running.expect("lane has a running operation");
         let token = Token(self.first_token + index as u64);
         match op.action {
             Action::Write { file, offset, len } => {
-                let Some(file) = self.get_or_open(ring, file, token) else { return };
+                let Some(file) = self.get_or_open(driver, file, direct, token) else { return };
                 let buffer = self.lanes[index].buffer.take().expect("idle lane has its buffer");
                 let at = offset + transferred as u64;
-                ring.write(file, buffer, transferred..len, at, Durability::Durable, token);
+                driver.write(file, buffer, transferred..len, at, Durability::Durable, token);
             }
             Action::Extend { file, offset, len } => {
-                let Some(file) = self.get_or_open(ring, file, token) else { return };
+                let Some(file) = self.get_or_open(driver, file, direct, token) else { return };
                 let buffer = self.lanes[index].buffer.take().expect("idle lane has its buffer");
                 let at = offset + transferred as u64;
-                ring.write(file, buffer, transferred..len, at, Durability::Volatile, token);
+                driver.write(file, buffer, transferred..len, at, Durability::Volatile, token);
             }
             Action::WriteZeros { file, offset, len } => {
-                let Some(file) = self.get_or_open(ring, file, token) else { return };
+                let Some(file) = self.get_or_open(driver, file, direct, token) else { return };
                 let zeros = self.zeros.take().expect("only the background lane writes zeros");
-                ring.write(
+                driver.write(
                     file,
                     zeros,
                     transferred..len,
@@ -272,48 +280,49 @@ impl LogDisk {
                 );
             }
             Action::Read { file, offset, len } => {
-                let Some(file) = self.get_or_open(ring, file, token) else { return };
+                let Some(file) = self.get_or_open(driver, file, direct, token) else { return };
                 let buffer = self.lanes[index].buffer.take().expect("idle lane has its buffer");
-                ring.read(file, buffer, transferred..len, offset + transferred as u64, token);
+                driver.read(file, buffer, transferred..len, offset + transferred as u64, token);
             }
             Action::Sync { file } => {
-                let Some(file) = self.get_or_open(ring, file, token) else { return };
-                ring.sync(file, token);
+                let Some(file) = self.get_or_open(driver, file, direct, token) else { return };
+                driver.sync(file, token);
             }
             Action::Create { file } => {
-                self.close_if_open(ring, file);
-                self.open(ring, file, OpenMode::DirectTruncated, token);
+                self.close_if_open(driver, file);
+                self.open(driver, file, OpenMode { create: true, direct }, token);
             }
             Action::Rename { from, to } => {
-                ring.rename(&self.path_of(from), &self.path_of(to), token)
+                driver
+                    .rename(&self.path_of(from), &self.path_of(to), token)
                     .expect("file names contain no NUL");
             }
             Action::Remove { file } => {
                 // Keep the file open, so that the unlink does not free all its blocks at once.
-                let Some(_) = self.get_or_open(ring, file, token) else { return };
-                ring.unlink(&self.path_of(file), token).expect("file names contain no NUL");
+                let Some(_) = self.get_or_open(driver, file, direct, token) else { return };
+                driver.unlink(&self.path_of(file), token).expect("file names contain no NUL");
             }
             Action::SyncDirectory => {
-                ring.sync(self.directory, token);
+                driver.sync(self.directory, token);
             }
         }
     }
 
     /// Returns the file if it is open. Otherwise starts opening it; the step is resubmitted when that
     /// completes.
-    fn get_or_open(&self, ring: &Ring, file: FileName, token: Token) -> Option<File> {
+    fn get_or_open(&self, driver: &dyn Driver, file: FileName, direct: bool, token: Token) -> Option<File> {
         let open = self.files.get(&file).copied();
         if open.is_none() {
-            self.open(ring, file, OpenMode::Direct, token);
+            self.open(driver, file, OpenMode { create: false, direct }, token);
         }
         open
     }
 
-    fn open(&self, ring: &Ring, file: FileName, mode: OpenMode, token: Token) {
-        ring.open(&self.path_of(file), mode, token).expect("file names contain no NUL");
+    fn open(&self, driver: &dyn Driver, file: FileName, mode: OpenMode, token: Token) {
+        driver.open(&self.path_of(file), mode, token).expect("file names contain no NUL");
     }
 
-    fn on_opened(&mut self, ring: &Ring, action: Action, result: io::Result<OwnedFd>) -> Outcome {
+    fn on_opened(&mut self, driver: &dyn Driver, action: Action, result: io::Result<OwnedFd>) -> Outcome {
         let fd = match result {
             Ok(fd) => fd,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Outcome::Continue,
@@ -332,8 +341,8 @@ impl LogDisk {
             }
         };
         // Replace any handle that another lane opened concurrently.
-        self.close_if_open(ring, file);
-        self.files.insert(file, ring.adopt_file(fd));
+        self.close_if_open(driver, file);
+        self.files.insert(file, driver.adopt_file(fd));
         outcome
     }
 
@@ -364,32 +373,32 @@ impl LogDisk {
         }
     }
 
-    fn on_renamed(&mut self, ring: &Ring, from: FileName, to: FileName) {
-        self.close_if_open(ring, to);
+    fn on_renamed(&mut self, driver: &dyn Driver, from: FileName, to: FileName) {
+        self.close_if_open(driver, to);
         if let Some(handle) = self.files.remove(&from) {
             self.files.insert(to, handle);
         }
     }
 
     /// Queues an unlinked file for reclamation.
-    fn on_removed(&mut self, ring: &Ring, file: FileName) {
+    fn on_removed(&mut self, driver: &dyn Driver, file: FileName) {
         let Some(handle) = self.files.remove(&file) else { return };
-        match ring.file_bytes(handle) {
+        match driver.file_bytes(handle) {
             // Insert at the front, because the last file may have a step in flight.
             Ok(bytes) if bytes > 0 => self.removed.insert(0, UnlinkedFile { file: handle, bytes }),
-            Ok(_) | Err(_) => self.close(ring, handle),
+            Ok(_) | Err(_) => self.close(driver, handle),
         }
     }
 
     /// Closes the file, if it is open, once nothing is in flight on it.
-    fn close_if_open(&mut self, ring: &Ring, file: FileName) {
+    fn close_if_open(&mut self, driver: &dyn Driver, file: FileName) {
         if let Some(handle) = self.files.remove(&file) {
-            self.close(ring, handle);
+            self.close(driver, handle);
         }
     }
 
-    fn close(&self, ring: &Ring, file: File) {
-        ring.close_file(file, Token(self.first_token + CLOSE_TOKEN));
+    fn close(&self, driver: &dyn Driver, file: File) {
+        driver.close_file(file, Token(self.first_token + CLOSE_TOKEN));
     }
 
     fn return_buffer(&mut self, index: usize, action: Action, buffer: AlignedBuf) {
@@ -414,7 +423,7 @@ impl LaneState {
     }
 }
 
-/// The state of a log operation after a ring completion.
+/// The state of a log operation after a driver completion.
 enum Outcome {
     /// The operation needs another step.
     Continue,

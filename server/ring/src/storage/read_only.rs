@@ -21,7 +21,7 @@ use memmap2::{Advice, MmapOptions, MmapRaw};
 use rustix::fs::{Mode, OFlags};
 
 use super::directory::{BOUNCE_BYTES, assert_aligned, list, lock_with_retry, read_at, retry};
-use super::disk_error;
+use super::{disk_error, open_or_buffered};
 use crate::aligned::AlignedBuf;
 
 /// A read-only view of a data directory.
@@ -129,7 +129,7 @@ impl ReadOnlyDirectory {
 
     fn open_file(&self, file: FileName, extra_flags: OFlags) -> Result<OwnedFd, DiskError> {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | extra_flags;
-        retry(|| rustix::fs::openat(&self.directory, file.to_string(), flags, Mode::empty()))
+        retry(|| open_or_buffered(&self.directory, file.to_string(), flags))
     }
 }
 

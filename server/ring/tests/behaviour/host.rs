@@ -2,14 +2,15 @@
 
 use std::path::PathBuf;
 
-use lockstep_ring::RingConfig;
 use lockstep_ring::probe::{HostCheck, ProbeError, Requirements, require, run_checks};
+use lockstep_ring::{Backend, IoMode, RingConfig};
 
 use crate::directory;
 
 fn requirements(directory: PathBuf) -> Requirements {
     Requirements {
         directory,
+        io: IoMode::Auto,
         rings: 2,
         ring: RingConfig::default(),
         buffer_groups: vec![(256, 4096)],
@@ -19,6 +20,7 @@ fn requirements(directory: PathBuf) -> Requirements {
 
 #[test]
 fn probe_passes_and_leaves_no_files() {
+    lockstep_local::skip_unless!(crate::has_io_uring());
     let directory = directory();
     let results = run_checks(&requirements(directory.path().to_owned()));
     let checks: Vec<HostCheck> = results.iter().map(|result| result.check).collect();
@@ -28,13 +30,22 @@ fn probe_passes_and_leaves_no_files() {
         HostCheck::OpenFiles,
         HostCheck::LockedMemory,
         HostCheck::DirectIo,
+        HostCheck::Syncs,
     ];
     assert_eq!(checks, all);
     for result in &results {
-        assert!(result.outcome.is_ok(), "{}: {:?}", result.check, result.outcome);
+        assert!(
+            result.outcome.is_ok() || result.check == HostCheck::Syncs,
+            "{}: {:?}",
+            result.check,
+            result.outcome
+        );
     }
     assert_eq!(std::fs::read_dir(directory.path()).expect("a directory").count(), 0);
-    assert_eq!(require(&requirements(directory.path().to_owned())), Ok(()));
+    assert_eq!(
+        require(&requirements(directory.path().to_owned())).map(|(backend, _)| backend),
+        Ok(Backend::Uring)
+    );
 }
 
 #[test]

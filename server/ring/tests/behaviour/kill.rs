@@ -1,4 +1,4 @@
-//! Tests how peers observe the kill of a process with an active ring.
+//! Tests how peers observe the kill of a process with an active driver.
 
 use std::io::Read;
 use std::net::{SocketAddr, TcpListener};
@@ -6,27 +6,25 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use lockstep_ring::net::{SocketOptions, listen, local_address, outgoing};
-use lockstep_ring::{Completion, Token};
+use lockstep_ring::{Backend, Completion, Token};
 
-use crate::{run_until, small_ring};
+use crate::{run_until, small_driver};
+
+conformance!(killed_process_closes_connections_promptly);
 
 /// Environment variable that gives the child process the address to connect to.
 const VICTIM: &str = "RING_TEST_VICTIM";
 
 /// Elections start when a dead leader's connections close, so the close must be prompt.
-#[test]
-fn killed_process_closes_connections_promptly() {
+fn killed_process_closes_connections_promptly(backend: Backend) {
     if let Ok(address) = std::env::var(VICTIM) {
-        run_victim(address.parse().expect("an address"));
+        run_victim(backend, address.parse().expect("an address"));
     }
     let listener = TcpListener::bind("127.0.0.1:0").expect("a listener");
     let address = listener.local_addr().expect("an address").to_string();
     for _ in 0..5 {
         let mut victim = Command::new(std::env::current_exe().expect("current executable"))
-            .args([
-                "kill::killed_process_closes_connections_promptly",
-                "death::peers_of_a_killed_process_see_its_connections_end_within_moments",
-            ])
+            .arg(format!("kill::killed_process_closes_connections_promptly::{backend}"))
             .env(VICTIM, &address)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -48,20 +46,20 @@ fn killed_process_closes_connections_promptly() {
     }
 }
 
-fn run_victim(address: SocketAddr) -> ! {
-    let ring = small_ring();
-    let group = ring.add_buffer_group(4, 4096).expect("a group");
+fn run_victim(backend: Backend, address: SocketAddr) -> ! {
+    let driver = small_driver(backend);
+    let group = driver.add_buffer_group(4, 4096).expect("a group");
     let listener = listen("127.0.0.1:0".parse().expect("an address"), 16, &SocketOptions::default());
     let listener = listener.expect("a listener");
     let port = local_address(&listener).expect("its address").port();
-    ring.accept_multishot(ring.adopt_socket(listener), Token(1));
-    let socket = ring.adopt_socket(outgoing(address, None, &SocketOptions::default()).expect("a socket"));
-    ring.connect(socket, address, Token(2));
-    run_until(&ring, |ring, completion| {
+    driver.accept_multishot(driver.adopt_socket(listener), Token(1));
+    let socket = driver.adopt_socket(outgoing(address, None, &SocketOptions::default()).expect("a socket"));
+    driver.connect(socket, address, Token(2));
+    run_until(&*driver, |driver, completion| {
         if let Completion::Connected { result, .. } = completion {
             result.expect("connected");
-            ring.receive_multishot(socket, group, Token(3));
-            ring.send(socket, port.to_le_bytes().to_vec(), Token(4));
+            driver.receive_multishot(socket, group, Token(3));
+            driver.send(socket, port.to_le_bytes().to_vec(), Token(4));
         }
         None::<()>
     });

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use lockstep_ring::storage::{DataDirectory, LogDisk};
-use lockstep_ring::{Ring, Token};
+use lockstep_ring::{Backend, Driver, Token};
 use lockstep_wal::disk::{Action, DiskOp, FileName, Lane, OpId, ShardId};
 use lockstep_wal::layout::{
     LIVE_SEGMENTS_MAX, SEGMENT_BYTES_MIN, SNAPSHOT_FILES_MAX, SNAPSHOT_WRITE_BYTES_MAX, UNCOVERED_ENTRIES_MAX,
@@ -17,7 +17,14 @@ use lockstep_wal::{
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, ClusterId, Incarnation, LogIndex, NodeId, Term};
 
-use crate::{TIMEOUT, directory, small_ring};
+use crate::{TIMEOUT, directory, small_driver};
+
+conformance!(
+    durable_entries_survive_rotations_and_restarts,
+    drop_during_write_keeps_durable_entries,
+    reads_old_segments_while_appending,
+    removed_file_is_unlinked_then_reclaimed_incrementally
+);
 
 const CELL: CellId = CellId(3);
 const SHARD: ShardId = ShardId(0);
@@ -59,20 +66,25 @@ fn append(log: &mut Log, index: u64) -> Lsn {
 }
 
 /// Starts the log's pending operations, waits, and delivers the completions.
-fn run_iteration(ring: &Ring, disk: &mut LogDisk, log: &mut Log) {
-    disk.start_all(ring, log);
-    ring.submit_and_wait(Some(Duration::from_millis(50))).expect("submit and wait");
-    for completion in ring.completions() {
-        disk.on_completion(ring, completion, |done| log.on_disk_done(done));
+fn run_iteration(driver: &dyn Driver, disk: &mut LogDisk, log: &mut Log) {
+    disk.start_all(driver, log);
+    driver.submit_and_wait(Some(Duration::from_millis(50))).expect("submit and wait");
+    for completion in driver.completions() {
+        disk.on_completion(driver, completion, |done| log.on_disk_done(done));
     }
     assert_eq!(log.failure(), None);
 }
 
-fn run_until_log(ring: &Ring, disk: &mut LogDisk, log: &mut Log, mut is_done: impl FnMut(&mut Log) -> bool) {
+fn run_until_log(
+    driver: &dyn Driver,
+    disk: &mut LogDisk,
+    log: &mut Log,
+    mut is_done: impl FnMut(&mut Log) -> bool,
+) {
     let deadline = Instant::now() + TIMEOUT;
     while !is_done(log) {
         assert!(Instant::now() < deadline, "test timed out");
-        run_iteration(ring, disk, log);
+        run_iteration(driver, disk, log);
     }
 }
 
@@ -82,12 +94,12 @@ fn snapshot(index: LogIndex) -> Vec<u8> {
 }
 
 /// Writes a snapshot and waits until its snapshot record is durable.
-fn take_snapshot(ring: &Ring, disk: &mut LogDisk, log: &mut Log, index: LogIndex) {
+fn take_snapshot(driver: &dyn Driver, disk: &mut LogDisk, log: &mut Log, index: LogIndex) {
     let id = SnapshotId { index, term: Term(1) };
     let stream = snapshot(index);
     let count = u32::try_from(stream.len().div_ceil(SNAPSHOT_CHUNK_BYTES_MAX)).expect("fits in u32");
     let mut await_outcome = |log: &mut Log, outcome| {
-        run_until_log(ring, disk, log, |log| {
+        run_until_log(driver, disk, log, |log| {
             let done = log.poll_snapshot();
             assert!(done.is_none_or(|done| done == SnapshotDone { cell: CELL, id, outcome }), "{done:?}");
             done.is_some()
@@ -103,11 +115,10 @@ fn take_snapshot(ring: &Ring, disk: &mut LogDisk, log: &mut Log, index: LogIndex
         );
     }
     let record_lsn = log.append(CELL, RecordKind::Snapshot, id.term, id.index, &[]).expect("appended");
-    run_until_log(ring, disk, log, |log| log.durable() >= record_lsn);
+    run_until_log(driver, disk, log, |log| log.durable() >= record_lsn);
 }
 
-#[test]
-fn durable_entries_survive_rotations_and_restarts() {
+fn durable_entries_survive_rotations_and_restarts(backend: Backend) {
     let directory = directory();
     format_directory(directory.path());
     let (mut next, mut snapshots) = (1, 0);
@@ -122,20 +133,20 @@ fn durable_entries_survive_rotations_and_restarts() {
             first <= log.snapshots(CELL).next().map_or(1, |id| id.index.0 + 1),
             "a snapshot covers the rest"
         );
-        let ring = small_ring();
-        let mut disk = LogDisk::new(&ring, directory.path(), Token(40)).expect("a driver");
+        let driver = small_driver(backend);
+        let mut disk = LogDisk::new(&*driver, directory.path(), Token(40)).expect("a driver");
         for round in 0..300 {
             let mut last = Lsn(0);
             for _ in 0..=round % 9 {
                 last = append(&mut log, next);
                 next += 1;
             }
-            run_until_log(&ring, &mut disk, &mut log, |log| log.durable() >= last);
+            run_until_log(&*driver, &mut disk, &mut log, |log| log.durable() >= last);
             // Snapshots let old segments be recycled.
             let due = log.snapshots_due(UNCOVERED_ENTRIES_MAX).next();
             if let Some(due) = due {
                 assert_eq!(due, CELL);
-                take_snapshot(&ring, &mut disk, &mut log, LogIndex(next - 1));
+                take_snapshot(&*driver, &mut disk, &mut log, LogIndex(next - 1));
             }
         }
         for id in log.snapshots(CELL).collect::<Vec<_>>() {
@@ -145,7 +156,7 @@ fn durable_entries_survive_rotations_and_restarts() {
             assert_eq!(stream, snapshot(id.index));
             snapshots += 1;
         }
-        // Dropping the ring interrupts any background operation.
+        // Dropping the driver interrupts any background operation.
     }
     assert!(next > 4500 && snapshots > 2, "{next} entries, {snapshots} snapshots");
     let segments = std::fs::read_dir(directory.path()).expect("lists").count();
@@ -153,8 +164,7 @@ fn durable_entries_survive_rotations_and_restarts() {
     assert!(segments <= files_max, "segments are recycled: {segments} files");
 }
 
-#[test]
-fn drop_during_write_keeps_durable_entries() {
+fn drop_during_write_keeps_durable_entries(backend: Backend) {
     let directory = directory();
     format_directory(directory.path());
     let (mut next, mut durable) = (1, 0);
@@ -167,43 +177,42 @@ fn drop_during_write_keeps_durable_entries() {
             assert_eq!((found.0, bytes), (index, &payload(index)));
         }
         next = last + 1;
-        let ring = small_ring();
-        let mut disk = LogDisk::new(&ring, directory.path(), Token(40)).expect("a driver");
+        let driver = small_driver(backend);
+        let mut disk = LogDisk::new(&*driver, directory.path(), Token(40)).expect("a driver");
         for _ in 0..start + 3 {
             let lsn = append(&mut log, next);
             next += 1;
-            run_until_log(&ring, &mut disk, &mut log, |log| log.durable() >= lsn);
+            run_until_log(&*driver, &mut disk, &mut log, |log| log.durable() >= lsn);
         }
         durable = next - 1;
         for _ in 0..5 {
             append(&mut log, next);
             next += 1;
         }
-        disk.start_all(&ring, &mut log);
+        disk.start_all(&*driver, &mut log);
         // The queued write may or may not reach the disk.
-        drop((ring, disk, log));
+        drop((driver, disk, log));
     }
 }
 
-#[test]
-fn reads_old_segments_while_appending() {
+fn reads_old_segments_while_appending(backend: Backend) {
     let directory = directory();
     format_directory(directory.path());
     let (_storage, mut log, _) = recover(directory.path(), 7);
-    let ring = small_ring();
-    let mut disk = LogDisk::new(&ring, directory.path(), Token(40)).expect("a driver");
+    let driver = small_driver(backend);
+    let mut disk = LogDisk::new(&*driver, directory.path(), Token(40)).expect("a driver");
     let mut last = Lsn(0);
     for index in 1..=1000 {
         last = append(&mut log, index);
     }
-    run_until_log(&ring, &mut disk, &mut log, |log| log.durable() >= last);
+    run_until_log(&*driver, &mut disk, &mut log, |log| log.durable() >= last);
     let mut from = 1;
     while from <= 1000 {
         let read = log.read(CELL, LogIndex(from), LogIndex(1000), 100_000).expect("queue read");
         let (_, newest) = log.entries(CELL).expect("entries");
         let more = append(&mut log, newest.0 + 1);
         let mut done = None;
-        run_until_log(&ring, &mut disk, &mut log, |log| {
+        run_until_log(&*driver, &mut disk, &mut log, |log| {
             done = done.take().or_else(|| log.poll_read());
             done.is_some() && log.durable() >= more
         });
@@ -218,11 +227,10 @@ fn reads_old_segments_while_appending() {
     }
 }
 
-#[test]
-fn removed_file_is_unlinked_then_reclaimed_incrementally() {
+fn removed_file_is_unlinked_then_reclaimed_incrementally(backend: Backend) {
     let directory = directory();
-    let ring = small_ring();
-    let mut disk = LogDisk::new(&ring, directory.path(), Token(40)).expect("a driver");
+    let driver = small_driver(backend);
+    let mut disk = LogDisk::new(&*driver, directory.path(), Token(40)).expect("a driver");
     let file = FileName::Snapshot { cell: CELL, index: LogIndex(7) };
     let path = directory.path().join(file.to_string());
     std::fs::write(&path, vec![7; 3 * 1024 * 1024 + 4096]).expect("written");
@@ -230,15 +238,19 @@ fn removed_file_is_unlinked_then_reclaimed_incrementally() {
     watched.sync_all().expect("synced");
     let allocated = || watched.metadata().expect("stat file").blocks() * 512;
     let before = allocated();
-    disk.start(&ring, DiskOp { id: OpId(1), lane: Lane::Snapshot, action: Action::Remove { file } }, |_| {});
+    disk.start(
+        &*driver,
+        DiskOp { id: OpId(1), lane: Lane::Snapshot, action: Action::Remove { file } },
+        |_| {},
+    );
     let mut is_removed = false;
     let deadline = Instant::now() + TIMEOUT;
     let mut wait_until = |disk: &mut LogDisk, is_done: &dyn Fn(&LogDisk, bool) -> bool| {
         while !is_done(disk, is_removed) {
             assert!(Instant::now() < deadline, "test timed out");
-            ring.submit_and_wait(Some(Duration::from_millis(50))).expect("submit and wait");
-            for completion in ring.completions() {
-                disk.on_completion(&ring, completion, |done| is_removed = done.result == Ok(&[][..]));
+            driver.submit_and_wait(Some(Duration::from_millis(50))).expect("submit and wait");
+            for completion in driver.completions() {
+                disk.on_completion(&*driver, completion, |done| is_removed = done.result == Ok(&[][..]));
             }
         }
     };
@@ -246,12 +258,12 @@ fn removed_file_is_unlinked_then_reclaimed_incrementally() {
     assert!(!path.exists());
     assert!(allocated() >= before, "space is not freed before reclaim_step");
     for left in [2 * 1024 * 1024 + 4096, 1024 * 1024 + 4096, 4096] {
-        disk.reclaim_step(&ring);
+        disk.reclaim_step(&*driver);
         wait_until(&mut disk, &|disk, _| disk.can_reclaim());
         // Allow for file system metadata blocks.
         assert!((left..left + 64 * 1024).contains(&allocated()), "{} of {left}", allocated());
     }
-    disk.reclaim_step(&ring);
+    disk.reclaim_step(&*driver);
     assert!(!disk.can_reclaim(), "a step is in flight");
     wait_until(&mut disk, &|_, _| allocated() == 0);
     assert!(!disk.can_reclaim(), "nothing is left");

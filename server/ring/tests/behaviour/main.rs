@@ -1,6 +1,24 @@
-//! Integration tests against the real kernel, with loopback sockets and files under the target directory.
+//! The conformance suite of the I/O backends, with loopback sockets and files under the target directory.
 
 #![allow(clippy::unit_arg, reason = "`Some(result.expect(..))` is clear and concise")]
+
+/// Runs each function as a test on both backends.
+macro_rules! conformance {
+    ($($test:ident),+) => {$(
+        mod $test {
+            #[test]
+            fn uring() {
+                lockstep_local::skip_unless!(crate::has_io_uring());
+                super::$test(lockstep_ring::Backend::Uring);
+            }
+
+            #[test]
+            fn epoll() {
+                super::$test(lockstep_ring::Backend::Epoll);
+            }
+        }
+    )+};
+}
 
 mod disk;
 mod host;
@@ -12,24 +30,29 @@ mod threads;
 
 use std::time::{Duration, Instant};
 
-use lockstep_ring::{Completion, Ring, RingConfig};
+use lockstep_ring::{Backend, Completion, Driver, RingConfig, probe};
 
 /// Generous enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn small_ring() -> Ring {
-    Ring::new(RingConfig { submission_entries: 8, completion_entries: 16, registered_files: 4 })
-        .expect("create ring")
+fn has_io_uring() -> Result<(), probe::ProbeError> {
+    probe::io_uring(1 << 20)
+}
+
+fn small_driver(backend: Backend) -> Box<dyn Driver> {
+    backend
+        .open(RingConfig { submission_entries: 8, completion_entries: 16, registered_files: 4 })
+        .expect("create driver")
 }
 
 /// Runs the event loop until `handle` returns `Some`.
-fn run_until<T>(ring: &Ring, mut handle: impl FnMut(&Ring, Completion<'_>) -> Option<T>) -> T {
+fn run_until<T>(driver: &dyn Driver, mut handle: impl FnMut(&dyn Driver, Completion<'_>) -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         assert!(Instant::now() < deadline, "test timed out");
-        ring.submit_and_wait(Some(Duration::from_millis(100))).expect("submit");
-        for completion in ring.completions() {
-            if let Some(value) = handle(ring, completion) {
+        driver.submit_and_wait(Some(Duration::from_millis(100))).expect("submit");
+        for completion in driver.completions() {
+            if let Some(value) = handle(driver, completion) {
                 return value;
             }
         }

@@ -8,9 +8,30 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use lockstep_ring::net::{SocketOptions, listen, local_address, outgoing, peer_address};
-use lockstep_ring::{Completion, Ring, Socket, Token, WaitOutcome};
+use lockstep_ring::{Backend, Completion, Driver, Socket, Token};
 
-use crate::{TIMEOUT, run_until, small_ring};
+use crate::{TIMEOUT, run_until, small_driver};
+
+conformance!(
+    echo_survives_starved_buffer_groups,
+    large_sends_arrive_whole_and_in_order,
+    empty_sends_complete,
+    single_receive_leaves_the_rest_in_the_socket_for_the_next_owner,
+    connect_reports_success_and_connection_refused,
+    close_cancels_operations_and_completes_last,
+    using_a_closed_socket_panics,
+    second_concurrent_receive_panics,
+    receive_barrier_is_exact,
+    submit_sends_without_waiting,
+    queue_overflow_loses_no_operations,
+    dropping_the_driver_with_everything_in_flight_closes_the_connections,
+    adopted_socket_can_be_inspected_and_detached,
+    dropping_the_driver_frees_its_port,
+    send_to_closed_peer_fails_without_sigpipe,
+    closed_listener_accepts_no_more,
+    input_after_the_wait_is_left_for_the_next_iteration,
+    urgent_data_cannot_hold_back_the_barrier
+);
 
 const ACCEPT: Token = Token(1);
 const RECEIVE: Token = Token(2);
@@ -18,24 +39,29 @@ const SEND: Token = Token(3);
 const CLOSE: Token = Token(4);
 const CONNECT: Token = Token(5);
 
-fn listener(ring: &Ring) -> (Socket, SocketAddr) {
+fn listener(driver: &dyn Driver) -> (Socket, SocketAddr) {
     let address = "127.0.0.1:0".parse().expect("an address");
     let fd = listen(address, 128, &SocketOptions::default()).expect("a listener");
     let address = local_address(&fd).expect("its address");
-    (ring.adopt_socket(fd), address)
+    (driver.adopt_socket(fd), address)
 }
 
-/// Returns both ends of a connection accepted by the ring.
-fn connection(ring: &Ring) -> (Socket, TcpStream) {
-    let (listener, address) = listener(ring);
-    ring.accept(listener, ACCEPT);
+/// Returns both ends of a connection accepted by the driver.
+fn connection(driver: &dyn Driver) -> (Socket, TcpStream) {
+    let (listener, address) = listener(driver);
+    driver.accept_multishot(listener, ACCEPT);
     let client = TcpStream::connect(address).expect("connects");
-    let accepted = run_until(ring, |_, completion| match completion {
-        Completion::Accepted { token: ACCEPT, fd, is_armed: false } => Some(fd),
+    let accepted = run_until(driver, |_, completion| match completion {
+        Completion::Accepted { token: ACCEPT, fd, is_armed: true } => Some(fd),
         other => panic!("unexpected {other:?}"),
     });
     assert_eq!(peer_address(&accepted).expect("a peer"), client.local_addr().expect("an address"));
-    (ring.adopt_socket(accepted), client)
+    (driver.adopt_socket(accepted), client)
+}
+
+fn assert_panics(expected: &str, call: impl FnOnce()) {
+    let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(call)).expect_err("the call panics");
+    assert!(panic.downcast_ref::<&str>().is_some_and(|message| message.contains(expected)));
 }
 
 fn pattern(len: usize, salt: usize) -> Vec<u8> {
@@ -44,27 +70,26 @@ fn pattern(len: usize, salt: usize) -> Vec<u8> {
         .collect()
 }
 
-#[test]
-fn echo_survives_starved_buffer_groups() {
+fn echo_survives_starved_buffer_groups(backend: Backend) {
     const CLIENTS: usize = 8;
     const BYTES: usize = 60_000;
-    let ring = small_ring();
+    let driver = small_driver(backend);
     // Eight busy connections constantly exhaust two 64-byte buffers.
-    let group = ring.add_buffer_group(2, 64).expect("a group");
-    let (listener, address) = listener(&ring);
-    ring.accept_multishot(listener, ACCEPT);
+    let group = driver.add_buffer_group(2, 64).expect("a group");
+    let (listener, address) = listener(&*driver);
+    driver.accept_multishot(listener, ACCEPT);
     let clients: Vec<_> =
         (0..CLIENTS).map(|salt| thread::spawn(move || echo_client(address, salt, BYTES))).collect();
 
     let mut connections = BTreeMap::<u64, Echo>::new();
     let (mut closed, mut starved) = (0, 0);
-    run_until(&ring, |ring, completion| {
+    run_until(&*driver, |driver, completion| {
         match completion {
             Completion::Accepted { fd, is_armed, .. } => {
                 assert!(is_armed);
                 let id = 100 + connections.len() as u64;
-                let socket = ring.adopt_socket(fd);
-                ring.receive_multishot(socket, group, Token(id));
+                let socket = driver.adopt_socket(fd);
+                driver.receive_multishot(socket, group, Token(id));
                 connections
                     .insert(id, Echo { socket, pending: Vec::new(), is_sending: false, is_ended: false });
             }
@@ -73,13 +98,13 @@ fn echo_survives_starved_buffer_groups() {
                 echo.pending.extend_from_slice(&bytes);
                 drop(bytes);
                 if !is_armed {
-                    ring.receive_multishot(echo.socket, group, Token(id));
+                    driver.receive_multishot(echo.socket, group, Token(id));
                 }
-                echo.flush(ring, id);
+                echo.flush(driver, id);
             }
             Completion::ReceiveStarved { token: Token(id) } => {
                 starved += 1;
-                ring.receive_multishot(connections[&id].socket, group, Token(id));
+                driver.receive_multishot(connections[&id].socket, group, Token(id));
             }
             Completion::Sent { token: Token(id), buffer, result } => {
                 result.expect("sent");
@@ -87,12 +112,12 @@ fn echo_survives_starved_buffer_groups() {
                 let id = id - 1000;
                 let echo = connections.get_mut(&id).expect("known");
                 echo.is_sending = false;
-                echo.flush(ring, id);
+                echo.flush(driver, id);
             }
             Completion::EndOfStream { token: Token(id) } => {
                 let echo = connections.get_mut(&id).expect("known");
                 echo.is_ended = true;
-                echo.flush(ring, id);
+                echo.flush(driver, id);
             }
             Completion::Closed { .. } => closed += 1,
             other => panic!("unexpected {other:?}"),
@@ -102,7 +127,7 @@ fn echo_survives_starved_buffer_groups() {
     for client in clients {
         client.join().expect("every client got its bytes back");
     }
-    assert!(starved > 0, "the buffer group was never exhausted");
+    assert!(starved > 0 || backend == Backend::Epoll, "the buffer group was never exhausted");
 }
 
 struct Echo {
@@ -113,15 +138,15 @@ struct Echo {
 }
 
 impl Echo {
-    fn flush(&mut self, ring: &Ring, id: u64) {
+    fn flush(&mut self, driver: &dyn Driver, id: u64) {
         if self.is_sending {
             return;
         }
         if !self.pending.is_empty() {
             self.is_sending = true;
-            ring.send(self.socket, std::mem::take(&mut self.pending), Token(id + 1000));
+            driver.send(self.socket, std::mem::take(&mut self.pending), Token(id + 1000));
         } else if self.is_ended {
-            ring.close(self.socket, CLOSE);
+            driver.close(self.socket, CLOSE);
         }
     }
 }
@@ -141,14 +166,11 @@ fn echo_client(address: SocketAddr, salt: usize, len: usize) {
     assert!(received == sent, "the echo differs from what was sent");
 }
 
-#[test]
-fn large_sends_arrive_whole_and_in_order() {
-    let ring = small_ring();
-    let (socket, mut client) = connection(&ring);
-    let parts: Vec<Vec<u8>> = (0..3000).map(|n| pattern(n % 4000, n)).collect();
-    let mut expected = pattern(6_000_000, 0);
-    expected.extend(parts.iter().flatten());
-    ring.send(socket, pattern(6_000_000, 0), SEND);
+fn large_sends_arrive_whole_and_in_order(backend: Backend) {
+    let driver = small_driver(backend);
+    let (socket, mut client) = connection(&*driver);
+    let expected = pattern(6_000_000, 0);
+    driver.send(socket, pattern(6_000_000, 0), SEND);
     let reading = thread::spawn(move || {
         // Delay reading, so that the socket buffer fills and forces partial sends.
         thread::sleep(Duration::from_millis(50));
@@ -156,51 +178,37 @@ fn large_sends_arrive_whole_and_in_order() {
         client.read_to_end(&mut received).expect("reads");
         received
     });
-    let buffer = run_until(&ring, |_, completion| match completion {
+    let buffer = run_until(&*driver, |_, completion| match completion {
         Completion::Sent { token: SEND, buffer, result } => Some(result.map(|()| buffer).expect("sent")),
         Completion::Woken => None,
         other => panic!("unexpected {other:?}"),
     });
     assert_eq!(buffer.len(), 6_000_000);
-    // More buffers than UIO_MAXIOV.
-    ring.send_vectored(socket, parts, SEND);
-    run_until(&ring, |ring, completion| match completion {
-        Completion::SentVectored { token: SEND, buffers, result } => {
-            result.expect("sent");
-            assert_eq!(buffers.len(), 3000);
-            ring.close(socket, CLOSE);
-            None
-        }
+    driver.close(socket, CLOSE);
+    run_until(&*driver, |_, completion| match completion {
         Completion::Closed { token: CLOSE } => Some(()),
         other => panic!("unexpected {other:?}"),
     });
     assert!(reading.join().expect("reads") == expected);
 }
 
-#[test]
-fn empty_sends_complete() {
-    let ring = small_ring();
-    let (socket, _client) = connection(&ring);
-    ring.send(socket, Vec::new(), SEND);
-    run_until(&ring, |_, completion| match completion {
+fn empty_sends_complete(backend: Backend) {
+    let driver = small_driver(backend);
+    let (socket, _client) = connection(&*driver);
+    driver.send(socket, Vec::new(), SEND);
+    run_until(&*driver, |_, completion| match completion {
         Completion::Sent { result, .. } => Some(result.expect("empty send succeeds")),
-        other => panic!("unexpected {other:?}"),
-    });
-    ring.send_vectored(socket, vec![Vec::new()], SEND);
-    run_until(&ring, |_, completion| match completion {
-        Completion::SentVectored { result, .. } => Some(result.expect("empty send succeeds")),
         other => panic!("unexpected {other:?}"),
     });
 }
 
-#[test]
-fn single_receive_leaves_the_rest_in_the_socket_for_the_next_owner() {
-    let ring = small_ring();
-    let group = ring.add_buffer_group(4, 4096).expect("a group");
-    let (socket, mut client) = connection(&ring);
+fn single_receive_leaves_the_rest_in_the_socket_for_the_next_owner(backend: Backend) {
+    let driver = small_driver(backend);
+    let group = driver.add_buffer_group(4, 4096).expect("a group");
+    let (socket, mut client) = connection(&*driver);
     client.write_all(b"hello and more").expect("writes");
-    ring.receive(socket, group, 5, RECEIVE);
-    run_until(&ring, |_, completion| match completion {
+    driver.receive(socket, group, 5, RECEIVE);
+    run_until(&*driver, |_, completion| match completion {
         Completion::Received { bytes, is_armed, .. } => {
             assert!(!is_armed);
             assert_eq!(&*bytes, b"hello");
@@ -208,26 +216,25 @@ fn single_receive_leaves_the_rest_in_the_socket_for_the_next_owner() {
         }
         other => panic!("unexpected {other:?}"),
     });
-    let fd = ring.detach_socket(socket).expect("nothing is in flight");
-    let next_owner = small_ring();
+    let fd = driver.detach_socket(socket).expect("nothing is in flight");
+    let next_owner = small_driver(backend);
     let group = next_owner.add_buffer_group(4, 4096).expect("a group");
     let socket = next_owner.adopt_socket(fd);
     next_owner.receive_multishot(socket, group, RECEIVE);
-    run_until(&next_owner, |_, completion| match completion {
+    run_until(&*next_owner, |_, completion| match completion {
         Completion::Received { bytes, .. } => Some(assert_eq!(&*bytes, b" and more")),
         other => panic!("unexpected {other:?}"),
     });
     assert!(next_owner.detach_socket(socket).is_none(), "a receive is in flight");
 }
 
-#[test]
-fn connect_reports_success_and_connection_refused() {
-    let ring = small_ring();
-    let (listener, address) = listener(&ring);
-    ring.accept(listener, ACCEPT);
-    let socket = ring.adopt_socket(outgoing(address, None, &SocketOptions::default()).expect("a socket"));
-    ring.connect(socket, address, CONNECT);
-    run_until(&ring, |_, completion| match completion {
+fn connect_reports_success_and_connection_refused(backend: Backend) {
+    let driver = small_driver(backend);
+    let (listener, address) = listener(&*driver);
+    driver.accept_multishot(listener, ACCEPT);
+    let socket = driver.adopt_socket(outgoing(address, None, &SocketOptions::default()).expect("a socket"));
+    driver.connect(socket, address, CONNECT);
+    run_until(&*driver, |_, completion| match completion {
         Completion::Connected { token: CONNECT, result } => Some(result.expect("connected")),
         Completion::Accepted { .. } => None,
         other => panic!("unexpected {other:?}"),
@@ -238,9 +245,9 @@ fn connect_reports_success_and_connection_refused() {
             .expect("a listener");
         local_address(&fd).expect("its address")
     };
-    let socket = ring.adopt_socket(outgoing(free, None, &SocketOptions::default()).expect("a socket"));
-    ring.connect(socket, free, CONNECT);
-    let error = run_until(&ring, |_, completion| match completion {
+    let socket = driver.adopt_socket(outgoing(free, None, &SocketOptions::default()).expect("a socket"));
+    driver.connect(socket, free, CONNECT);
+    let error = run_until(&*driver, |_, completion| match completion {
         Completion::Connected { token: CONNECT, result } => Some(result.expect_err("refused")),
         Completion::Accepted { .. } => None,
         other => panic!("unexpected {other:?}"),
@@ -248,17 +255,16 @@ fn connect_reports_success_and_connection_refused() {
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
 }
 
-#[test]
-fn close_cancels_operations_and_completes_last() {
-    let ring = small_ring();
-    let group = ring.add_buffer_group(4, 4096).expect("a group");
-    let (socket, mut client) = connection(&ring);
-    ring.receive_multishot(socket, group, RECEIVE);
-    ring.send(socket, vec![0; 50_000_000], SEND);
-    ring.submit_and_wait(Some(Duration::from_millis(20))).expect("submit and wait");
-    ring.close(socket, CLOSE);
+fn close_cancels_operations_and_completes_last(backend: Backend) {
+    let driver = small_driver(backend);
+    let group = driver.add_buffer_group(4, 4096).expect("a group");
+    let (socket, mut client) = connection(&*driver);
+    driver.receive_multishot(socket, group, RECEIVE);
+    driver.send(socket, vec![0; 50_000_000], SEND);
+    driver.submit_and_wait(Some(Duration::from_millis(20))).expect("submit and wait");
+    driver.close(socket, CLOSE);
     let (mut received, mut sent) = (false, false);
-    run_until(&ring, |_, completion| match completion {
+    run_until(&*driver, |_, completion| match completion {
         Completion::ReceiveFailed { token: RECEIVE, error } => {
             assert_eq!(error.raw_os_error(), Some(125), "ECANCELED");
             received = true;
@@ -279,78 +285,53 @@ fn close_cancels_operations_and_completes_last() {
     assert!(rest.len() < 50_000_000);
 }
 
-#[test]
-fn cancelled_send_fails_with_ecanceled() {
-    let ring = small_ring();
-    let (socket, _client) = connection(&ring);
-    for is_vectored in [false, true] {
-        let id = if is_vectored {
-            ring.send_vectored(socket, vec![vec![0; 50_000_000]], SEND)
-        } else {
-            ring.send(socket, vec![0; 50_000_000], SEND)
-        };
-        ring.submit_and_wait(Some(Duration::from_millis(20))).expect("submit and wait");
-        ring.cancel(id);
-        run_until(&ring, |_, completion| match completion {
-            Completion::Sent { result, .. } | Completion::SentVectored { result, .. } => {
-                Some(assert_eq!(result.expect_err("cancelled").raw_os_error(), Some(125)))
-            }
-            other => panic!("unexpected {other:?}"),
-        });
-    }
+fn using_a_closed_socket_panics(backend: Backend) {
+    let driver = small_driver(backend);
+    let (socket, _client) = connection(&*driver);
+    driver.close(socket, CLOSE);
+    assert_panics("after its descriptor was closed", || driver.send(socket, vec![1], SEND));
 }
 
-#[test]
-#[should_panic(expected = "after its descriptor was closed")]
-fn using_a_closed_socket_panics() {
-    let ring = small_ring();
-    let (socket, _client) = connection(&ring);
-    ring.close(socket, CLOSE);
-    ring.send(socket, vec![1], SEND);
+fn second_concurrent_receive_panics(backend: Backend) {
+    let driver = small_driver(backend);
+    let group = driver.add_buffer_group(4, 4096).expect("a group");
+    let (socket, _client) = connection(&*driver);
+    driver.receive_multishot(socket, group, RECEIVE);
+    assert_panics("a receive is already in flight on this socket", || {
+        driver.receive(socket, group, 5, RECEIVE)
+    });
 }
 
-#[test]
-#[should_panic(expected = "a receive is already in flight on this socket")]
-fn second_concurrent_receive_panics() {
-    let ring = small_ring();
-    let group = ring.add_buffer_group(4, 4096).expect("a group");
-    let (socket, _client) = connection(&ring);
-    ring.receive_multishot(socket, group, RECEIVE);
-    ring.receive(socket, group, 5, RECEIVE);
-}
-
-#[test]
-fn receive_barrier_is_exact() {
-    let ring = small_ring();
-    let group = ring.add_buffer_group(2, 16).expect("a group");
-    let (socket, mut client) = connection(&ring);
+fn receive_barrier_is_exact(backend: Backend) {
+    let driver = small_driver(backend);
+    let group = driver.add_buffer_group(2, 16).expect("a group");
+    let (socket, mut client) = connection(&*driver);
     // Non-empty files and listeners with pending connections do not affect the barrier.
     let program = std::fs::File::open(std::env::current_exe().expect("current executable")).expect("opens");
-    ring.adopt_file(program.into());
-    let (_listener, address) = listener(&ring);
+    driver.adopt_file(program.into());
+    let (_listener, address) = listener(&*driver);
     let _waiting = TcpStream::connect(address).expect("connects");
-    assert!(ring.set_receive_barrier());
-    assert!(ring.receive_barrier_reached(), "nothing has arrived");
+    assert!(driver.set_receive_barrier());
+    assert!(driver.receive_barrier_reached(), "nothing has arrived");
     client.write_all(&[1; 1000]).expect("writes");
-    assert!(ring.set_receive_barrier());
-    assert!(!ring.receive_barrier_reached(), "unread bytes count even without an armed receive");
+    assert!(driver.set_receive_barrier());
+    assert!(!driver.receive_barrier_reached(), "unread bytes count even without an armed receive");
     // Data that arrives after the barrier is not counted.
     client.write_all(&[2; 1000]).expect("writes");
-    ring.receive_multishot(socket, group, RECEIVE);
+    driver.receive_multishot(socket, group, RECEIVE);
     let (mut before, mut after) = (0, 0);
-    run_until(&ring, |ring, completion| {
+    run_until(&*driver, |driver, completion| {
         match completion {
             Completion::Received { bytes, is_armed, .. } => {
                 before += bytes.iter().filter(|byte| **byte == 1).count();
                 after += bytes.iter().filter(|byte| **byte == 2).count();
-                assert_eq!(ring.receive_barrier_reached(), before == 1000);
-                assert_eq!(ring.is_behind_barrier(socket), before < 1000);
+                assert_eq!(driver.receive_barrier_reached(), before == 1000);
                 if !is_armed {
-                    ring.receive_multishot(socket, group, RECEIVE);
+                    driver.receive_multishot(socket, group, RECEIVE);
                 }
             }
             Completion::ReceiveStarved { .. } => {
-                ring.receive_multishot(socket, group, RECEIVE);
+                driver.receive_multishot(socket, group, RECEIVE);
             }
             other => panic!("unexpected {other:?}"),
         }
@@ -358,83 +339,82 @@ fn receive_barrier_is_exact() {
     });
     // A closed socket does not hold back the barrier.
     client.write_all(&[3; 100]).expect("writes");
-    assert!(drain_and_set_barrier(&ring));
-    ring.close(socket, CLOSE);
-    assert!(ring.receive_barrier_reached());
+    assert!(drain_and_set_barrier(&*driver));
+    driver.close(socket, CLOSE);
+    assert!(driver.receive_barrier_reached());
 }
 
-fn drain_and_set_barrier(ring: &Ring) -> bool {
-    ring.completions().for_each(drop);
-    ring.set_receive_barrier()
+fn drain_and_set_barrier(driver: &dyn Driver) -> bool {
+    driver.completions().for_each(drop);
+    driver.set_receive_barrier()
 }
 
 #[test]
 fn iterator_excludes_later_completions() {
-    let ring = small_ring();
-    let (first, _kept) = connection(&ring);
-    let (second, _kept_too) = connection(&ring);
-    ring.send(first, vec![1], SEND);
-    ring.submit_and_wait(Some(TIMEOUT)).expect("submit and wait");
+    lockstep_local::skip_unless!(crate::has_io_uring());
+    let driver = small_driver(Backend::Uring);
+    let (first, _kept) = connection(&*driver);
+    let (second, _kept_too) = connection(&*driver);
+    driver.send(first, vec![1], SEND);
+    driver.submit_and_wait(Some(TIMEOUT)).expect("submit and wait");
     let mut taken = 0;
-    for completion in ring.completions() {
+    for completion in driver.completions() {
         assert!(matches!(completion, Completion::Sent { result: Ok(()), .. }), "{completion:?}");
         taken += 1;
         assert_eq!(taken, 1, "later completions belong to the next iteration");
         // Overflow the submission queue, so that some sends complete during this iteration.
         for _ in 0..20 {
-            ring.send(second, vec![2], SEND);
+            driver.send(second, vec![2], SEND);
         }
     }
     assert_eq!(taken, 1);
-    assert!(!ring.set_receive_barrier(), "some have completed");
-    run_until(&ring, |_, completion| {
+    assert!(!driver.set_receive_barrier(), "some have completed");
+    run_until(&*driver, |_, completion| {
         assert!(matches!(completion, Completion::Sent { result: Ok(()), .. }), "{completion:?}");
         taken += 1;
         (taken == 21).then_some(())
     });
 }
 
-#[test]
-fn submit_sends_without_waiting() {
-    let ring = small_ring();
-    let (socket, mut client) = connection(&ring);
+fn submit_sends_without_waiting(backend: Backend) {
+    let driver = small_driver(backend);
+    let (socket, mut client) = connection(&*driver);
     client.set_read_timeout(Some(TIMEOUT)).expect("set read timeout");
-    ring.send(socket, vec![7; 100], SEND);
-    ring.submit().expect("submit");
+    driver.send(socket, vec![7; 100], SEND);
+    driver.submit().expect("submit");
     let mut received = [0; 100];
     client.read_exact(&mut received).expect("data was sent");
     assert_eq!(received, [7; 100]);
-    assert_eq!(ring.submit_and_wait(Some(TIMEOUT)).expect("submit and wait"), WaitOutcome::Ready);
-    assert!(matches!(ring.completions().next(), Some(Completion::Sent { result: Ok(()), .. })));
+    driver.submit_and_wait(Some(TIMEOUT)).expect("submit and wait");
+    assert!(matches!(driver.completions().next(), Some(Completion::Sent { result: Ok(()), .. })));
 }
 
 #[test]
 fn inline_send_does_not_end_a_short_wait() {
-    let ring = small_ring();
-    let (socket, _client) = connection(&ring);
-    let has_min_wait = io_uring::IoUring::new(1).expect("a ring").params().is_feature_min_timeout();
+    lockstep_local::skip_unless!(crate::has_io_uring());
+    let driver = small_driver(Backend::Uring);
+    let (socket, _client) = connection(&*driver);
+    let has_min_wait = io_uring::IoUring::new(1).expect("a driver").params().is_feature_min_timeout();
     for wait in [Duration::from_micros(300), Duration::from_micros(900)] {
-        ring.send(socket, vec![7], SEND);
+        driver.send(socket, vec![7], SEND);
         let started = Instant::now();
-        assert_eq!(ring.submit_and_wait(Some(wait)).expect("submit and wait"), WaitOutcome::Ready);
+        driver.submit_and_wait(Some(wait)).expect("submit and wait");
         assert!(!has_min_wait || started.elapsed() >= wait, "{:?}", started.elapsed());
-        assert!(matches!(ring.completions().next(), Some(Completion::Sent { result: Ok(()), .. })));
+        assert!(matches!(driver.completions().next(), Some(Completion::Sent { result: Ok(()), .. })));
     }
 }
 
-#[test]
-fn queue_overflow_loses_no_operations() {
-    let ring = small_ring();
-    let timers = 300;
-    for number in 0..timers {
-        ring.timer(Duration::from_millis(1 + number % 5), Token(number));
+fn queue_overflow_loses_no_operations(backend: Backend) {
+    let driver = small_driver(backend);
+    for number in 0..300 {
+        driver.unlink("/does/not/exist".as_ref(), Token(number)).expect("a path");
     }
-    let mut fired = vec![false; 300];
+    let mut completed = vec![false; 300];
     let mut count = 0;
-    run_until(&ring, |_, completion| match completion {
-        Completion::TimerFired { token: Token(number) } => {
+    run_until(&*driver, |_, completion| match completion {
+        Completion::Unlinked { token: Token(number), .. } => {
             let number = usize::try_from(number).expect("fits in usize");
-            assert!(!std::mem::replace(&mut fired[number], true), "each fires once");
+            assert!(!std::mem::replace(&mut completed[number], true), "each completes once");
             count += 1;
             (count == 300).then_some(())
         }
@@ -442,40 +422,20 @@ fn queue_overflow_loses_no_operations() {
     });
 }
 
-#[test]
-fn cancelled_operation_ends_and_a_late_cancel_is_harmless() {
-    let ring = small_ring();
-    let timer = ring.timer(Duration::from_secs(3600), Token(9));
-    ring.cancel(timer);
-    run_until(&ring, |_, completion| match completion {
-        Completion::TimerCancelled { token: Token(9) } => Some(()),
-        other => panic!("unexpected {other:?}"),
-    });
-    ring.cancel(timer);
-    let short = ring.timer(Duration::from_millis(1), Token(10));
-    run_until(&ring, |_, completion| match completion {
-        Completion::TimerFired { token: Token(10) } => Some(()),
-        other => panic!("unexpected {other:?}"),
-    });
-    assert_ne!(timer, short);
-}
-
-#[test]
-fn dropping_the_ring_with_everything_in_flight_closes_the_connections() {
-    let ring = small_ring();
-    let group = ring.add_buffer_group(4, 4096).expect("a group");
-    let (socket, mut client) = connection(&ring);
-    let (other, address) = listener(&ring);
-    ring.accept_multishot(other, ACCEPT);
-    ring.receive_multishot(socket, group, RECEIVE);
-    ring.send(socket, vec![7; 50_000_000], SEND);
-    ring.timer(Duration::from_secs(3600), Token(9));
-    ring.submit_and_wait(Some(Duration::from_millis(10))).expect("submit and wait");
-    // This timer is queued but not submitted.
-    ring.timer(Duration::from_secs(3600), Token(10));
+fn dropping_the_driver_with_everything_in_flight_closes_the_connections(backend: Backend) {
+    let driver = small_driver(backend);
+    let group = driver.add_buffer_group(4, 4096).expect("a group");
+    let (socket, mut client) = connection(&*driver);
+    let (other, address) = listener(&*driver);
+    driver.accept_multishot(other, ACCEPT);
+    driver.receive_multishot(socket, group, RECEIVE);
+    driver.send(socket, vec![7; 50_000_000], SEND);
+    driver.submit_and_wait(Some(Duration::from_millis(10))).expect("submit and wait");
+    // This accept is queued but not submitted.
+    driver.accept_multishot(listener(&*driver).0, ACCEPT);
     client.write_all(b"in the middle").expect("writes");
     let started = std::time::Instant::now();
-    drop(ring);
+    drop(driver);
     assert!(started.elapsed() < Duration::from_secs(2), "everything could be cancelled");
     let mut rest = Vec::new();
     // Expect EOF, or a reset because of the unread bytes.
@@ -484,40 +444,37 @@ fn dropping_the_ring_with_everything_in_flight_closes_the_connections() {
     assert!(TcpStream::connect(address).is_err(), "the listener is closed");
 }
 
-#[test]
-fn adopted_socket_can_be_inspected_and_detached() {
-    let ring = small_ring();
-    let (socket, client) = connection(&ring);
-    let peer = ring.with_socket(socket, |fd| peer_address(fd).expect("a peer")).expect("open");
+fn adopted_socket_can_be_inspected_and_detached(backend: Backend) {
+    let driver = small_driver(backend);
+    let (socket, client) = connection(&*driver);
+    let peer = driver.peer_address(socket).expect("open");
     assert_eq!(peer, client.local_addr().expect("an address"));
-    let fd: OwnedFd = ring.detach_socket(socket).expect("idle");
+    let fd: OwnedFd = driver.detach_socket(socket).expect("idle");
     assert_eq!(peer_address(&fd).expect("a peer"), peer);
 }
 
-#[test]
-fn dropping_the_ring_frees_its_port() {
+fn dropping_the_driver_frees_its_port(backend: Backend) {
     let options = SocketOptions::default();
-    let ring = small_ring();
-    let (socket, address) = listener(&ring);
-    ring.accept_multishot(socket, ACCEPT);
-    ring.submit_and_wait(Some(Duration::ZERO)).expect("submit and wait");
-    drop(ring);
+    let driver = small_driver(backend);
+    let (socket, address) = listener(&*driver);
+    driver.accept_multishot(socket, ACCEPT);
+    driver.submit_and_wait(Some(Duration::ZERO)).expect("submit and wait");
+    drop(driver);
     let next = listen(address, 16, &options).expect("the port is free");
     let error = listen(address, 16, &options).expect_err("the port is in use");
     assert_eq!(error.kind(), ErrorKind::AddrInUse);
     drop(next);
 }
 
-#[test]
-fn send_to_closed_peer_fails_without_sigpipe() {
-    let ring = small_ring();
-    let (socket, client) = connection(&ring);
+fn send_to_closed_peer_fails_without_sigpipe(backend: Backend) {
+    let driver = small_driver(backend);
+    let (socket, client) = connection(&*driver);
     drop(client);
-    ring.send(socket, vec![0; 100], SEND);
-    let error = run_until(&ring, |ring, completion| match completion {
+    driver.send(socket, vec![0; 100], SEND);
+    let error = run_until(&*driver, |driver, completion| match completion {
         Completion::Sent { buffer, result: Ok(()), .. } => {
             // Sends may succeed until the reset arrives.
-            ring.send(socket, buffer, SEND);
+            driver.send(socket, buffer, SEND);
             None
         }
         Completion::Sent { buffer, result: Err(error), .. } => {
@@ -529,15 +486,14 @@ fn send_to_closed_peer_fails_without_sigpipe() {
     assert!(matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset), "{error}");
 }
 
-#[test]
-fn closed_listener_accepts_no_more() {
-    let ring = small_ring();
-    let (socket, address) = listener(&ring);
-    ring.accept_multishot(socket, ACCEPT);
-    ring.submit_and_wait(Some(Duration::ZERO)).expect("submit and wait");
-    ring.close(socket, CLOSE);
+fn closed_listener_accepts_no_more(backend: Backend) {
+    let driver = small_driver(backend);
+    let (socket, address) = listener(&*driver);
+    driver.accept_multishot(socket, ACCEPT);
+    driver.submit_and_wait(Some(Duration::ZERO)).expect("submit and wait");
+    driver.close(socket, CLOSE);
     let mut is_ended = false;
-    run_until(&ring, |_, completion| match completion {
+    run_until(&*driver, |_, completion| match completion {
         Completion::AcceptFailed { token: ACCEPT, error } => {
             assert_eq!(error.raw_os_error(), Some(125), "ECANCELED");
             is_ended = true;
@@ -547,4 +503,40 @@ fn closed_listener_accepts_no_more() {
         other => panic!("unexpected {other:?}"),
     });
     assert_eq!(TcpStream::connect(address).expect_err("closed").kind(), ErrorKind::ConnectionRefused);
+}
+
+fn input_after_the_wait_is_left_for_the_next_iteration(backend: Backend) {
+    let driver = small_driver(backend);
+    let group = driver.add_buffer_group(4, 4096).expect("a group");
+    let (socket, mut client) = connection(&*driver);
+    driver.receive_multishot(socket, group, RECEIVE);
+    client.write_all(b"early").expect("writes");
+    lockstep_local::wait_until("the input arrives", TIMEOUT, || {
+        (driver.set_receive_barrier() && !driver.receive_barrier_reached()).then_some(())
+    });
+    driver.submit_and_wait(Some(TIMEOUT)).expect("submit and wait");
+    assert!(!driver.set_receive_barrier(), "input was read but not delivered");
+    let completions = driver.completions();
+    // The event loop reads the clock here.
+    client.write_all(b"late").expect("writes");
+    let completions: Vec<_> = completions.collect();
+    assert!(matches!(&completions[..], [Completion::Received { bytes, .. }] if **bytes == *b"early"));
+}
+
+fn urgent_data_cannot_hold_back_the_barrier(backend: Backend) {
+    let driver = small_driver(backend);
+    let group = driver.add_buffer_group(4, 4096).expect("a group");
+    let (socket, mut client) = connection(&*driver);
+    client.set_nodelay(true).expect("set TCP_NODELAY");
+    driver.receive_multishot(socket, group, RECEIVE);
+    for _ in 0..3 {
+        socket2::SockRef::from(&client).send_out_of_band(b"before!").expect("sends");
+        client.write_all(b"after").expect("writes");
+        for _ in 0..2 {
+            assert!(drain_and_set_barrier(&*driver));
+            if !driver.receive_barrier_reached() {
+                run_until(&*driver, |driver, _| driver.receive_barrier_reached().then_some(()));
+            }
+        }
+    }
 }

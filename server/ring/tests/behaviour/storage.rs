@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use lockstep_ring::storage::{DataDirectory, LogDisk, ReadOnlyDirectory};
-use lockstep_ring::{Ring, Token};
+use lockstep_ring::{Backend, Driver, Token};
 use lockstep_wal::disk::{
     Action, DiskError, DiskOp, FileName, Lane, OpId, SegmentSequence, ShardId, Storage, StorageRead,
 };
@@ -13,7 +13,12 @@ use lockstep_wal::layout::{BATCH_MAGIC, BLOCK_BYTES};
 use lockstep_wal::{RecoveryError, Superblock};
 use lockstep_wire::{CellId, LogIndex};
 
-use crate::{directory, run_until, small_ring};
+use crate::{directory, run_until, small_driver};
+
+conformance!(
+    segment_is_prepared_written_read_and_removed_through_the_driver,
+    snapshot_is_appended_and_replaces_existing_file
+);
 
 const SHARD: ShardId = ShardId(0);
 const STAGING: FileName = FileName::Staging { shard: SHARD };
@@ -92,18 +97,18 @@ fn lock_waits_briefly_for_release() {
 
 /// Executes one operation and returns the bytes read.
 fn execute(
-    ring: &Ring,
+    driver: &dyn Driver,
     disk: &mut LogDisk,
     lane: Lane,
     action: Action,
     fill: u8,
 ) -> Result<Vec<u8>, DiskError> {
     let id = OpId(u64::from(fill) + 77);
-    disk.start(ring, DiskOp { id, lane, action }, |bytes| bytes.fill(fill));
+    disk.start(driver, DiskOp { id, lane, action }, |bytes| bytes.fill(fill));
     assert!(disk.is_busy(lane));
-    let result = run_until(ring, |ring, completion| {
+    let result = run_until(driver, |driver, completion| {
         let mut outcome = None;
-        disk.on_completion(ring, completion, |done| {
+        disk.on_completion(driver, completion, |done| {
             assert_eq!(done.op, id);
             outcome = Some(done.result.map(<[u8]>::to_vec));
         });
@@ -113,11 +118,10 @@ fn execute(
     result
 }
 
-#[test]
-fn segment_is_prepared_written_read_and_removed_through_the_ring() {
-    let ring = small_ring();
+fn segment_is_prepared_written_read_and_removed_through_the_driver(backend: Backend) {
+    let driver = small_driver(backend);
     let directory = directory();
-    let mut disk = LogDisk::new(&ring, directory.path(), Token(500)).expect("a driver");
+    let mut disk = LogDisk::new(&*driver, directory.path(), Token(500)).expect("a driver");
     let empty = Ok(Vec::new());
     let chunk = 256 * 1024;
     let background = [
@@ -130,37 +134,36 @@ fn segment_is_prepared_written_read_and_removed_through_the_ring() {
         Action::Write { file: SEGMENT, offset: 0, len: 4096 },
     ];
     for action in background {
-        assert_eq!(execute(&ring, &mut disk, Lane::Background, action, 1), empty, "{action:?}");
+        assert_eq!(execute(&*driver, &mut disk, Lane::Background, action, 1), empty, "{action:?}");
     }
     assert_eq!(
         std::fs::metadata(directory.path().join(SEGMENT.to_string())).expect("exists").len(),
         2 * chunk as u64
     );
     let batch = Action::Write { file: SEGMENT, offset: 4096, len: 12_288 };
-    assert_eq!(execute(&ring, &mut disk, Lane::Commit, batch, 9), empty);
+    assert_eq!(execute(&*driver, &mut disk, Lane::Commit, batch, 9), empty);
     let read = Action::Read { file: SEGMENT, offset: 0, len: 20_480 };
-    let bytes = execute(&ring, &mut disk, Lane::Read, read, 0).expect("read");
+    let bytes = execute(&*driver, &mut disk, Lane::Read, read, 0).expect("read");
     assert!(bytes[..4096].iter().all(|byte| *byte == 1));
     assert!(bytes[4096..16_384].iter().all(|byte| *byte == 9));
     assert!(bytes[16_384..].iter().all(|byte| *byte == 0));
     let past_end = Action::Read { file: SEGMENT, offset: 2 * chunk as u64 - 4096, len: 8192 };
-    assert_eq!(execute(&ring, &mut disk, Lane::Read, past_end, 0), Err(DiskError::EndOfFile));
+    assert_eq!(execute(&*driver, &mut disk, Lane::Read, past_end, 0), Err(DiskError::EndOfFile));
     let remove = Action::Remove { file: SEGMENT };
-    assert_eq!(execute(&ring, &mut disk, Lane::Background, remove, 1), empty);
+    assert_eq!(execute(&*driver, &mut disk, Lane::Background, remove, 1), empty);
     let absent = Action::Write { file: SEGMENT, offset: 0, len: 4096 };
-    assert_eq!(execute(&ring, &mut disk, Lane::Commit, absent, 9), Err(DiskError::NotFound));
+    assert_eq!(execute(&*driver, &mut disk, Lane::Commit, absent, 9), Err(DiskError::NotFound));
     // A new driver opens existing files on demand.
     std::fs::write(directory.path().join(SEGMENT.to_string()), vec![5; 8192]).expect("writes");
-    let mut later = LogDisk::new(&ring, directory.path(), Token(600)).expect("a driver");
+    let mut later = LogDisk::new(&*driver, directory.path(), Token(600)).expect("a driver");
     let read = Action::Read { file: SEGMENT, offset: 4096, len: 4096 };
-    assert_eq!(execute(&ring, &mut later, Lane::Read, read, 0), Ok(vec![5; 4096]));
+    assert_eq!(execute(&*driver, &mut later, Lane::Read, read, 0), Ok(vec![5; 4096]));
 }
 
-#[test]
-fn snapshot_is_appended_and_replaces_existing_file() {
-    let ring = small_ring();
+fn snapshot_is_appended_and_replaces_existing_file(backend: Backend) {
+    let driver = small_driver(backend);
     let directory = directory();
-    let mut disk = LogDisk::new(&ring, directory.path(), Token(500)).expect("a driver");
+    let mut disk = LogDisk::new(&*driver, directory.path(), Token(500)).expect("a driver");
     let staging = FileName::SnapshotStaging { cell: CellId(3) };
     let snapshot = FileName::Snapshot { cell: CellId(3), index: LogIndex(9) };
     let stride = 128 * 1024;
@@ -174,11 +177,11 @@ fn snapshot_is_appended_and_replaces_existing_file() {
             Action::SyncDirectory,
         ];
         for action in actions {
-            let done = execute(&ring, &mut disk, Lane::Snapshot, action, fill);
+            let done = execute(&*driver, &mut disk, Lane::Snapshot, action, fill);
             assert_eq!(done, Ok(Vec::new()), "{action:?}");
         }
         let read = Action::Read { file: snapshot, offset: 0, len: stride + 4096 };
-        let bytes = execute(&ring, &mut disk, Lane::Read, read, 0).expect("read");
+        let bytes = execute(&*driver, &mut disk, Lane::Read, read, 0).expect("read");
         assert!(bytes.iter().all(|byte| *byte == fill));
     }
     let mut storage = DataDirectory::open(directory.path()).expect("opens");

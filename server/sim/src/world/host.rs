@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use lockstep_core::hello::Port;
 use lockstep_core::{Cell, ConnectionId, Effect, RecordHead, Report, Time};
-use lockstep_shard::{DialTarget, Event, Host, LogEvent, ReadMode};
+use lockstep_shard::{DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode};
 use lockstep_wal::disk::{Action, DiskOp, OpId, Storage as _};
 use lockstep_wal::{Log, Lsn, Record};
 use lockstep_wire::frame::Assembler;
@@ -206,7 +206,7 @@ pub(super) struct SimulatedHost<'h, 'w> {
     pub(super) now: Time,
 }
 
-impl Host for SimulatedHost<'_, '_> {
+impl Network for SimulatedHost<'_, '_> {
     type Socket = WireId;
 
     fn dial(&mut self, id: ConnectionId, target: DialTarget<'_>) -> Result<(WireId, String), String> {
@@ -272,7 +272,9 @@ impl Host for SimulatedHost<'_, '_> {
         }
         is_reached
     }
+}
 
+impl Disk for SimulatedHost<'_, '_> {
     fn start_disk_op(&mut self, op: DiskOp, log: &mut Log) {
         let (host_state, machine) = (&mut *self.host_state, &mut *self.env.machine);
         host_state.disk_ops.insert(op.id, matches!(op.action, Action::Read { .. }));
@@ -281,11 +283,6 @@ impl Host for SimulatedHost<'_, '_> {
         let event =
             Scheduled::DiskDone { node: host_state.index, incarnation: host_state.incarnation, ticket };
         self.env.fabric.schedule.after(delay, event);
-    }
-
-    /// Skewed per node, since correctness must not depend on the wall clock.
-    fn wall_clock_ms(&mut self) -> u64 {
-        self.now.since(Time(0)).ms() + u64::from(self.host_state.node.0) * 100_000
     }
 
     fn free_bytes(&mut self) -> Option<u64> {
@@ -300,11 +297,20 @@ impl Host for SimulatedHost<'_, '_> {
         }
         self.env.machine.disk.free_bytes().ok()
     }
+}
+
+impl Host for SimulatedHost<'_, '_> {
+    /// Skewed per node, since correctness must not depend on the wall clock.
+    fn wall_clock_ms(&mut self) -> u64 {
+        self.now.since(Time(0)).ms() + u64::from(self.host_state.node.0) * 100_000
+    }
 
     fn count_removal(&mut self) -> u16 {
         u16::try_from(self.host_state.removed.len()).expect("cell count fits in u16")
     }
+}
 
+impl Observer<WireId> for SimulatedHost<'_, '_> {
     fn log(&mut self, news: LogEvent<'_, WireId>) {
         let node = self.host_state.node;
         match news {

@@ -375,6 +375,7 @@ impl Plan {
                     node: Plan::node_id(index),
                     members: members.clone(),
                     is_joining: false,
+                    io_backend: "simulated",
                     incarnation,
                     bootstrap_id: BootstrapId(rng.bytes_16()),
                     epoch: Epoch(0),

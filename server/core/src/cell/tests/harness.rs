@@ -237,6 +237,7 @@ impl Harness {
             node: NodeId(node),
             members,
             is_joining,
+            io_backend: "simulated",
             incarnation: Incarnation([u8::try_from(node).unwrap(); 16]),
             bootstrap_id: BootstrapId([9; 16]),
             epoch: Epoch::default(),

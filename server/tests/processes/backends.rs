@@ -1,0 +1,143 @@
+//! Backend selection, crash recovery on each backend, and the restrictions of containers.
+
+use std::process::Command;
+
+use lockstep_local::{skip, skip_unless};
+use lockstep_ring::probe;
+use lockstep_wire::CellId;
+use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
+
+use crate::cluster::Cluster;
+use crate::commands::run_cli;
+use crate::dev::kill_and_verify;
+use crate::load::Load;
+use crate::process::{Process, SINGLE_CELL, layout, run};
+use crate::{PROGRAM, WAIT_TIMEOUT, directory, wait_until};
+
+/// Runs `test` on a thread whose child processes get `errno` from every io_uring system call.
+fn without_io_uring(errno: i32, test: impl FnOnce() + Send) {
+    let calls = [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter, libc::SYS_io_uring_register];
+    let filter = SeccompFilter::new(
+        calls.map(|call| (call, Vec::new())).into(),
+        SeccompAction::Allow,
+        SeccompAction::Errno(errno.unsigned_abs()),
+        std::env::consts::ARCH.try_into().expect("a supported architecture"),
+    );
+    let program: BpfProgram = filter.and_then(TryInto::try_into).expect("a valid filter");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            seccompiler::apply_filter(&program).expect("the filter can be installed");
+            test();
+        });
+    });
+}
+
+/// Returns a node's log once it is serving.
+fn startup_log(node: &Process) -> String {
+    wait_until("the node serves", WAIT_TIMEOUT, || Some(node.stderr()).filter(|log| log.contains(" io=")))
+}
+
+/// Without replication, durability depends on the disk alone.
+#[test]
+fn single_replica_keeps_acknowledged_writes_on_io_uring() {
+    skip_unless!(probe::io_uring(1 << 20));
+    kill_and_verify(8, &["--replicas", "1", "--io", "uring"], 1, 2);
+}
+
+#[test]
+fn single_replica_keeps_acknowledged_writes_under_seccomp() {
+    without_io_uring(libc::ENOSYS, || kill_and_verify(8, &["--replicas", "1"], 1, 2));
+}
+
+/// Two shards, so that connections migrate.
+#[test]
+fn cluster_on_epoll_survives_a_leader_crash() {
+    let mut cluster = Cluster::format(3, layout(2, 2), "io = \"epoll\"");
+    cluster.start_all();
+    let cell = CellId(1);
+    let leader = cluster.leader(cell);
+    let load = Load::start(&cluster.endpoints(), "load");
+    load.await_successes(100);
+    assert!(cluster.kill(leader).contains("io=epoll"));
+    load.await_successes(100);
+    cluster.start_node(leader);
+    cluster.await_caught_up(leader, cell);
+    assert!(load.verify_kept() > 0);
+    load.finish();
+    cluster.assert_converged(CellId(0));
+    cluster.assert_converged(cell);
+}
+
+#[test]
+fn seccomp_filter_is_diagnosed_and_only_auto_falls_back() {
+    // This setting is reported in preference to a filter.
+    let is_disabled = matches!(probe::io_uring(0), Err(probe::ProbeError::IoUringDisabled { .. }));
+    for errno in [libc::ENOSYS, libc::EPERM] {
+        let cause = if is_disabled && errno == libc::EPERM { "io_uring_disabled" } else { "seccomp filter" };
+        without_io_uring(errno, || {
+            let cluster = Cluster::format(1, SINGLE_CELL, "io = \"uring\"");
+            let serve = ["serve", "--config", cluster.nodes[0].config.to_str().expect("UTF-8")];
+            let (status, _, stderr) = run(serve.iter().chain(&["--io", "uring"]));
+            assert!(status.code() == Some(78) && stderr.contains(cause), "{stderr}");
+
+            // The environment overrides the configuration.
+            let mut command = Command::new(PROGRAM);
+            command.args(serve).env("LOCKSTEP_IO", "auto");
+            let node = Process::spawn(command);
+            let log = startup_log(&node);
+            assert!(log.contains(cause) && log.matches("using the epoll backend").count() == 1, "{log}");
+            let (_, stdout, _) = run_cli(&cluster.endpoints(), &["status"]);
+            assert!(stdout.contains("I/O backend: epoll"), "{stdout}");
+        });
+    }
+}
+
+/// Runs `check-host` and then a node that grants a lock, on a private mount at `./mount` without io_uring.
+/// Both must report `warning`.
+fn assert_serves_with_warning(mount: &str, warning: &str) {
+    let directory = directory();
+    let in_namespace = |script: &str| {
+        let mut command = Command::new("unshare");
+        // An overlay's layers cannot be on another overlay.
+        let script = format!(
+            "mount -t tmpfs none \"$1\" && cd \"$1\" && mkdir lower upper work mount && \
+             mount {mount} none mount && {script}"
+        );
+        command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+        command.args(["--mount", "sh", "-c", &script, PROGRAM]).arg(directory.path());
+        command
+    };
+    if !in_namespace("true").output().is_ok_and(|output| output.status.success()) {
+        return skip(format!("`mount {mount}` is not permitted"));
+    }
+    let cluster = Cluster::format(1, SINGLE_CELL, "");
+    let mut spec = cluster.nodes[0].clone();
+    spec.data = "mount/data".into();
+    let config = crate::cluster::config(&spec, &cluster.nodes, "");
+    std::fs::write(&spec.config, config).expect("a file can be written");
+    without_io_uring(libc::ENOSYS, || {
+        let mut command = in_namespace(
+            "\"$0\" check-host mount && \"$0\" format --data mount/data --node 1 --cells 1 --segment-mib 1 && \
+             \"$0\" wal verify mount/data && exec \"$0\" serve --config \"$2\"",
+        );
+        command.arg(&spec.config);
+        let node = Process::spawn(command);
+        assert!(startup_log(&node).contains(warning));
+        let (code, _, stderr) = run_cli(&cluster.endpoints(), &["lock", "/ls/a/b", "--", "true"]);
+        assert_eq!(code, Some(0), "{stderr}");
+        assert!(node.stdout().contains(warning), "{}", node.stdout());
+    });
+}
+
+#[test]
+fn file_system_without_direct_io_uses_buffered_writes() {
+    assert_serves_with_warning("-t ramfs", "ramfs, which does not support O_DIRECT");
+}
+
+#[test]
+fn volatile_overlay_is_reported() {
+    assert_serves_with_warning(
+        "-t overlay -o lowerdir=lower,upperdir=upper,workdir=work,volatile",
+        "syncs do nothing",
+    );
+}
