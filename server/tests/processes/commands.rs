@@ -326,7 +326,7 @@ fn lock_is_held_until_all_descendants_exit() {
     let mut holder =
         spawn_cli(&endpoints, &["lock", NAME, "--", "sh", "-c", &format!("({helper}) & exit 5")]);
     wait_until("the background process is reported", WAIT_TIMEOUT, || {
-        holder.stderr().contains("holding the lock for sh (process").then_some(())
+        holder.stderr().contains("holding the lock for sh (pid").then_some(())
     });
     let (code, ..) = run_cli(&endpoints, &["lock", NAME, "--try", "--", "true"]);
     assert_eq!(code, NOT_ACQUIRED);
