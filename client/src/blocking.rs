@@ -112,7 +112,7 @@ impl Client {
         Watch(self.0.watch(name), self.runtime())
     }
 
-    /// Watches all locks below `path`.
+    /// Watches the lock at `path` and all locks below it.
     pub fn watch_prefix(&self, path: &str) -> Watch {
         Watch(self.0.watch_prefix(path), self.runtime())
     }

@@ -274,7 +274,8 @@ impl Client {
         self.watch_path(name, false)
     }
 
-    /// Watches all locks below `path`. For example, `/ls/shop/workers` matches `/ls/shop/workers/1`.
+    /// Watches the lock at `path` and all locks below it. For example, `/ls/shop/workers` matches
+    /// `/ls/shop/workers/1`.
     pub fn watch_prefix(&self, path: &str) -> Watch {
         self.watch_path(path.strip_suffix('/').unwrap_or(path), true)
     }

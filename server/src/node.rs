@@ -534,6 +534,7 @@ fn cell_configs(
                 bootstrap_id: BootstrapId(bootstrap_id),
                 epoch: Epoch(0),
                 limits: Limits::default(),
+                watch_limits: lockstep_core::WatchLimits::default(),
                 heartbeat: Span::from_ms(config.timing.heartbeat_ms),
                 election_min: Span::from_ms(config.timing.election_ms_min),
                 election_max: Span::from_ms(config.timing.election_ms_max),

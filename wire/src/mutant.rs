@@ -105,6 +105,16 @@ mutants! {
     WatchForgetsEnds = "watch-forgets-ends",
     /// A client resumes a watch one revision early, and repeats changes (guarantee 7).
     WatchResumesEarly = "watch-resumes-early",
+    /// A replica serves watches however far it trails the leader (SEMANTICS, section 11).
+    WatchIgnoresLag = "watch-ignores-lag",
+    /// A prefix watch misses changes to the lock at the path itself (SEMANTICS, section 11).
+    WatchSkipsPrefixRoot = "watch-skips-prefix-root",
+    /// An initial state omits the changes made between its slices (SEMANTICS, section 11).
+    WatchStateMissesChanges = "watch-state-misses-changes",
+    /// An initial state omits holds whose end has not been reported yet (SEMANTICS, section 11).
+    WatchStateHidesDeadHolds = "watch-state-hides-dead-holds",
+    /// An initial state reports the lock's lowest permit count for every hold (SEMANTICS, section 11).
+    WatchStateUsesLockMode = "watch-state-uses-lock-mode",
     /// A keep-alive is acknowledged after the session's end was proposed (guarantee 2).
     AcknowledgeExpiring = "acknowledge-expiring",
     /// A keep-alive is acknowledged while logged silence remains, which the next leader would subtract

@@ -252,6 +252,9 @@ pub struct Heartbeat {
     pub round: RoundId,
     /// The commit index, capped at the receiver's match index. 0 in responses.
     pub committed: LogIndex,
+    /// The uncapped commit index, which shows a follower how far it lags. 0 in responses, and until the leader
+    /// has committed an entry of its term.
+    pub leader_commit: LogIndex,
     /// Set in a response if the follower has no disk space for another log segment.
     pub is_low_on_space: bool,
 }
@@ -263,6 +266,7 @@ impl Row<'_> for Heartbeat {
         out.put_u64(self.term.0);
         out.put_u64(self.round.0);
         out.put_u64(self.committed.0);
+        out.put_u64(self.leader_commit.0);
         out.put_bool(self.is_low_on_space);
     }
     fn read(reader: &mut Reader<'_>) -> DecodeResult<Heartbeat> {
@@ -277,6 +281,7 @@ impl Row<'_> for Heartbeat {
             term: Term(reader.u64("term")?),
             round: RoundId(reader.u64("round")?),
             committed: LogIndex(reader.u64("committed")?),
+            leader_commit: LogIndex(reader.u64("leader_commit")?),
             is_low_on_space: reader.bool("is_low_on_space")?,
         })
     }

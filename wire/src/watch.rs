@@ -16,7 +16,7 @@ pub struct Watch<'a> {
     /// A lock name, or a path prefix if `is_prefix` is set. Prefixes match whole segments: `/ls/shop/workers`
     /// matches `/ls/shop/workers/1` but not `/ls/shop/workers-old`.
     pub path: &'a str,
-    /// Whether to watch all locks below `path`.
+    /// Whether to also watch all locks below `path`.
     pub is_prefix: bool,
     /// The revision to resume after, or 0 to start with the initial state.
     pub since: Revision,
@@ -170,9 +170,10 @@ impl<'a> Row<'a> for Change<'a> {
 /// One part of a batch of changes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Changes<'a> {
-    /// The revision that the watcher reaches once the batch is complete.
+    /// The revision that the watcher reaches with the batch. Only meaningful in the last part.
     pub revision: Revision,
-    /// Whether the batch is a full state that replaces the watcher's current one.
+    /// Whether the batch is a full state that replaces the watcher's current one. Its rows must be applied in
+    /// order: they can repeat a hold, or end one that is known or unknown.
     pub is_initial_state: bool,
     /// Whether this is the last part. An incomplete batch must be discarded.
     pub is_complete: bool,

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// interrupted or its output is closed.
 #[derive(Args, Debug)]
 pub struct WatchArgs {
-    /// Lock name (/ls/<namespace>/...); add a trailing slash to watch all locks below it.
+    /// Lock name (/ls/<namespace>/...); add a trailing slash to include all locks below it.
     path: String,
     /// Print one JSON object per line (64-bit integers as strings).
     #[arg(long)]

@@ -274,6 +274,7 @@ fn config() -> CellConfig {
         bootstrap_id: BootstrapId([3; 16]),
         epoch: Epoch(0),
         limits: Limits::default(),
+        watch_limits: lockstep_core::WatchLimits::default(),
         heartbeat: Span::from_ms(timing.heartbeat_ms.into()),
         election_min: Span::from_ms(timing.election_ms_min.into()),
         election_max: Span::from_ms(timing.election_ms_max.into()),

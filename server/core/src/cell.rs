@@ -60,6 +60,7 @@ use watches::Watches;
 
 pub use loading::LoadedSnapshot;
 pub use snapshot::SNAPSHOT_SLICE_BYTES;
+pub use watches::WatchLimits;
 
 /// Default size of the in-memory entry cache used for replication.
 pub const CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -100,6 +101,8 @@ pub struct CellConfig {
     pub epoch: Epoch,
     /// Resource limits of the lock table.
     pub limits: Limits,
+    /// Resource limits for watches.
+    pub watch_limits: WatchLimits,
     /// Heartbeat interval.
     pub heartbeat: Span,
     /// Minimum election timeout.
@@ -354,7 +357,7 @@ impl Cell {
             return Time(0);
         }
         let core = self.raft.deadline().min(self.leader_deadline()).min(self.transfer_deadline());
-        core.min(self.garbage_deadline()).min(self.watches.deadline())
+        core.min(self.garbage_deadline()).min(self.watches.deadline(self.table.revision()))
     }
 
     /// Whether entries recovered at startup are still being applied.

@@ -211,6 +211,8 @@ pub struct Raft {
     applied: LogIndex,
     /// The log is known to match the current leader's through this index.
     verified: LogIndex,
+    /// The commit index in the latest heartbeat that had one, and its arrival time.
+    leader_commit: Option<(LogIndex, Time)>,
     is_ack_due: bool,
     /// The newest recorded snapshot that is not known to be corrupt.
     snapshot: Option<SnapshotId>,
@@ -299,6 +301,7 @@ impl Raft {
             committed,
             applied: through,
             verified: LogIndex(0),
+            leader_commit: None,
             is_ack_due: false,
             snapshot: restored.loaded,
             older_snapshot: None,

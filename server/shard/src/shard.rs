@@ -364,6 +364,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.deliver_writable(host)?;
         self.run_timers(host)?;
         self.deliver_snapshots(host)?;
+        let busy_cells = self.cells.values().filter(|cell| cell.has_watch_work(self.now)).count();
+        self.cells.values_mut().for_each(|cell| cell.share_watch_budget(busy_cells));
         self.step_all(|_| Input::EndOfIteration, host)?;
         self.flush_heartbeats();
         self.close_overflowed(host)?;

@@ -146,6 +146,7 @@ impl Harness {
             bootstrap_id: BootstrapId([3; 16]),
             epoch: Epoch(0),
             limits: Limits::default(),
+            watch_limits: lockstep_core::WatchLimits::default(),
             heartbeat: Span::from_ms(50),
             election_min: Span::from_ms(500),
             election_max: Span::from_ms(1_000),

@@ -539,6 +539,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         term: Term(4),
         round: RoundId(1_000),
         committed: LogIndex(96),
+        leader_commit: LogIndex(98),
         is_low_on_space: false,
     },
     Heartbeat {
@@ -547,6 +548,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         term: Term(9),
         round: RoundId(3),
         committed: LogIndex(0),
+        leader_commit: LogIndex(0),
         is_low_on_space: true,
     },
     Heartbeat {
@@ -555,6 +557,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         term: Term(6),
         round: RoundId(2),
         committed: LogIndex(0),
+        leader_commit: LogIndex(0),
         is_low_on_space: false,
     },
 ];

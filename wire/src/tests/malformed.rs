@@ -239,6 +239,7 @@ fn heartbeats_are_split_across_frames() {
         term: Term(1),
         round: RoundId(round),
         committed: LogIndex(0),
+        leader_commit: LogIndex(0),
         is_low_on_space: false,
     };
     let heartbeats: Vec<Heartbeat> = (0..).map(heartbeat).take(HEARTBEATS_PER_FRAME_MAX * 2 + 1).collect();

@@ -679,13 +679,14 @@ fn heartbeats() -> impl Strategy<Value = Rows<'static, Heartbeat>> {
         HeartbeatKind::Response,
         HeartbeatKind::HigherTerm,
     ]);
-    let heartbeat = (cell(), kind, term(), round(), index(), any::<bool>()).prop_map(
-        |(cell, kind, term, round, committed, is_low_on_space)| Heartbeat {
+    let heartbeat = (cell(), kind, term(), round(), index(), index(), any::<bool>()).prop_map(
+        |(cell, kind, term, round, committed, leader_commit, is_low_on_space)| Heartbeat {
             cell,
             kind,
             term,
             round,
             committed,
+            leader_commit,
             is_low_on_space,
         },
     );

@@ -75,7 +75,7 @@ impl Cell {
         match request {
             Request::Status => view::status(self, call, now, fx),
             Request::Members => self.reply_members(call, now, fx),
-            Request::Watch(watch) => self.on_watch(call, watch, fx),
+            Request::Watch(watch) => self.on_watch(call, watch, now, fx),
             Request::Unwatch { watch } => self.on_unwatch(call, *watch, fx),
             Request::ChangeMembers(change) => self.on_change_members(call, change, now, fx),
             Request::TransferLeader { to } => self.on_transfer(call, *to, now, fx),

@@ -90,6 +90,19 @@ impl Raft {
         }
     }
 
+    /// The leader's commit index as last known here, and when it was learned.
+    pub fn leader_commit(&self, now: Time) -> Option<(LogIndex, Time)> {
+        match self.role == Role::Leader && self.has_quorum_contact(now) {
+            true => self.commit_in_term().map(|index| (index, now)),
+            false => self.leader_commit,
+        }
+    }
+
+    /// A leader's commit index, once it covers everything that earlier leaders committed.
+    fn commit_in_term(&self) -> Option<LogIndex> {
+        (self.committed >= self.leadership.noop_index).then_some(self.committed)
+    }
+
     fn send_heartbeats(&mut self, now: Time, fx: &mut Effects) {
         self.leadership.heartbeat_at = now + self.heartbeat_interval();
         let (cell, term, round) = (self.config.cell, self.term, self.leadership.rounds.started());
@@ -102,6 +115,7 @@ impl Raft {
                 term,
                 round,
                 committed,
+                leader_commit: self.commit_in_term().unwrap_or_default(),
                 is_low_on_space: false,
             };
             fx.push(Effect::Heartbeat { to: peer.node, heartbeat });
@@ -157,10 +171,14 @@ impl Raft {
         if self.on_leader_contact(from, heartbeat.term, now, fx) {
             self.request_missing_snapshot(now, fx);
             self.commit_to(heartbeat.committed, now);
+            if heartbeat.leader_commit > LogIndex(0) {
+                self.leader_commit = Some((heartbeat.leader_commit, now));
+            }
             let is_low_on_space = self.is_low_on_space;
             let response = Heartbeat {
                 kind: HeartbeatKind::Response,
                 committed: LogIndex(0),
+                leader_commit: LogIndex(0),
                 is_low_on_space,
                 ..heartbeat
             };
@@ -175,6 +193,7 @@ impl Raft {
             term: self.term,
             round: RoundId(0),
             committed: LogIndex(0),
+            leader_commit: LogIndex(0),
             is_low_on_space: false,
         };
         fx.push(Effect::Heartbeat { to, heartbeat });

@@ -12,7 +12,7 @@ use lockstep_wire::{FencingToken, LogIndex, Nonce, RequestId, Revision, SessionI
 
 use super::outcome::Response;
 use super::promotion::Occupancy;
-use super::record::{ClaimState, LockSlot, SessionSlot};
+use super::record::{ClaimState, HoldSlot, LockSlot, SessionSlot};
 use super::slab::Slot;
 use super::state::Table;
 
@@ -41,11 +41,15 @@ pub struct TokenCheck {
     pub fence_floor: FencingToken,
 }
 
-/// A hold of a live session.
+/// A read-only view of a hold.
 #[derive(Clone, Copy, Debug)]
 pub struct HoldRef<'a> {
     /// The lock name.
     pub name: &'a Arc<str>,
+    /// The holder's session.
+    pub session: SessionId,
+    /// The request id of the acquire.
+    pub acquire_id: RequestId,
     /// The lock mode.
     pub mode: Mode,
     /// Semaphore slot, or 0 in other modes.
@@ -89,17 +93,24 @@ impl Table {
     pub fn held(&self, session: SessionId, acquire_id: RequestId) -> Option<HoldRef<'_>> {
         let slot = self.live_session(session).ok()?;
         let ClaimState::Holding(hold) = self.sessions[slot].claim(acquire_id)?.state else { return None };
-        let hold = &self.holds[hold];
-        Some(HoldRef {
+        Some(self.hold_at(hold))
+    }
+
+    fn hold_at(&self, slot: HoldSlot) -> HoldRef<'_> {
+        let hold = &self.holds[slot];
+        let session = &self.sessions[hold.session];
+        HoldRef {
+            session: session.id,
+            acquire_id: hold.acquire_id,
             name: &self.locks[hold.lock].name,
             mode: hold.mode,
             slot: hold.slot,
             token: hold.token,
             fence: hold.fence,
             since_ms: hold.since_ms,
-            client_id: &self.sessions[slot].client_id,
+            client_id: &session.client_id,
             value: &hold.value,
-        })
+        }
     }
 
     /// Looks up a live session.
@@ -180,6 +191,13 @@ impl<'a> LockRef<'a> {
                 value: &hold.value,
             }
         })
+    }
+
+    /// Iterates in grant order over the holds that watchers see, which include those of ended sessions.
+    pub fn unreaped_holds(&self) -> impl Iterator<Item = HoldRef<'a>> + use<'a> {
+        let table = self.table;
+        let holds = self.lock.into_iter().flat_map(|lock| table.locks[lock].holds.iter(&table.holds));
+        holds.map(|(slot, _)| table.hold_at(slot))
     }
 
     /// Iterates over the waiters in queue order, with their current positions.

@@ -346,6 +346,7 @@ fn replica_halted_by_raft_stops_replying() {
         term,
         round,
         committed,
+        leader_commit: LogIndex(0),
         is_low_on_space: false,
     };
     harness.take_replies(a);

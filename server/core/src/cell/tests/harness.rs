@@ -61,6 +61,7 @@ struct Node {
 pub(super) struct Harness {
     pub(super) now: Time,
     pub(super) limits: Limits,
+    pub(super) watch_limits: crate::WatchLimits,
     /// Number of cells in the cluster. Only cell 0 runs.
     pub(super) cells: u16,
     cache_bytes_max: usize,
@@ -79,6 +80,8 @@ pub(super) struct Harness {
     pub(super) are_drains_held: bool,
     /// Connections blocked until the test sends `Input::Writable`.
     pub(super) awaiting_writable: Vec<ConnectionId>,
+    /// All replies to watches, still encoded.
+    pub(super) watch_frames: BTreeMap<ConnectionId, Vec<u8>>,
     nodes: Vec<Node>,
     queue: VecDeque<Delivery>,
     drains_held: Vec<(NodeId, DrainId)>,
@@ -135,6 +138,7 @@ impl Harness {
         Harness {
             now: Time(1_000_000_000),
             limits,
+            watch_limits: crate::WatchLimits::default(),
             cells: 1,
             cache_bytes_max,
             apply_per_iteration: crate::APPLY_PER_ITERATION,
@@ -146,6 +150,7 @@ impl Harness {
             bulk_cut_to: None,
             are_drains_held: false,
             awaiting_writable: Vec::new(),
+            watch_frames: BTreeMap::new(),
             nodes: (0..count).map(|_| node()).collect(),
             queue: VecDeque::new(),
             drains_held: Vec::new(),
@@ -166,6 +171,10 @@ impl Harness {
 
     pub(super) fn cell(&self, node: u16) -> &Cell {
         self.nodes[usize::from(node) - 1].cell.as_ref().expect("the member is running")
+    }
+
+    pub(super) fn cell_mut(&mut self, node: u16) -> &mut Cell {
+        self.node(NodeId(node)).cell.as_mut().expect("the member is running")
     }
 
     /// The reason that a member halted, if it did.
@@ -217,7 +226,7 @@ impl Harness {
         let (now, limits, cells) = (self.now, self.limits, self.cells);
         let state_bytes_max = self.state_bytes_max;
         let (cache_bytes_max, apply_per_iteration) = (self.cache_bytes_max, self.apply_per_iteration);
-        let is_joining = self.is_joining;
+        let (is_joining, watch_limits) = (self.is_joining, self.watch_limits);
         let members = (1..=u16::try_from(self.nodes.len()).unwrap())
             .map(|node| Member {
                 node: NodeId(node),
@@ -242,6 +251,7 @@ impl Harness {
             bootstrap_id: BootstrapId([9; 16]),
             epoch: Epoch::default(),
             limits,
+            watch_limits,
             heartbeat: Span::from_ms(50),
             election_min: ELECTION_MIN,
             election_max: Span::from_ms(1_000),
@@ -573,6 +583,9 @@ impl Harness {
         let mut input = bytes;
         let frame = assembler.next(&mut input, REPLY_FRAME_BYTES_MAX).unwrap().unwrap();
         assert_ne!(frame.header.kind, kind::HELLO | kind::REPLY, "a Hello reply has a different layout");
+        if frame.header.kind == kind::WATCH | kind::REPLY {
+            self.watch_frames.entry(connection).or_default().extend(bytes);
+        }
         let line = if frame.header.kind == kind::EVENT {
             text::event(&Event::decode(&frame).unwrap())
         } else {

@@ -7,7 +7,11 @@ use lockstep_wire::{Correlation, Revision, SessionId};
 use super::harness::Harness;
 use super::requests::{acquire, mutation, release, token};
 use super::snapshot::grow;
-use crate::{ConnectionId, Input};
+use crate::table::Limits;
+use crate::{CACHE_BYTES_MAX, ConnectionId, Input, WatchLimits};
+
+mod limits;
+mod state;
 
 const NAME: &str = "/ls/a/leader";
 
@@ -32,6 +36,82 @@ fn granted(
     name: &str,
 ) -> u64 {
     token(harness.call(connection, acquire(session, id, name, 0)).last().expect("the acquire gets a reply"))
+}
+
+/// A single member with the given limits.
+fn limited(limits: Limits, watch_limits: WatchLimits) -> Harness {
+    let mut harness = Harness::unstarted(1, limits, CACHE_BYTES_MAX);
+    harness.watch_limits = watch_limits;
+    harness.start(1);
+    harness.advance_until(5_000, Harness::has_leader);
+    harness
+}
+
+/// Acquires `count` locks below `path`, each with a value of `value_bytes`.
+fn populate(harness: &mut Harness, path: &str, count: u64, value_bytes: usize) {
+    let value = vec![7; value_bytes];
+    for first in (0..count).step_by(50) {
+        let (connection, session) = client(harness, 1_000 + first);
+        for number in first..count.min(first + 50) {
+            let name = format!("{path}/{number}");
+            let acquire = Acquire::exclusive(mutation(session, number - first + 1), &name);
+            harness.send(connection, Request::Acquire(Acquire { value: &value, ..acquire }));
+        }
+        harness.settle();
+    }
+}
+
+/// Lets a watcher on member 1 read for `ms`, and returns its replies.
+fn read(harness: &mut Harness, connection: ConnectionId, ms: u64) -> Vec<String> {
+    for _ in 0..ms {
+        harness.step(1, Input::Writable { connection });
+        harness.advance(1);
+    }
+    harness.take_replies(connection)
+}
+
+#[test]
+fn follower_without_entries_goes_silent_until_it_catches_up() {
+    for needs_snapshot in [false, true] {
+        let mut harness = Harness::uncached(3);
+        let one = client(&mut harness, 1);
+        harness.advance(60);
+        let (leader, behind) = (harness.leader(), harness.follower());
+        let watcher = harness.connect(behind);
+        assert_eq!(harness.call(watcher, Request::Watch(watch(NAME))).len(), 1);
+        harness.bulk_cut_to = Some(behind);
+        let token = granted(&mut harness, one, 1, NAME);
+        if needs_snapshot {
+            grow(&mut harness, one.0, 10..15);
+            harness.take_snapshot(leader);
+            harness.recycle(leader, harness.snapshots(leader)[0].index);
+        }
+        harness.advance(12_000);
+        assert!(harness.cell(behind).raft().leader().is_some(), "heartbeats still arrive");
+        let late = harness.connect(behind);
+        assert_eq!(harness.call(late, Request::Watch(watch(NAME))), [""; 0]);
+        assert_eq!(harness.take_replies(watcher), [""; 0]);
+        harness.bulk_cut_to = None;
+        harness.advance(10_000);
+        let held = format!("+{NAME} {token}");
+        assert!(harness.take_replies(late)[0].ends_with(&held));
+        assert!(harness.take_replies(watcher)[0].ends_with(if needs_snapshot { "COMPACTED" } else { &held }));
+    }
+}
+
+/// A follower learns of a commit from a later append, or once its own copy is durable.
+#[test]
+fn follower_with_frozen_disk_sends_no_stale_progress() {
+    let mut harness = Harness::serving(3);
+    let one = client(&mut harness, 1);
+    harness.advance(60);
+    let watcher = harness.connect(harness.follower());
+    assert_eq!(harness.call(watcher, Request::Watch(watch(NAME))).len(), 1);
+    harness.hold_disk(harness.follower());
+    let token = granted(&mut harness, one, 1, NAME);
+    harness.advance(12_000);
+    let replies = harness.take_replies(watcher);
+    assert!(replies.first().is_none_or(|first| first.ends_with(&format!("+{NAME} {token}"))), "{replies:?}");
 }
 
 #[test]
@@ -66,7 +146,7 @@ fn every_replica_sends_initial_state_then_changes() {
 }
 
 #[test]
-fn prefix_watch_matches_only_descendants() {
+fn prefix_watch_matches_its_path_and_descendants() {
     let mut harness = Harness::serving(1);
     let one = client(&mut harness, 1);
     granted(&mut harness, one, 1, "/ls/a/team-b/x");
@@ -74,7 +154,11 @@ fn prefix_watch_matches_only_descendants() {
     let watcher = harness.connect(1);
     let replies = harness.call(watcher, watch_prefix("/ls/a/team"));
     assert!(replies[0].ends_with(&format!(": +/ls/a/team/x {inside}")), "{replies:?}");
-    granted(&mut harness, one, 3, "/ls/a/team");
+    let root = granted(&mut harness, one, 3, "/ls/a/team");
+    assert_eq!(harness.take_replies(watcher), [format!("changes {root}: +/ls/a/team {root}")]);
+    let late = harness.connect(1);
+    let state = format!("state {root}: +/ls/a/team {root} +/ls/a/team/x {inside}");
+    assert_eq!(harness.call(late, watch_prefix("/ls/a/team")), [state]);
     granted(&mut harness, one, 4, "/ls/a/other/x");
     assert_eq!(harness.take_replies(watcher).len(), 0);
     let deep = granted(&mut harness, one, 5, "/ls/a/team/y/z");
@@ -130,6 +214,7 @@ fn watch_resumes_on_any_replica() {
 fn snapshot_install_ends_watches_with_compacted() {
     let mut harness = Harness::uncached(3);
     let one = client(&mut harness, 1);
+    harness.advance(60);
     let (leader, behind) = (harness.leader(), harness.follower());
     let watcher = harness.connect(behind);
     harness.call(watcher, Request::Watch(watch(NAME)));
@@ -254,6 +339,7 @@ fn fan_out_is_spread_over_iterations() {
 fn idle_watcher_gets_progress_until_disconnect() {
     let mut harness = Harness::serving(3);
     let one = client(&mut harness, 1);
+    harness.advance(60);
     let watcher = harness.connect(harness.follower());
     harness.call(watcher, Request::Watch(watch("/ls/a/idle")));
     let token = granted(&mut harness, one, 1, NAME);

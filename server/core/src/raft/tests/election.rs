@@ -529,6 +529,7 @@ fn one_message_cannot_exhaust_terms() {
         term: last,
         round: RoundId(0),
         committed: LogIndex(0),
+        leader_commit: LogIndex(0),
         is_low_on_space: false,
     };
     for kind in [HeartbeatKind::HigherTerm, HeartbeatKind::Request, HeartbeatKind::Response] {

@@ -570,6 +570,7 @@ fn learner_without_progress_is_not_promoted() {
         term: cluster.raft(leader.0).term(),
         round: RoundId(0),
         committed: LogIndex(0),
+        leader_commit: LogIndex(0),
         is_low_on_space: false,
     };
     cluster.step(leader, |raft, now, fx| raft.on_heartbeat(node, heartbeat, now, fx));

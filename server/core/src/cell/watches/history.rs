@@ -1,0 +1,158 @@
+//! The recent changes to holds, shared by all watchers of a replica.
+
+use std::collections::VecDeque;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use lockstep_wire::reply::EndReason;
+use lockstep_wire::request::Mode;
+use lockstep_wire::watch::Change;
+use lockstep_wire::{FencingToken, RequestId, Revision, SessionId};
+
+use crate::table::{HoldRef, Outcome, Response, Table};
+
+/// Fixed overhead of a change, rounded up, excluding variable-length fields.
+pub(super) const CHANGE_BYTES: usize = 160;
+
+/// The sequence number of a record. Unlike a revision, it is local to this process.
+pub(super) type Position = u64;
+
+#[derive(Debug)]
+enum Kind {
+    Held { mode: Mode, slot: u16, fence: FencingToken, since_ms: u64, client_id: Box<str>, value: Box<[u8]> },
+    Ended(EndReason),
+}
+
+/// One change.
+#[derive(Debug)]
+pub(super) struct Record {
+    pub(super) revision: Revision,
+    pub(super) name: Arc<str>,
+    pub(super) token: FencingToken,
+    /// Position of the next change to the same lock. Only recorded while the lock is watched by name.
+    pub(super) next_of_lock: Option<NonZeroU64>,
+    session: SessionId,
+    acquire_id: RequestId,
+    kind: Kind,
+}
+
+impl Record {
+    /// Returns the change, if any, for an outcome of the entry that `table` has just applied.
+    pub(super) fn from_outcome(outcome: &Outcome, table: &Table) -> Option<Record> {
+        let revision = table.revision();
+        let record = |session, acquire_id, name: &Arc<str>, token, kind| Record {
+            revision,
+            name: Arc::clone(name),
+            token,
+            next_of_lock: None,
+            session,
+            acquire_id,
+            kind,
+        };
+        let (session, acquire_id) = match outcome {
+            // A replayed grant carries an older token.
+            Outcome::Reply { session, request_id, response: Response::Granted(grant) }
+                if grant.token.0 == revision.0 =>
+            {
+                (*session, *request_id)
+            }
+            Outcome::ValueChanged { session, acquire_id } => (*session, *acquire_id),
+            Outcome::HoldEnded { session, acquire_id, name, token, reason, .. } => {
+                return Some(record(*session, *acquire_id, name, *token, Kind::Ended(*reason)));
+            }
+            _ => return None,
+        };
+        let HoldRef { name, token, mode, slot, fence, since_ms, client_id, value, .. } =
+            table.held(session, acquire_id).expect("a new or updated hold exists");
+        let kind =
+            Kind::Held { mode, slot, fence, since_ms, client_id: client_id.into(), value: value.into() };
+        Some(record(session, acquire_id, name, token, kind))
+    }
+
+    pub(super) fn is_end(&self) -> bool {
+        matches!(self.kind, Kind::Ended(_))
+    }
+
+    pub(super) fn change(&self) -> Change<'_> {
+        let Record { ref name, session, acquire_id, token, .. } = *self;
+        match self.kind {
+            Kind::Held { mode, slot, fence, since_ms, ref client_id, ref value } => Change::Held {
+                name,
+                session,
+                acquire_id,
+                mode,
+                slot,
+                token,
+                fence,
+                since_ms,
+                client_id,
+                value,
+            },
+            Kind::Ended(reason) => Change::Ended { name, session, acquire_id, token, reason },
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        CHANGE_BYTES + self.change().variable_len()
+    }
+}
+
+/// A bounded queue of changes, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    records: VecDeque<Record>,
+    /// Position of the oldest record.
+    first: Position,
+    /// The first position since the table was last replaced.
+    origin: Position,
+    bytes: usize,
+    /// Changes through this revision may be missing.
+    compacted_through: Revision,
+}
+
+impl History {
+    /// Continues at `revision` after a gap, which invalidates all earlier positions.
+    pub(super) fn restart(&mut self, revision: Revision) {
+        let first = self.end() + 1;
+        *self = History { first, origin: first, compacted_through: revision, ..History::default() };
+    }
+
+    /// Appends a record. `previous` is the position of its lock's previous change, if known.
+    pub(super) fn push(&mut self, record: Record, previous: Option<Position>, bytes_max: usize) {
+        if let Some(index) = previous.and_then(|position| self.index(position)) {
+            self.records[index].next_of_lock = NonZeroU64::new(self.end());
+        }
+        self.bytes += record.bytes();
+        self.records.push_back(record);
+        while self.bytes > bytes_max
+            && let Some(oldest) = self.records.pop_front()
+        {
+            self.first += 1;
+            self.bytes -= oldest.bytes();
+            self.compacted_through = oldest.revision;
+        }
+    }
+
+    pub(super) fn origin(&self) -> Position {
+        self.origin
+    }
+
+    /// Position of the next record.
+    pub(super) fn end(&self) -> Position {
+        self.first + self.records.len() as u64
+    }
+
+    pub(super) fn get(&self, position: Position) -> Option<&Record> {
+        self.records.get(self.index(position)?)
+    }
+
+    /// Position of the first change after `revision`, or `None` if it was compacted.
+    pub(super) fn position_after(&self, revision: Revision) -> Option<Position> {
+        (revision >= self.compacted_through)
+            .then(|| self.first + self.records.partition_point(|record| record.revision <= revision) as u64)
+    }
+
+    fn index(&self, position: Position) -> Option<usize> {
+        usize::try_from(position.checked_sub(self.first)?).ok()
+    }
+}
