@@ -44,7 +44,7 @@ fn python(cluster: &Cluster, subcommand: &str, name: &str, extra_args: &[&str]) 
 #[track_caller]
 fn line(process: &mut Process, start: &str) -> String {
     wait_until(&format!("a line {start:?}"), WAIT_TIMEOUT, || {
-        assert!(process.is_running(), "it has ended: {}{}", process.stdout(), process.stderr());
+        assert!(process.is_running(), "the process exited: {}{}", process.stdout(), process.stderr());
         let stdout = process.stdout();
         let complete = stdout.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
         complete.filter_map(|line| line.strip_prefix(start)).next().map(str::to_owned)
@@ -54,7 +54,7 @@ fn line(process: &mut Process, start: &str) -> String {
 /// Waits until the client holds the lock and returns its fence.
 #[track_caller]
 fn fence(process: &mut Process) -> u64 {
-    line(process, &format!("{NAME} is ours, fence ")).parse().expect("a fence is a number")
+    line(process, &format!("acquired {NAME}, fence ")).parse().expect("a fence is a number")
 }
 
 /// Returns the output of `lockstep get`.
@@ -65,7 +65,7 @@ fn get(cluster: &Cluster) -> String {
 }
 
 /// Acquires and releases a lock with the CLI, and returns the token.
-fn take_and_release(cluster: &Cluster, name: &str) -> u64 {
+fn acquire_and_release(cluster: &Cluster, name: &str) -> u64 {
     let script = "echo $LOCKSTEP_TOKEN";
     let (status, stdout, stderr) =
         run(["lock", "--endpoints", &endpoints(cluster), name, "--", "sh", "-c", script]);
@@ -84,7 +84,7 @@ fn lock_passes_between_python_and_cli() {
     let other = Process::start(["lock", "--endpoints", &all, NAME, "--", "sh", "-c", script]);
     wait_until("the other client waits", WAIT_TIMEOUT, || get(&cluster).contains("waiting").then_some(()));
     assert_eq!(other.stdout(), "");
-    let tried = python(&cluster, "lock", NAME, &["--wait", "0"]).wait(WAIT_TIMEOUT).expect("a try ends");
+    let tried = python(&cluster, "lock", NAME, &["--wait", "0"]).wait(WAIT_TIMEOUT).expect("the process exits");
     assert_eq!(tried.code(), Some(75));
     first.signal(Signal::TERM);
     // Well below the 10 s TTL, so the lock was released and did not expire.
@@ -125,7 +125,7 @@ fn python_keeps_its_lock_when_the_leader_is_killed() {
 #[test]
 fn python_escapes_control_characters() {
     let script = r"from lockstep import Change
-print(Change('/ls/a/b', 1, 1, 5, client_id='\x1b[2Jhost/1\u202e', data=b'\x1b]0;x\x07\n\xc2\x9b1m caf\xc3\xa9', fence=5))";
+print(Change('/ls/a/b', 1, 1, 5, client_id='\x1b[2Jhost/1\u202e', value=b'\x1b]0;x\x07\n\xc2\x9b1m caf\xc3\xa9', fence=5))";
     let output = interpreter().args(["-X", "utf8", "-c", script]).output().expect("Python runs");
     let stdout = String::from_utf8(output.stdout).expect("text");
     let expected = r"/ls/a/b: token 5 is held by \x1b[2Jhost/1\u202e (\x1b]0;x\x07\n\x9b1m café), fence 5";
@@ -133,14 +133,23 @@ print(Change('/ls/a/b', 1, 1, 5, client_id='\x1b[2Jhost/1\u202e', data=b'\x1b]0;
 }
 
 #[test]
+fn python_folds_initial_state() {
+    let script = "from lockstep import Change, current_holds
+def row(session, **fields): return Change('/ls/a/b', session, 1, 5, **fields)
+rows = [row(1), row(2), row(3, ended='expired'), row(1, ended='released'), row(2, value=b'new')]
+assert current_holds(rows) == [row(2, value=b'new')]";
+    assert!(interpreter().args(["-c", script]).status().expect("Python runs").success());
+}
+
+#[test]
 fn python_watch_sees_each_change_once_across_failover() {
     let mut cluster = Cluster::start(3);
     let mut watcher = python(&cluster, "watch", "/ls/python/", &[]);
-    assert_eq!(line(&mut watcher, "held now: "), "0");
+    assert_eq!(line(&mut watcher, "current holds: "), "0");
     let mut expected = String::new();
     for round in 0..9 {
         let name = format!("/ls/python/{}", round % 2);
-        let token = take_and_release(&cluster, &name);
+        let token = acquire_and_release(&cluster, &name);
         expected += &format!("{name}: token {token} taken\n{name}: token {token} has ended: released\n");
         if round == 4 {
             // The watcher initially connects to the leader.
@@ -148,7 +157,7 @@ fn python_watch_sees_each_change_once_across_failover() {
             cluster.kill(leader);
         }
     }
-    let seen = wait_until("everything was seen", WAIT_TIMEOUT, || {
+    let seen = wait_until("all changes are printed", WAIT_TIMEOUT, || {
         let stdout = watcher.stdout();
         (stdout.lines().count() > 18).then_some(stdout)
     });
@@ -162,17 +171,17 @@ fn python_watch_sees_each_change_once_across_failover() {
 #[test]
 fn python_campaigns_and_observes_leader() {
     let cluster = Cluster::start(3);
-    let mut first = python(&cluster, "elect", NAME, &["--show", "a:80", "--ttl", "2"]);
+    let mut first = python(&cluster, "elect", NAME, &["--value", "a:80", "--ttl", "2"]);
     let old = fence(&mut first);
-    let mut second = python(&cluster, "elect", NAME, &["--show", "b:80"]);
+    let mut second = python(&cluster, "elect", NAME, &["--value", "b:80"]);
     let leads = |address: &str, fence: u64| format!("({address}), fence {fence}\n");
-    wait_until("the second one sees the first one lead", WAIT_TIMEOUT, || {
+    wait_until("the standby observes the leader", WAIT_TIMEOUT, || {
         second.stdout().contains(&leads("a:80", old)).then_some(())
     });
     first.kill();
     let new = fence(&mut second);
     assert!(new > old);
-    wait_until("it sees itself lead", WAIT_TIMEOUT, || {
+    wait_until("the new leader observes itself", WAIT_TIMEOUT, || {
         second.stdout().contains(&leads("b:80", new)).then_some(())
     });
     assert!(get(&cluster).contains(&format!("fence {new} ")));
@@ -186,7 +195,7 @@ from lockstep import *
 check, name, node = unittest.TestCase(), sys.argv[2], int(sys.argv[3])
 session = Session(sys.argv[1], name, ttl=3)
 hold = session.acquire(name)
-check.assertRaises(Refused, session.acquire, name + "2", data="x" * 70_000)
+check.assertRaises(Rejected, session.acquire, name + "2", value="x" * 70_000)
 fence = hold.fence
 os.kill(node, signal.SIGSTOP)
 check.assertRaises(TimeoutError, session.acquire, name + "2", wait=0.1)
