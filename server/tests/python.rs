@@ -84,7 +84,8 @@ fn lock_passes_between_python_and_cli() {
     let other = Process::start(["lock", "--endpoints", &all, NAME, "--", "sh", "-c", script]);
     wait_until("the other client waits", WAIT_TIMEOUT, || get(&cluster).contains("waiting").then_some(()));
     assert_eq!(other.stdout(), "");
-    let tried = python(&cluster, "lock", NAME, &["--wait", "0"]).wait(WAIT_TIMEOUT).expect("the process exits");
+    let tried =
+        python(&cluster, "lock", NAME, &["--wait", "0"]).wait(WAIT_TIMEOUT).expect("the process exits");
     assert_eq!(tried.code(), Some(75));
     first.signal(Signal::TERM);
     // Well below the 10 s TTL, so the lock was released and did not expire.

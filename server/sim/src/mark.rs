@@ -41,6 +41,12 @@ marks! {
     StateWatched => "a watcher received the initial state",
     /// Watches: a watcher received changes.
     ChangesWatched => "a watcher received changes",
+    /// Watches: an initial state took several frames.
+    StateSliced => "an initial state took several frames",
+    /// Watches: the changes of one entry took several frames.
+    RevisionSliced => "the changes of one entry took several frames",
+    /// Watches: a hold ended while an initial state was being sent.
+    HoldEndedDuringState => "a hold ended while an initial state was being sent",
     /// Raft: a conflicting suffix was truncated.
     SuffixTruncated => "a conflicting suffix was truncated",
     /// Raft: an entry of an older term was committed in a newer one.

@@ -24,6 +24,7 @@ pub mod reads;
 pub mod rejection;
 pub mod routing;
 pub mod space;
+pub mod staleness;
 pub mod token;
 pub mod value;
 pub mod wait;

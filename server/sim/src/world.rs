@@ -29,6 +29,7 @@ mod restore;
 pub mod schedule;
 mod tap;
 pub mod trace;
+mod watch_tap;
 mod watcher;
 mod workload;
 

@@ -123,3 +123,18 @@ pub(super) fn changing_members(seed: u64) -> Plan {
     plan.faults = FaultPlan { kills: true, transfers: true, ..faults(2_000) };
     plan
 }
+
+/// Watchers receive one row per slice while holds change quickly and ended sessions are reaped slowly.
+pub(super) fn busy_watchers(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.fault_duration = 5_000 * MS;
+    plan.watchers = 6;
+    plan.watch_limits.work_per_iteration = 1;
+    plan.limits.transitions_per_entry_max = 4;
+    plan.disk_latency_mean = 5 * MS;
+    (plan.workload.tasks, plan.workload.names) = (8, 12);
+    plan.workload.think_mean = 50 * MS;
+    plan.workload.permits_percent = 100;
+    plan.workload.close_percent = 5;
+    plan
+}

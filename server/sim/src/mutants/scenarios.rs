@@ -247,3 +247,16 @@ pub(super) fn install_over_uncommitted_membership(mut plan: Plan) -> Verdict {
     world.run_for(2_000 * MS)?;
     world.check_liveness()
 }
+
+/// A follower with watchers receives heartbeats but no entries.
+pub(super) fn follower_without_entries(mut plan: Plan) -> Verdict {
+    plan.watchers = 8;
+    // The longest name makes an append too large.
+    (plan.workload.names, plan.workload.has_edge_case_names) = (4, true);
+    let mut world = World::new(plan, Trace::silent());
+    world.run_for(3_000 * MS)?;
+    let Some(leader) = world.leader(CELL) else { return world.check_liveness() };
+    world.inject(&Fault::MtuBlackHole((leader + 1) % 3, 9_000 * MS));
+    world.run_for(12_000 * MS)?;
+    world.check_liveness()
+}

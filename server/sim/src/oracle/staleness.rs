@@ -50,7 +50,10 @@ impl Staleness {
             None => Ok(()),
             Some((index, at)) => violated(
                 "a stale replica does not serve watches (SEMANTICS, section 11)",
-                format!("process {process:?} is at entry {applied}, {} after {index} committed", now.since(*at)),
+                format!(
+                    "process {process:?} is at entry {applied}, {} after {index} committed",
+                    now.since(*at)
+                ),
             ),
         }
     }

@@ -1,116 +1,102 @@
-//! Checks that watchers receive every change exactly once and in order (guarantee 7).
+//! Checks every field of every watch batch against the committed log (`docs/SEMANTICS.md`, section 11).
 //!
-//! A batch must contain the committed changes between the watcher's revision and its own. An initial state
-//! must contain exactly the holds of live sessions.
+//! The expected initial state is derived from the changes, not from the table, so old and new watchers must
+//! agree at every revision.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use lockstep_client::core::{Batch, Change};
+use lockstep_client::core::{Batch, Change, HoldInfo};
 use lockstep_core::table::{Outcome, Response, Table};
-use lockstep_wire::{FencingToken, LogIndex, SessionId};
+use lockstep_wire::{CellId, Epoch, FencingToken, Revision, SessionName};
 
-use super::once::RequestKey;
 use super::{Verdict, violated};
 
 const RULE: &str = "a watcher receives every change once and in order (guarantee 7)";
 
-/// The token of a hold, and whether it has ended.
-type HoldChange = (FencingToken, bool);
-
 /// The history of one cell's holds.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Changes {
-    /// In log order.
-    history: Vec<(LogIndex, String, RequestKey, HoldChange)>,
-    /// The index at which each session ended. Its holds may be reaped later.
-    session_ends: BTreeMap<SessionId, LogIndex>,
-    /// A restore rewrites history, which disables the check.
-    is_restored: bool,
+    cell: CellId,
+    /// In log order. A restore starts a new epoch without holds, while old batches may still be in flight.
+    epochs: BTreeMap<Epoch, Vec<(Revision, Change)>>,
 }
 
 impl Changes {
+    /// Creates an empty history.
+    pub fn new(cell: CellId) -> Changes {
+        Changes { cell, epochs: BTreeMap::new() }
+    }
+
     /// Records a committed entry. `table` is the state after applying it.
-    pub fn on_entry(&mut self, index: LogIndex, outcomes: &[Outcome], table: &Table) {
+    pub fn on_entry(&mut self, outcomes: &[Outcome], table: &Table) {
+        let (cell, revision) = (self.cell, table.revision());
+        let held = |id, acquire_id| {
+            let hold = table.held(id, acquire_id).expect("a new or updated hold exists");
+            Change::Held(HoldInfo {
+                name: hold.name.to_string(),
+                session: SessionName { cell, id },
+                acquire_id,
+                mode: hold.mode,
+                slot: hold.slot,
+                token: hold.token,
+                fence: hold.fence,
+                since_ms: hold.since_ms,
+                client_id: hold.client_id.to_owned(),
+                value: hold.value.to_vec(),
+            })
+        };
         for outcome in outcomes {
-            match outcome {
+            let change = match *outcome {
                 Outcome::Reply { session, request_id, response: Response::Granted(grant) }
-                    if grant.token.index() == index =>
+                    if grant.token.0 == revision.0 =>
                 {
-                    let held = table.held(*session, *request_id).expect("a new grant is held");
-                    let request = (*session, *request_id);
-                    self.history.push((index, held.name.to_string(), request, (grant.token, false)));
+                    held(session, request_id)
                 }
-                Outcome::ValueChanged { session, acquire_id } => {
-                    let held = table.held(*session, *acquire_id).expect("a value change refers to a hold");
-                    let request = (*session, *acquire_id);
-                    self.history.push((index, held.name.to_string(), request, (held.token, false)));
+                Outcome::ValueChanged { session, acquire_id } => held(session, acquire_id),
+                Outcome::HoldEnded { session: id, acquire_id, ref name, token, reason, .. } => {
+                    let session = SessionName { cell, id };
+                    Change::Ended { name: name.to_string(), session, acquire_id, token, reason }
                 }
-                Outcome::HoldEnded { session, acquire_id, name, token, .. } => {
-                    let request = (*session, *acquire_id);
-                    self.history.push((index, name.to_string(), request, (*token, true)));
-                }
-                Outcome::SessionEnded { session, .. } => drop(self.session_ends.insert(*session, index)),
-                _ => {}
-            }
+                _ => continue,
+            };
+            self.epochs.entry(table.epoch()).or_default().push((revision, change));
         }
     }
 
-    /// Disables the check after a restore from backup.
-    pub fn on_restored(&mut self) {
-        self.is_restored = true;
-    }
-
-    /// Checks a batch for a recursive watch of `path` that was at revision `since`.
+    /// Checks a batch of a watch whose previous batch had revision `since`.
     ///
     /// # Errors
     ///
     /// Fails if the batch differs from the committed history.
-    pub fn on_batch(&self, path: &str, since: LogIndex, batch: &Batch) -> Verdict {
-        if self.is_restored {
+    pub fn on_batch(&self, path: &str, is_prefix: bool, since: Revision, batch: &Batch) -> Verdict {
+        let (through, epoch) = (batch.revision, FencingToken(batch.revision.0).epoch());
+        if through < since || (!batch.is_initial_state && FencingToken(since.0).epoch() != epoch) {
+            return violated(RULE, format!("{path}: a batch at {through} cannot follow one at {since}"));
+        }
+        let after = if batch.is_initial_state { Revision(0) } else { since };
+        let history = self.epochs.get(&epoch).map_or(&[][..], Vec::as_slice);
+        let end_of = |last| history.partition_point(|(revision, _)| *revision <= last);
+        let below = format!("{path}/");
+        let changes =
+            history[end_of(after)..end_of(through)].iter().map(|(_, change)| change).filter(|change| {
+                let (Change::Held(HoldInfo { name, .. }) | Change::Ended { name, .. }) = change;
+                name == path || (is_prefix && name.starts_with(&below))
+            });
+        let expected = if batch.is_initial_state { remaining_holds(changes) } else { changes.collect() };
+        if batch.changes.iter().eq(expected.iter().copied()) {
             return Ok(());
         }
-        let through = FencingToken(batch.revision.0).index();
-        let received: Vec<HoldChange> = batch.changes.iter().map(hold_change).collect();
-        let below = |name: &str| name.strip_prefix(path).is_some_and(|rest| rest.starts_with('/'));
-        let relevant = self.history.iter().filter(|(index, name, ..)| *index <= through && below(name));
-        if !batch.is_initial_state {
-            let expected: Vec<HoldChange> =
-                relevant.filter(|(index, ..)| *index > since).map(|it| it.3).collect();
-            return match expected == received {
-                true => Ok(()),
-                false => violated(
-                    RULE,
-                    format!(
-                        "changes after {since} through {through}: expected {expected:?}, received \
-                     {received:?}"
-                    ),
-                ),
-            };
-        }
-        let mut held = BTreeSet::new();
-        for (_, _, request, (token, has_ended)) in relevant {
-            let is_live = self.session_ends.get(&request.0).is_none_or(|ended| *ended > through);
-            if !*has_ended && is_live {
-                held.insert((*token, *request));
-            } else {
-                held.remove(&(*token, *request));
-            }
-        }
-        let held: Vec<FencingToken> = held.into_iter().map(|(token, _)| token).collect();
-        let mut actual: Vec<FencingToken> = received.iter().map(|(token, _)| *token).collect();
-        actual.sort_unstable();
-        match held == actual {
-            true => Ok(()),
-            false => {
-                violated(RULE, format!("initial state at {through}: expected {held:?}, received {actual:?}"))
-            }
-        }
+        violated(RULE, format!("{path} after {since}: expected {expected:?}, received {batch:?}"))
     }
 }
 
-fn hold_change(change: &Change) -> HoldChange {
-    match change {
-        Change::Held(holding) => (holding.token, false),
-        Change::Ended { token, .. } => (*token, true),
+/// The holds that remain after `changes`, in the order of an initial state.
+fn remaining_holds<'a>(changes: impl Iterator<Item = &'a Change>) -> Vec<&'a Change> {
+    let mut holds = BTreeMap::new();
+    for change in changes {
+        let (Change::Held(HoldInfo { name, token, session, acquire_id, .. })
+        | Change::Ended { name, token, session, acquire_id, .. }) = change;
+        holds.insert((name, token, session.id, acquire_id), change);
     }
+    holds.into_values().filter(|change| matches!(change, Change::Held(_))).collect()
 }

@@ -31,6 +31,7 @@ use crate::oracle::queue::Queues;
 use crate::oracle::reads::Reads;
 use crate::oracle::rejection::Rejections;
 use crate::oracle::space::Space;
+use crate::oracle::staleness::Staleness;
 use crate::oracle::token::Tokens;
 use crate::oracle::value::Values;
 use crate::oracle::wait::Waits;
@@ -87,6 +88,7 @@ pub(super) struct CellCheckers {
     queues: Queues,
     coverage: EntryCoverage,
     pub(super) changes: Changes,
+    pub(super) staleness: Staleness,
     pub(super) revoked: Revoked,
     tables: Differential,
 }
@@ -154,7 +156,7 @@ pub(super) struct Checkers {
 impl Checkers {
     pub(super) fn new(plan: &Plan, epoch: Epoch) -> Checkers {
         let limits = plan.limits;
-        let checkers = |_| CellCheckers {
+        let checkers = |cell| CellCheckers {
             committed_log: CommittedLog::default(),
             elections: Elections::default(),
             acknowledgements: Acknowledgements::default(),
@@ -169,7 +171,8 @@ impl Checkers {
             attached: BTreeSet::new(),
             coverage: EntryCoverage::default(),
             revoked: Revoked::default(),
-            changes: Changes::default(),
+            changes: Changes::new(CellId(cell)),
+            staleness: Staleness::default(),
             nonces: Nonces::default(),
             once: ExactlyOnce::default(),
             rejections: Rejections::default(),
@@ -512,7 +515,7 @@ impl CellCheckers {
         self.memberships.on_restored();
         self.matching.on_restored(through);
         self.queues.on_restored();
-        self.changes.on_restored();
+        self.staleness = Staleness::default();
         self.coverage.on_restored();
         self.tables.restore(table);
     }
@@ -542,7 +545,7 @@ impl CellCheckers {
             .or_else(|it| model_mismatch(format!("entry {index}: {it}")))?;
         self.acknowledgements.on_entry(index, &outcomes);
         self.queues.on_entry(index, &command, &outcomes)?;
-        self.changes.on_entry(index, &outcomes, self.tables.table());
+        self.changes.on_entry(&outcomes, self.tables.table());
         self.revoked.on_entry(&outcomes);
         for outcome in &outcomes {
             if let Outcome::Opened { session, ttl_ms, is_new: true } = outcome {

@@ -43,6 +43,7 @@ pub(super) struct HostState {
     pub(super) index: usize,
     pub(super) incarnation: u64,
     pub(super) node: NodeId,
+    pub(super) election_ms_max: u32,
     /// Recovery found a term and vote.
     pub(super) has_hard_state: bool,
     /// The terms and votes found by recovery.
@@ -100,6 +101,7 @@ impl HostState {
             index,
             incarnation,
             node: Plan::node_id(index),
+            election_ms_max: plan.timing(index).election_ms_max,
             has_hard_state: false,
             hard_states: BTreeMap::new(),
             mirrors: cells.iter().map(|cell| (*cell, Mirror::new())).collect(),
@@ -373,8 +375,10 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                     let frame = &bytes[frame.clone()];
                     self.env.checkers.on_reply_sent(id, wire, frame);
                     self.record_renewals(cell, id, wire, frame);
+                    self.observe_watch_reply(cell, id, frame);
                 }
             }
+            Effect::Heartbeat { heartbeat, .. } => self.observe_heartbeat(cell, heartbeat),
             Effect::ReadLog { .. } => self.env.checkers.hit(Mark::EntriesReadBack),
             Effect::StageSnapshot { snapshot, chunk: 0, .. } if cell.applied() > snapshot.index => {
                 self.env.checkers.hit(Mark::AppliedDuringSnapshot);
@@ -391,7 +395,6 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             }
             Effect::Append { .. }
             | Effect::Send { .. }
-            | Effect::Heartbeat { .. }
             | Effect::AwaitWritable { .. }
             | Effect::StageSnapshot { .. }
             | Effect::DropSnapshot

@@ -86,6 +86,10 @@ impl World {
                 cuts.iter().for_each(|(from, to)| self.fabric.network.lag(*from, *to, now + *span, *by));
                 !cuts.is_empty()
             }
+            Fault::MtuBlackHole(node, span) => {
+                self.fabric.network.drop_large_packets(Site::Node(*node), now + span);
+                true
+            }
             Fault::SlowDisk(node, span, by) => {
                 self.nodes[*node].machine.slow_down(now + span, *by);
                 true
@@ -160,6 +164,7 @@ impl World {
             | Fault::Reset(..)
             | Fault::SlowDisk(..)
             | Fault::Lag(..)
+            | Fault::MtuBlackHole(..)
             | Fault::FullDisk(..)
             | Fault::FreeSpace(_)
             | Fault::CorruptLog(_)

@@ -195,6 +195,7 @@ impl World {
             | Fault::Reset(..)
             | Fault::SlowDisk(..)
             | Fault::Lag(..)
+            | Fault::MtuBlackHole(..)
             | Fault::FullDisk(..)
             | Fault::FreeSpace(_)
             | Fault::CorruptLog(_)

@@ -18,6 +18,8 @@ use crate::random::RngStream;
 
 /// How long data sent to a peer may stay unacknowledged before the sender drops the connection.
 const UNACKNOWLEDGED_MAX: u64 = 3_000 * MS;
+/// The largest write that passes an MTU black hole.
+const SMALL_PACKET_BYTES_MAX: usize = 600;
 
 /// Identifies a connection. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -128,6 +130,8 @@ pub struct Network {
     late_permille: u64,
     /// End time and mean extra delay of each slow link.
     lags: BTreeMap<(Site, Site), (SimTime, u64)>,
+    /// Until when large writes from peers do not reach each node.
+    mtu_black_holes: BTreeMap<Site, SimTime>,
 }
 
 /// State shared by all nodes and clients.
@@ -153,6 +157,7 @@ impl Network {
             latency_min: latency_mean / 4 + 1_000,
             late_permille,
             lags: BTreeMap::new(),
+            mtu_black_holes: BTreeMap::new(),
         }
     }
 
@@ -160,6 +165,12 @@ impl Network {
     pub fn clear_delays(&mut self) {
         self.late_permille = 0;
         self.lags.clear();
+        self.mtu_black_holes.clear();
+    }
+
+    /// Stalls each peer connection to `site` at its first large write, until the given time.
+    pub fn drop_large_packets(&mut self, site: Site, until: SimTime) {
+        self.mtu_black_holes.insert(site, until);
     }
 
     /// Adds a mean `delay` to a link until the given time.
@@ -311,7 +322,10 @@ impl Fabric {
         }
         let (source, target, listener) = (state.site(to.other()), state.site(to), state.listener);
         let latency = self.network.latency_between(source, target, now);
-        let is_cut = self.network.is_cut(source, target);
+        let is_too_large = listener == Listener::Peer
+            && matches!(&packet, Packet::Bytes(bytes) if bytes.len() > SMALL_PACKET_BYTES_MAX)
+            && self.network.mtu_black_holes.get(&target).is_some_and(|until| now < *until);
+        let is_cut = is_too_large || self.network.is_cut(source, target);
         let Some(state) = self.network.wires.get_mut(&wire) else { return };
         let direction = state.towards(to);
         if is_cut || !direction.held.is_empty() {

@@ -4,7 +4,9 @@
 //! likely. The nemesis decides their timing during the run.
 
 use lockstep_core::table::Limits;
-use lockstep_core::{APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, Member, SNAPSHOT_SLICE_BYTES, Span};
+use lockstep_core::{
+    APPLY_PER_ITERATION, CACHE_BYTES_MAX, CellConfig, Member, SNAPSHOT_SLICE_BYTES, Span, WatchLimits,
+};
 use lockstep_wire::hello::Timing;
 use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::{BootstrapId, CellId, ClusterId, Epoch, Incarnation, Name, NodeId, namespace_in_cell};
@@ -144,8 +146,10 @@ pub struct Plan {
     pub workload: Workload,
     /// Number of adversarial clients.
     pub adversaries: usize,
-    /// Number of clients that watch all locks of a cell.
+    /// Number of clients that watch locks.
     pub watchers: usize,
+    /// Small limits force sliced batches, compaction and rejected watches.
+    pub watch_limits: WatchLimits,
     /// The enabled faults.
     pub faults: FaultPlan,
     /// Duration of the safety phase, in which faults are injected.
@@ -195,6 +199,12 @@ impl Plan {
         plan.snapshot_slice_bytes =
             RngStream::new(seed, Purpose::Plan, 7).one_of(&[SNAPSHOT_SLICE_BYTES, 512, 64]);
         plan.watchers = RngStream::new(seed, Purpose::Plan, 10).one_of(&[0, 1, 1, 2]);
+        let (mut watching, limits) = (RngStream::new(seed, Purpose::Watching, u64::MAX), plan.watch_limits);
+        plan.watch_limits = WatchLimits {
+            node_bytes_max: watching.one_of(&[limits.node_bytes_max, limits.node_bytes_max, 4_096]),
+            history_bytes_max: watching.one_of(&[limits.history_bytes_max, limits.history_bytes_max, 2_048]),
+            work_per_iteration: watching.one_of(&[limits.work_per_iteration, 16, 1, 1]),
+        };
         let mut timing = RngStream::new(seed, Purpose::Plan, 9);
         if timing.percent(10) {
             plan.slow_nodes = timing.index(plan.nodes + 1);
@@ -266,6 +276,7 @@ impl Plan {
             workload: Workload::small(),
             adversaries: 0,
             watchers: 0,
+            watch_limits: WatchLimits::default(),
             faults: FaultPlan::default(),
             fault_duration: 20_000 * MS,
             unhealed_max: 0,
@@ -380,6 +391,7 @@ impl Plan {
                     bootstrap_id: BootstrapId(rng.bytes_16()),
                     epoch: Epoch(0),
                     limits: self.limits,
+                    watch_limits: self.watch_limits,
                     heartbeat: span(heartbeat_ms),
                     election_min: span(election_ms_min),
                     election_max: span(election_ms_max),

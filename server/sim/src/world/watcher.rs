@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use lockstep_client::core::{Action, ClientConfig, ClientCore, ConnectionId, Time, WatchEvent, WatchId};
-use lockstep_wire::{CellId, FencingToken, LogIndex};
+use lockstep_wire::{CellId, Revision};
 
 use super::client::{ClientArrival, ClientEnv};
 use super::network::{End, Listener, Site, WireId};
-use super::plan::Plan;
+use super::plan::{Names, Plan};
 use super::schedule::{MS, SimTime};
 use crate::mark::Mark;
 use crate::random::{Purpose, RngStream};
@@ -20,8 +20,9 @@ const STEP_INTERVAL_MEAN: SimTime = 400 * MS;
 struct Consumer {
     id: WatchId,
     path: String,
-    /// Index of the last batch. It is tracked apart from the core, to detect a resume at the wrong revision.
-    since: LogIndex,
+    is_prefix: bool,
+    /// Revision of the last batch. Tracked apart from the core, to detect a resume at the wrong revision.
+    since: Revision,
     unconsumed_bytes: usize,
 }
 
@@ -29,7 +30,7 @@ struct Consumer {
 pub(super) struct Watcher {
     index: usize,
     cell: CellId,
-    namespace: String,
+    names: Names,
     rng: RngStream,
     core: ClientCore,
     consumers: Vec<Consumer>,
@@ -51,7 +52,7 @@ impl Watcher {
         Watcher {
             index,
             cell,
-            namespace: plan.names(cell).namespace,
+            names: plan.names(cell),
             rng,
             core: ClientCore::new(config, Time(0)),
             consumers: Vec::new(),
@@ -115,9 +116,13 @@ impl Watcher {
             self.watches_started += 1;
             let id = WatchId(self.watches_started);
             // A prefix without locks detects batches that reach the wrong watch.
-            let path = format!("/ls/{}{}", self.namespace, self.rng.one_of(&["", "", "/unused"]));
-            self.core.watch(id, &path, true, now);
-            self.consumers.push(Consumer { id, path, since: LogIndex(0), unconsumed_bytes: 0 });
+            let (path, is_prefix) = match self.rng.below(6) {
+                0 => (format!("/ls/{}/unused", self.names.namespace), true),
+                1 | 2 => (self.names.name(self.rng.index(2)), self.rng.percent(50)),
+                _ => (format!("/ls/{}", self.names.namespace), true),
+            };
+            self.core.watch(id, &path, is_prefix, now);
+            self.consumers.push(Consumer { id, path, is_prefix, since: Revision(0), unconsumed_bytes: 0 });
         }
         for consumer in self.consumers.iter_mut().filter(|_| self.rng.percent(60)) {
             self.core.on_consumed(consumer.id, std::mem::take(&mut consumer.unconsumed_bytes), now);
@@ -160,10 +165,15 @@ impl Watcher {
             };
             let consumer =
                 self.consumers.iter_mut().find(|it| it.id == id).expect("the watch was not dropped");
-            let since = std::mem::replace(&mut consumer.since, FencingToken(batch.revision.0).index());
+            let since = std::mem::replace(&mut consumer.since, batch.revision);
             consumer.unconsumed_bytes += batch.size_bytes();
             env.checkers.hit(if batch.is_initial_state { Mark::StateWatched } else { Mark::ChangesWatched });
-            let verdict = env.checkers.cell(self.cell).changes.on_batch(&consumer.path, since, &batch);
+            let verdict = env.checkers.cell(self.cell).changes.on_batch(
+                &consumer.path,
+                consumer.is_prefix,
+                since,
+                &batch,
+            );
             env.checkers.record(verdict);
         }
     }
