@@ -1,19 +1,30 @@
 //! The subcommands that run a node or access its files. The others are in `lockstep_cli`.
 
+#[cfg(target_os = "linux")]
 mod check_host;
+#[cfg(target_os = "linux")]
 mod dev;
+#[cfg(target_os = "linux")]
 mod format;
+#[cfg(target_os = "linux")]
 mod logging;
+#[cfg(target_os = "linux")]
 mod restore;
+#[cfg(target_os = "linux")]
 mod serve;
+#[cfg(target_os = "linux")]
 mod shutdown;
 mod snapshot;
+#[cfg(target_os = "linux")]
 mod wal;
 
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory, Subcommand};
-use lockstep_cli::{exit, print, print_stderr};
+use clap::{Args, Subcommand};
+use lockstep_cli::print;
+#[cfg(target_os = "linux")]
+use lockstep_cli::{exit, print_stderr};
+#[cfg(target_os = "linux")]
 use lockstep_server::{ConfigError, NodeError};
 
 // Each subcommand's help text is the doc comment of its arguments struct.
@@ -21,13 +32,19 @@ use lockstep_server::{ConfigError, NodeError};
 pub(crate) enum Command {
     #[command(flatten)]
     Client(lockstep_cli::Command),
+    #[cfg(target_os = "linux")]
     Dev(dev::DevArgs),
     Completions(CompletionsArgs),
+    #[cfg(target_os = "linux")]
     CheckHost(check_host::CheckHostArgs),
+    #[cfg(target_os = "linux")]
     Format(format::FormatArgs),
+    #[cfg(target_os = "linux")]
     Restore(restore::RestoreArgs),
+    #[cfg(target_os = "linux")]
     Serve(serve::ServeArgs),
     Snapshot(snapshot::SnapshotArgs),
+    #[cfg(target_os = "linux")]
     Wal(wal::WalArgs),
 }
 
@@ -36,29 +53,22 @@ impl Command {
     pub(crate) fn run(self) -> ExitCode {
         let code = match self {
             Command::Client(command) => command.run(),
+            #[cfg(target_os = "linux")]
             Command::Dev(args) => report_server_exit(dev::run(&args)),
+            #[cfg(target_os = "linux")]
             Command::Format(args) => format::run(&args),
+            #[cfg(target_os = "linux")]
             Command::Serve(args) => serve::run(&args),
+            #[cfg(target_os = "linux")]
             Command::Wal(args) => wal::run(&args),
             Command::Snapshot(args) => snapshot::run(&args),
+            #[cfg(target_os = "linux")]
             Command::Restore(args) => restore::run(&args),
             Command::Completions(args) => print_completions(&args),
+            #[cfg(target_os = "linux")]
             Command::CheckHost(args) => check_host::run(&args),
         };
         ExitCode::from(code)
-    }
-}
-
-/// Prints a usage error or the requested help. Usage errors exit with 2, except for `health`, which uses 3.
-pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
-    // Ignore a closed output stream.
-    let _ = error.print();
-    // The subcommand is always the first argument.
-    let is_health = std::env::args_os().nth(1).is_some_and(|name| name == "health");
-    match (error.use_stderr(), is_health) {
-        (false, _) => ExitCode::SUCCESS,
-        (true, true) => ExitCode::from(exit::HEALTH_UNKNOWN),
-        (true, false) => ExitCode::from(2),
     }
 }
 
@@ -73,15 +83,16 @@ pub(crate) struct CompletionsArgs {
 
 fn print_completions(args: &CompletionsArgs) -> u8 {
     let mut script = Vec::new();
-    let all = crate::Arguments::command();
+    let all = crate::arguments::definition();
     let visible = all.get_subcommands().filter(|command| !command.is_hide_set()).cloned();
-    let mut arguments = clap::Command::new("lockstep").subcommands(visible);
+    let mut arguments = clap::Command::new("lockstep").args(all.get_arguments()).subcommands(visible);
     clap_complete::generate(args.shell, &mut arguments, "lockstep", &mut script);
     print(&String::from_utf8_lossy(&script));
     0
 }
 
 /// Prints the server's error, if any, and returns its exit code.
+#[cfg(target_os = "linux")]
 fn report_server_exit(outcome: anyhow::Result<()>) -> u8 {
     match outcome {
         Ok(()) => 0,
@@ -92,6 +103,7 @@ fn report_server_exit(outcome: anyhow::Result<()>) -> u8 {
     }
 }
 
+#[cfg(target_os = "linux")]
 fn server_exit_code(error: &anyhow::Error) -> u8 {
     let is_permanent = error.downcast_ref::<NodeError>().is_some_and(NodeError::is_permanent);
     if is_permanent || error.is::<ConfigError>() { exit::PERMANENT } else { exit::FAILED }

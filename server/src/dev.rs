@@ -12,11 +12,11 @@ use lockstep_wire::NodeId;
 use lockstep_wire::limit::CELLS_MAX;
 use serde::{Deserialize, Serialize};
 
-use crate::format::{FormatOptions, format, random_cluster};
+use crate::format::{FormatOptions, choose_segment_bytes, format, random_cluster, space_error};
 use crate::node::{LockedDirectory, Node, NodeAddress, NodeConfig, NodeError, Ports, Timing, check_host};
 
 /// Small segments keep the disk usage of five replicas low.
-const SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
+const SEGMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const TOPOLOGY_FILE: &str = "dev.toml";
 
 /// The size of a development cluster.
@@ -163,6 +163,11 @@ fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
             "directory is not empty and has no {TOPOLOGY_FILE}; use an empty or new directory"
         )));
     }
+    let segment_bytes = choose_segment_bytes(data, topology.replicas, SEGMENT_BYTES_MAX);
+    // The replicas share one volume. Fail before any is formatted, so that the directory can be reused.
+    if let Some(reason) = space_error(data, topology.replicas, segment_bytes) {
+        return Err(data_error(reason));
+    }
     let cluster = random_cluster()?;
     std::thread::scope(|scope| {
         let formatting: Vec<_> = (1..=topology.replicas)
@@ -173,7 +178,7 @@ fn prepare(data: &Path, topology: Topology) -> Result<(), NodeError> {
                         node: NodeId(id),
                         shards: 1,
                         cells: topology.cells,
-                        segment_bytes: SEGMENT_BYTES,
+                        segment_bytes,
                     };
                     // Ignore the disk space warning, which each node logs on startup.
                     format(&node_data(data, NodeId(id)), &plan).map(drop)

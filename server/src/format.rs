@@ -7,8 +7,9 @@ use std::path::Path;
 
 use lockstep_ring::probe;
 use lockstep_ring::storage::DataDirectory;
-use lockstep_wal::Superblock;
-use lockstep_wal::disk::FileName;
+use lockstep_wal::disk::{DiskError, FileName};
+use lockstep_wal::layout::SPARE_SEGMENTS;
+use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
 use lockstep_wire::{ClusterId, Incarnation, NodeId};
 
 use crate::node::{NodeError, fill_random, low_space_warning};
@@ -16,6 +17,8 @@ use crate::node::{NodeError, fill_random, low_space_warning};
 /// Default number of cells. The count cannot change later and idle cells are cheap. Eight is enough to spread
 /// leaders across the nodes.
 pub const DEFAULT_CELLS: u16 = 8;
+
+const MIB: u64 = 1 << 20;
 
 /// Parameters that are fixed at format time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +78,47 @@ pub fn format(path: &Path, format: &FormatOptions) -> Result<Option<String>, Nod
         Ok(_) | Err(probe::ProbeError::NoDirectIo { .. }) => {}
         Err(error) => return Err(error.into()),
     }
-    lockstep_wal::format(&mut directory, &superblock).map_err(|error| data_error(error.to_string()))?;
+    lockstep_wal::format(&mut directory, &superblock).map_err(|error| {
+        let shortage = match error {
+            RecoveryError::Disk { error: DiskError::NoSpace, .. } => {
+                space_error(path, format.shards, format.segment_bytes)
+            }
+            _ => None,
+        };
+        data_error(shortage.unwrap_or_else(|| error.to_string()))
+    })?;
     Ok(low_space_warning(&mut directory, &superblock))
+}
+
+/// Chooses a segment size in bytes for `logs` WALs on the volume of `path`, which need not exist yet. Halves
+/// `bytes_max` until the recommended number of segments fits, down to 1 MiB.
+pub fn choose_segment_bytes(path: &Path, logs: u16, bytes_max: u64) -> u64 {
+    free_bytes(path).map_or(bytes_max, |free| fitting_segment_bytes(free, logs).min(bytes_max))
+}
+
+fn fitting_segment_bytes(free_bytes: u64, logs: u16) -> u64 {
+    1 << (free_bytes / u64::from(logs.max(1)) / RECOMMENDED_SEGMENTS).max(MIB).ilog2()
+}
+
+/// Describes the shortage if the initial segments of `logs` WALs do not fit on the volume of `path`.
+pub(crate) fn space_error(path: &Path, logs: u16, segment_bytes: u64) -> Option<String> {
+    let (free, segments) = (free_bytes(path)?, u64::from(logs) * (1 + SPARE_SEGMENTS as u64));
+    let needed = segments * segment_bytes;
+    let remedy = if free >= segments * MIB { "lower or omit --segment-mib" } else { "use a larger volume" };
+    (free < needed).then(|| {
+        format!(
+            "not enough disk space: {} MiB free, at least {} MiB required; free some space, or {remedy}",
+            free / MIB,
+            needed.div_ceil(MIB)
+        )
+    })
+}
+
+/// Returns the free space at the nearest existing ancestor of `path`.
+fn free_bytes(path: &Path) -> Option<u64> {
+    let volume =
+        std::path::absolute(path).ok()?.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;
+    Some(volume.f_bavail.saturating_mul(volume.f_frsize))
 }
 
 /// Returns the name of a file that Lockstep did not create, ignoring `lost+found`.
@@ -108,5 +150,15 @@ mod tests {
         assert_eq!(foreign_file(path).unwrap(), None, "formatting may have been interrupted");
         std::fs::write(path.join("photo.jpeg"), "").unwrap();
         assert_eq!(foreign_file(path).unwrap().as_deref(), Some("photo.jpeg"));
+    }
+
+    #[test]
+    fn segment_size_is_the_largest_that_fits() {
+        for (free, logs) in [(200 * MIB, 1), (200 * MIB, 2), (5_000 * MIB, 7)] {
+            let recommended = fitting_segment_bytes(free, logs) * u64::from(logs) * RECOMMENDED_SEGMENTS;
+            assert!(recommended <= free && free < 2 * recommended, "{recommended} of {free}");
+        }
+        assert_eq!(fitting_segment_bytes(0, 1), MIB);
+        assert!(free_bytes(Path::new("not/created/yet")).is_some());
     }
 }

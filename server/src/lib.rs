@@ -2,7 +2,8 @@
 //!
 //! This crate only moves bytes. All protocol decisions are made in crates that the simulator also runs.
 
-pub mod backup;
+#![cfg(target_os = "linux")]
+
 pub mod config;
 pub mod control;
 pub mod dev;

@@ -3,23 +3,20 @@
 // `println!` and `eprintln!` panic on write errors. Use `print` and `print_stderr` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod arguments;
 mod command;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::Parser;
-
-/// A distributed lock and leader-election service.
-#[derive(Debug, Parser)]
-#[command(name = "lockstep", version, arg_required_else_help = true, disable_help_subcommand = true)]
-struct Arguments {
-    #[command(subcommand)]
-    command: command::Command,
-}
-
 fn main() -> ExitCode {
-    match Arguments::try_parse() {
-        Ok(arguments) => arguments.command.run(),
-        Err(error) => command::report_usage(&error),
+    let words: Vec<OsString> = std::env::args_os().collect();
+    match arguments::parse(&words) {
+        Ok(command) => command.run(),
+        Err(error) => {
+            // Ignore a closed output stream.
+            let _ = error.print();
+            ExitCode::from(arguments::exit_code(&words, &error))
+        }
     }
 }

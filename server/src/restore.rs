@@ -7,8 +7,8 @@ use std::path::Path;
 use lockstep_core::hello::shard_of;
 use lockstep_core::table::{Limits, Table, TableLoader};
 use lockstep_ring::storage::DataDirectory;
-use lockstep_wal::disk::ShardId;
-use lockstep_wal::{Log, RecordKind, Superblock, inspect, load_snapshot, lock_directory};
+use lockstep_wal::disk::{DiskError, ShardId};
+use lockstep_wal::{Failure, Log, RecordKind, Superblock, inspect, load_snapshot, lock_directory};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, NodeId, SnapshotId};
 
@@ -92,7 +92,13 @@ pub fn restore(data: &Path, states: &mut [InitialState]) -> Result<RestoreOutcom
         let written = log.restore(&mut directory, *cell, *id, &mut |out| {
             table.write_snapshot(out, SNAPSHOT_CHUNK_BYTES_MAX)
         });
-        written.map_err(|failure| data_error(failure.to_string()))?;
+        written.map_err(|failure| match failure {
+            Failure::Disk { error: DiskError::NoSpace, .. } => data_error(format!(
+                "not enough disk space for the snapshot of cell {cell}; free some space and rerun the \
+                 command, or restore to a larger volume"
+            )),
+            _ => data_error(failure.to_string()),
+        })?;
     }
     Ok(RestoreOutcome { node: superblock.node, was_already_restored })
 }

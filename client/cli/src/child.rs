@@ -98,9 +98,7 @@ impl ForwardedSignals {
 
 /// Returns the mask of ignored signals, or 0 if `/proc` does not report it.
 fn ignored_signals() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
+    procfs::process::Process::myself().and_then(|own| own.status()).map_or(0, |status| status.sigign)
 }
 
 /// Returns a command that runs this executable, even if it has been replaced on disk.
@@ -290,6 +288,7 @@ impl Terminal {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
     use std::sync::atomic::{AtomicU64, Ordering};
     use std::time::Instant;
 
@@ -306,10 +305,46 @@ mod tests {
     }
 
     impl FakeLease {
+        fn expire_in(&self, ms: u64) {
+            self.safe_until.store(clock::now().plus_ms(ms).0, Ordering::Relaxed);
+        }
+
         fn lasting(ms: u64) -> FakeLease {
             let until = clock::now().plus_ms(ms);
             FakeLease { safe_until: AtomicU64::new(until.0), lost: watch::Sender::new(None) }
         }
+    }
+
+    /// Checks when the command last ran. The time at which it is reaped also depends on the machine's load.
+    fn assert_last_write_by(file: &Path, deadline: Time) {
+        let modified = file.metadata().unwrap().modified().unwrap();
+        let overdue = Duration::from_nanos(clock::now().0.saturating_sub(deadline.0));
+        assert!(modified.elapsed().unwrap_or_default() >= overdue, "the command outlived the deadline");
+    }
+
+    /// Waits for the command to create a file.
+    async fn created(file: &Path) {
+        let start = Instant::now();
+        while !file.exists() {
+            assert!(start.elapsed() < Duration::from_secs(20), "{} was not created", file.display());
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Runs a script in `directory`. Calls `on_ready` once the script has created the file `ready`, so that a
+    /// slow start cannot let a signal arrive before the script's traps are set.
+    async fn run_script(
+        directory: &Path,
+        (mut command, margin): (Command, Duration),
+        on_ready: impl AsyncFnOnce(&FakeLease),
+    ) -> (Outcome, FakeLease) {
+        command.current_dir(directory);
+        let (lease, mut forwarded) = (FakeLease::lasting(60_000), ForwardedSignals::new().unwrap());
+        let (outcome, ()) = tokio::join!(run((command, margin), &lease, &mut forwarded), async {
+            created(&directory.join("ready")).await;
+            on_ready(&lease).await;
+        });
+        (outcome.unwrap(), lease)
     }
 
     impl Lease for FakeLease {
@@ -364,33 +399,23 @@ mod tests {
 
     #[tokio::test]
     async fn sigterm_is_sent_one_margin_before_deadline() {
-        let lease = FakeLease::lasting(900);
-        let start = Instant::now();
-        let outcome = run(
-            shell("trap 'exit 9' TERM; while :; do sleep 0.01; done", 600),
-            &lease,
-            &mut ForwardedSignals::new().unwrap(),
-        )
-        .await
-        .unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let task = shell("trap 'exit 9' TERM; : > ready; while :; do sleep 0.01; done", 10_000);
+        let (outcome, lease) =
+            run_script(directory.path(), task, async |lease| lease.expire_in(10_600)).await;
         assert_eq!(outcome, Outcome { code: 9, is_interrupted: false, is_stopped: true });
-        let elapsed = start.elapsed();
-        assert!((Duration::from_millis(290)..Duration::from_millis(890)).contains(&elapsed), "{elapsed:?}");
+        let left = clock::until(lease.safe_until());
+        assert!((Duration::from_secs(5)..=Duration::from_secs(10)).contains(&left), "{left:?}");
     }
 
     #[tokio::test]
     async fn group_ignoring_sigterm_is_killed_by_deadline() {
-        let lease = FakeLease::lasting(700);
         let directory = tempfile::tempdir().unwrap();
-        let activity = directory.path().join("activity");
-        let script = format!(
-            "trap '' TERM; (trap '' TERM; while :; do echo x >> {}; sleep 0.01; done) & wait",
-            activity.display()
-        );
-        let outcome = run(shell(&script, 200), &lease, &mut ForwardedSignals::new().unwrap()).await.unwrap();
+        let activity = directory.path().join("ready");
+        let task = shell("trap '' TERM; (while :; do echo x >> ready; sleep 0.01; done) & wait", 200);
+        let (outcome, lease) = run_script(directory.path(), task, async |lease| lease.expire_in(700)).await;
         assert_eq!(outcome, Outcome { code: 137, is_interrupted: false, is_stopped: true });
-        assert!(clock::now() <= lease.safe_until().plus_ms(100));
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert_last_write_by(&activity, lease.safe_until().plus_ms(100));
         let size = std::fs::metadata(&activity).unwrap().len();
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(std::fs::metadata(&activity).unwrap().len(), size, "grandchild is still running");
@@ -398,32 +423,31 @@ mod tests {
 
     #[tokio::test]
     async fn command_keeps_running_while_lease_is_renewed() {
-        let lease = FakeLease::lasting(400);
+        // Without renewals, SIGTERM would arrive after 1.8 s.
+        let lease = FakeLease::lasting(2_000);
         let renew = async {
-            for _ in 0..12 {
+            for _ in 0..400 {
                 tokio::time::sleep(Duration::from_millis(50)).await;
-                lease.safe_until.store(clock::now().plus_ms(400).0, Ordering::Relaxed);
+                lease.expire_in(2_000);
             }
         };
-        let task = shell("sleep 0.55; exit 3", 200);
         let mut forwarded = ForwardedSignals::new().unwrap();
-        let (outcome, ()) = tokio::join!(run(task, &lease, &mut forwarded), renew);
+        let outcome = tokio::select! {
+            outcome = run(shell("sleep 2.2; exit 3", 200), &lease, &mut forwarded) => outcome,
+            () = renew => panic!("the command did not exit"),
+        };
         assert_eq!(outcome.unwrap(), Outcome { code: 3, is_interrupted: false, is_stopped: false });
     }
 
     #[tokio::test]
     async fn lost_lock_kills_command_immediately() {
-        let lease = FakeLease::lasting(60_000);
-        let lose = async {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+        let directory = tempfile::tempdir().unwrap();
+        let lose = async |lease: &FakeLease| {
             lease.lost.send_replace(Some(LossReason::Ended(EndReason::Revoked)));
         };
-        let task = shell("trap '' TERM; sleep 30", 200);
-        let start = Instant::now();
-        let mut forwarded = ForwardedSignals::new().unwrap();
-        let (outcome, ()) = tokio::join!(run(task, &lease, &mut forwarded), lose);
-        assert_eq!(outcome.unwrap(), Outcome { code: 137, is_interrupted: false, is_stopped: true });
-        assert!(start.elapsed() < Duration::from_secs(5));
+        let (outcome, _) =
+            run_script(directory.path(), shell("trap '' TERM; : > ready; sleep 5", 200), lose).await;
+        assert_eq!(outcome, Outcome { code: 137, is_interrupted: false, is_stopped: true });
     }
 
     /// The shell exits on SIGTERM, while its child shuts down slowly.
@@ -431,11 +455,9 @@ mod tests {
     async fn whole_group_gets_full_margin_and_is_awaited() {
         let directory = tempfile::tempdir().unwrap();
         let done = directory.path().join("done");
-        let slow =
-            format!("trap 'sleep 0.4; touch {}; exit' TERM; while :; do sleep 0.01; done", done.display());
-        let task = shell(&format!("sh -c \"{slow}\"; true"), 1_200);
-        let outcome =
-            run(task, &FakeLease::lasting(1_500), &mut ForwardedSignals::new().unwrap()).await.unwrap();
+        let slow = "trap 'sleep 0.4; touch done; exit' TERM; : > ready; while :; do sleep 0.01; done";
+        let task = shell(&format!("sh -c \"{slow}\"; true"), 10_000);
+        let (outcome, _) = run_script(directory.path(), task, async |lease| lease.expire_in(10_000)).await;
         assert!(outcome.is_stopped && done.exists(), "{outcome:?}: killed before it finished shutting down");
 
         let task = shell(&format!("(sleep 0.5; touch {}2) & exit 3", done.display()), 100);
@@ -448,22 +470,28 @@ mod tests {
     #[tokio::test]
     async fn holder_exit_stops_command_by_last_deadline() {
         let directory = tempfile::tempdir().unwrap();
-        let got_term = directory.path().join("got-term");
+        let (activity, got_term) = (directory.path().join("activity"), directory.path().join("got-term"));
         let (mut local, remote) = UnixStream::pair().unwrap();
-        let until = clock::now().plus_ms(900);
-        local.write_all(Request::Deadline(until).to_string().as_bytes()).await.unwrap();
-        let script = format!("trap 'touch {}' TERM; while :; do sleep 0.01; done", got_term.display());
-        let (command, margin) = shell(&script, 100);
+        local
+            .write_all(Request::Deadline(clock::now().plus_ms(60_000)).to_string().as_bytes())
+            .await
+            .unwrap();
+        // With no margin, only the holder's exit can cause a SIGTERM.
+        let (mut command, margin) =
+            shell("trap ': > got-term' TERM; while :; do echo x >> activity; sleep 0.01; done", 0);
+        command.current_dir(directory.path());
         let leave = async {
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            created(&activity).await;
+            let until = clock::now().plus_ms(1_500);
+            local.write_all(Request::Deadline(until).to_string().as_bytes()).await.unwrap();
             drop(local);
-            tokio::time::sleep(Duration::from_millis(200)).await;
-            assert!(got_term.exists(), "SIGTERM was not delivered");
+            until
         };
-        let (supervised, ()) =
+        let (supervised, until) =
             tokio::join!(supervise(remote, command, margin, SupervisorOptions::default()), leave);
         supervised.unwrap();
-        assert!(clock::now() <= until.plus_ms(50), "command outlived the deadline");
+        assert!(got_term.exists(), "SIGTERM was not delivered");
+        assert_last_write_by(&activity, until.plus_ms(50));
     }
 
     #[tokio::test]

@@ -2,24 +2,33 @@
 //!
 //! Results go to stdout and diagnostics to stderr. Each kind of failure has its own exit code, so scripts do
 //! not need to parse messages.
+//!
+//! `lock` and `elect` require Linux, because they track a command's processes with `/proc` and a subreaper.
 
 // `println!` and `eprintln!` panic on write errors. Use `print` and `print_stderr` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+pub mod backup;
 mod check;
+#[cfg(target_os = "linux")]
 mod child;
 mod get;
 mod health;
 mod list;
+#[cfg(target_os = "linux")]
 mod lock;
 mod members;
 mod outage;
+#[cfg(target_os = "linux")]
 mod process_tree;
+#[cfg(target_os = "linux")]
 mod reexec;
 mod revoke;
 mod sessions;
 mod status;
+#[cfg(target_os = "linux")]
 mod supervisor;
+mod table;
 mod timestamp;
 mod transfer_leader;
 mod watch;
@@ -74,7 +83,9 @@ pub mod exit {
 #[expect(missing_docs, reason = "a doc comment would override the help text on the arguments struct")]
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    #[cfg(target_os = "linux")]
     Lock(lock::LockArgs),
+    #[cfg(target_os = "linux")]
     Elect(lock::ElectArgs),
     Get(get::GetArgs),
     List(list::ListArgs),
@@ -88,12 +99,16 @@ pub enum Command {
     Watch(watch::WatchArgs),
     Observe(watch::ObserveArgs),
     #[command(hide = true)]
+    #[cfg(target_os = "linux")]
     Supervise(supervisor::SuperviseArgs),
     #[command(hide = true)]
+    #[cfg(target_os = "linux")]
     ExecUnder(reexec::ExecUnderArgs),
     #[command(hide = true)]
+    #[cfg(target_os = "linux")]
     GiveTerminal(reexec::GiveTerminalArgs),
     #[command(hide = true)]
+    #[cfg(target_os = "linux")]
     Raise(reexec::RaiseArgs),
 }
 
@@ -105,7 +120,9 @@ impl Command {
             Command::TransferLeader(args) => block_on(transfer_leader::run(args)),
             Command::Watch(args) => block_on(watch::watch(args)),
             Command::Observe(args) => block_on(watch::observe(args)),
+            #[cfg(target_os = "linux")]
             Command::Lock(args) => block_on(lock::run(args)),
+            #[cfg(target_os = "linux")]
             Command::Elect(args) => block_on(lock::elect(args)),
             Command::Get(args) => block_on(get::run(args)),
             Command::List(args) => block_on(list::run(args)),
@@ -114,9 +131,13 @@ impl Command {
             Command::Check(args) => block_on(check::run(args)),
             Command::Status(args) => block_on(status::run(args)),
             Command::Health(args) => block_on(health::run(args)),
+            #[cfg(target_os = "linux")]
             Command::Supervise(args) => block_on(async { Ok(supervisor::run(args).await) }),
+            #[cfg(target_os = "linux")]
             Command::ExecUnder(args) => reexec::exec_under(&args),
+            #[cfg(target_os = "linux")]
             Command::GiveTerminal(args) => reexec::give_terminal(&args),
+            #[cfg(target_os = "linux")]
             Command::Raise(args) => reexec::raise(&args),
         }
     }
@@ -129,6 +150,7 @@ pub struct Cluster {
     #[arg(
         long,
         global = true,
+        help_heading = "Connection options",
         env = "LOCKSTEP_ENDPOINTS",
         value_delimiter = ',',
         default_value = "127.0.0.1:7400",
@@ -140,6 +162,7 @@ pub struct Cluster {
     #[arg(
         long,
         global = true,
+        help_heading = "Connection options",
         default_value = "10s",
         value_parser = parse_timeout,
         value_name = "DURATION"

@@ -12,6 +12,7 @@ use lockstep_wire::request::Mode;
 use lockstep_wire::{CellId, routing_name};
 use serde_json::{Value, json};
 
+use super::table::align;
 use super::timestamp::{ago, rfc3339};
 use super::{Cluster, diagnose_cell, escape, print};
 
@@ -29,7 +30,7 @@ pub struct ListArgs {
 }
 
 /// Maximum padded column width, so that one long value does not widen every row.
-const WIDTH_MAX: usize = 60;
+const WIDTH_MAX: u16 = 60;
 /// Number of rows aligned and printed together.
 const BATCH_ROWS: usize = 256;
 
@@ -118,18 +119,16 @@ fn columns(lock: &LockSummary) -> [String; 4] {
 }
 
 /// Aligns a batch of rows. Column widths only grow between batches.
-fn table(rows: &[[String; 4]], widths: &mut [usize; 3]) -> String {
+fn table(rows: &[[String; 4]], widths: &mut [u16; 3]) -> String {
+    let width_of = |text: &String| u16::try_from(text.chars().count()).unwrap_or(u16::MAX);
     for row in rows {
         for (width, text) in widths.iter_mut().zip(row) {
-            *width = text.chars().count().min(WIDTH_MAX).max(*width);
+            *width = width_of(text).min(WIDTH_MAX).max(*width);
         }
     }
-    let [name, holder, since] = *widths;
-    let line = |row: &[String; 4]| {
-        let line = format!("{:name$}  {:holder$}  {:since$}  {}", row[0], row[1], row[2], row[3]);
-        format!("{}\n", line.trim_end())
-    };
-    rows.iter().map(line).collect()
+    let fits = |row: &[String; 4]| row.iter().all(|text| width_of(text) <= WIDTH_MAX);
+    let runs = rows.chunk_by(|one, next| fits(one) && fits(next));
+    runs.flat_map(|run| align(run, widths)).map(|line| line + "\n").collect()
 }
 
 fn as_json(lock: &LockSummary) -> Value {

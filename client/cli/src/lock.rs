@@ -15,6 +15,7 @@ use lockstep_client::core::{LossReason, Time};
 use lockstep_client::session::{Hold, Session};
 use lockstep_client::{Client, Error, ErrorKind, clock};
 use rustix::process::Signal;
+use tokio::sync::OnceCell;
 
 use super::child::{self, ForwardedSignals, Lease, Task};
 use super::process_tree::proc_matches_pid_namespace;
@@ -53,7 +54,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// command not executable; 127 command not found.
 #[derive(Args, Debug)]
 pub struct LockArgs {
-    /// Lock name (/ls/<namespace>/...)
+    /// One or more lock names (/ls/<namespace>/...)
     #[arg(required = true, index = 1, value_name = "NAME")]
     names: Vec<String>,
     /// Acquire the lock in shared mode.
@@ -88,11 +89,14 @@ pub struct LockArgs {
 #[derive(Args, Debug)]
 #[command(
     mut_arg("names", |arg| arg.num_args(1).action(ArgAction::Set)),
+    mut_arg("names", |arg| arg.help("Election lock name (/ls/<namespace>/...)")),
     mut_arg("shared", |arg| arg.hide(true)),
     mut_arg("permits", |arg| arg.hide(true)),
 )]
 pub struct ElectArgs {
     /// Campaign again after losing leadership or after an outage, until SIGINT, SIGTERM or SIGQUIT.
+    ///
+    /// Exits with 70 if a different cluster takes over the endpoints, because its fences may be lower.
     #[arg(long)]
     again: bool,
     #[command(flatten)]
@@ -109,8 +113,11 @@ pub(super) async fn elect(args: ElectArgs) -> Result<u8, Error> {
     }
     // Reuse the listener across terms so that no signal is missed between them.
     let mut signals = listen()?;
+    // Reuse the client too. It knows the current members, and rejects a different cluster, whose fences would
+    // start over.
+    let client = OnceCell::new();
     loop {
-        let reason = match run_once(&args.lock, &mut signals).await {
+        let reason = match run_once(&args.lock, &client, &mut signals).await {
             Ok(RunOutcome::Lost) if args.again && !signals.is_terminating => "leadership lost".to_owned(),
             Ok(outcome) => return Ok(outcome.code()),
             // The server limits a wait to 24 hours.
@@ -157,7 +164,7 @@ impl RunOutcome {
 }
 
 pub(super) async fn run(args: LockArgs) -> Result<u8, Error> {
-    run_once(&args, &mut listen()?).await.map(RunOutcome::code)
+    run_once(&args, &OnceCell::new(), &mut listen()?).await.map(RunOutcome::code)
 }
 
 fn listen() -> Result<ForwardedSignals, Error> {
@@ -165,7 +172,11 @@ fn listen() -> Result<ForwardedSignals, Error> {
         .map_err(|error| Error::Stopped { operation: format!("installing signal handlers ({error})") })
 }
 
-async fn run_once(args: &LockArgs, signals: &mut ForwardedSignals) -> Result<RunOutcome, Error> {
+async fn run_once(
+    args: &LockArgs,
+    client: &OnceCell<Client>,
+    signals: &mut ForwardedSignals,
+) -> Result<RunOutcome, Error> {
     if !proc_matches_pid_namespace() {
         print_stderr(
             "cannot run the command: /proc belongs to another PID namespace, so its processes cannot \
@@ -174,7 +185,7 @@ async fn run_once(args: &LockArgs, signals: &mut ForwardedSignals) -> Result<Run
         return Ok(RunOutcome::Code(exit::CANNOT_RUN));
     }
     let holds = tokio::select! {
-        acquired = acquire_all(args) => match acquired? {
+        acquired = acquire_all(args, client) => match acquired? {
             Ok(holds) => holds,
             Err(grace_message) => {
                 print_stderr(&grace_message);
@@ -222,8 +233,8 @@ async fn run_once(args: &LockArgs, signals: &mut ForwardedSignals) -> Result<Run
 
 /// Acquires each lock in its own session. The inner error reports a cell in its grace period. On failure,
 /// dropping the earlier holds releases them.
-async fn acquire_all(args: &LockArgs) -> Result<Result<Vec<Hold>, String>, Error> {
-    let client = args.cluster.connect().await?;
+async fn acquire_all(args: &LockArgs, client: &OnceCell<Client>) -> Result<Result<Vec<Hold>, String>, Error> {
+    let client = client.get_or_try_init(|| args.cluster.connect()).await?;
     let deadline =
         args.wait.map(|wait| clock::now().plus_ms(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)));
     // Validate all names before waiting for any lock.
@@ -233,7 +244,7 @@ async fn acquire_all(args: &LockArgs) -> Result<Result<Vec<Hold>, String>, Error
     loop {
         let mut holds = Vec::new();
         for name in BTreeSet::from_iter(&args.names) {
-            match acquire(args, name, &client, deadline).await {
+            match acquire(args, name, client, deadline).await {
                 Ok(Ok(hold)) => holds.push(hold),
                 Ok(Err(grace_message)) => return Ok(Err(grace_message)),
                 Err(error) => return Err(diagnose(&args.cluster, name, error).await),

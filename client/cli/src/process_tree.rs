@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use procfs::process as proc;
 use rustix::process::{Pid, Signal, child_subreaper, getpid, kill_process, set_child_subreaper};
 
 /// Polling interval while waiting for processes to exit.
@@ -84,11 +85,8 @@ impl ProcessTree {
 
 /// Returns this process's children, including zombies.
 pub(super) fn children() -> Vec<i32> {
-    let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
-    let lists = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
-    lists
-        .flat_map(|list| list.split_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>())
-        .collect()
+    let threads = proc::Process::myself().and_then(|own| own.tasks()).into_iter().flatten().flatten();
+    threads.flat_map(|thread| thread.children().unwrap_or_default()).map(u32::cast_signed).collect()
 }
 
 /// Ignores errors: either the process has exited or the next scan finds it again.
@@ -128,8 +126,7 @@ pub(super) struct ProcessStat {
 /// Returns whether `/proc` belongs to this process's PID namespace. Otherwise a command's processes cannot be
 /// tracked.
 pub(super) fn proc_matches_pid_namespace() -> bool {
-    let own_pid = std::fs::read_link("/proc/self").ok();
-    own_pid.is_some_and(|own_pid| own_pid.to_str() == Some(&std::process::id().to_string()))
+    proc::Process::myself().is_ok_and(|own| own.pid == getpid().as_raw_nonzero().get())
 }
 
 pub(super) fn own_stat() -> Option<ProcessStat> {
@@ -148,26 +145,21 @@ fn session_of(pid: i32) -> Option<i32> {
 /// Lists all visible processes. Signalling a group of zombies succeeds, so only a scan shows which processes
 /// are alive.
 pub(super) fn processes() -> impl Iterator<Item = (Process, ProcessStat)> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| process(entry.file_name().to_str()?.parse().ok()?))
+    proc::all_processes().into_iter().flatten().filter_map(|process| process.ok()?.stat().ok()).map(from_stat)
 }
 
 /// Reads one process, or returns `None` if it no longer exists.
 pub(super) fn process(pid: i32) -> Option<(Process, ProcessStat)> {
-    parse_stat(pid, &std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    proc::Process::new(pid).ok()?.stat().ok().map(from_stat)
 }
 
-/// Parses `PID (NAME) STATE PARENT GROUP ...`. The name may contain any character, including parentheses.
-fn parse_stat(pid: i32, stat: &str) -> Option<(Process, ProcessStat)> {
-    let (before, after) = stat.rsplit_once(')')?;
-    let (_, name) = before.split_once('(')?;
-    let mut fields = after.split_whitespace();
-    let is_zombie = matches!(fields.next()?, "Z" | "X" | "x");
-    let mut next = |skipped| fields.nth(skipped)?.parse::<i32>().ok();
-    let (parent, group, session) = (next(0)?, next(0)?, next(0)?);
+fn from_stat(stat: proc::Stat) -> (Process, ProcessStat) {
     // A process whose main thread has exited shows as a zombie while its other threads still run.
-    let is_dead = is_zombie && next(13).is_none_or(|threads| threads <= 1);
-    Some((Process { pid, name: name.to_owned() }, ProcessStat { parent, group, session, is_dead }))
+    let is_dead = matches!(stat.state, 'Z' | 'X' | 'x') && stat.num_threads <= 1;
+    (
+        Process { pid: stat.pid, name: stat.comm },
+        ProcessStat { parent: stat.ppid, group: stat.pgrp, session: stat.session, is_dead },
+    )
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -178,20 +170,34 @@ pub(super) struct Process {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
     use super::*;
 
     #[test]
-    fn stat_parses_with_any_process_name() {
-        let (member, stat) = parse_stat(7, "7 (a) b (c)) S 3 5 6 0 -1").unwrap();
+    fn zombie_is_alive_while_it_has_other_threads() {
+        let is_dead = |threads| {
+            let mut stat = proc::Process::myself().unwrap().stat().unwrap();
+            (stat.state, stat.num_threads) = ('Z', threads);
+            from_stat(stat).1.is_dead
+        };
+        assert!(is_dead(1) && !is_dead(2));
+    }
+
+    #[test]
+    fn process_is_found_under_any_name() {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", r"printf 'a) b (\377)' > /proc/self/comm; echo; read line"]);
+        let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let found = processes().find(|(process, _)| process.pid == child.id().cast_signed());
+        child.wait().unwrap();
+        let (process, stat) = found.unwrap();
         assert_eq!(
-            (member.name.as_str(), stat),
-            ("a) b (c)", ProcessStat { parent: 3, group: 5, session: 6, is_dead: false })
+            (process.name.as_str(), stat.parent),
+            ("a) b (\u{fffd})", std::process::id().cast_signed())
         );
-        let dead = |threads| format!("7 (sh) Z 3 5 5 0 -1 4 0 0 0 0 0 0 0 0 20 0 {threads} 0 99");
-        assert!(parse_stat(7, &dead(1)).unwrap().1.is_dead);
-        assert!(!parse_stat(7, &dead(2)).unwrap().1.is_dead, "another thread is still running");
-        let own_pid = std::process::id();
-        assert!(processes().any(|(member, _)| u32::try_from(member.pid) == Ok(own_pid)));
     }
 
     #[test]

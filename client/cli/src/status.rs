@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::{Cluster, TIMEOUT_MIN, exit, pluralize, print, query_cells};
+use super::{Cluster, TIMEOUT_MIN, exit, pluralize, print, query_cells, table};
 
 /// Upper bound on one member's status query, regardless of `--timeout`.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -260,27 +260,38 @@ fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String {
         !is_brief || leader(members).is_none() || !is_healthy && (reply.is_ok() || is_member(address))
     };
     let shown: Vec<_> = members.iter().filter(is_shown).collect();
-    let width = shown.iter().map(|(address, _)| address.len()).max().unwrap_or(0);
-    for (address, reply) in shown {
-        text += &match reply {
-            Ok(status) if status.role == "bootstrapping" && is_bootstrapped => format!(
-                "  {address:width$}  node {}  has no state for this cell (reformatted?); check its logs\n",
-                status.node
-            ),
-            Ok(status) => format!(
-                "  {address:width$}  node {}  {:9}  term {}  applied {}  durable {}{}\n",
-                status.node,
-                status.role,
-                status.term,
-                status.applied,
-                status.durable,
-                fault(status, members).map_or(String::new(), |fault| format!("  {fault}"))
-            ),
-            Err(_) if !is_member(address) => format!("  {address:width$}  not a member\n"),
-            Err(error) => format!("  {address:width$}  no response: {}\n", error_cause(error)),
+    let has_no_state = |status: &StatusInfo| status.role == "bootstrapping" && is_bootstrapped;
+    // A message spans all columns after the address, so those columns are aligned separately.
+    let replies = shown.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+    let details =
+        replies.filter(|status| !has_no_state(status)).map(|status| member_columns(status, members));
+    let mut details = table::align(details, &[0, ROLE_WIDTH]).into_iter();
+    text += &table::indented(shown.iter().map(|(address, reply)| {
+        let detail = match reply {
+            Ok(status) if has_no_state(status) => {
+                format!("node {}  has no state for this cell (reformatted?); check its logs", status.node)
+            }
+            Ok(_) => details.next().unwrap_or_default(),
+            Err(_) if !is_member(address) => "not a member".to_owned(),
+            Err(error) => format!("no response: {}", error_cause(error)),
         };
-    }
+        [address.to_string(), detail]
+    }));
     text
+}
+
+/// Fits "candidate", so that columns do not shift during an election.
+const ROLE_WIDTH: u16 = 9;
+
+fn member_columns(status: &StatusInfo, members: &StatusReplies) -> [String; 6] {
+    [
+        format!("node {}", status.node),
+        status.role.clone(),
+        format!("term {}", status.term),
+        format!("applied {}", status.applied),
+        format!("durable {}", status.durable),
+        fault(status, members).unwrap_or_default().to_owned(),
+    ]
 }
 
 /// Returns why a member cannot store entries, if it cannot.

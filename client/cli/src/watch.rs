@@ -87,8 +87,8 @@ async fn stdout_closed() {
     let output = std::io::stdout();
     let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };
     loop {
-        // `poll` always reports `ERR` and `HUP`.
-        let mut polled = [PollFd::new(&output, PollFlags::empty())];
+        // macOS reports `ERR` and `HUP` only if some event is requested.
+        let mut polled = [PollFd::new(&output, PollFlags::OUT)];
         let result = poll(&mut polled, Some(&no_wait));
         if result.is_ok() && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP) {
             return;

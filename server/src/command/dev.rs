@@ -19,16 +19,16 @@ use super::shutdown;
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
     /// Replicas per cell: 1, 3, 5 or 7 (default: 5, or as in the existing data)
-    #[arg(long, value_parser = parse_replicas)]
+    #[arg(long, value_name = "COUNT", value_parser = parse_replicas)]
     replicas: Option<u16>,
     /// Number of cells (default: 8, or as in the existing data)
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     cells: Option<u16>,
     /// Data directory (default: a temporary directory, removed on exit)
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Client address of the first replica; the others use consecutive ports. Port 0 picks free ports
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7400")]
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7400")]
     listen: SocketAddr,
     /// I/O backend: auto, uring or epoll
     #[arg(long, env = "LOCKSTEP_IO", value_name = "BACKEND", default_value = "auto")]

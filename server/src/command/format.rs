@@ -8,12 +8,13 @@ use anyhow::Result;
 use clap::Args;
 use lockstep_cli::{block_on, parse_address, parse_endpoint, print, print_stderr};
 use lockstep_server::NodeError;
-use lockstep_server::format::{DEFAULT_CELLS, FormatOptions, format, random_cluster};
+use lockstep_server::format::{DEFAULT_CELLS, FormatOptions, choose_segment_bytes, format, random_cluster};
 use lockstep_wire::{ClusterId, NodeId};
 
 use super::report_server_exit;
 
 const DEFAULT_SHARDS: u16 = 1;
+const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
 
 /// Initialize a node's data directory.
 ///
@@ -41,9 +42,9 @@ pub(crate) struct FormatArgs {
     /// Number of shards, each with its own thread and WAL. Must match on all nodes (default: 1)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     shards: Option<u16>,
-    /// WAL segment size in MiB
-    #[arg(long, value_name = "MIB", default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=1024))]
-    segment_mib: u64,
+    /// WAL segment size in MiB (default: 64, or less on a small volume)
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=1024))]
+    segment_mib: Option<u64>,
     /// Comma-separated endpoints of a running cluster to join
     #[arg(
         long,
@@ -64,6 +65,19 @@ pub(crate) struct FormatArgs {
     config: Option<PathBuf>,
 }
 
+impl FormatArgs {
+    fn segment_bytes(&self, shards: u16) -> u64 {
+        if let Some(mib) = self.segment_mib {
+            return mib << 20;
+        }
+        let bytes = choose_segment_bytes(&self.data, shards, DEFAULT_SEGMENT_BYTES);
+        if bytes < DEFAULT_SEGMENT_BYTES {
+            print_stderr(&format!("using {} MiB WAL segments because the volume is small", bytes >> 20));
+        }
+        bytes
+    }
+}
+
 /// Formats the directory and prints the next steps.
 pub(crate) fn run(arguments: &FormatArgs) -> u8 {
     match (arguments.node, &arguments.client, &arguments.peer, &arguments.config) {
@@ -80,12 +94,13 @@ fn format_initial_member(arguments: &FormatArgs, node: u16) -> Result<()> {
         Some(cluster) => cluster,
         None => random_cluster()?,
     };
+    let shards = arguments.shards.unwrap_or(DEFAULT_SHARDS);
     let plan = FormatOptions {
         cluster,
         node: NodeId(node),
-        shards: arguments.shards.unwrap_or(DEFAULT_SHARDS),
+        shards,
         cells: arguments.cells.unwrap_or(DEFAULT_CELLS),
-        segment_bytes: arguments.segment_mib * 1024 * 1024,
+        segment_bytes: arguments.segment_bytes(shards),
     };
     prepare(&arguments.data, &plan)?;
     if arguments.cluster.is_none() {

@@ -128,31 +128,22 @@ impl Drop for FlushGuard {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Condvar, Mutex};
+    use std::sync::mpsc::{Sender, channel};
 
     use super::*;
 
-    /// Blocks until its gate opens, then fails a set number of writes.
-    #[derive(Clone, Default)]
-    struct BlockedWriter(Arc<Gate>);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
-    #[derive(Default)]
-    struct Gate {
-        /// `(is_open, failures_left, output)`.
-        state: Mutex<(bool, usize, Vec<u8>)>,
-        changed: Condvar,
+    /// Reports each write, then blocks until the test supplies its result.
+    struct SteppedWriter {
+        started: Sender<String>,
+        results: Receiver<io::Result<()>>,
     }
 
-    impl Write for BlockedWriter {
+    impl Write for SteppedWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            let Gate { state, changed } = &*self.0;
-            let mut state = changed.wait_while(state.lock().unwrap(), |state| !state.0).unwrap();
-            if state.1 > 0 {
-                state.1 -= 1;
-                return Err(io::ErrorKind::StorageFull.into());
-            }
-            state.2.extend_from_slice(bytes);
-            Ok(bytes.len())
+            self.started.send(String::from_utf8_lossy(bytes).into_owned()).unwrap();
+            self.results.recv_timeout(TIMEOUT).unwrap().map(|()| bytes.len())
         }
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
@@ -161,30 +152,26 @@ mod tests {
 
     #[test]
     fn logging_never_blocks_and_counts_dropped_lines() {
-        let blocked = BlockedWriter::default();
-        let writer = LogWriter::spawn(blocked.clone(), LogFormat::Text);
+        let ((started, writes), (finish, results)) = (channel(), channel());
+        let writer = LogWriter::spawn(SteppedWriter { started, results }, LogFormat::Text);
+        let log = |number| (&writer).write_all(format!("line {number}\n").as_bytes()).unwrap();
+        let next_write = || writes.recv_timeout(TIMEOUT).unwrap();
+        log(0);
+        assert_eq!(next_write(), "line 0\n");
+        // The thread is now blocked in its first write, and the queue is empty.
+        (1..=LINES_MAX + 500).for_each(log);
+        for number in 1..=3 {
+            finish.send(Err(io::ErrorKind::StorageFull.into())).unwrap();
+            let notice = format!("{} log lines dropped: stderr was blocked or failing", 500 + number);
+            assert_eq!(next_write(), format!("{notice}\nline {number}\n"));
+        }
+        (3..=LINES_MAX).for_each(|_| finish.send(Ok(())).unwrap());
         let start = Instant::now();
-        for number in 0..LINES_MAX + 500 {
-            (&writer).write_all(format!("line {number}\n").as_bytes()).unwrap();
-        }
-        assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
-        let lost = writer.dropped.load(Ordering::Relaxed);
-        assert!((499..=500).contains(&lost), "{lost} dropped");
-        {
-            let Gate { state, changed } = &*blocked.0;
-            let mut state = state.lock().unwrap();
-            (state.0, state.1) = (true, 3);
-            changed.notify_all();
-        }
         drop(FlushGuard(writer));
-        let written = String::from_utf8(blocked.0.state.lock().unwrap().2.clone()).unwrap();
-        let noted =
-            written.lines().find(|line| line.contains("log lines dropped")).expect("drop notice was written");
-        let noted: u64 = noted.split(' ').next().unwrap().parse().unwrap();
-        assert_eq!(
-            written.lines().count() as u64 - 1 + noted,
-            LINES_MAX as u64 + 500,
-            "every line is written or counted"
-        );
+        let has_timed_out = start.elapsed() >= FLUSH_TIMEOUT;
+        for number in 4..=LINES_MAX {
+            let line = if has_timed_out { next_write() } else { writes.try_recv().expect("flushed") };
+            assert_eq!(line, format!("line {number}\n"));
+        }
     }
 }

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use lockstep_cli::backup::BackupFile;
 use lockstep_cli::{exit, pluralize, print, print_stderr};
 use lockstep_core::table::{Limits, Table};
-use lockstep_server::backup::BackupFile;
 use lockstep_server::restore::{InitialState, RestoreOutcome, restore};
 use lockstep_wire::limit::TTL_MS_MAX;
 use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, SnapshotId, Term};
@@ -27,7 +27,7 @@ use super::snapshot::{load, open_backup};
 /// several files, the newest snapshot of each cell is used. A cell that is in none of them starts empty.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
-    /// Backup files written by `lockstep snapshot save`.
+    /// Backup files written by `lockstep snapshot save`, or - for standard input.
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// Data directory; must be formatted and unused.

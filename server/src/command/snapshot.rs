@@ -4,17 +4,17 @@
 //! lock and prints no secrets, so it is safe on a running node. The WAL's snapshot records determine which
 //! snapshots are in use; see `lockstep wal inspect`.
 
+#[cfg(target_os = "linux")]
+mod directory;
 mod loading;
 mod save;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use lockstep_cli::backup::BackupFile;
 use lockstep_cli::{exit, pluralize, print, print_stderr};
 use lockstep_core::table::Table;
-use lockstep_ring::storage::ReadOnlyDirectory;
-use lockstep_server::backup::BackupFile;
 use lockstep_wal::disk::{FileName, StorageRead};
 use lockstep_wal::{SnapshotFileError, SnapshotInspection};
 use lockstep_wire::{CellId, LogIndex};
@@ -22,9 +22,10 @@ use serde_json::{Value, json};
 
 use self::loading::LoadError;
 pub(super) use self::loading::{load, open_backup};
-use super::wal::{OpenDirectory, READ_ATTEMPTS_MAX, no_such_cell, open};
+#[cfg(target_os = "linux")]
+use super::wal::{OpenDirectory, open};
 
-/// Save, inspect or verify snapshots.
+/// Save a backup, or inspect or verify snapshots.
 #[derive(Debug, Args)]
 pub(crate) struct SnapshotArgs {
     #[command(subcommand)]
@@ -43,7 +44,7 @@ enum SnapshotCommand {
 /// Options shared by `inspect` and `verify`.
 #[derive(Debug, Args)]
 struct Selection {
-    /// Backup file or data directory (the node may be running).
+    /// Backup file, - for standard input, or a data directory (the node may be running).
     #[arg(value_name = "DIR|FILE")]
     data: PathBuf,
     /// Select only snapshots of this cell.
@@ -70,12 +71,6 @@ pub(super) fn run(args: &SnapshotArgs) -> u8 {
 struct SnapshotKey {
     cell: CellId,
     index: LogIndex,
-}
-
-impl SnapshotKey {
-    fn file(self) -> FileName {
-        FileName::Snapshot { cell: self.cell, index: self.index }
-    }
 }
 
 /// Statistics of a valid snapshot.
@@ -117,6 +112,7 @@ impl Selection {
         visit: &mut dyn FnMut(SnapshotKey, Result<SnapshotSummary, LoadError>),
     ) -> Result<(), LoadError> {
         let found_any = match source {
+            #[cfg(target_os = "linux")]
             Source::Directory(opened) => self.scan_directory(&mut opened.directory, visit)?,
             Source::Backup(file) => {
                 let all = file.snapshots().map(|(cell, id)| SnapshotKey { cell, index: id.index });
@@ -133,67 +129,6 @@ impl Selection {
             _ => Ok(()),
         }
     }
-
-    /// Returns whether any snapshot was found. A running node may replace a snapshot during the scan, in
-    /// which case the directory is listed again.
-    fn scan_directory(
-        &self,
-        directory: &mut ReadOnlyDirectory,
-        visit: &mut dyn FnMut(SnapshotKey, Result<SnapshotSummary, LoadError>),
-    ) -> Result<bool, LoadError> {
-        let mut seen = BTreeSet::new();
-        for _ in 0..READ_ATTEMPTS_MAX {
-            let mut is_any_deleted = false;
-            for key in self.list(directory)? {
-                if seen.contains(&key) {
-                    continue;
-                }
-                match read_pinned(directory, key, summarize) {
-                    Err(error) if error.is_deleted() => is_any_deleted = true,
-                    outcome => {
-                        seen.insert(key);
-                        visit(key, outcome);
-                    }
-                }
-            }
-            directory.unfreeze();
-            if !is_any_deleted {
-                break;
-            }
-        }
-        Ok(!seen.is_empty())
-    }
-
-    fn list(&self, directory: &mut ReadOnlyDirectory) -> Result<BTreeSet<SnapshotKey>, LoadError> {
-        let files = directory.list();
-        let files = files.map_err(|error| LoadError::File(SnapshotFileError::Disk { file: None, error }))?;
-        let keys = files.into_iter().filter_map(|(file, _)| match file {
-            FileName::Snapshot { cell, index } => Some(SnapshotKey { cell, index }),
-            FileName::Superblock
-            | FileName::SuperblockStaging
-            | FileName::FormatMarker
-            | FileName::Segment { .. }
-            | FileName::Staging { .. }
-            | FileName::SnapshotStaging { .. } => None,
-        });
-        Ok(keys.filter(|key| self.matches(*key)).collect())
-    }
-}
-
-/// Reads a snapshot that the node may be deleting. The node frees a deleted file's blocks even while it is
-/// open, so bad data in a deleted file is not reported as corruption.
-fn read_pinned(
-    directory: &mut ReadOnlyDirectory,
-    key: SnapshotKey,
-    read: impl FnOnce(&mut dyn StorageRead, SnapshotKey) -> Result<SnapshotSummary, LoadError>,
-) -> Result<SnapshotSummary, LoadError> {
-    pin(directory, key)?;
-    read(directory, key).map_err(|error| pin(directory, key).err().unwrap_or(error))
-}
-
-fn pin(directory: &mut ReadOnlyDirectory, key: SnapshotKey) -> Result<(), LoadError> {
-    let pinned = directory.freeze_snapshot(key.cell, key.index);
-    pinned.map_err(|error| LoadError::File(SnapshotFileError::Disk { file: Some(key.file()), error }))
 }
 
 fn summarize(storage: &mut dyn StorageRead, key: SnapshotKey) -> Result<SnapshotSummary, LoadError> {
@@ -202,16 +137,18 @@ fn summarize(storage: &mut dyn StorageRead, key: SnapshotKey) -> Result<Snapshot
 }
 
 enum Source {
+    #[cfg(target_os = "linux")]
     Directory(OpenDirectory),
     Backup(BackupFile),
 }
 
 impl Source {
     fn open(path: &Path) -> Result<Source, (String, u8)> {
-        match path.is_dir() {
-            true => Ok(Source::Directory(open(path)?)),
-            false => Ok(Source::Backup(open_backup(path)?)),
+        #[cfg(target_os = "linux")]
+        if path != Path::new("-") && path.is_dir() {
+            return open(path).map(Source::Directory);
         }
+        open_backup(path).map(Source::Backup)
     }
 
     fn is_backup(&self) -> bool {
@@ -273,23 +210,14 @@ impl SnapshotSummary {
 fn check_cell_exists(selection: &Selection, source: &mut Source) -> Result<(), String> {
     let Some(cell) = selection.cell.map(CellId) else { return Ok(()) };
     let data = selection.data.display();
-    let opened = match source {
-        Source::Directory(opened) => opened,
+    match source {
+        #[cfg(target_os = "linux")]
+        Source::Directory(opened) => directory::check_cell_exists(&selection.data, opened, cell),
         Source::Backup(file) => {
             let cells: Vec<String> = file.snapshots().map(|(cell, _)| cell.to_string()).collect();
-            return Err(format!(
-                "{data} does not contain cell {cell}; available cells: {}",
-                cells.join(", ")
-            ));
+            Err(format!("{data} does not contain cell {cell}; available cells: {}", cells.join(", ")))
         }
-    };
-    let cells = opened
-        .cells()
-        .map_err(|error| format!("{data}: cannot determine whether cell {cell} exists: {error}"))?;
-    if cells.contains(&cell) {
-        return Ok(());
     }
-    Err(no_such_cell(&selection.data, cell, &cells))
 }
 
 fn run_inspect(selection: &Selection) -> u8 {
@@ -384,27 +312,4 @@ fn run_verify(selection: &Selection) -> u8 {
         print(&format!("ok: {}, {bytes} bytes", pluralize(snapshots, "snapshot")));
     }
     0
-}
-
-#[cfg(test)]
-mod tests {
-    use lockstep_wal::layout::BLOCK_BYTES;
-
-    use super::*;
-
-    #[test]
-    fn snapshot_deleted_during_read_is_not_corrupt() {
-        let data = tempfile::tempdir().unwrap();
-        let key = SnapshotKey { cell: CellId(3), index: LogIndex(9) };
-        let file = data.path().join(key.file().to_string());
-        std::fs::write(&file, [0; BLOCK_BYTES]).unwrap();
-        let mut directory = ReadOnlyDirectory::open(data.path()).unwrap();
-        let error = read_pinned(&mut directory, key, summarize).unwrap_err();
-        assert_eq!((error.is_deleted(), error.exit_code()), (false, exit::CORRUPT), "{error}");
-        let error = read_pinned(&mut directory, key, |storage, key| {
-            std::fs::remove_file(&file).unwrap();
-            summarize(storage, key)
-        });
-        assert!(error.unwrap_err().is_deleted());
-    }
 }

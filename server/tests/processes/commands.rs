@@ -52,8 +52,8 @@ fn token_of(stdout: &str) -> u64 {
 
 /// Returns whether a process exists and is not a zombie.
 fn is_alive(pid: &str) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.trim_start().starts_with('Z'))
+    let process = procfs::process::Process::new(pid.trim().parse().expect("a process id"));
+    process.and_then(|process| process.stat()).is_ok_and(|stat| stat.state != 'Z')
 }
 
 fn waiter_count(endpoints: &[SocketAddr]) -> u64 {
@@ -286,10 +286,14 @@ enum Victim {
 /// Returns the only child of a process, searching all its threads.
 #[track_caller]
 fn child_of(parent: u32) -> Pid {
-    let threads = std::fs::read_dir(format!("/proc/{parent}/task")).expect("it runs").flatten();
-    let children = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
-    let children: String = children.collect();
-    children.trim().parse().ok().and_then(Pid::from_raw).expect("one child")
+    let threads = procfs::process::Process::new(parent.cast_signed()).and_then(|parent| parent.tasks());
+    let children: Vec<u32> = threads
+        .expect("the parent is running")
+        .flatten()
+        .flat_map(|thread| thread.children().unwrap_or_default())
+        .collect();
+    let [child] = children[..] else { panic!("expected one child: {children:?}") };
+    Pid::from_raw(child.cast_signed()).expect("a process id")
 }
 
 /// Each process spawns the next in a new process group and exits, so any list of pids is immediately stale.

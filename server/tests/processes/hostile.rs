@@ -43,7 +43,7 @@ fn stable_cluster() -> (Cluster, usize) {
 }
 
 fn connect(address: SocketAddr) -> TcpStream {
-    let stream = TcpStream::connect_timeout(&address, Duration::from_secs(2)).expect("connect failed");
+    let stream = TcpStream::connect_timeout(&address, WAIT_TIMEOUT).expect("connect failed");
     stream.set_nodelay(true).expect("an option can be set");
     stream
 }
@@ -296,7 +296,7 @@ fn established_clients_do_not_evict_slow_handshake() {
     assert_eq!(fill(client, 1_100).len(), 1_100);
     assert!(start.elapsed() < Duration::from_secs(4), "it was silent for too long");
     slow.write_all(&hello(CELL, ClusterId::default(), Role::Client)).expect("it is still connected");
-    slow.set_read_timeout(Some(Duration::from_secs(2))).expect("a timeout can be set");
+    slow.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
     read_frame(&mut slow).expect("handshake failed");
 }
 
@@ -318,7 +318,7 @@ fn connection_flood_leaves_time_for_handshake() {
         let sent = slow.write_all(&hello(CELL, ClusterId::default(), Role::Client));
         if start.elapsed() < grace {
             sent.expect("it is still connected");
-            slow.set_read_timeout(Some(Duration::from_secs(2))).expect("a timeout can be set");
+            slow.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
             read_frame(&mut slow).expect("handshake failed");
             return;
         }

@@ -20,6 +20,7 @@ mod join;
 mod members;
 mod multi_lock;
 mod pause;
+mod pipes;
 mod restart;
 mod shards;
 mod snapshot;

@@ -250,8 +250,7 @@ fn unsafe_changes_are_rejected_with_a_reason() {
     let (is_ok, _, err) = members(&cluster, &["move", "1", "--peer", &peer, "--client", &client]);
     assert!(!is_ok && err.contains("node 2 already uses one of the addresses of node 1"), "{err}");
     assert!(err.contains("nothing was changed"), "{err}");
-    cluster.kill(new);
-    std::thread::sleep(Duration::from_millis(1_500));
+    kill_until_unreachable(&mut cluster, new);
     let start = Instant::now();
     let (is_ok, _, err) = members(&cluster, &["promote", "4", "--wait", "3s"]);
     let lines: Vec<&str> = err.lines().filter(|line| line.contains("node 4 is unreachable")).collect();
@@ -259,14 +258,24 @@ fn unsafe_changes_are_rejected_with_a_reason() {
     let waited = start.elapsed();
     assert!((Duration::from_secs(3)..Duration::from_secs(10)).contains(&waited), "{waited:?} of 3s");
     let victim = (cluster.leader(CELL) + 1) % 3;
-    cluster.kill(victim);
-    std::thread::sleep(Duration::from_millis(1_500));
+    kill_until_unreachable(&mut cluster, victim);
     let other = (0..3).find(|at| *at != victim && *at != cluster.leader(CELL)).expect("there is a third");
     let id = cluster.nodes[other].id.to_string();
     let (is_ok, _, err) = members(&cluster, &["remove", &id, "--cell", "0"]);
     assert!(!is_ok && err.contains("would lose quorum"), "{err}");
     let (is_ok, _, err) = members(&cluster, &["--cell", "3"]);
     assert!(!is_ok && err.contains("3 cells"), "{err}");
+}
+
+/// Kills a node and waits until the leader of every cell considers it unreachable.
+fn kill_until_unreachable(cluster: &mut Cluster, index: usize) {
+    cluster.kill(index);
+    let address = format!(" {} ", cluster.nodes[index].client);
+    wait_until("the node is unreachable", WAIT_TIMEOUT, || {
+        let (is_ok, out, _) = members(cluster, &[]);
+        let mut rows = out.lines().filter(|row| row.contains(&address));
+        (is_ok && rows.all(|row| row.ends_with("  unreachable"))).then_some(())
+    });
 }
 
 #[test]

@@ -297,3 +297,31 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
     assert_eq!(is_low_on_space(&spec), Some(false));
     assert!(node.is_running(), "{}", node.stderr());
 }
+
+#[test]
+fn segments_are_sized_to_fit_a_small_volume() {
+    let directory = directory();
+    let disk = match SmallDisk::mount(&directory.path().canonicalize().expect("the path exists")) {
+        Ok(disk) => disk,
+        Err(reason) => return println!("SKIPPED: cannot mount a small disk ({reason})"),
+    };
+    let start = |line: &str, name: &str| {
+        let data = disk.mount_point.join(name).display().to_string();
+        disk.run(&line.split(' ').chain(["--data", &data]).collect::<Vec<_>>())
+    };
+    for (line, name, is_ok, expected) in [
+        ("format --node 1 --segment-mib 64", "node", false, "at least 192 MiB required"),
+        ("format --node 1", "node", true, "using 1 MiB WAL segments"),
+        ("dev --listen 127.0.0.1:0 --replicas 7", "dev", false, "at least 21 MiB required"),
+    ] {
+        let mut process = start(line, name);
+        let status = process.wait(WAIT_TIMEOUT).expect("the process exits");
+        let stderr = process.stderr();
+        assert!(status.success() == is_ok && stderr.contains(expected), "{line}: {stderr}");
+    }
+    let mut dev = start("dev --listen 127.0.0.1:0 --replicas 1", "dev");
+    wait_until("the cluster starts", WAIT_TIMEOUT, || {
+        assert!(dev.is_running(), "{}", dev.stderr());
+        dev.stdout().contains("endpoints").then_some(())
+    });
+}

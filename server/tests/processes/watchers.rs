@@ -116,12 +116,10 @@ fn measure_pairs(
 }
 
 fn cpu_time(process: u32) -> Duration {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("it runs");
-    // `utime` and `stime` are fields 12 and 13 after the command name, which may contain any character. The
-    // unit is 10 ms.
-    let fields = stat.rsplit(')').next().expect("a name ends").split_whitespace();
-    let ticks: u64 = fields.skip(11).take(2).map(|ticks| ticks.parse::<u64>().expect("a number")).sum();
-    Duration::from_millis(ticks * 10)
+    let stat = procfs::process::Process::new(process.cast_signed())
+        .and_then(|process| process.stat())
+        .expect("the process is running");
+    Duration::from_millis((stat.utime + stat.stime) * 1_000 / procfs::ticks_per_second())
 }
 
 #[test]

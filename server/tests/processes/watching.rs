@@ -10,11 +10,11 @@ use lockstep_client::{Change, Client, Error};
 use lockstep_wire::CellId;
 use serde_json::Value;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, SEGMENT_MIB};
 use crate::commands::{run_cli, spawn_cli};
 use crate::load::client_config;
-use crate::process::{Process, Signal};
-use crate::{PROGRAM, WAIT_TIMEOUT, wait_until};
+use crate::process::{Process, SINGLE_CELL, Signal};
+use crate::{PROGRAM, WAIT_TIMEOUT, directory, wait_until};
 
 const LEADER_LOCK: &str = "/ls/team/leader";
 
@@ -283,4 +283,28 @@ async fn replaced_cluster_fails_pending_and_new_operations() {
     for result in results.await.expect("no operation hangs") {
         assert!(matches!(result, Err(Error::ClusterChanged { .. })), "{result:?}");
     }
+}
+
+#[test]
+fn elect_again_remembers_the_members_and_the_cluster() {
+    let mut cluster = Cluster::start(3);
+    let endpoints = cluster.endpoints();
+    cluster.leader(CellId(0));
+    let script = "echo $LOCKSTEP_TOKEN; exec sleep 600";
+    let mut elect = spawn_cli(&endpoints[..1], &["elect", LEADER_LOCK, "--again", "--", "sh", "-c", script]);
+    let token = |term| {
+        wait_until("a term starts", WAIT_TIMEOUT, || elect.stdout().lines().nth(term).map(str::to_owned))
+    };
+    let first = token(0);
+    cluster.kill(0);
+    let (code, _, stderr) = run_cli(&endpoints[1..], &["revoke", LEADER_LOCK, &first, "--force"]);
+    assert_eq!(code, Some(0), "{stderr}");
+    token(1);
+
+    let addresses: Vec<_> = cluster.nodes.iter().map(|node| (node.client, node.peer)).collect();
+    drop(cluster);
+    let mut reformatted = Cluster::format_at(directory(), &addresses, SINGLE_CELL, SEGMENT_MIB, "");
+    reformatted.start_all();
+    let code = elect.wait(WAIT_TIMEOUT).and_then(|status| status.code());
+    assert_eq!((code, elect.stdout().lines().count()), (Some(70), 2), "{}", elect.stderr());
 }

@@ -16,8 +16,8 @@ use serde_json::json;
 use super::super::{exit, format_cells, print, print_stderr, select_cells};
 use super::wait::{self, Goal};
 use super::{
-    AppliedChange, CellView, Change, MembersArgs, abort, affected_cells, apply_change, build_request,
-    id_gap_error, to_membership,
+    CellView, Change, MembersArgs, abort, affected_cells, apply_change, build_request, id_gap_error,
+    to_membership,
 };
 
 /// Replace a member with a new node in all cells.
@@ -71,15 +71,13 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
         return Ok(abort(&reason));
     }
     let all = select_cells(args.cluster.cells, None)?;
-    for step in steps {
-        let result = run_step(&args, step, (old, new), (&add, &all), options.wait).await;
-        if !matches!(result, Ok(Ok(()))) {
-            print_stderr("replacement incomplete; rerun the same command to resume");
-        }
-        if let Err(reason) = result? {
-            print_stderr(&reason);
-            return Ok(exit::FAILED);
-        }
+    let result = run_steps(&mut args, options, steps, new, &cells).await;
+    if !matches!(result, Ok(Ok(()))) {
+        print_stderr("replacement incomplete; rerun the same command to resume");
+    }
+    if let Err(reason) = result? {
+        print_stderr(&reason);
+        return Ok(exit::FAILED);
     }
     match args.json {
         true => {
@@ -94,35 +92,54 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
     Ok(0)
 }
 
-/// Runs one step in every cell and reports progress. The inner error explains why the step could not run.
-async fn run_step(
-    args: &MembersArgs,
-    step: Step,
-    (old, new): (NodeId, NodeId),
-    (add, cells): (&Change, &[CellId]),
-    timeout: Duration,
+/// Expands the steps into changes to one cell, or to all cells (`None`).
+///
+/// A promotion and the removal that follows it are completed cell by cell. Until the end, some cell therefore
+/// shows that a replacement is in progress: see [`is_shrinking`].
+fn schedule(steps: [Step; 3], cells: &[CellView], old: NodeId) -> Vec<(Step, Option<u16>)> {
+    if steps != DEFAULT_ORDER {
+        return steps.map(|step| (step, None)).to_vec();
+    }
+    let mut changes = vec![(Step::Add, None)];
+    for view in cells {
+        changes.push((Step::Promote, Some(view.cell.0)));
+        changes.extend((old <= view.members.node_max).then_some((Step::Remove, Some(view.cell.0))));
+    }
+    changes
+}
+
+/// Runs the steps and reports progress. The inner error explains why a step could not run.
+async fn run_steps(
+    args: &mut MembersArgs,
+    options: &ReplaceArgs,
+    steps: [Step; 3],
+    new: NodeId,
+    cells: &[CellView],
 ) -> Result<Result<(), String>, Error> {
-    let applied = match step {
-        Step::Add => apply_change(args, add).await?,
-        Step::Promote => {
-            let deadline = Instant::now() + timeout;
-            if let Err(reason) =
-                wait::until_caught_up(&args.cluster, cells, (new, Goal::Member), deadline).await
-            {
-                return Ok(Err(reason));
+    let all: Vec<CellId> = cells.iter().map(|view| view.cell).collect();
+    let (old, deadline) = (options.old, Instant::now() + options.wait);
+    for (step, cell) in schedule(steps, cells, NodeId(old)) {
+        let wait = deadline.saturating_duration_since(Instant::now()).max(args.cluster.timeout);
+        let (change, progress) = match step {
+            Step::Add => {
+                (Change::Add { node: options.new.clone() }, format!("node {new} added; catching up"))
             }
-            let wait = deadline.saturating_duration_since(Instant::now()).max(args.cluster.timeout);
-            apply_change(args, &Change::Promote { node: new.0, wait }).await?
+            Step::Promote => (Change::Promote { node: new.0, wait }, format!("node {new} promoted to voter")),
+            Step::Remove => (Change::Remove { node: old }, format!("node {old} removed")),
+        };
+        args.cell = cell;
+        if let Err(reason) = apply_change(args, &change).await? {
+            return Ok(Err(reason));
         }
-        Step::Remove => apply_change(args, &Change::Remove { node: old.0 }).await?,
-    };
-    Ok(applied.map(|AppliedChange { .. }| {
-        print_stderr(&match step {
-            Step::Add => format!("node {new} added; catching up"),
-            Step::Promote => format!("node {new} promoted to voter"),
-            Step::Remove => format!("node {old} removed"),
-        });
-    }))
+        print_stderr(&format!("{}: {progress}", format_cells(&select_cells(args.cluster.cells, cell)?)));
+        if step == Step::Add
+            && let Err(reason) =
+                wait::until_caught_up(&args.cluster, &all, (new, Goal::Member), deadline).await
+        {
+            return Ok(Err(reason));
+        }
+    }
+    Ok(Ok(()))
 }
 
 fn node_of(request: &MembershipChange) -> NodeId {
@@ -163,7 +180,8 @@ fn validation_error(
     if is_shrinking(cells, old, new) {
         return Some(format!(
             "node {new} is already a voter, so this would shrink the cluster; pass the address of a \
-             new node, or run `lockstep members remove {old}` to shrink it"
+             new node. If node {new} was added to replace node {old}, finish with \
+             `lockstep members remove {old}`"
         ));
     }
     cells.iter().find_map(|view| {
@@ -172,14 +190,16 @@ fn validation_error(
     })
 }
 
-/// Returns whether only the removal remains although no replacement was interrupted. An interrupted one
-/// leaves an even number of voters.
+/// Returns whether the command would only remove `old`, and no cell shows a replacement in progress.
+///
+/// A single-cell cluster also looks like this between the promotion and the removal. Removal is permanent, so
+/// the operator must then request it explicitly.
 fn is_shrinking(cells: &[CellView], old: NodeId, new: NodeId) -> bool {
-    let is_voter =
-        |view: &CellView, node| view.members.members.iter().any(|it| it.node == node && it.is_voter);
-    let voters = |view: &CellView| view.members.members.iter().filter(|member| member.is_voter).count();
-    cells.iter().all(|view| is_voter(view, new))
-        && cells.iter().any(|view| is_voter(view, old) && voters(view) % 2 == 1)
+    cells.iter().all(|CellView { members, .. }| {
+        let find = |node| members.members.iter().find(|member| member.node == node);
+        let is_old_removed = old <= members.node_max && find(old).is_none();
+        find(new).is_some_and(|new| new.is_voter) && !is_old_removed
+    })
 }
 
 /// Simulates all steps. The new node counts as reachable: it just responded, and promotion waits for it.
@@ -258,26 +278,44 @@ mod tests {
         );
     }
 
+    fn cluster(voters: u16, cells: u16) -> Vec<CellView> {
+        let members = (1..=voters).map(|node| member(node, true, true, 90)).collect();
+        let members = MembersInfo { members, node_max: NodeId(voters), ..cell() };
+        (0..cells)
+            .map(|cell| CellView { cell: CellId(cell), members: members.clone(), role: "leader".to_owned() })
+            .collect()
+    }
+
     #[test]
-    fn rerun_is_valid_after_each_step() {
-        let mut members = MembersInfo { node_max: NodeId(4), ..cell() };
-        members.members.push(member(4, false, true, 90));
-        assert_eq!(rejection(members.clone(), 3, &add(4, 4)), None, "it was added");
-        members.members[3].is_voter = true;
-        assert_eq!(rejection(members.clone(), 3, &add(4, 4)), None, "it was promoted");
-        members.members.remove(2);
-        assert_eq!(rejection(members, 3, &add(4, 4)), None, "the old one was removed");
+    fn rerun_is_valid_after_every_change() {
+        for (voters, cells) in [(3, 2), (4, 2), (5, 8), (6, 8)] {
+            let (mut cells, new) = (cluster(voters, cells), voters + 1);
+            for (step, only) in schedule(DEFAULT_ORDER, &cells, THREE) {
+                for index in
+                    (0..cells.len()).filter(|index| only.is_none_or(|only| usize::from(only) == *index))
+                {
+                    let MembersInfo { members, node_max, .. } = &mut cells[index].members;
+                    *node_max = NodeId(new);
+                    match step {
+                        Step::Add => members.push(member(new, false, true, 90)),
+                        Step::Promote => members.last_mut().unwrap().is_voter = true,
+                        Step::Remove => members.retain(|member| member.node != THREE),
+                    }
+                    let error = validation_error(&cells, THREE, &add(new, new), &DEFAULT_ORDER);
+                    assert_eq!(error, None, "{voters} voters, after {step:?} in cell {index}");
+                }
+            }
+        }
     }
 
     #[test]
     fn existing_voter_cannot_be_the_replacement() {
-        let message = rejection(cell(), 3, &add(2, 2)).expect("two voters would be left");
-        assert!(message.contains("node 2 is already a voter"), "{message}");
-        let mut half = MembersInfo { node_max: NodeId(4), ..cell() };
-        half.members.push(member(4, true, true, 90));
-        let done = MembersInfo { members: half.members[1..].to_vec(), ..half.clone() };
-        let cells: Vec<CellView> = [half, done].into_iter().flat_map(views).collect();
-        assert!(!is_shrinking(&cells, NodeId(1), NodeId(4)), "the removal was applied to only one cell");
+        for (voters, cells) in [(3, 1), (4, 1), (4, 8), (5, 8)] {
+            for new in (1..=voters).filter(|new| *new != THREE.0) {
+                let error = validation_error(&cluster(voters, cells), THREE, &add(new, new), &DEFAULT_ORDER);
+                assert!(error.is_some_and(|error| error.contains("is already a voter")), "{new} of {voters}");
+            }
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use lockstep_client::core::{MemberDetailInfo, MembersInfo};
 use lockstep_wire::{CellId, LogIndex, NodeId};
 use serde_json::{Value, json};
 
-use super::super::{exit, format_cells, print, query_cells};
+use super::super::{exit, format_cells, print, query_cells, table};
 use super::{CellView, MembersArgs, query_cell};
 
 /// Prints the selected cells. Returns `exit::NO_CLUSTER` if any has no leader.
@@ -60,6 +60,7 @@ fn describe_group(group: &[&CellView]) -> String {
         group.iter().filter(|view| predicate(view)).map(|view| view.cell).collect()
     };
     let mut text = format!("{}\n", format_cells(&cells_where(&|_| true)));
+    let mut rows = Vec::new();
     for (index, member) in group[0].members.members.iter().enumerate() {
         let mut states: Vec<(String, Vec<CellId>)> = Vec::new();
         for view in group {
@@ -77,8 +78,9 @@ fn describe_group(group: &[&CellView]) -> String {
         let led = cells_where(&|view| view.members.leader == member.node);
         let led = (!led.is_empty()).then(|| format!("leader of {}", format_cells(&led)));
         let states: Vec<String> = led.into_iter().chain(states).collect();
-        text += &row(member, &states.join("; "));
+        rows.push(row(member, states.join("; ")));
     }
+    text += &table::indented(rows);
     let changing = cells_where(&|view| view.members.is_changing);
     if !changing.is_empty() {
         text += &format!("  membership change in progress in {}\n", format_cells(&changing));
@@ -98,12 +100,16 @@ fn state(members: &MembersInfo, member: &MemberDetailInfo) -> String {
     }
 }
 
-fn row(member: &MemberDetailInfo, state: &str) -> String {
-    let role = if member.is_voter { "voter" } else { "learner" };
-    format!(
-        "  node {}  {role:7}  {}  peer {}  {state}\n",
-        member.node, member.client_address, member.peer_address
-    )
+fn row(member: &MemberDetailInfo, state: String) -> [String; 5] {
+    // Padded so that the tables of different cells line up.
+    let role = if member.is_voter { "voter  " } else { "learner" };
+    [
+        format!("node {}", member.node),
+        role.to_owned(),
+        member.client_address.clone(),
+        format!("peer {}", member.peer_address),
+        state,
+    ]
 }
 
 pub(super) fn describe(view: &CellView) -> String {
@@ -123,9 +129,7 @@ pub(super) fn describe(view: &CellView) -> String {
     if members.members.is_empty() && role != "bootstrapping" {
         text += "  no members: this node is waiting to join\n";
     }
-    for member in &members.members {
-        text += &row(member, &state(members, member));
-    }
+    text += &table::indented(members.members.iter().map(|member| row(member, state(members, member))));
     if members.is_changing {
         text += "  membership change in progress\n";
     }

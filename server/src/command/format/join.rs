@@ -51,6 +51,9 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
     if client == peer {
         return fail("--client and --peer must be different addresses");
     }
+    if *config == Path::new("-") {
+        return fail("--config must name a file, not standard output");
+    }
     if config.exists() {
         return fail(&format!("{file} already exists; remove it or choose another --config path"));
     }
@@ -71,7 +74,7 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
     let cells = all_memberships(&cluster).await?;
     let FormatArgs { cluster: id, node, cells: cell_count, shards, .. } = arguments;
     let requested = Requested { cluster: *id, node: *node, cells: *cell_count, shards: *shards };
-    let plan = match plan(&cells, requested, arguments.segment_mib * 1024 * 1024) {
+    let plan = match plan(&cells, requested, |shards| arguments.segment_bytes(shards)) {
         Ok(plan) => plan,
         Err(reason) => return fail(&reason),
     };
@@ -96,7 +99,11 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
 }
 
 /// Derives the format parameters from the cluster, or describes the conflicting flag.
-fn plan(cells: &[MembersInfo], requested: Requested, segment_bytes: u64) -> Result<FormatOptions, String> {
+fn plan(
+    cells: &[MembersInfo],
+    requested: Requested,
+    segment_bytes: impl FnOnce(u16) -> u64,
+) -> Result<FormatOptions, String> {
     let first = cells.first().ok_or("the cluster has no cells")?;
     // Node ids are never reused within a cluster.
     let highest = cells.iter().map(|cell| cell.node_max.0).max().unwrap_or(0);
@@ -117,7 +124,7 @@ fn plan(cells: &[MembersInfo], requested: Requested, segment_bytes: u64) -> Resu
         return Err(format!("--node {node}: id already used, the next free id is {next}; omit this option"));
     }
     let MembersInfo { cluster, cells, shards, .. } = *first;
-    Ok(FormatOptions { cluster, node: NodeId(node), shards, cells, segment_bytes })
+    Ok(FormatOptions { cluster, node: NodeId(node), shards, cells, segment_bytes: segment_bytes(shards) })
 }
 
 /// Returns the peers to list in the configuration. A member whose address the new node reuses is assumed
@@ -202,7 +209,7 @@ mod tests {
     #[test]
     fn new_node_inherits_cluster_settings() {
         let cells = [cell(), MembersInfo { node_max: NodeId(5), ..cell() }];
-        let plan_for = |requested| plan(&cells, requested, 1 << 20);
+        let plan_for = |requested| plan(&cells, requested, |_| 1 << 20);
         let expected = FormatOptions {
             cluster: ClusterId([1; 16]),
             node: NodeId(6),
@@ -228,7 +235,7 @@ mod tests {
         let skipping = plan_for(Requested { node: Some(7), ..Requested::default() });
         assert_eq!(skipping.map(|plan| plan.node), Ok(NodeId(7)), "node 6 may be joining concurrently");
         let full = [MembersInfo { node_max: NodeId(u16::MAX), ..cell() }];
-        assert!(plan(&full, Requested::default(), 1 << 20).is_err());
+        assert!(plan(&full, Requested::default(), |_| 1 << 20).is_err());
     }
 
     #[test]

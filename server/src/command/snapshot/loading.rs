@@ -5,10 +5,10 @@
 use std::fmt;
 use std::path::Path;
 
+use lockstep_cli::backup::{BackupError, BackupFile};
 use lockstep_cli::exit;
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
-use lockstep_server::backup::{BackupError, BackupFile};
-use lockstep_wal::disk::{DiskError, FileName, StorageRead};
+use lockstep_wal::disk::{FileName, StorageRead};
 use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
 use lockstep_wal::{SnapshotFileError, SnapshotInspection, inspect_snapshot};
 use lockstep_wire::{CellId, DecodeError, LogIndex};
@@ -35,17 +35,6 @@ impl fmt::Display for LoadError {
 }
 
 impl LoadError {
-    /// Returns whether the file no longer exists, typically because a newer snapshot replaced it.
-    pub(super) fn is_deleted(&self) -> bool {
-        matches!(
-            self,
-            LoadError::File(
-                SnapshotFileError::Missing { .. }
-                    | SnapshotFileError::Disk { error: DiskError::NotFound, .. }
-            )
-        )
-    }
-
     /// Distinguishes corrupt data from unreadable or unsupported data.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
@@ -150,7 +139,7 @@ fn cell_suffix(file: FileName) -> String {
     }
 }
 
-/// Opens a backup, or returns an error message and exit code.
+/// Opens a backup (`-` for stdin), or returns an error message and exit code.
 pub(crate) fn open_backup(path: &Path) -> Result<BackupFile, (String, u8)> {
     BackupFile::open(path).map_err(|error| {
         let exit_code = match error {
@@ -167,6 +156,8 @@ pub(crate) fn open_backup(path: &Path) -> Result<BackupFile, (String, u8)> {
 
 #[cfg(test)]
 mod tests {
+    use lockstep_wal::disk::DiskError;
+
     use super::*;
 
     #[test]

@@ -5,18 +5,22 @@
 //!
 //! A backup gets its final name only once it is durable, and replaces an existing file only if forced. Only
 //! its owner can read it, because it contains session nonces, which are secrets.
+//!
+//! Streams pass through an unnamed temporary file, because the header is written last, a cell's download may
+//! restart, and readers need random access.
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::unix::fs::FileExt;
+use std::io::{self, IsTerminal, Read, Seek, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
 use lockstep_wal::disk::{DiskError, FileName, StorageRead};
 use lockstep_wal::encode_snapshot_chunk;
 use lockstep_wire::limit::CELLS_MAX;
 use lockstep_wire::{CellId, ClusterId, LogIndex, SnapshotId, Term};
-use tempfile::NamedTempFile;
+use tempfile::TempPath;
 
 const MAGIC: &[u8; 8] = b"LSBACKUP";
 /// File format version.
@@ -110,8 +114,8 @@ pub enum BackupError {
     /// The file does not start with a backup header.
     #[error("not a backup file; create one with `lockstep snapshot save`")]
     NotABackup,
-    /// The path is not a regular file, so it does not support random access.
-    #[error("not a regular file; copy the backup to disk first")]
+    /// The path is a directory, terminal or other device.
+    #[error("not a regular file or a pipe")]
     NotARegularFile,
     /// The file is truncated or has trailing bytes.
     #[error("file is {found} bytes, expected {expected}; copy it again or use another backup")]
@@ -132,13 +136,68 @@ pub enum BackupError {
     UnsupportedVersion(u64),
 }
 
+/// Returns whether `path` names a standard stream (`-`) or a pipe.
+pub fn is_stream(path: &Path) -> bool {
+    is_stdout(path) || path.metadata().is_ok_and(|found| found.file_type().is_fifo())
+}
+
+fn is_stdout(path: &Path) -> bool {
+    path == Path::new("-") || path == Path::new("/dev/stdout")
+}
+
+fn spool_file() -> io::Result<File> {
+    tempfile::tempfile().map_err(spool_error)
+}
+
+fn spool_error(error: io::Error) -> io::Error {
+    io::Error::other(format!(
+        "cannot buffer the backup in {} ({error}); set TMPDIR to another directory",
+        std::env::temp_dir().display()
+    ))
+}
+
+/// Where a finished backup goes. Each constructor also returns the file to assemble it in.
+#[derive(Debug)]
+enum Destination {
+    File { temporary: TempPath, path: PathBuf, directory: PathBuf, is_forced: bool },
+    Stream(File),
+}
+
+impl Destination {
+    fn file(path: &Path, is_forced: bool) -> io::Result<(File, Destination)> {
+        match path.symlink_metadata() {
+            Ok(_) if !is_forced => return Err(io::ErrorKind::AlreadyExists.into()),
+            Ok(found) if !found.is_file() => {
+                return Err(io::Error::other("cannot overwrite: not a regular file"));
+            }
+            Ok(_) | Err(_) => {}
+        }
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let directory = parent.unwrap_or(Path::new(".")).to_owned();
+        let file = tempfile::Builder::new().prefix(".lockstep-").suffix(".partial").tempfile_in(&directory);
+        // Drop the original message, which names the temporary file.
+        let (file, temporary) = file.map_err(|error| io::Error::from(error.kind()))?.into_parts();
+        Ok((file, Destination::File { temporary, path: path.to_owned(), directory, is_forced }))
+    }
+
+    fn stream(path: &Path) -> io::Result<(File, Destination)> {
+        let stream = match is_stdout(path) {
+            true => io::stdout().as_fd().try_clone_to_owned()?.into(),
+            false => File::options().write(true).open(path)?,
+        };
+        if stream.is_terminal() {
+            return Err(io::Error::other("standard output is a terminal; redirect it or name a file"));
+        }
+        Ok((spool_file()?, Destination::Stream(stream)))
+    }
+}
+
 /// Writes a backup. Dropping the writer before [`BackupWriter::finish`] removes the partial file.
 #[derive(Debug)]
 pub struct BackupWriter {
-    path: PathBuf,
-    directory: PathBuf,
-    is_forced: bool,
-    file: NamedTempFile,
+    destination: Destination,
+    /// The temporary file in which the backup is assembled.
+    file: File,
     /// File length up to the end of the last finished cell.
     bytes: u64,
     header: Header,
@@ -150,28 +209,19 @@ pub struct BackupWriter {
 }
 
 impl BackupWriter {
-    /// Starts a backup in a temporary file next to `path`.
+    /// Starts a backup to a file or a [stream](is_stream).
     ///
     /// # Errors
     ///
     /// Fails if the temporary file cannot be written, or if `path` exists. With `is_forced`, `path` may be an
     /// existing regular file.
     pub fn create(path: &Path, cluster: ClusterId, cells: u16, is_forced: bool) -> io::Result<BackupWriter> {
-        if !is_forced && path.symlink_metadata().is_ok() {
-            return Err(io::ErrorKind::AlreadyExists.into());
-        }
-        if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
-            return Err(io::Error::other("cannot overwrite: not a regular file"));
-        }
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let directory = parent.unwrap_or(Path::new(".")).to_owned();
-        let file = tempfile::Builder::new().prefix(".lockstep-").suffix(".partial").tempfile_in(&directory);
-        // Drop the original message, which names the temporary file.
-        let file = file.map_err(|error| io::Error::from(error.kind()))?;
+        let (file, destination) = match is_stream(path) {
+            true => Destination::stream(path)?,
+            false => Destination::file(path, is_forced)?,
+        };
         let mut writer = BackupWriter {
-            path: path.to_owned(),
-            directory,
-            is_forced,
+            destination,
             file,
             bytes: HEADER_BYTES as u64,
             header: Header { cluster, cells, sections: BTreeMap::new() },
@@ -190,9 +240,8 @@ impl BackupWriter {
     ///
     /// Fails if the file cannot be truncated.
     pub fn begin(&mut self, cell: CellId) -> io::Result<()> {
-        let file = self.file.as_file_mut();
-        file.set_len(self.bytes)?;
-        io::Seek::seek(file, io::SeekFrom::End(0))?;
+        self.file.set_len(self.bytes)?;
+        self.file.seek(io::SeekFrom::End(0))?;
         (self.cell, self.chunks) = (cell, 0);
         Ok(())
     }
@@ -206,30 +255,39 @@ impl BackupWriter {
         self.extent.clear();
         encode_snapshot_chunk(self.cell, id, self.chunks, is_last, bytes, &mut self.extent);
         self.chunks += 1;
-        self.file.write_all(&self.extent)?;
+        self.file.write_all(&self.extent).map_err(|error| match self.destination {
+            Destination::File { .. } => error,
+            Destination::Stream(_) => spool_error(error),
+        })?;
         if is_last {
             let offset = self.bytes;
-            self.bytes = io::Seek::stream_position(self.file.as_file_mut())?;
+            self.bytes = self.file.stream_position()?;
             self.header.sections.insert(self.cell, Section { offset, bytes: self.bytes - offset, id });
         }
         Ok(())
     }
 
-    /// Syncs the file and renames it into place. An unfinished section is discarded.
+    /// Syncs the file and renames it into place, or copies it to the stream. Discards an unfinished section.
     ///
     /// # Errors
     ///
     /// Fails on an I/O error, or if the destination now exists and overwriting was not forced.
-    pub fn finish(self) -> io::Result<()> {
-        self.file.as_file().set_len(self.bytes)?;
-        self.file.as_file().write_all_at(&self.header.encode(), 0)?;
-        self.file.as_file().sync_all()?;
-        let persisted = match self.is_forced {
-            true => self.file.persist(&self.path),
-            false => self.file.persist_noclobber(&self.path),
-        };
-        persisted.map_err(|error| error.error)?;
-        File::open(&self.directory)?.sync_all()
+    pub fn finish(mut self) -> io::Result<()> {
+        self.file.set_len(self.bytes)?;
+        self.file.write_all_at(&self.header.encode(), 0)?;
+        match self.destination {
+            Destination::File { temporary, path, directory, is_forced } => {
+                self.file.sync_all()?;
+                if is_forced { temporary.persist(path) } else { temporary.persist_noclobber(path) }?;
+                File::open(directory)?.sync_all()
+            }
+            Destination::Stream(mut stream) => {
+                self.file.rewind()?;
+                io::copy(&mut self.file, &mut stream)?;
+                // Stdout may be redirected to a file.
+                if stream.metadata()?.is_file() { stream.sync_all() } else { Ok(()) }
+            }
+        }
     }
 }
 
@@ -241,21 +299,32 @@ pub struct BackupFile {
 }
 
 impl BackupFile {
-    /// Opens a backup and validates its header and length.
+    /// Opens a backup file or [stream](is_stream) and validates its header and length.
     ///
     /// # Errors
     /// Fails if the file is unreadable or is not a valid backup.
     pub fn open(path: &Path) -> Result<BackupFile, BackupError> {
-        // Opening a FIFO would block until it has a writer.
-        if !std::fs::metadata(path)?.is_file() {
+        let is_stdin = path == Path::new("-");
+        let mut file =
+            if is_stdin { io::stdin().as_fd().try_clone_to_owned()?.into() } else { File::open(path)? };
+        let is_stream = is_stdin || is_stream(path);
+        if file.is_terminal() || !(is_stream || file.metadata()?.is_file()) {
             return Err(BackupError::NotARegularFile);
         }
-        let file = File::open(path)?;
         let mut header = Vec::new();
         (&file).take(HEADER_BYTES as u64).read_to_end(&mut header)?;
         let header = Header::decode(&header)?;
         let ends = header.sections.values().map(|section| section.offset.saturating_add(section.bytes));
-        let (found, expected) = (file.metadata()?.len(), ends.max().unwrap_or(HEADER_BYTES as u64));
+        let expected = ends.fold(HEADER_BYTES as u64, u64::max);
+        if is_stream {
+            // One extra byte is enough to detect trailing data.
+            let mut sections = file.take(expected - HEADER_BYTES as u64 + 1);
+            file = spool_file()?;
+            file.write_all(&header.encode())
+                .and_then(|()| io::copy(&mut sections, &mut file))
+                .map_err(spool_error)?;
+        }
+        let found = file.metadata()?.len();
         if found != expected {
             return Err(BackupError::LengthMismatch { found, expected });
         }

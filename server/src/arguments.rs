@@ -1,0 +1,127 @@
+//! The top-level command line: help grouped by task, and connection options before the subcommand.
+
+use std::ffi::OsString;
+
+use clap::error::ErrorKind;
+use clap::{Args, FromArgMatches, Subcommand};
+use lockstep_cli::{Cluster, exit};
+
+use crate::command::Command;
+
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Get started", &["dev", "completions"]),
+    ("Use locks and elections", &["lock", "elect", "check", "watch", "observe"]),
+    ("Inspect and manage locks", &["get", "list", "sessions", "revoke"]),
+    ("Run a node", &["check-host", "format", "serve"]),
+    ("Operate a cluster", &["status", "health", "members", "transfer-leader"]),
+    ("Back up and recover", &["snapshot", "restore", "wal"]),
+];
+
+/// Builds the definition of the whole command line.
+pub(crate) fn definition() -> clap::Command {
+    // Clap passes these values to the subcommand's global options with the same ids. The environment and the
+    // defaults apply only there.
+    let connection = Cluster::augment_args(clap::Command::new("connection"));
+    let options =
+        connection.get_arguments().map(|option| option.clone().global(false).env(None).default_value(None));
+    let root = Command::augment_subcommands(clap::Command::new("lockstep"))
+        .about("A distributed lock and leader-election service")
+        .version(env!("CARGO_PKG_VERSION"))
+        .args(options)
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .disable_help_subcommand(true);
+    let template = help_template(&root);
+    root.help_template(template)
+}
+
+/// Clap has no headings for subcommands, so the template lists them itself.
+fn help_template(root: &clap::Command) -> String {
+    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut text = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    for (heading, names) in GROUPS {
+        text += &format!("\n{header}{heading}:{header:#}\n");
+        for name in names {
+            let about = root.find_subcommand(name).and_then(clap::Command::get_about);
+            let about = about.map_or("(Linux only)".to_owned(), ToString::to_string);
+            text += &format!("  {literal}{name:width$}{literal:#}  {about}\n");
+        }
+    }
+    text + &format!(
+        "\n{header}Options:{header:#}\n{{options}}\n\nRun `lockstep <COMMAND> --help` for details."
+    )
+}
+
+/// Parses a command line. A request for help or the version is returned as an error.
+pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
+    let mut root = definition();
+    let matches = root.try_get_matches_from_mut(words)?;
+    let mut leaf = ("", &matches);
+    while let Some(subcommand) = leaf.1.subcommand() {
+        leaf = subcommand;
+    }
+    for option in ["endpoints", "timeout"] {
+        if matches.contains_id(option) && !leaf.1.ids().any(|id| id == option) {
+            return Err(root.error(
+                ErrorKind::ArgumentConflict,
+                format!("'--{option}' cannot be used with '{}'", leaf.0),
+            ));
+        }
+    }
+    Command::from_arg_matches(&matches)
+}
+
+/// Returns the exit code for an error from [`parse`]. Usage errors exit with 2, except under `health`.
+pub(crate) fn exit_code(words: &[OsString], error: &clap::Error) -> u8 {
+    // Parsing may have failed before it reached the subcommand.
+    let name =
+        words.iter().skip(1).filter_map(|word| word.to_str()).find(|word| Command::has_subcommand(word));
+    match name {
+        _ if !error.use_stderr() => 0,
+        Some("health") => exit::HEALTH_UNKNOWN,
+        _ => 2,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn parsed(line: &str) -> Result<String, u8> {
+        let words: Vec<OsString> = format!("lockstep {line}").split(' ').map(OsString::from).collect();
+        parse(&words).map(|command| format!("{command:?}")).map_err(|error| exit_code(&words, &error))
+    }
+
+    #[test]
+    fn help_lists_every_visible_command() {
+        let root = definition();
+        let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
+        let visible: BTreeSet<&str> = visible.map(clap::Command::get_name).collect();
+        assert_eq!(visible, GROUPS.iter().flat_map(|(_, names)| *names).copied().collect());
+        root.debug_assert();
+    }
+
+    #[test]
+    fn connection_options_may_precede_the_subcommand() {
+        let options = "--endpoints a:1,b:2 --timeout=3s";
+        for command in ["health", "members remove 3", "snapshot save -"] {
+            let expected = parsed(&format!("{command} {options}")).unwrap();
+            assert_eq!(parsed(&format!("{options} {command}")), Ok(expected));
+        }
+        assert_eq!(parsed("--timeout 1s status --timeout 2s"), parsed("status --timeout 2s"));
+        assert_eq!(parsed("--endpoints a:1 dev"), Err(2));
+        assert_eq!(parsed("--endpoints a:1"), Err(2));
+    }
+
+    #[test]
+    fn health_has_its_own_usage_exit_code() {
+        for line in ["health --bad", "--endpoints a:1 health --bad", "--endpoints bad health"] {
+            assert_eq!(parsed(line), Err(exit::HEALTH_UNKNOWN), "{line}");
+        }
+        assert_eq!(parsed("--timeout 1s health --help"), Err(0));
+        assert_eq!(parsed("get health --bad"), Err(2));
+    }
+}

@@ -1,0 +1,114 @@
+//! `lockstep snapshot save --data`: builds a backup by replaying a stopped node's WAL.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use lockstep_cli::backup::{BackupWriter, is_stream};
+use lockstep_cli::{exit, print_stderr};
+use lockstep_core::hello::shard_of;
+use lockstep_core::table::{Limits, Table};
+use lockstep_core::{RecordHead, Restore};
+use lockstep_wal::disk::{DiskError, ShardId};
+use lockstep_wal::{Superblock, inspect, load_snapshot};
+use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
+use lockstep_wire::{CellId, SnapshotId};
+
+use super::{SaveArgs, SaveError, SnapshotSummary, summarize};
+use crate::command::wal::{OpenDirectory, exit_code, open};
+
+pub(super) fn from_directory(args: &SaveArgs, data: &Path) -> Result<Vec<SnapshotSummary>, SaveError> {
+    let path = data.display();
+    let parent_directory = args.file.parent().map(|parent| match parent.as_os_str().is_empty() {
+        true => Path::new(".").canonicalize(),
+        false => parent.canonicalize(),
+    });
+    if let (Some(Ok(parent)), Ok(data)) = (parent_directory, data.canonicalize())
+        && parent.starts_with(data)
+        && !is_stream(&args.file)
+    {
+        let message = format!("{path}: cannot save a backup inside the data directory; choose another path");
+        return Err(SaveError(message, exit::FAILED));
+    }
+    let mut opened = open(data).map_err(|(message, code)| SaveError(message, code))?;
+    let Superblock { cluster, cells, shards, .. } = opened.superblock;
+    let disk = |error: DiskError| SaveError(format!("{path}: {error}"), exit::FAILED);
+    opened.directory.lock().map_err(disk)?;
+    let only = args.cell.map(CellId);
+    let (mut states, mut missing) = (Vec::new(), Vec::new());
+    for shard in (0..shards).map(ShardId) {
+        let selected = (0..cells).map(CellId).filter(|cell| shard_of(*cell, shards) == shard.0);
+        let selected: Vec<CellId> = selected.filter(|cell| only.is_none_or(|only| only == *cell)).collect();
+        if !selected.is_empty() {
+            last_states(data, &mut opened, shard, &selected, &mut states, &mut missing)?;
+        }
+    }
+    if states.is_empty() {
+        let what = only.map_or("any cell".to_owned(), |cell| format!("cell {cell}"));
+        return Err(SaveError(format!("{path}: no data for {what}"), exit::FAILED));
+    }
+    for cell in missing {
+        print_stderr(&format!("{path}: no data for cell {cell}; skipped"));
+    }
+    states.sort_unstable_by_key(|(cell, ..)| *cell);
+    let write_error = SaveError::write_error(&args.file);
+    let mut file = BackupWriter::create(&args.file, cluster, cells, args.force).map_err(&write_error)?;
+    let mut summaries = Vec::new();
+    for (cell, id, mut table) in states {
+        file.begin(cell).map_err(&write_error)?;
+        table.begin_snapshot();
+        let (mut bytes, mut chunks) = (Vec::new(), 0);
+        loop {
+            bytes.clear();
+            let is_last = table.write_snapshot(&mut bytes, SNAPSHOT_CHUNK_BYTES_MAX);
+            file.write(id, is_last, &bytes).map_err(&write_error)?;
+            chunks += 1;
+            if is_last {
+                break;
+            }
+        }
+        summaries.push(summarize(cell, id, chunks, bytes.len(), &table));
+    }
+    file.finish().map_err(&write_error)?;
+    Ok(summaries)
+}
+
+/// Replays a shard's WAL into `states`, and adds cells without records to `missing`.
+fn last_states(
+    data: &Path,
+    opened: &mut OpenDirectory,
+    shard: ShardId,
+    selected: &[CellId],
+    states: &mut Vec<(CellId, SnapshotId, Table)>,
+    missing: &mut Vec<CellId>,
+) -> Result<(), SaveError> {
+    let (path, directory) = (data.display(), &mut opened.directory);
+    directory.freeze(shard).map_err(|error| SaveError(format!("{path}: {error}"), exit::FAILED))?;
+    let mut restores: BTreeMap<CellId, Restore> = BTreeMap::new();
+    let inspected = inspect(directory, &opened.superblock, shard, &mut |_, record| {
+        if selected.contains(&record.cell) {
+            let head = RecordHead { kind: record.kind, term: record.term, index: record.index };
+            restores.entry(record.cell).or_default().on_record(head, record.payload);
+        }
+    });
+    let inspection = inspected.map_err(|error| SaveError(format!("{path}: {error}"), exit_code(&error)))?;
+    if inspection.is_torn {
+        print_stderr(&format!(
+            "{path}: ignoring a torn batch at the end of the WAL; it was never acknowledged"
+        ));
+    }
+    missing.extend(selected.iter().filter(|cell| !restores.contains_key(cell)));
+    for (cell, mut restore) in restores {
+        let candidates = inspection.snapshots.get(&cell).cloned().unwrap_or_default();
+        let warnings = restore.load(Limits::default(), candidates, |id, visit| {
+            load_snapshot(directory, cell, id, visit).map_err(|error| error.to_string())
+        });
+        for warning in warnings {
+            print_stderr(&format!("{path}: cell {cell}: {warning}; skipped"));
+        }
+        let (id, table) = restore.into_last_state(Limits::default()).map_err(|message| {
+            SaveError(format!("{path}: cell {cell}: {message}; nothing was saved"), exit::CORRUPT)
+        })?;
+        states.push((cell, id, table));
+    }
+    Ok(())
+}
