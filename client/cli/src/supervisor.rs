@@ -363,7 +363,7 @@ impl Group {
     /// Sends any signal that is due and returns the time until the next check.
     fn enforce_deadline(&mut self) -> Duration {
         let interval = if self.ended_at.is_some() { EXIT_POLL_INTERVAL } else { POLL_INTERVAL };
-        let kill_in = clock::until(Time(self.deadline.0.saturating_sub(KILL_AHEAD_NS)));
+        let kill_in = self.kill_in();
         if kill_in.is_zero() || self.killed_at.is_some() {
             if self.killed_at.is_none() {
                 self.messages.push("lease not renewed before its deadline; killing the command".to_owned());
@@ -377,7 +377,13 @@ impl Group {
         if term_in.is_zero() {
             self.stop("cannot renew the lease");
         }
-        interval.min(if self.is_stopped { kill_in } else { term_in })
+        // Read the clock again, because `stop` scans `/proc`, which is slow on a busy host.
+        interval.min(if self.is_stopped { self.kill_in() } else { term_in })
+    }
+
+    /// Returns the time until SIGKILL is due.
+    fn kill_in(&self) -> Duration {
+        clock::until(Time(self.deadline.0.saturating_sub(KILL_AHEAD_NS)))
     }
 
     fn signal(&self, signal: Signal) {
@@ -388,7 +394,9 @@ impl Group {
         // Descendants outside the group receive only the shutdown signals.
         if matches!(signal, Signal::TERM | Signal::CONT) {
             let tree = self.tree();
-            let others = tree.members(&processes().collect::<Vec<_>>());
+            // The scan must not delay SIGKILL.
+            let scanned: Vec<_> = processes().take_while(|_| !self.kill_in().is_zero()).collect();
+            let others = tree.members(&scanned);
             for (other, _) in others.iter().filter(|(_, stat)| stat.group != tree.group) {
                 send_signal(other.pid, signal);
             }
