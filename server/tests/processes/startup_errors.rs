@@ -266,7 +266,7 @@ fn low_rlimits_are_reported_with_required_values() {
     let mut node = Process::spawn(limited("ulimit -l 64", &serve));
     let exited = wait_until("the node exits or serves", WAIT_TIMEOUT, || match node.wait(Duration::ZERO) {
         Some(status) => Some(Some(status)),
-        None => cluster.node_status(0, CellId(0)).map(|_| None),
+        None => node.stderr().contains("INFO serving").then_some(None),
     });
     let Some(status) = exited else {
         let (code, _, stderr) = run_cli(&cluster.endpoints(), &["lock", "/ls/a/b", "--", "true"]);
