@@ -179,7 +179,7 @@ async fn busy_and_invalid_locks_have_clear_errors() {
     expect_test::expect!["/ls/demo/job is busy: it has another holder or waiter"]
         .assert_eq(&error.to_string());
     let error = hold(&client, "job").await.unwrap_err();
-    expect_test::expect![[r#""job": a lock's name begins with /ls/, as in /ls/demo/job; nothing was sent"#]]
+    expect_test::expect![[r#""job": lock name must start with /ls/, as in /ls/demo/job; nothing was sent"#]]
         .assert_eq(&error.to_string());
 }
 

@@ -311,7 +311,7 @@ fn invalid_acquire_is_rejected_locally() {
         Some(
             Failed(
                 Invalid {
-                    detail: "a lock's name begins with /ls/, as in /ls/demo/job",
+                    detail: "lock name must start with /ls/, as in /ls/demo/job",
                 },
             ),
         )

@@ -78,7 +78,7 @@ impl Bench {
     /// Starts so many nodes with their data in this directory.
     pub(super) fn start(nodes: u16, directory: TempDir) -> anyhow::Result<Bench> {
         // Who leads stays so: no node is preferred.
-        let more = "timing.preference_ms = 0";
+        let more = "timing.rebalance_delay_ms = 0";
         let mut cluster = local_cluster::format(directory, nodes, layout(local_cluster::CELLS, 1), more)?;
         let ports: Vec<SocketAddr> = (0..nodes).map(|_| free_port()).collect();
         for (place, port) in cluster.nodes.iter().zip(&ports) {

@@ -120,12 +120,12 @@ fn invalid_requests_are_rejected_without_an_entry() {
     });
     assert_eq!(replies[0], replies[1]);
     expect![[r#"
-        INVALID (the message ends inside `mode`)
-        INVALID (3 bytes are left over behind the message)
-        INVALID (`name` is over its limit)
-        INVALID (`name` has a value that it cannot have)
-        UNSUPPORTED (no message has kind 0x0199)
-        UNSUPPORTED (no message has kind 0x8110)
+        INVALID (message truncated in field `mode`)
+        INVALID (3 trailing bytes after the message)
+        INVALID (field `name` exceeds its limit)
+        INVALID (invalid value in field `name`)
+        UNSUPPORTED (unknown message kind 0x0199)
+        UNSUPPORTED (unknown message kind 0x8110)
         WRONG_CELL (this connection serves cell 0, not cell 4)"#]]
     .assert_eq(&replies[0]);
     assert_eq!(harness.log(leader).len(), entries);

@@ -191,7 +191,7 @@ fn moved_session_gets_replies_on_new_connection() {
     harness.submit(c, release(holder, 2, 1, NAME, 3));
     expect![[r#"
         QUEUED 1
-        OUTCOME_UNKNOWN (the session is attached elsewhere; ask there with the same request id)"#]]
+        OUTCOME_UNKNOWN (the session moved to another connection; retry there with the same request id)"#]]
     .assert_eq(&harness.take_replies(a).join("\n"));
     expect![[r#"
         QUEUED 1

@@ -36,33 +36,33 @@ fn coordinator_bootstraps_once_all_members_connect() {
         5.7    3    log 1: manifest
         5.8    2>1  manifest stored
         5.8    3>1  manifest stored
-        6.0    1    log 2: born
-        6.1    1    born
-        6.1    1>2  born
-        6.1    1>3  born
-        6.1    1>2  vote? Pre term 1 log 0@0
-        6.1    1>3  vote? Pre term 1 log 0@0
-        6.3    2    born
-        6.3    2    log 2: born
-        6.3    3    born
-        6.3    3    log 2: born
-        6.3    2>1  vote yes Pre term 1
-        6.3    3>1  vote yes Pre term 1
+        6.0    1    log 2: bootstrapped
+        6.1    1    bootstrapped
+        6.1    1>2  bootstrapped
+        6.1    1>3  bootstrapped
+        6.1    1>2  vote? PreVote term 1 log 0@0
+        6.1    1>3  vote? PreVote term 1 log 0@0
+        6.3    2    bootstrapped
+        6.3    2    log 2: bootstrapped
+        6.3    3    bootstrapped
+        6.3    3    log 2: bootstrapped
+        6.3    2>1  vote yes PreVote term 1
+        6.3    3>1  vote yes PreVote term 1
         6.5    1    log 3: term 1 vote 1
-        6.6    1>2  vote? Real term 1 log 0@0
-        6.6    1>3  vote? Real term 1 log 0@0
+        6.6    1>2  vote? Vote term 1 log 0@0
+        6.6    1>3  vote? Vote term 1 log 0@0
         6.8    2    log 3: term 1 vote 1
         6.8    3    log 3: term 1 vote 1
-        6.9    2>1  vote yes Real term 1
-        6.9    3>1  vote yes Real term 1
+        6.9    2>1  vote yes Vote term 1
+        6.9    3>1  vote yes Vote term 1
         7.1    1    elected in term 1
-        7.1    1    log 4: entry 1@1 blank
+        7.1    1    log 4: entry 1@1 no-op
         7.1    1>2  append term 1 after 0@0: 1..1, committed 0
         7.1    1>3  append term 1 after 0@0: 1..1, committed 0
         7.3    2    follows 1
         7.3    3    follows 1
-        7.3    2    log 4: entry 1@1 blank
-        7.3    3    log 4: entry 1@1 blank
+        7.3    2    log 4: entry 1@1 no-op
+        7.3    3    log 4: entry 1@1 no-op
         7.4    2>1  durable through 1 term 1
         7.4    3>1  durable through 1 term 1
         7.6    1    serves in term 1
@@ -85,18 +85,18 @@ fn single_member_bootstraps_and_serves() {
     cluster.run_for(Span::from_ms(5));
     expect![[r#"
         0.0    1    log 1: manifest
-        0.1    1    log 2: born
-        0.2    1    born
+        0.1    1    log 2: bootstrapped
+        0.2    1    bootstrapped
         0.2    1    log 3: term 1 vote 1
         0.3    1    elected in term 1
-        0.3    1    log 4: entry 1@1 blank
+        0.3    1    log 4: entry 1@1 no-op
         0.4    1    serves in term 1
-        5.0    -- a proposal, then a crash before the disk has another one
+        5.0    -- propose, then crash before a second proposal is durable
         5.0    1    log 5: entry 2@1 x
         6.0    1    log 6: entry 3@1 y
         6.0    1    log 1: term 2 vote 1
         6.1    1    elected in term 2
-        6.1    1    log 2: entry 3@2 blank
+        6.1    1    log 2: entry 3@2 no-op
         6.2    1    serves in term 2
     "#]]
     .assert_eq(&cluster.end_trace());
@@ -160,15 +160,15 @@ fn wiped_member_is_rejected_and_never_votes() {
     cluster.run_for(Span::from_ms(20));
     expect![[r#"
         72.8   3>1  hello
-        72.8   1>3  hello born
+        72.8   1>3  hello bootstrapped
         72.8   3>2  hello
-        72.8   2>3  hello born
-        73.0   1>3  refused OtherIncarnation
-        73.0   1    reports: cell 7: another directory than the member's runs under the id of node 3; it may not vote. Stop it, and read `What can go wrong` in OPERATIONS.md
-        73.0   2>3  refused OtherIncarnation
-        73.0   2    reports: cell 7: another directory than the member's runs under the id of node 3; it may not vote. Stop it, and read `What can go wrong` in OPERATIONS.md
-        73.2   3    reports: refused by node 1: cell 7: another directory than the member's runs under the id of node 3; it may not vote. Stop it, and read `What can go wrong` in OPERATIONS.md
-        73.2   3    reports: refused by node 2: cell 7: another directory than the member's runs under the id of node 3; it may not vote. Stop it, and read `What can go wrong` in OPERATIONS.md
+        72.8   2>3  hello bootstrapped
+        73.0   1>3  rejected IncarnationMismatch
+        73.0   1    reports: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Stop it and see "Runbook" in docs/OPERATIONS.md
+        73.0   2>3  rejected IncarnationMismatch
+        73.0   2    reports: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Stop it and see "Runbook" in docs/OPERATIONS.md
+        73.2   3    reports: rejected by node 1: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Stop it and see "Runbook" in docs/OPERATIONS.md
+        73.2   3    reports: rejected by node 2: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Stop it and see "Runbook" in docs/OPERATIONS.md
     "#]].assert_eq(&cluster.end_trace());
 
     cluster.note("the wiped member does not count towards a majority");
@@ -200,12 +200,12 @@ fn wipe_during_bootstrap_is_reported() {
         Some(PeerRejection::IncarnationMismatch)
     );
     let reports: Vec<String> = cluster.member(1).reports.iter().cloned().collect();
-    expect!["cell 7 is unborn: node 3 was formatted again before the birth was complete; nothing was ever acknowledged, so format all members again, unless another cell of theirs is born"].assert_eq(&reports.join("\n"));
+    expect!["cell 7 is not bootstrapped: node 3 was reformatted during bootstrap. No write was acknowledged. If no other cell on these nodes is bootstrapped, reformat all members"].assert_eq(&reports.join("\n"));
     let reports: Vec<String> = cluster.member(3).reports.iter().cloned().collect();
     expect![[r#"
-        cell 7 is unborn as far as this node knows: waiting for node 1 to say who it is and to store the list of members; if it runs, its log says what keeps it, and if a member says that another directory than the member's runs under the id of this node, that is why
-        refused by node 1: cell 7 is unborn: node 3 was formatted again before the birth was complete; nothing was ever acknowledged, so format all members again, unless another cell of theirs is born
-        refused by node 2: cell 7: another directory than the member's runs under the id of node 3; it may not vote. Stop it, and read `What can go wrong` in OPERATIONS.md"#]].assert_eq(&reports.join("\n"));
+        cell 7 is not bootstrapped on this node: waiting for node 1 to connect and store the manifest. If it is running, check its log; it may be rejecting this node for having a different data directory
+        rejected by node 1: cell 7 is not bootstrapped: node 3 was reformatted during bootstrap. No write was acknowledged. If no other cell on these nodes is bootstrapped, reformat all members
+        rejected by node 2: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Stop it and see "Runbook" in docs/OPERATIONS.md"#]].assert_eq(&reports.join("\n"));
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn pending_bootstrap_reports_missing_members() {
     cluster.start(NodeId(3));
     cluster.run_for(Span::from_ms(15_000));
     let reports: Vec<String> = cluster.member(1).reports.iter().cloned().collect();
-    expect!["cell 7 is unborn as far as this node knows: waiting for node 2 to say who it is and to store the list of members; if it runs, its log says what keeps it, and if a member says that another directory than the member's runs under the id of this node, that is why"].assert_eq(&reports.join("\n"));
+    expect!["cell 7 is not bootstrapped on this node: waiting for node 2 to connect and store the manifest. If it is running, check its log; it may be rejecting this node for having a different data directory"].assert_eq(&reports.join("\n"));
     assert_eq!(cluster.raft(1).role_name(), "bootstrapping");
     let names_node_2 = |report: &String| report.contains("waiting for node 2 to connect");
     assert!(cluster.member(3).reports.iter().any(names_node_2), "node 3 must also report node 2 as missing");

@@ -464,27 +464,27 @@ fn semaphore_uses_minimum_permits_and_distinct_slots() {
               D.1 QUEUED 2
               timer D.1 9
             get job
-              3 at once A.1 token 5 fence 5 ""
-              3 at once B.1 token 6 fence 6 slot 1 ""
-              waits 1: C.1 2 at once
-              waits 2: D.1 3 at once
+              semaphore(3) A.1 token 5 fence 5 ""
+              semaphore(3) B.1 token 6 fence 6 slot 1 ""
+              waits 1: C.1 semaphore(2)
+              waits 2: D.1 semaphore(3)
             A release 2 of=1 job token=5
               ended A.1 job token 5: released
               A.2 OK
               no timer C.1
               C.1 GRANTED token 9 fence 9 holders 2
             get job
-              2 at once B.1 token 6 fence 6 slot 1 ""
-              2 at once C.1 token 9 fence 9 ""
-              waits 1: D.1 3 at once
+              semaphore(2) B.1 token 6 fence 6 slot 1 ""
+              semaphore(2) C.1 token 9 fence 9 ""
+              waits 1: D.1 semaphore(3)
             B release 2 of=1 job token=6
               ended B.1 job token 6: released
               B.2 OK
               no timer D.1
               D.1 GRANTED token 10 fence 10 slot 1 holders 2
             get job
-              2 at once C.1 token 9 fence 9 ""
-              2 at once D.1 token 10 fence 10 slot 1 ""
+              semaphore(2) C.1 token 9 fence 9 ""
+              semaphore(2) D.1 token 10 fence 10 slot 1 ""
             A acquire 3 job x
               A.3 TIMED_OUT
             A acquire 4 job s
@@ -498,8 +498,8 @@ fn semaphore_uses_minimum_permits_and_distinct_slots() {
               no timer A.5
               A.5 GRANTED token 14 fence 14 holders 2
             get job
-              2 at once D.1 token 10 fence 10 slot 1 ""
-              2 at once A.5 token 14 fence 14 ""
+              semaphore(2) D.1 token 10 fence 10 slot 1 ""
+              semaphore(2) A.5 token 14 fence 14 ""
         "#]],
     );
 }
@@ -588,7 +588,7 @@ fn set_value_updates_holds_and_waits() {
               B.1 QUEUED 1
               timer B.1 9
             A set-value 2 of=1 value=new
-              shown by A.1
+              value changed A.1
               A.2 OK
             A set-value 2 of=1 value=new
               A.2 OK

@@ -295,15 +295,15 @@ fn exceeded_limit_is_named_and_has_no_effect() {
             open A
               opened 1 ttl 1000
             open LONG
-              refused LIMIT client_id_bytes
+              rejected LIMIT client_id_bytes
             open B
               opened 3 ttl 1000
             open C
-              refused LIMIT sessions
+              rejected LIMIT sessions
             A acquire 1 toolong x
               A.1 LIMIT name_bytes
             A acquire 1 a x value=12345
-              A.1 LIMIT data_bytes
+              A.1 LIMIT value_bytes
             A acquire 1 a x delay=1
               A.1 UNSUPPORTED lock_delay_ms
             A acquire 1 a x max_hold=1

@@ -213,14 +213,14 @@ fn restore_rejects_invalid_epoch() {
             open A
               opened 1 ttl 1000
             restore 0
-              epoch 0 is not above the backup's own, which is 0
+              epoch 0 must be greater than the backup's epoch 0
             restore 32768
-              epoch 32768 is too large: 32767 is the last one
+              epoch 32768 is too large: the maximum is 32767
             session A
               ttl 1000 next 1
             restore 32767
             restore 32767
-              epoch 32767 is not above the backup's own, which is 32767
+              epoch 32767 must be greater than the backup's epoch 32767
             session A
               SESSION_EXPIRED
         "#]],

@@ -27,7 +27,7 @@ fn opening_is_idempotent_by_nonce_and_clamps_the_ttl() {
             open A ttl=9000
               opened 1 ttl 5000 existing
             open B nonce=A
-              refused INVALID nonce
+              rejected INVALID nonce
             open C ttl=1
               opened 4 ttl 1000
             open D ttl=999999
@@ -376,7 +376,7 @@ fn silence_is_capped_at_ttl_and_reset_by_return_or_open() {
               2 /ls/t/other exclusive 7
             silent 300 A
             open C nonce=A
-              refused INVALID nonce
+              rejected INVALID nonce
             session A
               ttl 2000 next 3 silent for 300
               1 /ls/t/job exclusive 3
