@@ -93,6 +93,7 @@ impl Raft {
             self.is_bootstrapped() && !self.is_removed && self.membership().get(self.config.node).is_some();
         let is_current = self.has_quorum_contact(now)
             && self.committed >= self.last_index()
+            && self.leader_commit.is_none_or(|(index, _)| index <= self.committed)
             && self.log.last_term() == self.term;
         is_member && !is_current
     }

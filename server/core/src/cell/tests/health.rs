@@ -72,6 +72,7 @@ fn follower_with_heartbeats_but_no_entries_is_stalled() {
     harness.advance(DETECTION_MS);
     harness.bulk_cut_to = None;
     harness.advance(1_000);
+    assert_eq!(stall_reports(&harness, follower), episode(Stall::Commit));
     assert_eq!(stall_reports(&harness, leader), episode(Stall::Member(NodeId(follower))));
 }
 
