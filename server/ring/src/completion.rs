@@ -90,6 +90,11 @@ pub enum Completion<'r> {
         /// Whether the receive is still active. If not, it must be re-armed to receive more data.
         is_armed: bool,
     },
+    /// The receive was stopped on request. Further data stays in the socket.
+    ReceiveStopped {
+        /// The receive's token.
+        token: Token,
+    },
     /// The group ran out of buffers. No data is lost; re-arm the receive after dropping some chunks.
     ReceiveStarved {
         /// The receive's token.
@@ -193,6 +198,7 @@ impl Completion<'_> {
             | Self::AcceptFailed { token, .. }
             | Self::Received { token, .. }
             | Self::ReceiveStarved { token }
+            | Self::ReceiveStopped { token }
             | Self::EndOfStream { token }
             | Self::ReceiveFailed { token, .. }
             | Self::Sent { token, .. }

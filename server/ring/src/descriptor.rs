@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use socket2::SockRef;
 
+use crate::op::OpId;
 use crate::readable::ReadableSet;
 use crate::{Token, net};
 
@@ -41,6 +42,8 @@ pub(crate) struct Descriptor {
     closing: Option<Token>,
     closes_left: u8,
     is_receiving: bool,
+    /// The multishot receive on io_uring, until it ends or is cancelled.
+    pub(crate) multishot: Option<OpId>,
     /// Total bytes delivered to the caller.
     received: u64,
     /// The value of `received` at which the receive barrier is reached.
@@ -95,6 +98,7 @@ impl Descriptors {
                 closing: None,
                 closes_left: 0,
                 is_receiving: false,
+                multishot: None,
                 received: 0,
                 barrier: None,
                 send_iteration: 0,
@@ -242,7 +246,8 @@ impl Descriptors {
     }
 
     pub(crate) fn receive_ended(&mut self, key: Key) {
-        self.slot(key).is_receiving = false;
+        let slot = self.slot(key);
+        (slot.is_receiving, slot.multishot) = (false, None);
     }
 
     pub(crate) fn record_received(&mut self, key: Key, len: usize) {

@@ -97,6 +97,10 @@ pub trait SocketIo {
     /// it can be passed to another owner. Panics if the socket already has a receive in flight.
     fn receive(&self, socket: Socket, group: GroupId, len_max: u32, token: Token);
 
+    /// Ends the socket's multishot receive with [`Completion::ReceiveStopped`], unless it ends otherwise first.
+    /// Data may still be delivered until then. Does nothing if the receive has ended or is already stopping.
+    fn stop_receive(&self, socket: Socket);
+
     /// Sends the whole buffer. At most one send may be in flight on a socket.
     fn send(&self, socket: Socket, buffer: Vec<u8>, token: Token);
 

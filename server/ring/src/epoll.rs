@@ -166,6 +166,10 @@ impl CompletionQueue for Epoll {
                 }
                 !is_armed
             }
+            Completion::ReceiveStopped { .. } => {
+                descriptors.receive_ended(key);
+                true
+            }
             Completion::EndOfStream { .. } | Completion::ReceiveFailed { .. } => {
                 descriptors.clear_barrier(key);
                 descriptors.receive_ended(key);

@@ -131,6 +131,9 @@ impl Ring {
                 Completion::Received { token, bytes, is_armed }
             }
             (error, _) if error == -libc::ENOBUFS => Completion::ReceiveStarved { token },
+            (error, _) if error == -libc::ECANCELED && !self.descriptors.borrow_mut().is_closing(socket) => {
+                Completion::ReceiveStopped { token }
+            }
             (result, _) => {
                 self.descriptors.borrow_mut().clear_barrier(socket);
                 if result < 0 {

@@ -20,7 +20,7 @@ use crate::aligned::Pinned;
 use crate::descriptor::{Descriptors, Key};
 use crate::driver::{Completions, Driver, GroupId};
 use crate::group::BufferGroup;
-use crate::op::{Op, Ops};
+use crate::op::{Op, OpId, Ops};
 use crate::waker::Waker;
 
 /// The `user_data` of entries whose completion is discarded. No operation has this id.
@@ -173,12 +173,23 @@ impl Ring {
     /// All memory that the entry refers to must be owned by the operation and keep its address when the operation
     /// moves, or be a buffer group's.
     pub(crate) unsafe fn start(&self, op: Op, entry: squeue::Entry) {
+        // SAFETY: guaranteed by the caller.
+        unsafe { self.start_with_id(op, entry) };
+    }
+
+    /// Like [`Ring::start`], but returns the id with which to cancel the operation.
+    ///
+    /// # Safety
+    ///
+    /// As for [`Ring::start`].
+    pub(crate) unsafe fn start_with_id(&self, op: Op, entry: squeue::Entry) -> OpId {
         if let Some(key) = op.descriptor() {
             self.descriptors.borrow_mut().op_started(key);
         }
         let id = self.ops.borrow_mut().insert(op);
         // SAFETY: by this function's contract the memory is owned by the table now, until the last completion.
         unsafe { self.push(entry.user_data(id.user_data())) };
+        id
     }
 
     /// Queues an entry. If the queue is full, submits it first, and falls back to the backlog if it is still

@@ -17,7 +17,7 @@ use crate::descriptor::Socket;
 use crate::driver::{GroupId, SocketIo};
 use crate::group::BufferGroup;
 use crate::op::Op;
-use crate::ring::{Ring, Target, entry_on};
+use crate::ring::{IGNORED, Ring, Target, entry_on};
 
 /// `MSG_WAITALL` makes the kernel resume partial sends. `MSG_NOSIGNAL` turns SIGPIPE into an error.
 const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
@@ -83,7 +83,16 @@ impl SocketIo for Ring {
         self.descriptors.borrow_mut().receive_started(socket.0);
         let entry = entry_on!(self.target(socket.0), |fd| opcode::RecvMulti::new(fd, group.0).build());
         // SAFETY: the entry refers to the group's buffers only.
-        unsafe { self.start(Op::Receive { token, socket: socket.0, group: group.0 }, entry) }
+        let id =
+            unsafe { self.start_with_id(Op::Receive { token, socket: socket.0, group: group.0 }, entry) };
+        self.descriptors.borrow_mut().get_open(socket.0).multishot = Some(id);
+    }
+
+    fn stop_receive(&self, socket: Socket) {
+        let Some(id) = self.descriptors.borrow_mut().get_open(socket.0).multishot.take() else { return };
+        let cancel = opcode::AsyncCancel::new(id.user_data()).build();
+        // SAFETY: the entry refers to no memory.
+        unsafe { self.push(cancel.user_data(IGNORED)) };
     }
 
     fn receive(&self, socket: Socket, group: GroupId, len_max: u32, token: Token) {

@@ -26,6 +26,8 @@ const SHARD_BUFFER_BYTES_MIN: usize = 64 * 1024 * 1024;
 const QUANTUM: usize = 16;
 /// Extra charge per byte of deferred input. It delays session expiry, so little of it is tolerated.
 const DEFERRED_WEIGHT: usize = 7;
+/// Backlog at which a connection's read is stopped. A smaller one is not worth restarting the read.
+const PAUSE_BYTES: usize = 16 * 1024;
 
 /// The resources that all clients of a shard may use together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +84,11 @@ impl Backlog {
 impl DeferredInput {
     pub(crate) fn is_empty(&self) -> bool {
         self.backlogs.is_empty()
+    }
+
+    /// Whether the connection's backlog is large enough to stop reading from it.
+    pub(crate) fn is_full(&self, id: ConnectionId) -> bool {
+        self.backlogs.get(&id).is_some_and(|backlog| backlog.bytes.len() >= PAUSE_BYTES)
     }
 
     /// Postpones the next read until the connection's backlog is decoded. Returns `false` if it has none.

@@ -21,8 +21,10 @@ pub(crate) const CONNECTIONS_MAX: usize = 1 << (INDEX_BITS - 1);
 /// Maximum capacity of a send buffer that is kept for reuse.
 const SPARE_BYTES_MAX: usize = 256 * 1024;
 
-/// A connection is writable only while fewer bytes than this are buffered.
+/// A connection with no send in flight is writable while fewer bytes than this are buffered.
 const WRITABLE_THRESHOLD_BYTES: usize = 64 * 1024;
+/// Sends after which all earlier output is flushed: the one in flight, and the one buffered behind it.
+const SENDS_TO_FLUSH: u8 = 2;
 
 /// The role and lifecycle state of a connection.
 #[derive(Debug)]
@@ -78,6 +80,8 @@ pub(crate) struct Connection<S> {
     has_frame_timer: bool,
     /// The cell to notify when the connection becomes writable.
     awaiting_writable: Option<CellId>,
+    /// Sends completed since that cell started waiting.
+    awaited_sends: u8,
 }
 
 /// A generational slab of connections.
@@ -184,6 +188,7 @@ impl<S: Copy> Connections<S> {
             frame_started_at: None,
             has_frame_timer: false,
             awaiting_writable: None,
+            awaited_sends: 0,
         };
         let slot = Slot { generation, connection: Some(connection) };
         match self.free.pop() {
@@ -313,6 +318,8 @@ impl<S: Copy> Connections<S> {
         let now = self.now;
         let Some(connection) = self.get(id) else { return false };
         connection.in_flight_bytes = 0;
+        connection.awaited_sends +=
+            u8::from(connection.awaiting_writable.is_some() && connection.awaited_sends < SENDS_TO_FLUSH);
         if buffer.capacity() <= SPARE_BYTES_MAX {
             connection.spare = buffer;
             connection.spare.clear();
@@ -379,13 +386,17 @@ impl<S: Copy> Connection<S> {
     }
 
     fn is_writable(&self) -> bool {
-        self.in_flight_bytes == 0 && self.out.len() < WRITABLE_THRESHOLD_BYTES
+        // A busy connection may always have a send in flight.
+        self.awaited_sends == SENDS_TO_FLUSH
+            || (self.in_flight_bytes == 0 && self.out.len() < WRITABLE_THRESHOLD_BYTES)
     }
 
     /// Registers `cell` for a writability notification. Returns it if the connection is already writable.
     pub(crate) fn await_writable(&mut self, cell: CellId) -> Option<CellId> {
         self.awaiting_writable = Some(cell);
-        self.take_writable()
+        let cell = self.take_writable()?;
+        self.awaited_sends = 0;
+        Some(cell)
     }
 
     /// Takes the registered cell if the connection is writable.

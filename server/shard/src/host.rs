@@ -65,6 +65,10 @@ pub trait Network {
     /// Starts reading. Produces [`crate::Event::Received`] or [`crate::Event::Disconnected`].
     fn read(&mut self, id: ConnectionId, socket: Self::Socket, mode: ReadMode);
 
+    /// Asks to end a continuous read. Data may arrive until a [`crate::Event::Received`] reports that reading
+    /// has stopped. May be called repeatedly.
+    fn stop_reading(&mut self, socket: Self::Socket);
+
     /// Starts a send. [`crate::Event::Sent`] returns the buffer. At most one send per connection may be in
     /// flight.
     fn send(&mut self, id: ConnectionId, socket: Self::Socket, bytes: Vec<u8>);

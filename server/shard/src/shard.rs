@@ -314,12 +314,18 @@ impl<S: Copy + fmt::Debug> Shard<S> {
                 // The handshake code issues its own next read.
                 let is_in_handshake = self.connections.is_in_handshake(id);
                 self.on_bytes(id, bytes, host)?;
+                // A receive barrier needs every socket to be read.
+                let may_pause = self.barrier_drains.is_empty();
                 if !is_still_reading && !is_in_handshake {
-                    // A receive barrier needs every socket to be read.
-                    let is_paused = self.barrier_drains.is_empty() && self.deferred.defer_read(id);
+                    let is_paused = may_pause && self.deferred.defer_read(id);
                     if !is_paused {
                         self.resume_reading(id, host);
                     }
+                } else if may_pause
+                    && self.deferred.is_full(id)
+                    && let Some(socket) = self.connections.socket(id)
+                {
+                    host.stop_reading(socket);
                 }
             }
             Event::Sent { id, buffer, is_complete } => {
@@ -511,11 +517,9 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         for (cell, drain) in std::mem::take(&mut self.decoding_drains) {
             self.step(cell, Input::Drained(drain), host)?;
         }
-        if self.barrier_drains.is_empty() && !self.drains.is_empty() {
+        if self.barrier_drains.is_empty() && !self.drains.is_empty() && host.set_receive_barrier() {
+            std::mem::swap(&mut self.drains, &mut self.barrier_drains);
             self.resume_paused(host);
-            if host.set_receive_barrier() {
-                std::mem::swap(&mut self.drains, &mut self.barrier_drains);
-            }
         }
         Ok(())
     }

@@ -30,6 +30,9 @@ pub(crate) struct MockHost {
     ids: Vec<ConnectionId>,
     sent: Vec<(usize, Vec<u8>)>,
     reads: usize,
+    stopped_reads: Vec<usize>,
+    refuses_barrier: bool,
+    is_behind_barrier: bool,
     closed: Vec<usize>,
     logged: Vec<String>,
     is_accepting: bool,
@@ -47,6 +50,10 @@ impl Network for MockHost {
         if self.ids.len() == socket {
             self.ids.push(id);
         }
+    }
+
+    fn stop_reading(&mut self, socket: usize) {
+        self.stopped_reads.push(socket);
     }
 
     fn send(&mut self, _: ConnectionId, socket: usize, bytes: Vec<u8>) {
@@ -72,11 +79,11 @@ impl Network for MockHost {
     }
 
     fn set_receive_barrier(&mut self) -> bool {
-        true
+        !self.refuses_barrier
     }
 
     fn is_receive_barrier_reached(&mut self) -> bool {
-        true
+        !self.is_behind_barrier
     }
 }
 

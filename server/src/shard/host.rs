@@ -118,7 +118,9 @@ pub(super) fn deliver(
         Completion::Received { bytes, is_armed, .. } => {
             return shard.on_event(Event::Received { id, bytes: &bytes, is_still_reading: is_armed }, host);
         }
-        Completion::ReceiveStarved { .. } => Event::Received { id, bytes: &[], is_still_reading: false },
+        Completion::ReceiveStarved { .. } | Completion::ReceiveStopped { .. } => {
+            Event::Received { id, bytes: &[], is_still_reading: false }
+        }
         Completion::EndOfStream { .. } | Completion::ReceiveFailed { .. } => Event::Disconnected { id },
         Completion::Sent { buffer, result, .. } => Event::Sent { id, buffer, is_complete: result.is_ok() },
         Completion::Connected { result: Ok(()), .. } => Event::Connected { id },
@@ -170,6 +172,10 @@ impl Network for SystemHost<'_> {
                 self.driver.receive_multishot(socket, self.members, token);
             }
         }
+    }
+
+    fn stop_reading(&mut self, socket: Socket) {
+        self.driver.stop_receive(socket);
     }
 
     fn send(&mut self, id: ConnectionId, socket: Socket, bytes: Vec<u8>) {

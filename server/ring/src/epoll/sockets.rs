@@ -70,6 +70,8 @@ struct PendingReceive {
     len_max: Option<u32>,
     /// Whether the socket is in [`Group::readable`].
     is_queued: bool,
+    /// The receive ends at its next turn instead of reading.
+    is_stopping: bool,
 }
 
 /// Returns `None` if the socket was closed or detached after its key was queued.
@@ -156,7 +158,8 @@ impl State {
 
     fn start_receive(&mut self, socket: Socket, group: GroupId, len_max: Option<u32>, token: Token) {
         self.descriptors.receive_started(socket.0);
-        self.start_op(socket).receive = Some(PendingReceive { token, group, len_max, is_queued: false });
+        self.start_op(socket).receive =
+            Some(PendingReceive { token, group, len_max, is_queued: false, is_stopping: false });
         self.queue_read(socket.0);
     }
 
@@ -209,6 +212,9 @@ impl State {
         let Some(key) = readable.pop_front() else { return };
         let Some((socket, fd)) = lookup(&mut self.sockets, key).zip(self.descriptors.fd(key)) else { return };
         let Some(receive @ PendingReceive { token, len_max, .. }) = socket.ops.receive.take() else { return };
+        if receive.is_stopping {
+            return self.ready.push_back((Some(key), Completion::ReceiveStopped { token }));
+        }
         let mut buffer = pool.borrow_mut().pop().expect("the group has a free buffer");
         let capacity = buffer.len().min(len_max.unwrap_or(u32::MAX) as usize);
         let result =
@@ -316,6 +322,17 @@ impl SocketIo for Epoll {
 
     fn receive_multishot(&self, socket: Socket, group: GroupId, token: Token) {
         self.state.borrow_mut().start_receive(socket, group, None, token);
+    }
+
+    fn stop_receive(&self, Socket(key): Socket) {
+        let mut state = self.state.borrow_mut();
+        if let Some(receive) = lookup(&mut state.sockets, key).and_then(|socket| socket.ops.receive.as_mut())
+            && receive.len_max.is_none()
+        {
+            // Completing it here would leave a completion pending, which prevents setting a barrier.
+            receive.is_stopping = true;
+            state.queue_read(key);
+        }
     }
 
     fn receive(&self, socket: Socket, group: GroupId, len_max: u32, token: Token) {

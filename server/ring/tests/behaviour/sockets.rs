@@ -22,6 +22,8 @@ conformance!(
     using_a_closed_socket_panics,
     second_concurrent_receive_panics,
     receive_barrier_is_exact,
+    stopped_receive_keeps_its_data_and_barrier,
+    stopping_a_busy_receive_loses_no_data,
     submit_sends_without_waiting,
     queue_overflow_loses_no_operations,
     dropping_the_driver_with_everything_in_flight_closes_the_connections,
@@ -342,6 +344,51 @@ fn receive_barrier_is_exact(backend: Backend) {
     assert!(drain_and_set_barrier(&*driver));
     driver.close(socket, CLOSE);
     assert!(driver.receive_barrier_reached());
+}
+
+fn stopped_receive_keeps_its_data_and_barrier(backend: Backend) {
+    let driver = small_driver(backend);
+    let group = driver.add_buffer_group(2, 16).expect("a group");
+    let (socket, mut client) = connection(&*driver);
+    driver.receive_multishot(socket, group, RECEIVE);
+    driver.submit_and_wait(Some(Duration::ZERO)).expect("submit");
+    driver.stop_receive(socket);
+    assert!(driver.set_receive_barrier(), "stopping leaves no completion pending");
+    run_until(&*driver, |_, done| {
+        matches!(done, Completion::ReceiveStopped { token: RECEIVE }).then_some(())
+    });
+    driver.stop_receive(socket);
+    client.write_all(b"kept").expect("writes");
+    driver.submit_and_wait(Some(Duration::from_millis(10))).expect("submit");
+    assert_eq!(driver.completions().count(), 0);
+    assert!(driver.set_receive_barrier() && !driver.receive_barrier_reached());
+    driver.receive_multishot(socket, group, RECEIVE);
+    run_until(&*driver, |driver, _| driver.receive_barrier_reached().then_some(()));
+    driver.stop_receive(socket);
+    driver.close(socket, CLOSE);
+    run_until(&*driver, |_, done| matches!(done, Completion::Closed { .. }).then_some(()));
+}
+
+fn stopping_a_busy_receive_loses_no_data(backend: Backend) {
+    const BYTES: usize = 2_000_000;
+    let driver = small_driver(backend);
+    let group = driver.add_buffer_group(64, 1024).expect("a group");
+    let (socket, mut client) = connection(&*driver);
+    thread::spawn(move || pattern(BYTES, 0).chunks(999).try_for_each(|chunk| client.write_all(chunk)));
+    driver.receive_multishot(socket, group, RECEIVE);
+    let mut received = Vec::new();
+    run_until(&*driver, |driver, completion| {
+        if let Completion::Received { bytes, .. } = &completion {
+            received.extend_from_slice(bytes);
+        }
+        match completion {
+            Completion::Received { is_armed: true, .. } => driver.stop_receive(socket),
+            Completion::EndOfStream { .. } | Completion::ReceiveFailed { .. } => return Some(()),
+            _ => driver.receive_multishot(socket, group, RECEIVE),
+        }
+        None
+    });
+    assert!(received == pattern(BYTES, 0));
 }
 
 fn drain_and_set_barrier(driver: &dyn Driver) -> bool {

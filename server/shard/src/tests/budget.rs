@@ -92,6 +92,54 @@ fn reading_resumes_when_deferred_input_is_decoded() {
 }
 
 #[test]
+fn large_backlog_pauses_reading_except_for_a_barrier() {
+    let mut harness = with_clients(2);
+    harness.open(0);
+    harness.shard.config.budget = crate::ClientBudget { input_per_iteration: 1, buffer_bytes: usize::MAX };
+    harness.send(1, &status_request().repeat(10));
+    assert!(harness.host.stopped_reads.is_empty());
+    harness.send(1, &status_request().repeat(3_000));
+    assert_eq!(harness.host.stopped_reads, [1]);
+    let (id, reads) = (harness.host.ids[1], harness.host.reads);
+    let stopped = || vec![Event::Received { id, bytes: &[], is_still_reading: false }];
+    harness.iterate(stopped());
+    (harness.host.refuses_barrier, harness.host.is_behind_barrier) = (true, true);
+    harness.advance(1_200);
+    assert_eq!(harness.host.reads, reads);
+
+    harness.host.refuses_barrier = false;
+    harness.advance(1);
+    assert_eq!(harness.host.reads, reads + 1);
+    harness.send(1, &status_request());
+    harness.iterate(stopped());
+    assert_eq!((harness.host.reads, harness.host.stopped_reads.len()), (reads + 2, 1));
+
+    harness.host.is_behind_barrier = false;
+    harness.advance(1);
+    harness.send(1, &status_request());
+    assert_eq!(harness.host.stopped_reads, [1, 1]);
+}
+
+#[test]
+fn connection_that_is_always_sending_becomes_writable() {
+    let mut harness = with_clients(1);
+    let (connections, host) = (&mut harness.shard.connections, &mut harness.host);
+    let id = host.ids[0];
+    connections.write(id, b"reply", usize::MAX);
+    connections.flush(host);
+    for _ in 0..3 {
+        for _ in 0..2 {
+            connections.write(id, b"reply", usize::MAX);
+            assert_eq!(connections.get(id).unwrap().await_writable(CellId(0)), None);
+            connections.on_sent(host, id, Vec::new());
+        }
+        let connection = connections.get(id).unwrap();
+        assert_eq!(connection.take_writable(), Some(CellId(0)));
+        assert_eq!(connection.await_writable(CellId(0)), Some(CellId(0)));
+    }
+}
+
+#[test]
 fn deferred_keep_alive_prevents_expiry() {
     let mut harness = with_clients(1);
     let session = harness.open(0);

@@ -226,6 +226,8 @@ impl Network for SimulatedHost<'_, '_> {
         }
     }
 
+    fn stop_reading(&mut self, _: WireId) {}
+
     fn send(&mut self, id: ConnectionId, wire: WireId, bytes: Vec<u8>) {
         if let Some((_, end)) = self.host_state.wires.get(&id) {
             self.env.fabric.write(wire, *end, bytes);
