@@ -43,13 +43,16 @@ impl Client {
         }
         // On the wire, session 0 matches any session.
         let session = session.map_or(SessionId(0), |session| session.id);
-        let query = Query::Token { name: name.to_owned(), token, session };
-        let checked = match self.query_cell(cell, query, &operation).await? {
-            Outcome::Checked { is_current, latest_token, fence_floor } => {
-                TokenInfo { is_current, latest_token, fence_floor }
+        let read = || async {
+            let query = Query::Token { name: name.to_owned(), token, session };
+            match self.query_cell(cell, query, &operation).await? {
+                Outcome::Checked { is_current, latest_token, fence_floor } => {
+                    Ok(TokenInfo { is_current, latest_token, fence_floor })
+                }
+                other => Err(unexpected_outcome(&operation, &other)),
             }
-            other => return Err(unexpected_outcome(&operation, &other)),
         };
+        let checked = read().await?;
         if !checked.is_current || session != SessionId(0) {
             return Ok(checked);
         }
@@ -57,7 +60,11 @@ impl Client {
         let lock = self.get(name).await?;
         let latest_token = match lock.holders.first() {
             Some(holder) if lock.mode == Mode::Exclusive => holder.token,
-            Some(_) => return Err(Error::AmbiguousToken { name: name.to_owned(), token }),
+            // These holders may have replaced an exclusive one since the first read.
+            Some(_) => match read().await? {
+                checked if !checked.is_current => return Ok(checked),
+                _ => return Err(Error::AmbiguousToken { name: name.to_owned(), token }),
+            },
             None => FencingToken(0),
         };
         Ok(TokenInfo { is_current: latest_token == token, latest_token, fence_floor: lock.fence_floor })
