@@ -52,6 +52,10 @@ mod fake;
 mod guard;
 mod hold;
 mod host;
+#[cfg(test)]
+#[allow(unreachable_pub, reason = "shared with lockstep-local")]
+#[path = "../../loadgen/local/src/latency.rs"]
+mod latency;
 mod lock;
 mod name;
 mod probe;

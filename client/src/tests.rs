@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use crate::admin::{self, SnapshotDownload};
 use crate::core::{Condition, LossReason};
 use crate::fake::{CELL, FakeCell, Port, SNAPSHOT};
+use crate::latency::latency_limit;
 use crate::session::Hold;
 use crate::{Client, Config, Error, ErrorKind};
 
@@ -105,14 +106,17 @@ impl Server {
 
     async fn client(&self) -> Client {
         let mut config = Config::new([self.address.clone()]);
-        config.call_timeout = Duration::from_secs(3);
+        config.call_timeout = Duration::from_secs(60);
         Client::connect(config).await.unwrap()
     }
 
     async fn wait_until(&self, description: &str, mut predicate: impl FnMut(&FakeCell) -> bool) {
         let start = Instant::now();
         while !self.with(|cell| predicate(cell)) {
-            assert!(start.elapsed() < Duration::from_secs(5), "timed out waiting until {description}");
+            assert!(
+                start.elapsed() < latency_limit(Duration::from_secs(5)),
+                "timed out waiting until {description}"
+            );
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
@@ -134,7 +138,7 @@ async fn hold_is_valid_until_released() {
     assert!(guard.is_held());
     assert_eq!(guard.token().ok(), server.with(|cell| cell.holder(NAME).map(|claim| claim.token)));
     assert_eq!(guard.fence(), guard.token());
-    assert!(guard.remaining() > Duration::from_secs(8));
+    assert!(guard.remaining() + latency_limit(Duration::from_secs(2)) > Duration::from_secs(10));
     assert!(client.check(NAME, guard.token().unwrap(), None).await.unwrap().is_current);
     assert_eq!(client.get(NAME).await.unwrap().holders.len(), 1);
     assert_eq!(guard.session().info().await.unwrap().claims.len(), 1);
@@ -204,7 +208,7 @@ async fn session_end_notifies_its_holds() {
     let session = client.open_session(NAME, Duration::from_secs(5)).await.unwrap();
     let guard = session.acquire(NAME).await.unwrap();
     server.with(|cell| cell.end_session(session.id().id, EndReason::Expired, true));
-    let reason = tokio::time::timeout(Duration::from_secs(2), guard.lost()).await.unwrap();
+    let reason = tokio::time::timeout(latency_limit(Duration::from_secs(2)), guard.lost()).await.unwrap();
     assert_eq!(reason, LossReason::Ended(EndReason::Expired));
     assert!(!guard.is_held());
     assert_eq!(guard.token().ok(), None);
@@ -224,7 +228,7 @@ async fn hold_is_at_risk_at_the_lease_deadline() {
     server.disconnect_all();
     server.with(|cell| cell.leader_hint = Some(String::new()));
     let deadline = guard.safe_until();
-    tokio::time::timeout(Duration::from_secs(3), guard.at_risk()).await.unwrap();
+    tokio::time::timeout(latency_limit(Duration::from_secs(3)), guard.at_risk()).await.unwrap();
     assert!(crate::clock::now() >= deadline);
     assert!(!guard.is_held());
     assert_eq!(session.condition(), Condition::Jeopardy);
@@ -234,7 +238,7 @@ async fn hold_is_at_risk_at_the_lease_deadline() {
     });
     let mut conditions = session.conditions();
     let is_safe = conditions.wait_for(|condition| *condition == Condition::Safe);
-    tokio::time::timeout(Duration::from_secs(5), is_safe).await.unwrap().unwrap();
+    tokio::time::timeout(latency_limit(Duration::from_secs(5)), is_safe).await.unwrap().unwrap();
     assert!(guard.is_held());
 }
 
@@ -271,7 +275,7 @@ async fn unresponsive_endpoints_do_not_delay_connect() {
     for _ in 0..6 {
         let mut config = Config::new([&unresponsive.1, &server.address, &unresponsive.1]);
         // Shorter than one attempt timeout.
-        config.call_timeout = Duration::from_millis(800);
+        config.call_timeout = latency_limit(Duration::from_millis(800));
         let client = Client::connect(config).await.unwrap();
         assert!(client.get(NAME).await.is_ok());
     }
@@ -280,12 +284,16 @@ async fn unresponsive_endpoints_do_not_delay_connect() {
 #[tokio::test]
 async fn member_reports_its_status() {
     let server = Server::start().await;
-    let status = admin::status_of(&server.address, (ClusterId::default(), CELL), Duration::from_secs(1))
-        .await
-        .unwrap();
+    let status = admin::status_of(
+        &server.address,
+        (ClusterId::default(), CELL),
+        latency_limit(Duration::from_secs(1)),
+    )
+    .await
+    .unwrap();
     assert_eq!(status.role, "leader");
     let endpoints = [server.address.clone()];
-    assert_eq!(admin::cluster_at(&endpoints, Duration::from_secs(1)).await.unwrap().cells, 1);
+    assert_eq!(admin::cluster_at(&endpoints, latency_limit(Duration::from_secs(1))).await.unwrap().cells, 1);
 }
 
 #[tokio::test]
@@ -296,7 +304,7 @@ async fn leadership_transfer_is_not_retried() {
             &server.address,
             (ClusterId::default(), CELL),
             Some(NodeId(3)),
-            Duration::from_secs(5),
+            latency_limit(Duration::from_secs(5)),
         )
     };
     assert_eq!(transfer().await, Ok((NodeId(3), Term(2))));

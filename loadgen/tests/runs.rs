@@ -7,6 +7,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use lockstep_loadgen::require_io_uring;
+use lockstep_local::latency::{checks_latency, latency_limit};
 use lockstep_local::skip_unless;
 use lockstep_server::IoMode;
 use lockstep_server::dev::{DevCluster, Topology};
@@ -38,6 +39,11 @@ fn report(output: &Output) -> Value {
     })
 }
 
+/// Returns the rate to require. A busy machine only has to make progress.
+fn rate_floor(per_second: f64) -> f64 {
+    if checks_latency() { per_second } else { f64::MIN_POSITIVE }
+}
+
 fn stop(cluster: DevCluster) {
     for stopper in cluster.nodes.iter().map(lockstep_server::Node::stop_handle) {
         stopper.stop();
@@ -61,7 +67,7 @@ fn start() -> (TempDir, DevCluster, String) {
 /// Returns the leader that a node reports in its handshake.
 fn leader_known_at(endpoint: SocketAddr) -> NodeId {
     let mut stream = TcpStream::connect(endpoint).expect("a connection");
-    stream.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout");
+    stream.set_read_timeout(Some(latency_limit(Duration::from_secs(5)))).expect("a timeout");
     let (protocol_min, protocol_max) = hello::PROTOCOL;
     let cluster = ClusterId::default();
     let request =
@@ -334,7 +340,8 @@ fn after_a_storm_every_client_has_its_lock_again() {
         assert_eq!(report["check"]["grants"], if restart { 400 } else { 200 }, "{report}");
         // New processes wait until the old sessions have expired.
         let all_recovered_ms = report["all_recovered_ms"].as_u64().expect("all are back");
-        assert_eq!(restart, all_recovered_ms > 1_500, "{report}");
+        let (recovery, expiry) = (Duration::from_millis(all_recovered_ms), Duration::from_millis(1_500));
+        assert!(if restart { recovery > expiry } else { recovery <= latency_limit(expiry) }, "{report}");
     }
     stop(cluster);
 }
@@ -346,7 +353,7 @@ fn peak_reaches_a_sustainable_rate() {
     let args = ["--clients", "64", "--seconds", "3", "--rate", "400", "--saturation", "0"];
     let report = report(&run("peak", &endpoints, &args));
     let rate = report["writes_per_second"].as_f64().expect("a rate");
-    assert!((300.0..500.0).contains(&rate), "{report}");
+    assert!((rate_floor(300.0)..500.0).contains(&rate), "{report}");
     assert_eq!(report["cells"].as_array().map(Vec::len), Some(1), "{report}");
     assert_eq!(report["sessions_lost"].as_u64(), Some(0), "{report}");
     assert!(report["check"]["grants"].as_u64() >= report["acquire"]["count"].as_u64(), "{report}");
@@ -399,12 +406,12 @@ fn overload_loses_no_session_and_day_mixes_operations() {
     let target = |phase: usize| report["phases"][phase]["target_per_second"].as_f64();
     assert_eq!([0, 1, 2, 3].map(target), [300.0, 900.0, 1_800.0, 300.0].map(Some), "{report}");
     let done = |phase: usize| report["phases"][phase]["writes_per_second"].as_f64().expect("a rate");
-    assert!(done(1) > done(0) && done(0) > 100.0, "{report}");
+    assert!(done(1) > rate_floor(done(0)) && done(0) > rate_floor(100.0), "{report}");
 
     let args = ["--clients", "200", "--seconds", "3", "--ttl-ms", "1500", "--rate", "100", "--reads", "100"];
     let report = self::report(&run("day", &endpoints, &args));
     for rate in ["writes_per_second", "reads_per_second", "heartbeats_per_second"] {
-        assert!(report[rate].as_f64() > Some(50.0), "{rate}: {report}");
+        assert!(report[rate].as_f64() > Some(rate_floor(50.0)), "{rate}: {report}");
     }
     stop(cluster);
 }

@@ -298,6 +298,7 @@ mod tests {
 
     use super::super::supervisor::{SupervisorOptions, supervise};
     use super::*;
+    use crate::latency::{checks_latency, latency_limit};
 
     struct FakeLease {
         safe_until: AtomicU64,
@@ -316,10 +317,14 @@ mod tests {
     }
 
     /// Checks when the command last ran. The time at which it is reaped also depends on the machine's load.
-    fn assert_last_write_by(file: &Path, deadline: Time) {
+    fn assert_last_write_by(file: &Path, deadline: Time, slack_ms: u64) {
         let modified = file.metadata().unwrap().modified().unwrap();
         let overdue = Duration::from_nanos(clock::now().0.saturating_sub(deadline.0));
-        assert!(modified.elapsed().unwrap_or_default() >= overdue, "the command outlived the deadline");
+        let slack = latency_limit(Duration::from_millis(slack_ms));
+        assert!(
+            modified.elapsed().unwrap_or_default() + slack >= overdue,
+            "the command outlived the deadline"
+        );
     }
 
     /// Waits for the command to create a file.
@@ -400,12 +405,13 @@ mod tests {
     #[tokio::test]
     async fn sigterm_is_sent_one_margin_before_deadline() {
         let directory = tempfile::tempdir().unwrap();
-        let task = shell("trap 'exit 9' TERM; : > ready; while :; do sleep 0.01; done", 10_000);
+        let task = shell("trap 'exit 9' TERM; : > ready; while :; do sleep 0.01; done", 30_000);
         let (outcome, lease) =
-            run_script(directory.path(), task, async |lease| lease.expire_in(10_600)).await;
+            run_script(directory.path(), task, async |lease| lease.expire_in(30_600)).await;
         assert_eq!(outcome, Outcome { code: 9, is_interrupted: false, is_stopped: true });
         let left = clock::until(lease.safe_until());
-        assert!((Duration::from_secs(5)..=Duration::from_secs(10)).contains(&left), "{left:?}");
+        let delay = Duration::from_secs(30).checked_sub(left).expect("SIGTERM was sent early");
+        assert!(delay <= latency_limit(Duration::from_secs(5)), "{delay:?}");
     }
 
     #[tokio::test]
@@ -415,7 +421,7 @@ mod tests {
         let task = shell("trap '' TERM; (while :; do echo x >> ready; sleep 0.01; done) & wait", 200);
         let (outcome, lease) = run_script(directory.path(), task, async |lease| lease.expire_in(700)).await;
         assert_eq!(outcome, Outcome { code: 137, is_interrupted: false, is_stopped: true });
-        assert_last_write_by(&activity, lease.safe_until().plus_ms(100));
+        assert_last_write_by(&activity, lease.safe_until(), 100);
         let size = std::fs::metadata(&activity).unwrap().len();
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(std::fs::metadata(&activity).unwrap().len(), size, "grandchild is still running");
@@ -428,7 +434,7 @@ mod tests {
         let renew = async {
             for _ in 0..400 {
                 tokio::time::sleep(Duration::from_millis(50)).await;
-                lease.expire_in(2_000);
+                lease.expire_in(latency_limit(Duration::from_secs(2)).as_secs() * 1_000);
             }
         };
         let mut forwarded = ForwardedSignals::new().unwrap();
@@ -445,8 +451,9 @@ mod tests {
         let lose = async |lease: &FakeLease| {
             lease.lost.send_replace(Some(LossReason::Ended(EndReason::Revoked)));
         };
-        let (outcome, _) =
-            run_script(directory.path(), shell("trap '' TERM; : > ready; sleep 5", 200), lose).await;
+        let script =
+            format!("trap '' TERM; : > ready; sleep {}", latency_limit(Duration::from_secs(5)).as_secs());
+        let (outcome, _) = run_script(directory.path(), shell(&script, 200), lose).await;
         assert_eq!(outcome, Outcome { code: 137, is_interrupted: false, is_stopped: true });
     }
 
@@ -482,7 +489,8 @@ mod tests {
         command.current_dir(directory.path());
         let leave = async {
             created(&activity).await;
-            let until = clock::now().plus_ms(1_500);
+            // The shell must run its trap before this deadline.
+            let until = clock::now().plus_ms(if checks_latency() { 1_500 } else { 5_000 });
             local.write_all(Request::Deadline(until).to_string().as_bytes()).await.unwrap();
             drop(local);
             until
@@ -491,7 +499,7 @@ mod tests {
             tokio::join!(supervise(remote, command, margin, SupervisorOptions::default()), leave);
         supervised.unwrap();
         assert!(got_term.exists(), "SIGTERM was not delivered");
-        assert_last_write_by(&activity, until.plus_ms(50));
+        assert_last_write_by(&activity, until, 50);
     }
 
     #[tokio::test]

@@ -14,6 +14,10 @@ mod check;
 mod child;
 mod get;
 mod health;
+#[cfg(test)]
+#[allow(unreachable_pub, reason = "shared with lockstep-local")]
+#[path = "../../../loadgen/local/src/latency.rs"]
+mod latency;
 mod list;
 #[cfg(target_os = "linux")]
 mod lock;

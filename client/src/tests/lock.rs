@@ -8,6 +8,7 @@ use lockstep_wire::reply::EndReason;
 use tokio::time::{sleep, timeout};
 
 use super::{NAME, Server};
+use crate::latency::latency_limit;
 use crate::testing::Cell;
 use crate::{Client, Config, Error, ErrorKind, blocking};
 
@@ -344,7 +345,7 @@ async fn wait_times_out_when_members_are_unresponsive() {
     let started = Instant::now();
     let error = client.lock(NAME).wait(Duration::from_millis(300)).acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
-    assert!(started.elapsed() < Duration::from_millis(900), "{:?}", started.elapsed());
+    assert!(started.elapsed() < latency_limit(Duration::from_millis(900)), "{:?}", started.elapsed());
 }
 
 #[tokio::test]
@@ -354,7 +355,7 @@ async fn ended_session_is_replaced_transparently() {
     let guard = client.lock(NAME).acquire().await.unwrap();
     let session = server.with(|cell| cell.session_ids()[0]);
     server.with(|cell| cell.end_session(session, EndReason::Expired, true));
-    timeout(Duration::from_secs(2), guard.lost()).await.unwrap();
+    timeout(latency_limit(Duration::from_secs(2)), guard.lost()).await.unwrap();
     assert!(guard.fence().is_err());
     assert!(client.lock(NAME).acquire().await.unwrap().is_held());
 }
@@ -372,7 +373,7 @@ async fn many_waiters_do_not_block_other_locks() {
         })
         .collect();
     server.wait_until("all tasks are queued", |cell| cell.locks[NAME].len() == 101).await;
-    let other = client.lock(OTHER).wait(Duration::from_secs(5)).acquire().await.unwrap();
+    let other = client.lock(OTHER).wait(latency_limit(Duration::from_secs(5))).acquire().await.unwrap();
     drop((first, other));
     for task in waiters {
         task.await.unwrap().unwrap();
@@ -392,7 +393,7 @@ fn dropping_the_last_handle_flushes_releases() {
         // The release is already in the socket buffer, so it no longer depends on the client thread.
         let started = Instant::now();
         runtime.block_on(server.wait_until("the lock is free", |cell| cell.holder(NAME).is_none()));
-        assert!(started.elapsed() < Duration::from_millis(500));
+        assert!(started.elapsed() < latency_limit(Duration::from_millis(500)));
     }
 }
 
@@ -454,6 +455,20 @@ async fn each_lost_lock_is_logged_once() {
     let text = std::io::read_to_string(reader).unwrap();
     let losses: Vec<_> = text.lines().filter_map(|line| Some(line.split_once("lock lost ")?.1)).collect();
     assert_eq!(losses, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn exclusive_token_is_stale_if_a_reader_takes_over_during_the_check() {
+    let cell = Cell::new();
+    let client = cell.client();
+    let writer = client.lock(NAME).acquire().await.unwrap();
+    let mut check = std::pin::pin!(client.check(NAME, writer.token().unwrap(), None));
+    // Poll once, so that only the first of its reads precedes the handoff.
+    assert!(crate::election::unless(check.as_mut(), async {}).await.is_some());
+    sleep(Duration::from_secs(1)).await;
+    writer.release().await.unwrap();
+    let _reader = client.lock(NAME).shared().acquire().await.unwrap();
+    assert!(!check.await.unwrap().is_current);
 }
 
 #[tokio::test]

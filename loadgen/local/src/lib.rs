@@ -6,6 +6,7 @@
 pub mod cleanup;
 pub mod cluster;
 pub mod connection;
+pub mod latency;
 pub mod process;
 pub mod summary;
 
@@ -17,8 +18,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-/// Default timeout, generous enough for a heavily loaded machine.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+pub use latency::WAIT_TIMEOUT;
 
 /// Calls `poll` until it returns `Some`.
 ///

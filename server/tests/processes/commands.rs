@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
@@ -156,7 +157,7 @@ fn command_is_killed_before_lock_is_regranted() {
         let (code, stdout, stderr) = run_cli(&[direct], &waiting);
         println!("granted to the next {:.2?} after the holder was cut off, TTL 2 s", cut_off.elapsed());
         assert_eq!((code, stdout.trim()), (Some(0), "dead"), "{stderr}");
-        let status = holder.wait(Duration::from_secs(5)).expect("it ends when its lease does");
+        let status = holder.wait(latency_limit(Duration::from_secs(5))).expect("it ends when its lease does");
         assert_eq!(status.code(), LOST, "{}", holder.stderr());
         assert_eq!(script.contains("trap"), holder.stdout().contains("got-term"));
     }
@@ -356,12 +357,13 @@ fn command_runs_despite_unwritable_stderr_and_deleted_binary() {
         cli.stderr(full).stdout(std::process::Stdio::piped()).spawn().expect("it starts")
     };
     let ran = directory.path().join("ran");
-    let mut first = run(&format!("touch {}; sleep 1", ran.display()));
+    let mut first = run(&format!("touch {0}; while test -e {0}; do sleep 0.02; done", ran.display()));
     wait_until("the first command holds the lock", WAIT_TIMEOUT, || ran.exists().then_some(()));
     // The second command has to wait, and fails to report that on stderr.
     let second = run("echo ran");
     wait_until("the waiter is queued", WAIT_TIMEOUT, || (waiter_count(&endpoints) == 1).then_some(()));
     std::fs::remove_file(&program).expect("a file can be removed");
+    std::fs::remove_file(&ran).expect("a file can be removed");
     let output = second.wait_with_output().expect("the process exits");
     assert_eq!((output.status.code(), output.stdout.as_slice()), (Some(0), &b"ran\n"[..]));
     assert!(first.wait().expect("the process exits").success());
@@ -416,7 +418,10 @@ fn waiter_suspended_past_ttl_requeues() {
     let directory = directory();
     let (_cluster, endpoints) = start_dev(&directory.path().join("cluster"), &["--replicas", "1"]);
     leader(&endpoints, CellId(0), WAIT_TIMEOUT);
-    let mut holder = spawn_cli(&endpoints, &["lock", NAME, "--", "sleep", "3"]);
+    let gate = directory.path().join("gate");
+    std::fs::write(&gate, "").expect("a file can be written");
+    let hold = format!("while test -e {}; do sleep 0.02; done", gate.display());
+    let mut holder = spawn_cli(&endpoints, &["lock", NAME, "--", "sh", "-c", &hold]);
     let holds = || run_cli(&endpoints, &["get", NAME]).1.contains("is held");
     wait_until("the lock is acquired", WAIT_TIMEOUT, || holds().then_some(()));
     let mut waiter = spawn_cli(&endpoints, &["lock", NAME, "--ttl", "1s", "--", "echo", "ran"]);
@@ -424,6 +429,8 @@ fn waiter_suspended_past_ttl_requeues() {
     waiter.freeze();
     wait_until("its session is over", WAIT_TIMEOUT, || (waiter_count(&endpoints) == 0).then_some(()));
     waiter.signal(Signal::CONT);
+    wait_until("the waiter is queued again", WAIT_TIMEOUT, || (waiter_count(&endpoints) == 1).then_some(()));
+    std::fs::remove_file(&gate).expect("a file can be removed");
     let status = waiter.wait(WAIT_TIMEOUT).expect("the waiter runs");
     assert!(status.success() && waiter.stdout() == "ran\n", "{}", waiter.stderr());
     assert!(holder.wait(WAIT_TIMEOUT).expect("the process exits").success());
@@ -444,7 +451,7 @@ fn holder_suspended_past_ttl_exits_as_lost() {
     assert_eq!(code, Some(0), "{stderr}");
     assert!(token_of(&stdout) > token);
     holder.signal(Signal::CONT);
-    let status = holder.wait(Duration::from_secs(5)).expect("the process exits promptly");
+    let status = holder.wait(latency_limit(Duration::from_secs(5))).expect("the process exits promptly");
     assert_eq!(status.code(), LOST, "{}", holder.stderr());
     let (code, ..) = run_cli(&endpoints, &["check", NAME, &token.to_string()]);
     assert_eq!(code, Some(1), "its token is refused");

@@ -4,7 +4,9 @@ use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
+use lockstep_local::latency::latency_limit;
 use lockstep_wal::layout::{BATCH_MAGIC, BLOCK_BYTES};
 use lockstep_wire::CellId;
 
@@ -82,7 +84,7 @@ fn bit_flip_fails_startup_with_location_and_no_truncation() {
         let before = contents(&data);
         let config = cluster.nodes[0].config.display().to_string();
         let mut process = Process::start(["serve", "--config", &config]);
-        let status = process.wait(WAIT_TIMEOUT).expect("a damaged log is refused");
+        let status = process.wait(latency_limit(Duration::from_secs(5))).expect("a damaged log is refused");
         let stderr = process.stderr();
         assert!(!status.success(), "the node started with a corrupt WAL: {stderr}");
         let name = file.file_name().and_then(|name| name.to_str()).expect("a name");
@@ -140,7 +142,7 @@ fn majority_continues_without_corrupt_replica() {
     let (file, batches) = &segments[0];
     flip_bit(file, batches[batches.len() / 2] + 60);
     cluster.start_node(damaged);
-    let (status, stderr) = cluster.wait(damaged, WAIT_TIMEOUT);
+    let (status, stderr) = cluster.wait(damaged, latency_limit(Duration::from_secs(5)));
     assert!(!status.success() && stderr.contains("the log is damaged"), "{stderr}");
     worker.verify(&mut connection);
     worker.step(&mut connection).expect("the others grant");

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use lockstep_client::Client;
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Acquire, Mutation, Request};
@@ -46,8 +47,7 @@ fn dropped_acquire_never_blocks_others() {
             dropped += u32::from(outcome.is_err());
             drop((outcome, held));
             let start = Instant::now();
-            let granted =
-                two.lock(NAME).wait(Duration::from_secs(10)).acquire_in(&next).await.expect("it is granted");
+            let granted = two.lock(NAME).wait(WAIT_TIMEOUT).acquire_in(&next).await.expect("it is granted");
             longest = longest.max(start.elapsed());
             granted.release().await.expect("release failed");
         }
@@ -56,7 +56,10 @@ fn dropped_acquire_never_blocks_others() {
             (STEPS / 4..=STEPS).contains(&dropped),
             "{dropped} of {STEPS} were dropped before their grant"
         );
-        assert!(longest < Duration::from_secs(2), "a dropped acquire blocked the lock for {longest:?}");
+        assert!(
+            longest < latency_limit(Duration::from_secs(2)),
+            "a dropped acquire blocked the lock for {longest:?}"
+        );
         let (left, lock) =
             (dropping.info().await.expect("a view"), two.get(NAME).await.expect("read failed"));
         assert_eq!((left.claims.len(), lock.holders_total, lock.waiters_total), (0, 0, 0));

@@ -3,6 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
 use rustix::process::Signal;
 
@@ -44,7 +45,7 @@ fn killed_leader_is_replaced_quickly_without_data_loss() {
     println!("{rounds} kills: the longest gap is {median:.0?} at p50, {worst:.0?} at worst");
     println!("  all of them: {gaps:.0?}; {} successes, {kept} kept", load.successes());
     assert!(kept > 0, "the load keeps some locks");
-    assert!(worst < GAP_MAX, "gaps {gaps:?}");
+    assert!(worst < latency_limit(GAP_MAX), "gaps {gaps:?}");
     load.finish();
     cluster.assert_converged(CELL);
 }
@@ -59,11 +60,11 @@ fn rolling_restart_fails_no_call_and_loses_no_session() {
         load.await_successes(100);
         let start = Instant::now();
         cluster.process(at).signal(Signal::TERM);
-        let (status, stderr) = cluster.wait(at, Duration::from_secs(5));
+        let (status, stderr) = cluster.wait(at, latency_limit(Duration::from_secs(5)));
         assert!(status.success(), "graceful shutdown exited with {status}: {stderr}");
         load.await_successes(100);
         let gap = load.longest_gap(start, Instant::now());
-        assert!(gap < GAP_MAX, "no grants for {gap:?}");
+        assert!(gap < latency_limit(GAP_MAX), "no grants for {gap:?}");
         cluster.start_node(at);
         cluster.await_caught_up(at, CELL);
     }
@@ -117,8 +118,9 @@ fn transfer_leader_fails_no_call() {
     assert_eq!(code, Some(70), "{stderr}");
     assert!(stderr.contains(&format!("node {} ", frozen + 1)), "{stderr}");
     // It must not delay leader discovery either.
+    let timeout = format!("{}s", latency_limit(Duration::from_secs(1)).as_secs());
     let (code, stdout, stderr) =
-        transfer(&cluster, &["--to", &(leader_index + 1).to_string(), "--timeout", "1s"]);
+        transfer(&cluster, &["--to", &(leader_index + 1).to_string(), "--timeout", &timeout]);
     assert_eq!((code, stdout.contains("is already the leader")), (Some(0), true), "{stdout}{stderr}");
     load.await_successes(100);
     let row = format!("  node {} ", frozen + 1);

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use lockstep_client::Client;
+use lockstep_local::latency::{checks_latency, latency_limit};
 use lockstep_wire::limit::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Acquire, Mode, Mutation, Request};
@@ -14,6 +15,7 @@ use rustix::process::Signal;
 use crate::WAIT_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::connection::{Connection, leader};
+use crate::hostile::SLOW_ELECTIONS;
 use crate::load::client_config;
 use crate::process::SINGLE_CELL;
 
@@ -34,7 +36,7 @@ fn flood(endpoint: SocketAddr, number: u8) -> (u64, u64) {
     let mut connection = Connection::open(endpoint, CELL).expect("handshake failed");
     connection.stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
     let (mut granted, mut rejected, start) = (0, 0, Instant::now());
-    for round in (0..SESSIONS_MAX).take_while(|_| start.elapsed() < FLOOD_MAX) {
+    for round in (0..SESSIONS_MAX).take_while(|round| *round < 2 || start.elapsed() < FLOOD_MAX) {
         let nonce = Nonce([number, round, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14]);
         let open = Request::OpenSession { client_id: "flood", ttl_ms: 60_000, nonce };
         let opened = connection.call(&open).expect("no reply from the leader");
@@ -65,7 +67,7 @@ fn send_largest(connection: &mut Connection, session: SessionId, id: u64) {
 
 #[test]
 fn request_flood_causes_no_election_or_session_loss() {
-    let mut cluster = Cluster::format(3, SINGLE_CELL, TIMING);
+    let mut cluster = Cluster::format(3, SINGLE_CELL, if checks_latency() { TIMING } else { SLOW_ELECTIONS });
     cluster.start_all();
     drop(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT));
     let leader_index = cluster.leader(CELL);
@@ -76,7 +78,10 @@ fn request_flood_causes_no_election_or_session_loss() {
     let runtime = runtime.expect("a runtime");
     let client = runtime.block_on(Client::connect(client_config(&endpoints))).expect("a client");
     let guard = runtime.block_on(async {
-        let session = client.open_session("/ls/quiet/job", Duration::from_secs(2)).await.expect("a session");
+        let session = client
+            .open_session("/ls/quiet/job", latency_limit(Duration::from_secs(2)))
+            .await
+            .expect("a session");
         session.acquire("/ls/quiet/job").await.expect("the lock")
     });
     let start = Instant::now();
@@ -118,7 +123,11 @@ fn request_flood_causes_no_election_or_session_loss() {
     runtime.block_on(guard.release()).expect("release failed");
     let sent_at = Instant::now();
     drop(runtime.block_on(client.lock("/ls/quiet/job").acquire()).expect("the lock"));
-    assert!(sent_at.elapsed() < Duration::from_secs(1), "{:?} after the flood", sent_at.elapsed());
+    assert!(
+        sent_at.elapsed() < latency_limit(Duration::from_secs(1)),
+        "{:?} after the flood",
+        sent_at.elapsed()
+    );
     cluster.assert_converged(CELL);
 }
 
@@ -132,7 +141,7 @@ const READERS: usize = 10;
 /// Backpressure makes the server produce replies only as they are read, without affecting other clients.
 #[test]
 fn unread_replies_cause_no_memory_growth_or_election() {
-    let mut cluster = Cluster::format(3, SINGLE_CELL, "");
+    let mut cluster = Cluster::format(3, SINGLE_CELL, if checks_latency() { "" } else { SLOW_ELECTIONS });
     cluster.start_all();
     let mut holder = leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT);
     let leader_index = cluster.leader(CELL);
@@ -164,7 +173,11 @@ fn unread_replies_cause_no_memory_growth_or_election() {
     for _ in 0..50 {
         let sent_at = Instant::now();
         assert_eq!(holder.call(&get_lock).expect("no reply from the leader").reply().status(), Status::Ok);
-        assert!(sent_at.elapsed() < Duration::from_millis(500), "{:?} for one view", sent_at.elapsed());
+        assert!(
+            sent_at.elapsed() < latency_limit(Duration::from_millis(500)),
+            "{:?} for one view",
+            sent_at.elapsed()
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
     let grown = cluster.process(leader_index).memory_kib().saturating_sub(memory_before);

@@ -3,6 +3,7 @@
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -23,7 +24,7 @@ fn health(endpoint: &str, extra_args: &[&str]) -> (Option<i32>, String) {
     let (status, stdout, stderr) = run(arguments);
     let elapsed = start.elapsed();
     // Allow for load from other tests.
-    assert!(elapsed < TIMEOUT + Duration::from_secs(1), "it took {elapsed:?}: {stdout}");
+    assert!(elapsed < latency_limit(TIMEOUT + Duration::from_secs(1)), "it took {elapsed:?}: {stdout}");
     assert_eq!(stderr, "", "all output goes to stdout");
     (status.code(), stdout)
 }
@@ -117,7 +118,10 @@ fn http_probes_and_metrics_are_served() {
     let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(http).expect("connect failed")).collect();
     let start = std::time::Instant::now();
     assert_eq!(http_get(http, "/livez").0, 200, "live even without a leader");
-    assert!(start.elapsed().as_secs() < 3, "the probe has waited behind idle connections");
+    assert!(
+        start.elapsed() < latency_limit(Duration::from_secs(3)),
+        "the probe has waited behind idle connections"
+    );
     drop(idle);
     let initial_metrics = http_get(http, "/metrics").1;
     cluster.start_node(1);

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use lockstep_local::latency::{checks_latency, latency_limit};
 use lockstep_wire::frame::{self, HEADER_BYTES, Header};
 use lockstep_wire::hello::{PeerIdentity, Role, Timing};
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, FIRST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX};
@@ -31,7 +32,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5 + 3);
 /// Latency limit for a well-behaved client.
 const LATENCY_MAX: Duration = Duration::from_secs(1);
 /// Prevents spurious elections, so that any state change is due to the bad input.
-const SLOW_ELECTIONS: &str = "timing.election_ms_min = 5000\ntiming.election_ms_max = 6000\n";
+pub(crate) const SLOW_ELECTIONS: &str = "timing.election_ms_min = 5000\ntiming.election_ms_max = 6000\n";
 
 fn stable_cluster() -> (Cluster, usize) {
     let mut cluster = Cluster::format(3, SINGLE_CELL, SLOW_ELECTIONS);
@@ -139,7 +140,7 @@ fn with_good_client(cluster: &Cluster, leader: usize, work: impl FnOnce()) {
     });
     let slowest = slowest.into_inner().expect("mutex poisoned");
     println!("a good client was served within {slowest:.1?} at the longest");
-    assert!(slowest < LATENCY_MAX, "a good client had to wait for {slowest:?}");
+    assert!(slowest < latency_limit(LATENCY_MAX), "a good client had to wait for {slowest:?}");
 }
 
 /// Returns the leader's term and log position, which bad input must not change.
@@ -175,12 +176,12 @@ fn invalid_hello_closes_only_that_connection() {
                 let mut stream = connect(*port);
                 // The other side may have closed before the last byte.
                 let _ = stream.write_all(&bytes);
-                let closed = time_until_closed(&mut stream, Duration::from_secs(2));
+                let closed = time_until_closed(&mut stream, latency_limit(Duration::from_secs(2)));
                 assert!(closed.is_some(), "{case} on {port} was not rejected");
             }
         }
         for (case, stream) in &mut slow {
-            let left = HANDSHAKE_TIMEOUT.saturating_sub(start.elapsed());
+            let left = latency_limit(HANDSHAKE_TIMEOUT).saturating_sub(start.elapsed());
             assert!(time_until_closed(stream, left).is_some(), "{case} is not closed in time");
         }
     });
@@ -204,7 +205,7 @@ fn bad_input_logging_is_rate_limited() {
         for _ in 0..500 {
             let mut stream = connect(port);
             let _ = stream.write_all(b"GET / HTTP/1.1\r\n\r\n");
-            assert!(time_until_closed(&mut stream, Duration::from_secs(2)).is_some());
+            assert!(time_until_closed(&mut stream, latency_limit(Duration::from_secs(2))).is_some());
         }
     });
     let seconds = usize::try_from(start.elapsed().as_secs()).expect("not so long");
@@ -231,7 +232,7 @@ fn idle_connections_use_little_memory_and_block_no_client() {
         grown = process.memory_kib().saturating_sub(memory);
         let start = Instant::now();
         for stream in &mut silent {
-            let left = HANDSHAKE_TIMEOUT.saturating_sub(start.elapsed());
+            let left = latency_limit(HANDSHAKE_TIMEOUT).saturating_sub(start.elapsed());
             assert!(
                 time_until_closed(stream, left).is_some(),
                 "silent for {:?} and not closed",
@@ -294,8 +295,12 @@ fn established_clients_do_not_evict_slow_handshake() {
     let start = Instant::now();
     let mut slow = connect(client);
     assert_eq!(fill(client, 1_100).len(), 1_100);
-    assert!(start.elapsed() < Duration::from_secs(4), "it was silent for too long");
-    slow.write_all(&hello(CELL, ClusterId::default(), Role::Client)).expect("it is still connected");
+    let sent = slow.write_all(&hello(CELL, ClusterId::default(), Role::Client));
+    if start.elapsed() >= Duration::from_secs(4) {
+        assert!(!checks_latency(), "1,100 handshakes took {:?}", start.elapsed());
+        return lockstep_local::skip("the machine is too busy to connect within the handshake timeout");
+    }
+    sent.expect("it is still connected");
     slow.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
     read_frame(&mut slow).expect("handshake failed");
 }
@@ -367,7 +372,7 @@ fn bad_frames_after_hello_close_the_connection() {
         for (case, bytes) in &bad {
             let mut connection = Connection::open(spec.client, CELL).expect("handshake failed");
             connection.stream.write_all(bytes).expect("send failed");
-            let closed = time_until_closed(&mut connection.stream, Duration::from_secs(2));
+            let closed = time_until_closed(&mut connection.stream, latency_limit(Duration::from_secs(2)));
             assert!(closed.is_some(), "{case} was not rejected");
         }
     }
@@ -391,7 +396,7 @@ fn connect_as_peer(cluster: &Cluster, to: usize, node: u16) -> TcpStream {
     };
     let mut stream = connect(cluster.nodes[to].peer);
     stream.write_all(&hello(CELL, ClusterId(id), Role::PeerControl(identity))).expect("send failed");
-    stream.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout can be set");
+    stream.set_read_timeout(Some(latency_limit(Duration::from_secs(5)))).expect("a timeout can be set");
     let response = read_frame(&mut stream).expect("a Hello is answered");
     assert_eq!(response.body[0], Status::Ok as u8, "peer handshake failed");
     stream
@@ -431,7 +436,7 @@ fn bad_peer_frames_close_connection_and_non_members_are_ignored() {
             let mut stream = connect_as_peer(&cluster, to, 9);
             stream.write_all(bytes).expect("send failed");
             assert!(
-                time_until_closed(&mut stream, Duration::from_secs(2)).is_some(),
+                time_until_closed(&mut stream, latency_limit(Duration::from_secs(2))).is_some(),
                 "{case} was not rejected"
             );
         }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Incarnation, MemberChange, NodeId, Status};
 
@@ -231,7 +232,7 @@ fn swapped_configurations_are_rejected() {
     spec.data = cluster.nodes[1].data.clone();
     std::fs::write(&spec.config, config(&spec, &cluster.nodes, "")).expect("a file can be written");
     let mut process = Process::start(["serve", "--config", &spec.config.display().to_string()]);
-    let status = process.wait(WAIT_TIMEOUT).expect("the process exits");
+    let status = process.wait(latency_limit(Duration::from_secs(2))).expect("the process exits promptly");
     let stderr = process.stderr();
     assert!(!status.success());
     assert!(stderr.contains("belongs to node 2") && stderr.contains("node 1"), "{stderr}");

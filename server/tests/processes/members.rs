@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -256,7 +257,10 @@ fn unsafe_changes_are_rejected_with_a_reason() {
     let lines: Vec<&str> = err.lines().filter(|line| line.contains("node 4 is unreachable")).collect();
     assert!(!is_ok && lines.len() == 2 && lines[0].ends_with("; retrying for 2 s"), "{err}");
     let waited = start.elapsed();
-    assert!((Duration::from_secs(3)..Duration::from_secs(10)).contains(&waited), "{waited:?} of 3s");
+    assert!(
+        (Duration::from_secs(3)..latency_limit(Duration::from_secs(10))).contains(&waited),
+        "{waited:?} of 3s"
+    );
     let victim = (cluster.leader(CELL) + 1) % 3;
     kill_until_unreachable(&mut cluster, victim);
     let other = (0..3).find(|at| *at != victim && *at != cluster.leader(CELL)).expect("there is a third");

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use lockstep_client::{Client, core::LossReason};
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::reply::{EndReason, Reply};
 use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof};
 use lockstep_wire::{CellId, FencingToken, Nonce, RequestId, Rows, SessionId, Status};
@@ -114,7 +115,7 @@ fn paused_leader_is_replaced_and_acknowledges_nothing_on_resume() {
     let others: Vec<usize> = (0..3).filter(|at| *at != old).collect();
     let new = wait_until("another leader", WAIT_TIMEOUT, || cluster.leader_among(&others, CELL));
     let took_over = stopped.elapsed();
-    assert!(took_over < FAILOVER_MAX, "another leader came after {took_over:?}");
+    assert!(took_over < latency_limit(FAILOVER_MAX), "another leader came after {took_over:?}");
 
     // Under the new leader, the session closes and another client acquires the lock.
     let mut to_new = leader(&[cluster.nodes[new].client], CELL, WAIT_TIMEOUT);
@@ -177,7 +178,7 @@ fn holder_process() {
             println!("guard {} {:?} {:?}", guard.is_held(), guard.token().ok(), guard.fence().ok());
             line.clear();
         }
-        let lost = tokio::time::timeout(Duration::from_secs(5), guard.lost()).await;
+        let lost = tokio::time::timeout(latency_limit(Duration::from_secs(5)), guard.lost()).await;
         println!("lost {}", matches!(lost, Ok(LossReason::Ended(EndReason::Expired))));
     });
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
 use rustix::process::Signal;
 
@@ -26,7 +27,7 @@ fn cluster_shuts_down_gracefully_and_restarts() {
             worker.step(&mut connection).expect("the cell grants");
         }
         process.signal(signal);
-        let status = process.wait(Duration::from_secs(5)).expect("the process exits");
+        let status = process.wait(latency_limit(Duration::from_secs(5))).expect("the process exits");
         assert!(status.success(), "{status}: {}", process.stderr());
     }
     let (_process, endpoints) = start_dev(&data, &["--replicas", "3"]);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lockstep_client::Client;
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, NodeId, Status, namespace_in_cell};
@@ -158,7 +159,7 @@ fn layout_mismatch_is_rejected_and_logged_on_both_ends() {
                 format!("node 1 was formatted with --{option} {one}, node {id} with --{option} {other}"),
                 format!("node {id} was formatted with --{option} {other}, node 1 with --{option} {one}"),
             ];
-            crate::wait_until("the expected output", Duration::from_secs(10), || {
+            crate::wait_until("the expected output", latency_limit(Duration::from_secs(10)), || {
                 let stderr = cluster.process(end).stderr();
                 expected.iter().any(|expected| stderr.contains(expected)).then_some(())
             });
@@ -232,6 +233,10 @@ fn outage_is_reported_quickly_regardless_of_cell_count() {
         let timeout = ["--timeout", "1s", "--endpoints", &endpoints];
         let (status, stdout, _) = run([command].iter().chain(&timeout));
         assert_eq!(status.code(), Some(69), "{stdout}");
-        assert!(start.elapsed().as_secs() < seconds, "{command} took {:?}", start.elapsed());
+        assert!(
+            start.elapsed() < latency_limit(Duration::from_secs(seconds)),
+            "{command} took {:?}",
+            start.elapsed()
+        );
     }
 }

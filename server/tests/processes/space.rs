@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof};
 use lockstep_wire::{CellId, FencingToken, Nonce, RequestId, Rows, SessionId, Status};
@@ -131,7 +132,7 @@ struct Holder {
 
 impl Holder {
     fn new(connection: &mut Connection) -> Holder {
-        let ttl_ms = u32::try_from(TTL.as_millis()).expect("a short TTL");
+        let ttl_ms = u32::try_from(latency_limit(TTL).as_millis()).expect("a short TTL");
         let opened = connection.call(&Request::OpenSession { client_id: "holder", ttl_ms, nonce: NONCE });
         let opened = opened.expect("no reply from the cell");
         let Reply::Opened { session, .. } = opened.reply() else { panic!("{:?}", opened.reply()) };
@@ -257,7 +258,11 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
         let nonce = Nonce([0x78; 16]);
         let opening = Request::OpenSession { client_id: "newcomer", ttl_ms: 5_000, nonce };
         assert_eq!(rejection_status(&connection.call(&opening).expect("no reply")), Some(Status::NoSpace));
-        assert!(sent_at.elapsed() < Duration::from_secs(1), "rejection took {:?}", sent_at.elapsed());
+        assert!(
+            sent_at.elapsed() < latency_limit(Duration::from_secs(1)),
+            "rejection took {:?}",
+            sent_at.elapsed()
+        );
         holder.keep_alive(&mut connection);
         let read = connection.call(&Request::GetLock { name: HELD }).expect("a read is answered");
         let Reply::Lock(lock) = read.reply() else { panic!("{:?}", read.reply()) };
@@ -277,7 +282,7 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
     let mut node = disk.serve(&spec);
     let mut connection = leader(&[spec.client], CELL, WAIT_TIMEOUT);
     holder.release(&mut connection);
-    wait_until("the restarted node detects the full disk", DETECTION_TIMEOUT, || {
+    wait_until("the restarted node detects the full disk", latency_limit(DETECTION_TIMEOUT), || {
         is_low_on_space(&spec).filter(|is_low| *is_low)
     });
     let (code, _, stderr) =
@@ -286,7 +291,7 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
     assert!(node.is_running(), "{}", node.stderr());
 
     disk.free();
-    wait_until("the cell grants again", DETECTION_TIMEOUT, || {
+    wait_until("the cell grants again", latency_limit(DETECTION_TIMEOUT), || {
         let response = Holder::acquire(&mut connection, holder.session, 4, HELD);
         matches!(response.reply(), Reply::Granted(_)).then_some(())
     });

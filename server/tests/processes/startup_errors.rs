@@ -1,10 +1,11 @@
-//! A node that cannot start exits, reports the cause and leaves nothing half started.
+//! A node that cannot start exits promptly, reports the cause and leaves nothing half started.
 
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
 
 use crate::cluster::{Cluster, SEGMENT_MIB, free_port};
@@ -14,11 +15,13 @@ use crate::dev::start_dev;
 use crate::process::{Process, SINGLE_CELL, format, run};
 use crate::{PROGRAM, WAIT_TIMEOUT, directory, wait_until};
 
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Exit codes that tell a supervisor whether a restart can help.
 const EXIT_RETRYABLE: i32 = 70;
 const EXIT_PERMANENT: i32 = 78;
 
-/// Runs a command that must fail, and returns its stderr.
+/// Runs a command that must fail promptly, and returns its stderr.
 #[track_caller]
 fn expect_failure(command: Command) -> String {
     expect_failure_with_code(command).0
@@ -28,7 +31,7 @@ fn expect_failure(command: Command) -> String {
 #[track_caller]
 fn expect_failure_with_code(command: Command) -> (String, i32) {
     let mut process = Process::spawn(command);
-    let status = process.wait(WAIT_TIMEOUT).expect("the process exits");
+    let status = process.wait(latency_limit(EXIT_TIMEOUT)).expect("the process exits promptly");
     let stderr = process.stderr();
     assert!(!status.success(), "unexpected success: {stderr}{}", process.stdout());
     let code = status.code().unwrap_or_else(|| panic!("terminated by {status}: {stderr}"));
@@ -264,6 +267,7 @@ fn low_rlimits_are_reported_with_required_values() {
     let serve = ["serve", "--config", &config, "--io", "uring"];
     // Linux 6.18 counts rings against this limit, but 7.3 does not. If the node starts, it must grant locks.
     let mut node = Process::spawn(limited("ulimit -l 64", &serve));
+    let started = Instant::now();
     let exited = wait_until("the node exits or serves", WAIT_TIMEOUT, || match node.wait(Duration::ZERO) {
         Some(status) => Some(Some(status)),
         None => node.stderr().contains("INFO serving").then_some(None),
@@ -272,6 +276,7 @@ fn low_rlimits_are_reported_with_required_values() {
         let (code, _, stderr) = run_cli(&cluster.endpoints(), &["lock", "/ls/a/b", "--", "true"]);
         return assert_eq!(code, Some(0), "neither refused nor serving: {stderr}");
     };
+    assert!(started.elapsed() < latency_limit(EXIT_TIMEOUT), "exited after {:?}", started.elapsed());
     let stderr = node.stderr();
     assert!(status.code().is_some_and(|code| code != 0), "{status}: {stderr}");
     assert!(stderr.contains("RLIMIT_MEMLOCK") && stderr.contains("64 KiB"), "{stderr}");

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_client::Client;
 use lockstep_client::session::Session;
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::Reply;
@@ -80,7 +81,7 @@ struct Performance {
 /// Acquires and releases a lock in a loop, and returns the latencies.
 async fn pairs(session: &Session, name: &str, duration: Duration) -> Vec<Duration> {
     let (start, mut latencies) = (Instant::now(), Vec::new());
-    while start.elapsed() < duration {
+    while latencies.is_empty() || start.elapsed() < duration {
         let sent_at = Instant::now();
         let hold = session.acquire(name).await.expect("the lock is uncontended");
         hold.release().await.expect("it is held");
@@ -151,9 +152,10 @@ fn watchers_of_one_lock_add_little_latency() {
         })
     };
     let [other, _, watched] = measure("no watchers");
-    // Loose enough for a busy machine, but fails if all watchers are notified before the reply.
-    let is_near =
-        |with: &Performance, without: &Performance| with.p50 < 4 * without.p50 + Duration::from_millis(10);
+    // Fails if all watchers are notified before the reply.
+    let is_near = |with: &Performance, without: &Performance| {
+        with.p50 < latency_limit(4 * without.p50 + Duration::from_millis(10))
+    };
     let watching = watch(&cluster, leader, watches, connections);
     let notifications = read_all(&reading, watching);
     let [other_with, _, watched_with] = measure(&format!("{watches} watch on {connections} connections"));

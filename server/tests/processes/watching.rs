@@ -7,6 +7,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use lockstep_client::{Change, Client, Error};
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
 use serde_json::Value;
 
@@ -147,7 +148,7 @@ fn watch_exits_silently_when_stdout_closes() {
         let mut output = BufReader::new(process.stdout.take().expect("it is piped"));
         output.read_line(&mut line).expect("it says something");
         drop(output);
-        let ended = wait_until("the process exits", Duration::from_secs(5), || {
+        let ended = wait_until("the process exits", latency_limit(Duration::from_secs(5)), || {
             process.try_wait().expect("it is ours")
         });
         let mut stderr = String::new();

@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use lockstep_local::latency::latency_limit;
 use lockstep_ring::net::{SocketOptions, listen, local_address, outgoing};
 use lockstep_ring::{Backend, Completion, Token};
 
@@ -39,7 +40,7 @@ fn killed_process_closes_connections_promptly(backend: Backend) {
         let result = connection.read(&mut [0; 16]);
         let elapsed = killed_at.elapsed();
         assert!(matches!(result, Ok(0) | Err(_)), "{result:?}");
-        assert!(elapsed < Duration::from_millis(500), "close took {elapsed:?}");
+        assert!(elapsed < latency_limit(Duration::from_millis(500)), "close took {elapsed:?}");
         victim.wait().expect("reaped");
         let port = SocketAddr::from(([127, 0, 0, 1], u16::from_le_bytes(port)));
         listen(port, 16, &SocketOptions::default()).expect("its port is free for the next start");

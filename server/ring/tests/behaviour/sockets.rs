@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use lockstep_local::latency::latency_limit;
 use lockstep_ring::net::{SocketOptions, listen, local_address, outgoing, peer_address};
 use lockstep_ring::{Backend, Completion, Driver, Socket, Token};
 
@@ -483,7 +484,7 @@ fn dropping_the_driver_with_everything_in_flight_closes_the_connections(backend:
     client.write_all(b"in the middle").expect("writes");
     let started = std::time::Instant::now();
     drop(driver);
-    assert!(started.elapsed() < Duration::from_secs(2), "everything could be cancelled");
+    assert!(started.elapsed() < latency_limit(Duration::from_secs(2)), "everything could be cancelled");
     let mut rest = Vec::new();
     // Expect EOF, or a reset because of the unread bytes.
     let _ = client.read_to_end(&mut rest);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use lockstep_local::latency::latency_limit;
 use lockstep_ring::storage::{DataDirectory, LogDisk, ReadOnlyDirectory};
 use lockstep_ring::{Backend, Driver, Token};
 use lockstep_wal::disk::{
@@ -60,7 +61,7 @@ fn lock_fails_until_owner_is_dropped() {
     let mut second = DataDirectory::open(directory.path()).expect("opens");
     let started = Instant::now();
     assert_eq!(second.lock(), Err(DiskError::Locked));
-    assert!(started.elapsed() < Duration::from_secs(2));
+    assert!(started.elapsed() < latency_limit(Duration::from_secs(2)));
     drop(owner);
     second.lock().expect("free again");
 }
