@@ -1,8 +1,8 @@
-//! Capacity planning: how large a cluster has to be for so many writes, and how long one takes there.
+//! Capacity planning: estimates the cluster size and latency for a write rate.
 //!
-//! [`plan`] turns wishes, figures of a host and costs into a cluster, or says which limit forbids one; [`simulation`] is what it asks.
-//! Both are pure. [`measure`] finds the costs on this machine, [`verify`] holds predictions against what comes true. The method and its
-//! limits are in docs/CAPACITY.md. Invariant: a figure says where it comes from. Deliberately absent: prices.
+//! [`plan`] sizes a cluster from the workload, host measurements and costs, using [`simulation`].
+//! Both are pure. [`measure`] fits the costs on this machine, and [`verify`] tests the predictions.
+//! See `docs/CAPACITY.md`.
 
 mod bench;
 mod costs;
@@ -28,33 +28,33 @@ use crate::output::{self, progress};
 use plan::Wish;
 use report::{Explained, Grounds};
 
-/// What is planned for.
+/// Options of the `capacity` command.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Options {
-    /// Acquires and releases a second, of all clients together.
+    /// Total acquires and releases per second.
     #[arg(long, value_name = "COUNT", required_unless_present = "verify", value_parser = clap::value_parser!(u32).range(1..))]
     pub writes: Option<u32>,
-    /// Heartbeats a second: three for each session in the time of its TTL.
+    /// Keep-alives per second: `3 * sessions / TTL`.
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     pub heartbeats: u32,
-    /// What 99 of 100 acquires of a free lock may take at most.
+    /// Target p99 latency of an uncontended acquire.
     #[arg(long, value_name = "TIME", default_value = "5ms", value_parser = duration)]
     pub p99: Duration,
-    /// From one machine of the cluster to another and back, as `ping` shows it.
+    /// Round-trip time between nodes, as reported by `ping`.
     #[arg(long, value_name = "TIME", default_value = "200us", value_parser = duration)]
     pub round_trip: Duration,
-    /// Nodes: five bear the loss of two, three that of one.
+    /// Number of nodes. Three tolerate one failure, and five tolerate two.
     #[arg(long, value_name = "COUNT", default_value = "5", value_parser = nodes)]
     pub nodes: usize,
-    /// A host of the cluster, as `lockstep check-host DIR --json` has described it there; without it this host is measured.
+    /// Output of `lockstep check-host DIR --json` on a target host (default: measure this host).
     #[arg(long, value_name = "FILE")]
     pub host: Option<PathBuf>,
-    /// What writes cost, from a file that --verify has written; without it those that were measured for this version.
+    /// Cost model written by --verify (default: the built-in model).
     #[arg(long, value_name = "FILE")]
     pub costs: Option<PathBuf>,
-    /// Plan nothing: measure what writes cost on this machine, write predictions to FILE, and see whether they hold. Takes about
-    /// two minutes and wants the machine for itself.
+    /// Instead of planning, fit the cost model, test its predictions and write the results to FILE. Takes
+    /// about two minutes and needs an idle machine.
     #[arg(
         long,
         value_name = "FILE",
@@ -78,7 +78,7 @@ fn nodes(text: &str) -> Result<usize, String> {
     }
 }
 
-/// Plans, or verifies; says whether a plan was possible, or whether predictions have held.
+/// Returns whether a plan was found or, with `--verify`, whether the predictions held.
 ///
 /// # Errors
 /// When a file cannot be read or is not what it should be, or this host cannot be measured.

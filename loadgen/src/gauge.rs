@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn process_gauge_reports_memory() {
-        let mut gauge = Gauge::of_process(std::process::id()).expect("this process has memory");
+        let mut gauge = Gauge::of_process(std::process::id()).expect("read process memory usage");
         assert!(gauge.first > 0 && gauge.sample() > 0 && gauge.max >= gauge.first);
     }
 
@@ -103,20 +103,20 @@ mod tests {
     fn directory_gauge_tracks_usage_and_peak() {
         let directory = tempfile::tempdir().expect("a directory");
         fs::create_dir(directory.path().join("node")).expect("a directory");
-        let mut gauge = Gauge::of_directory(directory.path()).expect("it is there");
+        let mut gauge = Gauge::of_directory(directory.path()).expect("the directory exists");
         assert_eq!(gauge.first, 0);
         let file = directory.path().join("node/file");
         fs::write(&file, vec![1; 100_000]).expect("a file");
         assert!((100_000..200_000).contains(&gauge.sample()), "{gauge:?}");
         gauge.reset_baseline();
-        fs::remove_file(&file).expect("it goes");
+        fs::remove_file(&file).expect("remove file");
         assert_eq!(gauge.sample(), 0);
         assert!(gauge.max >= 100_000 && gauge.first == gauge.max && gauge.last == 0, "{gauge:?}");
     }
 
     #[test]
     fn missing_directory_is_rejected() {
-        let error = Gauge::of_directory(Path::new("/nowhere/at/all")).expect_err("it is not there");
+        let error = Gauge::of_directory(Path::new("/nowhere/at/all")).expect_err("the directory is missing");
         assert!(error.to_string().contains("/nowhere/at/all"), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! An independent safety check of exclusive grants (see "Grant" in `docs/ARCHITECTURE.md`).
+//! An independent safety check of exclusive grants (guarantee 1 in `docs/ARCHITECTURE.md`).
 //!
 //! When a client receives a grant, the ledger checks that:
 //!
@@ -179,7 +179,7 @@ mod tests {
     fn sequential_grants_are_valid() {
         let ledger = Ledger::new(1);
         for token in 1..10 {
-            let client = u32::try_from(token % 3).expect("small");
+            let client = u32::try_from(token % 3).expect("value is in range");
             ledger.on_granted(NAME, lease(client, token, 1_000), Time(token));
             ledger.on_released(NAME, ClientIndex(client), FencingToken(token));
         }

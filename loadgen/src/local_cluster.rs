@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn insufficient_disk_space_is_a_one_line_error() {
         let directory = tempfile::tempdir().expect("a directory");
-        let error = format(directory, u16::MAX, layout(1, u16::MAX), "").expect_err("no disk is that large");
+        let error = format(directory, u16::MAX, layout(1, u16::MAX), "").expect_err("size is in range");
         let error = format!("{error:#}");
         assert!(error.contains("MiB free") && error.contains("--disk") && !error.contains('\n'), "{error}");
     }

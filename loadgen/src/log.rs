@@ -175,7 +175,7 @@ mod tests {
         let mut timeline = Timeline { started_at, intervals: 2, ..Timeline::default() };
         timeline.record(Operation::Acquire, 0, 1_000, 5);
         timeline.record(Operation::Heartbeat, 1, 9_000, 70_000);
-        write(&one, &Log { timeline: timeline.clone(), ..Log::default() }).expect("it is written");
+        write(&one, &Log { timeline: timeline.clone(), ..Log::default() }).expect("write file");
         write(
             &two,
             &Log {
@@ -183,7 +183,7 @@ mod tests {
                 ..Log::default()
             },
         )
-        .expect("it is written");
+        .expect("write file");
         let sum = read(&[two.clone(), one.clone()]).expect("both are read").timeline;
         assert_eq!((sum.started_at, sum.intervals), (started_at, 4));
         let counts = |operation| sum.latencies[&operation].iter().map(Histogram::len).collect::<Vec<_>>();
@@ -202,13 +202,13 @@ mod tests {
         timeline.record(Operation::Acquire, 0, 1_000, 5);
         timeline.record_error("TIMED_OUT", 1);
         let mut log = Log { timeline, sessions_lost: 3, has_violation: true };
-        write(&one, &log).expect("it is written");
+        write(&one, &log).expect("write file");
         let Log { timeline, sessions_lost, has_violation } =
-            read(std::slice::from_ref(&one)).expect("it is read");
+            read(std::slice::from_ref(&one)).expect("read log");
         assert_eq!((timeline.intervals, timeline.flaws.len(), sessions_lost, has_violation), (8, 1, 3, true));
         assert_eq!(timeline.errors, log.timeline.errors);
         log.timeline.started_at += Duration::from_secs(60);
-        write(&later, &log).expect("it is written");
+        write(&later, &log).expect("write file");
         assert!(read(&[one.clone(), later]).is_err() && read(&[one.clone(), one]).is_err());
     }
 

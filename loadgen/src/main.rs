@@ -99,7 +99,7 @@ enum Profile {
     /// 100 clients contend for one lock.
     #[command(mut_arg("clients", |arg| arg.default_value("100")))]
     Contend(contend::Options),
-    /// Keep-alives only: 200,000 sessions on 64 connections, 50,000 heartbeats/s.
+    /// Keep-alives only: 200,000 sessions on 64 connections, 50,000 keep-alives/s.
     #[command(
         mut_arg("clients", |arg| arg.default_value("200000")),
         mut_arg("sessions_per_connection", |arg| arg.default_value("3125")),
@@ -371,7 +371,7 @@ mod tests {
 
     #[test]
     fn endpoints_are_separated_by_commas() {
-        let options = parse("--endpoints a:1,b:2,c:3").expect("good arguments");
+        let options = parse("--endpoints a:1,b:2,c:3").expect("valid arguments");
         assert_eq!(options.fleet.endpoints, ["a:1", "b:2", "c:3"]);
         assert_eq!((options.fleet.clients, options.fleet.connections(), options.fleet.cores), (64, 8, 1));
     }
@@ -424,7 +424,7 @@ mod tests {
     fn boundary_values_are_accepted() {
         let line = "--endpoints a:1 --clients 1000000 --sessions-per-connection 4096 --seconds 86400 --names 1000000 \
                     --cores 256 --ttl-ms 60000 --hold-ms 10000 --contended 1";
-        let options = parse(line).expect("good arguments");
+        let options = parse(line).expect("valid arguments");
         assert_eq!(options.fleet.connections(), 245);
     }
 }

@@ -49,7 +49,7 @@ fn stop(cluster: DevCluster) {
         stopper.stop();
     }
     for node in cluster.nodes {
-        node.wait().expect("an orderly stop");
+        node.wait().expect("graceful shutdown");
     }
 }
 
@@ -193,15 +193,15 @@ fn pairs_continue_after_leader_stops() {
     command.args(["pairs", "--json", "--seconds", "4", "--clients", "16", "--endpoints", &endpoints]);
     command.args(["--names", "2", "--contended", "0.3"]).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = command.spawn().expect("the binary starts");
-    let mut progress = BufReader::new(running.stderr.take().expect("it is piped")).lines();
+    let mut progress = BufReader::new(running.stderr.take().expect("stdio is piped")).lines();
     let first = progress.next().expect("a line").expect("text");
     let leader = leader_known_at(endpoint);
     let at = cluster.nodes.iter().zip(1..).position(|(_, id)| NodeId(id) == leader).expect("a leader exists");
     let stopped = cluster.nodes.remove(at);
     stopped.stop_handle().stop();
-    stopped.wait().expect("an orderly stop");
+    stopped.wait().expect("graceful shutdown");
     let last = progress.map_while(Result::ok).last().unwrap_or_default();
-    let output = running.wait_with_output().expect("it ends");
+    let output = running.wait_with_output().expect("the process exits");
     let report = report(&output);
     assert!(output.status.success(), "{report:#}");
     assert_eq!(report["check"]["violations_total"], 0, "{report:#}");
@@ -219,10 +219,11 @@ fn losing_the_cluster_fails_the_run_regardless_of_slo() {
     command.args(["pairs", "--json", "--seconds", "6", "--slo", "lost=0", "--endpoints", &endpoints]);
     let mut running =
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the binary starts");
-    let mut lines = BufReader::new(running.stderr.take().expect("it is piped")).lines().map_while(Result::ok);
+    let mut lines =
+        BufReader::new(running.stderr.take().expect("stdio is piped")).lines().map_while(Result::ok);
     lines.find(|line| line.contains("pairs/s")).expect("the load begins");
     stop(cluster);
-    let output = running.wait_with_output().expect("it ends");
+    let output = running.wait_with_output().expect("the process exits");
     let report = report(&output);
     assert_eq!(output.status.code(), Some(1), "{report:#}");
     assert!(report["flaws"].to_string().contains("1 of 1 cells were unresponsive"), "{report:#}");
@@ -284,7 +285,7 @@ fn broken_pipe_is_ignored() {
     let mut running =
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the binary starts");
     drop((running.stdout.take(), running.stderr.take()));
-    let status = running.wait().expect("it ends");
+    let status = running.wait().expect("the process exits");
     assert_eq!(status.code(), Some(0), "exit code");
     stop(cluster);
 }
@@ -300,10 +301,10 @@ fn soak_stops_at_first_failure() {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let mut running = command.spawn().expect("the binary starts");
-    let mut lines = BufReader::new(running.stderr.take().expect("it is piped")).lines();
+    let mut lines = BufReader::new(running.stderr.take().expect("stdio is piped")).lines();
     lines.next().expect("a line").expect("text");
     stop(cluster);
-    let output = running.wait_with_output().expect("it ends");
+    let output = running.wait_with_output().expect("the process exits");
     let report = report(&output);
     assert_eq!(output.status.code(), Some(1), "{report:#}");
     assert!(report["failures"].as_u64().is_some_and(|failures| failures > 0), "{report:#}");
@@ -369,7 +370,7 @@ fn contend_is_fifo_and_writes_html_and_mergeable_log() {
     skip_unless!(require_io_uring());
     let (directory, cluster, endpoints) = start();
     let [page, log, merged] = ["page.html", "log", "merged.html"].map(|name| directory.path().join(name));
-    let [page, log, merged] = [&page, &log, &merged].map(|path| path.to_str().expect("a path of ours"));
+    let [page, log, merged] = [&page, &log, &merged].map(|path| path.to_str().expect("path is UTF-8"));
     let args = ["--clients", "20", "--seconds", "2", "--html", page, "--log", log, "--slo", "lost=0,rate=1"];
     let output = run("contend", &endpoints, &args);
     let report = report(&output);

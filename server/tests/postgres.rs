@@ -48,10 +48,11 @@ impl Database {
         // PostgreSQL refuses to run as root.
         let user = getuid().is_root().then(|| user("postgres"));
         if let Some((uid, gid)) = user {
-            std::fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).expect("it is ours");
+            std::fs::set_permissions(directory.path(), Permissions::from_mode(0o755))
+                .expect("set permissions");
             [directory.path(), &data]
                 .iter()
-                .for_each(|path| chown(path, Some(uid), Some(gid)).expect("root may"));
+                .for_each(|path| chown(path, Some(uid), Some(gid)).expect("chown as root"));
         }
         let command = |name: &str| {
             let mut command = Command::new(programs.join(name));
@@ -89,11 +90,10 @@ fn programs() -> PathBuf {
 
 /// Returns a user's uid and gid.
 fn user(name: &str) -> (u32, u32) {
-    let users = std::fs::read_to_string("/etc/passwd").expect("there are users");
-    let line =
-        users.lines().find(|line| line.starts_with(&format!("{name}:"))).expect("the package has made it");
+    let users = std::fs::read_to_string("/etc/passwd").expect("read /etc/passwd");
+    let line = users.lines().find(|line| line.starts_with(&format!("{name}:"))).expect("the user exists");
     let mut numbers = line.split(':').skip(2).map(|number| number.parse().expect("a number"));
-    (numbers.next().expect("a user has a number"), numbers.next().expect("and its group"))
+    (numbers.next().expect("passwd entry has a uid"), numbers.next().expect("passwd entry has a gid"))
 }
 
 /// Runs a statement with `psql`. Returns `None` on failure.
@@ -122,7 +122,7 @@ fn writer_process() {
     let Ok(addresses) = std::env::var(WRITER_ENV) else { return };
     let (endpoint, database) = addresses.split_once(' ').expect("an endpoint and a directory");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let fence = runtime.block_on(hold(endpoint)).fence().expect("it is held");
+    let fence = runtime.block_on(hold(endpoint)).fence().expect("the lock is held");
     println!("\nhas {fence}");
     std::io::stdin().read_line(&mut String::new()).expect("a word");
     println!(
@@ -145,7 +145,8 @@ fn stale_holder_write_changes_no_row() {
     command.env(WRITER_ENV, format!("{} {}", endpoints[0], database.directory.path().display()));
     let mut writer =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("this program starts");
-    let mut lines = BufReader::new(writer.stdout.take().expect("it is piped")).lines().map_while(Result::ok);
+    let mut lines =
+        BufReader::new(writer.stdout.take().expect("stdio is piped")).lines().map_while(Result::ok);
     let mut next = |start: &str| {
         lines.find_map(|line| line.strip_prefix(start).map(str::to_owned)).expect("the expected output")
     };
@@ -154,12 +155,12 @@ fn stale_holder_write_changes_no_row() {
 
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let guard = runtime.block_on(hold(&endpoints[0].to_string()));
-    let new = guard.fence().expect("it is held");
+    let new = guard.fence().expect("the lock is held");
     assert!(new.0 > old);
     assert_eq!(database.sql(&update(2, new)), "UPDATE 1");
 
     kill_process(Pid::from_child(&writer), Signal::CONT).expect("SIGCONT failed");
-    writer.stdin.take().expect("it is piped").write_all(b"write\n").expect("write failed");
+    writer.stdin.take().expect("stdio is piped").write_all(b"write\n").expect("write failed");
     assert_eq!(next("wrote "), "UPDATE 0", "a fence of {old} came after {new}");
     assert!(writer.wait().expect("the process exits").success());
     assert_eq!(database.sql("SELECT balance, fence FROM account"), format!("2|{new}"));

@@ -224,7 +224,7 @@ impl Catalog {
             | RecordKind::Bootstrapped => {
                 // This record may already be superseded by a newer admitted one. Records are placed in order,
                 // so the newer one corrects the position later.
-                let slot = carried_slot(record.kind).expect("these kinds are carried");
+                let slot = carried_slot(record.kind).expect("this record kind has a slot");
                 cell.carried[slot].placed = Some((position.segment, lsn));
             }
         }

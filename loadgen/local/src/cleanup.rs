@@ -92,24 +92,24 @@ mod tests {
         install_signal_handler();
         register_directory(directory.clone());
         let process = Process::spawn(sleep_command());
-        std::fs::write(directory.join("started"), process.id().to_string()).expect("a file can be written");
+        std::fs::write(directory.join("started"), process.id().to_string()).expect("write file");
         std::thread::sleep(WAIT_TIMEOUT);
     }
 
     #[test]
     fn signal_kills_children_and_removes_directories() {
         for signal in [Signal::INT, Signal::TERM] {
-            let directory = tempfile::tempdir().expect("a directory can be made");
+            let directory = tempfile::tempdir().expect("create directory");
             let mut command = Command::new(std::env::current_exe().expect("a program"));
             command
                 .args(["cleanup::tests::interrupted_program", "--exact"])
                 .env(DIRECTORY_ENV, directory.path());
             let mut program = Process::spawn(command);
-            let started = wait_until("it has started a process", WAIT_TIMEOUT, || {
+            let started = wait_until("a child process starts", WAIT_TIMEOUT, || {
                 std::fs::read_to_string(directory.path().join("started")).ok()?.parse::<u32>().ok()
             });
             program.signal(signal);
-            let status = program.wait(WAIT_TIMEOUT).expect("it ends");
+            let status = program.wait(WAIT_TIMEOUT).expect("the process exits");
             assert_eq!(status.code(), Some(128 + signal.as_raw()));
             assert!(!directory.path().exists() && !PathBuf::from(format!("/proc/{started}")).exists());
         }

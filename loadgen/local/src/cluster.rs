@@ -255,7 +255,7 @@ pub fn free_port() -> SocketAddr {
     const COUNT: u16 = 18_000;
     static NEXT: AtomicU16 = AtomicU16::new(0);
     // Concurrent test processes start at different offsets.
-    let offset = u16::try_from(std::process::id() % 600).expect("less than 600") * 30;
+    let offset = u16::try_from(std::process::id() % 600).expect("offset fits in u16") * 30;
     wait_until("a free port", WAIT_TIMEOUT, || {
         let index = NEXT.fetch_add(1, Ordering::Relaxed);
         let port = FIRST + offset.wrapping_add(index) % COUNT;

@@ -92,5 +92,5 @@ pub fn find_program() -> Option<PathBuf> {
 /// Panics if the directory cannot be created.
 pub fn directory() -> TempDir {
     let parent = program().parent().expect("the binary has a parent directory").to_owned();
-    tempfile::Builder::new().prefix("cluster-").tempdir_in(parent).expect("a directory can be made")
+    tempfile::Builder::new().prefix("cluster-").tempdir_in(parent).expect("create directory")
 }

@@ -33,8 +33,8 @@ impl Process {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.env_remove("LOCKSTEP_LOG").env_remove("LOCKSTEP_ENDPOINTS");
         let mut child = start(command);
-        let out = Output::capture(child.stdout.take().expect("its output is piped"));
-        let err = Output::capture(child.stderr.take().expect("its errors are piped"));
+        let out = Output::capture(child.stdout.take().expect("stdout is piped"));
+        let err = Output::capture(child.stderr.take().expect("stderr is piped"));
         Process { child, out, err }
     }
 
@@ -42,7 +42,7 @@ impl Process {
     pub fn spawn_with_stderr(stderr: Stdio, mut command: Command) -> Process {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(stderr);
         let mut child = start(command);
-        let out = Output::capture(child.stdout.take().expect("its output is piped"));
+        let out = Output::capture(child.stdout.take().expect("stdout is piped"));
         Process { child, out, err: Output::capture(io::empty()) }
     }
 
@@ -111,7 +111,7 @@ impl Process {
 
     /// Returns the resident set size in KiB.
     pub fn memory_kib(&self) -> u64 {
-        rss_bytes(self.id()).expect("a running process has memory") >> 10
+        rss_bytes(self.id()).expect("read process memory usage") >> 10
     }
 }
 

@@ -1,4 +1,4 @@
-//! The sans-I/O core: Raft, the lock table, sessions and ReadIndex rounds, with one [`Cell`] per Raft group.
+//! The sans-io core: Raft, the lock table, sessions and ReadIndex rounds, with one [`Cell`] per Raft group.
 //!
 //! `step(now, input, effects)` is deterministic. This crate uses no clocks, sockets, files, threads, entropy
 //! or unordered iteration.

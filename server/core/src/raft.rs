@@ -1,4 +1,4 @@
-//! The sans-I/O Raft node of one cell (`docs/design/raft.md`).
+//! The sans-io Raft node of one cell (`docs/design/raft.md`).
 //!
 //! Every emitted effect is safe to execute immediately. Actions that depend on the disk wait in `durability`;
 //! heartbeats and ReadIndex rounds never wait for it. Snapshots and entries, except memberships, are opaque

@@ -56,7 +56,7 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Fuzz the decoders of frames, messages, entries, logs and superblocks.
+    /// Fuzz the decoders, WAL recovery and the client core.
     Fuzz(fuzzing::Options),
     /// Check that the simulator detects every mutant.
     Mutants(mutant_runner::Options),

@@ -17,7 +17,7 @@ use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode};
 use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
 
-/// Maximum number of unseen outcomes, and of request id gaps, per session (`docs/SEMANTICS.md`, section 9).
+/// Maximum number of unseen outcomes, and of request id gaps, per session (`docs/SEMANTICS.md`, sections 2 and 3).
 pub(crate) const WINDOW_MAX: usize = 64;
 
 /// The state of one cell (`docs/SEMANTICS.md`, section 1).

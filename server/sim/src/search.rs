@@ -313,7 +313,7 @@ mod tests {
         let mut plan = Plan::fault_free(3);
         // Picking from zero names panics.
         plan.workload.names = 0;
-        let failure = run_plan(&plan, Trace::silent()).expect_err("it panics");
+        let failure = run_plan(&plan, Trace::silent()).expect_err("the run panics");
         assert_eq!(failure.violation.rule, "no assertion fails");
         assert!(failure.lines.iter().any(|line| line.contains("Leading")), "{failure}");
     }

@@ -44,12 +44,12 @@ const WIND_DOWN_MAX: Duration = Duration::from_secs(30);
 fn guarantees_hold_under_random_faults() {
     let seed = env_number("LOCKSTEP_CHAOS_SEED").unwrap_or_else(|| {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        u64::from(now.expect("it is after 1970").subsec_nanos()) << 16
+        u64::from(now.expect("the clock is after the Unix epoch").subsec_nanos()) << 16
             | u64::from(std::process::id() & 0xffff)
     });
     let duration = Duration::from_secs(env_number("LOCKSTEP_CHAOS_SECONDS").unwrap_or(DEFAULT_SECONDS));
     println!("LOCKSTEP_CHAOS_SEED={seed}, {duration:?}");
-    let sites = u8::try_from(NODES + CLIENT_SITES).expect("a few");
+    let sites = u8::try_from(NODES + CLIENT_SITES).expect("count fits in u8");
     match Network::build(sites) {
         Ok(network) => network.run_at_switch(|| run_chaos(Some(&network), seed, duration)),
         Err(reason) => {
@@ -132,7 +132,7 @@ fn run_clients(site: usize, history: &Arc<History>, endpoints: &[String], seed: 
 
 fn runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.worker_threads(1).enable_all().build().expect("a runtime can be made")
+    builder.worker_threads(1).enable_all().build().expect("create runtime")
 }
 
 fn try_connect(runtime: &Runtime, endpoints: &[String]) -> Option<Client> {
@@ -162,7 +162,7 @@ fn check_liveness(cluster: &Cluster, history: &Arc<History>, endpoints: &[String
 /// Reads a stopped node's entries up to `applied`.
 fn read_log(data: &Path, applied: LogIndex) -> ReplicaLog {
     let mut directory = DataDirectory::open(data).expect("a data directory can be opened");
-    let superblock = lock_directory(&mut directory).expect("its node has stopped");
+    let superblock = lock_directory(&mut directory).expect("the node has stopped");
     let mut entries: BTreeMap<LogIndex, (Term, Vec<u8>)> = BTreeMap::new();
     let inspected = inspect(&mut directory, &superblock, ShardId(0), &mut |_, record| match record.kind {
         RecordKind::Entry => {

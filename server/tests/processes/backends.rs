@@ -114,7 +114,7 @@ fn assert_serves_with_warning(mount: &str, warning: &str) {
     let mut spec = cluster.nodes[0].clone();
     spec.data = "mount/data".into();
     let config = crate::cluster::config(&spec, &cluster.nodes, "");
-    std::fs::write(&spec.config, config).expect("a file can be written");
+    std::fs::write(&spec.config, config).expect("write file");
     without_io_uring(libc::ENOSYS, || {
         let mut command = in_namespace(
             "\"$0\" check-host mount && \"$0\" format --data mount/data --node 1 --cells 1 --segment-mib 1 && \

@@ -89,7 +89,7 @@ fn restore_all(cluster: &Cluster, at: usize, files: &[&Path], extra_args: &[&dyn
 
 fn reformat(cluster: &Cluster, at: usize) {
     let spec = &cluster.nodes[at];
-    std::fs::remove_dir_all(&spec.data).expect("a directory can be removed");
+    std::fs::remove_dir_all(&spec.data).expect("remove directory");
     format(&spec.data, spec.id, Some(&cluster.id), cluster.layout, SEGMENT_MIB);
 }
 
@@ -137,7 +137,9 @@ fn fill(cluster: &Cluster) {
         let Reply::Opened { session, .. } = response.reply() else { panic!("{:?}", response.reply()) };
         for id in 1..=60 {
             let name = format!("/ls/filler/{number}/{id}");
-            let Request::Acquire(acquire) = acquire(session, id, 0, &name) else { unreachable!("it is one") };
+            let Request::Acquire(acquire) = acquire(session, id, 0, &name) else {
+                unreachable!("expected an acquire")
+            };
             let acquire = Acquire { value: &[7; 1024], ..acquire };
             connection.send(&Request::Acquire(acquire)).expect("send failed");
         }
@@ -203,14 +205,14 @@ fn backup_under_load_restores_above_every_token() {
     let again = json(&[&"snapshot", &"save", &"--json", &"--force", &"--endpoints", &from, &path]);
     let again = &again["snapshots"][0];
     let link = format!("{path}.link");
-    std::os::unix::fs::symlink("/dev/zero", &link).expect("a link can be made");
+    std::os::unix::fs::symlink("/dev/zero", &link).expect("create link");
     let (code, _, stderr) = run_cli(&[&"snapshot", &"save", &"--force", &"--endpoints", &from, &link]);
     assert!(code == FAILED && stderr.contains("not a regular file"), "{stderr}");
     assert!(number(&again["index"]) > number(&saved["index"]));
 
     // These grants are not in the backup.
     let mut connection = leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT);
-    old.open_or_attach(&mut connection).expect("it attaches");
+    old.open_or_attach(&mut connection).expect("attach session");
     for _ in 0..10 {
         old.step(&mut connection).expect("the cell grants");
     }
@@ -267,7 +269,7 @@ fn restore_from_surviving_node_stays_above_acknowledged_tokens() {
     for at in 0..3 {
         cluster.kill(at);
         if at != survivor {
-            std::fs::remove_dir_all(&cluster.nodes[at].data).expect("a directory can be removed");
+            std::fs::remove_dir_all(&cluster.nodes[at].data).expect("remove directory");
         }
     }
 
@@ -349,7 +351,7 @@ fn each_cell_is_restored_from_its_newest_backup() {
 
     // Later backups: cell 1 from the running node, and cell 2 from the stopped node's directory.
     let mut connection = leader(&cluster.endpoints(), CellId(2), WAIT_TIMEOUT);
-    old[2].open_or_attach(&mut connection).expect("it attaches");
+    old[2].open_or_attach(&mut connection).expect("attach session");
     for _ in 0..3 {
         old[2].step(&mut connection).expect("the cell grants");
     }
@@ -487,7 +489,7 @@ fn save_during_failover_completes_or_leaves_no_file() {
     }
     println!("{saved} of 4 were saved");
     let left: Vec<_> = std::fs::read_dir(cluster.directory.path())
-        .expect("it can be listed")
+        .expect("list directory")
         .filter_map(|entry| entry.expect("an entry").file_name().into_string().ok())
         .filter(|name| name.contains("partial"))
         .collect();

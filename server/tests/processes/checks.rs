@@ -31,7 +31,7 @@ fn serve_check_reports_startup_errors_without_serving() {
     assert!(stdout.starts_with("node 1 is ready to start"), "{stdout}");
     assert!(TcpStream::connect(spec.client).is_err(), "--check must not listen");
 
-    let port = TcpListener::bind(spec.peer).expect("the check has left the port");
+    let port = TcpListener::bind(spec.peer).expect("the check released the port");
     assert_check_and_start_fail(&spec.config, &spec.peer.to_string());
     drop(port);
     let good = std::fs::read_to_string(&spec.config).expect("a configuration");
@@ -42,11 +42,11 @@ fn serve_check_reports_startup_errors_without_serving() {
         (&*spec.data.display().to_string(), &*other, "directory belongs to node 2"),
         (&*spec.data.display().to_string(), "/nowhere/at/all", "directory does not exist"),
     ] {
-        std::fs::write(&bad, good.replacen(from, to, 1)).expect("a file can be written");
+        std::fs::write(&bad, good.replacen(from, to, 1)).expect("write file");
         assert_check_and_start_fail(&bad, expected);
     }
     cluster.start_node(0);
-    wait_until("it serves", WAIT_TIMEOUT, || TcpStream::connect(spec.client).ok());
+    wait_until("the node serves", WAIT_TIMEOUT, || TcpStream::connect(spec.client).ok());
     assert_check_and_start_fail(&spec.config, "is in use by another process");
 }
 

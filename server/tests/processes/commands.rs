@@ -102,7 +102,7 @@ fn quickstart_works_and_waiters_are_served_in_order() {
     let first = token_of(&shells[0].stdout());
     let (code, ..) = run_cli(&endpoints, &["check", NAME, &first.to_string()]);
     assert_eq!(code, Some(0));
-    std::fs::write(&gate, "").expect("a file can be written");
+    std::fs::write(&gate, "").expect("write file");
     for shell in &mut shells {
         let status = shell.wait(WAIT_TIMEOUT).expect("the waiter runs");
         assert!(status.success(), "{}", shell.stderr());
@@ -140,7 +140,7 @@ fn command_is_killed_before_lock_is_regranted() {
     // The advertised address is a relay that can be cut. `direct` bypasses it.
     let direct = free_port();
     let text = config(&spec, &cluster.nodes, &format!("listen.client = \"{direct}\""));
-    std::fs::write(&spec.config, text).expect("a file can be written");
+    std::fs::write(&spec.config, text).expect("write file");
     cluster.start_all();
     drop(leader(&[direct], CellId(0), WAIT_TIMEOUT));
     for script in ["sleep 60", "trap 'echo got-term' TERM; while :; do sleep 0.05; done"] {
@@ -170,7 +170,7 @@ fn pid_of_child(holder: &Process) -> String {
         let stdout = holder.stdout();
         stdout.contains('\n').then_some(stdout)
     });
-    stdout.split_whitespace().nth(2).expect("its pid").to_owned()
+    stdout.split_whitespace().nth(2).expect("output has a pid").to_owned()
 }
 
 /// A TCP proxy. Once cut, it silently discards data without closing its connections.
@@ -266,7 +266,7 @@ fn no_descendant_outlives_the_lock() {
             Victim::Holder => holder.signal(signal),
             Victim::Supervisor => {
                 let supervisor = child_of(holder.id());
-                rustix::process::kill_process(supervisor, signal).expect("it runs");
+                rustix::process::kill_process(supervisor, signal).expect("the process runs");
             }
         }
         let probe = "if grep -qs 'State:.[^ZX]' /proc/$0/status; then echo alive; else echo dead; fi";
@@ -307,7 +307,7 @@ fn respawning_command_dies_with_its_lock() {
     // The chain ends by itself when the directory is gone.
     let next =
         format!("trap '' TERM\necho x >> {} && timeout 60 sh {} &\n", tick_file.display(), link.display());
-    std::fs::write(&link, next).expect("a file can be written");
+    std::fs::write(&link, next).expect("write file");
     let ticks = || std::fs::metadata(&tick_file).map_or(0, |file| file.len());
     let script = format!("sh {}; sleep 60", link.display());
     let mut holder = spawn_cli(&endpoints, &["lock", NAME, "--ttl", "1s", "--", "sh", "-c", &script]);
@@ -317,7 +317,7 @@ fn respawning_command_dies_with_its_lock() {
     let seen = ticks();
     assert_eq!(code, Some(0), "{stderr}");
     std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(ticks(), seen, "it still runs");
+    assert_eq!(ticks(), seen, "the command is still running");
 }
 
 /// The direct child exits and leaves a background process behind.
@@ -335,7 +335,7 @@ fn lock_is_held_until_all_descendants_exit() {
     });
     let (code, ..) = run_cli(&endpoints, &["lock", NAME, "--try", "--", "true"]);
     assert_eq!(code, NOT_ACQUIRED);
-    std::fs::write(&gate, "").expect("a file can be written");
+    std::fs::write(&gate, "").expect("write file");
     assert_eq!(holder.wait(WAIT_TIMEOUT).and_then(|status| status.code()), Some(5));
     let (code, ..) = run_cli(&endpoints, &["lock", NAME, "--try", "--", "true"]);
     assert_eq!(code, Some(0));
@@ -349,12 +349,12 @@ fn command_runs_despite_unwritable_stderr_and_deleted_binary() {
     let program = directory.path().join("lockstep");
     // Use a hard link: executing a copy fails with `ETXTBSY` if another test's child inherited the write
     // descriptor.
-    std::fs::hard_link(PROGRAM, &program).expect("a file can be linked");
+    std::fs::hard_link(PROGRAM, &program).expect("link file");
     let run = |script: &str| {
         let full = std::fs::File::options().write(true).open("/dev/full").expect("the path exists");
         let mut cli = Command::new(&program);
         cli.args(["lock", NAME, "--endpoints", &endpoints[0].to_string(), "--", "sh", "-c", script]);
-        cli.stderr(full).stdout(std::process::Stdio::piped()).spawn().expect("it starts")
+        cli.stderr(full).stdout(std::process::Stdio::piped()).spawn().expect("spawn process")
     };
     let ran = directory.path().join("ran");
     let mut first = run(&format!("touch {0}; while test -e {0}; do sleep 0.02; done", ran.display()));
@@ -378,7 +378,7 @@ fn locks_and_sessions_can_be_listed_and_revoked() {
     let mut holder = spawn_cli(&endpoints, &["lock", NAME, "--", "sleep", "60"]);
     let listed = || {
         let (_, stdout, _) = run_cli(&endpoints, &["list", "/ls/demo", "--json"]);
-        stdout.lines().map(|line| serde_json::from_str(line).expect("it is JSON")).collect::<Vec<Value>>()
+        stdout.lines().map(|line| serde_json::from_str(line).expect("valid JSON")).collect::<Vec<Value>>()
     };
     wait_until("the lock is acquired", WAIT_TIMEOUT, || (listed().len() == 1).then_some(()));
     let mut waiter = spawn_cli(&endpoints, &["lock", NAME, "--", "sleep", "60"]);
@@ -387,7 +387,7 @@ fn locks_and_sessions_can_be_listed_and_revoked() {
     assert_eq!((&lock["name"], &lock["holders_total"]), (&Value::from(NAME), &Value::from(1)));
     assert!(lock["since"].as_str().expect("a grant time").starts_with("20"), "{lock}");
 
-    let token = lock["token"].as_str().expect("it is held");
+    let token = lock["token"].as_str().expect("the lock is held");
     let (code, stdout, stderr) = run_cli(&endpoints, &["revoke", NAME, token]);
     assert_eq!((code, stdout.as_str()), (Some(2), ""), "{stderr}");
     assert!(stderr.contains("Add --force"), "{stderr}");
@@ -401,7 +401,7 @@ fn locks_and_sessions_can_be_listed_and_revoked() {
     assert_eq!(holder.wait(WAIT_TIMEOUT).expect("the process exits").code(), LOST, "{}", holder.stderr());
 
     let (_, stdout, _) = run_cli(&endpoints, &["get", NAME, "--all", "--json"]);
-    let lock: Value = serde_json::from_str(&stdout).expect("it is JSON");
+    let lock: Value = serde_json::from_str(&stdout).expect("valid JSON");
     let next = lock["holders"][0]["session"].as_str().expect("the waiter holds the lock");
     assert!(run_cli(&endpoints, &["sessions", "show", next]).1.starts_with(&format!("holds {NAME}")));
     assert!(run_cli(&endpoints, &["sessions"]).1.contains(next));
@@ -427,7 +427,7 @@ fn waiter_suspended_past_ttl_requeues() {
     let mut waiter = spawn_cli(&endpoints, &["lock", NAME, "--ttl", "1s", "--", "echo", "ran"]);
     wait_until("the waiter is queued", WAIT_TIMEOUT, || (waiter_count(&endpoints) == 1).then_some(()));
     waiter.freeze();
-    wait_until("its session is over", WAIT_TIMEOUT, || (waiter_count(&endpoints) == 0).then_some(()));
+    wait_until("the waiter's session ends", WAIT_TIMEOUT, || (waiter_count(&endpoints) == 0).then_some(()));
     waiter.signal(Signal::CONT);
     wait_until("the waiter is queued again", WAIT_TIMEOUT, || (waiter_count(&endpoints) == 1).then_some(()));
     std::fs::remove_file(&gate).expect("a file can be removed");
@@ -454,7 +454,7 @@ fn holder_suspended_past_ttl_exits_as_lost() {
     let status = holder.wait(latency_limit(Duration::from_secs(5))).expect("the process exits promptly");
     assert_eq!(status.code(), LOST, "{}", holder.stderr());
     let (code, ..) = run_cli(&endpoints, &["check", NAME, &token.to_string()]);
-    assert_eq!(code, Some(1), "its token is refused");
+    assert_eq!(code, Some(1), "the token is stale");
 }
 
 #[test]
@@ -486,8 +486,8 @@ fn command_gets_terminal_only_when_it_reads() {
         let mut terminal = Command::new("script");
         terminal.args(["-qec", &script, "/dev/null"]);
         terminal.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::piped());
-        let mut terminal = terminal.spawn().expect("util-linux is there");
-        terminal.stdin.as_mut().expect("it is piped").write_all(b"hello\n").expect("write failed");
+        let mut terminal = terminal.spawn().expect("util-linux is installed");
+        terminal.stdin.as_mut().expect("stdio is piped").write_all(b"hello\n").expect("write failed");
         let output = terminal.wait_with_output().expect("the process exits");
         let stdout = String::from_utf8_lossy(&output.stdout);
         assert!(stdout.contains(expected), "{script}: {stdout}");
@@ -519,6 +519,6 @@ fn sigint_and_exit_code_are_propagated() {
     assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(2), "{}", holder.stderr());
     let lock =
         format!("trap '' CHLD; exec {} lock {NAME} --endpoints {} -- sh -c 'exit 3'", PROGRAM, endpoints[0]);
-    let status = Command::new("sh").args(["-c", &lock]).status().expect("it runs");
+    let status = Command::new("sh").args(["-c", &lock]).status().expect("the process runs");
     assert_eq!(status.code(), Some(3));
 }

@@ -114,7 +114,7 @@ fn corrupt_superblock_copy_is_reported_with_repair_command() {
         let line = stderr.lines().find(|line| line.contains(&superblock.display().to_string()));
         let line = line.unwrap_or_else(|| panic!("nothing about the superblock in: {stderr}"));
         assert!(line.contains("WARN") && line.contains(&format!("at offset {offset})")), "{line}");
-        let (_, command) = line.split_once("repair it with: ").expect("it says what to do");
+        let (_, command) = line.split_once("repair it with: ").expect("the message has a repair command");
         let repaired = Command::new("sh").args(["-c", command]).stderr(Stdio::null()).status();
         assert!(repaired.expect("a shell runs").success(), "{command}");
         assert!(
@@ -145,5 +145,5 @@ fn majority_continues_without_corrupt_replica() {
     let (status, stderr) = cluster.wait(damaged, latency_limit(Duration::from_secs(5)));
     assert!(!status.success() && stderr.contains("the log is damaged"), "{stderr}");
     worker.verify(&mut connection);
-    worker.step(&mut connection).expect("the others grant");
+    worker.step(&mut connection).expect("the remaining nodes grant locks");
 }

@@ -153,7 +153,7 @@ fn node_keeps_serving_with_unwritable_stderr() {
         Process::spawn_with_stderr(stderr, command)
     };
     let full = std::fs::File::options().write(true).open("/dev/full").expect("the path exists");
-    let (_unread, pipe) = std::io::pipe().expect("a pipe can be made");
+    let (_unread, pipe) = std::io::pipe().expect("create pipe");
     for stderr in [Stdio::from(full), Stdio::from(pipe)] {
         let mut node = serve(stderr);
         drop(leader(&cluster.endpoints(), CellId(0), WAIT_TIMEOUT));

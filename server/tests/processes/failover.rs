@@ -162,16 +162,16 @@ fn admin_commands_wait_for_a_leader() {
             .collect();
         thread::spawn(move || run(&command))
     };
-    let saving = spawn_cli(&["snapshot", "save", backup.to_str().expect("a path of this test is UTF-8")]);
+    let saving = spawn_cli(&["snapshot", "save", backup.to_str().expect("path is UTF-8")]);
     let moving = spawn_cli(&["transfer-leader"]);
     thread::sleep(OUTAGE);
     assert!(!saving.is_finished() && !moving.is_finished(), "one node of three has no leader");
     for at in killed {
         cluster.start_node(at);
     }
-    let (status, stdout, stderr) = saving.join().expect("it was run");
+    let (status, stdout, stderr) = saving.join().expect("join thread");
     assert_eq!(status.code(), Some(0), "{stdout}{stderr}");
     // The transfer may still fail, because the new leader may have no eligible target yet.
-    let (_, stdout, stderr) = moving.join().expect("it was run");
+    let (_, stdout, stderr) = moving.join().expect("join thread");
     assert!(!stderr.contains("no leader found"), "{stdout}{stderr}");
 }

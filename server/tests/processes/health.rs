@@ -109,7 +109,7 @@ fn http_probes_and_metrics_are_served() {
     let mut cluster = Cluster::format(3, layout(4, 2), "");
     let spec = &cluster.nodes[0];
     let extra_args = format!("listen.http = \"{http}\"");
-    std::fs::write(&spec.config, config(spec, &cluster.nodes, &extra_args)).expect("a file can be written");
+    std::fs::write(&spec.config, config(spec, &cluster.nodes, &extra_args)).expect("write file");
     cluster.start_node(0);
     let (code, response) = wait_until("the port is open", WAIT_TIMEOUT, || {
         TcpStream::connect(http).is_ok().then(|| http_get(http, "/readyz"))
@@ -126,7 +126,9 @@ fn http_probes_and_metrics_are_served() {
     let initial_metrics = http_get(http, "/metrics").1;
     cluster.start_node(1);
     cluster.start_node(2);
-    wait_until("it is ready", WAIT_TIMEOUT, || (http_get(http, "/readyz?verbose").0 == 200).then_some(()));
+    wait_until("the node is ready", WAIT_TIMEOUT, || {
+        (http_get(http, "/readyz?verbose").0 == 200).then_some(())
+    });
     let (code, _, stderr) = run_cli(&cluster.endpoints(), &["lock", "/ls/a/b", "--", "true"]);
     assert_eq!(code, Some(0), "{stderr}");
     let (code, metrics) = http_get(http, "/metrics");

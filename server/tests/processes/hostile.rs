@@ -187,7 +187,7 @@ fn invalid_hello_closes_only_that_connection() {
     });
     assert!(start.elapsed() >= Duration::from_secs(4), "idle connections were closed too early");
     assert_eq!(leader_status(&cluster, leader), before, "bad input changed the state");
-    let seconds = usize::try_from(start.elapsed().as_secs()).expect("not so long");
+    let seconds = usize::try_from(start.elapsed().as_secs()).expect("seconds fit in usize");
     for at in 0..3 {
         assert!(cluster.process(at).is_running());
         let stderr = cluster.process(at).stderr();
@@ -208,7 +208,7 @@ fn bad_input_logging_is_rate_limited() {
             assert!(time_until_closed(&mut stream, latency_limit(Duration::from_secs(2))).is_some());
         }
     });
-    let seconds = usize::try_from(start.elapsed().as_secs()).expect("not so long");
+    let seconds = usize::try_from(start.elapsed().as_secs()).expect("seconds fit in usize");
     let stderr = cluster.process(leader).stderr();
     let lines = bad_lines(&stderr);
     assert!((1..=seconds + 2).contains(&lines), "{lines} lines in {seconds} s:\n{stderr}");
@@ -322,7 +322,7 @@ fn connection_flood_leaves_time_for_handshake() {
         std::thread::sleep(Duration::from_millis(20));
         let sent = slow.write_all(&hello(CELL, ClusterId::default(), Role::Client));
         if start.elapsed() < grace {
-            sent.expect("it is still connected");
+            sent.expect("the connection is open");
             slow.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
             read_frame(&mut slow).expect("handshake failed");
             return;
@@ -545,13 +545,13 @@ fn malformed_requests_get_replies_and_are_not_logged() {
             let mut unanswered: Vec<u64> = (1..).take(chunk.len()).collect();
             while !unanswered.is_empty() {
                 let response = connection.receive().unwrap_or_else(|error| {
-                    let (kind, body) = &chunk[usize::try_from(unanswered[0] - 1).expect("small")];
+                    let (kind, body) = &chunk[usize::try_from(unanswered[0] - 1).expect("value is in range")];
                     panic!("{kind:#06x} {body:?} was not answered: {error}")
                 });
                 let number = response.head.correlation.0;
                 assert!(unanswered.contains(&number), "answered twice");
                 unanswered.retain(|other| *other != number);
-                let (kind, body) = &chunk[usize::try_from(number - 1).expect("small")];
+                let (kind, body) = &chunk[usize::try_from(number - 1).expect("value is in range")];
                 if response.head.kind != kind::HELLO | kind::REPLY {
                     let reply = response.reply();
                     assert!(!is_mutation_reply(&reply), "{kind:#06x} {body:?} was answered {reply:?}");
@@ -640,6 +640,6 @@ fn invalid_requests_are_rejected_and_not_logged() {
         }
     }
     assert_eq!(entered, [] as [String; 0], "these have entered the log");
-    drop(wait_until("the leader is there still", WAIT_TIMEOUT, || cluster.node_status(leader_index, CELL)));
+    drop(wait_until("the leader still responds", WAIT_TIMEOUT, || cluster.node_status(leader_index, CELL)));
     assert_eq!(leader_status(&cluster, leader_index).term, before.term);
 }

@@ -43,7 +43,7 @@ fn stray_node_with_member_id_does_not_disturb_member() {
     format(&stray.data, stray.id, Some(&cluster.id), cluster.layout, SEGMENT_MIB);
     let mut specs = cluster.nodes.clone();
     specs[healthy] = stray.clone();
-    std::fs::write(&stray.config, config(&stray, &specs, "")).expect("a file can be written");
+    std::fs::write(&stray.config, config(&stray, &specs, "")).expect("write file");
     let stray_process = Process::start(["serve", "--config", &stray.config.display().to_string()]);
     wait_until("the stray node is rejected", WAIT_TIMEOUT, || {
         stray_process.stderr().contains("a different data directory than").then_some(())
@@ -61,7 +61,11 @@ fn stray_node_with_member_id_does_not_disturb_member() {
     }
     cluster.await_caught_up(healthy, CELL);
     let after = cluster.node_status(healthy, CELL).expect("no reply");
-    assert_eq!((after.role.as_str(), after.term), ("follower", before.term), "it was disturbed");
+    assert_eq!(
+        (after.role.as_str(), after.term),
+        ("follower", before.term),
+        "the node's role or term changed"
+    );
     cluster.assert_converged(CELL);
 }
 
@@ -78,14 +82,14 @@ fn duplicate_node_is_reported() {
         peer: free_port(),
         ..cluster.nodes[healthy].clone()
     };
-    std::fs::create_dir(&copy.data).expect("a directory can be made");
-    for file in std::fs::read_dir(&cluster.nodes[healthy].data).expect("the original is there") {
+    std::fs::create_dir(&copy.data).expect("create directory");
+    for file in std::fs::read_dir(&cluster.nodes[healthy].data).expect("list source directory") {
         let file = file.expect("a file");
-        std::fs::copy(file.path(), copy.data.join(file.file_name())).expect("a file can be copied");
+        std::fs::copy(file.path(), copy.data.join(file.file_name())).expect("copy file");
     }
     let mut specs = cluster.nodes.clone();
     specs[healthy] = copy.clone();
-    std::fs::write(&copy.config, config(&copy, &specs, "")).expect("a file can be written");
+    std::fs::write(&copy.config, config(&copy, &specs, "")).expect("write file");
     cluster.start_node(healthy);
     let _copied = Process::start(["serve", "--config", &copy.config.display().to_string()]);
     let expected = format!("two processes are running as node {}", healthy + 1);
@@ -121,7 +125,7 @@ fn stray_node_at_old_address_is_not_taken_for_member() {
     format(&stray.data, stray.id, Some(&cluster.id), cluster.layout, SEGMENT_MIB);
     let mut specs = cluster.nodes.clone();
     specs[moved] = stray.clone();
-    std::fs::write(&stray.config, config(&stray, &specs, "")).expect("a file can be written");
+    std::fs::write(&stray.config, config(&stray, &specs, "")).expect("write file");
     let _stray = Process::start(["serve", "--config", &stray.config.display().to_string()]);
     wait_until("the stray serves", WAIT_TIMEOUT, || Connection::open(stray.client, CELL).ok());
     cluster.start_node(restarted);
@@ -134,7 +138,7 @@ fn stray_node_at_old_address_is_not_taken_for_member() {
     });
     cluster.nodes[moved].peer = free_port();
     let spec = &cluster.nodes[moved];
-    std::fs::write(&spec.config, config(spec, &cluster.nodes, "")).expect("a file can be written");
+    std::fs::write(&spec.config, config(spec, &cluster.nodes, "")).expect("write file");
     cluster.start_node(moved);
     // The two are a majority only if each of them finds the other.
     cluster.kill(third);
@@ -158,7 +162,7 @@ fn joining_node_is_rejected_once_its_id_is_taken() {
     format(&stray.data, stray.id, Some(&cluster.id), cluster.layout, SEGMENT_MIB);
     let mut specs = cluster.nodes.clone();
     specs.push(stray.clone());
-    std::fs::write(&stray.config, config(&stray, &specs, "join = true")).expect("a file can be written");
+    std::fs::write(&stray.config, config(&stray, &specs, "join = true")).expect("write file");
     let stray_process = Process::start(["serve", "--config", &stray.config.display().to_string()]);
     wait_until("the node has met the cell", WAIT_TIMEOUT, || {
         stray_process.stderr().contains("cell bootstrapped").then_some(())
@@ -193,7 +197,7 @@ fn node_of_another_cluster_is_rejected() {
     let foreign = format(&spec.data, spec.id, None, SINGLE_CELL, SEGMENT_MIB);
     assert_ne!(foreign, cluster.id);
     let config_path = cluster.nodes[replaced].config.clone();
-    std::fs::write(&config_path, config(&spec, &cluster.nodes, "")).expect("a file can be written");
+    std::fs::write(&config_path, config(&spec, &cluster.nodes, "")).expect("write file");
     cluster.start_node(replaced);
     for at in [leader_index, replaced] {
         wait_until("both sides log the mismatch", WAIT_TIMEOUT, || {
@@ -217,7 +221,7 @@ fn node_of_another_cluster_is_rejected() {
     // The real member can rejoin.
     cluster.kill(replaced);
     let spec = cluster.nodes[replaced].clone();
-    std::fs::write(&config_path, config(&spec, &cluster.nodes, "")).expect("a file can be written");
+    std::fs::write(&config_path, config(&spec, &cluster.nodes, "")).expect("write file");
     cluster.start_node(replaced);
     cluster.await_caught_up(replaced, CELL);
     worker.verify(&mut leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT));
@@ -230,7 +234,7 @@ fn swapped_configurations_are_rejected() {
     let cluster = Cluster::format(3, SINGLE_CELL, "");
     let mut spec = cluster.nodes[0].clone();
     spec.data = cluster.nodes[1].data.clone();
-    std::fs::write(&spec.config, config(&spec, &cluster.nodes, "")).expect("a file can be written");
+    std::fs::write(&spec.config, config(&spec, &cluster.nodes, "")).expect("write file");
     let mut process = Process::start(["serve", "--config", &spec.config.display().to_string()]);
     let status = process.wait(latency_limit(Duration::from_secs(2))).expect("the process exits promptly");
     let stderr = process.stderr();
@@ -250,7 +254,7 @@ fn two_clusters_with_swapped_addresses_stay_apart() {
     let mut mixed = two.nodes.clone();
     mixed[2] = one.nodes[2].clone();
     let text = config(&one.nodes[2], &mixed, "");
-    std::fs::write(&one.nodes[2].config, text).expect("a file can be written");
+    std::fs::write(&one.nodes[2].config, text).expect("write file");
     let before: Vec<_> = [&one, &two].map(|cluster| cluster.node_status(cluster.leader(CELL), CELL)).into();
     one.start_node(2);
     wait_until("the misconfigured node logs the mismatch", WAIT_TIMEOUT, || {

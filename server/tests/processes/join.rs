@@ -65,8 +65,8 @@ fn format_rejects_unreachable_cluster_and_non_empty_directory() {
     assert_eq!(code, Some(69), "{stderr}");
     assert!(!data.exists() && !config.exists());
 
-    std::fs::create_dir(&data).expect("a directory can be made");
-    std::fs::write(data.join("photo.jpeg"), "").expect("a file can be written");
+    std::fs::create_dir(&data).expect("create directory");
+    std::fs::write(data.join("photo.jpeg"), "").expect("write file");
     let (status, _, stderr) = run(["format", "--node", "1", "--data", &data.display().to_string()]);
     assert!(!status.success(), "{stderr}");
     assert!(stderr.contains("contains unrelated files, such as photo.jpeg"), "{stderr}");

@@ -43,7 +43,7 @@ fn listed(cluster: &Cluster, cell: usize) -> Vec<Value> {
         let (has_leader, out, _) = members(cluster, &["--json"]);
         has_leader.then_some(out)
     });
-    let json: Value = serde_json::from_str(&text).expect("it is JSON");
+    let json: Value = serde_json::from_str(&text).expect("valid JSON");
     json["cells"][cell]["members"].as_array().expect("a list").clone()
 }
 
@@ -165,12 +165,12 @@ fn node_without_join_flag_is_not_added() {
     let new = cluster.add_node("");
     cluster.kill(new);
     let spec = cluster.nodes[new].clone();
-    std::fs::remove_dir_all(&spec.data).expect("a directory can be removed");
+    std::fs::remove_dir_all(&spec.data).expect("remove directory");
     format(&spec.data, spec.id, Some(&cluster.id), SINGLE_CELL, SEGMENT_MIB);
-    std::fs::write(&spec.config, config(&spec, &cluster.nodes, "")).expect("a file can be written");
+    std::fs::write(&spec.config, config(&spec, &cluster.nodes, "")).expect("write file");
     cluster.start_node(new);
     let address = spec.client.to_string();
-    let error = wait_until("it is refused", WAIT_TIMEOUT, || {
+    let error = wait_until("the change is refused", WAIT_TIMEOUT, || {
         let (is_ok, _, err) = members(&cluster, &["add", &address]);
         assert!(!is_ok, "{err}");
         err.contains("is not waiting to join").then_some(err)
@@ -192,7 +192,7 @@ fn timed_out_removal_reports_unknown_outcome() {
     assert!(!is_ok, "{out}");
     assert!(err.contains("outcome unknown"), "{err}");
     // A new leader may have discarded the change. A retry succeeds either way.
-    wait_until("it is done", WAIT_TIMEOUT, || members(&cluster, &["remove", &id]).0.then_some(()));
+    wait_until("the removal succeeds", WAIT_TIMEOUT, || members(&cluster, &["remove", &id]).0.then_some(()));
     assert_eq!(voters(&cluster, 0).len(), 2);
 }
 
@@ -209,7 +209,7 @@ fn moved_member_is_reached_at_new_address() {
     (cluster.nodes[moved].client, cluster.nodes[moved].peer) = (client, peer);
     let spec = &cluster.nodes[moved];
     // The other nodes' configuration files keep the old address.
-    std::fs::write(&spec.config, config(spec, &cluster.nodes, "")).expect("a file can be written");
+    std::fs::write(&spec.config, config(spec, &cluster.nodes, "")).expect("write file");
     cluster.start_node(moved);
     cluster.await_caught_up(moved, CELL);
     // A restarted node can learn the new address only from its log.
@@ -263,7 +263,7 @@ fn unsafe_changes_are_rejected_with_a_reason() {
     );
     let victim = (cluster.leader(CELL) + 1) % 3;
     kill_until_unreachable(&mut cluster, victim);
-    let other = (0..3).find(|at| *at != victim && *at != cluster.leader(CELL)).expect("there is a third");
+    let other = (0..3).find(|at| *at != victim && *at != cluster.leader(CELL)).expect("a third node exists");
     let id = cluster.nodes[other].id.to_string();
     let (is_ok, _, err) = members(&cluster, &["remove", &id, "--cell", "0"]);
     assert!(!is_ok && err.contains("would lose quorum"), "{err}");
@@ -340,7 +340,7 @@ fn replace_handles_leader_and_resumes_after_interruption() {
         assert!(!is_ok && err.contains(reason), "{err}");
     }
     let again = members_ok(&cluster, &["replace", &old_id, &address]);
-    assert_eq!(again, out, "it is done already");
+    assert_eq!(again, out, "the command is idempotent");
     load.await_successes(50);
     load.verify_kept();
     load.finish();
@@ -351,7 +351,7 @@ fn replace_handles_leader_and_resumes_after_interruption() {
     assert!(!is_ok && err.contains("is already a voter") && err.contains("nothing was changed"), "{err}");
 
     // Replace a node that lost its disk with a new node at the same address.
-    let dead = (0..3).find(|at| *at != old).expect("there are others");
+    let dead = (0..3).find(|at| *at != old).expect("another node exists");
     let dead_id = cluster.nodes[dead].id.to_string();
     cluster.kill(dead);
     let (client, peer) = (cluster.nodes[dead].client, cluster.nodes[dead].peer);

@@ -37,7 +37,8 @@ async fn tasks_locking_the_same_two_locks_are_serialized() {
             Ok::<_, Error>((held.fence_of(FIRST)?, held.fence_of(SECOND)?))
         }));
     }
-    let mut fences = tasks.join_all().await.into_iter().collect::<Result<Vec<_>, _>>().expect("all get them");
+    let mut fences =
+        tasks.join_all().await.into_iter().collect::<Result<Vec<_>, _>>().expect("all acquires succeed");
     fences.sort_unstable();
     assert!(fences.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1), "{fences:?}");
 }
@@ -71,9 +72,9 @@ async fn semaphore_tokens_need_a_session_of_the_same_cell() {
     let cluster = two_cells();
     let client = Client::connect(client_config(&cluster.endpoints())).await.expect("a client");
     let guard = client.locks([FIRST, SECOND]).permits(2).acquire().await.expect("the locks");
-    let token = guard.token_of(FIRST).expect("it is held").to_string();
+    let token = guard.token_of(FIRST).expect("the lock is held").to_string();
     let [session, foreign] =
-        [FIRST, SECOND].map(|name| guard.session_of(name).expect("it is held").to_string());
+        [FIRST, SECOND].map(|name| guard.session_of(name).expect("the lock is held").to_string());
     for (args, expected) in [
         (&["check", FIRST, &token][..], 2),
         (&["revoke", FIRST, &token, "--force"], 2),

@@ -171,7 +171,7 @@ fn holder_process() {
         let client = Client::connect(client_config(&[endpoint])).await.expect("a client");
         let session = client.open_session(NAME, HOLDER_TTL).await.expect("a session");
         let guard = session.acquire(NAME).await.expect("the lock");
-        println!("\nheld {}", guard.token().expect("it is held"));
+        println!("\nheld {}", guard.token().expect("the lock is held"));
         // Blocking is fine here, because the client library runs on its own thread.
         let mut line = String::new();
         while io::stdin().read_line(&mut line).is_ok_and(|count| count > 0) {
@@ -194,8 +194,8 @@ fn holder_paused_past_ttl_detects_loss() {
         .env(HOLDER_ENV, endpoints[0].to_string());
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("this program can be started");
-    let mut input = child.stdin.take().expect("its input is piped");
-    let mut lines = BufReader::new(child.stdout.take().expect("its output is piped")).lines();
+    let mut input = child.stdin.take().expect("stdin is piped");
+    let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
     let mut next = |start: &str| {
         let mut lines = lines.by_ref().map(|line| line.expect("text"));
         lines.find_map(|line| line.strip_prefix(start).map(str::to_owned)).expect("the expected output")

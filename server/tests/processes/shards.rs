@@ -17,7 +17,7 @@ use crate::worker::Worker;
 use crate::{WAIT_TIMEOUT, directory};
 
 fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime can be made")
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime")
 }
 
 /// Returns a lock name that routes to `cell`.
@@ -119,7 +119,7 @@ fn connections_reach_the_shard_of_their_cell_and_its_log_recovers() {
             let name = name_in_cell(cell, CELLS, "client");
             let guard = client.lock(&name).acquire().await.expect("the lock");
             assert_eq!(client.get(&name).await.expect("read failed").holders[0].session.cell, CellId(cell));
-            guard.release().await.expect("it is released");
+            guard.release().await.expect("release lock");
         }
     });
     // Kill one node so that its cells fail over, then kill the rest.
@@ -147,7 +147,7 @@ fn layout_mismatch_is_rejected_and_logged_on_both_ends() {
     let mut cluster = Cluster::format(3, layout(2, 2), "");
     for (at, other) in [(1, layout(2, 1)), (2, layout(8, 2))] {
         let spec = cluster.nodes[at].clone();
-        std::fs::remove_dir_all(&spec.data).expect("a directory can be removed");
+        std::fs::remove_dir_all(&spec.data).expect("remove directory");
         crate::process::format(&spec.data, spec.id, Some(&cluster.id), other, SEGMENT_MIB);
     }
     cluster.start_all();
@@ -176,8 +176,7 @@ fn timing_mismatch_is_tolerated_and_logged_on_both_ends() {
     let slow = "timing = { heartbeat_ms = 900, election_ms_min = 4000, election_ms_max = 8000 }";
     cluster.process(0).signal(rustix::process::Signal::TERM);
     cluster.wait(0, WAIT_TIMEOUT);
-    std::fs::write(&spec.config, crate::cluster::config(&spec, &cluster.nodes, slow))
-        .expect("it can be written");
+    std::fs::write(&spec.config, crate::cluster::config(&spec, &cluster.nodes, slow)).expect("write file");
     cluster.start_node(0);
     cluster.await_caught_up(0, CellId(0));
     let endpoints: Vec<String> = cluster.endpoints().iter().map(ToString::to_string).collect();

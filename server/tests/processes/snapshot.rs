@@ -48,7 +48,7 @@ fn node_with_corrupt_snapshots_fetches_one_from_leader() {
     let victim = (leader + 1) % 3;
     recycle_wal(&cluster, victim);
     cluster.kill(victim);
-    for entry in std::fs::read_dir(&cluster.nodes[victim].data).expect("it can be listed") {
+    for entry in std::fs::read_dir(&cluster.nodes[victim].data).expect("list directory") {
         let path = entry.expect("an entry can be read").path();
         if path.extension().is_some_and(|extension| extension == "snapshot") {
             let mut bytes = std::fs::read(&path).expect("a snapshot can be read");

@@ -151,16 +151,16 @@ fn corrupt_snapshot_is_reported_with_location_and_exit_code() {
     let json = snapshot_json("inspect", &data, DAMAGED);
     let shown = json["snapshots"].as_array().expect("snapshots");
     assert_eq!(shown.len(), files.len(), "the others are shown, too");
-    let corrupt = shown.iter().find(|shown| shown["index"] == index).expect("it is shown");
+    let corrupt = shown.iter().find(|shown| shown["index"] == index).expect("the snapshot is listed");
     assert!(corrupt["error"].is_string() && corrupt["sessions"].is_null(), "{corrupt}");
     flip_bit(file, 100);
     assert_eq!(snapshot("verify", &data, &[]).0, Some(0), "valid after the repair");
     assert_eq!(wal_verify().0.code(), Some(0));
-    std::fs::rename(file, data.join("elsewhere")).expect("it can be moved");
+    std::fs::rename(file, data.join("elsewhere")).expect("rename file");
     let (status, _, stderr) = wal_verify();
     assert_eq!(status.code(), DAMAGED);
     assert!(stderr.contains(&format!("{name} is missing")), "{stderr}");
-    std::fs::rename(data.join("elsewhere"), file).expect("it can be moved back");
+    std::fs::rename(data.join("elsewhere"), file).expect("rename file back");
 
     let original = std::fs::read(file).expect("a snapshot");
     std::fs::write(file, &original[..original.len() - BLOCK_BYTES]).expect("a snapshot can be written");

@@ -105,7 +105,7 @@ impl SmallDisk {
         use std::io::Write as _;
         let mut options = std::fs::File::options();
         let file = options.create(true).append(true).open(self.file("fill"));
-        let mut file = file.expect("a file can be made");
+        let mut file = file.expect("create file");
         let mut chunk_bytes = 1 << 20;
         while chunk_bytes > 0 {
             if file.write_all(&vec![1; chunk_bytes]).is_err() {
@@ -115,7 +115,7 @@ impl SmallDisk {
     }
 
     fn free(&self) {
-        std::fs::remove_file(self.file("fill")).expect("a file can be removed");
+        std::fs::remove_file(self.file("fill")).expect("remove file");
     }
 }
 

@@ -75,7 +75,7 @@ fn second_node_on_same_directory_fails_regardless_of_ports() {
         .replace(&spec.client.to_string(), &free_port().to_string())
         .replace(&spec.peer.to_string(), &free_port().to_string());
     let other = cluster.directory.path().join("second.toml");
-    std::fs::write(&other, text).expect("a file can be written");
+    std::fs::write(&other, text).expect("write file");
     let stderr = expect_failure(serve(&other));
     assert!(stderr.contains("in use by another process"), "{stderr}");
     assert!(stderr.contains(&spec.data.display().to_string()), "{stderr}");
@@ -95,7 +95,7 @@ fn port_in_use_is_reported_and_other_port_is_released() {
         drop(other);
     }
     let other = TcpListener::bind(free_port()).expect("a free port");
-    let taken = other.local_addr().expect("it has an address").to_string();
+    let taken = other.local_addr().expect("local address").to_string();
     let directory = directory();
     let data = directory.path().join("cluster").display().to_string();
     let stderr = expect_failure(program(["dev", "--replicas", "1", "--data", &data, "--listen", &taken]));
@@ -108,7 +108,7 @@ fn unresolvable_peer_does_not_prevent_startup() {
     let rewritten = |name: &str, from: &str, to: &str| {
         let text = std::fs::read_to_string(&cluster.nodes[0].config).expect("a configuration");
         let file = cluster.directory.path().join(name);
-        std::fs::write(&file, text.replace(from, to)).expect("a file can be written");
+        std::fs::write(&file, text.replace(from, to)).expect("write file");
         file
     };
     let other = rewritten("other.toml", &cluster.nodes[2].peer.to_string(), "gone.invalid:7401");
@@ -132,7 +132,9 @@ fn json_log_format_includes_fatal_errors() {
     let mut command = serve(&spec.config);
     command.args(["--log-format", "json"]);
     let mut node = Process::spawn(command);
-    wait_until("it serves", WAIT_TIMEOUT, || node.stderr().contains("\"message\":\"serving\"").then_some(()));
+    wait_until("the node serves", WAIT_TIMEOUT, || {
+        node.stderr().contains("\"message\":\"serving\"").then_some(())
+    });
     let mut second = serve(&spec.config);
     second.args(["--log-format", "json"]);
     let (stderr, code) = expect_failure_with_code(second);
@@ -174,7 +176,7 @@ fn invalid_config_error_names_the_key() {
         let bad = good.replacen(from, to, 1);
         assert_ne!(bad, good, "{from} is not in the configuration");
         let file = cluster.directory.path().join("bad.toml");
-        std::fs::write(&file, bad).expect("a file can be written");
+        std::fs::write(&file, bad).expect("write file");
         let (stderr, code) = expect_failure_with_code(serve(&file));
         assert!(stderr.contains(expected), "`{expected}` is not in: {stderr}");
         // A missing directory may be mounted later.
@@ -198,18 +200,18 @@ fn reformatting_and_incomplete_directories_are_rejected() {
     let cluster = Cluster::format(1, SINGLE_CELL, "");
     let spec = &cluster.nodes[0];
     let kept = cluster.directory.path().join("kept");
-    std::fs::rename(&spec.data, &kept).expect("a directory can be moved");
-    std::fs::create_dir(&spec.data).expect("a directory can be made");
+    std::fs::rename(&spec.data, &kept).expect("rename directory");
+    std::fs::create_dir(&spec.data).expect("create directory");
     let stderr = expect_failure(serve(&spec.config));
     assert!(stderr.contains("not formatted"), "{stderr}");
     // The failed start left nothing that prevents formatting.
     format(&spec.data, 1, None, SINGLE_CELL, SEGMENT_MIB);
-    std::fs::remove_dir_all(&spec.data).expect("a directory can be removed");
-    std::fs::rename(&kept, &spec.data).expect("a directory can be moved");
+    std::fs::remove_dir_all(&spec.data).expect("remove directory");
+    std::fs::rename(&kept, &spec.data).expect("rename directory");
     for entry in std::fs::read_dir(&spec.data).expect("a directory") {
         let path = entry.expect("an entry").path();
         if path.metadata().expect("a file").len() >= 1024 * 1024 {
-            std::fs::remove_file(path).expect("a file can be removed");
+            std::fs::remove_file(path).expect("remove file");
         }
     }
     let stderr = expect_failure(serve(&spec.config));

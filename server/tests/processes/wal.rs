@@ -136,7 +136,7 @@ fn verify_works_during_writes() {
         last = records;
     }
     stop.store(true, Ordering::Relaxed);
-    let acknowledged = working.join().expect("the worker works");
+    let acknowledged = working.join().expect("join worker");
     let json = wal_json("verify", &data, Some(0));
     let records: u64 = json["records"].as_str().and_then(|records| records.parse().ok()).expect("a number");
     assert!(records > last.max(acknowledged), "{records} records, {acknowledged} acknowledged");

@@ -40,7 +40,7 @@ fn watch(cluster: &Cluster, at: usize, watches: usize, connections: usize) -> Ve
             connection.send(&request).expect("send failed");
         }
         for _ in 0..share(number) {
-            connection.receive().expect("the state comes");
+            connection.receive().expect("receive initial state");
         }
         connection
     });
@@ -54,7 +54,8 @@ fn read_all(runtime: &Runtime, connections: Vec<Connection>) -> Arc<AtomicU64> {
         let notifications = Arc::clone(&notifications);
         connection.stream.set_nonblocking(true).expect("an option can be set");
         runtime.spawn(async move {
-            let mut stream = tokio::net::TcpStream::from_std(connection.stream).expect("it has a runtime");
+            let mut stream =
+                tokio::net::TcpStream::from_std(connection.stream).expect("register socket with tokio");
             let (mut assembler, mut buffer) = (Assembler::default(), vec![0; 16 * 1024]);
             while let Ok(count @ 1..) = stream.read(&mut buffer).await {
                 let (mut bytes, mut frames) = (&buffer[..count], 0);
@@ -84,7 +85,7 @@ async fn pairs(session: &Session, name: &str, duration: Duration) -> Vec<Duratio
     while latencies.is_empty() || start.elapsed() < duration {
         let sent_at = Instant::now();
         let hold = session.acquire(name).await.expect("the lock is uncontended");
-        hold.release().await.expect("it is held");
+        hold.release().await.expect("the lock is held");
         latencies.push(sent_at.elapsed());
     }
     latencies
@@ -109,7 +110,7 @@ fn measure_pairs(
     }
     let mut all: Vec<Duration> = Vec::new();
     for one in running {
-        all.extend(runtime.block_on(one).expect("it does not panic"));
+        all.extend(runtime.block_on(one).expect("the task does not panic"));
     }
     all.sort_unstable();
     let pairs_per_second = all.len() as f64 / duration.as_secs_f64();
@@ -125,14 +126,15 @@ fn cpu_time(process: u32) -> Duration {
 
 #[test]
 fn watchers_of_one_lock_add_little_latency() {
-    let number =
-        |variable, default| env_number(variable).map_or(default, |it| usize::try_from(it).expect("it fits"));
+    let number = |variable, default| {
+        env_number(variable).map_or(default, |it| usize::try_from(it).expect("value fits in usize"))
+    };
     let watches = number("LOCKSTEP_WATCHERS", 1_000);
     let connections = number("LOCKSTEP_WATCHER_CONNECTIONS", watches / 100);
     let duration = Duration::from_millis(if watches > 1_000 { 5_000 } else { 400 });
     let cluster = Cluster::start(3);
     let leader = cluster.leader(CELL);
-    let process = cluster.processes[leader].as_ref().expect("it runs");
+    let process = cluster.processes[leader].as_ref().expect("the process runs");
     let runtime = || {
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime")
     };
@@ -168,12 +170,12 @@ fn watchers_of_one_lock_add_little_latency() {
         (notifications.load(Ordering::Relaxed) == before).then_some(())
     });
     let (before, changed) = (notifications.load(Ordering::Relaxed), Instant::now());
-    let held = working.block_on(client.lock(WATCHED).acquire()).expect("it is free");
+    let held = working.block_on(client.lock(WATCHED).acquire()).expect("the lock is free");
     wait_until("all watchers are notified", WAIT_TIMEOUT, || {
         (notifications.load(Ordering::Relaxed) - before >= watches as u64).then_some(())
     });
     println!("all watchers were notified after {:.1?}", changed.elapsed());
-    working.block_on(held.release()).expect("it is held");
+    working.block_on(held.release()).expect("the lock is held");
     drop(reading);
     let stalled = watch(&cluster, leader, watches / 10, watches / 10);
     let [other_with, _, watched_with] =

@@ -30,7 +30,7 @@ impl Running {
         let mut command = Command::new(PROGRAM);
         command.args(arguments).args(["--endpoints", endpoint]).stdout(Stdio::piped());
         let mut process = command.spawn().expect("the program starts");
-        let output = BufReader::new(process.stdout.take().expect("it is piped"));
+        let output = BufReader::new(process.stdout.take().expect("stdio is piped"));
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)).ok();
@@ -145,14 +145,14 @@ fn watch_exits_silently_when_stdout_closes() {
             .stderr(Stdio::piped());
         let mut process = command.spawn().expect("the program starts");
         let mut line = String::new();
-        let mut output = BufReader::new(process.stdout.take().expect("it is piped"));
-        output.read_line(&mut line).expect("it says something");
+        let mut output = BufReader::new(process.stdout.take().expect("stdio is piped"));
+        output.read_line(&mut line).expect("read first line");
         drop(output);
         let ended = wait_until("the process exits", latency_limit(Duration::from_secs(5)), || {
             process.try_wait().expect("it is ours")
         });
         let mut stderr = String::new();
-        process.stderr.take().expect("it is piped").read_to_string(&mut stderr).expect("text");
+        process.stderr.take().expect("stdio is piped").read_to_string(&mut stderr).expect("text");
         assert_eq!((ended.code(), stderr.as_str()), (Some(0), ""), "{subcommand} after {line:?}");
     }
 }
@@ -211,7 +211,7 @@ fn watcher_sees_each_change_once_across_restarts() {
         let mut seen = Vec::new();
         while seen.len() < 2 * PAIRS + 3 {
             let batch = tokio::time::timeout(Duration::from_secs(30), watch.next()).await;
-            let batch = batch.expect("something happens").expect("the watch continues");
+            let batch = batch.expect("a batch arrives in time").expect("the watch continues");
             assert!(!batch.is_initial_state, "nothing was missed");
             seen.extend(batch.changes);
         }
@@ -224,9 +224,9 @@ fn watcher_sees_each_change_once_across_restarts() {
     let mut next =
         || runtime.block_on(holder.next()).expect("the watch continues").expect("a leader is elected").value;
     assert_eq!(next(), b"one");
-    runtime.block_on(leadership.set_value("two")).expect("it is held");
+    runtime.block_on(leadership.set_value("two")).expect("the lock is held");
     assert_eq!(next(), b"two");
-    tokens.push(leadership.fence().expect("it is held").0);
+    tokens.push(leadership.fence().expect("the lock is held").0);
     tokens.push(0);
     runtime.block_on(leadership.release()).expect("release failed");
     for pair in 0..PAIRS {
@@ -236,7 +236,7 @@ fn watcher_sees_each_change_once_across_restarts() {
         }
         let name = format!("/ls/team/{}", pair % 7);
         let guard = runtime.block_on(client.lock(name).acquire()).expect("the lock");
-        tokens.push(guard.fence().expect("it is held").0);
+        tokens.push(guard.fence().expect("the lock is held").0);
         runtime.block_on(guard.release()).expect("release failed");
     }
     let seen = runtime.block_on(watching).expect("the watcher does not panic");

@@ -12,7 +12,7 @@ pub(crate) fn http_get(address: SocketAddr, path: &str) -> (u16, String) {
     write!(stream, "GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").expect("write failed");
     stream.shutdown(Shutdown::Write).expect("failed to shut down the socket");
     let mut response = String::new();
-    stream.read_to_string(&mut response).expect("it answers in time");
+    stream.read_to_string(&mut response).expect("read response");
     let code = response.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status line");
     (code, response)
 }

@@ -55,7 +55,7 @@ impl Load {
             .worker_threads(1)
             .enable_all()
             .build()
-            .expect("a runtime can be made");
+            .expect("create runtime");
         let client = runtime.block_on(Client::connect(client_config(endpoints))).expect("a client connects");
         let records = Arc::new(Records::default());
         let tasks = (0..TASKS)

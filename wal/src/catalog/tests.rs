@@ -109,7 +109,7 @@ fn log_continues_after_newest_snapshot() {
         (&[(Snapshot, 4), (Entry, 5), (Truncate, 1)], 5),
     ] {
         for index in [next - 1, next + 1, next] {
-            let mut catalog = recover(false, records).expect("good");
+            let mut catalog = recover(false, records).expect("recovery succeeds");
             let admitted = admit(&mut catalog, Lsn(50), Entry, index, position);
             assert_eq!(admitted.is_ok(), index == next, "{records:?}: {index}");
         }

@@ -55,7 +55,7 @@ fn frame_kinds_are_documented() {
 
 #[test]
 fn entry_kinds_are_documented() {
-    let (_, section) = DOCUMENT.split_once("\n## 11. Log entries\n").expect("the section is there");
+    let (_, section) = DOCUMENT.split_once("\n## 11. Log entries\n").expect("the section exists");
     // Ask the decoder which kinds exist, so that a new one cannot be missed.
     let rows: Vec<&str> = section.lines().filter_map(|line| line.strip_prefix("| 0x")?.get(..4)).collect();
     for kind in 0..=u16::MAX {

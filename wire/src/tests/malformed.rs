@@ -190,7 +190,7 @@ fn oversized_chunk_is_rejected_by_length() {
             let mut body = vec![0; prefix];
             body.put_bool(true);
             body.put_u32(u32::try_from(count).unwrap());
-            Message::decode(&frame_of(kind, &body)).expect_err("its bytes are missing")
+            Message::decode(&frame_of(kind, &body)).expect_err("the body is truncated")
         };
         assert_eq!(decode(SNAPSHOT_CHUNK_BYTES_MAX + 1), DecodeError::TooLarge("bytes"));
         assert_eq!(decode(u32::MAX as usize), DecodeError::TooLarge("bytes"));

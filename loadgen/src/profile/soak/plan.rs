@@ -61,8 +61,7 @@ impl Plan {
 
     /// Returns the index of the reused name for an even pair. Odd pairs use a fresh name.
     pub(super) fn reused_index(&self, pair: u64) -> Option<u32> {
-        let index =
-            u32::try_from(pair / 2 % u64::from(self.names_per_client)).expect("names are counted in 32 bits");
+        let index = u32::try_from(pair / 2 % u64::from(self.names_per_client)).expect("index fits in u32");
         pair.is_multiple_of(2).then_some(index)
     }
 

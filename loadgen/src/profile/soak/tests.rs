@@ -127,8 +127,8 @@ fn long_lived_locks_are_held_until_write_target() {
         held.push(harness.counters().held.load(Ordering::Relaxed));
         assert!(held.len() < 100, "the run must terminate");
     }
-    let first_full = held.iter().position(|held| *held == 4).expect("all are held");
-    let last_full = held.iter().rposition(|held| *held == 4).expect("all are held");
+    let first_full = held.iter().position(|held| *held == 4).expect("a sample has all locks held");
+    let last_full = held.iter().rposition(|held| *held == 4).expect("a sample has all locks held");
     assert!(held[first_full..=last_full].iter().all(|held| *held == 4), "{held:?}");
     assert_eq!(held.last(), Some(&0));
     assert!(harness.counters().is_drained() && !harness.counters().has_failed());

@@ -200,7 +200,7 @@ impl Session {
         self.ended.is_none()
     }
 
-    /// Number of requests that occupy the request window (`docs/SEMANTICS.md`, "Load").
+    /// Number of requests that occupy the request window (`docs/SEMANTICS.md`, section 1).
     pub(crate) fn window_load(&self) -> usize {
         self.retained.len() + self.waiting + self.unseen
     }

@@ -43,7 +43,7 @@ fn killed_process_closes_connections_promptly(backend: Backend) {
         assert!(elapsed < latency_limit(Duration::from_millis(500)), "close took {elapsed:?}");
         victim.wait().expect("reaped");
         let port = SocketAddr::from(([127, 0, 0, 1], u16::from_le_bytes(port)));
-        listen(port, 16, &SocketOptions::default()).expect("its port is free for the next start");
+        listen(port, 16, &SocketOptions::default()).expect("the port was released");
     }
 }
 
@@ -52,7 +52,7 @@ fn run_victim(backend: Backend, address: SocketAddr) -> ! {
     let group = driver.add_buffer_group(4, 4096).expect("a group");
     let listener = listen("127.0.0.1:0".parse().expect("an address"), 16, &SocketOptions::default());
     let listener = listener.expect("a listener");
-    let port = local_address(&listener).expect("its address").port();
+    let port = local_address(&listener).expect("local address").port();
     driver.accept_multishot(driver.adopt_socket(listener), Token(1));
     let socket = driver.adopt_socket(outgoing(address, None, &SocketOptions::default()).expect("a socket"));
     driver.connect(socket, address, Token(2));

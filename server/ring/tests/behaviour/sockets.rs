@@ -45,7 +45,7 @@ const CONNECT: Token = Token(5);
 fn listener(driver: &dyn Driver) -> (Socket, SocketAddr) {
     let address = "127.0.0.1:0".parse().expect("an address");
     let fd = listen(address, 128, &SocketOptions::default()).expect("a listener");
-    let address = local_address(&fd).expect("its address");
+    let address = local_address(&fd).expect("local address");
     (driver.adopt_socket(fd), address)
 }
 
@@ -246,7 +246,7 @@ fn connect_reports_success_and_connection_refused(backend: Backend) {
     let free = {
         let fd = listen("127.0.0.1:0".parse().expect("an address"), 1, &SocketOptions::default())
             .expect("a listener");
-        local_address(&fd).expect("its address")
+        local_address(&fd).expect("local address")
     };
     let socket = driver.adopt_socket(outgoing(free, None, &SocketOptions::default()).expect("a socket"));
     driver.connect(socket, free, CONNECT);

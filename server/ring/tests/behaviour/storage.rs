@@ -63,7 +63,7 @@ fn lock_fails_until_owner_is_dropped() {
     assert_eq!(second.lock(), Err(DiskError::Locked));
     assert!(started.elapsed() < latency_limit(Duration::from_secs(2)));
     drop(owner);
-    second.lock().expect("free again");
+    second.lock().expect("the lock was released");
 }
 
 #[test]
@@ -74,12 +74,12 @@ fn read_only_lock_excludes_nodes() {
     node.lock().expect("lock unused directory");
     assert_eq!(view.lock(), Err(DiskError::Locked));
     drop(node);
-    view.lock().expect("free again");
+    view.lock().expect("the lock was released");
     let mut next = DataDirectory::open(directory.path()).expect("opens");
     assert_eq!(next.lock(), Err(DiskError::Locked));
     assert_eq!(view.list(), Ok(vec![]));
     drop(view);
-    next.lock().expect("free again");
+    next.lock().expect("the lock was released");
 }
 
 #[test]

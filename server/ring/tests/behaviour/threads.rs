@@ -21,13 +21,13 @@ fn waker_repeatedly_wakes_driver_from_another_thread(backend: Backend) {
         }
     });
     for _ in 0..20 {
-        request.send(()).expect("the thread listens");
+        request.send(()).expect("the receiver is alive");
         driver.submit_and_wait(None).expect("submit and wait");
         assert!(matches!(driver.completions().next(), Some(Completion::Woken)));
         assert!(driver.completions().next().is_none());
     }
     drop(request);
-    thread.join().expect("ends");
+    thread.join().expect("join thread");
 }
 
 fn wait_ends_at_its_timeout_and_not_before(backend: Backend) {

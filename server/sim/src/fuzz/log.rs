@@ -74,13 +74,13 @@ fn corrupt(disk: &mut MemoryDisk, rng: &mut RngStream) -> (FileName, u64) {
     let blocks = if rng.percent(50) { 8.min(bytes / block_bytes) } else { bytes / block_bytes };
     let offset = rng.below(blocks) * block_bytes;
     let mut block = vec![0; BLOCK_BYTES];
-    disk.read(file, offset, &mut block).expect("the block is there");
+    disk.read(file, offset, &mut block).expect("read block");
     match rng.below(4) {
         0 => block.fill(0),
         1 => {
             let (other, other_bytes) = segments[rng.index(segments.len())];
             let from = rng.below(other_bytes / block_bytes) * block_bytes;
-            disk.read(other, from, &mut block).expect("the block is there");
+            disk.read(other, from, &mut block).expect("read block");
         }
         _ => {
             for _ in 0..rng.between(1, 3) {

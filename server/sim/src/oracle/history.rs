@@ -575,7 +575,7 @@ mod tests {
         let mut entries = handoff_log();
         let mut again = Vec::new();
         let value = Tag(12).value();
-        let Command::Acquire(acquire) = acquire(TWO, &value) else { unreachable!("it acquires") };
+        let Command::Acquire(acquire) = acquire(TWO, &value) else { unreachable!("expected an acquire") };
         let mutation = Mutation { request_id: RequestId(2), ..acquire.mutation };
         Command::Acquire(Acquire { mutation, ..acquire }).encode(&mut again);
         entries.push((Term(1), again));

@@ -148,7 +148,7 @@ mod tests {
         leadership.observe(5_260 * MS, serving(1, 9, 9));
         assert!(lateness.check_all(&leadership).is_err());
         assert!(lateness.on_ended(ONE, true, &leadership).is_err());
-        assert_eq!(lateness.check_all(&leadership), Ok(()), "it is gone");
+        assert_eq!(lateness.check_all(&leadership), Ok(()), "the session has ended");
     }
 
     #[test]

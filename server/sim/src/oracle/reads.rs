@@ -367,8 +367,8 @@ mod tests {
         assert!(read(2, 2, &free, 0).is_ok());
         assert!(read(2, 2, &free, 3).is_err(), "3 had been acknowledged");
         assert!(read(4, 0, &held(), 3).is_ok());
-        assert!(read(4, 4, &free, 3).is_err(), "it was held then");
-        assert!(read(7, 7, &held(), 3).is_err(), "it was free then");
+        assert!(read(4, 4, &free, 3).is_err(), "the lock was held at that index");
+        assert!(read(7, 7, &held(), 3).is_err(), "the lock was free at that index");
         assert!(read(10, 10, &free, 3).is_err(), "there is no entry 10");
     }
 
@@ -399,7 +399,7 @@ mod tests {
         assert!(check(token_check(false, 3, 0), 0).is_err());
         assert!(check(token_check(false, 4, 0), 0).is_err());
         assert!(check(token_check(false, 0, 7), 6).is_ok());
-        assert!(check(token_check(false, 0, 4), 0).is_err(), "it was held then");
+        assert!(check(token_check(false, 0, 4), 0).is_err(), "the lock was held at that index");
         assert!(check(token_check(true, 0, 7), 0).is_err());
     }
 

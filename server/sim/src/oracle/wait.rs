@@ -211,7 +211,7 @@ mod tests {
         assert!(waits.check_all(&leadership).is_err());
         let ended = Outcome::WaitEnded { session: ONE.0, acquire_id: ONE.1 };
         assert!(waits.on_entry(&Command::Noop, &[ended], &leadership).is_err());
-        assert_eq!(waits.check_all(&leadership), Ok(()), "it is over");
+        assert_eq!(waits.check_all(&leadership), Ok(()), "the wait has ended");
     }
 
     #[test]

@@ -85,7 +85,7 @@ impl Model {
             value: request.value,
             is_seen: false,
         });
-        let holders = self.live_holders(self.lock_record(name).expect("it has a hold now"));
+        let holders = self.live_holders(self.lock_record(name).expect("a held lock has a record"));
         Response::Granted(Grant { token, fence, slot, hold_left_ms: 0, holders })
     }
 
@@ -102,7 +102,7 @@ impl Model {
                 break true;
             };
             let is_live = self.is_live(head.session);
-            let lock = self.lock_record(name).expect("it has a wait");
+            let lock = self.lock_record(name).expect("a lock with a waiter has a record");
             if is_live && !self.is_grantable(lock, head.mode, &[]) {
                 break true;
             }
@@ -155,7 +155,7 @@ impl Model {
                 self.session_record(session).and_then(|record| record.ended).expect("the session has ended");
             let lock = self.lock_mut(&name);
             let is_target = |hold: &Hold| hold.session == session && hold.id == acquire_id;
-            let at = lock.holds.iter().position(is_target).expect("it was found");
+            let at = lock.holds.iter().position(is_target).expect("the hold exists");
             let hold = lock.holds.remove(at);
             out.push(Outcome::HoldEnded {
                 session,

@@ -166,7 +166,7 @@ struct Generator {
 
 /// Draws limits small enough to be hit.
 fn draw_limits(rng: &mut RngStream) -> Limits {
-    let mut small = |low: u64, high: u64| u32::try_from(rng.between(low, high)).expect("small");
+    let mut small = |low: u64, high: u64| u32::try_from(rng.between(low, high)).expect("value is in range");
     Limits {
         sessions_max: small(2, 8),
         locks_max: small(1, 5),
@@ -296,7 +296,7 @@ impl Generator {
         let mut rng = RngStream::new(seed, Purpose::Command, 0);
         // Some runs use the default limits, so that request windows and wait queues can grow.
         let limits = if rng.percent(70) { draw_limits(&mut rng) } else { Limits::default() };
-        let epoch = Epoch(u16::try_from(rng.below(3)).expect("small"));
+        let epoch = Epoch(u16::try_from(rng.below(3)).expect("value is in range"));
         let names = (0..rng.between(1, 4)).map(|number| format!("/ls/t/{number}")).collect();
         let generator = Generator {
             rng,
@@ -393,8 +393,8 @@ impl Generator {
 
     fn open(&mut self) -> OwnedCommand {
         let length = self.rng.index(10);
-        let nonce = Nonce([u8::try_from(self.rng.below(12)).expect("small"); 16]);
-        let ttl_ms = u32::try_from(self.rng.below(70_000)).expect("small");
+        let nonce = Nonce([u8::try_from(self.rng.below(12)).expect("value is in range"); 16]);
+        let ttl_ms = u32::try_from(self.rng.below(70_000)).expect("value is in range");
         let client_id = if self.rng.percent(80) { "c".to_owned() } else { "x".repeat(length) };
         OwnedCommand::Open { client_id, ttl_ms, nonce }
     }
@@ -482,7 +482,7 @@ impl Generator {
 
     fn silence(&mut self) -> OwnedCommand {
         let sessions = self.some_sessions();
-        let mut ms = || u32::try_from(self.rng.below(3_000)).expect("it is small");
+        let mut ms = || u32::try_from(self.rng.below(3_000)).expect("value is in range");
         let silences = sessions.into_iter().map(|session| Silence { session, ms: ms() }).collect();
         OwnedCommand::Silent { silences }
     }

@@ -26,7 +26,7 @@ impl Clock {
         }
         let elapsed = i128::from(now - self.since);
         let local = elapsed + elapsed * i128::from(self.drift_ppm) / 1_000_000;
-        self.reading + u64::try_from(local).expect("a clock goes forward")
+        self.reading + u64::try_from(local).expect("elapsed time is not negative")
     }
 
     /// The earliest time at which the clock reaches `reading`, or `None` if it never will.

@@ -532,7 +532,7 @@ impl FaultPlan {
 
 /// Limits low enough for the workload to reach.
 fn tight_limits(rng: &mut RngStream) -> Limits {
-    let mut small = |low: u64, high: u64| u32::try_from(rng.between(low, high)).expect("small");
+    let mut small = |low: u64, high: u64| u32::try_from(rng.between(low, high)).expect("value is in range");
     Limits {
         holders_per_lock_max: small(2, 6),
         waiters_per_lock_max: small(2, 10),

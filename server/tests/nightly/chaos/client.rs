@@ -239,7 +239,7 @@ impl Actor {
         for (tag, guard) in kept {
             assert!(guard.is_held(), "the keeper lost {}", guard.name());
             self.history.write(tag, &guard);
-            let token = guard.token().expect("it is held");
+            let token = guard.token().expect("the lock is held");
             let checked = self
                 .client
                 .check(guard.name(), token, Some(guard.session().id()))

@@ -115,7 +115,7 @@ fn in_namespace<T: Send>(namespace: &File, run: impl FnOnce() -> T + Send) -> T 
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
-                .expect("a namespace of ours can be entered");
+                .expect("enter network namespace");
             run()
         });
         match thread.join() {

@@ -373,8 +373,8 @@ fn compacted_log_without_snapshot_has_no_last_state() {
     let snapshot = harness.snapshots(1)[0];
     harness.recycle(1, snapshot.index);
     harness.remove_snapshot(1, snapshot);
-    let error = harness.restored(1).into_last_state(Limits::default()).expect_err("it has no state");
+    let error = harness.restored(1).into_last_state(Limits::default()).expect_err("no state to restore");
     assert!(error.contains("the log is compacted"), "{error}");
-    let error = crate::Restore::new().into_last_state(Limits::default()).expect_err("it has no state");
+    let error = crate::Restore::new().into_last_state(Limits::default()).expect_err("no state to restore");
     assert_eq!(error, "the log has no entries");
 }

@@ -92,7 +92,7 @@ fn uncommitted_expiry_has_no_effect() {
     harness.heal();
     harness.advance_with_keep_alives(3_000, 300, &[(b, session)]);
     harness.advance(10);
-    assert_eq!(harness.count(old, "end"), 0, "it was never committed");
+    assert_eq!(harness.count(old, "end"), 0, "the entry was never committed");
     assert_eq!(
         harness.call(b, acquire(session, 1, NAME, 0)).last().unwrap(),
         &format!("OK token {first} holders 1")

@@ -408,7 +408,7 @@ impl Harness {
     }
 
     pub(super) fn disconnect(&mut self, connection: ConnectionId) {
-        let node = self.connections.remove(&connection).expect("it is connected");
+        let node = self.connections.remove(&connection).expect("the connection exists");
         self.open.retain(|(other, _)| *other != connection);
         self.step(node.0, Input::Disconnected { connection });
         self.settle();

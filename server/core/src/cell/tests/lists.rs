@@ -19,8 +19,8 @@ fn page(
     after: &[u8],
 ) -> (Vec<String>, Vec<u8>) {
     let replies = harness.call(reader, Request::List(List { target: kind, after }));
-    let (rows, next) = replies[0].rsplit_once(" next=").expect("it is a page");
-    let rows = rows.strip_prefix("OK:").expect("it is a page");
+    let (rows, next) = replies[0].rsplit_once(" next=").expect("the reply is a list page");
+    let rows = rows.strip_prefix("OK:").expect("the reply is a list page");
     let next = next.as_bytes().chunks(2).map(|digits| {
         u8::from_str_radix(std::str::from_utf8(digits).unwrap(), 16).expect("the cursor is hex")
     });

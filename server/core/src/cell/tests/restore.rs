@@ -130,7 +130,7 @@ fn nothing_is_granted_until_the_leader_has_served_for_the_longest_ttl() {
     assert_eq!(harness.count(harness.leader(), "reap"), 1);
     assert!(token(&harness.call(client, acquire(session, 6, "/ls/a/e", 0))[0]) > granted);
     harness.advance(2 * GRACE_MS);
-    assert_eq!(harness.count(harness.leader(), "end grace period"), 1, "it ends once");
+    assert_eq!(harness.count(harness.leader(), "end grace period"), 1, "the grace period ends once");
 }
 
 #[test]

@@ -390,7 +390,7 @@ fn member_without_state_fetches_snapshot_and_does_not_campaign() {
     harness.start(follower);
     let term = harness.cell(follower).raft().term();
     harness.advance(5_000);
-    assert_eq!(harness.cell(follower).raft().term(), term, "it campaigned without a state");
+    assert_eq!(harness.cell(follower).raft().term(), term, "the follower campaigned without state");
     assert_eq!(harness.cell(follower).applied(), LogIndex(0));
     harness.heal();
     harness.advance_until(5_000, |harness| digest(harness, follower) == digest(harness, leader));

@@ -228,7 +228,7 @@ fn snapshot_install_ends_watches_with_compacted() {
     harness.recycle(leader, through);
     harness.heal();
     harness.advance(5_000);
-    assert!(!harness.snapshots(behind).is_empty(), "it has caught up by a snapshot");
+    assert!(!harness.snapshots(behind).is_empty(), "the replica installed a snapshot");
     assert_eq!(harness.take_replies(watcher), ["COMPACTED"]);
     let replies = harness.call(watcher, Request::Watch(watch(NAME)));
     assert!(replies[0].ends_with(&format!(": +{NAME} {second}")), "{replies:?}");

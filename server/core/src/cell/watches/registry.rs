@@ -289,7 +289,7 @@ impl Registry {
 
     pub(super) fn next_turn(&mut self) -> Option<ConnectionId> {
         let (_, connection) = self.turns.pop_first()?;
-        self.subscribers.get_mut(&connection).expect("a turn has a subscriber").turn = None;
+        self.subscribers.get_mut(&connection).expect("a queued connection has a subscriber").turn = None;
         Some(connection)
     }
 

@@ -358,7 +358,7 @@ impl Cluster {
         }
         if queued <= deadline {
             self.now = self.now.max(queued);
-            let ((_, sequence), event) = self.queue.pop_first().expect("something is queued");
+            let ((_, sequence), event) = self.queue.pop_first().expect("the queue is not empty");
             let paused_until = self.member(event.node().0).paused_until;
             if self.now < paused_until {
                 // Vary by node whether queued events or timers run first after the pause.

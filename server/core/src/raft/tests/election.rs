@@ -426,11 +426,11 @@ fn leader_with_hung_disk_steps_down_until_it_recovers() {
     assert!(cluster.end_trace().contains(&stepped_down));
     let new = cluster.serving_leader().expect("a new leader was elected");
     assert_ne!(new, leader);
-    assert!(cluster.oracle().committed.iter().any(|entry| entry.1 == b"x"), "the followers have it");
+    assert!(cluster.oracle().committed.iter().any(|entry| entry.1 == b"x"), "the entry was committed");
 
     cluster.crash(new);
     cluster.run_for(Span::from_ms(5_000));
-    assert_eq!(cluster.serving_leader(), None, "the hung one neither votes nor campaigns");
+    assert_eq!(cluster.serving_leader(), None, "a node with a hung disk cannot vote or campaign");
     cluster.unstick_disk(leader.0);
     cluster.run_until_serving(Span::from_ms(3_000));
 }

@@ -199,7 +199,7 @@ fn paused_member_is_unreachable_despite_open_link() {
     assert_eq!(cluster.serving_leader(), Some(leader));
     assert!(!is_reachable(&cluster, paused));
     assert!(cluster.nodes().into_iter().all(|node| node == paused || is_reachable(&cluster, node)));
-    assert!(cluster.raft(leader.0).accepts(paused), "it is linked");
+    assert!(cluster.raft(leader.0).accepts(paused), "the member is connected");
     cluster.run_for(Span::from_ms(3_000));
     assert!(cluster.nodes().into_iter().all(|node| {
         let leader = cluster.serving_leader().expect("there is a leader");
@@ -236,7 +236,7 @@ fn paused_member_is_not_a_transfer_target() {
         let paused = others.remove(at);
         cluster.member(paused.0).paused_until = cluster.now + Span::from_ms(60_000);
         cluster.run_for(Span::from_ms(3_000));
-        assert!(cluster.raft(leader.0).accepts(paused), "it is linked, and its log matches");
+        assert!(cluster.raft(leader.0).accepts(paused), "the member is connected and its log matches");
         assert_eq!(cluster.raft(leader.0).successor(cluster.now), Some(others[0]));
         assert_eq!(cluster.step(leader, |raft, now, fx| raft.transfer(paused, now, fx)), Some(false));
         cluster.step(leader, |raft, now, fx| raft.on_stop(now, fx));
@@ -440,7 +440,7 @@ fn joining_node_reports_waiting_once() {
     commit_change(&mut cluster, &request);
     cluster.crash(new);
     cluster.start(new);
-    assert_eq!(count_reports(&mut cluster, 30_000), 0, "it was added");
+    assert_eq!(count_reports(&mut cluster, 30_000), 0, "the node was added");
 }
 
 #[test]

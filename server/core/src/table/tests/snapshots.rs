@@ -248,7 +248,7 @@ proptest! {
         }
         let mut slices = last_slices.iter().cycle();
         while !is_end {
-            is_end = write_slice(&mut harness.table, &mut bytes, *slices.next().expect("a cycle has no end"));
+            is_end = write_slice(&mut harness.table, &mut bytes, *slices.next().expect("the iterator is infinite"));
         }
         prop_assert!(bytes == expected, "the snapshot must match the initial state");
 
@@ -282,7 +282,7 @@ proptest! {
         let mut loader = TableLoader::new(limits);
         let (mut rest, mut cuts) = (&bytes[..], cuts.iter().chain(&[1]).cycle());
         while !rest.is_empty() {
-            let cut = *cuts.next().expect("a cycle has no end");
+            let cut = *cuts.next().expect("the iterator is infinite");
             let (head, tail) = rest.split_at(cut.min(rest.len()));
             loader.push(head).expect("a snapshot loads");
             rest = tail;
@@ -564,7 +564,7 @@ fn duplicate_acquire_id_is_rejected() {
     let bytes = snapshot(&mut script.table);
     let mut items: Vec<Vec<u8>> = items(&bytes).iter().map(|item| item.to_vec()).collect();
     let is_head = |item: &Vec<u8>| item.windows(4).any(|part| part == b"/two");
-    let hold = items.iter().position(is_head).expect("the lock is there") + 1;
+    let hold = items.iter().position(is_head).expect("the lock exists") + 1;
     assert_eq!(items[hold][ACQUIRE_ID_OFFSET], 2);
     items[hold][ACQUIRE_ID_OFFSET] = 1;
     assert_eq!(load(small_budget(), &items.concat()).err(), Some(SnapshotError::Inconsistent("acquire_id")));
