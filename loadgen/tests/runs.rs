@@ -239,7 +239,7 @@ fn unresponsive_cluster_times_out_with_a_reason() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     let expected = format!("connecting to the cluster at {endpoint}");
-    assert!(stderr.contains(&expected) && stderr.contains("Hello"), "{stderr}");
+    assert!(stderr.contains(&expected) && stderr.contains("handshake timed out"), "{stderr}");
 }
 
 #[test]

@@ -113,7 +113,7 @@ fn corrupt_superblock_copy_is_reported_with_repair_command() {
         let stderr = cluster.kill(0);
         let line = stderr.lines().find(|line| line.contains(&superblock.display().to_string()));
         let line = line.unwrap_or_else(|| panic!("nothing about the superblock in: {stderr}"));
-        assert!(line.contains("WARN") && line.contains(&format!("at offset {offset})")), "{line}");
+        assert!(line.contains("WARN") && line.contains(&format!("at offset {offset} is corrupt")), "{line}");
         let (_, command) = line.split_once("repair it with: ").expect("the message has a repair command");
         let repaired = Command::new("sh").args(["-c", command]).stderr(Stdio::null()).status();
         assert!(repaired.expect("a shell runs").success(), "{command}");

@@ -104,7 +104,7 @@ fn error_names_the_invalid_field() {
         ("peer.vote", 0, 3, "vote_kind"),
         ("peer.append-reply.durable", 8, 2, "outcome"),
         ("peer.heartbeats", 4, 3, "heartbeat_kind"),
-        ("peer.heartbeats", 29, 2, "is_low_on_space"),
+        ("peer.heartbeats", 37, 2, "is_low_on_space"),
         ("status-reply", 85, 2, "is_low_on_space"),
         ("status-reply", 86, 2, "in_grace_period"),
         ("get-lock-reply.held", 20, 2, "in_grace_period"),

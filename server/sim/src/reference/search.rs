@@ -557,11 +557,11 @@ mod tests {
             invalid nonce
             invalid request_id
             limit client_id_bytes
-            limit data_bytes
             limit locks
             limit locks_per_session
             limit name_bytes
             limit sessions
+            limit value_bytes
             limit waiters_per_lock
             lost cancelled
             lost released

@@ -95,7 +95,8 @@ fn member_with_corrupt_snapshots_waits_for_install() {
 fn single_node_survives_one_corrupt_snapshot_but_not_two() {
     let errors = |world: &World| count(world, "is corrupt, and this node knows no other member");
     let mut fallbacks = 0;
-    for seed in 5..=8 {
+    // The fault picks one of two snapshots at random, and only the newer one causes a fallback.
+    for seed in 5..=14 {
         let mut world = running_world_with(seed, Trace::kept(), |plan| {
             busy(plan);
             plan.nodes = 1;
