@@ -22,7 +22,7 @@ use lockstep_wire::{
 
 use crate::cluster::Cluster;
 use crate::connection::{Connection, NodeStatus, hello, leader, read_frame};
-use crate::process::{SINGLE_CELL, layout};
+use crate::process::{SINGLE_CELL, layout, run};
 use crate::support::reserve_files;
 use crate::{WAIT_TIMEOUT, wait_until};
 
@@ -144,8 +144,25 @@ fn with_good_client(cluster: &Cluster, leader: usize, work: impl FnOnce()) {
 }
 
 /// Returns the leader's term and log position, which bad input must not change.
-fn leader_status(cluster: &Cluster, leader: usize) -> NodeStatus {
-    cluster.node_status(leader, CELL).expect("no reply from the leader")
+/// The part of a node's state that stays constant while its cell is idle.
+#[derive(Debug, PartialEq)]
+pub(crate) struct NodeState {
+    term: u64,
+    leader: u16,
+    sessions: u64,
+    locks: u64,
+    /// The WAL entries, without the clock entries that an idle leader writes.
+    entries: Vec<String>,
+}
+
+pub(crate) fn node_state(cluster: &Cluster, index: usize) -> NodeState {
+    let NodeStatus { term, leader, sessions, locks, .. } =
+        cluster.node_status(index, CELL).expect("no reply from the node");
+    let data = cluster.nodes[index].data.display().to_string();
+    let (status, stdout, stderr) = run(["wal", "inspect", &data, "--entries"]);
+    assert!(status.success() && stdout.contains("noop"), "{stdout}{stderr}");
+    let entries = stdout.lines().filter(|line| !line.contains("  clock  ")).map(str::to_owned).collect();
+    NodeState { term, leader, sessions, locks, entries }
 }
 
 fn bad_lines(stderr: &str) -> usize {
@@ -155,7 +172,7 @@ fn bad_lines(stderr: &str) -> usize {
 #[test]
 fn invalid_hello_closes_only_that_connection() {
     let (mut cluster, leader) = stable_cluster();
-    let before = leader_status(&cluster, leader);
+    let before = node_state(&cluster, leader);
     let ports: Vec<SocketAddr> = cluster.nodes.iter().flat_map(|spec| [spec.client, spec.peer]).collect();
     let start = Instant::now();
     with_good_client(&cluster, leader, || {
@@ -186,7 +203,7 @@ fn invalid_hello_closes_only_that_connection() {
         }
     });
     assert!(start.elapsed() >= Duration::from_secs(4), "idle connections were closed too early");
-    assert_eq!(leader_status(&cluster, leader), before, "bad input changed the state");
+    assert_eq!(node_state(&cluster, leader), before, "bad input changed the state");
     let seconds = usize::try_from(start.elapsed().as_secs()).expect("seconds fit in usize");
     for at in 0..3 {
         assert!(cluster.process(at).is_running());
@@ -222,7 +239,7 @@ fn idle_connections_use_little_memory_and_block_no_client() {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(4_096);
     let count = usize::try_from(files.saturating_sub(400) / 2).unwrap_or(usize::MAX).min(3_000);
     let (client, peer) = (cluster.nodes[leader].client, cluster.nodes[leader].peer);
-    let before = leader_status(&cluster, leader);
+    let before = node_state(&cluster, leader);
     let memory = cluster.process(leader).memory_kib();
     let mut grown = 0;
     let process = cluster.processes[leader].take().expect("the node runs");
@@ -243,7 +260,7 @@ fn idle_connections_use_little_memory_and_block_no_client() {
     cluster.processes[leader] = Some(process);
     println!("{count} silent connections: {grown} KiB");
     assert!(grown < 16 * 1024, "{count} silent connections cost {grown} KiB");
-    assert_eq!(leader_status(&cluster, leader), before);
+    assert_eq!(node_state(&cluster, leader), before);
     let stderr = cluster.process(leader).stderr();
     let lines = stderr.lines().filter(|line| line.contains("timed out waiting for Hello")).count();
     assert!((1..=20).contains(&lines), "{lines} lines:\n{stderr}");
@@ -357,7 +374,7 @@ fn node_raises_soft_open_file_limit() {
 #[test]
 fn bad_frames_after_hello_close_the_connection() {
     let (mut cluster, leader) = stable_cluster();
-    let before = leader_status(&cluster, leader);
+    let before = node_state(&cluster, leader);
     let mut status = Vec::new();
     Request::Status.encode(CELL, Correlation(1), &mut status);
     status[20] ^= 0x10;
@@ -376,7 +393,7 @@ fn bad_frames_after_hello_close_the_connection() {
             assert!(closed.is_some(), "{case} was not rejected");
         }
     }
-    assert_eq!(leader_status(&cluster, leader), before);
+    assert_eq!(node_state(&cluster, leader), before);
     assert!((0..3).all(|at| cluster.process(at).is_running()));
 }
 
@@ -405,7 +422,7 @@ fn connect_as_peer(cluster: &Cluster, to: usize, node: u16) -> TcpStream {
 #[test]
 fn bad_peer_frames_close_connection_and_non_members_are_ignored() {
     let (mut cluster, leader) = stable_cluster();
-    let before = leader_status(&cluster, leader);
+    let before = node_state(&cluster, leader);
     let mut bad = vec![
         ("a length of limit + 1".to_owned(), length(PEER_FRAME_BYTES_MAX + 1)),
         ("a length of 0".to_owned(), length(0)),
@@ -455,7 +472,7 @@ fn bad_peer_frames_close_connection_and_non_members_are_ignored() {
         }
         std::thread::sleep(Duration::from_millis(100));
     }
-    assert_eq!(leader_status(&cluster, leader), before, "a non-member changed the state");
+    assert_eq!(node_state(&cluster, leader), before, "a non-member changed the state");
     assert!((0..3).all(|at| cluster.process(at).is_running()));
 }
 
@@ -530,7 +547,7 @@ fn malformed_requests_get_replies_and_are_not_logged() {
     let granted =
         owner.call(&Request::Acquire(acquire(session, 1, "/ls/bad/held"))).expect("no reply from the leader");
     assert!(matches!(granted.reply(), Reply::Granted(_)), "{:?}", granted.reply());
-    let before = leader_status(&cluster, leader_index);
+    let before = node_state(&cluster, leader_index);
 
     let bad = garbled(session);
     println!("{} garbled requests", bad.len());
@@ -563,7 +580,7 @@ fn malformed_requests_get_replies_and_are_not_logged() {
         let response = connection.receive().expect("no reply");
         assert_eq!(response.reply().status(), Status::WrongCell);
     }
-    assert_eq!(leader_status(&cluster, leader_index), before, "a garbled request has entered the log");
+    assert_eq!(node_state(&cluster, leader_index), before, "a garbled request has entered the log");
     let kept = owner.call(&Request::GetSession { session }).expect("no reply from the leader");
     assert!(matches!(kept.reply(), Reply::Session(view) if view.claims_total == 1), "{:?}", kept.reply());
     assert!((0..3).all(|at| cluster.process(at).is_running()));
@@ -592,7 +609,7 @@ fn invalid_requests_are_rejected_and_not_logged() {
     let open = Request::OpenSession { client_id: "owner", ttl_ms: 60_000, nonce: Nonce([7; 16]) };
     let opened = owner.call(&open).expect("no reply from the leader");
     let Reply::Opened { session, .. } = opened.reply() else { panic!("{:?}", opened.reply()) };
-    let before = leader_status(&cluster, leader_index);
+    let before = node_state(&cluster, leader_index);
     let long = format!("/ls/bad/{}", "x".repeat(504));
     let good = acquire(session, 1, "/ls/bad/x");
     let open = |client_id, ttl_ms| Request::OpenSession { client_id, ttl_ms, nonce: Nonce([5; 16]) };
@@ -626,7 +643,7 @@ fn invalid_requests_are_rejected_and_not_logged() {
     ];
     let mut entered = Vec::new();
     for (case, request) in &bad {
-        let committed = leader_status(&cluster, leader_index).committed;
+        let entries = node_state(&cluster, leader_index).entries;
         let response = owner.call(request).expect("no reply");
         if *case != "a name of 512 bytes" {
             let Reply::Rejected(rejection) = response.reply() else {
@@ -634,12 +651,12 @@ fn invalid_requests_are_rejected_and_not_logged() {
             };
             let status = rejection.status;
             assert!(status.retry() == lockstep_wire::Retry::Never, "{case}: {status:?}");
-            if leader_status(&cluster, leader_index).committed != committed {
+            if node_state(&cluster, leader_index).entries != entries {
                 entered.push(format!("{case}: {} {}", status.name(), rejection.detail));
             }
         }
     }
     assert_eq!(entered, [] as [String; 0], "these have entered the log");
     drop(wait_until("the leader still responds", WAIT_TIMEOUT, || cluster.node_status(leader_index, CELL)));
-    assert_eq!(leader_status(&cluster, leader_index).term, before.term);
+    assert_eq!(node_state(&cluster, leader_index).term, before.term);
 }

@@ -9,6 +9,7 @@ use lockstep_wire::{CellId, Incarnation, MemberChange, NodeId, Status};
 use crate::cluster::{Cluster, NodeSpec, SEGMENT_MIB, config, free_port};
 use crate::commands::run_cli;
 use crate::connection::{Connection, leader};
+use crate::hostile::node_state;
 use crate::process::{Process, SINGLE_CELL, format};
 use crate::worker::Worker;
 use crate::{WAIT_TIMEOUT, wait_until};
@@ -189,7 +190,7 @@ fn node_of_another_cluster_is_rejected() {
     let leader_index = cluster.leader(CELL);
     let replaced = (leader_index + 1) % 3;
     cluster.kill(replaced);
-    let before = wait_until("the leader replies", WAIT_TIMEOUT, || cluster.node_status(leader_index, CELL));
+    let before = node_state(&cluster, leader_index);
 
     // Same addresses and node id, different cluster id.
     let mut spec = cluster.nodes[replaced].clone();
@@ -206,11 +207,7 @@ fn node_of_another_cluster_is_rejected() {
         });
     }
     std::thread::sleep(Duration::from_millis(1_500));
-    assert_eq!(
-        cluster.node_status(leader_index, CELL),
-        Some(before),
-        "a node of another cluster has changed something"
-    );
+    assert_eq!(node_state(&cluster, leader_index), before, "a node of another cluster has changed something");
     let foreign_status = cluster.node_status(replaced, CELL).expect("no reply");
     assert_eq!(
         (foreign_status.term, foreign_status.leader, foreign_status.committed),
@@ -255,14 +252,14 @@ fn two_clusters_with_swapped_addresses_stay_apart() {
     mixed[2] = one.nodes[2].clone();
     let text = config(&one.nodes[2], &mixed, "");
     std::fs::write(&one.nodes[2].config, text).expect("write file");
-    let before: Vec<_> = [&one, &two].map(|cluster| cluster.node_status(cluster.leader(CELL), CELL)).into();
+    let before: Vec<_> = [&one, &two].map(|cluster| node_state(cluster, cluster.leader(CELL))).into();
     one.start_node(2);
     wait_until("the misconfigured node logs the mismatch", WAIT_TIMEOUT, || {
         let stderr = one.process(2).stderr();
         (stderr.contains(&one.id) && stderr.contains(&two.id)).then_some(())
     });
     std::thread::sleep(Duration::from_millis(1_500));
-    let after: Vec<_> = [&one, &two].map(|cluster| cluster.node_status(cluster.leader(CELL), CELL)).into();
+    let after: Vec<_> = [&one, &two].map(|cluster| node_state(cluster, cluster.leader(CELL))).into();
     assert_eq!(after, before, "a stray node has changed something");
     for (cluster, worker) in [&one, &two].into_iter().zip(&mut workers) {
         worker.verify(&mut leader(&cluster.endpoints()[..2], CELL, WAIT_TIMEOUT));
