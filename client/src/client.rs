@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::{CellId, ClusterId, Name, Nonce, routing_name};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 
 use crate::claim::Owners;
 use crate::core::{ClientConfig, Condition, LockInfo, Outcome, Query, StatusInfo, Time, truncate_utf8};
@@ -17,7 +17,7 @@ use crate::election::{Shutdown, unless};
 use crate::error::{Error, ErrorKind};
 use crate::host::{self, Host};
 use crate::lock::{BACKOFF_MAX, Lock};
-use crate::probe::discover;
+use crate::probe::{discover, start_probes};
 use crate::session::{Session, unexpected_outcome};
 use crate::watch::{Observer, Watch};
 
@@ -145,6 +145,8 @@ struct Shared {
     cells: OnceLock<Vec<Cell>>,
     /// Held during discovery. Stores the latest failure, which callers that were waiting for it share.
     discovery: Mutex<Option<(Time, Error)>>,
+    /// The drivers of an unfinished discovery. A caller that times out reads their errors.
+    probes: watch::Sender<Vec<Handle>>,
     closed: Shutdown,
 }
 
@@ -189,8 +191,8 @@ impl Client {
     }
 
     pub(crate) fn new(host: Arc<dyn Host>, config: Config) -> Client {
-        let (owners, cells, discovery, closed) = Default::default();
-        Client(Arc::new(Shared { host, owners, config, cells, discovery, closed }))
+        let (owners, cells, discovery, probes, closed) = Default::default();
+        Client(Arc::new(Shared { host, owners, config, cells, discovery, probes, closed }))
     }
 
     /// Returns the cells, discovering the cluster first if necessary.
@@ -213,7 +215,13 @@ impl Client {
             (None, _) => {}
         }
         let mut endpoints = self.0.config.endpoints.clone();
-        let found = discover(&endpoints, self.0.config.call_timeout).await;
+        let mut probes = self.0.probes.borrow().clone();
+        if probes.is_empty() {
+            probes = start_probes(&endpoints, self.0.config.call_timeout)?;
+            self.0.probes.send_replace(probes.clone());
+        }
+        let found = discover(&endpoints, &probes).await;
+        self.0.probes.send_replace(Vec::new());
         let (first, info) = found.inspect_err(|error| *failure = Some((self.host().now(), error.clone())))?;
         // Remember all members, in case this one fails before the first request.
         for address in info.members.into_iter().map(|member| member.client_address) {
@@ -306,10 +314,22 @@ impl Client {
 
     /// Describes why requests to the cell that owns `name` are not completing.
     pub(crate) async fn last_error(&self, name: &str) -> Result<String, Error> {
-        match self.driver_of(parse_name(name)?) {
-            Some(handle) => handle.request(name, |reply| Command::LastError { reply }).await,
-            None => Ok(format!("still connecting to {}", self.0.config.endpoints.join(", "))),
+        let drivers = match self.driver_of(parse_name(name)?) {
+            Some(handle) => vec![handle.clone()],
+            None => self.0.probes.borrow().clone(),
+        };
+        if drivers.is_empty() {
+            return Ok(format!("still connecting to {}", self.0.config.endpoints.join(", ")));
         }
+        let mut causes = Vec::new();
+        for driver in drivers {
+            causes.push(driver.request(name, |reply| Command::LastError { reply }).await?);
+        }
+        Ok(causes.join("; "))
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.closed.is_triggered()
     }
 
     /// Releases all locks of this client and its clones, and waits up to 2 s for confirmation. Pending and

@@ -34,7 +34,7 @@ const COMMANDS_MAX: usize = 256;
 /// How long a drop blocks until pending releases are written to the socket.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the driver keeps retrying releases after the last handle is dropped.
-const LINGER: Duration = Duration::from_secs(2);
+const LINGER: Duration = crate::exit::STALL_TIMEOUT;
 
 pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
 

@@ -11,11 +11,17 @@ use crate::error::Error;
 use crate::guard::{LockGuard, LockHandle};
 use crate::lock::{BACKOFF_MAX, BACKOFF_MIN, Lock, while_held};
 
+/// How long work may keep running after it resigns.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
+
 impl Lock {
     /// Runs `work` each time this client acquires the lock, for leader election or an active/standby worker.
     ///
-    /// If the lock is lost or [resigned](LockHandle::resign), `work` is cancelled at its current `await` and
-    /// the client waits for the lock again. Returns once `work` finishes with the lock still held.
+    /// If the lock is lost, `work` is cancelled at its current `await` and the client campaigns again.
+    /// Returns once `work` finishes with the lock still held.
+    ///
+    /// After [resigning](LockHandle::resign), `work` has 2 s to finish before it is cancelled and the lock
+    /// is released. The client then waits for the lock again, unless `work` returned its own error.
     ///
     /// The closure keeps its state across terms and may borrow mutably. In a spawned task it must own its
     /// captures (`async move`), or the compiler reports that `Send` "is not general enough".
@@ -46,7 +52,7 @@ impl Lock {
         let (mut campaign, mut shutdown) = (self.campaign(), pin!(async { drop(shutdown.await) }));
         while let Some(leadership) = unless(shutdown.as_mut(), campaign.next()).await.transpose()? {
             let mut term = pin!(async {
-                let result = while_held(&leadership.guard, work(leadership.guard.handle())).await;
+                let result = leadership.drive(work(leadership.guard.handle())).await;
                 leadership.finish(result).await
             });
             // Keep polling `shutdown`, which may have to notify the work.
@@ -132,8 +138,24 @@ impl Leadership {
     /// Returns the error of `work`, even if it has resigned. An error that follows a loss, or a handle method
     /// reporting [`Error::NotHeld`], counts as the end of the term and gives `Ok(None)`.
     pub async fn run<T, E>(self, work: impl AsyncFnOnce(LockHandle) -> Result<T, E>) -> Result<Option<T>, E> {
-        let result = while_held(&self.guard, work(self.guard.handle())).await;
+        let result = self.drive(work(self.guard.handle())).await;
         self.finish(result).await
+    }
+
+    /// Awaits `work`, or returns `None` if the lock is lost or the cleanup after a resignation times out. The
+    /// lock stays held during the cleanup, so that it cannot overlap the next leader's work.
+    async fn drive<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let lease = self.guard.defer_release();
+        let cleanup_timeout = async {
+            self.guard.resigned().triggered().await;
+            self.lock.client.host().sleep(CLEANUP_TIMEOUT).await;
+            tracing::warn!(lock = lease.names().next(), "work still running after resigning; cancelling it");
+        };
+        let output = unless(cleanup_timeout, while_held(&lease, work)).await.flatten();
+        if self.guard.resigned().is_triggered() {
+            lease.resign();
+        }
+        output
     }
 
     pub(crate) async fn finish<T, E>(self, result: Option<Result<T, E>>) -> Result<Option<T>, E> {

@@ -229,6 +229,11 @@ impl Error {
         self
     }
 
+    /// Whether a release that failed this way shows that the hold had already ended.
+    pub(crate) fn is_loss(&self) -> bool {
+        self.kind() == ErrorKind::Lost || matches!(self, Error::ClusterChanged { .. })
+    }
+
     /// Returns the error's category.
     pub fn kind(&self) -> ErrorKind {
         match self {

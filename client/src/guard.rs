@@ -13,6 +13,7 @@ use std::time::Duration;
 use lockstep_wire::{FencingToken, SessionName};
 
 use crate::claim::Claim;
+use crate::election::{Shutdown, unless};
 use crate::error::Error;
 use crate::hold::Hold;
 
@@ -22,15 +23,22 @@ use crate::hold::Hold;
 #[derive(Clone)]
 pub struct LockHandle(Arc<Shared>);
 
+#[derive(Default)]
 struct Shared {
     /// Sorted by name; never empty.
     holds: Vec<Arc<Hold>>,
-    has_resigned: AtomicBool,
+    resigned: Shutdown,
+    /// Whether `resign` leaves the release to the election, which first lets the work clean up.
+    defers_release: AtomicBool,
     /// Whether a method has failed because a lock was no longer held.
     has_reported_loss: AtomicBool,
 }
 
 impl LockHandle {
+    fn new(holds: Vec<Arc<Hold>>) -> LockHandle {
+        LockHandle(Arc::new(Shared { holds, ..Shared::default() }))
+    }
+
     /// Returns the fence to send with every write. The resource must reject a fence lower than the highest it
     /// has seen, which stops a paused holder that has not noticed losing its lock.
     ///
@@ -118,11 +126,28 @@ impl LockHandle {
         Ok(())
     }
 
-    /// Releases the locks immediately, as if they were lost. Under [`Lock::lead`](crate::Lock::lead), the
-    /// next candidate takes over and this client rejoins the wait queue.
+    /// Gives up the locks. The handle reports them as lost immediately.
+    ///
+    /// Under the async [`Lock::lead`](crate::Lock::lead), the work has 2 s to clean up and return before it
+    /// is cancelled, and only then does the next candidate take over. Elsewhere, the release is immediate.
     pub fn resign(&self) {
-        self.0.has_resigned.fetch_or(self.is_held(), Ordering::AcqRel);
-        self.0.holds.iter().for_each(|hold| hold.release_in_background());
+        if self.is_held() {
+            self.0.resigned.trigger();
+        }
+        if !self.0.defers_release.load(Ordering::Acquire) {
+            self.0.holds.iter().for_each(|hold| hold.release_in_background());
+        }
+    }
+
+    /// Stops `resign` from releasing the locks. Returns an independent handle, which stays valid after that
+    /// resignation and can release them.
+    pub(crate) fn defer_release(&self) -> LockHandle {
+        self.0.defers_release.store(true, Ordering::Release);
+        LockHandle::new(self.0.holds.clone())
+    }
+
+    pub(crate) fn resigned(&self) -> &Shutdown {
+        &self.0.resigned
     }
 
     /// Returns whether all locks are currently held.
@@ -133,6 +158,9 @@ impl LockHandle {
     /// Returns the remaining lease time, which each acknowledged keep-alive extends. Once any lock is lost,
     /// it stays zero.
     pub fn remaining(&self) -> Duration {
+        if self.0.resigned.is_triggered() {
+            return Duration::ZERO;
+        }
         self.0.holds.iter().map(|hold| hold.remaining()).min().unwrap_or_default()
     }
 
@@ -147,10 +175,10 @@ impl LockHandle {
     /// Cancel-safe.
     pub async fn expires_within(&self, margin: Duration) {
         let mut all: Vec<_> = self.0.holds.iter().map(|hold| Box::pin(hold.expires_within(margin))).collect();
-        std::future::poll_fn(|cx| {
+        let any = std::future::poll_fn(|cx| {
             all.iter_mut().map(|one| one.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
-        })
-        .await;
+        });
+        unless(self.0.resigned.triggered(), any).await;
     }
 
     /// The blocking version of [`LockHandle::set_value`].
@@ -178,7 +206,7 @@ impl LockHandle {
 
     /// Whether the holder resigned, and no method has failed as a result.
     pub(crate) fn has_resigned_cleanly(&self) -> bool {
-        self.0.has_resigned.load(Ordering::Acquire) && !self.0.has_reported_loss.load(Ordering::Acquire)
+        self.0.resigned.is_triggered() && !self.0.has_reported_loss.load(Ordering::Acquire)
     }
 
     fn ensure_held(&self) -> Result<(), Error> {
@@ -220,7 +248,7 @@ impl fmt::Debug for LockHandle {
 /// Holds one or more locks until dropped.
 ///
 /// If one of several locks is lost, the others stay held, so drop the guard before reacquiring them. Dropping
-/// releases the locks in the background. When `main` returns, the process waits briefly for the releases that
+/// releases the locks in the background. When `main` returns, the process waits for the releases that
 /// the main thread started.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
@@ -231,9 +259,7 @@ pub struct LockGuard {
 impl LockGuard {
     pub(crate) fn new(claims: Vec<Arc<Claim>>) -> LockGuard {
         let holds = claims.iter().map(|claim| Arc::clone(claim.hold.get().expect("the lock was granted")));
-        let shared =
-            Shared { holds: holds.collect(), has_resigned: false.into(), has_reported_loss: false.into() };
-        LockGuard { handle: LockHandle(Arc::new(shared)), claims }
+        LockGuard { handle: LockHandle::new(holds.collect()), claims }
     }
 
     /// Returns a handle for use in other tasks. The guard still controls the release.
@@ -251,7 +277,11 @@ impl LockGuard {
         let mut outcome = self.ensure_held();
         for (claim, hold) in self.claims.into_iter().zip(&self.handle.0.holds).rev() {
             if let Some(_last) = Arc::into_inner(claim) {
-                outcome = hold.release_and_wait().await.and(outcome);
+                let released = hold.release_and_wait().await;
+                // Another lock's error must not hide a loss.
+                if released.as_ref().is_err_and(|error| outcome.is_ok() || error.is_loss()) {
+                    outcome = released;
+                }
             }
         }
         outcome

@@ -201,15 +201,16 @@ impl Hold {
             operation: operation.clone(),
         });
         let advice = "the release is retried until it succeeds or the session ends";
-        match request.await.map_err(|error| error.with_advice(advice))? {
+        let outcome = request.await.map_err(|error| error.with_advice(advice));
+        let has_ended =
+            matches!(outcome, Ok(Outcome::StaleToken)) || outcome.as_ref().is_err_and(Error::is_loss);
+        // The driver logs the losses that it saw before the release.
+        if has_ended && self.lost.borrow().is_none() {
+            log_loss(&self.name, self.grant.fence, "ended before its release");
+        }
+        match outcome? {
             Outcome::Released => Ok(()),
-            Outcome::StaleToken => {
-                // Otherwise the driver has logged the loss.
-                if self.lost.borrow().is_none() {
-                    log_loss(&self.name, self.grant.fence, "ended before its release");
-                }
-                Err(Error::Stale { name: self.name.clone(), token: self.grant.token })
-            }
+            Outcome::StaleToken => Err(Error::Stale { name: self.name.clone(), token: self.grant.token }),
             other => Err(unexpected_outcome(&operation, &other)),
         }
     }
@@ -218,7 +219,8 @@ impl Hold {
     pub(crate) fn release_in_background(&self) {
         if !self.is_released.swap(true, Ordering::AcqRel) {
             let operation = format!("releasing {}", self.name);
-            let reply = self.host().runs_on_other_thread().then(exit::track_release).flatten();
+            let delays_exit = self.host().runs_on_other_thread() && self.session.is_safe();
+            let reply = delays_exit.then(|| exit::track_release(&operation)).flatten();
             self.session.handle().notify(Command::Release { call: self.call, reply, operation });
         }
     }

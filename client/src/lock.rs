@@ -210,6 +210,9 @@ impl Lock {
                 Ok(hold) => return Ok(hold),
                 Err(error) => error,
             };
+            if self.client.is_closed() {
+                return Err(Error::Closed { operation: format!("acquiring {name}") });
+            }
             if self.wait.is_zero() || host.until(deadline) <= backoff || error.kind() == ErrorKind::Invalid {
                 return Err(error);
             }
@@ -224,10 +227,12 @@ impl Lock {
         let operation = || format!("acquiring {name}");
         let no_response = |cause| format!("no response within {:?}; {cause}", self.wait);
         let timed_out = || Error::TimedOut { name: name.to_owned(), waited: self.wait };
-        let session = self.with_deadline(deadline, self.client.session(name)).await;
-        let Some(session) = session.transpose()? else {
-            let last_error = no_response(self.client.last_error(name).await?);
-            return Err(Error::Unavailable { operation: operation(), last_error });
+        let unavailable = |last_error| Err(Error::Unavailable { operation: operation(), last_error });
+        let session = match self.with_deadline(deadline, self.client.session(name)).await {
+            // No acquire was sent, and an unconfirmed session expires on its own.
+            Some(Err(Error::OutcomeUnknown { last_error, .. })) => return unavailable(last_error),
+            Some(session) => session?,
+            None => return unavailable(no_response(self.client.last_error(name).await?)),
         };
         let wait = self.client.host().until(deadline).min(self.wait);
         let is_queued = Arc::new(AtomicBool::new(false));
@@ -272,8 +277,8 @@ impl Lock {
             return false;
         }
         let released = self.with_deadline(self.client.host().after(RELEASE_TIMEOUT), guard.release()).await;
-        // A stale token reveals a revoke that the client had not seen yet.
-        !matches!(released, Some(Err(Error::Stale { .. })))
+        // The reply can reveal a revoke or an ended session that the client had not seen yet.
+        !matches!(released, Some(Err(error)) if error.is_loss())
     }
 }
 

@@ -85,19 +85,23 @@ pub async fn change_members(
 /// Fails if no endpoint responds within `timeout`. An endpoint that rejects the request, such as a peer port,
 /// counts as unavailable.
 pub async fn cluster_at(endpoints: &[String], timeout: Duration) -> Result<MembersInfo, Error> {
-    discover(endpoints, timeout).await.map(|(_, members)| members)
+    discover(endpoints, &start_probes(endpoints, timeout)?).await.map(|(_, members)| members)
+}
+
+/// Starts one driver per endpoint, for [`discover`].
+pub(crate) fn start_probes(endpoints: &[String], timeout: Duration) -> Result<Vec<Handle>, Error> {
+    let configs =
+        endpoints.iter().map(|endpoint| pinned_config(endpoint, (ClusterId::default(), FIRST_CELL), timeout));
+    Ok(start(&system()?, configs.collect::<Result<_, _>>()?, 0))
 }
 
 /// Like [`cluster_at`], but also returns the index of the responding endpoint.
-pub(crate) async fn discover(endpoints: &[String], timeout: Duration) -> Result<(usize, MembersInfo), Error> {
+pub(crate) async fn discover(endpoints: &[String], probes: &[Handle]) -> Result<(usize, MembersInfo), Error> {
     let operation = format!("connecting to the cluster at {}", endpoints.join(", "));
     if endpoints.is_empty() {
         return Err(Error::Invalid { operation, detail: "at least one endpoint is required".to_owned() });
     }
-    let configs =
-        endpoints.iter().map(|endpoint| pinned_config(endpoint, (ClusterId::default(), FIRST_CELL), timeout));
-    let handles = start(&system()?, configs.collect::<Result<_, _>>()?, 0);
-    let requests = handles.iter().map(|handle| handle.query(Query::Members, &operation));
+    let requests = probes.iter().map(|probe| probe.query(Query::Members, &operation));
     let result = first_success(requests.map(Box::pin).collect()).await;
     match result.map_err(|errors| all_unavailable(&operation, endpoints, errors))? {
         (index, Outcome::Members(members)) => Ok((index, members)),

@@ -20,6 +20,7 @@ use crate::core::{AcquireOptions, Failure, LossReason, Outcome, SessionKey};
 pub use crate::core::{ClaimInfo, Condition, SessionInfo, Time};
 use crate::driver::{Command, Handle};
 use crate::error::Error;
+use crate::exit;
 pub use crate::hold::Hold;
 
 /// Pending acquires per shared session before another is opened. Below the cell's request window.
@@ -94,7 +95,12 @@ struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.handle.notify(Command::Close { session: self.state.key, reply: None });
+        let (host, state) = (self.handle.host(), &self.state);
+        let name = SessionName { cell: state.cell, id: SessionId(state.id.load(Ordering::Relaxed)) };
+        let delays_exit =
+            host.runs_on_other_thread() && Time(state.safe_until.load(Ordering::Acquire)) > host.now();
+        let reply = delays_exit.then(|| exit::track_close(&format!("closing session {name}"))).flatten();
+        self.handle.notify(Command::Close { session: state.key, reply });
     }
 }
 

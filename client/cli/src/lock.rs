@@ -338,14 +338,19 @@ async fn report_holder(client: &Client, name: &str) {
         if lock.in_grace_period {
             return print_stderr(&format!("waiting for {name}; its cell {GRACE_PERIOD_NOTICE}"));
         }
-        let ahead = lock.waiters_total.saturating_sub(1);
-        let holder = lock
-            .holders
-            .first()
-            .map_or("a client that just released it".to_owned(), |holder| escape(&holder.client_id));
-        let waiters = if ahead == 0 { String::new() } else { format!(", other waiters: {ahead}") };
-        print_stderr(&format!("waiting for {name}; held by {holder}{waiters}"));
+        let holder = lock.holders.first().map(|holder| &*holder.client_id);
+        print_stderr(&wait_notice(name, holder, lock.waiters_total.saturating_sub(1)));
     }
+}
+
+fn wait_notice(name: &str, holder: Option<&str>, other_waiters: u32) -> String {
+    let state = match holder {
+        Some(holder) => format!("held by {}", escape(holder)),
+        None => "it has no holder, but the cell has not granted it yet".to_owned(),
+    };
+    let waiters =
+        if other_waiters == 0 { String::new() } else { format!(", other waiters: {other_waiters}") };
+    format!("waiting for {name}; {state}{waiters}")
 }
 
 /// Builds each lock's variables, numbered in argument order. The first lock also gets unnumbered ones.
@@ -408,6 +413,12 @@ async fn release(guard: Hold, mut outcome: RunOutcome) -> RunOutcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wait_notice_names_only_an_actual_holder() {
+        assert_eq!(wait_notice("x", Some("a"), 2), "waiting for x; held by a, other waiters: 2");
+        assert!(wait_notice("x", None, 0).starts_with("waiting for x; it has no holder"));
+    }
 
     #[test]
     fn margin_scales_with_ttl() {

@@ -394,10 +394,15 @@ fn outage_reason(members: &StatusReplies) -> Option<String> {
     let voters = newest.members.iter().filter(|member| member.is_voter);
     let has_replied = |node| members.values().flatten().any(|status| status.node == node);
     let (voters, responding) = (voters.clone().count(), voters.filter(|it| has_replied(it.node)).count());
-    Some(match responding > voters / 2 {
+    let mut reason = match responding > voters / 2 {
         true => "no leader elected yet".to_owned(),
         false => format!("no leader: only {responding} of {} responded", pluralize(voters as u64, "member")),
-    })
+    };
+    let stalled = members.values().flatten().filter(|status| status.is_disk_stalled);
+    for node in stalled.map(|status| status.node).collect::<BTreeSet<_>>() {
+        reason += &format!("; disk stalled on node {node}");
+    }
+    Some(reason)
 }
 
 /// Returns the cause of a failed query without its context.
@@ -654,6 +659,8 @@ mod tests {
         assert_eq!(outage_reason(&members).as_deref(), Some(expected));
         members.insert("b:1".to_owned(), Ok(status(2, "follower")));
         assert_eq!(outage_reason(&members).as_deref(), Some("no leader elected yet"));
+        members.insert("b:1".to_owned(), Ok(StatusInfo { is_disk_stalled: true, ..status(2, "follower") }));
+        assert_eq!(outage_reason(&members).as_deref(), Some("no leader elected yet; disk stalled on node 2"));
         members.insert("c:1".to_owned(), Ok(status(3, "leader")));
         assert_eq!(outage_reason(&members), None);
     }

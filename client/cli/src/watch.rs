@@ -8,6 +8,8 @@ use std::time::Duration;
 use clap::Args;
 use lockstep_client::core::Time;
 use lockstep_client::{Change, Client, Error, HoldInfo, Observer, Watch};
+use lockstep_wire::Revision;
+use lockstep_wire::request::Mode;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 use tokio::sync::watch::Receiver;
@@ -26,6 +28,8 @@ pub struct WatchArgs {
     /// Lock name (/ls/<namespace>/...); add a trailing slash to include all locks below it.
     path: String,
     /// Print one JSON object per line (64-bit integers as strings).
+    ///
+    /// Changes that arrive together share a `revision`: the one reached after applying all of them.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -109,7 +113,7 @@ async fn print_changes(mut watch: Watch, is_json: bool) -> Result<Infallible, Er
         }
         for change in &batch.changes {
             print(&match is_json {
-                true => format!("{}\n", as_json(change)),
+                true => format!("{}\n", as_json(change, batch.revision)),
                 false => describe(change),
             });
         }
@@ -141,12 +145,16 @@ async fn print_leaders(mut holder: Observer, is_json: bool) -> Result<Infallible
 fn describe(change: &Change) -> String {
     match change {
         Change::Held(holding) => {
-            let HoldInfo { name, mode, token, client_id, .. } = holding;
-            let client = escape(client_id);
-            format!("{name} is held ({}) by {client}{}, token {token}\n", mode.name(), value_suffix(holding))
+            let HoldInfo { name, mode, token, client_id, session, .. } = holding;
+            let (client, value) = (escape(client_id), value_suffix(holding));
+            let mode = match mode {
+                Mode::Permits(permits) => format!("semaphore, {permits} permits"),
+                Mode::Exclusive | Mode::Shared => mode.name().to_owned(),
+            };
+            format!("{name} is held ({mode}) by {client}{value}, token {token}, session {session}\n")
         }
-        Change::Ended { name, token, reason, .. } => {
-            format!("{name} hold ended: {}, token {token}\n", reason.name())
+        Change::Ended { name, token, reason, session, .. } => {
+            format!("{name} hold ended: {}, token {token}, session {session}\n", reason.name())
         }
     }
 }
@@ -165,6 +173,7 @@ fn holding_json(holding: &HoldInfo) -> Value {
         "client_id": holding.client_id,
         "session": holding.session.to_string(),
         "mode": holding.mode.name(),
+        "permits": holding.mode.permits(),
         "slot": holding.slot,
         "token": holding.token.to_string(),
         "fence": holding.fence.to_string(),
@@ -172,11 +181,49 @@ fn holding_json(holding: &HoldInfo) -> Value {
     })
 }
 
-fn as_json(change: &Change) -> Value {
-    match change {
-        Change::Held(holding) => json!({ "held": holding_json(holding) }),
-        Change::Ended { name, token, reason, .. } => {
-            json!({ "ended": { "name": name, "token": token.to_string(), "reason": reason.name() } })
+fn as_json(change: &Change, revision: Revision) -> Value {
+    let (kind, mut event) = match change {
+        Change::Held(holding) => ("held", holding_json(holding)),
+        Change::Ended { name, token, reason, session, .. } => {
+            let (session, token) = (session.to_string(), token.to_string());
+            ("ended", json!({ "name": name, "session": session, "token": token, "reason": reason.name() }))
+        }
+    };
+    event["revision"] = revision.to_string().into();
+    json!({ kind: event })
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_wire::reply::EndReason;
+    use lockstep_wire::{CellId, FencingToken, RequestId, SessionId, SessionName};
+
+    use super::*;
+
+    #[test]
+    fn events_show_session_permits_and_revision() {
+        let session = SessionName { cell: CellId(1), id: SessionId(2) };
+        let (name, acquire_id, token) = ("/ls/a/b".to_owned(), RequestId(1), FencingToken(7));
+        let held = Change::Held(HoldInfo {
+            name: name.clone(),
+            session,
+            acquire_id,
+            mode: Mode::Permits(5),
+            slot: 0,
+            token,
+            fence: token,
+            since_ms: 0,
+            client_id: "a".to_owned(),
+            value: Vec::new(),
+        });
+        let ended = Change::Ended { name, session, acquire_id, token, reason: EndReason::Expired };
+        assert_eq!(describe(&held), "/ls/a/b is held (semaphore, 5 permits) by a, token 7, session 1:2\n");
+        assert_eq!(describe(&ended), "/ls/a/b hold ended: expired, token 7, session 1:2\n");
+        let (held, ended) = (as_json(&held, Revision(9)), as_json(&ended, Revision(9)));
+        assert_eq!(held["held"]["permits"], 5);
+        for event in [&held["held"], &ended["ended"]] {
+            assert_eq!(event["session"], "1:2");
+            assert_eq!(event["revision"], "9");
         }
     }
 }

@@ -108,3 +108,34 @@ fn blocking_lead_returns_only_its_own_errors_and_stops_on_shutdown() {
         assert_eq!(lock.lead_until(&shutdown, |_| failure()), Ok(None));
     });
 }
+
+#[tokio::test(start_paused = true)]
+async fn cleanup_after_resigning_runs_under_the_lock_and_returns_its_error() {
+    let cell = Cell::new();
+    let lead = cell.client().lock(NAME).lead(async |handle| {
+        handle.resign();
+        handle.lost().await;
+        sleep(SECOND).await;
+        assert!(cell.is_held(NAME) && !handle.is_held());
+        failure()
+    });
+    assert_eq!(timeout(2 * SECOND, lead).await, Ok(failure()));
+    timeout(SECOND, cell.wait_until_free(NAME)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn endless_cleanup_is_cancelled_on_timeout_or_loss() {
+    for (is_revoked, limit) in [(false, 3 * SECOND), (true, SECOND)] {
+        let cell = Cell::new();
+        let leadership = cell.client().lock(NAME).campaign().next().await.unwrap();
+        let term = leadership.run(async |handle| {
+            handle.resign();
+            if is_revoked {
+                cell.revoke(NAME);
+            }
+            std::future::pending::<Result<(), Error>>().await
+        });
+        assert_eq!(timeout(limit, term).await, Ok(Ok(None)));
+        timeout(SECOND, cell.wait_until_free(NAME)).await.unwrap();
+    }
+}

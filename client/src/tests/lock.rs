@@ -482,3 +482,48 @@ async fn lazy_client_reports_an_outage_and_can_be_closed() {
     let closed = timeout(TTL, all).await.unwrap();
     assert!(matches!(closed, (Err(Error::Closed { .. }), Err(Error::Closed { .. }), ())), "{closed:?}");
 }
+
+#[tokio::test]
+async fn lazy_client_reports_the_cause_when_the_wait_expires() {
+    let lock = Client::connect_lazy("127.0.0.1:1").unwrap().lock(NAME).wait(Duration::from_millis(100));
+    for _ in 0..50 {
+        if lock.acquire().await.unwrap_err().to_string().contains("Connection refused") {
+            return;
+        }
+    }
+    panic!("the cause was never reported");
+}
+
+#[tokio::test]
+async fn run_reports_a_session_end_that_only_the_release_reveals() {
+    let server = Server::start().await;
+    let run = server.client().await.lock(NAME).run(async |handle| {
+        let session = handle.session()?.id;
+        server.with(|cell| cell.end_session(session, EndReason::Revoked, false));
+        Ok::<_, Error>(())
+    });
+    assert_eq!(run.await.unwrap_err().kind(), ErrorKind::Lost);
+}
+
+#[tokio::test]
+async fn unconfirmed_session_makes_an_acquire_unavailable() {
+    let server = Server::start().await;
+    let config = Config { call_timeout: Duration::from_millis(300), ..Config::from(&server.address) };
+    let client = Client::connect_lazy(config).unwrap();
+    timeout(TTL, async { while client.get(NAME).await.is_err() {} }).await.unwrap();
+    server.with(|cell| cell.is_slow = true);
+    let error = client.lock(NAME).try_acquire().await.unwrap_err();
+    assert!(error.to_string().starts_with(&format!("acquiring {NAME}: cell unavailable")), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_fails_a_waiter_without_a_retry() {
+    let cell = Cell::new();
+    let (client, _other) = (cell.client(), cell.occupy(NAME));
+    let lock = client.lock(NAME);
+    let (result, ()) = tokio::join!(lock.acquire(), async {
+        sleep(TTL).await;
+        client.close().await;
+    });
+    assert_eq!(result.unwrap_err(), Error::Closed { operation: format!("acquiring {NAME}") });
+}
