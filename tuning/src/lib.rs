@@ -103,9 +103,24 @@ pub fn is_sufficient(checks: &[Check]) -> bool {
 fn requirement_check(finding: &CheckResult) -> Check {
     let (status, observed, advice) = match &finding.outcome {
         Ok(observed) => (CheckStatus::Ok, observed.clone(), None),
+        Err(error @ probe::ProbeError::MountUnknown) => {
+            (CheckStatus::Unknown, error.to_string(), Some(error.remedy()))
+        }
         Err(error) if finding.is_fatal => (CheckStatus::Missing, error.to_string(), Some(error.remedy())),
         Err(error) => (CheckStatus::Warning, error.to_string(), Some(error.remedy())),
     };
     let subject = finding.check.to_string();
     Check { subject, status, observed, rationale: finding.check.rationale().to_owned(), advice }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unchecked_syncs_are_unknown() {
+        let outcome = Err(probe::ProbeError::MountUnknown);
+        let result = CheckResult { check: probe::HostCheck::Syncs, outcome, is_fatal: false };
+        assert_eq!(requirement_check(&result).status, CheckStatus::Unknown);
+    }
 }

@@ -167,7 +167,7 @@ async fn apply_change(args: &MembersArgs, change: &Change) -> Result<Result<Appl
     // If a cell has a change in progress, let its leader validate a removal: the cell may be unaffected.
     let is_removal = matches!(request, MembershipChange::Remove { .. });
     for view in cells.iter().filter(|view| !(is_removal && view.members.is_changing)) {
-        if let Err(error) = validate_change(&view.members, &request) {
+        if let Err(error) = validate_change(view, &request) {
             return Ok(Err(format!("cell {}: {error}", view.cell)));
         }
     }
@@ -280,11 +280,13 @@ fn join_error(members: &MembersInfo, new: &MembersInfo, role: &str) -> Option<St
 
 /// Predicts whether the leader would reject a request. This avoids partially applied changes and needless
 /// leadership transfers.
-fn validate_change(members: &MembersInfo, request: &MembershipChange) -> Result<(), MembershipError> {
-    let next = to_membership(members).with_change(&request.as_change(), &[])?;
-    if *request == (MembershipChange::Remove { node: members.leader }) {
-        let is_reachable = |node| members.members.iter().any(|it| it.node == node && it.is_reachable);
-        next.check_quorum(is_reachable)?;
+fn validate_change(view: &CellView, request: &MembershipChange) -> Result<(), MembershipError> {
+    let next = to_membership(&view.members).with_change(&request.as_change(), &[])?;
+    // A stall is lasting, whereas a new leader may not have heard from every member yet.
+    if let MembershipChange::Remove { node } = *request
+        && (node == view.members.leader || (view.is_voter(node) && !view.stalled.is_empty()))
+    {
+        next.check_quorum(|node| view.is_healthy(node))?;
     }
     Ok(())
 }
@@ -451,6 +453,22 @@ struct CellView {
     members: MembersInfo,
     /// Role of the responding node.
     role: String,
+    /// Members that store no entries, according to the leader.
+    stalled: Vec<NodeId>,
+}
+
+impl CellView {
+    fn member(&self, node: NodeId) -> Option<&MemberDetailInfo> {
+        self.members.members.iter().find(|member| member.node == node)
+    }
+
+    fn is_voter(&self, node: NodeId) -> bool {
+        self.member(node).is_some_and(|member| member.is_voter)
+    }
+
+    fn is_healthy(&self, node: NodeId) -> bool {
+        self.member(node).is_some_and(|member| member.is_reachable) && !self.stalled.contains(&node)
+    }
 }
 
 /// Queries the cells needed to validate a change. An addition needs all of them, because node ids are unique
@@ -500,7 +518,7 @@ async fn query_cell(cluster: &Cluster, cell: CellId) -> Result<CellView, Error> 
     replies.sort_by_key(|(_, status)| Reverse(status.applied));
     for (address, status) in replies {
         if let Ok(members) = members_of(address, (cluster.id, cell), timeout).await {
-            return Ok(CellView { cell, members, role: status.role.clone() });
+            return Ok(CellView { cell, members, role: status.role.clone(), stalled: Vec::new() });
         }
     }
     Err(without_leader)
@@ -516,7 +534,9 @@ async fn query_leader(cluster: &Cluster, cell: CellId, is_change: bool) -> Resul
             // Use a short timeout: if this leader just failed, another is elected soon.
             Ok((address, leader)) => match members_of(&address, (cluster.id, cell), timeout).await {
                 Ok(members) if members.leader == members.node => {
-                    return Ok(CellView { cell, members, role: leader.role });
+                    let followers = leader.members.iter().filter(|it| it.is_stalled).map(|it| it.node);
+                    let stalled = followers.chain(leader.is_disk_stalled.then_some(leader.node)).collect();
+                    return Ok(CellView { cell, members, role: leader.role, stalled });
                 }
                 Ok(_) => {
                     let operation = format!("looking for the leader of cell {cell}");
@@ -541,8 +561,9 @@ async fn query_leader(cluster: &Cluster, cell: CellId, is_change: bool) -> Resul
 }
 
 fn describe_results(request: &MembershipChange, done: &[CellView], skipped: &[CellId]) -> String {
+    let is_partial = done.iter().any(|view| done.len() + skipped.len() < usize::from(view.members.cells));
     let mut messages: Vec<(CellId, String)> =
-        done.iter().map(|view| (view.cell, describe_result(request, view))).collect();
+        done.iter().map(|view| (view.cell, describe_result(request, view, is_partial))).collect();
     if let MembershipChange::Remove { node } = request {
         let never = format!("node {node} was never a member; skipped");
         messages.extend(skipped.iter().map(|cell| (*cell, never.clone())));
@@ -560,16 +581,15 @@ fn describe_results(request: &MembershipChange, done: &[CellView], skipped: &[Ce
     lines.join("\n")
 }
 
-/// Describes a confirmed change to one cell, given its previous membership.
-fn describe_result(request: &MembershipChange, before: &CellView) -> String {
+/// Describes a confirmed change to one cell, given its previous membership. `is_partial` means that other
+/// cells were not selected.
+fn describe_result(request: &MembershipChange, before: &CellView, is_partial: bool) -> String {
     let members = &before.members;
-    let is_listed = |node: &NodeId| members.members.iter().any(|member| member.node == *node);
     match request {
         MembershipChange::AddLearner { node, .. } => {
-            let is_voter = members.members.iter().any(|member| member.node == *node && member.is_voter);
             // Voters are never demoted, so a committed voter is still one. An uncommitted promotion may be
             // rolled back.
-            match (is_voter, members.is_changing) {
+            match (before.is_voter(*node), members.is_changing) {
                 (true, false) => format!("node {node} is already a voter"),
                 (true, true) => {
                     format!("node {node} is already a member; run `lockstep members` to see its role")
@@ -581,8 +601,13 @@ fn describe_result(request: &MembershipChange, before: &CellView) -> String {
             }
         }
         MembershipChange::Promote { node } => format!("node {node} is a voter"),
-        MembershipChange::Remove { node } if !is_listed(node) && !members.is_changing => {
+        MembershipChange::Remove { node } if before.member(*node).is_none() && !members.is_changing => {
             format!("node {node} is not a member and its id is retired; nothing to do")
+        }
+        MembershipChange::Remove { node } if is_partial => {
+            format!(
+                "node {node} permanently removed from this cell; keep it running until it has left all cells"
+            )
         }
         MembershipChange::Remove { node } => {
             format!("node {node} permanently removed; delete its data directory")

@@ -116,11 +116,13 @@ pub enum MembershipError {
     ProgressUnknown(NodeId),
     /// The node is unreachable.
     Unreachable(NodeId),
+    /// The node responds but stores no entries.
+    Stalled(NodeId),
     /// The change would remove the last voter.
     LastVoter(NodeId),
     /// The new membership would have no reachable majority.
     NoMajority {
-        /// Reachable voters after the change.
+        /// Voters after the change that are reachable and not stalled.
         reachable: usize,
         /// Total voters after the change.
         voters: usize,
@@ -145,6 +147,7 @@ impl MembershipError {
             | MembershipError::NotCaughtUp { .. }
             | MembershipError::ProgressUnknown(_)
             | MembershipError::Unreachable(_)
+            | MembershipError::Stalled(_)
             | MembershipError::LastVoter(_)
             | MembershipError::NoMajority { .. }
             | MembershipError::IsLeader(_) => false,
@@ -193,13 +196,16 @@ impl fmt::Display for MembershipError {
                 )
             }
             MembershipError::Unreachable(node) => write!(f, "node {node} is unreachable; start it first"),
+            MembershipError::Stalled(node) => {
+                write!(f, "node {node} is stalled; check its disk and the peer network")
+            }
             MembershipError::LastVoter(node) => {
                 write!(f, "node {node} is the last voter; promote another node first")
             }
             MembershipError::NoMajority { reachable, voters } => write!(
                 f,
-                "the cell would lose quorum: only {reachable} of {voters} voters would be reachable; \
-                 start the others, or add and promote new nodes first"
+                "the cell would lose quorum: only {reachable} of {voters} voters would be reachable \
+                 and not stalled; start or repair the others, or add and promote new nodes first"
             ),
             MembershipError::IsLeader(node) => {
                 write!(f, "node {node} is the leader; move leadership with transfer-leader first")

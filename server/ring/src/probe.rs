@@ -115,7 +115,10 @@ pub fn run_checks(requirements: &Requirements) -> Vec<CheckResult> {
     let mut results = Vec::new();
     let mut record = |check: HostCheck, outcome: Result<String, ProbeError>| {
         let is_fatal = match outcome {
-            Ok(_) | Err(ProbeError::NoDirectIo { .. } | ProbeError::VolatileOverlay { .. }) => false,
+            Ok(_)
+            | Err(
+                ProbeError::NoDirectIo { .. } | ProbeError::VolatileOverlay { .. } | ProbeError::MountUnknown,
+            ) => false,
             Err(_) => needs_io_uring || !check.concerns_io_uring(),
         };
         results.push(CheckResult { check, outcome, is_fatal });
@@ -188,7 +191,7 @@ pub fn io_uring(memlock_bytes: u64) -> Result<(), ProbeError> {
 fn check_syncs(directory: &Path) -> Result<String, ProbeError> {
     let mounts = Process::myself().and_then(|process| process.mountinfo());
     let (Ok(stat), Ok(mounts)) = (rustix::fs::stat(directory), mounts) else {
-        return Ok("not checked: the mount options are unavailable".to_owned());
+        return Err(ProbeError::MountUnknown);
     };
     let device = format!("{}:{}", rustix::fs::major(stat.st_dev), rustix::fs::minor(stat.st_dev));
     let is_volatile = mounts.into_iter().filter(|mount| mount.majmin == device).any(|mount| {

@@ -339,8 +339,9 @@ fn replace_handles_leader_and_resumes_after_interruption() {
         let (is_ok, _, err) = members(&cluster, &["wait", id, "--timeout", "1s"]);
         assert!(!is_ok && err.contains(reason), "{err}");
     }
-    let again = members_ok(&cluster, &["replace", &old_id, &address]);
-    assert_eq!(again, out, "the command is idempotent");
+    let (is_ok, out, err) = members(&cluster, &["replace", &old_id, &address]);
+    assert!(is_ok && out.ends_with("nothing to do\n"), "{out}{err}");
+    assert!(["added", "promoted", "removed"].iter().all(|step| !err.contains(step)), "{err}");
     load.await_successes(50);
     load.verify_kept();
     load.finish();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use lockstep_client::Error;
-use lockstep_client::core::{MembersInfo, MembershipChange};
+use lockstep_client::core::MembershipChange;
 use lockstep_core::MembershipError;
 use lockstep_wire::{CellId, NodeId};
 use serde_json::json;
@@ -36,6 +36,9 @@ pub(super) struct ReplaceArgs {
     /// Maximum time to wait for the new node to catch up.
     #[arg(long, default_value = "10m", value_parser = humantime::parse_duration, value_name = "DURATION")]
     wait: Duration,
+    // Shadows the global option to hide it from the help.
+    #[arg(long, hide = true)]
+    cell: Option<u16>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +48,17 @@ enum Step {
     Remove,
 }
 
+impl Step {
+    /// Returns whether the step would change the cell.
+    fn is_needed(self, view: &CellView, old: NodeId, new: NodeId) -> bool {
+        match self {
+            Step::Add => view.member(new).is_none(),
+            Step::Promote => !view.is_voter(new),
+            Step::Remove => view.member(old).is_some(),
+        }
+    }
+}
+
 /// Removing the old node last preserves fault tolerance throughout.
 const DEFAULT_ORDER: [Step; 3] = [Step::Add, Step::Promote, Step::Remove];
 /// Used when the new node reuses an address of the old one, which must then be down. Two members cannot share
@@ -52,7 +66,7 @@ const DEFAULT_ORDER: [Step; 3] = [Step::Add, Step::Promote, Step::Remove];
 const SAME_ADDRESS_ORDER: [Step; 3] = [Step::Remove, Step::Add, Step::Promote];
 
 pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<u8, Error> {
-    if args.cell.is_some() {
+    if args.cell.or(options.cell).is_some() {
         let detail = "replace applies to all cells; omit --cell".to_owned();
         return Err(Error::Invalid { operation: format!("replacing node {}", options.old), detail });
     }
@@ -79,10 +93,17 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
         print_stderr(&reason);
         return Ok(exit::FAILED);
     }
+    let is_changed = cells.iter().any(|view| steps.iter().any(|step| step.is_needed(view, old, new)));
     match args.json {
         true => {
             let cells: Vec<u16> = all.iter().map(|cell| cell.0).collect();
-            print(&json!({ "cells": cells, "node": new.0, "replaced": old.0 }).to_string());
+            print(
+                &json!({ "cells": cells, "node": new.0, "replaced": old.0, "changed": is_changed })
+                    .to_string(),
+            );
+        }
+        false if !is_changed => {
+            print(&format!("node {new} is already a voter and node {old} is not a member; nothing to do"))
         }
         false => print(&format!(
             "{}: node {new} replaced node {old}; delete the data directory of node {old}",
@@ -95,7 +116,7 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
 /// Expands the steps into changes to one cell, or to all cells (`None`).
 ///
 /// A promotion and the removal that follows it are completed cell by cell. Until the end, some cell therefore
-/// shows that a replacement is in progress: see [`is_shrinking`].
+/// shows that a replacement is in progress: see [`is_resumable`].
 fn schedule(steps: [Step; 3], cells: &[CellView], old: NodeId) -> Vec<(Step, Option<u16>)> {
     if steps != DEFAULT_ORDER {
         return steps.map(|step| (step, None)).to_vec();
@@ -128,10 +149,16 @@ async fn run_steps(
             Step::Remove => (Change::Remove { node: old }, format!("node {old} removed")),
         };
         args.cell = cell;
-        if let Err(reason) = apply_change(args, &change).await? {
-            return Ok(Err(reason));
+        // Apply even a step that looks complete: it may not be committed yet.
+        let before = match apply_change(args, &change).await? {
+            Ok(applied) => applied.done,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let changed = before.iter().filter(|view| step.is_needed(view, NodeId(old), new));
+        let changed: Vec<CellId> = changed.map(|view| view.cell).collect();
+        if !changed.is_empty() {
+            print_stderr(&format!("{}: {progress}", format_cells(&changed)));
         }
-        print_stderr(&format!("{}: {progress}", format_cells(&select_cells(args.cluster.cells, cell)?)));
         if step == Step::Add
             && let Err(reason) =
                 wait::until_caught_up(&args.cluster, &all, (new, Goal::Member), deadline).await
@@ -177,58 +204,66 @@ fn validation_error(
     if nodes.iter().all(|highest| *highest < old) {
         return Some(format!("node {old} was never a member; see `lockstep members`"));
     }
-    if is_shrinking(cells, old, new) {
+    if cells.iter().any(|view| view.is_voter(new)) && !is_resumable(cells, old, new) {
         return Some(format!(
-            "node {new} is already a voter, so this would shrink the cluster; pass the address of a \
-             new node. If node {new} was added to replace node {old}, finish with \
-             `lockstep members remove {old}`"
+            "node {new} is already a voter and does not appear to be replacing node {old}; pass the \
+             address of a new node. If it was added for that purpose, finish with \
+             `lockstep members promote {new}` and `lockstep members remove {old}`"
         ));
     }
     cells.iter().find_map(|view| {
-        let error = dry_run(&view.members, old, add, steps).err()?;
+        let error = dry_run(view, old, add, steps).err()?;
         Some(format!("cell {}: {error}", view.cell))
     })
 }
 
-/// Returns whether the command would only remove `old`, and no cell shows a replacement in progress.
+/// Returns whether the cells look like an interrupted or completed replacement of `old` by the voter `new`.
 ///
-/// A single-cell cluster also looks like this between the promotion and the removal. Removal is permanent, so
-/// the operator must then request it explicitly.
-fn is_shrinking(cells: &[CellView], old: NodeId, new: NodeId) -> bool {
-    cells.iter().all(|CellView { members, .. }| {
-        let find = |node| members.members.iter().find(|member| member.node == node);
-        let is_old_removed = old <= members.node_max && find(old).is_none();
-        find(new).is_some_and(|new| new.is_voter) && !is_old_removed
-    })
+/// Between the promotion and the removal, a single-cell cluster shows no sign of a replacement. Removal is
+/// permanent, so the operator must then request it explicitly.
+fn is_resumable(cells: &[CellView], old: NodeId, new: NodeId) -> bool {
+    let is_newest = old < new && cells.iter().all(|view| view.members.node_max <= new);
+    let others = |view: &CellView| -> BTreeSet<(NodeId, bool)> {
+        let others = view.members.members.iter().filter(|it| it.node != old && it.node != new);
+        others.map(|it| (it.node, it.is_voter)).collect()
+    };
+    let Some((last, earlier)) = cells.split_last() else { return false };
+    // No other learner is pending, and all cells end with the same voters.
+    let is_only_change = others(last).iter().all(|(_, is_voter)| *is_voter)
+        && earlier.iter().all(|view| others(view) == others(last));
+    // The last promotion follows the removal from all earlier cells.
+    let is_removed = |view: &CellView| old <= view.members.node_max && view.member(old).is_none();
+    let is_on_schedule = cells.iter().any(|view| !view.is_voter(new))
+        || (earlier.iter().all(is_removed) && cells.iter().any(is_removed));
+    is_newest && is_only_change && is_on_schedule
 }
 
 /// Simulates all steps. The new node counts as reachable: it just responded, and promotion waits for it.
 fn dry_run(
-    members: &MembersInfo,
+    view: &CellView,
     old: NodeId,
     add: &MembershipChange,
     steps: &[Step; 3],
 ) -> Result<(), MembershipError> {
     let new = node_of(add);
-    let is_reachable =
-        |node| node == new || members.members.iter().any(|member| member.node == node && member.is_reachable);
-    let mut membership = to_membership(members);
+    let mut membership = to_membership(&view.members);
     for step in steps {
         let request = match step {
             Step::Add => add.clone(),
             Step::Promote => MembershipChange::Promote { node: new },
             // Skip cells that never had the old node.
-            Step::Remove if old > members.node_max => continue,
+            Step::Remove if old > view.members.node_max => continue,
             Step::Remove => MembershipChange::Remove { node: old },
         };
         membership = membership.with_change(&request.as_change(), &[])?;
-        membership.check_quorum(is_reachable)?;
+        membership.check_quorum(|node| node == new || view.is_healthy(node))?;
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use lockstep_client::core::MembersInfo;
     use lockstep_wire::Incarnation;
 
     use super::super::tests::{cell, member};
@@ -237,7 +272,7 @@ mod tests {
     const THREE: NodeId = NodeId(3);
 
     fn views(members: MembersInfo) -> [CellView; 1] {
-        [CellView { cell: CellId(0), members, role: "leader".to_owned() }]
+        [CellView { cell: CellId(0), members, role: "leader".to_owned(), stalled: Vec::new() }]
     }
 
     fn add(node: u16, at: u16) -> MembershipChange {
@@ -282,7 +317,12 @@ mod tests {
         let members = (1..=voters).map(|node| member(node, true, true, 90)).collect();
         let members = MembersInfo { members, node_max: NodeId(voters), ..cell() };
         (0..cells)
-            .map(|cell| CellView { cell: CellId(cell), members: members.clone(), role: "leader".to_owned() })
+            .map(|cell| CellView {
+                cell: CellId(cell),
+                members: members.clone(),
+                role: "leader".to_owned(),
+                stalled: Vec::new(),
+            })
             .collect()
     }
 
@@ -315,6 +355,21 @@ mod tests {
                 let error = validation_error(&cluster(voters, cells), THREE, &add(new, new), &DEFAULT_ORDER);
                 assert!(error.is_some_and(|error| error.contains("is already a voter")), "{new} of {voters}");
             }
+        }
+    }
+
+    #[test]
+    fn partial_removal_is_not_mistaken_for_a_replacement() {
+        for removed in 1..=8 {
+            let mut cells = cluster(5, 8);
+            cells[..removed].iter_mut().for_each(|view| view.members.members.retain(|it| it.node != THREE));
+            let is_accepted = |cells: &[CellView], new| {
+                validation_error(cells, THREE, &add(new, new), &DEFAULT_ORDER).is_none()
+            };
+            assert!(!is_accepted(&cells, 2) && !is_accepted(&cells, 4), "not the newest node");
+            assert_eq!(is_accepted(&cells, 5), removed >= 7);
+            cells.iter_mut().for_each(|view| view.members.members[1].is_voter = false);
+            assert!(!is_accepted(&cells, 5), "another learner is pending");
         }
     }
 

@@ -64,7 +64,7 @@ fn describe_group(group: &[&CellView]) -> String {
     for (index, member) in group[0].members.members.iter().enumerate() {
         let mut states: Vec<(String, Vec<CellId>)> = Vec::new();
         for view in group {
-            let state = state(&view.members, &view.members.members[index]);
+            let state = state(view, &view.members.members[index]);
             match states.iter_mut().find(|(other, _)| *other == state) {
                 Some((_, cells)) => cells.push(view.cell),
                 None => states.push((state, vec![view.cell])),
@@ -89,10 +89,11 @@ fn describe_group(group: &[&CellView]) -> String {
 }
 
 /// Describes a member's replication state.
-fn state(members: &MembersInfo, member: &MemberDetailInfo) -> String {
-    match (member.is_reachable, lag(members, member.matched)) {
+fn state(view: &CellView, member: &MemberDetailInfo) -> String {
+    match (member.is_reachable, lag(&view.members, member.matched)) {
         (false, Some(_)) => "unreachable".to_owned(),
         (false, None) => "disconnected or rejected".to_owned(),
+        (true, _) if view.stalled.contains(&member.node) => "stalled (storing no entries)".to_owned(),
         (true, None) => "connected".to_owned(),
         (true, Some(0)) => "up to date".to_owned(),
         (true, Some(1)) => "1 entry behind".to_owned(),
@@ -113,7 +114,7 @@ fn row(member: &MemberDetailInfo, state: String) -> [String; 5] {
 }
 
 pub(super) fn describe(view: &CellView) -> String {
-    let CellView { cell, members, role } = view;
+    let CellView { cell, members, role, .. } = view;
     let mut text = match members.leader {
         NodeId(0) if role == "bootstrapping" => {
             // A node cannot detect that it was reformatted, so its view may be wrong.
@@ -129,7 +130,7 @@ pub(super) fn describe(view: &CellView) -> String {
     if members.members.is_empty() && role != "bootstrapping" {
         text += "  no members: this node is waiting to join\n";
     }
-    text += &table::indented(members.members.iter().map(|member| row(member, state(members, member))));
+    text += &table::indented(members.members.iter().map(|member| row(member, state(view, member))));
     if members.is_changing {
         text += "  membership change in progress\n";
     }
@@ -137,7 +138,7 @@ pub(super) fn describe(view: &CellView) -> String {
 }
 
 pub(super) fn as_json(view: &CellView) -> Value {
-    let CellView { cell, members, role } = view;
+    let CellView { cell, members, role, .. } = view;
     let rows: Vec<Value> = members
         .members
         .iter()
@@ -149,6 +150,7 @@ pub(super) fn as_json(view: &CellView) -> Value {
                 "client": member.client_address,
                 "peer": member.peer_address,
                 "reachable": member.is_reachable,
+                "stalled": view.stalled.contains(&member.node),
                 "lag": lag(members, member.matched).map(|lag| lag.to_string()),
             })
         })

@@ -50,6 +50,7 @@ fn view(cell: u16, node_max: u16, nodes: &[u16]) -> CellView {
     CellView {
         cell: CellId(cell),
         role: "leader".to_owned(),
+        stalled: Vec::new(),
         members: MembersInfo {
             node_max: NodeId(node_max),
             members: nodes.iter().map(|node| member(*node, true, true, 90)).collect(),
@@ -172,18 +173,18 @@ fn invalid_change_is_detected_locally() {
         client_address: client.to_owned(),
     };
     let taken = MembershipError::AddressTaken { node: NodeId(3), by: NodeId(2) };
-    assert_eq!(validate_change(&cell(), &move_to("10.0.0.2:7400")), Err(taken));
-    assert_eq!(validate_change(&cell(), &move_to("10.0.0.9:7400")), Ok(()));
+    assert_eq!(validate_change(&view(0, 3, &[1, 2, 3]), &move_to("10.0.0.2:7400")), Err(taken));
+    assert_eq!(validate_change(&view(0, 3, &[1, 2, 3]), &move_to("10.0.0.9:7400")), Ok(()));
 }
 
 #[test]
 fn leader_removal_is_validated_before_transfer() {
-    let mut members = cell();
-    assert_eq!(validate_change(&members, &remove(2)), Ok(()), "the leader checks reachability");
+    let mut view = CellView { members: cell(), ..view(0, 3, &[]) };
+    assert_eq!(validate_change(&view, &remove(2)), Ok(()), "the leader checks reachability");
     let no_quorum = MembershipError::NoMajority { reachable: 1, voters: 2 };
-    assert_eq!(validate_change(&members, &remove(1)), Err(no_quorum));
-    members.members.truncate(1);
-    assert_eq!(validate_change(&members, &remove(1)), Err(MembershipError::LastVoter(NodeId(1))));
+    assert_eq!(validate_change(&view, &remove(1)), Err(no_quorum));
+    view.members.members.truncate(1);
+    assert_eq!(validate_change(&view, &remove(1)), Err(MembershipError::LastVoter(NodeId(1))));
 }
 
 #[test]
@@ -209,7 +210,7 @@ fn members_are_shown_with_lag() {
   node 6  learner  10.0.0.6:7400  peer 10.0.0.6:7500  40 entries behind
   membership change in progress
 ";
-    let mut view = CellView { cell: CellId(3), members, role: "leader".to_owned() };
+    let mut view = CellView { cell: CellId(3), members, role: "leader".to_owned(), stalled: Vec::new() };
     assert_eq!(describe(&view), expected);
     assert_eq!(as_json(&view)["members"][2]["lag"], "40");
     view.members.members[2].matched = LogIndex(89);
@@ -225,7 +226,8 @@ fn members_are_shown_with_lag() {
 #[test]
 fn not_bootstrapped_cell_is_reported() {
     let members = MembersInfo { leader: NodeId(0), members: Vec::new(), ..cell() };
-    let not_bootstrapped = CellView { cell: CellId(0), members, role: "bootstrapping".to_owned() };
+    let not_bootstrapped =
+        CellView { cell: CellId(0), members, role: "bootstrapping".to_owned(), stalled: Vec::new() };
     assert_eq!(
         describe(&not_bootstrapped),
         "cell 0: not bootstrapped according to node 1; run `lockstep status` to query all members\n"
@@ -239,11 +241,11 @@ fn not_bootstrapped_cell_is_reported() {
 fn add_reports_only_committed_roles() {
     let learner = "node 4 added as a learner; run `lockstep members promote 4` to make it a voter";
     let mut before = view(0, 3, &[1, 2, 3]);
-    assert_eq!(describe_result(&add(4), &before), learner);
-    assert_eq!(describe_result(&add(3), &before), "node 3 is already a voter");
+    assert_eq!(describe_result(&add(4), &before, false), learner);
+    assert_eq!(describe_result(&add(3), &before, false), "node 3 is already a voter");
     before.members.is_changing = true;
     let unsure = "node 3 is already a member; run `lockstep members` to see its role";
-    assert_eq!(describe_result(&add(3), &before), unsure, "the promotion may be rolled back");
+    assert_eq!(describe_result(&add(3), &before, false), unsure, "the promotion may be rolled back");
 }
 
 #[test]
@@ -255,7 +257,10 @@ cell 2: node 4 is not a member and its id is retired; nothing to do
 node 4 is still waiting to join the skipped cells and will not exit on its own; stop it";
     assert_eq!(describe_results(&remove(4), &before[..2], &[CellId(1)]), expected);
     let alone = describe_results(&remove(4), &before[..1], &[]);
-    assert_eq!(alone, "cell 0: node 4 permanently removed; delete its data directory");
+    assert_eq!(
+        alone,
+        "cell 0: node 4 permanently removed from this cell; keep it running until it has left all cells"
+    );
 }
 
 #[test]
@@ -267,4 +272,25 @@ fn move_requires_routable_address() {
         assert!(parse_address(text).is_err(), "{text}");
     }
     assert_eq!(parse_address("lock-1.example:7400").as_deref(), Ok("lock-1.example:7400"));
+}
+
+#[test]
+fn stalled_voter_is_shown_and_does_not_count_towards_quorum() {
+    for stalled in [1, 2] {
+        let view = CellView { stalled: vec![NodeId(stalled)], ..view(0, 3, &[1, 2, 3]) };
+        for node in 1..=3 {
+            assert_eq!(validate_change(&view, &remove(node)).is_ok(), node == stalled);
+        }
+        assert!(describe(&view).contains(&format!("10.0.0.{stalled}:7500  stalled")));
+        assert_eq!(as_json(&view)["members"][1]["stalled"], stalled == 2);
+    }
+}
+
+#[test]
+fn replace_does_not_offer_cell_option() {
+    for (action, is_offered) in [("replace", false), ("remove", true)] {
+        let command = MembersArgs::augment_args(clap::Command::new("members"));
+        let help = command.try_get_matches_from(["members", action, "--help"]).unwrap_err().to_string();
+        assert_eq!(help.contains("--cell"), is_offered, "{help}");
+    }
 }

@@ -8,6 +8,7 @@ use lockstep_wire::{NodeId, Status};
 use super::Cell;
 use super::calls::Call;
 use crate::effect::Effects;
+use crate::members::MembershipError;
 use crate::time::Time;
 
 /// A transfer request awaiting its result.
@@ -58,6 +59,9 @@ impl Cell {
                  space first"
             );
             return self.reject(call, Status::NoQuorum, &detail, fx);
+        }
+        if self.raft.is_member_stalled(to) && self.raft.is_reachable(to, now) {
+            return self.reject(call, Status::NoQuorum, &MembershipError::Stalled(to).to_string(), fx);
         }
         if !self.raft.transfer(to, now, fx) {
             let detail = format!("node {to} is unreachable from node {}; start it first", self.config.node);

@@ -1,4 +1,4 @@
-//! Stall detection for monitoring (`docs/design/raft.md`). It never affects the protocol.
+//! Stall detection (`docs/design/raft.md`), for monitoring and for vetting membership changes and transfers.
 //!
 //! Heartbeats bypass the disk and the entry stream, so they do not prove that a cell can commit. Commits and
 //! members are stalled only if they make no progress at all, however large the backlog.
@@ -51,6 +51,11 @@ impl Raft {
                     && self.peers.iter().any(|peer| peer.node == node && peer.progress.watchdog.is_stalled)
             }
         }
+    }
+
+    /// Whether `node`, which may be this leader, has stopped storing entries.
+    pub(crate) fn is_member_stalled(&self, node: NodeId) -> bool {
+        self.is_stalled(if node == self.config.node { Stall::Disk } else { Stall::Member(node) })
     }
 
     /// Whether this leader has had no uncommitted entry for `span`.

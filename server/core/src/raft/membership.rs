@@ -2,7 +2,7 @@
 //!
 //! - A membership takes effect when appended and is reverted if its entry is truncated.
 //! - Only one change is in flight, and only after the leader has committed an entry in its term.
-//! - A change that would leave no reachable majority is rejected.
+//! - A change that would leave no reachable majority is rejected. Stalled members do not count.
 //! - Messages from non-members ("guests") are processed, because the local membership may be stale. Guests
 //!   receive no entries and do not count towards a quorum.
 
@@ -123,10 +123,13 @@ impl Raft {
                 if lag > LAG_MAX || progress.waits_for_snapshot() {
                     return Err(MembershipError::NotCaughtUp { node: *node, lag });
                 }
+                if self.is_member_stalled(*node) {
+                    return Err(MembershipError::Stalled(*node));
+                }
             }
             MemberChange::Remove { .. } => {}
         }
-        next.check_quorum(|node| self.is_reachable(node, now))?;
+        next.check_quorum(|node| self.is_reachable(node, now) && !self.is_member_stalled(node))?;
         // Checked last: suggest a leadership transfer only if the removal would then succeed.
         let node = self.config.node;
         if *change == (MemberChange::Remove { node }) { Err(MembershipError::IsLeader(node)) } else { Ok(()) }

@@ -58,6 +58,7 @@ impl Raft {
             && progress.matched.0 + LAG_MAX >= self.log.last_index().0
             // Heartbeats bypass the disk, so a hung disk shows only as unacknowledged entries.
             && !progress.is_probing()
+            && !self.is_member_stalled(node)
             && !progress.waits_for_snapshot()
             && !progress.is_low_on_space
     }

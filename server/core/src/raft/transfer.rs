@@ -34,7 +34,7 @@ pub(super) struct Stop {
 
 impl Raft {
     /// Starts an operator-requested transfer, which rebalancing will not undo. Returns `false` if this node
-    /// is not the leader, a transfer is in progress, or `to` is not a reachable voter.
+    /// is not the leader, a transfer is in progress, or `to` is stalled or not a reachable voter.
     pub fn transfer(&mut self, to: NodeId, now: Time, fx: &mut Effects) -> bool {
         self.start_transfer(to, true, now, fx)
     }
@@ -77,10 +77,14 @@ impl Raft {
         self.tick_stop(now, fx);
     }
 
-    /// Whether the peer is a responsive voter. An open link is not enough: the process may be paused.
+    /// Whether the peer is a responsive voter that stores entries. An open link is not enough: the process
+    /// may be paused.
     fn can_transfer_to(&self, peer_index: usize, now: Time) -> bool {
         let peer = &self.peers[peer_index];
-        peer.is_voter && self.is_active(peer_index) && !self.is_unresponsive(peer, now)
+        peer.is_voter
+            && self.is_active(peer_index)
+            && !self.is_unresponsive(peer, now)
+            && !self.is_member_stalled(peer.node)
     }
 
     /// The responsive voters that need no snapshot.

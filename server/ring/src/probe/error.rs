@@ -76,6 +76,8 @@ pub enum ProbeError {
         /// The data directory.
         directory: PathBuf,
     },
+    /// The mount options of the data directory could not be read.
+    MountUnknown,
     /// A durable write in the data directory failed.
     DirectIo {
         /// The data directory.
@@ -118,6 +120,7 @@ impl fmt::Display for ProbeError {
                 "{} is on {filesystem}, which does not support O_DIRECT; using synced buffered writes",
                 directory.display()
             ),
+            Self::MountUnknown => f.write_str("syncs were not checked: the mount options are unavailable"),
             Self::VolatileOverlay { directory } => write!(
                 f,
                 "{} is on a volatile overlay mount, where syncs do nothing; a host crash can lose \
@@ -177,6 +180,7 @@ impl ProbeError {
             Self::IoUringFiltered | Self::IoUringForbidden => {
                 "allow io_uring_setup, io_uring_enter and io_uring_register, or use --io epoll".to_owned()
             }
+            Self::MountUnknown => "check that the directory exists and /proc is mounted".to_owned(),
             Self::VolatileOverlay { .. } => "put the data directory on a volume".to_owned(),
             Self::RingFailed { .. } => "check the OS error and the cgroup memory limit".to_owned(),
             Self::LockedMemory { needed, .. } => format!(

@@ -40,6 +40,7 @@ fn frozen_majority_stalls_an_idle_cell_until_thawed() {
             let raft = harness.cell(node).raft();
             assert!(raft.is_stalled(Stall::Commit), "node {node}, frozen {frozen:?}");
             assert_eq!(raft.is_stalled(Stall::Disk), frozen.contains(&node));
+            assert_eq!(raft.is_member_stalled(NodeId(node)), frozen.contains(&node));
         }
         harness.advance(20_000);
         frozen.iter().for_each(|node| harness.release_disk(*node));

@@ -188,6 +188,29 @@ fn change_that_loses_quorum_is_rejected() {
 }
 
 #[test]
+fn stalled_member_is_not_relied_on_but_can_be_removed() {
+    let mut cluster = Cluster::serving(3, 5);
+    let leader = cluster.serving_leader().unwrap();
+    let others: Vec<NodeId> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
+    let (stalled, healthy, node) = (others[0], others[1], add(&mut cluster));
+    cluster.member(stalled.0).is_disk_stuck = true;
+    cluster.member(node.0).is_disk_stuck = true;
+    cluster.propose(leader, b"entry").unwrap();
+    for _ in 0..4 {
+        cluster.run_for(SECOND);
+        cluster.step(leader, |raft, now, _| raft.detect_stalls(now, &mut Effects::default()));
+    }
+    assert!(cluster.raft(leader.0).is_reachable(stalled, cluster.now));
+    for node in [healthy, leader] {
+        let error = MembershipError::NoMajority { reachable: 1, voters: 2 };
+        assert_eq!(change(&mut cluster, &MemberChange::Remove { node }), Err(error));
+    }
+    assert_eq!(change(&mut cluster, &MemberChange::Promote { node }), Err(MembershipError::Stalled(node)));
+    assert_eq!(cluster.step(leader, |raft, now, fx| raft.transfer(stalled, now, fx)), Some(false));
+    commit_change(&mut cluster, &MemberChange::Remove { node: stalled });
+}
+
+#[test]
 fn paused_member_is_unreachable_despite_open_link() {
     let mut cluster = Cluster::serving(3, 9);
     let leader = cluster.serving_leader().unwrap();
