@@ -34,6 +34,9 @@ use crate::shard::{self, CLIENT_BUFFERS, Listeners, PEER_BUFFERS, RING, ShardErr
 const BACKLOG: u32 = 4_096;
 /// How long a client may leave pending data unread before the kernel closes its connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Receive and send buffer sizes of client sockets. Autotuning would let each client pin several MiB of kernel
+/// memory, and queue that much input ahead of a session expiry.
+const CLIENT_SOCKET_BUFFER_BYTES: (usize, usize) = (64 * 1024, 128 * 1024);
 /// File descriptors reserved for WAL files, rings and peer links, with a margin.
 const RESERVED_FILES: u64 = 256;
 /// Cap on the open file limit, which is often set to billions to mean unlimited.
@@ -212,14 +215,18 @@ impl Ports {
     ///
     /// Fails if either address cannot be bound, in which case neither stays bound.
     pub fn bind(client: SocketAddr, peer: SocketAddr) -> Result<Ports, NodeError> {
-        let listen = |address| {
-            let options = SocketOptions { user_timeout: Some(TCP_USER_TIMEOUT), ..SocketOptions::default() };
+        let listen = |address, buffer_bytes| {
+            let options = SocketOptions {
+                user_timeout: Some(TCP_USER_TIMEOUT),
+                buffer_bytes,
+                ..SocketOptions::default()
+            };
             let listener = net::listen(address, BACKLOG, &options);
             let bound = listener.and_then(|fd| net::local_address(&fd).map(|address| (fd, address)));
             bound.map_err(|source| NodeError::Listen { address, source })
         };
-        let (client_fd, client) = listen(client)?;
-        let (peer_fd, peer) = listen(peer)?;
+        let (client_fd, client) = listen(client, Some(CLIENT_SOCKET_BUFFER_BYTES))?;
+        let (peer_fd, peer) = listen(peer, None)?;
         Ok(Ports { listeners: Listeners { client: client_fd, peer: peer_fd }, client, peer })
     }
 }

@@ -21,6 +21,7 @@ mod loading;
 mod members;
 mod query;
 mod request;
+mod shares;
 mod snapshot;
 mod transfer;
 mod view;
@@ -427,8 +428,24 @@ impl Cell {
 
     /// Appends an entry. Returns `None` if this replica is not the leader or is transferring leadership.
     pub(crate) fn propose(&mut self, command: &Command<'_>, now: Time, fx: &mut Effects) -> Option<LogIndex> {
+        self.propose_sized(command, now, fx).map(|(index, _)| index)
+    }
+
+    /// Like [`Cell::propose`], but also returns the entry's size in bytes.
+    fn propose_sized(
+        &mut self,
+        command: &Command<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) -> Option<(LogIndex, usize)> {
         self.log_wall_clock(now, fx);
-        self.raft.propose(now, fx, |out| command.encode(out))
+        let mut bytes = 0;
+        let index = self.raft.propose(now, fx, |out| {
+            let start = out.len();
+            command.encode(out);
+            bytes = out.len() - start;
+        })?;
+        Some((index, bytes))
     }
 
     /// Proposes a `Clock` entry if the last one is stale. This runs before every other proposal.

@@ -19,11 +19,18 @@ pub struct SocketOptions {
     pub keepalive_probes: u32,
     /// How long sent data may stay unacknowledged before the connection is dead; `None` for the kernel's default.
     pub user_timeout: Option<Duration>,
+    /// Fixed `(SO_RCVBUF, SO_SNDBUF)` in bytes, which the kernel doubles; `None` for autotuning.
+    pub buffer_bytes: Option<(usize, usize)>,
 }
 
 impl Default for SocketOptions {
     fn default() -> Self {
-        Self { keepalive_interval: Some(Duration::from_secs(10)), keepalive_probes: 3, user_timeout: None }
+        Self {
+            keepalive_interval: Some(Duration::from_secs(10)),
+            keepalive_probes: 3,
+            user_timeout: None,
+            buffer_bytes: None,
+        }
     }
 }
 
@@ -87,6 +94,10 @@ fn new_socket(address: SocketAddr, options: &SocketOptions) -> io::Result<Socket
         socket.set_tcp_keepalive(&keepalive.with_retries(options.keepalive_probes))?;
     }
     socket.set_tcp_user_timeout(options.user_timeout)?;
+    if let Some((receive, send)) = options.buffer_bytes {
+        socket.set_recv_buffer_size(receive)?;
+        socket.set_send_buffer_size(send)?;
+    }
     Ok(socket)
 }
 

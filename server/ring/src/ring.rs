@@ -192,8 +192,8 @@ impl Ring {
         id
     }
 
-    /// Queues an entry. If the queue is full, submits it first, and falls back to the backlog if it is still
-    /// full.
+    /// Queues an entry. If the queue is full, the entry waits in the backlog: submitting now would leave
+    /// completions pending, which prevents setting a receive barrier.
     ///
     /// # Safety
     ///
@@ -206,25 +206,33 @@ impl Ring {
             if unsafe { uring.submission().push(&entry) }.is_ok() {
                 return;
             }
-            // A persistent error is reported by the next `submit_and_wait`.
-            let _ = uring.submit();
-            // SAFETY: guaranteed by the caller.
-            if unsafe { uring.submission().push(&entry) }.is_ok() {
-                return;
-            }
         }
         backlog.push_back(entry);
     }
 
+    /// Moves the backlog into the submission queue, submitting whenever that is full.
     fn flush_backlog(&self) {
         let mut backlog = self.backlog.borrow_mut();
         let mut uring = self.uring.borrow_mut();
         while let Some(entry) = backlog.front() {
             // SAFETY: the caller of `push` guaranteed that the entry's memory outlives the operation.
-            if unsafe { uring.submission().push(entry) }.is_err() {
+            if unsafe { uring.submission().push(entry) }.is_ok() {
+                backlog.pop_front();
+            } else if !matches!(uring.submit(), Ok(1..)) {
+                // The caller's own submission reports a persistent error.
                 return;
             }
-            backlog.pop_front();
+        }
+    }
+
+    /// Collects the completions that a wait left behind. Recent kernels run only a few deferred tasks per
+    /// call unless more are requested, so peer and disk completions would queue behind busy clients.
+    fn run_deferred_tasks(&self) {
+        let mut uring = self.uring.borrow_mut();
+        if uring.completion().len() >= DEFERRED_TASKS_PER_CALL {
+            let (want, no_wait) = (uring.completion().capacity(), Timespec::new());
+            // This normally times out. The next wait reports a persistent error.
+            let _ = uring.submitter().submit_with_args(want, &SubmitArgs::new().timespec(&no_wait));
         }
     }
 
@@ -279,6 +287,7 @@ impl Driver for Ring {
             (1, arguments)
         };
         let outcome = self.uring.borrow().submitter().submit_with_args(want, &arguments);
+        self.run_deferred_tasks();
         self.flush_backlog();
         match outcome {
             Err(error) if is_fatal(&error) => Err(error),
@@ -300,6 +309,9 @@ impl Driver for Ring {
         Completions::new(self, self.uring.borrow_mut().completion().len())
     }
 }
+
+/// The kernel's `IO_LOCAL_TW_DEFAULT_MAX`.
+const DEFERRED_TASKS_PER_CALL: usize = 20;
 
 /// Longer timeouts are clamped to this value.
 const WAIT_MAX: Duration = Duration::from_secs(3600 * 24 * 365);

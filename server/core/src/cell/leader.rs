@@ -14,6 +14,7 @@ use lockstep_wire::{LogIndex, NodeId, Rows, Status};
 
 use super::Cell;
 use super::request::BACKLOG_MAX;
+use super::shares::Shares;
 use crate::effect::{DrainId, Effect, Effects, Report};
 use crate::raft::RaftEvent;
 use crate::time::{Span, Time};
@@ -49,6 +50,7 @@ pub(crate) struct LeaderState {
     ending_grace: Option<LogIndex>,
     /// Value of the last proposed `Clock` entry.
     pub(super) logged_wall_ms: u64,
+    pub(super) shares: Shares,
     /// After a failed proposal, the leader proposes nothing of its own until this time.
     backoff_until: Time,
 }
@@ -61,6 +63,7 @@ impl LeaderState {
 
     /// Clears any in-flight marker for the applied entry.
     pub(crate) fn on_applied(&mut self, index: LogIndex) {
+        self.shares.on_applied(index);
         self.ending = self.ending.filter(|ending| *ending != index);
         self.reaping = self.reaping.filter(|reaping| *reaping != index);
         self.ending_grace = self.ending_grace.filter(|ending| *ending != index);

@@ -16,6 +16,7 @@ use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, Name, RoundId, R
 use super::apply::send_response;
 use super::calls::{Call, Proposed};
 use super::query::Query;
+use super::shares::TRACKED_BACKLOG_MIN;
 use super::{Cell, view};
 use crate::authorization;
 use crate::effect::{ConnectionId, Effects, RequestTime};
@@ -276,20 +277,24 @@ impl Cell {
             self.reject(call, Status::NoQuorum, "no entry has committed within an election timeout", fx);
             return None;
         }
-        let is_busy = match admission {
-            Admission::Release => self.new_backlog() >= BACKLOG_MAX * 2,
-            Admission::Acquire => self.backlog() >= BACKLOG_MAX,
-            Admission::Open => self.backlog() >= BACKLOG_MAX / 2,
-        };
+        let exempt = self.leader_state.shares.exempt_entries(call.connection);
+        let is_busy = exempt.is_none_or(|exempt| match admission {
+            Admission::Release => self.new_backlog() >= exempt + BACKLOG_MAX * 2,
+            Admission::Acquire => self.backlog() >= exempt + BACKLOG_MAX,
+            Admission::Open => self.backlog() >= exempt + BACKLOG_MAX / 2,
+        });
         if is_busy {
             self.reject_overloaded(call, "too many entries are waiting to be committed or applied", fx);
             return None;
         }
-        let index = self.propose(command, now, fx);
-        if index.is_none() {
+        let Some((index, bytes)) = self.propose_sized(command, now, fx) else {
             self.reject(call, Status::NoQuorum, "leadership transfer in progress", fx);
+            return None;
+        };
+        if self.backlog() >= TRACKED_BACKLOG_MIN {
+            self.leader_state.shares.on_proposed(index, call.connection, bytes);
         }
-        index
+        Some(index)
     }
 
     /// Whether to reject a command for lack of disk space or memory. The remainder is reserved for commands

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_local::latency::latency_limit;
 use lockstep_ring::net::{SocketOptions, listen, local_address, outgoing, peer_address};
-use lockstep_ring::{Backend, Completion, Driver, Socket, Token};
+use lockstep_ring::{Backend, Completion, Driver, RingConfig, Socket, Token};
 
 use crate::{TIMEOUT, run_until, small_driver};
 
@@ -23,6 +23,7 @@ conformance!(
     using_a_closed_socket_panics,
     second_concurrent_receive_panics,
     receive_barrier_is_exact,
+    many_busy_sockets_delay_neither_completions_nor_the_barrier,
     stopped_receive_keeps_its_data_and_barrier,
     stopping_a_busy_receive_loses_no_data,
     submit_sends_without_waiting,
@@ -303,6 +304,30 @@ fn second_concurrent_receive_panics(backend: Backend) {
     assert_panics("a receive is already in flight on this socket", || {
         driver.receive(socket, group, 5, RECEIVE)
     });
+}
+
+fn many_busy_sockets_delay_neither_completions_nor_the_barrier(backend: Backend) {
+    const SOCKETS: usize = 100;
+    let config = RingConfig { submission_entries: 8, completion_entries: 512, ..RingConfig::default() };
+    let driver = backend.open(config).expect("a driver");
+    let group = driver.add_buffer_group(128, 16).expect("a group");
+    let mut pairs = Vec::new();
+    for _ in 0..SOCKETS {
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair().expect("a socket pair");
+        let socket = driver.adopt_socket(ours.into());
+        driver.receive_multishot(socket, group, RECEIVE);
+        pairs.push((socket, theirs));
+    }
+    driver.submit_and_wait(Some(Duration::ZERO)).expect("submit");
+    for (_, client) in &mut pairs {
+        client.write_all(b"x").expect("writes");
+    }
+    driver.submit_and_wait(Some(TIMEOUT)).expect("submit");
+    assert_eq!(driver.completions().count(), SOCKETS, "one wait collects all ready sockets");
+    for (socket, _) in &pairs {
+        driver.send(*socket, vec![1], SEND);
+    }
+    assert!(driver.set_receive_barrier(), "a full submission queue leaves no completion pending");
 }
 
 fn receive_barrier_is_exact(backend: Backend) {

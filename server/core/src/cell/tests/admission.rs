@@ -4,7 +4,7 @@ use expect_test::expect;
 use lockstep_wire::DecodeError;
 use lockstep_wire::frame::Header;
 use lockstep_wire::request::{Request, kind};
-use lockstep_wire::{CellId, Correlation, FencingToken};
+use lockstep_wire::{CellId, Correlation, FencingToken, RequestId};
 
 use super::harness::{CELL, Harness};
 use super::requests::{acquire, cancel, open, release, token};
@@ -45,6 +45,27 @@ fn overload_sheds_opens_then_acquires_but_not_keep_alives() {
     harness.advance(20);
     let replies = harness.take_replies(a);
     assert_eq!(replies, [format!("OK held by: {session}, waiting:"), format!("alive: {session} OK")]);
+}
+
+#[test]
+fn write_flood_is_bounded_in_bytes_and_spares_other_connections() {
+    let long_name = format!("/ls/a/{}", "x".repeat(500));
+    for (name, count) in [(long_name.as_str(), 8_000), (NAME, 70_000)] {
+        let mut harness = Harness::serving(1);
+        let (flooder, other) = (harness.connect(1), harness.connect(1));
+        let session = harness.open(other, 1, 60_000);
+        let revoke = || Request::Revoke { name, session, acquire_id: RequestId(9) };
+        harness.hold_disk(1);
+        (0..count).for_each(|_| harness.send(flooder, revoke()));
+        harness.submit(other, acquire(session, 1, NAME, 0));
+        assert!(harness.take_replies(flooder)[0].starts_with("OVERLOADED"));
+        assert!(harness.cell(1).backlog() * (name.len() as u64) < 3 << 20);
+        harness.release_disk(1);
+        harness.advance(100);
+        assert!(harness.take_replies(other)[0].starts_with("OK token"));
+        harness.take_replies(flooder);
+        assert_eq!(harness.call(flooder, revoke()), ["STALE_TOKEN"], "applied entries free the share");
+    }
 }
 
 #[test]

@@ -1,0 +1,81 @@
+//! Divides the backlog of unapplied entries between connections (`docs/design/shard.md`).
+//!
+//! Each connection has a small guaranteed share. Entries beyond it come from a common pool, and do not count
+//! against other connections, so a flood is rejected before it delays or displaces ordinary requests.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use lockstep_wire::LogIndex;
+
+use crate::effect::ConnectionId;
+
+/// Backlog, in entries, below which proposals are not tracked. This keeps the accounting off the hot path.
+pub(super) const TRACKED_BACKLOG_MIN: u64 = 256;
+/// Each connection's guaranteed share.
+const SHARE_BYTES: usize = 4 * 1024;
+/// Size of the common pool.
+const POOL_BYTES: usize = 2 * 1024 * 1024;
+/// Total at which a share shrinks to one entry.
+const TOTAL_BYTES_MAX: usize = 3 * 1024 * 1024;
+
+#[derive(Debug)]
+struct Proposal {
+    index: LogIndex,
+    connection: ConnectionId,
+    bytes: usize,
+    is_pooled: bool,
+}
+
+/// The unapplied entries that clients have proposed to this leader.
+#[derive(Debug, Default)]
+pub(super) struct Shares {
+    proposals: VecDeque<Proposal>,
+    bytes_by_connection: BTreeMap<ConnectionId, usize>,
+    total_bytes: usize,
+    pooled_bytes: usize,
+    pooled_entries: u64,
+}
+
+impl Shares {
+    /// Returns how many backlog entries do not count against `connection`, or `None` if it must back off.
+    pub(super) fn exempt_entries(&self, connection: ConnectionId) -> Option<u64> {
+        let bytes = self.bytes_by_connection.get(&connection).copied().unwrap_or(0);
+        if bytes > 0 && self.total_bytes >= TOTAL_BYTES_MAX {
+            None
+        } else if bytes < SHARE_BYTES {
+            Some(self.pooled_entries)
+        } else {
+            (self.pooled_bytes < POOL_BYTES).then_some(0)
+        }
+    }
+
+    pub(super) fn on_proposed(&mut self, index: LogIndex, connection: ConnectionId, bytes: usize) {
+        let used = self.bytes_by_connection.entry(connection).or_default();
+        let is_pooled = *used >= SHARE_BYTES;
+        *used += bytes;
+        self.total_bytes += bytes;
+        if is_pooled {
+            self.pooled_bytes += bytes;
+            self.pooled_entries += 1;
+        }
+        self.proposals.push_back(Proposal { index, connection, bytes, is_pooled });
+    }
+
+    pub(super) fn on_applied(&mut self, applied: LogIndex) {
+        while let Some(&Proposal { index, connection, bytes, is_pooled }) = self.proposals.front()
+            && index <= applied
+        {
+            self.proposals.pop_front();
+            let used = self.bytes_by_connection.get_mut(&connection).expect("the proposal was charged");
+            *used -= bytes;
+            if *used == 0 {
+                self.bytes_by_connection.remove(&connection);
+            }
+            self.total_bytes -= bytes;
+            if is_pooled {
+                self.pooled_bytes -= bytes;
+                self.pooled_entries -= 1;
+            }
+        }
+    }
+}
