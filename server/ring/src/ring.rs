@@ -227,9 +227,9 @@ impl Ring {
 
     /// Collects the completions that a wait left behind. Recent kernels run only a few deferred tasks per
     /// call unless more are requested, so peer and disk completions would queue behind busy clients.
-    fn run_deferred_tasks(&self) {
+    fn run_deferred_tasks(&self, inline_sends: usize) {
         let mut uring = self.uring.borrow_mut();
-        if uring.completion().len() >= DEFERRED_TASKS_PER_CALL {
+        if uring.completion().len() >= inline_sends + DEFERRED_TASKS_PER_CALL {
             let (want, no_wait) = (uring.completion().capacity(), Timespec::new());
             // This normally times out. The next wait reports a persistent error.
             let _ = uring.submitter().submit_with_args(want, &SubmitArgs::new().timespec(&no_wait));
@@ -287,7 +287,7 @@ impl Driver for Ring {
             (1, arguments)
         };
         let outcome = self.uring.borrow().submitter().submit_with_args(want, &arguments);
-        self.run_deferred_tasks();
+        self.run_deferred_tasks(sends as usize);
         self.flush_backlog();
         match outcome {
             Err(error) if is_fatal(&error) => Err(error),

@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //! - A connection's frames and its end of stream are handled in order.
-//! - A drain completes only after all input from before its receive barrier has been decoded.
+//! - A drain completes only after all input from before its receive barrier has been decoded, or its
+//!   connection closed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -28,6 +29,9 @@ const QUANTUM: usize = 16;
 const DEFERRED_WEIGHT: usize = 7;
 /// Backlog at which a connection's read is stopped. A smaller one is not worth restarting the read.
 const PAUSE_BYTES: usize = 16 * 1024;
+
+/// Work that a drain waits for. Connections that still delay it after their share of this are closed.
+const DRAIN_WORK_MAX: usize = 262_144;
 
 /// The resources that all clients of a shard may use together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +66,8 @@ pub(crate) struct DeferredInput {
     spent: usize,
     /// The sum of [`Backlog::barrier_bytes`].
     barrier_bytes: usize,
+    /// Work done on deferred input since the barrier was set.
+    barrier_work: usize,
 }
 
 #[derive(Debug, Default)]
@@ -108,7 +114,7 @@ impl DeferredInput {
 
     /// Sets a barrier after the input deferred so far.
     pub(crate) fn set_barrier(&mut self) {
-        self.barrier_bytes = 0;
+        (self.barrier_bytes, self.barrier_work) = (0, 0);
         for backlog in self.backlogs.values_mut() {
             backlog.barrier_bytes = backlog.bytes.len();
             self.barrier_bytes += backlog.barrier_bytes;
@@ -162,7 +168,9 @@ impl<S: Copy + Debug> Shard<S> {
             let mut bytes = std::mem::take(&mut backlog.bytes);
             let (front, _) = bytes.as_slices();
             let mut rest = front;
-            budget = budget.saturating_sub(self.decode(id, &mut rest, budget.min(QUANTUM), host)?.max(1));
+            let work = self.decode(id, &mut rest, budget.min(QUANTUM), host)?.max(1);
+            budget = budget.saturating_sub(work);
+            self.deferred.barrier_work += work;
             let decoded = front.len() - rest.len();
             // A protocol error closes the connection, which discards its backlog.
             let Some(backlog) = self.deferred.backlogs.get_mut(&id) else { continue };
@@ -183,6 +191,21 @@ impl<S: Copy + Debug> Shard<S> {
                 self.deferred.discard(id);
                 self.connections.set_deferred_charge(id, 0);
             }
+        }
+        self.enforce_drain_budget(host)
+    }
+
+    /// Closes the connections whose backlog has delayed session expiry for too long.
+    fn enforce_drain_budget(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
+        if self.deferred.is_barrier_reached() || self.deferred.barrier_work < DRAIN_WORK_MAX {
+            return Ok(());
+        }
+        let behind = self.deferred.backlogs.iter().filter(|(_, backlog)| backlog.barrier_bytes > 0);
+        for id in behind.map(|(id, _)| *id).collect::<Vec<_>>() {
+            if let Some(from) = self.connections.socket(id) {
+                host.log(LogEvent::SlowClient { from });
+            }
+            self.close_connection(id, false, host)?;
         }
         Ok(())
     }

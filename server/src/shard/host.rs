@@ -57,6 +57,9 @@ pub(super) struct SystemHost<'d> {
     driver: &'d dyn Driver,
     clients: GroupId,
     members: GroupId,
+    /// The read being restarted ran out of buffers. It then gets one buffer instead of a multishot receive, so
+    /// that sockets take turns and a flood cannot hold back a keep-alive for long.
+    is_starved: bool,
     listeners: Option<(Socket, Socket)>,
     disk: LogDisk,
     mailboxes: Mailboxes,
@@ -76,6 +79,7 @@ impl<'d> SystemHost<'d> {
             driver,
             clients: group(CLIENT_BUFFERS)?,
             members: group(PEER_BUFFERS)?,
+            is_starved: false,
             listeners: listeners.map(|listeners| {
                 (driver.adopt_socket(listeners.client), driver.adopt_socket(listeners.peer))
             }),
@@ -118,9 +122,13 @@ pub(super) fn deliver(
         Completion::Received { bytes, is_armed, .. } => {
             return shard.on_event(Event::Received { id, bytes: &bytes, is_still_reading: is_armed }, host);
         }
-        Completion::ReceiveStarved { .. } | Completion::ReceiveStopped { .. } => {
-            Event::Received { id, bytes: &[], is_still_reading: false }
+        Completion::ReceiveStarved { .. } => {
+            host.is_starved = true;
+            let result = shard.on_event(Event::Received { id, bytes: &[], is_still_reading: false }, host);
+            host.is_starved = false;
+            return result;
         }
+        Completion::ReceiveStopped { .. } => Event::Received { id, bytes: &[], is_still_reading: false },
         Completion::EndOfStream { .. } | Completion::ReceiveFailed { .. } => Event::Disconnected { id },
         Completion::Sent { buffer, result, .. } => Event::Sent { id, buffer, is_complete: result.is_ok() },
         Completion::Connected { result: Ok(()), .. } => Event::Connected { id },
@@ -164,6 +172,9 @@ impl Network for SystemHost<'_> {
             ReadMode::Once(bytes_max) => {
                 let bytes_max = u32::try_from(bytes_max).expect("first frame size fits in a u32");
                 self.driver.receive(socket, self.clients, bytes_max, token);
+            }
+            ReadMode::Client if self.is_starved => {
+                self.driver.receive(socket, self.clients, CLIENT_BUFFERS.1, token);
             }
             ReadMode::Client => {
                 self.driver.receive_multishot(socket, self.clients, token);

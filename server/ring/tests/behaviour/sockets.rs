@@ -435,10 +435,11 @@ fn iterator_excludes_later_completions() {
         assert!(matches!(completion, Completion::Sent { result: Ok(()), .. }), "{completion:?}");
         taken += 1;
         assert_eq!(taken, 1, "later completions belong to the next iteration");
-        // Overflow the submission queue, so that some sends complete during this iteration.
+        // These sends complete during this iteration.
         for _ in 0..20 {
             driver.send(second, vec![2], SEND);
         }
+        driver.submit().expect("submit");
     }
     assert_eq!(taken, 1);
     assert!(!driver.set_receive_barrier(), "some have completed");

@@ -167,6 +167,21 @@ fn continuous_flood_does_not_prevent_expiry() {
 }
 
 #[test]
+fn backlog_that_delays_expiry_too_long_is_closed() {
+    let mut harness = with_clients(2);
+    let session = harness.open(0);
+    harness.advance(950);
+    harness.shard.config.budget = crate::ClientBudget { input_per_iteration: 1, buffer_bytes: usize::MAX };
+    // Each frame costs about 256 units, and one is decoded per millisecond.
+    harness.send(1, &frame_of(lockstep_wire::request::kind::KEEP_ALIVE, 8_192).repeat(3_000));
+    harness.advance(500);
+    assert!(harness.is_live(session) && harness.host.closed.is_empty());
+    harness.advance(1_000);
+    assert!(!harness.is_live(session));
+    assert_eq!(harness.host.closed, [1]);
+}
+
+#[test]
 fn buffers_are_bounded_across_connections() {
     let partial_frame = frame_of(0x7777, 60_000)[..50_000].to_vec();
     let (unread_replies, deferred_input) = (status_request().repeat(300), status_request().repeat(3_000));
