@@ -63,7 +63,6 @@ impl LeaderState {
 
     /// Clears any in-flight marker for the applied entry.
     pub(crate) fn on_applied(&mut self, index: LogIndex) {
-        self.shares.on_applied(index);
         self.ending = self.ending.filter(|ending| *ending != index);
         self.reaping = self.reaping.filter(|reaping| *reaping != index);
         self.ending_grace = self.ending_grace.filter(|ending| *ending != index);

@@ -277,6 +277,9 @@ impl Cell {
             self.reject(call, Status::NoQuorum, "no entry has committed within an election timeout", fx);
             return None;
         }
+        // Followers can commit without the leader, so its own WAL may be the slowest stage.
+        let finished = self.table.applied().min(self.raft.durable());
+        self.leader_state.shares.release(finished);
         let exempt = self.leader_state.shares.exempt_entries(call.connection);
         let is_busy = exempt.is_none_or(|exempt| match admission {
             Admission::Release => self.new_backlog() >= exempt + BACKLOG_MAX * 2,
@@ -291,7 +294,7 @@ impl Cell {
             self.reject(call, Status::NoQuorum, "leadership transfer in progress", fx);
             return None;
         };
-        if self.backlog() >= TRACKED_BACKLOG_MIN {
+        if index.0 - finished.0 >= TRACKED_BACKLOG_MIN {
             self.leader_state.shares.on_proposed(index, call.connection, bytes);
         }
         Some(index)

@@ -15,6 +15,8 @@ pub(super) const TRACKED_BACKLOG_MIN: u64 = 256;
 const SHARE_BYTES: usize = 4 * 1024;
 /// Size of the common pool.
 const POOL_BYTES: usize = 2 * 1024 * 1024;
+/// Entries in the common pool. Reads and keep-alives wait until the committed ones are applied.
+const POOL_ENTRIES: u64 = 8_192;
 /// Total at which a share shrinks to one entry.
 const TOTAL_BYTES_MAX: usize = 3 * 1024 * 1024;
 
@@ -26,7 +28,7 @@ struct Proposal {
     is_pooled: bool,
 }
 
-/// The unapplied entries that clients have proposed to this leader.
+/// The clients' entries that this leader has not yet both applied and written.
 #[derive(Debug, Default)]
 pub(super) struct Shares {
     proposals: VecDeque<Proposal>,
@@ -45,7 +47,7 @@ impl Shares {
         } else if bytes < SHARE_BYTES {
             Some(self.pooled_entries)
         } else {
-            (self.pooled_bytes < POOL_BYTES).then_some(0)
+            (self.pooled_bytes < POOL_BYTES && self.pooled_entries < POOL_ENTRIES).then_some(0)
         }
     }
 
@@ -61,9 +63,10 @@ impl Shares {
         self.proposals.push_back(Proposal { index, connection, bytes, is_pooled });
     }
 
-    pub(super) fn on_applied(&mut self, applied: LogIndex) {
+    /// Frees the shares of the entries up to and including `through`.
+    pub(super) fn release(&mut self, through: LogIndex) {
         while let Some(&Proposal { index, connection, bytes, is_pooled }) = self.proposals.front()
-            && index <= applied
+            && index <= through
         {
             self.proposals.pop_front();
             let used = self.bytes_by_connection.get_mut(&connection).expect("the proposal was charged");

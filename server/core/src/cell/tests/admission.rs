@@ -4,14 +4,51 @@ use expect_test::expect;
 use lockstep_wire::DecodeError;
 use lockstep_wire::frame::Header;
 use lockstep_wire::request::{Request, kind};
-use lockstep_wire::{CellId, Correlation, FencingToken, RequestId};
+use lockstep_wire::{CellId, Correlation, FencingToken, RequestId, SessionId};
 
 use super::harness::{CELL, Harness};
-use super::requests::{acquire, cancel, open, release, token};
+use super::requests::{acquire, open, release, token};
 use crate::table::Limits;
 use crate::{CACHE_BYTES_MAX, Input};
 
 const NAME: &str = "/ls/a/b";
+
+/// Grows the leader's backlog to `entries`, from connections that each stay within their share.
+pub(super) fn fill_backlog(harness: &mut Harness, entries: u64) {
+    let leader = harness.leader();
+    let mut connection = harness.connect(leader);
+    for count in harness.cell(leader).backlog()..entries {
+        if count % 100 == 0 {
+            connection = harness.connect(leader);
+        }
+        harness.send(
+            connection,
+            Request::Revoke { name: NAME, session: SessionId(1), acquire_id: RequestId(9) },
+        );
+    }
+    harness.settle();
+    assert!(harness.cell(leader).backlog() >= entries, "each request appends an entry");
+}
+
+#[test]
+fn write_flood_cannot_outrun_the_leaders_wal() {
+    let mut harness = Harness::serving(3);
+    let leader = harness.leader();
+    let flooder = harness.connect(leader);
+    harness.hold_disk(leader);
+    for _ in 0..100 {
+        for _ in 0..100 {
+            harness.send(
+                flooder,
+                Request::Revoke { name: NAME, session: SessionId(1), acquire_id: RequestId(9) },
+            );
+        }
+        harness.settle();
+    }
+    let replies = harness.take_replies(flooder);
+    assert_eq!(replies[0], "STALE_TOKEN", "the followers commit");
+    assert!(replies.last().unwrap().starts_with("OVERLOADED"));
+}
 
 #[test]
 fn overload_sheds_opens_then_acquires_but_not_keep_alives() {
@@ -21,20 +58,10 @@ fn overload_sheds_opens_then_acquires_but_not_keep_alives() {
     let session = harness.open(a, 1, 60_000);
     let first = token(&harness.call(a, acquire(session, 1, NAME, 0))[0]);
     harness.is_bulk_cut = true;
-    let mut request = 1;
-    let mut fill = |harness: &mut Harness, upto: u64| {
-        while harness.cell(leader).backlog() < upto {
-            request += 1;
-            assert!(request < 2 * 32_768, "each request appends an entry");
-            harness.send(a, cancel(session, request, request - 1));
-        }
-        harness.settle();
-        harness.take_replies(a);
-        request
-    };
-    fill(&mut harness, 16_384);
+    fill_backlog(&mut harness, 16_384);
     assert!(harness.call(a, open(2, 5_000))[0].starts_with("OVERLOADED"));
-    let next = fill(&mut harness, 32_768) + 1;
+    fill_backlog(&mut harness, 32_768);
+    let next = 2;
     assert!(harness.call(a, acquire(session, next, "/ls/a/c", 0))[0].starts_with("OVERLOADED"));
     assert!(
         harness.call(a, release(session, next, 1, NAME, first)).is_empty(),
@@ -50,7 +77,7 @@ fn overload_sheds_opens_then_acquires_but_not_keep_alives() {
 #[test]
 fn write_flood_is_bounded_in_bytes_and_spares_other_connections() {
     let long_name = format!("/ls/a/{}", "x".repeat(500));
-    for (name, count) in [(long_name.as_str(), 8_000), (NAME, 70_000)] {
+    for (name, count) in [(long_name.as_str(), 8_000), (NAME, 10_000)] {
         let mut harness = Harness::serving(1);
         let (flooder, other) = (harness.connect(1), harness.connect(1));
         let session = harness.open(other, 1, 60_000);

@@ -80,12 +80,7 @@ fn read_waits_until_read_index_is_applied() {
 fn cancels_are_admitted_during_long_replay() {
     let (mut harness, connection, session) = with_uncommitted(1, 1);
     let mut request = 1;
-    while harness.cell(1).backlog() < 2 * BACKLOG_MAX {
-        request += 1;
-        assert!(request <= 2 * BACKLOG_MAX + 1, "each request appends an entry");
-        harness.send(connection, cancel(session, request, request - 1));
-    }
-    harness.settle();
+    super::admission::fill_backlog(&mut harness, 2 * BACKLOG_MAX);
     harness.send(connection, cancel(session, request + 1, request));
     assert!(
         harness.take_replies(connection).iter().any(|reply| reply.starts_with("OVERLOADED")),
