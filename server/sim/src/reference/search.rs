@@ -571,9 +571,9 @@ mod tests {
             opened new true
             reap
             restored
-            shown
             unsupported lock_delay_ms
-            unsupported max_hold_ms"#]]
+            unsupported max_hold_ms
+            value changed"#]]
         .assert_eq(&listed.join("\n"));
     }
 }
