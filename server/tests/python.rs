@@ -82,7 +82,7 @@ fn lock_passes_between_python_and_cli() {
     let script = "echo $LOCKSTEP_FENCE; exec sleep 600";
     let all = endpoints(&cluster);
     let other = Process::start(["lock", "--endpoints", &all, NAME, "--", "sh", "-c", script]);
-    wait_until("the other client waits", WAIT_TIMEOUT, || get(&cluster).contains("waiting").then_some(()));
+    wait_until("the other client waits", WAIT_TIMEOUT, || get(&cluster).contains("  waiter ").then_some(()));
     assert_eq!(other.stdout(), "");
     let tried =
         python(&cluster, "lock", NAME, &["--wait", "0"]).wait(WAIT_TIMEOUT).expect("the process exits");
@@ -96,7 +96,7 @@ fn lock_passes_between_python_and_cli() {
     assert!(before < between, "{before}, {between}");
 
     let mut last = python(&cluster, "lock", NAME, &[]);
-    wait_until("Python waits", WAIT_TIMEOUT, || get(&cluster).contains("waiting").then_some(()));
+    wait_until("Python waits", WAIT_TIMEOUT, || get(&cluster).contains("  waiter ").then_some(()));
     assert_eq!(last.stdout(), "");
     other.signal(Signal::TERM);
     assert!(between < fence(&mut last));
