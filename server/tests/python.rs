@@ -191,7 +191,7 @@ fn python_campaigns_and_observes_leader() {
 #[test]
 fn python_handles_bad_input_timeouts_and_permanent_loss() {
     const SCRIPT: &str = r#"
-import os, signal, sys, unittest
+import glob, os, signal, sys, time, unittest
 from lockstep import *
 check, name, node = unittest.TestCase(), sys.argv[2], int(sys.argv[3])
 session = Session(sys.argv[1], name, ttl=3)
@@ -199,6 +199,11 @@ hold = session.acquire(name)
 check.assertRaises(Rejected, session.acquire, name + "2", value="x" * 70_000)
 fence = hold.fence
 os.kill(node, signal.SIGSTOP)
+# The signal is asynchronous, so a shard thread could still grant the next acquire.
+for _ in range(100):
+    if all("(stopped)" in open(task).read() for task in glob.glob(f"/proc/{node}/task/*/status")):
+        break
+    time.sleep(0.01)
 check.assertRaises(TimeoutError, session.acquire, name + "2", wait=0.1)
 hold.wait()
 os.kill(node, signal.SIGCONT)
