@@ -18,6 +18,7 @@ mod record;
 pub mod reply;
 pub mod request;
 pub mod rng;
+pub mod transport;
 mod rows;
 mod snapshot;
 mod status;

@@ -1,0 +1,1 @@
+//! TLS configuration and certificate roles, shared by Lockstep nodes and clients.

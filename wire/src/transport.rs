@@ -1,0 +1,34 @@
+//! What the transport layer has verified about a connection before its Hello.
+
+use core::net::SocketAddr;
+
+/// The role that a certificate has in its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CertificateRole {
+    /// A cluster member.
+    Node,
+    /// A session proxy.
+    Proxy,
+    /// An application or operator.
+    Client,
+}
+
+/// The identity in a verified certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateIdentity {
+    /// The certificate's only role.
+    pub role: CertificateRole,
+    /// The principal's name, without the `cert:` prefix.
+    pub name: String,
+}
+
+/// The security properties of an inbound connection. The default is plaintext from an unknown address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Transport {
+    /// Whether the connection uses TLS.
+    pub is_encrypted: bool,
+    /// The remote address, if known.
+    pub remote: Option<SocketAddr>,
+    /// The remote end's certificate, if it presented one.
+    pub certificate: Option<CertificateIdentity>,
+}
