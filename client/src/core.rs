@@ -12,6 +12,7 @@
 //! deterministic for given inputs and seed, and all its queues are bounded.
 
 mod call;
+mod collections;
 mod command;
 mod keep_alive;
 mod lifecycle;
@@ -28,7 +29,7 @@ mod view;
 mod watch_state;
 mod watches;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::{CellId, ClusterId, SessionId};
 
@@ -44,12 +45,14 @@ pub use watch_state::{Batch, Change, HoldInfo};
 pub use watches::{WATCHES_MAX, WatchEvent, WatchId, Watches};
 
 use self::call::{Body, Call, InFlight, Purpose};
+pub(crate) use self::collections::IdMap;
+use self::collections::SortedSet;
 pub(crate) use self::link::truncate_utf8;
 pub(crate) use self::watch_state::HoldSet;
 
 use self::link::{Incoming, Link, LinkEvent, ReadBuffer, Target};
 use self::session::Session;
-use self::time::Timers;
+use self::time::{LazyTimers, Timers};
 
 /// Maximum number of sessions per core.
 pub const SESSIONS_MAX: usize = 65_536;
@@ -116,18 +119,18 @@ pub struct ClientCore {
     events: VecDeque<Event>,
     /// When the member last proved its leadership with a reply that requires a ReadIndex round.
     leader_confirmed_at: Option<Time>,
-    calls: BTreeMap<CallId, Call>,
+    calls: IdMap<CallId, Call>,
     /// Sessionless calls waiting to be sent.
-    unsent: BTreeSet<CallId>,
-    sessions: BTreeMap<SessionKey, Session>,
+    unsent: SortedSet<CallId>,
+    sessions: IdMap<SessionKey, Session>,
     by_id: BTreeMap<SessionId, SessionKey>,
     /// The session of each granted acquire.
-    holds: BTreeMap<CallId, SessionKey>,
+    holds: IdMap<CallId, SessionKey>,
     grants: u64,
     /// Sessions that may have something to send.
-    dirty: BTreeSet<SessionKey>,
+    dirty: SortedSet<SessionKey>,
     /// Each call's retry time or deadline.
-    timers: Timers<CallId>,
+    timers: LazyTimers<CallId>,
     /// End of each session's lease or grace period.
     leases: Timers<SessionKey>,
     /// Next attach or keep-alive of each open session that has none in flight.
@@ -151,14 +154,14 @@ impl ClientCore {
             now,
             events: VecDeque::new(),
             leader_confirmed_at: None,
-            calls: BTreeMap::new(),
-            unsent: BTreeSet::new(),
-            sessions: BTreeMap::new(),
+            calls: IdMap::new(),
+            unsent: SortedSet::new(),
+            sessions: IdMap::new(),
             by_id: BTreeMap::new(),
-            holds: BTreeMap::new(),
+            holds: IdMap::new(),
             grants: 0,
-            dirty: BTreeSet::new(),
-            timers: Timers::new(),
+            dirty: SortedSet::new(),
+            timers: LazyTimers::new(),
             leases: Timers::new(),
             keep_alives: Timers::new(),
             next_key: 0,
@@ -216,7 +219,7 @@ impl ClientCore {
         self.flush();
     }
 
-    /// Returns when [`ClientCore::on_tick`] must be called next.
+    /// Returns when [`ClientCore::on_tick`] must be called next. That tick may find nothing due.
     pub fn deadline(&self) -> Option<Time> {
         let keep_alive = self.keep_alives.first().filter(|_| self.link.is_ready());
         [self.timers.first(), self.leases.first(), keep_alive, self.link.deadline(), self.watches.deadline()]
@@ -368,11 +371,12 @@ impl ClientCore {
                 }
             }
         }
-        for (key, session) in &mut self.sessions {
+        for key in self.sessions.sorted_keys() {
+            let Some(session) = self.sessions.get_mut(&key) else { continue };
             session.is_attached = false;
             session.is_keep_alive_pending = false;
             if session.id.is_some() {
-                self.keep_alives.set(*key, Time(0));
+                self.keep_alives.set(key, Time(0));
             }
         }
     }

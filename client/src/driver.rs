@@ -4,7 +4,8 @@
 //! waits briefly until pending releases have been written to the socket.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::fmt::Display;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,12 +15,14 @@ use lockstep_wire::reply::EndReason;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::core::{
-    AcquireOptions, Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure,
+    AcquireOptions, Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, IdMap,
     LossReason, Outcome, Query, SessionKey, Time, WatchId,
 };
 use crate::error::Error;
-use crate::hold::{Hold, LossNotifier};
+use crate::hold::{Hold, HoldState, LossNotifier};
 use crate::host::Host;
+use crate::operation::Operation;
+use crate::process::Process;
 use crate::session::{Session, SessionState};
 use crate::socket::{SocketEvent, Sockets};
 use crate::watch::{Publishers, WatchCommand};
@@ -50,8 +53,7 @@ pub(crate) enum Command {
         session: Session,
         options: AcquireOptions,
         ticket: u64,
-        /// Set once the acquire is in the cell's wait queue.
-        is_queued: Arc<AtomicBool>,
+        state: Arc<HoldState>,
         reply: ReplySender<Hold>,
     },
     /// The future of the acquire with this ticket was dropped.
@@ -61,7 +63,7 @@ pub(crate) enum Command {
     Release {
         call: CallId,
         reply: Option<ReplySender<Outcome>>,
-        operation: String,
+        operation: Operation,
     },
     SetValue {
         call: CallId,
@@ -111,7 +113,7 @@ pub(crate) struct HandleInner {
     host: Arc<dyn Host>,
     commands: mpsc::UnboundedSender<Command>,
     /// The process that connected. A forked child cannot use its sessions.
-    pid: u32,
+    process: Process,
     /// Number of cells in the cluster, or 0 if not needed.
     cells: u16,
     member_list: MemberList,
@@ -128,14 +130,13 @@ impl Drop for HandleInner {
 }
 
 impl Handle {
-    pub(crate) fn new(
+    fn new(
         host: Arc<dyn Host>,
         commands: mpsc::UnboundedSender<Command>,
-        pid: u32,
         cells: u16,
         member_list: MemberList,
     ) -> Handle {
-        Handle(Arc::new(HandleInner { host, commands, pid, cells, member_list }))
+        Handle(Arc::new(HandleInner { host, commands, process: Process::current(), cells, member_list }))
     }
 
     pub(crate) fn commands(&self) -> mpsc::UnboundedSender<Command> {
@@ -152,17 +153,17 @@ impl Handle {
     }
 
     pub(crate) fn is_forked(&self) -> bool {
-        std::process::id() != self.0.pid
+        self.0.process.is_forked()
     }
 
     /// Sends a command and waits for its reply.
     pub(crate) async fn request<T>(
         &self,
-        operation: &str,
+        operation: &(impl Display + ?Sized),
         command: impl FnOnce(ReplySender<T>) -> Command,
     ) -> Result<T, Error> {
         let receiver = self.send(operation, command)?;
-        receiver.await.map_err(|_| Error::Stopped { operation: operation.to_owned() })?
+        receiver.await.map_err(|_| Error::Stopped { operation: operation.to_string() })?
     }
 
     pub(crate) async fn query(&self, query: Query, operation: &str) -> Result<Outcome, Error> {
@@ -173,15 +174,15 @@ impl Handle {
     /// Sends a command immediately and returns the receiver for its reply, which closes if the driver stops.
     pub(crate) fn send<T>(
         &self,
-        operation: &str,
+        operation: &(impl Display + ?Sized),
         command: impl FnOnce(ReplySender<T>) -> Command,
     ) -> Result<oneshot::Receiver<Result<T, Error>>, Error> {
         if self.is_forked() {
-            return Err(Error::Forked { operation: operation.to_owned() });
+            return Err(Error::Forked { operation: operation.to_string() });
         }
         let (reply, receiver) = oneshot::channel();
         let sent = self.0.commands.send(command(reply));
-        sent.map_err(|_| Error::Stopped { operation: operation.to_owned() })?;
+        sent.map_err(|_| Error::Stopped { operation: operation.to_string() })?;
         Ok(receiver)
     }
 
@@ -202,7 +203,7 @@ pub(crate) fn start(host: &Arc<dyn Host>, configs: Vec<ClientConfig>, cells: u16
     let member_list = watch::Sender::new(Vec::new());
     let spawn = |config| {
         let (commands, inbox) = mpsc::unbounded_channel();
-        let handle = Handle::new(Arc::clone(host), commands, std::process::id(), cells, member_list.clone());
+        let handle = Handle::new(Arc::clone(host), commands, cells, member_list.clone());
         let driver = Driver::new(config, inbox, &handle.0);
         host.runtime().spawn(driver.run());
         handle
@@ -212,22 +213,9 @@ pub(crate) fn start(host: &Arc<dyn Host>, configs: Vec<ClientConfig>, cells: u16
 
 /// Where to deliver a call's outcome.
 enum PendingCall {
-    Open {
-        state: Arc<SessionState>,
-        reply: ReplySender<Session>,
-    },
-    Acquire {
-        session: Session,
-        name: String,
-        wait_ms: u32,
-        ticket: u64,
-        is_queued: Arc<AtomicBool>,
-        reply: ReplySender<Hold>,
-    },
-    Simple {
-        reply: ReplySender<Outcome>,
-        operation: String,
-    },
+    Open { state: Arc<SessionState>, reply: ReplySender<Session> },
+    Acquire { session: Session, wait_ms: u32, ticket: u64, state: Arc<HoldState>, reply: ReplySender<Hold> },
+    Simple { reply: ReplySender<Outcome>, operation: Operation },
 }
 
 struct Driver {
@@ -246,10 +234,10 @@ struct Driver {
     /// Completion signal of a pending `Shutdown`.
     flushed: Option<SyncSender<()>>,
     is_closed: bool,
-    pending: BTreeMap<CallId, PendingCall>,
-    tickets: BTreeMap<u64, CallId>,
+    pending: IdMap<CallId, PendingCall>,
+    tickets: IdMap<u64, CallId>,
     sessions: BTreeMap<SessionKey, Arc<SessionState>>,
-    holds: BTreeMap<CallId, LossNotifier>,
+    holds: IdMap<CallId, LossNotifier>,
 }
 
 impl Driver {
@@ -271,10 +259,10 @@ impl Driver {
             buffer: vec![0; READ_BYTES],
             flushed: None,
             is_closed: false,
-            pending: BTreeMap::new(),
-            tickets: BTreeMap::new(),
+            pending: IdMap::new(),
+            tickets: IdMap::new(),
             sessions: BTreeMap::new(),
-            holds: BTreeMap::new(),
+            holds: IdMap::new(),
         }
     }
 
@@ -354,12 +342,11 @@ impl Driver {
                 self.sessions.insert(key, Arc::clone(&state));
                 self.pending.insert(call, PendingCall::Open { state, reply });
             }
-            Command::Acquire { session, options, ticket, is_queued, reply } => {
-                let (name, wait_ms) = (options.name.clone(), options.wait_ms);
+            Command::Acquire { session, options, ticket, state, reply } => {
+                let wait_ms = options.wait_ms;
                 let call = self.core.acquire(session.key(), options, now);
                 self.tickets.insert(ticket, call);
-                self.pending
-                    .insert(call, PendingCall::Acquire { session, name, wait_ms, ticket, is_queued, reply });
+                self.pending.insert(call, PendingCall::Acquire { session, wait_ms, ticket, state, reply });
             }
             Command::Cancel { ticket } => {
                 if let Some(call) = self.tickets.remove(&ticket) {
@@ -415,12 +402,17 @@ impl Driver {
             state.publish_lease(None, None);
         }
         let call = self.core.close_session(session, self.host.now());
-        self.register_reply(call, reply, "closing the session".to_owned());
+        self.register_reply(call, reply, "closing the session");
     }
 
-    fn register_reply(&mut self, call: CallId, reply: Option<ReplySender<Outcome>>, operation: String) {
+    fn register_reply(
+        &mut self,
+        call: CallId,
+        reply: Option<ReplySender<Outcome>>,
+        operation: impl Into<Operation>,
+    ) {
         if let Some(reply) = reply {
-            self.pending.insert(call, PendingCall::Simple { reply, operation });
+            self.pending.insert(call, PendingCall::Simple { reply, operation: operation.into() });
         }
     }
 
@@ -463,8 +455,8 @@ impl Driver {
         match event {
             Event::Queued { call, position } => {
                 tracing::debug!(call = call.0, position, "acquire queued");
-                if let Some(PendingCall::Acquire { is_queued, .. }) = self.pending.get(&call) {
-                    is_queued.store(true, Ordering::Relaxed);
+                if let Some(PendingCall::Acquire { state, .. }) = self.pending.get(&call) {
+                    state.is_queued.store(true, Ordering::Relaxed);
                 }
             }
             Event::SessionChanged { session, condition } => {
@@ -513,7 +505,7 @@ impl Driver {
             None => {}
             Some(PendingCall::Simple { reply, operation }) => {
                 let _ = reply.send(match outcome {
-                    Outcome::Failed(failure) => Err(Error::from_failure(&operation, failure)),
+                    Outcome::Failed(failure) => Err(Error::from_failure(&operation.to_string(), failure)),
                     outcome => Ok(outcome),
                 });
             }
@@ -535,9 +527,9 @@ impl Driver {
                 }
                 let _ = reply.send(opened);
             }
-            Some(PendingCall::Acquire { session, name, wait_ms, ticket, reply, .. }) => {
+            Some(PendingCall::Acquire { session, wait_ms, ticket, state, reply }) => {
                 self.tickets.remove(&ticket);
-                let _ = reply.send(self.acquired(call, session, name, wait_ms, outcome));
+                let _ = reply.send(self.acquired(call, session, state, wait_ms, outcome));
             }
         }
     }
@@ -546,16 +538,17 @@ impl Driver {
         &mut self,
         call: CallId,
         session: Session,
-        name: String,
+        state: Arc<HoldState>,
         wait_ms: u32,
         outcome: Outcome,
     ) -> Result<Hold, Error> {
+        if let Outcome::Granted(grant) = outcome {
+            let (hold, lost) = Hold::new(session, call, state, grant);
+            self.holds.insert(call, lost);
+            return Ok(hold);
+        }
+        let name = state.name.clone();
         match outcome {
-            Outcome::Granted(grant) => {
-                let (hold, lost) = Hold::new(session, call, name, grant);
-                self.holds.insert(call, lost);
-                Ok(hold)
-            }
             Outcome::TimedOut if wait_ms == 0 => Err(Error::Busy { name }),
             Outcome::TimedOut => {
                 Err(Error::TimedOut { name, waited: Duration::from_millis(u64::from(wait_ms)) })

@@ -13,6 +13,8 @@ use tokio::sync::oneshot::{self, Receiver, error::TryRecvError};
 use crate::core::Outcome;
 use crate::driver::ReplySender;
 use crate::error::{Error, ErrorKind};
+use crate::operation::Operation;
+use crate::process::Process;
 
 /// The exit proceeds after this long without a confirmation. It applies even while disconnected, because a
 /// client also loses its connection during an election.
@@ -27,18 +29,18 @@ thread_local! {
 
 struct Releases {
     /// A forked child must not wait for its parent's releases.
-    pid: u32,
+    process: Process,
     /// Each unconfirmed operation and its reply, oldest first.
-    pending: VecDeque<(String, Receiver<Result<Outcome, Error>>)>,
+    pending: VecDeque<(Operation, Receiver<Result<Outcome, Error>>)>,
 }
 
 /// On the main thread, returns a reply channel that the exit waits for.
-pub(crate) fn track_release(operation: &str) -> Option<ReplySender<Outcome>> {
+pub(crate) fn track_release(operation: impl Into<Operation>) -> Option<ReplySender<Outcome>> {
     on_main_thread(|releases| Some(releases.track(operation)))
 }
 
 /// Like [`track_release`], for a session close that may supersede tracked releases.
-pub(crate) fn track_close(operation: &str) -> Option<ReplySender<Outcome>> {
+pub(crate) fn track_close(operation: impl Into<Operation>) -> Option<ReplySender<Outcome>> {
     on_main_thread(|releases| (!releases.pending.is_empty()).then(|| releases.track(operation)))
 }
 
@@ -51,11 +53,11 @@ fn on_main_thread<T>(update: impl FnOnce(&mut Releases) -> Option<T>) -> Option<
 
 impl Releases {
     fn new() -> Releases {
-        Releases { pid: std::process::id(), pending: VecDeque::new() }
+        Releases { process: Process::current(), pending: VecDeque::new() }
     }
 
-    fn track(&mut self, operation: &str) -> ReplySender<Outcome> {
-        if self.pid != std::process::id() {
+    fn track(&mut self, operation: impl Into<Operation>) -> ReplySender<Outcome> {
+        if self.process.is_forked() {
             *self = Releases::new();
         }
         while self.pending.front_mut().is_some_and(|(_, reply)| reply.try_recv() != Err(TryRecvError::Empty))
@@ -63,7 +65,7 @@ impl Releases {
             self.pending.pop_front();
         }
         let (reply, receiver) = oneshot::channel();
-        self.pending.push_back((operation.to_owned(), receiver));
+        self.pending.push_back((operation.into(), receiver));
         reply
     }
 
@@ -77,12 +79,12 @@ impl Releases {
                     Err(TryRecvError::Empty) => return true,
                     Ok(Ok(_)) => stalled = Duration::ZERO,
                     Ok(Err(error)) if error.kind() == ErrorKind::Lost => {}
-                    Ok(Err(_)) | Err(TryRecvError::Closed) => abandoned.push(std::mem::take(operation)),
+                    Ok(Err(_)) | Err(TryRecvError::Closed) => abandoned.push(operation.to_string()),
                 }
                 false
             });
             if self.pending.is_empty() || stalled >= STALL_TIMEOUT {
-                abandoned.extend(self.pending.drain(..).map(|(operation, _)| operation));
+                abandoned.extend(self.pending.drain(..).map(|(operation, _)| operation.to_string()));
                 return abandoned;
             }
             stalled += pause();
@@ -92,7 +94,7 @@ impl Releases {
 
 impl Drop for Releases {
     fn drop(&mut self) {
-        if self.pid != std::process::id() {
+        if self.process.is_forked() {
             return;
         }
         let abandoned = self.wait(|| {

@@ -3,19 +3,20 @@
 //! [`Hold::is_held`], [`Hold::token`] and [`Hold::fence`] read the clock on every call, so they are correct
 //! even if the process was starved or suspended.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use lockstep_wire::FencingToken;
 use lockstep_wire::reply::Grant;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 use crate::core::{CallId, Condition, LossReason, Outcome, Time};
 use crate::driver::Command;
 use crate::error::Error;
 use crate::exit;
 use crate::host::Host;
+use crate::operation::Operation;
 use crate::session::{Session, loss_of, unexpected_outcome};
 
 /// A lock that a session holds. Dropping it releases the lock in the background.
@@ -24,9 +25,8 @@ use crate::session::{Session, loss_of, unexpected_outcome};
 pub struct Hold {
     session: Session,
     call: CallId,
-    name: String,
+    state: Arc<HoldState>,
     grant: Grant,
-    lost: watch::Receiver<Option<LossReason>>,
     /// Set when the release starts.
     is_released: AtomicBool,
     /// Makes the expiry check and release in `remaining` atomic, so that no thread sees time left after
@@ -35,16 +35,19 @@ pub struct Hold {
 }
 
 impl Hold {
-    pub(crate) fn new(session: Session, call: CallId, name: String, grant: Grant) -> (Hold, LossNotifier) {
-        let (sender, lost) = watch::channel(None);
-        let notifier = LossNotifier { name: name.clone(), fence: grant.fence, lost: sender };
+    pub(crate) fn new(
+        session: Session,
+        call: CallId,
+        state: Arc<HoldState>,
+        grant: Grant,
+    ) -> (Hold, LossNotifier) {
+        let notifier = LossNotifier { state: Arc::clone(&state), fence: grant.fence };
         session.holds().fetch_add(1, Ordering::Relaxed);
         let hold = Hold {
             session,
             call,
-            name,
+            state,
             grant,
-            lost,
             is_released: AtomicBool::new(false),
             expiry_check: Mutex::new(()),
         };
@@ -53,7 +56,7 @@ impl Hold {
 
     /// Returns the lock name.
     pub fn name(&self) -> &str {
-        &self.name
+        &self.state.name
     }
 
     /// Returns the session that holds the lock.
@@ -63,7 +66,7 @@ impl Hold {
 
     /// Returns whether the session's lease is valid and the hold is not known to have ended.
     pub fn is_held(&self) -> bool {
-        !self.is_released.load(Ordering::Acquire) && self.lost.borrow().is_none() && self.session.is_safe()
+        !self.is_released.load(Ordering::Acquire) && self.state.loss().is_none() && self.session.is_safe()
     }
 
     /// Returns the [token](crate::LockHandle::token).
@@ -71,7 +74,9 @@ impl Hold {
     /// # Errors
     /// Fails unless the lock [is held](Hold::is_held).
     pub fn token(&self) -> Result<FencingToken, Error> {
-        self.is_held().then_some(self.grant.token).ok_or_else(|| Error::NotHeld { name: self.name.clone() })
+        self.is_held()
+            .then_some(self.grant.token)
+            .ok_or_else(|| Error::NotHeld { name: self.state.name.clone() })
     }
 
     /// Returns the [fence](crate::LockHandle::fence) to send with every write.
@@ -91,7 +96,7 @@ impl Hold {
     /// Returns the lease deadline on the [`clock::now`](crate::clock::now) clock. Each acknowledged
     /// keep-alive extends it.
     pub fn safe_until(&self) -> Time {
-        let has_ended = self.is_released.load(Ordering::Acquire) || self.lost.borrow().is_some();
+        let has_ended = self.is_released.load(Ordering::Acquire) || self.state.loss().is_some();
         if has_ended { Time(0) } else { self.session.safe_until() }
     }
 
@@ -130,12 +135,12 @@ impl Hold {
     /// Resolves when the hold is permanently lost: the cell reported its end, or the grace period ran out.
     /// Work must stop earlier, at [`Hold::safe_until`].
     pub async fn lost(&self) -> LossReason {
-        let mut lost = self.lost.clone();
-        match lost.wait_for(Option::is_some).await {
-            Ok(reason) => reason.unwrap_or(LossReason::Unknown),
-            // The driver has stopped, so no more keep-alives are sent.
-            Err(_) => loss_of(self.session.condition()).unwrap_or(LossReason::Unknown),
+        // Created before the check, so that a concurrent notification is not missed.
+        let ended = self.state.ended.notified();
+        if self.state.end.get().is_none() {
+            ended.await;
         }
+        self.state.loss().or_else(|| loss_of(self.session.condition())).unwrap_or(LossReason::Unknown)
     }
 
     /// Resolves as soon as the lock is lost or its lease deadline passes. If the session recovers from
@@ -154,7 +159,7 @@ impl Hold {
     ///
     /// Fails if the value is too large, the lock is lost, or the cell is unavailable.
     pub async fn set_value(&self, value: impl Into<Vec<u8>>) -> Result<(), Error> {
-        let operation = format!("setting the value of {}", self.name);
+        let operation = format!("setting the value of {}", self.state.name);
         let (call, value) = (self.call, value.into());
         let request = self.session.handle().request(&operation, |reply| Command::SetValue {
             call,
@@ -164,7 +169,7 @@ impl Hold {
         });
         match request.await? {
             Outcome::ValueSet => Ok(()),
-            Outcome::StaleToken => Err(Error::NotHeld { name: self.name.clone() }),
+            Outcome::StaleToken => Err(Error::NotHeld { name: self.state.name.clone() }),
             other => Err(unexpected_outcome(&operation, &other)),
         }
     }
@@ -184,13 +189,12 @@ impl Hold {
         if self.is_released.swap(true, Ordering::AcqRel) {
             return Ok(());
         }
-        let operation = format!("releasing {}", self.name);
-        let lost = *self.lost.borrow();
-        if lost.is_some() {
+        let operation = Operation::Release(Arc::clone(&self.state));
+        if self.state.loss().is_some() {
             return Err(match self.session.condition() {
-                Condition::Ended(reason) => Error::SessionEnded { operation, reason },
+                Condition::Ended(reason) => Error::SessionEnded { operation: operation.to_string(), reason },
                 Condition::Opening | Condition::Safe | Condition::Jeopardy => {
-                    Error::Stale { name: self.name.clone(), token: self.grant.token }
+                    Error::Stale { name: self.state.name.clone(), token: self.grant.token }
                 }
             });
         }
@@ -205,38 +209,67 @@ impl Hold {
         let has_ended =
             matches!(outcome, Ok(Outcome::StaleToken)) || outcome.as_ref().is_err_and(Error::is_loss);
         // The driver logs the losses that it saw before the release.
-        if has_ended && self.lost.borrow().is_none() {
-            log_loss(&self.name, self.grant.fence, "ended before its release");
+        if has_ended && self.state.loss().is_none() {
+            log_loss(&self.state.name, self.grant.fence, "ended before its release");
         }
         match outcome? {
             Outcome::Released => Ok(()),
-            Outcome::StaleToken => Err(Error::Stale { name: self.name.clone(), token: self.grant.token }),
-            other => Err(unexpected_outcome(&operation, &other)),
+            Outcome::StaleToken => {
+                Err(Error::Stale { name: self.state.name.clone(), token: self.grant.token })
+            }
+            other => Err(unexpected_outcome(&operation.to_string(), &other)),
         }
     }
 
     /// Starts the release, unless it has already started.
     pub(crate) fn release_in_background(&self) {
         if !self.is_released.swap(true, Ordering::AcqRel) {
-            let operation = format!("releasing {}", self.name);
+            let operation = Operation::Release(Arc::clone(&self.state));
             let delays_exit = self.host().runs_on_other_thread() && self.session.is_safe();
-            let reply = delays_exit.then(|| exit::track_release(&operation)).flatten();
+            let reply = delays_exit.then(|| exit::track_release(operation.clone())).flatten();
             self.session.handle().notify(Command::Release { call: self.call, reply, operation });
         }
     }
 }
 
+/// The state of an acquire and its hold, shared with the driver.
+#[derive(Debug, Default)]
+pub(crate) struct HoldState {
+    pub(crate) name: String,
+    /// Set once the acquire is in the cell's wait queue.
+    pub(crate) is_queued: AtomicBool,
+    /// Set when the driver stops tracking the hold. `None` means that it was released or the driver stopped.
+    end: OnceLock<Option<LossReason>>,
+    ended: Notify,
+}
+
+impl HoldState {
+    pub(crate) fn new(name: &str) -> Arc<HoldState> {
+        Arc::new(HoldState { name: name.to_owned(), ..HoldState::default() })
+    }
+
+    fn loss(&self) -> Option<LossReason> {
+        *self.end.get()?
+    }
+}
+
 /// The driver's side of a [`Hold`]. Reporting a loss consumes it, so each loss is logged once.
 pub(crate) struct LossNotifier {
-    name: String,
+    state: Arc<HoldState>,
     fence: FencingToken,
-    lost: watch::Sender<Option<LossReason>>,
 }
 
 impl LossNotifier {
     pub(crate) fn notify(self, reason: LossReason) {
-        log_loss(&self.name, self.fence, &reason.to_string());
-        self.lost.send_replace(Some(reason));
+        log_loss(&self.state.name, self.fence, &reason.to_string());
+        self.state.end.get_or_init(|| Some(reason));
+    }
+}
+
+impl Drop for LossNotifier {
+    fn drop(&mut self) {
+        self.state.end.get_or_init(|| None);
+        self.state.ended.notify_waiters();
     }
 }
 

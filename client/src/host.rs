@@ -19,6 +19,7 @@ use tokio::time::Sleep;
 use crate::clock;
 use crate::core::Time;
 use crate::error::Error;
+use crate::process::Process;
 
 /// A connection to a member.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -62,7 +63,7 @@ pub(crate) trait Host: Debug + Send + Sync {
 /// The production host: the system clock, TCP and a background thread.
 #[derive(Debug)]
 struct SystemHost {
-    pid: u32,
+    process: Process,
     thread: ThreadId,
     runtime: Handle,
 }
@@ -71,7 +72,7 @@ struct SystemHost {
 pub(crate) fn system() -> Result<Arc<dyn Host>, Error> {
     static SYSTEM: Mutex<Option<Arc<SystemHost>>> = Mutex::new(None);
     let mut current = SYSTEM.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(system) = current.clone().filter(|system| system.pid == std::process::id()) {
+    if let Some(system) = current.clone().filter(|system| !system.process.is_forked()) {
         return Ok(system);
     }
     let stopped = |error| Error::Stopped { operation: format!("starting the client ({error})") };
@@ -87,7 +88,7 @@ impl SystemHost {
         let handle = runtime.handle().clone();
         let run = move || runtime.block_on(std::future::pending::<()>());
         let thread = thread::Builder::new().name("lockstep-client".to_owned()).spawn(run)?;
-        Ok(SystemHost { pid: std::process::id(), thread: thread.thread().id(), runtime: handle })
+        Ok(SystemHost { process: Process::current(), thread: thread.thread().id(), runtime: handle })
     }
 }
 
@@ -109,6 +110,6 @@ impl Host for SystemHost {
     }
 
     fn runs_on_other_thread(&self) -> bool {
-        self.pid == std::process::id() && self.thread != thread::current().id()
+        !self.process.is_forked() && self.thread != thread::current().id()
     }
 }

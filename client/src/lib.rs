@@ -58,7 +58,9 @@ mod host;
 mod latency;
 mod lock;
 mod name;
+mod operation;
 mod probe;
+mod process;
 mod socket;
 #[cfg(test)]
 mod tests;

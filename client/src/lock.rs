@@ -6,7 +6,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use crate::client::{Client, parse_name};
 use crate::core::{AcquireOptions, Time};
 use crate::error::{Error, ErrorKind};
 use crate::guard::{LockGuard, LockHandle};
+use crate::hold::HoldState;
 use crate::session::{Hold, Session};
 
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -179,7 +180,7 @@ impl Lock {
                 detail: "`acquire_in` requires a single, non-reentrant lock".to_owned(),
             });
         };
-        session.acquire_with(self.options(name, mode, self.wait), Arc::default()).await
+        session.acquire_with(self.options(name, mode, self.wait), HoldState::new(name)).await
     }
 
     fn options(&self, name: &str, mode: Mode, wait: Duration) -> AcquireOptions {
@@ -235,13 +236,13 @@ impl Lock {
             None => return unavailable(no_response(self.client.last_error(name).await?)),
         };
         let wait = self.client.host().until(deadline).min(self.wait);
-        let is_queued = Arc::new(AtomicBool::new(false));
-        let acquire = session.acquire_with(self.options(name, mode, wait), Arc::clone(&is_queued));
+        let state = HoldState::new(name);
+        let acquire = session.acquire_with(self.options(name, mode, wait), Arc::clone(&state));
         // Dropping the future cancels the acquire.
         match self.with_deadline(deadline, acquire).await {
             Some(Err(error)) if error.kind() == ErrorKind::Busy && deadline < Time::NEVER => Err(timed_out()),
             Some(outcome) => outcome,
-            None if is_queued.load(Ordering::Relaxed) => Err(timed_out()),
+            None if state.is_queued.load(Ordering::Relaxed) => Err(timed_out()),
             None => Err(Error::OutcomeUnknown {
                 operation: operation(),
                 last_error: no_response(self.client.last_error(name).await?),

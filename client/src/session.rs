@@ -8,7 +8,7 @@
 //! the acquire.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lockstep_wire::limit::WAIT_MS_MAX;
@@ -22,6 +22,8 @@ use crate::driver::{Command, Handle};
 use crate::error::Error;
 use crate::exit;
 pub use crate::hold::Hold;
+use crate::hold::HoldState;
+use crate::operation::Operation;
 
 /// Pending acquires per shared session before another is opened. Below the cell's request window.
 const ACQUIRES_MAX: usize = 32;
@@ -99,7 +101,7 @@ impl Drop for Inner {
         let name = SessionName { cell: state.cell, id: SessionId(state.id.load(Ordering::Relaxed)) };
         let delays_exit =
             host.runs_on_other_thread() && Time(state.safe_until.load(Ordering::Acquire)) > host.now();
-        let reply = delays_exit.then(|| exit::track_close(&format!("closing session {name}"))).flatten();
+        let reply = delays_exit.then(|| exit::track_close(format!("closing session {name}"))).flatten();
         self.handle.notify(Command::Close { session: state.key, reply });
     }
 }
@@ -191,26 +193,26 @@ impl Session {
             wait_ms: WAIT_MS_MAX,
             value: Vec::new(),
         };
-        self.acquire_with(options, Arc::default()).await
+        self.acquire_with(options, HoldState::new(name)).await
     }
 
-    /// Sets `is_queued` once the acquire is in the cell's wait queue.
+    /// Acquires a lock and reports its progress in `state`.
     pub(crate) async fn acquire_with(
         &self,
         options: AcquireOptions,
-        is_queued: Arc<AtomicBool>,
+        state: Arc<HoldState>,
     ) -> Result<Hold, Error> {
         let name = &options.name;
-        let operation = format!("acquiring {name}");
+        let operation = Operation::Acquire(Arc::clone(&state));
         if Name::parse(name).is_ok_and(|name| name.cell(self.handle().cells()) != self.0.state.cell) {
             return Err(Error::WrongCell { name: name.clone() });
         }
         if let Condition::Ended(reason) = self.condition() {
-            return Err(Error::SessionEnded { operation, reason });
+            return Err(Error::SessionEnded { operation: operation.to_string(), reason });
         }
         let ticket = TICKETS.fetch_add(1, Ordering::Relaxed);
         let mut cancel_on_drop = CancelOnDrop::new(self.clone(), ticket);
-        let command = |reply| Command::Acquire { session: self.clone(), options, ticket, is_queued, reply };
+        let command = |reply| Command::Acquire { session: self.clone(), options, ticket, state, reply };
         let hold = self.handle().request(&operation, command).await;
         cancel_on_drop.ticket = None;
         hold

@@ -1,7 +1,9 @@
 //! Tests of the async client against a fake cell over TCP.
 
 use std::collections::BTreeMap;
+use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
@@ -19,6 +21,7 @@ use crate::latency::latency_limit;
 use crate::session::Hold;
 use crate::{Client, Config, Error, ErrorKind};
 
+mod allocation;
 mod election;
 mod lock;
 mod watch;
@@ -342,17 +345,23 @@ async fn snapshot_downloads_in_chunks_until_gone() {
 }
 
 #[tokio::test]
-async fn forked_child_gets_an_error() {
-    let host = crate::host::system().unwrap();
-    let handles = crate::driver::start(&host, Vec::new(), 1);
-    assert!(handles.is_empty());
-    let (commands, _inbox) = mpsc::unbounded_channel();
-    let handle = crate::driver::Handle::new(host, commands, 0, 1, Default::default());
-    let result = handle.request::<()>("acquiring /ls/demo/job", |_| unreachable!("nothing is sent")).await;
-    expect_test::expect![
-        "acquiring /ls/demo/job: a client cannot be used after fork; reconnect in the child process"
-    ]
-    .assert_eq(&result.unwrap_err().to_string());
+async fn forked_child_holds_nothing_and_gets_an_error() {
+    let server = Server::start().await;
+    let held = hold(&server.client().await, NAME).await.unwrap();
+    let (mut reader, mut writer) = std::io::pipe().unwrap();
+    let fork::Fork::Parent(child) = fork::fork().unwrap() else {
+        let acquire = std::pin::pin!(held.session().acquire(NAME));
+        let result = acquire.poll(&mut Context::from_waker(Waker::noop())).map_err(|error| error.to_string());
+        let _ = write!(writer, "{} {result:?}", held.is_held());
+        std::process::exit(0);
+    };
+    drop(writer);
+    let mut report = String::new();
+    reader.read_to_string(&mut report).unwrap();
+    fork::waitpid(child).unwrap();
+    let error = "acquiring /ls/demo/job: a client cannot be used after fork; reconnect in the child process";
+    assert_eq!(report, format!("false Ready(Err({error:?}))"));
+    held.release().await.unwrap();
 }
 
 #[tokio::test]

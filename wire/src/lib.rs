@@ -18,12 +18,12 @@ mod record;
 pub mod reply;
 pub mod request;
 pub mod rng;
-pub mod transport;
 mod rows;
 mod snapshot;
 mod status;
 #[cfg(test)]
 mod tests;
+pub mod transport;
 pub mod watch;
 
 pub use cursor::{DecodeError, DecodeResult};

@@ -6,10 +6,14 @@ use std::sync::Arc;
 
 use lockstep_wire::request::Mode;
 use lockstep_wire::{Correlation, FencingToken, Incarnation, MemberChange, NodeId, RequestId};
+use smallvec::SmallVec;
 
 use super::outcome::{CallId, SessionKey};
 use super::query::Query;
 use super::time::Time;
+
+/// Request ids whose outcomes a mutation acknowledges.
+pub(super) type Seen = SmallVec<[RequestId; 2]>;
 
 /// Parameters of an acquire.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -154,7 +158,7 @@ pub(super) struct Call {
     /// Assigned on the first send.
     pub(super) request_id: Option<RequestId>,
     /// Outcomes acknowledged by the latest send.
-    pub(super) seen: Vec<RequestId>,
+    pub(super) seen: Seen,
     /// Correlation id, while in flight on the current connection.
     pub(super) in_flight: Option<Correlation>,
     /// An earlier attempt may have executed: its connection was lost, or the cell reported an unknown
@@ -180,7 +184,7 @@ impl Call {
             session,
             body,
             request_id: None,
-            seen: Vec::new(),
+            seen: Seen::new(),
             in_flight: None,
             is_in_doubt: false,
             is_background: false,

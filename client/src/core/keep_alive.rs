@@ -166,7 +166,8 @@ impl ClientCore {
 
     /// Makes one keep-alive due now, to test whether the member is still the leader.
     pub(super) fn send_keep_alive_early(&mut self) {
-        let attached = self.sessions.iter().find(|(_, session)| session.is_attached && !session.is_closing);
+        let mut open = self.by_id.values().filter_map(|key| Some((key, self.sessions.get(key)?)));
+        let attached = open.find(|(_, session)| session.is_attached && !session.is_closing);
         if let Some((key, session)) = attached
             && !session.is_keep_alive_pending
         {

@@ -125,7 +125,7 @@ impl ClientCore {
         self.keep_alives.clear(key);
         self.leases.clear(key);
         self.dirty.remove(&key);
-        for call in session.calls {
+        for &call in session.calls.iter() {
             self.finish(call, Outcome::Closed { released_total: 0, released: Vec::new() });
         }
     }
@@ -249,7 +249,8 @@ impl ClientCore {
     pub(super) fn fail_all(&mut self, failure: &Failure) {
         let is_replaced = matches!(failure, Failure::ClusterChanged { .. });
         self.watches.fail_all(failure);
-        while let Some((&call, state)) = self.calls.first_key_value() {
+        for call in self.calls.sorted_keys() {
+            let Some(state) = self.calls.get(&call) else { continue };
             // A rejected handshake says nothing about an earlier attempt.
             let failure = match !is_replaced && state.is_in_doubt && !state.body.is_read() {
                 true => Failure::OutcomeUnknown { last_error: self.link.last_error() },
@@ -258,7 +259,7 @@ impl ClientCore {
             self.finish(call, Outcome::Failed(failure));
         }
         let loss = if is_replaced { LossReason::ClusterChanged } else { LossReason::Unconfirmed };
-        while let Some((&key, _)) = self.sessions.first_key_value() {
+        for key in self.sessions.sorted_keys() {
             self.end_session(key, loss);
         }
     }

@@ -8,7 +8,7 @@
 
 mod endpoints;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use lockstep_wire::frame::{self, Assembler, Frame, Header};
 use lockstep_wire::hello::{self, Endpoint, Hello, HelloReply, Role};
@@ -21,8 +21,12 @@ use lockstep_wire::{CellId, ClusterId, Correlation, NodeId, Rows, Status};
 use self::endpoints::Endpoints;
 pub(crate) use self::endpoints::truncate_utf8;
 use super::ClientConfig;
+use super::collections::IdMap;
 use super::outcome::{Action, ConnectionId, Failure};
-use super::time::{Time, Timers};
+use super::time::{LazyTimers, Time};
+
+/// Reserved before encoding a request, so that the buffer does not grow field by field.
+const REQUEST_BYTES_TYPICAL: usize = 256;
 
 /// The member that a link connects to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,8 +99,8 @@ pub struct Link<T> {
     out: Vec<u8>,
     last_correlation: u64,
     /// The frame kind and tag of each request.
-    in_flight: BTreeMap<Correlation, (u16, T)>,
-    timeouts: Timers<Correlation>,
+    in_flight: IdMap<Correlation, (u16, T)>,
+    timeouts: LazyTimers<Correlation>,
     actions: VecDeque<Action>,
     events: VecDeque<LinkEvent<T>>,
 }
@@ -120,8 +124,8 @@ impl<T> Link<T> {
             connection: ConnectionId(id_base),
             out: Vec::new(),
             last_correlation: 0,
-            in_flight: BTreeMap::new(),
-            timeouts: Timers::new(),
+            in_flight: IdMap::new(),
+            timeouts: LazyTimers::new(),
             actions: VecDeque::new(),
             events: VecDeque::new(),
         }
@@ -199,7 +203,7 @@ impl<T> Link<T> {
         }
     }
 
-    /// Returns when the next timeout or backoff expires.
+    /// Returns a time no later than the next timeout or the end of the backoff.
     pub fn deadline(&self) -> Option<Time> {
         match self.phase {
             Phase::Backoff(at) | Phase::Connecting(at) | Phase::Handshaking(at) => Some(at),
@@ -214,6 +218,7 @@ impl<T> Link<T> {
     pub fn send(&mut self, request: &Request<'_>, tag: T, timeout_at: Time) -> Correlation {
         assert!(self.is_ready(), "requests need a ready link");
         let correlation = self.next_correlation();
+        self.out.reserve(REQUEST_BYTES_TYPICAL);
         request.encode(self.cell, correlation, &mut self.out);
         self.in_flight.insert(correlation, (request.kind(), tag));
         self.timeouts.set(correlation, timeout_at);
@@ -322,8 +327,8 @@ impl<T> Link<T> {
     fn drop_connection(&mut self) {
         self.phase = Phase::Idle;
         self.out.clear();
-        self.timeouts = Timers::new();
-        let tags = std::mem::take(&mut self.in_flight).into_values().map(|(_, tag)| tag);
+        self.timeouts = LazyTimers::new();
+        let tags = self.in_flight.take_sorted().into_iter().map(|(_, (_, tag))| tag);
         self.events.push_back(LinkEvent::Lost(tags.collect()));
     }
 

@@ -7,7 +7,8 @@ use lockstep_wire::request::{Acquire, Mutation, Request};
 use lockstep_wire::{Correlation, RequestId, Rows, SessionId};
 
 use super::ClientCore;
-use super::call::{Body, Call, InFlight, Purpose};
+use super::call::{Body, Call, InFlight, Purpose, Seen};
+use super::collections::SortedSet;
 use super::outcome::{CallId, SessionKey};
 use super::time::Time;
 
@@ -63,10 +64,10 @@ impl ClientCore {
     /// Sends all requests that are ready.
     pub(super) fn send_due(&mut self) {
         self.send_keep_alives();
-        for call in std::mem::take(&mut self.unsent) {
+        while let Some(call) = self.unsent.pop_first() {
             self.send(call);
         }
-        for key in std::mem::take(&mut self.dirty) {
+        while let Some(key) = self.dirty.pop_first() {
             self.send_session_calls(key);
         }
     }
@@ -77,17 +78,16 @@ impl ClientCore {
             // Attaching marks the session dirty again.
             return;
         }
-        for call in std::mem::take(&mut session.other_calls) {
+        for &call in std::mem::replace(&mut session.other_calls, SortedSet::new()).iter() {
             self.send(call);
         }
         self.assign_request_ids(key);
-        let Some(session) = self.sessions.get_mut(&key) else { return };
-        let due: Vec<CallId> = std::mem::take(&mut session.unsent)
-            .into_iter()
-            .filter_map(|id| session.unfinished.get(&id).copied())
-            .collect();
-        for call in due {
-            self.send(call);
+        while let Some(session) = self.sessions.get_mut(&key)
+            && let Some(id) = session.unsent.pop_first()
+        {
+            if let Some(&call) = session.unfinished.get(&id) {
+                self.send(call);
+            }
         }
     }
 
@@ -124,7 +124,7 @@ impl ClientCore {
         let id = session.and_then(|session| session.id).unwrap_or_default();
         state.seen = match (session, state.request_id) {
             (Some(session), Some(request_id)) => session.seen_below(request_id),
-            (_, _) => Vec::new(),
+            (_, _) => Seen::new(),
         };
         let request = match (&state.body, session) {
             (Body::Open, Some(session)) => Request::OpenSession {

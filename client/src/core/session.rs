@@ -2,14 +2,15 @@
 //!
 //! `safe_until` never decreases. A hold is listed exactly as long as it is valid, subject to the lease.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use lockstep_wire::limit::{REQUEST_ID_LIMIT, REQUEST_WINDOW_MAX, TTL_MS_MAX};
 use lockstep_wire::reply::Grant;
 use lockstep_wire::{FencingToken, Nonce, RequestId, SessionId};
 
-use super::call::AcquireOptions;
+use super::call::{AcquireOptions, Seen};
+use super::collections::{SortedMap, SortedSet};
 use super::outcome::{CallId, Condition};
 use super::time::Time;
 
@@ -56,15 +57,15 @@ pub(super) struct Session {
     /// Consecutive attach or keep-alive replies that did not confirm the session.
     pub(super) unconfirmed: u32,
     next_request_id: RequestId,
-    pub(super) calls: BTreeSet<CallId>,
+    pub(super) calls: SortedSet<CallId>,
     /// Calls that have a request id and no final outcome.
-    pub(super) unfinished: BTreeMap<RequestId, CallId>,
+    pub(super) unfinished: SortedMap<RequestId, CallId>,
     /// Unfinished requests that need to be sent or resent.
-    pub(super) unsent: BTreeSet<RequestId>,
+    pub(super) unsent: SortedSet<RequestId>,
     /// Unfinished requests that the cell may not have received. They could become gaps in its window.
-    pub(super) unprocessed: BTreeSet<RequestId>,
+    pub(super) unprocessed: SortedSet<RequestId>,
     /// Outcomes not yet acknowledged to the cell through `seen`.
-    unseen: BTreeSet<RequestId>,
+    unseen: SortedSet<RequestId>,
     /// Releases and cancels that have no request id yet.
     pub(super) releases: VecDeque<CallId>,
     /// Value updates that have no request id yet. Only one is active at a time, to preserve their order.
@@ -73,12 +74,14 @@ pub(super) struct Session {
     /// Acquires that have no request id yet.
     pub(super) acquires: VecDeque<CallId>,
     /// Non-mutations waiting for the session to be attached.
-    pub(super) other_calls: BTreeSet<CallId>,
-    pub(super) holds: BTreeMap<CallId, Hold>,
+    pub(super) other_calls: SortedSet<CallId>,
+    pub(super) holds: SortedMap<CallId, Hold>,
 }
 
 impl Session {
     pub(super) fn new(nonce: Nonce, ttl_ms: u32, opening: CallId) -> Session {
+        let mut calls = SortedSet::new();
+        calls.insert(opening);
         Session {
             nonce,
             opening: Some(opening),
@@ -91,17 +94,17 @@ impl Session {
             is_keep_alive_pending: false,
             unconfirmed: 0,
             next_request_id: RequestId(1),
-            calls: BTreeSet::from([opening]),
-            unfinished: BTreeMap::new(),
-            unsent: BTreeSet::new(),
-            unprocessed: BTreeSet::new(),
-            unseen: BTreeSet::new(),
+            calls,
+            unfinished: SortedMap::new(),
+            unsent: SortedSet::new(),
+            unprocessed: SortedSet::new(),
+            unseen: SortedSet::new(),
             releases: VecDeque::new(),
             value_updates: VecDeque::new(),
             active_value_update: None,
             acquires: VecDeque::new(),
-            other_calls: BTreeSet::new(),
-            holds: BTreeMap::new(),
+            other_calls: SortedSet::new(),
+            holds: SortedMap::new(),
         }
     }
 
@@ -132,8 +135,8 @@ impl Session {
     }
 
     /// Returns the `seen` list for mutation `id`.
-    pub(super) fn seen_below(&self, id: RequestId) -> Vec<RequestId> {
-        self.unseen.range(..id).take(REQUEST_WINDOW_MAX).copied().collect()
+    pub(super) fn seen_below(&self, id: RequestId) -> Seen {
+        self.unseen.iter().take_while(|seen| **seen < id).take(REQUEST_WINDOW_MAX).copied().collect()
     }
 
     /// Drops acknowledgements that the cell has processed.

@@ -250,7 +250,7 @@ fn acquires_beyond_the_window_queue_locally() {
     let key = harness.open(10_000);
     let calls: Vec<CallId> =
         (0..300).map(|number| harness.acquire(key, &format!("{NAME}{number}"), 1_000)).collect();
-    let in_flight = harness.core.sessions[&key].unfinished.len();
+    let in_flight = harness.core.sessions.get(&key).unwrap().unfinished.len();
     assert!(in_flight < lockstep_wire::limit::REQUEST_WINDOW_MAX, "{in_flight} in flight");
     harness.settle();
     for call in &calls {

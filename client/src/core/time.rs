@@ -1,6 +1,9 @@
 //! Time and timers. The driver supplies all timestamps; the core never reads a clock.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hash;
+
+use super::collections::IdMap;
 
 /// Nanoseconds since a driver-chosen origin, on a clock that keeps running during suspend (`CLOCK_BOOTTIME`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -66,5 +69,81 @@ impl<K: Copy + Ord> Timers<K> {
         }
         self.clear(key);
         Some(key)
+    }
+}
+
+/// [`Timers`] for timeouts, which are almost always cleared before they expire.
+///
+/// New timers stay unsorted until the earliest of them would have been due. Only those still set by then are
+/// sorted, each once.
+#[derive(Debug)]
+pub(super) struct LazyTimers<K> {
+    unsorted: IdMap<K, Time>,
+    /// A lower bound of the deadlines in `unsorted`, or `None` if it is empty.
+    sort_at: Option<Time>,
+    sorted: Timers<K>,
+}
+
+impl<K: Copy + Ord + Hash> LazyTimers<K> {
+    pub(super) fn new() -> LazyTimers<K> {
+        LazyTimers { unsorted: IdMap::new(), sort_at: None, sorted: Timers::new() }
+    }
+
+    /// Sets or replaces the deadline of `key`.
+    pub(super) fn set(&mut self, key: K, at: Time) {
+        self.clear(key);
+        if at < Time::NEVER {
+            self.unsorted.insert(key, at);
+            self.sort_at = Some(self.sort_at.map_or(at, |bound| bound.min(at)));
+        }
+    }
+
+    pub(super) fn clear(&mut self, key: K) {
+        if self.unsorted.remove(&key).is_none() {
+            self.sorted.clear(key);
+        } else if self.unsorted.is_empty() {
+            self.sort_at = None;
+        }
+    }
+
+    /// Returns a lower bound of the earliest deadline.
+    pub(super) fn first(&self) -> Option<Time> {
+        self.sort_at.into_iter().chain(self.sorted.first()).min()
+    }
+
+    /// Removes and returns the earliest key that is due by `until`.
+    pub(super) fn take_due(&mut self, until: Time) -> Option<K> {
+        if self.sort_at.take_if(|at| *at <= until).is_some() {
+            for (key, at) in self.unsorted.take_sorted() {
+                self.sorted.set(key, at);
+            }
+        }
+        self.sorted.take_due(until)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_wire::rng::Rng;
+
+    use super::*;
+
+    #[test]
+    fn lazy_timers_fire_like_sorted_timers() {
+        let (mut rng, mut lazy, mut model) = (Rng::new(1), LazyTimers::new(), Timers::new());
+        for now in (0..20_000).map(Time) {
+            let key = rng.below(8);
+            let at = if rng.below(2) == 0 { Time::NEVER } else { now.plus_ns(rng.below(30)) };
+            lazy.set(key, at);
+            model.set(key, at);
+            assert!(lazy.first() <= model.first() && lazy.first().is_some() == model.first().is_some());
+            if rng.below(4) == 0 {
+                while let Some(key) = model.take_due(now) {
+                    assert_eq!(lazy.take_due(now), Some(key));
+                }
+                assert_eq!(lazy.take_due(now), None);
+                assert!(lazy.first().is_none_or(|at| at > now), "the driver would spin");
+            }
+        }
     }
 }

@@ -49,7 +49,7 @@ fn cancel_after(steps: usize, is_contended: bool, disconnect_after: Option<usize
         assert_eq!(harness.outcome(call), None, "a cancelled call has no outcome");
     }
     assert!(harness.losses().is_empty());
-    let state = &harness.core.sessions[&key];
+    let state = harness.core.sessions.get(&key).unwrap();
     assert!(state.unfinished.is_empty() && state.holds.is_empty());
     // The next acquire is granted immediately.
     harness.hold(key, NAME);
