@@ -12,6 +12,7 @@ use tokio::sync::{Mutex, watch};
 
 use crate::claim::Owners;
 use crate::core::{ClientConfig, Condition, LockInfo, Outcome, Query, StatusInfo, Time, truncate_utf8};
+use crate::credentials::Credentials;
 use crate::driver::{Command, Handle, start};
 use crate::election::{Shutdown, unless};
 use crate::error::{Error, ErrorKind};
@@ -38,6 +39,8 @@ pub struct Config {
     pub call_timeout: Duration,
     /// How long a session may stay in jeopardy before the client abandons it.
     pub grace: Duration,
+    /// Encryption and authentication.
+    pub credentials: Credentials,
 }
 
 impl Config {
@@ -52,14 +55,15 @@ impl Config {
             ttl: Duration::from_secs(10),
             call_timeout: Duration::from_secs(10),
             grace: Duration::from_secs(45),
+            credentials: Credentials::default(),
         }
     }
 
-    /// Reads comma-separated endpoints from `LOCKSTEP_ENDPOINTS`.
+    /// Reads comma-separated endpoints from `LOCKSTEP_ENDPOINTS`, and [`Credentials::from_env`].
     ///
     /// # Errors
     ///
-    /// Fails if the variable is unset or not valid Unicode.
+    /// Fails if the variable is unset or not valid Unicode, or the credentials are invalid.
     pub fn from_env() -> Result<Config, Error> {
         let endpoints = std::env::var(ENDPOINTS_VAR).map_err(|_| Error::Invalid {
             operation: "connecting".to_owned(),
@@ -67,7 +71,7 @@ impl Config {
                 "{ENDPOINTS_VAR} is not set; set it to member addresses such as db1:7400,db2:7400"
             ),
         })?;
-        Ok(Config::from(&*endpoints))
+        Ok(Config { credentials: Credentials::from_env()?, ..Config::from(&*endpoints) })
     }
 
     fn validate(&self) -> Result<(), Error> {
@@ -182,7 +186,7 @@ impl Client {
         Ok(Client::new(host::system()?, config))
     }
 
-    /// Connects to the endpoints in `LOCKSTEP_ENDPOINTS`.
+    /// Connects with [`Config::from_env`].
     ///
     /// # Errors
     /// Fails if the variable is unset or invalid, or no member responds.
@@ -217,7 +221,7 @@ impl Client {
         let mut endpoints = self.0.config.endpoints.clone();
         let mut probes = self.0.probes.borrow().clone();
         if probes.is_empty() {
-            probes = start_probes(&endpoints, self.0.config.call_timeout)?;
+            probes = start_probes(&endpoints, self.0.config.call_timeout, &self.0.config.credentials)?;
             self.0.probes.send_replace(probes.clone());
         }
         let found = discover(&endpoints, &probes).await;
@@ -244,9 +248,9 @@ impl Client {
             ..ClientConfig::new(CellId(cell), endpoints.clone(), &config.client_id, seed ^ u64::from(cell))
         });
         let cell = |handle| Cell { handle, sessions: Mutex::default() };
-        self.0
-            .cells
-            .get_or_init(|| start(self.host(), configs.collect(), cells).into_iter().map(cell).collect());
+        self.0.cells.get_or_init(|| {
+            start(self.host(), configs.collect(), cells, &config.credentials).into_iter().map(cell).collect()
+        });
     }
 
     pub(crate) fn host(&self) -> &Arc<dyn Host> {

@@ -181,6 +181,13 @@ impl ClientCore {
         self.on_disconnected(connection, reason, now);
     }
 
+    /// Like [`ClientCore::on_disconnected`], but a pinned client does not retry a failed TLS handshake.
+    pub fn on_tls_failed(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+        self.advance_time(now);
+        self.link.on_tls_failed(connection, reason, self.now);
+        self.on_disconnected(connection, reason, now);
+    }
+
     /// Handles a lost connection. `reason` is used in error messages.
     pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
         self.advance_time(now);

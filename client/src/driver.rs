@@ -18,6 +18,7 @@ use crate::core::{
     AcquireOptions, Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, IdMap,
     LossReason, Outcome, Query, SessionKey, Time, WatchId,
 };
+use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::hold::{Hold, HoldState, LossNotifier};
 use crate::host::Host;
@@ -199,12 +200,17 @@ impl Handle {
 pub(crate) type MemberList = watch::Sender<Vec<String>>;
 
 /// Spawns one driver per configuration. Each runs until its handles are dropped.
-pub(crate) fn start(host: &Arc<dyn Host>, configs: Vec<ClientConfig>, cells: u16) -> Vec<Handle> {
+pub(crate) fn start(
+    host: &Arc<dyn Host>,
+    configs: Vec<ClientConfig>,
+    cells: u16,
+    credentials: &Credentials,
+) -> Vec<Handle> {
     let member_list = watch::Sender::new(Vec::new());
     let spawn = |config| {
         let (commands, inbox) = mpsc::unbounded_channel();
         let handle = Handle::new(Arc::clone(host), commands, cells, member_list.clone());
-        let driver = Driver::new(config, inbox, &handle.0);
+        let driver = Driver::new(config, inbox, &handle.0, credentials.clone());
         host.runtime().spawn(driver.run());
         handle
     };
@@ -220,6 +226,7 @@ enum PendingCall {
 
 struct Driver {
     host: Arc<dyn Host>,
+    credentials: Credentials,
     core: ClientCore,
     cell: lockstep_wire::CellId,
     /// Shared between drivers, so that a long-unused cell still knows the current members.
@@ -245,10 +252,12 @@ impl Driver {
         config: ClientConfig,
         inbox: mpsc::UnboundedReceiver<Command>,
         inner: &Arc<HandleInner>,
+        credentials: Credentials,
     ) -> Driver {
         Driver {
             cell: config.cell,
             host: Arc::clone(&inner.host),
+            credentials,
             core: ClientCore::new(config, inner.host.now()),
             member_updates: inner.member_list.subscribe(),
             member_list: inner.member_list.clone(),
@@ -319,6 +328,7 @@ impl Driver {
         match event {
             SocketEvent::Connected => self.core.on_connected(connection, now),
             SocketEvent::Received(count) => self.core.on_bytes(connection, &self.buffer[..count], now),
+            SocketEvent::TlsFailed(reason) => self.core.on_tls_failed(connection, &reason, now),
             SocketEvent::Closed(reason) => self.core.on_disconnected(connection, &reason, now),
         }
     }
@@ -422,7 +432,7 @@ impl Driver {
             match action {
                 Action::Connect { connection, endpoint } => {
                     tracing::debug!(%endpoint, "connecting");
-                    self.sockets.connect(connection, self.host.connect(endpoint));
+                    self.sockets.connect(connection, self.host.connect(endpoint, &self.credentials));
                 }
                 Action::Send { connection, bytes } => self.sockets.send(connection, &bytes),
                 Action::Disconnect { connection } => {

@@ -18,6 +18,7 @@ use tokio::time::Sleep;
 
 use crate::clock;
 use crate::core::Time;
+use crate::credentials::{Credentials, handshake};
 use crate::error::Error;
 use crate::process::Process;
 
@@ -38,7 +39,7 @@ pub(crate) trait Host: Debug + Send + Sync {
     fn now(&self) -> Time;
 
     /// Connects to `host:port`. The future must be polled on the host's runtime.
-    fn connect(&self, endpoint: String) -> Connecting;
+    fn connect(&self, endpoint: String, credentials: &Credentials) -> Connecting;
 
     /// Whether the client's tasks keep running while the calling thread blocks.
     fn runs_on_other_thread(&self) -> bool;
@@ -101,11 +102,15 @@ impl Host for SystemHost {
         clock::now()
     }
 
-    fn connect(&self, endpoint: String) -> Connecting {
+    fn connect(&self, endpoint: String, credentials: &Credentials) -> Connecting {
+        let tls = credentials.tls.clone();
         Box::pin(async move {
-            let stream = TcpStream::connect(endpoint).await?;
+            let stream = TcpStream::connect(&endpoint).await?;
             stream.set_nodelay(true)?;
-            Ok(Box::new(stream) as Box<dyn Stream>)
+            match tls {
+                Some(tls) => handshake(tls, &endpoint, stream).await,
+                None => Ok(Box::new(stream) as Box<dyn Stream>),
+            }
         })
     }
 

@@ -43,6 +43,7 @@ pub mod testing;
 
 mod claim;
 mod client;
+mod credentials;
 mod driver;
 mod election;
 mod error;
@@ -69,10 +70,12 @@ mod watch;
 
 pub use crate::core::{Batch, Change, HoldInfo, HolderInfo, LockInfo, LossReason, WaiterInfo};
 pub use client::{Client, Config, is_endpoint};
+pub use credentials::Credentials;
 pub use election::{Campaign, Leadership, Shutdown};
 pub use error::{Error, ErrorKind};
 pub use guard::{LockGuard, LockHandle};
 pub use lock::Lock;
+pub use lockstep_tls::{ClientOptions as TlsOptions, ClientTls as Tls};
 pub use lockstep_wire::reply::EndReason;
 pub use lockstep_wire::request::Mode;
 pub use lockstep_wire::{

@@ -12,6 +12,7 @@ use lockstep_wire::{CellId, ClusterId, NodeId, SnapshotId, Term};
 
 use crate::client::{call_timeout_ms, random_seed};
 use crate::core::{ChunkInfo, ClientConfig, MembersInfo, MembershipChange, Outcome, Query, StatusInfo};
+use crate::credentials::Credentials;
 use crate::driver::{Command, Handle, start};
 use crate::error::Error;
 use crate::host::system;
@@ -29,10 +30,11 @@ pub async fn status_of(
     endpoint: &str,
     (cluster, cell): (ClusterId, CellId),
     timeout: Duration,
+    credentials: &Credentials,
 ) -> Result<StatusInfo, Error> {
     let operation = format!("querying {endpoint} for the status of cell {cell}");
     let config = pinned_config(endpoint, (cluster, cell), timeout)?;
-    match query_once(config, Query::Status, &operation).await? {
+    match query_once(config, Query::Status, &operation, credentials).await? {
         Outcome::Status(status) => Ok(status),
         other => Err(unexpected_outcome(&operation, &other)),
     }
@@ -47,10 +49,11 @@ pub async fn members_of(
     endpoint: &str,
     (cluster, cell): (ClusterId, CellId),
     timeout: Duration,
+    credentials: &Credentials,
 ) -> Result<MembersInfo, Error> {
     let operation = format!("querying {endpoint} for the members of cell {cell}");
     let config = pinned_config(endpoint, (cluster, cell), timeout)?;
-    match query_once(config, Query::Members, &operation).await? {
+    match query_once(config, Query::Members, &operation, credentials).await? {
         Outcome::Members(members) => Ok(members),
         other => Err(unexpected_outcome(&operation, &other)),
     }
@@ -67,11 +70,12 @@ pub async fn change_members(
     (cluster, cell): (ClusterId, CellId),
     change: MembershipChange,
     timeout: Duration,
+    credentials: &Credentials,
 ) -> Result<(), Error> {
     let operation = format!("changing the members of cell {cell}");
     let config = pinned_config(endpoint, (cluster, cell), timeout)?;
     let config = ClientConfig { attempt_timeout_ms: config.call_timeout_ms, ..config };
-    match query_once(config, Query::ChangeMembers(change), &operation).await? {
+    match query_once(config, Query::ChangeMembers(change), &operation, credentials).await? {
         Outcome::MembersChanged => Ok(()),
         other => Err(unexpected_outcome(&operation, &other)),
     }
@@ -84,15 +88,23 @@ pub async fn change_members(
 ///
 /// Fails if no endpoint responds within `timeout`. An endpoint that rejects the request, such as a peer port,
 /// counts as unavailable.
-pub async fn cluster_at(endpoints: &[String], timeout: Duration) -> Result<MembersInfo, Error> {
-    discover(endpoints, &start_probes(endpoints, timeout)?).await.map(|(_, members)| members)
+pub async fn cluster_at(
+    endpoints: &[String],
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<MembersInfo, Error> {
+    discover(endpoints, &start_probes(endpoints, timeout, credentials)?).await.map(|(_, members)| members)
 }
 
 /// Starts one driver per endpoint, for [`discover`].
-pub(crate) fn start_probes(endpoints: &[String], timeout: Duration) -> Result<Vec<Handle>, Error> {
+pub(crate) fn start_probes(
+    endpoints: &[String],
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<Vec<Handle>, Error> {
     let configs =
         endpoints.iter().map(|endpoint| pinned_config(endpoint, (ClusterId::default(), FIRST_CELL), timeout));
-    Ok(start(&system()?, configs.collect::<Result<_, _>>()?, 0))
+    Ok(start(&system()?, configs.collect::<Result<_, _>>()?, 0, credentials))
 }
 
 /// Like [`cluster_at`], but also returns the index of the responding endpoint.
@@ -160,6 +172,7 @@ pub async fn transfer_leader(
     (cluster, cell): (ClusterId, CellId),
     to: Option<NodeId>,
     timeout: Duration,
+    credentials: &Credentials,
 ) -> Result<(NodeId, Term), Error> {
     let operation = match to {
         Some(to) => format!("transferring leadership of cell {cell} to node {to}"),
@@ -169,7 +182,7 @@ pub async fn transfer_leader(
     let config = pinned_config(endpoint, (cluster, cell), timeout)?;
     // A failed transfer takes an election timeout to report, so use the whole timeout for one attempt.
     let config = ClientConfig { attempt_timeout_ms: config.call_timeout_ms, ..config };
-    match query_once(config, Query::TransferLeader { to }, &operation).await? {
+    match query_once(config, Query::TransferLeader { to }, &operation, credentials).await? {
         Outcome::Transferred { leader, term } => Ok((leader, term)),
         other => Err(unexpected_outcome(&operation, &other)),
     }
@@ -197,6 +210,7 @@ impl SnapshotDownload {
     pub fn connect(
         endpoints: Vec<String>,
         (cluster, cell): (ClusterId, CellId),
+        credentials: &Credentials,
     ) -> Result<SnapshotDownload, Error> {
         let operation = format!("saving a snapshot of cell {cell}");
         let config = ClientConfig {
@@ -206,7 +220,7 @@ impl SnapshotDownload {
             attempt_timeout_ms: call_timeout_ms(SNAPSHOT_TIMEOUT),
             ..pinned_config("", (cluster, cell), SNAPSHOT_TIMEOUT)?
         };
-        let mut handles = start(&system()?, vec![config], 0);
+        let mut handles = start(&system()?, vec![config], 0, credentials);
         let handle = handles.pop().expect("one configuration has one handle");
         Ok(SnapshotDownload { handle, operation })
     }
@@ -277,6 +291,11 @@ fn pinned_config(
     })
 }
 
-async fn query_once(config: ClientConfig, query: Query, operation: &str) -> Result<Outcome, Error> {
-    start(&system()?, vec![config], 0)[0].query(query, operation).await
+async fn query_once(
+    config: ClientConfig,
+    query: Query,
+    operation: &str,
+    credentials: &Credentials,
+) -> Result<Outcome, Error> {
+    start(&system()?, vec![config], 0, credentials)[0].query(query, operation).await
 }

@@ -18,6 +18,8 @@ pub(crate) enum SocketEvent {
     Received(usize),
     /// The connection failed or closed, with the reason.
     Closed(String),
+    /// Like `Closed`, but caused by a TLS error.
+    TlsFailed(String),
 }
 
 /// Sockets are polled in rotation, so that a busy watch connection cannot starve keep-alives.
@@ -30,6 +32,7 @@ impl Sockets {
             connection,
             state: State::Connecting(connecting),
             outgoing: VecDeque::new(),
+            needs_flush: false,
         });
     }
 
@@ -39,17 +42,19 @@ impl Sockets {
 
     pub(crate) fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
         let socket = self.0.iter_mut().find(|socket| socket.connection == connection);
-        let Some(Socket { state: State::Open(stream), outgoing, .. }) = socket else { return };
+        let Some(Socket { state: State::Open(stream), outgoing, needs_flush, .. }) = socket else { return };
         // Fast path: the write usually completes immediately. `poll` handles any remainder or error.
-        let write = || Pin::new(stream).poll_write(&mut Context::from_waker(Waker::noop()), bytes);
+        let cx = &mut Context::from_waker(Waker::noop());
+        let write = || Pin::new(&mut *stream).poll_write(cx, bytes);
         let written =
             if let Some(Poll::Ready(Ok(count))) = outgoing.is_empty().then(write) { count } else { 0 };
         outgoing.extend(&bytes[written..]);
+        *needs_flush = !matches!(Pin::new(stream).poll_flush(cx), Poll::Ready(Ok(())));
     }
 
     /// Whether all output has been written to the sockets.
     pub(crate) fn is_flushed(&self) -> bool {
-        self.0.iter().all(|socket| socket.outgoing.is_empty())
+        self.0.iter().all(|socket| socket.outgoing.is_empty() && !socket.needs_flush)
     }
 
     /// Waits for the next event. Cancel-safe.
@@ -61,7 +66,13 @@ impl Sockets {
                 if let Poll::Ready(result) = self.0[0].poll(cx, buffer) {
                     let event = result.unwrap_or_else(|error| {
                         self.disconnect(connection);
-                        SocketEvent::Closed(error.to_string())
+                        match lockstep_tls::describe_io(&error) {
+                            Some(reason) => SocketEvent::TlsFailed(reason),
+                            None if error.kind() == io::ErrorKind::UnexpectedEof => {
+                                SocketEvent::Closed("the member closed the connection".to_owned())
+                            }
+                            None => SocketEvent::Closed(error.to_string()),
+                        }
                     });
                     return Poll::Ready((connection, event));
                 }
@@ -82,6 +93,8 @@ struct Socket {
     state: State,
     /// Unwritten bytes. Bounded by the core's request windows and timeouts.
     outgoing: VecDeque<u8>,
+    /// The TLS layer may hold bytes that the socket has not accepted.
+    needs_flush: bool,
 }
 
 impl Socket {
@@ -97,11 +110,15 @@ impl Socket {
             && let Poll::Ready(count) = Pin::new(&mut *stream).poll_write(cx, self.outgoing.as_slices().0)?
         {
             self.outgoing.drain(..count);
+            self.needs_flush = true;
+        }
+        if self.needs_flush {
+            self.needs_flush = Pin::new(&mut *stream).poll_flush(cx)?.is_pending();
         }
         let mut buffer = ReadBuf::new(buffer);
         ready!(Pin::new(stream).poll_read(cx, &mut buffer))?;
         Poll::Ready(match buffer.filled().len() {
-            0 => Err(io::Error::other("the member closed the connection")),
+            0 => Err(io::ErrorKind::UnexpectedEof.into()),
             count => Ok(SocketEvent::Received(count)),
         })
     }

@@ -291,24 +291,33 @@ async fn member_reports_its_status() {
         &server.address,
         (ClusterId::default(), CELL),
         latency_limit(Duration::from_secs(1)),
+        &crate::Credentials::default(),
     )
     .await
     .unwrap();
     assert_eq!(status.role, "leader");
     let endpoints = [server.address.clone()];
-    assert_eq!(admin::cluster_at(&endpoints, latency_limit(Duration::from_secs(1))).await.unwrap().cells, 1);
+    assert_eq!(
+        admin::cluster_at(&endpoints, latency_limit(Duration::from_secs(1)), &crate::Credentials::default())
+            .await
+            .unwrap()
+            .cells,
+        1
+    );
 }
 
 #[tokio::test]
 async fn leadership_transfer_is_not_retried() {
     let server = Server::start().await;
-    let transfer = || {
+    let transfer = async || {
         admin::transfer_leader(
             &server.address,
             (ClusterId::default(), CELL),
             Some(NodeId(3)),
             latency_limit(Duration::from_secs(5)),
+            &crate::Credentials::default(),
         )
+        .await
     };
     assert_eq!(transfer().await, Ok((NodeId(3), Term(2))));
     server.with(|cell| cell.transfer_rejection = Some(Status::NoQuorum));
@@ -328,8 +337,12 @@ async fn snapshot_downloads_in_chunks_until_gone() {
         cell.snapshot = vec![vec![7; SNAPSHOT_CHUNK_BYTES_MAX], b"end".to_vec()];
         cell.rejections.push_back((kind::SAVE_SNAPSHOT, Status::Overloaded));
     });
-    let download =
-        SnapshotDownload::connect(vec![server.address.clone()], (ClusterId::default(), CELL)).unwrap();
+    let download = SnapshotDownload::connect(
+        vec![server.address.clone()],
+        (ClusterId::default(), CELL),
+        &crate::Credentials::default(),
+    )
+    .unwrap();
     let first = download.begin().await.unwrap().unwrap();
     assert_eq!(
         (first.snapshot, first.is_last, first.bytes.len()),
@@ -368,7 +381,8 @@ async fn forked_child_holds_nothing_and_gets_an_error() {
 async fn failed_discovery_reports_every_endpoint() {
     let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let endpoints = listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
-    let result = admin::cluster_at(&endpoints, Duration::from_millis(50)).await;
+    let result =
+        admin::cluster_at(&endpoints, Duration::from_millis(50), &crate::Credentials::default()).await;
     let Err(Error::Unavailable { last_error, .. }) = result else { panic!("{result:?}") };
     assert!(endpoints.iter().all(|endpoint| last_error.contains(endpoint)), "{last_error}");
 }

@@ -122,7 +122,9 @@ impl Options {
     fn cells(&self) -> anyhow::Result<u16> {
         host::prepare(u64::from(self.cores), u64::from(self.connections()))?;
         // The client does its I/O on its own thread, so any executor can await it.
-        Ok(LocalExecutor::default().run(cluster_at(&self.endpoints, CONNECT_TIMEOUT))?.cells)
+        Ok(LocalExecutor::default()
+            .run(cluster_at(&self.endpoints, CONNECT_TIMEOUT, &crate::transport::credentials()))?
+            .cells)
     }
 
     /// Returns the clients that share a connection.

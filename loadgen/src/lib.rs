@@ -16,6 +16,7 @@ pub mod page;
 pub mod profile;
 pub mod report;
 pub mod slo;
+pub mod transport;
 
 mod clock;
 mod driver;

@@ -42,6 +42,9 @@ pub struct Options {
     /// Directory for the nodes' data [default: next to `lockstep`]
     #[arg(long, global = true, value_name = "DIR")]
     pub disk: Option<PathBuf>,
+    /// Use mutual TLS for clients and peers, with generated certificates
+    #[arg(long, global = true)]
+    pub tls: bool,
 }
 
 /// Starts five local `lockstep serve` processes and waits until they are ready for measurement.
@@ -116,6 +119,7 @@ pub(crate) fn format(
     );
     let addresses: Vec<_> = (0..nodes).map(|_| (free_port(), free_port())).collect();
     Cluster::try_format_at(directory, &addresses, layout, SEGMENT_MIB, extra_config)
+        .map(crate::transport::use_local)
         .with_context(|| format!("failed to format a cluster in {disk}"))
 }
 
@@ -145,8 +149,9 @@ pub(crate) fn transfer_leader(cluster: &Cluster, cell: usize, to: usize) -> anyh
     let deadline = Instant::now() + WAIT_TIMEOUT;
     // Retry: on a busy machine the transfer can time out, or another member can win the election.
     loop {
+        let words = ["transfer-leader", "--to", &node, "--cell", &cell, "--endpoints", &endpoints];
         let (status, _, stderr) =
-            process::run(["transfer-leader", "--to", &node, "--cell", &cell, "--endpoints", &endpoints]);
+            process::run(words.map(str::to_owned).into_iter().chain(cluster.tls_flags("admin")));
         if status.success() {
             return Ok(());
         }

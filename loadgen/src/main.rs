@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -16,6 +15,7 @@ use lockstep_loadgen::profile::{
 };
 use lockstep_loadgen::report::{Merged, ProfileReport};
 use lockstep_loadgen::slo::Slo;
+use lockstep_loadgen::transport;
 use lockstep_loadgen::{capacity, fleet, local_cluster, log};
 use lockstep_local::cluster::Cluster;
 use lockstep_local::connection::Connection;
@@ -38,6 +38,8 @@ struct Arguments {
     reporting: ReportOptions,
     #[command(flatten)]
     local: local_cluster::Options,
+    #[command(flatten)]
+    tls: lockstep_client::TlsOptions,
 }
 
 /// Reporting options common to all profiles.
@@ -174,8 +176,8 @@ impl Profile {
 }
 
 fn main() -> ExitCode {
-    let Arguments { profile, reporting, local } = Arguments::parse();
-    match run(profile, reporting, &local) {
+    let Arguments { profile, reporting, local, tls } = Arguments::parse();
+    match transport::configure(tls, local.tls).and_then(|()| run(profile, reporting, &local)) {
         Ok(code) => code,
         Err(error) => {
             progress(&format!("lockstep-loadgen: {error:#}"));
@@ -215,7 +217,7 @@ fn run(
         }
         Some(_) => ensure!(
             *local == local_cluster::Options::default(),
-            "--cells, --shards and --disk configure the local cluster and cannot be used with \
+            "--cells, --shards, --disk and --tls configure the local cluster and cannot be used with \
              --endpoints"
         ),
         None => {}
@@ -239,9 +241,11 @@ fn run(
 }
 
 /// Asks each reachable endpoint for its I/O backend.
-fn io_backends(endpoints: &[impl ToSocketAddrs]) -> BTreeSet<String> {
-    let addresses = endpoints.iter().flat_map(ToSocketAddrs::to_socket_addrs).flatten();
-    let statuses = addresses.flat_map(|address| Connection::open(address, CellId(0))?.status());
+fn io_backends(endpoints: &[impl std::fmt::Display]) -> BTreeSet<String> {
+    let tls = transport::credentials().tls;
+    let statuses = endpoints
+        .iter()
+        .flat_map(|endpoint| Connection::open_with(endpoint, CellId(0), tls.as_ref())?.status());
     statuses.map(|status| status.io_backend).collect()
 }
 

@@ -4,7 +4,7 @@
 //! timeouts.
 
 use std::future::Future;
-use std::io;
+use std::io::{self, Read};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -12,6 +12,9 @@ use std::task::{Context, Poll};
 use futures_io::{AsyncRead, AsyncWrite};
 use glommio::net::TcpStream;
 use lockstep_client::core::ConnectionId;
+use lockstep_tls::Channel;
+
+use crate::transport;
 
 /// Send buffer limit. A closed loop has little data in flight.
 const UNSENT_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -25,14 +28,20 @@ pub(crate) enum SocketEvent {
     Closed(ConnectionId, String),
 }
 
+type Connecting = Pin<Box<dyn Future<Output = io::Result<(TcpStream, Option<Channel>)>>>>;
+
 enum Link {
     Disconnected,
-    Connecting(ConnectionId, Pin<Box<dyn Future<Output = io::Result<TcpStream>>>>),
+    Connecting(ConnectionId, Connecting),
     Open(ConnectionId, TcpStream),
 }
 
 pub(crate) struct Socket {
     link: Link,
+    /// The TLS state of the open connection.
+    channel: Option<Channel>,
+    /// Decrypted input that has not been returned yet.
+    plaintext: Vec<u8>,
     out: Vec<u8>,
     /// How much of `out` has been sent.
     sent: usize,
@@ -40,7 +49,7 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub(crate) fn new() -> Socket {
-        Socket { link: Link::Disconnected, out: Vec::new(), sent: 0 }
+        Socket { link: Link::Disconnected, channel: None, plaintext: Vec::new(), out: Vec::new(), sent: 0 }
     }
 
     /// Starts connecting, replacing any existing connection.
@@ -52,7 +61,10 @@ impl Socket {
     /// Buffers bytes for [`Socket::poll_send`].
     pub(crate) fn send(&mut self, connection: ConnectionId, bytes: &[u8]) {
         if matches!(self.link, Link::Open(open, _) if open == connection) {
-            self.out.extend_from_slice(bytes);
+            match &mut self.channel {
+                Some(channel) => channel.write(bytes),
+                None => self.out.extend_from_slice(bytes),
+            }
         }
     }
 
@@ -76,12 +88,31 @@ impl Socket {
 
     /// Polls for the next event, reading received bytes into `buffer`.
     pub(crate) fn poll_event(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<SocketEvent> {
+        if self.plaintext.is_empty() {
+            let event = std::task::ready!(self.poll_stream(cx, buffer));
+            let (&SocketEvent::Bytes(connection, count), Some(channel)) = (&event, &mut self.channel) else {
+                return Poll::Ready(event);
+            };
+            if let Err(error) = channel.decrypt(&buffer[..count], &mut self.plaintext) {
+                self.clear();
+                // The files may have been rotated. If they are broken, the TLS error is the one to report.
+                drop(transport::credentials().tls.map(|tls| tls.reload()));
+                return Poll::Ready(SocketEvent::Closed(connection, error.to_string()));
+            }
+        }
+        let count = self.plaintext.as_slice().read(buffer).expect("reading a slice cannot fail");
+        self.plaintext.drain(..count);
+        Poll::Ready(SocketEvent::Bytes(self.connection().expect("the connection is open"), count))
+    }
+
+    fn poll_stream(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<SocketEvent> {
         match &mut self.link {
             Link::Disconnected => Poll::Pending,
             Link::Connecting(connection, connecting) => {
                 let connection = *connection;
                 match std::task::ready!(connecting.as_mut().poll(cx)) {
-                    Ok(stream) => {
+                    Ok((stream, channel)) => {
+                        self.channel = channel;
                         self.link = Link::Open(connection, stream);
                         Poll::Ready(SocketEvent::Connected(connection))
                     }
@@ -108,6 +139,9 @@ impl Socket {
     pub(crate) fn poll_send(&mut self, cx: &mut Context<'_>) -> Option<SocketEvent> {
         let Link::Open(connection, stream) = &mut self.link else { return None };
         let connection = *connection;
+        if let Some(channel) = &mut self.channel {
+            channel.flush(&mut self.out);
+        }
         while self.sent < self.out.len() {
             let reason = match Pin::new(&mut *stream).poll_write(cx, &self.out[self.sent..]) {
                 Poll::Ready(Ok(count)) if count > 0 => {
@@ -136,12 +170,16 @@ impl Socket {
 
     fn clear(&mut self) {
         self.link = Link::Disconnected;
+        self.channel = None;
+        self.plaintext.clear();
         self.out.clear();
         self.sent = 0;
     }
 }
 
-async fn connect(endpoint: String) -> io::Result<TcpStream> {
+async fn connect(endpoint: String) -> io::Result<(TcpStream, Option<Channel>)> {
+    let tls = transport::credentials().tls.map(|tls| tls.connect(&endpoint));
+    let channel = tls.transpose().map_err(io::Error::other)?.map(Channel::new);
     let address = match endpoint.parse::<SocketAddr>() {
         Ok(address) => address,
         // DNS resolution blocks, so run it on the executor's blocking thread.
@@ -149,7 +187,7 @@ async fn connect(endpoint: String) -> io::Result<TcpStream> {
     };
     let stream = TcpStream::connect(address).await.map_err(io::Error::from)?;
     stream.set_nodelay(true).map_err(io::Error::from)?;
-    Ok(stream)
+    Ok((stream, channel))
 }
 
 fn resolve(endpoint: &str) -> io::Result<SocketAddr> {

@@ -12,7 +12,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Get started", &["dev", "completions"]),
     ("Use locks and elections", &["lock", "elect", "check", "watch", "observe"]),
     ("Inspect and manage locks", &["get", "list", "sessions", "revoke"]),
-    ("Run a node", &["check-host", "format", "serve"]),
+    ("Run a node", &["check-host", "cert", "format", "serve"]),
     ("Operate a cluster", &["status", "health", "members", "transfer-leader"]),
     ("Back up and recover", &["snapshot", "restore", "wal"]),
 ];
@@ -61,7 +61,8 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
     while let Some(subcommand) = leaf.1.subcommand() {
         leaf = subcommand;
     }
-    for option in ["endpoints", "timeout"] {
+    let connection = Cluster::augment_args(clap::Command::new("connection"));
+    for option in connection.get_arguments().map(|option| option.get_id().as_str()) {
         if matches.contains_id(option) && !leaf.1.ids().any(|id| id == option) {
             return Err(root.error(
                 ErrorKind::ArgumentConflict,

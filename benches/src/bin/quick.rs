@@ -99,6 +99,7 @@ fn measure_cell(parent_dir: &Path, arguments: &Arguments) -> anyhow::Result<Vec<
         let cluster = local_cluster::start(&local_cluster::Options {
             cells: Some(1),
             shards: None,
+            tls: false,
             disk: Some(parent_dir.to_owned()),
         })?;
         return measure(&cluster.endpoints(), arguments).context("measuring the cell");

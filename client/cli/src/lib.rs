@@ -9,9 +9,11 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod backup;
+mod cert;
 mod check;
 #[cfg(target_os = "linux")]
 mod child;
+mod credentials;
 mod get;
 mod health;
 #[cfg(test)]
@@ -46,6 +48,7 @@ use lockstep_client::{Client, Config, Error, is_endpoint};
 use lockstep_wire::{CellId, ClusterId, Name};
 use tokio::task::JoinSet;
 
+pub use self::credentials::CredentialArgs;
 pub use self::members::{all_memberships, parse_address};
 pub use self::status::{find_leader, wait_for_leader};
 pub use self::timestamp::rfc3339;
@@ -96,6 +99,7 @@ pub enum Command {
     Sessions(sessions::SessionsArgs),
     Revoke(revoke::RevokeArgs),
     Check(check::CheckArgs),
+    Cert(cert::CertArgs),
     Status(status::StatusArgs),
     Health(health::HealthArgs),
     Members(members::MembersArgs),
@@ -120,6 +124,7 @@ impl Command {
     /// Runs the subcommand and returns its exit code.
     pub fn run(self) -> u8 {
         match self {
+            Command::Cert(args) => cert::run(args),
             Command::Members(args) => block_on(members::run(args)),
             Command::TransferLeader(args) => block_on(transfer_leader::run(args)),
             Command::Watch(args) => block_on(watch::watch(args)),
@@ -172,6 +177,9 @@ pub struct Cluster {
         value_name = "DURATION"
     )]
     pub timeout: Duration,
+    /// Encryption and authentication.
+    #[command(flatten)]
+    pub credentials: CredentialArgs,
     /// Cluster id, set by discovery. Later queries are restricted to this cluster.
     #[arg(skip)]
     pub id: ClusterId,
@@ -206,7 +214,7 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 impl Cluster {
     /// Discovers the cluster id and cell count, and returns the selected cells.
     async fn discover(&mut self, only: Option<u16>) -> Result<Vec<CellId>, Error> {
-        let info = cluster_at(&self.endpoints, self.timeout).await?;
+        let info = cluster_at(&self.endpoints, self.timeout, &self.credentials).await?;
         (self.id, self.cells) = (info.cluster, info.cells);
         select_cells(self.cells, only)
     }
@@ -221,9 +229,10 @@ impl Cluster {
         let cells = self.discover(only).await?;
         let mut queries = JoinSet::new();
         for endpoint in self.endpoints.clone() {
+            let credentials = self.credentials.clone();
             queries.spawn(async move {
                 let any = (ClusterId::default(), CellId(0));
-                (members_of(&endpoint, any, status::SHORT_TIMEOUT).await, endpoint)
+                (members_of(&endpoint, any, status::SHORT_TIMEOUT, &credentials).await, endpoint)
             });
         }
         while let Some(reply) = queries.join_next().await {
@@ -244,6 +253,7 @@ impl Cluster {
     async fn connect(&self) -> Result<Client, Error> {
         let mut config = Config::new(self.endpoints.iter());
         config.call_timeout = self.timeout;
+        config.credentials.clone_from(&self.credentials);
         Client::connect(config).await
     }
 }
@@ -309,7 +319,7 @@ pub fn block_on(command: impl Future<Output = Result<u8, Error>>) -> u8 {
 /// Adds the likely cause to a `Unavailable` error by querying the members of the cell that owns `name`.
 async fn diagnose(cluster: &Cluster, name: &str, error: Error) -> Error {
     let Error::Unavailable { operation, last_error } = error else { return error };
-    let info = cluster_at(&cluster.endpoints, status::SHORT_TIMEOUT).await;
+    let info = cluster_at(&cluster.endpoints, status::SHORT_TIMEOUT, &cluster.credentials).await;
     let owning_cell = info.ok().and_then(|info| Some(Name::parse(name).ok()?.cell(info.cells)));
     let error = Error::Unavailable { operation, last_error };
     match owning_cell {

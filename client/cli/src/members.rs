@@ -214,9 +214,13 @@ async fn build_request(
             let cell = CellId(args.cell.unwrap_or(0));
             // Accept any cluster id here so that `join_error` can explain a mismatch.
             let any = ClusterId::default();
-            let new = members_of(address, (any, cell), args.cluster.timeout).await?;
+            let new =
+                members_of(address, (any, cell), args.cluster.timeout, &args.cluster.credentials).await?;
             for view in cells {
-                let role = status_of(address, (any, view.cell), args.cluster.timeout).await?.role;
+                let role =
+                    status_of(address, (any, view.cell), args.cluster.timeout, &args.cluster.credentials)
+                        .await?
+                        .role;
                 if let Some(reason) = join_error(&view.members, &new, &role) {
                     return Ok(Err(reason));
                 }
@@ -440,10 +444,24 @@ async fn try_once(
 ) -> Result<Attempt, Error> {
     let (address, leader) = status::find_leader(&args.cluster, cell).await?;
     if step_down == Some(leader.node) {
-        transfer_leader(&address, (args.cluster.id, cell), None, args.cluster.timeout).await?;
+        transfer_leader(
+            &address,
+            (args.cluster.id, cell),
+            None,
+            args.cluster.timeout,
+            &args.cluster.credentials,
+        )
+        .await?;
         return Ok(Attempt::LeadershipTransferred);
     }
-    change_members(&address, (args.cluster.id, cell), request.clone(), args.cluster.timeout).await?;
+    change_members(
+        &address,
+        (args.cluster.id, cell),
+        request.clone(),
+        args.cluster.timeout,
+        &args.cluster.credentials,
+    )
+    .await?;
     Ok(Attempt::Done)
 }
 
@@ -517,7 +535,7 @@ async fn query_cell(cluster: &Cluster, cell: CellId) -> Result<CellView, Error> 
     let mut replies: Vec<_> = replies.collect();
     replies.sort_by_key(|(_, status)| Reverse(status.applied));
     for (address, status) in replies {
-        if let Ok(members) = members_of(address, (cluster.id, cell), timeout).await {
+        if let Ok(members) = members_of(address, (cluster.id, cell), timeout, &cluster.credentials).await {
             return Ok(CellView { cell, members, role: status.role.clone(), stalled: Vec::new() });
         }
     }
@@ -532,24 +550,27 @@ async fn query_leader(cluster: &Cluster, cell: CellId, is_change: bool) -> Resul
     loop {
         let (error, should_retry) = match status::find_leader(cluster, cell).await {
             // Use a short timeout: if this leader just failed, another is elected soon.
-            Ok((address, leader)) => match members_of(&address, (cluster.id, cell), timeout).await {
-                Ok(members) if members.leader == members.node => {
-                    let followers = leader.members.iter().filter(|it| it.is_stalled).map(|it| it.node);
-                    let stalled = followers.chain(leader.is_disk_stalled.then_some(leader.node)).collect();
-                    return Ok(CellView { cell, members, role: leader.role, stalled });
+            Ok((address, leader)) => {
+                match members_of(&address, (cluster.id, cell), timeout, &cluster.credentials).await {
+                    Ok(members) if members.leader == members.node => {
+                        let followers = leader.members.iter().filter(|it| it.is_stalled).map(|it| it.node);
+                        let stalled =
+                            followers.chain(leader.is_disk_stalled.then_some(leader.node)).collect();
+                        return Ok(CellView { cell, members, role: leader.role, stalled });
+                    }
+                    Ok(_) => {
+                        let operation = format!("looking for the leader of cell {cell}");
+                        (
+                            Error::Unavailable {
+                                operation,
+                                last_error: format!("{address} is no longer the leader"),
+                            },
+                            true,
+                        )
+                    }
+                    Err(error) => (error, is_change),
                 }
-                Ok(_) => {
-                    let operation = format!("looking for the leader of cell {cell}");
-                    (
-                        Error::Unavailable {
-                            operation,
-                            last_error: format!("{address} is no longer the leader"),
-                        },
-                        true,
-                    )
-                }
-                Err(error) => (error, is_change),
-            },
+            }
             Err(error @ Error::Invalid { .. }) => return Err(error),
             Err(error) => (error, is_change),
         };

@@ -191,9 +191,9 @@ async fn query_until(
     let (id, timeout) = (cluster.id, cluster.timeout.min(MEMBER_TIMEOUT));
     let mut query = |address: &str, in_flight: &mut JoinSet<_>| {
         if !address.is_empty() && queried.insert(address.to_owned()) {
-            let address = address.to_owned();
+            let (address, credentials) = (address.to_owned(), cluster.credentials.clone());
             in_flight.spawn(async move {
-                let reply = status_of(&address, (id, cell), timeout).await;
+                let reply = status_of(&address, (id, cell), timeout, &credentials).await;
                 (address, reply)
             });
         }

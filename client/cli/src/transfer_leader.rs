@@ -83,7 +83,15 @@ async fn transfer_cell(args: &TransferLeaderArgs, cell: CellId) -> Result<Transf
             break (from, (current.node, current.term));
         }
         let retry_deadline = *retry_deadline.get_or_insert_with(|| Instant::now() + status::SETTLE_TIME);
-        match transfer_leader(&address, (args.cluster.id, cell), to, args.cluster.timeout).await {
+        match transfer_leader(
+            &address,
+            (args.cluster.id, cell),
+            to,
+            args.cluster.timeout,
+            &args.cluster.credentials,
+        )
+        .await
+        {
             Err(Error::Rejected { status: Status::NoQuorum, .. }) if Instant::now() < retry_deadline => {
                 tokio::time::sleep(status::RETRY_INTERVAL).await;
             }

@@ -170,6 +170,16 @@ impl<T> Link<T> {
         }
     }
 
+    /// Handles a TLS error. During the handshake, it counts as a rejected Hello.
+    pub fn on_tls_failed(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+        let is_rejection = connection == self.connection && self.is_open() && !self.is_ready();
+        self.on_disconnected(connection, reason, now);
+        if is_rejection && self.target == Target::Pinned {
+            let failure = Failure::Rejected { status: Status::Denied, detail: reason.to_owned() };
+            self.events.push_back(LinkEvent::Failed(failure));
+        }
+    }
+
     /// Consumes the next frame of `bytes`. Call until it returns `None`.
     pub fn read<'f, 'i: 'f>(
         &mut self,
@@ -378,6 +388,10 @@ impl<T> Link<T> {
             self.fail_over(&describe_rejection(status, detail), "", now);
             let failure = Failure::Rejected { status, detail: detail.to_owned() };
             return self.events.push_back(LinkEvent::Failed(failure));
+        }
+        if status != Status::Ok && cluster == ClusterId::default() {
+            // The node withheld its identity, so it is not known to be foreign.
+            return self.fail_over(&describe_rejection(status, detail), "", now);
         }
         if self.cluster != ClusterId::default() && self.cluster != cluster {
             self.endpoints.on_foreign_node(cluster, hello.node);

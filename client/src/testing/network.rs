@@ -148,7 +148,7 @@ impl Host for TestHost {
         Time(self.network.elapsed_ns())
     }
 
-    fn connect(&self, _endpoint: String) -> Connecting {
+    fn connect(&self, _endpoint: String, _: &crate::Credentials) -> Connecting {
         let (network, client_id) = (Arc::clone(&self.network), self.client_id.clone());
         Box::pin(async move {
             let accepted = network.with(|replica| replica.accept(client_id));

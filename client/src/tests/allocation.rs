@@ -21,8 +21,8 @@ impl Host for InlineHost {
         Time(1)
     }
 
-    fn connect(&self, endpoint: String) -> Connecting {
-        host::system().unwrap().connect(endpoint)
+    fn connect(&self, endpoint: String, credentials: &crate::Credentials) -> Connecting {
+        host::system().unwrap().connect(endpoint, credentials)
     }
 
     fn runs_on_other_thread(&self) -> bool {

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use lockstep_tls::ClientTls;
 use lockstep_wire::CellId;
 use tempfile::TempDir;
 
@@ -49,6 +50,8 @@ pub struct Cluster {
     pub layout: Layout,
     /// All nodes, running or not.
     pub nodes: Vec<NodeSpec>,
+    /// The `admin` client, after [`Cluster::enable_tls`].
+    pub tls: Option<ClientTls>,
 }
 
 impl Cluster {
@@ -101,7 +104,7 @@ impl Cluster {
         }
         let processes = nodes.iter().map(|_| None).collect();
         let id = id.expect("a cluster has nodes");
-        Ok(Cluster { directory, id, layout, nodes, processes })
+        Ok(Cluster { directory, id, layout, nodes, processes, tls: None })
     }
 
     /// Formats and starts a cluster, and waits until every cell has a leader.
@@ -183,7 +186,7 @@ impl Cluster {
     /// Returns a node's view of a cell, or `None` if the node is unreachable.
     pub fn node_status(&self, index: usize, cell: CellId) -> Option<NodeStatus> {
         self.processes[index].as_ref()?;
-        Connection::open(self.nodes[index].client, cell).ok()?.status().ok()
+        Connection::open_with(self.nodes[index].client, cell, self.tls.as_ref()).ok()?.status().ok()
     }
 
     /// Returns the leader with the highest term among `nodes`.

@@ -3,9 +3,11 @@
 //! It verifies frame checksums but, unlike the client library, never retries or follows leader hints.
 
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
+use lockstep_tls::ClientTls;
+use lockstep_tls::rustls::{ClientConnection, Stream};
 use lockstep_wire::frame::{self, Assembler, Frame, Header};
 use lockstep_wire::hello::{Hello, HelloReply, PROTOCOL, Role};
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
@@ -22,6 +24,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Connection {
     /// The socket, for sending arbitrary bytes.
     pub stream: TcpStream,
+    tls: Option<ClientConnection>,
     cell: CellId,
     /// Number of cells in the cluster.
     pub cells: u16,
@@ -80,19 +83,37 @@ impl Connection {
     /// # Errors
     /// Fails on an I/O error or if the node rejects the handshake.
     pub fn open(address: SocketAddr, cell: CellId) -> io::Result<Connection> {
-        let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(2))?;
+        Connection::open_with(address, cell, None)
+    }
+
+    /// Like [`Connection::open`], for any `host:port` and with optional TLS.
+    ///
+    /// # Errors
+    /// Fails on an I/O or TLS error, or if the node rejects the handshake.
+    pub fn open_with(
+        endpoint: impl ToString,
+        cell: CellId,
+        tls: Option<&ClientTls>,
+    ) -> io::Result<Connection> {
+        let endpoint = endpoint.to_string();
+        let mut tls = tls.map(|tls| tls.connect(&endpoint)).transpose().map_err(io::Error::other)?;
+        let mut stream = Err(io::Error::from(io::ErrorKind::NotFound));
+        for address in endpoint.to_socket_addrs()? {
+            stream = stream.or_else(|_| TcpStream::connect_timeout(&address, Duration::from_secs(2)));
+        }
+        let mut stream = stream?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-        stream.write_all(&hello(cell, ClusterId::default(), Role::Client))?;
-        let response = read_frame(&mut stream)?;
+        send(&mut stream, &mut tls, &hello(cell, ClusterId::default(), Role::Client))?;
+        let response = receive(&mut stream, &mut tls)?;
         let reply = HelloReply::decode(&response.body).map_err(io::Error::other)?;
         if reply.status != Status::Ok {
             return Err(io::Error::other(format!("{}: {}", reply.status.name(), reply.detail)));
         }
         let (node, leader) = (reply.node, reply.leader);
         let leader_address = reply.leader_address.parse().ok();
-        Ok(Connection { stream, cell, cells: reply.cells, correlation: 0, node, leader, leader_address })
+        Ok(Connection { stream, tls, cell, cells: reply.cells, correlation: 0, node, leader, leader_address })
     }
 
     /// Sends a request without waiting for the response.
@@ -104,7 +125,7 @@ impl Connection {
         let correlation = Correlation(self.correlation);
         let mut bytes = Vec::new();
         request.encode(self.cell, correlation, &mut bytes);
-        self.stream.write_all(&bytes)?;
+        send(&mut self.stream, &mut self.tls, &bytes)?;
         Ok(correlation)
     }
 
@@ -114,7 +135,7 @@ impl Connection {
     /// Fails on an I/O error, a timeout or an invalid frame.
     pub fn receive(&mut self) -> io::Result<Response> {
         loop {
-            let response = read_frame(&mut self.stream)?;
+            let response = receive(&mut self.stream, &mut self.tls)?;
             if response.head.kind != kind::EVENT {
                 return Ok(response);
             }
@@ -165,6 +186,20 @@ impl Connection {
             sessions: status.sessions,
             locks: status.locks,
         })
+    }
+}
+
+fn send(stream: &mut TcpStream, tls: &mut Option<ClientConnection>, bytes: &[u8]) -> io::Result<()> {
+    match tls {
+        Some(tls) => Stream::new(tls, stream).write_all(bytes),
+        None => stream.write_all(bytes),
+    }
+}
+
+fn receive(stream: &mut TcpStream, tls: &mut Option<ClientConnection>) -> io::Result<Response> {
+    match tls {
+        Some(tls) => read_frame(&mut Stream::new(tls, stream)),
+        None => read_frame(stream),
     }
 }
 

@@ -9,6 +9,7 @@ pub mod connection;
 pub mod latency;
 pub mod process;
 pub mod summary;
+mod tls;
 
 use std::fmt::Display;
 use std::io::Write;

@@ -32,6 +32,12 @@ impl Process {
     pub fn spawn(mut command: Command) -> Process {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.env_remove("LOCKSTEP_LOG").env_remove("LOCKSTEP_ENDPOINTS");
+        for (name, _) in std::env::vars_os() {
+            let is_inherited = command.get_envs().all(|(set, _)| set != name);
+            if is_inherited && name.to_string_lossy().starts_with("LOCKSTEP_TLS_") {
+                command.env_remove(name);
+            }
+        }
         let mut child = start(command);
         let out = Output::capture(child.stdout.take().expect("stdout is piped"));
         let err = Output::capture(child.stderr.take().expect("stderr is piped"));

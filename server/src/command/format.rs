@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::Args;
-use lockstep_cli::{block_on, parse_address, parse_endpoint, print, print_stderr};
+use lockstep_cli::{CredentialArgs, block_on, parse_address, parse_endpoint, print, print_stderr};
 use lockstep_server::NodeError;
 use lockstep_server::format::{DEFAULT_CELLS, FormatOptions, choose_segment_bytes, format, random_cluster};
 use lockstep_wire::{ClusterId, NodeId};
@@ -63,6 +63,8 @@ pub(crate) struct FormatArgs {
     /// Configuration file to create; must not exist (with --join)
     #[arg(long, value_name = "FILE", requires = "join")]
     config: Option<PathBuf>,
+    #[command(flatten)]
+    credentials: CredentialArgs,
 }
 
 impl FormatArgs {

@@ -129,8 +129,14 @@ pub(super) async fn until_caught_up(
 /// Queries a member's applied index with a short timeout.
 async fn applied_by(cluster: &Cluster, view: &CellView, node: NodeId) -> Option<LogIndex> {
     let member = view.members.members.iter().find(|member| member.node == node && member.is_reachable)?;
-    let status =
-        status_of(&member.client_address, (cluster.id, view.cell), status::SHORT_TIMEOUT).await.ok()?;
+    let status = status_of(
+        &member.client_address,
+        (cluster.id, view.cell),
+        status::SHORT_TIMEOUT,
+        &cluster.credentials,
+    )
+    .await
+    .ok()?;
     (status.node == node).then_some(status.applied)
 }
 

@@ -55,7 +55,8 @@ pub fn run(mut options: super::Options, disk: Option<&Path>) -> anyhow::Result<R
     let (directory, segment_mib) = (local_cluster::directory(disk)?, options.check.segment_mib);
     cleanup::install_signal_handler();
     let addresses = [(); NODES].map(|()| (free_port(), free_port()));
-    let mut cluster = Cluster::try_format_at(directory, &addresses, SINGLE_CELL, segment_mib, "")?;
+    let mut cluster = Cluster::try_format_at(directory, &addresses, SINGLE_CELL, segment_mib, "")
+        .map(crate::transport::use_local)?;
     cluster.start_all();
     local_cluster::leaders(&mut cluster)?;
     options.fleet.endpoints = local_cluster::endpoints(&cluster);

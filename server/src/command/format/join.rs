@@ -68,8 +68,9 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
     let Some(data) = data.to_str() else {
         return fail("the data directory path must be valid UTF-8");
     };
-    let endpoints = arguments.join.clone();
-    let mut cluster = Cluster { endpoints, timeout: TIMEOUT, id: ClusterId::default(), cells: 0 };
+    let (endpoints, credentials) = (arguments.join.clone(), arguments.credentials.clone());
+    let mut cluster =
+        Cluster { endpoints, timeout: TIMEOUT, credentials, id: ClusterId::default(), cells: 0 };
     cluster.discover_unique(None).await?;
     let cells = all_memberships(&cluster).await?;
     let FormatArgs { cluster: id, node, cells: cell_count, shards, .. } = arguments;

@@ -147,7 +147,7 @@ async fn save_cell(
         cluster.endpoints.dedup();
         let others = cluster.endpoints.iter().filter(|other| **other != address).cloned();
         let endpoints = std::iter::once(address.clone()).chain(others).collect();
-        let save = SnapshotDownload::connect(endpoints, (cluster.id, cell))?;
+        let save = SnapshotDownload::connect(endpoints, (cluster.id, cell), &cluster.credentials)?;
         let saved = tokio::select! {
             biased;
             saved = save_once(args, cell, &save, file) => saved?,

@@ -1,0 +1,41 @@
+//! The flags for a client's credentials. Files are loaded during parsing, so a bad one is a usage error.
+
+use std::ops::Deref;
+
+use clap::error::ErrorKind;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use lockstep_client::{Credentials, TlsOptions};
+
+/// Credentials from flags and environment variables.
+#[derive(Clone, Debug, Default)]
+pub struct CredentialArgs(Credentials);
+
+impl Deref for CredentialArgs {
+    type Target = Credentials;
+
+    fn deref(&self) -> &Credentials {
+        &self.0
+    }
+}
+
+impl FromArgMatches for CredentialArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let invalid = |error| clap::Error::raw(ErrorKind::ValueValidation, format!("{error}\n"));
+        let tls = TlsOptions::from_arg_matches(matches)?.load().map_err(invalid)?;
+        Ok(CredentialArgs(Credentials { tls }))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|parsed| *self = parsed)
+    }
+}
+
+impl Args for CredentialArgs {
+    fn augment_args(command: Command) -> Command {
+        command.args(TlsOptions::augment_args(Command::new("tls")).get_arguments())
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}

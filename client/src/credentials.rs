@@ -1,0 +1,69 @@
+//! How a client secures its connections.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use crate::error::Error;
+use crate::host::Stream;
+use crate::{Tls, TlsOptions};
+
+/// How long a connection waits for the TLS files to be read again before it uses the previous ones.
+const RELOAD_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// A client's security settings. The default is anonymous plaintext.
+#[derive(Clone, Debug, Default)]
+pub struct Credentials {
+    /// Enables TLS. Each new connection reads the files again, so rotating them needs no restart.
+    pub tls: Option<Tls>,
+}
+
+impl Credentials {
+    /// Loads TLS files.
+    ///
+    /// ```no_run
+    /// # use lockstep_client::{Config, Credentials, TlsOptions};
+    /// let credentials = Credentials::with_tls(TlsOptions {
+    ///     ca: Some("ca.crt".into()),
+    ///     cert: Some("shop.crt".into()),
+    ///     key: Some("shop.key".into()),
+    ///     ..TlsOptions::default()
+    /// })?;
+    /// let config = Config { credentials, ..Config::from("db1:7400") };
+    /// # Ok::<(), lockstep_client::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails if the options are incomplete, or a file is unreadable or invalid.
+    pub fn with_tls(options: TlsOptions) -> Result<Credentials, Error> {
+        let tls = options.load().map_err(|error| Error::Invalid {
+            operation: "loading the TLS files".to_owned(),
+            detail: error.to_string(),
+        })?;
+        Ok(Credentials { tls })
+    }
+
+    /// Reads the variables listed at [`TlsOptions::from_env`].
+    ///
+    /// # Errors
+    ///
+    /// See [`Credentials::with_tls`].
+    pub fn from_env() -> Result<Credentials, Error> {
+        Credentials::with_tls(TlsOptions::from_env())
+    }
+}
+
+/// Performs the TLS handshake with the latest files.
+pub(crate) async fn handshake(tls: Tls, endpoint: &str, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
+    let reloading = tls.clone();
+    // A stalled file system must not block the thread that sends keep-alives.
+    let reload = tokio::task::spawn_blocking(move || reloading.reload());
+    if let Ok(Ok(Err(error))) = tokio::time::timeout(RELOAD_TIMEOUT, reload).await {
+        tracing::warn!(%error, "cannot reload the TLS files; using the previous ones");
+    }
+    let name = tls.server_name(endpoint).map_err(io::Error::other)?;
+    Ok(Box::new(TlsConnector::from(tls.config()).connect(name, stream).await?))
+}

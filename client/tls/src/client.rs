@@ -1,0 +1,184 @@
+//! A client's TLS settings.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection};
+
+use crate::files::PemFile;
+use crate::roles::{ClusterName, Roles};
+use crate::verifier::{Required, Verifier};
+use crate::{Error, describe};
+
+/// The files and names that a client uses for TLS. The default is plaintext.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::Args), command(about = None, long_about = None))]
+pub struct ClientOptions {
+    /// PEM bundle of trusted CAs. Enables TLS.
+    #[cfg_attr(feature = "clap", arg(long = "tls-ca", id = "tls-ca", env = "LOCKSTEP_TLS_CA"))]
+    #[cfg_attr(feature = "clap", arg(global = true, help_heading = "TLS options", value_name = "FILE"))]
+    pub ca: Option<PathBuf>,
+    /// PEM client certificate, followed by any intermediates.
+    #[cfg_attr(feature = "clap", arg(long = "tls-cert", id = "tls-cert", env = "LOCKSTEP_TLS_CERT"))]
+    #[cfg_attr(feature = "clap", arg(global = true, help_heading = "TLS options", value_name = "FILE"))]
+    pub cert: Option<PathBuf>,
+    /// PEM private key of the client certificate.
+    #[cfg_attr(feature = "clap", arg(long = "tls-key", id = "tls-key", env = "LOCKSTEP_TLS_KEY"))]
+    #[cfg_attr(feature = "clap", arg(global = true, help_heading = "TLS options", value_name = "FILE"))]
+    pub key: Option<PathBuf>,
+    /// Host name to expect in every node's certificate (default: the dialed host).
+    #[cfg_attr(feature = "clap", arg(long = "tls-server-name", id = "tls-server-name"))]
+    #[cfg_attr(feature = "clap", arg(env = "LOCKSTEP_TLS_SERVER_NAME", hide_short_help = true))]
+    #[cfg_attr(feature = "clap", arg(global = true, help_heading = "TLS options", value_name = "HOST"))]
+    pub server_name: Option<String>,
+    /// Cluster name to expect in the nodes' certificates (default: that of the client certificate).
+    #[cfg_attr(feature = "clap", arg(long = "tls-cluster", id = "tls-cluster"))]
+    #[cfg_attr(feature = "clap", arg(env = "LOCKSTEP_TLS_CLUSTER", hide_short_help = true))]
+    #[cfg_attr(feature = "clap", arg(global = true, help_heading = "TLS options", value_name = "NAME"))]
+    pub cluster: Option<String>,
+    /// Name patterns that identify nodes whose certificates have no role URI.
+    #[cfg_attr(feature = "clap", arg(long = "tls-node-names", id = "tls-node-names", value_delimiter = ','))]
+    #[cfg_attr(feature = "clap", arg(env = "LOCKSTEP_TLS_NODE_NAMES", hide_short_help = true))]
+    #[cfg_attr(feature = "clap", arg(global = true, help_heading = "TLS options", value_name = "PATTERNS"))]
+    pub node_names: Vec<String>,
+}
+
+impl ClientOptions {
+    /// Reads `LOCKSTEP_TLS_CA`, `_CERT`, `_KEY`, `_SERVER_NAME`, `_CLUSTER` and `_NODE_NAMES`.
+    pub fn from_env() -> ClientOptions {
+        let path = |name: &str| std::env::var_os(format!("LOCKSTEP_TLS_{name}")).map(PathBuf::from);
+        let text = |name| path(name).map(|value| value.display().to_string());
+        ClientOptions {
+            ca: path("CA"),
+            cert: path("CERT"),
+            key: path("KEY"),
+            server_name: text("SERVER_NAME"),
+            cluster: text("CLUSTER"),
+            node_names: text("NODE_NAMES")
+                .iter()
+                .flat_map(|list| list.split(','))
+                .map(str::to_owned)
+                .collect(),
+        }
+    }
+
+    /// Reads the files. Returns `None` if no option is set.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the options are incomplete, or a file is unreadable or invalid.
+    pub fn load(self) -> Result<Option<ClientTls>, Error> {
+        if self == ClientOptions::default() {
+            return Ok(None);
+        }
+        self.server_name.as_deref().map(parse_host).transpose()?;
+        let files = self.read()?;
+        let config = Mutex::new(self.build(&files)?);
+        Ok(Some(ClientTls(Arc::new(Shared { options: self, files: Mutex::new(files), config }))))
+    }
+
+    fn read(&self) -> Result<Files, Error> {
+        let Some(ca) = &self.ca else {
+            return Err(Error("TLS needs a CA bundle (--tls-ca or LOCKSTEP_TLS_CA)".to_owned()));
+        };
+        let own = match (&self.cert, &self.key) {
+            (Some(cert), Some(key)) => Some((PemFile::read(cert)?, PemFile::read(key)?)),
+            (None, None) => None,
+            _ => return Err(Error("the TLS certificate and key must be set together".to_owned())),
+        };
+        Ok(Files { ca: PemFile::read(ca)?, own })
+    }
+
+    fn build(&self, files: &Files) -> Result<Arc<ClientConfig>, Error> {
+        let (own, own_cluster) = match &files.own {
+            Some((cert, key)) => (Some(cert.with_key(key)?), cert.parsed()?[0].cluster()),
+            None => (None, None),
+        };
+        let cluster = match self.cluster.clone().or(own_cluster) {
+            Some(name) => ClusterName::Exactly(name),
+            None if self.node_names.is_empty() => ClusterName::Any,
+            None => ClusterName::Unnamed,
+        };
+        let roles = Roles { cluster, patterns: [self.node_names.clone(), Vec::new(), Vec::new()] };
+        Ok(Verifier::new(files.ca.roots()?, roles, Required::NodeAtHost).into_client_config(own))
+    }
+}
+
+#[derive(PartialEq, Eq)]
+struct Files {
+    ca: PemFile,
+    /// The certificate and its key.
+    own: Option<(PemFile, PemFile)>,
+}
+
+/// A client's loaded TLS files. Clones share reloads.
+#[derive(Clone)]
+pub struct ClientTls(Arc<Shared>);
+
+struct Shared {
+    options: ClientOptions,
+    /// Locked during a reload.
+    files: Mutex<Files>,
+    config: Mutex<Arc<ClientConfig>>,
+}
+
+impl fmt::Debug for ClientTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.options.fmt(f)
+    }
+}
+
+impl ClientTls {
+    /// The options that were loaded.
+    pub fn options(&self) -> &ClientOptions {
+        &self.0.options
+    }
+
+    /// Reads the files again, unless another thread is doing so. Blocks on the file system.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable or invalid. The previous files then stay in use.
+    pub fn reload(&self) -> Result<(), Error> {
+        let Ok(mut loaded) = self.0.files.try_lock() else { return Ok(()) };
+        let files = self.0.options.read()?;
+        if files != *loaded {
+            let config = self.0.options.build(&files)?;
+            *self.0.config.lock().unwrap_or_else(PoisonError::into_inner) = config;
+            *loaded = files;
+        }
+        Ok(())
+    }
+
+    /// The configuration from the last successful load.
+    pub fn config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.0.config.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// The name to verify when connecting to `host:port`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host is neither a DNS name nor an IP address.
+    pub fn server_name(&self, endpoint: &str) -> Result<ServerName<'static>, Error> {
+        let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host).trim_matches(['[', ']']);
+        parse_host(self.0.options.server_name.as_deref().unwrap_or(host))
+    }
+
+    /// Starts a sans-io handshake with `host:port`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host is invalid or the system RNG is unavailable.
+    pub fn connect(&self, endpoint: &str) -> Result<ClientConnection, Error> {
+        ClientConnection::new(self.config(), self.server_name(endpoint)?)
+            .map_err(|error| Error(describe(&error)))
+    }
+}
+
+pub(crate) fn parse_host(host: &str) -> Result<ServerName<'static>, Error> {
+    ServerName::try_from(host.to_owned())
+        .map_err(|_| Error(format!("{host:?} is not a DNS name or IP address")))
+}

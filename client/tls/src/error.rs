@@ -1,0 +1,81 @@
+//! Configuration errors, and operator-facing descriptions of handshake failures.
+
+use std::fmt::Display;
+use std::io;
+use std::path::Path;
+
+use rustls::{AlertDescription, CertificateError, InvalidMessage};
+
+use crate::format_time;
+
+/// An invalid TLS option, file or certificate.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(pub(crate) String);
+
+impl Error {
+    pub(crate) fn file(path: &Path, reason: impl Display) -> Error {
+        Error(format!("{}: {reason}", path.display()))
+    }
+}
+
+/// Describes a TLS failure and its likely fix.
+pub fn describe(error: &rustls::Error) -> String {
+    let reason = match error {
+        rustls::Error::InvalidCertificate(error) => {
+            format!("the remote certificate {}", describe_certificate(error))
+        }
+        rustls::Error::AlertReceived(alert) => describe_alert(*alert),
+        rustls::Error::NoCertificatesPresented => "the remote end presented no certificate".to_owned(),
+        rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
+            "the remote end does not use TLS; check the port, and enable TLS on both ends".to_owned()
+        }
+        rustls::Error::PeerIncompatible(reason) => {
+            format!("the remote end is incompatible ({reason:?}); TLS 1.3 is required")
+        }
+        other => other.to_string(),
+    };
+    format!("TLS: {reason}")
+}
+
+/// Like [`describe`], for an error from a TLS stream. Returns `None` if TLS was not the cause.
+pub fn describe_io(error: &io::Error) -> Option<String> {
+    error.get_ref()?.downcast_ref().map(describe)
+}
+
+/// Completes a sentence that starts with "the certificate".
+pub(crate) fn describe_certificate(error: &CertificateError) -> String {
+    match error {
+        CertificateError::ExpiredContext { not_after, .. } => {
+            format!("expired at {}; renew it", format_time(not_after.as_secs()))
+        }
+        CertificateError::NotValidYetContext { not_before, .. } => {
+            format!("is not valid before {}; check the clocks", format_time(not_before.as_secs()))
+        }
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            "is not signed by a trusted CA; check the CA bundle".to_owned()
+        }
+        CertificateError::Revoked => "is on the deny-list".to_owned(),
+        CertificateError::NotValidForNameContext { expected, .. } => {
+            format!("is not valid for host {}; reissue it or set the TLS server name", expected.to_str())
+        }
+        CertificateError::Other(other) if other.0.is::<Error>() => other.0.to_string(),
+        other => format!("is invalid: {other}"),
+    }
+}
+
+fn describe_alert(alert: AlertDescription) -> String {
+    let reason = match alert {
+        AlertDescription::CertificateRequired => {
+            return "the server requires a client certificate; set a TLS certificate and key".to_owned();
+        }
+        AlertDescription::CertificateExpired => "it has expired or is not valid yet",
+        AlertDescription::UnknownCA | AlertDescription::DecryptError => "it is not signed by a trusted CA",
+        AlertDescription::CertificateRevoked => "it is on the deny-list",
+        AlertDescription::CertificateUnknown => "it has the wrong role or cluster",
+        AlertDescription::UnsupportedCertificate => "it has the wrong extended key usage",
+        AlertDescription::BadCertificate => "it is malformed or does not cover the host name",
+        other => return format!("the remote end sent the alert {other:?}"),
+    };
+    format!("the remote end rejected the local certificate: {reason}")
+}

@@ -1,0 +1,110 @@
+//! Maps a verified certificate to its one role and name.
+//!
+//! A URI SAN `lockstep://<cluster>/<role>/<name>` decides if there is one. Otherwise the configured name
+//! patterns do. A certificate with no role or with several is rejected.
+
+use lockstep_wire::transport::{CertificateIdentity, CertificateRole};
+
+use crate::{Certificate, Error};
+
+pub(crate) const SCHEME: &str = "lockstep://";
+const NAME_BYTES_MAX: usize = 255;
+const ROLES: [CertificateRole; 3] = [CertificateRole::Node, CertificateRole::Proxy, CertificateRole::Client];
+
+pub(crate) fn role_name(role: CertificateRole) -> &'static str {
+    match role {
+        CertificateRole::Node => "node",
+        CertificateRole::Proxy => "proxy",
+        CertificateRole::Client => "client",
+    }
+}
+
+/// The cluster that a role URI must name.
+#[derive(Clone, Debug)]
+pub(crate) enum ClusterName {
+    Exactly(String),
+    /// A client that does not know the name relies on the CA and the host name.
+    Any,
+    /// The cluster uses only name patterns, so a role URI belongs to another cluster.
+    Unnamed,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Roles {
+    pub(crate) cluster: ClusterName,
+    /// The name patterns of nodes, proxies and clients.
+    pub(crate) patterns: [Vec<String>; 3],
+}
+
+impl Certificate {
+    fn role_uris(&self) -> impl Iterator<Item = &str> {
+        self.uris.iter().filter_map(|uri| uri.strip_prefix(SCHEME))
+    }
+
+    /// The cluster name in the certificate's `lockstep://` URI.
+    pub(crate) fn cluster(&self) -> Option<String> {
+        self.role_uris().next()?.split('/').next().map(str::to_owned)
+    }
+}
+
+impl Roles {
+    /// An error completes a sentence that starts with "the certificate".
+    pub(crate) fn identify(&self, certificate: &Certificate) -> Result<CertificateIdentity, Error> {
+        let (role, name) = match certificate.role_uris().collect::<Vec<_>>()[..] {
+            [] => self.match_patterns(certificate)?,
+            [uri] => self.parse_uri(uri)?,
+            _ => return Err(Error(format!("has more than one {SCHEME} URI"))),
+        };
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(Error(format!("needs a name of 1 to {NAME_BYTES_MAX} visible ASCII characters")));
+        }
+        Ok(CertificateIdentity { role, name: name.to_owned() })
+    }
+
+    fn parse_uri<'c>(&self, uri: &'c str) -> Result<(CertificateRole, &'c str), Error> {
+        let malformed =
+            || Error(format!("has a URI that is not {SCHEME}<cluster>/<node|proxy|client>/<name>"));
+        let [cluster, role, name] = uri.split('/').collect::<Vec<_>>()[..] else { return Err(malformed()) };
+        let role = ROLES.into_iter().find(|known| role_name(*known) == role).ok_or_else(malformed)?;
+        match &self.cluster {
+            ClusterName::Exactly(own) if own != cluster => {
+                Err(Error(format!("belongs to cluster {cluster:?}, not {own:?}")))
+            }
+            ClusterName::Unnamed => {
+                Err(Error(format!("belongs to cluster {cluster:?}, but no TLS cluster name is configured")))
+            }
+            ClusterName::Exactly(_) | ClusterName::Any => Ok((role, name)),
+        }
+    }
+
+    fn match_patterns<'c>(&self, certificate: &'c Certificate) -> Result<(CertificateRole, &'c str), Error> {
+        let mut names: Vec<&String> = certificate.uris.iter().chain(&certificate.dns_names).collect();
+        // A CA that validates SANs may not validate the common name.
+        if names.is_empty() && certificate.addresses.is_empty() {
+            names.extend(&certificate.common_name);
+        }
+        let mut found = ROLES.into_iter().zip(&self.patterns).filter_map(|(role, patterns)| {
+            let is_match = |name: &&String| patterns.iter().any(|pattern| matches(pattern, name));
+            Some((role, names.iter().copied().find(is_match)?.as_str()))
+        });
+        match (found.next(), found.next()) {
+            (Some(only), None) => Ok(only),
+            (Some((one, _)), Some((other, _))) => {
+                Err(Error(format!("matches both the {} and the {} names", role_name(one), role_name(other))))
+            }
+            (None, _) => Err(Error(format!(
+                "has no role: it has no {SCHEME} URI, and no configured name pattern matches {names:?}"
+            ))),
+        }
+    }
+}
+
+/// `*` matches one or more characters other than `.`, `/` and `*`, so no pattern matches a wildcard name.
+fn matches(pattern: &str, name: &str) -> bool {
+    let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == name };
+    let Some(name) = name.strip_prefix(prefix).filter(|name| name.len() <= NAME_BYTES_MAX) else {
+        return false;
+    };
+    let label_len = name.find(['.', '/', '*']).unwrap_or(name.len());
+    (1..=label_len).any(|len| name.get(len..).is_some_and(|name| matches(rest, name)))
+}

@@ -1,0 +1,227 @@
+//! A node's TLS settings and their reloading.
+//!
+//! The CA bundle, certificate and key are replaced together, and only if the node would accept itself as a
+//! peer. The deny-list reloads separately, so that a broken certificate file cannot delay a revocation.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rustls::client::danger::ServerCertVerifier;
+use rustls::pki_types::UnixTime;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, ServerConfig};
+
+use crate::error::describe_certificate;
+use crate::files::{self, PemFile};
+use crate::roles::{ClusterName, Roles};
+use crate::verifier::{Required, Verifier};
+use crate::{Error, Fingerprint, format_time};
+
+const DEFAULT_EXPIRY_WARNING_DAYS: u16 = 30;
+
+/// The fingerprints of the certificates that may not connect.
+pub type DenyList = Arc<BTreeSet<Fingerprint>>;
+
+/// The `[tls]` table of a node's configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(deny_unknown_fields))]
+pub struct ServerOptions {
+    /// PEM bundle of trusted CAs.
+    pub ca: PathBuf,
+    /// PEM node certificate, followed by any intermediates.
+    pub cert: PathBuf,
+    /// PEM private key.
+    pub key: PathBuf,
+    /// A file with one fingerprint per line.
+    pub deny_list: Option<PathBuf>,
+    /// The cluster name in role URIs. Defaults to that of the node's certificate at startup.
+    pub cluster: Option<String>,
+    /// Whether clients must present a certificate.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub require_client_cert: bool,
+    /// Whether the HTTP port uses TLS. Defaults to `true`.
+    pub http: Option<bool>,
+    /// How long before an expiry to warn. Defaults to 30.
+    pub expiry_warning_days: Option<u16>,
+    /// Name patterns of nodes.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub node_names: Vec<String>,
+    /// Name patterns of proxies.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub proxy_names: Vec<String>,
+    /// Name patterns of clients.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub client_names: Vec<String>,
+}
+
+impl ServerOptions {
+    fn read(&self) -> Result<[PemFile; 3], Error> {
+        Ok([PemFile::read(&self.ca)?, PemFile::read(&self.cert)?, PemFile::read(&self.key)?])
+    }
+
+    fn read_deny_list(&self) -> Result<DenyList, Error> {
+        let Some(path) = &self.deny_list else { return Ok(DenyList::default()) };
+        let mut denied = BTreeSet::new();
+        for (number, line) in (1..).zip(String::from_utf8_lossy(&files::read(path)?).lines()) {
+            let entry = line.split('#').next().unwrap_or_default().trim();
+            if !entry.is_empty() {
+                denied.insert(
+                    entry.parse().map_err(|error| Error::file(path, format!("line {number}: {error}")))?,
+                );
+            }
+        }
+        Ok(Arc::new(denied))
+    }
+}
+
+/// A validated CA bundle, certificate and key.
+#[derive(Debug)]
+struct Material {
+    files: [PemFile; 3],
+    verifier: Verifier,
+    own: Arc<CertifiedKey>,
+    fingerprint: Fingerprint,
+    expiries: [(&'static str, u64); 2],
+}
+
+impl Material {
+    fn new(files: [PemFile; 3], roles: Roles) -> Result<Material, Error> {
+        let [ca, cert, key] = &files;
+        let own = cert.with_key(key)?;
+        let verifier = Verifier::new(ca.roots()?, roles, Required::Node);
+        let (leaf, rest, now) = (&own.cert[0], &own.cert[1..], UnixTime::now());
+        verifier
+            .verify_client_cert(leaf, rest, now)
+            .and_then(|_| verifier.verify_server_cert(leaf, rest, &Ipv4Addr::LOCALHOST.into(), &[], now))
+            .map_err(|error| match error {
+                rustls::Error::InvalidCertificate(error) => {
+                    cert.error(format!("the certificate {}", describe_certificate(&error)))
+                }
+                other => cert.error(other),
+            })?;
+        let earliest = |file: &PemFile| {
+            file.parsed().map(|all| all.iter().map(|certificate| certificate.not_after).min().unwrap_or(0))
+        };
+        let expiries = [("cert", earliest(cert)?), ("ca", earliest(ca)?)];
+        let fingerprint = cert.parsed()?[0].fingerprint;
+        Ok(Material { files, verifier, own, fingerprint, expiries })
+    }
+}
+
+/// A node's loaded TLS files.
+#[derive(Debug)]
+pub struct ServerTls {
+    options: ServerOptions,
+    material: Material,
+    denied: DenyList,
+    reload_errors: Vec<Error>,
+}
+
+/// The settings in effect at one time.
+#[derive(Debug)]
+pub struct ServerState {
+    pub(crate) client_port: Arc<ServerConfig>,
+    pub(crate) peer_port: Arc<ServerConfig>,
+    pub(crate) roles: Roles,
+    /// For the HTTP port, unless it is plaintext. Client certificates are optional.
+    pub http_port: Option<Arc<ServerConfig>>,
+    /// For connecting to peers. Ignores the server name.
+    pub dialing: Arc<ClientConfig>,
+    /// Whether clients must present a certificate.
+    pub requires_client_cert: bool,
+    /// The deny-list. Established connections must be checked against it.
+    pub denied: DenyList,
+    /// The fingerprint of the node's certificate.
+    pub fingerprint: Fingerprint,
+    /// The earliest expiry in the `cert` and in the `ca` file, in Unix seconds.
+    pub expiries: [(&'static str, u64); 2],
+    /// Whether a file on disk is unusable.
+    pub has_reload_failed: bool,
+    /// The problems that need an operator. Empty if there are none.
+    pub warning: String,
+}
+
+impl ServerTls {
+    /// Reads and validates the files.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable or malformed, or the certificate is not a valid node certificate.
+    pub fn load(options: ServerOptions) -> Result<ServerTls, Error> {
+        let files = options.read()?;
+        let [_, cert, _] = &files;
+        let cluster = options.cluster.clone().or(cert.parsed()?[0].cluster());
+        let roles = Roles {
+            cluster: cluster.map_or(ClusterName::Unnamed, ClusterName::Exactly),
+            patterns: [&options.node_names, &options.proxy_names, &options.client_names].map(Vec::clone),
+        };
+        let (material, denied) = (Material::new(files, roles)?, options.read_deny_list()?);
+        Ok(ServerTls { options, material, denied, reload_errors: Vec::new() })
+    }
+
+    /// Reads the files again, and returns whether new contents took effect. A failure keeps the previous
+    /// contents and shows in [`ServerState::warning`].
+    pub fn reload(&mut self) -> bool {
+        let results = [self.reload_deny_list(), self.reload_material()];
+        let has_changed = results.contains(&Ok(true));
+        self.reload_errors = results.into_iter().filter_map(Result::err).collect();
+        has_changed
+    }
+
+    fn reload_deny_list(&mut self) -> Result<bool, Error> {
+        let previous = std::mem::replace(&mut self.denied, self.options.read_deny_list()?);
+        Ok(previous != self.denied)
+    }
+
+    fn reload_material(&mut self) -> Result<bool, Error> {
+        let files = self.options.read()?;
+        let has_changed = files != self.material.files;
+        if has_changed {
+            self.material = Material::new(files, self.material.verifier.roles.clone())?;
+        }
+        Ok(has_changed)
+    }
+
+    /// Returns the current settings.
+    pub fn state(&self) -> Arc<ServerState> {
+        let Material { verifier, own, fingerprint, expiries, .. } = &self.material;
+        let port = |required| verifier.with(&self.denied, required).into_server_config(Arc::clone(own));
+        let requires_client_cert = self.options.require_client_cert;
+        Arc::new(ServerState {
+            client_port: port(if requires_client_cert { Required::AnyRole } else { Required::Optional }),
+            peer_port: port(Required::Node),
+            roles: verifier.roles.clone(),
+            http_port: self.options.http.unwrap_or(true).then(|| port(Required::Optional)),
+            dialing: verifier.with(&self.denied, Required::Node).into_client_config(Some(Arc::clone(own))),
+            requires_client_cert,
+            denied: Arc::clone(&self.denied),
+            fingerprint: *fingerprint,
+            expiries: *expiries,
+            has_reload_failed: !self.reload_errors.is_empty(),
+            warning: self.warning(),
+        })
+    }
+
+    /// Returns the current [`ServerState::warning`], which also changes as time passes.
+    pub fn warning(&self) -> String {
+        let mut warnings = Vec::new();
+        let now = UnixTime::now().as_secs();
+        let days = self.options.expiry_warning_days.unwrap_or(DEFAULT_EXPIRY_WARNING_DAYS);
+        for (key, expiry) in self.material.expiries {
+            if expiry < now + u64::from(days) * 86_400 {
+                let verb = if expiry < now { "expired" } else { "expires" };
+                warnings.push(format!("a certificate in `tls.{key}` {verb} at {}", format_time(expiry)));
+            }
+        }
+        if self.denied.contains(&self.material.fingerprint) {
+            warnings.push("the node's own certificate is on the deny-list".to_owned());
+        }
+        let errors = self.reload_errors.iter();
+        warnings
+            .extend(errors.map(|error| format!("cannot reload {error} (the previous version stays in use)")));
+        warnings.join("; ")
+    }
+}

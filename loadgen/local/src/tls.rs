@@ -1,0 +1,65 @@
+//! Mutual TLS for a local cluster, set up with `lockstep cert`.
+
+use std::fs;
+use std::path::PathBuf;
+
+use lockstep_tls::ClientOptions;
+
+use crate::cluster::Cluster;
+use crate::process::run;
+
+impl Cluster {
+    /// Issues the certificates `node-<id>` and `admin`, and adds a `[tls]` table with `extra_config` to every
+    /// node. All of them trust `bundle.crt`. Call this before starting the nodes.
+    pub fn enable_tls(&mut self, extra_config: &str) {
+        self.cert("certs", "ca local");
+        self.issue_all("certs");
+        let [ca, bundle] = ["ca.crt", "bundle.crt"].map(|name| self.tls_file(name));
+        fs::copy(ca, &bundle).expect("failed to copy the CA");
+        for node in &self.nodes {
+            let config = fs::read_to_string(&node.config).expect("failed to read the config");
+            let [cert, key] = ["crt", "key"].map(|kind| self.tls_file(&format!("node-{}.{kind}", node.id)));
+            let table = format!("[tls]\nca = {bundle:?}\ncert = {cert:?}\nkey = {key:?}\n{extra_config}\n");
+            fs::write(&node.config, config + &table).expect("failed to write the config");
+        }
+        self.tls = self.tls_options("admin").load().expect("the client's files are valid");
+    }
+
+    /// Issues or replaces the certificates of the nodes and of `admin`. See [`Cluster::cert`] for `ca`.
+    pub fn issue_all(&self, ca: &str) {
+        for node in &self.nodes {
+            self.cert(ca, &format!("node node-{} --force --host {}", node.id, node.client.ip()));
+        }
+        self.cert(ca, "client admin --force");
+    }
+
+    /// Runs `lockstep cert` with the CA in the cluster's subdirectory `ca`. Certificates go to `certs`.
+    #[track_caller]
+    pub fn cert(&self, ca: &str, command: &str) {
+        let mut words: Vec<PathBuf> = format!("cert {command} --dir").split(' ').map(PathBuf::from).collect();
+        words.push(self.directory.path().join(ca));
+        if !command.starts_with("ca ") {
+            words.extend(["--out".into(), self.tls_file("")]);
+        }
+        let (status, _, stderr) = run(words);
+        assert!(status.success(), "{stderr}");
+    }
+
+    /// Returns the path of a file in `certs`.
+    pub fn tls_file(&self, name: &str) -> PathBuf {
+        self.directory.path().join("certs").join(name)
+    }
+
+    /// Returns the options of a client that presents the certificate `name`.
+    pub fn tls_options(&self, name: &str) -> ClientOptions {
+        let [cert, key] = ["crt", "key"].map(|kind| Some(self.tls_file(&format!("{name}.{kind}"))));
+        ClientOptions { ca: Some(self.tls_file("bundle.crt")), cert, key, ..ClientOptions::default() }
+    }
+
+    /// Like [`Cluster::tls_options`], as command-line flags. Empty for a plaintext cluster.
+    pub fn tls_flags(&self, name: &str) -> Vec<String> {
+        let ClientOptions { ca, cert, key, .. } = self.tls_options(name);
+        let flags = [("ca", ca), ("cert", cert), ("key", key)].into_iter().filter(|_| self.tls.is_some());
+        flags.filter_map(|(flag, path)| Some(format!("--tls-{flag}={}", path?.display()))).collect()
+    }
+}

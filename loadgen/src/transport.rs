@@ -1,0 +1,39 @@
+//! The credentials that all of the generator's connections use.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+
+use lockstep_client::{Credentials, TlsOptions};
+use lockstep_local::cluster::Cluster;
+
+static IS_LOCAL_TLS: AtomicBool = AtomicBool::new(false);
+
+fn current() -> MutexGuard<'static, Credentials> {
+    static CURRENT: LazyLock<Mutex<Credentials>> = LazyLock::new(Mutex::default);
+    CURRENT.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Sets the TLS files for an external cluster, and whether local clusters use mutual TLS.
+///
+/// # Errors
+/// Fails if the options are incomplete or a file is invalid.
+pub fn configure(tls: TlsOptions, is_local_tls: bool) -> anyhow::Result<()> {
+    IS_LOCAL_TLS.store(is_local_tls, Ordering::Relaxed);
+    current().tls = tls.load()?;
+    Ok(())
+}
+
+/// Returns the credentials for the cluster under test.
+pub fn credentials() -> Credentials {
+    current().clone()
+}
+
+/// Switches to a local cluster that has not started yet, and gives it certificates if requested.
+pub(crate) fn use_local(mut cluster: Cluster) -> Cluster {
+    if IS_LOCAL_TLS.load(Ordering::Relaxed) {
+        // Metrics are read in plaintext.
+        cluster.enable_tls("http = false");
+    }
+    current().tls.clone_from(&cluster.tls);
+    cluster
+}
