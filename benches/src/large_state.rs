@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use lockstep_ring::storage::{DataDirectory, LogDisk};
 use lockstep_ring::{Driver, Ring, RingConfig, Token};
 use lockstep_wal::disk::ShardId;
-use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
+use lockstep_wal::layout::{UNCOVERED_ENTRIES_MAX, scale_uncovered_max};
 use lockstep_wal::{Log, RecordKind, SnapshotId, SnapshotOutcome, lock_directory};
 use lockstep_wire::entry::Command;
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
@@ -100,7 +100,8 @@ impl LargeState {
     ///
     /// Fails if a WAL write fails.
     pub fn churn_until_snapshot_due(&mut self) -> anyhow::Result<()> {
-        while self.log.log.snapshots_due(UNCOVERED_ENTRIES_MAX).next().is_none() {
+        let uncovered_max = scale_uncovered_max(UNCOVERED_ENTRIES_MAX, self.bench.table.memory_bytes());
+        while self.log.log.snapshots_due(uncovered_max).next().is_none() {
             self.churn()?;
         }
         Ok(())

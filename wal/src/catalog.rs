@@ -13,6 +13,7 @@
 //! ordered by both index and LSN, since a newer truncation at the same or a lower index supersedes an older
 //! one.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::{CellId, LogIndex, RecordKind, SnapshotId};
@@ -82,7 +83,10 @@ pub(crate) struct Catalog {
     /// Whether a cell that has not been seen is known to have no earlier records.
     has_full_history: bool,
     /// The snapshot interval in segments (`S` in `layout`), or 0 while the disk is low on space.
-    pub(crate) snapshot_segments: u64,
+    snapshot_segments: u64,
+    /// Cached, because every poll needs it and computing it scans all cells. Cleared when the sealed segments,
+    /// the retained snapshots or the snapshot interval change.
+    retired_count: OnceCell<usize>,
 }
 
 impl Catalog {
@@ -94,7 +98,17 @@ impl Catalog {
             pending: VecDeque::new(),
             has_full_history,
             snapshot_segments: SNAPSHOT_SEGMENTS,
+            retired_count: OnceCell::new(),
         }
+    }
+
+    pub(crate) fn snapshot_segments(&self) -> u64 {
+        self.snapshot_segments
+    }
+
+    pub(crate) fn set_snapshot_segments(&mut self, segments: u64) {
+        self.retired_count.take();
+        self.snapshot_segments = segments;
     }
 
     /// Opens the next segment for writing.
@@ -102,6 +116,7 @@ impl Catalog {
         if let Some(last) = self.segments.back() {
             assert_eq!(sequence, last.sequence.next(), "segments must be consecutive");
         }
+        self.retired_count.take();
         self.segments.push_back(SegmentIndex { sequence, end, first_lsn, last_entries: Vec::new() });
     }
 
@@ -144,6 +159,7 @@ impl Catalog {
         let mut has_snapshot = false;
         while let Some(&(lsn, cell_id, pending)) = self.pending.front().filter(|(lsn, ..)| *lsn <= durable) {
             self.pending.pop_front();
+            self.retired_count.take();
             match pending {
                 Pending::Truncate { from } => {
                     for segment in &mut self.segments {
@@ -241,6 +257,7 @@ impl Catalog {
 
     /// Drops the cell's previous snapshot unless its file `exists`.
     pub(crate) fn retain_previous_if(&mut self, cell: CellId, exists: impl Fn(LogIndex) -> bool) {
+        self.retired_count.take();
         if let Some(cell) = self.cells.get_mut(&cell) {
             cell.retained.previous = cell.retained.previous.filter(|id| exists(id.index));
         }
@@ -248,6 +265,7 @@ impl Catalog {
 
     /// Flags the newest snapshot as damaged, or drops the previous one, depending on which matches.
     pub(crate) fn mark_damaged(&mut self, cell: CellId, damaged: SnapshotId) {
+        self.retired_count.take();
         if let Some(cell) = self.cells.get_mut(&cell) {
             cell.retained.is_newest_damaged |= cell.retained.newest == Some(damaged);
             cell.retained.previous = cell.retained.previous.filter(|previous| *previous != damaged);
@@ -334,6 +352,12 @@ impl Catalog {
 
     /// Number of leading segments that hold no needed entries, excluding the tail.
     pub(crate) fn retired_count(&self) -> usize {
+        let count = *self.retired_count.get_or_init(|| self.count_retired());
+        debug_assert_eq!(count, self.count_retired(), "the cached count is stale");
+        count
+    }
+
+    fn count_retired(&self) -> usize {
         let written = self.segments.len() - 1;
         self.segments.iter().take(written).take_while(|segment| !self.holds_needed_entries(segment)).count()
     }
@@ -385,6 +409,7 @@ impl Catalog {
     /// Removes the oldest segment from the index. Returns whether that dropped a previous snapshot.
     pub(crate) fn drop_oldest(&mut self) -> bool {
         assert!(self.retired_count() > 0, "only retired segments can be dropped");
+        self.retired_count.take();
         let dropped = self.segments.pop_front().expect("a retired segment is live");
         let first_lsn = self.segments.front().expect("the tail segment is never dropped").first_lsn;
         let mut dropped_snapshot = false;

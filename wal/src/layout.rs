@@ -150,6 +150,18 @@ pub const SNAPSHOT_SEGMENTS: u64 = 6;
 /// locks) than to read. If snapshots finish on time, fewer than twice this many entries are ever uncovered.
 pub const UNCOVERED_ENTRIES_MAX: u64 = SNAPSHOT_SEGMENTS * SEGMENT_BYTES_DEFAULT / BLOCK_BYTES as u64;
 
+/// Raises the limit on uncovered entries from `base` to one entry per KiB of in-memory state, which keeps the
+/// cost of snapshots per entry constant. The result is at most `8 * base`, to bound replay time.
+///
+/// ```
+/// # use lockstep_wal::layout::scale_uncovered_max;
+/// let limits = [0, 4 << 20, usize::MAX].map(|state_bytes| scale_uncovered_max(1_000, state_bytes));
+/// assert_eq!(limits, [1_000, 4_096, 8_000]);
+/// ```
+pub fn scale_uncovered_max(base: u64, state_bytes: usize) -> u64 {
+    (state_bytes as u64 / 1_024).clamp(base, base.saturating_mul(8))
+}
+
 /// Maximum number of live segments, including those awaiting recycling.
 pub const LIVE_SEGMENTS_MAX: u64 = 2 * SNAPSHOT_SEGMENTS + 1 + (RETIRED_SEGMENTS_MAX + SPARE_SEGMENTS) as u64;
 

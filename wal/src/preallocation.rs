@@ -93,7 +93,7 @@ impl Log {
         let retired = self.catalog.retired_count();
         // With a shorter snapshot interval, each snapshot frees fewer segments.
         let retired_max =
-            RETIRED_SEGMENTS_MAX.min(usize::try_from(self.catalog.snapshot_segments).unwrap_or(0));
+            RETIRED_SEGMENTS_MAX.min(usize::try_from(self.catalog.snapshot_segments()).unwrap_or(0));
         let is_wanted = self.preallocator.spares < SPARE_SEGMENTS || retired > retired_max;
         (retired > 0 && is_wanted).then(|| self.catalog.oldest())
     }

@@ -117,8 +117,8 @@ impl Log {
     /// Adapts the snapshot interval to the free disk space.
     pub(crate) fn update_snapshot_interval(&mut self, free_bytes: u64) {
         let share = free_bytes / u64::from(self.superblock.shards) / self.superblock.segment_bytes;
-        self.catalog.snapshot_segments =
-            if self.is_low_on_space() { 0 } else { snapshot_segments(self.segments() + share) };
+        let segments = if self.is_low_on_space() { 0 } else { snapshot_segments(self.segments() + share) };
+        self.catalog.set_snapshot_segments(segments);
     }
 
     /// Number of live and spare segments.
@@ -128,7 +128,7 @@ impl Log {
 
     /// The current snapshot interval (`S` in `layout`).
     fn snapshot_segments(&self) -> u64 {
-        self.catalog.snapshot_segments.max(1)
+        self.catalog.snapshot_segments().max(1)
     }
 
     /// Returns up to two retained snapshots of a cell, newest first. The older one is included only if the

@@ -19,6 +19,7 @@ mod lease;
 mod list;
 mod loading;
 mod members;
+mod memory;
 mod query;
 mod request;
 mod shares;
@@ -60,6 +61,7 @@ use waits::WaitTimers;
 use watches::Watches;
 
 pub use loading::LoadedSnapshot;
+pub use memory::{CacheBytes, MemoryUse};
 pub use snapshot::SNAPSHOT_SLICE_BYTES;
 pub use watches::WatchLimits;
 
@@ -254,6 +256,7 @@ impl Cell {
         let replay_through = raft.last_index();
         let table = restore.table.unwrap_or_else(|| Table::new(config.epoch, config.limits));
         let mut watches = Watches::default();
+        watches.limit_history(config.watch_limits.history_bytes_max);
         watches.on_state_replaced(table.revision());
         Cell {
             apply_budget: config.apply_per_iteration,

@@ -16,8 +16,8 @@ pub mod table;
 mod time;
 
 pub use cell::{
-    APPLY_PER_ITERATION, CACHE_BYTES_MAX, Cell, CellConfig, LoadedSnapshot, Restore, SNAPSHOT_SLICE_BYTES,
-    STATE_BYTES_MAX, WatchLimits,
+    APPLY_PER_ITERATION, CACHE_BYTES_MAX, CacheBytes, Cell, CellConfig, LoadedSnapshot, MemoryUse, Restore,
+    SNAPSHOT_SLICE_BYTES, STATE_BYTES_MAX, WatchLimits,
 };
 pub use effect::{
     AppendId, ConnectionId, DrainId, Effect, Effects, Halt, Lane, RecordHead, Report, RequestTime,

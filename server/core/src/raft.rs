@@ -371,6 +371,16 @@ impl Raft {
         self.log.evict(self.config.cache_bytes_max, through);
     }
 
+    /// The total size of the entries in memory.
+    pub(crate) fn cached_bytes(&self) -> usize {
+        self.log.cached_bytes()
+    }
+
+    /// Changes [`RaftConfig::cache_bytes_max`].
+    pub(crate) fn limit_cache(&mut self, bytes_max: usize) {
+        self.config.cache_bytes_max = bytes_max;
+    }
+
     /// Handles the completion of all appends up to and including `append`.
     pub fn on_durable(&mut self, append: AppendId, now: Time, fx: &mut Effects) {
         let durable_before = self.durability.durable_index();

@@ -4,6 +4,7 @@
 //! simulated machine in the simulator. The simulator therefore tests the production code.
 
 mod budget;
+mod caches;
 mod connections;
 mod effects;
 mod host;
@@ -14,6 +15,7 @@ mod metrics;
 mod peers;
 mod receive;
 mod recovery;
+mod schedule;
 mod shard;
 #[cfg(test)]
 mod tests;

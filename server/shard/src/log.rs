@@ -7,7 +7,7 @@ use std::mem;
 
 use lockstep_core::{AppendId, RecordHead, Span, Time};
 use lockstep_wal::disk::{Action, DiskDone, DiskOp, Lane, OpId};
-use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
+use lockstep_wal::layout::{SNAPSHOT_STRIDE_BYTES, scale_uncovered_max};
 use lockstep_wal::{Log, LoggedRecord, Lsn, ReadDone, ReadId, ReadOutcome, ReadsFull, SnapshotDone};
 use lockstep_wire::mutant;
 use lockstep_wire::{CellId, LogIndex, SnapshotId};
@@ -49,6 +49,8 @@ pub(crate) struct ShardLog {
     log: Log,
     /// A snapshot is due once this many entries, across all cells, are not covered by one.
     uncovered_entries_max: u64,
+    /// That limit for a small state.
+    uncovered_entries_base: u64,
     /// Appends that are not durable yet, in LSN order.
     appended: VecDeque<(Lsn, CellId, AppendId)>,
     /// The commit write in flight, its start time and the durable LSN before it.
@@ -72,6 +74,7 @@ impl ShardLog {
         ShardLog {
             log,
             uncovered_entries_max,
+            uncovered_entries_base: uncovered_entries_max,
             appended: VecDeque::new(),
             writing: None,
             deferred: Vec::new(),
@@ -205,11 +208,16 @@ impl ShardLog {
         self.log.poll_snapshot()
     }
 
-    /// Returns `true` at most once per [`SNAPSHOT_CHECK_INTERVAL`].
-    pub(crate) fn poll_snapshot_check(&mut self, now: Time) -> bool {
+    /// Adapts the snapshot interval to the total size of the cells' state.
+    pub(crate) fn scale_snapshot_interval(&mut self, state_bytes: usize) {
+        self.uncovered_entries_max = scale_uncovered_max(self.uncovered_entries_base, state_bytes);
+    }
+
+    /// Returns `true` at most once per [`SNAPSHOT_CHECK_INTERVAL`] and 8 cells, because a check scans them all.
+    pub(crate) fn poll_snapshot_check(&mut self, now: Time, cells: usize) -> bool {
         let is_due = self.snapshot_check_due <= now;
         if is_due {
-            self.snapshot_check_due = now + SNAPSHOT_CHECK_INTERVAL;
+            self.snapshot_check_due = now + Span(SNAPSHOT_CHECK_INTERVAL.0 * cells.div_ceil(8) as u64);
         }
         is_due
     }
@@ -345,7 +353,7 @@ mod tests {
     #[test]
     fn snapshots_are_checked_every_millisecond() {
         let mut log = log_on_full_disk(&mut MockHost::default());
-        let result = [0, 999_999, 1_000_000, 1_500_000].map(|ns| log.poll_snapshot_check(NOW + Span(ns)));
+        let result = [0, 999_999, 1_000_000, 1_500_000].map(|ns| log.poll_snapshot_check(NOW + Span(ns), 8));
         assert_eq!(result, [true, false, true, false]);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use lockstep_core::raft::Stall;
-use lockstep_core::{Cell, Histogram, LeaderStats, Report, RequestTime, Span, Time};
+use lockstep_core::{CacheBytes, Cell, Histogram, LeaderStats, MemoryUse, Report, RequestTime, Span, Time};
 use lockstep_wire::frame::HEADER_BYTES;
 use lockstep_wire::request::{Kind, kind};
 use lockstep_wire::{CellId, LogIndex, NodeId, Status, Term};
@@ -153,6 +153,12 @@ pub struct CellStatus {
     pub members: Vec<MemberStatus>,
     /// Whether the cell is in its post-restore grace period.
     pub in_grace_period: bool,
+    /// Memory of the replicated state.
+    pub state_memory: MemoryUse,
+    /// Memory of the registered watches.
+    pub watch_memory: MemoryUse,
+    /// Memory of the caches.
+    pub caches: CacheBytes,
     /// Number of lock records.
     pub locks: u64,
     /// Number of queued waits.
@@ -189,6 +195,9 @@ impl CellStatus {
                 false => Vec::new(),
             },
             in_grace_period: table.in_grace_period(),
+            state_memory: cell.state_memory(),
+            watch_memory: cell.watch_memory(),
+            caches: cell.cache_bytes(),
             locks: table.locks_len() as u64,
             waits: table.waits_len() as u64,
             sessions: table.sessions_len() as u64,

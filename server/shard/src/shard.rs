@@ -9,19 +9,21 @@ use std::fmt;
 
 use lockstep_core::hello::{Identity, Port};
 use lockstep_core::{
-    Cell, ConnectionId, DrainId, Effects, Input, LogRead, Restore, SnapshotRead, Span, Time,
+    CacheBytes, Cell, ConnectionId, DrainId, Effects, Input, LogRead, Restore, SnapshotRead, Span, Time,
 };
 use lockstep_wal::disk::DiskDone;
 use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
 use lockstep_wire::{CellId, NodeId, Term};
 
 use crate::budget::{ClientBudget, DeferredInput};
+use crate::caches::CACHE_BUDGET;
 use crate::connections::{CONNECTIONS_MAX, Connection, Connections};
 use crate::host::{Host, LogEvent};
 use crate::link::Link;
 use crate::listener::Listener;
 use crate::log::{ReadResult, ShardLog};
 use crate::metrics::{CellMetrics, CellStatus, ShardMetrics, ShardStatus};
+use crate::schedule::Schedule;
 
 /// How long a graceful shutdown waits for leadership transfers.
 const STOP_TIMEOUT: Span = Span::from_ms(3_000);
@@ -43,7 +45,8 @@ pub struct ShardConfig {
     pub connections_max: usize,
     /// Limits on the work and memory that clients can cause.
     pub budget: ClientBudget,
-    /// A snapshot is due once this many entries, across all cells, are not covered by one.
+    /// A snapshot is due once this many entries, across all cells, are not covered by one. A large state
+    /// raises the limit: see [`lockstep_wal::layout::scale_uncovered_max`].
     pub uncovered_entries_max: u64,
 }
 
@@ -130,6 +133,8 @@ pub enum Event<'a, S> {
 pub struct Shard<S> {
     pub(crate) config: ShardConfig,
     pub(crate) cells: BTreeMap<CellId, Cell>,
+    pub(crate) schedule: Schedule,
+    pub(crate) cache_budget: CacheBytes,
     pub(crate) log: ShardLog,
     pub(crate) connections: Connections<S>,
     pub(crate) deferred: DeferredInput,
@@ -176,12 +181,15 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         now: Time,
     ) -> Shard<S> {
         let cell_metrics = cells.iter().map(|cell| (cell.cell, CellMetrics::default())).collect();
+        let schedule = Schedule::new(cells.iter().map(|cell| cell.cell));
         let cells = cells.into_iter().map(|cell| {
             let restore = restores.remove(&cell.cell).unwrap_or_default();
             (cell.cell, Cell::new(cell, restore, now))
         });
         Shard {
             cells: cells.collect(),
+            schedule,
+            cache_budget: CACHE_BUDGET,
             log: ShardLog::new(log, config.uncovered_entries_max, now),
             config: ShardConfig { connections_max: config.connections_max.min(CONNECTIONS_MAX), ..config },
             deferred: DeferredInput::default(),
@@ -253,16 +261,15 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         if !self.deferred.is_empty() || !self.decoding_drains.is_empty() {
             return self.now;
         }
-        let cells = self.cells.values().map(|cell| cell.deadline().min(cell.slice_deadline()));
         let links = self.links.values().filter(|link| !link.is_up).map(|link| link.due);
         let others =
             [self.listener.deadline(), self.log.deadline(host), self.stop_deadline.unwrap_or(Time::NEVER)];
-        cells.chain(links).chain(others).min().unwrap_or(Time::NEVER)
+        links.chain(others).fold(self.cells_deadline(), Time::min)
     }
 
     /// Whether [`Shard::run_slice`] has work to do.
     pub fn is_slice_due(&self, now: Time) -> bool {
-        self.linger_until.is_none() && self.cells.values().any(|cell| cell.slice_deadline() <= now)
+        self.linger_until.is_none() && self.active_cells().any(|(_, cell)| cell.slice_deadline() <= now)
     }
 
     /// Runs the most overdue slice of snapshot work, if any. Call this between iterations, so that it does
@@ -273,7 +280,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     /// See [`Shard::step`].
     pub fn run_slice(&mut self, now: Time, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         self.now = now;
-        let next = self.cells.iter().map(|(cell, replica)| (replica.slice_deadline(), *cell)).min();
+        let next = self.active_cells().map(|(id, cell)| (cell.slice_deadline(), id)).min();
         match next.filter(|(due, _)| *due <= now && self.linger_until.is_none()) {
             Some((_, cell)) => self.step(cell, Input::SliceDue, host),
             None => Ok(()),
@@ -370,9 +377,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.deliver_writable(host)?;
         self.run_timers(host)?;
         self.deliver_snapshots(host)?;
-        let busy_cells = self.cells.values().filter(|cell| cell.has_watch_work(self.now)).count();
-        self.cells.values_mut().for_each(|cell| cell.share_watch_budget(busy_cells));
-        self.step_all(|_| Input::EndOfIteration, host)?;
+        self.flush_cells(host)?;
         self.flush_heartbeats();
         self.close_overflowed(host)?;
         self.enforce_buffer_budget(host)?;
@@ -413,6 +418,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
         let Some(cell) = self.cells.get_mut(&id) else { return Ok(()) };
+        self.schedule.activate(id);
         let before = cell.applied();
         self.fx.clear();
         cell.step(self.now, input, &mut self.fx);
@@ -460,7 +466,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         while let Some(read) = self.log.poll_read(host) {
             self.deliver_read(&read, host)?;
         }
-        if self.log.poll_snapshot_check(self.now) {
+        if self.log.poll_snapshot_check(self.now, self.cells.len()) {
             for (cell, millionths) in self.log.snapshots_in_progress() {
                 self.step(cell, Input::LogBudgetUsed { millionths }, host)?;
             }
@@ -543,10 +549,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             let ms = host.wall_clock_ms();
             self.step_all(|_| Input::WallClock { ms }, host)?;
         }
-        let due = self.cells.iter().filter(|(_, cell)| cell.deadline() <= now);
-        for cell in due.map(|(cell, _)| *cell).collect::<Vec<CellId>>() {
-            self.step(cell, Input::Tick, host)?;
-        }
+        self.tick_cells(host)?;
         self.close_timed_out(host)?;
         self.reconcile_links(host)?;
         self.check_duplicates(host)?;

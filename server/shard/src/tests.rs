@@ -1,6 +1,7 @@
 //! Shard tests against a mock host.
 
 mod budget;
+mod cells;
 
 use lockstep_core::hello::{Identity, Port};
 use lockstep_core::table::Limits;
@@ -30,6 +31,7 @@ pub(crate) struct MockHost {
     ids: Vec<ConnectionId>,
     sent: Vec<(usize, Vec<u8>)>,
     reads: usize,
+    steps: usize,
     stopped_reads: Vec<usize>,
     refuses_barrier: bool,
     is_behind_barrier: bool,
@@ -111,6 +113,10 @@ impl Observer<usize> for MockHost {
     fn log(&mut self, event: LogEvent<'_, usize>) {
         self.logged.push(format!("{event:?}"));
     }
+
+    fn on_stepped(&mut self, _: &lockstep_core::Cell, _: CellId, _: lockstep_wire::LogIndex) {
+        self.steps += 1;
+    }
 }
 
 /// A single-node shard and its host.
@@ -134,12 +140,17 @@ pub(crate) fn superblock() -> Superblock {
 
 impl Harness {
     fn new() -> Harness {
-        let (superblock, shard, mut host) = (superblock(), ShardId(0), MockHost::default());
+        Harness::with_cells(1)
+    }
+
+    fn with_cells(cells: u16) -> Harness {
+        let superblock = Superblock { cells, ..superblock() };
+        let (shard, mut host) = (ShardId(0), MockHost::default());
         let disk = &mut host.disk;
         format(disk, &superblock).unwrap();
-        let cells = vec![CellConfig {
-            cell: CellId(0),
-            cells: 1,
+        let cell_config = |cell| CellConfig {
+            cell: CellId(cell),
+            cells,
             shards: 1,
             node: NodeId(1),
             members: vec![Member {
@@ -164,7 +175,8 @@ impl Harness {
             state_bytes_max: lockstep_core::STATE_BYTES_MAX,
             snapshot_slice_bytes: SNAPSHOT_SLICE_BYTES,
             seed: 1,
-        }];
+        };
+        let cells: Vec<_> = (0..cells).map(cell_config).collect();
         let mut recovery = Recovery::new(&cells, disk).unwrap();
         let (mut log, _) = recovery.read_log(disk, &superblock, (shard, 7), &mut |_| {}).unwrap();
         let (restores, _) =
@@ -175,7 +187,7 @@ impl Harness {
                 cluster: superblock.cluster,
                 node: superblock.node,
                 incarnation: superblock.incarnation,
-                cells: 1,
+                cells: superblock.cells,
                 shards: 1,
                 timing: Timing { heartbeat_ms: 50, election_ms_min: 500, election_ms_max: 1_000 },
             },

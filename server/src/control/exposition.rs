@@ -141,6 +141,14 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     })?;
     members.encode(out, "raft_member_lag_entries", "Entries behind the leader.", |it| gauge(it.lag))?;
 
+    let memory = cells.split("kind", |it| [("state", it.state_memory), ("watches", it.watch_memory)]);
+    memory.encode(out, "cell_memory_bytes", "Estimated memory use.", |it| gauge(it.bytes as u64))?;
+    memory.encode(out, "cell_memory_limit_bytes", "Memory use at which requests are rejected.", |it| {
+        gauge(it.bytes_max as u64)
+    })?;
+    let caches = cells.split("kind", |it| [("log", it.caches.log), ("watch_history", it.caches.history)]);
+    caches.encode(out, "cell_cache_bytes", "Size of the cache.", |bytes| gauge(bytes as u64))?;
+
     let reasons = || EndReason::ALL.iter().map(|reason| reason.name());
     let holds = cells.split("reason", |it| reasons().zip(it.leader_stats.holds_ended));
     holds.encode(out, "holds_ended", "Holds ended while this replica led.", ConstCounter::new)?;

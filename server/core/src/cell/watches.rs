@@ -52,7 +52,7 @@ const LAG_MAX: Span = Span::from_ms(2_000);
 pub struct WatchLimits {
     /// Memory for all watches of a node, in bytes. Each cell gets an equal share.
     pub node_bytes_max: usize,
-    /// Size of each cell's change history, in bytes.
+    /// Maximum size of a cell's change history, in bytes.
     pub history_bytes_max: usize,
     /// Budget per iteration for all cells of a shard. Examining one change or hold costs 1.
     pub work_per_iteration: usize,
@@ -101,6 +101,18 @@ impl Watches {
         self.registry.schedule(connection);
     }
 
+    pub(super) fn registered_bytes(&self) -> usize {
+        self.registry.bytes()
+    }
+
+    pub(super) fn history_bytes(&self) -> usize {
+        self.history.bytes()
+    }
+
+    pub(super) fn limit_history(&mut self, bytes_max: usize) {
+        self.history.limit(bytes_max);
+    }
+
     /// When work is next due, given the table's revision.
     pub(crate) fn deadline(&self, revision: Revision) -> Time {
         let can_send = self.is_fresh && self.registry.has_turns();
@@ -127,7 +139,7 @@ impl Cell {
             return;
         }
         let key = (call.connection, call.correlation);
-        let bytes_max = self.config.watch_limits.node_bytes_max / usize::from(self.config.cells);
+        let bytes_max = self.watch_memory().bytes_max;
         let Watches { registry, history, .. } = &mut self.watches;
         match registry.rejection(key, watch, bytes_max) {
             Some(rejection) => self.reply(call, &Reply::Rejected(rejection), fx),
@@ -151,7 +163,7 @@ impl Cell {
             });
             if let Some(record) = Record::from_outcome(outcome, &self.table) {
                 let previous = registry.on_change(&record.name, history.end());
-                history.push(record, previous, self.config.watch_limits.history_bytes_max);
+                history.push(record, previous);
             }
         }
     }

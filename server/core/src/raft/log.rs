@@ -178,6 +178,10 @@ impl Log {
         self.last = first.prev();
     }
 
+    pub(super) fn cached_bytes(&self) -> usize {
+        self.cached_bytes
+    }
+
     /// The first index with a cached payload, or `last + 1` if there is none.
     pub(super) fn cache_first(&self) -> LogIndex {
         self.chunks.front().map_or(self.last.next(), |chunk| LogIndex(chunk.first))

@@ -106,6 +106,7 @@ pub(super) struct History {
     /// The first position since the table was last replaced.
     origin: Position,
     bytes: usize,
+    bytes_max: usize,
     /// Changes through this revision may be missing.
     compacted_through: Revision,
 }
@@ -113,18 +114,37 @@ pub(super) struct History {
 impl History {
     /// Continues at `revision` after a gap, which invalidates all earlier positions.
     pub(super) fn restart(&mut self, revision: Revision) {
-        let first = self.end() + 1;
-        *self = History { first, origin: first, compacted_through: revision, ..History::default() };
+        let (first, bytes_max) = (self.end() + 1, self.bytes_max);
+        *self =
+            History { first, origin: first, bytes_max, compacted_through: revision, ..History::default() };
     }
 
     /// Appends a record. `previous` is the position of its lock's previous change, if known.
-    pub(super) fn push(&mut self, record: Record, previous: Option<Position>, bytes_max: usize) {
+    pub(super) fn push(&mut self, record: Record, previous: Option<Position>) {
         if let Some(index) = previous.and_then(|position| self.index(position)) {
             self.records[index].next_of_lock = NonZeroU64::new(self.end());
         }
         self.bytes += record.bytes();
         self.records.push_back(record);
-        while self.bytes > bytes_max
+        self.evict();
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Sets the maximum size, and frees the memory beyond it.
+    pub(super) fn limit(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+        self.evict();
+        // A ring buffer keeps its whole capacity resident.
+        if self.records.capacity() > 2 * (bytes_max / CHANGE_BYTES + 1) {
+            self.records.shrink_to(bytes_max / CHANGE_BYTES + 1);
+        }
+    }
+
+    fn evict(&mut self) {
+        while self.bytes > self.bytes_max
             && let Some(oldest) = self.records.pop_front()
         {
             self.first += 1;

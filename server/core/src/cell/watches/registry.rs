@@ -105,6 +105,10 @@ pub(super) struct Registry {
 }
 
 impl Registry {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Returns the reason not to accept a watch, if any.
     pub(super) fn rejection(
         &self,
