@@ -116,6 +116,7 @@ pub struct ClientCore {
     watches: Watches,
     /// The pending read of the revision for new watches.
     revision_read: Option<CallId>,
+    refusals: u64,
     events: VecDeque<Event>,
     /// When the member last proved its leadership with a reply that requires a ReadIndex round.
     leader_confirmed_at: Option<Time>,
@@ -150,6 +151,7 @@ impl ClientCore {
             buffer: ReadBuffer::default(),
             watches: Watches::new(&config),
             revision_read: None,
+            refusals: 0,
             config,
             now,
             events: VecDeque::new(),
@@ -293,6 +295,11 @@ impl ClientCore {
     /// Returns the number of pending calls, including cancelled ones that await a reply.
     pub fn outstanding_total(&self) -> usize {
         self.calls.len()
+    }
+
+    /// Returns how many attempts the cell has refused with a request to retry later.
+    pub fn refusals(&self) -> u64 {
+        self.refusals
     }
 
     /// Returns whether any session is opening, open or closing.

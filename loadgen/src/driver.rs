@@ -24,9 +24,9 @@ pub(crate) const SLEEP_MS_MAX: u64 = 100;
 /// Timeout for closing sessions. Any that remain expire on the server.
 const CLOSE_MS_MAX: u64 = 3_000;
 
-pub(crate) struct Driver<C> {
+pub(crate) struct Driver {
     core: ClientCore,
-    workload: C,
+    workload: Box<dyn Workload>,
     socket: Socket,
     buffer: Box<[u8]>,
     monitor: Arc<Monitor>,
@@ -51,8 +51,8 @@ enum OutageState {
     Finished,
 }
 
-impl<C: Workload> Driver<C> {
-    pub(crate) fn new(config: ClientConfig, workload: C, monitor: Arc<Monitor>) -> Driver<C> {
+impl Driver {
+    pub(crate) fn new(config: ClientConfig, workload: Box<dyn Workload>, monitor: Arc<Monitor>) -> Driver {
         let now = clock::now();
         Driver {
             core: ClientCore::new(config.clone(), now),
@@ -85,7 +85,10 @@ impl<C: Workload> Driver<C> {
             }
             let now = clock::now();
             self.on_time(now);
+            let connection = self.socket.connection();
             self.drain_core(now);
+            // A new connection attempt makes no progress until it is polled.
+            is_idle &= self.socket.connection() == connection;
             if let Some(event) = self.socket.poll_send(cx) {
                 is_idle = false;
                 self.on_socket_event(event);
@@ -113,15 +116,20 @@ impl<C: Workload> Driver<C> {
         }
     }
 
+    /// The core's timers pause during an outage. Otherwise a timeout would end the outage early.
+    fn core_deadline(&self) -> Option<Time> {
+        self.core.deadline().filter(|_| !matches!(self.outage, OutageState::Active(_)))
+    }
+
     fn on_time(&mut self, now: Time) {
-        if self.core.deadline().is_some_and(|at| at <= now) {
+        self.step_outage(now);
+        if self.core_deadline().is_some_and(|at| at <= now) {
             self.core.on_tick(now);
         }
-        if self.close_deadline.is_none() && self.monitor.is_over(now) {
+        if self.close_deadline.is_none() && self.monitor.is_stopped() {
             self.close_deadline = Some(now.plus_ms(CLOSE_MS_MAX));
             self.workload.close(&mut self.core, now);
         }
-        self.step_outage(now);
         if self.workload.deadline().is_some_and(|at| at <= now) {
             self.workload.on_tick(&mut self.core, now);
         }
@@ -184,14 +192,15 @@ impl<C: Workload> Driver<C> {
     /// Returns `Ready` when a deadline is due. A timer that would fire early is not reset: one spurious
     /// wakeup is cheaper than re-arming on every reply.
     fn poll_timer(&mut self, cx: &mut Context<'_>, now: Time) -> Poll<()> {
-        let end = self.close_deadline.unwrap_or(self.monitor.end());
         let outage = self.workload.outage().and_then(|outage| match self.outage {
             OutageState::Pending => Some(outage.from),
             OutageState::Active(_) => Some(outage.until),
             OutageState::Finished => None,
         });
-        let due =
-            [self.core.deadline(), self.workload.deadline(), outage, Some(end)].into_iter().flatten().min();
+        let due = [self.core_deadline(), self.workload.deadline(), outage, self.close_deadline]
+            .into_iter()
+            .flatten()
+            .min();
         let wake_at = now.plus_ms(SLEEP_MS_MAX).min(due.unwrap_or(Time::NEVER));
         if self.timer_at <= now || self.timer_at > wake_at {
             self.timer = Timer::new(Duration::from_nanos(wake_at.0.saturating_sub(now.0)));
@@ -209,5 +218,48 @@ fn is_from_leader(event: &Event) -> bool {
             matches!(outcome, Outcome::Opened { .. } | Outcome::Granted(_) | Outcome::Released)
         }
         Event::SessionChanged { .. } | Event::HoldLost { .. } | Event::MembersLearned { .. } => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use lockstep_wire::{CellId, Nonce};
+
+    use super::*;
+    use crate::timeline::Operation;
+
+    struct NoWork;
+
+    impl Workload for NoWork {
+        fn on_event(&mut self, _: Event, _: &mut ClientCore, _: Time) {}
+        fn on_tick(&mut self, _: &mut ClientCore, _: Time) {}
+        fn close(&mut self, _: &mut ClientCore, _: Time) {}
+        fn deadline(&self) -> Option<Time> {
+            None
+        }
+    }
+
+    #[test]
+    fn connecting_starts_in_the_poll_that_requested_it() {
+        lockstep_local::skip_unless!(crate::require_io_uring());
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let config =
+            ClientConfig::new(CellId(0), vec![listener.local_addr().unwrap().to_string()], "test", 7);
+        glommio::LocalExecutor::default().run(async {
+            let mut driver =
+                Driver::new(config, Box::new(NoWork), Arc::new(Monitor::new(Operation::Release)));
+            driver.core.open_session(10_000, Nonce([1; 16]), clock::now());
+            assert!(std::future::poll_fn(|cx| Poll::Ready(driver.poll(cx))).await.is_pending());
+            for _ in 0..1_000 {
+                if listener.accept().is_ok() {
+                    return;
+                }
+                Timer::new(Duration::from_millis(5)).await;
+            }
+            panic!("the driver did not connect");
+        });
     }
 }

@@ -13,9 +13,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail, ensure};
 use glommio::{LocalExecutor, LocalExecutorPoolBuilder, PoolPlacement, PoolThreadHandles};
-use lockstep_client::admin::cluster_at;
+use lockstep_client::admin::{MembersInfo, cluster_at};
 use lockstep_client::core::{ClientConfig, SESSIONS_MAX, Time};
 use lockstep_client::is_endpoint;
+use lockstep_local::cleanup::{defer_interrupt, is_interrupted};
 use lockstep_wire::limit::{TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, namespace_in_cell};
@@ -24,9 +25,9 @@ use rustix::process::{Resource, getrlimit};
 use crate::clock;
 use crate::driver::{Driver, SLEEP_MS_MAX};
 use crate::host;
-use crate::output::progress;
+use crate::output::status;
 use crate::profile::Workload;
-use crate::tally::{Monitor, Tally, lag_warning};
+use crate::tally::{Monitor, Tally};
 use crate::timeline::{Operation, interval_ms};
 
 /// A run fails if no new session opens for this long. This exceeds the timeout of a single open, so the cause
@@ -34,9 +35,11 @@ use crate::timeline::{Operation, interval_ms};
 const STALL_MS_MAX: u64 = 12_000;
 /// The measurement window is announced this far ahead, so that no driver sleeps through its start and sends
 /// late.
-const START_DELAY_MS: u64 = 2 * SLEEP_MS_MAX;
+pub(crate) const START_DELAY_MS: u64 = 2 * SLEEP_MS_MAX;
 /// Timeout for the first response from any node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// How often a busy executor polls for I/O and timers. glommio's default of 100 ms would show up as latency.
+const PREEMPT_INTERVAL: Duration = Duration::from_millis(2);
 const POLL_INTERVAL_MS: u64 = 5;
 /// The client id shown in session listings.
 const CLIENT_ID: &str = "loadgen";
@@ -67,7 +70,7 @@ pub struct Options {
     pub ttl_ms: u32,
 }
 
-fn endpoint(text: &str) -> Result<String, &'static str> {
+pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
     is_endpoint(text).then(|| text.to_owned()).ok_or("expected host:port")
 }
 
@@ -121,10 +124,14 @@ impl Options {
     /// Prepares the host and queries the cluster's cell count.
     fn cells(&self) -> anyhow::Result<u16> {
         host::prepare(u64::from(self.cores), u64::from(self.connections()))?;
+        Ok(self.members()?.cells)
+    }
+
+    /// Queries the cluster's layout and members.
+    pub(crate) fn members(&self) -> anyhow::Result<MembersInfo> {
         // The client does its I/O on its own thread, so any executor can await it.
-        Ok(LocalExecutor::default()
-            .run(cluster_at(&self.endpoints, CONNECT_TIMEOUT, &crate::transport::credentials()))?
-            .cells)
+        let credentials = crate::transport::credentials();
+        Ok(LocalExecutor::default().run(cluster_at(&self.endpoints, CONNECT_TIMEOUT, &credentials))?)
     }
 
     /// Returns the clients that share a connection.
@@ -167,6 +174,8 @@ pub(crate) struct RunResult {
     pub(crate) tally: Tally,
     pub(crate) gap_ms_max: u64,
     pub(crate) measured_s: u32,
+    /// Like `measured_s`, but includes the partial last second of a run that was stopped.
+    pub(crate) elapsed_s: f64,
     /// Sessions open at the start of the measurement.
     pub(crate) sessions: u64,
     pub(crate) opens_failed: u64,
@@ -174,10 +183,23 @@ pub(crate) struct RunResult {
     pub(crate) last_return_ms: u64,
 }
 
+/// Creates the workload of a connection from its clients.
+pub(crate) trait Factory:
+    Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> Box<dyn Workload> + Clone + Send + 'static
+{
+}
+
+impl<F> Factory for F where
+    F: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> Box<dyn Workload> + Clone + Send + 'static
+{
+}
+
 /// A run that is ready to start.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Fleet {
-    options: Options,
+    pub(crate) options: Options,
+    /// The cell and clients of each connection.
+    pub(crate) connections: Vec<(u32, Range<u32>)>,
     /// Random per run.
     pub(crate) seed: u64,
     pub(crate) routes: Routes,
@@ -199,7 +221,9 @@ impl Fleet {
         );
         let seed = getrandom::u64().context("failed to generate a seed")?;
         let routes = Routes::new("load", options.cells()?, options.sessions_per_connection);
-        Ok(Fleet { options: options.clone(), seed, routes, counted: Operation::Release })
+        let clients = (0..connections).map(|connection| options.clients_of(connection));
+        let connections = clients.map(|clients| (routes.cell_of(clients.start), clients)).collect();
+        Ok(Fleet { options: options.clone(), connections, seed, routes, counted: Operation::Release })
     }
 
     /// Counts this operation instead of pairs.
@@ -210,6 +234,7 @@ impl Fleet {
     /// Routes all clients to the first cell.
     pub(crate) fn in_one_cell(mut self) -> Fleet {
         self.routes.namespaces.truncate(1);
+        self.connections.iter_mut().for_each(|(cell, _)| *cell = 0);
         self
     }
 
@@ -217,130 +242,152 @@ impl Fleet {
         self.counted
     }
 
-    /// Runs to completion. `make` creates the workload of each connection.
-    pub(crate) fn run<C, M>(self, make: M) -> anyhow::Result<RunResult>
-    where
-        C: Workload + 'static,
-        M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> C + Clone + Send + 'static,
-    {
-        let mut progress = Progress::new(self.counted);
-        self.run_with_callback(make, |second, monitor, at| progress.print(second, monitor, at))
+    /// Runs to completion.
+    pub(crate) fn run(self, make: impl Factory) -> anyhow::Result<RunResult> {
+        let run = self.start(make)?;
+        run.measure();
+        run.finish()
     }
 
     /// Like `run`, but calls `on_second` after each measured second. The callback can stop the load.
-    pub(crate) fn run_with_callback<C, M>(
+    pub(crate) fn run_with_callback(
         self,
-        make: M,
-        mut on_second: impl FnMut(u32, &Monitor, Time) -> ControlFlow<()>,
-    ) -> anyhow::Result<RunResult>
-    where
-        C: Workload + 'static,
-        M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> C + Clone + Send + 'static,
-    {
+        make: impl Factory,
+        on_second: impl FnMut(u32, &Monitor, Time) -> ControlFlow<()>,
+    ) -> anyhow::Result<RunResult> {
+        let run = self.start(make)?;
+        run.measure_with(on_second);
+        run.finish()
+    }
+
+    /// Opens all sessions and announces the measurement window.
+    pub(crate) fn start(self, make: impl Factory) -> anyhow::Result<Run> {
+        host::prepare(u64::from(self.options.cores), self.connections.len() as u64)?;
         let monitor = Arc::new(Monitor::new(self.counted).with_cells(self.routes.cells()));
-        let handles = self.start(make, &monitor)?;
-        let (sessions, measured_s) = self.supervise(&monitor, &handles, &mut on_second);
-        let started_at =
-            SystemTime::now() - Duration::from_millis(clock::now().ms_since(monitor.started_at()));
-        let gap_ms_max =
-            if measured_s == 0 { 0 } else { monitor.gap_ms_max(monitor.end().min(clock::now())) };
-        monitor.stop();
-        let mut tally = Tally::new();
-        for part in handles.join_all() {
-            match part {
-                Ok(part) => tally.add(&part),
-                Err(error) => bail!("executor failed: {error}"),
-            }
-        }
-        if measured_s == 0 {
-            let (clients, seconds) = (self.options.clients, STALL_MS_MAX / 1_000);
-            let cause =
-                if tally.last_error.is_empty() { String::new() } else { format!(" ({})", tally.last_error) };
+        let (fleet, shared, numbers) = (self.clone(), Arc::clone(&monitor), Arc::new(AtomicU32::new(0)));
+        let pool = LocalExecutorPoolBuilder::new(PoolPlacement::Unbound(self.options.cores as usize));
+        let pool = pool.name("loadgen").io_memory(host::IO_MEMORY_BYTES).ring_depth(host::RING_DEPTH);
+        let started = pool.preempt_timer(PREEMPT_INTERVAL).on_all_shards(move || async move {
+            run_executor(numbers.fetch_add(1, Ordering::Relaxed), &fleet, make, &shared).await
+        });
+        let handles = started.map_err(|error| anyhow::anyhow!("failed to start the executors: {error}"))?;
+        let run = Run { fleet: self, monitor, handles };
+        let (sessions, clients) = (run.open_sessions(), run.fleet.clients());
+        if sessions < clients {
+            let last_error = run.join()?.last_error;
+            let cause = if last_error.is_empty() { last_error } else { format!(" ({last_error})") };
             bail!(
-                "nothing was measured: only {sessions} of {clients} sessions opened, with no progress \
-                 for {seconds} s{cause}"
+                "nothing was measured: only {sessions} of {clients} sessions opened, with no progress for {} s{cause}",
+                STALL_MS_MAX / 1_000
             );
         }
-        tally.timeline.started_at = started_at;
-        tally.timeline.interval_ms = interval_ms(u64::from(self.options.seconds) * 1_000);
-        let measured_ms = u64::from(measured_s) * 1_000;
-        tally.timeline.intervals = usize::try_from(measured_ms / tally.timeline.interval_ms)?;
-        tally.timeline.leader_changes = monitor.leader_changes();
-        tally.timeline.flaws.extend(lag_warning(tally.send_lag_us.value_at_quantile(0.99)));
-        if let silent @ 1.. = monitor.unresponsive_cells() {
-            tally.timeline.flaws.push(format!(
-                "{silent} of {} cells were unresponsive at the end, and their pending requests are \
-                 missing from the results; see `lockstep status`",
-                self.routes.cells()
-            ));
-        }
-        let opens_failed = monitor.opens_failed.load(Ordering::Relaxed);
-        let last_return_ms = monitor.last_return_ms();
-        Ok(RunResult { tally, gap_ms_max, measured_s, sessions, opens_failed, last_return_ms })
-    }
-
-    fn start<C, M>(&self, make: M, monitor: &Arc<Monitor>) -> anyhow::Result<PoolThreadHandles<Tally>>
-    where
-        C: Workload + 'static,
-        M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> C + Clone + Send + 'static,
-    {
-        let (options, seed, monitor) = (self.options.clone(), self.seed, Arc::clone(monitor));
-        let routes = self.routes.clone();
-        let numbers = Arc::new(AtomicU32::new(0));
-        let cores = usize::try_from(options.cores).context("too many cores")?;
-        let pool = LocalExecutorPoolBuilder::new(PoolPlacement::Unbound(cores)).name("loadgen");
-        let pool = pool.io_memory(host::IO_MEMORY_BYTES).ring_depth(host::RING_DEPTH);
-        let started = pool.on_all_shards(move || async move {
-            let number = numbers.fetch_add(1, Ordering::Relaxed);
-            run_executor(number, &options, (seed, &routes), make, &monitor).await
-        });
-        started.map_err(|error| anyhow::anyhow!("failed to start the executors: {error}"))
-    }
-
-    /// Waits for all sessions to open, then measures until time is up, `on_second` breaks or an executor
-    /// fails. Returns the initial session count and the measured seconds.
-    fn supervise(
-        &self,
-        monitor: &Monitor,
-        handles: &PoolThreadHandles<Tally>,
-        on_second: &mut dyn FnMut(u32, &Monitor, Time) -> ControlFlow<()>,
-    ) -> (u64, u32) {
-        let clients = u64::from(self.options.clients);
-        let is_failed = || handles.handles().iter().any(thread::JoinHandle::is_finished);
-        let opened = || monitor.sessions.load(Ordering::Relaxed);
-        let start = clock::now();
-        let (mut open_until, mut opened_max, mut second) = (start.plus_ms(STALL_MS_MAX), 0, 1);
-        while opened() < clients && clock::now() < open_until && !is_failed() {
-            if opened() > opened_max {
-                (open_until, opened_max) = (clock::now().plus_ms(STALL_MS_MAX), opened());
-            }
-            if clock::now() >= start.plus_ms(second * 1_000) {
-                progress(&format!("{second:>4} s: {} of {clients} sessions are open", opened()));
-                second += 1;
-            }
-            thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
-        }
-        let sessions = opened();
-        if sessions < clients || is_failed() {
-            return (sessions, 0);
-        }
+        defer_interrupt();
         let begin = clock::now().plus_ms(START_DELAY_MS);
-        monitor.begin(begin, begin.plus_ms(u64::from(self.options.seconds) * 1_000));
-        for second in 1..=self.options.seconds {
-            let at = begin.plus_ms(u64::from(second) * 1_000);
-            while clock::now() < at && !is_failed() {
-                thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
-            }
-            let is_ended = on_second(second, monitor, at).is_break();
-            if (is_ended || is_failed()) && second < self.options.seconds {
-                return (sessions, second);
-            }
-        }
-        (sessions, self.options.seconds)
+        run.monitor.begin(begin, begin.plus_ms(u64::from(run.fleet.options.seconds) * 1_000));
+        Ok(run)
+    }
+
+    pub(crate) fn clients(&self) -> u64 {
+        self.connections.last().map_or(0, |(_, clients)| clients.end.into())
     }
 }
 
-/// Prints one progress line per second.
+/// A run in progress. The load continues until [`Run::finish`].
+pub(crate) struct Run {
+    fleet: Fleet,
+    pub(crate) monitor: Arc<Monitor>,
+    handles: PoolThreadHandles<Tally>,
+}
+
+impl Run {
+    /// Waits until all sessions are open or progress stalls. Returns the number of open sessions.
+    fn open_sessions(&self) -> u64 {
+        let (clients, start) = (self.fleet.clients(), clock::now());
+        let (mut deadline, mut progress_max, mut second) = (start.plus_ms(STALL_MS_MAX), 0, 1);
+        loop {
+            let (opened, now) = (self.monitor.sessions.load(Ordering::Relaxed), clock::now());
+            let progress = opened + self.monitor.locks.load(Ordering::Relaxed);
+            if progress > progress_max {
+                (deadline, progress_max) = (now.plus_ms(STALL_MS_MAX), progress);
+            }
+            if opened >= clients || now >= deadline || !self.sleep_until(now.plus_ms(POLL_INTERVAL_MS)) {
+                return opened;
+            }
+            if now >= start.plus_ms(second * 1_000) {
+                status(opened, clients, &format!("{second:>4} s: {opened} of {clients} sessions are open"));
+                second += 1;
+            }
+        }
+    }
+
+    /// Returns `false` early on Ctrl-C or if an executor has failed.
+    pub(crate) fn sleep_until(&self, at: Time) -> bool {
+        while !is_interrupted() && !self.handles.handles().iter().any(thread::JoinHandle::is_finished) {
+            if clock::now() >= at {
+                return true;
+            }
+            thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
+        }
+        false
+    }
+
+    /// Shows progress until the measurement window ends.
+    pub(crate) fn measure(&self) {
+        let mut progress = Progress::new(self.fleet.counted);
+        self.measure_with(|second, monitor, at| progress.print(second, monitor, at));
+    }
+
+    fn measure_with(&self, mut on_second: impl FnMut(u32, &Monitor, Time) -> ControlFlow<()>) {
+        for second in 1..=self.fleet.options.seconds {
+            let at = self.monitor.started_at().plus_ms(u64::from(second) * 1_000);
+            if !self.sleep_until(at) || on_second(second, &self.monitor, at).is_break() {
+                return;
+            }
+        }
+    }
+
+    /// Stops the load, closes the sessions and collects the results.
+    pub(crate) fn finish(self) -> anyhow::Result<RunResult> {
+        let (monitor, sessions) = (Arc::clone(&self.monitor), self.fleet.clients());
+        let (begin, end) = (monitor.started_at(), monitor.end().min(clock::now()));
+        let started_at = SystemTime::now() - Duration::from_millis(clock::now().ms_since(begin));
+        let (gap_ms_max, elapsed_ms) = (monitor.gap_ms_max(end), end.ms_since(begin));
+        let mut tally = self.join()?;
+        tally.timeline.started_at = started_at;
+        tally.timeline.interval_ms = interval_ms(monitor.end().ms_since(begin));
+        tally.timeline.intervals = usize::try_from(elapsed_ms / tally.timeline.interval_ms)?;
+        tally.timeline.leader_changes = monitor.leader_changes();
+        // Ctrl-C also stops the nodes of a local cluster.
+        if let silent @ 1.. = monitor.unresponsive_cells()
+            && !is_interrupted()
+        {
+            let cells = monitor.cell_gaps.len();
+            tally.timeline.flaws.push(format!(
+                "{silent} of {cells} cells were unresponsive at the end; see `lockstep status`"
+            ));
+        }
+        Ok(RunResult {
+            tally,
+            gap_ms_max,
+            measured_s: u32::try_from(elapsed_ms / 1_000)?,
+            elapsed_s: elapsed_ms as f64 / 1e3,
+            sessions,
+            opens_failed: monitor.opens_failed.load(Ordering::Relaxed),
+            last_return_ms: monitor.last_return_ms(),
+        })
+    }
+
+    fn join(self) -> anyhow::Result<Tally> {
+        self.monitor.stop();
+        let mut tally = Tally::new();
+        for part in self.handles.join_all() {
+            tally.add(&part.map_err(|error| anyhow::anyhow!("executor failed: {error}"))?);
+        }
+        Ok(tally)
+    }
+}
+
+/// Shows the results of the last second.
 #[derive(Debug)]
 pub(crate) struct Progress {
     unit: &'static str,
@@ -361,46 +408,45 @@ impl Progress {
     }
 
     pub(crate) fn print(&mut self, second: u32, monitor: &Monitor, at: Time) -> ControlFlow<()> {
-        self.print_with(second, monitor, &format!("{} s", monitor.end().ms_since(at) / 1_000));
+        self.print_with(second, monitor, (second.into(), monitor.end().ms_since(at) / 1_000), "s");
         ControlFlow::Continue(())
     }
 
-    /// Prints a progress line. `left` describes the remainder of the run.
-    pub(crate) fn print_with(&mut self, second: u32, monitor: &Monitor, left: &str) {
+    /// Like `print`, for a run whose length is measured in `unit`.
+    pub(crate) fn print_with(
+        &mut self,
+        second: u32,
+        monitor: &Monitor,
+        (past, left): (u64, u64),
+        unit: &str,
+    ) {
         let (done, errors) = (monitor.done.load(Ordering::Relaxed), monitor.errors.load(Ordering::Relaxed));
         let latency = monitor.recent.take_ms([0.5, 0.99]);
-        progress(&format!(
-            "{second:>4} s: {} {}/s, {}{} errors, {} sessions, {left} left",
-            done - self.done,
-            self.unit,
-            latency.map_or_else(String::new, |[p50, p99]| format!("p50 {p50:.1} ms, p99 {p99:.1} ms, ")),
-            errors - self.errors,
-            monitor.sessions.load(Ordering::Relaxed),
-        ));
+        status(
+            past,
+            past + left,
+            &format!(
+                "{second:>4} s: {} {}/s, {}{} errors, {} sessions, {left} {unit} left",
+                done - self.done,
+                self.unit,
+                latency.map_or_else(String::new, |[p50, p99]| format!("p50 {p50:.1} ms, p99 {p99:.1} ms, ")),
+                errors - self.errors,
+                monitor.sessions.load(Ordering::Relaxed),
+            ),
+        );
         (self.done, self.errors) = (done, errors);
     }
 }
 
 /// Drives the connections for which `connection % cores == number`.
-async fn run_executor<C, M>(
-    number: u32,
-    options: &Options,
-    (seed, routes): (u64, &Routes),
-    make: M,
-    monitor: &Arc<Monitor>,
-) -> Tally
-where
-    C: Workload + 'static,
-    M: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> C,
-{
+async fn run_executor(number: u32, fleet: &Fleet, make: impl Factory, monitor: &Arc<Monitor>) -> Tally {
+    let Fleet { options, connections, seed, .. } = fleet;
     let tally = Rc::new(RefCell::new(Tally::new()));
-    let step = usize::try_from(options.cores).expect("core count fits in usize");
     let mut tasks = Vec::new();
-    for connection in (number..options.connections()).step_by(step) {
-        let clients = options.clients_of(connection);
-        let cell = CellId(u16::try_from(routes.cell_of(clients.start)).expect("cell count fits in u16"));
-        let workload = make(clients, Rc::clone(&tally), Arc::clone(monitor));
-        let seed = Rng::new(seed ^ u64::from(connection)).next_u64();
+    for (cell, clients) in connections.iter().skip(number as usize).step_by(options.cores as usize) {
+        let cell = CellId(u16::try_from(*cell).expect("cell count fits in u16"));
+        let workload = make(clients.clone(), Rc::clone(&tally), Arc::clone(monitor));
+        let seed = Rng::new(!seed ^ u64::from(clients.start)).next_u64();
         let config = ClientConfig::new(cell, options.endpoints.clone(), CLIENT_ID, seed);
         tasks.push(glommio::spawn_local(Driver::new(config, workload, Arc::clone(monitor)).run()));
     }

@@ -6,11 +6,12 @@
 //!
 //! A run terminates and uses bounded memory regardless of how the cluster behaves.
 
-pub mod capacity;
+pub mod environment;
 pub mod fleet;
 pub mod ledger;
 pub mod local_cluster;
 pub mod log;
+pub mod metrics;
 pub mod output;
 pub mod page;
 pub mod profile;

@@ -24,6 +24,7 @@ pub const CELLS: u16 = 8;
 const SEGMENT_MIB: u64 = 64;
 /// A WAL needs the active segment and the next one.
 const SEGMENTS_MIN: u64 = 2;
+const HTTP_KEY: &str = "listen.http = ";
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The cluster is idle once its nodes write fewer than this many bytes in this interval.
 const IDLE_THRESHOLD: (f64, Duration) = (256.0 * 1024.0, Duration::from_millis(300));
@@ -56,15 +57,19 @@ pub fn start(options: &Options) -> anyhow::Result<Cluster> {
     cleanup::install_signal_handler();
     let layout = layout(options.cells.unwrap_or(CELLS), options.shards.unwrap_or(1));
     let mut cluster = format(directory(options.disk.as_deref())?, NODES, layout, "")?;
+    for node in &cluster.nodes {
+        let config = std::fs::read_to_string(&node.config)?;
+        std::fs::write(&node.config, format!("{HTTP_KEY}\"{}\"\n{config}", free_port()))?;
+    }
     progress(&format!("Starting a local cluster: {NODES} processes of {}.", program.display()));
     cluster.start_all();
     // Otherwise leader rebalancing would do this after 30 s, in the middle of the run.
-    prepare(&mut cluster, |cell| cell % usize::from(NODES))?;
+    prepare(&mut cluster)?;
     Ok(cluster)
 }
 
 /// Waits until the nodes have zero-filled their first segments, then assigns each cell its leader.
-pub(crate) fn prepare(cluster: &mut Cluster, leader_of: impl Fn(usize) -> usize) -> anyhow::Result<()> {
+pub(crate) fn prepare(cluster: &mut Cluster) -> anyhow::Result<()> {
     leaders(cluster)?;
     let written =
         || -> f64 { cluster.processes.iter().flatten().filter_map(|node| written_bytes(node.id())).sum() };
@@ -77,12 +82,12 @@ pub(crate) fn prepare(cluster: &mut Cluster, leader_of: impl Fn(usize) -> usize)
         }
     }
     (0..usize::from(cluster.layout.cells))
-        .try_for_each(|cell| transfer_leader(cluster, cell, leader_of(cell)))
+        .try_for_each(|cell| transfer_leader(cluster, cell, cell % usize::from(NODES)))
 }
 
 /// Returns the bytes that a process has written to storage, including with `O_DIRECT`.
 #[expect(clippy::cast_precision_loss, reason = "byte counts are far below 2^52")]
-pub(crate) fn written_bytes(process: u32) -> Option<f64> {
+fn written_bytes(process: u32) -> Option<f64> {
     Some(procfs::process::Process::new(process.cast_signed()).ok()?.io().ok()?.write_bytes as f64)
 }
 
@@ -167,6 +172,14 @@ pub(crate) fn transfer_leader(cluster: &Cluster, cell: usize, to: usize) -> anyh
 /// Returns the client addresses of all nodes.
 pub fn endpoints(cluster: &Cluster) -> Vec<String> {
     cluster.endpoints().iter().map(ToString::to_string).collect()
+}
+
+/// Returns the HTTP addresses of the running nodes.
+pub fn http_endpoints(cluster: &Cluster) -> Vec<String> {
+    let running = cluster.nodes.iter().zip(&cluster.processes).filter(|(_, process)| process.is_some());
+    let configs = running.flat_map(|(node, _)| std::fs::read_to_string(&node.config));
+    let address = |line: &str| Some(line.strip_prefix(HTTP_KEY)?.trim_matches('"').to_owned());
+    configs.filter_map(|config| config.lines().find_map(address)).collect()
 }
 
 /// Checks that no node has exited. The cluster would keep working, but the results would be misleading.

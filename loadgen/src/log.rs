@@ -45,6 +45,7 @@ struct Outcome {
     intervals: usize,
     errors: BTreeMap<String, Vec<u64>>,
     flaws: Vec<String>,
+    lag_us: Option<u64>,
     sessions_lost: u64,
     has_violation: bool,
 }
@@ -60,6 +61,7 @@ pub fn write(path: &Path, log: &Log) -> anyhow::Result<()> {
         intervals: timeline.intervals,
         errors: timeline.errors.clone(),
         flaws: timeline.flaws.clone(),
+        lag_us: timeline.lag_us,
         sessions_lost: log.sessions_lost,
         has_violation: log.has_violation,
     })?;
@@ -113,6 +115,7 @@ pub fn read(paths: &[PathBuf]) -> anyhow::Result<Log> {
         );
         let shift = usize::try_from((offset.as_millis() + interval_ms / 2) / interval_ms)?;
         sum.add(log, shift);
+        sum.lag_us = sum.lag_us.max(log.lag_us);
         sum.intervals = sum.intervals.max(log.intervals + shift);
         sum.flaws.extend(log.flaws.iter().map(|flaw| format!("{}: {flaw}", path.display())));
     }
@@ -126,13 +129,13 @@ pub fn read(paths: &[PathBuf]) -> anyhow::Result<Log> {
 fn parse(text: &[u8]) -> anyhow::Result<Log> {
     let outcome =
         str::from_utf8(text)?.lines().find_map(|line| line.strip_prefix('#')?.strip_prefix(OUTCOME));
-    let Outcome { interval_ms, intervals, errors, flaws, sessions_lost, has_violation } =
+    let Outcome { interval_ms, intervals, errors, flaws, lag_us, sessions_lost, has_violation } =
         serde_json::from_str(outcome.context("missing outcome comment")?)?;
     ensure!(
         intervals <= INTERVALS_MAX && (1..=INTERVAL_MS_MAX).contains(&interval_ms),
         "interval count or length out of range"
     );
-    let mut timeline = Timeline { interval_ms, intervals, errors, flaws, ..Timeline::default() };
+    let mut timeline = Timeline { interval_ms, intervals, errors, flaws, lag_us, ..Timeline::default() };
     let mut deserializer = Deserializer::new();
     for entry in IntervalLogIterator::new(text) {
         let interval = match entry {

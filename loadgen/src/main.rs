@@ -4,32 +4,33 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
 use clap::{Args, Parser, Subcommand};
+use lockstep_loadgen::environment::{CpuTimes, Environment};
 use lockstep_loadgen::log::Log;
+use lockstep_loadgen::metrics::Totals;
 use lockstep_loadgen::output::{self, progress};
-use lockstep_loadgen::page::Page;
+use lockstep_loadgen::page::{Page, format_us};
 use lockstep_loadgen::profile::{
-    contend, failover, heartbeats, overload, pairs, peak, scorecard, soak, storm,
+    capacity, contend, deploy, failover, heartbeats, overload, pairs, peak, scorecard, soak, storm,
 };
-use lockstep_loadgen::report::{Merged, ProfileReport};
+use lockstep_loadgen::report::{Merged, ProfileReport, Verdict};
 use lockstep_loadgen::slo::Slo;
-use lockstep_loadgen::transport;
-use lockstep_loadgen::{capacity, fleet, local_cluster, log};
+use lockstep_loadgen::{fleet, local_cluster, log, transport};
+use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_local::connection::Connection;
 use lockstep_local::process::Process;
 use lockstep_wire::CellId;
 
-/// Exit code for a safety violation.
-const EXIT_VIOLATION: u8 = 3;
-
 #[derive(Debug, Parser)]
 #[command(version, about = "Load-test a Lockstep cluster with simulated clients")]
 #[command(
     after_help = "Exit codes: 0 if the run passed or met --slo; 1 if it failed or could not run; 2 for invalid \
-     arguments; 3 for a safety violation, such as two holders of one lock."
+     arguments; 3 for a safety violation, such as two holders of one lock; 4 if inconclusive, as when a \
+     lagging generator missed --slo; 130 after Ctrl-C, which prints a partial summary."
 )]
 struct Arguments {
     #[command(subcommand)]
@@ -51,12 +52,15 @@ struct ReportOptions {
     /// Write an HTML report with charts to this file.
     #[arg(long, global = true, value_name = "FILE")]
     html: Option<PathBuf>,
+    /// Write the chart of `deploy` or `capacity` to this file.
+    #[arg(long, global = true, value_name = "FILE")]
+    svg: Option<PathBuf>,
     /// Write latencies to this file as an HdrHistogram interval log. Use `merge` to combine logs from several
     /// machines.
     #[arg(long, global = true, value_name = "FILE")]
     log: Option<PathBuf>,
-    /// Objectives that replace the profile's pass criteria, such as `p99=5ms,lost=0`. An invalid run still
-    /// fails. `rate` applies per operation, so it counts pairs, not writes.
+    /// Objectives that replace the profile's pass criteria, such as `p99=5ms,lost=0`. `rate` applies
+    /// per operation, so it counts pairs, not writes.
     #[arg(long, global = true, value_name = "SLO")]
     slo: Option<Slo>,
     /// Warnings about the open-file limit or uneven load, appended to the summary.
@@ -65,12 +69,21 @@ struct ReportOptions {
     /// The I/O backends of the nodes under test.
     #[arg(skip)]
     io_backends: BTreeSet<String>,
+    #[arg(skip = CpuTimes::now())]
+    cpu_at_start: CpuTimes,
 }
 
 #[derive(Debug, Subcommand)]
 enum Profile {
-    /// Estimate the nodes, cores and cells needed for a write rate, and the resulting latency.
+    /// Find and confirm the highest write rate that meets a latency objective (about 10 minutes).
+    #[command(
+        mut_arg("locks", |arg| arg.default_value("500000")),
+        mut_arg("seconds", |arg| arg.default_value("60").help("Minimum duration of the confirmation run")),
+    )]
     Capacity(capacity::Options),
+    /// A fleet-wide deploy: 200,000 sessions reconnect while writes surge to 33,000/s.
+    #[command(mut_arg("seconds", |arg| arg.default_value("60")))]
+    Deploy(deploy::Options),
     /// Closed loop: each client repeatedly acquires and releases a lock.
     #[command(mut_arg("sessions_per_connection", |arg| arg.default_value("8")))]
     Pairs(pairs::Options),
@@ -145,6 +158,7 @@ impl Profile {
     fn name(&self) -> &'static str {
         match self {
             Profile::Capacity(_) => "capacity",
+            Profile::Deploy(_) => "deploy",
             Profile::Pairs(_) => "pairs",
             Profile::Peak(_) => "peak",
             Profile::Day(_) => "day",
@@ -162,7 +176,9 @@ impl Profile {
     /// Returns the fleet options, or `None` if the profile cannot target an external cluster.
     fn fleet(&mut self) -> Option<&mut fleet::Options> {
         Some(match self {
-            Profile::Capacity(_) | Profile::Failover(_) | Profile::Merge { .. } => return None,
+            Profile::Failover(_) | Profile::Merge { .. } => return None,
+            Profile::Capacity(options) => &mut options.population.fleet,
+            Profile::Deploy(options) => &mut options.population.fleet,
             Profile::Pairs(options) => &mut options.fleet,
             Profile::Peak(options) | Profile::Day(options) => &mut options.fleet,
             Profile::Overload(options) => &mut options.fleet,
@@ -179,6 +195,10 @@ fn main() -> ExitCode {
     let Arguments { profile, reporting, local, tls } = Arguments::parse();
     match transport::configure(tls, local.tls).and_then(|()| run(profile, reporting, &local)) {
         Ok(code) => code,
+        Err(_) if is_interrupted() => {
+            progress("lockstep-loadgen: interrupted before the measurement started");
+            ExitCode::from(Verdict::Interrupted as u8)
+        }
         Err(error) => {
             progress(&format!("lockstep-loadgen: {error:#}"));
             ExitCode::FAILURE
@@ -193,8 +213,16 @@ fn run(
     local: &local_cluster::Options,
 ) -> anyhow::Result<ExitCode> {
     if let Profile::Capacity(options) = &profile {
-        return reporting.plan(options, local);
+        ensure!(
+            reporting.log.is_none() && reporting.slo.is_none(),
+            "`capacity` does not support --log or --slo; use --p99 for a latency objective"
+        );
+        options.validate()?;
     }
+    ensure!(
+        reporting.svg.is_none() || matches!(profile, Profile::Capacity(_) | Profile::Deploy(_)),
+        "only `deploy` and `capacity` support --svg; use --html"
+    );
     if !matches!(profile, Profile::Merge { .. }) {
         lockstep_loadgen::require_io_uring()?;
     }
@@ -257,7 +285,8 @@ fn load(
 ) -> anyhow::Result<ExitCode> {
     let name = profile.name();
     match profile {
-        Profile::Capacity(_) => unreachable!("`capacity` is handled in `run`"),
+        Profile::Capacity(options) => reporting.publish(name, None, &capacity::run(&options, cluster)?),
+        Profile::Deploy(options) => reporting.publish(name, cluster, &deploy::run(&options)?),
         Profile::Pairs(options) => reporting.publish(name, cluster, &pairs::run(&options)?),
         Profile::Peak(options) | Profile::Day(options) => {
             reporting.publish(name, cluster, &peak::run(&options)?)
@@ -278,28 +307,11 @@ fn load(
 }
 
 impl ReportOptions {
-    /// Runs the capacity planner. Of the reporting options, only `--json` applies.
-    fn plan(&self, options: &capacity::Options, local: &local_cluster::Options) -> anyhow::Result<ExitCode> {
-        ensure!(
-            local.cells.or(local.shards).is_none(),
-            "`capacity` chooses cells and shards itself; remove --cells and --shards"
-        );
-        let is_load = self.html.is_some() || self.log.is_some() || self.slo.is_some();
-        ensure!(
-            !is_load,
-            "`capacity` does not support --html, --log or --slo; use --p99 for a latency target"
-        );
-        Ok(if capacity::run(options, local.disk.as_deref(), self.json)? {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
-        })
-    }
-
     /// Checks that the output files are writable before a long run, without modifying existing files.
     fn prepare(&self) -> anyhow::Result<()> {
-        ensure!(self.html.is_none() || self.html != self.log, "--html and --log must be different files");
-        for path in self.html.iter().chain(&self.log) {
+        let mut paths = BTreeSet::new();
+        for path in [&self.html, &self.svg, &self.log].into_iter().flatten() {
+            ensure!(paths.insert(path), "--html, --svg and --log must be different files");
             // Remove the probe, so that an interrupted run leaves no empty file.
             let probe = match File::create_new(path) {
                 Ok(_) => std::fs::remove_file(path),
@@ -318,45 +330,74 @@ impl ReportOptions {
         report: &impl ProfileReport,
     ) -> anyhow::Result<ExitCode> {
         let mut timeline = report.timeline().clone();
-        let ended = cluster.and_then(|cluster| local_cluster::ensure_running(cluster).err());
-        timeline.flaws.extend(ended.map(|ended| format!("{ended:#}")));
+        if timeline.started_at == SystemTime::UNIX_EPOCH {
+            timeline.started_at = SystemTime::now();
+        }
+        let mut totals = None;
+        // Ctrl-C also stops the nodes of a local cluster.
+        if let Some(cluster) = cluster.filter(|_| !is_interrupted()) {
+            timeline
+                .flaws
+                .extend(local_cluster::ensure_running(cluster).err().map(|error| format!("{error:#}")));
+            totals = Totals::scrape(&local_cluster::http_endpoints(cluster)).ok();
+        }
         let (sessions_lost, has_violation) = (report.sessions_lost(), report.has_violation());
         let missed = self.slo.as_ref().map(|slo| slo.missed(&timeline, sessions_lost));
-        let is_success = missed.as_ref().map_or_else(|| report.is_success(), Vec::is_empty);
-        let is_success = is_success && !has_violation && timeline.flaws.is_empty();
-        let mut summary = report.to_string();
+        let is_met = missed.as_ref().map_or_else(|| report.is_success(), Vec::is_empty);
+        let verdict = Verdict::new(report, is_met, &timeline.flaws);
+        // The host that merges logs is not the one that measured.
+        let environment = (profile != "merge").then(|| Environment::new(self.cpu_at_start));
         let io_backends = Vec::from_iter(self.io_backends.clone());
-        if !io_backends.is_empty() {
-            summary += &format!("server I/O backend: {}\n", io_backends.join(", "));
-        }
-        let unreported = timeline.flaws.iter().filter(|flaw| !summary.contains(*flaw));
-        let mut warnings: Vec<String> = unreported.map(|flaw| format!("INVALID RUN: {flaw}")).collect();
+
+        let mut notes = Vec::from_iter(totals.as_ref().map(Totals::to_string));
+        notes.extend(
+            (!io_backends.is_empty()).then(|| format!("server I/O backend: {}", io_backends.join(", "))),
+        );
+        notes.extend(environment.as_ref().map(Environment::to_string));
+        let caveat = if timeline.has_high_lag() { "; open-loop latencies are upper bounds" } else { "" };
+        notes.extend(timeline.lag_us.map(|us| format!("generator lag: p99 {}{caveat}", format_us(us))));
+        let mut warnings: Vec<String> = timeline.flaws.iter().map(|flaw| format!("FAILED: {flaw}")).collect();
         warnings.extend(self.warnings.iter().chain(missed.iter().flatten()).cloned());
-        warnings.iter().for_each(|warning| summary += &format!("{warning}\n"));
+        let lines: String = notes.iter().chain(&warnings).map(|line| format!("{line}\n")).collect();
+        let summary = format!("{report}\n{lines}result: {}\n", verdict.name());
+
         // Attempt every output even if an earlier one fails.
         let printed = if self.json {
             warnings.iter().for_each(|warning| progress(warning));
             let mut json = serde_json::to_value(report).context("failed to serialize the report")?;
             json["io_backends"] = io_backends.into();
             json["flaws"] = timeline.flaws.clone().into();
+            json["verdict"] = verdict.name().into();
+            json["generator_lag_p99_us"] = timeline.lag_us.into();
+            json["latencies_are_upper_bounds"] = timeline.has_high_lag().into();
+            json["environment"] = serde_json::to_value(environment)?;
+            json["node_totals"] = serde_json::to_value(totals)?;
             output::print(&format!("{json:#}\n"))
         } else {
             output::print(&summary)
         };
-        let html_written = self.html.as_ref().map_or(Ok(()), |path| {
-            let page = Page { profile, summary: &summary, is_success, timeline: &timeline }.draw();
-            std::fs::write(path, page).with_context(|| format!("failed to write {}", path.display()))
-        });
-        if let Some(path) = &self.log {
-            log::write(path, &Log { timeline, sessions_lost, has_violation })?;
-        }
-        html_written?;
+        let write = |path: &PathBuf, text: &str| {
+            std::fs::write(path, text).with_context(|| format!("failed to write {}", path.display()))
+        };
+        let (figure, mut highlights) = (report.figure(), report.highlights());
+        highlights.push((sessions_lost.to_string(), "sessions lost"));
+        let figure = figure.as_deref();
+        let page = Page {
+            profile,
+            summary: &summary,
+            verdict,
+            highlights: &highlights,
+            figure,
+            timeline: &timeline,
+        };
+        let written = [
+            self.html.as_ref().map(|path| write(path, &page.draw())),
+            self.svg.as_ref().zip(figure).map(|(path, svg)| write(path, svg)),
+            self.log.as_ref().map(|path| log::write(path, &Log { timeline, sessions_lost, has_violation })),
+        ];
+        written.into_iter().flatten().collect::<anyhow::Result<()>>()?;
         printed.context("failed to write to stdout")?;
-        Ok(match (has_violation, is_success) {
-            (true, _) => ExitCode::from(EXIT_VIOLATION),
-            (false, true) => ExitCode::SUCCESS,
-            (false, false) => ExitCode::FAILURE,
-        })
+        Ok(ExitCode::from(verdict as u8))
     }
 }
 

@@ -1,16 +1,15 @@
 //! Renders a run as a self-contained HTML report. The output is deterministic.
 
-mod chart;
+pub(crate) mod chart;
 
 use std::time::SystemTime;
 
-use hdrhistogram::Histogram;
-
-use self::chart::{Chart, Scale, Series, append, format_time};
-use crate::timeline::{OPERATIONS, Operation, Timeline};
+use self::chart::{Chart, Series, append, document};
+use crate::report::Verdict;
+use crate::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
 
 const STYLE: &str = include_str!("page/page.css");
-const SCRIPT: &str = include_str!("page/page.js");
+const CHART_WIDTH: f64 = 600.0;
 /// The columns of the latency table.
 const QUANTILES: [(&str, f64); 5] =
     [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)];
@@ -24,8 +23,12 @@ pub struct Page<'p> {
     pub profile: &'p str,
     /// The text summary of the run.
     pub summary: &'p str,
-    /// Whether the run passed.
-    pub is_success: bool,
+    /// The overall result.
+    pub verdict: Verdict,
+    /// The main results, as `(value, label)`.
+    pub highlights: &'p [(String, &'p str)],
+    /// The profile's own chart.
+    pub figure: Option<&'p str>,
     /// Per-interval results.
     pub timeline: &'p Timeline,
 }
@@ -34,75 +37,43 @@ impl Page<'_> {
     /// Renders the page as HTML.
     pub fn draw(&self) -> String {
         let (profile, timeline) = (escape(self.profile), self.timeline);
-        let started_at = iso_time(timeline.started_at);
-        let (class, verdict) = if self.is_success { ("good", "passed") } else { ("bad", "failed") };
+        let (started_at, verdict) = (iso_time(timeline.started_at), self.verdict.name());
         let mut html = format!(
             "<!doctype html>\n<html lang='en'><head><meta charset='utf-8'><meta name='viewport' content='width=device-width'>\
              <title>{profile} \u{b7} Lockstep load</title><style>{STYLE}</style></head><body><header><h1>{profile}</h1>\
-             <p>{started_at} \u{b7} {} measured \u{b7} <strong class='{class}'>{verdict}</strong></p></header>",
-            format_time(self.seconds()),
+             <p>{started_at} \u{b7} <strong class='{verdict}'>{verdict}</strong></p></header><div class='highlights'>",
         );
+        for (value, label) in self.highlights {
+            append(&mut html, format_args!("<section><b>{}</b>{}</section>", escape(value), escape(label)));
+        }
+        html += "</div>";
+        html.extend(self.figure.map(|svg| format!("<section class='figure'>{svg}</section>")));
+        append(&mut html, format_args!("<section><pre>{}</pre></section>", escape(self.summary)));
         let present: Vec<Operation> =
             OPERATIONS.into_iter().filter(|operation| !timeline.total(*operation).is_empty()).collect();
-        self.draw_table(&present, &mut html);
-        let markers: Vec<f64> = timeline.leader_changes.iter().map(|change| seconds(change.at_ms)).collect();
-        for operation in &present {
+        if !present.is_empty() {
+            self.draw_table(&present, &mut html);
+        }
+        for operation in present {
             append(&mut html, format_args!("<section><h2>{}</h2><div class='charts'>", operation.name()));
-            html += &self.chart(
-                Scale::Linear,
-                "operations per second",
-                &markers,
-                self.rates(*operation),
-                format_count,
+            html += &document(
+                CHART_WIDTH,
+                &[rate_chart(timeline, "Operations per second", &[("rate", &[operation])])],
             );
-            html +=
-                &self.chart(Scale::Logarithmic, "latency", &markers, self.quantiles(*operation), format_ms);
+            html += &document(
+                CHART_WIDTH,
+                &[latency_chart(
+                    timeline,
+                    "Latency",
+                    operation,
+                    &[("p50", 0.5), ("p99", 0.99), ("max", 1.0)],
+                )],
+            );
             html += "</div></section>";
         }
         self.draw_changes(&mut html);
-        self.draw_errors(&markers, &mut html);
-        let summary = escape(self.summary);
-        append(&mut html, format_args!("<section><h2>Summary</h2><pre>{summary}</pre></section>"));
-        append(&mut html, format_args!("<script>{SCRIPT}</script></body></html>\n"));
-        html
-    }
-
-    #[allow(clippy::cast_precision_loss, reason = "a run has a few hundred intervals")]
-    fn seconds(&self) -> f64 {
-        self.timeline.intervals as f64 * self.interval_s()
-    }
-
-    fn interval_s(&self) -> f64 {
-        seconds(self.timeline.interval_ms)
-    }
-
-    fn chart(
-        &self,
-        scale: Scale,
-        title: &str,
-        markers: &[f64],
-        series: Vec<Series>,
-        format_value: fn(f64) -> String,
-    ) -> String {
-        Chart { title, scale, format_value, interval_s: self.interval_s(), series, markers }.draw()
-    }
-
-    fn rates(&self, operation: Operation) -> Vec<Series> {
-        let rate = |at| Some(self.timeline.rate(operation, at, at + 1));
-        vec![Series { name: "rate", values: (0..self.timeline.intervals).map(rate).collect() }]
-    }
-
-    fn quantiles(&self, operation: Operation) -> Vec<Series> {
-        let intervals = self.timeline.latencies.get(&operation).map_or(&[][..], Vec::as_slice);
-        let values_at = |quantile: f64| {
-            let value = |at: usize| {
-                intervals.get(at).filter(|interval| !interval.is_empty()).map(|it| ms(it, quantile))
-            };
-            (0..self.timeline.intervals).map(value).collect()
-        };
-        [("p50", 0.5), ("p99", 0.99), ("max", 1.0)]
-            .map(|(name, quantile)| Series { name, values: values_at(quantile) })
-            .into()
+        self.draw_errors(&mut html);
+        html + "</body></html>\n"
     }
 
     fn draw_table(&self, present: &[Operation], html: &mut String) {
@@ -115,7 +86,7 @@ impl Page<'_> {
             let (count, rate) = (grouped(total.len()), format_count(rate));
             append(html, format_args!("<tr><th>{name}</th><td>{count}</td><td>{rate}</td>"));
             for (_, quantile) in QUANTILES {
-                append(html, format_args!("<td>{}</td>", format_ms(ms(&total, quantile))));
+                append(html, format_args!("<td>{}</td>", format_us(total.value_at_quantile(quantile))));
             }
             html.push_str("</tr>");
         }
@@ -139,7 +110,7 @@ impl Page<'_> {
     }
 
     #[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
-    fn draw_errors(&self, markers: &[f64], html: &mut String) {
+    fn draw_errors(&self, html: &mut String) {
         if self.timeline.errors.is_empty() {
             return;
         }
@@ -147,18 +118,49 @@ impl Page<'_> {
         for (kind, counts) in &self.timeline.errors {
             let total: u64 = counts.iter().sum();
             let count = |at: usize| Some(counts.get(at).copied().unwrap_or(0) as f64);
-            let values = (0..self.timeline.intervals.max(counts.len())).map(count).collect();
+            let series = vec![time_series(self.timeline, "errors", count)];
             let title = format!("{kind}: {} total", grouped(total));
-            html.push_str(&self.chart(
-                Scale::Linear,
-                &title,
-                markers,
-                vec![Series { name: "errors", values }],
-                format_count,
-            ));
+            html.push_str(&document(CHART_WIDTH, &[time_chart(self.timeline, &title, series)]));
         }
         html.push_str("</div></section>");
     }
+}
+
+/// Charts completions per second. Each line is the sum of some operations.
+pub(crate) fn rate_chart(timeline: &Timeline, title: &str, lines: &[(&str, &[Operation])]) -> Chart {
+    let series = lines.iter().map(|(name, operations)| {
+        time_series(timeline, name, |at| {
+            Some(operations.iter().map(|it| timeline.rate(*it, at, at + 1)).sum())
+        })
+    });
+    time_chart(timeline, title, series.collect())
+}
+
+/// Charts latency quantiles over time.
+pub(crate) fn latency_chart(
+    timeline: &Timeline,
+    title: &str,
+    operation: Operation,
+    quantiles: &[(&str, f64)],
+) -> Chart {
+    let series = quantiles.iter().map(|(name, quantile)| {
+        time_series(timeline, name, |at| {
+            let interval = timeline.latencies.get(&operation)?.get(at).filter(|it| !it.is_empty())?;
+            Some(ms(interval.value_at_quantile(*quantile)))
+        })
+    });
+    Chart { is_latency: true, ..time_chart(timeline, title, series.collect()) }
+}
+
+fn time_series(timeline: &Timeline, name: &str, value: impl Fn(usize) -> Option<f64>) -> Series {
+    let point = |at| ((at as f64 + 0.5) * seconds(timeline.interval_ms), value(at));
+    Series { name: name.to_owned(), points: (0..timeline.intervals).map(point).collect() }
+}
+
+fn time_chart(timeline: &Timeline, title: &str, series: Vec<Series>) -> Chart {
+    let x_max = timeline.intervals as f64 * seconds(timeline.interval_ms);
+    let markers = timeline.leader_changes.iter().map(|change| (seconds(change.at_ms), "")).collect();
+    Chart { title: title.to_owned(), x_max, series, markers, ..Chart::default() }
 }
 
 fn escape(text: &str) -> String {
@@ -170,14 +172,19 @@ fn seconds(ms: u64) -> f64 {
     ms as f64 / 1e3
 }
 
-/// Returns a quantile of a microsecond histogram, in milliseconds.
-#[allow(clippy::cast_precision_loss, reason = "display only")]
-fn ms<C: hdrhistogram::Counter>(us: &Histogram<C>, quantile: f64) -> f64 {
-    us.value_at_quantile(quantile) as f64 / 1e3
+/// Converts a recorded latency to milliseconds, which may be infinite.
+pub(crate) fn ms(us: u64) -> f64 {
+    if us < LATENCY_US_MAX { us as f64 / 1e3 } else { f64::INFINITY }
+}
+
+/// Formats a recorded latency with its unit.
+pub fn format_us(us: u64) -> String {
+    format_ms(ms(us))
 }
 
 fn format_ms(ms: f64) -> String {
     match ms {
+        f64::INFINITY => "\u{221e}".to_owned(),
         1_000.0.. => format!("{} s", (ms / 100.0).round() / 10.0),
         100.0.. => format!("{ms:.0} ms"),
         10.0.. => format!("{} ms", (ms * 10.0).round() / 10.0),
@@ -187,13 +194,13 @@ fn format_ms(ms: f64) -> String {
 }
 
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts are not negative")]
-fn format_count(count: f64) -> String {
+pub(crate) fn format_count(count: f64) -> String {
     if count > 0.0 && count < 10.0 { format!("{count:.1}") } else { grouped(count.round() as u64) }
 }
 
 /// Formats a number with thousands separators.
-fn grouped(count: u64) -> String {
-    let digits = count.to_string();
+pub(crate) fn grouped(count: impl Into<u64>) -> String {
+    let digits = count.into().to_string();
     let mut text = String::new();
     for (at, digit) in digits.char_indices() {
         if at > 0 && (digits.len() - at).is_multiple_of(3) {
@@ -222,8 +229,15 @@ mod tests {
         timeline.record_error("TIMED_OUT", 1);
         let endpoint = "<b>:7400".to_owned();
         timeline.leader_changes.push(LeaderChange { at_ms: 1_200, cell: 3, endpoint });
-        let page =
-            Page { profile: "pairs", summary: "<script>", is_success: true, timeline: &timeline }.draw();
+        let page = Page {
+            profile: "pairs",
+            summary: "<script>",
+            verdict: Verdict::Passed,
+            highlights: &[],
+            figure: None,
+            timeline: &timeline,
+        }
+        .draw();
         for part in [
             "2,010",
             "670",
@@ -234,13 +248,20 @@ mod tests {
             assert!(page.contains(part), "{part} is missing");
         }
         assert_eq!(page.matches("<svg").count(), 3);
-        assert!(!page.contains("http"), "the page must be self-contained");
+        assert!(!page.replace("xmlns='http", "").contains("http"), "the page must be self-contained");
     }
 
     #[test]
     fn empty_run_renders() {
-        let page = Page { profile: "pairs", summary: "", is_success: false, timeline: &Timeline::default() };
-        assert!(page.draw().contains("failed"));
+        let page = Page {
+            profile: "pairs",
+            summary: "",
+            verdict: Verdict::Failed,
+            highlights: &[],
+            figure: None,
+            timeline: &Timeline::default(),
+        };
+        assert!(page.draw().contains(">failed<"));
     }
 
     #[test]
@@ -249,6 +270,6 @@ mod tests {
             [0.04, 1.234, 45.67, 456.7, 4_567.0].map(format_ms),
             ["40 \u{b5}s", "1.23 ms", "45.7 ms", "457 ms", "4.6 s"]
         );
-        assert_eq!([999, 1_000, 1_234_567].map(grouped), ["999", "1,000", "1,234,567"]);
+        assert_eq!([999_u64, 1_000, 1_234_567].map(grouped), ["999", "1,000", "1,234,567"]);
     }
 }

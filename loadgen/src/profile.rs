@@ -2,7 +2,9 @@
 //!
 //! Workloads are sans-io, like the client core: the driver supplies events and time.
 
+pub mod capacity;
 pub mod contend;
+pub mod deploy;
 pub mod failover;
 mod failure;
 pub mod heartbeats;
@@ -11,6 +13,8 @@ pub mod overload;
 mod paced;
 pub mod pairs;
 pub mod peak;
+mod population;
+mod schedule;
 pub mod scorecard;
 pub mod soak;
 pub mod storm;
@@ -52,6 +56,26 @@ pub(crate) struct Outage {
     pub(crate) until: Time,
     /// Whether the clients restart and lose their sessions.
     pub(crate) is_restart: bool,
+}
+
+/// All connections drop at the same time.
+#[derive(Clone, Copy, Debug)]
+struct Storm {
+    /// Offset from the start of the measurement.
+    after_ms: u64,
+    /// Reconnects are spread evenly over this window.
+    window_ms: u32,
+    /// Whether clients restart and lose their sessions.
+    is_restart: bool,
+}
+
+impl Storm {
+    /// Returns the outage of the connection that ends with client `position` of `total`.
+    fn outage(self, started_at: Time, position: u32, total: u32) -> Outage {
+        let from = started_at.plus_ms(self.after_ms);
+        let until = from.plus_ms(u64::from(self.window_ms) * u64::from(position) / u64::from(total));
+        Outage { from, until, is_restart: self.is_restart }
+    }
 }
 
 /// Returns the options for an exclusive acquire without a value.

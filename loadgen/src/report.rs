@@ -9,7 +9,8 @@ use serde::Serialize;
 use crate::fleet::{Options, RunResult};
 use crate::ledger::Ledger;
 use crate::log::Log;
-use crate::timeline::{OPERATIONS, Operation, Timeline};
+use crate::page::{format_count, format_us};
+use crate::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
 
 /// The interface common to the reports of all profiles.
 pub trait ProfileReport: Serialize + fmt::Display {
@@ -26,6 +27,66 @@ pub trait ProfileReport: Serialize + fmt::Display {
     fn has_violation(&self) -> bool {
         false
     }
+
+    /// Returns the main results as `(value, label)`, for the top of the HTML report.
+    fn highlights(&self) -> Vec<(String, &'static str)> {
+        Vec::new()
+    }
+
+    /// Returns the profile's own chart as an SVG document.
+    fn figure(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns whether a missed objective may be an artifact of the measurement.
+    fn is_inconclusive(&self) -> bool {
+        // A lagging generator sends in bursts, which can cause these errors but no others.
+        let is_timing = |kind: &String| matches!(kind.as_str(), "UNSENT" | "REFUSED" | "UNANSWERED");
+        self.timeline().has_high_lag() && self.timeline().errors.keys().all(is_timing)
+    }
+}
+
+/// The overall result of a run. The discriminant is the exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// All objectives were met.
+    Passed = 0,
+    /// An objective was missed, or the run had a flaw.
+    Failed = 1,
+    /// A safety check failed.
+    Violation = 3,
+    /// An objective was missed, but the cluster may not be the cause.
+    Inconclusive = 4,
+    /// The results are partial.
+    Interrupted = 130,
+}
+
+impl Verdict {
+    /// Evaluates a run, given whether it met its objectives.
+    pub fn new(report: &impl ProfileReport, is_met: bool, flaws: &[String]) -> Verdict {
+        if report.has_violation() {
+            Verdict::Violation
+        } else if lockstep_local::cleanup::is_interrupted() {
+            Verdict::Interrupted
+        } else if flaws.is_empty() && is_met {
+            Verdict::Passed
+        } else if flaws.is_empty() && report.sessions_lost() == 0 && report.is_inconclusive() {
+            Verdict::Inconclusive
+        } else {
+            Verdict::Failed
+        }
+    }
+
+    /// Returns the name used in reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Verdict::Passed => "passed",
+            Verdict::Failed => "failed",
+            Verdict::Violation => "violation",
+            Verdict::Inconclusive => "inconclusive",
+            Verdict::Interrupted => "interrupted",
+        }
+    }
 }
 
 /// Pairs or heartbeats per second, indexed by cell. Reveals uneven load.
@@ -36,7 +97,7 @@ pub struct CellRates(Vec<f64>);
 impl CellRates {
     pub(crate) fn new(result: &RunResult, cells: u32) -> CellRates {
         let done = |cell| result.tally.done_by_cell.get(&cell).copied().unwrap_or(0);
-        CellRates((0..cells).map(|cell| rate(done(cell), result.measured_s)).collect())
+        CellRates((0..cells).map(|cell| rate(done(cell), result.elapsed_s)).collect())
     }
 }
 
@@ -95,19 +156,27 @@ pub struct Report {
     pub timeline: Timeline,
 }
 
-/// A latency summary in microseconds.
+/// A latency summary in microseconds. An infinite value is `null` in JSON.
 #[derive(Clone, Debug, Serialize)]
 pub struct Latency {
     /// Number of samples.
     pub count: u64,
     /// Median.
+    #[serde(serialize_with = "finite")]
     pub p50_us: u64,
     /// 99th percentile.
+    #[serde(serialize_with = "finite")]
     pub p99_us: u64,
     /// 99.9th percentile.
+    #[serde(serialize_with = "finite")]
     pub p999_us: u64,
     /// Maximum.
+    #[serde(serialize_with = "finite")]
     pub max_us: u64,
+}
+
+pub(crate) fn finite<S: serde::Serializer>(us: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+    (*us < LATENCY_US_MAX).then_some(us).serialize(serializer)
 }
 
 /// The results of checking grants against the ledger.
@@ -178,7 +247,7 @@ impl Report {
             sessions: result.sessions,
             measured_s: result.measured_s,
             pairs,
-            pairs_per_second: rate(pairs, result.measured_s),
+            pairs_per_second: rate(pairs, result.elapsed_s),
             acquire: Latency::new(result.tally.histogram(Operation::Acquire)),
             release,
             cells: CellRates::new(&result, cells),
@@ -195,6 +264,13 @@ impl Report {
 }
 
 impl ProfileReport for Report {
+    fn highlights(&self) -> Vec<(String, &'static str)> {
+        vec![
+            (format_count(self.pairs_per_second), "pairs/s"),
+            (format_us(self.acquire.p99_us), "acquire p99"),
+        ]
+    }
+
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -286,8 +362,8 @@ impl fmt::Display for Merged {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "rates are approximate")]
-pub(crate) fn rate(count: u64, seconds: u32) -> f64 {
-    if seconds == 0 { 0.0 } else { count as f64 / f64::from(seconds) }
+pub(crate) fn rate(count: u64, seconds: f64) -> f64 {
+    if seconds > 0.0 { count as f64 / seconds } else { 0.0 }
 }
 
 /// Rounds to the nearest `u32`, saturating.
@@ -332,15 +408,26 @@ impl fmt::Display for Latency {
         if count == 0 {
             return f.write_str("no samples");
         }
-        write!(f, "p50 {}  p99 {}  p99.9 {}  max {} ms", Ms(p50_us), Ms(p99_us), Ms(p999_us), Ms(max_us))
+        let [p50, p99, p999, max] = [p50_us, p99_us, p999_us, max_us].map(format_us);
+        write!(f, "p50 {p50}  p99 {p99}  p99.9 {p999}  max {max}")
     }
 }
 
-/// Microseconds, shown in ms.
-struct Ms(u64);
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl fmt::Display for Ms {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:03}", self.0 / 1_000, self.0 % 1_000)
+    #[test]
+    fn lag_makes_only_a_missed_objective_inconclusive() {
+        let verdict = |lag_us, error, is_met, flaws: &[String]| {
+            let mut timeline = Timeline { lag_us: Some(lag_us), ..Timeline::default() };
+            timeline.record_error(error, 0);
+            Verdict::new(&Merged::new(Log { timeline, ..Log::default() }), is_met, flaws)
+        };
+        assert_eq!(verdict(9_000, "UNSENT", true, &[]), Verdict::Passed);
+        assert_eq!(verdict(9_000, "UNSENT", false, &[]), Verdict::Inconclusive);
+        assert_eq!(verdict(100, "UNSENT", false, &[]), Verdict::Failed);
+        assert_eq!(verdict(9_000, "NO_SPACE", false, &[]), Verdict::Failed);
+        assert_eq!(verdict(9_000, "UNSENT", true, &["backlog".to_owned()]), Verdict::Failed);
     }
 }

@@ -6,7 +6,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::timeline::{OPERATIONS, Operation, Timeline};
+use crate::page::format_us;
+use crate::timeline::{LATENCY_US_MAX, OPERATIONS, Operation, Timeline};
 
 /// A comma-separated list of objectives.
 #[derive(Clone, Debug, PartialEq)]
@@ -96,12 +97,13 @@ impl Target {
             Target::Latency { operation, quantile, max } => {
                 let latency = |operation: Operation| {
                     let us = timeline.total(operation).value_at_quantile(quantile);
-                    (Duration::from_micros(us), operation.name())
+                    (us, operation.name())
                 };
                 let Some((worst, name)) = measured(operation).into_iter().map(latency).max() else {
                     return no_samples();
                 };
-                (worst > max).then(|| format!("{name} took {}", humantime::format_duration(worst)))
+                (worst >= LATENCY_US_MAX || Duration::from_micros(worst) > max)
+                    .then(|| format!("{name} took {}", format_us(worst)))
             }
             Target::Rate { operation, min } => {
                 let rate = |operation: Operation| (timeline.rate(operation, 0, usize::MAX), operation.name());

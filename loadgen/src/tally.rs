@@ -1,8 +1,8 @@
 //! Run statistics: a [`Tally`] per executor and one shared [`Monitor`].
 //!
-//! Only operations that complete inside the measurement window count. Lost sessions always count. In a closed
-//! loop a stalled client sends nothing, so a stall shows in the maximum latency and the gap, not in the
-//! quantiles.
+//! An open loop counts every scheduled request. A closed loop counts those that complete inside the
+//! measurement window. There a stalled client sends nothing, so a stall shows in the maximum latency and the
+//! gap, not in the quantiles. Lost sessions always count.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,9 +17,6 @@ use crate::timeline::{LATENCY_US_MAX, LeaderChange, OPERATIONS, Operation, Timel
 /// The last error message is truncated to this length.
 const ERROR_BYTES_MAX: usize = 300;
 
-/// A run is invalid if the p99 send lag exceeds this.
-const SEND_LAG_US_MAX: u64 = 5_000;
-
 /// The counts of one executor.
 #[derive(Debug)]
 pub(crate) struct Tally {
@@ -28,8 +25,6 @@ pub(crate) struct Tally {
     pub(crate) timeline: Timeline,
     /// Keep-alive replies. Each covers many sessions.
     pub(crate) keep_alive_frames: u64,
-    /// Delay from a request's scheduled time to sending it, when a client was free.
-    pub(crate) send_lag_us: Histogram<u64>,
     /// Completed pairs or heartbeats.
     pub(crate) done_by_cell: BTreeMap<u32, u64>,
     /// Counts by error label.
@@ -46,7 +41,6 @@ impl Tally {
             latencies: OPERATIONS.map(|_| latencies()),
             timeline: Timeline::default(),
             keep_alive_frames: 0,
-            send_lag_us: latencies(),
             done_by_cell: BTreeMap::new(),
             errors: BTreeMap::new(),
             last_error: String::new(),
@@ -71,23 +65,40 @@ impl Tally {
         if operation == shown {
             monitor.recent.record(latency_us, count);
         }
-        if let Some(interval) = monitor.interval(now) {
-            self.timeline.record(operation, interval, latency_us, count);
-        }
+        self.timeline.record(operation, monitor.interval(now), latency_us, count);
     }
 
     pub(crate) fn on_success(&mut self, operation: Operation, since: Time, now: Time, monitor: &Monitor) {
-        if !monitor.is_measuring(now) {
-            return;
+        if monitor.is_measuring(now) {
+            self.on_scheduled_success(operation, since, now, monitor);
         }
-        self.record(operation, since, now, 1, monitor);
+    }
+
+    /// Records an open-loop request, even if it completed after the window.
+    pub(crate) fn on_scheduled_success(
+        &mut self,
+        operation: Operation,
+        due: Time,
+        now: Time,
+        monitor: &Monitor,
+    ) {
+        self.record(operation, due, now, 1, monitor);
         monitor.gap.on_success(now);
     }
 
-    /// Records the send lag of a request that was scheduled for `due`.
-    pub(crate) fn on_sent(&mut self, due: Time, now: Time, monitor: &Monitor) {
+    /// Records an open-loop request as an error and as infinitely slow.
+    pub(crate) fn on_scheduled_failure(
+        &mut self,
+        operation: Operation,
+        (status, detail): (&'static str, &str),
+        now: Time,
+        monitor: &Monitor,
+    ) {
+        let now = now.min(Time(monitor.end().0 - 1));
+        self.on_error(status, detail, now, monitor);
         if monitor.is_measuring(now) {
-            self.send_lag_us.saturating_record(now.0.saturating_sub(due.0) / 1_000);
+            self.latencies[operation as usize].saturating_record(LATENCY_US_MAX);
+            self.timeline.record(operation, monitor.interval(now), LATENCY_US_MAX, 1);
         }
     }
 
@@ -123,8 +134,8 @@ impl Tally {
                 (0..=ERROR_BYTES_MAX.min(detail.len())).rev().find(|at| detail.is_char_boundary(*at));
             self.last_error.truncate(boundary.unwrap_or(0));
         }
-        if let Some(interval) = monitor.interval(now) {
-            self.timeline.record_error(status, interval);
+        if monitor.is_measuring(now) {
+            self.timeline.record_error(status, monitor.interval(now));
             *self.errors.entry(status).or_default() += 1;
             monitor.errors.fetch_add(1, Ordering::Relaxed);
         }
@@ -138,7 +149,6 @@ impl Tally {
         }
         self.timeline.add(&other.timeline, 0);
         self.keep_alive_frames += other.keep_alive_frames;
-        self.send_lag_us.add(&other.send_lag_us).expect(same);
         for (cell, done) in &other.done_by_cell {
             *self.done_by_cell.entry(*cell).or_default() += done;
         }
@@ -151,16 +161,6 @@ impl Tally {
         self.sessions_lost += other.sessions_lost;
         self.pending_ms_max = self.pending_ms_max.max(other.pending_ms_max);
     }
-}
-
-/// Returns a message if the send lag invalidates the run.
-pub(crate) fn lag_warning(p99_us: u64) -> Option<String> {
-    (p99_us > SEND_LAG_US_MAX).then(|| {
-        format!(
-            "the load generator fell behind schedule (p99 {p99_us} us); give it more --cores or a \
-         dedicated machine"
-        )
-    })
 }
 
 fn latencies() -> Histogram<u64> {
@@ -184,6 +184,8 @@ pub(crate) struct Monitor {
     pub(crate) errors: AtomicU64,
     /// Sessions that are open now.
     pub(crate) sessions: AtomicU64,
+    /// Long-lived locks granted so far.
+    pub(crate) locks: AtomicU64,
     /// Includes failures outside the window.
     pub(crate) opens_failed: AtomicU64,
     /// When a client last recovered from an outage.
@@ -213,6 +215,7 @@ impl Monitor {
             done: AtomicU64::new(0),
             errors: AtomicU64::new(0),
             sessions: AtomicU64::new(0),
+            locks: AtomicU64::new(0),
             opens_failed: AtomicU64::new(0),
             last_return: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
@@ -244,13 +247,11 @@ impl Monitor {
         self.begin.load(Ordering::Acquire) <= now.0 && now.0 < self.end.load(Ordering::Relaxed)
     }
 
-    /// Returns the timeline interval of `now`, or `None` outside the window.
-    fn interval(&self, now: Time) -> Option<usize> {
-        let started_at = self.started_at();
-        let interval_ms = || interval_ms(self.end().ms_since(started_at));
-        self.is_measuring(now).then(|| {
-            usize::try_from(now.ms_since(started_at) / interval_ms()).expect("interval fits in usize")
-        })
+    /// Returns the timeline interval that is closest to `now`.
+    fn interval(&self, now: Time) -> usize {
+        let window_ms = self.end().ms_since(self.started_at()).max(1);
+        let elapsed_ms = now.ms_since(self.started_at()).min(window_ms - 1);
+        usize::try_from(elapsed_ms / interval_ms(window_ms)).expect("interval fits in usize")
     }
 
     /// Records that `endpoint` replied as the leader of `cell`.
@@ -277,8 +278,8 @@ impl Monitor {
         self.leaders.lock().expect("mutex poisoned").changes.clone()
     }
 
-    pub(crate) fn is_over(&self, now: Time) -> bool {
-        self.is_stopped.load(Ordering::Relaxed) || self.end.load(Ordering::Relaxed) <= now.0
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.is_stopped.load(Ordering::Relaxed)
     }
 
     /// Returns the start of the window, or `Time::NEVER` until it is announced.
@@ -313,7 +314,7 @@ impl Gap {
         Time(self.last_success.load(Ordering::Relaxed))
     }
 
-    fn on_success(&self, now: Time) {
+    pub(crate) fn on_success(&self, now: Time) {
         let before = self.last_success.fetch_max(now.0, Ordering::Relaxed);
         self.ns_max.fetch_max(now.0.saturating_sub(before), Ordering::Relaxed);
     }
@@ -360,9 +361,9 @@ mod tests {
         let (monitor, mut tally) = (Monitor::new(Operation::Release), Tally::new());
         tally.on_success(Operation::Release, Time(0), Time(MS), &monitor);
         assert_eq!(tally.histogram(Operation::Release).len(), 0);
-        assert!(!monitor.is_over(Time(MS)));
+        assert!(!monitor.is_stopped());
         monitor.stop();
-        assert!(monitor.is_over(Time(MS)));
+        assert!(monitor.is_stopped());
     }
 
     #[test]

@@ -9,7 +9,9 @@ use std::time::SystemTime;
 use hdrhistogram::Histogram;
 
 const INTERVALS_MAX: u64 = 600;
-/// Longer latencies are clamped to this value.
+/// Send lag above this is considered high.
+pub(crate) const LAG_US_MAX: u64 = 5_000;
+/// Stands for infinity: the latency of an unsent, refused or unanswered request.
 pub(crate) const LATENCY_US_MAX: u64 = 3_600_000_000;
 
 /// An operation whose latency is measured.
@@ -70,8 +72,10 @@ pub struct Timeline {
     pub errors: BTreeMap<String, Vec<u64>>,
     /// In chronological order.
     pub leader_changes: Vec<LeaderChange>,
-    /// Reasons why the results are unreliable. Any flaw fails the run, regardless of the SLO.
+    /// Problems that fail the run regardless of the SLO.
     pub flaws: Vec<String>,
+    /// The p99 delay of the generator behind its schedule. `None` in a closed loop.
+    pub lag_us: Option<u64>,
 }
 
 impl Default for Timeline {
@@ -84,6 +88,7 @@ impl Default for Timeline {
             errors: BTreeMap::new(),
             leader_changes: Vec::new(),
             flaws: Vec::new(),
+            lag_us: None,
         }
     }
 }
@@ -98,6 +103,11 @@ pub(crate) fn new_interval() -> Histogram<u32> {
 }
 
 impl Timeline {
+    /// Returns whether generator lag may have inflated the latencies.
+    pub fn has_high_lag(&self) -> bool {
+        self.lag_us > Some(LAG_US_MAX)
+    }
+
     pub(crate) fn record(&mut self, operation: Operation, interval: usize, latency_us: u64, count: u32) {
         let intervals = self.latencies.entry(operation).or_default();
         if intervals.len() <= interval {
@@ -157,7 +167,8 @@ impl Timeline {
     #[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
     pub fn rate(&self, operation: Operation, from: usize, to: usize) -> f64 {
         let seconds = (to.min(self.intervals).saturating_sub(from)) as f64 * self.interval_ms as f64 / 1e3;
-        if seconds > 0.0 { self.sum(operation, from, to).len() as f64 / seconds } else { 0.0 }
+        let sum = self.sum(operation, from, to.min(self.intervals));
+        if seconds > 0.0 { (sum.len() - sum.count_at(LATENCY_US_MAX)) as f64 / seconds } else { 0.0 }
     }
 }
 

@@ -31,8 +31,7 @@ pub fn credentials() -> Credentials {
 /// Switches to a local cluster that has not started yet, and gives it certificates if requested.
 pub(crate) fn use_local(mut cluster: Cluster) -> Cluster {
     if IS_LOCAL_TLS.load(Ordering::Relaxed) {
-        // Metrics are read in plaintext.
-        cluster.enable_tls("http = false");
+        cluster.enable_tls("");
     }
     current().tls.clone_from(&cluster.tls);
     cluster

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use lockstep_loadgen::require_io_uring;
 use lockstep_local::latency::{checks_latency, latency_limit};
-use lockstep_local::skip_unless;
+use lockstep_local::process::{Process, Signal};
+use lockstep_local::{WAIT_TIMEOUT, skip_unless, wait_until};
 use lockstep_server::IoMode;
 use lockstep_server::dev::{DevCluster, Topology};
 use lockstep_wire::frame::{self, Assembler, Header};
@@ -157,12 +158,13 @@ fn failover_reports_downtime_and_no_violation() {
         with_local_cluster(disk().path(), "failover --rounds 1").output().expect("the binary starts");
     let report = report(&output);
     assert!(output.status.success(), "{report:#}");
-    // After a kill or freeze, followers need time to detect the failure.
+    // After a freeze, followers need time to detect the failure.
     for (at, (fault, ms_min)) in
-        [("kill", 20), ("freeze", 20), ("stop", 0), ("transfer", 0)].iter().enumerate()
+        [("kill", 1), ("freeze", 20), ("stop", 0), ("transfer", 0)].iter().enumerate()
     {
         let cost = &report["faults"][at];
         assert!(cost["fault"] == *fault && cost["gaps_ms"][0].as_u64() >= Some(*ms_min), "{report:#}");
+        assert!(cost["library_gaps_ms"][0].as_u64() >= Some(*ms_min), "{report:#}");
     }
     assert_eq!(report["load"]["cells"].as_array().map(Vec::len), Some(8), "{report:#}");
 }
@@ -418,23 +420,73 @@ fn overload_loses_no_session_and_day_mixes_operations() {
 }
 
 #[test]
-fn capacity_plans_for_this_host_and_leaves_no_files() {
-    let directory = tempfile::tempdir_in(Path::new(env!("CARGO_TARGET_TMPDIR"))).expect("a directory");
-    let plan = |extra_args: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
-        command
-            .args(["capacity", "--json", "--writes", "100"])
-            .args(extra_args)
-            .current_dir(directory.path());
-        command.output().expect("the binary starts")
-    };
-    // Any disk meets a p99 of 60 s.
-    let output = plan(&["--p99", "60s"]);
+fn deploy_recovers_and_agrees_with_the_nodes_metrics() {
+    skip_unless!(require_io_uring());
+    let disk = disk();
+    let svg = disk.path().join("deploy.svg");
+    let arguments = "deploy --cells 2 --sessions 200 --locks 300 --writers 32 --rate 100 --surge 400 --seconds 6 \
+                     --window-ms 500 --ttl-ms 6000";
+    let report = report(&with_local_cluster(disk.path(), arguments).arg("--svg").arg(&svg).output().unwrap());
+    assert!(report["sessions_lost"] == 0 && report["reconnect"]["count"] == 200, "{report:#}");
+    assert!(report["all_recovered_ms"].as_u64() >= Some(500), "{report:#}");
+    let scheduled = [0, 1, 2, 3].map(|at| report["phases"][at]["acquire"]["count"].as_u64().unwrap());
+    assert!((120..280).contains(&scheduled[2]), "{report:#}");
+    let grants = 300 + scheduled.iter().sum::<u64>();
+    assert_eq!(report["check"]["grants"], grants, "{report:#}");
+    // The nodes also count replies that were lost with a connection.
+    let counted = report["node_totals"]["grants"].as_u64().unwrap();
+    assert!((grants..=grants + 64).contains(&counted), "{report:#}");
+    assert!(std::fs::read_to_string(svg).unwrap().contains("200 sessions, 0 lost"));
+}
+
+#[test]
+fn interrupt_prints_a_partial_summary() {
+    skip_unless!(require_io_uring());
+    let (_directory, cluster, endpoints) = start();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep-loadgen"));
+    command.args("peak --json --clients 16 --rate 200 --saturation 0 --endpoints".split(' ')).arg(endpoints);
+    let mut process = Process::spawn(command);
+    wait_until("the load begins", WAIT_TIMEOUT, || process.stderr().contains("pairs/s").then_some(()));
+    process.signal(Signal::INT);
+    assert_eq!(process.wait(WAIT_TIMEOUT).and_then(|status| status.code()), Some(130));
+    let report: Value = serde_json::from_str(&process.stdout()).expect("a report");
+    assert!(report["verdict"] == "interrupted" && report["measured_s"].as_u64() < Some(60), "{report:#}");
+    assert!(report["send_lag"]["count"].as_u64() > Some(0), "{report:#}");
+    stop(cluster);
+}
+
+const SMALL_CAPACITY_RUN: &str =
+    "--sessions 20 --locks 50 --writers 64 --writes 100 --time-scale 0.01 --seconds 10 --ttl-ms 3000";
+
+#[test]
+fn capacity_is_not_confirmed_without_a_snapshot() {
+    skip_unless!(require_io_uring());
+    let arguments = format!("capacity --cells 2 --p99 10s --max-writes 2000 {SMALL_CAPACITY_RUN}");
+    let output = with_local_cluster(disk().path(), &arguments).output().unwrap();
     let report = report(&output);
-    assert!(output.status.success(), "{report:#}");
-    assert_eq!((&report["plan"]["cells"], &report["plan"]["shards"]), (&8.into(), &1.into()), "{report:#}");
-    assert_eq!(std::fs::read_dir(directory.path()).expect("a directory").count(), 0);
-    let output = plan(&["--host", "nowhere.json"]);
-    assert!(!output.status.success() && output.stdout.is_empty());
-    assert!(String::from_utf8_lossy(&output.stderr).contains("nowhere.json cannot be read"));
+    assert!(report["flaws"][0].is_null() && report["nodes_share_a_host"] == true, "{report:#}");
+    assert!(!output.status.success() && report["is_confirmed"] == false, "{report:#}");
+    let node = &report["scenarios"][0]["passes"][0]["usage"]["nodes"][4];
+    assert!(["memory_mib", "wal_mib_per_second"].iter().all(|key| node[key].as_f64() > Some(0.0)), "{node}");
+    // On a busy machine, a growing backlog can end the search early.
+    if checks_latency() || report["recommended_per_second"].is_u64() {
+        let rate =
+            [0, 2].map(|at| report["scenarios"][at]["rate"].as_u64().unwrap()).into_iter().min().unwrap();
+        let confirmed = report["confirmations"][0]["target_per_second"].as_u64().unwrap();
+        assert!(confirmed.abs_diff(rate * 7 / 10) <= 1 && output.status.code() == Some(4), "{report:#}");
+        assert_eq!(report["scenarios"][3]["passes"][0]["usage"]["nodes"].as_array().map(Vec::len), Some(4));
+    }
+}
+
+#[test]
+fn capacity_needs_consent_for_an_external_cluster_and_reports_an_unmet_slo() {
+    skip_unless!(require_io_uring());
+    let (_directory, cluster, endpoints) = start();
+    assert!(String::from_utf8_lossy(&run("capacity", &endpoints, &[]).stderr).contains("--saturate"));
+    let arguments = Vec::from_iter(SMALL_CAPACITY_RUN.split(' ').chain(["--saturate", "--p99", "1us"]));
+    let output = run("capacity", &endpoints, &arguments);
+    let report = report(&output);
+    assert!(!output.status.success() && report["recommended_per_second"].is_null(), "{report:#}");
+    assert_eq!(report["scenarios"][0]["members"].as_object().map(|members| members.len()), Some(3));
+    stop(cluster);
 }

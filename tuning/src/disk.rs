@@ -94,9 +94,8 @@ pub(crate) fn latency(figures: &io::Result<Measurements>) -> Check {
             return Check::new(subject, CheckStatus::Unknown, observed, rationale, None);
         }
     };
-    let describe = |DurableWrites { writers, times }: &DurableWrites| {
-        let [p50, p99, worst] = [0.5, 0.99, 1.0].map(|quantile| times.quantile_us(quantile));
-        format!("{writers} concurrent: p50 {p50:.0} us, p99 {p99:.0} us, max {worst:.0} us")
+    let describe = |DurableWrites { writers, p50_us, p99_us, max_us }: &DurableWrites| {
+        format!("{writers} concurrent: p50 {p50_us} us, p99 {p99_us} us, max {max_us} us")
     };
     let ends = [writes.first(), writes.last()].into_iter().flatten().map(describe).collect::<Vec<_>>();
     let observed = format!("4 KiB writes to zero-filled space, {}", ends.join("; "));

@@ -1,18 +1,14 @@
 //! Host checks and measurements for `lockstep check-host`.
 //!
-//! [`check_host`] returns a [`Check`] per requirement or setting, and [`Measurements`] for capacity planning.
+//! [`check_host`] returns a [`Check`] per requirement or setting, and [`Measurements`] of the disk.
 //! Only requirements that stop the server from starting are reported as missing. There are no performance
 //! thresholds, and no settings are changed.
 
-mod background;
 mod disk;
-mod durations;
 mod host;
 mod measurements;
 
-pub use background::{BackgroundLoad, kernel_time};
-pub use durations::{Bucket, Durations};
-pub use measurements::{DurableWrites, Measurements, durable_writes};
+pub use measurements::{DurableWrites, Measurements};
 
 use std::fmt;
 

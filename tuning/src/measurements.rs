@@ -1,10 +1,9 @@
-//! Measures durable write latency and loopback messaging cost for capacity planning.
+//! Measures durable write latency.
 //!
 //! The measurements are bounded in time and disk space, and leave no files behind.
 
 use std::fs;
-use std::io::{self, IoSlice, Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Barrier;
@@ -15,12 +14,7 @@ use lockstep_ring::AlignedBuf;
 use lockstep_ring::storage::open_or_buffered;
 use rustix::fs::{CWD, OFlags};
 use rustix::io::ReadWriteFlags;
-use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
-use rustix::time::{ClockId, clock_gettime};
-use serde::{Deserialize, Serialize};
-
-use crate::background::BackgroundLoad;
-use crate::durations::Durations;
+use serde::Serialize;
 
 /// Concurrency levels to measure. Each shard of a node is one writer.
 const WRITERS: [u32; 4] = [1, 2, 4, 8];
@@ -29,33 +23,27 @@ const WRITE_DURATION: Duration = Duration::from_millis(600);
 /// Size of each writer's file. Writes wrap around.
 const FILE_BYTES: u64 = 4 * 1024 * 1024;
 const BLOCK_BYTES: usize = 4096;
-/// Round trips per batch. Only the cheapest batch is used, to filter out interference.
-const EXCHANGES: usize = 1_000;
-const BATCHES: usize = 12;
-const MESSAGE_BYTES: usize = 128;
 
-/// The measured performance of a host. Capacity planning reads its JSON form.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+/// The measured performance of a host.
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Measurements {
     /// Number of CPUs available to the process.
     pub cores: u32,
-    /// Fraction of total CPU capacity (0 to 1) used by other processes during the measurement, if known.
-    pub busy_elsewhere: Option<f64>,
-    /// CPU time of a loopback round trip between two threads on one core, in microseconds.
-    pub exchange_cpu_us: f64,
-    /// Latency of a loopback round trip between two unpinned threads.
-    pub exchanges: Durations,
     /// Latency of durable 4 KiB writes to zero-filled space, by ascending concurrency.
     pub durable_writes: Vec<DurableWrites>,
 }
 
 /// Durable write latency at one concurrency level.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct DurableWrites {
     /// Number of concurrent writers, each writing sequentially to its own file.
     pub writers: u32,
-    /// The write latencies.
-    pub times: Durations,
+    /// Median latency in microseconds.
+    pub p50_us: u128,
+    /// 99th percentile.
+    pub p99_us: u128,
+    /// Maximum.
+    pub max_us: u128,
 }
 
 impl Measurements {
@@ -63,36 +51,18 @@ impl Measurements {
     ///
     /// # Errors
     ///
-    /// Fails if durable writes to the directory or loopback connections fail.
+    /// Fails if durable writes to the directory fail.
     pub fn measure(directory: &Path) -> io::Result<Measurements> {
-        let (background, before) = (BackgroundLoad::start(), cpu_time(ClockId::ProcessCPUTime));
-        let (exchange_cpu_us, exchanges) = (exchange_on_one_core()?, exchange()?.1);
-        let durable_writes = durable_writes(directory, &WRITERS)?;
-        let own = cpu_time(ClockId::ProcessCPUTime).saturating_sub(before);
+        let writes = WRITERS.iter().map(|writers| measure_concurrent_writes(directory, *writers));
         Ok(Measurements {
             cores: thread::available_parallelism()
                 .map_or(1, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX)),
-            busy_elsewhere: background.share(own),
-            exchange_cpu_us,
-            exchanges,
-            durable_writes,
+            durable_writes: writes.collect::<io::Result<_>>()?,
         })
     }
 }
 
-/// Measures durable writes in `directory` at each concurrency level in `writers`.
-///
-/// # Errors
-///
-/// Fails if a file cannot be created or written.
-pub fn durable_writes(directory: &Path, writers: &[u32]) -> io::Result<Vec<DurableWrites>> {
-    let measure = |writers: &u32| {
-        Ok(DurableWrites { writers: *writers, times: measure_concurrent_writes(directory, *writers)? })
-    };
-    writers.iter().map(measure).collect()
-}
-
-fn measure_concurrent_writes(directory: &Path, writers: u32) -> io::Result<Durations> {
+fn measure_concurrent_writes(directory: &Path, writers: u32) -> io::Result<DurableWrites> {
     let files: io::Result<Vec<OwnedFd>> =
         (0..writers).map(|number| create_scratch_file(directory, number)).collect();
     let files = files?;
@@ -101,7 +71,11 @@ fn measure_concurrent_writes(directory: &Path, writers: u32) -> io::Result<Durat
         let writers: Vec<_> = files.iter().map(|file| scope.spawn(|| run_writer(file, &barrier))).collect();
         writers.into_iter().map(|writer| writer.join().expect("a writer does not panic")).collect()
     });
-    Ok(Durations::from_samples(&times?.concat()))
+    let mut times = times?.concat();
+    times.sort_unstable();
+    let [p50_us, p99_us, max_us] =
+        [50, 99, 100].map(|percent| times[(times.len() - 1) * percent / 100].as_micros());
+    Ok(DurableWrites { writers, p50_us, p99_us, max_us })
 }
 
 /// Creates a zero-filled file, unlinked so that a crash leaves nothing behind.
@@ -141,67 +115,6 @@ fn write(file: &OwnedFd, block: &[u8], offset: u64, flags: ReadWriteFlags) -> io
     if written == block.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
 }
 
-/// CPU time per round trip with both threads pinned to one core, in microseconds. Unpinned, the result would
-/// vary with thread placement.
-fn exchange_on_one_core() -> io::Result<f64> {
-    let pinned = thread::spawn(|| {
-        let mut core = CpuSet::new();
-        core.set(sched_getcpu());
-        sched_setaffinity(None, &core)?;
-        Ok(exchange()?.0)
-    });
-    pinned.join().expect("measuring does not panic")
-}
-
-/// Runs loopback round trips between two threads. Returns the CPU time per round trip of the cheapest batch,
-/// in microseconds, and the latencies.
-fn exchange() -> io::Result<(f64, Durations)> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let mut client = TcpStream::connect(listener.local_addr()?)?;
-    let (mut server, _) = listener.accept()?;
-    client.set_nodelay(true)?;
-    server.set_nodelay(true)?;
-    // Move the client socket into the closure, so that an early return closes it and stops the echo thread.
-    thread::scope(move |scope| {
-        // Each reply carries the echo thread's CPU time so far.
-        let echo = scope.spawn(move || -> io::Result<()> {
-            let mut message = [0; MESSAGE_BYTES];
-            for _ in 0..BATCHES * EXCHANGES {
-                server.read_exact(&mut message)?;
-                let used = cpu_time(ClockId::ThreadCPUTime).as_secs_f64();
-                message[..8].copy_from_slice(&used.to_le_bytes());
-                server.write_all(&message)?;
-            }
-            Ok(())
-        });
-        let mut times = Vec::with_capacity(BATCHES * EXCHANGES);
-        let (mut cpu_min, mut before) = (f64::MAX, None);
-        for _ in 0..BATCHES {
-            let mut message = [0; MESSAGE_BYTES];
-            for _ in 0..EXCHANGES {
-                let sent = Instant::now();
-                client.write_all(&message)?;
-                client.read_exact(&mut message)?;
-                times.push(sent.elapsed());
-            }
-            let server_cpu = f64::from_le_bytes(message[..8].try_into().expect("eight bytes"));
-            let used = server_cpu + cpu_time(ClockId::ThreadCPUTime).as_secs_f64();
-            if let Some(before) = before.replace(used) {
-                cpu_min = cpu_min.min(used - before);
-            }
-        }
-        echo.join().expect("the echo thread does not panic")?;
-        #[allow(clippy::cast_precision_loss, reason = "a small constant")]
-        let exchanges = EXCHANGES as f64;
-        Ok((cpu_min * 1e6 / exchanges, Durations::from_samples(&times)))
-    })
-}
-
-fn cpu_time(clock: ClockId) -> Duration {
-    let time = clock_gettime(clock);
-    Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -211,13 +124,12 @@ mod tests {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tuning-figures");
         fs::create_dir_all(&directory).expect("the directory is created");
         let measurements = Measurements::measure(&directory).expect("the measurement succeeds");
-        assert!(measurements.cores > 0 && measurements.exchange_cpu_us > 0.0, "{measurements:?}");
+        assert!(measurements.cores > 0, "{measurements:?}");
         assert_eq!(measurements.durable_writes.iter().map(|it| it.writers).collect::<Vec<_>>(), WRITERS);
         assert!(
-            measurements.durable_writes.iter().all(|it| it.times.validation_error().is_none()),
+            measurements.durable_writes.iter().all(|it| it.p50_us <= it.p99_us && it.max_us > 0),
             "{measurements:?}"
         );
-        assert_eq!(measurements.exchanges.count(), (BATCHES * EXCHANGES) as u64);
         assert_eq!(fs::read_dir(&directory).expect("the directory exists").count(), 0);
     }
 

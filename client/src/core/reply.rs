@@ -264,6 +264,7 @@ impl ClientCore {
             (Retry::Anywhere, Status::Overloaded | Status::NoSpace) => {
                 let ms = u64::from(rejection.retry_after_ms).clamp(RETRY_MS, RETRY_AFTER_MS_MAX);
                 state.last_rejection = Some(describe_rejection(status, rejection.detail));
+                self.refusals += 1;
                 let is_full = status == Status::NoSpace;
                 let since = is_full.then(|| *state.no_space_since.get_or_insert(self.now));
                 if since.is_some_and(|since| since.plus_ms(NO_SPACE_MS_MAX) <= self.now) {

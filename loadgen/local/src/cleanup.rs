@@ -3,6 +3,7 @@
 //! A process is registered from spawn until it is reaped, so a registered pid cannot have been reused.
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
@@ -10,6 +11,10 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 static REGISTRY: Mutex<Registry> = Mutex::new(Registry { processes: Vec::new(), directories: Vec::new() });
+
+static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
+static IS_DEFERRED: AtomicBool = AtomicBool::new(false);
+static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// Resources to clean up on a signal.
 #[derive(Debug)]
@@ -28,9 +33,17 @@ fn registry() -> MutexGuard<'static, Registry> {
 /// # Panics
 /// Panics if the handler cannot be installed.
 pub fn install_signal_handler() {
+    if IS_INSTALLED.swap(true, Ordering::Relaxed) {
+        return;
+    }
     let mut signals = Signals::new([SIGINT, SIGTERM]).expect("failed to install the signal handler");
     std::thread::spawn(move || {
-        let signal = signals.forever().next().expect("the signal iterator is infinite");
+        let is_fatal = |signal: &i32| {
+            *signal != SIGINT
+                || !IS_DEFERRED.load(Ordering::Relaxed)
+                || IS_INTERRUPTED.swap(true, Ordering::Relaxed)
+        };
+        let signal = signals.forever().find(is_fatal).expect("the signal iterator is infinite");
         // Hold the lock until exit, so that no other thread spawns or reaps a process.
         let registry = registry();
         for process in &registry.processes {
@@ -43,6 +56,17 @@ pub fn install_signal_handler() {
         }
         std::process::exit(128 + signal);
     });
+}
+
+/// From now on, the first SIGINT only sets [`is_interrupted`], so that the program can report its results.
+pub fn defer_interrupt() {
+    IS_DEFERRED.store(true, Ordering::Relaxed);
+    install_signal_handler();
+}
+
+/// Returns whether a SIGINT has arrived since [`defer_interrupt`].
+pub fn is_interrupted() -> bool {
+    IS_INTERRUPTED.load(Ordering::Relaxed)
 }
 
 /// Registers a directory for removal on a signal.

@@ -1,186 +1,169 @@
-//! SVG time-series charts.
-//!
-//! A series has one point per interval, with gaps for missing values. Colours come from the page's style
-//! sheet.
+//! SVG line charts. The background is transparent, and the colors work on both light and dark pages.
 
 use std::fmt::Write as _;
 
-use super::escape;
+use super::{escape, format_count, format_ms};
 
-const WIDTH: f64 = 640.0;
+/// The width of a chart that stands alone.
+pub(crate) const FIGURE_WIDTH: f64 = 840.0;
 const HEIGHT: f64 = 240.0;
-const LEFT: f64 = 64.0;
-const RIGHT: f64 = 12.0;
-const TOP: f64 = 26.0;
-const BOTTOM: f64 = 24.0;
-
-/// The scale of the y axis.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scale {
-    /// Starts at zero.
-    Linear,
-    /// Base 10.
-    Logarithmic,
-}
+const LEFT: f64 = 58.0;
+const RIGHT: f64 = 26.0;
+const TOP: f64 = 48.0;
+const BOTTOM: f64 = HEIGHT - 32.0;
+const GRAY: &str = "#767f8b";
+const COLORS: [&str; 4] = ["#2f81f7", "#d97706", "#a371f7", "#1f9d6b"];
 
 /// One line of a chart.
 #[derive(Debug)]
-pub(super) struct Series {
-    pub(super) name: &'static str,
-    /// One value per interval.
-    pub(super) values: Vec<Option<f64>>,
+pub(crate) struct Series {
+    pub(crate) name: String,
+    /// A missing value interrupts the line. An infinite one is drawn as a symbol at the top.
+    pub(crate) points: Vec<(f64, Option<f64>)>,
 }
 
-#[derive(Debug)]
-pub(super) struct Chart<'c> {
-    pub(super) title: &'c str,
-    pub(super) scale: Scale,
-    /// Formats a value with its unit.
-    pub(super) format_value: fn(f64) -> String,
-    pub(super) interval_s: f64,
-    pub(super) series: Vec<Series>,
-    /// Positions of vertical markers, in seconds from the start.
-    pub(super) markers: &'c [f64],
+#[derive(Debug, Default)]
+pub(crate) struct Chart {
+    pub(crate) title: String,
+    /// Whether y is milliseconds on a log scale, rather than a count on a linear scale.
+    pub(crate) is_latency: bool,
+    /// Whether x is a rate rather than seconds.
+    pub(crate) is_by_rate: bool,
+    pub(crate) x_max: f64,
+    pub(crate) series: Vec<Series>,
+    /// Vertical lines and their labels.
+    pub(crate) markers: Vec<(f64, &'static str)>,
+    /// A shaded x range.
+    pub(crate) band: Option<(f64, f64)>,
+    /// A latency objective, drawn as a horizontal line.
+    pub(crate) slo: Option<f64>,
 }
 
-impl Chart<'_> {
-    pub(super) fn draw(&self) -> String {
-        let count = self.series.iter().map(|series| series.values.len()).max().unwrap_or(0);
-        let seconds = index(count.max(1)) * self.interval_s;
-        let x = |at_s: f64| LEFT + at_s / seconds * (WIDTH - LEFT - RIGHT);
-        let axis =
-            Axis::new(self.scale, self.series.iter().flat_map(|series| series.values.iter().flatten()));
-        let mut svg = format!(
-            "<svg viewBox='0 0 {WIDTH} {HEIGHT}' role='img' aria-label='{title}' data-left='{LEFT}' data-right='{RIGHT}' \
-             data-labels='{labels}'><text class='title' x='0' y='13'>{title}</text>",
-            title = escape(self.title),
-            labels = escape(&self.labels(count).join("|")),
+/// Stacks charts in an SVG document.
+pub(crate) fn document(width: f64, charts: &[Chart]) -> String {
+    let height = HEIGHT * charts.len() as f64;
+    let label = escape(&charts.iter().map(|chart| &*chart.title).collect::<Vec<_>>().join("; "));
+    let mut svg = format!(
+        "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {width} {height}' width='{width}' height='{height}' \
+         role='img' aria-label='{label}' font-family='-apple-system,Segoe UI,Helvetica,Arial,sans-serif' \
+         font-size='12' fill='{GRAY}'>\n"
+    );
+    for (row, chart) in charts.iter().enumerate() {
+        svg += &format!("<g transform='translate(0 {})'>", row as f64 * HEIGHT);
+        let values = chart.series.iter().flat_map(|series| &series.points).filter_map(|point| point.1);
+        let plot =
+            Plot { chart, right: width - RIGHT, ticks: ticks(chart.is_latency, values.chain(chart.slo)) };
+        plot.draw_frame(&mut svg);
+        chart.series.iter().zip(COLORS).for_each(|(series, color)| plot.draw_series(series, color, &mut svg));
+        svg += "</g>\n";
+    }
+    svg + "</svg>\n"
+}
+
+/// A chart with its coordinate system.
+struct Plot<'c> {
+    chart: &'c Chart,
+    right: f64,
+    /// At least two ascending y values that span the data.
+    ticks: Vec<f64>,
+}
+
+impl Plot<'_> {
+    fn x(&self, value: f64) -> f64 {
+        LEFT + value / self.chart.x_max.max(1.0) * (self.right - LEFT)
+    }
+
+    fn y(&self, value: f64) -> f64 {
+        let (from, to) = (self.ticks[0], self.ticks[self.ticks.len() - 1]);
+        let fraction = if self.chart.is_latency { (value / from).log(to / from) } else { value / to };
+        BOTTOM - fraction.clamp(0.0, 1.0) * (BOTTOM - TOP)
+    }
+
+    fn format_x(&self, value: f64) -> String {
+        if self.chart.is_by_rate { format_count(value) } else { format_time(value) }
+    }
+
+    fn format_y(&self, value: f64) -> String {
+        if self.chart.is_latency { format_ms(value) } else { format_count(value) }
+    }
+
+    fn draw_frame(&self, svg: &mut String) {
+        let Plot { chart, right, .. } = *self;
+        let text = |x: f64, y: f64, anchor: &str, text: &str| {
+            format!("<text x='{x:.1}' y='{y:.1}' text-anchor='{anchor}'>{}</text>", escape(text))
+        };
+        let dashed = |path: String| format!("<path d='{path}' stroke='{GRAY}' stroke-dasharray='3 4'/>");
+        *svg += &format!("<text y='17' font-size='15' font-weight='600'>{}</text>", escape(&chart.title));
+        *svg += &format!("<text x='{right}' y='17' text-anchor='end' font-size='13' font-weight='600'>");
+        for (series, color) in chart.series.iter().zip(COLORS).filter(|_| chart.series.len() > 1) {
+            *svg += &format!("<tspan dx='14' fill='{color}'>\u{25cf} {}</tspan>", escape(&series.name));
+        }
+        *svg += "</text>";
+        if let Some((from, to)) = chart.band {
+            let [from, to] = [from, to].map(|x| self.x(x).min(right));
+            *svg += &format!("<path d='M{from:.1} {TOP}H{to:.1}V{BOTTOM}H{from:.1}' opacity='.14'/>");
+        }
+        for value in &self.ticks {
+            let y = self.y(*value);
+            *svg += &format!("<path d='M{LEFT} {y:.1}H{right}' stroke='{GRAY}' opacity='.25'/>");
+            *svg += &text(LEFT - 8.0, y + 4.0, "end", &self.format_y(*value));
+        }
+        let step = nice_step(chart.x_max / 8.0).max(1.0);
+        for value in (0..=8).map(|at| f64::from(at) * step).filter(|value| *value <= chart.x_max) {
+            *svg += &text(self.x(value), BOTTOM + 18.0, "middle", &self.format_x(value));
+        }
+        for (value, label) in chart.markers.iter().filter(|(value, _)| *value <= chart.x_max) {
+            *svg += &dashed(format!("M{:.1} {TOP}V{BOTTOM}", self.x(*value)));
+            *svg += &text(self.x(*value), TOP - 8.0, "middle", label);
+        }
+        if let Some(y) = chart.slo.map(|slo| self.y(slo)) {
+            *svg += &dashed(format!("M{LEFT} {y:.1}H{right}"));
+            *svg += &text(LEFT + 4.0, y - 5.0, "start", "SLO");
+        }
+    }
+
+    fn draw_series(&self, series: &Series, color: &str, svg: &mut String) {
+        let (mut path, mut command) = (String::new(), 'M');
+        let fill = if self.chart.is_by_rate { color } else { "transparent" };
+        for (at, value) in &series.points {
+            let x = self.x(*at);
+            let Some(value) = value.filter(|value| value.is_finite()) else {
+                if value.is_some() {
+                    *svg += &format!(
+                        "<text x='{x:.1}' y='{}' text-anchor='middle' fill='{color}'>\u{221e}</text>",
+                        TOP + 4.0
+                    );
+                }
+                command = 'M';
+                continue;
+            };
+            let (y, hint) =
+                (self.y(value), format!("{}: {}", self.format_x(at.floor()), self.format_y(value)));
+            // With round caps, `h0` makes an isolated point visible.
+            path += &format!("{command}{x:.1} {y:.1}h0");
+            *svg += &format!(
+                "<circle cx='{x:.1}' cy='{y:.1}' r='4' fill='{fill}'><title>{hint}</title></circle>"
+            );
+            command = 'L';
+        }
+        *svg += &format!(
+            "\n<path d='{path}' fill='none' stroke='{color}' stroke-width='2.2' stroke-linejoin='round' \
+             stroke-linecap='round' pointer-events='none'/>"
         );
-        for (value, y) in axis.ticks() {
-            let (label, right) = ((self.format_value)(value), WIDTH - RIGHT);
-            append(
-                &mut svg,
-                format_args!("<line class='grid' x1='{LEFT}' x2='{right}' y1='{y:.1}' y2='{y:.1}'/>"),
-            );
-            append(
-                &mut svg,
-                format_args!("<text class='y' x='{:.1}' y='{:.1}'>{label}</text>", LEFT - 6.0, y + 4.0),
-            );
-        }
-        let step = nice_step(seconds / 6.0).max(1.0);
-        let mut at_s = 0.0;
-        while at_s <= seconds {
-            let label = format_time(at_s);
-            append(
-                &mut svg,
-                format_args!("<text class='x' x='{:.1}' y='{:.1}'>{label}</text>", x(at_s), HEIGHT - 6.0),
-            );
-            at_s += step;
-        }
-        let bottom = HEIGHT - BOTTOM;
-        for at_s in self.markers {
-            let at = x(*at_s);
-            append(
-                &mut svg,
-                format_args!("<line class='mark' x1='{at:.1}' x2='{at:.1}' y1='{TOP}' y2='{bottom}'/>"),
-            );
-        }
-        for (number, series) in self.series.iter().enumerate() {
-            let mut path = String::new();
-            let mut is_pen_down = false;
-            for (at, value) in series.values.iter().enumerate() {
-                let Some(value) = value else {
-                    is_pen_down = false;
-                    continue;
-                };
-                let (command, at) =
-                    (if is_pen_down { 'L' } else { 'M' }, x((index(at) + 0.5) * self.interval_s));
-                append(&mut path, format_args!("{command}{at:.1} {:.1}", axis.y(*value)));
-                is_pen_down = true;
-            }
-            // A single point has no line, but round ends make it visible.
-            append(
-                &mut svg,
-                format_args!(
-                    "<path class='line s{number}' d='{path}{}'/>",
-                    if count == 1 { "h0.1" } else { "" }
-                ),
-            );
-        }
-        self.draw_legend(&mut svg);
-        svg + "<line class='cursor' y1='26' y2='216'/></svg>"
-    }
-
-    fn draw_legend(&self, svg: &mut String) {
-        let mut at = WIDTH - RIGHT;
-        for (number, series) in self.series.iter().enumerate().rev().filter(|_| self.series.len() > 1) {
-            append(
-                svg,
-                format_args!("<text class='name n{number}' x='{at:.1}' y='13'>{}</text>", series.name),
-            );
-            at -= index(series.name.len()) * 7.0 + 16.0;
-        }
-    }
-
-    /// Returns the hover text of each interval.
-    fn labels(&self, count: usize) -> Vec<String> {
-        let label = |at: usize| {
-            let mut label = format_time(index(at) * self.interval_s);
-            for series in &self.series {
-                let value = series.values.get(at).copied().flatten();
-                let value = value.map_or_else(|| "none".to_owned(), self.format_value);
-                let name = if self.series.len() > 1 { series.name } else { "" };
-                append(&mut label, format_args!(" \u{b7} {name} {value}"));
-            }
-            label
-        };
-        (0..count).map(label).collect()
     }
 }
 
-/// Maps values to y coordinates.
-#[derive(Clone, Copy, Debug)]
-struct Axis {
-    scale: Scale,
-    /// The displayed range.
-    from: f64,
-    to: f64,
-}
-
-impl Axis {
-    fn new<'v>(scale: Scale, values: impl Iterator<Item = &'v f64>) -> Axis {
-        let (min, max) =
-            values.fold((f64::MAX, 0.0_f64), |(min, max), value| (min.min(*value), max.max(*value)));
-        match scale {
-            Scale::Linear => {
-                let step = nice_step(max / 4.0);
-                Axis { scale, from: 0.0, to: (max / step).ceil().max(1.0) * step }
-            }
-            Scale::Logarithmic => {
-                let from = 10_f64.powf(min.clamp(1e-3, 1e9).log10().floor());
-                let to = 10_f64.powf(max.max(from * 1.01).log10().ceil());
-                Axis { scale, from, to }
-            }
-        }
+/// Returns round axis values that span the finite `values`.
+fn ticks(is_logarithmic: bool, values: impl Iterator<Item = f64>) -> Vec<f64> {
+    let finite = values.filter(|value| value.is_finite());
+    let (min, max) = finite.fold((f64::MAX, 1.0_f64), |(min, max), value| (min.min(value), max.max(value)));
+    let mut tick = if is_logarithmic { 10_f64.powf(min.clamp(1e-3, max).log10().floor()) } else { 0.0 };
+    let mut ticks = vec![tick];
+    while ticks.len() < 2 || tick < max {
+        tick = if is_logarithmic { tick * 10.0 } else { tick + nice_step(max / 5.0) };
+        ticks.push(tick);
     }
-
-    fn y(self, value: f64) -> f64 {
-        let fraction = match self.scale {
-            Scale::Linear => value / self.to,
-            Scale::Logarithmic => (value.max(self.from) / self.from).log10() / (self.to / self.from).log10(),
-        };
-        HEIGHT - BOTTOM - fraction * (HEIGHT - TOP - BOTTOM)
-    }
-
-    fn ticks(self) -> Vec<(f64, f64)> {
-        let (mut ticks, mut value) = (Vec::new(), self.from);
-        let step = nice_step(self.to / 4.0);
-        while value <= self.to * 1.000_001 {
-            ticks.push((value, self.y(value)));
-            value = if self.scale == Scale::Linear { value + step } else { value * 10.0 };
-        }
-        ticks
-    }
+    ticks
 }
 
 /// Rounds up to the next value in the sequence 1, 2, 5, 10, 20, 50, ...
@@ -190,13 +173,8 @@ fn nice_step(min: f64) -> f64 {
     steps.into_iter().find(|step| *step >= min * 0.999_999).unwrap_or(10.0 * power)
 }
 
-#[allow(clippy::cast_precision_loss, reason = "a run has a few hundred intervals")]
-fn index(at: usize) -> f64 {
-    at as f64
-}
-
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a run lasts a day at most")]
-pub(super) fn format_time(seconds: f64) -> String {
+fn format_time(seconds: f64) -> String {
     let whole = seconds.round() as u64;
     match whole {
         0..120 => format!("{whole} s"),
@@ -215,33 +193,20 @@ mod tests {
 
     #[test]
     fn ticks_are_round_and_cover_all_values() {
-        let axis = Axis::new(Scale::Linear, [3.0, 87.0].iter());
-        assert_eq!(axis.ticks().iter().map(|tick| tick.0).collect::<Vec<_>>(), [0.0, 50.0, 100.0]);
-        let axis = Axis::new(Scale::Logarithmic, [0.4, 87.0].iter());
-        let ticks: Vec<f64> = axis.ticks().iter().map(|tick| tick.0).collect();
-        assert!(ticks.len() == 4 && ticks[0] < 0.4 && ticks[3] > 87.0, "{ticks:?}");
-        assert!(axis.y(87.0) > TOP && axis.y(0.4) < HEIGHT - BOTTOM);
-        assert_eq!(
-            Axis::new(Scale::Linear, [].iter()).ticks().len(),
-            2,
-            "without values there is still an axis"
-        );
+        assert_eq!(ticks(false, [3.0, 57.0].into_iter()), [0.0, 20.0, 40.0, 60.0]);
+        assert_eq!(ticks(true, [4.0, 87.0, f64::INFINITY].into_iter()), [1.0, 10.0, 100.0]);
+        assert_eq!(ticks(true, [].into_iter()).len(), 2, "without values there is still an axis");
     }
 
     #[test]
-    fn a_gap_interrupts_the_line() {
-        let values = vec![Some(1.0), None, Some(2.0), Some(3.0)];
-        let series = vec![Series { name: "a", values }];
-        let (format_value, markers) = (|value: f64| value.to_string(), &[2.0][..]);
-        let chart =
-            Chart { title: "<t>", scale: Scale::Linear, format_value, interval_s: 1.0, series, markers };
-        let svg = chart.draw();
-        let path = svg.split("d='").nth(1).and_then(|rest| rest.split('\'').next()).expect("a path");
-        assert_eq!((path.matches('M').count(), path.matches('L').count()), (2, 1), "{path}");
-        assert!(
-            svg.contains("class='mark'") && svg.contains("&lt;t&gt;") && svg.contains("1 s \u{b7}  none"),
-            "{svg}"
-        );
+    fn missing_and_infinite_values_interrupt_the_line() {
+        let values = [Some(1.0), None, Some(2.0), Some(3.0), Some(f64::INFINITY), Some(1.0)];
+        let series = vec![Series { name: String::new(), points: (0..).map(f64::from).zip(values).collect() }];
+        let svg =
+            document(600.0, &[Chart { title: "<t>".to_owned(), x_max: 6.0, series, ..Chart::default() }]);
+        let path = svg.rsplit(" d='").next().expect("a path");
+        assert_eq!((path.matches('M').count(), path.matches('L').count()), (3, 1), "{path}");
+        assert!(svg.contains("&lt;t&gt;") && svg.contains('\u{221e}'), "{svg}");
     }
 
     #[test]

@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::pairs;
 use crate::fleet;
+use crate::page::format_count;
 use crate::report::{ProfileReport, Report as PairsReport};
 use crate::timeline::Timeline;
 
@@ -78,6 +79,10 @@ pub struct Report {
 }
 
 impl ProfileReport for Report {
+    fn highlights(&self) -> Vec<(String, &'static str)> {
+        vec![(format_count(self.handoffs_per_second), "handoffs/s")]
+    }
+
     fn timeline(&self) -> &Timeline {
         &self.load.timeline
     }

@@ -2,16 +2,24 @@
 //! needs a local cluster.
 //!
 //! Gaps are measured per cell, because the other cells keep serving. A fault is injected only while all
-//! members are running.
+//! members are running. As a cross-check, one client per cell uses the client library instead of the
+//! generator's driver.
 
 use std::fmt;
 use std::ops::ControlFlow;
+use std::sync::{Arc, Weak};
+use std::thread;
+use std::time::Duration;
 
 use anyhow::ensure;
+use lockstep_client::Config;
+use lockstep_client::blocking::Client;
 use lockstep_client::core::Time;
+use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_local::process::Signal;
-use lockstep_wire::CellId;
+use lockstep_local::summary::median;
+use lockstep_wire::{CellId, namespace_in_cell};
 use serde::Serialize;
 
 use super::pairs;
@@ -20,7 +28,7 @@ use crate::output::progress;
 use crate::report::{ProfileReport, Report as PairsReport};
 use crate::tally::{Gap, Monitor};
 use crate::timeline::{Operation, Timeline};
-use crate::{clock, local_cluster};
+use crate::{clock, local_cluster, transport};
 
 /// Time budget per fault. The next fault starts as soon as the cluster has recovered.
 const ROUND_S_MAX: u32 = 30;
@@ -77,6 +85,8 @@ pub struct Downtime {
     pub fault: Fault,
     /// For each round, the longest time in which some cell completed no pair.
     pub gaps_ms: Vec<u64>,
+    /// The same, as seen through the client library.
+    pub library_gaps_ms: Vec<u64>,
 }
 
 /// Results of a `failover` run.
@@ -91,6 +101,19 @@ pub struct Report {
 }
 
 impl ProfileReport for Report {
+    fn highlights(&self) -> Vec<(String, &'static str)> {
+        let highlight = |downtime: &Downtime| {
+            let label = match downtime.fault {
+                Fault::Kill => "median gap after a kill",
+                Fault::Freeze => "median gap after a freeze",
+                Fault::Stop => "median gap after a stop",
+                Fault::Transfer => "median gap after a transfer",
+            };
+            Some((format!("{:.0} ms", median(downtime.gaps_ms.iter().map(|ms| *ms as f64))?), label))
+        };
+        self.faults.iter().filter_map(highlight).collect()
+    }
+
     fn timeline(&self) -> &Timeline {
         &self.load.timeline
     }
@@ -111,10 +134,15 @@ impl ProfileReport for Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Downtime { fault, gaps_ms } in self.faults.iter().filter(|downtime| !downtime.gaps_ms.is_empty())
+        for Downtime { fault, gaps_ms, library_gaps_ms } in
+            self.faults.iter().filter(|downtime| !downtime.gaps_ms.is_empty())
         {
-            let gaps: Vec<String> = gaps_ms.iter().map(ToString::to_string).collect();
-            writeln!(f, "leader {fault:<11}  max downtime per cell: {} ms", gaps.join(", "))?;
+            let [gaps, library] = [gaps_ms, library_gaps_ms]
+                .map(|gaps| gaps.iter().map(u64::to_string).collect::<Vec<_>>().join(", "));
+            writeln!(
+                f,
+                "leader {fault:<11}  max downtime per cell: {gaps} ms (client library: {library} ms)"
+            )?;
         }
         self.abort_reason.iter().try_for_each(|abort_reason| writeln!(f, "FAILED: {abort_reason}"))?;
         self.load.fmt(f)
@@ -139,13 +167,26 @@ pub fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Report> {
         ttl_ms: 10_000,
     };
     let pairs = pairs::Options { fleet, names: NAMES, contended: CONTENDED, hold_ms: None };
-    let downtimes =
-        options.faults.iter().map(|fault| Downtime { fault: *fault, gaps_ms: Vec::new() }).collect();
-    let mut nemesis = Nemesis { cluster, downtimes, done: 0, active_fault: None };
+    let downtimes = options
+        .faults
+        .iter()
+        .map(|fault| Downtime { fault: *fault, gaps_ms: Vec::new(), library_gaps_ms: Vec::new() })
+        .collect();
+    let client = Client::connect(Config {
+        credentials: transport::credentials(),
+        ..pairs.fleet.endpoints.join(",").into()
+    })?;
+    let library_gaps: Vec<Arc<Gap>> = (0..cells).map(|_| Arc::default()).collect();
+    for (cell, gap) in (0..).zip(&library_gaps) {
+        let name = format!("/ls/{}/probe", namespace_in_cell("load", CellId(cell), cluster.layout.cells));
+        let (client, gap) = (client.clone(), Arc::downgrade(gap));
+        thread::spawn(move || probe(&client, &name, &gap));
+    }
+    let mut nemesis = Nemesis { cluster, library_gaps, downtimes, done: 0, active_fault: None };
     let mut line = Progress::new(Operation::Release);
     let mut abort_reason = Some("timed out before all cells recovered".to_owned());
     let load = pairs::run_with_callback(&pairs, |second, monitor, _| {
-        line.print_with(second, monitor, &format!("{} faults", total - nemesis.done));
+        line.print_with(second, monitor, (nemesis.done as u64, (total - nemesis.done) as u64), "faults");
         abort_reason = match nemesis.on_second(monitor) {
             Ok(()) if nemesis.done < total => return ControlFlow::Continue(()),
             Ok(()) => None,
@@ -153,12 +194,28 @@ pub fn run(options: &Options, cluster: &mut Cluster) -> anyhow::Result<Report> {
         };
         ControlFlow::Break(())
     })?;
+    abort_reason.take_if(|_| is_interrupted());
     Ok(Report { faults: nemesis.downtimes, abort_reason, load })
+}
+
+/// Acquires and releases a lock until `gap` is dropped.
+fn probe(client: &Client, name: &str, gap: &Weak<Gap>) {
+    while let Some(gap) = gap.upgrade() {
+        if let Ok(Some(guard)) = client.lock(name).try_acquire()
+            && guard.release().is_ok()
+        {
+            gap.on_success(clock::now());
+        } else {
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
 }
 
 /// Injects faults one at a time and records their downtime.
 struct Nemesis<'c> {
     cluster: &'c mut Cluster,
+    /// By cell.
+    library_gaps: Vec<Arc<Gap>>,
     downtimes: Vec<Downtime>,
     /// Number of completed faults.
     done: usize,
@@ -171,7 +228,11 @@ impl Nemesis<'_> {
         let kind = self.done % self.downtimes.len();
         let (fault, now) = (self.downtimes[kind].fault, clock::now());
         let Some((node, since)) = self.active_fault else { return self.inject(fault, monitor) };
-        let is_served = monitor.cell_gaps.iter().all(|gap| gap.last_success() > since.plus_ms(IN_FLIGHT_MS));
+        let is_served = monitor
+            .cell_gaps
+            .iter()
+            .chain(self.library_gaps.iter().map(Arc::as_ref))
+            .all(|gap| gap.last_success() > since.plus_ms(IN_FLIGHT_MS));
         if !is_served || (fault == Fault::Stop && self.cluster.process(node).is_running()) {
             ensure!(
                 now.ms_since(since) < u64::from(ROUND_S_MAX) * 1_000,
@@ -182,6 +243,9 @@ impl Nemesis<'_> {
         let gap_ms = monitor.cell_gaps.iter().map(|gap| gap.ms_max(now)).max().unwrap_or(0);
         progress(&format!("Leader {fault}; a cell was unavailable for {gap_ms} ms."));
         self.downtimes[kind].gaps_ms.push(gap_ms);
+        self.downtimes[kind]
+            .library_gaps_ms
+            .extend(self.library_gaps.iter().map(|gap| gap.ms_max(now)).max());
         (self.done, self.active_fault) = (self.done + 1, None);
         match fault {
             Fault::Kill | Fault::Stop => self.cluster.start_node(node),
@@ -199,7 +263,10 @@ impl Nemesis<'_> {
         if (0..nodes).any(|node| self.cluster.node_status(node, id).is_none_or(|status| status.leader == 0)) {
             return Ok(());
         }
-        monitor.cell_gaps.iter().for_each(Gap::reset_max);
+        if self.library_gaps.iter().any(|gap| gap.last_success() == Time(0)) {
+            return Ok(());
+        }
+        monitor.cell_gaps.iter().chain(self.library_gaps.iter().map(Arc::as_ref)).for_each(Gap::reset_max);
         match fault {
             Fault::Kill => drop(self.cluster.kill(node)),
             Fault::Freeze => self.cluster.process(node).freeze(),

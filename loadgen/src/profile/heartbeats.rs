@@ -4,19 +4,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 
 use serde::Serialize;
 
 use super::idle::{IdleClients, Plan};
-use crate::clock;
 use crate::fleet::{self, Fleet, RunResult};
-use crate::ledger::Ledger;
-use crate::report::{CellRates, Latency, ProfileReport};
+use crate::page::{format_count, format_us};
+use crate::report::{CellRates, Latency, ProfileReport, rate};
 use crate::timeline::{Operation, Timeline};
-
-/// Maximum ramp-up time. A longer wait for a session would count as a stall.
-const SPREAD_MS_MAX: u32 = 10_000;
 
 /// Options of the `heartbeats` profile.
 #[derive(Clone, Debug, clap::Args)]
@@ -60,12 +55,12 @@ pub struct Report {
 impl Report {
     #[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
     fn new(options: &Options, result: RunResult, cells: u32) -> Report {
-        let per_second = |count: u64| count as f64 / f64::from(result.measured_s.max(1));
+        let per_second = |count: u64| rate(count, result.elapsed_s);
         Report {
             sessions: result.sessions,
             connections: options.fleet.connections(),
             measured_s: result.measured_s,
-            heartbeats_per_second: per_second(result.tally.histogram(Operation::Heartbeat).len()),
+            heartbeats_per_second: per_second(result.tally.done_by_cell.values().sum()),
             cells: CellRates::new(&result, cells),
             frames_per_second: per_second(result.tally.keep_alive_frames),
             target_per_second: result.sessions as f64 * 3_000.0 / f64::from(options.fleet.ttl_ms),
@@ -79,6 +74,13 @@ impl Report {
 }
 
 impl ProfileReport for Report {
+    fn highlights(&self) -> Vec<(String, &'static str)> {
+        vec![
+            (format_count(self.heartbeats_per_second), "heartbeats/s"),
+            (format_us(self.latency.p99_us), "p99"),
+        ]
+    }
+
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -95,13 +97,13 @@ impl ProfileReport for Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Latency { p50_us, p99_us, p999_us, max_us, .. } = self.latency;
+        let latency = &self.latency;
         writeln!(
             f,
             "{} sessions on {} connections for {} s\n\
              {:.0} heartbeats/s in {:.0} frames/s; target {:.0}\n\
              {}\
-             latency  p50 {p50_us} us  p99 {p99_us} us  p99.9 {p999_us} us  max {max_us} us\n\
+             latency  {latency}\n\
              max gap {} ms; sessions lost {}",
             self.sessions,
             self.connections,
@@ -126,19 +128,9 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let fleet =
         Fleet::new(&fleet::Options { seconds, ..options.fleet.clone() })?.counting(Operation::Heartbeat);
     let cells = fleet.routes.cells();
-    // Spread the opens over one keep-alive interval to even out the load.
-    let spread_ns = u64::from(SPREAD_MS_MAX.min(options.fleet.ttl_ms / 3)) * 1_000_000;
-    let plan = Arc::new(Plan {
-        run_id: fleet.seed,
-        ledger: Arc::new(Ledger::new(0)),
-        routes: fleet.routes.clone(),
-        ttl_ms: options.fleet.ttl_ms,
-        has_locks: false,
-        arrivals: (clock::now(), spread_ns / u64::from(options.fleet.clients)),
-        storm: None,
-    });
-    let result =
-        fleet.run(move |clients, tally, monitor| IdleClients::new(&plan, clients, tally, monitor))?;
+    let plan = Plan::new(&fleet, 0, None);
+    let result = fleet
+        .run(move |clients, tally, monitor| Box::new(IdleClients::new(&plan, clients, tally, monitor)))?;
     Ok(Report::new(options, result, cells))
 }
 

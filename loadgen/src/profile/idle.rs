@@ -1,5 +1,5 @@
-//! A workload of idle clients, each with a session and optionally one lock. A client is ready once it has
-//! both.
+//! A workload of idle clients, each with a session and its share of the locks. A client is ready once it
+//! has them all.
 //!
 //! The client core batches the keep-alives of a connection, as a proxy would. The connection can drop once.
 //! Its clients then either resume their sessions or restart with new ones. A restarted client gets its lock
@@ -16,13 +16,17 @@ use lockstep_client::core::{CallId, ClientCore, Condition, Event, Outcome, Sessi
 use lockstep_wire::Nonce;
 use lockstep_wire::rng::Rng;
 
-use super::{Outage, Workload, exclusive, failure};
-use crate::fleet::Routes;
+use super::{Outage, Storm, Workload, exclusive, failure};
+use crate::clock;
+use crate::fleet::{Fleet, Routes};
 use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
 use crate::tally::{Monitor, Tally};
+use crate::timeline::Operation;
 
 /// Maximum number of clients per connection that start up concurrently.
 const STARTING_MAX: usize = 64;
+/// Maximum ramp-up time. A longer wait for a session would count as a stall.
+const SPREAD_MS_MAX: u32 = 10_000;
 /// Retry delay after a failure.
 const BACKOFF_MS: u64 = 100;
 /// Acquire timeout. Longer than any abandoned session can survive.
@@ -32,26 +36,28 @@ const WAIT_MS: u32 = 90_000;
 #[derive(Debug)]
 pub(super) struct Plan {
     /// Makes lock names unique to this run.
-    pub(super) run_id: u64,
-    pub(super) routes: Routes,
-    pub(super) ttl_ms: u32,
-    /// One entry per client.
-    pub(super) ledger: Arc<Ledger>,
-    pub(super) has_locks: bool,
+    run_id: u64,
+    routes: Routes,
+    ttl_ms: u32,
+    clients: u32,
+    /// Lock `n` belongs to client `n % clients`.
+    locks: u32,
+    /// One entry per lock.
+    pub(super) ledger: Ledger,
     /// The first client's start time, and the interval between clients in nanoseconds.
-    pub(super) arrivals: (Time, u64),
-    pub(super) storm: Option<Storm>,
+    arrivals: (Time, u64),
+    storm: Option<Storm>,
 }
 
-/// All connections drop at the same time.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Storm {
-    /// Offset from the start of the measurement.
-    pub(super) after_ms: u64,
-    /// Reconnects are spread over this window.
-    pub(super) window_ms: u32,
-    /// Whether clients restart and lose their sessions.
-    pub(super) is_restart: bool,
+impl Plan {
+    pub(super) fn new(fleet: &Fleet, locks: u32, storm: Option<Storm>) -> Arc<Plan> {
+        let (clients, ttl_ms) = (fleet.options.clients, fleet.options.ttl_ms);
+        // Spread the opens over one keep-alive interval to even out the load.
+        let spread_ns = u64::from(SPREAD_MS_MAX.min(ttl_ms / 3)) * 1_000_000;
+        let arrivals = (clock::now(), spread_ns / u64::from(clients));
+        let (routes, ledger) = (fleet.routes.clone(), Ledger::new(locks));
+        Arc::new(Plan { run_id: fleet.seed, routes, ttl_ms, clients, locks, ledger, arrivals, storm })
+    }
 }
 
 /// A client that is opening its session or acquiring its lock.
@@ -59,6 +65,8 @@ pub(super) struct Storm {
 struct Starting {
     client: u32,
     session: SessionKey,
+    /// The next lock to acquire.
+    lock: u32,
 }
 
 /// The clients of one connection.
@@ -73,8 +81,7 @@ pub(super) struct IdleClients {
     /// Keyed by the pending call: first the open, then the acquire.
     starting: BTreeMap<CallId, Starting>,
     ready: BTreeMap<SessionKey, u32>,
-    /// Duration of this connection's outage.
-    outage_ns: u64,
+    clients_end: u32,
     /// The end of the outage, and the number of clients yet to recover.
     recovery: Option<(Time, u32)>,
     is_closing: bool,
@@ -89,11 +96,10 @@ impl IdleClients {
         tally: Rc<RefCell<Tally>>,
         monitor: Arc<Monitor>,
     ) -> IdleClients {
-        let mut rng = Rng::new(plan.run_id ^ (u64::from(clients.start) << 32));
-        let window_ms = plan.storm.map_or(0, |storm| storm.window_ms);
+        let rng = Rng::new(plan.run_id ^ (u64::from(clients.start) << 32));
         IdleClients {
             plan: Arc::clone(plan),
-            outage_ns: u64::from(rng.below_u32(window_ms.max(1))) * 1_000_000,
+            clients_end: clients.end,
             rng,
             cell: plan.routes.cell_of(clients.start),
             due: plan.arrivals.0.plus_ns(plan.arrivals.1 * u64::from(clients.start)),
@@ -114,28 +120,34 @@ impl IdleClients {
             && let Some(client) = self.unopened.pop()
         {
             let (session, call) = core.open_session(self.plan.ttl_ms, Nonce(self.rng.bytes_16()), now);
-            self.starting.insert(call, Starting { client, session });
+            self.starting.insert(call, Starting { client, session, lock: client });
         }
     }
 
     fn acquire(&mut self, starting: Starting, core: &mut ClientCore, now: Time) {
         let namespace = self.plan.routes.namespace(self.cell);
-        let name = format!("/ls/{namespace}/{:016x}/{}", self.plan.run_id, starting.client);
+        let name = format!("/ls/{namespace}/{:016x}/held-{}", self.plan.run_id, starting.lock);
         let call = core.acquire(starting.session, exclusive(name, WAIT_MS), now);
         self.starting.insert(call, starting);
     }
 
     fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut ClientCore, now: Time) {
-        let Some(starting) = self.starting.remove(&call) else { return };
+        let Some(mut starting) = self.starting.remove(&call) else { return };
         if let Outcome::Granted(grant) = outcome {
             // A restarted client is a different holder: the old lease must have expired.
             let is_new = self.recovery.is_some() && self.plan.storm.is_some_and(|storm| storm.is_restart);
             let client = ClientIndex(2 * starting.client + u32::from(is_new));
             let lease = Lease { client, token: grant.token, until: core.safe_until(call).unwrap_or(now) };
-            self.plan.ledger.on_granted(NameIndex(starting.client), lease, now);
+            self.plan.ledger.on_granted(NameIndex(starting.lock), lease, now);
+            starting.lock += self.plan.clients;
+            // Capped, so that endless retries do not look like progress.
+            let count = |locks: u64| (locks < u64::from(self.plan.locks)).then_some(locks + 1);
+            let _ = self.monitor.locks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count);
         }
         match outcome {
-            Outcome::Opened { .. } if self.plan.has_locks => self.acquire(starting, core, now),
+            Outcome::Opened { .. } | Outcome::Granted(_) if starting.lock < self.plan.locks => {
+                self.acquire(starting, core, now)
+            }
             Outcome::Opened { .. } | Outcome::Granted(_) => {
                 self.ready.insert(starting.session, starting.client);
                 self.monitor.sessions.fetch_add(1, Ordering::Relaxed);
@@ -193,6 +205,10 @@ impl Workload for IdleClients {
                 self.on_session_lost(session);
                 self.open_sessions(core, now);
             }
+            Event::SessionChanged { condition: Condition::Jeopardy, .. } => {
+                let error = ("JEOPARDY", "no keep-alive was acknowledged within the TTL");
+                self.tally.borrow_mut().on_scheduled_failure(Operation::Heartbeat, error, now, &self.monitor);
+            }
             Event::HoldLost { .. } => {
                 self.tally.borrow_mut().on_error("HOLD_LOST", "", now, &self.monitor);
             }
@@ -212,10 +228,7 @@ impl Workload for IdleClients {
     }
 
     fn outage(&self) -> Option<Outage> {
-        let Storm { after_ms, is_restart, .. } = self.plan.storm?;
-        let started_at = Some(self.monitor.started_at()).filter(|started_at| *started_at != Time::NEVER)?;
-        let from = started_at.plus_ms(after_ms);
-        Some(Outage { from, until: from.plus_ns(self.outage_ns), is_restart })
+        Some(self.plan.storm?.outage(self.monitor.started_at(), self.clients_end, self.plan.clients))
     }
 
     fn on_outage_end(&mut self, core: &mut ClientCore, now: Time) {

@@ -6,17 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::paced::{Paced, Phase, Plan};
-use super::peak;
-use crate::fleet::{self, Fleet};
-use crate::ledger::Ledger;
-use crate::report::{CellRates, Latency, ProfileReport, SafetyCheck, rounded};
-use crate::tally::lag_warning;
-use crate::timeline::{Operation, Timeline};
+use super::schedule::{Phase, phase_table};
+use super::{paced, peak};
+use crate::fleet;
+use crate::page::format_us;
+use crate::report::{CellRates, ProfileReport, SafetyCheck, rounded};
+use crate::timeline::Timeline;
 
 /// Each phase's load as a multiple of the saturation point, and its duration as a fraction of `--seconds`.
 const PHASES: [(f64, f64); 4] = [(0.5, 0.15), (1.5, 0.3), (3.0, 0.3), (0.5, 0.25)];
@@ -24,9 +22,6 @@ const PHASES: [(f64, f64); 4] = [(0.5, 0.15), (1.5, 0.3), (3.0, 0.3), (0.5, 0.25
 const BACKLOG_TIMEOUT_MS: u64 = 1_000;
 /// The fraction of maximum throughput that must be maintained under overload.
 const GOODPUT_RATIO_MIN: f64 = 0.7;
-/// Recovery fails if median acquire latency grew by more than both this factor and this amount.
-const SLOWDOWN_MAX: f64 = 2.0;
-const SLOWDOWN_TOLERANCE_US: u64 = 5_000;
 /// Gives every phase at least one full second.
 const SECONDS_MIN: u32 = 8;
 
@@ -42,19 +37,6 @@ pub struct Options {
     pub saturation: Option<u32>,
 }
 
-/// One phase of a run.
-#[derive(Clone, Debug, Serialize)]
-pub struct PhaseReport {
-    /// Offered load as a multiple of the saturation point.
-    pub load_factor: f64,
-    /// Offered writes per second.
-    pub target_per_second: f64,
-    /// Completed writes per second.
-    pub writes_per_second: f64,
-    /// Latency of successful acquires, from their scheduled time.
-    pub acquire: Latency,
-}
-
 /// Results of an `overload` run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
@@ -63,14 +45,12 @@ pub struct Report {
     /// Maximum throughput in writes per second.
     pub saturation_per_second: u32,
     /// Per-phase results, in order.
-    pub phases: Vec<PhaseReport>,
+    phases: Vec<Phase>,
     /// Pairs per second by cell, over all phases.
     pub cells: CellRates,
-    /// How far the load generator itself fell behind schedule.
-    pub send_lag: Latency,
     /// Sessions that were lost.
     pub sessions_lost: u64,
-    /// Error counts by status. `DROPPED` counts pairs for which no client became free within 1 s.
+    /// Error counts by status. `UNSENT` counts pairs for which no client became free within 1 s.
     pub errors: BTreeMap<&'static str, u64>,
     /// Results of the safety check.
     pub check: SafetyCheck,
@@ -84,33 +64,32 @@ impl Report {
     pub fn failures(&self) -> Vec<String> {
         let mut failures = Vec::new();
         let saturation = f64::from(self.saturation_per_second);
-        for phase in self.phases.iter().filter(|phase| phase.load_factor > 1.0) {
-            if phase.writes_per_second < GOODPUT_RATIO_MIN * saturation {
+        for (phase, (load, _)) in self.phases.iter().zip(PHASES) {
+            if load > 1.0 && phase.writes_per_second < GOODPUT_RATIO_MIN * saturation {
                 let done = phase.writes_per_second / saturation * 100.0;
-                failures.push(format!(
-                    "at {}x load, throughput fell to {done:.0}% of the maximum",
-                    phase.load_factor
-                ));
+                failures.push(format!("at {load}x load, throughput fell to {done:.0}% of the maximum"));
             }
         }
-        if let [before, .., after] = &self.phases[..] {
-            let (before, after) = (before.acquire.p50_us, after.acquire.p50_us);
-            #[allow(clippy::cast_precision_loss, reason = "latencies are small")]
-            if after > before + SLOWDOWN_TOLERANCE_US && after as f64 > SLOWDOWN_MAX * before as f64 {
-                failures.push(format!(
-                    "median acquire latency did not recover: {after} us after overload, {before} us before"
-                ));
-            }
+        if let [before, _, _, after] = &self.phases[..]
+            && !before.is_recovered(after.final_p50_us)
+        {
+            let [before, after] = [before.acquire.p50_us, after.final_p50_us].map(format_us);
+            failures.push(format!("median acquire latency did not recover: {after}, up from {before}"));
         }
-        if self.sessions_lost > 0 {
-            failures.push(format!("{} sessions were lost", self.sessions_lost));
-        }
-        failures.extend(lag_warning(self.send_lag.p99_us).map(|lateness| format!("invalid run: {lateness}")));
         failures
     }
 }
 
 impl ProfileReport for Report {
+    fn highlights(&self) -> Vec<(String, &'static str)> {
+        let percent = |phase: &Phase| phase.writes_per_second / f64::from(self.saturation_per_second) * 100.0;
+        Vec::from_iter(
+            self.phases
+                .get(2)
+                .map(|phase| (format!("{:.0}%", percent(phase)), "of max throughput at 3x load")),
+        )
+    }
+
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -131,24 +110,13 @@ impl ProfileReport for Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{} clients; max throughput: {} writes/s", self.clients, self.saturation_per_second)?;
-        for phase in &self.phases {
-            let PhaseReport { load_factor, target_per_second, writes_per_second, acquire } = phase;
-            writeln!(
-                f,
-                "{load_factor:>4}x load: {writes_per_second:>6.0} of {target_per_second:>6.0} \
-                 writes/s; acquire  {acquire}"
-            )?;
-        }
-        writeln!(
-            f,
-            "pairs/s    {:.0} over all phases",
-            self.timeline.rate(Operation::Release, 0, usize::MAX)
-        )?;
+        let names = PHASES.iter().map(|(load, _)| format!("{load}x"));
+        writeln!(f, "{}", phase_table("load", names.zip(&self.phases)))?;
         write!(f, "{}", self.cells)?;
         writeln!(f, "sessions lost {}", self.sessions_lost)?;
         write!(f, "{}", self.check)?;
         self.errors.iter().try_for_each(|(status, count)| writeln!(f, "{status} {count}"))?;
-        self.failures().iter().try_for_each(|failure| writeln!(f, "FAILED: {failure}"))
+        self.failures().iter().try_for_each(|failure| writeln!(f, "missed: {failure}"))
     }
 }
 
@@ -163,48 +131,22 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     );
     let (saturation, mut check) = peak::find_saturation(options.saturation, &options.fleet)?;
     let saturation = saturation.max(2);
-    let fleet = Fleet::new(&options.fleet)?;
-    let cells = fleet.routes.cells();
-    let (connections, seconds) = (f64::from(options.fleet.connections()), f64::from(options.fleet.seconds));
-    let mut until_s = 0.0;
-    let phases = PHASES.map(|(load_factor, length)| {
-        until_s += length * seconds;
-        let until_ms = u64::from(rounded(until_s * 1e3));
-        Phase { until_ms, pairs: load_factor * f64::from(saturation) / 2.0 / connections }
+    let steps = PHASES.map(|(load, share)| {
+        (
+            rounded(share * f64::from(options.fleet.seconds) * 1e3).into(),
+            rounded(load * f64::from(saturation)),
+        )
     });
-    let ledger = Arc::new(Ledger::new(options.fleet.clients));
-    let plan = Arc::new(Plan {
-        run_id: fleet.seed,
-        ledger: Arc::clone(&ledger),
-        routes: fleet.routes.clone(),
-        ttl_ms: options.fleet.ttl_ms,
-        phases: phases.to_vec(),
-        reads: 0.0,
-        backlog_timeout_ms: BACKLOG_TIMEOUT_MS,
-    });
-    let result = fleet.run(move |clients, tally, monitor| Paced::new(&plan, clients, tally, monitor))?;
-    check.add(&SafetyCheck::new(&ledger));
-    let timeline = &result.tally.timeline;
-    let mut from_ms = 0;
-    let phases = PHASES.iter().zip(phases).map(|((load_factor, _), phase)| {
-        // Skip the first interval, which still drains the previous phase's backlog.
-        let [from, to] = [from_ms, phase.until_ms]
-            .map(|ms| usize::try_from(ms / timeline.interval_ms).unwrap_or(usize::MAX));
-        let from = (from + usize::from(from_ms > 0)).min(to.saturating_sub(1));
-        from_ms = phase.until_ms;
-        PhaseReport {
-            load_factor: *load_factor,
-            target_per_second: load_factor * f64::from(saturation),
-            writes_per_second: 2.0 * timeline.rate(Operation::Release, from, to),
-            acquire: Latency::new(&timeline.sum(Operation::Acquire, from, to)),
-        }
-    });
+    let paced::Results { phases, mut result, cells, check: own_check } =
+        paced::run(&options.fleet, &steps, 0, BACKLOG_TIMEOUT_MS)?;
+    check.add(&own_check);
+    let sustainable = phases.iter().filter(|phase| phase.target_per_second < saturation);
+    result.tally.timeline.flaws.extend(sustainable.filter_map(Phase::backlog_flaw));
     Ok(Report {
         clients: result.sessions,
         saturation_per_second: saturation,
-        phases: phases.collect(),
-        cells: CellRates::new(&result, cells),
-        send_lag: Latency::new(&result.tally.send_lag_us),
+        phases,
+        cells,
         sessions_lost: result.tally.sessions_lost,
         check,
         errors: result.tally.errors,

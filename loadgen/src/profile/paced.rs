@@ -1,22 +1,24 @@
-//! An open-loop workload with fixed rates of uncontended pairs (acquire and release) and reads.
+//! An open-loop workload of uncontended pairs (acquire and release) and reads, with Poisson arrivals.
 //!
-//! Latency is measured from the scheduled time, even if all clients were busy, which avoids coordinated
-//! omission. Every scheduled pair is either started or counted as dropped.
+//! Every scheduled request gets exactly one outcome; see [`schedule`].
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, RwLock};
 
 use lockstep_client::core::{CallId, ClientCore, Condition, Event, Outcome, Query, SessionKey, Time};
+use lockstep_local::cleanup::is_interrupted;
 use lockstep_wire::Nonce;
 use lockstep_wire::rng::Rng;
 
-use super::{Workload, exclusive, failure};
-use crate::fleet::Routes;
+use super::schedule::{self, Phase, Step, TIMEOUT_MS};
+use super::{Outage, Storm, Workload, exclusive, failure};
+use crate::fleet::{self, Fleet, Routes, Run, RunResult};
 use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
+use crate::report::{CellRates, SafetyCheck};
 use crate::tally::{Monitor, Tally};
 use crate::timeline::Operation;
 
@@ -24,39 +26,105 @@ use crate::timeline::Operation;
 const WAIT_MS: u32 = 10_000;
 /// Maximum number of concurrent session opens per connection.
 const OPENING_MAX: usize = 64;
+/// Maximum writes in flight per connection. The rest wait in the generator, where they delay no keep-alive.
+pub(super) const WRITES_MAX: u32 = 256;
+/// Bounds the work of one tick when the generator is behind.
+const ARRIVALS_PER_TICK_MAX: usize = 1_024;
 
-/// Parameters shared by all clients of a run.
+/// Parameters shared by a group of connections.
 #[derive(Debug)]
 pub(super) struct Plan {
     /// Makes lock names unique to this run.
-    pub(super) run_id: u64,
+    run_id: u64,
     pub(super) routes: Routes,
-    pub(super) ttl_ms: u32,
+    ttl_ms: u32,
+    /// The cell and clients of each connection, by ascending client.
+    connections: Vec<(u32, Range<u32>)>,
     /// One entry per client.
-    pub(super) ledger: Arc<Ledger>,
-    /// In order. The last phase lasts until the run ends.
-    pub(super) phases: Vec<Phase>,
-    /// Reads per second per connection.
-    pub(super) reads: f64,
-    /// A pair is dropped if no client becomes free within this time.
+    pub(super) ledger: Ledger,
+    /// In order. Steps can be appended during the run.
+    steps: RwLock<Vec<Arc<Step>>>,
+    /// Reads per second, during every step.
+    reads: u32,
+    /// A pair counts as unsent if no client becomes free within this time.
     pub(super) backlog_timeout_ms: u64,
+    pub(super) storm: Option<Storm>,
 }
 
-/// A period with a constant rate.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Phase {
-    /// End time, relative to the start of the measurement.
-    pub(super) until_ms: u64,
-    /// Pairs per second per connection.
-    pub(super) pairs: f64,
+impl Plan {
+    pub(super) fn new(run_id: u64, routes: &Routes, ttl_ms: u32, connections: &[(u32, Range<u32>)]) -> Plan {
+        Plan {
+            run_id,
+            routes: routes.clone(),
+            ttl_ms,
+            connections: connections.to_vec(),
+            ledger: Ledger::new(connections.last().map_or(0, |(_, clients)| clients.end)),
+            steps: RwLock::default(),
+            reads: 0,
+            backlog_timeout_ms: TIMEOUT_MS,
+            storm: None,
+        }
+    }
+
+    /// Appends a step, which must start after the previous one ends.
+    pub(super) fn push(&self, from: Time, duration_ms: u64, rate: u32, is_hot: bool) -> Arc<Step> {
+        let step = Arc::new(Step::new(from, duration_ms, rate, is_hot, self.connections.len()));
+        self.steps.write().expect("lock poisoned").push(Arc::clone(&step));
+        step
+    }
+
+    /// Runs consecutive `(duration in ms, writes/s)` steps that fill the measurement window. After Ctrl-C, the
+    /// results end with the interrupted step.
+    pub(super) fn run_steps(&self, run: &Run, steps: &[(u64, u32)]) -> Vec<Phase> {
+        let (mut from, mut pushed) = (run.monitor.started_at(), Vec::new());
+        for (duration_ms, rate) in steps {
+            pushed.push(self.push(from, *duration_ms, *rate, false));
+            from = from.plus_ms(*duration_ms);
+        }
+        run.measure();
+        let mut phases: Vec<Phase> = pushed.iter().map(|step| step.finish(run)).collect();
+        phases.truncate(phases.partition_point(|phase| phase.seconds > 0.0).max(1));
+        phases
+    }
+
+    fn step(&self, index: usize) -> Option<Arc<Step>> {
+        self.steps.read().expect("lock poisoned").get(index).cloned()
+    }
 }
 
-#[derive(Clone, Copy, Debug)]
-enum PendingCall {
-    Open,
-    /// Carries the pair's scheduled time.
-    Acquire(Time),
-    Release(Time),
+/// The results of [`run`].
+pub(super) struct Results {
+    pub(super) phases: Vec<Phase>,
+    pub(super) result: RunResult,
+    pub(super) cells: CellRates,
+    pub(super) check: SafetyCheck,
+}
+
+/// Runs `(duration in ms, writes/s)` steps on all clients.
+pub(super) fn run(
+    options: &fleet::Options,
+    steps: &[(u64, u32)],
+    reads: u32,
+    backlog_timeout_ms: u64,
+) -> anyhow::Result<Results> {
+    let fleet = Fleet::new(options)?;
+    let plan = Plan::new(fleet.seed, &fleet.routes, options.ttl_ms, &fleet.connections);
+    let plan = Arc::new(Plan { reads, backlog_timeout_ms, ..plan });
+    let shared = Arc::clone(&plan);
+    let run =
+        fleet.start(move |clients, tally, monitor| Box::new(Paced::new(&shared, clients, tally, monitor)))?;
+    let phases = plan.run_steps(&run, steps);
+    let result = schedule::finish(run, &phases)?;
+    let cells = CellRates::new(&result, plan.routes.cells());
+    Ok(Results { phases, result, cells, check: SafetyCheck::new(&plan.ledger) })
+}
+
+/// A scheduled request without an outcome.
+#[derive(Debug)]
+struct Request {
+    operation: Operation,
+    due: Time,
+    step: Arc<Step>,
 }
 
 /// The clients of one connection.
@@ -64,19 +132,28 @@ pub(super) struct Paced {
     plan: Arc<Plan>,
     rng: Rng,
     name_prefix: String,
+    /// This connection's index in the plan.
+    index: usize,
     cell: u32,
+    clients: Range<u32>,
     /// Clients without a session.
     unopened: Vec<u32>,
-    opening: usize,
-    /// Clients without a pending call.
-    free: Vec<(u32, SessionKey)>,
-    calls: BTreeMap<CallId, (u32, SessionKey, PendingCall)>,
-    /// Scheduled times of pending reads.
-    reads: BTreeMap<CallId, Time>,
-    /// Scheduled times of pairs that are waiting for a free client.
-    backlog: VecDeque<Time>,
-    /// When the next pair and the next read are due. `None` until the measurement starts.
-    next: Option<(Time, Time)>,
+    opening: HashMap<CallId, (u32, SessionKey)>,
+    /// The client of each open session.
+    sessions: HashMap<SessionKey, u32>,
+    /// Sessions without a pending call. Lost ones are skipped when they come up.
+    free: Vec<SessionKey>,
+    writes: HashMap<CallId, (u32, SessionKey, Request)>,
+    reads: HashMap<CallId, Request>,
+    /// Acquires that are waiting for a free client.
+    backlog: VecDeque<Request>,
+    /// The current or most recent step.
+    step: Option<Arc<Step>>,
+    steps_started: usize,
+    /// The next arrival, or `None` between steps.
+    next: Option<Time>,
+    /// The core's refusals that have been recorded.
+    refusals: u64,
     is_closing: bool,
     tally: Rc<RefCell<Tally>>,
     monitor: Arc<Monitor>,
@@ -89,157 +166,179 @@ impl Paced {
         tally: Rc<RefCell<Tally>>,
         monitor: Arc<Monitor>,
     ) -> Paced {
-        let cell = plan.routes.cell_of(clients.start);
+        let index = plan.connections.partition_point(|(_, other)| other.start < clients.start);
+        let cell = plan.connections[index].0;
         Paced {
             plan: Arc::clone(plan),
             rng: Rng::new(plan.run_id ^ (u64::from(clients.start) << 32)),
             name_prefix: format!("/ls/{}/{:016x}", plan.routes.namespace(cell), plan.run_id),
+            index,
             cell,
-            unopened: clients.rev().collect(),
-            opening: 0,
+            unopened: clients.clone().rev().collect(),
+            clients,
+            opening: HashMap::new(),
+            sessions: HashMap::new(),
             free: Vec::new(),
-            calls: BTreeMap::new(),
-            reads: BTreeMap::new(),
+            writes: HashMap::new(),
+            reads: HashMap::new(),
             backlog: VecDeque::new(),
+            step: None,
+            steps_started: 0,
             next: None,
+            refusals: 0,
             is_closing: false,
             tally,
             monitor,
         }
     }
 
-    /// Draws the next arrival time of a Poisson process.
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "positive and small")]
-    fn next_arrival(&mut self, at: Time, per_second: f64) -> Time {
-        if per_second <= 0.0 {
-            return Time::NEVER;
+    /// Draws from the open interval (0, 1).
+    fn uniform(&mut self) -> f64 {
+        (f64::from(self.rng.below_u32(1 << 24)) + 0.5) / f64::from(1 << 24)
+    }
+
+    /// Returns the pairs and reads per second of all connections.
+    fn arrival_rate(&self, step: &Step) -> f64 {
+        f64::from(step.rate) / 2.0 + f64::from(self.plan.reads)
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "the cast saturates, so a zero rate means never")]
+    fn next_arrival(&mut self, after: Time, step: &Step) -> Time {
+        let weight = if step.is_hot { u32::from(self.cell == 0) * self.plan.routes.cells() } else { 1 };
+        let per_second = self.arrival_rate(step) * f64::from(weight) / self.plan.connections.len() as f64;
+        after.plus_ns((-self.uniform().ln() * 1e9 / per_second) as u64)
+    }
+
+    /// Returns the time of the next arrival, or of the next start or end of a step.
+    fn next_due(&self) -> Option<Time> {
+        match self.next.zip(self.step.as_ref()) {
+            Some((next, step)) => Some(next.min(step.until())),
+            None => self.plan.step(self.steps_started).map(|step| step.from),
         }
-        let uniform = (f64::from(self.rng.below_u32(1 << 24)) + 0.5) / f64::from(1 << 24);
-        at.plus_ns((-uniform.ln() * 1e9 / per_second) as u64)
     }
 
-    fn pairs_at(&self, at: Time) -> f64 {
-        let elapsed_ms = at.ms_since(self.monitor.started_at());
-        let phase = self.plan.phases.iter().find(|phase| elapsed_ms < phase.until_ms);
-        phase.or(self.plan.phases.last()).map_or(0.0, |phase| phase.pairs)
+    /// Handles the event at [`Paced::next_due`].
+    fn advance(&mut self, core: &mut ClientCore, now: Time) {
+        let Some((due, step)) = self.next.take().zip(self.step.clone()) else {
+            let step = self.plan.step(self.steps_started).expect("a step is due");
+            self.next = Some(self.next_arrival(step.from, &step));
+            (self.step, self.steps_started) = (Some(step), self.steps_started + 1);
+            return;
+        };
+        if due >= step.until() {
+            return step.on_connection_done();
+        }
+        self.next = Some(self.next_arrival(due, &step));
+        // Absent clients issue no requests. This hides no latency, because the outage is fixed in advance.
+        if self.outage().is_some_and(|outage| (outage.from..outage.until).contains(&due)) {
+            return;
+        }
+        let is_read = self.uniform() * self.arrival_rate(&step) < f64::from(self.plan.reads);
+        let operation = if is_read { Operation::Read } else { Operation::Acquire };
+        step.on_scheduled(operation, due, now);
+        let request = Request { operation, due, step };
+        if is_read {
+            let client = self.clients.start + self.rng.below_u32(self.clients.end - self.clients.start);
+            let name = format!("{}/{client}", self.name_prefix);
+            self.reads.insert(core.query(Query::Lock { name }, now), request);
+        } else {
+            self.backlog.push_back(request);
+        }
     }
 
-    fn open(&mut self, core: &mut ClientCore, now: Time) {
-        while self.opening < OPENING_MAX
+    /// Opens missing sessions, and assigns the oldest backlog entries to free clients.
+    fn dispatch(&mut self, core: &mut ClientCore, now: Time) {
+        while self.opening.len() < OPENING_MAX
             && let Some(client) = self.unopened.pop()
         {
             let (session, call) = core.open_session(self.plan.ttl_ms, Nonce(self.rng.bytes_16()), now);
-            self.calls.insert(call, (client, session, PendingCall::Open));
-            self.opening += 1;
+            self.opening.insert(call, (client, session));
         }
-    }
-
-    fn advance(&mut self, core: &mut ClientCore, now: Time) {
-        self.open(core, now);
-        if self.next.is_none() && self.monitor.is_measuring(now) {
-            let started_at = self.monitor.started_at();
-            let pairs = self.pairs_at(started_at);
-            self.next =
-                Some((self.next_arrival(started_at, pairs), self.next_arrival(started_at, self.plan.reads)));
-        }
-        while let Some((due, read)) = self.next.filter(|(due, read)| (*due).min(*read) <= now) {
-            if read <= due {
-                self.next = Some((due, self.next_arrival(read, self.plan.reads)));
-                self.send_read(read, core, now);
-                continue;
-            }
-            if !self.free.is_empty() && self.backlog.is_empty() {
-                self.tally.borrow_mut().on_sent(due, now, &self.monitor);
-            }
-            self.backlog.push_back(due);
-            let pairs = self.pairs_at(due);
-            self.next = Some((self.next_arrival(due, pairs), read));
-            self.dispatch_backlog(core, now);
-        }
-    }
-
-    /// Reads the lock of a random client.
-    fn send_read(&mut self, due: Time, core: &mut ClientCore, now: Time) {
-        let clients = u32::try_from(self.free.len().max(1)).expect("a connection has few clients");
-        let client = self.free.get(self.rng.below_u32(clients) as usize).map_or(0, |(client, _)| *client);
-        let name = format!("{}/{client}", self.name_prefix);
-        self.reads.insert(core.query(Query::Lock { name }, now), due);
-    }
-
-    /// Assigns the oldest backlog entries to free clients.
-    fn dispatch_backlog(&mut self, core: &mut ClientCore, now: Time) {
-        while self.backlog.front().is_some_and(|due| now.ms_since(*due) > self.plan.backlog_timeout_ms) {
-            self.backlog.pop_front();
-            self.tally.borrow_mut().on_error("DROPPED", "no client was free in time", now, &self.monitor);
+        while self
+            .backlog
+            .front()
+            .is_some_and(|request| now.ms_since(request.due) > self.plan.backlog_timeout_ms)
+            && let Some(request) = self.backlog.pop_front()
+        {
+            self.on_failure(&request, ("UNSENT", ""), now);
         }
         while !self.backlog.is_empty()
-            && let Some((client, session)) = self.free.pop()
-            && let Some(due) = self.backlog.pop_front()
+            && self.writes.len() < WRITES_MAX as usize
+            && let Some(session) = self.free.pop()
         {
-            let call =
-                core.acquire(session, exclusive(format!("{}/{client}", self.name_prefix), WAIT_MS), now);
-            self.calls.insert(call, (client, session, PendingCall::Acquire(due)));
+            if let Some(client) = self.sessions.get(&session)
+                && let Some(request) = self.backlog.pop_front()
+            {
+                let options = exclusive(format!("{}/{client}", self.name_prefix), WAIT_MS);
+                self.writes.insert(core.acquire(session, options, now), (*client, session, request));
+            }
+        }
+    }
+
+    fn record_refusals(&mut self, core: &ClientCore, now: Time) {
+        let recorded = std::mem::replace(&mut self.refusals, core.refusals());
+        let Some(step) = &self.step else { return };
+        for _ in recorded..self.refusals {
+            step.on_refused(now);
+            self.tally.borrow_mut().on_scheduled_failure(
+                Operation::Acquire,
+                ("REFUSED", ""),
+                now,
+                &self.monitor,
+            );
+        }
+    }
+
+    fn on_failure(&self, request: &Request, error: (&'static str, &str), now: Time) {
+        request.step.on_outcome(request.operation, request.due, None);
+        self.tally.borrow_mut().on_scheduled_failure(request.operation, error, now, &self.monitor);
+    }
+
+    fn record(&self, request: &Request, outcome: &Outcome, now: Time) {
+        if !matches!(outcome, Outcome::Granted(_) | Outcome::Released | Outcome::Lock(_)) {
+            let (status, detail) = failure::describe(outcome);
+            return self.on_failure(request, (status, &detail), now);
+        }
+        request.step.on_outcome(request.operation, request.due, Some(now));
+        let mut tally = self.tally.borrow_mut();
+        tally.on_scheduled_success(request.operation, request.due, now, &self.monitor);
+        if request.operation == Operation::Release {
+            tally.on_done(self.cell, 1, now, &self.monitor);
+        }
+        if request.operation != Operation::Read
+            && let Some(step) = &self.step
+        {
+            step.on_write_completed(now);
         }
     }
 
     fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut ClientCore, now: Time) {
-        if let Some(due) = self.reads.remove(&call) {
-            let mut tally = self.tally.borrow_mut();
-            return match outcome {
-                Outcome::Lock(_) => tally.on_success(Operation::Read, due, now, &self.monitor),
-                _ => {
-                    let (status, detail) = failure::describe(outcome);
-                    tally.on_error(status, &detail, now, &self.monitor);
-                }
-            };
-        }
-        let Some((client, session, pending)) = self.calls.remove(&call) else { return };
-        if matches!(pending, PendingCall::Open) {
-            self.opening -= 1;
-        }
-        match (pending, outcome) {
-            (PendingCall::Open, Outcome::Opened { .. }) => {
+        if let Some((client, session, request)) = self.writes.remove(&call) {
+            self.record(&request, outcome, now);
+            let Outcome::Granted(grant) = outcome else { return self.free.push(session) };
+            // The client releases the lock at once.
+            let lease = Lease { client: ClientIndex(client), token: grant.token, until: now };
+            self.plan.ledger.on_granted(NameIndex(client), lease, now);
+            let release = Request { operation: Operation::Release, due: now, ..request };
+            self.writes.insert(core.release(call, now), (client, session, release));
+        } else if let Some(request) = self.reads.remove(&call) {
+            self.record(&request, outcome, now);
+        } else if let Some((client, session)) = self.opening.remove(&call) {
+            if let Outcome::Opened { .. } = outcome {
                 self.monitor.sessions.fetch_add(1, Ordering::Relaxed);
-                self.free.push((client, session));
-            }
-            (PendingCall::Acquire(due), Outcome::Granted(grant)) => {
-                // The client releases the lock at once.
-                let lease = Lease { client: ClientIndex(client), token: grant.token, until: now };
-                self.plan.ledger.on_granted(NameIndex(client), lease, now);
-                self.tally.borrow_mut().on_success(Operation::Acquire, due, now, &self.monitor);
-                let release = core.release(call, now);
-                self.calls.insert(release, (client, session, PendingCall::Release(now)));
-            }
-            (PendingCall::Release(since), Outcome::Released) => {
-                let mut tally = self.tally.borrow_mut();
-                tally.on_success(Operation::Release, since, now, &self.monitor);
-                tally.on_done(self.cell, 1, now, &self.monitor);
-                self.free.push((client, session));
-            }
-            (pending, outcome) => {
+                self.sessions.insert(session, client);
+                self.free.push(session);
+            } else {
                 let (status, detail) = failure::describe(outcome);
                 self.tally.borrow_mut().on_error(status, &detail, now, &self.monitor);
-                match pending {
-                    PendingCall::Open => self.unopened.push(client),
-                    PendingCall::Acquire(_) | PendingCall::Release(_) => self.free.push((client, session)),
-                }
+                self.unopened.push(client);
             }
         }
-        self.open(core, now);
-        self.dispatch_backlog(core, now);
     }
 
-    /// Counts a lost session and queues its client to reopen.
-    fn on_session_lost(&mut self, lost: SessionKey) {
-        let free = self.free.iter().position(|(_, session)| *session == lost);
-        // A session that never opened was never counted. `on_finished` handles its failed open.
-        let mut opened = self.calls.iter().filter(|(_, (.., pending))| !matches!(pending, PendingCall::Open));
-        let busy = opened.find(|(_, (_, session, _))| *session == lost).map(|(call, _)| *call);
-        let client = match free {
-            Some(at) => Some(self.free.swap_remove(at).0),
-            None => busy.and_then(|call| self.calls.remove(&call)).map(|(client, ..)| client),
-        };
-        if let Some(client) = client {
+    /// Counts a lost session and queues its client to reopen. The core fails its pending call.
+    fn on_session_lost(&mut self, session: SessionKey) {
+        if let Some(client) = self.sessions.remove(&session) {
             self.monitor.sessions.fetch_sub(1, Ordering::Relaxed);
             self.tally.borrow_mut().sessions_lost += 1;
             self.unopened.push(client);
@@ -252,6 +351,7 @@ impl Workload for Paced {
         if self.is_closing {
             return;
         }
+        self.record_refusals(core, now);
         match event {
             Event::Finished { call, outcome } => self.on_finished(call, &outcome, core, now),
             Event::SessionChanged { session, condition: Condition::Ended(_) } => {
@@ -260,33 +360,41 @@ impl Workload for Paced {
             Event::Confirmed { sessions, sent_at } => {
                 self.tally.borrow_mut().on_keep_alive(sessions, sent_at, now, &self.monitor);
             }
-            Event::SessionChanged { .. }
-            | Event::Queued { .. }
-            | Event::MembersLearned { .. }
-            | Event::HoldLost { .. } => {}
+            _ => {}
         }
+        self.dispatch(core, now);
     }
 
     fn on_tick(&mut self, core: &mut ClientCore, now: Time) {
-        if !self.is_closing {
+        self.record_refusals(core, now);
+        for _ in 0..ARRIVALS_PER_TICK_MAX {
+            if self.next_due().is_none_or(|due| due > now) {
+                break;
+            }
             self.advance(core, now);
         }
+        self.dispatch(core, now);
     }
 
     fn deadline(&self) -> Option<Time> {
-        let begin = Some(self.monitor.started_at()).filter(|started_at| *started_at != Time::NEVER);
-        let unopened = (!self.unopened.is_empty() && self.opening < OPENING_MAX).then_some(Time(0));
-        unopened.or(self.next.map(|(due, read)| due.min(read))).or(begin).filter(|_| !self.is_closing)
+        let can_open = !self.unopened.is_empty() && self.opening.len() < OPENING_MAX;
+        if can_open { Some(Time(0)) } else { self.next_due() }.filter(|_| !self.is_closing)
+    }
+
+    fn outage(&self) -> Option<Outage> {
+        let [position, total] = [self.index + 1, self.plan.connections.len()].map(u32::try_from);
+        Some(self.plan.storm?.outage(self.monitor.started_at(), position.ok()?, total.ok()?))
     }
 
     fn close(&mut self, core: &mut ClientCore, now: Time) {
         self.is_closing = true;
-        if let Some(due) = self.backlog.front() {
-            let mut tally = self.tally.borrow_mut();
-            tally.pending_ms_max = tally.pending_ms_max.max(now.ms_since(*due));
+        if !is_interrupted() {
+            self.backlog.iter().for_each(|request| self.on_failure(request, ("UNSENT", ""), now));
+            for request in self.writes.values().map(|(.., request)| request).chain(self.reads.values()) {
+                self.on_failure(request, ("UNANSWERED", ""), now);
+            }
         }
-        let busy = self.calls.values().map(|(_, session, _)| session);
-        for session in self.free.iter().map(|(_, session)| session).chain(busy) {
+        for session in self.sessions.keys().chain(self.opening.values().map(|(_, session)| session)) {
             core.close_session(*session, now);
         }
     }
@@ -298,25 +406,44 @@ mod tests {
     use lockstep_wire::CellId;
 
     use super::*;
+    use crate::timeline::LATENCY_US_MAX;
+
+    /// Returns one client that is opening its session, without a server.
+    fn opening() -> (Paced, ClientCore) {
+        let plan = Arc::new(Plan::new(7, &Routes::new("load", 1, 16), 10_000, &[(0, 0..1)]));
+        let monitor = Arc::new(Monitor::new(Operation::Release));
+        monitor.begin(Time(0), Time(0).plus_ms(1_000));
+        let mut paced = Paced::new(&plan, 0..1, Rc::new(RefCell::new(Tally::new())), monitor);
+        let config = ClientConfig::new(CellId(0), vec!["127.0.0.1:1".to_owned()], "test", 7);
+        let mut core = ClientCore::new(config, Time(0));
+        paced.on_tick(&mut core, Time(0));
+        (paced, core)
+    }
 
     #[test]
     fn session_that_never_opened_is_not_counted_as_lost() {
-        let plan = Arc::new(Plan {
-            run_id: 7,
-            routes: Routes::new("load", 1, 16),
-            ttl_ms: 10_000,
-            ledger: Arc::new(Ledger::new(1)),
-            phases: Vec::new(),
-            reads: 0.0,
-            backlog_timeout_ms: 0,
-        });
-        let monitor = Arc::new(Monitor::new(Operation::Release));
-        let mut paced = Paced::new(&plan, 0..1, Rc::new(RefCell::new(Tally::new())), monitor);
-        let config = ClientConfig::new(CellId(0), vec!["127.0.0.1:1".to_owned()], "test", 7);
-        paced.open(&mut ClientCore::new(config, Time(0)), Time(0));
-        let (_, session, _) = *paced.calls.values().next().expect("an open is pending");
-        paced.on_session_lost(session);
+        let (mut paced, _) = opening();
+        paced.on_session_lost(paced.opening.values().next().expect("an open is pending").1);
         assert_eq!(paced.monitor.sessions.load(Ordering::Relaxed), 0);
         assert_eq!(paced.tally.borrow().sessions_lost, 0);
+    }
+
+    #[test]
+    fn unsent_and_unanswered_requests_are_infinitely_slow() {
+        let (mut paced, mut core) = opening();
+        let open = *paced.opening.keys().next().expect("an open is pending");
+        paced.on_finished(open, &Outcome::Opened { ttl_ms: 10_000 }, &mut core, Time(0));
+        let (step, late) = (paced.plan.push(Time(0), 1_000, 1_000, false), Time(0).plus_ms(2_000));
+        paced.on_tick(&mut core, late);
+        let phase = step.summarize();
+        assert!((400..600).contains(&phase.failed) && phase.acquire.p50_us >= LATENCY_US_MAX, "{phase:?}");
+        assert!(phase.is_backlog_growing && phase.send_lag.p50_us > 1_000_000, "{phase:?}");
+
+        paced.close(&mut core, late);
+        let mut tally = paced.tally.borrow_mut();
+        assert_eq!((tally.errors["UNANSWERED"], tally.errors["UNSENT"]), (1, phase.failed - 1));
+        tally.timeline.intervals = 1;
+        let slo: crate::slo::Slo = "p50=2h,rate=1".parse().unwrap();
+        assert_eq!(slo.missed(&tally.timeline, 0).len(), 2);
     }
 }

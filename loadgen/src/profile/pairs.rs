@@ -113,7 +113,7 @@ fn run_fleet(
         ledger: ledger.clone(),
         fifo_checker,
     });
-    let make = move |clients, tally, monitor| Pairs::new(&plan, clients, tally, monitor);
+    let make = move |clients, tally, monitor| Box::new(Pairs::new(&plan, clients, tally, monitor)) as _;
     let cells = fleet.routes.cells();
     let result = fleet.run_with_callback(make, on_second)?;
     Ok(Report::new("pairs", &options.fleet, result, cells, &ledger))

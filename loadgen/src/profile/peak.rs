@@ -1,26 +1,23 @@
 //! The `peak` profile: an open-loop, fixed write rate. `day` is the same with fewer writes, more sessions,
 //! and reads.
 //!
-//! The saturation point (the closed-loop throughput of `pairs`) is measured first. A run is invalid if the
-//! load generator itself falls behind schedule.
+//! The saturation point (the closed-loop throughput of `pairs`) is measured first.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 
+use lockstep_local::cleanup::is_interrupted;
 use serde::Serialize;
 
-use super::paced::{Paced, Phase, Plan};
+use super::paced;
 use super::pairs;
-use crate::fleet::{self, Fleet, RunResult};
-use crate::ledger::Ledger;
+use super::schedule::{Phase, TIMEOUT_MS};
+use crate::fleet;
 use crate::output::progress;
+use crate::page::{format_count, format_us};
 use crate::report::{CellRates, Latency, ProfileReport, SafetyCheck, rounded};
-use crate::tally::lag_warning;
 use crate::timeline::{Operation, Timeline};
 
-/// The fraction of the target rate that is needed to pass.
-const TARGET_RATIO_MIN: f64 = 0.98;
 /// Parameters of the saturation measurement.
 const SATURATION_CLIENTS: u32 = 1_024;
 const SATURATION_SESSIONS_PER_CONNECTION: u32 = 16;
@@ -53,10 +50,9 @@ pub struct Report {
     pub clients: u64,
     /// Measurement duration in seconds.
     pub measured_s: u32,
-    /// Offered writes per second.
-    pub target_per_second: u32,
-    /// Completed writes per second.
-    pub writes_per_second: f64,
+    /// Write throughput and latency.
+    #[serde(flatten)]
+    pub(super) phase: Phase,
     /// Completed reads per second.
     pub reads_per_second: f64,
     /// Session renewals per second.
@@ -65,20 +61,12 @@ pub struct Report {
     pub cells: CellRates,
     /// Maximum throughput in writes per second, if known.
     pub saturation_per_second: Option<u32>,
-    /// Acquire latency, from the scheduled time.
-    pub acquire: Latency,
-    /// Release latency.
-    pub release: Latency,
     /// Read latency, from the scheduled time.
     pub read: Latency,
     /// Keep-alive latency.
     pub heartbeat: Latency,
-    /// How far the load generator itself fell behind schedule.
-    pub send_lag: Latency,
     /// The longest time without any success, in ms.
     pub gap_ms_max: u64,
-    /// Age of the oldest pair in the backlog at the end.
-    pub waiting_ms_max: u64,
     /// Sessions that were lost.
     pub sessions_lost: u64,
     /// Error counts by status.
@@ -92,48 +80,14 @@ pub struct Report {
     pub timeline: Timeline,
 }
 
-impl Report {
-    #[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
-    fn new(options: &Options, result: RunResult, cells: u32, check: SafetyCheck) -> Report {
-        let per_second = |count: u64| count as f64 / f64::from(result.measured_s.max(1));
-        let latency = |operation| Latency::new(result.tally.histogram(operation));
-        let [acquire, release, read, heartbeat] =
-            [Operation::Acquire, Operation::Release, Operation::Read, Operation::Heartbeat].map(latency);
-        Report {
-            clients: result.sessions,
-            measured_s: result.measured_s,
-            target_per_second: options.rate,
-            writes_per_second: per_second(2 * release.count),
-            reads_per_second: per_second(read.count),
-            heartbeats_per_second: per_second(heartbeat.count),
-            cells: CellRates::new(&result, cells),
-            saturation_per_second: options.saturation.filter(|saturation| *saturation > 0),
-            acquire,
-            release,
-            read,
-            heartbeat,
-            send_lag: Latency::new(&result.tally.send_lag_us),
-            gap_ms_max: result.gap_ms_max,
-            waiting_ms_max: result.tally.pending_ms_max,
-            sessions_lost: result.tally.sessions_lost,
-            check,
-            errors: result.tally.errors,
-            at_reduced_load: None,
-            timeline: result.tally.timeline,
-        }
-    }
-
-    /// Returns whether the load generator fell too far behind schedule for the results to be meaningful.
-    pub fn is_invalid(&self) -> bool {
-        lag_warning(self.send_lag.p99_us).is_some()
-    }
-
-    fn is_above_saturation(&self) -> bool {
-        self.saturation_per_second.is_some_and(|saturation| self.target_per_second > saturation)
-    }
-}
-
 impl ProfileReport for Report {
+    fn highlights(&self) -> Vec<(String, &'static str)> {
+        vec![
+            (format_count(self.phase.writes_per_second), "writes/s"),
+            (format_us(self.phase.acquire.p99_us), "acquire p99"),
+        ]
+    }
+
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -148,21 +102,20 @@ impl ProfileReport for Report {
 
     /// Passes if the cluster sustained the target rate without errors.
     fn is_success(&self) -> bool {
-        let is_reached = self.writes_per_second >= TARGET_RATIO_MIN * f64::from(self.target_per_second);
-        is_reached && !self.is_invalid() && self.sessions_lost == 0 && self.errors.is_empty()
+        self.phase.acquire.count > 0 && self.timeline.flaws.is_empty() && self.errors.is_empty()
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (clients, seconds) = (self.clients, self.measured_s);
-        let (done, target) = (self.writes_per_second, self.target_per_second);
+        let (done, target) = (self.phase.writes_per_second, self.phase.target_per_second);
         writeln!(f, "{done:.0} writes/s (target {target}), {clients} clients, {seconds} s")?;
         writeln!(f, "pairs/s    {:.0}", done / 2.0)?;
         write!(f, "{}", self.cells)?;
         for (name, latency) in [
-            ("acquire", &self.acquire),
-            ("release", &self.release),
+            ("acquire", &self.phase.acquire),
+            ("release", &self.phase.release),
             ("read", &self.read),
             ("heartbeat", &self.heartbeat),
         ] {
@@ -177,11 +130,7 @@ impl fmt::Display for Report {
                 self.reads_per_second, self.heartbeats_per_second
             )?;
         }
-        let (gap, waiting, lost) = (self.gap_ms_max, self.waiting_ms_max, self.sessions_lost);
-        writeln!(f, "max gap {gap} ms; final backlog {waiting} ms; sessions lost {lost}")?;
-        if let Some(lateness) = lag_warning(self.send_lag.p99_us) {
-            writeln!(f, "INVALID RUN: {lateness}")?;
-        }
+        writeln!(f, "max gap {} ms; sessions lost {}", self.gap_ms_max, self.sessions_lost)?;
         write!(f, "{}", self.check)?;
         self.errors.iter().try_for_each(|(status, count)| writeln!(f, "{status} {count}"))?;
         match (self.saturation_per_second, &self.at_reduced_load) {
@@ -208,10 +157,13 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let options = Options { saturation: Some(saturation), ..options.clone() };
     let mut report = run_at(&options)?;
     report.check.add(&check);
-    if report.is_above_saturation() {
+    if (1..options.rate).contains(&saturation) && !is_interrupted() {
         progress("The target exceeds max throughput; repeating at 70% of the maximum.");
         let reduced = Options { rate: rounded(f64::from(saturation) * REDUCED_LOAD).max(2), ..options };
-        let reduced = run_at(&reduced)?;
+        let reduced = match run_at(&reduced) {
+            Err(_) if is_interrupted() => return Ok(report),
+            result => result?,
+        };
         report.check.add(&reduced.check);
         report.sessions_lost += reduced.sessions_lost;
         report.at_reduced_load = Some(Box::new(reduced));
@@ -236,23 +188,32 @@ pub(super) fn find_saturation(
     };
     let pairs = pairs::Options { fleet, names: 1, contended: 0.0, hold_ms: None };
     let report = pairs::run(&pairs)?;
+    anyhow::ensure!(!is_interrupted(), "interrupted");
     Ok((rounded(2.0 * report.pairs_per_second), report.check))
 }
 
 fn run_at(options: &Options) -> anyhow::Result<Report> {
-    let fleet = Fleet::new(&options.fleet)?;
-    let cells = fleet.routes.cells();
-    let connections = f64::from(options.fleet.connections());
-    let ledger = Arc::new(Ledger::new(options.fleet.clients));
-    let plan = Arc::new(Plan {
-        run_id: fleet.seed,
-        ledger: Arc::clone(&ledger),
-        routes: fleet.routes.clone(),
-        ttl_ms: options.fleet.ttl_ms,
-        phases: vec![Phase { until_ms: u64::MAX, pairs: f64::from(options.rate) / 2.0 / connections }],
-        reads: f64::from(options.reads) / connections,
-        backlog_timeout_ms: u64::MAX,
-    });
-    let result = fleet.run(move |clients, tally, monitor| Paced::new(&plan, clients, tally, monitor))?;
-    Ok(Report::new(options, result, cells, SafetyCheck::new(&ledger)))
+    let steps = [(u64::from(options.fleet.seconds) * 1_000, options.rate)];
+    let paced::Results { mut phases, mut result, cells, check } =
+        paced::run(&options.fleet, &steps, options.reads, TIMEOUT_MS)?;
+    let phase = phases.remove(0);
+    result.tally.timeline.flaws.extend(phase.backlog_flaw());
+    let tally = result.tally;
+    Ok(Report {
+        clients: result.sessions,
+        measured_s: result.measured_s,
+        phase,
+        reads_per_second: tally.timeline.rate(Operation::Read, 0, usize::MAX),
+        heartbeats_per_second: tally.timeline.rate(Operation::Heartbeat, 0, usize::MAX),
+        cells,
+        saturation_per_second: options.saturation.filter(|saturation| *saturation > 0),
+        read: Latency::new(tally.histogram(Operation::Read)),
+        heartbeat: Latency::new(tally.histogram(Operation::Heartbeat)),
+        gap_ms_max: result.gap_ms_max,
+        sessions_lost: tally.sessions_lost,
+        errors: tally.errors,
+        at_reduced_load: None,
+        check,
+        timeline: tally.timeline,
+    })
 }

@@ -4,12 +4,14 @@
 
 use std::fmt;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use lockstep_local::cleanup::is_interrupted;
 use serde::Serialize;
 
 use super::{contend, heartbeats, pairs, peak, storm};
 use crate::fleet;
 use crate::output::progress;
+use crate::page::format_us;
 use crate::report::{Latency, ProfileReport};
 use crate::timeline::Timeline;
 
@@ -59,11 +61,13 @@ pub struct Report {
     /// Whether any benchmark detected a safety violation.
     pub has_violation: bool,
     #[serde(skip)]
+    has_conclusive_failure: bool,
+    #[serde(skip)]
     timeline: Timeline,
 }
 
 impl ProfileReport for Report {
-    /// Contains only flaws, because each benchmark has its own timeline.
+    /// Contains only flaws and lag, because each benchmark has its own timeline.
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -76,6 +80,10 @@ impl ProfileReport for Report {
         self.has_violation
     }
 
+    fn is_inconclusive(&self) -> bool {
+        !self.has_conclusive_failure && self.timeline.has_high_lag()
+    }
+
     fn is_success(&self) -> bool {
         self.failures.is_empty() && self.timeline.flaws.is_empty()
     }
@@ -86,9 +94,7 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "| workload | result | p50 | p99 |\n|---|---|---|---|")?;
         for Row { workload, result, latency } in &self.lines {
-            let ms = |us: Option<u64>| {
-                us.map_or_else(|| "-".to_owned(), |us| format!("{}.{} ms", us / 1_000, us % 1_000 / 100))
-            };
+            let ms = |us: Option<u64>| us.map_or_else(|| "-".to_owned(), format_us);
             let (p50, p99) = (
                 latency.as_ref().map(|summary| summary.p50_us),
                 latency.as_ref().map(|summary| summary.p99_us),
@@ -108,6 +114,13 @@ impl fmt::Display for Report {
 /// Fails if any of them cannot run.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let mut report = Report::default();
+    match run_all(options, &mut report) {
+        Err(error) if !is_interrupted() => Err(error),
+        _ => Ok(report),
+    }
+}
+
+fn run_all(options: &Options, report: &mut Report) -> anyhow::Result<()> {
     let fleet = |clients, sessions_per_connection| fleet::Options {
         clients,
         sessions_per_connection,
@@ -129,11 +142,11 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let peak =
         peak::Options { fleet: fleet(PEAK.0, PEAK.1), rate: options.rate, reads: 0, saturation: Some(0) };
     let run = report.begin(&workload, || peak::run(&peak))?;
-    let caveat = if run.is_invalid() { " (invalid: load generator lagged)" } else { "" };
+    let caveat = if run.timeline.has_high_lag() { " (latencies are upper bounds)" } else { "" };
     report.end(
         workload,
-        format!("{:.0} writes/s{caveat}", run.writes_per_second),
-        Some(run.acquire.clone()),
+        format!("{:.0} writes/s{caveat}", run.phase.writes_per_second),
+        Some(run.phase.acquire.clone()),
         &run,
     );
 
@@ -164,11 +177,12 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         .all_recovered_ms
         .map_or_else(|| "not all recovered".to_owned(), |ms| format!("all recovered after {ms} ms"));
     report.end(workload, back, None, &run);
-    Ok(report)
+    Ok(())
 }
 
 impl Report {
     fn begin<T>(&self, workload: &str, run: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        ensure!(!is_interrupted(), "interrupted");
         progress(&format!("{}: {workload}", self.lines.len() + 1));
         run().with_context(|| workload.to_owned())
     }
@@ -176,8 +190,10 @@ impl Report {
     fn end(&mut self, workload: String, result: String, latency: Option<Latency>, run: &impl ProfileReport) {
         if !run.is_success() || run.has_violation() {
             self.failures.push(format!("{workload}: {run}"));
+            self.has_conclusive_failure |= !run.is_inconclusive();
         }
         self.timeline.flaws.extend_from_slice(&run.timeline().flaws);
+        self.timeline.lag_us = self.timeline.lag_us.max(run.timeline().lag_us);
         self.sessions_lost += run.sessions_lost();
         self.has_violation |= run.has_violation();
         self.lines.push(Row { workload, result, latency });

@@ -121,7 +121,7 @@ fn run_with_callback(
     let (watched, mut line) = (Arc::clone(&plan), ProgressLine::new(options));
     let make = {
         let plan = Arc::clone(&plan);
-        move |clients, tally, monitor| Soak::new(&plan, clients, tally, monitor)
+        move |clients, tally, monitor| Box::new(Soak::new(&plan, clients, tally, monitor)) as _
     };
     let result = fleet.run_with_callback(make, |second, _, _| {
         let counters = &watched.counters;

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::idle::{IdleClients, Plan, Storm};
-use crate::clock;
+use super::Storm;
+use super::idle::{IdleClients, Plan};
 use crate::fleet::{self, Fleet, RunResult};
-use crate::ledger::Ledger;
+use crate::page::format_us;
 use crate::report::{Latency, ProfileReport, SafetyCheck};
 use crate::timeline::{Operation, Timeline};
 
@@ -79,6 +79,13 @@ impl Report {
 }
 
 impl ProfileReport for Report {
+    fn highlights(&self) -> Vec<(String, &'static str)> {
+        vec![(
+            format_us(self.all_recovered_ms.map_or(u64::MAX, |ms| ms * 1_000)),
+            "until all clients recovered",
+        )]
+    }
+
     fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -126,21 +133,10 @@ impl fmt::Display for Report {
 /// Fails if the run cannot start or not all clients acquire their initial locks.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let fleet = Fleet::new(&options.fleet)?.counting(Operation::Heartbeat);
-    let ledger = Arc::new(Ledger::new(options.fleet.clients));
-    let plan = Arc::new(Plan {
-        run_id: fleet.seed,
-        ledger: Arc::clone(&ledger),
-        routes: fleet.routes.clone(),
-        ttl_ms: options.fleet.ttl_ms,
-        has_locks: true,
-        arrivals: (clock::now(), 0),
-        storm: Some(Storm {
-            after_ms: STORM_DELAY_MS,
-            window_ms: options.window_ms,
-            is_restart: options.restart,
-        }),
-    });
-    let result =
-        fleet.run(move |clients, tally, monitor| IdleClients::new(&plan, clients, tally, monitor))?;
-    Ok(Report::new(options, result, SafetyCheck::new(&ledger)))
+    let storm = Storm { after_ms: STORM_DELAY_MS, window_ms: options.window_ms, is_restart: options.restart };
+    let plan = Plan::new(&fleet, options.fleet.clients, Some(storm));
+    let shared = Arc::clone(&plan);
+    let result = fleet
+        .run(move |clients, tally, monitor| Box::new(IdleClients::new(&shared, clients, tally, monitor)))?;
+    Ok(Report::new(options, result, SafetyCheck::new(&plan.ledger)))
 }

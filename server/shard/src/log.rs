@@ -53,8 +53,8 @@ pub(crate) struct ShardLog {
     uncovered_entries_base: u64,
     /// Appends that are not durable yet, in LSN order.
     appended: VecDeque<(Lsn, CellId, AppendId)>,
-    /// The commit write in flight, its start time and the durable LSN before it.
-    writing: Option<(OpId, Time, Lsn)>,
+    /// The commit write in flight, its start time, the durable LSN before it and its size.
+    writing: Option<(OpId, Time, Lsn, usize)>,
     /// Paced operations and their start times.
     deferred: Vec<(Time, DiskOp)>,
     /// Earliest time for the next snapshot write of any cell.
@@ -95,8 +95,9 @@ impl ShardLog {
     pub(crate) fn on_disk_done(&mut self, done: DiskDone<'_>, now: Time, metrics: &mut ShardMetrics) {
         let written = self.writing.take_if(|(op, ..)| *op == done.op);
         self.log.on_disk_done(done);
-        if let Some((_, since, before)) = written {
+        if let Some((_, since, before, bytes)) = written {
             metrics.log_writes.observe(now.since(since));
+            metrics.log_bytes += bytes as u64;
             metrics.log_records += self.log.durable().0 - before.0;
         }
     }
@@ -255,7 +256,8 @@ impl ShardLog {
                 Lane::Background | Lane::Commit | Lane::Read => now,
             };
             if op.lane == Lane::Commit {
-                self.writing = Some((op.id, now, self.log.durable()));
+                let bytes = if let Action::Write { len, .. } = op.action { len } else { 0 };
+                self.writing = Some((op.id, now, self.log.durable(), bytes));
             }
             if due > now {
                 self.deferred.push((due, op));

@@ -24,6 +24,8 @@ pub struct ShardMetrics {
     pub log_writes: Histogram,
     /// Records that those writes made durable.
     pub log_records: u64,
+    /// Size of those writes, including padding.
+    pub log_bytes: u64,
     /// Client requests to all cells.
     pub requests: RequestMetrics,
     /// Per-cell counters.
@@ -87,6 +89,8 @@ pub struct CellMetrics {
     pub replies: u64,
     /// Append-to-commit latency on the leader, sampled one entry at a time.
     pub commits: Histogram,
+    /// Number of snapshots that this replica has completed.
+    pub snapshots: u64,
     /// Number of terms in which this replica has seen a leader.
     pub leader_changes: u64,
     /// The latest such term.
@@ -97,6 +101,7 @@ pub struct CellMetrics {
 
 impl CellMetrics {
     pub(crate) fn on_report(&mut self, report: &Report) {
+        self.snapshots += u64::from(matches!(report, Report::SnapshotTaken { .. }));
         if let Report::Leading { term } | Report::Following { term, .. } = report
             && *term > self.leader_term
         {

@@ -12,8 +12,7 @@ use serde_json::json;
 /// Check that this host can run a node.
 ///
 /// Prints each finding with its impact and a suggested fix. Exits with 1 if a requirement is missing.
-/// Benchmarks the disk for 3 seconds using small temporary files. The `--json` output is the input for
-/// `lockstep-loadgen capacity --host`.
+/// Benchmarks the disk for 3 seconds using small temporary files.
 #[derive(Args, Debug)]
 pub(crate) struct CheckHostArgs {
     /// Planned data directory, or any directory on the same disk

@@ -80,6 +80,9 @@ fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>
     shards.encode(out, "wal_records", "Records written to the WAL.", |it| {
         ConstCounter::new(it.shard.metrics.log_records)
     })?;
+    shards.encode(out, "wal_written_bytes", "Bytes written to the WAL.", |it| {
+        ConstCounter::new(it.shard.metrics.log_bytes)
+    })?;
     shards.encode(out, "wal_stalled", "Whether a WAL write is overdue.", |it| {
         gauge(it.shard.cells.iter().any(|cell| cell.is_disk_stalled))
     })?;
@@ -114,6 +117,7 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     counters.encode(out, "raft_leader_changes", "Leader changes seen by this replica.", |it| {
         ConstCounter::new(it.leader_changes)
     })?;
+    counters.encode(out, "snapshots", "Snapshots completed.", |it| ConstCounter::new(it.snapshots))?;
     counters.encode(out, "commit_duration_seconds", "Sampled latency from append to commit.", |it| {
         durations(&it.commits)
     })?;

@@ -70,7 +70,7 @@ fn check_host_passes_and_leaves_no_files() {
     let figures = &json["figures"];
     assert!(figures["cores"].as_u64().is_some_and(|cores| cores > 0), "{figures}");
     let writes = figures["durable_writes"].as_array().expect("a list");
-    assert!(writes.len() > 1 && writes.iter().all(|it| it["times"][0]["count"].is_u64()), "{figures}");
+    assert!(writes.len() > 1 && writes.iter().all(|it| it["p99_us"].is_u64()), "{figures}");
     assert_eq!(std::fs::read_dir(&path).expect("a directory").count(), 0);
 }
 

@@ -77,6 +77,9 @@ pub fn run(mut options: super::Options, disk: Option<&Path>) -> anyhow::Result<R
     let disks =
         sampler.join().expect("the sampler does not panic").context("failed to read a data directory")?;
     let mut report = result.and(report)?;
+    if cleanup::is_interrupted() {
+        return Ok(report);
+    }
 
     let Report { writes, names_new, names_reused, .. } = report;
     let checks = [

@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::{Counters, Options};
 use crate::fleet::RunResult;
 use crate::gauge::Gauge;
-use crate::output::progress;
+use crate::output::status;
 use crate::report::{Latency, ProfileReport, rate};
 use crate::timeline::{Operation, Timeline};
 
@@ -58,7 +58,7 @@ impl ProgressLine {
 
     pub(super) fn print(&mut self, second: u32, counters: &Counters, gauges: &Gauges) {
         let writes = counters.writes.load(Ordering::Relaxed);
-        let per_second = rate(writes - self.writes, second - self.second);
+        let per_second = rate(writes - self.writes, f64::from(second - self.second));
         let mut line = format!(
             "{second:>5} s: {per_second:.0} writes/s, {writes} of {}, {} long-lived locks",
             self.target,
@@ -70,7 +70,7 @@ impl ProgressLine {
                 line += &format!(", {resource} {} MiB", now.join(" "));
             }
         }
-        progress(&line);
+        status(writes, self.target, &line);
         (self.second, self.writes) = (second, writes);
     }
 }
@@ -144,7 +144,7 @@ impl Report {
             clients: options.fleet.clients,
             measured_s: result.measured_s,
             writes,
-            writes_per_second: rate(writes, result.measured_s),
+            writes_per_second: rate(writes, result.elapsed_s),
             names_new: counters.names_new.load(Ordering::Relaxed),
             names_reused: counters.names_reused.load(Ordering::Relaxed),
             is_complete: result.measured_s > 0 && counters.is_drained(),

@@ -1,0 +1,251 @@
+//! The `capacity` profile: measures the highest write rate that meets a latency objective, then confirms a
+//! recommended rate. One population stays alive throughout. See `docs/CAPACITY.md`.
+
+mod report;
+mod search;
+mod usage;
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use lockstep_local::cleanup::is_interrupted;
+use lockstep_local::cluster::Cluster;
+use lockstep_wire::CellId;
+
+pub use self::report::Report;
+use self::report::{Pass, Scenario};
+use self::usage::{Sample, Usage};
+use super::population::{self, Population};
+use super::schedule::{self, Step};
+use crate::fleet::{self, Run, START_DELAY_MS};
+use crate::output::{progress, status};
+use crate::page::{format_us, grouped};
+use crate::report::rounded;
+use crate::{clock, local_cluster};
+
+/// The recommended fraction of the highest passing rate.
+const HEADROOM: f64 = 0.7;
+const PASS_MS: u32 = 5_000;
+/// Acquires in each pass of a deciding step.
+const SAMPLES_MIN: u32 = 10_000;
+/// Pause after loading the state or changing the set of running nodes.
+const SETTLE_MS: u32 = 10_000;
+const CONFIRMATIONS_MAX: usize = 3;
+/// A confirmation that is waiting for snapshots can last this many times its minimum duration.
+const EXTENSION_MAX: u64 = 10;
+const CATCH_UP_MS_MAX: u64 = 300_000;
+
+/// Options of the `capacity` profile.
+#[derive(Clone, Debug, clap::Args)]
+#[group(skip)]
+pub struct Options {
+    /// Target cluster, sessions and locks.
+    #[command(flatten)]
+    pub population: population::Options,
+    /// Required writes per second. An acquire and its release count as two.
+    #[arg(long, default_value_t = 33_000, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
+    pub writes: u32,
+    /// Objective for the 99th percentile of acquires and of releases.
+    #[arg(long, default_value = "5ms", value_parser = humantime::parse_duration)]
+    pub p99: Duration,
+    /// Never offer more than this many writes per second after loading the state.
+    #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
+    pub max_writes: u32,
+    /// Multiply all durations by this factor (0.01 to 10).
+    #[arg(long, default_value_t = 1.0, value_name = "FACTOR")]
+    pub time_scale: f64,
+    /// Allow overloading the cluster at --endpoints, which affects its other clients.
+    #[arg(long)]
+    pub saturate: bool,
+    /// HTTP addresses of the running nodes, to observe resource usage and snapshots.
+    #[arg(long, requires = "endpoints", value_delimiter = ',', value_parser = fleet::endpoint)]
+    pub metrics: Vec<String>,
+}
+
+impl Options {
+    /// Checks the options before a cluster is started or contacted.
+    ///
+    /// # Errors
+    /// Fails if a value is out of range, or an external cluster is given without `--saturate`.
+    pub fn validate(&self) -> anyhow::Result<()> {
+        ensure!((0.01..=10.0).contains(&self.time_scale), "--time-scale must be between 0.01 and 10");
+        ensure!((1..=10_000_000).contains(&self.p99.as_micros()), "--p99 must be between 1us and 10s");
+        ensure!(
+            self.saturate || self.population.fleet.endpoints.is_empty(),
+            "`capacity` overloads the cluster; if no other client depends on it, pass --saturate"
+        );
+        Ok(())
+    }
+
+    fn scaled(&self, ms: u32) -> u64 {
+        rounded(f64::from(ms) * self.time_scale).into()
+    }
+}
+
+/// Runs the profile to completion. Only a local `cluster` is also measured with one node down.
+///
+/// # Errors
+/// Fails if the state cannot be loaded. Later errors are recorded in the report, with the results so far.
+pub fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::Result<Report> {
+    let slo_us = u64::try_from(options.p99.as_micros())?;
+    let report = Report::new(options, slo_us, &options.population.fleet.members()?);
+    // Report a wrong address before loading the state.
+    Sample::take(&options.metrics)?;
+    let mut unbounded = options.population.clone();
+    unbounded.fleet.seconds = u32::MAX;
+    let (population, run) = Population::start(&unbounded, None, 1_000.max(2 * slo_us / 1_000))?;
+    let mut bench = Bench { options, cluster, population, run, report };
+    let error = bench.measure().err().filter(|_| !is_interrupted());
+
+    let Bench { population, run, mut report, .. } = bench;
+    let tally = schedule::finish(run, &[])?.tally;
+    (report.sessions_lost, report.check) = (tally.sessions_lost, population.check());
+    (report.timeline.flaws, report.timeline.started_at) = (tally.timeline.flaws, tally.timeline.started_at);
+    report.timeline.flaws.extend(error.map(|error| format!("{error:#}")));
+    report.errors = tally.errors;
+    report.conclude();
+    Ok(report)
+}
+
+struct Bench<'b> {
+    options: &'b Options,
+    cluster: Option<&'b mut Cluster>,
+    population: Population,
+    run: Run,
+    report: Report,
+}
+
+impl Bench<'_> {
+    fn measure(&mut self) -> anyhow::Result<()> {
+        let mut start = self.options.writes / 4;
+        for is_degraded in [false, true] {
+            if is_degraded {
+                let Some(cluster) = &mut self.cluster else { break };
+                progress("Killing one node.");
+                cluster.kill(cluster.nodes.len() - 1);
+                local_cluster::leaders(cluster)?;
+            }
+            self.sleep(self.options.scaled(SETTLE_MS))?;
+            let Some(rate) = self.search(false, is_degraded, start)? else { return Ok(()) };
+            start = rate / 2;
+            if self.report.cells > 1 {
+                self.search(true, is_degraded, start)?;
+            }
+        }
+        let Some(&Scenario { rate: Some(mut rate), is_degraded, .. }) = self.report.weakest(false) else {
+            return Ok(());
+        };
+        if !is_degraded {
+            self.restart_node()?;
+        }
+        for _ in 0..CONFIRMATIONS_MAX {
+            rate = rounded(f64::from(rate) * HEADROOM);
+            if self.confirm(rate)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn search(&mut self, is_hot: bool, is_degraded: bool, start: u32) -> anyhow::Result<Option<u32>> {
+        let scenario = Scenario::new(is_hot, is_degraded, &self.options.population.fleet.members()?);
+        let (index, name) = (self.report.scenarios.len(), scenario.name);
+        self.report.scenarios.push(scenario);
+        let rate = search::highest_rate(start, self.options.max_writes, |rate, is_deciding| {
+            // A pair is two writes. The extra 5% covers the randomness of the arrivals.
+            let samples_ms = if is_deciding { SAMPLES_MIN * 2_100 / rate } else { 0 };
+            let duration_ms = self.options.scaled(PASS_MS.max(samples_ms));
+            let before = self.sample()?;
+            let step =
+                self.population.writers.push(clock::now().plus_ms(START_DELAY_MS), duration_ms, rate, is_hot);
+            self.wait(name, &step, duration_ms)?;
+            let pass = self.finish(name, &step, &before)?;
+            let is_met = pass.is_met;
+            self.report.scenarios[index].passes.push(pass);
+            Ok(is_met)
+        })?;
+        self.report.on_search_done(rate);
+        Ok(rate)
+    }
+
+    /// Runs for the minimum duration, and then until every replica has completed a snapshot.
+    fn confirm(&mut self, rate: u32) -> anyhow::Result<bool> {
+        let min_ms = self.options.scaled(self.options.population.fleet.seconds * 1_000);
+        let (before, max_ms) = (self.sample()?, min_ms * EXTENSION_MAX);
+        let step = self.population.writers.push(clock::now().plus_ms(START_DELAY_MS), max_ms, rate, false);
+        self.wait("confirmation", &step, min_ms)?;
+        while clock::now() < step.until() && self.usage(&before)?.nodes.iter().any(|node| node.snapshots == 0)
+        {
+            self.wait(
+                "waiting for snapshots",
+                &step,
+                max_ms.min(clock::now().ms_since(step.from) + min_ms / 4),
+            )?;
+        }
+        step.end_at(clock::now());
+        let pass = self.finish("confirmation", &step, &before)?;
+        let is_met = pass.is_met;
+        self.report.confirmations.push(pass);
+        Ok(is_met)
+    }
+
+    /// Shows progress until the step has run for `duration_ms`.
+    fn wait(&self, name: &str, step: &Step, duration_ms: u64) -> anyhow::Result<()> {
+        while let left_ms @ 1.. = step.from.plus_ms(duration_ms).ms_since(clock::now()) {
+            let line = format!("{name}: {} writes/s, {} s left", grouped(step.rate), left_ms / 1_000);
+            status(duration_ms.saturating_sub(left_ms), duration_ms, &line);
+            self.sleep(left_ms.min(1_000))?;
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, name: &str, step: &Step, before: &Sample) -> anyhow::Result<Pass> {
+        // Scrape afterwards, so that the scrape does not disturb the step.
+        let phase = step.finish(&self.run);
+        self.sleep(0)?;
+        self.cluster.as_deref_mut().map_or(Ok(()), local_cluster::ensure_running)?;
+        let pass = Pass::new(phase, self.usage(before)?, self.report.slo_p99_us);
+        progress(&format!(
+            "{name}: {} writes/s, p99 {}: {}",
+            grouped(step.rate),
+            format_us(pass.p99_us()),
+            pass.result()
+        ));
+        Ok(pass)
+    }
+
+    /// Restarts the killed node of a local cluster, and restores the original leaders.
+    fn restart_node(&mut self) -> anyhow::Result<()> {
+        let Some(cluster) = &mut self.cluster else { return Ok(()) };
+        progress("Restarting the node.");
+        let (node, leaders) = (cluster.nodes.len() - 1, local_cluster::leaders(cluster)?);
+        cluster.start_node(node);
+        let deadline = clock::now().plus_ms(CATCH_UP_MS_MAX);
+        for (cell, leader) in (0..).map(CellId).zip(leaders) {
+            let committed = cluster.node_status(leader, cell).map_or(0, |status| status.committed);
+            while cluster.node_status(node, cell).is_none_or(|status| status.applied < committed) {
+                local_cluster::ensure_running(cluster)?;
+                let is_running = self.run.sleep_until(clock::now().plus_ms(100));
+                ensure!(is_running && clock::now() < deadline, "the restarted node did not catch up");
+            }
+        }
+        local_cluster::prepare(cluster)?;
+        self.sleep(self.options.scaled(SETTLE_MS))
+    }
+
+    fn sample(&self) -> anyhow::Result<Sample> {
+        let local = self.cluster.as_deref().map(local_cluster::http_endpoints);
+        let take = || Sample::take(local.as_ref().unwrap_or(&self.options.metrics));
+        // An overloaded shard can miss a scrape.
+        take().or_else(|_| take()).or_else(|_| take())
+    }
+
+    fn usage(&self, before: &Sample) -> anyhow::Result<Usage> {
+        Ok(self.sample()?.since(before, self.options.population.fleet.cores))
+    }
+
+    fn sleep(&self, ms: u64) -> anyhow::Result<()> {
+        ensure!(self.run.sleep_until(clock::now().plus_ms(ms)), "the load generator stopped");
+        Ok(())
+    }
+}
