@@ -1,109 +1,24 @@
 //! Backup files: the snapshots of a cluster's cells in a single file.
 //!
-//! A header is followed by one section per cell. Sections use the snapshot file format, so each chunk can be
-//! verified on its own.
-//!
 //! A backup gets its final name only once it is durable, and replaces an existing file only if forced. Only
 //! its owner can read it, because it contains session nonces, which are secrets.
 //!
-//! Streams pass through an unnamed temporary file, because the header is written last, a cell's download may
-//! restart, and readers need random access.
+//! An input stream is copied to an unnamed temporary file, because readers need random access.
 
-use std::collections::BTreeMap;
+mod format;
+
 use std::fs::File;
-use std::io::{self, IsTerminal, Read, Seek, Write};
+use std::io::{self, IsTerminal, Read};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
 use lockstep_wal::disk::{DiskError, FileName, StorageRead};
-use lockstep_wal::encode_snapshot_chunk;
-use lockstep_wire::limit::CELLS_MAX;
-use lockstep_wire::{CellId, ClusterId, LogIndex, SnapshotId, Term};
+use lockstep_wire::{CellId, ClusterId, SnapshotId};
 use tempfile::TempPath;
 
-const MAGIC: &[u8; 8] = b"LSBACKUP";
-/// File format version.
-const VERSION: u32 = 1;
-/// Header size. The header holds the magic, checksum, version, cluster id and cell count, then one row per
-/// possible cell.
-const HEADER_BYTES: usize = 4_096;
-const CHECKSUM_OFFSET: usize = 8;
-const VERSION_OFFSET: usize = 12;
-const CLUSTER_OFFSET: usize = 16;
-const CELLS_OFFSET: usize = 32;
-const ROWS_OFFSET: usize = 64;
-/// Size of a header row: section offset, section length (0 if the cell is absent), snapshot index and
-/// snapshot term.
-const ROW_BYTES: usize = 32;
-
-const _: () =
-    assert!(ROWS_OFFSET + CELLS_MAX * ROW_BYTES <= HEADER_BYTES, "the header must fit a row for every cell");
-
-/// Location of one cell's snapshot in the file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Section {
-    offset: u64,
-    bytes: u64,
-    id: SnapshotId,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Header {
-    cluster: ClusterId,
-    cells: u16,
-    sections: BTreeMap<CellId, Section>,
-}
-
-impl Header {
-    fn encode(&self) -> Vec<u8> {
-        let mut header = vec![0; HEADER_BYTES];
-        let mut put = |at: usize, bytes: &[u8]| header[at..at + bytes.len()].copy_from_slice(bytes);
-        put(0, MAGIC);
-        put(VERSION_OFFSET, &VERSION.to_le_bytes());
-        put(CLUSTER_OFFSET, &self.cluster.0);
-        put(CELLS_OFFSET, &self.cells.to_le_bytes());
-        for (cell, section) in &self.sections {
-            let row = ROWS_OFFSET + usize::from(cell.0) * ROW_BYTES;
-            let numbers = [section.offset, section.bytes, section.id.index.0, section.id.term.0];
-            for (at, number) in numbers.iter().enumerate() {
-                put(row + at * 8, &number.to_le_bytes());
-            }
-        }
-        let checksum = crc32fast::hash(&header[VERSION_OFFSET..]);
-        header[CHECKSUM_OFFSET..VERSION_OFFSET].copy_from_slice(&checksum.to_le_bytes());
-        header
-    }
-
-    fn decode(header: &[u8]) -> Result<Header, BackupError> {
-        if header.len() < HEADER_BYTES || !header.starts_with(MAGIC) {
-            return Err(BackupError::NotABackup);
-        }
-        let number = |at: usize, bytes: usize| {
-            let mut number = [0; 8];
-            number[..bytes].copy_from_slice(&header[at..at + bytes]);
-            u64::from_le_bytes(number)
-        };
-        if number(CHECKSUM_OFFSET, 4) != u64::from(crc32fast::hash(&header[VERSION_OFFSET..HEADER_BYTES])) {
-            return Err(BackupError::CorruptHeader);
-        }
-        if number(VERSION_OFFSET, 4) != u64::from(VERSION) {
-            return Err(BackupError::UnsupportedVersion(number(VERSION_OFFSET, 4)));
-        }
-        let mut cluster = ClusterId::default();
-        cluster.0.copy_from_slice(&header[CLUSTER_OFFSET..CELLS_OFFSET]);
-        let section = |cell: u16| {
-            let at = |field: usize| number(ROWS_OFFSET + usize::from(cell) * ROW_BYTES + field * 8, 8);
-            let id = SnapshotId { index: LogIndex(at(2)), term: Term(at(3)) };
-            (at(1) > 0).then(|| (CellId(cell), Section { offset: at(0), bytes: at(1), id }))
-        };
-        let cells = u16::try_from(number(CELLS_OFFSET, 2)).expect("two bytes fit in a u16");
-        if usize::from(cells) > CELLS_MAX {
-            return Err(BackupError::CorruptHeader);
-        }
-        Ok(Header { cluster, cells, sections: (0..cells).filter_map(section).collect() })
-    }
-}
+pub use self::format::BackupEncoder;
+use self::format::{Index, Section, VERSION};
 
 /// An error opening a backup file.
 #[derive(Debug, thiserror::Error)]
@@ -117,13 +32,24 @@ pub enum BackupError {
     /// The path is a directory, terminal or other device.
     #[error("not a regular file or a pipe")]
     NotARegularFile,
-    /// The file is truncated or has trailing bytes.
-    #[error("file is {found} bytes, expected {expected}; copy it again or use another backup")]
-    LengthMismatch {
-        /// Actual length in bytes.
-        found: u64,
-        /// Length according to the header.
-        expected: u64,
+    /// The final record is missing.
+    #[error(
+        "backup is incomplete: saving or copying it was interrupted; copy it again or use another backup"
+    )]
+    Truncated,
+    /// Data follows the final record.
+    #[error(
+        "unexpected data after the end of the backup at offset {offset}; copy it again or use another backup"
+    )]
+    TrailingData {
+        /// Length of the backup in bytes.
+        offset: u64,
+    },
+    /// A record failed validation.
+    #[error("backup is corrupt at offset {offset}; use another backup")]
+    CorruptRecord {
+        /// The record's position in bytes.
+        offset: u64,
     },
     /// The header failed validation.
     #[error("backup header (first 4096 bytes) is corrupt; use another backup")]
@@ -133,7 +59,7 @@ pub enum BackupError {
         "unsupported backup format version {0} (expected {VERSION}); use the lockstep version that \
          wrote it"
     )]
-    UnsupportedVersion(u64),
+    UnsupportedVersion(u32),
 }
 
 /// Returns whether `path` names a standard stream (`-`) or a pipe.
@@ -145,10 +71,6 @@ fn is_stdout(path: &Path) -> bool {
     path == Path::new("-") || path == Path::new("/dev/stdout")
 }
 
-fn spool_file() -> io::Result<File> {
-    tempfile::tempfile().map_err(spool_error)
-}
-
 fn spool_error(error: io::Error) -> io::Error {
     io::Error::other(format!(
         "cannot buffer the backup in {} ({error}); set TMPDIR to another directory",
@@ -156,11 +78,11 @@ fn spool_error(error: io::Error) -> io::Error {
     ))
 }
 
-/// Where a finished backup goes. Each constructor also returns the file to assemble it in.
+/// Where a finished backup goes. Each constructor also returns the file to write to.
 #[derive(Debug)]
 enum Destination {
     File { temporary: TempPath, path: PathBuf, directory: PathBuf, is_forced: bool },
-    Stream(File),
+    Stream,
 }
 
 impl Destination {
@@ -188,7 +110,7 @@ impl Destination {
         if stream.is_terminal() {
             return Err(io::Error::other("standard output is a terminal; redirect it or name a file"));
         }
-        Ok((spool_file()?, Destination::Stream(stream)))
+        Ok((stream, Destination::Stream))
     }
 }
 
@@ -196,16 +118,7 @@ impl Destination {
 #[derive(Debug)]
 pub struct BackupWriter {
     destination: Destination,
-    /// The temporary file in which the backup is assembled.
-    file: File,
-    /// File length up to the end of the last finished cell.
-    bytes: u64,
-    header: Header,
-    /// The cell being written.
-    cell: CellId,
-    chunks: u32,
-    /// Reusable buffer for one encoded chunk.
-    extent: Vec<u8>,
+    encoder: BackupEncoder<File>,
 }
 
 impl BackupWriter {
@@ -213,81 +126,46 @@ impl BackupWriter {
     ///
     /// # Errors
     ///
-    /// Fails if the temporary file cannot be written, or if `path` exists. With `is_forced`, `path` may be an
+    /// Fails if the header cannot be written, or if `path` exists. With `is_forced`, `path` may be an
     /// existing regular file.
     pub fn create(path: &Path, cluster: ClusterId, cells: u16, is_forced: bool) -> io::Result<BackupWriter> {
         let (file, destination) = match is_stream(path) {
             true => Destination::stream(path)?,
             false => Destination::file(path, is_forced)?,
         };
-        let mut writer = BackupWriter {
-            destination,
-            file,
-            bytes: HEADER_BYTES as u64,
-            header: Header { cluster, cells, sections: BTreeMap::new() },
-            cell: CellId(0),
-            chunks: 0,
-            extent: Vec::new(),
-        };
-        // Reserve space for the header, which is written last.
-        writer.file.write_all(&[0; HEADER_BYTES])?;
-        Ok(writer)
+        Ok(BackupWriter { destination, encoder: BackupEncoder::new(file, cluster, cells)? })
     }
 
-    /// Starts a cell's section, discarding any unfinished section.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be truncated.
-    pub fn begin(&mut self, cell: CellId) -> io::Result<()> {
-        self.file.set_len(self.bytes)?;
-        self.file.seek(io::SeekFrom::End(0))?;
-        (self.cell, self.chunks) = (cell, 0);
-        Ok(())
+    /// See [`BackupEncoder::begin`].
+    pub fn begin(&mut self, cell: CellId) {
+        self.encoder.begin(cell);
     }
 
-    /// Appends a snapshot chunk. The last chunk completes the cell's section.
+    /// See [`BackupEncoder::write`].
     ///
     /// # Errors
     ///
     /// Fails if the write fails.
     pub fn write(&mut self, id: SnapshotId, is_last: bool, bytes: &[u8]) -> io::Result<()> {
-        self.extent.clear();
-        encode_snapshot_chunk(self.cell, id, self.chunks, is_last, bytes, &mut self.extent);
-        self.chunks += 1;
-        self.file.write_all(&self.extent).map_err(|error| match self.destination {
-            Destination::File { .. } => error,
-            Destination::Stream(_) => spool_error(error),
-        })?;
-        if is_last {
-            let offset = self.bytes;
-            self.bytes = self.file.stream_position()?;
-            self.header.sections.insert(self.cell, Section { offset, bytes: self.bytes - offset, id });
-        }
-        Ok(())
+        self.encoder.write(id, is_last, bytes)
     }
 
-    /// Syncs the file and renames it into place, or copies it to the stream. Discards an unfinished section.
+    /// Completes the backup. A file is synced and renamed into place.
     ///
     /// # Errors
     ///
     /// Fails on an I/O error, or if the destination now exists and overwriting was not forced.
-    pub fn finish(mut self) -> io::Result<()> {
-        self.file.set_len(self.bytes)?;
-        self.file.write_all_at(&self.header.encode(), 0)?;
-        match self.destination {
-            Destination::File { temporary, path, directory, is_forced } => {
-                self.file.sync_all()?;
-                if is_forced { temporary.persist(path) } else { temporary.persist_noclobber(path) }?;
-                File::open(directory)?.sync_all()
-            }
-            Destination::Stream(mut stream) => {
-                self.file.rewind()?;
-                io::copy(&mut self.file, &mut stream)?;
-                // Stdout may be redirected to a file.
-                if stream.metadata()?.is_file() { stream.sync_all() } else { Ok(()) }
-            }
+    pub fn finish(self) -> io::Result<()> {
+        let file = self.encoder.finish()?;
+        // Stdout may be redirected to a file.
+        if file.metadata()?.is_file() {
+            file.sync_all()?;
         }
+        let Destination::File { temporary, path, directory, is_forced } = self.destination else {
+            return Ok(());
+        };
+        if is_forced { temporary.persist(path) } else { temporary.persist_noclobber(path) }?;
+        File::open(directory)?.sync_all()
     }
 }
 
@@ -295,76 +173,79 @@ impl BackupWriter {
 #[derive(Debug)]
 pub struct BackupFile {
     file: File,
-    header: Header,
+    index: Index,
 }
 
 impl BackupFile {
-    /// Opens a backup file or [stream](is_stream) and validates its header and length.
+    /// Opens a backup file or [stream](is_stream) and validates its structure.
     ///
     /// # Errors
     /// Fails if the file is unreadable or is not a valid backup.
     pub fn open(path: &Path) -> Result<BackupFile, BackupError> {
         let is_stdin = path == Path::new("-");
-        let mut file =
+        let file =
             if is_stdin { io::stdin().as_fd().try_clone_to_owned()?.into() } else { File::open(path)? };
         let is_stream = is_stdin || is_stream(path);
         if file.is_terminal() || !(is_stream || file.metadata()?.is_file()) {
             return Err(BackupError::NotARegularFile);
         }
-        let mut header = Vec::new();
-        (&file).take(HEADER_BYTES as u64).read_to_end(&mut header)?;
-        let header = Header::decode(&header)?;
-        let ends = header.sections.values().map(|section| section.offset.saturating_add(section.bytes));
-        let expected = ends.fold(HEADER_BYTES as u64, u64::max);
-        if is_stream {
-            // One extra byte is enough to detect trailing data.
-            let mut sections = file.take(expected - HEADER_BYTES as u64 + 1);
-            file = spool_file()?;
-            file.write_all(&header.encode())
-                .and_then(|()| io::copy(&mut sections, &mut file))
-                .map_err(spool_error)?;
-        }
-        let found = file.metadata()?.len();
-        if found != expected {
-            return Err(BackupError::LengthMismatch { found, expected });
-        }
-        Ok(BackupFile { file, header })
+        let (stream, file) = match is_stream {
+            true => (Some(file), tempfile::tempfile().map_err(spool_error)?),
+            false => (None, file),
+        };
+        let mut length = file.metadata()?.len();
+        let index = Index::scan(|offset, bytes| {
+            let end = offset + bytes.len() as u64;
+            // Copy only as far as the scan has come, so that endless garbage cannot fill the disk.
+            if let Some(stream) = &stream {
+                length += io::copy(&mut stream.take(end - length), &mut &file).map_err(spool_error)?;
+            }
+            if end > length { Ok(false) } else { file.read_exact_at(bytes, offset).map(|()| true) }
+        })?;
+        Ok(BackupFile { file, index })
     }
 
     /// Returns the id of the cluster that was backed up.
     pub fn cluster(&self) -> ClusterId {
-        self.header.cluster
+        self.index.cluster
     }
 
     /// Returns the cluster's cell count. The file may contain fewer cells.
     pub fn cells(&self) -> u16 {
-        self.header.cells
+        self.index.cells
     }
 
     /// Returns the cells in the file with their snapshot ids.
     pub fn snapshots(&self) -> impl Iterator<Item = (CellId, SnapshotId)> {
-        self.header.sections.iter().map(|(cell, section)| (*cell, section.id))
+        self.index.sections.iter().map(|(cell, section)| (*cell, section.id))
     }
 }
 
 impl StorageRead for BackupFile {
     fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
-        let sections = self.header.sections.iter();
+        let sections = self.index.sections.iter();
         let name = |cell: CellId, section: &Section| FileName::Snapshot { cell, index: section.id.index };
         Ok(sections.map(|(cell, section)| (name(*cell, section), section.bytes)).collect())
     }
 
-    fn read(&mut self, file: FileName, offset: u64, bytes: &mut [u8]) -> Result<(), DiskError> {
+    fn read(&mut self, file: FileName, mut offset: u64, mut bytes: &mut [u8]) -> Result<(), DiskError> {
         let FileName::Snapshot { cell, index } = file else { return Err(DiskError::NotFound) };
-        let section = self.header.sections.get(&cell).filter(|section| section.id.index == index);
+        let section = self.index.sections.get(&cell).filter(|section| section.id.index == index);
         let section = section.ok_or(DiskError::NotFound)?;
         if offset + bytes.len() as u64 > section.bytes {
             return Err(DiskError::EndOfFile);
         }
-        self.file.read_exact_at(bytes, section.offset + offset).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => DiskError::EndOfFile,
-            _ => DiskError::Io(error.raw_os_error().unwrap_or(0)),
-        })
+        while !bytes.is_empty() {
+            let (position, contiguous) = section.locate(offset);
+            let (part, rest) = bytes.split_at_mut(contiguous.min(bytes.len()));
+            self.file.read_exact_at(part, position).map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => DiskError::EndOfFile,
+                _ => DiskError::Io(error.raw_os_error().unwrap_or(0)),
+            })?;
+            offset += part.len() as u64;
+            bytes = rest;
+        }
+        Ok(())
     }
 }
 
@@ -372,7 +253,9 @@ impl StorageRead for BackupFile {
 mod tests {
     use lockstep_wal::inspect_snapshot;
     use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
+    use lockstep_wire::{LogIndex, Term};
 
+    use super::format::{HEADER_BYTES, RECORD_BYTES};
     use super::*;
 
     fn id(index: u64) -> SnapshotId {
@@ -385,14 +268,14 @@ mod tests {
         let path = directory.path().join("backup");
         let mut writer = BackupWriter::create(&path, ClusterId([7; 16]), 8, false).unwrap();
         let long = vec![1; SNAPSHOT_CHUNK_BYTES_MAX];
-        writer.begin(CellId(1)).unwrap();
+        writer.begin(CellId(1));
         writer.write(id(9), false, &long).unwrap();
-        writer.begin(CellId(1)).unwrap();
+        writer.begin(CellId(1));
         writer.write(id(10), false, &long).unwrap();
         writer.write(id(10), true, b"one").unwrap();
-        writer.begin(CellId(5)).unwrap();
+        writer.begin(CellId(5));
         writer.write(id(20), true, b"five").unwrap();
-        writer.begin(CellId(6)).unwrap();
+        writer.begin(CellId(6));
         writer.write(id(30), false, &long).unwrap();
         writer.finish().unwrap();
 
@@ -420,14 +303,30 @@ mod tests {
         };
         assert!(open_error(b"").starts_with("not a backup file"));
         assert!(open_error(&[1; HEADER_BYTES]).starts_with("not a backup file"));
-        let header = Header { cluster: ClusterId([7; 16]), cells: 8, sections: BTreeMap::new() };
-        let mut bytes = header.encode();
-        assert_eq!(Header::decode(&bytes).unwrap(), header);
-        bytes[CELLS_OFFSET] ^= 1;
-        assert!(open_error(&bytes).contains("is corrupt"));
         assert!(matches!(BackupFile::open(&path.join("x")), Err(BackupError::Unreadable(_))));
         assert!(matches!(BackupFile::open(Path::new("/dev/null")), Err(BackupError::NotARegularFile)));
-        let valid = header.encode();
-        assert!(open_error(&[&valid[..], b"x"].concat()).contains("file is 4097 bytes, expected 4096"));
+        let mut encoder = BackupEncoder::new(Vec::new(), ClusterId([7; 16]), 8).unwrap();
+        for cell in [0, 1] {
+            encoder.begin(CellId(cell));
+            encoder.write(id(9), true, b"state").unwrap();
+        }
+        let valid = encoder.finish().unwrap();
+        let last = valid.len() - RECORD_BYTES;
+        let second = HEADER_BYTES.midpoint(last);
+        for offset in
+            [8, HEADER_BYTES, second, last].into_iter().flat_map(|start| start..start + RECORD_BYTES)
+        {
+            let mut flipped = valid.clone();
+            flipped[offset] ^= 1;
+            assert!(open_error(&flipped).contains("is corrupt"), "offset {offset}");
+        }
+        for length in [HEADER_BYTES, second - 1, second, second + RECORD_BYTES, last, valid.len() - 1] {
+            assert!(open_error(&valid[..length]).contains("is incomplete"), "length {length}");
+        }
+        assert!(
+            open_error(&[&valid[..second], &valid[last..]].concat()).contains("is corrupt"),
+            "a cell is cut out"
+        );
+        assert!(open_error(&[&valid[..], b"x"].concat()).contains("after the end of the backup"));
     }
 }

@@ -24,10 +24,11 @@ fn backup_is_saved_to_and_restored_from_pipes() {
     assert_eq!(directory.path().read_dir().unwrap().count(), 1, "no other file is left");
     check("lockstep snapshot save --json /dev/fd/1 | lockstep snapshot inspect /dev/stdin", 0, "cell 0");
     check("lockstep snapshot save - > /dev/full", 70, "nothing was saved");
-    check("TMPDIR=missing lockstep snapshot save -", 70, "set TMPDIR");
+    check("TMPDIR=missing lockstep snapshot save - | lockstep snapshot verify -", 0, "ok: 1 snapshot");
+    check("cat backup | TMPDIR=missing lockstep snapshot verify -", 70, "set TMPDIR");
     check("true | lockstep snapshot verify -", 65, "not a backup");
-    check("head -c 4100 backup | lockstep snapshot verify -", 65, "4100 bytes, expected");
-    check("cat backup /dev/zero | lockstep snapshot verify -", 65, "bytes, expected");
+    check("head -c 4100 backup | lockstep snapshot verify -", 65, "backup is incomplete");
+    check("cat backup /dev/zero | lockstep snapshot verify -", 65, "after the end of the backup");
     check("lockstep format --data new --node 1 --cells 1 --segment-mib 1", 0, "formatted");
     check("cat backup | lockstep restore --data new --epoch 9 -", 0, "epoch 9");
     check("lockstep format --data x --join a:1 --client a:2 --peer a:3 --config -", 70, "must name a file");

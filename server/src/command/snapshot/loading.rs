@@ -143,9 +143,11 @@ fn cell_suffix(file: FileName) -> String {
 pub(crate) fn open_backup(path: &Path) -> Result<BackupFile, (String, u8)> {
     BackupFile::open(path).map_err(|error| {
         let exit_code = match error {
-            BackupError::NotABackup | BackupError::CorruptHeader | BackupError::LengthMismatch { .. } => {
-                exit::CORRUPT
-            }
+            BackupError::NotABackup
+            | BackupError::CorruptHeader
+            | BackupError::CorruptRecord { .. }
+            | BackupError::Truncated
+            | BackupError::TrailingData { .. } => exit::CORRUPT,
             BackupError::Unreadable(_)
             | BackupError::NotARegularFile
             | BackupError::UnsupportedVersion(_) => exit::FAILED,

@@ -1,6 +1,6 @@
 //! `lockstep snapshot save`: backs up a cluster from its leaders, or from a stopped node's data directory.
 //!
-//! Every snapshot is loaded into a table before the file gets its final name, so a saved backup is complete
+//! Every snapshot is loaded into a table before the final record is written, so a saved backup is complete
 //! and valid. The data directory is never modified.
 
 #[cfg(target_os = "linux")]
@@ -34,8 +34,8 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Fetches the committed state of each cell from its leader, or reads a stopped node's WAL with --data. The
 /// file contains session secrets; protect it like a data directory.
 ///
-/// A backup to standard output or a pipe is first assembled and verified in TMPDIR. The summary then goes to
-/// standard error.
+/// A backup to standard output or a pipe is streamed, and the summary goes to standard error. If the command
+/// fails, the output is incomplete and cannot be restored.
 #[derive(Args, Debug)]
 pub(super) struct SaveArgs {
     /// Output file, or - for standard output.
@@ -139,7 +139,7 @@ async fn save_cell(
     file: &mut BackupWriter,
 ) -> Result<SnapshotSummary, SaveError> {
     for _ in 0..ATTEMPTS_MAX {
-        file.begin(cell).map_err(SaveError::write_error(&args.file))?;
+        file.begin(cell);
         let (address, leader) = wait_for_leader(&cluster, cell).await?;
         let addresses = leader.members.into_iter().map(|member| member.address);
         cluster.endpoints.extend(addresses.filter(|address| !address.is_empty()));

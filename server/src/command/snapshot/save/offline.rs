@@ -54,7 +54,7 @@ pub(super) fn from_directory(args: &SaveArgs, data: &Path) -> Result<Vec<Snapsho
     let mut file = BackupWriter::create(&args.file, cluster, cells, args.force).map_err(&write_error)?;
     let mut summaries = Vec::new();
     for (cell, id, mut table) in states {
-        file.begin(cell).map_err(&write_error)?;
+        file.begin(cell);
         table.begin_snapshot();
         let (mut bytes, mut chunks) = (Vec::new(), 0);
         loop {

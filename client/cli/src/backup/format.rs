@@ -1,0 +1,187 @@
+//! The backup format, which is written and indexed in one forward pass.
+//!
+//! ```text
+//! backup = header (record chunk)* record
+//! header = magic, checksum u32, version u32, cluster id, cell count u16, zero padding
+//! record = checksum u32, chunk length u32, chunk number u32, cell u16, is_last u16, index u64, term u64
+//! ```
+//!
+//! Chunks use the snapshot file format and have their own checksums. Chunk 0 starts a snapshot and abandons
+//! any unfinished one. The final record has length 0, so an interrupted backup is never valid. A record's
+//! checksum covers its offset, which reveals missing or reordered parts.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+
+use lockstep_wal::encode_snapshot_chunk;
+use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
+use lockstep_wire::limit::CELLS_MAX;
+use lockstep_wire::{CellId, ClusterId, LogIndex, SnapshotId, Term};
+
+use super::BackupError;
+
+const MAGIC: &[u8; 8] = b"LSBACKUP";
+pub(super) const VERSION: u32 = 2;
+pub(super) const HEADER_BYTES: usize = 4_096;
+pub(super) const RECORD_BYTES: usize = 32;
+const STRIDE_BYTES: u64 = SNAPSHOT_STRIDE_BYTES as u64;
+
+/// Encodes a backup without seeking, and buffers at most one chunk.
+#[derive(Debug)]
+pub struct BackupEncoder<W> {
+    out: W,
+    offset: u64,
+    cell: CellId,
+    next_chunk: u32,
+    buffer: Vec<u8>,
+}
+
+impl<W: Write> BackupEncoder<W> {
+    /// Writes the header.
+    ///
+    /// # Errors
+    /// Fails if the write fails.
+    pub fn new(mut out: W, cluster: ClusterId, cells: u16) -> io::Result<Self> {
+        let mut buffer =
+            [&MAGIC[..], &[0; 4], &VERSION.to_le_bytes(), &cluster.0, &cells.to_le_bytes()].concat();
+        buffer.resize(HEADER_BYTES, 0);
+        let checksum = crc32fast::hash(&buffer[12..]);
+        buffer[8..12].copy_from_slice(&checksum.to_le_bytes());
+        out.write_all(&buffer)?;
+        Ok(BackupEncoder { out, offset: HEADER_BYTES as u64, cell: CellId(0), next_chunk: 0, buffer })
+    }
+
+    /// Starts a cell's snapshot. An unfinished one stays in the output, but readers ignore it.
+    pub fn begin(&mut self, cell: CellId) {
+        (self.cell, self.next_chunk) = (cell, 0);
+    }
+
+    /// Appends a chunk. All but the last chunk of a snapshot must have the maximum size.
+    ///
+    /// # Errors
+    /// Fails if the write fails.
+    pub fn write(&mut self, id: SnapshotId, is_last: bool, bytes: &[u8]) -> io::Result<()> {
+        self.buffer.clear();
+        encode_snapshot_chunk(self.cell, id, self.next_chunk, is_last, bytes, &mut self.buffer);
+        let length = u32::try_from(self.buffer.len()).expect("a chunk is smaller than 4 GiB");
+        let fields = [
+            &length.to_le_bytes()[..],
+            &self.next_chunk.to_le_bytes(),
+            &self.cell.0.to_le_bytes(),
+            &u16::from(is_last).to_le_bytes(),
+            &id.index.0.to_le_bytes(),
+            &id.term.0.to_le_bytes(),
+        ];
+        self.out.write_all(&encode_record(self.offset, &fields.concat()))?;
+        self.next_chunk += 1;
+        self.offset += RECORD_BYTES as u64 + u64::from(length);
+        self.out.write_all(&self.buffer)
+    }
+
+    /// Writes the final record, which makes the backup valid, and returns the flushed output.
+    ///
+    /// # Errors
+    /// Fails if the write fails.
+    pub fn finish(mut self) -> io::Result<W> {
+        self.out.write_all(&encode_record(self.offset, &[0; RECORD_BYTES - 4]))?;
+        self.out.flush()?;
+        Ok(self.out)
+    }
+}
+
+fn encode_record(offset: u64, fields: &[u8]) -> Vec<u8> {
+    let checksum = crc32fast::hash(&[&offset.to_le_bytes(), fields].concat());
+    [&checksum.to_le_bytes(), fields].concat()
+}
+
+fn field<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
+    *bytes[offset..].first_chunk().expect("the length was checked")
+}
+
+/// Location of one cell's snapshot.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Section {
+    /// Offset of the first chunk.
+    start: u64,
+    /// Total length of the chunks.
+    pub(super) bytes: u64,
+    pub(super) id: SnapshotId,
+}
+
+impl Section {
+    /// Maps a snapshot offset to a backup offset, and the maximum contiguous length from there.
+    pub(super) fn locate(&self, offset: u64) -> (u64, usize) {
+        let left = usize::try_from(STRIDE_BYTES - offset % STRIDE_BYTES).expect("a stride fits in usize");
+        (self.start + offset + offset / STRIDE_BYTES * RECORD_BYTES as u64, left)
+    }
+}
+
+/// The contents of a backup.
+#[derive(Debug)]
+pub(super) struct Index {
+    pub(super) cluster: ClusterId,
+    pub(super) cells: u16,
+    pub(super) sections: BTreeMap<CellId, Section>,
+}
+
+impl Index {
+    /// Validates everything but the chunks. `read` gets ascending offsets, and fills the buffer or returns
+    /// `false` if the input is too short.
+    pub(super) fn scan(
+        mut read: impl FnMut(u64, &mut [u8]) -> io::Result<bool>,
+    ) -> Result<Index, BackupError> {
+        let mut header = [0; HEADER_BYTES];
+        if !read(0, &mut header)? || !header.starts_with(MAGIC) {
+            return Err(BackupError::NotABackup);
+        }
+        let mut index = Index::from_header(&header)?;
+        let (mut offset, mut record, mut current) = (HEADER_BYTES as u64, [0; RECORD_BYTES], None);
+        loop {
+            if !read(offset, &mut record)? {
+                return Err(BackupError::Truncated);
+            }
+            let length = u64::from(u32::from_le_bytes(field(&record, 4)));
+            let cell = CellId(u16::from_le_bytes(field(&record, 12)));
+            if encode_record(offset, &record[4..]) != record || length > STRIDE_BYTES || cell.0 >= index.cells
+            {
+                return Err(BackupError::CorruptRecord { offset });
+            }
+            let start = offset + RECORD_BYTES as u64;
+            if length == 0 {
+                return if read(start, &mut [0])? {
+                    Err(BackupError::TrailingData { offset: start })
+                } else {
+                    Ok(index)
+                };
+            }
+            if u32::from_le_bytes(field(&record, 8)) == 0 {
+                let [index, term] = [16, 24].map(|offset| u64::from_le_bytes(field(&record, offset)));
+                let id = SnapshotId { index: LogIndex(index), term: Term(term) };
+                current = Some(Section { start, bytes: 0, id });
+            }
+            let mut section = current.take().ok_or(BackupError::CorruptRecord { offset })?;
+            section.bytes += length;
+            let is_last = u16::from_le_bytes(field(&record, 14)) != 0;
+            if is_last {
+                index.sections.insert(cell, section);
+            } else {
+                current = Some(section);
+            }
+            offset = start + length;
+        }
+    }
+
+    fn from_header(header: &[u8]) -> Result<Index, BackupError> {
+        if u32::from_le_bytes(field(header, 8)) != crc32fast::hash(&header[12..]) {
+            return Err(BackupError::CorruptHeader);
+        }
+        let (version, cells) = (u32::from_le_bytes(field(header, 12)), u16::from_le_bytes(field(header, 32)));
+        if version != VERSION {
+            return Err(BackupError::UnsupportedVersion(version));
+        }
+        if usize::from(cells) > CELLS_MAX {
+            return Err(BackupError::CorruptHeader);
+        }
+        Ok(Index { cluster: ClusterId(field(header, 16)), cells, sections: BTreeMap::new() })
+    }
+}
