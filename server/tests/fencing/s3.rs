@@ -1,0 +1,53 @@
+//! The S3 conditional write, against SeaweedFS.
+
+use crate::support::cluster::free_port;
+use crate::support::directory;
+use crate::{Shell, check_comparison, check_paused_holder, program};
+
+const IDENTITIES: &str = r#"{"identities": [
+    {"name": "test", "credentials": [{"accessKey": "key", "secretKey": "secret"}], "actions": ["Admin"]}
+]}"#;
+const OPTIONS: &str = "server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.peers=none \
+    -master.volumeSizeLimitMB=64 -volume.max=100 -volume.minFreeSpace=0 -filer.localSocket=filer.sock \
+    -s3 -s3.config=s3.json -s3.ip.bind=127.0.0.1 -s3.localSocket=s3.sock -s3.port.iceberg=0";
+const PRELUDE: &str = r#"
+    export no_proxy='*' AWS_ACCESS_KEY_ID=key AWS_SECRET_ACCESS_KEY=secret AWS_REGION=us-east-1
+    . ./s3.sh
+    record() { . ./s3-record.sh; }
+    write() { . ./s3-write.sh; }
+    balance() { s3 "$BUCKET_URL/account" -w '' | tail -n +2; }
+"#;
+/// The next holder records its fence between this holder's check and its PUT.
+const RACE: &str = r#"
+    curl() {
+        case "$*" in *If-*) (unset -f curl; fenced_put "$BUCKET_URL/race" $((LOCKSTEP_FENCE + 1))) ;; esac
+        command curl "$@"
+    }
+    fenced_put "$BUCKET_URL/race" "$LOCKSTEP_FENCE" s3.json
+"#;
+
+#[test]
+fn s3_rejects_a_stale_holder() {
+    let (directory, address) = (directory(), free_port());
+    let shell = Shell::new(directory.path(), &format!("BUCKET_URL=http://{address}/bank{PRELUDE}"));
+    std::fs::write(directory.path().join("s3.json"), IDENTITIES).unwrap();
+    let mut server = program("weed");
+    server.arg("-logdir=.").args(OPTIONS.split(' '));
+    // SeaweedFS treats port 0 as a request for its default.
+    for (service, http) in
+        [("master", free_port()), ("volume", free_port()), ("filer", free_port()), ("s3", address)]
+    {
+        server.arg(format!("-{service}.port={}", http.port()));
+        server.arg(format!("-{service}.port.grpc={}", free_port().port()));
+    }
+    let _server =
+        shell.start_server(server, r#"s3 -X PUT "$BUCKET_URL" && fenced_put "$BUCKET_URL/probe" 1"#);
+    // The object is absent in the first race, and present in the second.
+    for fence in [1, 2] {
+        shell.assert_fails(fence, RACE, "stale fence");
+    }
+    shell.assert_fails(1, "AWS_SECRET_ACCESS_KEY=wrong; record", "status 403");
+    shell.assert_fails(1, "LOCKSTEP_FENCE=; record", "invalid fence");
+    check_paused_holder(&shell);
+    check_comparison(&shell);
+}
