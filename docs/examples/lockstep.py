@@ -118,14 +118,14 @@ class Body:
 class Connection:
     """A connection to one member for one cell. The constructor performs the handshake."""
 
-    def __init__(self, address, cell, cluster, timeout):
+    def __init__(self, address, cell, cluster, timeout, awaits_leader=False):
         host, port = address.rsplit(":", 1)
         self.cell, self.correlation, self.received, self.poll = cell, 0, b"", select.poll()
         self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout)
         try:
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.poll.register(self.socket, select.POLLIN)
-            hello = pack("u16 u16 id16 u8 bytes", PROTOCOL, PROTOCOL, cluster, 0, b"")
+            hello = pack("u16 u16 id16 u8 bytes", PROTOCOL, PROTOCOL, cluster, 3 if awaits_leader else 0, b"")
             status, reply = self.request(HELLO, hello, timeout)
             detail, _, self.node, self.cluster = reply.read("text u16 u16 id16")
             if status != OK:
@@ -208,11 +208,11 @@ class Members:
             left = [address for address in candidates if address]
         address, self.last, self.hint = left[0], left[0], ""
         self.tried.add(address)
-        connection = Connection(address, self.cell or 0, self.cluster, timeout)
+        connection = Connection(address, self.cell or 0, self.cluster, timeout, to_leader and self.cell is not None)
         if self.cell is None:  # routing needs the cell count from the first handshake
             self.cell = zlib.crc32(self.namespace.encode()) % connection.cells
             connection.close()
-            connection = Connection(address, self.cell, connection.cluster, timeout)
+            connection = Connection(address, self.cell, connection.cluster, timeout, to_leader)
         self.known, self.cluster = connection.members or self.known, connection.cluster
         if to_leader and connection.leader != connection.node:
             connection.close()

@@ -71,8 +71,15 @@ fn leader_known_at(endpoint: SocketAddr) -> NodeId {
     stream.set_read_timeout(Some(latency_limit(Duration::from_secs(5)))).expect("a timeout");
     let (protocol_min, protocol_max) = hello::PROTOCOL;
     let cluster = ClusterId::default();
-    let request =
-        Hello { protocol_min, protocol_max, cluster, role: Role::Client, peer_address: "", credentials: b"" };
+    let request = Hello {
+        protocol_min,
+        protocol_max,
+        cluster,
+        role: Role::Client,
+        awaits_leader: false,
+        peer_address: "",
+        credentials: b"",
+    };
     let head = Header { kind: kind::HELLO, cell: CellId(0), correlation: Correlation(1) };
     let mut bytes = Vec::new();
     frame::encode(&mut bytes, head, |out| request.put(out));

@@ -11,6 +11,8 @@ use crate::{ClusterId, Incarnation, NodeId, Status};
 
 /// The minimum and maximum protocol version that this build supports.
 pub const PROTOCOL: (u16, u16) = (1, 1);
+/// The longest delay of a reply to a Hello that [awaits a leader](Hello::awaits_leader).
+pub const LEADER_WAIT_MS_MAX: u64 = 100;
 
 /// The role of the connecting side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +95,9 @@ pub struct Hello<'a> {
     pub cluster: ClusterId,
     /// The sender's role.
     pub role: Role,
+    /// Lets the node delay its reply during a leadership change, by up to [`LEADER_WAIT_MS_MAX`]. Not encoded
+    /// for peers.
+    pub awaits_leader: bool,
     /// The sender's peer address, as `host:port`. Not encoded for clients.
     pub peer_address: &'a str,
     /// Reserved for authentication. Currently empty.
@@ -120,7 +125,7 @@ pub struct HelloReply<'a> {
     pub ttl_ms_max: u32,
     /// The current leader, or 0 if unknown.
     pub leader: NodeId,
-    /// The leader's client address, or empty if unknown.
+    /// The client address of the leader or else of its expected successor. Empty if unknown.
     pub leader_address: &'a str,
     /// Number of cells in the cluster. See [`crate::cell_of`].
     pub cells: u16,
@@ -137,7 +142,7 @@ impl<'a> Hello<'a> {
         out.put_u16(self.protocol_max);
         out.put(&self.cluster.0);
         let (code, identity) = match self.role {
-            Role::Client => (0, None),
+            Role::Client => (if self.awaits_leader { 3 } else { 0 }, None),
             Role::PeerControl(identity) => (1, Some(identity)),
             Role::PeerBulk(identity) => (2, Some(identity)),
         };
@@ -170,7 +175,7 @@ impl<'a> Hello<'a> {
         let code = reader.u8("role")?;
         let mut peer_address = "";
         let role = match code {
-            0 => Role::Client,
+            0 | 3 => Role::Client,
             1 | 2 => {
                 let identity = PeerIdentity {
                     node: NodeId(reader.u16("node")?),
@@ -188,7 +193,15 @@ impl<'a> Hello<'a> {
         };
         let credentials = reader.bytes(CREDENTIALS_BYTES_MAX, "credentials")?;
         reader.finish()?;
-        Ok(Hello { protocol_min, protocol_max, cluster, role, peer_address, credentials })
+        Ok(Hello {
+            protocol_min,
+            protocol_max,
+            cluster,
+            role,
+            awaits_leader: code == 3,
+            peer_address,
+            credentials,
+        })
     }
 }
 

@@ -155,6 +155,8 @@ impl<T> Link<T> {
             protocol_max: hello::PROTOCOL.1,
             cluster: self.cluster,
             role: Role::Client,
+            awaits_leader: self.target == Target::Leader
+                && self.attempt_timeout_ms >= 2 * hello::LEADER_WAIT_MS_MAX,
             peer_address: "",
             credentials: b"",
         };
@@ -405,7 +407,7 @@ impl<T> Link<T> {
         self.cluster = cluster;
         self.on_members(&hello.members);
         if self.target != Target::Pinned && hello.leader == NodeId(0) {
-            return self.fail_over("no known leader", "", now);
+            return self.fail_over("no known leader", hello.leader_address, now);
         }
         if self.target == Target::Leader && hello.leader != hello.node {
             return self.fail_over("not the leader", hello.leader_address, now);

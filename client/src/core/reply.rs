@@ -286,6 +286,11 @@ impl ClientCore {
                 self.fail_over(&describe_rejection(status, rejection.detail), rejection.leader_address);
                 self.requeue(call);
             }
+            (Retry::SameRequestId, _) if !rejection.leader_address.is_empty() => {
+                state.is_in_doubt = true;
+                self.fail_over(&describe_rejection(status, rejection.detail), rejection.leader_address);
+                self.requeue(call);
+            }
             (Retry::SameRequestId, _) => {
                 state.is_in_doubt = true;
                 state.last_rejection = Some(describe_rejection(status, rejection.detail));

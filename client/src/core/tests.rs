@@ -3,6 +3,7 @@
 mod cancel;
 mod lease;
 mod link;
+mod succession;
 mod watches;
 
 use std::collections::VecDeque;

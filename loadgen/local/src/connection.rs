@@ -210,6 +210,7 @@ pub fn hello(cell: CellId, cluster: ClusterId, role: Role) -> Vec<u8> {
         protocol_max: PROTOCOL.1,
         cluster,
         role,
+        awaits_leader: false,
         peer_address: "",
         credentials: b"",
     };

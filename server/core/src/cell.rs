@@ -375,6 +375,14 @@ impl Cell {
         (leader, self.client_address(leader))
     }
 
+    /// Where to redirect a client: another node that leads, or 0 and the address of the expected leader. The
+    /// address is empty if there is neither.
+    pub fn redirect(&self) -> (NodeId, &str) {
+        let leader = self.raft.leader().filter(|leader| *leader != self.config.node);
+        let target = leader.or(self.raft.expected_leader());
+        (leader.unwrap_or_default(), self.client_address(target.unwrap_or_default()))
+    }
+
     /// The replicated state.
     pub fn table(&self) -> &Table {
         &self.table

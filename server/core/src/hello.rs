@@ -110,6 +110,7 @@ pub fn encode_peer_hello(
             Lane::Control => Role::PeerControl(identity),
             Lane::Bulk => Role::PeerBulk(identity),
         },
+        awaits_leader: false,
         peer_address,
         credentials: b"",
     };
@@ -126,7 +127,11 @@ pub fn encode_reply(
     (status, detail): (Status, &str),
     out: &mut Vec<u8>,
 ) {
-    let (leader, leader_address) = cell.map_or((NodeId(0), ""), Cell::leader);
+    let (leader, leader_address) = match cell {
+        Some(cell) if cell.raft().is_leader() => cell.leader(),
+        Some(cell) => cell.redirect(),
+        None => (NodeId(0), ""),
+    };
     let members: Vec<Endpoint<'_>> =
         cell.into_iter().flat_map(Cell::client_addresses).take(MEMBERS_MAX).map(Endpoint).collect();
     let reply = HelloReply {
@@ -327,6 +332,7 @@ mod tests {
             protocol_max: 1,
             cluster: local_identity().cluster,
             role,
+            awaits_leader: false,
             peer_address: "",
             credentials: b"",
         }

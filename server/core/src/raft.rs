@@ -30,6 +30,7 @@ mod replication;
 mod restore;
 mod round;
 mod space;
+mod succession;
 #[cfg(test)]
 mod tests;
 mod transfer;

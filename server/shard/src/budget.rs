@@ -137,6 +137,9 @@ impl<S: Copy + Debug> Shard<S> {
         if !self.is_open_client(id) {
             return self.decode(id, &mut bytes, usize::MAX, host).map(drop);
         }
+        if !bytes.is_empty() {
+            self.release_hello(id);
+        }
         if !self.deferred.backlogs.contains_key(&id) {
             let budget = self.config.budget.input_per_iteration.saturating_sub(self.deferred.spent);
             self.deferred.spent += self.decode(id, &mut bytes, budget, host)?;

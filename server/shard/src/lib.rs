@@ -6,6 +6,7 @@
 mod budget;
 mod caches;
 mod connections;
+mod delayed_hello;
 mod effects;
 mod host;
 mod link;

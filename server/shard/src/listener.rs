@@ -170,7 +170,9 @@ impl<S: Copy + Debug> Shard<S> {
             }
             return Ok(());
         }
-        self.reply_to_hello(id, head, Status::Ok, "");
+        if !(hello.awaits_leader && self.delay_hello(id, head)) {
+            self.reply_to_hello(id, head, Status::Ok, "");
+        }
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
         connection.stage = match accepted {
             Accepted::Client(cell) => {
@@ -191,7 +193,7 @@ impl<S: Copy + Debug> Shard<S> {
         self.on_bytes(id, rest, host)
     }
 
-    fn reply_to_hello(&mut self, id: ConnectionId, head: Header, status: Status, detail: &str) {
+    pub(crate) fn reply_to_hello(&mut self, id: ConnectionId, head: Header, status: Status, detail: &str) {
         let cell = self.cells.get(&head.cell).or_else(|| self.cells.values().next());
         self.scratch.clear();
         hello::encode_reply(&self.config.identity, cell, head, (status, detail), &mut self.scratch);

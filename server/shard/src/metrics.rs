@@ -20,6 +20,8 @@ const UNKNOWN_KIND: u16 = 0;
 pub struct ShardMetrics {
     /// Duration of event-loop iterations.
     pub iterations: Histogram,
+    /// Hello replies delayed by a leadership change.
+    pub delayed_hellos: u64,
     /// Latency of durable log writes.
     pub log_writes: Histogram,
     /// Records that those writes made durable.

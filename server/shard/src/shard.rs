@@ -18,6 +18,7 @@ use lockstep_wire::{CellId, NodeId, Term};
 use crate::budget::{ClientBudget, DeferredInput};
 use crate::caches::CACHE_BUDGET;
 use crate::connections::{CONNECTIONS_MAX, Connection, Connections};
+use crate::delayed_hello::DelayedHellos;
 use crate::host::{Host, LogEvent};
 use crate::link::Link;
 use crate::listener::Listener;
@@ -139,6 +140,7 @@ pub struct Shard<S> {
     pub(crate) connections: Connections<S>,
     pub(crate) deferred: DeferredInput,
     pub(crate) listener: Listener,
+    pub(crate) delayed_hellos: DelayedHellos,
     pub(crate) links: BTreeMap<NodeId, Link>,
     /// `links` may no longer match the cells' peers.
     pub(crate) are_links_stale: bool,
@@ -195,6 +197,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             deferred: DeferredInput::default(),
             connections: Connections::new(),
             listener: Listener::default(),
+            delayed_hellos: DelayedHellos::default(),
             links: BTreeMap::new(),
             are_links_stale: true,
             duplicate_check_due: now,
@@ -262,8 +265,12 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             return self.now;
         }
         let links = self.links.values().filter(|link| !link.is_up).map(|link| link.due);
-        let others =
-            [self.listener.deadline(), self.log.deadline(host), self.stop_deadline.unwrap_or(Time::NEVER)];
+        let others = [
+            self.listener.deadline(),
+            self.hello_deadline(),
+            self.log.deadline(host),
+            self.stop_deadline.unwrap_or(Time::NEVER),
+        ];
         links.chain(others).fold(self.cells_deadline(), Time::min)
     }
 
@@ -379,6 +386,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.deliver_snapshots(host)?;
         self.flush_cells(host)?;
         self.flush_heartbeats();
+        self.release_due_hellos();
         self.close_overflowed(host)?;
         self.enforce_buffer_budget(host)?;
         self.connections.flush(host);

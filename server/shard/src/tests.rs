@@ -2,6 +2,7 @@
 
 mod budget;
 mod cells;
+mod delayed_hello;
 
 use lockstep_core::hello::{Identity, Port};
 use lockstep_core::table::Limits;
@@ -33,6 +34,7 @@ pub(crate) struct MockHost {
     reads: usize,
     steps: usize,
     stopped_reads: Vec<usize>,
+    is_disk_paused: bool,
     refuses_barrier: bool,
     is_behind_barrier: bool,
     closed: Vec<usize>,
@@ -144,6 +146,12 @@ impl Harness {
     }
 
     fn with_cells(cells: u16) -> Harness {
+        let mut harness = Harness::unstarted(cells);
+        harness.advance(3_000);
+        harness
+    }
+
+    fn unstarted(cells: u16) -> Harness {
         let superblock = Superblock { cells, ..superblock() };
         let (shard, mut host) = (ShardId(0), MockHost::default());
         let disk = &mut host.disk;
@@ -199,9 +207,7 @@ impl Harness {
         let now = Time(1_000_000_000);
         let shard = Shard::new(config, (log, restores), cells, now);
         shard.start_accepting(&mut host);
-        let mut harness = Harness { shard, host, now, accepted: 0 };
-        harness.advance(3_000);
-        harness
+        Harness { shard, host, now, accepted: 0 }
     }
 
     /// Runs one iteration. Returns whether the shard has shut down.
@@ -212,7 +218,7 @@ impl Harness {
         }
         let mut rng = Rng::new(1);
         let pending: Vec<_> = self.host.disk.pending().collect();
-        for (ticket, _) in pending {
+        for (ticket, _) in pending.into_iter().filter(|_| !self.host.is_disk_paused) {
             let completion = self.host.disk.complete(ticket, &mut rng);
             self.shard.on_disk_done(completion.done());
         }
@@ -263,11 +269,16 @@ impl Harness {
 }
 
 fn hello(cluster: ClusterId) -> Vec<u8> {
+    encode_hello(cluster, false)
+}
+
+fn encode_hello(cluster: ClusterId, awaits_leader: bool) -> Vec<u8> {
     let hello = Hello {
         protocol_min: PROTOCOL.0,
         protocol_max: PROTOCOL.1,
         cluster,
         role: Role::Client,
+        awaits_leader,
         peer_address: "",
         credentials: b"",
     };

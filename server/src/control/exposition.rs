@@ -71,6 +71,9 @@ fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>
     shards.encode(out, "shard_iteration_duration_seconds", "Duration of event-loop iterations.", |it| {
         durations(&it.shard.metrics.iterations)
     })?;
+    shards.encode(out, "delayed_handshakes", "Client handshakes that waited for a new leader.", |it| {
+        ConstCounter::new(it.shard.metrics.delayed_hellos)
+    })?;
     shards.encode(out, "shard_cpu_seconds", "CPU time used by the shard thread.", |it| {
         ConstCounter::new(it.cpu.as_secs_f64())
     })?;

@@ -75,7 +75,7 @@ fn hellos() -> Vec<(&'static str, Message<'static>)> {
         shards: 2,
         timing,
     };
-    let hello = |role| {
+    let hello = |role, awaits_leader| {
         let peer_address = if role == Role::Client { "" } else { "127.0.0.1:7500" };
         let (protocol_min, protocol_max) = (1, 1);
         Message::Hello(Hello {
@@ -83,6 +83,7 @@ fn hellos() -> Vec<(&'static str, Message<'static>)> {
             protocol_max,
             cluster: CLUSTER,
             role,
+            awaits_leader,
             peer_address,
             credentials: b"",
         })
@@ -103,9 +104,10 @@ fn hellos() -> Vec<(&'static str, Message<'static>)> {
         members: Rows::Slice(MEMBER_ADDRESSES),
     };
     vec![
-        ("hello.client", hello(Role::Client)),
-        ("hello.peer-control", hello(Role::PeerControl(identity))),
-        ("hello.peer-bulk", hello(Role::PeerBulk(identity))),
+        ("hello.client", hello(Role::Client, false)),
+        ("hello.client-awaiting-leader", hello(Role::Client, true)),
+        ("hello.peer-control", hello(Role::PeerControl(identity), false)),
+        ("hello.peer-bulk", hello(Role::PeerBulk(identity), false)),
         ("hello-reply.accepted", Message::HelloReply(accepted)),
         (
             "hello-reply.wrong-cell",

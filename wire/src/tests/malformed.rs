@@ -89,7 +89,7 @@ fn error_names_the_invalid_field() {
     // Sample label, body offset, byte to write, expected invalid field.
     for (name, offset, value, field) in [
         ("hello.client", 2, 0, "protocol_max"),
-        ("hello.client", 20, 3, "role"),
+        ("hello.client", 20, 4, "role"),
         ("hello-reply.accepted", 0, 24, "status"),
         ("open-session", 2, 0xff, "client_id"),
         ("get-lock", 2, 0xff, "name"),

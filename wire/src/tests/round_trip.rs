@@ -155,6 +155,7 @@ fn hello() -> impl Strategy<Value = Hello<'static>> {
             protocol_max: a.max(b),
             cluster,
             role,
+            awaits_leader: role == Role::Client && a < b,
             peer_address: if role == Role::Client { "" } else { address },
             credentials,
         })

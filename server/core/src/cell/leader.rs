@@ -10,7 +10,7 @@ use lockstep_wire::entry::{Command, Silence};
 use lockstep_wire::limit::{SESSIONS_PER_BATCH_MAX, TTL_MS_MAX};
 use lockstep_wire::mutant;
 use lockstep_wire::reply::{EndReason, Event, Rejection, Reply};
-use lockstep_wire::{LogIndex, NodeId, Rows, Status};
+use lockstep_wire::{LogIndex, Rows, Status};
 
 use super::Cell;
 use super::request::BACKLOG_MAX;
@@ -151,7 +151,7 @@ impl Cell {
         self.leader_state = LeaderState::default();
         self.leases.reset();
         self.waits.clear();
-        let (leader, address) = self.leader();
+        let (leader, address) = self.redirect();
         let address = address.to_owned();
         let status = Status::OutcomeUnknown;
         mutant!(StepDownReportsNotExecuted, status = Status::NotLeader);
@@ -347,11 +347,12 @@ impl Cell {
             return;
         }
         self.is_stopping = true;
+        self.raft.on_stop(now, fx);
+        let (leader, leader_address) = self.redirect();
         let connections: Vec<_> = self.attachments.connections().collect();
         for connection in connections {
-            let event = Event::ShuttingDown { leader: NodeId(0), leader_address: "" };
+            let event = Event::ShuttingDown { leader, leader_address };
             fx.notify(connection, self.config.cell, &event);
         }
-        self.raft.on_stop(now, fx);
     }
 }

@@ -187,8 +187,12 @@ impl Cell {
 
     fn reject_not_leader(&mut self, call: Call, fx: &mut Effects) {
         let status = if self.is_stopping { Status::ShuttingDown } else { Status::NotLeader };
-        let (leader, address) = self.leader();
-        let rejection = Rejection { leader, leader_address: address, ..Rejection::new(status, "") };
+        self.reject_with_redirect(call, status, "", fx);
+    }
+
+    fn reject_with_redirect(&self, call: Call, status: Status, detail: &str, fx: &mut Effects) {
+        let (leader, address) = self.redirect();
+        let rejection = Rejection { leader, leader_address: address, ..Rejection::new(status, detail) };
         self.reply(call, &Reply::Rejected(rejection), fx);
     }
 
@@ -259,7 +263,12 @@ impl Cell {
             return None;
         }
         if self.is_stopping {
-            self.reject(call, Status::ShuttingDown, "this node is shutting down; try another member", fx);
+            self.reject_with_redirect(
+                call,
+                Status::ShuttingDown,
+                "this node is shutting down; try another member",
+                fx,
+            );
             return None;
         }
         if self.lacks_space_for(admission, command, now) {
@@ -291,7 +300,7 @@ impl Cell {
             return None;
         }
         let Some((index, bytes)) = self.propose_sized(command, now, fx) else {
-            self.reject(call, Status::NoQuorum, "leadership transfer in progress", fx);
+            self.reject_with_redirect(call, Status::NoQuorum, "leadership transfer in progress", fx);
             return None;
         };
         if index.0 - finished.0 >= TRACKED_BACKLOG_MIN {

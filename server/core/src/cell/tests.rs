@@ -22,6 +22,7 @@ mod sessions;
 mod silence;
 mod snapshot;
 mod space;
+mod succession;
 mod text;
 mod transfer;
 mod watches;

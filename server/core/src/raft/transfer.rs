@@ -13,7 +13,7 @@ use crate::{Effect, Effects, Lane, Time};
 /// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
-    to: NodeId,
+    pub(super) to: NodeId,
     is_requested: bool,
     deadline: Time,
     is_timeout_now_sent: bool,

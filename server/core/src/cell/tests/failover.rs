@@ -272,12 +272,15 @@ fn graceful_stop_notifies_clients_and_transfers_leadership() {
     harness.advance(50);
     assert!(harness.has_stopped(old));
     assert_ne!(harness.leader(), old, "the successor does not wait for an election timeout");
+    let new = harness.leader();
     let replies = harness.take_replies(a);
     assert_eq!(
         replies[..2],
-        ["event: shutting down", "SHUTTING_DOWN (this node is shutting down; try another member)"]
+        [
+            format!("event: shutting down, try node{new}:4600"),
+            format!("SHUTTING_DOWN (this node is shutting down; try another member) try node{new}:4600")
+        ]
     );
-    let new = harness.leader();
     let hint = format!("SHUTTING_DOWN ask node {new} at node{new}:4600");
     assert_eq!(harness.call(a, Request::GetLock { name: NAME }), [hint]);
     assert_eq!(harness.pending_calls(), 0);

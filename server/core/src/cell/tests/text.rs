@@ -39,7 +39,8 @@ pub(super) fn event(event: &Event<'_>) -> String {
             format!("event: hold {session}/{acquire_id} {}", reason.name())
         }
         Event::SessionEnded { session, reason } => format!("event: session {session} {}", reason.name()),
-        Event::ShuttingDown { .. } => "event: shutting down".to_owned(),
+        Event::ShuttingDown { leader_address: "", .. } => "event: shutting down".to_owned(),
+        Event::ShuttingDown { leader_address, .. } => format!("event: shutting down, try {leader_address}"),
         Event::MembersChanged { members } => {
             let members: Vec<&str> = members.iter().map(|endpoint| endpoint.0).collect();
             format!("event: members at {}", members.join(", "))
@@ -52,6 +53,9 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
     match reply {
         Reply::Rejected(rejection) if rejection.leader.0 != 0 => {
             format!("{status} ask node {} at {}", rejection.leader, rejection.leader_address)
+        }
+        Reply::Rejected(rejection) if !rejection.leader_address.is_empty() => {
+            format!("{status} ({}) try {}", rejection.detail, rejection.leader_address)
         }
         Reply::Rejected(rejection) if rejection.detail.is_empty() => status.to_owned(),
         Reply::Rejected(rejection) => format!("{status} ({})", rejection.detail),

@@ -67,7 +67,7 @@ fn transfer_to_partitioned_member_times_out() {
     assert_eq!(harness.take_replies(a), Vec::<String>::new(), "the transfer is pending");
     assert_eq!(harness.call(a, transfer(0)), ["NO_QUORUM (leadership transfer in progress)"]);
     let rejected = harness.call(a, acquire(session, 2, "/ls/a/c", 0));
-    assert_eq!(rejected, ["NO_QUORUM (leadership transfer in progress)"]);
+    assert_eq!(rejected, [format!("NO_QUORUM (leadership transfer in progress) try node{to}:4600")]);
     for _ in 0..4 {
         harness.advance(200);
         assert!(

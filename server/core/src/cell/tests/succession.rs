@@ -1,0 +1,64 @@
+//! What nodes tell clients while leadership changes.
+
+use lockstep_wire::NodeId;
+use lockstep_wire::request::Request;
+
+use super::harness::Harness;
+use crate::Input;
+
+fn expects_leader(harness: &Harness, node: u16) -> bool {
+    harness.cell(node).raft().expects_new_leader(harness.now)
+}
+
+#[test]
+fn follower_expects_a_leader_only_while_an_election_can_succeed() {
+    let mut harness = Harness::serving(3);
+    assert!((1..=3).all(|node| !expects_leader(&harness, node)));
+    let (old, follower) = (harness.leader(), harness.follower());
+    harness.crash(old);
+    assert!(expects_leader(&harness, follower));
+    harness.advance_until(100, Harness::has_leader);
+    assert!(!expects_leader(&harness, follower));
+    let last = (1..=3).find(|node| ![old, harness.leader()].contains(node)).unwrap();
+    harness.crash(harness.leader());
+    assert!(!expects_leader(&harness, last), "it has no majority");
+}
+
+#[test]
+fn follower_of_a_silent_leader_expects_another() {
+    let mut harness = Harness::serving(3);
+    harness.isolate(harness.leader());
+    harness.advance(200);
+    assert!(expects_leader(&harness, harness.follower()));
+}
+
+#[test]
+fn transfer_redirects_to_its_target() {
+    let mut harness = Harness::serving(3);
+    let (old, new) = (harness.leader(), harness.follower());
+    let connection = harness.connect(old);
+    harness.hold_disk(new);
+    harness.call(connection, Request::TransferLeader { to: NodeId(new) });
+    let address = format!("node{new}:4600");
+    assert_eq!(harness.cell(old).redirect(), (NodeId(0), address.as_str()));
+    assert!(expects_leader(&harness, old) && expects_leader(&harness, new));
+    harness.release_disk(new);
+    assert_eq!(harness.cell(old).redirect(), (NodeId(new), address.as_str()));
+    assert!((1..=3).all(|node| !expects_leader(&harness, node)));
+}
+
+#[test]
+fn stopping_leader_names_its_successor_before_the_election_ends() {
+    let mut harness = Harness::serving(3);
+    let old = harness.leader();
+    let connection = harness.connect(old);
+    harness.open(connection, 1, 10_000);
+    harness.step(old, Input::Stop);
+    let new = harness.cell(old).raft().expected_leader().unwrap().0;
+    (1..=3).filter(|node| *node != new).for_each(|voter| harness.hold_disk(voter));
+    harness.settle();
+    let address = format!("node{new}:4600");
+    assert_eq!(harness.take_replies(connection), [format!("event: shutting down, try {address}")]);
+    assert_eq!(harness.cell(old).redirect(), (NodeId(0), address.as_str()));
+    assert!(!expects_leader(&harness, old) && expects_leader(&harness, new));
+}

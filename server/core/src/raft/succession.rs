@@ -1,0 +1,41 @@
+//! Predicts leadership changes, so that clients reach the next leader without polling. These are only hints:
+//! safety never depends on them.
+
+use lockstep_wire::NodeId;
+
+use super::{Raft, Role};
+use crate::Time;
+
+/// Missed heartbeats after which a follower expects an election.
+const HEARTBEATS_MISSED_MAX: u64 = 3;
+
+impl Raft {
+    /// Whether this node expects to learn of a new leader soon. Not if it is cut off or about to exit, since
+    /// a client is then better served by another member.
+    pub fn expects_new_leader(&self, now: Time) -> bool {
+        if self.role == Role::Leader {
+            return self.is_transferring();
+        }
+        let is_leader_lost = self.leader.is_none()
+            || self.is_leader_link_broken
+            || now.since(self.last_leader_contact).0 > HEARTBEATS_MISSED_MAX * self.config.heartbeat.0;
+        let is_running = self.is_bootstrapped() && !self.is_removed && self.stop.is_none();
+        let is_connected = |node: &NodeId| {
+            *node == self.config.node || self.find_peer(*node).is_some_and(|index| self.is_active(index))
+        };
+        is_leader_lost
+            && is_running
+            && self.membership().voters().filter(is_connected).count() >= self.majority()
+    }
+
+    /// The other node that is about to lead: the transfer target, or the candidate that this node voted for.
+    pub fn expected_leader(&self) -> Option<NodeId> {
+        match self.role {
+            Role::Leader => self.leadership.transfer.map(|transfer| transfer.to),
+            Role::Follower if self.leader.is_none() && !self.is_fresh => {
+                self.vote.filter(|node| *node != self.config.node)
+            }
+            Role::Follower | Role::PreCandidate | Role::Candidate => None,
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Delays Hello replies during a leadership change, so that clients learn the result without polling.
+//!
+//! The connection is already accepted and being read. Further input ends the delay, because the Hello reply
+//! must precede all other replies.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
+
+use lockstep_core::{ConnectionId, Span, Time};
+use lockstep_wire::frame::Header;
+use lockstep_wire::hello::LEADER_WAIT_MS_MAX;
+use lockstep_wire::{CellId, Status};
+
+use crate::shard::Shard;
+
+/// Beyond this many delayed replies per shard, a Hello is answered immediately.
+pub(crate) const DELAYED_MAX: usize = 16_384;
+pub(crate) const REPLIES_PER_ITERATION: usize = 1_024;
+
+#[derive(Debug, Default)]
+pub(crate) struct DelayedHellos {
+    headers: BTreeMap<ConnectionId, Header>,
+    /// Non-empty queues in deadline order. Closed and answered connections stay until their turn.
+    queues: BTreeMap<CellId, VecDeque<(Time, ConnectionId)>>,
+}
+
+impl<S: Copy + Debug> Shard<S> {
+    /// Delays the reply to an accepted Hello if its cell expects a new leader. Returns whether it did.
+    pub(crate) fn delay_hello(&mut self, id: ConnectionId, head: Header) -> bool {
+        let is_delayed = self.expects_new_leader(head.cell)
+            && self.delayed_hellos.queues.values().map(VecDeque::len).sum::<usize>() < DELAYED_MAX;
+        if is_delayed {
+            let deadline = self.now + Span::from_ms(LEADER_WAIT_MS_MAX);
+            self.delayed_hellos.queues.entry(head.cell).or_default().push_back((deadline, id));
+            self.delayed_hellos.headers.insert(id, head);
+            self.metrics.delayed_hellos += 1;
+        }
+        is_delayed
+    }
+
+    /// Sends the connection's delayed reply, if it has one.
+    pub(crate) fn release_hello(&mut self, id: ConnectionId) {
+        if let Some(head) = self.delayed_hellos.headers.remove(&id)
+            && self.connections.get(id).is_some_and(|connection| !connection.is_closing())
+        {
+            self.reply_to_hello(id, head, Status::Ok, "");
+        }
+    }
+
+    /// Sends one iteration's share of the replies that are due.
+    pub(crate) fn release_due_hellos(&mut self) {
+        let mut budget = REPLIES_PER_ITERATION;
+        let mut queues = std::mem::take(&mut self.delayed_hellos.queues);
+        queues.retain(|cell, queue| {
+            let due = match self.expects_new_leader(*cell) {
+                true => queue.partition_point(|(deadline, _)| *deadline <= self.now),
+                false => queue.len(),
+            };
+            for (_, id) in queue.drain(..due.min(budget)) {
+                self.release_hello(id);
+                budget -= 1;
+            }
+            !queue.is_empty()
+        });
+        self.delayed_hellos.queues = queues;
+    }
+
+    /// When the next reply is due.
+    pub(crate) fn hello_deadline(&self) -> Time {
+        let queues = self.delayed_hellos.queues.iter();
+        let due =
+            queues.map(|(cell, queue)| if self.expects_new_leader(*cell) { queue[0].0 } else { self.now });
+        due.min().unwrap_or(Time::NEVER)
+    }
+
+    fn expects_new_leader(&self, cell: CellId) -> bool {
+        self.cells.get(&cell).is_some_and(|cell| cell.raft().expects_new_leader(self.now))
+    }
+}
