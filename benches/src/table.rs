@@ -103,7 +103,12 @@ impl Bench {
     fn open(&mut self, number: u64) -> Client {
         let mut nonce = Nonce::default();
         nonce.0[..8].copy_from_slice(&number.to_le_bytes());
-        self.apply(&Command::OpenSession { client_id: "bench", ttl_ms: TTL_MS_MAX, nonce });
+        self.apply(&Command::OpenSession {
+            client_id: "bench",
+            ttl_ms: TTL_MS_MAX,
+            nonce,
+            principal: Default::default(),
+        });
         Client { session: SessionId(self.index.0), last: RequestId(0) }
     }
 

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+pub use lockstep_wire::policy::{Permission, Policy, PolicyId, Principal, PrincipalId, Quotas, TokenHash};
 use lockstep_wire::{CellId, SessionName};
 pub use lockstep_wire::{NodeId, SnapshotId, Term};
 
 use crate::client::Client;
 pub use crate::core::{
     ChunkInfo, Listing, LockSummary, MemberDetailInfo, MemberInfo, MembersInfo, MembershipChange, PageInfo,
-    PageRows, SessionSummary, StatusInfo,
+    PageRows, PolicyInfo, SessionSummary, StatusInfo,
 };
 use crate::core::{HolderInfo, LossReason, Outcome, Query};
 use crate::error::Error;

@@ -18,6 +18,7 @@ mod keep_alive;
 mod lifecycle;
 pub mod link;
 mod outcome;
+mod policy;
 mod query;
 mod reply;
 mod send;
@@ -31,10 +32,12 @@ mod watches;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use lockstep_wire::policy::BearerToken;
 use lockstep_wire::{CellId, ClusterId, SessionId};
 
 pub use call::{AcquireOptions, MembershipChange};
 pub use outcome::{Action, CallId, Condition, ConnectionId, Event, Failure, LossReason, Outcome, SessionKey};
+pub use policy::{PolicyInfo, PolicyQuery};
 pub use query::Query;
 pub use time::Time;
 pub use view::{
@@ -70,6 +73,8 @@ pub struct ClientConfig {
     pub endpoints: Vec<String>,
     /// Human-readable client name.
     pub client_id: String,
+    /// Sent in every Hello. The driver must not use it on a plaintext connection, except over loopback.
+    pub token: Option<BearerToken>,
     /// Seed for jitter. Should differ between clients.
     pub seed: u64,
     /// Timeout for one request to one member. Capped at a quarter of the shortest session TTL.
@@ -95,6 +100,7 @@ impl ClientConfig {
             cluster: ClusterId::default(),
             endpoints,
             client_id: client_id.to_owned(),
+            token: None,
             seed,
             attempt_timeout_ms: 1_000,
             call_timeout_ms: 10_000,

@@ -1,6 +1,8 @@
 //! How a client secures its connections.
 
 use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::net::TcpStream;
@@ -8,7 +10,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::error::Error;
 use crate::host::Stream;
-use crate::{Tls, TlsOptions};
+use crate::{BearerToken, Tls, TlsOptions};
 
 /// How long a connection waits for the TLS files to be read again before it uses the previous ones.
 const RELOAD_TIMEOUT: Duration = Duration::from_millis(50);
@@ -18,6 +20,8 @@ const RELOAD_TIMEOUT: Duration = Duration::from_millis(50);
 pub struct Credentials {
     /// Enables TLS. Each new connection reads the files again, so rotating them needs no restart.
     pub tls: Option<Tls>,
+    /// Authenticates as a `token:` principal. Needs TLS, except over loopback.
+    pub token: Option<BearerToken>,
 }
 
 impl Credentials {
@@ -43,16 +47,52 @@ impl Credentials {
             operation: "loading the TLS files".to_owned(),
             detail: error.to_string(),
         })?;
-        Ok(Credentials { tls })
+        Ok(Credentials { tls, token: None })
     }
 
-    /// Reads the variables listed at [`TlsOptions::from_env`].
+    /// Reads the variables listed at [`TlsOptions::from_env`] and [`Credentials::load_token`].
     ///
     /// # Errors
     ///
     /// See [`Credentials::with_tls`].
     pub fn from_env() -> Result<Credentials, Error> {
-        Credentials::with_tls(TlsOptions::from_env())
+        let mut credentials = Credentials::with_tls(TlsOptions::from_env())?;
+        credentials.load_token(None)?;
+        Ok(credentials)
+    }
+
+    /// Loads the token from `file`, `LOCKSTEP_TOKEN_FILE` or `LOCKSTEP_AUTH_TOKEN`, whichever is set first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unreadable or the token is malformed.
+    pub fn load_token(&mut self, file: Option<&Path>) -> Result<(), Error> {
+        let var = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+        let file = file.map(Path::to_owned).or_else(|| var("LOCKSTEP_TOKEN_FILE").map(PathBuf::from));
+        // Errors omit the path, in case it is the token itself.
+        let (source, text) = match (file, var("LOCKSTEP_AUTH_TOKEN")) {
+            (Some(file), _) => ("the token file", std::fs::read_to_string(file)),
+            (None, Some(text)) => ("LOCKSTEP_AUTH_TOKEN", Ok(text.to_string_lossy().into_owned())),
+            (None, None) => return Ok(()),
+        };
+        let invalid = |error: io::Error| Error::Invalid {
+            operation: format!("reading {source}"),
+            detail: error.to_string(),
+        };
+        self.token = Some(text.and_then(|text| text.parse().map_err(io::Error::other)).map_err(invalid)?);
+        Ok(())
+    }
+
+    /// Checks that these credentials are safe to send to `address`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a token would leave this host in plaintext.
+    pub fn check_destination(&self, address: SocketAddr) -> io::Result<()> {
+        if self.token.is_some() && self.tls.is_none() && !address.ip().to_canonical().is_loopback() {
+            return Err(io::Error::other("refusing to send a token without TLS; configure the cluster's CA"));
+        }
+        Ok(())
     }
 }
 
@@ -66,4 +106,16 @@ pub(crate) async fn handshake(tls: Tls, endpoint: &str, stream: TcpStream) -> io
     }
     let name = tls.server_name(endpoint).map_err(io::Error::other)?;
     Ok(Box::new(TlsConnector::from(tls.config()).connect(name, stream).await?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_is_sent_in_plaintext_only_over_loopback() {
+        let credentials = Credentials { tls: None, token: Some(BearerToken::from_random([1; 32])) };
+        let is_safe = |address: &str| credentials.check_destination(address.parse().unwrap()).is_ok();
+        assert_eq!(["127.0.0.2:1", "[::1]:1", "10.0.0.1:1"].map(is_safe), [true, true, false]);
+    }
 }

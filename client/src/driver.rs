@@ -210,6 +210,7 @@ pub(crate) fn start(
     let spawn = |config| {
         let (commands, inbox) = mpsc::unbounded_channel();
         let handle = Handle::new(Arc::clone(host), commands, cells, member_list.clone());
+        let config = ClientConfig { token: credentials.token.clone(), ..config };
         let driver = Driver::new(config, inbox, &handle.0, credentials.clone());
         host.runtime().spawn(driver.run());
         handle

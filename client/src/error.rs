@@ -74,7 +74,7 @@ pub enum Error {
         /// Token of the ended hold.
         token: FencingToken,
     },
-    /// The cell rejected the request permanently.
+    /// The cell rejected the request. Retrying will not help, unless the status is `QuotaExceeded`.
     #[error("{operation} was rejected{} ({}); not executed", after_colon(detail), status.name())]
     Rejected {
         /// The attempted operation.
@@ -241,6 +241,7 @@ impl Error {
             Error::Unavailable { .. } | Error::NoSpace { .. } | Error::Backlog { .. } => {
                 ErrorKind::Unavailable
             }
+            Error::Rejected { status: Status::QuotaExceeded, .. } => ErrorKind::Unavailable,
             Error::OutcomeUnknown { .. } => ErrorKind::OutcomeUnknown,
             Error::Lost { .. } | Error::NotHeld { .. } | Error::Stale { .. } | Error::SessionEnded { .. } => {
                 ErrorKind::Lost

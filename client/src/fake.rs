@@ -294,6 +294,7 @@ impl FakeCell {
                     duplicate_node: NodeId(0),
                     is_commit_stalled: false,
                     is_disk_stalled: false,
+                    policy: Default::default(),
                     members: Rows::Slice(&[]),
                 };
                 self.send_reply(port, request_kind, correlation, &Reply::Status(view));
@@ -310,6 +311,7 @@ impl FakeCell {
             Request::List(_) | Request::Revoke { .. } | Request::EndSession { .. } => {
                 panic!("the fake does not support admin requests")
             }
+            Request::Policy(_) => unreachable!("policy requests are tested against real nodes"),
             Request::Members => {
                 let view = MembersView {
                     node: NodeId(1),

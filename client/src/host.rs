@@ -103,11 +103,12 @@ impl Host for SystemHost {
     }
 
     fn connect(&self, endpoint: String, credentials: &Credentials) -> Connecting {
-        let tls = credentials.tls.clone();
+        let credentials = credentials.clone();
         Box::pin(async move {
             let stream = TcpStream::connect(&endpoint).await?;
             stream.set_nodelay(true)?;
-            match tls {
+            credentials.check_destination(stream.peer_addr()?)?;
+            match credentials.tls {
                 Some(tls) => handshake(tls, &endpoint, stream).await,
                 None => Ok(Box::new(stream) as Box<dyn Stream>),
             }

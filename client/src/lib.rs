@@ -60,6 +60,7 @@ mod latency;
 mod lock;
 mod name;
 mod operation;
+mod policy;
 mod probe;
 mod process;
 mod socket;
@@ -76,6 +77,7 @@ pub use error::{Error, ErrorKind};
 pub use guard::{LockGuard, LockHandle};
 pub use lock::Lock;
 pub use lockstep_tls::{ClientOptions as TlsOptions, ClientTls as Tls};
+pub use lockstep_wire::policy::BearerToken;
 pub use lockstep_wire::reply::EndReason;
 pub use lockstep_wire::request::Mode;
 pub use lockstep_wire::{

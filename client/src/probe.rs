@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use lockstep_wire::{CellId, ClusterId, NodeId, SnapshotId, Term};
+use lockstep_wire::{CellId, ClusterId, NodeId, SnapshotId, Status, Term};
 
 use crate::client::{call_timeout_ms, random_seed};
 use crate::core::{ChunkInfo, ClientConfig, MembersInfo, MembershipChange, Outcome, Query, StatusInfo};
@@ -124,6 +124,7 @@ pub(crate) async fn discover(endpoints: &[String], probes: &[Handle]) -> Result<
 /// Combines the errors of all endpoints.
 fn all_unavailable(operation: &str, endpoints: &[String], errors: Vec<Error>) -> Error {
     let causes = endpoints.iter().zip(errors).map(|(endpoint, error)| match error {
+        error @ Error::Rejected { status: Status::Unauthenticated, .. } => Err(error),
         Error::Rejected { detail, .. } => Ok(format!("{endpoint}: {detail}")),
         Error::Unavailable { last_error, .. } => Ok(last_error),
         other => Err(other),

@@ -14,6 +14,7 @@ Limitations: a session belongs to one cell, and can wait for only a few dozen lo
 
 import argparse
 import contextlib
+import ipaddress
 import math
 import os
 import random
@@ -32,9 +33,9 @@ ACQUIRE, CANCEL, RELEASE, GET_LOCK, GET_SESSION, WATCH = 0x0110, 0x0111, 0x0112,
 EVENT = 0x0180
 
 OK, QUEUED, SESSION_EXPIRED, SESSION_UNKNOWN = 0, 1, 8, 9
-NOT_ATTACHED, NOT_LEADER, SHUTTING_DOWN = 10, 11, 21
+NOT_ATTACHED, NOT_LEADER, SHUTTING_DOWN, UNAUTHENTICATED = 10, 11, 21, 24
 DONE = {0, 1, 2, 4, 5, 6, 20}  # the request was processed (5)
-PERMANENT = {3, 7, 8, 9, 12, 16, 17, 18, 22}  # never retry; all remaining statuses are retryable
+PERMANENT = {3, 7, 8, 9, 12, 16, 17, 18, 22, 24}  # never retry; all remaining statuses are retryable
 REASONS = dict(enumerate("released cancelled expired closed revoked max-hold restored".split()))
 
 EXCLUSIVE, SHARED = 1, 0
@@ -125,11 +126,13 @@ class Connection:
         try:
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.poll.register(self.socket, select.POLLIN)
-            hello = pack("u16 u16 id16 u8 bytes", PROTOCOL, PROTOCOL, cluster, 3 if awaits_leader else 0, b"")
+            role = 3 if awaits_leader else 0
+            hello = pack("u16 u16 id16 u8 bytes", PROTOCOL, PROTOCOL, cluster, role, bearer_token(self.socket))
             status, reply = self.request(HELLO, hello, timeout)
             detail, _, self.node, self.cluster = reply.read("text u16 u16 id16")
             if status != OK:
-                raise ConnectionError(f"{address} rejected the handshake: {detail}")
+                is_final = status == UNAUTHENTICATED and not any(cluster)  # later, held locks outlast it
+                raise (Rejected if is_final else ConnectionError)(f"{address} rejected the handshake: {detail}")
             reply.read("id16 u32 u32")  # incarnation, minimum and maximum TTL
             self.leader, self.leader_address, self.cells = reply.read("u16 text u16")
             reply.read("u32 u32 u32")  # heartbeat interval and election timeouts
@@ -176,6 +179,17 @@ class Connection:
             if frame[1] == sent:
                 return frame[2].read("u8"), frame[2]
         raise TimeoutError("request timed out")
+
+
+def bearer_token(stream):
+    """Returns the token from LOCKSTEP_TOKEN_FILE or LOCKSTEP_AUTH_TOKEN, or "" (docs/SECURITY.md)."""
+    token = os.environ.get("LOCKSTEP_AUTH_TOKEN", "")
+    if path := os.environ.get("LOCKSTEP_TOKEN_FILE"):
+        with open(path) as file:
+            token = file.read()
+    if token and not hasattr(stream, "cipher") and not ipaddress.ip_address(stream.getpeername()[0]).is_loopback:
+        raise Rejected("refusing to send a token without TLS")
+    return token.strip()
 
 
 class Members:

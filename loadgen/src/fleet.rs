@@ -448,6 +448,7 @@ async fn run_executor(number: u32, fleet: &Fleet, make: impl Factory, monitor: &
         let workload = make(clients.clone(), Rc::clone(&tally), Arc::clone(monitor));
         let seed = Rng::new(!seed ^ u64::from(clients.start)).next_u64();
         let config = ClientConfig::new(cell, options.endpoints.clone(), CLIENT_ID, seed);
+        let config = ClientConfig { token: crate::transport::credentials().token, ..config };
         tasks.push(glommio::spawn_local(Driver::new(config, workload, Arc::clone(monitor)).run()));
     }
     for task in tasks {

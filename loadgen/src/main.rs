@@ -41,6 +41,9 @@ struct Arguments {
     local: local_cluster::Options,
     #[command(flatten)]
     tls: lockstep_client::TlsOptions,
+    /// File with a bearer token (default: `LOCKSTEP_TOKEN_FILE`)
+    #[arg(long, global = true, value_name = "FILE")]
+    token_file: Option<std::path::PathBuf>,
 }
 
 /// Reporting options common to all profiles.
@@ -192,8 +195,10 @@ impl Profile {
 }
 
 fn main() -> ExitCode {
-    let Arguments { profile, reporting, local, tls } = Arguments::parse();
-    match transport::configure(tls, local.tls).and_then(|()| run(profile, reporting, &local)) {
+    let Arguments { profile, reporting, local, tls, token_file } = Arguments::parse();
+    match transport::configure(tls, token_file.as_deref(), local.tls)
+        .and_then(|()| run(profile, reporting, &local))
+    {
         Ok(code) => code,
         Err(_) if is_interrupted() => {
             progress("lockstep-loadgen: interrupted before the measurement started");
@@ -270,10 +275,10 @@ fn run(
 
 /// Asks each reachable endpoint for its I/O backend.
 fn io_backends(endpoints: &[impl std::fmt::Display]) -> BTreeSet<String> {
-    let tls = transport::credentials().tls;
-    let statuses = endpoints
-        .iter()
-        .flat_map(|endpoint| Connection::open_with(endpoint, CellId(0), tls.as_ref())?.status());
+    let lockstep_client::Credentials { tls, token } = transport::credentials();
+    let statuses = endpoints.iter().flat_map(|endpoint| {
+        Connection::open_as(endpoint, CellId(0), tls.as_ref(), token.as_ref())?.status()
+    });
     statuses.map(|status| status.io_backend).collect()
 }
 

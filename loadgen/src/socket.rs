@@ -185,6 +185,7 @@ async fn connect(endpoint: String) -> io::Result<(TcpStream, Option<Channel>)> {
         // DNS resolution blocks, so run it on the executor's blocking thread.
         Err(_) => glommio::executor().spawn_blocking(move || resolve(&endpoint)).await?,
     };
+    transport::credentials().check_destination(address)?;
     let stream = TcpStream::connect(address).await.map_err(io::Error::from)?;
     stream.set_nodelay(true).map_err(io::Error::from)?;
     Ok((stream, channel))

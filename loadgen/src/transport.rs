@@ -1,5 +1,6 @@
 //! The credentials that all of the generator's connections use.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
@@ -13,13 +14,14 @@ fn current() -> MutexGuard<'static, Credentials> {
     CURRENT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Sets the TLS files for an external cluster, and whether local clusters use mutual TLS.
+/// Sets the credentials for an external cluster, and whether local clusters use mutual TLS.
 ///
 /// # Errors
 /// Fails if the options are incomplete or a file is invalid.
-pub fn configure(tls: TlsOptions, is_local_tls: bool) -> anyhow::Result<()> {
+pub fn configure(tls: TlsOptions, token_file: Option<&Path>, is_local_tls: bool) -> anyhow::Result<()> {
     IS_LOCAL_TLS.store(is_local_tls, Ordering::Relaxed);
     current().tls = tls.load()?;
+    current().load_token(token_file)?;
     Ok(())
 }
 

@@ -8,12 +8,13 @@ use lockstep_cli::{Cluster, exit};
 
 use crate::command::Command;
 
-const GROUPS: [(&str, &[&str]); 6] = [
+const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["dev", "completions"]),
     ("Use locks and elections", &["lock", "elect", "check", "watch", "observe"]),
     ("Inspect and manage locks", &["get", "list", "sessions", "revoke"]),
     ("Run a node", &["check-host", "cert", "format", "serve"]),
     ("Operate a cluster", &["status", "health", "members", "transfer-leader"]),
+    ("Control access", &["token", "policy", "whoami"]),
     ("Back up and recover", &["snapshot", "restore", "wal"]),
 ];
 

@@ -67,6 +67,8 @@ struct ConfigFile {
     io: Option<String>,
     #[serde(default)]
     join: bool,
+    #[serde(default)]
+    admins: Vec<String>,
     cell_memory_mib: Option<u32>,
     #[serde(default)]
     listen: Listen,
@@ -179,11 +181,13 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
         Some(0) => return invalid("cell_memory_mib", "must be at least 1"),
         Some(mib) => mib as usize * 1024 * 1024,
     };
+    let admins: Result<_, &str> = file.admins.iter().map(|admin| admin.parse()).collect();
     let node = NodeConfig {
         data: file.data,
         node: own.node,
         nodes: nodes.clone(),
         is_joining: file.join,
+        admins: admins.or_else(|reason| invalid("admins", reason))?,
         state_bytes_max,
         timing,
     };
@@ -343,6 +347,7 @@ mod tests {
             ("node = 2", "node = 3", "`node`"),
             ("node = 2", "node = 2\ncell_memory_mib = 0", "`cell_memory_mib`"),
             ("node = 2", "node = 2\nio = \"kqueue\"", "`io`"),
+            ("node = 2", "node = 2\nadmins = [\"ops\"]", "`admins`"),
             ("id = 2", "id = 1", "`nodes[1].id`"),
             ("id = 2", "id = 0", "`nodes[1].id`"),
             ("node = 2", "node = 2\ncells = 8", "`cells`"),

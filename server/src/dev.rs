@@ -102,6 +102,7 @@ impl DevCluster {
             data: node_data(data, node),
             node,
             nodes: nodes.clone(),
+            admins: Vec::new(),
             is_joining: false,
             state_bytes_max: lockstep_core::STATE_BYTES_MAX,
             timing: Timing::default(),

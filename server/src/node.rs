@@ -106,6 +106,8 @@ pub struct NodeConfig {
     pub nodes: Vec<NodeAddress>,
     /// Whether the node waits to be added to an existing cluster instead of bootstrapping.
     pub is_joining: bool,
+    /// Principals that administer the cluster regardless of its policy.
+    pub admins: Vec<lockstep_core::NodeAdmin>,
     /// Memory quota of each cell's replicated state.
     pub state_bytes_max: usize,
     /// Raft timing parameters.
@@ -536,6 +538,7 @@ fn cell_configs(
                 node: config.node,
                 members: members.clone(),
                 is_joining: config.is_joining,
+                admins: config.admins.clone(),
                 io_backend: backend.name(),
                 incarnation: superblock.incarnation,
                 bootstrap_id: BootstrapId(bootstrap_id),

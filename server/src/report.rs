@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
-use lockstep_core::Report;
 use lockstep_core::raft::Stall;
+use lockstep_core::{AuditEvent, AuditOutcome, Report};
 use lockstep_ring::{Driver, Socket};
 use lockstep_shard::LogEvent;
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::{CellId, NodeId};
 
 /// Initial interval between lines of one kind.
@@ -21,6 +22,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Rate-limited event kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
+    Unauthenticated,
+    Refused(PrincipalId, AuditOutcome),
     ProtocolError,
     HandshakeRejected,
     HandshakeTimeout,
@@ -86,6 +89,12 @@ impl Reporter {
         disk: impl FnOnce() -> (String, u64),
     ) {
         let kind = match event {
+            LogEvent::Unauthenticated { .. } => Some(Kind::Unauthenticated),
+            LogEvent::Report { report: Report::Audit(event), .. }
+                if event.outcome != AuditOutcome::Accepted =>
+            {
+                Some(Kind::Refused(event.principal_id, event.outcome))
+            }
             LogEvent::ProtocolError { .. } => Some(Kind::ProtocolError),
             LogEvent::HelloRejected { .. } => Some(Kind::HandshakeRejected),
             LogEvent::HandshakeTimeout { .. } => Some(Kind::HandshakeTimeout),
@@ -115,6 +124,10 @@ impl Reporter {
         let own = self.node;
         let from = |socket: &Socket| address(driver, *socket);
         match event {
+            LogEvent::Unauthenticated { from: socket, detail } => {
+                let (from, action, outcome) = (from(socket), "hello", "denied");
+                tracing::info!(target: "audit", node = %own, from, action, outcome, detail, suppressed, "audit");
+            }
             LogEvent::ProtocolError { from: socket, reason } => {
                 let from = from(socket);
                 tracing::warn!(from, reason, suppressed, "closed connection: protocol error");
@@ -198,6 +211,16 @@ fn log_cell_report(
     suppressed: u64,
 ) {
     match report {
+        Report::Audit(event) => {
+            let AuditEvent { principal, detail, .. } = &**event;
+            let (from, action) = (requested_by.unwrap_or_default(), event.action.name());
+            let outcome = match event.outcome {
+                AuditOutcome::Accepted => "accepted",
+                AuditOutcome::Denied => "denied",
+                AuditOutcome::OverQuota => "over_quota",
+            };
+            tracing::info!(target: "audit", %node, %cell, principal, from, action, outcome, detail, suppressed, "audit");
+        }
         Report::Bootstrapped => tracing::info!(%node, %cell, "cell bootstrapped"),
         Report::WaitingToBeAdded { client_address, peer_address } => tracing::info!(
             %node, %cell, peer_address,

@@ -158,9 +158,9 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
             .into_iter()
             .try_for_each(|completion| host::deliver(completion, &mut shard, &mut host))
             .and_then(|()| {
-                handoffs.into_iter().try_for_each(|Handoff { fd, port, bytes }| {
+                handoffs.into_iter().try_for_each(|Handoff { fd, port, transport, bytes }| {
                     let socket = driver.adopt_socket(fd);
-                    shard.on_event(Event::Migrated { port, socket, bytes }, &mut host)
+                    shard.on_event(Event::Migrated { port, socket, transport, bytes }, &mut host)
                 })
             })
             .and_then(|()| if plan.stop.load(Ordering::Acquire) { shard.stop(&mut host) } else { Ok(()) })

@@ -216,3 +216,19 @@ check.assertRaises(Lost, lambda: hold.fence)
     let mut script = Process::spawn(command);
     assert!(script.wait(WAIT_TIMEOUT).expect("the process exits").success(), "{}", script.stderr());
 }
+
+#[test]
+fn token_authenticates_the_client() {
+    let token = lockstep_client::BearerToken::from_random([1; 32]);
+    let mut cluster =
+        Cluster::format(1, support::process::SINGLE_CELL, &format!("admins = ['{}']", token.hash()));
+    cluster.start_node(0);
+    let mut command = interpreter();
+    command
+        .args(["lockstep.py", "lock", NAME, "--endpoints", &endpoints(&cluster)])
+        .env("LOCKSTEP_AUTH_TOKEN", token.expose());
+    fence(&mut Process::spawn(command));
+    let mut anonymous = python(&cluster, "lock", NAME, &[]);
+    assert!(!anonymous.wait(WAIT_TIMEOUT).expect("the client gives up").success());
+    assert!(anonymous.stderr().contains("`admins`"), "{}", anonymous.stderr());
+}

@@ -7,6 +7,7 @@ use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::frame::LEVEL;
 use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX, VALUE_BYTES_MAX};
 use crate::membership::Members;
+use crate::policy::{PolicyPart, PrincipalId};
 use crate::reply::EndReason;
 use crate::request::{Acquire, Mutation};
 use crate::rows::{Row, Rows};
@@ -50,6 +51,10 @@ pub mod kind {
     /// [`super::Command::Members`].
     pub const MEMBERS: u16 = 0x0041;
     // Reserved: 0x0042 routing table
+    /// [`super::Command::Policy`].
+    pub const POLICY: u16 = 0x0050;
+    /// [`super::Command::DenyWait`].
+    pub const DENY_WAIT: u16 = 0x0051;
 }
 
 /// An increment to a session's logged time without keep-alives.
@@ -82,8 +87,10 @@ pub enum Command<'a> {
         client_id: &'a str,
         /// The requested TTL.
         ttl_ms: u32,
-        /// Makes the call idempotent.
+        /// The client's nonce, [hashed](Nonce::hashed).
         nonce: Nonce,
+        /// The session's owner.
+        principal: PrincipalId,
     },
     /// Acquires a lock.
     Acquire(Acquire<'a>),
@@ -160,6 +167,15 @@ pub enum Command<'a> {
     EndGracePeriod,
     /// Sets the cell's membership. It takes effect for quorums as soon as it is appended.
     Members(Members<'a>),
+    /// Stages a part of a policy, and installs the policy with its last part.
+    Policy(PolicyPart<'a>),
+    /// Cancels a wait that the policy no longer permits.
+    DenyWait {
+        /// The waiting session.
+        session: SessionId,
+        /// The request id of its acquire.
+        acquire_id: RequestId,
+    },
 }
 
 impl<'a> Command<'a> {
@@ -181,6 +197,8 @@ impl<'a> Command<'a> {
             Command::SessionsReturned { .. } => kind::SESSIONS_RETURNED,
             Command::EndGracePeriod => kind::END_GRACE_PERIOD,
             Command::Members(_) => kind::MEMBERS,
+            Command::Policy(_) => kind::POLICY,
+            Command::DenyWait { .. } => kind::DENY_WAIT,
         }
     }
 
@@ -193,11 +211,12 @@ impl<'a> Command<'a> {
         out.put_u16(self.kind());
         match self {
             Command::Noop | Command::Reap | Command::EndGracePeriod => {}
-            Command::OpenSession { client_id, ttl_ms, nonce } => {
+            Command::OpenSession { client_id, ttl_ms, nonce, principal } => {
                 assert!(client_id.len() <= CLIENT_ID_BYTES_MAX, "client id too long");
                 out.put_bytes(client_id.as_bytes());
                 out.put_u32(*ttl_ms);
                 out.put(&nonce.0);
+                out.put_u64(principal.0);
             }
             Command::Acquire(acquire) => acquire.put(out),
             Command::Cancel { mutation, acquire_id } => {
@@ -245,6 +264,11 @@ impl<'a> Command<'a> {
                 sessions.put(out);
             }
             Command::Members(members) => members.put(out),
+            Command::Policy(part) => part.put(out),
+            Command::DenyWait { session, acquire_id } => {
+                out.put_u64(session.0);
+                out.put_u64(acquire_id.0);
+            }
         }
     }
 
@@ -271,6 +295,7 @@ impl<'a> Command<'a> {
                 client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
                 ttl_ms: reader.u32("ttl_ms")?,
                 nonce: Nonce(reader.bytes16("nonce")?),
+                principal: PrincipalId(reader.u64("principal")?),
             },
             kind::ACQUIRE => Command::Acquire(Acquire::read(reader)?),
             kind::CANCEL => Command::Cancel {
@@ -320,6 +345,11 @@ impl<'a> Command<'a> {
             },
             kind::END_GRACE_PERIOD => Command::EndGracePeriod,
             kind::MEMBERS => Command::Members(Members::read(reader)?),
+            kind::POLICY => Command::Policy(PolicyPart::read(reader)?),
+            kind::DENY_WAIT => Command::DenyWait {
+                session: SessionId(reader.u64("session")?),
+                acquire_id: RequestId(reader.u64("acquire_id")?),
+            },
             unknown => return Err(DecodeError::UnknownKind(unknown)),
         })
     }

@@ -100,7 +100,7 @@ pub struct Hello<'a> {
     pub awaits_leader: bool,
     /// The sender's peer address, as `host:port`. Not encoded for clients.
     pub peer_address: &'a str,
-    /// Reserved for authentication. Currently empty.
+    /// The text of a client's bearer token, or empty.
     pub credentials: &'a [u8],
 }
 

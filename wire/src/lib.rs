@@ -14,11 +14,13 @@ mod membership;
 pub mod mutant;
 mod name;
 pub mod peer;
+pub mod policy;
 mod record;
 pub mod reply;
 pub mod request;
 pub mod rng;
 mod rows;
+pub mod secret;
 mod snapshot;
 mod status;
 #[cfg(test)]

@@ -11,6 +11,12 @@ pub const CLIENT_ID_BYTES_MAX: usize = 128;
 pub const VALUE_BYTES_MAX: usize = 1024;
 /// Maximum length of the credentials in a Hello.
 pub const CREDENTIALS_BYTES_MAX: usize = 2048;
+/// Maximum length of a principal's name, including its prefix.
+pub const PRINCIPAL_BYTES_MAX: usize = 512;
+/// Maximum size of an encoded policy.
+pub const POLICY_BYTES_MAX: usize = 512 * 1024;
+/// Maximum size of one part of a policy.
+pub const POLICY_PART_BYTES_MAX: usize = 30 * 1024;
 /// Maximum length of a `host:port` address.
 pub const ADDRESS_BYTES_MAX: usize = 255;
 /// Maximum number of unacknowledged results, and of request id gaps, per session.

@@ -170,6 +170,16 @@ mutants! {
     DrainWithoutInput = "drain-without-input",
     /// Recovery restores the entries but not the term and vote (guarantee 8).
     HardStateForgotten = "hard-state-forgotten",
+    /// A removed token stays valid on open connections (guarantee 9).
+    TokenCheckedOnlyAtHello = "token-checked-only-at-hello",
+    /// A new leader admits requests before it has applied the policy in its log (guarantee 9).
+    NewLeaderUsesOldPolicy = "new-leader-uses-old-policy",
+    /// Waits stay queued after their permission is removed (guarantee 9).
+    DeniedWaitsRemain = "denied-waits-remain",
+    /// Watches continue after their permission is removed (guarantee 9).
+    DeniedWatchesRemain = "denied-watches-remain",
+    /// Quotas do not count the entries in flight (guarantee 9).
+    QuotaIgnoresInFlight = "quota-ignores-in-flight",
     /// A restored cell grants locks while leases from before the restore may still be valid (guarantee 1).
     RestoreWithoutGracePeriod = "restore-without-grace-period",
 }

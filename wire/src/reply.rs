@@ -13,6 +13,7 @@ use crate::limit::{
 };
 use crate::list::Page;
 use crate::membership::MemberRow;
+use crate::policy::{PolicyId, PolicyReply};
 use crate::request::{Kind, Mode, kind};
 use crate::rows::{Row, Rows};
 use crate::watch::Changes;
@@ -102,7 +103,7 @@ impl EndReason {
 pub struct Rejection<'a> {
     /// The reason for the rejection.
     pub status: Status,
-    /// Minimum delay before a retry. Set for `OVERLOADED` and `NO_SPACE`.
+    /// Minimum delay before a retry. Set for `OVERLOADED`, `NO_SPACE` and `QUOTA_EXCEEDED`.
     pub retry_after_ms: u32,
     /// Leader hint, or 0 if unknown.
     pub leader: NodeId,
@@ -355,6 +356,8 @@ pub struct StatusView<'a> {
     pub is_commit_stalled: bool,
     /// Whether a WAL write on the node is overdue.
     pub is_disk_stalled: bool,
+    /// The policy that the node has applied.
+    pub policy: PolicyId,
     /// The cell's members.
     pub members: Rows<'a, MemberView<'a>>,
 }
@@ -470,6 +473,8 @@ pub enum Reply<'a> {
     Status(StatusView<'a>),
     /// The members.
     Members(MembersView<'a>),
+    /// The policy, or the caller's excerpt of it.
+    Policy(PolicyReply<'a>),
     /// Leadership was transferred.
     Transferred {
         /// The new leader. Differs from the target if another member won the election.

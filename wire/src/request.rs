@@ -10,6 +10,7 @@ use crate::limit::{
 };
 use crate::list::List;
 use crate::membership::MemberChange;
+use crate::policy::{PolicyPart, PolicyRequest};
 use crate::rows::{Row, Rows};
 use crate::watch::Watch;
 use crate::{CellId, Correlation, FencingToken, NodeId, Nonce, RequestId, SessionId, SnapshotId};
@@ -110,6 +111,14 @@ kinds! {
     SaveSnapshot SAVE_SNAPSHOT = 0x0157,
     /// [`MemberChange::SetAddresses`](crate::MemberChange::SetAddresses).
     SetAddresses SET_ADDRESSES = 0x0158,
+    /// [`PolicyRequest::Apply`](crate::policy::PolicyRequest::Apply).
+    ApplyPolicy APPLY_POLICY = 0x0160,
+    /// [`PolicyRequest::Get`](crate::policy::PolicyRequest::Get).
+    GetPolicy GET_POLICY = 0x0161,
+    /// [`PolicyRequest::WhoAmI`](crate::policy::PolicyRequest::WhoAmI).
+    WhoAmI WHO_AM_I = 0x0162,
+    /// [`PolicyRequest::SurvivingHolds`](crate::policy::PolicyRequest::SurvivingHolds).
+    SurvivingHolds SURVIVING_HOLDS = 0x0163,
 }
 
 /// The lock mode, which limits the number of concurrent holders.
@@ -374,6 +383,8 @@ pub enum Request<'a> {
     Members,
     /// Changes the membership. Must be sent to the leader.
     ChangeMembers(MemberChange<'a>),
+    /// Reads or replaces the policy.
+    Policy(PolicyRequest<'a>),
     /// Transfers leadership. Must be sent to the leader.
     TransferLeader {
         /// The target, or 0 for the most up-to-date member.
@@ -410,6 +421,7 @@ impl<'a> Request<'a> {
             Request::Revoke { .. } => Kind::Revoke,
             Request::Status => Kind::Status,
             Request::Members => Kind::Members,
+            Request::Policy(request) => request.kind(),
             Request::ChangeMembers(MemberChange::AddLearner { .. }) => Kind::AddLearner,
             Request::ChangeMembers(MemberChange::Promote { .. }) => Kind::Promote,
             Request::ChangeMembers(MemberChange::Remove { .. }) => Kind::Remove,
@@ -467,6 +479,7 @@ impl<'a> Request<'a> {
             }
             Request::TransferLeader { to } => out.put_u16(to.0),
             Request::ChangeMembers(change) => change.put(out),
+            Request::Policy(request) => request.put(out),
             Request::SaveSnapshot { snapshot, chunk } => {
                 snapshot.put(out);
                 out.put_u32(*chunk);
@@ -530,6 +543,12 @@ impl<'a> Request<'a> {
             },
             Kind::Status => Request::Status,
             Kind::Members => Request::Members,
+            Kind::ApplyPolicy => Request::Policy(PolicyRequest::Apply(PolicyPart::read(&mut reader)?)),
+            Kind::GetPolicy => Request::Policy(PolicyRequest::Get),
+            Kind::WhoAmI => Request::Policy(PolicyRequest::WhoAmI),
+            Kind::SurvivingHolds => Request::Policy(PolicyRequest::SurvivingHolds {
+                after: reader.text(NAME_BYTES_MAX, "after")?,
+            }),
             Kind::AddLearner => Request::ChangeMembers(MemberChange::read_add_learner(&mut reader)?),
             Kind::Promote => {
                 Request::ChangeMembers(MemberChange::Promote { node: NodeId(reader.u16("node")?) })

@@ -105,6 +105,10 @@ statuses! {
     21 ShuttingDown "SHUTTING_DOWN" Anywhere;
     /// Not executed: this build or feature level does not support the request.
     22 Unsupported "UNSUPPORTED" Never;
+    /// Not executed: a quota of the policy is used up; try again after the delay in the reply.
+    23 QuotaExceeded "QUOTA_EXCEEDED" Anywhere;
+    /// The Hello's credentials are missing or invalid.
+    24 Unauthenticated "UNAUTHENTICATED" Never;
 }
 
 #[cfg(test)]

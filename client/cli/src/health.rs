@@ -21,7 +21,7 @@ use super::{CONCURRENT_CELLS_MAX, Cluster, exit, format_cells, pluralize, print,
 /// Prints a one-line summary, then one line per finding. Always finishes within --timeout.
 ///
 /// Exit codes: 0 healthy; 1 degraded (all cells still grant locks); 2 unavailable (a cell cannot grant locks,
-/// or no member responded); 3 unknown (invalid arguments or no such cell).
+/// or no member responded); 3 unknown (invalid arguments or credentials, or no such cell).
 #[derive(Args, Debug)]
 pub struct HealthArgs {
     /// Check only this cell (default: all cells).
@@ -168,7 +168,7 @@ impl Health {
 pub(super) async fn run(args: HealthArgs) -> Result<u8, Error> {
     let health = match query_health(&args).await {
         Ok(health) => health,
-        Err(error @ Error::Invalid { .. }) => {
+        Err(error @ (Error::Invalid { .. } | Error::Rejected { .. })) => {
             print_stderr(&error.to_string());
             return Ok(exit::HEALTH_UNKNOWN);
         }
@@ -198,6 +198,7 @@ async fn query_health(args: &HealthArgs) -> Result<Health, Error> {
 /// Derives findings from the members' replies.
 pub(super) fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     let leaders = cells.iter().filter_map(|(_, members)| status::leader(members));
+    let newest_policy = leaders.clone().map(|leader| leader.policy).max().unwrap_or_default();
     let grace_ms = leaders.filter(|leader| leader.in_grace_period).map(|leader| leader.grace_left_ms).max();
     // Use the same value for all cells so that their findings merge.
     let grace_left = Duration::from_secs(u64::from(grace_ms.unwrap_or(0).div_ceil(1_000)));
@@ -210,6 +211,10 @@ pub(super) fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
         }
         cell_findings.check_disks(members);
         cell_findings.check_duplicates(members);
+        if let Some(own) = status::leader(members).map(|it| it.policy).filter(|own| *own != newest_policy) {
+            let text = format!("{own}, but other cells have {newest_policy}; rerun `lockstep policy apply`");
+            cell_findings.degraded("policy differs", None, text);
+        }
         for mut finding in cell_findings.0 {
             let is_same = |other: &&mut Finding| other.kind == finding.kind && other.text == finding.text;
             match findings.iter_mut().find(is_same) {

@@ -25,6 +25,7 @@ mod list;
 mod lock;
 mod members;
 mod outage;
+mod policy;
 #[cfg(target_os = "linux")]
 mod process_tree;
 #[cfg(target_os = "linux")]
@@ -36,6 +37,7 @@ mod status;
 mod supervisor;
 mod table;
 mod timestamp;
+mod token;
 mod transfer_leader;
 mod watch;
 
@@ -45,7 +47,7 @@ use clap::{Args, Subcommand};
 use lockstep_client::admin::{cluster_at, members_of};
 use lockstep_client::core::LossReason;
 use lockstep_client::{Client, Config, Error, is_endpoint};
-use lockstep_wire::{CellId, ClusterId, Name};
+use lockstep_wire::{CellId, ClusterId, Name, Status};
 use tokio::task::JoinSet;
 
 pub use self::credentials::CredentialArgs;
@@ -79,6 +81,8 @@ pub mod exit {
     pub const NOT_ACQUIRED: u8 = 75;
     /// The lock was lost while the command ran, and the command was terminated.
     pub const LOST: u8 = 76;
+    /// The credentials are invalid, or a permission is missing.
+    pub const DENIED: u8 = 77;
     /// The server failed, and restarting will not help until an operator fixes the cause.
     pub const PERMANENT: u8 = 78;
     /// The command could not be run.
@@ -103,6 +107,9 @@ pub enum Command {
     Status(status::StatusArgs),
     Health(health::HealthArgs),
     Members(members::MembersArgs),
+    Policy(policy::PolicyArgs),
+    Token(token::TokenArgs),
+    Whoami(policy::WhoamiArgs),
     TransferLeader(transfer_leader::TransferLeaderArgs),
     Watch(watch::WatchArgs),
     Observe(watch::ObserveArgs),
@@ -126,6 +133,9 @@ impl Command {
         match self {
             Command::Cert(args) => cert::run(args),
             Command::Members(args) => block_on(members::run(args)),
+            Command::Policy(args) => block_on(policy::run(args)),
+            Command::Token(args) => token::run(&args),
+            Command::Whoami(args) => block_on(policy::whoami(args)),
             Command::TransferLeader(args) => block_on(transfer_leader::run(args)),
             Command::Watch(args) => block_on(watch::watch(args)),
             Command::Observe(args) => block_on(watch::observe(args)),
@@ -341,6 +351,7 @@ pub fn exit_code(error: &Error) -> u8 {
         Error::Invalid { .. } | Error::AmbiguousToken { .. } | Error::WrongCell { .. } => 2,
         Error::Busy { .. } | Error::TimedOut { .. } => exit::NOT_ACQUIRED,
         Error::NoSpace { .. } => exit::NO_SPACE,
+        Error::Rejected { status: Status::Denied | Status::Unauthenticated, .. } => exit::DENIED,
         Error::Unavailable { .. } | Error::SessionEnded { reason: LossReason::Unconfirmed, .. } => {
             exit::NO_CLUSTER
         }

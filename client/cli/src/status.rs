@@ -475,6 +475,7 @@ mod tests {
             duplicate_node: NodeId(0),
             is_commit_stalled: false,
             is_disk_stalled: false,
+            policy: Default::default(),
             members: match role {
                 "leader" => ["a:1", "b:1", "bb:1", "c:1", "d:1"].map(member).to_vec(),
                 _ => Vec::new(),

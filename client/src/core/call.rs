@@ -174,6 +174,8 @@ pub(super) struct Call {
     pub(super) not_before: Time,
     /// Time of the first `NoSpace` rejection.
     pub(super) no_space_since: Option<Time>,
+    /// When a quota first rejected the call.
+    pub(super) over_quota_since: Option<Time>,
     /// The latest rejection that was retried on the same connection.
     pub(super) last_rejection: Option<String>,
 }
@@ -192,6 +194,7 @@ impl Call {
             deadline,
             not_before: Time(0),
             no_space_since: None,
+            over_quota_since: None,
             last_rejection: None,
         }
     }

@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use lockstep_wire::frame::{self, Assembler, Frame, Header};
 use lockstep_wire::hello::{self, Endpoint, Hello, HelloReply, Role};
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
+use lockstep_wire::policy::BearerToken;
 use lockstep_wire::reply::{Event as ServerEvent, Reply};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
@@ -88,6 +89,7 @@ enum Phase {
 pub struct Link<T> {
     cell: CellId,
     cluster: ClusterId,
+    token: Option<BearerToken>,
     target: Target,
     /// Timeout for connecting, and for the handshake.
     pub(super) attempt_timeout_ms: u64,
@@ -116,6 +118,7 @@ impl<T> Link<T> {
         Link {
             cell: config.cell,
             cluster: config.cluster,
+            token: config.token.clone(),
             target,
             attempt_timeout_ms: config.attempt_timeout_ms.max(1),
             endpoints: Endpoints::new(config.endpoints.clone(), config.first_endpoint, &mut rng),
@@ -150,6 +153,7 @@ impl<T> Link<T> {
             return;
         }
         self.phase = Phase::Handshaking(now.plus_ms(self.attempt_timeout_ms));
+        let head = Header { kind: kind::HELLO, cell: self.cell, correlation: self.next_correlation() };
         let hello = Hello {
             protocol_min: hello::PROTOCOL.0,
             protocol_max: hello::PROTOCOL.1,
@@ -158,9 +162,8 @@ impl<T> Link<T> {
             awaits_leader: self.target == Target::Leader
                 && self.attempt_timeout_ms >= 2 * hello::LEADER_WAIT_MS_MAX,
             peer_address: "",
-            credentials: b"",
+            credentials: self.token.as_ref().map_or("", BearerToken::expose).as_bytes(),
         };
-        let head = Header { kind: kind::HELLO, cell: self.cell, correlation: self.next_correlation() };
         frame::encode(&mut self.out, head, |out| hello.put(out));
     }
 
@@ -386,7 +389,7 @@ impl<T> Link<T> {
 
     fn on_hello(&mut self, hello: &HelloReply<'_>, now: Time) {
         let HelloReply { status, detail, cluster, .. } = *hello;
-        if status != Status::Ok && self.target == Target::Pinned {
+        if !matches!(status, Status::Ok | Status::NoQuorum) && self.target == Target::Pinned {
             self.fail_over(&describe_rejection(status, detail), "", now);
             let failure = Failure::Rejected { status, detail: detail.to_owned() };
             return self.events.push_back(LinkEvent::Failed(failure));

@@ -189,6 +189,10 @@ pub enum Outcome {
     Members(MembersInfo),
     /// The membership change is in effect.
     MembersChanged,
+    /// A policy, or an excerpt of it.
+    Policy(Box<super::PolicyInfo>),
+    /// A part of a policy was committed.
+    PolicyAccepted,
     /// Leadership was transferred.
     Transferred {
         /// The new leader.

@@ -9,6 +9,7 @@ use lockstep_wire::{
 
 use super::call::MembershipChange;
 use super::outcome::Outcome;
+use super::policy::{self, PolicyQuery};
 use super::view::{Listing, LockInfo, MembersInfo, PageInfo};
 
 /// A request that needs no session.
@@ -67,6 +68,8 @@ pub enum Query {
     },
     /// Changes the membership. Yields [`Outcome::MembersChanged`].
     ChangeMembers(MembershipChange),
+    /// Reads or replaces the policy.
+    Policy(PolicyQuery),
     /// Transfers leadership. Yields [`Outcome::Transferred`].
     TransferLeader {
         /// The target, or 0 to let the leader choose.
@@ -100,6 +103,7 @@ impl Query {
             | Query::Status
             | Query::Members
             | Query::Chunk { .. } => true,
+            Query::Policy(query) => !matches!(query, PolicyQuery::Apply { .. }),
             Query::Revoke { .. }
             | Query::EndSession { .. }
             | Query::ChangeMembers(_)
@@ -136,6 +140,7 @@ impl Query {
             Query::EndSession { session } => Request::EndSession { session: *session },
             Query::Status => Request::Status,
             Query::Members => Request::Members,
+            Query::Policy(query) => Request::Policy(query.request()),
             Query::Chunk { snapshot, chunk } => Request::SaveSnapshot { snapshot: *snapshot, chunk: *chunk },
             Query::ChangeMembers(change) => Request::ChangeMembers(change.as_change()),
             Query::TransferLeader { to } => Request::TransferLeader { to: *to },
@@ -168,6 +173,7 @@ impl Query {
             (Query::Chunk { .. }, Reply::BackupChunk(chunk)) => Outcome::Chunk((*chunk).into()),
             (Query::Chunk { .. }, Reply::SnapshotCompacted) => Outcome::SnapshotGone,
             (Query::ChangeMembers(_), Reply::Done) => Outcome::MembersChanged,
+            (Query::Policy(_), reply) => policy::outcome(cell, reply)?,
             (Query::TransferLeader { .. }, Reply::Transferred { leader, term }) => {
                 Outcome::Transferred { leader: *leader, term: *term }
             }

@@ -19,6 +19,10 @@ const RETRY_AFTER_MS_MAX: u64 = 5_000;
 /// How long to retry on `NoSpace`. Recycling a segment takes about 1 s; a longer shortage needs an operator,
 /// so it is reported to the caller.
 const NO_SPACE_MS_MAX: u64 = 3_000;
+/// How long to retry on `QuotaExceeded`. This absorbs a burst, but reports sustained overuse.
+const OVER_QUOTA_MS_MAX: u64 = 3_000;
+/// Delay before retrying a keep-alive that the policy denied.
+const DENIED_RETRY_MS: u64 = 500;
 
 impl ClientCore {
     pub(super) fn on_server_event(&mut self, event: &ServerEvent<'_>) {
@@ -89,6 +93,7 @@ impl ClientCore {
         self.mark_processed(call);
         let Some(state) = self.calls.get_mut(&call) else { return };
         state.no_space_since = None;
+        state.over_quota_since = None;
         state.last_rejection = None;
         if !state.is_background {
             self.events.push_back(Event::Queued { call, position });
@@ -244,6 +249,11 @@ impl ClientCore {
     /// Handles a rejected batch of attaches or keep-alives.
     fn on_batch_rejected(&mut self, rejection: &Rejection<'_>, keys: &[SessionKey]) {
         match rejection.status {
+            // Keep the connection: it can still release, and a new one would be refused.
+            Status::Denied => {
+                self.link.record_error(&describe_rejection(rejection.status, rejection.detail));
+                self.retry_keep_alives(keys, DENIED_RETRY_MS);
+            }
             Status::Overloaded | Status::NoSpace | Status::OutcomeUnknown | Status::NotAttached => {
                 let ms = u64::from(rejection.retry_after_ms).clamp(RETRY_MS, RETRY_AFTER_MS_MAX);
                 self.link.record_error(&describe_rejection(rejection.status, rejection.detail));
@@ -276,6 +286,7 @@ impl ClientCore {
                     self.delay(call, ms);
                 }
             }
+            (Retry::Anywhere, Status::QuotaExceeded) => self.on_over_quota(call, rejection),
             (Retry::Anywhere, Status::NotAttached) => {
                 if let Some(key) = session {
                     self.detach(key);
@@ -307,6 +318,22 @@ impl ClientCore {
                 }
             }
             (Retry::Done | Retry::Never, _) => self.on_permanently_rejected(call, rejection),
+        }
+    }
+
+    /// Retries with exponential backoff, and then reports the quota.
+    fn on_over_quota(&mut self, call: CallId, rejection: &Rejection<'_>) {
+        let Some(state) = self.calls.get_mut(&call) else { return };
+        state.last_rejection = Some(describe_rejection(rejection.status, rejection.detail));
+        let elapsed_ms = self.now.ms_since(*state.over_quota_since.get_or_insert(self.now));
+        // A release, or a call that may have executed, continues until it has a definite result.
+        let must_finish =
+            state.is_in_doubt || matches!(state.body, Body::Release { .. } | Body::Cancel { .. });
+        if elapsed_ms >= OVER_QUOTA_MS_MAX && !must_finish {
+            self.on_permanently_rejected(call, rejection);
+        } else if !state.is_cancelled {
+            let ms = elapsed_ms.min(OVER_QUOTA_MS_MAX / 3).max(rejection.retry_after_ms.into());
+            self.delay(call, ms.clamp(RETRY_MS, RETRY_AFTER_MS_MAX));
         }
     }
 

@@ -1,6 +1,7 @@
 //! Owned copies of the wire protocol's lock, session and member views.
 
 use lockstep_wire::list::{self, ListRows};
+use lockstep_wire::policy::PolicyId;
 use lockstep_wire::reply;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{
@@ -250,6 +251,8 @@ pub struct StatusInfo {
     pub is_commit_stalled: bool,
     /// Whether a WAL write on the node is overdue.
     pub is_disk_stalled: bool,
+    /// The policy that the node has applied.
+    pub policy: PolicyId,
     /// The cell's members.
     pub members: Vec<MemberInfo>,
 }
@@ -465,6 +468,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             duplicate_node: view.duplicate_node,
             is_commit_stalled: view.is_commit_stalled,
             is_disk_stalled: view.is_disk_stalled,
+            policy: view.policy,
             members: members.collect(),
         }
     }

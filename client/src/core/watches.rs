@@ -343,7 +343,9 @@ impl Watches {
                 }
                 self.restart(id, "the change history was compacted", 0, now);
             }
-            (Some(id), Reply::Rejected(rejection)) if rejection.status == Status::Overloaded => {
+            (Some(id), Reply::Rejected(rejection))
+                if matches!(rejection.status, Status::Overloaded | Status::QuotaExceeded) =>
+            {
                 let reason = describe_rejection(rejection.status, rejection.detail);
                 self.restart(id, &reason, rejection.retry_after_ms, now);
             }

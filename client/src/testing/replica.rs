@@ -15,6 +15,7 @@ use lockstep_core::{
 use lockstep_wire::frame::Frame;
 use lockstep_wire::hello::Timing;
 use lockstep_wire::limit::{TTL_MS_MAX, WAIT_MS_MAX};
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::request::{Acquire, Mutation, Request, kind};
 use lockstep_wire::{
     BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, LogIndex, NodeId, Nonce, RequestId,
@@ -186,7 +187,12 @@ impl Replica {
     pub(super) fn occupy(&mut self, name: &str) -> SessionId {
         let nonce = Nonce(u128::from(self.next_serial()).to_le_bytes());
         self.submit(Request::OpenSession { client_id: "occupant", ttl_ms: TTL_MS_MAX, nonce });
-        let session = self.cell.table().session_by_nonce(&nonce).expect("session limit not reached").id();
+        let session = self
+            .cell
+            .table()
+            .session_by_nonce(&nonce.hashed(PrincipalId::ANONYMOUS))
+            .expect("session limit not reached")
+            .id();
         self.occupants.insert(session);
         let mutation = Mutation { session, request_id: RequestId(1), seen: Rows::Slice(&[]) };
         self.submit(Request::Acquire(Acquire { wait_ms: WAIT_MS_MAX, ..Acquire::exclusive(mutation, name) }));
@@ -269,6 +275,7 @@ fn config() -> CellConfig {
             peer_address: "memory:7401".to_owned(),
         }],
         is_joining: false,
+        admins: Vec::new(),
         io_backend: "simulated",
         incarnation,
         bootstrap_id: BootstrapId([3; 16]),

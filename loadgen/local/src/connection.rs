@@ -11,6 +11,7 @@ use lockstep_tls::rustls::{ClientConnection, Stream};
 use lockstep_wire::frame::{self, Assembler, Frame, Header};
 use lockstep_wire::hello::{Hello, HelloReply, PROTOCOL, Role};
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
+use lockstep_wire::policy::BearerToken;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::{CellId, ClusterId, Correlation, NodeId, Status, namespace_in_cell};
@@ -95,6 +96,19 @@ impl Connection {
         cell: CellId,
         tls: Option<&ClientTls>,
     ) -> io::Result<Connection> {
+        Connection::open_as(endpoint, cell, tls, None)
+    }
+
+    /// Like [`Connection::open_with`], with a token. It is sent only over TLS or loopback.
+    ///
+    /// # Errors
+    /// Fails if the connection or the handshake fails.
+    pub fn open_as(
+        endpoint: impl ToString,
+        cell: CellId,
+        tls: Option<&ClientTls>,
+        token: Option<&BearerToken>,
+    ) -> io::Result<Connection> {
         let endpoint = endpoint.to_string();
         let mut tls = tls.map(|tls| tls.connect(&endpoint)).transpose().map_err(io::Error::other)?;
         let mut stream = Err(io::Error::from(io::ErrorKind::NotFound));
@@ -105,7 +119,9 @@ impl Connection {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-        send(&mut stream, &mut tls, &hello(cell, ClusterId::default(), Role::Client))?;
+        let is_private = tls.is_some() || stream.peer_addr()?.ip().is_loopback();
+        let token = token.filter(|_| is_private).map_or("", BearerToken::expose);
+        send(&mut stream, &mut tls, &hello_with(cell, ClusterId::default(), Role::Client, token))?;
         let response = receive(&mut stream, &mut tls)?;
         let reply = HelloReply::decode(&response.body).map_err(io::Error::other)?;
         if reply.status != Status::Ok {
@@ -205,6 +221,10 @@ fn receive(stream: &mut TcpStream, tls: &mut Option<ClientConnection>) -> io::Re
 
 /// Encodes a Hello frame.
 pub fn hello(cell: CellId, cluster: ClusterId, role: Role) -> Vec<u8> {
+    hello_with(cell, cluster, role, "")
+}
+
+fn hello_with(cell: CellId, cluster: ClusterId, role: Role, token: &str) -> Vec<u8> {
     let hello = Hello {
         protocol_min: PROTOCOL.0,
         protocol_max: PROTOCOL.1,
@@ -212,7 +232,7 @@ pub fn hello(cell: CellId, cluster: ClusterId, role: Role) -> Vec<u8> {
         role,
         awaits_leader: false,
         peer_address: "",
-        credentials: b"",
+        credentials: token.as_bytes(),
     };
     let mut bytes = Vec::new();
     let head = Header { kind: kind::HELLO, cell, correlation: Correlation(0) };

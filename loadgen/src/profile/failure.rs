@@ -31,6 +31,8 @@ pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {
         | Outcome::Status(_)
         | Outcome::Members(_)
         | Outcome::MembersChanged
+        | Outcome::Policy(_)
+        | Outcome::PolicyAccepted
         | Outcome::Transferred { .. }
         | Outcome::Chunk(_)
         | Outcome::SnapshotGone => ("UNEXPECTED", format!("{outcome:?}")),

@@ -8,6 +8,8 @@
 //! - A leader that steps down replies to every pending request.
 
 mod apply;
+mod authentication;
+mod authorization;
 mod backpressure;
 mod backup;
 mod calls;
@@ -20,7 +22,9 @@ mod list;
 mod loading;
 mod members;
 mod memory;
+mod policy;
 mod query;
+mod quota;
 mod request;
 mod shares;
 mod snapshot;
@@ -32,14 +36,14 @@ mod watches;
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::entry::Command;
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::reply::KeptAlive;
 use lockstep_wire::{BootstrapId, CellId, Epoch, Incarnation, LogIndex, NodeId, SessionId, SnapshotId};
 
-use crate::effect::{DrainId, Effect, Effects, Halt, RecordHead};
+use crate::effect::{ConnectionId, DrainId, Effect, Effects, Halt, RecordHead};
 use crate::input::Input;
 use crate::members::Member;
 use crate::raft::{Raft, RaftConfig, Restored};
@@ -54,14 +58,17 @@ use digest::DigestTracker;
 use garbage::Garbage;
 use leader::LeaderState;
 use lease::Leases;
+use policy::LoggedPolicies;
 use query::Queries;
 use snapshot::Snapshots;
 use transfer::PendingTransfer;
 use waits::WaitTimers;
 use watches::Watches;
 
+pub use authentication::{Caller, NodeAdmin};
 pub use loading::LoadedSnapshot;
 pub use memory::{CacheBytes, MemoryUse};
+pub use quota::Quota;
 pub use snapshot::SNAPSHOT_SLICE_BYTES;
 pub use watches::WatchLimits;
 
@@ -94,6 +101,8 @@ pub struct CellConfig {
     pub members: Vec<Member>,
     /// Whether this node waits to be added to an existing cell instead of bootstrapping.
     pub is_joining: bool,
+    /// Principals that administer the cluster regardless of its policy.
+    pub admins: Vec<NodeAdmin>,
     /// The name of the node's I/O backend, for Status replies.
     pub io_backend: &'static str,
     /// Incarnation of this node's data directory.
@@ -141,6 +150,9 @@ pub struct Cell {
     waits: WaitTimers,
     calls: Calls,
     attachments: Attachments,
+    /// The connections that have credentials.
+    callers: BTreeMap<ConnectionId, Caller>,
+    logged_policies: LoggedPolicies,
     queries: Queries,
     digests: DigestTracker,
     transfer: Option<PendingTransfer>,
@@ -177,6 +189,7 @@ pub struct Cell {
 pub struct Restore {
     restored: Restored,
     table: Option<Table>,
+    logged_policies: LoggedPolicies,
 }
 
 impl Restore {
@@ -192,6 +205,7 @@ impl Restore {
     /// bug.
     pub fn on_record(&mut self, head: RecordHead, payload: &[u8]) {
         self.restored.on_record(head, payload);
+        self.logged_policies.on_record(head, payload);
     }
 
     /// Loads the first intact snapshot. Call this after the last record.
@@ -268,6 +282,8 @@ impl Cell {
             waits: WaitTimers::default(),
             calls: Calls::default(),
             attachments: Attachments::default(),
+            callers: BTreeMap::new(),
+            logged_policies: restore.logged_policies,
             queries: Queries::default(),
             digests: DigestTracker::default(),
             transfer: None,
@@ -326,7 +342,9 @@ impl Cell {
                 self.on_request(connection, correlation, &request, now, fx);
             }
             Input::Malformed { connection, head, error } => self.on_malformed(connection, head, error, fx),
+            Input::Connected { connection, caller } => self.on_connected(connection, caller),
             Input::Disconnected { connection } => {
+                self.callers.remove(&connection);
                 self.attachments.on_disconnected(connection);
                 self.saves.on_disconnected(connection);
                 self.backpressure.on_disconnected(connection);
@@ -337,6 +355,11 @@ impl Cell {
             Input::WallClock { ms } => self.wall_clock = Some((now, ms)),
             Input::DiskSpace { is_low } => self.raft.set_low_on_space(is_low),
             Input::Stop => self.on_stop(now, fx),
+        }
+        for effect in &fx.list()[before..] {
+            if let Effect::Append { head, payload, .. } = effect {
+                self.logged_policies.on_record(*head, &fx.bytes()[payload.clone()]);
+            }
         }
         self.is_halted |= fx.list()[before..].iter().any(|effect| matches!(effect, Effect::Halt(_)));
         self.settle(now, fx);

@@ -6,7 +6,9 @@
 use std::ops::Range;
 
 use lockstep_wire::peer::{Heartbeat, PeerMessage};
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::{Event, Reply};
+use lockstep_wire::request::Kind;
 use lockstep_wire::{CellId, Correlation, LogIndex, NodeId, RecordKind, SnapshotId, Term, frame};
 
 use crate::raft::Stall;
@@ -155,9 +157,39 @@ pub enum Effect {
     Halt(Halt),
 }
 
+/// An administrative action, or a request that the policy rejected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuditEvent {
+    /// The client that sent the request.
+    pub connection: ConnectionId,
+    /// The name of its principal.
+    pub principal: String,
+    /// The id of its principal.
+    pub principal_id: PrincipalId,
+    /// The kind of request.
+    pub action: Kind,
+    /// The decision.
+    pub outcome: AuditOutcome,
+    /// The target of the action, or the reason for the rejection.
+    pub detail: String,
+}
+
+/// The decision in an [`AuditEvent`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AuditOutcome {
+    /// The request was authorized. It can still fail.
+    Accepted,
+    /// A permission is missing.
+    Denied,
+    /// A quota is used up.
+    OverQuota,
+}
+
 /// An event to log for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Report {
+    /// An event for the audit log.
+    Audit(Box<AuditEvent>),
     /// The cell was bootstrapped.
     Bootstrapped,
     /// This joining node has found its cell and is waiting to be added as a member.

@@ -11,7 +11,6 @@ use lockstep_wire::limit::{MEMBERS_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::request::kind;
 use lockstep_wire::{CellId, ClusterId, Correlation, Incarnation, NodeId, Rows, Status};
 
-use crate::authorization;
 use crate::cell::Cell;
 use crate::effect::Lane;
 use crate::time::Span;
@@ -218,8 +217,8 @@ pub fn validate_reply<'c>(
 ///
 /// # Errors
 ///
-/// Fails if the credentials are invalid, or if the protocol, cluster, port, cell, node, layout or incarnation
-/// does not match.
+/// Fails if the protocol, cluster, port, cell, node, layout or incarnation does not match. A client must also
+/// pass [`Cell::authenticate`].
 pub fn accept<'c>(
     local: &Identity,
     cells: impl IntoIterator<Item = &'c Cell>,
@@ -249,9 +248,6 @@ pub fn accept<'c>(
                 local.node, local.cluster, hello.cluster
             ),
         );
-    }
-    if !authorization::may_connect(hello.credentials) {
-        return reject(Status::Denied, "invalid credentials".to_owned());
     }
     match (hello.role, port) {
         (Role::Client, Port::Client) if cell.0 < local.cells => Ok(Accepted::Client(cell)),

@@ -84,6 +84,13 @@ pub enum Input<'a> {
         /// The heartbeat.
         heartbeat: Heartbeat,
     },
+    /// A client completed the handshake. Without this input, a connection is anonymous.
+    Connected {
+        /// The client connection.
+        connection: ConnectionId,
+        /// The result of [`crate::Cell::authenticate`].
+        caller: &'a crate::Caller,
+    },
     /// A client request.
     Request {
         /// The client connection.

@@ -3,7 +3,6 @@
 //! `step(now, input, effects)` is deterministic. This crate uses no clocks, sockets, files, threads, entropy
 //! or unordered iteration.
 
-mod authorization;
 mod cell;
 mod effect;
 pub mod hello;
@@ -16,11 +15,12 @@ pub mod table;
 mod time;
 
 pub use cell::{
-    APPLY_PER_ITERATION, CACHE_BYTES_MAX, CacheBytes, Cell, CellConfig, LoadedSnapshot, MemoryUse, Restore,
-    SNAPSHOT_SLICE_BYTES, STATE_BYTES_MAX, WatchLimits,
+    APPLY_PER_ITERATION, CACHE_BYTES_MAX, CacheBytes, Caller, Cell, CellConfig, LoadedSnapshot, MemoryUse,
+    NodeAdmin, Quota, Restore, SNAPSHOT_SLICE_BYTES, STATE_BYTES_MAX, WatchLimits,
 };
 pub use effect::{
-    AppendId, ConnectionId, DrainId, Effect, Effects, Halt, Lane, RecordHead, Report, RequestTime,
+    AppendId, AuditEvent, AuditOutcome, ConnectionId, DrainId, Effect, Effects, Halt, Lane, RecordHead,
+    Report, RequestTime,
 };
 pub use input::{Input, LogRead, SnapshotRead};
 pub use lockstep_wire::RecordKind;

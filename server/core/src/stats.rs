@@ -2,6 +2,7 @@
 
 use lockstep_wire::reply::EndReason;
 
+use crate::cell::Quota;
 use crate::time::Span;
 
 /// Number of histogram buckets, excluding the `+Inf` bucket.
@@ -53,6 +54,8 @@ impl Histogram {
 /// Statistics that a replica collects while it is the leader.
 #[derive(Clone, Debug)]
 pub struct LeaderStats {
+    /// Rejected requests, by [`Quota`]. Followers count rejected watches too.
+    pub quota_rejections: [u64; Quota::ALL.len()],
     /// How long locks were held, at a resolution of about 1 s.
     pub hold_durations: Histogram,
     /// Ended holds, by reason.
@@ -70,6 +73,7 @@ pub struct LeaderStats {
 impl Default for LeaderStats {
     fn default() -> LeaderStats {
         LeaderStats {
+            quota_rejections: [0; Quota::ALL.len()],
             hold_durations: Histogram::with_first_bound(Span::from_ms(1_000)),
             holds_ended: [0; REASONS],
             sessions_ended: [0; REASONS],

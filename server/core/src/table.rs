@@ -11,6 +11,7 @@ mod list;
 mod mutants;
 mod name_map;
 mod outcome;
+mod policy;
 mod prefetch;
 mod promotion;
 mod reaping;
@@ -31,6 +32,7 @@ mod tests;
 
 pub use limits::{LimitKind, Limits};
 pub use outcome::{Outcome, Outcomes, Response};
+pub(crate) use policy::{Tally, key_of};
 pub use prefetch::PREFETCH_ENTRIES;
 pub use record::SessionSlot;
 pub use restore::RestoreError;

@@ -10,6 +10,7 @@ use std::mem;
 use lockstep_core::hello::Port;
 use lockstep_core::{ConnectionId, Lane, Span, Time};
 use lockstep_wire::frame::Assembler;
+use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, Incarnation, NodeId};
 
 use crate::host::Host;
@@ -30,7 +31,7 @@ const SENDS_TO_FLUSH: u8 = 2;
 #[derive(Debug)]
 pub(crate) enum Stage {
     /// Accepted and waiting for a valid Hello. `bytes` is the input so far.
-    Handshake { port: Port, bytes: Vec<u8> },
+    Handshake { port: Port, transport: Box<Transport>, bytes: Vec<u8> },
     /// A client of a cell.
     Client { cell: CellId },
     /// An incoming peer connection.

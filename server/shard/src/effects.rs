@@ -118,6 +118,7 @@ impl<S: Copy + Debug> Shard<S> {
                     metrics.on_report(report);
                 }
                 let requested_by = match report {
+                    Report::Audit(event) => self.connections.socket(event.connection),
                     Report::MembershipChange { connection, .. } => self.connections.socket(*connection),
                     _ => None,
                 };

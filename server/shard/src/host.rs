@@ -10,6 +10,7 @@ use lockstep_core::{Cell, ConnectionId, Effect, RecordHead, Report};
 use lockstep_wal::disk::DiskOp;
 use lockstep_wal::{Log, Lsn};
 use lockstep_wire::request::Request;
+use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, LogIndex, NodeId, SnapshotId};
 
 /// How to read from a connection.
@@ -81,7 +82,14 @@ pub trait Network {
 
     /// Moves a connection with no operation in flight to another shard, along with the bytes received so far.
     /// Returns `false` if that shard cannot take it.
-    fn migrate(&mut self, socket: Self::Socket, shard: u16, port: Port, bytes: Vec<u8>) -> bool;
+    fn migrate(
+        &mut self,
+        socket: Self::Socket,
+        shard: u16,
+        port: Port,
+        transport: Transport,
+        bytes: Vec<u8>,
+    ) -> bool;
 
     /// Starts accepting on `port` if this shard owns the listener. Produces [`crate::Event::Accepted`].
     fn accept(&mut self, port: Port);
@@ -142,6 +150,13 @@ pub trait Observer<S> {
 /// An event for the operator's log. `S` is the host's socket type.
 #[derive(Clone, Copy, Debug)]
 pub enum LogEvent<'a, S> {
+    /// A client's credentials were rejected.
+    Unauthenticated {
+        /// The connection, which is being closed.
+        from: S,
+        /// The reason.
+        detail: &'a str,
+    },
     /// A connection sent a malformed, unexpected or incomplete frame.
     ProtocolError {
         /// The connection, which is being closed.

@@ -7,12 +7,13 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 
 use lockstep_core::hello::{self, Accepted, HelloRejection, Port, accept, shard_of};
-use lockstep_core::{ConnectionId, Span, Time};
+use lockstep_core::{ConnectionId, Input, Span, Time};
 use lockstep_wire::Status;
 use lockstep_wire::frame::{Assembler, Header};
 use lockstep_wire::hello::{Hello, Role};
 use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
 use lockstep_wire::request::kind;
+use lockstep_wire::transport::Transport;
 
 use crate::connections::{PeerActivity, Stage};
 use crate::host::{Host, LogEvent, ReadMode};
@@ -60,8 +61,16 @@ impl Listener {
 
 impl<S: Copy + Debug> Shard<S> {
     /// Starts the handshake, or closes the connection if the shard is full.
-    pub(crate) fn on_accepted(&mut self, port: Port, socket: S, host: &mut impl Host<Socket = S>) {
-        let id = self.connections.insert(socket, Stage::Handshake { port, bytes: Vec::new() });
+    pub(crate) fn on_accepted(
+        &mut self,
+        port: Port,
+        socket: S,
+        transport: Transport,
+        host: &mut impl Host<Socket = S>,
+    ) {
+        let id = self
+            .connections
+            .insert(socket, Stage::Handshake { port, transport: Box::new(transport), bytes: Vec::new() });
         if self.has_capacity(port, host) {
             self.listener.handshakes.push_back((self.now, id));
             host.read(id, socket, ReadMode::Once(FIRST_FRAME_BYTES_MAX));
@@ -89,10 +98,13 @@ impl<S: Copy + Debug> Shard<S> {
         &mut self,
         port: Port,
         socket: S,
+        transport: Transport,
         bytes: &[u8],
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
-        let id = self.connections.insert(socket, Stage::Handshake { port, bytes: Vec::new() });
+        let id = self
+            .connections
+            .insert(socket, Stage::Handshake { port, transport: Box::new(transport), bytes: Vec::new() });
         if self.has_capacity(port, host) {
             return self.on_handshake_bytes(id, bytes, host);
         }
@@ -109,9 +121,9 @@ impl<S: Copy + Debug> Shard<S> {
     ) -> Result<(), ShardExit> {
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
         let socket = connection.socket;
-        let Stage::Handshake { port, bytes } = &mut connection.stage else { return Ok(()) };
+        let Stage::Handshake { port, transport, bytes } = &mut connection.stage else { return Ok(()) };
         bytes.extend_from_slice(more);
-        let (port, bytes) = (*port, std::mem::take(bytes));
+        let (port, transport, bytes) = (*port, Transport::clone(transport), std::mem::take(bytes));
         let mut assembler = Assembler::default();
         let mut rest = bytes.as_slice();
         let hello = match assembler.next(&mut rest, FIRST_FRAME_BYTES_MAX) {
@@ -133,7 +145,9 @@ impl<S: Copy + Debug> Shard<S> {
             Err(error) => Err(error.to_string()),
         };
         match hello {
-            Ok((head, hello)) => self.on_hello((id, socket), port, (head, &hello), (&bytes, rest), host),
+            Ok((head, hello)) => {
+                self.on_hello((id, socket), (port, transport), (head, &hello), (&bytes, rest), host)
+            }
             Err(reason) => {
                 host.log(LogEvent::ProtocolError { from: socket, reason: &reason });
                 self.close_connection(id, false, host)
@@ -145,7 +159,7 @@ impl<S: Copy + Debug> Shard<S> {
     fn on_hello(
         &mut self,
         (id, socket): (ConnectionId, S),
-        port: Port,
+        (port, transport): (Port, Transport),
         (head, hello): (Header, &Hello<'_>),
         (bytes, rest): (&[u8], &[u8]),
         host: &mut impl Host<Socket = S>,
@@ -165,10 +179,21 @@ impl<S: Copy + Debug> Shard<S> {
         };
         if shard != self.config.shard {
             self.connections.remove(id);
-            if !host.migrate(socket, shard, port, bytes.to_vec()) {
+            if !host.migrate(socket, shard, port, transport, bytes.to_vec()) {
                 host.log(LogEvent::ConnectionLimit { connections_max: self.config.connections_max });
             }
             return Ok(());
+        }
+        if let Accepted::Client(cell) = accepted {
+            match self.cells[&cell].authenticate(&transport, hello.credentials) {
+                Ok(caller) => self.step(cell, Input::Connected { connection: id, caller: &caller }, host)?,
+                Err(rejection) => {
+                    self.metrics.authentication_failures += 1;
+                    host.log(LogEvent::Unauthenticated { from: socket, detail: &rejection.detail });
+                    self.reply_to_hello(id, head, rejection.status, &rejection.detail);
+                    return self.close_connection(id, true, host);
+                }
+            }
         }
         if !(hello.awaits_leader && self.delay_hello(id, head)) {
             self.reply_to_hello(id, head, Status::Ok, "");
@@ -195,6 +220,8 @@ impl<S: Copy + Debug> Shard<S> {
 
     pub(crate) fn reply_to_hello(&mut self, id: ConnectionId, head: Header, status: Status, detail: &str) {
         let cell = self.cells.get(&head.cell).or_else(|| self.cells.values().next());
+        // A rejected connection learns nothing about the members.
+        let cell = cell.filter(|_| status == Status::Ok);
         self.scratch.clear();
         hello::encode_reply(&self.config.identity, cell, head, (status, detail), &mut self.scratch);
         self.connections.write(id, &self.scratch, HANDSHAKE_BACKLOG_BYTES_MAX);

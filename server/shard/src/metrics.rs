@@ -30,6 +30,8 @@ pub struct ShardMetrics {
     pub log_bytes: u64,
     /// Client requests to all cells.
     pub requests: RequestMetrics,
+    /// Hellos with missing or invalid credentials.
+    pub authentication_failures: u64,
     /// Per-cell counters.
     pub cells: BTreeMap<CellId, CellMetrics>,
 }
@@ -152,6 +154,8 @@ pub struct CellStatus {
     pub has_leader: bool,
     /// Whether it is the leader.
     pub is_leader: bool,
+    /// The version of the applied policy, or 0.
+    pub policy_version: u64,
     /// See [`Stall::Commit`].
     pub is_commit_stalled: bool,
     /// See [`Stall::Disk`].
@@ -195,6 +199,7 @@ impl CellStatus {
             cell: id,
             has_leader: raft.has_quorum_contact(now),
             is_leader: raft.is_leader(),
+            policy_version: table.policy_id().version,
             is_commit_stalled: raft.is_stalled(Stall::Commit),
             is_disk_stalled: raft.is_stalled(Stall::Disk),
             members: match raft.is_leader() {

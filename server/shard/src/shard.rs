@@ -13,6 +13,7 @@ use lockstep_core::{
 };
 use lockstep_wal::disk::DiskDone;
 use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
+use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, NodeId, Term};
 
 use crate::budget::{ClientBudget, DeferredInput};
@@ -71,6 +72,8 @@ pub enum Event<'a, S> {
         port: Port,
         /// The connection.
         socket: S,
+        /// What the transport layer has verified.
+        transport: Transport,
     },
     /// Accepting failed and should be retried later.
     AcceptFailed {
@@ -83,6 +86,8 @@ pub enum Event<'a, S> {
         port: Port,
         /// The connection.
         socket: S,
+        /// What the transport layer has verified.
+        transport: Transport,
         /// The bytes received so far.
         bytes: Vec<u8>,
     },
@@ -317,9 +322,11 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             return Ok(());
         }
         match event {
-            Event::Accepted { port, socket } => self.on_accepted(port, socket, host),
+            Event::Accepted { port, socket, transport } => self.on_accepted(port, socket, transport, host),
             Event::AcceptFailed { port } => self.listener.pause(port, self.now),
-            Event::Migrated { port, socket, bytes } => return self.on_migrated(port, socket, &bytes, host),
+            Event::Migrated { port, socket, transport, bytes } => {
+                return self.on_migrated(port, socket, transport, &bytes, host);
+            }
             Event::Connected { id } => self.on_connected(id, host),
             Event::DialFailed { id, error, is_refused } => {
                 return self.on_dial_failed(id, &error, is_refused, host);

@@ -18,6 +18,7 @@ use lockstep_wire::hello::{Hello, HelloReply, PROTOCOL, Role, Timing};
 use lockstep_wire::limit::CLIENT_FRAME_BYTES_MAX;
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
+use lockstep_wire::transport::Transport;
 use lockstep_wire::{BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, NodeId, Status};
 
 use crate::{
@@ -70,7 +71,7 @@ impl Network for MockHost {
         self.closed.push(socket);
     }
 
-    fn migrate(&mut self, _: usize, _: u16, _: Port, _: Vec<u8>) -> bool {
+    fn migrate(&mut self, _: usize, _: u16, _: Port, _: Transport, _: Vec<u8>) -> bool {
         false
     }
 
@@ -167,6 +168,7 @@ impl Harness {
                 peer_address: "a:2".to_owned(),
             }],
             is_joining: false,
+            admins: Vec::new(),
             io_backend: "simulated",
             incarnation: superblock.incarnation,
             bootstrap_id: BootstrapId([3; 16]),
@@ -239,7 +241,7 @@ impl Harness {
     fn connect(&mut self, port: Port) -> usize {
         let socket = self.accepted;
         self.accepted += 1;
-        self.iterate(vec![Event::Accepted { port, socket }]);
+        self.iterate(vec![Event::Accepted { port, socket, transport: Transport::default() }]);
         socket
     }
 

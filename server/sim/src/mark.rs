@@ -334,6 +334,7 @@ impl EntryCoverage {
                     self.set_if(was_silent, Mark::SilentReturned);
                 }
             }
+            Command::Policy(_) | Command::DenyWait { .. } => {}
             Command::EndGracePeriod => self.is_after_grace_period = true,
         }
     }

@@ -3,6 +3,7 @@
 //! Oracles use only observable behavior: replies, log records, messages, leadership and time. A request
 //! without a reply has an unknown outcome and is not treated as failed.
 
+pub mod access;
 pub mod bootstrap;
 pub mod committed_log;
 pub mod durability;

@@ -146,7 +146,7 @@ impl Model {
         match command {
             // Membership does not affect locks and has its own oracle.
             Command::Noop | Command::Members(_) => {}
-            Command::OpenSession { client_id, ttl_ms, nonce } => {
+            Command::OpenSession { client_id, ttl_ms, nonce, .. } => {
                 self.open_session(client_id, *ttl_ms, *nonce, &mut out);
             }
             Command::Acquire(acquire) => self.acquire(acquire, &mut out),
@@ -157,6 +157,8 @@ impl Model {
             Command::SetValue { mutation, acquire_id, value } => {
                 self.set_value(mutation, *acquire_id, value, &mut out);
             }
+            Command::Policy(_) => {}
+            Command::DenyWait { session, acquire_id } => self.deny_wait(*session, *acquire_id, &mut out),
             Command::CancelWait { session, acquire_id } => self.cancel_wait(*session, *acquire_id, &mut out),
             Command::EndSessions { reason, sessions } => {
                 let ids: Vec<SessionId> = sessions.iter().collect();

@@ -28,6 +28,7 @@ mod renewal;
 mod restore;
 pub mod schedule;
 mod tap;
+pub(crate) mod tenants;
 pub mod trace;
 mod watch_tap;
 mod watcher;

@@ -132,6 +132,10 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, (String, u8)> {
         initial_states.push(InitialState { cell, id, table });
         summaries.insert(cell, (id, before));
     }
+    // A cell with an older policy, or without a backup, must not become more permissive than the others.
+    if let Some(newest) = initial_states.iter().map(|it| &it.table).max_by_key(|it| it.policy_id()).cloned() {
+        initial_states.iter_mut().for_each(|state| state.table.inherit_policy(&newest));
+    }
     let outcome = restore(&args.data, &mut initial_states).or_else(|error| fail(error.to_string()))?;
     Ok(Summary { cells: summaries, epoch, outcome })
 }

@@ -8,7 +8,7 @@
 use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use lockstep_core::{Histogram, LeaderStats, MARGIN_BUCKETS, Span};
+use lockstep_core::{Histogram, LeaderStats, MARGIN_BUCKETS, Quota, Span};
 use lockstep_ring::Backend;
 use lockstep_wire::Status;
 use lockstep_wire::reply::EndReason;
@@ -86,6 +86,9 @@ fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>
     shards.encode(out, "wal_written_bytes", "Bytes written to the WAL.", |it| {
         ConstCounter::new(it.shard.metrics.log_bytes)
     })?;
+    shards.encode(out, "authentication_failures", "Connections with rejected credentials.", |it| {
+        ConstCounter::new(it.shard.metrics.authentication_failures)
+    })?;
     shards.encode(out, "wal_stalled", "Whether a WAL write is overdue.", |it| {
         gauge(it.shard.cells.iter().any(|cell| cell.is_disk_stalled))
     })?;
@@ -156,6 +159,12 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     let caches = cells.split("kind", |it| [("log", it.caches.log), ("watch_history", it.caches.history)]);
     caches.encode(out, "cell_cache_bytes", "Size of the cache.", |bytes| gauge(bytes as u64))?;
 
+    cells.encode(out, "policy_version", "Version of the applied policy, or 0.", |it| {
+        gauge(it.policy_version)
+    })?;
+    let quotas = cells
+        .split("quota", |it| Quota::ALL.map(Quota::name).into_iter().zip(it.leader_stats.quota_rejections));
+    quotas.encode(out, "quota_rejections", "Requests that exceeded a quota.", ConstCounter::new)?;
     let reasons = || EndReason::ALL.iter().map(|reason| reason.name());
     let holds = cells.split("reason", |it| reasons().zip(it.leader_stats.holds_ended));
     holds.encode(out, "holds_ended", "Holds ended while this replica led.", ConstCounter::new)?;

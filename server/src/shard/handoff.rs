@@ -12,6 +12,7 @@ use std::time::Duration;
 use lockstep_core::hello::Port;
 use lockstep_ring::Waker;
 use lockstep_shard::ShardStatus;
+use lockstep_wire::transport::Transport;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Maximum number of connections queued for one shard.
@@ -22,6 +23,7 @@ const QUEUE_MAX: usize = 1_024;
 pub(crate) struct Handoff {
     pub(crate) fd: OwnedFd,
     pub(crate) port: Port,
+    pub(crate) transport: Transport,
     /// Bytes received so far, starting with the Hello.
     pub(crate) bytes: Vec<u8>,
 }

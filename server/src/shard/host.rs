@@ -16,6 +16,7 @@ use lockstep_shard::{
 };
 use lockstep_wal::Log;
 use lockstep_wal::disk::DiskOp;
+use lockstep_wire::transport::Transport;
 
 use super::handoff::{Handoff, Mailboxes};
 use super::{CLIENT_BUFFERS, PEER_BUFFERS, ShardError, ShardPlan, kernel};
@@ -111,7 +112,9 @@ pub(super) fn deliver(
             if !is_armed {
                 host.accept(port);
             }
-            Event::Accepted { port, socket: host.driver.adopt_socket(fd) }
+            let socket = host.driver.adopt_socket(fd);
+            let transport = Transport { remote: host.driver.peer_address(socket), ..Transport::default() };
+            Event::Accepted { port, socket, transport }
         }
         // The listeners were shut down.
         Completion::AcceptFailed { .. } if host.listeners.is_none() => return Ok(()),
@@ -201,12 +204,19 @@ impl Network for SystemHost<'_> {
         self.driver.close(socket, token(id, SocketOp::Close));
     }
 
-    fn migrate(&mut self, socket: Socket, shard: u16, port: Port, bytes: Vec<u8>) -> bool {
+    fn migrate(
+        &mut self,
+        socket: Socket,
+        shard: u16,
+        port: Port,
+        transport: Transport,
+        bytes: Vec<u8>,
+    ) -> bool {
         let Some(fd) = self.driver.detach_socket(socket) else {
             unreachable!("no operation is in flight between two receives")
         };
         let mailbox = &self.mailboxes[usize::from(shard)];
-        if mailbox.push(Handoff { fd, port, bytes }).is_err() {
+        if mailbox.push(Handoff { fd, port, transport, bytes }).is_err() {
             return false;
         }
         // A shard that has not started yet checks its mailbox when it does.

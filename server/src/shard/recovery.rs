@@ -145,7 +145,12 @@ mod tests {
         let mut apply = |command: &Command<'_>| table.apply(table.applied().next(), command, &mut Vec::new());
         for number in 1..=sessions {
             let nonce = Nonce(u128::from(number).to_le_bytes());
-            apply(&Command::OpenSession { client_id: "loaded", ttl_ms: 9_000, nonce });
+            apply(&Command::OpenSession {
+                client_id: "loaded",
+                ttl_ms: 9_000,
+                nonce,
+                principal: Default::default(),
+            });
             let session = SessionId(3 * number - 2);
             for (request_id, name) in [(1, format!("/ls/own/{number}")), (2, "/ls/own/1".to_owned())] {
                 let mutation =

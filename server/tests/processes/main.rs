@@ -21,6 +21,7 @@ mod members;
 mod multi_lock;
 mod pause;
 mod pipes;
+mod policy;
 mod restart;
 mod shards;
 mod snapshot;

@@ -70,11 +70,21 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
             client_address: "",
         })
         .collect();
-    check(match parts.variant % 15 {
+    check(match parts.variant % 17 {
+        15 => Command::DenyWait { session: SessionId(session), acquire_id },
+        16 => Command::Policy(PolicyPart {
+            id: crate::policy::PolicyId { version: last, checksum: session },
+            offset: parts.short[0],
+            is_last: parts.is_shared,
+            bytes: &parts.value,
+        }),
         0 => Command::Noop,
-        1 => {
-            Command::OpenSession { client_id: &parts.text, ttl_ms: parts.short[0], nonce: Nonce(parts.nonce) }
-        }
+        1 => Command::OpenSession {
+            client_id: &parts.text,
+            ttl_ms: parts.short[0],
+            nonce: Nonce(parts.nonce),
+            principal: PrincipalId(last),
+        },
         2 => Command::Acquire(Acquire {
             mutation,
             mode: Mode::from_permits(parts.permits),
@@ -194,8 +204,13 @@ fn level_2_encoding_is_stable() {
     let golden = [
         (Command::Noop, "02000000".to_owned()),
         (
-            Command::OpenSession { client_id: "me", ttl_ms: 10_000, nonce: Nonce([0xab; 16]) },
-            "0200010002006d6510270000".to_owned() + &"ab".repeat(16),
+            Command::OpenSession {
+                client_id: "me",
+                ttl_ms: 10_000,
+                nonce: Nonce([0xab; 16]),
+                principal: PrincipalId(7),
+            },
+            "0200010002006d6510270000".to_owned() + &"ab".repeat(16) + "0700000000000000",
         ),
         (
             Command::Acquire(Acquire {

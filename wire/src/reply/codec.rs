@@ -161,6 +161,7 @@ impl<'a> Reply<'a> {
             | Reply::Changes(_)
             | Reply::Status(_)
             | Reply::Members(_)
+            | Reply::Policy(_)
             | Reply::Transferred { .. }
             | Reply::BackupChunk(_) => Status::Ok,
         }
@@ -220,6 +221,7 @@ impl<'a> Reply<'a> {
             Reply::Page(page) => page.put(out),
             Reply::Status(view) => view.put(out),
             Reply::Members(view) => view.put(out),
+            Reply::Policy(policy) => policy.put(out),
             Reply::Transferred { leader, term } => {
                 out.put_u16(leader.0);
                 out.put_u64(term.0);
@@ -291,6 +293,7 @@ impl<'a> Reply<'a> {
             | Kind::AddLearner
             | Kind::Promote
             | Kind::Remove
+            | Kind::ApplyPolicy
             | Kind::Unwatch
             | Kind::SetAddresses => Reply::Done,
             Kind::CheckToken => Reply::Checked {
@@ -300,7 +303,8 @@ impl<'a> Reply<'a> {
             },
             Kind::GetLock => Reply::Lock(LockView::read(reader)?),
             Kind::GetSession => Reply::Session(SessionView::read(reader)?),
-            Kind::List => Reply::Page(Page::read(reader)?),
+            Kind::GetPolicy | Kind::WhoAmI => Reply::Policy(PolicyReply::read(reader)?),
+            Kind::List | Kind::SurvivingHolds => Reply::Page(Page::read(reader)?),
             Kind::Watch => Reply::Changes(Changes::read(reader)?),
             Kind::Status => Reply::Status(StatusView::read(reader)?),
             Kind::Members => Reply::Members(MembersView::read(reader)?),
@@ -385,6 +389,7 @@ impl<'a> StatusView<'a> {
         out.put_u16(self.duplicate_node.0);
         out.put_bool(self.is_commit_stalled);
         out.put_bool(self.is_disk_stalled);
+        self.policy.put(out);
         self.members.put(out);
     }
 
@@ -408,6 +413,7 @@ impl<'a> StatusView<'a> {
             duplicate_node: NodeId(reader.u16("duplicate_node")?),
             is_commit_stalled: reader.bool("is_commit_stalled")?,
             is_disk_stalled: reader.bool("is_disk_stalled")?,
+            policy: PolicyId::read(reader)?,
             members: Rows::read(reader, MEMBERS_MAX, "members")?,
         })
     }

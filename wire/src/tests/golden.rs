@@ -10,6 +10,7 @@ use crate::frame::HEADER_BYTES;
 use crate::hello::{Endpoint, Hello, HelloReply, PeerIdentity, Role, Timing};
 use crate::list::{List, ListRows, ListTarget, LockRow, Page, SessionRow};
 use crate::peer::*;
+use crate::policy::{PolicyId, PolicyPart, PolicyReply, PolicyRequest};
 use crate::reply::*;
 use crate::request::{Acquire, Mode, Mutation, Request, SessionProof, kind};
 use crate::watch::{Change, Changes, Watch};
@@ -159,6 +160,13 @@ fn requests() -> Vec<(&'static str, Message<'static>)> {
         ("status", Request::Status),
         ("members", Request::Members),
         (
+            "apply-policy",
+            Request::Policy(PolicyRequest::Apply(PolicyPart::split(3, POLICY.encoded).next().unwrap())),
+        ),
+        ("get-policy", Request::Policy(PolicyRequest::Get)),
+        ("who-am-i", Request::Policy(PolicyRequest::WhoAmI)),
+        ("surviving-holds", Request::Policy(PolicyRequest::SurvivingHolds { after: "/ls/a/b" })),
+        (
             "add-learner",
             Request::ChangeMembers(MemberChange::AddLearner {
                 node: NodeId(6),
@@ -306,6 +314,9 @@ const SESSION_VIEW: SessionView<'static> = SessionView {
     claims_total: 1,
     claims: Rows::Slice(&[CLAIM]),
 };
+const POLICY: PolicyReply<'static> =
+    PolicyReply { id: PolicyId { version: 3, checksum: 0xabcd }, is_node_admin: true, encoded: &[0; 12] };
+
 const STATUS_VIEW: StatusView<'static> = StatusView {
     node: NodeId(1),
     role: "leader",
@@ -325,6 +336,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     duplicate_node: NodeId(3),
     is_commit_stalled: true,
     is_disk_stalled: false,
+    policy: POLICY.id,
     members: Rows::Slice(&[MemberView {
         node: NodeId(2),
         is_voter: true,
@@ -429,6 +441,14 @@ fn read_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
         ("promote-reply", kind::PROMOTE, Reply::Done),
         ("remove-reply", kind::REMOVE, Reply::Done),
         ("set-addresses-reply", kind::SET_ADDRESSES, Reply::Done),
+        ("apply-policy-reply", kind::APPLY_POLICY, Reply::Done),
+        ("get-policy-reply", kind::GET_POLICY, Reply::Policy(POLICY)),
+        ("who-am-i-reply", kind::WHO_AM_I, Reply::Policy(POLICY)),
+        (
+            "surviving-holds-reply",
+            kind::SURVIVING_HOLDS,
+            Reply::Page(Page { revision: Revision(9), next: b"", rows: ListRows::Locks(Rows::Slice(&[])) }),
+        ),
         (
             "transfer-leader-reply",
             kind::TRANSFER_LEADER,

@@ -74,7 +74,7 @@ fn status_invalid_for_request_is_rejected() {
         let body = [status as u8; 40];
         assert_eq!(Reply::decode(&frame_of(kind::GET_LOCK | kind::REPLY, &body)), invalid, "{status:?}");
     }
-    assert_eq!(Reply::decode(&frame_of(kind::ACQUIRE | kind::REPLY, &[23])), invalid);
+    assert_eq!(Reply::decode(&frame_of(kind::ACQUIRE | kind::REPLY, &[255])), invalid);
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn error_names_the_invalid_field() {
     for (name, offset, value, field) in [
         ("hello.client", 2, 0, "protocol_max"),
         ("hello.client", 20, 4, "role"),
-        ("hello-reply.accepted", 0, 24, "status"),
+        ("hello-reply.accepted", 0, 255, "status"),
         ("open-session", 2, 0xff, "client_id"),
         ("get-lock", 2, 0xff, "name"),
         ("acquire-reply.lost", 9, 7, "reason"),
@@ -142,7 +142,7 @@ fn oversized_list_is_rejected_by_count() {
         ("holders", reply(kind::GET_LOCK), &[0; 29], VIEW_ROWS_MAX, "holders"),
         ("waiters", reply(kind::GET_LOCK), &[0; 31], VIEW_ROWS_MAX, "waiters"),
         ("claims", reply(kind::GET_SESSION), &[0; 19], VIEW_ROWS_MAX, "claims"),
-        ("members", reply(kind::STATUS), &[0; 77], MEMBERS_MAX, "members"),
+        ("members", reply(kind::STATUS), &[0; 93], MEMBERS_MAX, "members"),
         ("manifest", peer::kind::MANIFEST, &[0; 16], MEMBERS_MAX, "members"),
         ("heartbeats", peer::kind::HEARTBEATS, &[], HEARTBEATS_PER_FRAME_MAX, "heartbeats"),
     ] {

@@ -29,7 +29,7 @@ pub(super) const PEER_KINDS: [u16; 14] = [
     peer::kind::DIGEST_MISMATCH,
 ];
 
-pub(super) const REQUEST_KINDS: [u16; 24] = [
+pub(super) const REQUEST_KINDS: [u16; 28] = [
     request::kind::OPEN_SESSION,
     request::kind::ATTACH_SESSIONS,
     request::kind::KEEP_ALIVE,
@@ -53,6 +53,10 @@ pub(super) const REQUEST_KINDS: [u16; 24] = [
     request::kind::REMOVE,
     request::kind::TRANSFER_LEADER,
     request::kind::SET_ADDRESSES,
+    request::kind::APPLY_POLICY,
+    request::kind::GET_POLICY,
+    request::kind::WHO_AM_I,
+    request::kind::SURVIVING_HOLDS,
     request::kind::SAVE_SNAPSHOT,
 ];
 

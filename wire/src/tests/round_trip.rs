@@ -528,6 +528,7 @@ fn status_view() -> impl Strategy<Value = StatusView<'static>> {
             duplicate_node: leader,
             is_commit_stalled: health.3,
             is_disk_stalled: health.4,
+            policy: crate::policy::PolicyId { version: term.0, checksum: !term.0 },
             members,
         },
     )

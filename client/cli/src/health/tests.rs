@@ -35,6 +35,7 @@ fn status(node: u16, role: &str) -> StatusInfo {
         duplicate_node: NodeId(0),
         is_commit_stalled: false,
         is_disk_stalled: false,
+        policy: Default::default(),
         members: (1..=3).map(member).collect(),
     }
 }

@@ -251,6 +251,23 @@ fn unsent_call_fails_as_not_executed() {
 }
 
 #[test]
+fn quota_is_retried_with_backoff_then_reported() {
+    let mut harness = Harness::new();
+    let key = harness.open(60_000);
+    harness.cell.rejections.extend([(kind::ACQUIRE, Status::QuotaExceeded); 14]);
+    let call = harness.acquire(key, NAME, 60_000);
+    harness.advance_ms(5_000);
+    assert!(matches!(
+        harness.outcome(call),
+        Some(Outcome::Failed(Failure::Rejected { status: Status::QuotaExceeded, .. }))
+    ));
+    harness.cell.rejections.truncate(2);
+    let call = harness.acquire(key, NAME, 0);
+    harness.advance_ms(1_000);
+    assert!(matches!(harness.outcome(call), Some(Outcome::Granted(_))));
+}
+
+#[test]
 fn no_space_is_retried_then_reported() {
     let mut harness = Harness::new();
     let key = harness.open(60_000);

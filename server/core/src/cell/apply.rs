@@ -26,6 +26,8 @@ use crate::time::{Span, Time};
 
 /// Scanned records that count as one unit of the apply budget. Such a scan only follows a lock's links.
 const SCANS_PER_UNIT: usize = 256;
+/// Bytes of a policy that count as one unit of the apply budget.
+const POLICY_BYTES_PER_UNIT: usize = 64;
 
 /// A session that an `OpenSession` entry created or found by its nonce.
 struct Opened {
@@ -73,12 +75,17 @@ impl Cell {
         let mut work = 1;
         let scanned = self.table.scanned();
         let has_new_members;
+        let mut policy_result = None;
         match Command::decode(committed.payload) {
             Ok(command) => {
                 has_new_members = matches!(command, Command::Members(_));
                 work += session_count(&command);
                 collect_ending_sessions(&self.table, &command, &mut self.ending);
                 self.table.apply(index, &command, &mut self.outcomes);
+                if let Command::Policy(part) = &command {
+                    policy_result = Some((self.table.has_policy_part(part), part.is_last));
+                    work += (part.offset as usize + part.bytes.len()) / POLICY_BYTES_PER_UNIT;
+                }
                 if self.leader_state.is_serving() {
                     extend_returned(&self.table, &command, &mut self.leases);
                 }
@@ -88,6 +95,9 @@ impl Cell {
                 self.halt(fx, format!("failed to apply entry {index} of cell {cell}: {error}"));
                 return false;
             }
+        }
+        if let Some((is_accepted, is_last)) = policy_result {
+            self.on_policy_applied(is_accepted, is_last, fx);
         }
         if was_in_grace_period && !self.table.in_grace_period() && self.leader_state.is_serving() {
             fx.push(Effect::Report(Report::GracePeriodEnded));
@@ -316,7 +326,13 @@ impl Cell {
         match query {
             Query::KeepAlive { count } => self.acknowledge(call, count, now, fx),
             Query::Attach(proofs) => self.complete_attach(call, &proofs, now, fx),
-            Query::Lock(_) | Query::Session(_) | Query::List(_) | Query::Token { .. } => {
+            Query::Lock(_)
+            | Query::Session(_)
+            | Query::List(_)
+            | Query::Token { .. }
+            | Query::Policy
+            | Query::WhoAmI
+            | Query::SurvivingHolds(_) => {
                 self.send_view(call, query, fx);
             }
             Query::Members => self.reply(call, &Reply::Done, fx),
@@ -384,7 +400,9 @@ impl Cell {
         let (status, ttl_ms) = match self.table.session(session) {
             Ok(view) => {
                 let (slot, ttl_ms) = (view.slot(), view.ttl_ms());
-                if !self.attachments.is_attached(session, slot, call.connection) {
+                if view.principal() != call.subject.id
+                    || !self.attachments.is_attached(session, slot, call.connection)
+                {
                     (Status::NotAttached, 0)
                 } else {
                     match self.renew(slot) {
@@ -452,6 +470,8 @@ fn session_count(command: &Command<'_>) -> usize {
         | Command::EndHold { .. }
         | Command::Clock { .. }
         | Command::EndGracePeriod
+        | Command::Policy(_)
+        | Command::DenyWait { .. }
         | Command::Members(_) => 0,
     }
 }

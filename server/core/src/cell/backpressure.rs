@@ -8,9 +8,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use lockstep_wire::policy::Permission;
+
+use super::authorization::Need;
 use super::calls::Call;
 use super::query::Query;
-use super::{Cell, view};
+use super::{Cell, list, view};
 use crate::effect::{ConnectionId, Effect, Effects};
 use crate::round_robin::RoundRobin;
 
@@ -137,7 +140,20 @@ impl Cell {
     /// Returns the work done.
     fn send_view_now(&mut self, call: Call, query: &Query, fx: &mut Effects) -> usize {
         let (before, scanned) = (fx.bytes().len(), self.table.scanned());
+        // The policy may have changed since the query arrived.
+        let call = Call { subject: self.identify(call.connection).0, ..call };
+        let need = match query {
+            Query::Lock(name) | Query::Token { name, .. } => Need::On(Permission::Read, name),
+            Query::Session(session) => Need::ReadSession(*session),
+            Query::List(encoded) => Need::for_list(list::decode(encoded).target),
+            Query::WhoAmI => Need::ValidCredentials,
+            _ => Need::ClusterAdmin,
+        };
+        let mut visited = 0;
         match query {
+            _ if !self.satisfies(call.subject, need) => self.deny_or_defer(call, need, fx),
+            Query::Policy | Query::WhoAmI => visited = self.reply_policy(call, *query == Query::WhoAmI, fx),
+            Query::SurvivingHolds(after) => self.reply_surviving_holds(call, after, fx),
             Query::Lock(name) => view::lock(self, call, name, fx),
             Query::Session(session) => view::session(self, call, *session, fx),
             Query::List(encoded) => self.reply_list(call, encoded, fx),
@@ -146,7 +162,7 @@ impl Cell {
         }
         let used = fx.bytes().len() - before;
         self.charge_window(call.connection, (used, UNSENT_BYTES_MAX), fx);
-        1 + used / BYTES_PER_UNIT + (self.table.scanned() - scanned) / SCANS_PER_UNIT
+        1 + used / BYTES_PER_UNIT + (visited + self.table.scanned() - scanned) / SCANS_PER_UNIT
     }
 
     /// Charges `bytes` to a connection's window, and blocks the connection once it reaches `bytes_max`.

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use lockstep_wire::{Correlation, LogIndex, RequestId, SessionId};
 
+use super::authentication::Subject;
 use crate::effect::{ConnectionId, RequestTime};
 use crate::table::SessionSlot;
 use crate::time::Time;
@@ -17,6 +18,8 @@ use crate::time::Time;
 pub(crate) struct Call {
     pub(crate) connection: ConnectionId,
     pub(crate) correlation: Correlation,
+    /// The caller when the request arrived.
+    pub(crate) subject: Subject,
     /// The request's frame kind.
     pub(crate) kind: u16,
     /// When the request arrived, or when it entered the wait queue.

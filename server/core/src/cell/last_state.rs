@@ -17,7 +17,7 @@ impl Restore {
     /// Fails if the log is empty, if it is compacted and no intact snapshot covers the prefix, or if an entry
     /// cannot be decoded.
     pub fn into_last_state(self, limits: Limits) -> Result<(SnapshotId, Table), String> {
-        let Restore { restored, table } = self;
+        let Restore { restored, table, .. } = self;
         if restored.lacks_state() {
             return Err("the log is compacted and no intact snapshot covers the missing entries".to_owned());
         }

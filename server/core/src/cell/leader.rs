@@ -13,6 +13,8 @@ use lockstep_wire::reply::{EndReason, Event, Rejection, Reply};
 use lockstep_wire::{LogIndex, Rows, Status};
 
 use super::Cell;
+use super::policy::Sweep;
+use super::quota::Meters;
 use super::request::BACKLOG_MAX;
 use super::shares::Shares;
 use crate::effect::{DrainId, Effect, Effects, Report};
@@ -51,6 +53,8 @@ pub(crate) struct LeaderState {
     /// Value of the last proposed `Clock` entry.
     pub(super) logged_wall_ms: u64,
     pub(super) shares: Shares,
+    pub(super) meters: Meters,
+    pub(super) sweep: Sweep,
     /// After a failed proposal, the leader proposes nothing of its own until this time.
     backoff_until: Time,
 }
@@ -186,7 +190,8 @@ impl Cell {
         let in_grace_period = self.table.in_grace_period() && state.ending_grace.is_none();
         let grace = if in_grace_period { state.grace_ends_at } else { Time::NEVER };
         let proposals = self.waits.deadline().min(leases).min(grace).max(state.backoff_until);
-        let arming = if state.is_arming() { last_step + ARM_INTERVAL } else { Time::NEVER };
+        let arming =
+            if state.is_arming() || self.is_sweeping() { last_step + ARM_INTERVAL } else { Time::NEVER };
         (last_step + STEP_INTERVAL_MAX).min(proposals).min(arming)
     }
 
@@ -203,6 +208,7 @@ impl Cell {
         }
         self.cancel_waits(now, fx);
         self.probe_if_idle(now, fx);
+        self.sweep_waits(now, fx);
         if self.table.in_grace_period()
             && self.leader_state.ending_grace.is_none()
             && now >= self.leader_state.grace_ends_at

@@ -7,18 +7,20 @@
 use lockstep_wire::cursor::{Reader, Writer};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{List, ListRows, ListTarget, LockRow, Page, SessionRow};
+use lockstep_wire::policy::{ANY_NAMESPACE, Permission, Principal};
 use lockstep_wire::reply::{HolderView, Reply};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{DecodeResult, FencingToken, LogIndex, RequestId, Rows, SessionId, Status, routing_name};
 
 use super::Cell;
+use super::authentication::Subject;
 use super::calls::Call;
 use super::query::Query;
 use crate::effect::Effects;
 use crate::table::{LockRef, Table};
 
 /// Maximum number of records scanned per page.
-const RECORDS_PER_PAGE: usize = 16_384;
+pub(super) const RECORDS_PER_PAGE: usize = 16_384;
 
 /// The rows of a page and the next cursor, which is empty on the last page.
 type PageRows<T> = (Vec<T>, Vec<u8>);
@@ -41,14 +43,17 @@ impl Cell {
 
     /// Replies to an encoded `List` request.
     pub(super) fn reply_list(&mut self, call: Call, encoded: &[u8], fx: &mut Effects) {
-        let list = List::read(&mut Reader::new(encoded)).expect("the request was decoded on arrival");
+        let list = decode(encoded);
         let table = &self.table;
         let (next, rows): (Vec<u8>, ListRows<'_>);
         let (locks, holders, waiters, sessions, claims);
         match list.target {
             ListTarget::Locks { path } => {
                 let Ok(after) = std::str::from_utf8(list.after) else { return self.reject_cursor(call, fx) };
-                (locks, next) = locks_under(table, path, after);
+                (locks, next) = match self.restricted_reader(call.subject) {
+                    Some(reader) if path.is_empty() => readable_locks(table, reader, after),
+                    _ => locks_under(table, path, after),
+                };
                 rows = ListRows::Locks(Rows::Slice(&locks));
             }
             ListTarget::Holders { name } => {
@@ -71,7 +76,7 @@ impl Cell {
                 let Ok(after) = read_cursor(list.after, |reader| reader.u64("after")) else {
                     return self.reject_cursor(call, fx);
                 };
-                (sessions, next) = self.sessions_after(SessionId(after.unwrap_or_default()));
+                (sessions, next) = self.sessions_after(call.subject, SessionId(after.unwrap_or_default()));
                 rows = ListRows::Sessions(Rows::Slice(&sessions));
             }
             ListTarget::Claims { session } => {
@@ -96,14 +101,20 @@ impl Cell {
         self.reject(call, Status::Invalid, "after: not a cursor returned by this list", fx);
     }
 
-    fn sessions_after(&self, after: SessionId) -> PageRows<SessionRow<'_>> {
+    /// The authorized subject's entry in the policy, unless it may read everything.
+    fn restricted_reader(&self, subject: Subject) -> Option<&Principal> {
+        self.principal(subject).filter(|it| !it.may(Permission::Read, ANY_NAMESPACE))
+    }
+
+    fn sessions_after(&self, subject: Subject, after: SessionId) -> PageRows<SessionRow<'_>> {
+        let reads_all = self.restricted_reader(subject).is_none();
         let (mut rows, mut last) = (Vec::new(), None);
         for (scanned, (id, view)) in self.table.sessions_after(after).enumerate() {
             if rows.len() == VIEW_ROWS_MAX || scanned == RECORDS_PER_PAGE {
                 return (rows, last.map_or(Vec::new(), encode_cursor));
             }
             last = Some(id.0);
-            if let Some(view) = view {
+            if let Some(view) = view.filter(|view| reads_all || view.principal() == subject.id) {
                 let (holds, waits) = view.holds_and_waits();
                 let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
                 rows.push(SessionRow {
@@ -163,23 +174,47 @@ fn locks_under<'t>(table: &'t Table, path: &str, after: &str) -> PageRows<LockRo
             return (rows, last.as_bytes().to_vec());
         }
         last = name;
-        let (holders, waiters) = (lock.holders_total(), lock.waiters_total());
+        let row = lock_row(name, lock, lock.holders().next());
         // Hide locks that have only unreaped claims of ended sessions.
-        if holders + waiters > 0 {
-            let oldest = lock.holders().next();
-            rows.push(LockRow {
-                name,
-                mode: lock.mode().unwrap_or(Mode::Exclusive),
-                holders,
-                waiters,
-                session: oldest.map_or(SessionId(0), |holder| holder.session),
-                token: oldest.map_or(FencingToken(0), |holder| holder.token),
-                since_ms: oldest.map_or(0, |holder| holder.since_ms),
-                client_id: oldest.map_or("", |holder| holder.client_id),
-            });
+        if row.holders + row.waiters > 0 {
+            rows.push(row);
         }
     }
     (rows, Vec::new())
+}
+
+pub(super) fn lock_row<'t>(name: &'t str, lock: LockRef<'t>, holder: Option<HolderView<'t>>) -> LockRow<'t> {
+    LockRow {
+        name,
+        mode: lock.mode().unwrap_or(Mode::Exclusive),
+        holders: lock.holders_total(),
+        waiters: lock.waiters_total(),
+        session: holder.map_or(SessionId(0), |holder| holder.session),
+        token: holder.map_or(FencingToken(0), |holder| holder.token),
+        since_ms: holder.map_or(0, |holder| holder.since_ms),
+        client_id: holder.map_or("", |holder| holder.client_id),
+    }
+}
+
+/// Lists the next namespace that `reader` may read. Filtering a full scan would leak names in the cursor.
+fn readable_locks<'t>(table: &'t Table, reader: &Principal, after: &str) -> PageRows<LockRow<'t>> {
+    let mut prefixes: Vec<String> =
+        reader.grants.keys().map(|namespace| format!("/ls/{namespace}/")).collect();
+    prefixes.sort_unstable();
+    for prefix in &prefixes {
+        let (rows, next) = locks_under(table, prefix.trim_end_matches('/'), after);
+        if !next.is_empty() {
+            return (rows, next);
+        }
+        if let Some(next) = rows.last().map(|last| last.name.into()) {
+            return (rows, next);
+        }
+    }
+    PageRows::default()
+}
+
+pub(super) fn decode(encoded: &[u8]) -> List<'_> {
+    List::read(&mut Reader::new(encoded)).expect("the request was decoded on arrival")
 }
 
 /// Identifies the last hold returned. The token alone is not enough, since one entry can grant several holds.

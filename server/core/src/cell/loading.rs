@@ -49,7 +49,7 @@ impl Restore {
     /// Starts a recovery that expects a snapshot covering `through`, and discards entry payloads up to that
     /// index. Call [`Restore::resume_from`] after the last record.
     pub fn after_snapshot(through: LogIndex) -> Restore {
-        Restore { restored: Restored::after_snapshot(through), table: None }
+        Restore { restored: Restored::after_snapshot(through), ..Restore::default() }
     }
 
     /// Adopts `preloaded` if it is the newest snapshot recorded in the WAL. Call this after the last record.

@@ -135,7 +135,7 @@ impl Cell {
 }
 
 /// Describes a change for the server log.
-fn describe_change(change: &MemberChange<'_>) -> String {
+pub(super) fn describe_change(change: &MemberChange<'_>) -> String {
     match change {
         MemberChange::AddLearner { node, client_address, .. } => {
             format!("add node {node} as a learner at {client_address}")

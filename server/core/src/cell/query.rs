@@ -22,7 +22,7 @@ pub(super) const ROWS_PER_ITERATION: usize = 49_152;
 pub(crate) enum Query {
     /// Renews `count` sessions, whose ids come from [`Queries::pop_keep_alive_session`].
     KeepAlive { count: usize },
-    /// Attaches sessions to the call's connection.
+    /// Attaches sessions to the call's connection. The nonces are hashed.
     Attach(Box<[SessionProof]>),
     /// Reads a lock's holders and waiters.
     Lock(Box<str>),
@@ -32,6 +32,12 @@ pub(crate) enum Query {
     Session(SessionId),
     /// An encoded [`lockstep_wire::list::List`] request.
     List(Box<[u8]>),
+    /// Reads the policy.
+    Policy,
+    /// Reads the caller's excerpt of the policy.
+    WhoAmI,
+    /// Lists the holds without permission, after this lock name.
+    SurvivingHolds(Box<str>),
     /// Confirms that a requested membership change is already in effect.
     Members,
     /// Confirms the status of a session that is not live locally or is being closed.

@@ -18,7 +18,6 @@ use super::calls::{Call, Proposed};
 use super::query::Query;
 use super::shares::TRACKED_BACKLOG_MIN;
 use super::{Cell, view};
-use crate::authorization;
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::raft::Urgency;
 use crate::table::SessionSlot;
@@ -41,7 +40,7 @@ const SPACE_RETRY_AFTER_MS: u32 = 500;
 
 /// Priority class of a request, for load shedding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Admission {
+pub(super) enum Admission {
     /// Frees resources. Shed last.
     Release,
     /// Consumes resources.
@@ -61,9 +60,6 @@ impl Cell {
         fx: &mut Effects,
     ) {
         let call = self.new_call(connection, correlation, request.kind());
-        if !authorization::may_execute(request) {
-            return self.reject(call, Status::Denied, "permission denied for this identity", fx);
-        }
         let is_served_by_followers = match request {
             Request::Status | Request::Members | Request::Unwatch { .. } => true,
             // A stopping node accepts no new watches. Any other member can serve them.
@@ -73,7 +69,17 @@ impl Cell {
         if !is_served_by_followers && !self.raft.is_leader() {
             return self.reject_not_leader(call, fx);
         }
+        if self.authorize(call, request, fx) {
+            let last = self.raft.last_index();
+            self.execute(call, request, now, fx);
+            self.audit_action(call, request, self.raft.last_index() > last, fx);
+        }
+    }
+
+    fn execute(&mut self, call: Call, request: &Request<'_>, now: Time, fx: &mut Effects) {
+        let connection = call.connection;
         match request {
+            Request::Policy(request) => self.on_policy_request(call, *request, now, fx),
             Request::Status => view::status(self, call, now, fx),
             Request::Members => self.reply_members(call, now, fx),
             Request::Watch(watch) => self.on_watch(call, watch, now, fx),
@@ -86,11 +92,12 @@ impl Cell {
                 self.reject(call, Status::Invalid, "client_id: must not contain control characters", fx);
             }
             Request::OpenSession { client_id, ttl_ms, nonce } => {
-                let command = Command::OpenSession { client_id, ttl_ms: *ttl_ms, nonce: *nonce };
+                let (principal, nonce) = (call.subject.id, nonce.hashed(call.subject.id));
+                let command = Command::OpenSession { client_id, ttl_ms: *ttl_ms, nonce, principal };
                 if let Some(index) = self.admit(call, Admission::Open, &command, now, fx) {
                     self.attachments.on_connected(connection);
                     self.calls.add_by_entry(Proposed { index, call });
-                    if let Some(session) = self.table.session_by_nonce(nonce)
+                    if let Some(session) = self.table.session_by_nonce(&nonce)
                         && session.client_id() == *client_id
                     {
                         // Reopening counts as a keep-alive, so the session must not expire in the meantime.
@@ -149,7 +156,14 @@ impl Cell {
     fn new_call(&mut self, connection: ConnectionId, correlation: Correlation, kind: u16) -> Call {
         self.arrivals += 1;
         let since = RequestTime::At(self.leases.last_step());
-        Call { connection, correlation, kind, since, arrival: self.arrivals }
+        Call {
+            connection,
+            correlation,
+            subject: self.identify(connection).0,
+            kind,
+            since,
+            arrival: self.arrivals,
+        }
     }
 
     /// Rejects a frame that failed to decode or is addressed to another cell.
@@ -249,7 +263,7 @@ impl Cell {
     }
 
     /// Proposes a command, or rejects the call if the leader is overloaded, partitioned or stepping down.
-    fn admit(
+    pub(super) fn admit(
         &mut self,
         call: Call,
         admission: Admission,
@@ -299,10 +313,12 @@ impl Cell {
             self.reject_overloaded(call, "too many entries are waiting to be committed or applied", fx);
             return None;
         }
+        let charge = self.check_quotas(call, command, now, fx)?;
         let Some((index, bytes)) = self.propose_sized(command, now, fx) else {
             self.reject_with_redirect(call, Status::NoQuorum, "leadership transfer in progress", fx);
             return None;
         };
+        self.leader_state.meters.on_proposed(index, charge);
         if index.0 - finished.0 >= TRACKED_BACKLOG_MIN {
             self.leader_state.shares.on_proposed(index, call.connection, bytes);
         }
@@ -348,7 +364,7 @@ impl Cell {
         now: Time,
         fx: &mut Effects,
     ) {
-        if self.attached(mutation.session, call.connection).is_none() {
+        if self.attached(mutation.session, call).is_none() {
             return self.reject_unattached(call, fx);
         }
         let Some(index) = self.admit(call, admission, command, now, fx) else { return };
@@ -359,10 +375,10 @@ impl Cell {
         }
     }
 
-    /// The slot of a live session that is attached to this connection.
-    pub(crate) fn attached(&self, session: SessionId, connection: ConnectionId) -> Option<SessionSlot> {
-        let slot = self.table.session(session).ok()?.slot();
-        self.attachments.is_attached(session, slot, connection).then_some(slot)
+    /// The slot of a live session that the caller owns and has attached to its connection.
+    pub(crate) fn attached(&self, session: SessionId, call: Call) -> Option<SessionSlot> {
+        let slot = self.table.session(session).ok().filter(|it| it.principal() == call.subject.id)?.slot();
+        self.attachments.is_attached(session, slot, call.connection).then_some(slot)
     }
 
     fn reject_unattached(&self, call: Call, fx: &mut Effects) {
@@ -373,7 +389,7 @@ impl Cell {
         if self.table.session(session).is_err() {
             return self.enqueue_query(call, Query::Gone(session), fx);
         }
-        if self.attached(session, call.connection).is_none() {
+        if self.attached(session, call).is_none() {
             return self.reject_unattached(call, fx);
         }
         self.on_end_session(call, session, EndReason::Closed, now, fx);
@@ -441,7 +457,7 @@ impl Cell {
         };
         let mut count = 0;
         for session in sessions.iter() {
-            let is_included = match self.attached(session, call.connection) {
+            let is_included = match self.attached(session, call) {
                 Some(slot) => self.leases.on_keep_alive(slot),
                 // Clients can send any number of unattached ids. Those over the limit get no row.
                 None => self.queries.keep_alive_sessions_len() < UNATTACHED_KEEP_ALIVES_MAX,
@@ -467,7 +483,10 @@ impl Cell {
         let Some(round) = self.admit_query(call, waiting, fx) else { return };
         self.attachments.on_connected(call.connection);
         let (mut attaching, mut silent) = (Vec::new(), Vec::new());
-        for proof in proofs.iter() {
+        let hashed =
+            |proof: SessionProof| SessionProof { nonce: proof.nonce.hashed(call.subject.id), ..proof };
+        let proofs: Box<[SessionProof]> = proofs.iter().map(hashed).collect();
+        for proof in &proofs {
             if let Ok(session) = self.table.session(proof.session)
                 && session.is_opened_by(&proof.nonce)
             {
@@ -490,7 +509,7 @@ impl Cell {
         // Wait for the return entry, and for in-flight mutations from the previous connection, which consume
         // request ids.
         let after = self.raft.last_index();
-        self.queries.push_after(round, after, call, Query::Attach(proofs.iter().collect()));
+        self.queries.push_after(round, after, call, Query::Attach(proofs));
     }
 
     /// Attaches a session to the call's connection. Its pending calls on the previous connection fail with

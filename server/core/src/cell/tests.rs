@@ -15,6 +15,7 @@ mod health;
 mod lists;
 mod locks;
 mod members;
+mod policy;
 mod requests;
 mod restore;
 mod revoke;

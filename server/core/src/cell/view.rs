@@ -104,6 +104,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         duplicate_node: cell.duplicate_node,
         is_commit_stalled: cell.raft.is_stalled(Stall::Commit),
         is_disk_stalled: cell.raft.is_stalled(Stall::Disk),
+        policy: cell.table.policy_id(),
         members: Rows::Slice(&members),
     });
     cell.reply(call, &reply, fx);

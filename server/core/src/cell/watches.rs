@@ -12,13 +12,16 @@ mod history;
 mod registry;
 
 use lockstep_wire::mutant;
+use lockstep_wire::policy::Permission;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::kind;
 use lockstep_wire::watch::{Changes, Watch};
 use lockstep_wire::{CellId, Correlation, Revision, Rows, routing_name};
 
 use super::Cell;
+use super::authorization::Need;
 use super::calls::Call;
+use super::quota::{Excess, Quota};
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::table::Outcome;
 use crate::time::{Span, Time};
@@ -87,6 +90,11 @@ pub(crate) struct Watches {
 }
 
 impl Watches {
+    /// Whether the replica had recently applied everything that the leader committed.
+    pub(crate) fn is_fresh(&self) -> bool {
+        self.is_fresh
+    }
+
     /// Discards the history after a snapshot has replaced the table. Watches in progress get `Compacted`.
     pub(crate) fn on_state_replaced(&mut self, revision: Revision) {
         self.history.restart(revision);
@@ -138,12 +146,18 @@ impl Cell {
         if !self.check_owns_name(call, &name, fx) {
             return;
         }
+        if let Some(limit) = self.principal(call.subject).map(|it| it.watches_max)
+            && self.watches.registry.owners.get(call.subject.id.0) >= limit
+        {
+            self.counts.quota_rejections[Quota::Watches as usize] += 1;
+            return self.reject_excess(call, &Excess { quota: Quota::Watches, limit, namespace: None }, fx);
+        }
         let key = (call.connection, call.correlation);
         let bytes_max = self.watch_memory().bytes_max;
         let Watches { registry, history, .. } = &mut self.watches;
         match registry.rejection(key, watch, bytes_max) {
             Some(rejection) => self.reply(call, &Reply::Rejected(rejection), fx),
-            None => registry.insert(key, watch, self.table.revision(), history.end(), now),
+            None => registry.insert(key, call.subject.id, watch, self.table.revision(), history.end(), now),
         }
     }
 
@@ -214,11 +228,14 @@ impl Cell {
         {
             let before = fx.bytes().len();
             if let Some(key) = self.watches.registry.first_ready(connection) {
-                work += FRAME_COST + self.send_slice(key, work_max, sent, fx);
+                work += FRAME_COST;
+                if self.check_watch(key, fx) {
+                    work += self.send_slice(key, work_max, sent, fx);
+                }
             }
             if let Some(key) = self.watches.registry.next_for_progress(connection) {
                 work += FRAME_COST;
-                if self.watches.registry.is_caught_up(key) {
+                if self.check_watch(key, fx) && self.watches.registry.is_caught_up(key) {
                     let (revision, rows) = (self.table.revision(), Rows::Slice(&[]));
                     let progress = Changes { revision, is_initial_state: false, is_complete: true, rows };
                     send(self.config.cell, key, &Reply::Changes(progress), fx);
@@ -230,6 +247,27 @@ impl Cell {
         }
         self.watches.registry.schedule(connection);
         work
+    }
+
+    /// Returns whether the policy still permits a watch, and ends the watch if not.
+    fn check_watch(&mut self, key @ (connection, correlation): Key, fx: &mut Effects) -> bool {
+        mutant!(DeniedWatchesRemain, { return true });
+        let subject = self.identify(connection).0;
+        let need = Need::On(Permission::Read, &self.watches.registry.get(key).0.path);
+        if self.satisfies(subject, need) {
+            return true;
+        }
+        let call = Call {
+            connection,
+            correlation,
+            subject,
+            kind: kind::WATCH,
+            since: RequestTime::Unsolicited,
+            arrival: 0,
+        };
+        self.deny_or_defer(call, need, fx);
+        self.watches.registry.remove(key);
+        false
     }
 
     /// Advances a watcher by at most one frame. Returns the work of building it.

@@ -2,6 +2,7 @@
 
 use lockstep_wire::entry::{Command, Silence};
 use lockstep_wire::mutant;
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::{LogIndex, Nonce, RequestId, SessionId};
 
 use super::limits::LimitKind;
@@ -23,8 +24,8 @@ impl Table {
             Command::Noop => {
                 mutant!(WindowLostAtFailover, { self.forget_windows() });
             }
-            Command::OpenSession { client_id, ttl_ms, nonce } => {
-                out.push(self.open_session(client_id, *ttl_ms, *nonce));
+            Command::OpenSession { client_id, ttl_ms, nonce, principal } => {
+                out.push(self.open_session(client_id, *ttl_ms, *nonce, *principal));
             }
             Command::Acquire(acquire) => self.apply_acquire(acquire, out),
             Command::Cancel { mutation, acquire_id } => self.apply_cancel(mutation, *acquire_id, out),
@@ -56,6 +57,8 @@ impl Table {
                     }
                 }
             }
+            Command::Policy(part) => self.update_policy(|policy| policy.apply(part)),
+            Command::DenyWait { session, acquire_id } => self.apply_deny_wait(*session, *acquire_id, out),
             Command::Members(members) => self.set_members(Membership::from_wire(members)),
             Command::EndGracePeriod => self.end_grace_period(),
         }
@@ -111,6 +114,8 @@ impl Table {
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
+            | Command::Policy(_)
+            | Command::DenyWait { .. }
             | Command::Members(_) => None,
         }
     }
@@ -136,6 +141,8 @@ impl Table {
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
+            | Command::Policy(_)
+            | Command::DenyWait { .. }
             | Command::Members(_) => Ok(()),
         };
         validation.err()
@@ -160,7 +167,13 @@ impl Table {
         }
     }
 
-    fn open_session(&mut self, client_id: &str, ttl_ms: u32, nonce: Nonce) -> Outcome {
+    fn open_session(
+        &mut self,
+        client_id: &str,
+        ttl_ms: u32,
+        nonce: Nonce,
+        principal: PrincipalId,
+    ) -> Outcome {
         if let Some(slot) = self.sessions_by_nonce.get(&nonce).copied() {
             if *self.sessions[slot].client_id != *client_id {
                 return Outcome::OpenRejected { response: Response::Invalid("nonce") };
@@ -182,7 +195,8 @@ impl Table {
             client_id: Box::from(client_id),
             ttl_ms,
             nonce,
-            identity_hash: record::identity_hash(id, client_id, ttl_ms, nonce),
+            principal,
+            identity_hash: record::identity_hash(id, client_id, ttl_ms, nonce, principal),
             ended: None,
             reap_seq: 0,
             silence_ms: 0,

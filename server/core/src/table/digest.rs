@@ -21,6 +21,7 @@ pub(crate) enum Fact {
     /// A request fingerprint, which distinguishes a retry from a reused id. Not summed directly.
     Fingerprint,
     Members,
+    Policy,
 }
 
 /// Hashes one fact.

@@ -53,6 +53,8 @@ impl<'a> Target<'a> {
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
+            | Command::Policy(_)
+            | Command::DenyWait { .. }
             | Command::Members(_) => None,
         }
     }

@@ -7,6 +7,7 @@
 use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, LogIndex, Nonce, RequestId, SessionId};
@@ -61,7 +62,9 @@ pub(crate) struct Session {
     pub(crate) id: SessionId,
     pub(crate) client_id: Box<str>,
     pub(crate) ttl_ms: u32,
+    /// See [`Nonce::hashed`].
     pub(crate) nonce: Nonce,
+    pub(crate) principal: PrincipalId,
     /// Hash of the immutable fields.
     pub(crate) identity_hash: u64,
     pub(crate) ended: Option<EndReason>,
@@ -240,9 +243,15 @@ impl Session {
 }
 
 /// Hashes a session's immutable fields.
-pub(crate) fn identity_hash(id: SessionId, client_id: &str, ttl_ms: u32, nonce: Nonce) -> u64 {
+pub(crate) fn identity_hash(
+    id: SessionId,
+    client_id: &str,
+    ttl_ms: u32,
+    nonce: Nonce,
+    principal: PrincipalId,
+) -> u64 {
     let client = digest::bytes(client_id.as_bytes());
-    digest::fact(Fact::Session, &[id.0, client, u64::from(ttl_ms), digest::bytes(&nonce.0)])
+    digest::fact(Fact::Session, &[id.0, client, u64::from(ttl_ms), digest::bytes(&nonce.0), principal.0])
 }
 
 impl Lock {
@@ -311,7 +320,7 @@ mod tests {
             Slab::<HoldSlot, Hold>::slot_bytes(),
             Slab::<WaitSlot, Wait>::slot_bytes(),
         ];
-        assert_eq!((bytes, size_of::<Claim>()), ([176, 64, 96, 96], 16));
+        assert_eq!((bytes, size_of::<Claim>()), ([184, 64, 96, 96], 16));
         let mut locks: Slab<LockSlot, u64> = Slab::new();
         assert_eq!((locks.insert(7).number(), size_of::<Option<LockSlot>>()), (0, 4));
     }

@@ -160,7 +160,7 @@ impl Table {
     }
 
     /// Ends a wait of a live session without a grant, and replies to the acquire.
-    fn end_wait(&mut self, wait: WaitSlot, result: FinalResult, out: &mut Outcomes) -> LockSlot {
+    pub(super) fn end_wait(&mut self, wait: WaitSlot, result: FinalResult, out: &mut Outcomes) -> LockSlot {
         let removed = self.remove_wait(wait);
         let (session, acquire_id) = (self.sessions[removed.session].id, removed.acquire_id);
         let response = self.complete(removed.session, acquire_id, removed.fingerprint, result);

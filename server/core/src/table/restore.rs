@@ -53,7 +53,9 @@ impl Table {
         if epoch <= self.epoch {
             return Err(RestoreError::EpochTooSmall { requested: epoch, backup: self.epoch });
         }
-        Ok(Table::with_grace_period(self.limits, epoch, self.applied))
+        let mut table = Table::with_grace_period(self.limits, epoch, self.applied);
+        table.inherit_policy(self);
+        Ok(table)
     }
 
     /// Returns the initial table for a cell that has no backup when its cluster is restored.

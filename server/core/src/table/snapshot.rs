@@ -9,7 +9,10 @@
 //!   preceding fields u64.
 //! - **Members**: empty for the bootstrap membership. Otherwise highest node id u16, count u16, and for each
 //!   member by id: node u16, incarnation (16 bytes), voter u8, peer address, client address.
-//! - **Sessions**, by id: id u64, client id, `ttl_ms` u32, nonce (16 bytes), `silence_ms` u32, highest u64,
+//! - **Policy**: empty if there is none. Otherwise version u64, staged length u32, the staged bytes, and the
+//!   encoded policy unless the version is 0.
+//! - **Sessions**, by id: id u64, client id, `ttl_ms` u32, hashed nonce (16 bytes), principal u64,
+//!   `silence_ms` u32, highest u64,
 //!   ended u8 (if set: reason u8, reap seq u64), gap count u16, each gap u64, result count u32, and for each
 //!   result: id u64, fingerprint u64, kind u8 and its fields.
 //! - **Locks**, by name: name, promotion seq u64 (0 if none), hold count u32, wait count u32.

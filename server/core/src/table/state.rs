@@ -13,6 +13,7 @@ use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
 use super::digest::{self, Digest, Fact};
 use super::limits::Limits;
 use super::name_map::NameMap;
+use super::policy::{PolicyState, Usage};
 use super::record::{
     Claim, ClaimState, Hold, HoldSlot, Lock, LockSlot, Retained, Session, SessionSlot, Wait, WaitSlot,
 };
@@ -30,6 +31,8 @@ pub struct Table {
     pub(crate) applied: LogIndex,
     /// The last applied membership, or `None` for the bootstrap membership.
     members: Option<Membership>,
+    pub(super) policy: PolicyState,
+    pub(crate) usage: Usage,
     pub(crate) sessions: Slab<SessionSlot, Session>,
     pub(crate) sessions_by_id: BTreeMap<SessionId, SessionSlot>,
     /// Live sessions only.
@@ -89,6 +92,8 @@ impl Table {
             limits,
             applied,
             members: None,
+            policy: PolicyState::default(),
+            usage: Usage::default(),
             sessions: Slab::new(),
             sessions_by_id: BTreeMap::new(),
             sessions_by_nonce: BTreeMap::new(),
@@ -234,6 +239,12 @@ impl Table {
         digest::fact(Fact::Members, &[digest::bytes(&bytes)])
     }
 
+    pub(super) fn update_policy(&mut self, change: impl FnOnce(&mut PolicyState)) {
+        self.digest.remove(self.policy.fact());
+        change(&mut self.policy);
+        self.digest.add(self.policy.fact());
+    }
+
     pub(crate) fn set_members(&mut self, members: Membership) {
         self.digest.remove(self.members_fact());
         self.members = Some(members);
@@ -276,6 +287,7 @@ impl Table {
         self.sessions_by_id.insert(id, slot);
         if let Some(nonce) = live_nonce {
             self.sessions_by_nonce.insert(nonce, slot);
+            self.usage.sessions.add(self.sessions[slot].principal.0);
         }
         slot
     }
@@ -288,6 +300,7 @@ impl Table {
         self.sessions = std::mem::replace(&mut other.sessions, Slab::new());
         self.sessions_by_id = std::mem::take(&mut other.sessions_by_id);
         self.sessions_by_nonce = std::mem::take(&mut other.sessions_by_nonce);
+        self.usage.sessions = std::mem::take(&mut other.usage.sessions);
         self.reap_queue = std::mem::take(&mut other.reap_queue);
     }
 
@@ -301,6 +314,7 @@ impl Table {
             session.reap_seq = seq;
         });
         self.sessions_by_nonce.remove(&self.sessions[slot].nonce);
+        self.usage.sessions.remove(self.sessions[slot].principal.0);
         self.reap_queue.push_back(slot);
     }
 
@@ -379,6 +393,7 @@ impl Table {
         let mut digest = Digest::default();
         digest.add(self.cell_fact());
         digest.add(self.members_fact());
+        digest.add(self.policy.fact());
         for (_, session) in self.sessions.iter() {
             digest.add(session.fact());
             session.gaps.iter().for_each(|gap| digest.add(session.gap_fact(*gap)));

@@ -21,6 +21,7 @@ impl Table {
             has_more |= self.locks_by_name.free_slice();
         }
         for _ in 0..ENTRIES_PER_SLICE {
+            has_more |= self.usage.free_one();
             has_more |= self.sessions_by_id.pop_first().is_some();
             has_more |= self.sessions_by_nonce.pop_first().is_some();
             has_more |= self.pending_promotions.pop_first().is_some();

@@ -6,6 +6,7 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::{ClaimView, HolderView, WaiterView};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, LogIndex, Nonce, RequestId, Revision, SessionId};
@@ -132,7 +133,7 @@ impl Table {
         session.is_live().then_some(SessionRef { table: self, slot })
     }
 
-    /// Returns the live session opened with `nonce`.
+    /// Returns the live session opened with this [hashed](Nonce::hashed) nonce.
     pub fn session_by_nonce(&self, nonce: &Nonce) -> Option<SessionRef<'_>> {
         self.sessions_by_nonce.get(nonce).map(|slot| SessionRef { table: self, slot: *slot })
     }
@@ -245,6 +246,11 @@ impl<'a> SessionRef<'a> {
         self.slot
     }
 
+    /// Returns the session's owner.
+    pub fn principal(&self) -> PrincipalId {
+        self.table.sessions[self.slot].principal
+    }
+
     /// Returns the TTL.
     pub fn ttl_ms(&self) -> u32 {
         self.table.sessions[self.slot].ttl_ms
@@ -260,7 +266,7 @@ impl<'a> SessionRef<'a> {
         &self.table.sessions[self.slot].client_id
     }
 
-    /// Returns whether the session was opened with `nonce`.
+    /// Returns whether the session was opened with this [hashed](Nonce::hashed) nonce.
     pub fn is_opened_by(&self, nonce: &Nonce) -> bool {
         self.table.sessions[self.slot].nonce == *nonce
     }

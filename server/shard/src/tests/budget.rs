@@ -1,5 +1,6 @@
 //! The input and buffer budgets.
 
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::{Nonce, Rows, SessionId};
 
 use super::*;
@@ -44,7 +45,11 @@ impl Harness {
         let nonce = Nonce([1; 16]);
         self.send(socket, &encode(Request::OpenSession { client_id: "a", ttl_ms: 1_000, nonce }));
         self.advance(10);
-        self.shard.cells[&CellId(0)].table().session_by_nonce(&nonce).unwrap().id()
+        self.shard.cells[&CellId(0)]
+            .table()
+            .session_by_nonce(&nonce.hashed(PrincipalId::ANONYMOUS))
+            .unwrap()
+            .id()
     }
 
     fn is_live(&self, session: SessionId) -> bool {

@@ -165,7 +165,12 @@ fn payloads() -> Vec<Vec<u8>> {
     };
     let commands = [
         Command::Noop,
-        Command::OpenSession { client_id: "host", ttl_ms: 10_000, nonce: Nonce([5; 16]) },
+        Command::OpenSession {
+            client_id: "host",
+            ttl_ms: 10_000,
+            nonce: Nonce([5; 16]),
+            principal: Default::default(),
+        },
         Command::Acquire(acquire),
         Command::Cancel { mutation, acquire_id: RequestId(6) },
         Command::Release { mutation, acquire_id: RequestId(6), name: "/ls/demo/job", token: FencingToken(4) },

@@ -9,6 +9,7 @@ use crate::oracle::{once, orphan, queue, value};
 
 use super::{Bug, Case, Trial, plans, scenarios};
 use crate::world::defect::Defect;
+use crate::world::tenants::policy_changes;
 
 const fn product(mutant: Mutant, trial: Trial, seeds: u64) -> Case {
     Case { bug: Bug::Product(mutant), trial, first_seed: 1, seeds, rule: None }
@@ -102,6 +103,11 @@ pub const TABLE: &[Case] = &[
     product(Mutant::ReportBeforeWritten, Trial::Plan(plans::single_node_power_loss), 60),
     product(Mutant::DrainWithoutInput, Trial::Plan(plans::last_moment_keep_alives), 300).with_first_seed(3),
     driver(Defect::ClockBeforeArrivals, Trial::Plan(plans::late_iterations), 300).with_first_seed(17),
+    product(Mutant::TokenCheckedOnlyAtHello, Trial::Scenario(policy_changes), 30),
+    product(Mutant::NewLeaderUsesOldPolicy, Trial::Scenario(policy_changes), 30),
+    product(Mutant::DeniedWaitsRemain, Trial::Scenario(policy_changes), 30),
+    product(Mutant::DeniedWatchesRemain, Trial::Scenario(policy_changes), 30),
+    product(Mutant::QuotaIgnoresInFlight, Trial::Scenario(policy_changes), 30),
     product(Mutant::HardStateForgotten, Trial::Scenario(scenarios::crash_between_vote_and_leader), 20),
     driver(Defect::ClientClockStops, Trial::Plan(plans::suspended_clients), 60),
 ];

@@ -473,7 +473,12 @@ mod tests {
     const NAME: &str = "/ls/test/n";
 
     fn open(nonce: u8) -> Command<'static> {
-        Command::OpenSession { client_id: "c", ttl_ms: 1_000, nonce: Nonce([nonce; 16]) }
+        Command::OpenSession {
+            client_id: "c",
+            ttl_ms: 1_000,
+            nonce: Nonce([nonce; 16]),
+            principal: Default::default(),
+        }
     }
 
     fn acquire(session: SessionId, value: &[u8]) -> Command<'_> {

@@ -340,6 +340,19 @@ impl Model {
         }
     }
 
+    pub(super) fn deny_wait(&mut self, session: SessionId, acquire_id: RequestId, out: &mut Vec<Outcome>) {
+        let waiting = self
+            .locks
+            .iter()
+            .find(|lock| lock.waits.iter().any(|it| (it.session, it.id) == (session, acquire_id)));
+        if let Some(name) = waiting.map(|lock| lock.name.clone())
+            && self.is_live(session)
+        {
+            self.end_wait(session, acquire_id, &name, Response::Cancelled, out);
+            self.promote(&name, self.limits.transitions_per_entry_max, out);
+        }
+    }
+
     pub(super) fn end_sessions(&mut self, reason: EndReason, ids: &[SessionId], out: &mut Vec<Outcome>) {
         for &session in ids {
             if !self.is_live(session) {

@@ -105,9 +105,12 @@ impl OwnedCommand {
                 reason: EndReason::Revoked,
             }),
             OwnedCommand::Clock(wall_ms) => f(&Command::Clock { wall_ms: *wall_ms }),
-            OwnedCommand::Open { client_id, ttl_ms, nonce } => {
-                f(&Command::OpenSession { client_id, ttl_ms: *ttl_ms, nonce: *nonce })
-            }
+            OwnedCommand::Open { client_id, ttl_ms, nonce } => f(&Command::OpenSession {
+                client_id,
+                ttl_ms: *ttl_ms,
+                nonce: *nonce,
+                principal: Default::default(),
+            }),
             OwnedCommand::Acquire(acquire) => f(&Command::Acquire(Acquire {
                 mutation: mutation(acquire.session, acquire.request_id, &acquire.seen),
                 mode: acquire.mode,

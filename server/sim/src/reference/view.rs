@@ -3,6 +3,7 @@
 
 use lockstep_core::table::Response;
 use lockstep_wire::entry::Command;
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, Nonce, RequestId, SessionId};
 
@@ -103,9 +104,10 @@ impl Model {
         self.sessions.iter().map(|session| session.id)
     }
 
-    /// The live session that a nonce opened.
+    /// The live session that an anonymous client opened with this nonce.
     pub fn session_by_nonce(&self, nonce: &Nonce) -> Option<SessionId> {
-        self.sessions.iter().find(|session| session.nonce == Some(*nonce)).map(|session| session.id)
+        let hashed = Some(nonce.hashed(PrincipalId::ANONYMOUS));
+        self.sessions.iter().find(|session| session.nonce == hashed).map(|session| session.id)
     }
 
     /// Whether something is left to reap.
@@ -226,6 +228,8 @@ impl Model {
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
+            | Command::Policy(_)
+            | Command::DenyWait { .. }
             | Command::Members(_) => return None,
         };
         if let Some(rejection) = self.early_rejection(&mutation, validation_error) {

@@ -583,6 +583,7 @@ impl CellCheckers {
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
+            | Command::Policy(_)
             | Command::Clock { .. }
             | Command::Members(_) => Vec::new(),
             Command::Acquire(acquire) => vec![acquire.name.to_owned()],
@@ -591,6 +592,7 @@ impl CellCheckers {
             | Command::SetValue { .. }
             | Command::CancelWait { .. }
             | Command::EndSessions { .. }
+            | Command::DenyWait { .. }
             | Command::Reap => self.reads.names().map(str::to_owned).collect(),
         }
     }

@@ -14,6 +14,7 @@ use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
+use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, LogIndex, NodeId, RecordKind, Retry, Term};
 
 use super::checker::{Checkers, Mirror};
@@ -22,6 +23,7 @@ use super::operator::{MEMBERSHIP_CONNECTION, PendingChanges};
 use super::plan::Plan;
 use super::process::{Arrival, NodeEnv, TRANSFER_CONNECTION};
 use super::schedule::Event as Scheduled;
+use super::tenants::POLICY_CONNECTION;
 use super::trace::hash_debug;
 use crate::mark::Mark;
 use crate::oracle::majority::HardState;
@@ -40,6 +42,8 @@ struct PendingRecord {
 /// The state of a process outside its shard.
 #[derive(Debug)]
 pub(super) struct HostState {
+    /// Frames for the connections of `tenants`.
+    pub(super) tenant_replies: Vec<(ConnectionId, Vec<u8>)>,
     pub(super) index: usize,
     pub(super) incarnation: u64,
     pub(super) node: NodeId,
@@ -98,6 +102,7 @@ pub(super) struct HostState {
 impl HostState {
     pub(super) fn new(plan: &Plan, index: usize, incarnation: u64, cells: &[CellId]) -> HostState {
         HostState {
+            tenant_replies: Vec::new(),
             index,
             incarnation,
             node: Plan::node_id(index),
@@ -251,7 +256,7 @@ impl Network for SimulatedHost<'_, '_> {
         self.host_state.completions.push(Event::Closed { id });
     }
 
-    fn migrate(&mut self, _: WireId, shard: u16, _: Port, _: Vec<u8>) -> bool {
+    fn migrate(&mut self, _: WireId, shard: u16, _: Port, _: Transport, _: Vec<u8>) -> bool {
         unreachable!("cannot migrate to shard {shard}: a simulated process has one shard")
     }
 
@@ -340,6 +345,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 panic!("failed to decode bytes sent by the simulator: {reason}")
             }
             LogEvent::HandshakeTimeout { .. }
+            | LogEvent::Unauthenticated { .. }
             | LogEvent::ConnectionLimit { .. }
             | LogEvent::SlowClient { .. }
             | LogEvent::LinkOverflow { .. }
@@ -371,6 +377,9 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             }
             Effect::Reply { connection: MEMBERSHIP_CONNECTION, frame, .. } => {
                 self.on_change_reply(&bytes[frame.clone()])
+            }
+            Effect::Reply { connection, frame, .. } if *connection >= POLICY_CONNECTION => {
+                self.host_state.tenant_replies.push((*connection, bytes[frame.clone()].to_vec()));
             }
             Effect::Reply { connection, frame, .. } => {
                 if let Some((wire, _)) = self.host_state.wires.get(connection).copied() {
@@ -522,6 +531,7 @@ impl SimulatedHost<'_, '_> {
             Report::SnapshotInstalled { .. } => checkers.hit(Mark::SnapshotInstalled),
             Report::Rebalancing { .. } => checkers.hit(Mark::LeaderRebalanced),
             Report::MembershipChange { .. }
+            | Report::Audit(_)
             | Report::WaitingToBeAdded { .. }
             | Report::Leading { .. }
             | Report::GracePeriod { .. }

@@ -6,6 +6,7 @@
 use lockstep_client::core::Listing;
 use lockstep_core::table::Response;
 use lockstep_wire::list::{ListRows, Page};
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::{Attached, ClaimView, Event, KeptAlive, LockView, Rejection, Reply, SessionView};
 use lockstep_wire::request::SessionProof;
 use lockstep_wire::{CellId, FencingToken, LogIndex, RequestId, Revision, Rows, SessionId, Status};
@@ -234,7 +235,7 @@ impl CellCheckers {
     }
 
     fn check_attached(&mut self, proof: &SessionProof, used: RequestId, row: &Attached) -> Verdict {
-        self.nonces.on_attached(row.session, &proof.nonce, row.status)?;
+        self.nonces.on_attached(row.session, &proof.nonce.hashed(PrincipalId::ANONYMOUS), row.status)?;
         match row.status {
             Status::Ok => self.once.on_next_id(row.session, row.next_request_id, used),
             status => self.check_session_status(row.session, status),
@@ -318,6 +319,7 @@ fn implies_bootstrapped(reply: &Reply<'_>) -> bool {
         | Reply::KeptAlive(_)
         | Reply::Status(_)
         | Reply::Members(_)
+        | Reply::Policy(_)
         | Reply::Transferred { .. }
         | Reply::BackupChunk(_)
         | Reply::SnapshotCompacted
@@ -348,6 +350,7 @@ fn to_response(reply: &Reply<'_>) -> Result<Response, Status> {
         | Reply::Page(_)
         | Reply::Status(_)
         | Reply::Members(_)
+        | Reply::Policy(_)
         | Reply::Transferred { .. }
         | Reply::BackupChunk(_)
         | Reply::Changes(_)

@@ -386,6 +386,7 @@ impl Plan {
                     node: Plan::node_id(index),
                     members: members.clone(),
                     is_joining: false,
+                    admins: Vec::new(),
                     io_backend: "simulated",
                     incarnation,
                     bootstrap_id: BootstrapId(rng.bytes_16()),

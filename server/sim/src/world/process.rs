@@ -13,6 +13,7 @@ use lockstep_wal::disk::{DiskDone, DiskError, ShardId};
 use lockstep_wal::memory::Completion;
 use lockstep_wal::{Failure, Inspection, RecoveryError, lock_directory};
 use lockstep_wire::request::Request;
+use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, Correlation, NodeId};
 
 use super::checker::Checkers;
@@ -197,7 +198,8 @@ impl Process {
                     shard.on_disk_done(DiskDone { op, result });
                 }
                 Arrival::Accepted { wire, listener } => {
-                    shard.on_event(Event::Accepted { port: listener.port(), socket: wire }, &mut host)?;
+                    let (port, transport) = (listener.port(), Transport::default());
+                    shard.on_event(Event::Accepted { port, socket: wire, transport }, &mut host)?;
                 }
                 Arrival::Connected { wire } => {
                     if let Some(id) = host.host_state.connection(wire) {
@@ -236,7 +238,7 @@ impl Process {
     }
 
     /// Runs `action` on the shard between iterations.
-    fn with_shard(
+    pub(super) fn with_shard(
         &mut self,
         now: Time,
         env: &mut NodeEnv<'_>,

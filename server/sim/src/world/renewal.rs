@@ -32,6 +32,7 @@ pub(super) fn kept_alive_by(
         | Request::Unwatch { .. }
         | Request::Status
         | Request::Members
+        | Request::Policy(_)
         | Request::ChangeMembers(_)
         | Request::TransferLeader { .. }
         | Request::SaveSnapshot { .. } => Vec::new(),

@@ -10,6 +10,7 @@ use lockstep_wire::entry::Command;
 use lockstep_wire::frame::{Assembler, Frame};
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX};
 use lockstep_wire::list::{List, ListTarget};
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::{EndReason, Event, Reply};
 use lockstep_wire::request::{Acquire, Mode, Mutation, Request, SessionProof, kind};
 use lockstep_wire::{CellId, Correlation, FencingToken, LogIndex, RequestId, Rows, SessionId};
@@ -204,7 +205,9 @@ impl Checkers {
         }
         let floor = self.cell(cell).reads.floor();
         match request {
-            Request::OpenSession { nonce, client_id, .. } => {
+            Request::OpenSession { nonce, client_id, ttl_ms } => {
+                let nonce = nonce.hashed(PrincipalId::ANONYMOUS);
+                let request = Request::OpenSession { nonce, client_id, ttl_ms };
                 let checkers = self.cell(cell);
                 let live = checkers.nonces.live(&nonce);
                 Pending::Open {
@@ -269,6 +272,7 @@ impl Checkers {
             | Request::Unwatch { .. }
             | Request::Status
             | Request::Members
+            | Request::Policy(_)
             | Request::ChangeMembers(_)
             | Request::TransferLeader { .. }
             | Request::SaveSnapshot { .. } => Pending::Other,
@@ -292,7 +296,7 @@ pub(super) fn operations_of(command: &Command<'_>) -> Vec<Operation> {
     let mutation =
         |mutation: &Mutation<'_>, content| vec![Operation::Mutation { request: key(mutation), content }];
     match command {
-        Command::OpenSession { client_id, ttl_ms, nonce } => {
+        Command::OpenSession { client_id, ttl_ms, nonce, .. } => {
             let request = Request::OpenSession { client_id, ttl_ms: *ttl_ms, nonce: *nonce };
             vec![Operation::Open { nonce: *nonce, content: hash_request(&request) }]
         }
@@ -319,6 +323,8 @@ pub(super) fn operations_of(command: &Command<'_>) -> Vec<Operation> {
         | Command::SessionsSilent { .. }
         | Command::SessionsReturned { .. }
         | Command::EndGracePeriod
+        | Command::Policy(_)
+        | Command::DenyWait { .. }
         | Command::Members(_) => Vec::new(),
     }
 }

@@ -25,6 +25,8 @@ pub(super) fn name(code: u16) -> &'static str {
         kind::SESSIONS_SILENT => "sessions-silent",
         kind::SESSIONS_RETURNED => "sessions-returned",
         kind::MEMBERS => "members",
+        kind::POLICY => "policy",
+        kind::DENY_WAIT => "deny-wait",
         kind::END_GRACE_PERIOD => "end-grace-period",
         kind::END_HOLD => "end-hold",
         kind::CLOCK => "clock",
@@ -37,8 +39,7 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
     let session_name = |id: SessionId| SessionName { cell, id }.to_string();
     let fields = match command {
         Command::Noop | Command::Reap | Command::EndGracePeriod => json!({}),
-        // Omit the nonce, which authenticates the session.
-        Command::OpenSession { client_id, ttl_ms, nonce: _ } => {
+        Command::OpenSession { client_id, ttl_ms, .. } => {
             json!({ "client_id": client_id, "ttl_ms": ttl_ms })
         }
         Command::Acquire(acquire) => with_mutation(
@@ -86,6 +87,15 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
         }),
         Command::SessionsReturned { sessions } => {
             json!({ "sessions": strings(sessions.iter().map(session_name)) })
+        }
+        Command::Policy(part) => json!({
+            "version": part.id.version.to_string(),
+            "offset": part.offset,
+            "bytes": part.bytes.len(),
+            "last": part.is_last,
+        }),
+        Command::DenyWait { session, acquire_id } => {
+            json!({ "session": session_name(*session), "acquire_id": acquire_id.to_string() })
         }
         Command::Members(members) => {
             let nodes = |is_voter: bool| {
@@ -146,7 +156,12 @@ mod tests {
 
     #[test]
     fn session_nonce_is_never_printed() {
-        let command = Command::OpenSession { client_id: "alpha 7", ttl_ms: 9_000, nonce: Nonce([0xab; 16]) };
+        let command = Command::OpenSession {
+            client_id: "alpha 7",
+            ttl_ms: 9_000,
+            nonce: Nonce([0xab; 16]),
+            principal: Default::default(),
+        };
         let fields = fields(CellId(0), &command);
         assert_eq!(line(&fields), "  client_id \"alpha 7\"  ttl_ms 9000");
         assert_eq!(Value::Object(fields), json!({ "client_id": "alpha 7", "ttl_ms": 9_000 }));

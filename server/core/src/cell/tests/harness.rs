@@ -69,6 +69,7 @@ pub(super) struct Harness {
     pub(super) state_bytes_max: usize,
     /// Configures members to join an existing cell.
     pub(super) is_joining: bool,
+    pub(super) admins: Vec<crate::NodeAdmin>,
     /// Reports the log budget as exhausted, so that snapshots complete within `settle`.
     pub(super) skips_snapshot_pacing: bool,
     /// Number of ticks delivered because a deadline passed.
@@ -144,6 +145,7 @@ impl Harness {
             apply_per_iteration: crate::APPLY_PER_ITERATION,
             state_bytes_max: crate::STATE_BYTES_MAX,
             is_joining: false,
+            admins: Vec::new(),
             skips_snapshot_pacing: true,
             ticks: 0,
             is_bulk_cut: false,
@@ -224,6 +226,7 @@ impl Harness {
     /// Starts a member from its disk.
     pub(super) fn start(&mut self, node: u16) {
         let (now, limits, cells) = (self.now, self.limits, self.cells);
+        let admins = self.admins.clone();
         let state_bytes_max = self.state_bytes_max;
         let (cache_bytes_max, apply_per_iteration) = (self.cache_bytes_max, self.apply_per_iteration);
         let (is_joining, watch_limits) = (self.is_joining, self.watch_limits);
@@ -246,6 +249,7 @@ impl Harness {
             node: NodeId(node),
             members,
             is_joining,
+            admins,
             io_backend: "simulated",
             incarnation: Incarnation([u8::try_from(node).unwrap(); 16]),
             bootstrap_id: BootstrapId([9; 16]),

@@ -634,7 +634,12 @@ fn invalid_snapshot_messages_have_no_effect() {
 #[test]
 fn index_mismatch_leaves_state_in_loader() {
     let mut table = Table::new(Epoch(0), Limits::default());
-    let open = Command::OpenSession { client_id: "c", ttl_ms: 9_000, nonce: Nonce([7; 16]) };
+    let open = Command::OpenSession {
+        client_id: "c",
+        ttl_ms: 9_000,
+        nonce: Nonce([7; 16]),
+        principal: Default::default(),
+    };
     table.apply(LogIndex(1), &open, &mut Vec::new());
     let mut bytes = Vec::new();
     table.begin_snapshot();

@@ -24,6 +24,8 @@ pub(super) fn command(command: &Command<'_>) -> String {
         Command::Reap => "reap".to_owned(),
         Command::SessionsSilent { silences } => format!("silent {}", silences.len()),
         Command::SessionsReturned { sessions } => format!("returned {}", sessions.len()),
+        Command::Policy(part) => format!("policy {}", part.id.version),
+        Command::DenyWait { session, acquire_id } => format!("deny-wait {session}/{acquire_id}"),
         Command::Members(members) => format!("members {}", members.members.len()),
         Command::EndGracePeriod => "end grace period".to_owned(),
         Command::EndHold { session, acquire_id, reason, .. } => {
@@ -104,6 +106,7 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
             )
         }
         Reply::Status(view) => format!("{status} {} sessions {}", view.role, view.sessions),
+        Reply::Policy(policy) => format!("{status} policy {}", policy.id.version),
         Reply::Members(view) => format!("{status} members {}", view.members.len()),
         Reply::Transferred { leader, term } => format!("{status} leader {leader} term {term}"),
         Reply::BackupChunk(chunk) => {

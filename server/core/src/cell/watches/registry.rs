@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use lockstep_wire::limit::{NAME_BYTES_MAX, WATCHES_PER_CONNECTION_MAX};
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::Rejection;
 use lockstep_wire::watch::Watch;
 use lockstep_wire::{Correlation, Revision, Status};
@@ -15,6 +16,7 @@ use lockstep_wire::{Correlation, Revision, Status};
 use super::cursor::{Cursor, Selector};
 use super::history::Position;
 use crate::effect::ConnectionId;
+use crate::table::Tally;
 use crate::time::{Span, Time};
 
 /// Memory of a watcher with its own topic, excluding names. B-tree nodes are assumed to be half full.
@@ -53,6 +55,7 @@ enum State {
 
 #[derive(Debug)]
 struct Watcher {
+    owner: PrincipalId,
     selector: Selector,
     cursor: Cursor,
     state: State,
@@ -85,6 +88,8 @@ struct Subscriber {
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     watchers: BTreeMap<Key, Watcher>,
+    /// The number of watchers by principal.
+    pub(super) owners: Tally,
     subscribers: BTreeMap<ConnectionId, Subscriber>,
     /// Indexed by `is_prefix`, then by path.
     topics: [BTreeMap<Arc<str>, Topic>; 2],
@@ -137,6 +142,7 @@ impl Registry {
     pub(super) fn insert(
         &mut self,
         key: Key,
+        owner: PrincipalId,
         watch: &Watch<'_>,
         revision: Revision,
         end: Position,
@@ -158,12 +164,15 @@ impl Registry {
         let at_least = watch.at_least.max(watch.since);
         let state =
             if revision < at_least { State::Waiting(at_least) } else { State::Ready(self.tickets.issue()) };
-        self.watchers.insert(key, Watcher { selector, cursor: Cursor::Start { since: watch.since }, state });
+        self.owners.add(owner.0);
+        self.watchers
+            .insert(key, Watcher { owner, selector, cursor: Cursor::Start { since: watch.since }, state });
         self.index(key, state);
     }
 
     pub(super) fn remove(&mut self, key: Key) {
-        let Some(Watcher { selector, state, .. }) = self.watchers.remove(&key) else { return };
+        let Some(Watcher { owner, selector, state, .. }) = self.watchers.remove(&key) else { return };
+        self.owners.remove(owner.0);
         self.unindex(key, state);
         let topics = &mut self.topics[usize::from(selector.is_prefix)];
         let topic = topics.get_mut(&selector.path).expect("a watcher has a topic");

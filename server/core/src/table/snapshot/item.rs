@@ -7,6 +7,7 @@ use std::num::NonZeroU64;
 use lockstep_wire::cursor::{Reader, Writer};
 use lockstep_wire::frame::LEVEL;
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, REQUEST_WINDOW_MAX, VALUE_BYTES_MAX};
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{DecodeError, DecodeResult, Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
@@ -64,7 +65,7 @@ pub(super) struct WaitItem<'a> {
 }
 
 /// Appends a length-prefixed item.
-fn put_item(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>)) {
+pub(super) fn put_item(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.put_u32(0);
     put(out);
@@ -153,6 +154,7 @@ pub(super) fn put_session(session: &Session, out: &mut Vec<u8>) {
         out.put_bytes(session.client_id.as_bytes());
         out.put_u32(session.ttl_ms);
         out.put(&session.nonce.0);
+        out.put_u64(session.principal.0);
         out.put_u32(session.silence_ms);
         out.put_u64(session.highest.0);
         out.put_bool(!session.is_live());
@@ -178,6 +180,7 @@ pub(super) fn read_session(item: &[u8]) -> DecodeResult<Session> {
     let client_id = reader.text(CLIENT_ID_BYTES_MAX, "client_id")?;
     let ttl_ms = reader.u32("ttl_ms")?;
     let nonce = Nonce(reader.bytes16("nonce")?);
+    let principal = PrincipalId(reader.u64("principal")?);
     let silence_ms = reader.u32("silence_ms")?;
     let highest = RequestId(reader.u64("highest")?);
     let (ended, reap_seq) = match reader.bool("ended")? {
@@ -202,7 +205,8 @@ pub(super) fn read_session(item: &[u8]) -> DecodeResult<Session> {
         client_id: Box::from(client_id),
         ttl_ms,
         nonce,
-        identity_hash: record::identity_hash(id, client_id, ttl_ms, nonce),
+        principal,
+        identity_hash: record::identity_hash(id, client_id, ttl_ms, nonce, principal),
         ended,
         reap_seq,
         silence_ms,

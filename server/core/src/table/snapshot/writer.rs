@@ -12,7 +12,7 @@ use std::ops::Bound;
 use lockstep_wire::SessionId;
 
 use super::arena::{CopyArena, CopyRef};
-use super::item::{Header, put_hold, put_lock_head, put_members, put_session, put_wait};
+use super::item::{Header, put_hold, put_item, put_lock_head, put_members, put_session, put_wait};
 use super::prefetch::{PREFETCH_LOCKS, PrefetchIter};
 use crate::table::list::Linked;
 use crate::table::name_map::{NameMap, PREFETCH_NAMES_MAX};
@@ -177,6 +177,7 @@ impl SnapshotWriter {
         let mut pending = Vec::new();
         header.put(&mut pending);
         put_members(table.members(), &mut pending);
+        put_item(&mut pending, |out| table.policy.put(out));
         SnapshotWriter {
             generation: table.snapshot_generation,
             records: sessions + locks,

@@ -12,6 +12,7 @@ use lockstep_wire::{LogIndex, RequestId, SessionId};
 use super::Table;
 use crate::table::digest;
 use crate::table::list::{Links, List};
+use crate::table::policy::namespace_key;
 use crate::table::record::{
     Claim, ClaimState, GrantInfo, Hold, HoldSlot, Lock, LockSlot, SessionSlot, Wait, WaitSlot,
 };
@@ -134,6 +135,7 @@ impl Table {
         };
         self.digest.add(hold.fact(self.locks[lock].name_hash));
         self.payload_bytes += hold.value.len();
+        self.usage.holds.add(namespace_key(&self.locks[lock].name));
         let slot = self.holds.insert(hold);
         self.locks[lock].holds.push(&mut self.holds, slot);
         slot
@@ -186,6 +188,7 @@ impl Table {
         self.locks[lock].holds.unlink(&mut self.holds, slot);
         let hold = self.holds.remove(slot);
         self.payload_bytes -= hold.value.len();
+        self.usage.holds.remove(namespace_key(&self.locks[lock].name));
         let session = &mut self.sessions[hold.session];
         session.unseen -= usize::from(!hold.is_seen);
         remove_claim(&mut session.claims, hold.acquire_id);
@@ -231,6 +234,7 @@ impl Table {
         };
         self.digest.add(wait.fact(self.locks[lock].name_hash));
         self.payload_bytes += wait.value.len();
+        self.usage.waits.add(namespace_key(&self.locks[lock].name));
         let slot = self.waits.insert(wait);
         self.locks[lock].waits.push(&mut self.waits, slot);
         slot
@@ -250,6 +254,7 @@ impl Table {
         self.locks[lock].waits.unlink(&mut self.waits, slot);
         let wait = self.waits.remove(slot);
         self.payload_bytes -= wait.value.len();
+        self.usage.waits.remove(namespace_key(&self.locks[lock].name));
         let session = &mut self.sessions[wait.session];
         session.waiting -= 1;
         remove_claim(&mut session.claims, wait.acquire_id);

@@ -6,6 +6,7 @@ use lockstep_wire::limit::REQUEST_WINDOW_MAX;
 use lockstep_wire::request::Mode;
 
 use crate::table::Table;
+use crate::table::policy::{Usage, namespace_key};
 use crate::table::promotion::Occupancy;
 use crate::table::record::{ClaimState, LockSlot, SessionSlot};
 
@@ -15,6 +16,11 @@ pub(super) fn assert_invariants(table: &Table) {
     let waits = table.waits.iter().map(|(_, wait)| wait.value.len());
     assert_eq!(table.payload_bytes, names.chain(holds).chain(waits).sum::<usize>());
     assert_eq!(table.digest(), table.recomputed_digest(), "incremental digest is out of date");
+    let mut usage = Usage::default();
+    table.sessions_by_nonce.values().for_each(|slot| usage.sessions.add(table.sessions[*slot].principal.0));
+    table.holds.iter().for_each(|(_, it)| usage.holds.add(namespace_key(&table.locks[it.lock].name)));
+    table.waits.iter().for_each(|(_, it)| usage.waits.add(namespace_key(&table.locks[it.lock].name)));
+    assert_eq!(table.usage, usage);
     let mut claims = 0;
     for (slot, session) in table.sessions.iter() {
         assert_session_invariants(table, slot);

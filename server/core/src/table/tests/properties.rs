@@ -145,7 +145,12 @@ impl Harness {
         match step {
             Step::Open { nonce } => {
                 let (client_id, nonce) = ("client", Nonce([*nonce; 16]));
-                self.apply(&Command::OpenSession { client_id, ttl_ms: 5_000, nonce });
+                self.apply(&Command::OpenSession {
+                    client_id,
+                    ttl_ms: 5_000,
+                    nonce,
+                    principal: Default::default(),
+                });
             }
             Step::Acquire { client, id, name, value, permits, wait_ms, seen } => {
                 let session = self.session(*client);

@@ -113,7 +113,12 @@ impl Script {
                 let secret = line.options.get("nonce").copied().unwrap_or(name);
                 nonce[..secret.len()].copy_from_slice(secret.as_bytes());
                 let ttl_ms = u32::try_from(line.number("ttl")).unwrap();
-                let command = Command::OpenSession { client_id: name, ttl_ms, nonce: Nonce(nonce) };
+                let command = Command::OpenSession {
+                    client_id: name,
+                    ttl_ms,
+                    nonce: Nonce(nonce),
+                    principal: Default::default(),
+                };
                 self.table.apply(index, &command, &mut out);
                 if let [Outcome::Opened { session, .. }, ..] = out[..] {
                     self.sessions.insert(name.to_owned(), session);

@@ -42,7 +42,8 @@ fn table_with_limits_and_holds(limits: Limits, sessions: u64) -> Table {
     let mut table = Table::new(Epoch(0), limits);
     for number in 1..=sessions {
         let nonce = Nonce(u128::from(number).to_le_bytes());
-        let open = Command::OpenSession { client_id: "c", ttl_ms: 9_000, nonce };
+        let open =
+            Command::OpenSession { client_id: "c", ttl_ms: 9_000, nonce, principal: Default::default() };
         table.apply(LogIndex(2 * number - 1), &open, &mut Vec::new());
         let acquire = Command::Acquire(Acquire {
             mutation: Mutation {
@@ -326,16 +327,18 @@ fn encoding_is_stable() {
         hex += "\n";
     }
     expect![[r#"
-        69 00 00 00 02 00 00 00 04 00 00 00 00 00 00 00 5c f1 db 02 cf ca d2 b2 00 00 00 00 00 00 00 00
+        69 00 00 00 02 00 00 00 04 00 00 00 00 00 00 00 68 ae eb 9f 1d 8a 87 cc 00 00 00 00 00 00 00 00
         00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 40 42 0f 00 80 84 1e 00 00 04 00 00 00 40 00
         00 00 04 00 00 00 02 00 00 80 00 00 00 00 04 00 00 e8 03 00 00 60 ea 00 00 00 10 00 00 01 00 00
-        00 01 00 00 00 85 69 33 08 12 8f 8d cb
+        00 01 00 00 00 52 15 b9 a8 67 d4 a2 5a
 
         1b 00 00 00 02 00 01 00 02 00 aa aa aa aa aa aa aa aa aa aa aa aa aa aa aa aa 01 00 00 00 00
 
-        4b 00 00 00 01 00 00 00 00 00 00 00 01 00 41 28 23 00 00 41 00 00 00 00 00 00 00 00 00 00 00 00
-        00 00 00 00 00 00 00 04 00 00 00 00 00 00 00 00 01 00 01 00 00 00 00 00 00 00 01 00 00 00 04 00
-        00 00 00 00 00 00 5a ec 71 11 5a 54 0d de 05
+        00 00 00 00
+
+        53 00 00 00 01 00 00 00 00 00 00 00 01 00 41 28 23 00 00 41 00 00 00 00 00 00 00 00 00 00 00 00
+        00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 04 00 00 00 00 00 00 00 00 01 00 01 00 00 00 00 00
+        00 00 01 00 00 00 04 00 00 00 00 00 00 00 5a ec 71 11 5a 54 0d de 05
 
         1b 00 00 00 09 00 2f 6c 73 2f 74 2f 6a 6f 62 00 00 00 00 00 00 00 00 01 00 00 00 01 00 00 00
 

@@ -11,6 +11,7 @@ use crate::table::snapshot::item::{Header, LENGTH_BYTES, read_claim_counts};
 pub(super) enum Item<'a> {
     Header(Header),
     Members(&'a [u8]),
+    Policy(&'a [u8]),
     Session(&'a [u8]),
     Lock(&'a [u8]),
     /// A hold of the preceding lock.
@@ -45,6 +46,7 @@ enum Preamble {
     #[default]
     Header,
     Members,
+    Policy,
     Done,
 }
 
@@ -128,8 +130,12 @@ impl ParseState {
                 Ok(Item::Header(header))
             }
             Preamble::Members => {
-                self.preamble = Preamble::Done;
+                self.preamble = Preamble::Policy;
                 Ok(Item::Members(item))
+            }
+            Preamble::Policy => {
+                self.preamble = Preamble::Done;
+                Ok(Item::Policy(item))
             }
             Preamble::Done if self.sessions_left > 0 => {
                 self.sessions_left -= 1;

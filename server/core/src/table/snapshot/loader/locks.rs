@@ -9,6 +9,7 @@ use super::items::{Item, ItemParser};
 use super::{LoadResult, check, empty_table, init_from_header};
 use crate::table::digest;
 use crate::table::limits::Limits;
+use crate::table::policy::PolicyState;
 use crate::table::record::{LockSlot, SessionSlot};
 use crate::table::snapshot::SnapshotError;
 use crate::table::snapshot::item::{Header, HoldItem, LockHead, WaitItem, read_members};
@@ -67,6 +68,10 @@ impl LockLoader {
                 }
                 Item::Members(item) => {
                     read_members(item)?.into_iter().for_each(|members| locks.table.set_members(members));
+                }
+                Item::Policy(item) => {
+                    let loaded = PolicyState::read(item)?;
+                    locks.table.update_policy(|policy| *policy = loaded);
                 }
                 Item::Session(_) => {}
                 Item::Lock(item) => locks.load_lock(&LockHead::read(item)?)?,

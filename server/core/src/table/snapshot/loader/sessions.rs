@@ -76,7 +76,7 @@ impl SessionLoader {
             match items.next(&mut bytes)? {
                 None => return Ok(()),
                 Some(Item::Header(header)) => init_from_header(&mut sessions.table, &header)?,
-                Some(Item::Members(_) | Item::Lock(_)) => {}
+                Some(Item::Members(_) | Item::Policy(_) | Item::Lock(_)) => {}
                 Some(Item::Session(item)) => sessions.load_session(read_session(item)?)?,
                 Some(Item::Hold(item)) => owners.push(sessions.claim_hold(&HoldItem::read(item)?)?),
                 Some(Item::Wait(item)) => owners.push(sessions.claim_wait(&WaitItem::read(item)?)?),

@@ -1,0 +1,262 @@
+//! The TOML form of a policy (`docs/SECURITY.md`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use lockstep_wire::Name;
+use lockstep_wire::limit::{POLICY_BYTES_MAX, PRINCIPAL_BYTES_MAX};
+use lockstep_wire::policy::{
+    ANONYMOUS, ANY_NAMESPACE, BearerToken, Permission, Policy, Principal, PrincipalId, Quotas, UNLIMITED,
+};
+use serde::Deserialize;
+use toml::{Spanned, Value};
+
+type Text = Spanned<String>;
+/// A byte offset in the file, and the problem there.
+type Located = (usize, String);
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct PolicyFile {
+    principals: BTreeMap<Text, PrincipalTable>,
+    namespaces: BTreeMap<Text, NamespaceTable>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct PrincipalTable {
+    tokens: Vec<Text>,
+    cluster_admin: bool,
+    max_sessions: Option<u32>,
+    max_watches: Option<u32>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct NamespaceTable {
+    read: Vec<Text>,
+    lock: Vec<Text>,
+    admin: Vec<Text>,
+    max_locks: Option<u32>,
+    max_waiters: Option<u32>,
+    max_writes_per_second: Option<NonZeroU32>,
+    max_lease: Option<Text>,
+}
+
+/// Parses and validates a policy. An error starts with its line number, and never quotes a token.
+pub(super) fn parse(text: &str) -> Result<Policy, String> {
+    let line_of = |offset| text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
+    let policy = compile(text).map_err(|(offset, problem)| format!("line {}: {problem}", line_of(offset)))?;
+    match policy.encode().len() {
+        ..=POLICY_BYTES_MAX => Ok(policy),
+        bytes => Err(format!("the encoded policy takes {bytes} bytes, but the limit is {POLICY_BYTES_MAX}")),
+    }
+}
+
+fn at(text: &Text, problem: impl Into<String>) -> Located {
+    (text.span().start, problem.into())
+}
+
+fn compile(text: &str) -> Result<Policy, Located> {
+    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    if let Some(offset) = words.find(|word| word.parse::<BearerToken>().is_ok()).and_then(|it| text.find(it))
+    {
+        return Err((offset, "this is a secret token; list its hash, from `lockstep token hash`".to_owned()));
+    }
+    let file: PolicyFile = toml::from_str(text)
+        .map_err(|error| (error.span().map_or(0, |span| span.start), error.message().to_owned()))?;
+    let mut policy = Policy::default();
+    for (name, table) in &file.principals {
+        add_principal(&mut policy, name, table)?;
+    }
+    // The other namespaces inherit the quotas of "*".
+    let (any, named): (Vec<_>, Vec<_>) =
+        file.namespaces.iter().partition(|(name, _)| name.get_ref() == ANY_NAMESPACE);
+    for (name, table) in any.into_iter().chain(named) {
+        add_namespace(&mut policy, name, table)?;
+    }
+    Ok(policy)
+}
+
+fn add_principal(policy: &mut Policy, key: &Text, table: &PrincipalTable) -> Result<(), Located> {
+    let name = key.get_ref();
+    let has_prefix = matches!(name.split_once(':'), Some(("cert" | "token", rest)) if !rest.is_empty());
+    if !(has_prefix || name == ANONYMOUS)
+        || name.len() > PRINCIPAL_BYTES_MAX
+        || name.contains(char::is_control)
+    {
+        return Err(at(
+            key,
+            format!("invalid principal {name:?}: expected cert:NAME, token:NAME or anonymous"),
+        ));
+    }
+    if name.starts_with("token:") == table.tokens.is_empty() {
+        return Err(at(key, "`tokens` is required for a token: principal, and not allowed for any other"));
+    }
+    if name == ANONYMOUS && table.cluster_admin {
+        return Err(at(key, "anonymous cannot be a cluster admin"));
+    }
+    let principal = policy.declare(name);
+    if principal.name != *name {
+        return Err(at(
+            key,
+            format!("this name has the same hash as {}; rename one of them", principal.name),
+        ));
+    }
+    principal.is_cluster_admin = table.cluster_admin;
+    principal.sessions_max = table.max_sessions.unwrap_or(UNLIMITED);
+    principal.watches_max = table.max_watches.unwrap_or(UNLIMITED);
+    for token in &table.tokens {
+        let hash = token.get_ref().parse().map_err(|problem: &str| at(token, problem))?;
+        if let Some(other) = policy.tokens.insert(hash, PrincipalId::of(name)) {
+            return Err(at(
+                token,
+                format!("this token is already listed for {}", policy.principals[&other].name),
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn add_namespace(policy: &mut Policy, key: &Text, table: &NamespaceTable) -> Result<(), Located> {
+    let name = key.get_ref();
+    if name != ANY_NAMESPACE && (name.contains(['/', '*']) || Name::parse(&format!("/ls/{name}/x")).is_err())
+    {
+        return Err(at(
+            key,
+            format!("invalid namespace {name:?}: expected the segment after /ls/, or \"*\" for all"),
+        ));
+    }
+    for (permission, grantees) in Permission::ALL.into_iter().zip([&table.read, &table.lock, &table.admin]) {
+        for grantee in grantees {
+            let unknown =
+                || at(grantee, format!("unknown principal; add [principals.{:?}]", grantee.get_ref()));
+            let principal =
+                policy.principals.get_mut(&PrincipalId::of(grantee.get_ref())).ok_or_else(unknown)?;
+            principal.grants.insert(name.clone(), permission);
+        }
+    }
+    let (_, defaults) = policy.quotas(ANY_NAMESPACE);
+    let quotas = Quotas {
+        locks_max: table.max_locks.unwrap_or(defaults.locks_max),
+        waiters_max: table.max_waiters.unwrap_or(defaults.waiters_max),
+        writes_per_second_max: table.max_writes_per_second.map_or(defaults.writes_per_second_max, u32::from),
+        lease_ms_max: table.max_lease.as_ref().map_or(Ok(defaults.lease_ms_max), lease_ms)?,
+    };
+    policy.namespaces.insert(name.clone(), quotas);
+    Ok(())
+}
+
+fn lease_ms(text: &Text) -> Result<u32, Located> {
+    let ms = humantime::parse_duration(text.get_ref()).ok().and_then(|it| u32::try_from(it.as_millis()).ok());
+    ms.filter(|ms| *ms <= 86_400_000)
+        .ok_or_else(|| at(text, "expected a duration up to 24h, such as \"30m\""))
+}
+
+/// Renders a policy as a file that [`parse`] accepts.
+pub(super) fn render(policy: &Policy) -> String {
+    let list = |key: &str, items: Vec<String>| {
+        (!items.is_empty()).then(|| format!("{key} = {}", Value::from(items)))
+    };
+    let (mut lines, principals) = (Vec::new(), by_name(policy));
+    for principal in &principals {
+        lines.push(format!("\n[principals.{}]", Value::from(&*principal.name)));
+        let id = PrincipalId::of(&principal.name);
+        let tokens = policy.tokens.iter().filter(|(_, owner)| **owner == id);
+        lines.extend(list("tokens", tokens.map(|(hash, _)| hash.to_string()).collect()));
+        lines.extend(principal.is_cluster_admin.then(|| "cluster_admin = true".to_owned()));
+        lines.extend(principal_quotas(principal));
+    }
+    let granted = principals.iter().flat_map(|principal| principal.grants.keys());
+    for namespace in granted.chain(policy.namespaces.keys()).collect::<BTreeSet<_>>() {
+        lines.push(format!("\n[namespaces.{}]", Value::from(&**namespace)));
+        for permission in Permission::ALL {
+            let grantees = principals.iter().filter(|it| it.grants.get(namespace) == Some(&permission));
+            lines.extend(list(permission.name(), grantees.map(|it| it.name.clone()).collect()));
+        }
+        lines.extend(namespace_quotas(policy.quotas(namespace).1));
+    }
+    lines.join("\n")
+}
+
+pub(super) fn by_name(policy: &Policy) -> Vec<&Principal> {
+    let mut principals: Vec<_> = policy.principals.values().collect();
+    principals.sort_by_key(|principal| &principal.name);
+    principals
+}
+
+/// Formats the limits that are set as `key = value`.
+fn settings(limits: &[(&str, u32)]) -> Vec<String> {
+    limits
+        .iter()
+        .filter(|(_, limit)| *limit != UNLIMITED)
+        .map(|(key, limit)| format!("{key} = {limit}"))
+        .collect()
+}
+
+pub(super) fn principal_quotas(principal: &Principal) -> Vec<String> {
+    settings(&[("max_sessions", principal.sessions_max), ("max_watches", principal.watches_max)])
+}
+
+pub(super) fn namespace_quotas(quotas: Quotas) -> Vec<String> {
+    let mut lines = settings(&[
+        ("max_locks", quotas.locks_max),
+        ("max_waiters", quotas.waiters_max),
+        ("max_writes_per_second", quotas.writes_per_second_max),
+    ]);
+    let lease = humantime::format_duration(Duration::from_millis(quotas.lease_ms_max.into()));
+    lines.extend((quotas.lease_ms_max != UNLIMITED).then(|| format!("max_lease = \"{lease}\"")));
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VALID: &str = r#"[principals."token:ci"]
+        tokens = ["HASH"]
+        max_sessions = 5
+        [principals."cert:ops"]
+        cluster_admin = true
+        [namespaces.shop]
+        lock = ["token:ci"]
+        max_writes_per_second = 10
+        [namespaces."*"]
+        max_lease = "90m"
+    "#;
+
+    #[test]
+    fn rendered_policy_parses_to_the_same_policy() {
+        let policy =
+            parse(&VALID.replace("HASH", &BearerToken::from_random([1; 32]).hash().to_string())).unwrap();
+        let inherited = Quotas { writes_per_second_max: 10, lease_ms_max: 5_400_000, ..Quotas::NONE };
+        assert_eq!(policy.quotas("shop").1, inherited);
+        assert_eq!(parse(&render(&policy)), Ok(policy));
+    }
+
+    #[test]
+    fn errors_give_the_line_and_no_secret() {
+        let token = BearerToken::from_random([1; 32]);
+        for (from, to, expected) in [
+            ("token:ci", "ci", "line 1: invalid principal"),
+            ("\"HASH\"", "", "line 1: `tokens` is required"),
+            ("HASH", "sha256:12", "line 2: expected a token's hash"),
+            ("HASH", token.expose(), "line 2: this is a secret token"),
+            ("HASH", "HASH\", \"HASH", "line 2: this token is already listed"),
+            ("max_sessions", "sessions", "line 3: unknown field"),
+            ("= 5", "= -5", "line 3: "),
+            ("cert:ops", "anonymous", "line 4: anonymous cannot"),
+            ("true", "", "line 5: "),
+            ("shop", "\"/ls/shop\"", "line 6: invalid namespace"),
+            ("shop", "\"shop-*\"", "line 6: invalid namespace"),
+            ("[\"token:ci", "[\"cert:ci", "line 7: unknown principal"),
+            ("= 10", "= 0", "line 8: "),
+            ("90m", "25h", "line 10: expected a duration"),
+        ] {
+            let error =
+                parse(&VALID.replacen(from, to, 1).replace("HASH", &token.hash().to_string())).unwrap_err();
+            assert!(error.starts_with(expected) && !error.contains(token.expose()), "{to}: {error}");
+        }
+    }
+}

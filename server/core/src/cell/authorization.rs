@@ -1,0 +1,212 @@
+//! The permission that each request needs, and the audit events (`docs/design/access.md`).
+//!
+//! Invariants:
+//! - A client's entry is authorized by the last policy before it in the log.
+//! - State is sent to a reader only if the policy at that revision permits it.
+
+use lockstep_wire::entry::Command;
+use lockstep_wire::list::ListTarget;
+use lockstep_wire::policy::{ANY_NAMESPACE, Permission, PolicyRequest, namespace_of};
+use lockstep_wire::request::{Kind, Request};
+use lockstep_wire::{SessionId, Status, mutant};
+
+use super::Cell;
+use super::authentication::{Authority, Subject};
+use super::calls::Call;
+use super::members::describe_change;
+use crate::effect::{AuditOutcome, Effect, Effects, Report};
+
+const OUT_OF_DATE: &str = "this node is waiting for the latest policy";
+
+/// A condition for executing a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Need<'a> {
+    /// The request only frees the caller's own resources.
+    Nothing,
+    ValidCredentials,
+    /// `lock` in at least one namespace.
+    LockAnywhere,
+    /// A permission in the namespace of this lock name or path.
+    On(Permission, &'a str),
+    /// Owning the session, or `read` in all namespaces.
+    ReadSession(SessionId),
+    /// Owning the session, or `cluster_admin`.
+    EndSession(SessionId),
+    ClusterAdmin,
+}
+
+impl<'a> Need<'a> {
+    pub(super) fn for_list(target: ListTarget<'a>) -> Need<'a> {
+        match target {
+            // The rows are filtered.
+            ListTarget::Locks { path: "" } | ListTarget::Sessions => Need::ValidCredentials,
+            ListTarget::Locks { path: name }
+            | ListTarget::Holders { name }
+            | ListTarget::Waiters { name } => Need::On(Permission::Read, name),
+            ListTarget::Claims { session } => Need::ReadSession(session),
+        }
+    }
+}
+
+impl Cell {
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn need<'a>(&'a self, subject: Subject, request: &Request<'a>) -> Need<'a> {
+        match *request {
+            Request::Release { .. }
+            | Request::Cancel { .. }
+            | Request::CloseSession { .. }
+            | Request::Unwatch { .. } => Need::Nothing,
+            Request::AttachSessions(_)
+            | Request::KeepAlive(_)
+            | Request::Status
+            | Request::Members
+            | Request::Policy(PolicyRequest::WhoAmI) => Need::ValidCredentials,
+            Request::OpenSession { .. } => Need::LockAnywhere,
+            Request::Acquire(acquire) => Need::On(Permission::Lock, acquire.name),
+            Request::SetValue { mutation, acquire_id, .. } => {
+                // A denial must not reveal the namespace of another principal's claim.
+                let claim =
+                    self.table.owned_claim(mutation.session, acquire_id).filter(|it| it.owner == subject.id);
+                claim.map_or(Need::LockAnywhere, |claim| Need::On(Permission::Lock, claim.name))
+            }
+            Request::CheckToken { name, .. } | Request::GetLock { name } => Need::On(Permission::Read, name),
+            Request::Watch(watch) => Need::On(Permission::Read, watch.path),
+            Request::List(list) => Need::for_list(list.target),
+            Request::GetSession { session } => Need::ReadSession(session),
+            Request::EndSession { session } => Need::EndSession(session),
+            Request::Revoke { name, .. } => Need::On(Permission::Admin, name),
+            Request::ChangeMembers(_)
+            | Request::TransferLeader { .. }
+            | Request::SaveSnapshot { .. }
+            | Request::Policy(
+                PolicyRequest::Apply(_) | PolicyRequest::Get | PolicyRequest::SurvivingHolds { .. },
+            ) => Need::ClusterAdmin,
+        }
+    }
+
+    pub(super) fn satisfies(&self, subject: Subject, need: Need<'_>) -> bool {
+        let is_foreign = |session| self.table.session(session).is_ok_and(|it| it.principal() != subject.id);
+        need == Need::Nothing
+            || self.is_admin_or(subject, |principal| match need {
+                Need::Nothing | Need::ValidCredentials => true,
+                Need::LockAnywhere => principal.lockable().next().is_some(),
+                Need::On(permission, path) => principal.may(permission, namespace_of(path)),
+                Need::ReadSession(session) => {
+                    !is_foreign(session) || principal.may(Permission::Read, ANY_NAMESPACE)
+                }
+                Need::EndSession(session) => !is_foreign(session),
+                Need::ClusterAdmin => false,
+            })
+    }
+
+    /// Returns whether the request may proceed, and rejects the call if not.
+    pub(super) fn authorize(&self, call: Call, request: &Request<'_>, fx: &mut Effects) -> bool {
+        if matches!(call.subject.authority, Authority::Open) {
+            return true;
+        }
+        let need = self.need(call.subject, request);
+        let is_allowed = self.satisfies(call.subject, need) || self.is_replay(call, request);
+        let must_wait = if is_allowed {
+            self.is_policy_pending() && self.waits_for_policy(need, request)
+        } else {
+            // The watcher may have seen a newer policy.
+            matches!(request, Request::Watch(it) if it.at_least.max(it.since) > self.table.revision())
+        };
+        if must_wait {
+            self.reject_overloaded(call, OUT_OF_DATE, fx);
+        } else if !is_allowed {
+            self.deny_or_defer(call, need, fx);
+        }
+        is_allowed && !must_wait
+    }
+
+    /// Whether a permitted request must wait until a policy in the log is applied.
+    fn waits_for_policy(&self, need: Need<'_>, request: &Request<'_>) -> bool {
+        mutant!(NewLeaderUsesOldPolicy, {
+            if !self.leader_state.is_serving() {
+                return false;
+            }
+        });
+        match need {
+            // Reads are checked again when they are answered.
+            Need::Nothing | Need::On(Permission::Read, _) | Need::ReadSession(_) => false,
+            // A previous leader may already have confirmed the policy. A serving leader has not.
+            Need::ValidCredentials => {
+                matches!(request, Request::AttachSessions(_) | Request::KeepAlive(_))
+                    && !self.leader_state.is_serving()
+            }
+            Need::LockAnywhere | Need::On(..) | Need::EndSession(_) | Need::ClusterAdmin => true,
+        }
+    }
+
+    /// Whether this retries an executed request. Denying it could hide a grant from its holder.
+    fn is_replay(&self, call: Call, request: &Request<'_>) -> bool {
+        let (session, command) = match *request {
+            Request::Acquire(acquire) => (acquire.mutation.session, Command::Acquire(acquire)),
+            Request::SetValue { mutation, acquire_id, value } => {
+                (mutation.session, Command::SetValue { mutation, acquire_id, value })
+            }
+            _ => return false,
+        };
+        self.attached(session, call).is_some() && self.table.replay(&command).is_some()
+    }
+
+    /// Rejects a call, naming the missing permission. If a newer policy may grant it, asks for a retry.
+    pub(super) fn deny_or_defer(&self, call: Call, need: Need<'_>, fx: &mut Effects) {
+        if !self.is_policy_current() {
+            return self.reject_overloaded(call, OUT_OF_DATE, fx);
+        }
+        let name = self.identify(call.connection).1;
+        let need = if call.subject.authority == Authority::None { Need::ValidCredentials } else { need };
+        let detail = match need {
+            Need::Nothing | Need::ValidCredentials => {
+                format!("the policy no longer accepts this connection as {name}")
+            }
+            Need::LockAnywhere => format!("{name} lacks the `lock` permission in every namespace"),
+            Need::On(permission, path) => {
+                format!(
+                    "{name} lacks the `{}` permission in namespace {:?}",
+                    permission.name(),
+                    namespace_of(path)
+                )
+            }
+            Need::ReadSession(_) => {
+                format!("{name} does not own the session and lacks `read` in namespace \"*\"")
+            }
+            Need::EndSession(_) => format!("{name} does not own the session and lacks `cluster_admin`"),
+            Need::ClusterAdmin => format!("{name} lacks the `cluster_admin` permission"),
+        };
+        self.reject(call, Status::Denied, &detail, fx);
+        self.audit(call, AuditOutcome::Denied, detail, fx);
+    }
+
+    /// Records an authorized request if it is administrative. `is_logged` is whether it added a log entry.
+    pub(super) fn audit_action(&self, call: Call, request: &Request<'_>, is_logged: bool, fx: &mut Effects) {
+        let detail = match request {
+            Request::TransferLeader { to } if to.0 == 0 => "to any member".to_owned(),
+            Request::TransferLeader { to } => format!("to node {to}"),
+            Request::SaveSnapshot { chunk: 0, .. } => "backup".to_owned(),
+            _ if !is_logged => return,
+            Request::Revoke { name, session, .. } => format!("{name}, held by session {session}"),
+            Request::EndSession { session } => format!("session {session}"),
+            Request::ChangeMembers(change) => describe_change(change),
+            Request::Policy(PolicyRequest::Apply(part)) if part.is_last => part.id.to_string(),
+            _ => return,
+        };
+        self.audit(call, AuditOutcome::Accepted, detail, fx);
+    }
+
+    pub(super) fn audit(&self, call: Call, outcome: AuditOutcome, detail: String, fx: &mut Effects) {
+        let Ok(action) = Kind::from_code(call.kind) else { return };
+        let (connection, principal) = (call.connection, self.identify(call.connection).1.to_owned());
+        let event = crate::AuditEvent {
+            connection,
+            principal,
+            principal_id: call.subject.id,
+            action,
+            outcome,
+            detail,
+        };
+        fx.push(Effect::Report(Report::Audit(Box::new(event))));
+    }
+}

@@ -1,0 +1,173 @@
+//! Serves policy requests, and ends the waits that a policy no longer permits.
+
+use lockstep_wire::entry::{Command, kind};
+use lockstep_wire::limit::VIEW_ROWS_MAX;
+use lockstep_wire::list::{ListRows, Page};
+use lockstep_wire::policy::{Policy, PolicyReply, PolicyRequest, Principal, namespace_of};
+use lockstep_wire::reply::Reply;
+use lockstep_wire::{LogIndex, RecordKind, RequestId, Rows, SessionId, Status, mutant};
+
+use super::Cell;
+use super::authentication::Authority;
+use super::calls::{Call, Proposed};
+use super::list::{RECORDS_PER_PAGE, lock_row};
+use super::query::Query;
+use super::quota::Meters;
+use super::request::{Admission, BACKLOG_MAX};
+use crate::effect::{Effects, RecordHead};
+use crate::time::Time;
+
+/// Number of wait slots checked per iteration.
+const SWEEP_PER_ITERATION: usize = 512;
+
+/// The indexes of the unapplied entries that complete a policy.
+#[derive(Debug, Default)]
+pub(super) struct LoggedPolicies(Vec<LogIndex>);
+
+impl LoggedPolicies {
+    /// Must see every record that the replica recovers or appends.
+    pub(super) fn on_record(&mut self, head: RecordHead, payload: &[u8]) {
+        if head.kind == RecordKind::Truncate {
+            self.0.retain(|index| *index < head.index);
+        } else if head.kind == RecordKind::Entry
+            && payload.get(2..4) == Some(&kind::POLICY.to_le_bytes())
+            && matches!(Command::decode(payload), Ok(Command::Policy(part)) if part.is_last)
+        {
+            self.0.push(head.index);
+        }
+    }
+}
+
+/// The leader's scan for waits without permission. It restarts with every policy and every term.
+#[derive(Debug, Default)]
+pub(super) struct Sweep {
+    next_slot: u32,
+    is_done: bool,
+    last_proposed: LogIndex,
+}
+
+impl Cell {
+    /// Whether the log contains a policy that is not applied yet.
+    pub(super) fn is_policy_pending(&self) -> bool {
+        self.logged_policies.0.last().is_some_and(|index| *index > self.table.applied())
+    }
+
+    /// Whether this replica is sufficiently up to date for a denial to be final.
+    pub(super) fn is_policy_current(&self) -> bool {
+        !self.is_policy_pending() && (self.leader_state.is_serving() || self.watches.is_fresh())
+    }
+
+    pub(super) fn on_policy_request(
+        &mut self,
+        call: Call,
+        request: PolicyRequest<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        match request {
+            PolicyRequest::Apply(part) => {
+                // An operator must be able to lock out a tenant that has filled the cell.
+                if let Some(index) = self.admit(call, Admission::Release, &Command::Policy(part), now, fx) {
+                    self.calls.add_by_entry(Proposed { index, call });
+                }
+            }
+            PolicyRequest::Get => self.enqueue_query(call, Query::Policy, fx),
+            PolicyRequest::WhoAmI => self.enqueue_query(call, Query::WhoAmI, fx),
+            PolicyRequest::SurvivingHolds { after } => {
+                self.enqueue_query(call, Query::SurvivingHolds(after.into()), fx)
+            }
+        }
+    }
+
+    /// Completes a `Policy` entry.
+    pub(super) fn on_policy_applied(&mut self, is_accepted: bool, is_last: bool, fx: &mut Effects) {
+        let applied = self.table.applied();
+        self.logged_policies.0.retain(|index| *index > applied);
+        if is_last {
+            // No acquire is in flight, because none is admitted behind a policy.
+            (self.leader_state.sweep, self.leader_state.meters) = (Sweep::default(), Meters::default());
+        }
+        match self.calls.take_by_entry(applied) {
+            Some(call) if is_accepted => self.reply(call, &Reply::Done, fx),
+            Some(call) => {
+                let detail = format!(
+                    "the policy is malformed, outdated or raced with another; the cell has {}",
+                    self.table.policy_id()
+                );
+                self.reject(call, Status::Conflict, &detail, fx);
+            }
+            None => {}
+        }
+    }
+
+    pub(super) fn is_sweeping(&self) -> bool {
+        self.table.policy().is_some() && !self.leader_state.sweep.is_done
+    }
+
+    /// Checks the next waits, and proposes to end those without permission.
+    pub(super) fn sweep_waits(&mut self, now: Time, fx: &mut Effects) {
+        if !self.is_sweeping() || self.is_policy_pending() || self.backlog() >= 2 * BACKLOG_MAX {
+            return;
+        }
+        for _ in 0..SWEEP_PER_ITERATION {
+            let slot = self.table.wait_slots(self.leader_state.sweep.next_slot).next();
+            mutant!(DeniedWaitsRemain, slot = None);
+            let Some(wait) = slot else {
+                self.leader_state.sweep.is_done = true;
+                return;
+            };
+            if let Some((session, acquire_id)) = wait.filter(|wait| self.lacks_permission(*wait)) {
+                let Some(index) = self.propose(&Command::DenyWait { session, acquire_id }, now, fx) else {
+                    return;
+                };
+                self.leader_state.sweep.last_proposed = index;
+            }
+            self.leader_state.sweep.next_slot += 1;
+        }
+    }
+
+    fn lacks_permission(&self, (session, acquire_id): (SessionId, RequestId)) -> bool {
+        let claim = self.table.owned_claim(session, acquire_id);
+        claim.is_some_and(|claim| !self.may_owner_lock(claim.owner, namespace_of(claim.name)))
+    }
+
+    /// Replies with the policy, or with the caller's excerpt. Returns the number of items visited.
+    pub(super) fn reply_policy(&self, call: Call, is_excerpt: bool, fx: &mut Effects) -> usize {
+        let empty = Policy::default();
+        let policy = self.table.policy().unwrap_or(&empty);
+        let unrestricted =
+            || Principal { is_cluster_admin: true, ..Principal::new(self.identify(call.connection).1) };
+        let encoded = match is_excerpt {
+            true => {
+                policy.excerpt(self.principal(call.subject).cloned().unwrap_or_else(unrestricted)).encode()
+            }
+            false => policy.encode(),
+        };
+        let is_node_admin = call.subject.authority == Authority::NodeAdmin;
+        let reply = PolicyReply { id: self.table.policy_id(), is_node_admin, encoded: &encoded };
+        self.reply(call, &Reply::Policy(reply), fx);
+        policy.namespaces.len()
+    }
+
+    pub(super) fn reply_surviving_holds(&self, call: Call, after: &str, fx: &mut Effects) {
+        // Until then, a wait could still become such a hold.
+        if self.is_sweeping() || self.leader_state.sweep.last_proposed > self.table.applied() {
+            return self.reject_overloaded(call, "waits without permission are still being ended", fx);
+        }
+        let (mut rows, mut next, start) = (Vec::new(), "", self.table.scanned());
+        for (name, lock) in self.table.locks_from(after).skip_while(|(name, _)| *name == after) {
+            let holder = lock.holders().find(|it| self.lacks_permission((it.session, it.acquire_id)));
+            rows.extend(holder.map(|holder| lock_row(name, lock, Some(holder))));
+            if rows.len() == VIEW_ROWS_MAX || self.table.scanned() - start > RECORDS_PER_PAGE / 4 {
+                next = name;
+                break;
+            }
+        }
+        let rows = ListRows::Locks(Rows::Slice(&rows));
+        self.reply(
+            call,
+            &Reply::Page(Page { revision: self.table.revision(), next: next.as_bytes(), rows }),
+            fx,
+        );
+    }
+}

@@ -1,0 +1,289 @@
+//! Enforces quotas on the leader, before an entry is proposed (`docs/design/access.md`).
+//!
+//! Invariants:
+//! - Entries in flight count as if they will succeed, so pipelining cannot exceed a quota.
+//! - Only a principal that may lock in a namespace can use up its rate.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use lockstep_wire::entry::Command;
+use lockstep_wire::policy::{Permission, Policy, PrincipalId, UNLIMITED, namespace_of};
+use lockstep_wire::reply::{Rejection, Reply};
+use lockstep_wire::{LogIndex, Status, mutant};
+
+use super::Cell;
+use super::authorization::Need;
+use super::calls::Call;
+use crate::effect::{AuditOutcome, Effects};
+use crate::table::{Tally, key_of};
+use crate::time::{Span, Time};
+
+/// Unused rate accumulates for this long.
+const BURST: Span = Span::from_ms(1_000);
+/// Minimum rate for the entries that are charged to a principal.
+const PRINCIPAL_RATE_MIN: u32 = 100;
+const RETRY_AFTER_MS: u32 = 100;
+
+/// A quota that can reject a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Quota {
+    /// Sessions per principal.
+    Sessions,
+    /// Watches per principal.
+    Watches,
+    /// Holds and waits per namespace.
+    Locks,
+    /// Waits per namespace.
+    Waiters,
+    /// Log entries per second.
+    Writes,
+}
+
+impl Quota {
+    /// All quotas, in order.
+    pub const ALL: [Quota; 5] =
+        [Quota::Sessions, Quota::Watches, Quota::Locks, Quota::Waiters, Quota::Writes];
+
+    /// Returns the key in a policy file.
+    pub fn name(self) -> &'static str {
+        match self {
+            Quota::Sessions => "max_sessions",
+            Quota::Watches => "max_watches",
+            Quota::Locks => "max_locks",
+            Quota::Waiters => "max_waiters",
+            Quota::Writes => "max_writes_per_second",
+        }
+    }
+}
+
+/// Counts unapplied entries by key.
+#[derive(Debug, Default)]
+struct InFlight {
+    entries: VecDeque<(LogIndex, u64)>,
+    tally: Tally,
+}
+
+impl InFlight {
+    fn push(&mut self, index: LogIndex, key: Option<u64>) {
+        if let Some(key) = key {
+            self.entries.push_back((index, key));
+            self.tally.add(key);
+        }
+        mutant!(QuotaIgnoresInFlight, { self.release(index) });
+    }
+
+    fn release(&mut self, applied: LogIndex) {
+        while let Some(&(_, key)) = self.entries.front().filter(|(index, _)| *index <= applied) {
+            self.entries.pop_front();
+            self.tally.remove(key);
+        }
+    }
+}
+
+/// The owner of a rate limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Account {
+    Namespace(u64),
+    Principal(PrincipalId),
+}
+
+/// The leader's quota state under one policy.
+#[derive(Debug, Default)]
+pub(super) struct Meters {
+    sessions: InFlight,
+    locks: InFlight,
+    waiters: InFlight,
+    /// The last acquire per bucket of lock names. A collision only overestimates the waiters in flight.
+    last_acquires: Vec<LogIndex>,
+    /// The theoretical arrival times of the generic cell rate algorithm (GCRA).
+    arrivals: BTreeMap<Account, Time>,
+    /// For each hold slot and each wait slot, the serial of the claim that used its free release.
+    released: [Vec<u64>; 2],
+}
+
+/// The resources that an entry uses.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Charge {
+    session: Option<u64>,
+    lock: Option<u64>,
+    waiter: Option<u64>,
+    name_bucket: Option<usize>,
+    arrival: Option<(Account, Time)>,
+    /// Indexes into [`Meters::released`], and the serial.
+    release: Option<(usize, usize, u64)>,
+}
+
+impl Meters {
+    pub(super) fn on_proposed(&mut self, index: LogIndex, charge: Charge) {
+        self.sessions.push(index, charge.session);
+        self.locks.push(index, charge.lock);
+        self.waiters.push(index, charge.waiter);
+        self.arrivals.extend(charge.arrival);
+        if let Some(bucket) = charge.name_bucket {
+            set(&mut self.last_acquires, bucket, index);
+        }
+        if let Some((slab, slot, serial)) = charge.release {
+            set(&mut self.released[slab], slot, serial);
+        }
+    }
+}
+
+fn set<T: Clone + Default>(items: &mut Vec<T>, at: usize, item: T) {
+    items.resize(items.len().max(at + 1), T::default());
+    items[at] = item;
+}
+
+/// A quota that a request would exceed.
+pub(super) struct Excess<'a> {
+    pub(super) quota: Quota,
+    pub(super) limit: u32,
+    /// `None` if the quota is the caller's own.
+    pub(super) namespace: Option<&'a str>,
+}
+
+impl Cell {
+    /// Returns what the command uses, or rejects the call.
+    pub(super) fn check_quotas(
+        &mut self,
+        call: Call,
+        command: &Command<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) -> Option<Charge> {
+        let Some(policy) = self.table.policy() else { return Some(Charge::default()) };
+        let Meters { sessions, locks, waiters, .. } = &mut self.leader_state.meters;
+        [sessions, locks, waiters].into_iter().for_each(|it| it.release(self.table.applied()));
+        match self.charge(policy, call, command, now) {
+            // Entries from earlier terms are not counted as in flight.
+            Ok(charge) if !self.leader_state.is_serving() && charge.session.or(charge.lock).is_some() => {
+                self.reject_overloaded(call, "the new leader is still applying earlier entries", fx);
+                None
+            }
+            Ok(charge) => Some(charge),
+            Err(excess) => {
+                self.reject_excess(call, &excess, fx);
+                let quota = excess.quota;
+                self.counts.quota_rejections[quota as usize] += 1;
+                None
+            }
+        }
+    }
+
+    pub(super) fn reject_excess(&self, call: Call, excess: &Excess<'_>, fx: &mut Effects) {
+        let (quota, limit) = (excess.quota.name(), excess.limit);
+        let detail = match excess.namespace {
+            Some(namespace) => format!("namespace {namespace:?} has reached {quota} = {limit}"),
+            None => format!("{} has reached {quota} = {limit}", self.identify(call.connection).1),
+        };
+        let rejection =
+            Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(Status::QuotaExceeded, &detail) };
+        self.reply(call, &Reply::Rejected(rejection), fx);
+        self.audit(call, AuditOutcome::OverQuota, detail, fx);
+    }
+
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn charge<'a>(
+        &'a self,
+        policy: &Policy,
+        call: Call,
+        command: &Command<'a>,
+        now: Time,
+    ) -> Result<Charge, Excess<'a>> {
+        let (meters, mut charge) = (&self.leader_state.meters, Charge::default());
+        // The lock whose namespace pays for the entry. Without one, the principal pays.
+        let name = match *command {
+            Command::OpenSession { nonce, principal, .. } => {
+                let limit = self.principal(call.subject).map_or(UNLIMITED, |it| it.sessions_max);
+                let used =
+                    self.table.usage.sessions.get(principal.0) + meters.sessions.tally.get(principal.0);
+                if used >= limit && self.table.session_by_nonce(&nonce).is_none() {
+                    return Err(Excess { quota: Quota::Sessions, limit, namespace: None });
+                }
+                charge.session = (limit != UNLIMITED).then_some(principal.0);
+                None
+            }
+            // A retry adds nothing, and its sender may have lost the permission.
+            Command::Acquire(_) if self.table.replay(command).is_some() => None,
+            Command::Acquire(acquire) => {
+                charge = self.charge_claim(policy, acquire.name, acquire.wait_ms > 0)?;
+                Some(acquire.name)
+            }
+            Command::SetValue { mutation, acquire_id, .. } => {
+                let name = self.table.owned_claim(mutation.session, acquire_id).map(|claim| claim.name);
+                name.filter(|name| self.satisfies(call.subject, Need::On(Permission::Lock, name)))
+            }
+            Command::Release { mutation, acquire_id, .. } | Command::Cancel { mutation, acquire_id } => {
+                if let Some(claim) = self.table.owned_claim(mutation.session, acquire_id)
+                    && let slab = usize::from(claim.is_wait)
+                    && meters.released[slab].get(claim.slot) != Some(&claim.serial)
+                {
+                    return Ok(Charge { release: Some((slab, claim.slot, claim.serial)), ..charge });
+                }
+                None
+            }
+            // A busy namespace must not block its admin.
+            Command::EndHold { .. } | Command::Policy(_) => None,
+            // A session is ended at most once, and the other entries are the leader's own.
+            Command::EndSessions { .. }
+            | Command::Noop
+            | Command::CancelWait { .. }
+            | Command::DenyWait { .. }
+            | Command::Reap
+            | Command::SessionsSilent { .. }
+            | Command::SessionsReturned { .. }
+            | Command::Clock { .. }
+            | Command::EndGracePeriod
+            | Command::Members(_) => return Ok(charge),
+        };
+        let namespace = name.map(namespace_of);
+        let (account, limit) = match namespace.map(|namespace| policy.quotas(namespace)) {
+            Some((key, quotas)) => (Account::Namespace(key_of(key)), quotas.writes_per_second_max),
+            None => (Account::Principal(call.subject.id), self.principal_rate(policy, call)),
+        };
+        if limit != UNLIMITED {
+            let last = meters.arrivals.get(&account).map_or(now, |last| now.max(*last));
+            let next = last + Span(Span::from_ms(1_000).0 / u64::from(limit));
+            if next > now + BURST {
+                return Err(Excess { quota: Quota::Writes, limit, namespace });
+            }
+            charge.arrival = Some((account, next));
+        }
+        Ok(charge)
+    }
+
+    /// Checks that a new hold or wait fits in its namespace.
+    fn charge_claim<'a>(&self, policy: &Policy, name: &'a str, can_wait: bool) -> Result<Charge, Excess<'a>> {
+        let (namespace, meters) = (namespace_of(name), &self.leader_state.meters);
+        let (_, quotas) = policy.quotas(namespace);
+        if quotas.locks_max.min(quotas.waiters_max) == UNLIMITED {
+            return Ok(Charge::default());
+        }
+        let excess = |quota, limit| Err(Excess { quota, limit, namespace: Some(namespace) });
+        let key = key_of(namespace);
+        let waits = self.table.usage.waits.get(key);
+        if self.table.usage.holds.get(key) + waits + meters.locks.tally.get(key) >= quotas.locks_max {
+            return excess(Quota::Locks, quotas.locks_max);
+        }
+        let mut charge = Charge { lock: Some(key), ..Charge::default() };
+        if quotas.waiters_max != UNLIMITED {
+            let bucket = (key_of(name) & 0x3fff) as usize;
+            let is_raced = meters.last_acquires.get(bucket).is_some_and(|last| *last > self.table.applied());
+            let may_queue =
+                can_wait && (is_raced || self.table.in_grace_period() || self.table.lock(name).exists());
+            if may_queue && waits + meters.waiters.tally.get(key) >= quotas.waiters_max {
+                return excess(Quota::Waiters, quotas.waiters_max);
+            }
+            (charge.name_bucket, charge.waiter) = (Some(bucket), may_queue.then_some(key));
+        }
+        Ok(charge)
+    }
+
+    /// The highest rate among the namespaces in which the caller is granted `lock`.
+    fn principal_rate(&self, policy: &Policy, call: Call) -> u32 {
+        if self.satisfies(call.subject, Need::ClusterAdmin) {
+            return UNLIMITED;
+        }
+        let namespaces = self.principal(call.subject).into_iter().flat_map(|principal| principal.lockable());
+        namespaces.map(|it| policy.quotas(it).1.writes_per_second_max).fold(PRINCIPAL_RATE_MIN, u32::max)
+    }
+}

@@ -1,0 +1,116 @@
+//! Every kind of request, sent by every kind of principal.
+
+use std::collections::BTreeSet;
+
+use lockstep_wire::request::{Kind, SessionProof};
+use lockstep_wire::{
+    Correlation, FencingToken, Incarnation, MemberChange, NodeId, RequestId, Rows, SnapshotId,
+};
+
+use super::*;
+
+/// Each principal connects and takes a lock under a permissive policy, before the policy under test.
+const PRINCIPALS: [(char, &str); 12] = [
+    ('-', "anonymous"),
+    ('-', "token:removed"),
+    ('-', "cert:removed"),
+    ('n', "cert:no-grants"),
+    ('o', "cert:pay"),
+    ('r', "token:reader"),
+    ('*', "cert:reads-all"),
+    ('l', "token:shop"),
+    ('a', "cert:shop-admin"),
+    ('C', "cert:ops"),
+    ('C', "cert:root"),
+    ('C', "node:2"),
+];
+const ANYONE: &str = "-nor*laC";
+const KNOWN: &str = "nor*laC";
+const READERS: &str = "r*laC";
+
+fn prepare(name: &str) -> (Harness, ConnectionId, [SessionId; 2]) {
+    let (mut harness, mut policy) = (Harness::with_admins(&["cert:root"]), tenants());
+    grant(&mut policy, name, "shop", Permission::Lock);
+    harness.apply_policy(&policy);
+    let ((connection, own), (_, foreign)) = (harness.session_of(name, 1), harness.session_of("node:1", 2));
+    assert_eq!(harness.status_of(connection, acquire(own, 1, JOB, 0)), "OK");
+    let mut policy = tenants();
+    policy.declare("cert:no-grants");
+    grant(&mut policy, "token:reader", "shop", Permission::Read);
+    grant(&mut policy, "cert:reads-all", "*", Permission::Read);
+    grant(&mut policy, "cert:shop-admin", "shop", Permission::Admin);
+    harness.apply_policy(&policy);
+    (harness, connection, [own, foreign])
+}
+
+#[test]
+fn every_request_is_allowed_for_exactly_the_expected_principals() {
+    let (_, _, sessions @ [own, foreign]) = prepare("anonymous");
+    let (proofs, encoded) = ([SessionProof { session: own, nonce: nonce(1) }], tenants().encode());
+    let (name, acquire_id, node, incarnation) = (JOB, RequestId(1), NodeId(9), Incarnation([9; 16]));
+    let (peer_address, client_address) = ("a:1", "a:2");
+    let cases = [
+        (ANYONE, release(own, 2, 1, name, 1)),
+        (ANYONE, cancel(own, 2, 1)),
+        (ANYONE, Request::CloseSession { session: own }),
+        (ANYONE, Request::Unwatch { watch: Correlation(1) }),
+        (KNOWN, Request::KeepAlive(Rows::Slice(&sessions))),
+        (KNOWN, Request::AttachSessions(Rows::Slice(&proofs))),
+        (KNOWN, Request::Status),
+        (KNOWN, Request::Members),
+        (KNOWN, Request::Policy(PolicyRequest::WhoAmI)),
+        (KNOWN, Request::GetSession { session: own }),
+        (KNOWN, Request::EndSession { session: own }),
+        (KNOWN, list(ListTarget::Claims { session: own })),
+        (KNOWN, list(ListTarget::Sessions)),
+        (KNOWN, list(ListTarget::Locks { path: "" })),
+        (READERS, list(ListTarget::Locks { path: "/ls/shop" })),
+        (READERS, list(ListTarget::Holders { name })),
+        (READERS, list(ListTarget::Waiters { name })),
+        (READERS, Request::GetLock { name }),
+        (READERS, Request::CheckToken { name, token: FencingToken(1), session: own }),
+        (READERS, watch("/ls/shop")),
+        ("*C", watch("/ls/shop2")),
+        ("*C", watch("/ls")),
+        ("*C", Request::GetSession { session: foreign }),
+        ("*C", list(ListTarget::Claims { session: foreign })),
+        ("olaC", open(3, 10_000)),
+        ("laC", acquire(own, 2, name, 0)),
+        ("laC", Request::SetValue { mutation: mutation(own, 2), acquire_id, value: b"x" }),
+        ("aC", Request::Revoke { name, session: own, acquire_id }),
+        ("C", Request::EndSession { session: foreign }),
+        (
+            "C",
+            Request::ChangeMembers(MemberChange::AddLearner {
+                node: NodeId(1),
+                incarnation,
+                peer_address,
+                client_address,
+            }),
+        ),
+        ("C", Request::ChangeMembers(MemberChange::Promote { node })),
+        ("C", Request::ChangeMembers(MemberChange::Remove { node })),
+        ("C", Request::ChangeMembers(MemberChange::SetAddresses { node, peer_address, client_address })),
+        ("C", Request::TransferLeader { to: node }),
+        ("C", Request::SaveSnapshot { snapshot: SnapshotId::default(), chunk: 0 }),
+        ("C", upload(PolicyPart::split(3, &encoded).next().unwrap())),
+        ("C", Request::Policy(PolicyRequest::Get)),
+        ("C", Request::Policy(PolicyRequest::SurvivingHolds { after: "" })),
+    ];
+    let kinds: BTreeSet<u16> = cases.iter().map(|(_, request)| request.kind()).collect();
+    assert_eq!(kinds, Kind::ALL.iter().map(|kind| *kind as u16).collect(), "every kind needs a case");
+    for (allowed, request) in cases {
+        for (class, principal) in PRINCIPALS {
+            let (mut harness, connection, _) = prepare(principal);
+            let log = harness.log(1);
+            harness.submit(connection, request);
+            harness.advance(20);
+            let status = harness.statuses(connection);
+            let is_expected = match allowed.contains(class) {
+                true => !["", "DENIED", "OVERLOADED", "NOT_ATTACHED"].contains(&&*status),
+                false => status == "DENIED" && harness.log(1) == log,
+            };
+            assert!(is_expected, "{principal} got {status:?} for {request:?}");
+        }
+    }
+}

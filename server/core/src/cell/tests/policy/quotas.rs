@@ -1,0 +1,72 @@
+//! Quotas. Requests are pipelined, so rejections precede the replies that wait for a commit.
+
+use super::*;
+
+fn limited(quotas: Quotas) -> (Harness, ConnectionId, SessionId) {
+    let mut policy = tenants();
+    policy.namespaces.extend([("shop".to_owned(), quotas), ("pay".to_owned(), quotas)]);
+    let shop = policy.declare("token:shop");
+    (shop.sessions_max, shop.watches_max) = (2, 1);
+    let mut harness = Harness::with_policy(3, &policy);
+    let (connection, session) = harness.session_of("token:shop", 1);
+    (harness, connection, session)
+}
+
+#[test]
+fn sessions_and_watches_count_per_principal() {
+    let (mut harness, first, session) = limited(Quotas::NONE);
+    let second = harness.login("token:shop");
+    harness.send(second, open(2, 10_000));
+    assert_eq!(harness.status_of(second, open(3, 10_000)), "QUOTA_EXCEEDED OK");
+    assert_eq!(harness.status_of(second, open(2, 10_000)), "OK", "a retry needs no quota");
+    harness.call(first, Request::CloseSession { session });
+    assert_eq!(harness.status_of(second, open(3, 10_000)), "OK");
+    assert_eq!(harness.status_of(first, watch(JOB)), "state");
+    assert_eq!(harness.call(second, watch(JOB)), ["QUOTA_EXCEEDED (token:shop has reached max_watches = 1)"]);
+    harness.disconnect(first);
+    assert_eq!(harness.status_of(second, watch(JOB)), "state");
+    assert_eq!(harness.cell(harness.leader()).counts().quota_rejections, [1, 1, 0, 0, 0]);
+}
+
+#[test]
+fn lock_quota_counts_entries_in_flight_and_survives_failover() {
+    let (mut harness, shop, session) = limited(Quotas { locks_max: 2, ..Quotas::NONE });
+    (1..=3).for_each(|id| harness.send(shop, acquire(session, id, JOB, 60_000)));
+    assert_eq!(harness.statuses(shop), "QUOTA_EXCEEDED OK QUEUED");
+    harness.fail_over();
+    let shop = harness.login("token:shop");
+    harness.attach(shop, session, 1);
+    assert_eq!(harness.status_of(shop, acquire(session, 1, JOB, 0)), "OK", "a retry needs no quota");
+    assert_eq!(harness.status_of(shop, acquire(session, 3, "/ls/shop/b", 0)), "QUOTA_EXCEEDED");
+    harness.call(shop, cancel(session, 4, 2));
+    assert_eq!(harness.status_of(shop, acquire(session, 3, "/ls/shop/b", 0)), "OK");
+}
+
+#[test]
+fn waiter_quota_spares_acquires_that_cannot_queue() {
+    let (mut harness, shop, session) = limited(Quotas { waiters_max: 1, ..Quotas::NONE });
+    (1..=3).for_each(|id| harness.send(shop, acquire(session, id, JOB, 60_000)));
+    assert_eq!(harness.statuses(shop), "QUOTA_EXCEEDED OK QUEUED");
+    assert_eq!(harness.status_of(shop, acquire(session, 4, JOB, 0)), "TIMED_OUT");
+    assert_eq!(harness.status_of(shop, acquire(session, 5, "/ls/shop/b", 60_000)), "OK");
+}
+
+#[test]
+fn rate_limit_exempts_only_the_first_release() {
+    let (mut harness, shop, session) = limited(Quotas { writes_per_second_max: 2, ..Quotas::NONE });
+    harness.advance(1_000);
+    (1..=3).for_each(|id| harness.send(shop, acquire(session, id, &format!("{JOB}{id}"), 0)));
+    assert_eq!(harness.statuses(shop), "QUOTA_EXCEEDED OK OK");
+    (4..304).for_each(|id| harness.send(shop, release(session, id, 1, "/ls/pay/a", 1)));
+    assert_eq!(harness.statuses(shop).matches("STALE_TOKEN").count(), 1 + 100);
+    assert_eq!(harness.status_of(shop, cancel(session, 304, 2)), "OK");
+    assert_eq!(harness.status_of(shop, cancel(session, 305, 2)), "QUOTA_EXCEEDED");
+    assert_eq!(harness.status_of(shop, Request::CloseSession { session }), "OK");
+
+    let (pay, session) = harness.session_of("cert:pay", 2);
+    (1..=3).for_each(|id| harness.send(pay, acquire(session, id, "/ls/pay/a", 0)));
+    assert_eq!(harness.statuses(pay), "QUOTA_EXCEEDED OK TIMED_OUT", "the flood used none of its rate");
+    harness.advance(500);
+    (3..=4).for_each(|id| harness.send(pay, acquire(session, id, "/ls/pay/a", 0)));
+    assert_eq!(harness.statuses(pay), "QUOTA_EXCEEDED TIMED_OUT");
+}

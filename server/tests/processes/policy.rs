@@ -1,0 +1,126 @@
+//! An operator's work with tokens and the policy.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use lockstep_client::admin::Policy;
+use lockstep_client::{Client, Config};
+use lockstep_local::program;
+use lockstep_wire::CellId;
+
+use crate::cluster::{Cluster, config};
+use crate::process::{Process, layout};
+use crate::{WAIT_TIMEOUT, wait_until};
+
+/// Starts a command in the cluster's directory, with the token in the file `user`.
+fn spawn(cluster: &Cluster, user: &str, line: &str) -> Process {
+    let mut command = Command::new(program());
+    command.args(line.split(' ')).current_dir(cluster.directory.path());
+    command.env("LOCKSTEP_ENDPOINTS", cluster.nodes[0].client.to_string());
+    command.envs((!user.is_empty()).then_some(("LOCKSTEP_TOKEN_FILE", user)));
+    Process::spawn(command)
+}
+
+fn finish(mut process: Process) -> (Option<i32>, String) {
+    let status = process.wait(WAIT_TIMEOUT).expect("the command ends");
+    (status.code(), process.stdout() + &process.stderr())
+}
+
+#[track_caller]
+fn expect(cluster: &Cluster, user: &str, line: &str, code: i32, text: &str) -> String {
+    let (found, output) = finish(spawn(cluster, user, line));
+    assert!(found == Some(code) && output.contains(text), "{user}: {line}: {found:?}: {output}");
+    output
+}
+
+/// Starts one node with the admin `root`, and applies `both.toml`. `pay.toml` omits the tenant `shop`.
+fn two_tenants() -> Cluster {
+    let mut cluster = Cluster::format(1, layout(2, 2), "");
+    let [root, shop, pay] = ["root", "shop", "pay"]
+        .map(|name| expect(&cluster, "", &format!("token create {name}"), 0, "sha256:").trim().to_owned());
+    let tenant = |name, hash| {
+        format!(
+            "[principals.'token:{name}']\ntokens = ['{hash}']\n[namespaces.{name}]\nlock = ['token:{name}']\n"
+        )
+    };
+    let (directory, node) = (cluster.directory.path(), &cluster.nodes[0]);
+    fs::write(directory.join("pay.toml"), tenant("pay", &pay)).unwrap();
+    fs::write(directory.join("both.toml"), tenant("pay", &pay) + &tenant("shop", &shop) + "max_locks = 1")
+        .unwrap();
+    fs::write(&node.config, config(node, &cluster.nodes, &format!("admins = ['{root}']"))).unwrap();
+    cluster.start_node(0);
+    expect(&cluster, "shop", "policy apply both.toml", 77, "no policy yet");
+    expect(&cluster, "root", "policy apply both.toml", 0, "cells 0 and 1: applied policy version 1");
+    cluster
+}
+
+fn contains_token(path: &Path) -> bool {
+    match fs::read_dir(path) {
+        Ok(mut entries) => entries.any(|entry| contains_token(&entry.unwrap().path())),
+        Err(_) => String::from_utf8_lossy(&fs::read(path).unwrap()).contains("lst_"),
+    }
+}
+
+#[test]
+fn tenants_are_isolated_and_can_be_locked_out() {
+    let mut cluster = two_tenants();
+    let directory = cluster.directory.path().to_owned();
+    assert_eq!(fs::metadata(directory.join("root")).unwrap().permissions().mode() & 0o077, 0);
+    let holder = spawn(&cluster, "shop", "lock /ls/shop/job --ttl 6s -- sleep 120");
+    wait_until("the lock is held", WAIT_TIMEOUT, || {
+        expect(&cluster, "shop", "list", 0, "").find("/ls/shop/job")
+    });
+    assert!(!expect(&cluster, "pay", "list", 0, "").contains("shop"));
+    fs::write(directory.join("shown.toml"), expect(&cluster, "root", "policy show", 0, "version 1")).unwrap();
+    fs::write(directory.join("bad.toml"), "[namespaces.shop]\nlock = ['cert:x']").unwrap();
+    for (user, line, code, text) in [
+        ("", "token create root", 70, "exists"),
+        ("", "policy check both.toml --as token:shop", 0, "/ls/shop  read, lock  max_locks = 1"),
+        ("", "status", 77, "a token or client certificate is required"),
+        ("", "whoami --token-file pay", 0, "token:pay\n  /ls/pay  read, lock\n"),
+        ("pay", "get /ls/shop/job", 77, "token:pay lacks the `read` permission"),
+        ("pay", "lock /ls/shop/job -- true", 77, "token:pay lacks the `lock` permission"),
+        ("pay", "policy apply pay.toml", 77, "`cluster_admin`"),
+        ("shop", "lock /ls/shop/other --try -- true", 70, "max_locks = 1"),
+        ("root", "policy apply bad.toml", 2, "bad.toml: line 2: unknown principal"),
+        ("root", "policy apply shown.toml", 0, "unchanged at policy version 1"),
+        ("root", "policy apply pay.toml", 0, "\n  /ls/shop/job"),
+        ("shop", "whoami", 77, "the token is not in the policy"),
+        ("pay", "lock /ls/pay/job -- true", 0, ""),
+    ] {
+        expect(&cluster, user, line, code, text);
+    }
+    assert_eq!(finish(holder).0, Some(76), "the holder cannot renew");
+    let log = cluster.kill(0);
+    for fields in [["apply_policy", "accepted"], ["token:pay", "denied"], ["token:shop", "over_quota"]] {
+        assert!(log.lines().any(|line| fields.iter().all(|field| line.contains(field))), "{fields:?}: {log}");
+    }
+    assert!(!log.contains("lst_") && !contains_token(&cluster.nodes[0].data));
+}
+
+#[test]
+fn partial_apply_is_reported_and_restored_as_the_newest_policy() {
+    let mut cluster = two_tenants();
+    let mut config = Config::from(cluster.nodes[0].client.to_string());
+    config.credentials.load_token(Some(&cluster.directory.path().join("root"))).unwrap();
+    let partial = async {
+        Client::connect(config).await?.apply_policy(CellId(1), 2, &Policy::default()).await.map(|()| 0)
+    };
+    assert_eq!(lockstep_cli::block_on(partial), 0);
+    expect(&cluster, "root", "health", 1, "policy differs");
+    expect(&cluster, "root", "snapshot save backup", 0, "");
+    expect(&cluster, "root", "policy apply /dev/null", 0, "cell 0: applied policy version 2");
+    expect(&cluster, "root", "health", 0, "healthy");
+
+    cluster.kill(0);
+    let data = cluster.nodes[0].data.clone();
+    fs::remove_dir_all(&data).unwrap();
+    expect(&cluster, "", "format --data restored --node 1 --cells 2 --segment-mib 4", 0, "");
+    expect(&cluster, "", "restore backup --data restored --epoch 1", 0, "");
+    fs::rename(cluster.directory.path().join("restored"), data).unwrap();
+    cluster.start_node(0);
+    expect(&cluster, "root", "policy show --cell 0", 0, "policy version 2");
+    expect(&cluster, "shop", "whoami", 77, "the token is not in the policy");
+}

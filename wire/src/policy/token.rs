@@ -1,0 +1,90 @@
+//! Bearer tokens and their hashes.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::secret;
+
+/// Lets secret scanners recognize a token.
+const TOKEN_PREFIX: &str = "lst_";
+const HASH_PREFIX: &str = "sha256:";
+
+/// A secret that authenticates a `token:` principal: `lst_` and 256 random bits in hex.
+///
+/// It has no `Display` implementation, and its `Debug` output is redacted.
+#[derive(Clone, PartialEq, Eq)]
+pub struct BearerToken(String);
+
+impl BearerToken {
+    /// Creates a token from the output of a secure RNG.
+    pub fn from_random(bytes: [u8; 32]) -> BearerToken {
+        BearerToken(format!("{TOKEN_PREFIX}{}", to_hex(&bytes)))
+    }
+
+    /// Returns the secret text, as sent in a Hello.
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns the hash to list in a policy.
+    pub fn hash(&self) -> TokenHash {
+        TokenHash::of(self.0.as_bytes())
+    }
+}
+
+impl FromStr for BearerToken {
+    type Err = &'static str;
+
+    /// Ignores surrounding whitespace.
+    fn from_str(text: &str) -> Result<BearerToken, &'static str> {
+        let bytes = text.trim().strip_prefix(TOKEN_PREFIX).and_then(from_hex);
+        bytes.map(BearerToken::from_random).ok_or("expected a token from `lockstep token create`")
+    }
+}
+
+impl fmt::Debug for BearerToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("BearerToken(..)")
+    }
+}
+
+/// The SHA-256 hash of a token's text, written `sha256:HEX`. It is not secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TokenHash(pub [u8; 32]);
+
+impl TokenHash {
+    /// Hashes the credentials of a Hello.
+    pub fn of(credentials: &[u8]) -> TokenHash {
+        TokenHash(secret::hash(credentials))
+    }
+}
+
+impl FromStr for TokenHash {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<TokenHash, &'static str> {
+        let bytes = text.strip_prefix(HASH_PREFIX).and_then(from_hex);
+        bytes
+            .map(TokenHash)
+            .ok_or("expected a token's hash (sha256:...), as printed by `lockstep token hash`")
+    }
+}
+
+impl fmt::Display for TokenHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{HASH_PREFIX}{}", to_hex(&self.0))
+    }
+}
+
+fn to_hex(bytes: &[u8; 32]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Accepts only lowercase digits, so that a token has one spelling and one hash.
+fn from_hex(text: &str) -> Option<[u8; 32]> {
+    let mut bytes = [0; 32];
+    for (at, byte) in bytes.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(text.get(2 * at..2 * at + 2)?, 16).ok()?;
+    }
+    (to_hex(&bytes) == text).then_some(bytes)
+}
