@@ -279,6 +279,7 @@ impl FakeCell {
                     node: NodeId(1),
                     role: "leader",
                     io_backend: "epoll",
+                    tls_warning: "",
                     term: Term(1),
                     leader: NodeId(1),
                     leader_address: "",

@@ -9,6 +9,8 @@
 Numbers in parentheses are sections of docs/PROTOCOL.md. Each session has a background thread that owns the
 connection and sends keep-alives. Other threads submit a `Call` and wait for its final reply.
 
+For TLS, set LOCKSTEP_TLS_CA, and LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY for a client certificate (docs/TLS.md).
+
 Limitations: a session belongs to one cell, and can wait for only a few dozen locks at once (7.3).
 """
 
@@ -18,9 +20,11 @@ import ipaddress
 import math
 import os
 import random
+import re
 import select
 import signal
 import socket
+import ssl
 import struct
 import sys
 import threading
@@ -116,6 +120,26 @@ class Body:
 # Connections and leader discovery (3, 5, 7.4).
 
 
+def start_tls(plain, host):
+    """Performs the TLS handshake (3). Reads the files each time, so that they can be rotated."""
+    context = ssl.create_default_context(cafile=os.environ["LOCKSTEP_TLS_CA"])
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    if "LOCKSTEP_TLS_CERT" in os.environ:
+        context.load_cert_chain(os.environ["LOCKSTEP_TLS_CERT"], os.environ.get("LOCKSTEP_TLS_KEY"))
+    secure = context.wrap_socket(plain, server_hostname=os.environ.get("LOCKSTEP_TLS_SERVER_NAME", host))
+    names = [name for kind, name in secure.getpeercert().get("subjectAltName", ()) if kind in ("URI", "DNS")]
+    if uris := [name for name in names if name.startswith("lockstep://")]:
+        cluster = re.escape(os.environ.get("LOCKSTEP_TLS_CLUSTER", "")) or "[^/]+"
+        is_node = len(uris) == 1 and re.fullmatch(f"lockstep://{cluster}/node/[^/]+", uris[0])
+    else:
+        patterns = re.escape(os.environ.get("LOCKSTEP_TLS_NODE_NAMES", "")).replace(r"\*", "[^./*]+")
+        is_node = patterns and any(re.fullmatch(patterns.replace(",", "|"), name) for name in names)
+    if not is_node:
+        secure.close()
+        raise ConnectionError(f"{host} did not present a node certificate of this cluster: {names}")
+    return secure
+
+
 class Connection:
     """A connection to one member for one cell. The constructor performs the handshake."""
 
@@ -125,6 +149,8 @@ class Connection:
         self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout)
         try:
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if os.environ.get("LOCKSTEP_TLS_CA"):
+                self.socket = start_tls(self.socket, host.strip("[]"))
             self.poll.register(self.socket, select.POLLIN)
             role = 3 if awaits_leader else 0
             hello = pack("u16 u16 id16 u8 bytes", PROTOCOL, PROTOCOL, cluster, role, bearer_token(self.socket))
@@ -167,7 +193,7 @@ class Connection:
             ready = self.poll.poll(math.ceil(max(0, until - clock()) * 1000))
             if self.socket.fileno() not in [file for file, _ in ready]:
                 return None
-            received = self.socket.recv(65_536)
+            received = self.socket.recv(65_536)  # more than a TLS record, so that `poll` misses no data
             if not received:
                 raise ConnectionError("connection closed by the member")
             self.received += received

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use lockstep_ring::IoMode;
+use lockstep_tls::ServerOptions;
 use lockstep_wire::NodeId;
 use lockstep_wire::limit::MEMBERS_MAX;
 use serde::Deserialize;
@@ -57,6 +58,12 @@ pub struct ServeConfig {
     pub peer: String,
     /// HTTP listen address, as `host:port`. If `None`, the default address is used when it is free.
     pub http: Option<String>,
+    /// The host names that plaintext HTTP requests may use.
+    pub http_hosts: Vec<String>,
+    /// TLS settings, or `None` for plaintext.
+    pub tls: Option<ServerOptions>,
+    /// Whether plaintext is allowed on addresses other than loopback.
+    pub is_insecure: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -74,6 +81,9 @@ struct ConfigFile {
     listen: Listen,
     #[serde(default)]
     timing: TimingTable,
+    #[serde(default)]
+    insecure: bool,
+    tls: Option<ServerOptions>,
     nodes: Vec<NodeTable>,
 }
 
@@ -83,6 +93,8 @@ struct Listen {
     client: Option<String>,
     peer: Option<String>,
     http: Option<String>,
+    #[serde(default)]
+    http_hosts: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -201,7 +213,23 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
         }
     }
     let io = file.io.map_or(Ok(IoMode::Auto), |io| io.parse()).or_else(|reason| invalid("io", reason))?;
-    Ok(ServeConfig { node, io, client, peer, http: file.listen.http })
+    let mut http_hosts = file.listen.http_hosts;
+    if let Some(host) = http_hosts.iter().find(|host| host.contains([':', '/', '*'])) {
+        return invalid("listen.http_hosts", format!("`{host}` is not a plain host name"));
+    }
+    for address in [&own.client, &own.peer].into_iter().chain(&file.listen.http) {
+        http_hosts.push(split_address("listen", address)?.0.to_owned());
+    }
+    Ok(ServeConfig {
+        node,
+        io,
+        client,
+        peer,
+        http: file.listen.http,
+        http_hosts,
+        tls: file.tls,
+        is_insecure: file.insecure,
+    })
 }
 
 fn check_timing(table: &TimingTable) -> Result<Timing, InvalidKey> {

@@ -6,20 +6,21 @@
 //! - `/version`: the version and node id.
 //!
 //! The server runs on its own thread and shards reply between iterations, so HTTP clients cannot stall them.
-//! The port is unauthenticated and exposes no lock names, session ids or client ids.
+//! These endpoints need no identity and expose no lock names, session ids or client ids.
 
 mod exposition;
+mod guard;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use axum::Router;
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use axum::{Router, middleware};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
@@ -27,11 +28,16 @@ use lockstep_ring::Backend;
 use lockstep_shard::CellStatus;
 use lockstep_wire::NodeId;
 use serde_json::json;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
+use tokio_rustls::TlsAcceptor;
 
+use self::guard::Guard;
+use crate::acceptor::{Ingress, linger};
 use crate::node::NodeError;
-use crate::shard::handoff::{Mailboxes, StatusReport};
+use crate::shard::handoff::StatusReport;
 
 /// Timeout for a shard's status reply. Far longer than the longest iteration.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,8 +47,6 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(10);
 /// Buffer limit per connection, which also limits the size of a request's headers.
 const BUFFER_BYTES_MAX: usize = 32 * 1024;
 
-/// Connection limit. A new connection evicts the oldest, so that idle connections cannot make a probe fail.
-const CONNECTIONS_MAX: usize = 256;
 /// Maximum lifetime of a connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -53,7 +57,7 @@ pub struct StatusHandle(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     node: NodeId,
-    mailboxes: Mailboxes,
+    ingress: Arc<Ingress>,
     backend: Backend,
     started: SystemTime,
     /// Serializes status queries.
@@ -68,9 +72,9 @@ struct Query {
 }
 
 impl StatusHandle {
-    pub(crate) fn new(node: NodeId, backend: Backend, mailboxes: Mailboxes) -> StatusHandle {
+    pub(crate) fn new(node: NodeId, backend: Backend, ingress: Arc<Ingress>) -> StatusHandle {
         let (started, last_query) = (SystemTime::now(), Arc::default());
-        StatusHandle(Arc::new(Shared { node, backend, mailboxes, started, last_query }))
+        StatusHandle(Arc::new(Shared { node, backend, ingress, started, last_query }))
     }
 
     /// Returns each shard's status, or `None` for a shard that times out.
@@ -86,7 +90,7 @@ impl StatusHandle {
             }
             tokio::time::sleep(STATUS_INTERVAL.saturating_sub(last.started.elapsed())).await;
         }
-        let mailboxes = Arc::clone(&self.0.mailboxes);
+        let mailboxes = Arc::clone(&self.0.ingress.mailboxes);
         let query = move || {
             let started = Instant::now();
             let statuses = mailboxes.iter().map(|mailbox| mailbox.request_status(STATUS_TIMEOUT)).collect();
@@ -109,24 +113,27 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
     listener.map_err(|source| NodeError::Listen { address, source })
 }
 
-/// Serves HTTP on a background thread until the process exits.
+/// Serves HTTP on a background thread until the process exits. Plaintext requests may name one of `hosts`.
 ///
 /// # Errors
 /// Fails if the thread or its runtime cannot be created.
-pub fn serve(listener: TcpListener, handle: StatusHandle) -> Result<(), NodeError> {
+pub fn serve(listener: TcpListener, handle: StatusHandle, hosts: Vec<String>) -> Result<(), NodeError> {
     let kernel = |error: std::io::Error| NodeError::Kernel {
         what: "cannot start the HTTP server thread",
         reason: error.to_string(),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(kernel)?;
+    let ingress = Arc::clone(&handle.0.ingress);
+    let is_tls = ingress.tls.as_ref().is_some_and(|tls| tls.state().http_port.is_some());
     let routes = Router::new()
         .route("/metrics", get(metrics))
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .route("/version", get(version))
+        .layer(middleware::from_fn_with_state(Guard { is_tls, hosts: hosts.into() }, guard::filter))
         .with_state(handle);
     let run = move || {
-        if let Err(error) = runtime.block_on(accept(listener, routes)) {
+        if let Err(error) = runtime.block_on(accept(listener, routes, ingress)) {
             tracing::warn!(%error, "HTTP server stopped");
         }
     };
@@ -135,22 +142,19 @@ pub fn serve(listener: TcpListener, handle: StatusHandle) -> Result<(), NodeErro
 }
 
 /// Serves one request per connection, with a timeout so that idle clients do not tie up connections.
-async fn accept(listener: TcpListener, routes: Router) -> std::io::Result<()> {
+async fn accept(listener: TcpListener, routes: Router, ingress: Arc<Ingress>) -> std::io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let mut open: VecDeque<JoinHandle<()>> = VecDeque::new();
-    let mut http = http1::Builder::new();
-    // Clients such as `printf ... | nc` close their write side before reading the response.
-    http.half_close(true).keep_alive(false).max_buf_size(BUFFER_BYTES_MAX);
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, remote)) = listener.accept().await else {
             // Most likely out of file descriptors. Back off and retry.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let service = TowerToHyperService::new(routes.clone());
-        let connection = http.serve_connection(TokioIo::new(stream), service);
+        let connection = serve_connection(stream, remote, routes.clone(), Arc::clone(&ingress));
         open.retain(|task| !task.is_finished());
-        if open.len() == CONNECTIONS_MAX
+        // Evict the oldest, so that idle connections cannot make a probe fail.
+        if open.len() == ingress.descriptors.http
             && let Some(oldest) = open.pop_front()
         {
             oldest.abort();
@@ -163,9 +167,36 @@ async fn accept(listener: TcpListener, routes: Router) -> std::io::Result<()> {
     }
 }
 
+async fn serve_connection(mut stream: TcpStream, remote: SocketAddr, routes: Router, ingress: Arc<Ingress>) {
+    let Some(config) = ingress.tls.as_ref().and_then(|tls| tls.state().http_port.clone()) else {
+        return serve_request(stream, routes).await;
+    };
+    let mut first = [0];
+    let (reason, mut stream) = if stream.peek(&mut first).await.is_ok() && first[0].is_ascii_uppercase() {
+        let _ = stream.write_all(b"HTTP/1.0 400 Bad Request\r\n\r\nthis port requires HTTPS\n").await;
+        (Some("plaintext on a TLS port; use HTTPS".to_owned()), stream)
+    } else {
+        match TlsAcceptor::from(config).accept(stream).into_fallible().await {
+            Ok(stream) => return serve_request(stream, routes).await,
+            Err((error, stream)) => (lockstep_tls::describe_io(&error), stream),
+        }
+    };
+    if let Some(reason) = reason {
+        ingress.reporter().tls_failed("http", remote, &reason);
+        linger(&mut stream).await;
+    }
+}
+
+async fn serve_request(stream: impl AsyncRead + AsyncWrite + Unpin, routes: Router) {
+    let mut http = http1::Builder::new();
+    // Clients such as `printf ... | nc` close their write side before reading the response.
+    http.half_close(true).keep_alive(false).max_buf_size(BUFFER_BYTES_MAX);
+    let _ = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes)).await;
+}
+
 async fn metrics(State(handle): State<StatusHandle>) -> impl IntoResponse {
     let statuses = handle.statuses().await;
-    let text = exposition::write(handle.0.backend, handle.0.started, &statuses);
+    let text = exposition::write(handle.0.backend, handle.0.started, &statuses, &handle.0.ingress);
     ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text)
 }
 
@@ -230,7 +261,9 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_requests_share_a_status_query() {
-        let handle = StatusHandle::new(NodeId(1), Backend::Epoll, Vec::new().into());
+        let descriptors = crate::descriptors::Descriptors::divide(1_024, 1, 1);
+        let ingress = Ingress::new(NodeId(1), Vec::new().into(), None, descriptors);
+        let handle = StatusHandle::new(NodeId(1), Backend::Epoll, ingress);
         let mut running = handle.0.last_query.lock().await;
         let (statuses, ()) = tokio::join!(biased; handle.statuses(), async move {
             tokio::time::sleep(Duration::from_millis(1)).await;

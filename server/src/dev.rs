@@ -115,7 +115,7 @@ impl DevCluster {
                 .zip(&nodes)
                 .map(|((ports, directory), node)| (config(node.node), directory, ports))
                 .map(|(config, directory, ports)| {
-                    scope.spawn(move || Node::start(config, directory, ports, backend))
+                    scope.spawn(move || Node::start(config, directory, ports, None, backend))
                 })
                 .collect();
             starting

@@ -4,8 +4,10 @@
 
 #![cfg(target_os = "linux")]
 
+mod acceptor;
 pub mod config;
 pub mod control;
+mod descriptors;
 pub mod dev;
 pub mod format;
 pub mod node;
@@ -13,6 +15,7 @@ mod report;
 mod resolver;
 pub mod restore;
 mod shard;
+mod tls;
 
 pub use config::ConfigError;
 pub use lockstep_ring::{Backend, IoMode};

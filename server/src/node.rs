@@ -19,16 +19,20 @@ use lockstep_ring::net::{self, SocketOptions};
 use lockstep_ring::probe::{self, Requirements};
 use lockstep_ring::storage::DataDirectory;
 use lockstep_ring::{Backend, IoMode};
+use lockstep_tls::ServerTls;
 use lockstep_wal::disk::{FileName, Storage as _, StorageRead as _};
 use lockstep_wal::layout::BLOCK_BYTES;
 use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
 use lockstep_wire::{BootstrapId, CellId, Epoch, NodeId, hello};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::acceptor::Ingress;
 use crate::control::StatusHandle;
+use crate::descriptors::Descriptors;
 use crate::resolver::Resolver;
 use crate::shard::handoff::{Mailbox, Mailboxes};
 use crate::shard::{self, CLIENT_BUFFERS, Listeners, PEER_BUFFERS, RING, ShardError, ShardPlan};
+use crate::tls::Tls;
 
 /// Listen backlog.
 const BACKLOG: u32 = 4_096;
@@ -37,7 +41,7 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Receive and send buffer sizes of client sockets. Autotuning would let each client pin several MiB of kernel
 /// memory, and queue that much input ahead of a session expiry.
 const CLIENT_SOCKET_BUFFER_BYTES: (usize, usize) = (64 * 1024, 128 * 1024);
-/// File descriptors reserved for WAL files, rings and peer links, with a margin.
+/// File descriptors that a small node needs besides its clients. See [`Descriptors`].
 const RESERVED_FILES: u64 = 256;
 /// Cap on the open file limit, which is often set to billions to mean unlimited.
 const OPEN_FILES_MAX: u64 = 1_000_000;
@@ -123,6 +127,15 @@ pub enum NodeError {
     /// The host does not meet a requirement.
     #[error(transparent)]
     Host(#[from] probe::ProbeError),
+    /// A TLS file is unusable.
+    #[error("cannot load the TLS files")]
+    Tls(#[from] lockstep_tls::Error),
+    /// A plaintext listener would be reachable from the network.
+    #[error(
+        "refusing to listen on {0} without TLS; configure `[tls]` (see docs/TLS.md), or set \
+         `insecure = true` if every host on the network is trusted"
+    )]
+    Insecure(SocketAddr),
     /// A listen address cannot be resolved.
     #[error(
         "cannot resolve listen address {address}; fix name resolution or set an IP address such as \
@@ -178,7 +191,11 @@ impl NodeError {
     /// Returns whether a restart would fail the same way until an operator intervenes.
     pub fn is_permanent(&self) -> bool {
         match self {
-            NodeError::MutantBuild | NodeError::Host(_) | NodeError::Unusable { .. } => true,
+            NodeError::MutantBuild
+            | NodeError::Tls(_)
+            | NodeError::Insecure(_)
+            | NodeError::Host(_)
+            | NodeError::Unusable { .. } => true,
             NodeError::Shard(error) => error.is_permanent(),
             NodeError::Unresolved { .. }
             | NodeError::Listen { .. }
@@ -255,6 +272,7 @@ impl StopHandle {
 pub struct Node {
     backend: Backend,
     node: NodeId,
+    ingress: Arc<Ingress>,
     stop_handle: StopHandle,
     shards: Vec<JoinHandle<()>>,
     exits: mpsc::Receiver<Result<(), ShardError>>,
@@ -274,6 +292,7 @@ impl Node {
         config: NodeConfig,
         locked: LockedDirectory,
         ports: Ports,
+        tls: Option<ServerTls>,
         backend: Backend,
     ) -> Result<Node, NodeError> {
         if lockstep_wire::mutant::ENABLED {
@@ -291,8 +310,13 @@ impl Node {
         let (ready, is_ready) = mpsc::channel();
         let mut listeners = Some(ports.listeners);
         let mut shards = Vec::new();
-        let connections_max =
-            usize::try_from(open_files.saturating_sub(RESERVED_FILES) / u64::from(superblock.shards));
+        let tls =
+            tls.map(|files| Tls::start(files, Arc::clone(&mailboxes))).transpose().map_err(|error| {
+                NodeError::Kernel { what: "cannot spawn the TLS threads", reason: error.to_string() }
+            })?;
+        let open_files = usize::try_from(open_files).expect("the limit is capped");
+        let descriptors = Descriptors::divide(open_files, superblock.shards, superblock.cells);
+        let ingress = Ingress::new(config.node, Arc::clone(&mailboxes), tls, descriptors);
         for shard in 0..superblock.shards {
             let plan = ShardPlan {
                 backend,
@@ -312,10 +336,10 @@ impl Node {
                 peer_address: peer_address.clone(),
                 resolver: resolver.clone(),
                 listeners: listeners.take(),
-                mailboxes: Arc::clone(&mailboxes),
+                ingress: Arc::clone(&ingress),
                 stop: Arc::clone(&stop),
                 removed: Arc::clone(&removed),
-                connections_max: connections_max.unwrap_or(usize::MAX),
+                connections_max: descriptors.clients / usize::from(superblock.shards),
                 origin: Instant::now(),
             };
             let (exit_sender, ready) = (exit_sender.clone(), ready.clone());
@@ -336,7 +360,8 @@ impl Node {
         }
         drop((exit_sender, ready));
         let stop_handle = StopHandle { mailboxes, stop };
-        let node = Node { backend, node: config.node, stop_handle, shards, exits, _directory: directory };
+        let node =
+            Node { backend, node: config.node, ingress, stop_handle, shards, exits, _directory: directory };
         for _ in 0..superblock.shards {
             // A shard that fails to start drops its `ready` sender and reports an error.
             if is_ready.recv().is_err() {
@@ -356,7 +381,7 @@ impl Node {
 
     /// Returns a handle for querying shard status.
     pub fn status_handle(&self) -> StatusHandle {
-        StatusHandle::new(self.node, self.backend, Arc::clone(&self.stop_handle.mailboxes))
+        StatusHandle::new(self.node, self.backend, Arc::clone(&self.ingress))
     }
 
     /// Waits for all shards to exit. If one fails, the others are stopped.

@@ -4,7 +4,9 @@
 //! per minute. Each line includes the number of suppressed events.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher};
 use std::io;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use lockstep_core::raft::Stall;
@@ -29,6 +31,9 @@ enum Kind {
     HandshakeTimeout,
     ConnectionLimit,
     AcceptFailed,
+    /// Split by a hash of the cause, so that one misconfigured client does not hide other failures.
+    TlsFailed(u64),
+    TlsClosed,
     SlowClient,
     LinkFailed(NodeId),
     TimingMismatch(NodeId),
@@ -78,6 +83,37 @@ impl Reporter {
     pub(crate) fn accept_failed(&mut self, error: &io::Error) {
         if let Some(suppressed) = self.admit(Kind::AcceptFailed, Instant::now()) {
             tracing::warn!(%error, suppressed, "failed to accept or create a socket; retrying");
+        }
+    }
+
+    /// Logs a failed inbound TLS handshake.
+    pub(crate) fn tls_failed(&mut self, port: &str, from: SocketAddr, reason: &str) {
+        let mut cause = DefaultHasher::new();
+        cause.write(port.as_bytes());
+        cause.write(reason.as_bytes());
+        if let Some(suppressed) = self.admit(Kind::TlsFailed(cause.finish() % 32), Instant::now()) {
+            tracing::warn!(port, %from, reason, suppressed, "rejected connection");
+        }
+    }
+
+    /// Logs the end of an established TLS connection.
+    pub(crate) fn tls_closed(&mut self, driver: &dyn Driver, socket: Socket, reason: &str) {
+        if let Some(suppressed) = self.admit(Kind::TlsClosed, Instant::now()) {
+            tracing::warn!(from = address(driver, socket), reason, suppressed, "closed connection");
+        }
+    }
+
+    /// Logs a connection that the acceptor closed before its first frame.
+    pub(crate) fn handshake_timed_out(&mut self, from: SocketAddr) {
+        if let Some(suppressed) = self.admit(Kind::HandshakeTimeout, Instant::now()) {
+            tracing::warn!(%from, suppressed, "closed connection: timed out waiting for Hello");
+        }
+    }
+
+    /// Logs a connection for which the acceptor had no descriptor.
+    pub(crate) fn connection_limit(&mut self, connections_max: usize) {
+        if let Some(suppressed) = self.admit(Kind::ConnectionLimit, Instant::now()) {
+            tracing::warn!(connections_max, suppressed, "rejected connection: too many connections");
         }
     }
 

@@ -7,6 +7,7 @@
 pub(crate) mod handoff;
 mod host;
 mod recovery;
+pub(crate) mod stream;
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -18,12 +19,12 @@ use std::time::{Duration, Instant};
 use lockstep_core::Time;
 use lockstep_core::hello::Identity;
 use lockstep_ring::{Backend, RingConfig};
-use lockstep_shard::{ClientBudget, Event, Shard, ShardConfig, ShardExit};
+use lockstep_shard::{ClientBudget, Shard, ShardConfig, ShardExit};
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
 use lockstep_wire::NodeId;
 
+use crate::acceptor::Ingress;
 use crate::resolver::Resolver;
-use handoff::{Handoff, Mailboxes};
 use host::SystemHost;
 
 /// Client receive buffers, as `(count, bytes)`.
@@ -50,9 +51,9 @@ pub(crate) struct ShardPlan {
     /// This node's advertised peer address.
     pub(crate) peer_address: String,
     pub(crate) resolver: Resolver,
-    /// Set only for the shard that accepts connections.
+    /// Set only for the shard that starts and stops the acceptors.
     pub(crate) listeners: Option<Listeners>,
-    pub(crate) mailboxes: Mailboxes,
+    pub(crate) ingress: Arc<Ingress>,
     pub(crate) stop: Arc<AtomicBool>,
     /// Number of cells that have removed this node.
     pub(crate) removed: Arc<AtomicU16>,
@@ -123,7 +124,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
     let started = time_since(plan.origin, Instant::now());
     let recovered = recovery::recover(&plan)?;
     let mut host = SystemHost::new(&*driver, &mut plan)?;
-    plan.mailboxes[usize::from(plan.shard)].open(driver.waker());
+    plan.ingress.mailboxes[usize::from(plan.shard)].open(driver.waker());
     let config = ShardConfig {
         shard: plan.shard,
         identity: plan.identity.clone(),
@@ -136,7 +137,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
     shard.start_accepting(&mut host);
     ready();
     let node = plan.identity.node;
-    let mailbox = &plan.mailboxes[usize::from(plan.shard)];
+    let mailbox = &plan.ingress.mailboxes[usize::from(plan.shard)];
     loop {
         let before = time_since(plan.origin, Instant::now());
         shard.record_iteration(before);
@@ -152,17 +153,14 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         // Collect events before reading the clock, so that none is newer than its timestamp. Collect wake-up
         // completions before the mailbox, so that no wake-up is consumed without its message.
         let completions = driver.completions();
-        let handoffs = mailbox.take_all();
-        shard.begin_iteration(time_since(plan.origin, Instant::now()));
+        let handoffs = mailbox.take_batch();
+        let now = time_since(plan.origin, Instant::now());
+        shard.begin_iteration(now);
         let end = completions
             .into_iter()
             .try_for_each(|completion| host::deliver(completion, &mut shard, &mut host))
-            .and_then(|()| {
-                handoffs.into_iter().try_for_each(|Handoff { fd, port, transport, bytes }| {
-                    let socket = driver.adopt_socket(fd);
-                    shard.on_event(Event::Migrated { port, socket, transport, bytes }, &mut host)
-                })
-            })
+            .and_then(|()| handoffs.into_iter().try_for_each(|handoff| host.on_handoff(handoff, &mut shard)))
+            .and_then(|()| host.check_certificates(now, &mut shard))
             .and_then(|()| if plan.stop.load(Ordering::Acquire) { shard.stop(&mut host) } else { Ok(()) })
             .and_then(|()| shard.end_iteration(&mut host));
         if end.map_err(|end| ShardError::from_exit(end, node))? {

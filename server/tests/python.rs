@@ -13,6 +13,8 @@ use lockstep_wire::CellId;
 #[path = "support/lib.rs"]
 #[allow(dead_code, unused_imports, reason = "the `processes` target detects unused helpers")]
 mod support;
+#[path = "python/tls.rs"]
+mod tls;
 
 use support::cluster::Cluster;
 use support::process::{Process, Signal, run};

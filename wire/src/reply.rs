@@ -326,6 +326,8 @@ pub struct StatusView<'a> {
     pub role: &'a str,
     /// The node's I/O backend: `uring` or `epoll`.
     pub io_backend: &'a str,
+    /// Expiring certificates and unusable TLS files on this node. Empty if there are none.
+    pub tls_warning: &'a str,
     /// The current term.
     pub term: Term,
     /// The current leader, or 0 if unknown.

@@ -209,6 +209,7 @@ pub(super) fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
             Some(leader) => cell_findings.check_with_leader(leader, members, grace_left),
             None => cell_findings.check_leaderless(members),
         }
+        cell_findings.check_certificates(members);
         cell_findings.check_disks(members);
         cell_findings.check_duplicates(members);
         if let Some(own) = status::leader(members).map(|it| it.policy).filter(|own| *own != newest_policy) {
@@ -382,6 +383,14 @@ impl CellFindings {
                 status::LAG_MAX
             );
             self.degraded("member lagging", subject, text);
+        }
+    }
+
+    /// Reports expiring certificates and TLS files that cannot be reloaded.
+    fn check_certificates(&mut self, members: &StatusReplies) {
+        let affected = members.values().flatten().filter(|status| !status.tls_warning.is_empty());
+        for (node, warning) in affected.map(|it| (it.node, &it.tls_warning)).collect::<BTreeSet<_>>() {
+            self.degraded("certificate", Some(node), format!("node {node}: {warning}"));
         }
     }
 

@@ -221,6 +221,8 @@ pub struct StatusInfo {
     pub role: String,
     /// The node's I/O backend: `uring` or `epoll`.
     pub io_backend: String,
+    /// Expiring certificates and unusable TLS files on this node. Empty if there are none.
+    pub tls_warning: String,
     /// Its term.
     pub term: Term,
     /// The known leader, or 0.
@@ -453,6 +455,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             node: view.node,
             role: view.role.to_owned(),
             io_backend: view.io_backend.to_owned(),
+            tls_warning: view.tls_warning.to_owned(),
             term: view.term,
             leader: view.leader,
             leader_address: view.leader_address.to_owned(),

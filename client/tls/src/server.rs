@@ -130,8 +130,6 @@ pub struct ServerState {
     pub http_port: Option<Arc<ServerConfig>>,
     /// For connecting to peers. Ignores the server name.
     pub dialing: Arc<ClientConfig>,
-    /// Whether clients must present a certificate.
-    pub requires_client_cert: bool,
     /// The deny-list. Established connections must be checked against it.
     pub denied: DenyList,
     /// The fingerprint of the node's certificate.
@@ -196,7 +194,6 @@ impl ServerTls {
             roles: verifier.roles.clone(),
             http_port: self.options.http.unwrap_or(true).then(|| port(Required::Optional)),
             dialing: verifier.with(&self.denied, Required::Node).into_client_config(Some(Arc::clone(own))),
-            requires_client_cert,
             denied: Arc::clone(&self.denied),
             fingerprint: *fingerprint,
             expiries: *expiries,

@@ -74,7 +74,7 @@ pub fn shard_of(cell: CellId, shards: u16) -> u16 {
 /// Returns an error message if any of `cells` knows for certain that `node` has a different incarnation.
 ///
 /// One cell suffices because node ids are cluster-wide. A connection is checked only against the cells of the
-/// accepting shard and of the target shard.
+/// shard that it serves.
 pub fn incarnation_conflict<'c>(
     cells: impl IntoIterator<Item = &'c Cell>,
     node: NodeId,

@@ -136,6 +136,8 @@ pub enum Input<'a> {
         /// The duplicate node, or 0 if there is none.
         node: NodeId,
     },
+    /// The node's certificate problems changed. Empty if there are none. Used for status reports.
+    TlsWarning(&'a str),
     /// Begin a graceful shutdown: transfer leadership and reject new work.
     Stop,
 }

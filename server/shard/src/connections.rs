@@ -218,7 +218,7 @@ impl<S: Copy> Connections<S> {
         matches!(self.get(id).map(|connection| &connection.stage), Some(Stage::Handshake { .. }))
     }
 
-    /// Removes a connection whose socket was closed or migrated.
+    /// Removes a connection whose socket was closed.
     pub(crate) fn remove(&mut self, id: ConnectionId) -> Option<Connection<S>> {
         self.get(id)?;
         let index = index(id);

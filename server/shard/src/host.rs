@@ -10,13 +10,12 @@ use lockstep_core::{Cell, ConnectionId, Effect, RecordHead, Report};
 use lockstep_wal::disk::DiskOp;
 use lockstep_wal::{Log, Lsn};
 use lockstep_wire::request::Request;
-use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, LogIndex, NodeId, SnapshotId};
 
 /// How to read from a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadMode {
-    /// One read of at most this many bytes, because the connection may still migrate.
+    /// One read of at most this many bytes.
     Once(usize),
     /// Read continuously from a client.
     Client,
@@ -79,17 +78,6 @@ pub trait Network {
 
     /// Closes a connection and cancels its operations. [`crate::Event::Closed`] is its last event.
     fn close(&mut self, id: ConnectionId, socket: Self::Socket);
-
-    /// Moves a connection with no operation in flight to another shard, along with the bytes received so far.
-    /// Returns `false` if that shard cannot take it.
-    fn migrate(
-        &mut self,
-        socket: Self::Socket,
-        shard: u16,
-        port: Port,
-        transport: Transport,
-        bytes: Vec<u8>,
-    ) -> bool;
 
     /// Starts accepting on `port` if this shard owns the listener. Produces [`crate::Event::Accepted`].
     fn accept(&mut self, port: Port);

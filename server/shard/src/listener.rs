@@ -1,7 +1,7 @@
-//! Accepts connections, runs the Hello handshake and migrates each connection to its shard.
+//! Runs the Hello handshake of accepted connections, and times out incomplete frames.
 //!
-//! Until the Hello is valid, reads are small and one-shot because the connection may still migrate. Pending
-//! handshakes are limited in time and number. `lockstep_core::hello` validates the Hello.
+//! The host limits the connections that await their Hello, and passes each to the right shard.
+//! `lockstep_core::hello` validates the Hello.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -22,40 +22,26 @@ use crate::shard::{Shard, ShardExit};
 const HANDSHAKE_TIMEOUT: Span = Span::from_ms(5_000);
 /// Time allowed between the first and last byte of a frame.
 const FRAME_TIMEOUT: Span = Span::from_ms(10_000);
-/// Beyond this many pending handshakes, the oldest is closed once it reaches [`HANDSHAKE_TIME_MIN`].
-const HANDSHAKES_MAX: usize = 1_024;
-/// Time that every handshake gets, even under overload. A busy client may not send its Hello immediately.
-const HANDSHAKE_TIME_MIN: Span = Span::from_ms(250);
 /// Extra connections allowed on the peer port. The node reserves file descriptors for them.
 const PEERS_RESERVED: usize = 64;
-/// Delay after a failed accept, such as `EMFILE`.
-const ACCEPT_BACKOFF: Span = Span::from_ms(100);
 /// Send backlog limit during the handshake.
 pub(crate) const HANDSHAKE_BACKLOG_BYTES_MAX: usize = 64 * 1024;
 
-/// Handshake, frame and accept timers.
+/// Handshake and frame timers.
 #[derive(Debug, Default)]
 pub(crate) struct Listener {
     /// In accept order. Completed handshakes are removed lazily.
     handshakes: VecDeque<(Time, ConnectionId)>,
     /// Connections with a partial frame, and when their timer started.
     pub(crate) partial_frames: VecDeque<(Time, ConnectionId)>,
-    /// When to resume accepting on each paused port.
-    paused: Vec<(Time, Port)>,
 }
 
 impl Listener {
-    /// Backs off after a failed accept.
-    pub(crate) fn pause(&mut self, port: Port, now: Time) {
-        self.paused.push((now + ACCEPT_BACKOFF, port));
-    }
-
     /// The earliest timer.
     pub(crate) fn deadline(&self) -> Time {
         let handshake = self.handshakes.front().map(|(started_at, _)| *started_at + HANDSHAKE_TIMEOUT);
         let partial_frames = self.partial_frames.front().map(|(started_at, _)| *started_at + FRAME_TIMEOUT);
-        let paused = self.paused.iter().map(|(due, _)| *due);
-        handshake.into_iter().chain(partial_frames).chain(paused).min().unwrap_or(Time::NEVER)
+        handshake.into_iter().chain(partial_frames).min().unwrap_or(Time::NEVER)
     }
 }
 
@@ -66,17 +52,18 @@ impl<S: Copy + Debug> Shard<S> {
         port: Port,
         socket: S,
         transport: Transport,
+        bytes: &[u8],
         host: &mut impl Host<Socket = S>,
-    ) {
+    ) -> Result<(), ShardExit> {
         let id = self
             .connections
             .insert(socket, Stage::Handshake { port, transport: Box::new(transport), bytes: Vec::new() });
         if self.has_capacity(port, host) {
             self.listener.handshakes.push_back((self.now, id));
-            host.read(id, socket, ReadMode::Once(FIRST_FRAME_BYTES_MAX));
-        } else {
-            self.connections.close(host, id, false);
+            return self.on_handshake_bytes(id, bytes, host);
         }
+        self.connections.close(host, id, false);
+        Ok(())
     }
 
     /// Checks the connection limit after an insert, and logs if it is exceeded.
@@ -91,25 +78,6 @@ impl<S: Copy + Debug> Shard<S> {
             host.log(LogEvent::ConnectionLimit { connections_max });
         }
         has_capacity
-    }
-
-    /// Adopts a connection that another shard accepted.
-    pub(crate) fn on_migrated(
-        &mut self,
-        port: Port,
-        socket: S,
-        transport: Transport,
-        bytes: &[u8],
-        host: &mut impl Host<Socket = S>,
-    ) -> Result<(), ShardExit> {
-        let id = self
-            .connections
-            .insert(socket, Stage::Handshake { port, transport: Box::new(transport), bytes: Vec::new() });
-        if self.has_capacity(port, host) {
-            return self.on_handshake_bytes(id, bytes, host);
-        }
-        self.connections.close(host, id, false);
-        Ok(())
     }
 
     /// Buffers input until the Hello is complete.
@@ -145,9 +113,7 @@ impl<S: Copy + Debug> Shard<S> {
             Err(error) => Err(error.to_string()),
         };
         match hello {
-            Ok((head, hello)) => {
-                self.on_hello((id, socket), (port, transport), (head, &hello), (&bytes, rest), host)
-            }
+            Ok((head, hello)) => self.on_hello((id, socket), (port, transport), (head, &hello), rest, host),
             Err(reason) => {
                 host.log(LogEvent::ProtocolError { from: socket, reason: &reason });
                 self.close_connection(id, false, host)
@@ -155,13 +121,13 @@ impl<S: Copy + Debug> Shard<S> {
         }
     }
 
-    /// Handles a decoded Hello. `bytes` is all input so far, and `rest` is the part after the Hello.
+    /// Handles a decoded Hello. `rest` is the input after it.
     fn on_hello(
         &mut self,
         (id, socket): (ConnectionId, S),
         (port, transport): (Port, Transport),
         (head, hello): (Header, &Hello<'_>),
-        (bytes, rest): (&[u8], &[u8]),
+        rest: &[u8],
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
         let identity = &self.config.identity;
@@ -178,11 +144,8 @@ impl<S: Copy + Debug> Shard<S> {
             Accepted::Peer { shard, .. } => shard,
         };
         if shard != self.config.shard {
-            self.connections.remove(id);
-            if !host.migrate(socket, shard, port, transport, bytes.to_vec()) {
-                host.log(LogEvent::ConnectionLimit { connections_max: self.config.connections_max });
-            }
-            return Ok(());
+            host.log(LogEvent::ProtocolError { from: socket, reason: "the Hello is for another shard" });
+            return self.close_connection(id, false, host);
         }
         if let Accepted::Client(cell) = accepted {
             match self.cells[&cell].authenticate(&transport, hello.credentials) {
@@ -227,24 +190,12 @@ impl<S: Copy + Debug> Shard<S> {
         self.connections.write(id, &self.scratch, HANDSHAKE_BACKLOG_BYTES_MAX);
     }
 
-    /// Closes timed-out or excess handshakes and stalled frames, and resumes paused ports.
+    /// Closes timed-out handshakes and stalled frames.
     pub(crate) fn close_timed_out(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         let now = self.now;
-        let is_excess =
-            |started_at: Time, len: usize| len > HANDSHAKES_MAX && now >= started_at + HANDSHAKE_TIME_MIN;
-        if self
-            .listener
-            .handshakes
-            .front()
-            .is_some_and(|(started_at, _)| is_excess(*started_at, self.listener.handshakes.len()))
-        {
-            // Completed handshakes do not count towards the limit.
-            self.listener.handshakes.retain(|(_, id)| self.connections.is_in_handshake(*id));
-        }
         while let Some((started_at, id)) = self.listener.handshakes.front().copied() {
             let is_in_handshake = self.connections.is_in_handshake(id);
-            let is_expired = now >= started_at + HANDSHAKE_TIMEOUT
-                || is_excess(started_at, self.listener.handshakes.len());
+            let is_expired = now >= started_at + HANDSHAKE_TIMEOUT;
             if is_in_handshake && !is_expired {
                 break;
             }
@@ -268,9 +219,6 @@ impl<S: Copy + Debug> Shard<S> {
                 Some(_) => self.listener.partial_frames.push_back((now, id)),
                 None => {}
             }
-        }
-        for (_, port) in self.listener.paused.extract_if(.., |(due, _)| *due <= now).collect::<Vec<_>>() {
-            host.accept(port);
         }
         Ok(())
     }

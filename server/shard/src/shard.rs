@@ -74,22 +74,8 @@ pub enum Event<'a, S> {
         socket: S,
         /// What the transport layer has verified.
         transport: Transport,
-    },
-    /// Accepting failed and should be retried later.
-    AcceptFailed {
-        /// The port.
-        port: Port,
-    },
-    /// Another shard migrated a connection to this one.
-    Migrated {
-        /// The port that accepted it.
-        port: Port,
-        /// The connection.
-        socket: S,
-        /// What the transport layer has verified.
-        transport: Transport,
-        /// The bytes received so far.
-        bytes: Vec<u8>,
+        /// The plaintext that the host read to find the connection's shard.
+        bytes: &'a [u8],
     },
     /// An outgoing connection was established.
     Connected {
@@ -322,10 +308,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             return Ok(());
         }
         match event {
-            Event::Accepted { port, socket, transport } => self.on_accepted(port, socket, transport, host),
-            Event::AcceptFailed { port } => self.listener.pause(port, self.now),
-            Event::Migrated { port, socket, transport, bytes } => {
-                return self.on_migrated(port, socket, transport, &bytes, host);
+            Event::Accepted { port, socket, transport, bytes } => {
+                return self.on_accepted(port, socket, transport, bytes, host);
             }
             Event::Connected { id } => self.on_connected(id, host),
             Event::DialFailed { id, error, is_refused } => {

@@ -71,10 +71,6 @@ impl Network for MockHost {
         self.closed.push(socket);
     }
 
-    fn migrate(&mut self, _: usize, _: u16, _: Port, _: Transport, _: Vec<u8>) -> bool {
-        false
-    }
-
     fn accept(&mut self, _: Port) {
         self.is_accepting = true;
     }
@@ -241,7 +237,7 @@ impl Harness {
     fn connect(&mut self, port: Port) -> usize {
         let socket = self.accepted;
         self.accepted += 1;
-        self.iterate(vec![Event::Accepted { port, socket, transport: Transport::default() }]);
+        self.iterate(vec![Event::Accepted { port, socket, transport: Transport::default(), bytes: &[] }]);
         socket
     }
 

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lockstep_cli::pluralize;
 use lockstep_ring::probe;
@@ -30,6 +30,9 @@ pub(crate) struct DevArgs {
     /// Client address of the first replica; the others use consecutive ports. Port 0 picks free ports
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7400")]
     listen: SocketAddr,
+    /// Allow a --listen address other than loopback. Connections are not encrypted
+    #[arg(long)]
+    insecure: bool,
     /// I/O backend: auto, uring or epoll
     #[arg(long, env = "LOCKSTEP_IO", value_name = "BACKEND", default_value = "auto")]
     io: IoMode,
@@ -37,6 +40,11 @@ pub(crate) struct DevArgs {
 
 /// Runs the cluster until it receives a shutdown signal.
 pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
+    ensure!(
+        arguments.insecure || arguments.listen.ip().is_loopback(),
+        "refusing to listen on {} without TLS; pass --insecure if every host on the network is trusted",
+        arguments.listen
+    );
     let _log_guard = logging::init("warn", LogFormat::Text);
     let temporary = match arguments.data {
         Some(_) => None,

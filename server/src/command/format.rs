@@ -1,6 +1,7 @@
 //! `lockstep format`: initializes a data directory for a new or an existing cluster.
 
 mod join;
+mod security;
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +20,8 @@ const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
 /// Initialize a node's data directory.
 ///
 /// Run this once, before the node's first `serve`. With --join, the node id and cluster settings are fetched
-/// from a running cluster, and a configuration file is written.
+/// from a running cluster, and a configuration file is written. If the cluster uses TLS, pass the new node's
+/// certificate and key.
 #[derive(Debug, Args)]
 pub(crate) struct FormatArgs {
     /// Data directory; created if missing
@@ -63,6 +65,9 @@ pub(crate) struct FormatArgs {
     /// Configuration file to create; must not exist (with --join)
     #[arg(long, value_name = "FILE", requires = "join")]
     config: Option<PathBuf>,
+    /// Let the node listen without TLS on addresses other than loopback (with --join)
+    #[arg(long, requires = "join")]
+    insecure: bool,
     #[command(flatten)]
     credentials: CredentialArgs,
 }

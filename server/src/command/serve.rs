@@ -2,11 +2,14 @@
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use lockstep_cli::print;
 use lockstep_server::node::check_host;
-use lockstep_server::{IoMode, LockedDirectory, Node, Ports, config, control, resolve_listen_address};
+use lockstep_server::{
+    IoMode, LockedDirectory, Node, NodeError, Ports, config, control, resolve_listen_address,
+};
+use lockstep_tls::ServerTls;
 
 use super::logging::{self, LogFormat};
 use super::{report_server_exit, server_exit_code, shutdown};
@@ -60,6 +63,15 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         None => control::bind(control::DEFAULT_ADDRESS).ok(),
     };
     let (client, peer, node) = (ports.client, ports.peer, settings.node.node);
+    let tls = settings.tls.map(ServerTls::load).transpose().map_err(NodeError::from)?;
+    let mut plaintext = if tls.is_some() { Vec::new() } else { vec![client, peer] };
+    if tls.as_ref().is_none_or(|tls| tls.state().http_port.is_none()) {
+        plaintext.extend(http.as_ref().map(|listener| listener.local_addr()).transpose()?);
+    }
+    for address in plaintext.into_iter().filter(|address| !address.ip().is_loopback()) {
+        ensure!(settings.is_insecure, NodeError::Insecure(address));
+        tracing::warn!(%address, "listening without TLS because `insecure` is set");
+    }
     let backend = check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), directory.shards())?;
     if arguments.check {
         let data = settings.node.data.display();
@@ -70,16 +82,17 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         ));
         return Ok(());
     }
-    let running = Node::start(settings.node, directory, ports, backend)?;
+    let has_tls = tls.is_some();
+    let running = Node::start(settings.node, directory, ports, tls, backend)?;
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {
         Some((address, listener)) => {
-            control::serve(listener, running.status_handle())?;
+            control::serve(listener, running.status_handle(), settings.http_hosts)?;
             address.to_string()
         }
         None => "none".to_owned(),
     };
-    tracing::info!(%node, %client, %peer, http, io = %backend, "serving");
+    tracing::info!(%node, %client, %peer, http, io = %backend, tls = has_tls, "serving");
     runtime.block_on(shutdown::wait(signals, vec![running]))?;
     tracing::info!(%node, "stopped");
     Ok(())

@@ -6,8 +6,10 @@
 #![allow(clippy::cast_precision_loss, reason = "Prometheus samples are f64")]
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use lockstep_core::hello::Port;
 use lockstep_core::{Histogram, LeaderStats, MARGIN_BUCKETS, Quota, Span};
 use lockstep_ring::Backend;
 use lockstep_wire::Status;
@@ -21,6 +23,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
+use crate::acceptor::Ingress;
 use crate::shard::handoff::StatusReport;
 
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -28,12 +31,19 @@ pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0
 type Labels = Vec<(&'static str, String)>;
 
 /// Renders all of a node's metrics.
-pub(super) fn write(backend: Backend, started: SystemTime, statuses: &[Option<StatusReport>]) -> String {
+pub(super) fn write(
+    backend: Backend,
+    started: SystemTime,
+    statuses: &[Option<StatusReport>],
+    ingress: &Arc<Ingress>,
+) -> String {
     let mut registry = Registry::default();
     let shards = statuses.iter().flatten().cloned().collect();
-    registry
-        .sub_registry_with_prefix("lockstep")
-        .register_collector(Box::new(NodeCollector { backend, shards }));
+    registry.sub_registry_with_prefix("lockstep").register_collector(Box::new(NodeCollector {
+        backend,
+        shards,
+        ingress: Arc::clone(ingress),
+    }));
     let process = ProcessCollector { started };
     registry.sub_registry_with_prefix("process").register_collector(Box::new(process));
     let mut page = String::new();
@@ -46,6 +56,7 @@ pub(super) fn write(backend: Backend, started: SystemTime, statuses: &[Option<St
 struct NodeCollector {
     backend: Backend,
     shards: Vec<StatusReport>,
+    ingress: Arc<Ingress>,
 }
 
 impl Collector for NodeCollector {
@@ -60,11 +71,26 @@ impl Collector for NodeCollector {
             [("client", counts.clone().map(|it| it.0).sum::<u64>()), ("member", counts.map(|it| it.1).sum())]
         });
         kinds.encode(out, "connections", "Open connections.", gauge)?;
+        encode_ingress(out, &self.ingress)?;
         let shards = node.split("shard", |shards| shards.iter().map(|it| (it.shard.shard, it)));
         encode_shards(out, &shards)?;
         encode_requests(out, &shards)?;
         encode_cells(out, &self.shards)
     }
+}
+
+fn encode_ingress(out: &mut DescriptorEncoder<'_>, ingress: &Ingress) -> fmt::Result {
+    let ports = Series::of(()).split("port", |()| [("client", Port::Client), ("peer", Port::Peer)]);
+    let outcomes = ports.split("outcome", |port| ingress.counts.of(port));
+    outcomes.encode(out, "handshakes", "Inbound connections, up to their first frame.", ConstCounter::new)?;
+    let Some(state) = ingress.tls.as_ref().map(|tls| tls.state()) else { return Ok(()) };
+    let tls = Series::of(&*state);
+    let files = tls.split("file", |it| it.expiries);
+    files.encode(out, "tls_expiry_timestamp_seconds", "Earliest expiry in a loaded file.", gauge)?;
+    tls.encode(out, "tls_reload_failed", "Whether a TLS file is unusable.", |it| {
+        gauge(it.has_reload_failed)
+    })?;
+    tls.encode(out, "tls_denied_keys", "Entries in the deny-list.", |it| gauge(it.denied.len() as u64))
 }
 
 fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>) -> fmt::Result {

@@ -1,7 +1,4 @@
-//! Per-shard mailboxes for connection migration and status queries. See `docs/design/shard.md`.
-//!
-//! A migrating connection has no operation in flight and carries all bytes received so far. If the queue is
-//! full, the connection is dropped and the remote side reconnects.
+//! Per-shard mailboxes for new connections, TLS handshakes and status queries. See `docs/design/shard.md`.
 
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
@@ -9,23 +6,36 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use lockstep_core::ConnectionId;
 use lockstep_core::hello::Port;
 use lockstep_ring::Waker;
 use lockstep_shard::ShardStatus;
+use lockstep_tls::Channel;
 use lockstep_wire::transport::Transport;
 use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::OwnedSemaphorePermit;
 
-/// Maximum number of connections queued for one shard.
-const QUEUE_MAX: usize = 1_024;
+use super::stream::Stream;
 
-/// A connection migrating between shards.
+/// Maximum number of messages that a shard handles per iteration.
+const BATCH_MAX: usize = 256;
+
+/// A message to a shard.
 #[derive(Debug)]
-pub(crate) struct Handoff {
-    pub(crate) fd: OwnedFd,
-    pub(crate) port: Port,
-    pub(crate) transport: Transport,
-    /// Bytes received so far, starting with the Hello.
-    pub(crate) bytes: Vec<u8>,
+pub(crate) enum Handoff {
+    /// An inbound connection that has sent its first frame.
+    Accepted {
+        fd: OwnedFd,
+        port: Port,
+        transport: Transport,
+        /// The plaintext received so far.
+        bytes: Vec<u8>,
+        stream: Stream,
+        /// Bounds the queue.
+        _slot: OwnedSemaphorePermit,
+    },
+    /// The result of a [`crate::tls::DialStep`], and the bytes to send.
+    DialStep { id: ConnectionId, result: Result<Channel, String>, output: Vec<u8> },
 }
 
 /// A shard's inbox for other threads.
@@ -88,19 +98,20 @@ impl Mailbox {
         }
     }
 
-    /// Queues a connection, or returns it if the queue is full.
-    pub(crate) fn push(&self, handoff: Handoff) -> Result<(), Handoff> {
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
-        if queue.len() >= QUEUE_MAX {
-            return Err(handoff);
-        }
-        queue.push_back(handoff);
-        Ok(())
+    /// Queues a message and wakes the shard. A shard that has not started yet finds it when it does.
+    pub(crate) fn push(&self, handoff: Handoff) {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner).push_back(handoff);
+        self.wake();
     }
 
-    /// Drains the queue.
-    pub(crate) fn take_all(&self) -> VecDeque<Handoff> {
-        std::mem::take(&mut *self.queue.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Takes the messages for one iteration.
+    pub(crate) fn take_batch(&self) -> VecDeque<Handoff> {
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        if queue.len() <= BATCH_MAX {
+            return std::mem::take(&mut *queue);
+        }
+        self.wake();
+        queue.drain(..BATCH_MAX).collect()
     }
 }
 

@@ -16,17 +16,15 @@ use lockstep_shard::{
 };
 use lockstep_wal::Log;
 use lockstep_wal::disk::DiskOp;
-use lockstep_wire::transport::Transport;
 
-use super::handoff::{Handoff, Mailboxes};
+use super::stream::Streams;
 use super::{CLIENT_BUFFERS, PEER_BUFFERS, ShardError, ShardPlan, kernel};
+use crate::acceptor::Acceptor;
 use crate::report::Reporter;
 use crate::resolver::Resolver;
 
 /// Start of the tokens that are not tied to a connection, far above all connection tokens.
 const FIRST_RESERVED_TOKEN: u64 = u64::MAX - 64;
-const ACCEPT_CLIENTS: Token = Token(FIRST_RESERVED_TOKEN);
-const ACCEPT_PEERS: Token = Token(FIRST_RESERVED_TOKEN + 1);
 const DISK: Token = Token(FIRST_RESERVED_TOKEN + 8);
 
 /// `TCP_USER_TIMEOUT` for peer links. Without it, retransmission backoff can stall a link after a partition
@@ -55,18 +53,18 @@ fn connection(token: Token) -> ConnectionId {
 
 /// The [`Host`] of a real node, on either backend.
 pub(super) struct SystemHost<'d> {
-    driver: &'d dyn Driver,
+    pub(super) driver: &'d dyn Driver,
     clients: GroupId,
     members: GroupId,
     /// The read being restarted ran out of buffers. It then gets one buffer instead of a multishot receive, so
     /// that sockets take turns and a flood cannot hold back a keep-alive for long.
     is_starved: bool,
-    listeners: Option<(Socket, Socket)>,
+    acceptors: Vec<Acceptor>,
+    pub(super) streams: Streams,
     disk: LogDisk,
-    mailboxes: Mailboxes,
     resolver: Resolver,
     removed: Arc<AtomicU16>,
-    reporter: Reporter,
+    pub(super) reporter: Reporter,
 }
 
 impl<'d> SystemHost<'d> {
@@ -75,21 +73,30 @@ impl<'d> SystemHost<'d> {
         let group = |(count, bytes)| {
             driver.add_buffer_group(count, bytes).map_err(kernel("cannot register receive buffers"))
         };
-        let listeners = plan.listeners.take();
+        let listeners = plan
+            .listeners
+            .take()
+            .into_iter()
+            .flat_map(|it| [(Port::Client, it.client), (Port::Peer, it.peer)]);
+        let acceptors: io::Result<_> =
+            listeners.map(|(port, fd)| Acceptor::new(port, fd, Arc::clone(&plan.ingress))).collect();
         Ok(SystemHost {
             driver,
             clients: group(CLIENT_BUFFERS)?,
             members: group(PEER_BUFFERS)?,
             is_starved: false,
-            listeners: listeners.map(|listeners| {
-                (driver.adopt_socket(listeners.client), driver.adopt_socket(listeners.peer))
-            }),
+            acceptors: acceptors.map_err(kernel("cannot start the acceptor threads"))?,
+            streams: Streams::new(plan.shard, plan.ingress.tls.clone()),
             disk: LogDisk::new(driver, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?,
-            mailboxes: Arc::clone(&plan.mailboxes),
             resolver: plan.resolver.clone(),
             removed: Arc::clone(&plan.removed),
             reporter: Reporter::new(plan.identity.node),
         })
+    }
+
+    /// Sends bytes without encrypting them.
+    pub(super) fn send_raw(&self, id: ConnectionId, socket: Socket, bytes: Vec<u8>) {
+        self.driver.send(socket, bytes, token(id, SocketOp::Send));
     }
 }
 
@@ -107,27 +114,17 @@ pub(super) fn deliver(
     }
     let id = connection(token);
     let event = match completion {
-        Completion::Accepted { fd, is_armed, .. } => {
-            let port = port_of(token);
-            if !is_armed {
-                host.accept(port);
-            }
-            let socket = host.driver.adopt_socket(fd);
-            let transport = Transport { remote: host.driver.peer_address(socket), ..Transport::default() };
-            Event::Accepted { port, socket, transport }
-        }
-        // The listeners were shut down.
-        Completion::AcceptFailed { .. } if host.listeners.is_none() => return Ok(()),
-        Completion::AcceptFailed { error, .. } => {
-            host.reporter.accept_failed(&error);
-            Event::AcceptFailed { port: port_of(token) }
-        }
         Completion::Received { bytes, is_armed, .. } => {
-            return shard.on_event(Event::Received { id, bytes: &bytes, is_still_reading: is_armed }, host);
+            return host.on_socket_event(
+                id,
+                Event::Received { id, bytes: &bytes, is_still_reading: is_armed },
+                shard,
+            );
         }
         Completion::ReceiveStarved { .. } => {
             host.is_starved = true;
-            let result = shard.on_event(Event::Received { id, bytes: &[], is_still_reading: false }, host);
+            let result =
+                host.on_socket_event(id, Event::Received { id, bytes: &[], is_still_reading: false }, shard);
             host.is_starved = false;
             return result;
         }
@@ -143,11 +140,7 @@ pub(super) fn deliver(
         Completion::Closed { .. } => Event::Closed { id },
         other => unreachable!("unexpected completion: {other:?}"),
     };
-    shard.on_event(event, host)
-}
-
-fn port_of(token: Token) -> Port {
-    if token == ACCEPT_CLIENTS { Port::Client } else { Port::Peer }
+    host.on_socket_event(id, event, shard)
 }
 
 impl Network for SystemHost<'_> {
@@ -165,11 +158,13 @@ impl Network for SystemHost<'_> {
             format!("cannot create a socket for {address}: {error}")
         })?;
         let socket = self.driver.adopt_socket(fd);
+        self.streams.on_dial(id, socket, target.node);
         self.driver.connect(socket, address, token(id, SocketOp::Connect));
         Ok((socket, address.to_string()))
     }
 
     fn read(&mut self, id: ConnectionId, socket: Socket, reading: ReadMode) {
+        self.streams.bind(id, socket);
         let token = token(id, SocketOp::Receive);
         match reading {
             ReadMode::Once(bytes_max) => {
@@ -192,8 +187,10 @@ impl Network for SystemHost<'_> {
         self.driver.stop_receive(socket);
     }
 
-    fn send(&mut self, id: ConnectionId, socket: Socket, bytes: Vec<u8>) {
-        self.driver.send(socket, bytes, token(id, SocketOp::Send));
+    fn send(&mut self, id: ConnectionId, socket: Socket, mut bytes: Vec<u8>) {
+        self.streams.bind(id, socket);
+        self.streams.encrypt(id, &mut bytes);
+        self.send_raw(id, socket, bytes);
     }
 
     fn shutdown_write(&mut self, socket: Socket) {
@@ -201,42 +198,17 @@ impl Network for SystemHost<'_> {
     }
 
     fn close(&mut self, id: ConnectionId, socket: Socket) {
+        self.streams.bind(id, socket);
+        self.streams.end(id);
         self.driver.close(socket, token(id, SocketOp::Close));
     }
 
-    fn migrate(
-        &mut self,
-        socket: Socket,
-        shard: u16,
-        port: Port,
-        transport: Transport,
-        bytes: Vec<u8>,
-    ) -> bool {
-        let Some(fd) = self.driver.detach_socket(socket) else {
-            unreachable!("no operation is in flight between two receives")
-        };
-        let mailbox = &self.mailboxes[usize::from(shard)];
-        if mailbox.push(Handoff { fd, port, transport, bytes }).is_err() {
-            return false;
-        }
-        // A shard that has not started yet checks its mailbox when it does.
-        mailbox.wake();
-        true
-    }
-
     fn accept(&mut self, port: Port) {
-        if let Some((client, peer)) = self.listeners {
-            match port {
-                Port::Client => self.driver.accept_multishot(client, ACCEPT_CLIENTS),
-                Port::Peer => self.driver.accept_multishot(peer, ACCEPT_PEERS),
-            };
-        }
+        self.acceptors.iter().filter(|acceptor| acceptor.port == port).for_each(Acceptor::start);
     }
 
     fn stop_accepting(&mut self) {
-        for socket in self.listeners.take().into_iter().flat_map(|(client, peer)| [client, peer]) {
-            self.driver.shutdown(socket, Shutdown::Both);
-        }
+        self.acceptors.iter().for_each(Acceptor::stop);
     }
 
     fn set_receive_barrier(&mut self) -> bool {

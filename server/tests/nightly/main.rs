@@ -7,5 +7,6 @@ mod kills;
 #[path = "../support/lib.rs"]
 #[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;
+mod tls;
 
 use support::{WAIT_TIMEOUT, cluster, dev, directory, env_number, load, log, process, wait_until};

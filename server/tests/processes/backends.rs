@@ -49,7 +49,7 @@ fn single_replica_keeps_acknowledged_writes_under_seccomp() {
     without_io_uring(libc::ENOSYS, || kill_and_verify(8, &["--replicas", "1"], 1, 2));
 }
 
-/// Two shards, so that connections migrate.
+/// Two shards, so that connections are routed.
 #[test]
 fn cluster_on_epoll_survives_a_leader_crash() {
     let mut cluster = Cluster::format(3, layout(2, 2), "io = \"epoll\"");

@@ -30,6 +30,7 @@ mod space;
 mod startup_errors;
 #[path = "../support/lib.rs"]
 mod support;
+mod tls;
 mod wal;
 mod watchers;
 mod watching;

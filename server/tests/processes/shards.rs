@@ -87,7 +87,7 @@ fn only_the_owning_cell_serves_a_name() {
     }
 }
 
-/// With two shards, half of the connections must migrate to the other shard.
+/// With two shards, half of the connections go to each shard.
 #[test]
 fn connections_reach_the_shard_of_their_cell_and_its_log_recovers() {
     const CELLS: u16 = 4;
@@ -102,7 +102,7 @@ fn connections_reach_the_shard_of_their_cell_and_its_log_recovers() {
             worker.step(&mut connection).expect("the cell grants");
         }
     }
-    // Followers migrate connections too, and requests may arrive right after the Hello.
+    // Followers route connections too, and requests may arrive right after the Hello.
     for (endpoint, id) in endpoints.iter().zip(1..) {
         for cell in (0..CELLS).map(CellId) {
             for _ in 0..20 {

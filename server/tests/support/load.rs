@@ -51,12 +51,16 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 impl Load {
     /// Starts the load on the cell that owns `namespace`.
     pub(crate) fn start(endpoints: &[SocketAddr], namespace: &str) -> Load {
+        Load::start_with(client_config(endpoints), namespace)
+    }
+
+    pub(crate) fn start_with(config: Config, namespace: &str) -> Load {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .expect("create runtime");
-        let client = runtime.block_on(Client::connect(client_config(endpoints))).expect("a client connects");
+        let client = runtime.block_on(Client::connect(config)).expect("a client connects");
         let records = Arc::new(Records::default());
         let tasks = (0..TASKS)
             .map(|number| {

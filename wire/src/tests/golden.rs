@@ -321,6 +321,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     node: NodeId(1),
     role: "leader",
     io_backend: "epoll",
+    tls_warning: "expired",
     term: Term(4),
     leader: NodeId(1),
     leader_address: ADDRESS,

@@ -513,6 +513,7 @@ fn status_view() -> impl Strategy<Value = StatusView<'static>> {
             node,
             role,
             io_backend: "epoll",
+            tls_warning: "expired",
             term,
             leader,
             leader_address,

@@ -20,6 +20,7 @@ fn status(node: u16, role: &str) -> StatusInfo {
         node: NodeId(node),
         role: role.to_owned(),
         io_backend: "uring".to_owned(),
+        tls_warning: String::new(),
         term: Term(4),
         leader: NodeId(1),
         leader_address: String::new(),

@@ -89,6 +89,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         node: cell.config.node,
         role: cell.raft.role_name(),
         io_backend: cell.config.io_backend,
+        tls_warning: &cell.tls_warning,
         term: cell.raft.term(),
         leader,
         leader_address,

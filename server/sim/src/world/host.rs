@@ -14,7 +14,6 @@ use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
-use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, LogIndex, NodeId, RecordKind, Retry, Term};
 
 use super::checker::{Checkers, Mirror};
@@ -254,10 +253,6 @@ impl Network for SimulatedHost<'_, '_> {
         self.host_state.connections.remove(&wire);
         self.host_state.client_cells.remove(&wire);
         self.host_state.completions.push(Event::Closed { id });
-    }
-
-    fn migrate(&mut self, _: WireId, shard: u16, _: Port, _: Transport, _: Vec<u8>) -> bool {
-        unreachable!("cannot migrate to shard {shard}: a simulated process has one shard")
     }
 
     fn accept(&mut self, _: Port) {}

@@ -199,7 +199,8 @@ impl Process {
                 }
                 Arrival::Accepted { wire, listener } => {
                     let (port, transport) = (listener.port(), Transport::default());
-                    shard.on_event(Event::Accepted { port, socket: wire, transport }, &mut host)?;
+                    shard
+                        .on_event(Event::Accepted { port, socket: wire, transport, bytes: &[] }, &mut host)?;
                 }
                 Arrival::Connected { wire } => {
                     if let Some(id) = host.host_state.connection(wire) {

@@ -16,7 +16,7 @@ use lockstep_server::format::FormatOptions;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::{ClusterId, NodeId};
 
-use super::{FormatArgs, prepare};
+use super::{FormatArgs, prepare, security};
 
 /// Timeout for finding the cell leaders.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,6 +68,11 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
     let Some(data) = data.to_str() else {
         return fail("the data directory path must be valid UTF-8");
     };
+    let security =
+        match security::settings(arguments.credentials.tls.as_ref(), arguments.insecure, [client, peer]) {
+            Ok(security) => security,
+            Err(error) => return fail(&format!("{error:#}")),
+        };
     let (endpoints, credentials) = (arguments.join.clone(), arguments.credentials.clone());
     let mut cluster =
         Cluster { endpoints, timeout: TIMEOUT, credentials, id: ClusterId::default(), cells: 0 };
@@ -82,7 +87,7 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
     if let Err(error) = prepare(Path::new(data), &plan) {
         return fail(&error.to_string());
     }
-    let text = configuration(data, plan.node, new_node, &others(&cells, new_node));
+    let text = configuration(data, plan.node, new_node, &others(&cells, new_node), &security);
     let written = OpenOptions::new().write(true).create_new(true).open(config);
     if let Err(error) = written.and_then(|mut file| file.write_all(text.as_bytes())) {
         print_stderr(&format!(
@@ -93,7 +98,7 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
         return Ok(exit::FAILED);
     }
     print(&format!(
-        "wrote {file}; if the other nodes have a [timing] section, copy it into this file\n{}",
+        "wrote {file}; copy any other settings from an existing node, such as [timing] and tls.deny_list\n{}",
         next_steps(&arguments.join, new_node)
     ));
     Ok(0)
@@ -145,9 +150,15 @@ fn others(cells: &[MembersInfo], new_node: &NewNode<'_>) -> Vec<Peer> {
 }
 
 /// Renders the new node's configuration file.
-fn configuration(data: &str, node: NodeId, new_node: &NewNode<'_>, others: &[Peer]) -> String {
+fn configuration(
+    data: &str,
+    node: NodeId,
+    new_node: &NewNode<'_>,
+    others: &[Peer],
+    security: &str,
+) -> String {
     let quoted = |text: &str| toml::Value::from(text).to_string();
-    let mut text = format!("data = {}\nnode = {node}\njoin = true\n", quoted(data));
+    let mut text = format!("data = {}\nnode = {node}\njoin = true\n{security}", quoted(data));
     let own = (node, new_node.client.to_owned(), new_node.peer.to_owned());
     for (id, client, peer) in others.iter().chain([&own]) {
         text += &format!("\n[[nodes]]\nid = {id}\nclient = {}\npeer = {}\n", quoted(client), quoted(peer));
@@ -246,7 +257,7 @@ mod tests {
         let (client, peer) = addresses(4);
         let new_node = NewNode { client: &client, peer: &peer, config: &file };
         let data = "/var/lib/a \"b\" \\c";
-        std::fs::write(&file, configuration(data, NodeId(4), &new_node, &others(&[cell()], &new_node)))
+        std::fs::write(&file, configuration(data, NodeId(4), &new_node, &others(&[cell()], &new_node), ""))
             .unwrap();
         let loaded = config::load(&file).expect("configuration is valid");
         assert!(loaded.node.is_joining);

@@ -68,7 +68,8 @@ impl Nemesis<'_> {
             }
             None => (0..nodes).map(|_| (free_port(), free_port())).collect(),
         };
-        let cluster = Cluster::format_at(directory(), &addresses, SINGLE_CELL, SEGMENT_MIB, "");
+        let cluster =
+            Cluster::format_at(directory(), &addresses, SINGLE_CELL, SEGMENT_MIB, "insecure = true");
         let (rng, faults) = (RngStream::new(seed, Purpose::Fault, 0), Vec::new());
         let mut nemesis =
             Nemesis { cluster, network, client_sites, rng, faults, counts: FaultCounts::default() };

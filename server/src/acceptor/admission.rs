@@ -1,0 +1,163 @@
+//! Limits the connections of one port that have not sent their Hello.
+//!
+//! When the port is full, the address with the most pending connections loses its oldest. One address can
+//! therefore use spare capacity, as a NAT gateway must, but cannot displace another.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+/// A connection is safe from eviction for this long per pending connection. A full listen backlog then
+/// drains in about a second.
+const GRACE_PER_CONNECTION: Duration = Duration::from_micros(250);
+const GRACE_MIN: Duration = Duration::from_millis(20);
+
+#[derive(Debug)]
+pub(super) struct Admission {
+    slots: Arc<Semaphore>,
+    descriptors: Arc<Semaphore>,
+    pending: Arc<Mutex<Pending>>,
+}
+
+/// A connection's share of the port's limits.
+#[derive(Debug)]
+pub(super) struct Permits {
+    /// Held until a shard takes the connection.
+    pub(super) slot: OwnedSemaphorePermit,
+    /// Held until the socket is closed.
+    pub(super) descriptor: OwnedSemaphorePermit,
+}
+
+/// Makes a connection evictable until dropped.
+#[derive(Debug)]
+pub(super) struct Registration {
+    pending: Arc<Mutex<Pending>>,
+    source: IpAddr,
+    id: u64,
+    /// Completes on eviction.
+    pub(super) evicted: oneshot::Receiver<()>,
+}
+
+/// The pending connections of one source, by ascending id.
+type Queue = BTreeMap<u64, (Instant, oneshot::Sender<()>)>;
+
+#[derive(Debug, Default)]
+struct Pending {
+    queues: BTreeMap<IpAddr, Queue>,
+    /// Each source's count and oldest id. The last entry is the next to be evicted.
+    ranking: BTreeSet<(usize, Reverse<u64>, IpAddr)>,
+    len: usize,
+    next_id: u64,
+}
+
+impl Admission {
+    pub(super) fn new(slots: usize, descriptors: usize) -> Admission {
+        let [slots, descriptors] = [slots, descriptors].map(|count| Arc::new(Semaphore::new(count)));
+        Admission { slots, descriptors, pending: Arc::default() }
+    }
+
+    /// Waits for capacity, evicting if necessary. Returns `None` if established connections use all of it.
+    pub(super) async fn reserve(&self) -> Option<Permits> {
+        loop {
+            let mut wait = GRACE_MIN;
+            if self.slots.available_permits() == 0 || self.descriptors.available_permits() == 0 {
+                match lock(&self.pending).evict(Instant::now()) {
+                    Some(delay) => wait = delay,
+                    None if self.descriptors.available_permits() == 0 => return None,
+                    // The slots belong to connections in the shards' mailboxes.
+                    None => {}
+                }
+            }
+            let acquire = async {
+                let slot = Arc::clone(&self.slots).acquire_owned().await.ok()?;
+                Some(Permits { slot, descriptor: Arc::clone(&self.descriptors).acquire_owned().await.ok()? })
+            };
+            if let Ok(permits) = tokio::time::timeout(wait, acquire).await {
+                return permits;
+            }
+        }
+    }
+
+    pub(super) fn register(&self, address: IpAddr) -> Registration {
+        let source = match address.to_canonical() {
+            // One host can control a whole /64.
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            address @ IpAddr::V4(_) => address,
+        };
+        let (evict, evicted) = oneshot::channel();
+        let mut pending = lock(&self.pending);
+        pending.next_id += 1;
+        let id = pending.next_id;
+        pending.update(source, |queue| drop(queue.insert(id, (Instant::now(), evict))));
+        Registration { pending: Arc::clone(&self.pending), source, id, evicted }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        lock(&self.pending).update(self.source, |queue| drop(queue.remove(&self.id)));
+    }
+}
+
+impl Pending {
+    /// Evicts one connection if its grace time is over. Returns when to try again, or `None` if there are none.
+    fn evict(&mut self, now: Instant) -> Option<Duration> {
+        let (_, Reverse(id), source) = *self.ranking.last()?;
+        let grace = (GRACE_PER_CONNECTION * u32::try_from(self.len).unwrap_or(u32::MAX)).max(GRACE_MIN);
+        let due = self.queues[&source][&id].0 + grace;
+        if now < due {
+            return Some(due - now);
+        }
+        self.update(source, |queue| drop(queue.remove(&id)));
+        Some(GRACE_MIN)
+    }
+
+    fn update(&mut self, source: IpAddr, change: impl FnOnce(&mut Queue)) {
+        let rank = |queue: &Queue| queue.keys().next().map(|oldest| (queue.len(), Reverse(*oldest), source));
+        let mut queue = self.queues.remove(&source).unwrap_or_default();
+        if let Some(rank) = rank(&queue) {
+            self.ranking.remove(&rank);
+            self.len -= queue.len();
+        }
+        change(&mut queue);
+        if let Some(rank) = rank(&queue) {
+            self.ranking.insert(rank);
+            self.len += queue.len();
+            self.queues.insert(source, queue);
+        }
+    }
+}
+
+fn lock(pending: &Mutex<Pending>) -> MutexGuard<'_, Pending> {
+    pending.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::*;
+
+    #[test]
+    fn busiest_source_loses_its_oldest_connection_after_the_grace_time() {
+        let (admission, start) = (Admission::new(4, 4), Instant::now());
+        let mut all =
+            ["10.0.0.1", "fd00::1", "fd00::2", "fd00::3"].map(|it| admission.register(it.parse().unwrap()));
+        let mut evict = |now| {
+            lock(&admission.pending).evict(now);
+            all.each_mut().map(|it| it.evicted.try_recv() == Err(TryRecvError::Closed))
+        };
+        assert_eq!(evict(start), [false; 4]);
+        let later = Instant::now() + GRACE_MIN;
+        assert_eq!(evict(later), [false, true, false, false]);
+        assert_eq!(evict(later), [false, true, true, false]);
+        assert_eq!(evict(later), [true, true, true, false]);
+        drop(all);
+        let pending = lock(&admission.pending);
+        assert_eq!((pending.len, pending.queues.len(), pending.ranking.len()), (0, 0, 0));
+    }
+}

@@ -1,0 +1,37 @@
+//! Divides the open file limit, so that no kind of connection can starve the WAL, snapshots or peer links.
+
+use lockstep_wire::limit::MEMBERS_MAX;
+
+/// Standard streams, listeners, async runtimes and TLS files.
+const PER_NODE: usize = 40;
+/// The driver, WAL segments, and four connections per peer.
+const PER_SHARD: usize = 32 + 4 * MEMBERS_MAX;
+/// Snapshot files.
+const PER_CELL: usize = 4;
+
+/// The number of descriptors that each kind of inbound connection may use.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Descriptors {
+    /// Connections to the client port, before and after Hello.
+    pub(crate) clients: usize,
+    /// Connections to the peer port before Hello.
+    pub(crate) peer_handshakes: usize,
+    pub(crate) http: usize,
+}
+
+impl Descriptors {
+    pub(crate) fn divide(open_files: usize, shards: u16, cells: u16) -> Descriptors {
+        let (peer_handshakes, http) = ((open_files / 16).clamp(1, 1_024), (open_files / 32).clamp(1, 256));
+        let internal = PER_NODE + PER_SHARD * usize::from(shards) + PER_CELL * usize::from(cells);
+        let (left, clients_min) =
+            (open_files.saturating_sub(internal + peer_handshakes + http), open_files / 4);
+        if left < clients_min {
+            tracing::warn!(
+                "the open file limit ({open_files}) is too low to reserve descriptors for {shards} shards; \
+                 raise it to at least {}",
+                2 * internal
+            );
+        }
+        Descriptors { clients: left.max(clients_min), peer_handshakes, http }
+    }
+}
