@@ -601,6 +601,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn accepted_clients_have_fixed_socket_buffers() {
+        let address = SocketAddr::from(([127, 0, 0, 1], 0));
+        let ports = Ports::bind(address, address).unwrap();
+        let _client = std::net::TcpStream::connect(ports.client).unwrap();
+        let (accepted, _) = socket2::SockRef::from(&ports.listeners.client).accept().unwrap();
+        let sizes = (accepted.recv_buffer_size().unwrap(), accepted.send_buffer_size().unwrap());
+        assert_eq!(sizes, (128 * 1024, 256 * 1024));
+    }
+
+    #[test]
     fn shard_panic_becomes_an_error() {
         let result = catch_shard_panic(1, || panic!("an assertion"));
         assert!(result.is_err_and(|error| error.to_string().starts_with("shard 1 panicked")));

@@ -27,8 +27,8 @@ use crate::acceptor::Ingress;
 use crate::resolver::Resolver;
 use host::SystemHost;
 
-/// Client receive buffers, as `(count, bytes)`.
-pub(crate) const CLIENT_BUFFERS: (u16, u32) = (256, 16 * 1024);
+/// Client receive buffers, as `(count, bytes)`. Throttled connections take at most a quarter per iteration.
+pub(crate) const CLIENT_BUFFERS: (u16, u32) = (1_024, 4 * 1024);
 /// Peer receive buffers, as `(count, bytes)`.
 pub(crate) const PEER_BUFFERS: (u16, u32) = (64, 64 * 1024);
 /// Queue sizes of a shard's ring.

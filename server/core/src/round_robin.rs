@@ -26,6 +26,12 @@ impl RoundRobin {
         self.backlogged.push_back(connection);
     }
 
+    /// Treats the backlogged connections that match as new.
+    pub fn promote(&mut self, matches: impl Fn(ConnectionId) -> bool) {
+        self.new.extend(self.backlogged.iter().filter(|connection| matches(**connection)));
+        self.backlogged.retain(|connection| !matches(*connection));
+    }
+
     /// Removes the next connection to serve.
     pub fn pop(&mut self) -> Option<ConnectionId> {
         self.prefers_new = !self.prefers_new;

@@ -39,6 +39,8 @@ pub(crate) struct Descriptor {
     /// Index in the kernel's registered file table, if registered.
     pub(crate) registered: Option<u32>,
     ops_in_flight: u32,
+    /// The ids of those operations on io_uring.
+    op_ids: Vec<OpId>,
     closing: Option<Token>,
     closes_left: u8,
     is_receiving: bool,
@@ -95,6 +97,7 @@ impl Descriptors {
                 is_socket: false,
                 registered: None,
                 ops_in_flight: 0,
+                op_ids: Vec::new(),
                 closing: None,
                 closes_left: 0,
                 is_receiving: false,
@@ -158,6 +161,10 @@ impl Descriptors {
     pub(crate) fn free_bytes(&self, file: File) -> io::Result<u64> {
         let stat = rustix::fs::fstatvfs(self.fd(file.0).ok_or(io::ErrorKind::NotFound)?)?;
         Ok(crate::storage::available_bytes(&stat))
+    }
+
+    pub(crate) fn op_ids(&mut self, key: Key) -> &mut Vec<OpId> {
+        &mut self.slot(key).op_ids
     }
 
     pub(crate) fn op_started(&mut self, key: Key) {
@@ -272,15 +279,15 @@ impl Descriptors {
         slot.sends_inline = iteration <= slot.send_iteration + 1;
     }
 
-    /// Removes the barrier from a socket that will deliver no more data.
-    pub(crate) fn clear_barrier(&mut self, key: Key) {
-        if self.slot(key).barrier.take().is_some() {
-            self.behind_barrier -= 1;
-        }
+    /// Removes the barrier from a socket. Returns whether it was behind the barrier.
+    pub(crate) fn clear_barrier(&mut self, key: Key) -> bool {
+        let was_behind = self.slot(key).barrier.take().is_some();
+        self.behind_barrier -= usize::from(was_behind);
+        was_behind
     }
 
-    /// Sets a barrier after the unread bytes of each socket that has any, and returns those sockets.
-    pub(crate) fn set_barrier(&mut self) -> &[Key] {
+    /// Sets a barrier after the unread bytes of each socket that has any.
+    pub(crate) fn set_barrier(&mut self) {
         for key in self.barrier_sockets.drain(..) {
             self.slots[key.index as usize].barrier = None;
         }
@@ -294,7 +301,6 @@ impl Descriptors {
             }
         }
         self.behind_barrier = self.barrier_sockets.len();
-        &self.barrier_sockets
     }
 
     /// Number of sockets with undelivered bytes from before the barrier.

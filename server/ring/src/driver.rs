@@ -86,6 +86,9 @@ pub trait SocketIo {
     /// holds back the barrier until it is re-armed and delivers its data.
     fn receive_barrier_reached(&self) -> bool;
 
+    /// Lets the current barrier be reached without this socket's data. Returns whether any was outstanding.
+    fn exempt_from_barrier(&self, socket: Socket) -> bool;
+
     /// Accepts connections until it fails or the listener is closed.
     fn accept_multishot(&self, listener: Socket, token: Token);
 

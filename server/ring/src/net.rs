@@ -89,6 +89,8 @@ pub fn outgoing(
 fn new_socket(address: SocketAddr, options: &SocketOptions) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_tcp_nodelay(true)?;
+    // Otherwise FIONREAD counts only up to an urgent mark, and the receive barrier would miss the rest.
+    socket.set_out_of_band_inline(true)?;
     if let Some(interval) = options.keepalive_interval {
         let keepalive = TcpKeepalive::new().with_time(interval).with_interval(interval);
         socket.set_tcp_keepalive(&keepalive.with_retries(options.keepalive_probes))?;

@@ -93,6 +93,7 @@ impl Ring {
             }
         };
         if let Some(key) = descriptor {
+            self.descriptors.borrow_mut().op_ids(key).retain(|other| *other != id);
             let may_close = self.descriptors.borrow_mut().op_ended(key);
             if may_close {
                 self.start_close(key);

@@ -141,12 +141,13 @@ impl Ring {
         unsafe { self.start(Op::Close { descriptor: key }, close) };
     }
 
+    /// Cancels by id. To cancel by descriptor, the kernel would scan the operations of all sockets.
     pub(crate) fn cancel_all_on(&self, key: Key) {
-        let descriptors = self.descriptors.borrow();
-        let Some(fd) = descriptors.fd(key) else { return };
-        let cancel = opcode::AsyncCancel2::new(CancelBuilder::fd(Fd(fd.as_raw_fd())).all()).build();
-        // SAFETY: the entry refers to no memory.
-        unsafe { self.push(cancel.user_data(IGNORED)) };
+        for id in self.descriptors.borrow_mut().op_ids(key) {
+            let cancel = opcode::AsyncCancel::new(id.user_data()).build();
+            // SAFETY: the entry refers to no memory.
+            unsafe { self.push(cancel.user_data(IGNORED)) };
+        }
     }
 
     pub(crate) fn arm_waker(&self) {
@@ -183,10 +184,13 @@ impl Ring {
     ///
     /// As for [`Ring::start`].
     pub(crate) unsafe fn start_with_id(&self, op: Op, entry: squeue::Entry) -> OpId {
-        if let Some(key) = op.descriptor() {
-            self.descriptors.borrow_mut().op_started(key);
-        }
+        let descriptor = op.descriptor();
         let id = self.ops.borrow_mut().insert(op);
+        if let Some(key) = descriptor {
+            let mut descriptors = self.descriptors.borrow_mut();
+            descriptors.op_started(key);
+            descriptors.op_ids(key).push(id);
+        }
         // SAFETY: by this function's contract the memory is owned by the table now, until the last completion.
         unsafe { self.push(entry.user_data(id.user_data())) };
         id

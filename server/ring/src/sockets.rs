@@ -71,6 +71,10 @@ impl SocketIo for Ring {
         self.descriptors.borrow().behind_barrier() == 0
     }
 
+    fn exempt_from_barrier(&self, socket: Socket) -> bool {
+        self.descriptors.borrow_mut().clear_barrier(socket.0)
+    }
+
     fn accept_multishot(&self, listener: Socket, token: Token) {
         let entry = entry_on!(self.target(listener.0), |fd| {
             opcode::AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build()

@@ -3,12 +3,13 @@
 //! Input is decoded on arrival until the iteration's budget is spent. The rest is deferred, and decoded
 //! round-robin under a second budget of the same size. Peer input is never deferred.
 //!
-//! Invariants:
-//! - A connection's frames and its end of stream are handled in order.
-//! - A drain completes only after all input from before its receive barrier has been decoded, or its
-//!   connection closed.
+//! A connection with more than a small backlog is *throttled*: it gets nothing from the first budget, and one
+//! short read whenever its backlog is empty. Its input therefore queues in its own socket, and that budget and
+//! the host's receive buffers stay available to sparse connections, as in fq_codel (RFC 8290).
+//!
+//! Invariant: a connection's frames and its end of stream are handled in order.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
 
 use lockstep_core::{ConnectionId, RoundRobin};
@@ -16,7 +17,7 @@ use lockstep_wire::frame::Frame;
 use lockstep_wire::request::kind;
 
 use crate::connections::Stage;
-use crate::host::{Host, LogEvent};
+use crate::host::{Host, LogEvent, ReadMode};
 use crate::shard::{Shard, ShardExit};
 
 /// Client buffer memory per node, divided among its shards.
@@ -25,13 +26,10 @@ const NODE_BUFFER_BYTES: usize = 256 * 1024 * 1024;
 const SHARD_BUFFER_BYTES_MIN: usize = 64 * 1024 * 1024;
 /// Work after which a connection yields to the next one.
 const QUANTUM: usize = 16;
-/// Extra charge per byte of deferred input. It delays session expiry, so little of it is tolerated.
-const DEFERRED_WEIGHT: usize = 7;
-/// Backlog at which a connection's read is stopped. A smaller one is not worth restarting the read.
-const PAUSE_BYTES: usize = 16 * 1024;
-
-/// Work that a drain waits for. Connections that still delay it after their share of this are closed.
-const DRAIN_WORK_MAX: usize = 262_144;
+/// The largest backlog of a sparse connection. It fits any single lock request.
+const SPARSE_BYTES_MAX: usize = 2 * 1024;
+/// A read that takes at most one of the host's buffers.
+const SINGLE_READ: ReadMode = ReadMode::Once(2 * SPARSE_BYTES_MAX);
 
 /// The resources that all clients of a shard may use together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,12 +60,14 @@ pub(crate) fn frame_cost(frame: &Frame<'_>, output_bytes: usize) -> usize {
 pub(crate) struct DeferredInput {
     backlogs: BTreeMap<ConnectionId, Backlog>,
     order: RoundRobin,
+    /// A connection stays throttled until it has only sparse input, or an iteration has budget to spare.
+    throttled: BTreeSet<ConnectionId>,
+    /// Connections that a drain waits for. They are served ahead of other throttled ones.
+    awaited: BTreeSet<ConnectionId>,
     /// Work done on arrival in this iteration.
     spent: usize,
     /// The sum of [`Backlog::barrier_bytes`].
     barrier_bytes: usize,
-    /// Work done on deferred input since the barrier was set.
-    barrier_work: usize,
 }
 
 #[derive(Debug, Default)]
@@ -81,25 +81,30 @@ struct Backlog {
     is_disconnected: bool,
 }
 
-impl Backlog {
-    fn charge(&self) -> usize {
-        self.bytes.capacity() + self.bytes.len() * DEFERRED_WEIGHT
-    }
-}
-
 impl DeferredInput {
     pub(crate) fn is_empty(&self) -> bool {
         self.backlogs.is_empty()
     }
 
-    /// Whether the connection's backlog is large enough to stop reading from it.
-    pub(crate) fn is_full(&self, id: ConnectionId) -> bool {
-        self.backlogs.get(&id).is_some_and(|backlog| backlog.bytes.len() >= PAUSE_BYTES)
+    /// The throttled connections, and whether each is awaited.
+    pub(crate) fn throttled(&self) -> impl Iterator<Item = (ConnectionId, bool)> {
+        self.throttled.iter().map(|id| (*id, self.awaited.contains(id)))
     }
 
-    /// Postpones the next read until the connection's backlog is decoded. Returns `false` if it has none.
-    pub(crate) fn defer_read(&mut self, id: ConnectionId) -> bool {
-        self.backlogs.get_mut(&id).map(|backlog| backlog.is_paused = true).is_some()
+    pub(crate) fn set_awaited(&mut self, awaited: BTreeSet<ConnectionId>) {
+        if !awaited.is_subset(&self.awaited) {
+            self.order.promote(|id| awaited.contains(&id));
+        }
+        self.awaited = awaited;
+    }
+
+    /// Throttles a connection and queues it for its next turn.
+    fn requeue(&mut self, id: ConnectionId) {
+        self.throttled.insert(id);
+        match self.awaited.contains(&id) {
+            true => self.order.push(id),
+            false => self.order.requeue(id),
+        }
     }
 
     /// Postpones a disconnect until the connection's backlog is decoded. Returns `false` if it has none.
@@ -109,16 +114,24 @@ impl DeferredInput {
 
     /// Discards the backlog of a closed connection.
     pub(crate) fn discard(&mut self, id: ConnectionId) {
+        self.throttled.remove(&id);
         self.barrier_bytes -= self.backlogs.remove(&id).map_or(0, |backlog| backlog.barrier_bytes);
     }
 
     /// Sets a barrier after the input deferred so far.
     pub(crate) fn set_barrier(&mut self) {
-        (self.barrier_bytes, self.barrier_work) = (0, 0);
+        self.barrier_bytes = 0;
         for backlog in self.backlogs.values_mut() {
             backlog.barrier_bytes = backlog.bytes.len();
             self.barrier_bytes += backlog.barrier_bytes;
         }
+    }
+
+    /// Removes a connection's input from the barrier. Returns whether it had any.
+    pub(crate) fn exempt_from_barrier(&mut self, id: ConnectionId) -> bool {
+        let bytes = self.backlogs.get_mut(&id).map_or(0, |it| std::mem::take(&mut it.barrier_bytes));
+        self.barrier_bytes -= bytes;
+        bytes > 0
     }
 
     pub(crate) fn is_barrier_reached(&self) -> bool {
@@ -141,17 +154,51 @@ impl<S: Copy + Debug> Shard<S> {
             self.release_hello(id);
         }
         if !self.deferred.backlogs.contains_key(&id) {
-            let budget = self.config.budget.input_per_iteration.saturating_sub(self.deferred.spent);
-            self.deferred.spent += self.decode(id, &mut bytes, budget, host)?;
+            if (1..=SPARSE_BYTES_MAX).contains(&bytes.len()) {
+                self.deferred.throttled.remove(&id);
+            }
+            if !self.deferred.throttled.contains(&id) {
+                let budget = self.config.budget.input_per_iteration.saturating_sub(self.deferred.spent);
+                self.deferred.spent += self.decode(id, &mut bytes, budget, host)?;
+            }
             if bytes.is_empty() || !self.is_open_client(id) {
                 return Ok(());
             }
-            self.deferred.order.push(id);
+            match bytes.len() {
+                ..=SPARSE_BYTES_MAX => self.deferred.order.push(id),
+                _ => self.deferred.requeue(id),
+            }
         }
         let backlog = self.deferred.backlogs.entry(id).or_default();
         backlog.bytes.extend(bytes);
-        self.connections.set_deferred_charge(id, backlog.charge());
+        if backlog.bytes.len() > SPARSE_BYTES_MAX {
+            self.deferred.throttled.insert(id);
+        }
+        self.connections.set_deferred_charge(id, backlog.bytes.capacity());
         Ok(())
+    }
+
+    /// Stops, postpones or restarts a connection's read after it has delivered `bytes`.
+    pub(crate) fn schedule_read(
+        &mut self,
+        id: ConnectionId,
+        bytes: &[u8],
+        is_still_reading: bool,
+        host: &mut impl Host<Socket = S>,
+    ) {
+        let Some(socket) = self.connections.socket(id) else { return };
+        if is_still_reading {
+            if self.deferred.throttled.contains(&id) {
+                host.stop_reading(socket);
+            }
+        } else if let Some(backlog) = self.deferred.backlogs.get_mut(&id) {
+            backlog.is_paused = true;
+        } else if bytes.is_empty() && self.is_open_client(id) {
+            // The host may be out of buffers, so let the sockets take turns.
+            host.read(id, socket, SINGLE_READ);
+        } else {
+            self.resume_reading(id, host);
+        }
     }
 
     fn is_open_client(&mut self, id: ConnectionId) -> bool {
@@ -173,7 +220,7 @@ impl<S: Copy + Debug> Shard<S> {
             let mut rest = front;
             let work = self.decode(id, &mut rest, budget.min(QUANTUM), host)?.max(1);
             budget = budget.saturating_sub(work);
-            self.deferred.barrier_work += work;
+            self.drains.work += work;
             let decoded = front.len() - rest.len();
             // A protocol error closes the connection, which discards its backlog.
             let Some(backlog) = self.deferred.backlogs.get_mut(&id) else { continue };
@@ -183,44 +230,26 @@ impl<S: Copy + Debug> Shard<S> {
             backlog.barrier_bytes -= before_barrier;
             self.deferred.barrier_bytes -= before_barrier;
             if !backlog.bytes.is_empty() {
-                self.connections.set_deferred_charge(id, backlog.charge());
-                self.deferred.order.requeue(id);
+                self.connections.set_deferred_charge(id, backlog.bytes.capacity());
+                self.deferred.requeue(id);
             } else if backlog.is_disconnected {
                 self.close_connection(id, false, host)?;
             } else {
-                if backlog.is_paused {
-                    self.resume_reading(id, host);
+                if backlog.is_paused
+                    && let Some(socket) = self.connections.socket(id)
+                {
+                    host.read(id, socket, SINGLE_READ);
+                    // Charging a full turn bounds the buffers that these reads take in one iteration.
+                    budget = budget.saturating_sub(QUANTUM.saturating_sub(work));
                 }
-                self.deferred.discard(id);
+                self.deferred.backlogs.remove(&id);
                 self.connections.set_deferred_charge(id, 0);
             }
         }
-        self.enforce_drain_budget(host)
-    }
-
-    /// Closes the connections whose backlog has delayed session expiry for too long.
-    fn enforce_drain_budget(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        if self.deferred.is_barrier_reached() || self.deferred.barrier_work < DRAIN_WORK_MAX {
-            return Ok(());
-        }
-        let behind = self.deferred.backlogs.iter().filter(|(_, backlog)| backlog.barrier_bytes > 0);
-        for id in behind.map(|(id, _)| *id).collect::<Vec<_>>() {
-            if let Some(from) = self.connections.socket(id) {
-                host.log(LogEvent::SlowClient { from });
-            }
-            self.close_connection(id, false, host)?;
+        if budget > 0 {
+            self.deferred.throttled.clear();
         }
         Ok(())
-    }
-
-    /// Resumes all paused reads, so that a receive barrier covers every socket.
-    pub(crate) fn resume_paused(&mut self, host: &mut impl Host<Socket = S>) {
-        let backlogs = self.deferred.backlogs.iter_mut();
-        let paused =
-            backlogs.filter_map(|(id, backlog)| std::mem::take(&mut backlog.is_paused).then_some(*id));
-        for id in paused.collect::<Vec<_>>() {
-            self.resume_reading(id, host);
-        }
     }
 
     /// If client buffers exceed the budget, frees idle ones and then closes the worst offenders.

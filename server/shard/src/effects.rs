@@ -36,7 +36,7 @@ impl<S: Copy + Debug> Shard<S> {
         self.fx = fx;
         result?;
         mutant!(DrainWithoutInput, {
-            for (cell, drain) in std::mem::take(&mut self.drains) {
+            for (cell, drain) in std::mem::take(&mut self.drains.requested) {
                 self.step(cell, Input::Drained(drain), host)?;
             }
         });
@@ -104,7 +104,7 @@ impl<S: Copy + Debug> Shard<S> {
             Effect::ReadSnapshot { snapshot, chunk } => {
                 self.log.read(ReadRequest::Chunk { cell, snapshot: *snapshot, chunk: *chunk });
             }
-            Effect::Drain(drain) => self.drains.push((cell, *drain)),
+            Effect::Drain(drain) => self.drains.requested.push((cell, *drain)),
             Effect::PeersChanged => self.are_links_stale = true,
             Effect::Removed => {
                 host.log(LogEvent::Removed { cell });

@@ -91,6 +91,9 @@ pub trait Network {
 
     /// Whether all data before the barrier has been delivered.
     fn is_receive_barrier_reached(&mut self) -> bool;
+
+    /// Lets the current barrier be reached without this socket's data. Returns whether any was outstanding.
+    fn exempt_from_barrier(&mut self, socket: Self::Socket) -> bool;
 }
 
 /// A shard's WAL and snapshot files.

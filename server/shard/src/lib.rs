@@ -7,6 +7,7 @@ mod budget;
 mod caches;
 mod connections;
 mod delayed_hello;
+mod drain;
 mod effects;
 mod host;
 mod link;

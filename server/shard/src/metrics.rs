@@ -229,6 +229,8 @@ pub struct ShardStatus {
     pub cells: Vec<CellStatus>,
     /// Number of client connections, and of peer connections in either direction.
     pub connections: (u64, u64),
+    /// Number of client connections that are limited to a fair share of the input budget.
+    pub throttled_connections: u64,
     /// Whether the disk lacks space for the next log segment.
     pub is_low_on_space: bool,
     /// Disk usage of the log and of snapshots.

@@ -9,7 +9,7 @@ use std::fmt;
 
 use lockstep_core::hello::{Identity, Port};
 use lockstep_core::{
-    CacheBytes, Cell, ConnectionId, DrainId, Effects, Input, LogRead, Restore, SnapshotRead, Span, Time,
+    CacheBytes, Cell, ConnectionId, Effects, Input, LogRead, Restore, SnapshotRead, Span, Time,
 };
 use lockstep_wal::disk::DiskDone;
 use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
@@ -20,6 +20,7 @@ use crate::budget::{ClientBudget, DeferredInput};
 use crate::caches::CACHE_BUDGET;
 use crate::connections::{CONNECTIONS_MAX, Connection, Connections};
 use crate::delayed_hello::DelayedHellos;
+use crate::drain::Drains;
 use crate::host::{Host, LogEvent};
 use crate::link::Link;
 use crate::listener::Listener;
@@ -95,7 +96,7 @@ pub enum Event<'a, S> {
     Received {
         /// The connection.
         id: ConnectionId,
-        /// The data.
+        /// The data. Empty if the read was stopped or the host ran out of buffers.
         bytes: &'a [u8],
         /// Whether the host keeps reading without another call to [`crate::Network::read`].
         is_still_reading: bool,
@@ -145,11 +146,7 @@ pub struct Shard<S> {
     pub(crate) overflowed: Vec<ConnectionId>,
     /// Connections to check for writability on behalf of a cell.
     pub(crate) awaiting_writable: Vec<(CellId, ConnectionId)>,
-    /// Drains waiting for a receive barrier. Those covered by the current one are in `barrier_drains`.
-    pub(crate) drains: Vec<(CellId, DrainId)>,
-    barrier_drains: Vec<(CellId, DrainId)>,
-    /// Drains whose barrier was reached, waiting for deferred input to be decoded.
-    decoding_drains: Vec<(CellId, DrainId)>,
+    pub(crate) drains: Drains,
     pub(crate) stopped: usize,
     stop_deadline: Option<Time>,
     wall_clock_due: Time,
@@ -197,9 +194,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             scratch: Vec::new(),
             overflowed: Vec::new(),
             awaiting_writable: Vec::new(),
-            drains: Vec::new(),
-            barrier_drains: Vec::new(),
-            decoding_drains: Vec::new(),
+            drains: Drains::default(),
             stopped: 0,
             stop_deadline: None,
             wall_clock_due: now,
@@ -232,6 +227,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             metrics: self.metrics.clone(),
             cells: self.cells.iter().map(|(id, cell)| CellStatus::new(*id, cell, self.now)).collect(),
             connections: self.connections.counts(),
+            throttled_connections: self.deferred.throttled().count() as u64,
             is_low_on_space: self.log.log().is_low_on_space(),
             disk_bytes: self.log.log().disk_bytes(),
         }
@@ -252,7 +248,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         if let Some(end) = self.linger_until {
             return end;
         }
-        if !self.deferred.is_empty() || !self.decoding_drains.is_empty() {
+        if !self.deferred.is_empty() || self.drains.is_ready() {
             return self.now;
         }
         let links = self.links.values().filter(|link| !link.is_up).map(|link| link.due);
@@ -319,18 +315,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
                 // The handshake code issues its own next read.
                 let is_in_handshake = self.connections.is_in_handshake(id);
                 self.on_bytes(id, bytes, host)?;
-                // A receive barrier needs every socket to be read.
-                let may_pause = self.barrier_drains.is_empty();
-                if !is_still_reading && !is_in_handshake {
-                    let is_paused = may_pause && self.deferred.defer_read(id);
-                    if !is_paused {
-                        self.resume_reading(id, host);
-                    }
-                } else if may_pause
-                    && self.deferred.is_full(id)
-                    && let Some(socket) = self.connections.socket(id)
-                {
-                    host.stop_reading(socket);
+                if !is_in_handshake {
+                    self.schedule_read(id, bytes, is_still_reading, host);
                 }
             }
             Event::Sent { id, buffer, is_complete } => {
@@ -506,25 +492,6 @@ impl<S: Copy + fmt::Debug> Shard<S> {
                 }
             };
             self.step(cell, input, host)?;
-        }
-        Ok(())
-    }
-
-    /// Completes the drains whose barrier was reached, and sets a barrier for new ones.
-    fn deliver_drained(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
-        if !self.barrier_drains.is_empty() && host.is_receive_barrier_reached() {
-            self.decoding_drains.append(&mut self.barrier_drains);
-            self.deferred.set_barrier();
-        }
-        if !self.deferred.is_barrier_reached() {
-            return Ok(());
-        }
-        for (cell, drain) in std::mem::take(&mut self.decoding_drains) {
-            self.step(cell, Input::Drained(drain), host)?;
-        }
-        if self.barrier_drains.is_empty() && !self.drains.is_empty() && host.set_receive_barrier() {
-            std::mem::swap(&mut self.drains, &mut self.barrier_drains);
-            self.resume_paused(host);
         }
         Ok(())
     }

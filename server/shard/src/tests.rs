@@ -32,12 +32,13 @@ pub(crate) struct MockHost {
     pub(crate) free_bytes: Option<u64>,
     ids: Vec<ConnectionId>,
     sent: Vec<(usize, Vec<u8>)>,
-    reads: usize,
+    reads: Vec<(usize, ReadMode)>,
     steps: usize,
     stopped_reads: Vec<usize>,
     is_disk_paused: bool,
-    refuses_barrier: bool,
-    is_behind_barrier: bool,
+    /// Sockets that always have unread data, and those of them that hold back the barrier.
+    unread: Vec<usize>,
+    behind_barrier: Vec<usize>,
     closed: Vec<usize>,
     logged: Vec<String>,
     is_accepting: bool,
@@ -50,8 +51,8 @@ impl Network for MockHost {
         Err("no peers in this test".to_owned())
     }
 
-    fn read(&mut self, id: ConnectionId, socket: usize, _: ReadMode) {
-        self.reads += 1;
+    fn read(&mut self, id: ConnectionId, socket: usize, mode: ReadMode) {
+        self.reads.push((socket, mode));
         if self.ids.len() == socket {
             self.ids.push(id);
         }
@@ -80,11 +81,16 @@ impl Network for MockHost {
     }
 
     fn set_receive_barrier(&mut self) -> bool {
-        !self.refuses_barrier
+        self.behind_barrier.clone_from(&self.unread);
+        true
+    }
+
+    fn exempt_from_barrier(&mut self, socket: usize) -> bool {
+        self.behind_barrier.extract_if(.., |other| *other == socket).count() > 0
     }
 
     fn is_receive_barrier_reached(&mut self) -> bool {
-        !self.is_behind_barrier
+        self.behind_barrier.is_empty()
     }
 }
 

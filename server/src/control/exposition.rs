@@ -103,6 +103,9 @@ fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>
     shards.encode(out, "shard_cpu_seconds", "CPU time used by the shard thread.", |it| {
         ConstCounter::new(it.cpu.as_secs_f64())
     })?;
+    shards.encode(out, "throttled_connections", "Clients that send faster than they are served.", |it| {
+        gauge(it.shard.throttled_connections)
+    })?;
     shards.encode(out, "wal_write_duration_seconds", "Latency of durable WAL writes.", |it| {
         durations(&it.shard.metrics.log_writes)
     })?;

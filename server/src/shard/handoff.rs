@@ -130,6 +130,7 @@ mod tests {
             metrics: ShardMetrics::default(),
             cells: Vec::new(),
             connections: (0, 0),
+            throttled_connections: 0,
             is_low_on_space: false,
             disk_bytes: (0, 0),
         });

@@ -56,9 +56,6 @@ pub(super) struct SystemHost<'d> {
     pub(super) driver: &'d dyn Driver,
     clients: GroupId,
     members: GroupId,
-    /// The read being restarted ran out of buffers. It then gets one buffer instead of a multishot receive, so
-    /// that sockets take turns and a flood cannot hold back a keep-alive for long.
-    is_starved: bool,
     acceptors: Vec<Acceptor>,
     pub(super) streams: Streams,
     disk: LogDisk,
@@ -84,7 +81,6 @@ impl<'d> SystemHost<'d> {
             driver,
             clients: group(CLIENT_BUFFERS)?,
             members: group(PEER_BUFFERS)?,
-            is_starved: false,
             acceptors: acceptors.map_err(kernel("cannot start the acceptor threads"))?,
             streams: Streams::new(plan.shard, plan.ingress.tls.clone()),
             disk: LogDisk::new(driver, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?,
@@ -121,14 +117,9 @@ pub(super) fn deliver(
                 shard,
             );
         }
-        Completion::ReceiveStarved { .. } => {
-            host.is_starved = true;
-            let result =
-                host.on_socket_event(id, Event::Received { id, bytes: &[], is_still_reading: false }, shard);
-            host.is_starved = false;
-            return result;
+        Completion::ReceiveStarved { .. } | Completion::ReceiveStopped { .. } => {
+            Event::Received { id, bytes: &[], is_still_reading: false }
         }
-        Completion::ReceiveStopped { .. } => Event::Received { id, bytes: &[], is_still_reading: false },
         Completion::EndOfStream { .. } | Completion::ReceiveFailed { .. } => Event::Disconnected { id },
         Completion::Sent { buffer, result, .. } => Event::Sent { id, buffer, is_complete: result.is_ok() },
         Completion::Connected { result: Ok(()), .. } => Event::Connected { id },
@@ -168,11 +159,8 @@ impl Network for SystemHost<'_> {
         let token = token(id, SocketOp::Receive);
         match reading {
             ReadMode::Once(bytes_max) => {
-                let bytes_max = u32::try_from(bytes_max).expect("first frame size fits in a u32");
+                let bytes_max = u32::try_from(bytes_max).expect("the read size fits in a u32");
                 self.driver.receive(socket, self.clients, bytes_max, token);
-            }
-            ReadMode::Client if self.is_starved => {
-                self.driver.receive(socket, self.clients, CLIENT_BUFFERS.1, token);
             }
             ReadMode::Client => {
                 self.driver.receive_multishot(socket, self.clients, token);
@@ -213,6 +201,10 @@ impl Network for SystemHost<'_> {
 
     fn set_receive_barrier(&mut self) -> bool {
         self.driver.set_receive_barrier()
+    }
+
+    fn exempt_from_barrier(&mut self, socket: Socket) -> bool {
+        self.driver.exempt_from_barrier(socket)
     }
 
     fn is_receive_barrier_reached(&mut self) -> bool {

@@ -1,5 +1,6 @@
 //! Floods of large requests and replies must not starve Raft heartbeats or session keep-alives.
 
+use std::io::{ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -190,4 +191,46 @@ fn unread_replies_cause_no_memory_growth_or_election() {
     }
     let after = cluster.node_status(leader_index, CELL).expect("no reply");
     assert_eq!((after.role.as_str(), after.term), ("leader", before.term));
+}
+
+/// The flood is several times what the receive buffers hold, and what a drain would wait for.
+fn lock_passes_on_during_a_flood(backend: &str) {
+    let mut cluster = Cluster::format(1, SINGLE_CELL, &format!("io = \"{backend}\"\n{SLOW_ELECTIONS}"));
+    cluster.start_all();
+    let mut client = leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT);
+    client.stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
+    let connect = |_| Connection::open(cluster.endpoints()[0], CELL).expect("handshake failed");
+    let mut flooders: Vec<_> = (0..300).map(connect).collect();
+    let [_, waiting] = [(1, 1_000), (2, 60_000)].map(|(number, ttl_ms)| {
+        let open = Request::OpenSession { client_id: "quiet", ttl_ms, nonce: Nonce([number; 16]) };
+        let opened = client.call(&open).expect("no reply from the leader");
+        let Reply::Opened { session, .. } = opened.reply() else { panic!("{:?}", opened.reply()) };
+        let mutation = Mutation { session, request_id: RequestId(1), seen: Rows::Slice(&[]) };
+        let acquire = Acquire { wait_ms: 60_000, ..Acquire::exclusive(mutation, "/ls/quiet/job") };
+        client.send(&Request::Acquire(acquire)).expect("send failed")
+    });
+    let mut request = Vec::new();
+    Request::Unwatch { watch: waiting }.encode(CELL, waiting, &mut request);
+    let burst = request.repeat(3_000);
+    std::thread::sleep(Duration::from_millis(900));
+    flooders.iter_mut().for_each(|flooder| flooder.stream.write_all(&burst).expect("send failed"));
+    assert_eq!(client.receive_final(waiting).expect("the holder expires").reply().status(), Status::Ok);
+    for flooder in &mut flooders {
+        flooder.stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
+        flooder.receive().expect("every connection gets a turn");
+        flooder.stream.set_nonblocking(true).expect("the mode can be set");
+        let end = flooder.stream.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+        assert_eq!(end, Err(ErrorKind::WouldBlock), "a throttled connection stays open");
+    }
+}
+
+#[test]
+fn lock_passes_on_during_a_flood_on_io_uring() {
+    lockstep_local::skip_unless!(lockstep_ring::probe::io_uring(1 << 20));
+    lock_passes_on_during_a_flood("uring");
+}
+
+#[test]
+fn lock_passes_on_during_a_flood_on_epoll() {
+    lock_passes_on_during_a_flood("epoll");
 }

@@ -13,11 +13,12 @@ use lockstep_wire::reply::{EndReason, Event, Rejection, Reply};
 use lockstep_wire::{LogIndex, Rows, Status};
 
 use super::Cell;
+use super::lease::CHECKS_PER_ITERATION;
 use super::policy::Sweep;
 use super::quota::Meters;
 use super::request::BACKLOG_MAX;
 use super::shares::Shares;
-use crate::effect::{DrainId, Effect, Effects, Report};
+use crate::effect::{ConnectionId, DrainId, Effect, Effects, Report};
 use crate::raft::RaftEvent;
 use crate::time::{Span, Time};
 
@@ -282,6 +283,13 @@ impl Cell {
         });
     }
 
+    /// The connections on which a keep-alive could save a session that the pending drain puts at stake. May
+    /// contain duplicates.
+    pub fn overdue_connections(&self) -> impl Iterator<Item = ConnectionId> {
+        let slots = self.leases.overdue_candidates();
+        slots.filter_map(|slot| self.attachments.connection(self.table.session_at(slot)?.id(), slot))
+    }
+
     /// Expires sessions and logs silence, now that every keep-alive that had already arrived has been
     /// processed.
     pub(crate) fn on_drained(&mut self, drain: DrainId, now: Time, fx: &mut Effects) {
@@ -289,7 +297,9 @@ impl Cell {
             return;
         }
         self.leader_state.draining = None;
-        self.expire(now, fx);
+        for _ in 0..CHECKS_PER_ITERATION.div_ceil(EXPIRE_PER_ENTRY) {
+            self.expire(now, fx);
+        }
         self.log_silence(now, fx);
     }
 

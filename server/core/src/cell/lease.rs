@@ -26,7 +26,7 @@ const RECHECK_DELAY: Span = Span::from_ms(100);
 /// Timer wheel resolution. A deadline is detected at most this late.
 const BUCKET: Span = Span::from_ms(16);
 /// Maximum number of slots checked per iteration. After a failover, all sessions may share one bucket.
-const CHECKS_PER_ITERATION: usize = 1_024;
+pub(super) const CHECKS_PER_ITERATION: usize = 1_024;
 /// Bucket sentinel: the slot is in the `due` queue.
 const DUE: u64 = u64::MAX;
 /// Bucket sentinel: the slot is in the `silent` queue.
@@ -391,6 +391,21 @@ impl Leases {
     pub(crate) fn enqueue_due(&mut self, slot: SessionSlot) {
         self.lease(slot).bucket = DUE;
         self.due.push_back(slot);
+    }
+
+    /// The due and silent sessions from which nothing has been received since they were collected.
+    pub(crate) fn overdue_candidates(&self) -> impl Iterator<Item = SessionSlot> {
+        self.due.iter().chain(&self.silent).copied().filter(|slot| {
+            let lease = &self.slots[slot.index()];
+            !lease.has_pending_keep_alive && lease.deadline.min(lease.silence_due) < self.lease_now()
+        })
+    }
+
+    /// Whether more timers are long overdue than one iteration can check.
+    pub(crate) fn is_behind(&self) -> bool {
+        let overdue = self.wheel.range(..self.lease_now().0.saturating_sub(RECHECK_DELAY.0) / BUCKET.0);
+        let mut slots = overdue.flat_map(|(_, slots)| slots);
+        slots.nth(CHECKS_PER_ITERATION).is_some()
     }
 
     /// Whether any due or silent sessions await processing.

@@ -307,7 +307,11 @@ impl Cell {
         let is_busy = exempt.is_none_or(|exempt| match admission {
             Admission::Release => self.new_backlog() >= exempt + BACKLOG_MAX * 2,
             Admission::Acquire => self.backlog() >= exempt + BACKLOG_MAX,
-            Admission::Open => self.backlog() >= exempt + BACKLOG_MAX / 2,
+            // Opening sessions faster than they can expire would delay every expiry.
+            Admission::Open => {
+                self.backlog() >= exempt + BACKLOG_MAX / 2
+                    || (self.leader_state.shares.is_used_by(call.connection) && self.leases.is_behind())
+            }
         });
         if is_busy {
             self.reject_overloaded(call, "too many entries are waiting to be committed or applied", fx);

@@ -13,6 +13,9 @@ use crate::effect::ConnectionId;
 pub(super) const TRACKED_BACKLOG_MIN: u64 = 256;
 /// Each connection's guaranteed share.
 const SHARE_BYTES: usize = 4 * 1024;
+/// Entries in all shares at which only a connection's first entry is guaranteed. Otherwise a few hundred
+/// connections could fill the backlog with their shares alone.
+const SHARED_ENTRIES_MAX: u64 = 2_048;
 /// Size of the common pool.
 const POOL_BYTES: usize = 2 * 1024 * 1024;
 /// Entries in the common pool. Reads and keep-alives wait until the committed ones are applied.
@@ -44,17 +47,27 @@ impl Shares {
         let bytes = self.bytes_by_connection.get(&connection).copied().unwrap_or(0);
         if bytes > 0 && self.total_bytes >= TOTAL_BYTES_MAX {
             None
-        } else if bytes < SHARE_BYTES {
+        } else if self.is_within_share(bytes) {
             Some(self.pooled_entries)
         } else {
             (self.pooled_bytes < POOL_BYTES && self.pooled_entries < POOL_ENTRIES).then_some(0)
         }
     }
 
+    /// Whether the next entry of a connection that has `bytes` in the backlog is guaranteed.
+    fn is_within_share(&self, bytes: usize) -> bool {
+        let entries = self.proposals.len() as u64 - self.pooled_entries;
+        bytes == 0 || (bytes < SHARE_BYTES && entries < SHARED_ENTRIES_MAX)
+    }
+
+    pub(super) fn is_used_by(&self, connection: ConnectionId) -> bool {
+        self.bytes_by_connection.contains_key(&connection)
+    }
+
     pub(super) fn on_proposed(&mut self, index: LogIndex, connection: ConnectionId, bytes: usize) {
         let used = self.bytes_by_connection.entry(connection).or_default();
-        let is_pooled = *used >= SHARE_BYTES;
-        *used += bytes;
+        let before = std::mem::replace(used, *used + bytes);
+        let is_pooled = !self.is_within_share(before);
         self.total_bytes += bytes;
         if is_pooled {
             self.pooled_bytes += bytes;

@@ -46,6 +46,8 @@ pub(super) struct SocketState {
     is_runnable: bool,
     /// The stream has ended. No further event will come, so read until the end is seen.
     is_read_closed: bool,
+    /// TCP urgent data was seen. A read stops at the urgent mark, and the rest causes no new event.
+    has_urgent_data: bool,
 }
 
 #[derive(Default)]
@@ -175,6 +177,7 @@ impl State {
         let Some(socket) = &mut self.sockets[event.token().0] else { return };
         let key = socket.key;
         socket.is_read_closed |= event.is_read_closed() || event.is_error();
+        socket.has_urgent_data |= event.is_priority();
         if event.is_readable() || socket.is_read_closed {
             self.queue_read(key);
         }
@@ -230,7 +233,7 @@ impl State {
             Ok(_) if len_max.is_some() => Completion::Received { token, bytes, is_armed: false },
             Ok(len) => {
                 // A short read has drained the socket, which saves the call that would return EAGAIN.
-                let is_queued = len == capacity || socket.is_read_closed;
+                let is_queued = len == capacity || socket.is_read_closed || socket.has_urgent_data;
                 readable.extend(is_queued.then_some(key));
                 socket.ops.receive = Some(PendingReceive { is_queued, ..receive });
                 Completion::Received { token, bytes, is_armed: true }
@@ -267,7 +270,7 @@ impl SocketIo for Epoll {
         let registered = poll.registry().register(
             &mut SourceFd(&raw),
             mio::Token(index),
-            Interest::READABLE | Interest::WRITABLE,
+            Interest::READABLE | Interest::WRITABLE | Interest::PRIORITY,
         );
         let error = registered.err().map(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO));
         sockets.resize_with(sockets.len().max(index + 1), || None);
@@ -277,6 +280,7 @@ impl SocketIo for Epoll {
             error,
             is_runnable: false,
             is_read_closed: false,
+            has_urgent_data: false,
         });
         Socket(key)
     }
@@ -302,17 +306,16 @@ impl SocketIo for Epoll {
         if !state.ready.is_empty() {
             return false;
         }
-        // TCP urgent data causes a short read that leaves bytes behind without a new event. Reading these
-        // sockets again ensures that a client cannot hold back the barrier that way.
-        let behind = state.descriptors.set_barrier().to_vec();
-        for key in behind {
-            state.queue_read(key);
-        }
+        state.descriptors.set_barrier();
         true
     }
 
     fn receive_barrier_reached(&self) -> bool {
         self.state.borrow().descriptors.behind_barrier() == 0
+    }
+
+    fn exempt_from_barrier(&self, socket: Socket) -> bool {
+        self.state.borrow_mut().descriptors.clear_barrier(socket.0)
     }
 
     fn accept_multishot(&self, listener: Socket, token: Token) {

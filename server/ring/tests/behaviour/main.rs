@@ -20,6 +20,7 @@ macro_rules! conformance {
     )+};
 }
 
+mod barrier;
 mod disk;
 mod host;
 mod kill;

@@ -51,7 +51,7 @@ fn listener(driver: &dyn Driver) -> (Socket, SocketAddr) {
 }
 
 /// Returns both ends of a connection accepted by the driver.
-fn connection(driver: &dyn Driver) -> (Socket, TcpStream) {
+pub(crate) fn connection(driver: &dyn Driver) -> (Socket, TcpStream) {
     let (listener, address) = listener(driver);
     driver.accept_multishot(listener, ACCEPT);
     let client = TcpStream::connect(address).expect("connects");

@@ -36,6 +36,10 @@ impl Harness {
         Event::Received { id: self.host.ids[socket], bytes, is_still_reading: true }
     }
 
+    fn read_ended<'a>(&self, socket: usize, bytes: &'a [u8]) -> Event<'a, usize> {
+        Event::Received { id: self.host.ids[socket], bytes, is_still_reading: false }
+    }
+
     fn replies(&self) -> usize {
         self.shard.metrics.cells[&CellId(0)].replies.try_into().unwrap()
     }
@@ -87,42 +91,53 @@ fn deferred_input_is_decoded_before_disconnect() {
 }
 
 #[test]
-fn reading_resumes_when_deferred_input_is_decoded() {
+fn throttled_connection_gets_one_read_per_backlog() {
     let mut harness = with_clients(1);
-    let (bytes, reads) = (&status_request().repeat(500), harness.host.reads);
-    harness.iterate(vec![Event::Received { id: harness.host.ids[0], bytes, is_still_reading: false }]);
-    assert_eq!(harness.host.reads, reads);
+    harness.host.reads.clear();
+    harness.send(0, &status_request().repeat(INPUT + 10));
+    assert!(harness.host.stopped_reads.is_empty());
+    harness.send(0, &status_request().repeat(500));
+    assert_eq!(harness.host.stopped_reads, [0]);
+    harness.iterate(vec![harness.read_ended(0, &[])]);
+    assert_eq!((harness.host.reads.len(), harness.shard.status().throttled_connections), (0, 1));
     harness.advance(20);
-    assert_eq!(harness.host.reads, reads + 1);
+    assert_eq!(harness.shard.status().throttled_connections, 0);
+    harness.iterate(vec![harness.read_ended(0, &status_request())]);
+    assert_eq!(harness.host.reads, [(0, ReadMode::Once(4_096)), (0, ReadMode::Client)]);
 }
 
 #[test]
-fn large_backlog_pauses_reading_except_for_a_barrier() {
-    let mut harness = with_clients(2);
-    harness.open(0);
-    harness.shard.config.budget = crate::ClientBudget { input_per_iteration: 1, buffer_bytes: usize::MAX };
-    harness.send(1, &status_request().repeat(10));
-    assert!(harness.host.stopped_reads.is_empty());
-    harness.send(1, &status_request().repeat(3_000));
-    assert_eq!(harness.host.stopped_reads, [1]);
-    let (id, reads) = (harness.host.ids[1], harness.host.reads);
-    let stopped = || vec![Event::Received { id, bytes: &[], is_still_reading: false }];
-    harness.iterate(stopped());
-    (harness.host.refuses_barrier, harness.host.is_behind_barrier) = (true, true);
-    harness.advance(1_200);
-    assert_eq!(harness.host.reads, reads);
+fn starved_read_restarts_with_one_buffer() {
+    let mut harness = with_clients(1);
+    harness.host.reads.clear();
+    harness.iterate(vec![harness.read_ended(0, &[])]);
+    harness.iterate(vec![harness.read_ended(0, &status_request())]);
+    assert_eq!(harness.host.reads, [(0, ReadMode::Once(4_096)), (0, ReadMode::Client)]);
+}
 
-    harness.host.refuses_barrier = false;
-    harness.advance(1);
-    assert_eq!(harness.host.reads, reads + 1);
-    harness.send(1, &status_request());
-    harness.iterate(stopped());
-    assert_eq!((harness.host.reads, harness.host.stopped_reads.len()), (reads + 2, 1));
-
-    harness.host.is_behind_barrier = false;
-    harness.advance(1);
-    harness.send(1, &status_request());
-    assert_eq!(harness.host.stopped_reads, [1, 1]);
+#[test]
+fn sparse_connection_is_served_on_arrival_during_a_flood() {
+    let mut harness = with_clients(21);
+    harness.shard.config.budget.buffer_bytes = usize::MAX;
+    let (flood, request) = (status_request().repeat(170), status_request());
+    // Connection 20 sends one burst, and is sparse afterwards.
+    harness.iterate((0..21).map(|socket| harness.read_ended(socket, &flood)).collect());
+    harness.host.reads.clear();
+    for iteration in 0..300 {
+        let reads: Vec<_> = harness.host.reads.drain(..).filter(|(socket, _)| *socket < 20).collect();
+        assert!(reads.len() <= INPUT / 16);
+        for (socket, mode) in reads {
+            assert_eq!(mode, ReadMode::Once(4_096));
+            harness.shard.on_event(harness.read_ended(socket, &flood), &mut harness.host).unwrap();
+        }
+        if iteration >= 100 {
+            let before = harness.replies();
+            harness.shard.on_event(harness.received(20, &request), &mut harness.host).unwrap();
+            assert_eq!(harness.replies(), before + 1);
+        }
+        harness.iterate(Vec::new());
+    }
+    assert_eq!(harness.shard.status().throttled_connections, 20);
 }
 
 #[test]
@@ -171,19 +186,55 @@ fn continuous_flood_does_not_prevent_expiry() {
     assert!(!harness.is_live(session));
 }
 
-#[test]
-fn backlog_that_delays_expiry_too_long_is_closed() {
-    let mut harness = with_clients(2);
+/// A session on socket 0 with 50 ms left, in a shard that decodes one frame per millisecond.
+fn about_to_expire(clients: usize) -> (Harness, SessionId) {
+    let mut harness = with_clients(clients);
     let session = harness.open(0);
     harness.advance(950);
     harness.shard.config.budget = crate::ClientBudget { input_per_iteration: 1, buffer_bytes: usize::MAX };
-    // Each frame costs about 256 units, and one is decoded per millisecond.
-    harness.send(1, &frame_of(lockstep_wire::request::kind::KEEP_ALIVE, 8_192).repeat(3_000));
-    harness.advance(500);
+    (harness, session)
+}
+
+/// Frames that cost about 256 units each.
+fn costly_frames(count: usize) -> Vec<u8> {
+    frame_of(kind::KEEP_ALIVE, 8_192).repeat(count)
+}
+
+#[test]
+fn backlog_that_delays_expiry_too_long_is_closed() {
+    for unread in [vec![], vec![0]] {
+        let (mut harness, session) = about_to_expire(1);
+        harness.host.unread = unread;
+        harness.send(0, &costly_frames(3_000));
+        harness.advance(500);
+        assert!(harness.is_live(session) && harness.host.closed.is_empty());
+        harness.host.unread.clear();
+        harness.advance(1_000);
+        assert!(!harness.is_live(session));
+        assert_eq!(harness.host.closed, [0]);
+    }
+}
+
+#[test]
+fn expiry_skips_unrelated_connections_only_if_they_are_throttled() {
+    for (unread, is_live) in [(vec![1], false), (vec![1, 2], true)] {
+        let (mut harness, session) = about_to_expire(3);
+        harness.host.unread = unread;
+        harness.send(1, &costly_frames(500));
+        harness.advance(200);
+        assert_eq!(harness.is_live(session), is_live);
+        assert!(harness.host.closed.is_empty() && !harness.shard.deferred.is_empty());
+    }
+}
+
+#[test]
+fn keep_alive_on_a_throttled_connection_overtakes_other_backlogs() {
+    let (mut harness, session) = about_to_expire(21);
+    let keep_alive = encode(Request::KeepAlive(Rows::Slice(&[session])));
+    harness.send(0, &[costly_frames(80), keep_alive].concat());
+    (1..21).for_each(|socket| harness.send(socket, &costly_frames(80)));
+    harness.advance(1_200);
     assert!(harness.is_live(session) && harness.host.closed.is_empty());
-    harness.advance(1_000);
-    assert!(!harness.is_live(session));
-    assert_eq!(harness.host.closed, [1]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Costs that must not grow with the number of cells or the size of their state.
 
 use lockstep_core::CacheBytes;
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::request::{Acquire, Mutation};
 use lockstep_wire::{Name, Nonce, RequestId, Rows, SessionId};
 
@@ -32,6 +33,7 @@ impl Harness {
             let nonce = Nonce([number; 16]);
             self.request(cell, Request::OpenSession { client_id: "a", ttl_ms: 60_000, nonce });
             self.run_iterations(4);
+            let nonce = nonce.hashed(PrincipalId::ANONYMOUS);
             let session = self.shard.cells[&CellId(cell)].table().session_by_nonce(&nonce).unwrap().id();
             for id in 1..=50 {
                 let mutation = Mutation { session, request_id: RequestId(id), seen: Rows::Slice(&[]) };

@@ -266,6 +266,11 @@ impl Network for SimulatedHost<'_, '_> {
         true
     }
 
+    /// Input is delivered in arrival order and never paused, so no wire can hold back the barrier.
+    fn exempt_from_barrier(&mut self, _: WireId) -> bool {
+        false
+    }
+
     fn is_receive_barrier_reached(&mut self) -> bool {
         let is_reached = self
             .host_state

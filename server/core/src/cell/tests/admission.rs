@@ -7,7 +7,7 @@ use lockstep_wire::request::{Request, kind};
 use lockstep_wire::{CellId, Correlation, FencingToken, RequestId, SessionId};
 
 use super::harness::{CELL, Harness};
-use super::requests::{acquire, open, release, token};
+use super::requests::{acquire, mutation, open, release, token};
 use crate::table::Limits;
 use crate::{CACHE_BYTES_MAX, Input};
 
@@ -16,11 +16,8 @@ const NAME: &str = "/ls/a/b";
 /// Grows the leader's backlog to `entries`, from connections that each stay within their share.
 pub(super) fn fill_backlog(harness: &mut Harness, entries: u64) {
     let leader = harness.leader();
-    let mut connection = harness.connect(leader);
-    for count in harness.cell(leader).backlog()..entries {
-        if count % 100 == 0 {
-            connection = harness.connect(leader);
-        }
+    for _ in harness.cell(leader).backlog()..entries {
+        let connection = harness.connect(leader);
         harness.send(
             connection,
             Request::Revoke { name: NAME, session: SessionId(1), acquire_id: RequestId(9) },
@@ -92,6 +89,34 @@ fn write_flood_is_bounded_in_bytes_and_spares_other_connections() {
         assert!(harness.take_replies(other)[0].starts_with("OK token"));
         harness.take_replies(flooder);
         assert_eq!(harness.call(flooder, revoke()), ["STALE_TOKEN"], "applied entries free the share");
+    }
+}
+
+#[test]
+fn write_flood_from_many_connections_spares_a_new_client() {
+    for is_open in [true, false] {
+        let mut harness = Harness::serving(1);
+        let flooders: Vec<_> = (1..=300)
+            .map(|client| {
+                let connection = harness.connect(1);
+                (client, connection, harness.open(connection, client, 60_000))
+            })
+            .collect();
+        harness.hold_disk(1);
+        for (client, connection, session) in flooders {
+            for id in 2..62 {
+                let set = Request::SetValue {
+                    mutation: mutation(session, id),
+                    acquire_id: RequestId(1),
+                    value: b"",
+                };
+                harness.send(connection, if is_open { open(client * 1_000 + id, 60_000) } else { set });
+            }
+        }
+        let other = harness.connect(1);
+        harness.submit(other, open(999, 60_000));
+        assert!(harness.take_replies(other).is_empty(), "the open is admitted and pending");
+        assert!((8_192..11_000).contains(&harness.cell(1).backlog()));
     }
 }
 

@@ -238,3 +238,19 @@ fn sessions_on_one_connection_expire_independently() {
     assert!(replies.contains(&format!("event: session {silent} expired")), "{replies:?}");
     assert!(!replies.contains(&format!("event: session {live} expired")), "{replies:?}");
 }
+
+#[test]
+fn open_flood_is_shed_while_expiry_is_behind() {
+    let mut harness = Harness::serving(1);
+    let (flooder, other) = (harness.connect(1), harness.connect(1));
+    open_many(&mut harness, flooder, 3_000, 1_000);
+    harness.are_drains_held = true;
+    harness.advance(1_200);
+    (0..1_000).for_each(|client| harness.send(flooder, open(10_000 + client, 1_000)));
+    harness.open(other, 1, 1_000);
+    assert!(harness.cell(1).table().sessions_len() < 3_300);
+    harness.release_drains();
+    harness.advance(1_300);
+    harness.take_replies(flooder);
+    open_many(&mut harness, flooder, 1_000, 1_000);
+}
