@@ -6,6 +6,7 @@ use std::hint::black_box;
 
 use criterion::{Bencher, BenchmarkGroup, Criterion, Throughput, measurement::WallTime};
 use lockstep_wire::frame::{Assembler, Frame};
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::peer::{Append, EntryRow, PeerMessage};
 use lockstep_wire::request::{Acquire, Mode, Mutation, Request};
@@ -24,8 +25,7 @@ fn acquire() -> Request<'static> {
         },
         mode: Mode::Exclusive,
         wait_ms: 30_000,
-        lock_delay_ms: 0,
-        max_hold_ms: 0,
+        options: HoldOptions::NONE,
         name: "/ls/demo/orders/1234567",
         value: b"host-1/42",
     })

@@ -2,6 +2,7 @@
 
 use lockstep_core::table::{Limits, Outcome, Outcomes, Response, Table};
 use lockstep_wire::entry::Command;
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::TTL_MS_MAX;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
 use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, Rows, SessionId};
@@ -120,8 +121,7 @@ impl Bench {
             mutation: Mutation { session: client.session, request_id: client.last, seen: Rows::Slice(&seen) },
             mode: Mode::Exclusive,
             wait_ms: 30_000,
-            lock_delay_ms: 0,
-            max_hold_ms: 0,
+            options: HoldOptions::NONE,
             name,
             value: b"",
         }));

@@ -11,7 +11,7 @@ pub use crate::core::{
     ChunkInfo, Listing, LockSummary, MemberDetailInfo, MemberInfo, MembersInfo, MembershipChange, PageInfo,
     PageRows, PolicyInfo, SessionSummary, StatusInfo,
 };
-use crate::core::{HolderInfo, LossReason, Outcome, Query};
+use crate::core::{DelayInfo, HolderInfo, LossReason, Outcome, Query};
 use crate::error::Error;
 pub use crate::probe::*;
 use crate::session::{ClosedSessionInfo, unexpected_outcome};
@@ -65,6 +65,34 @@ impl Client {
             holders.extend(rows.into_iter().filter(|row| seen.insert((row.session.id, row.acquire_id))));
         }
         Ok(holders)
+    }
+
+    /// Removes a delay that [`Client::get`] reported, and returns whether it still existed. This gives up the
+    /// protection of its lock-delay or min-hold.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid or the cell is unavailable. Retrying is safe.
+    pub async fn clear_delay(&self, name: &str, delay: &DelayInfo) -> Result<bool, Error> {
+        let operation = format!("clearing a delay of {name}");
+        let query = Query::ClearDelay {
+            name: name.to_owned(),
+            session: delay.session.id,
+            acquire_id: delay.acquire_id,
+        };
+        match self.query_cell(delay.session.cell, query, &operation).await? {
+            Outcome::Revoked { was_held } => Ok(was_held),
+            other => Err(unexpected_outcome(&operation, &other)),
+        }
+    }
+
+    /// Ends a cell's post-restore grace period, if any. Holders from before the restore may still be running,
+    /// so only resources that check fences are protected.
+    ///
+    /// # Errors
+    /// Fails if the cell does not exist or is unavailable. Retrying is safe.
+    pub async fn end_grace_period(&self, cell: CellId) -> Result<(), Error> {
+        let operation = format!("ending the grace period of cell {cell}");
+        self.query_cell(cell, Query::EndGracePeriod, &operation).await.map(drop)
     }
 
     /// Forcibly ends a session and its holds. Returns `None` if it had already ended. The caveat of

@@ -19,11 +19,14 @@
 //! }
 //! ```
 
+mod lease;
+
 use std::ops::Deref;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 
+pub use self::lease::{Lease, LeaseBuilder};
 use crate::election::unless;
 use crate::{
     Batch, Config, Error, FencingToken, HoldInfo, LockHandle, LockInfo, SessionName, Shutdown, TokenInfo,
@@ -153,6 +156,21 @@ impl Lock {
         Lock(self.0.value(value))
     }
 
+    /// Keeps the lock unavailable after a loss. See [`crate::Lock::lock_delay`].
+    pub fn lock_delay(self, delay: Duration) -> Lock {
+        Lock(self.0.lock_delay(delay))
+    }
+
+    /// Limits how long the lock is held. See [`crate::Lock::max_hold`].
+    pub fn max_hold(self, limit: Duration) -> Lock {
+        Lock(self.0.max_hold(limit))
+    }
+
+    /// Keeps the lock unavailable after an early release. See [`crate::Lock::min_hold`].
+    pub fn min_hold(self, period: Duration) -> Lock {
+        Lock(self.0.min_hold(period))
+    }
+
     /// Shares an existing hold of the same owner. See [`crate::Lock::reentrant`].
     pub fn reentrant(self, owner: impl Into<String>) -> Lock {
         Lock(self.0.reentrant(owner))
@@ -171,7 +189,8 @@ impl Lock {
 
     /// Runs `work` each time this client acquires the lock. `work` must return when [`LockHandle::fence`]
     /// fails; the client then waits for the lock again. Returns once `work` finishes with the lock still
-    /// held.
+    /// held. A [release request](LockHandle::release_requested) also makes the fence fail, and the lock is
+    /// released when `work` returns.
     ///
     /// # Errors
     /// See [`crate::Lock::lead`].

@@ -332,12 +332,16 @@ impl Client {
         Ok(causes.join("; "))
     }
 
+    pub(crate) fn closed(&self) -> &Shutdown {
+        &self.0.closed
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         self.0.closed.is_triggered()
     }
 
     /// Releases all locks of this client and its clones, and waits up to 2 s for confirmation. Pending and
-    /// future acquires and watches fail with [`Error::Closed`].
+    /// future acquires and watches fail with [`Error::Closed`]. [Leases](crate::Lease) stay held.
     ///
     /// Running work loses its locks immediately, as if they were revoked. To shut down gracefully, wait for
     /// the work first.
@@ -471,6 +475,11 @@ impl Client {
         }
     }
 
+    /// Returns the driver of the cell that owns `name`.
+    pub(crate) async fn driver(&self, name: &str) -> Result<&Handle, Error> {
+        Ok(&self.cell_of(name).await?.handle)
+    }
+
     async fn cell_of(&self, name: &str) -> Result<&Cell, Error> {
         Ok(owner_of(parse_name(name)?, self.connected().await?))
     }
@@ -501,7 +510,7 @@ pub(crate) fn call_timeout_ms(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn fill_random(bytes: &mut [u8]) -> Result<(), Error> {
+pub(crate) fn fill_random(bytes: &mut [u8]) -> Result<(), Error> {
     getrandom::fill(bytes).map_err(|error| Error::Invalid {
         operation: "starting the client".to_owned(),
         detail: format!("failed to get random bytes ({error})"),

@@ -4,8 +4,8 @@
 //! and ticks the core at [`ClientCore::deadline`]. The async client, the simulator and the load generator all
 //! use this core.
 //!
-//! [`ClientCore`] is the session layer. It is built on the link layer, [`link::Link`] and [`Watches`], which
-//! can also be used without sessions.
+//! [`ClientCore`] is the session layer. It is built on the link layer, [`link::Link`], [`Watches`] and
+//! [`Leases`], which can also be used without sessions.
 //!
 //! Only an acknowledgement extends a lease, counted from when the acknowledged request was sent.
 //! [`ClientCore::is_held`] is never true past that deadline, however late the driver runs. The core is
@@ -14,7 +14,9 @@
 mod call;
 mod collections;
 mod command;
+mod hold_options;
 mod keep_alive;
+mod leases;
 mod lifecycle;
 pub mod link;
 mod outcome;
@@ -36,13 +38,14 @@ use lockstep_wire::policy::BearerToken;
 use lockstep_wire::{CellId, ClusterId, SessionId};
 
 pub use call::{AcquireOptions, MembershipChange};
+pub use leases::{LEASE_CALLS_MAX, LeaseCall, LeaseGrant, LeaseOperation, LeaseOptions, Leases};
 pub use outcome::{Action, CallId, Condition, ConnectionId, Event, Failure, LossReason, Outcome, SessionKey};
 pub use policy::{PolicyInfo, PolicyQuery};
 pub use query::Query;
 pub use time::Time;
 pub use view::{
-    ChunkInfo, ClaimInfo, HolderInfo, Listing, LockInfo, LockSummary, MemberDetailInfo, MemberInfo,
-    MembersInfo, PageInfo, PageRows, SessionInfo, SessionSummary, StatusInfo, WaiterInfo,
+    ChunkInfo, ClaimInfo, DelayInfo, HolderInfo, Listing, LockInfo, LockSummary, MemberDetailInfo,
+    MemberInfo, MembersInfo, PageInfo, PageRows, SessionInfo, SessionSummary, StatusInfo, WaiterInfo,
 };
 pub use watch_state::{Batch, Change, HoldInfo};
 pub use watches::{WATCHES_MAX, WatchEvent, WatchId, Watches};
@@ -120,6 +123,7 @@ pub struct ClientCore {
     link: Link<InFlight>,
     buffer: ReadBuffer,
     watches: Watches,
+    lease_calls: Leases,
     /// The pending read of the revision for new watches.
     revision_read: Option<CallId>,
     refusals: u64,
@@ -140,6 +144,8 @@ pub struct ClientCore {
     timers: LazyTimers<CallId>,
     /// End of each session's lease or grace period.
     leases: Timers<SessionKey>,
+    /// The local deadline of each hold that has a max-hold.
+    max_holds: Timers<CallId>,
     /// Next attach or keep-alive of each open session that has none in flight.
     keep_alives: Timers<SessionKey>,
     next_key: u64,
@@ -156,6 +162,7 @@ impl ClientCore {
             link: Link::new(&config, target, 0),
             buffer: ReadBuffer::default(),
             watches: Watches::new(&config),
+            lease_calls: Leases::new(&config),
             revision_read: None,
             refusals: 0,
             config,
@@ -171,6 +178,7 @@ impl ClientCore {
             dirty: SortedSet::new(),
             timers: LazyTimers::new(),
             leases: Timers::new(),
+            max_holds: Timers::new(),
             keep_alives: Timers::new(),
             next_key: 0,
         }
@@ -181,6 +189,7 @@ impl ClientCore {
         self.advance_time(now);
         self.link.on_connected(connection, self.now);
         self.watches.on_connected(connection, self.now);
+        self.lease_calls.on_connected(connection, self.now);
         self.flush();
     }
 
@@ -201,6 +210,7 @@ impl ClientCore {
         self.advance_time(now);
         self.link.on_disconnected(connection, reason, self.now);
         self.watches.on_disconnected(connection, reason, self.now);
+        self.lease_calls.on_disconnected(connection, reason, self.now);
         self.flush();
     }
 
@@ -208,6 +218,7 @@ impl ClientCore {
     pub fn on_bytes(&mut self, connection: ConnectionId, mut bytes: &[u8], now: Time) {
         self.advance_time(now);
         self.watches.on_bytes(connection, bytes, self.now);
+        self.lease_calls.on_bytes(connection, bytes, self.now);
         let mut buffer = std::mem::take(&mut self.buffer);
         while let Some(incoming) = self.link.read(connection, &mut buffer, &mut bytes, self.now) {
             match incoming {
@@ -231,21 +242,33 @@ impl ClientCore {
         }
         self.link.on_tick(self.now);
         self.watches.on_tick(self.now);
+        self.lease_calls.on_tick(self.now);
         self.flush();
     }
 
     /// Returns when [`ClientCore::on_tick`] must be called next. That tick may find nothing due.
     pub fn deadline(&self) -> Option<Time> {
         let keep_alive = self.keep_alives.first().filter(|_| self.link.is_ready());
-        [self.timers.first(), self.leases.first(), keep_alive, self.link.deadline(), self.watches.deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.timers.first(),
+            self.leases.first(),
+            keep_alive,
+            self.link.deadline(),
+            self.watches.deadline(),
+            self.lease_calls.deadline(),
+            self.max_holds.first(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Returns the next action for the driver. Drain this after every input.
     pub fn poll_action(&mut self) -> Option<Action> {
-        self.link.poll_action().or_else(|| self.watches.poll_action())
+        self.link
+            .poll_action()
+            .or_else(|| self.watches.poll_action())
+            .or_else(|| self.lease_calls.poll_action())
     }
 
     /// Returns the next watch event. Drain this after every input.
@@ -255,13 +278,14 @@ impl ClientCore {
 
     /// Returns the next event for the user. Drain this after every input.
     pub fn poll_event(&mut self) -> Option<Event> {
-        self.events.pop_front()
+        self.events.pop_front().or_else(|| self.lease_calls.poll_event())
     }
 
     /// Adds member addresses that another core has discovered.
     pub fn learn_members(&mut self, members: &[String]) {
         self.link.learn_members(members.iter().map(String::as_str));
         self.watches.learn_members(members);
+        self.lease_calls.learn_members(members);
     }
 
     /// Returns whether the hold is valid at `now`.
@@ -273,7 +297,7 @@ impl ClientCore {
     pub fn safe_until(&self, acquire: CallId) -> Option<Time> {
         let session = self.sessions.get(self.holds.get(&acquire)?)?;
         let hold = session.holds.get(&acquire)?;
-        (session.is_live() && !hold.is_withheld).then_some(session.safe_until)
+        (session.is_live() && !hold.is_withheld).then_some(session.safe_until.min(hold.ends_at))
     }
 
     /// Returns the session's lease deadline, or `None` if it is not open.
@@ -300,7 +324,12 @@ impl ClientCore {
 
     /// Returns the number of pending calls, including cancelled ones that await a reply.
     pub fn outstanding_total(&self) -> usize {
-        self.calls.len()
+        self.calls.len() + self.lease_calls.outstanding_total()
+    }
+
+    /// Returns whether any lease call is pending, including a background release.
+    pub fn has_lease_calls(&self) -> bool {
+        self.lease_calls.outstanding_total() > 0
     }
 
     /// Returns how many attempts the cell has refused with a request to retry later.
@@ -320,7 +349,7 @@ impl ClientCore {
 
     /// Returns whether there are no sessions and no pending calls.
     pub fn is_idle(&self) -> bool {
-        self.sessions.is_empty() && self.calls.is_empty()
+        self.sessions.is_empty() && self.outstanding_total() == 0
     }
 
     /// Runs before every input, so that expired leases take effect before any reply is handled.
@@ -328,6 +357,9 @@ impl ClientCore {
         self.now = self.now.max(now);
         while let Some(session) = self.leases.take_due(self.now) {
             self.on_lease_timer(session);
+        }
+        while let Some(acquire) = self.max_holds.take_due(self.now) {
+            self.on_max_hold(acquire);
         }
     }
 
@@ -337,12 +369,15 @@ impl ClientCore {
         if let Some(members) = self.watches.flush(self.now) {
             self.on_members(members);
         }
+        if let Some(members) = self.lease_calls.flush(self.now) {
+            self.on_members(members);
+        }
         if let Some(name) = self.watches.poll_revision_read() {
             let call = self.new_call(None, Body::Query(Query::Lock { name }));
             self.revision_read = Some(call);
             self.requeue(call);
         }
-        self.link.connect_if(!self.is_idle(), self.now);
+        self.link.connect_if(self.has_sessions() || !self.calls.is_empty(), self.now);
         if self.link.is_ready() {
             self.send_due();
         }
@@ -383,7 +418,7 @@ impl ClientCore {
             {
                 state.in_flight = None;
                 state.is_in_doubt = true;
-                if matches!(state.body, Body::Reconcile { .. } | Body::Verify { .. }) {
+                if matches!(state.body, Body::Reconcile { .. } | Body::Verify { .. } | Body::ListClaims(_)) {
                     // The next attach reconciles again.
                     self.remove_call(call);
                 } else {

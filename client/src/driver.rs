@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::core::{
     AcquireOptions, Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, IdMap,
-    LossReason, Outcome, Query, SessionKey, Time, WatchId,
+    LeaseCall, LossReason, Outcome, Query, SessionKey, Time, WatchId,
 };
 use crate::credentials::Credentials;
 use crate::error::Error;
@@ -57,9 +57,16 @@ pub(crate) enum Command {
         state: Arc<HoldState>,
         reply: ReplySender<Hold>,
     },
-    /// The future of the acquire with this ticket was dropped.
+    Lease {
+        call: Box<LeaseCall>,
+        ticket: u64,
+        reply: ReplySender<Outcome>,
+    },
+    /// The future of the call with this ticket was dropped.
     Cancel {
         ticket: u64,
+        /// Sent if the call has already finished.
+        undo: Option<Box<LeaseCall>>,
     },
     Release {
         call: CallId,
@@ -222,6 +229,7 @@ pub(crate) fn start(
 enum PendingCall {
     Open { state: Arc<SessionState>, reply: ReplySender<Session> },
     Acquire { session: Session, wait_ms: u32, ticket: u64, state: Arc<HoldState>, reply: ReplySender<Hold> },
+    Lease { ticket: u64, reply: ReplySender<Outcome> },
     Simple { reply: ReplySender<Outcome>, operation: Operation },
 }
 
@@ -321,7 +329,8 @@ impl Driver {
 
     /// Whether no release remains to be written.
     fn is_flushed(&self) -> bool {
-        !self.core.has_sessions() || (self.core.is_connected() && self.sockets.is_flushed())
+        !self.core.has_lease_calls()
+            && (!self.core.has_sessions() || (self.core.is_connected() && self.sockets.is_flushed()))
     }
 
     fn on_socket_event(&mut self, connection: ConnectionId, event: SocketEvent) {
@@ -359,10 +368,17 @@ impl Driver {
                 self.tickets.insert(ticket, call);
                 self.pending.insert(call, PendingCall::Acquire { session, wait_ms, ticket, state, reply });
             }
-            Command::Cancel { ticket } => {
+            Command::Lease { call, ticket, reply } => {
+                let call = self.core.lease(*call, now);
+                self.tickets.insert(ticket, call);
+                self.pending.insert(call, PendingCall::Lease { ticket, reply });
+            }
+            Command::Cancel { ticket, undo } => {
                 if let Some(call) = self.tickets.remove(&ticket) {
                     self.pending.remove(&call);
                     self.core.cancel(call, now);
+                } else if let Some(undo) = undo {
+                    self.core.lease(*undo, now);
                 }
             }
             Command::Release { call, reply, operation } => {
@@ -397,6 +413,7 @@ impl Driver {
                 self.register_reply(call, Some(reply), operation);
             }
             Command::Expire { call } => {
+                self.core.abandon(call, now);
                 // Prefer the core's reason, if it has one.
                 self.drain_core();
                 if let Some(lost) = self.holds.remove(&call) {
@@ -484,6 +501,11 @@ impl Driver {
                 tracing::debug!(?members, "member list updated");
                 self.member_list.send_replace(members);
             }
+            Event::ReleaseRequested { acquire, .. } => {
+                if let Some(hold) = self.holds.get(&acquire) {
+                    hold.request_release();
+                }
+            }
             Event::HoldLost { acquire, reason, .. } => {
                 if let Some(lost) = self.holds.remove(&acquire) {
                     lost.notify(reason);
@@ -520,6 +542,10 @@ impl Driver {
                     outcome => Ok(outcome),
                 });
             }
+            Some(PendingCall::Lease { ticket, reply }) => {
+                self.tickets.remove(&ticket);
+                let _ = reply.send(Ok(outcome));
+            }
             Some(PendingCall::Open { state, reply }) => {
                 let key = state.key();
                 let operation = "opening a session";
@@ -554,7 +580,11 @@ impl Driver {
         outcome: Outcome,
     ) -> Result<Hold, Error> {
         if let Outcome::Granted(grant) = outcome {
-            let (hold, lost) = Hold::new(session, call, state, grant);
+            let ends_at = match grant.hold_left_ms {
+                0 => Time::NEVER,
+                _ => self.core.max_hold_deadline(call).unwrap_or_default(),
+            };
+            let (hold, lost) = Hold::new(session, call, state, grant, ends_at);
             self.holds.insert(call, lost);
             return Ok(hold);
         }

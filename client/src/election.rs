@@ -22,6 +22,7 @@ impl Lock {
     ///
     /// After [resigning](LockHandle::resign), `work` has 2 s to finish before it is cancelled and the lock
     /// is released. The client then waits for the lock again, unless `work` returned its own error.
+    /// A [release request](LockHandle::release_requested) has the same effect.
     ///
     /// The closure keeps its state across terms and may borrow mutably. In a spawned task it must own its
     /// captures (`async move`), or the compiler reports that `Send` "is not general enough".
@@ -118,6 +119,7 @@ impl Campaign {
             self.backoff = Duration::ZERO;
         }
         let guard = self.lock.acquire().await?;
+        guard.resign_on_request();
         self.stable_at = host.after(BACKOFF_MAX);
         Ok(Leadership { lock: self.lock.clone(), guard })
     }
@@ -147,12 +149,12 @@ impl Leadership {
     async fn drive<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let lease = self.guard.defer_release();
         let cleanup_timeout = async {
-            self.guard.resigned().triggered().await;
+            self.guard.resigned().await;
             self.lock.client.host().sleep(CLEANUP_TIMEOUT).await;
             tracing::warn!(lock = lease.names().next(), "work still running after resigning; cancelling it");
         };
         let output = unless(cleanup_timeout, while_held(&lease, work)).await.flatten();
-        if self.guard.resigned().is_triggered() {
+        if self.guard.has_resigned() {
             lease.resign();
         }
         output

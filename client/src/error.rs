@@ -20,7 +20,7 @@ pub enum Error {
         detail: String,
     },
     /// An acquire without a wait time found the lock taken.
-    #[error("{name} is busy: it has another holder or waiter")]
+    #[error("{name} is busy: it has another holder, a waiter or a delay")]
     Busy {
         /// The lock.
         name: String,
@@ -73,6 +73,29 @@ pub enum Error {
         name: String,
         /// Token of the ended hold.
         token: FencingToken,
+    },
+    /// The lease key has ended, and cannot be used again.
+    #[error(
+        "this key's lease on {name} has ended ({}); stop any work that depends on it, and acquire the lock \
+         with a new key",
+        if token.0 == 0 { "never granted" } else { reason.name() }
+    )]
+    LeaseEnded {
+        /// The lock.
+        name: String,
+        /// Token of the ended hold, or 0 if the lease was never granted.
+        token: FencingToken,
+        /// Why it ended.
+        reason: EndReason,
+    },
+    /// The cell does not know the lease key. It forgets ended keys within 2 minutes.
+    #[error(
+        "{name} has no lease with this key: the key is wrong, or its lease ended some time ago; stop any \
+         work that depends on it"
+    )]
+    LeaseUnknown {
+        /// The lock.
+        name: String,
     },
     /// The cell rejected the request. Retrying will not help, unless the status is `QuotaExceeded`.
     #[error("{operation} was rejected{} ({}); not executed", after_colon(detail), status.name())]
@@ -183,7 +206,8 @@ pub enum ErrorKind {
     Busy,
     /// The request was not executed and is safe to retry. Corresponds to HTTP 503.
     Unavailable,
-    /// The request may have executed. The client releases any lock acquired this way.
+    /// The request may have executed. The client releases any lock acquired this way, except a lease with a
+    /// [key](crate::LeaseBuilder::key) of the caller.
     OutcomeUnknown,
     /// The lock was lost, possibly before its grant arrived.
     Lost,
@@ -243,9 +267,12 @@ impl Error {
             }
             Error::Rejected { status: Status::QuotaExceeded, .. } => ErrorKind::Unavailable,
             Error::OutcomeUnknown { .. } => ErrorKind::OutcomeUnknown,
-            Error::Lost { .. } | Error::NotHeld { .. } | Error::Stale { .. } | Error::SessionEnded { .. } => {
-                ErrorKind::Lost
-            }
+            Error::Lost { .. }
+            | Error::NotHeld { .. }
+            | Error::Stale { .. }
+            | Error::SessionEnded { .. }
+            | Error::LeaseEnded { .. }
+            | Error::LeaseUnknown { .. } => ErrorKind::Lost,
             Error::Invalid { .. }
             | Error::Rejected { .. }
             | Error::AmbiguousToken { .. }

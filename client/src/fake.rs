@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Endpoint, Hello, HelloReply, Timing};
 use lockstep_wire::limit::CLIENT_FRAME_BYTES_MAX;
+use lockstep_wire::list::{ListRows, Page};
 use lockstep_wire::reply::{
     Attached, ClaimView, EndReason, Event, Grant, HolderView, KeptAlive, LockView, MembersView, Rejection,
     Reply, SessionView, StatusView,
@@ -309,7 +310,20 @@ impl FakeCell {
                 self.send_reply(port, request_kind, correlation, &reply);
             }
             Request::Watch(_) | Request::Unwatch { .. } => panic!("the fake does not support watches"),
-            Request::List(_) | Request::Revoke { .. } | Request::EndSession { .. } => {
+            Request::Lease(_) => panic!("the fake does not support leases"),
+            Request::List(_) => {
+                let page = Page {
+                    revision: Revision(self.index),
+                    next: &[],
+                    rows: ListRows::Claims(Rows::Slice(&[])),
+                };
+                self.send_reply(port, kind::LIST, correlation, &Reply::Page(page));
+            }
+            Request::Revoke { .. }
+            | Request::RequestRelease(_)
+            | Request::ClearDelay(_)
+            | Request::EndGracePeriod
+            | Request::EndSession { .. } => {
                 panic!("the fake does not support admin requests")
             }
             Request::Policy(_) => unreachable!("policy requests are tested against real nodes"),
@@ -529,9 +543,14 @@ impl FakeCell {
             Retained::Granted(token) if !is_live => {
                 Reply::Lost { token: *token, reason: EndReason::Released }
             }
-            Retained::Granted(token) => {
-                Reply::Granted(Grant { token: *token, fence: *token, slot: 0, hold_left_ms: 0, holders: 1 })
-            }
+            Retained::Granted(token) => Reply::Granted(Grant {
+                token: *token,
+                fence: *token,
+                slot: 0,
+                hold_left_ms: 0,
+                holders: 1,
+                is_release_requested: false,
+            }),
             Retained::TimedOut => Reply::TimedOut,
             Retained::Cancelled => Reply::Cancelled,
             Retained::Done => Reply::Done,
@@ -555,6 +574,8 @@ impl FakeCell {
                 slot: 0,
                 client_id: "holder",
                 value: b"",
+                left_ms: 0,
+                is_release_requested: false,
             })
             .collect();
         let view = LockView {
@@ -567,6 +588,8 @@ impl FakeCell {
             waiters_total: 0,
             holders: Rows::Slice(&holders),
             waiters: Rows::Slice(&[]),
+            delays_total: 0,
+            delays: Rows::Slice(&[]),
         };
         self.send_reply(port, kind::GET_LOCK, correlation, &Reply::Lock(view));
     }
@@ -589,6 +612,7 @@ impl FakeCell {
                 fence: claim.token,
                 since_ms: 0,
                 name,
+                is_release_requested: false,
             })
             .collect();
         let view = SessionView {

@@ -5,9 +5,10 @@
 
 use std::fmt;
 use std::ops::Deref;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use lockstep_wire::{FencingToken, SessionName};
@@ -30,6 +31,8 @@ struct Shared {
     resigned: Shutdown,
     /// Whether `resign` leaves the release to the election, which first lets the work clean up.
     defers_release: AtomicBool,
+    /// Whether a release request counts as a resignation, as it does in an election.
+    resigns_on_request: AtomicBool,
     /// Whether a method has failed because a lock was no longer held.
     has_reported_loss: AtomicBool,
 }
@@ -139,6 +142,21 @@ impl LockHandle {
         }
     }
 
+    /// Returns whether an operator has asked for any of the locks with `lockstep revoke`.
+    pub fn is_release_requested(&self) -> bool {
+        self.0.holds.iter().any(|hold| hold.is_release_requested())
+    }
+
+    /// Resolves when an operator asks for any of the locks with `lockstep revoke`. They stay held, so the work
+    /// can stop cleanly. [`Lock::lead`](crate::Lock::lead) resigns automatically. Cancel-safe.
+    pub async fn release_requested(&self) {
+        first_of(self.0.holds.iter().map(|hold| hold.release_requested())).await;
+    }
+
+    pub(crate) fn resign_on_request(&self) {
+        self.0.resigns_on_request.store(true, Ordering::Release);
+    }
+
     /// Stops `resign` from releasing the locks. Returns an independent handle, which stays valid after that
     /// resignation and can release them.
     pub(crate) fn defer_release(&self) -> LockHandle {
@@ -146,8 +164,17 @@ impl LockHandle {
         LockHandle::new(self.0.holds.clone())
     }
 
-    pub(crate) fn resigned(&self) -> &Shutdown {
-        &self.0.resigned
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.0.resigned.is_triggered()
+            || (self.0.resigns_on_request.load(Ordering::Acquire) && self.is_release_requested())
+    }
+
+    pub(crate) async fn resigned(&self) {
+        if self.0.resigns_on_request.load(Ordering::Acquire) {
+            unless(self.release_requested(), self.0.resigned.triggered()).await;
+        } else {
+            self.0.resigned.triggered().await;
+        }
     }
 
     /// Returns whether all locks are currently held.
@@ -158,7 +185,7 @@ impl LockHandle {
     /// Returns the remaining lease time, which each acknowledged keep-alive extends. Once any lock is lost,
     /// it stays zero.
     pub fn remaining(&self) -> Duration {
-        if self.0.resigned.is_triggered() {
+        if self.has_resigned() {
             return Duration::ZERO;
         }
         self.0.holds.iter().map(|hold| hold.remaining()).min().unwrap_or_default()
@@ -174,11 +201,7 @@ impl LockHandle {
     /// [resign](LockHandle::resign). With a 10 s TTL, a healthy lease has at least 6 s remaining.
     /// Cancel-safe.
     pub async fn expires_within(&self, margin: Duration) {
-        let mut all: Vec<_> = self.0.holds.iter().map(|hold| Box::pin(hold.expires_within(margin))).collect();
-        let any = std::future::poll_fn(|cx| {
-            all.iter_mut().map(|one| one.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
-        });
-        unless(self.0.resigned.triggered(), any).await;
+        unless(self.resigned(), first_of(self.0.holds.iter().map(|hold| hold.expires_within(margin)))).await;
     }
 
     /// The blocking version of [`LockHandle::set_value`].
@@ -206,7 +229,7 @@ impl LockHandle {
 
     /// Whether the holder resigned, and no method has failed as a result.
     pub(crate) fn has_resigned_cleanly(&self) -> bool {
-        self.0.resigned.is_triggered() && !self.0.has_reported_loss.load(Ordering::Acquire)
+        self.has_resigned() && !self.0.has_reported_loss.load(Ordering::Acquire)
     }
 
     fn ensure_held(&self) -> Result<(), Error> {
@@ -235,6 +258,21 @@ impl LockHandle {
                 detail: format!("this handle covers {} locks; use `{property}_of`", several.len()),
             }),
         }
+    }
+}
+
+/// Resolves when any of the futures does.
+fn first_of<F: Future, I: Iterator<Item = F>>(futures: I) -> FirstOf<F> {
+    FirstOf(futures.map(Box::pin).collect())
+}
+
+struct FirstOf<F>(Vec<Pin<Box<F>>>);
+
+impl<F: Future> Future for FirstOf<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        self.0.iter_mut().map(|one| one.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
     }
 }
 

@@ -27,6 +27,8 @@ pub struct Hold {
     call: CallId,
     state: Arc<HoldState>,
     grant: Grant,
+    /// The local max-hold deadline.
+    ends_at: Time,
     /// Set when the release starts.
     is_released: AtomicBool,
     /// Makes the expiry check and release in `remaining` atomic, so that no thread sees time left after
@@ -40,6 +42,7 @@ impl Hold {
         call: CallId,
         state: Arc<HoldState>,
         grant: Grant,
+        ends_at: Time,
     ) -> (Hold, LossNotifier) {
         let notifier = LossNotifier { state: Arc::clone(&state), fence: grant.fence };
         session.holds().fetch_add(1, Ordering::Relaxed);
@@ -48,6 +51,7 @@ impl Hold {
             call,
             state,
             grant,
+            ends_at,
             is_released: AtomicBool::new(false),
             expiry_check: Mutex::new(()),
         };
@@ -66,7 +70,7 @@ impl Hold {
 
     /// Returns whether the session's lease is valid and the hold is not known to have ended.
     pub fn is_held(&self) -> bool {
-        !self.is_released.load(Ordering::Acquire) && self.state.loss().is_none() && self.session.is_safe()
+        self.safe_until() > self.host().now()
     }
 
     /// Returns the [token](crate::LockHandle::token).
@@ -94,10 +98,37 @@ impl Hold {
     }
 
     /// Returns the lease deadline on the [`clock::now`](crate::clock::now) clock. Each acknowledged
-    /// keep-alive extends it.
+    /// keep-alive extends it, up to the max-hold deadline.
     pub fn safe_until(&self) -> Time {
         let has_ended = self.is_released.load(Ordering::Acquire) || self.state.loss().is_some();
-        if has_ended { Time(0) } else { self.session.safe_until() }
+        if has_ended { Time(0) } else { self.session.safe_until().min(self.ends_at) }
+    }
+
+    /// Returns the local [max-hold](crate::Lock::max_hold) deadline, or [`Time::NEVER`].
+    pub fn max_hold_deadline(&self) -> Time {
+        self.ends_at
+    }
+
+    /// Returns whether an operator has asked the holder to release.
+    pub fn is_release_requested(&self) -> bool {
+        self.state.is_release_requested.load(Ordering::Acquire)
+    }
+
+    /// Resolves when an operator asks the holder to release. The lock stays held.
+    pub async fn release_requested(&self) {
+        let requested = self.state.release_requested.notified();
+        if !self.is_release_requested() {
+            requested.await;
+        }
+    }
+
+    /// Gives up the lock after its work was interrupted. Unlike a release, this keeps the lock unavailable
+    /// for its [lock-delay](crate::Lock::lock_delay).
+    pub fn abandon(&self) {
+        if !self.is_released.load(Ordering::Acquire) {
+            self.session.handle().notify(Command::Expire { call: self.call });
+            self.release_in_background();
+        }
     }
 
     pub(crate) fn grant(&self) -> &Grant {
@@ -113,9 +144,8 @@ impl Hold {
     pub(crate) fn remaining(&self) -> Duration {
         let _guard = self.expiry_check.lock();
         let remaining = self.host().until(self.safe_until());
-        if remaining.is_zero() && !self.is_released.load(Ordering::Acquire) {
-            self.session.handle().notify(Command::Expire { call: self.call });
-            self.release_in_background();
+        if remaining.is_zero() {
+            self.abandon();
         }
         remaining
     }
@@ -241,6 +271,8 @@ pub(crate) struct HoldState {
     /// Set when the driver stops tracking the hold. `None` means that it was released or the driver stopped.
     end: OnceLock<Option<LossReason>>,
     ended: Notify,
+    is_release_requested: AtomicBool,
+    release_requested: Notify,
 }
 
 impl HoldState {
@@ -260,6 +292,12 @@ pub(crate) struct LossNotifier {
 }
 
 impl LossNotifier {
+    pub(crate) fn request_release(&self) {
+        tracing::info!(lock = self.state.name, fence = self.fence.0, "release requested");
+        self.state.is_release_requested.store(true, Ordering::Release);
+        self.state.release_requested.notify_waiters();
+    }
+
     pub(crate) fn notify(self, reason: LossReason) {
         log_loss(&self.state.name, self.fence, &reason.to_string());
         self.state.end.get_or_init(|| Some(reason));

@@ -19,6 +19,7 @@
 //! - [`Lock::run`] runs a closure once under a lock.
 //! - [`Lock::lead`] runs a closure whenever this process is the elected leader.
 //! - [`Lock::acquire`] returns a [`LockGuard`].
+//! - [`Lock::lease`] holds a lock for a TTL, without a running process.
 //! - [`Client::observe`] follows the current leader.
 //!
 //! The futures work on any executor. [`blocking`] has a synchronous API, the `testing` feature adds an
@@ -57,6 +58,7 @@ mod host;
 #[allow(unreachable_pub, reason = "shared with lockstep-local")]
 #[path = "../../loadgen/local/src/latency.rs"]
 mod latency;
+mod lease;
 mod lock;
 mod name;
 mod operation;
@@ -69,12 +71,13 @@ mod tests;
 mod token;
 mod watch;
 
-pub use crate::core::{Batch, Change, HoldInfo, HolderInfo, LockInfo, LossReason, WaiterInfo};
+pub use crate::core::{Batch, Change, DelayInfo, HoldInfo, HolderInfo, LockInfo, LossReason, WaiterInfo};
 pub use client::{Client, Config, is_endpoint};
 pub use credentials::Credentials;
 pub use election::{Campaign, Leadership, Shutdown};
 pub use error::{Error, ErrorKind};
 pub use guard::{LockGuard, LockHandle};
+pub use lease::{Lease, LeaseBuilder, LeaseKey, LeaseStatus};
 pub use lock::Lock;
 pub use lockstep_tls::{ClientOptions as TlsOptions, ClientTls as Tls};
 pub use lockstep_wire::policy::BearerToken;

@@ -4,12 +4,14 @@
 //! Multiple locks are acquired in name order to prevent deadlocks.
 
 use std::future::poll_fn;
+use std::ops::RangeInclusive;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
 
@@ -23,6 +25,8 @@ use crate::session::{Hold, Session};
 
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(50);
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Allowed max-hold durations. A shorter hold could end before its grant arrives.
+const MAX_HOLD_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
 /// How long finished work waits for its release, which then continues in the background.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -36,18 +40,27 @@ pub struct Lock {
     pub(crate) client: Client,
     /// Sorted and deduplicated.
     names: Vec<String>,
-    wait: Duration,
+    pub(crate) wait: Duration,
     /// `None` for shared mode.
     permits: Option<u32>,
     value: Vec<u8>,
     owner: Option<String>,
+    timing: HoldOptions,
 }
 
 impl Lock {
     pub(crate) fn new(client: Client, mut names: Vec<String>) -> Lock {
         names.sort_unstable();
         names.dedup();
-        Lock { client, names, wait: Duration::MAX, permits: Some(1), value: Vec::new(), owner: None }
+        Lock {
+            client,
+            names,
+            wait: Duration::MAX,
+            permits: Some(1),
+            value: Vec::new(),
+            owner: None,
+            timing: HoldOptions::NONE,
+        }
     }
 
     /// Limits the time to acquire the lock, even during an outage. If the lock stays taken, the error is
@@ -81,13 +94,34 @@ impl Lock {
         self
     }
 
+    /// Keeps the lock unavailable for `delay`, up to 60 s, if the hold expires, is revoked or reaches its
+    /// max-hold. This lets in-flight writes drain at a resource that cannot check fences.
+    pub fn lock_delay(mut self, delay: Duration) -> Lock {
+        self.timing.lock_delay_ms = ceil_ms(delay);
+        self
+    }
+
+    /// Ends the hold `limit` after its grant, even if the process is alive but hung. The holder sees an
+    /// ordinary loss first. `limit` is 1 s to 30 days, or zero for none.
+    pub fn max_hold(mut self, limit: Duration) -> Lock {
+        self.timing.max_hold_ms = ceil_ms(limit);
+        self
+    }
+
+    /// Keeps the lock unavailable for `period` after its grant, up to 24 h, even if it is released earlier.
+    /// With [`Lock::try_acquire`], a job that starts on many hosts runs once. Requires a single lock.
+    pub fn min_hold(mut self, period: Duration) -> Lock {
+        self.timing.min_hold_ms = ceil_ms(period);
+        self
+    }
+
     /// Shares an existing hold of the same `owner` on this client instead of waiting for it. The lock is
     /// released with the owner's last guard. An owner should identify one unit of work, such as a request or
     /// job, because acquires with the same owner do not exclude each other.
     ///
-    /// A nested acquire leaves the hold's value unchanged. It fails immediately if the first is still waiting
-    /// ([`ErrorKind::Busy`]), the hold is lost ([`ErrorKind::Lost`]), or the hold's mode does not cover the
-    /// requested one ([`ErrorKind::Invalid`]).
+    /// A nested acquire leaves the hold's value and time limits unchanged. It fails immediately if the first
+    /// is still waiting ([`ErrorKind::Busy`]), the hold is lost ([`ErrorKind::Lost`]), or the hold's mode
+    /// does not cover the requested one ([`ErrorKind::Invalid`]).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -173,19 +207,30 @@ impl Lock {
     /// # Errors
     /// See [`Session::acquire`]. Also fails for several locks or a reentrant one.
     pub async fn acquire_in(self, session: &Session) -> Result<Hold, Error> {
-        let mode = self.validate()?;
-        let ([name], None) = (&self.names[..], &self.owner) else {
-            return Err(Error::Invalid {
-                operation: format!("acquiring {:?}", self.names),
-                detail: "`acquire_in` requires a single, non-reentrant lock".to_owned(),
-            });
-        };
+        let (name, mode) = self.single("`acquire_in`")?;
         session.acquire_with(self.options(name, mode, self.wait), HoldState::new(name)).await
     }
 
-    fn options(&self, name: &str, mode: Mode, wait: Duration) -> AcquireOptions {
+    /// Validates the options for a `feature` that supports only a single, non-reentrant lock.
+    pub(crate) fn single(&self, feature: &str) -> Result<(&str, Mode), Error> {
+        match (self.validate()?, &self.names[..], &self.owner) {
+            (mode, [name], None) => Ok((name, mode)),
+            _ => Err(Error::Invalid {
+                operation: format!("acquiring {:?}", self.names),
+                detail: format!("{feature} requires a single, non-reentrant lock"),
+            }),
+        }
+    }
+
+    pub(crate) fn options(&self, name: &str, mode: Mode, wait: Duration) -> AcquireOptions {
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).min(WAIT_MS_MAX);
-        AcquireOptions { name: name.to_owned(), mode, wait_ms, value: self.value.clone() }
+        AcquireOptions {
+            name: name.to_owned(),
+            mode,
+            wait_ms,
+            value: self.value.clone(),
+            timing: self.timing,
+        }
     }
 
     /// Validates all options before waiting for any lock.
@@ -196,6 +241,14 @@ impl Lock {
         }
         for name in &self.names {
             parse_name(name)?;
+        }
+        // Otherwise a failed attempt would leave the earlier locks blocked, although no work ran.
+        if self.timing.min_hold_ms > 0 && self.names.len() > 1 {
+            return Err(invalid("min-hold requires a single lock".to_owned()));
+        }
+        let max_hold = Duration::from_millis(self.timing.max_hold_ms.into());
+        if !max_hold.is_zero() && !MAX_HOLD_RANGE.contains(&max_hold) {
+            return Err(invalid("max-hold must be between 1 s and 30 days".to_owned()));
         }
         let Some(permits) = self.permits else { return Ok(Mode::Shared) };
         let mode = u16::try_from(permits).ok().filter(|permits| *permits > 0).map(Mode::from_permits);
@@ -281,6 +334,11 @@ impl Lock {
         // The reply can reveal a revoke or an ended session that the client had not seen yet.
         !matches!(released, Some(Err(error)) if error.is_loss())
     }
+}
+
+/// Rounds up to milliseconds, saturating.
+fn ceil_ms(duration: Duration) -> u32 {
+    u32::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
 
 /// Awaits `work`, or returns `None` if the lock is lost first.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{CellId, Name, SessionId, SessionName};
@@ -31,7 +32,7 @@ const ACQUIRES_MAX: usize = 32;
 const HOLDS_MAX: usize = 512;
 
 /// Identifies acquires, so that one can be cancelled before the driver has assigned a `CallId`.
-static TICKETS: AtomicU64 = AtomicU64::new(1);
+pub(crate) static TICKETS: AtomicU64 = AtomicU64::new(1);
 
 /// Session state that the driver publishes to guards.
 #[derive(Debug)]
@@ -192,6 +193,7 @@ impl Session {
             mode: Mode::Exclusive,
             wait_ms: WAIT_MS_MAX,
             value: Vec::new(),
+            timing: HoldOptions::NONE,
         };
         self.acquire_with(options, HoldState::new(name)).await
     }
@@ -278,7 +280,7 @@ impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.session.0.acquires.fetch_sub(1, Ordering::Relaxed);
         if let Some(ticket) = self.ticket {
-            self.session.handle().notify(Command::Cancel { ticket });
+            self.session.handle().notify(Command::Cancel { ticket, undo: None });
         }
     }
 }

@@ -1,8 +1,8 @@
 //! An in-memory cell for application tests. Requires the `testing` feature.
 //!
 //! The cell runs the real server logic without a disk or network, and its clients are ordinary [`Client`]s.
-//! Wait queues, semaphores, fences, limits, watches and elections behave as in production, and tests can
-//! inject faults.
+//! Wait queues, semaphores, fences, limits, leases, watches and elections behave as in production, and tests
+//! can inject faults.
 //!
 //! Everything runs on the test's tokio runtime, so paused time works: `sleep` passes time with keep-alives,
 //! while `advance` jumps as if the process had been suspended. Without a runtime, the cell runs in real time,
@@ -74,7 +74,7 @@ impl Cell {
         client
     }
 
-    /// Ends all holds of a lock, like `lockstep revoke`, and grants it to the next waiter. As in production,
+    /// Ends all holds of a lock, like `lockstep revoke --force`. As in production, a lock-delay applies, and
     /// holders are notified asynchronously: await [`LockHandle::lost`](crate::LockHandle::lost) or the work.
     ///
     /// # Panics
@@ -83,6 +83,16 @@ impl Cell {
     pub fn revoke(&self, name: &str) {
         assert!(self.is_held(name), "cannot revoke {name}: it is not held; await `wait_until_held` first");
         self.0.with(|replica| replica.revoke(name));
+    }
+
+    /// Asks all holders of a lock to release it, like `lockstep revoke` without `--force`.
+    ///
+    /// # Panics
+    /// See [`Cell::revoke`].
+    #[track_caller]
+    pub fn request_release(&self, name: &str) {
+        assert!(self.is_held(name), "cannot revoke {name}: it is not held; await `wait_until_held` first");
+        self.0.with(|replica| replica.request_release(name));
     }
 
     /// Makes another client hold the lock until the result is dropped. Current holders lose the lock, and

@@ -23,6 +23,8 @@ use crate::{Client, Config, Error, ErrorKind};
 
 mod allocation;
 mod election;
+mod hold_options;
+mod lease;
 mod lock;
 mod watch;
 
@@ -183,7 +185,7 @@ async fn busy_and_invalid_locks_have_clear_errors() {
     let client = server.client().await;
     let _guard = hold(&client, NAME).await.unwrap();
     let error = try_hold(&client, NAME).await.unwrap_err();
-    expect_test::expect!["/ls/demo/job is busy: it has another holder or waiter"]
+    expect_test::expect!["/ls/demo/job is busy: it has another holder, a waiter or a delay"]
         .assert_eq(&error.to_string());
     let error = hold(&client, "job").await.unwrap_err();
     expect_test::expect![[r#""job": lock name must start with /ls/, as in /ls/demo/job; nothing was sent"#]]

@@ -4,7 +4,7 @@
 //! token and session.
 
 use lockstep_wire::request::Mode;
-use lockstep_wire::{FencingToken, SessionId, SessionName};
+use lockstep_wire::{FencingToken, RequestId, SessionId, SessionName};
 
 use crate::client::Client;
 use crate::core::{Outcome, Query};
@@ -77,14 +77,38 @@ impl Client {
     /// # Errors
     /// Fails if the name is invalid or the cell is unavailable. Retrying is safe.
     pub async fn revoke(&self, name: &str, token: FencingToken, session: SessionName) -> Result<bool, Error> {
+        let query = |acquire_id| Query::Revoke { name: name.to_owned(), session: session.id, acquire_id };
+        self.revoke_with(name, token, session, query).await
+    }
+
+    /// Like [`Client::revoke`], but only [asks the holder](crate::LockHandle::release_requested) to release.
+    ///
+    /// # Errors
+    /// See [`Client::revoke`].
+    pub async fn request_release(
+        &self,
+        name: &str,
+        token: FencingToken,
+        session: SessionName,
+    ) -> Result<bool, Error> {
+        let query =
+            |acquire_id| Query::RequestRelease { name: name.to_owned(), session: session.id, acquire_id };
+        self.revoke_with(name, token, session, query).await
+    }
+
+    async fn revoke_with(
+        &self,
+        name: &str,
+        token: FencingToken,
+        session: SessionName,
+        query: impl Fn(RequestId) -> Query,
+    ) -> Result<bool, Error> {
         let operation = format!("revoking a hold of {name}");
         let mut holders = self.holders(name).await?;
         holders.retain(|holder| (holder.token, holder.session) == (token, session));
         let mut is_revoked = false;
         for holder in holders {
-            let query =
-                Query::Revoke { name: name.to_owned(), session: session.id, acquire_id: holder.acquire_id };
-            match self.query_cell(session.cell, query, &operation).await? {
+            match self.query_cell(session.cell, query(holder.acquire_id), &operation).await? {
                 Outcome::Revoked { was_held } => is_revoked |= was_held,
                 other => return Err(unexpected_outcome(&operation, &other)),
             }

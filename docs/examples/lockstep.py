@@ -11,7 +11,8 @@ connection and sends keep-alives. Other threads submit a `Call` and wait for its
 
 For TLS, set LOCKSTEP_TLS_CA, and LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY for a client certificate (docs/TLS.md).
 
-Limitations: a session belongs to one cell, and can wait for only a few dozen locks at once (7.3).
+Limitations: a session belongs to one cell, and can wait for only a few dozen locks at once (7.3). Hold options
+(4.7) are not offered, and only a `Lease` reports release requests.
 """
 
 import argparse
@@ -35,8 +36,9 @@ from dataclasses import dataclass
 HELLO, OPEN_SESSION, ATTACH_SESSIONS, KEEP_ALIVE, CLOSE_SESSION = 0x0001, 0x0101, 0x0102, 0x0103, 0x0104
 ACQUIRE, CANCEL, RELEASE, GET_LOCK, GET_SESSION, WATCH = 0x0110, 0x0111, 0x0112, 0x0121, 0x0123, 0x0130
 EVENT = 0x0180
+ACQUIRE_LEASE, RENEW_LEASE, RELEASE_LEASE = 0x0116, 0x0117, 0x0118
 
-OK, QUEUED, SESSION_EXPIRED, SESSION_UNKNOWN = 0, 1, 8, 9
+OK, QUEUED, TIMED_OUT, LOST, SESSION_EXPIRED, SESSION_UNKNOWN = 0, 1, 2, 4, 8, 9
 NOT_ATTACHED, NOT_LEADER, SHUTTING_DOWN, UNAUTHENTICATED = 10, 11, 21, 24
 DONE = {0, 1, 2, 4, 5, 6, 20}  # the request was processed (5)
 PERMANENT = {3, 7, 8, 9, 12, 16, 17, 18, 22, 24}  # never retry; all remaining statuses are retryable
@@ -363,7 +365,7 @@ class Session:
 
         def body():
             wait_ms = math.ceil(min(WAIT_MS_MAX, max(0, until - clock()) * 1000))  # the remaining time
-            return pack("u16 u32 u32 u32 text bytes", mode, wait_ms, 0, 0, name, value)
+            return pack("u16 u32 u32 u32 u32 text bytes", mode, wait_ms, 0, 0, 0, name, value)
 
         def remaining():
             return None if wait is None else until + REPLY_GRACE - clock()
@@ -581,7 +583,7 @@ class Session:
                 self._end_hold(call.hold.acquire_id, "cancelled")
             elif call.kind == GET_SESSION and status == OK:
                 total = reply.read("u64 u32 text u32")[3]
-                listed = [row[0] for row in reply.rows("u64 u16 u64 u64 u64 text")]  # sorted; may be truncated
+                listed = [row[0] for row in reply.rows("u64 u16 u64 u64 u64 text bool")]  # sorted; may be truncated
                 for acquire_id in call.hold:
                     if acquire_id not in listed and (len(listed) == total or acquire_id < listed[-1]):
                         self._end_hold(acquire_id, "ended while disconnected")
@@ -604,6 +606,86 @@ class Session:
             raise ConnectionError("the leader is stopping")
         elif code == 4:
             self.members.known = event.rows("text")
+
+
+# Leases (4.6).
+
+
+class Lease:
+    """A lock with its own TTL, which needs no session. Any process that has `key` can renew or release it.
+
+    A key serves one acquisition. Calls raise ConnectionError after `timeout` seconds without a leader. Their outcome is
+    then unknown, and they are safe to retry.
+    """
+
+    def __init__(self, endpoints, name, key=None, timeout=10.0):
+        self.members, self.name, self.timeout = Members(endpoints, name), name, timeout
+        self.key = os.urandom(16).hex() if key is None else key
+        self.token, self._fence, self.slot, self.is_release_requested = None, None, None, False
+        self.deadline = 0.0
+
+    @property
+    def fence(self):
+        """The fence to send with every write to the resource. Raises Lost after the local deadline."""
+        if clock() >= self.deadline:
+            raise Lost(f"the lease on {self.name} is not valid")
+        return self._fence
+
+    def acquire(self, owner, ttl, wait=0.0, mode=EXCLUSIVE, value=""):
+        """Acquires the lock for `ttl` seconds. Raises TimeoutError if it is not granted within `wait` seconds."""
+        until, status = clock() + wait, QUEUED
+
+        def body():
+            wait_ms = math.ceil(min(WAIT_MS_MAX, max(0, until - clock()) * 1000))
+            return pack("u32 u16 u32 u32 u32 u32 text bytes", ttl * 1000, mode, wait_ms, 0, 0, 0, owner, value)
+
+        while status == QUEUED:  # repeating the request keeps its position
+            status, reply, sent = self._call(ACQUIRE_LEASE, body)
+        if status == TIMED_OUT or (status == LOST and reply.read("u64 u8") == [0, 2]):  # or a retry of a timeout
+            raise TimeoutError(f"{self.name} was not granted; try again with a new key")
+        self._on_grant(status, reply, sent)
+        if clock() >= self.deadline:  # a grant from the queue has no validity yet
+            self.renew(ttl)
+
+    def renew(self, ttl):
+        """Extends the lease to `ttl` seconds from now. Raises Lost if it has ended."""
+        self._on_grant(*self._call(RENEW_LEASE, lambda: pack("u32", ttl * 1000)))
+
+    def release(self):
+        """Ends the key, and its hold or wait if it has one."""
+        self.deadline = 0.0
+        self._call(RELEASE_LEASE, lambda: b"")
+
+    def _on_grant(self, status, reply, sent):
+        grant = reply.read("u64 u64 u16 u32 u32 bool") if status == OK else None
+        if not grant or self.token not in (None, grant[0]):
+            self.deadline = 0.0
+            raise Lost(f"the lease on {self.name} has ended, or its key is wrong")
+        self.token, self._fence, self.slot, valid_ms, _, self.is_release_requested = grant
+        self.deadline = sent + (valid_ms - valid_ms / 1000 - 5) / 1000
+
+    def _call(self, kind, body):
+        """Returns the status, the reply, and when the answered attempt was sent."""
+        until, head = clock() + self.timeout, pack("text bytes", self.name, self.key)
+        while True:
+            try:
+                with contextlib.closing(self.members.connect(2.0)) as connection:
+                    sent = clock()
+                    status, reply = connection.request(kind, head + body(), 2.0)
+                    while status == QUEUED:
+                        until = sent + 10 + self.timeout
+                        if not (frame := connection.receive(sent + 10 - clock())):
+                            break
+                        if frame[0] != EVENT:
+                            status, reply = frame[2].read("u8"), frame[2]
+                    self.members.check(status, reply)
+                self.members.mark_healthy()
+                self.members.hint, self.members.tried = self.members.last, set()  # start here next time
+                return status, reply, sent
+            except (OSError, ValueError) as error:
+                if clock() > until:
+                    raise ConnectionError(f"timed out looking for the leader; last error: {error}") from error
+                time.sleep(getattr(error, "backoff", 0))
 
 
 # Watches and elections (4.5).
@@ -637,7 +719,7 @@ class Change:
 
 def read_change(body):
     if body.read("u8") == 2:
-        name, session, acquire_id, token, reason = body.read("text u64 u64 u64 u8")
+        name, session, acquire_id, token, reason, _ = body.read("text u64 u64 u64 u8 u32")
         return Change(name, session, acquire_id, token, REASONS.get(reason, "ended"))
     name, session, acquire_id, mode, _, token, fence, _, client_id, value = body.read(
         "text u64 u64 u16 u16 u64 u64 u64 text bytes"

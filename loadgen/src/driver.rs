@@ -217,7 +217,10 @@ fn is_from_leader(event: &Event) -> bool {
         Event::Finished { outcome, .. } => {
             matches!(outcome, Outcome::Opened { .. } | Outcome::Granted(_) | Outcome::Released)
         }
-        Event::SessionChanged { .. } | Event::HoldLost { .. } | Event::MembersLearned { .. } => false,
+        Event::SessionChanged { .. }
+        | Event::HoldLost { .. }
+        | Event::MembersLearned { .. }
+        | Event::ReleaseRequested { .. } => false,
     }
 }
 

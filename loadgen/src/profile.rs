@@ -80,7 +80,7 @@ impl Storm {
 
 /// Returns the options for an exclusive acquire without a value.
 fn exclusive(name: String, wait_ms: u32) -> AcquireOptions {
-    AcquireOptions { name, mode: Mode::Exclusive, wait_ms, value: Vec::new() }
+    AcquireOptions { name, mode: Mode::Exclusive, wait_ms, timing: Default::default(), value: Vec::new() }
 }
 
 /// A client's state at the end of the run.

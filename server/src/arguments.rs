@@ -10,12 +10,12 @@ use crate::command::Command;
 
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["dev", "completions"]),
-    ("Use locks and elections", &["lock", "elect", "check", "watch", "observe"]),
-    ("Inspect and manage locks", &["get", "list", "sessions", "revoke"]),
+    ("Use locks and elections", &["lock", "elect", "lease", "check", "watch", "observe"]),
+    ("Inspect and manage locks", &["get", "list", "sessions", "revoke", "clear-delay"]),
     ("Run a node", &["check-host", "cert", "format", "serve"]),
     ("Operate a cluster", &["status", "health", "members", "transfer-leader"]),
     ("Control access", &["token", "policy", "whoami"]),
-    ("Back up and recover", &["snapshot", "restore", "wal"]),
+    ("Back up and recover", &["snapshot", "restore", "end-grace", "wal"]),
 ];
 
 /// Builds the definition of the whole command line.

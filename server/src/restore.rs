@@ -75,7 +75,8 @@ pub fn restore(data: &Path, states: &mut [InitialState]) -> Result<RestoreOutcom
             CellContents::Restored(existing) => {
                 return Err(data_error(format!(
                     "cell {cell} was already restored from a different backup or with a different \
-                     epoch (snapshot {existing}); to restore again, delete and reformat the directory"
+                     epoch or grace period (snapshot {existing}); to restore again, delete and reformat \
+                     the directory"
                 )));
             }
             CellContents::Records => {

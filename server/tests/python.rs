@@ -126,6 +126,33 @@ fn python_keeps_its_lock_when_the_leader_is_killed() {
 }
 
 #[test]
+fn python_acquires_renews_and_releases_leases() {
+    const SCRIPT: &str = r#"
+import sys, unittest
+from lockstep import *
+check, new = unittest.TestCase(), lambda key=None: Lease(sys.argv[1], sys.argv[2], key)
+check.assertRaises(Rejected, new().acquire, "a", 0.5)
+first, second = new(), new()
+first.acquire("a", 1)
+second.acquire("b", 600, wait=20)
+check.assertGreater(second.fence, first.token)
+check.assertRaises(Lost, lambda: first.fence)
+check.assertRaises(Lost, first.renew, 1)
+check.assertRaises(TimeoutError, new().acquire, "b", 600)
+copy = new(second.key)
+copy.renew(600)
+check.assertEqual(copy.fence, second.fence)
+copy.release()
+check.assertRaises(Lost, second.acquire, "b", 600)
+"#;
+    let cluster = Cluster::start(1);
+    let mut command = interpreter();
+    command.args(["-c", SCRIPT, &endpoints(&cluster), NAME]);
+    let mut script = Process::spawn(command);
+    assert!(script.wait(WAIT_TIMEOUT).expect("the process exits").success(), "{}", script.stderr());
+}
+
+#[test]
 fn python_escapes_control_characters() {
     let script = r"from lockstep import Change
 print(Change('/ls/a/b', 1, 1, 5, client_id='\x1b[2Jhost/1\u202e', value=b'\x1b]0;x\x07\n\xc2\x9b1m caf\xc3\xa9', fence=5))";

@@ -5,6 +5,7 @@
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::frame::LEVEL;
+use crate::lease::{HoldId, KeyHash, Lease, LeaseAction};
 use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX, VALUE_BYTES_MAX};
 use crate::membership::Members;
 use crate::policy::{PolicyPart, PrincipalId};
@@ -13,44 +14,46 @@ use crate::request::{Acquire, Mutation};
 use crate::rows::{Row, Rows};
 use crate::{FencingToken, Nonce, RequestId, SessionId};
 
-/// Command kind codes. Gaps are reserved for future commands.
+/// Command kind codes.
 pub mod kind {
     /// [`super::Command::Noop`].
     pub const NOOP: u16 = 0x0000;
     /// [`super::Command::OpenSession`].
     pub const OPEN_SESSION: u16 = 0x0001;
-    // Reserved: 0x0002 SetTtl
     /// [`super::Command::Acquire`].
     pub const ACQUIRE: u16 = 0x0010;
     /// [`super::Command::Cancel`].
     pub const CANCEL: u16 = 0x0011;
     /// [`super::Command::Release`].
     pub const RELEASE: u16 = 0x0012;
-    // Reserved: 0x0013 Downgrade, 0x0014 Upgrade
     /// [`super::Command::SetValue`].
     pub const SET_VALUE: u16 = 0x0015;
-    // Reserved: 0x0016 request that a holder releases
-    /// [`super::Command::CancelWait`].
-    pub const CANCEL_WAIT: u16 = 0x0020;
+    /// [`super::LeaseAction::Acquire`].
+    pub const ACQUIRE_LEASE: u16 = 0x0016;
+    /// [`super::LeaseAction::Renew`].
+    pub const RENEW_LEASE: u16 = 0x0017;
+    /// [`super::LeaseAction::Release`].
+    pub const RELEASE_LEASE: u16 = 0x0018;
+    /// [`super::Command::RequestRelease`].
+    pub const REQUEST_RELEASE: u16 = 0x0019;
     /// [`super::Command::EndSessions`].
     pub const END_SESSIONS: u16 = 0x0021;
     /// [`super::Command::Reap`].
     pub const REAP: u16 = 0x0022;
-    // Reserved: 0x0023 EndLockDelay
+    /// [`super::Command::ClearDelay`].
+    pub const CLEAR_DELAY: u16 = 0x0023;
     /// [`super::Command::EndHold`].
     pub const END_HOLD: u16 = 0x0024;
     /// [`super::Command::SessionsSilent`].
     pub const SESSIONS_SILENT: u16 = 0x0025;
     /// [`super::Command::SessionsReturned`].
     pub const SESSIONS_RETURNED: u16 = 0x0026;
-    /// [`super::Command::Clock`].
-    pub const CLOCK: u16 = 0x0027;
+    /// [`super::Command::Tick`].
+    pub const TICK: u16 = 0x0027;
     /// [`super::Command::EndGracePeriod`].
     pub const END_GRACE_PERIOD: u16 = 0x0028;
-    // Reserved: 0x0040 ChangeConfig
     /// [`super::Command::Members`].
     pub const MEMBERS: u16 = 0x0041;
-    // Reserved: 0x0042 routing table
     /// [`super::Command::Policy`].
     pub const POLICY: u16 = 0x0050;
     /// [`super::Command::DenyWait`].
@@ -121,13 +124,12 @@ pub enum Command<'a> {
         /// The new value.
         value: &'a [u8],
     },
-    /// Removes a wait that timed out on the leader.
-    CancelWait {
-        /// The waiting session.
-        session: SessionId,
-        /// The request id of its acquire.
-        acquire_id: RequestId,
-    },
+    /// Acquires, renews or releases a lease.
+    Lease(Lease<'a, KeyHash>),
+    /// Asks a holder to release, without ending its hold.
+    RequestRelease(HoldId<'a>),
+    /// Removes the delay that a hold left.
+    ClearDelay(HoldId<'a>),
     /// Ends sessions immediately and irrevocably.
     EndSessions {
         /// Must be `Expired`, `Closed` or `Revoked`.
@@ -135,7 +137,7 @@ pub enum Command<'a> {
         /// The sessions, in reap order.
         sessions: Rows<'a, SessionId>,
     },
-    /// Runs the next slice of reaping and pending promotions.
+    /// Runs the next slice of due timers, reaping and pending promotions.
     Reap,
     /// Ends a hold, even if the holder still considers its lease valid.
     EndHold {
@@ -158,12 +160,14 @@ pub enum Command<'a> {
         /// The sessions.
         sessions: Rows<'a, SessionId>,
     },
-    /// Records the leader's wall clock. Used only for display, never for decisions.
-    Clock {
-        /// Unix time in milliseconds.
+    /// Advances cell time, and fires the timers that become due.
+    Tick {
+        /// Time since the leader's previous tick, or since its election.
+        elapsed_ms: u32,
+        /// The leader's Unix time in milliseconds, or 0 if unknown. Used only for display.
         wall_ms: u64,
     },
-    /// Ends the post-restore grace period, once all earlier leases must have expired.
+    /// Ends the post-restore grace period early.
     EndGracePeriod,
     /// Sets the cell's membership. It takes effect for quorums as soon as it is appended.
     Members(Members<'a>),
@@ -188,11 +192,17 @@ impl<'a> Command<'a> {
             Command::Cancel { .. } => kind::CANCEL,
             Command::Release { .. } => kind::RELEASE,
             Command::SetValue { .. } => kind::SET_VALUE,
-            Command::CancelWait { .. } => kind::CANCEL_WAIT,
+            Command::Lease(lease) => match lease.action {
+                LeaseAction::Acquire(_) => kind::ACQUIRE_LEASE,
+                LeaseAction::Renew { .. } => kind::RENEW_LEASE,
+                LeaseAction::Release => kind::RELEASE_LEASE,
+            },
+            Command::RequestRelease(_) => kind::REQUEST_RELEASE,
+            Command::ClearDelay(_) => kind::CLEAR_DELAY,
             Command::EndSessions { .. } => kind::END_SESSIONS,
             Command::Reap => kind::REAP,
             Command::EndHold { .. } => kind::END_HOLD,
-            Command::Clock { .. } => kind::CLOCK,
+            Command::Tick { .. } => kind::TICK,
             Command::SessionsSilent { .. } => kind::SESSIONS_SILENT,
             Command::SessionsReturned { .. } => kind::SESSIONS_RETURNED,
             Command::EndGracePeriod => kind::END_GRACE_PERIOD,
@@ -236,10 +246,8 @@ impl<'a> Command<'a> {
                 out.put_u64(acquire_id.0);
                 out.put_bytes(value);
             }
-            Command::CancelWait { session, acquire_id } => {
-                out.put_u64(session.0);
-                out.put_u64(acquire_id.0);
-            }
+            Command::Lease(lease) => lease.put(out),
+            Command::RequestRelease(hold) | Command::ClearDelay(hold) => hold.put(out),
             Command::EndSessions { reason, sessions } => {
                 assert!(ends_sessions(*reason), "{} does not end a session", reason.name());
                 assert!(sessions.len() <= SESSIONS_PER_BATCH_MAX, "too many sessions in batch");
@@ -254,7 +262,10 @@ impl<'a> Command<'a> {
                 out.put_bytes(name.as_bytes());
                 out.put_u8(*reason as u8);
             }
-            Command::Clock { wall_ms } => out.put_u64(*wall_ms),
+            Command::Tick { elapsed_ms, wall_ms } => {
+                out.put_u32(*elapsed_ms);
+                out.put_u64(*wall_ms);
+            }
             Command::SessionsSilent { silences } => {
                 assert!(silences.len() <= SESSIONS_PER_BATCH_MAX, "too many sessions in batch");
                 silences.put(out);
@@ -313,10 +324,11 @@ impl<'a> Command<'a> {
                 acquire_id: RequestId(reader.u64("acquire_id")?),
                 value: reader.bytes(VALUE_BYTES_MAX, "value")?,
             },
-            kind::CANCEL_WAIT => Command::CancelWait {
-                session: SessionId(reader.u64("session")?),
-                acquire_id: RequestId(reader.u64("acquire_id")?),
-            },
+            kind::ACQUIRE_LEASE => Command::Lease(Lease::read_acquire(reader)?),
+            kind::RENEW_LEASE => Command::Lease(Lease::read_renew(reader)?),
+            kind::RELEASE_LEASE => Command::Lease(Lease::read_release(reader)?),
+            kind::REQUEST_RELEASE => Command::RequestRelease(HoldId::read(reader)?),
+            kind::CLEAR_DELAY => Command::ClearDelay(HoldId::read(reader)?),
             kind::END_SESSIONS => {
                 let reason = EndReason::read(reader)?;
                 if !ends_sessions(reason) {
@@ -336,7 +348,9 @@ impl<'a> Command<'a> {
                 }
                 Command::EndHold { session, acquire_id, name, reason }
             }
-            kind::CLOCK => Command::Clock { wall_ms: reader.u64("wall_ms")? },
+            kind::TICK => {
+                Command::Tick { elapsed_ms: reader.u32("elapsed_ms")?, wall_ms: reader.u64("wall_ms")? }
+            }
             kind::SESSIONS_SILENT => {
                 Command::SessionsSilent { silences: Rows::read(reader, SESSIONS_PER_BATCH_MAX, "silences")? }
             }
@@ -358,7 +372,7 @@ impl<'a> Command<'a> {
 fn ends_sessions(reason: EndReason) -> bool {
     match reason {
         EndReason::Expired | EndReason::Closed | EndReason::Revoked => true,
-        EndReason::Released | EndReason::Cancelled | EndReason::MaxHold | EndReason::CellRestored => false,
+        EndReason::Released | EndReason::Cancelled | EndReason::MaxHold => false,
     }
 }
 
@@ -369,8 +383,7 @@ fn ends_holds(reason: EndReason) -> bool {
         | EndReason::Cancelled
         | EndReason::Expired
         | EndReason::Closed
-        | EndReason::MaxHold
-        | EndReason::CellRestored => false,
+        | EndReason::MaxHold => false,
     }
 }
 

@@ -8,6 +8,7 @@ pub mod entry;
 pub mod frame;
 pub mod hello;
 mod id;
+pub mod lease;
 pub mod limit;
 pub mod list;
 mod membership;

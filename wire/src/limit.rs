@@ -44,6 +44,20 @@ pub const WAIT_MS_MAX: u32 = 86_400_000;
 pub const REQUEST_ID_LIMIT: u64 = 1 << 63;
 /// Maximum lock delay.
 pub const LOCK_DELAY_MS_MAX: u32 = 60_000;
+/// Minimum TTL of a lease.
+pub const LEASE_MS_MIN: u32 = 1_000;
+/// Maximum TTL of a lease, and maximum min-hold (24 hours).
+pub const LEASE_MS_MAX: u32 = 86_400_000;
+/// Minimum length of a lease key.
+pub const LEASE_KEY_BYTES_MIN: usize = 16;
+/// Maximum length of a lease key.
+pub const LEASE_KEY_BYTES_MAX: usize = 128;
+/// How long a queued lease lasts unless its acquire is repeated.
+pub const QUEUED_LEASE_MS: u32 = 30_000;
+/// How long a cell remembers an ended lease key.
+pub const ENDED_KEY_MS: u32 = 120_000;
+/// Maximum age of the cell time when an entry is appended. Every deadline includes this margin.
+pub const TICK_MS: u32 = 100;
 
 /// Maximum frame length before a valid Hello. Frame limits exclude the length and checksum fields.
 pub const FIRST_FRAME_BYTES_MAX: usize = 4 * 1024;

@@ -102,6 +102,8 @@ pub struct LockRow<'a> {
     pub holders: u32,
     /// Number of waiters.
     pub waiters: u32,
+    /// Number of delays.
+    pub delays: u32,
     /// Session of the oldest hold. Without a holder, this and the following fields are 0 or empty.
     pub session: SessionId,
     /// Token of the oldest hold.
@@ -110,6 +112,8 @@ pub struct LockRow<'a> {
     pub since_ms: u64,
     /// Client name of the oldest holder.
     pub client_id: &'a str,
+    /// Whether the oldest hold is a lease.
+    pub is_lease: bool,
 }
 
 impl<'a> Row<'a> for LockRow<'a> {
@@ -118,10 +122,12 @@ impl<'a> Row<'a> for LockRow<'a> {
         self.mode.put(out);
         out.put_u32(self.holders);
         out.put_u32(self.waiters);
+        out.put_u32(self.delays);
         out.put_u64(self.session.0);
         out.put_u64(self.token.0);
         out.put_u64(self.since_ms);
         out.put_bytes(self.client_id.as_bytes());
+        out.put_bool(self.is_lease);
     }
     fn read(reader: &mut Reader<'a>) -> DecodeResult<LockRow<'a>> {
         Ok(LockRow {
@@ -129,10 +135,12 @@ impl<'a> Row<'a> for LockRow<'a> {
             mode: Mode::read(reader)?,
             holders: reader.u32("holders")?,
             waiters: reader.u32("waiters")?,
+            delays: reader.u32("delays")?,
             session: SessionId(reader.u64("session")?),
             token: FencingToken(reader.u64("token")?),
             since_ms: reader.u64("since_ms")?,
             client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
+            is_lease: reader.bool("is_lease")?,
         })
     }
 }

@@ -134,10 +134,38 @@ mutants! {
     SuccessorIgnoresSilence = "successor-ignores-silence",
     /// A new leader gives every session twice its TTL (guarantee 2).
     DeadlineDoubledAtFailover = "deadline-doubled-at-failover",
-    /// A wait times out after half of its timeout (SEMANTICS, section 5).
+    /// A wait times out after half of its timeout (SEMANTICS, section 12).
     WaitCutShort = "wait-cut-short",
-    /// A new leader arms no timers for existing waits (SEMANTICS, section 5).
-    WaitForgottenAtFailover = "wait-forgotten-at-failover",
+    /// A deadline omits the margin for the age of the cell time (SEMANTICS, section 12).
+    DeadlineWithoutMargin = "deadline-without-margin",
+    /// An entry is appended although the cell time is stale (SEMANTICS, section 12).
+    EntryWithoutTick = "entry-without-tick",
+    /// A new leader's first tick includes time from before its election (SEMANTICS, section 12).
+    TickCountsTimeAsFollower = "tick-counts-time-as-follower",
+    /// A leader ticks only when a timer is due, so a failover loses the elapsed time (SEMANTICS, section 12).
+    NoPeriodicTick = "no-periodic-tick",
+    /// A renewal with a shorter TTL lowers the deadline (SEMANTICS, section 13).
+    RenewalShortensLease = "renewal-shortens-lease",
+    /// An ended key is not remembered, so a delayed duplicate takes the lock (SEMANTICS, section 13).
+    EndedKeyForgotten = "ended-key-forgotten",
+    /// Releasing an unknown key does not end it (SEMANTICS, section 13).
+    UnknownKeyNotEnded = "unknown-key-not-ended",
+    /// A lease granted from the queue gets its full TTL without a renewal (SEMANTICS, section 13).
+    QueuedLeaseGetsFullTtl = "queued-lease-gets-full-ttl",
+    /// A replayed grant reports the full max-hold as remaining (SEMANTICS, section 14).
+    ReplayRestartsValidity = "replay-restarts-validity",
+    /// A hold outlasts its max-hold (SEMANTICS, section 14).
+    MaxHoldIgnored = "max-hold-ignored",
+    /// A hold that ends involuntarily leaves no delay (SEMANTICS, section 14).
+    LockDelayIgnored = "lock-delay-ignored",
+    /// A hold that ends before its min-hold leaves no delay (SEMANTICS, section 14).
+    MinHoldIgnored = "min-hold-ignored",
+    /// A dead hold does not block grants until it is reaped (SEMANTICS, section 14).
+    DeadHoldSkipsDelay = "dead-hold-skips-delay",
+    /// A semaphore grant takes a delay's slot (SEMANTICS, section 14).
+    DelayedSlotReused = "delayed-slot-reused",
+    /// A graceful revoke ends the hold (SEMANTICS, section 14).
+    ReleaseRequestEndsHold = "release-request-ends-hold",
     /// A leader with a full disk also rejects releases (PROTOCOL, section 5).
     ReleaseRejectedForSpace = "release-rejected-for-space",
     /// Loading a snapshot clears the request windows, so retries execute again (guarantee 5).

@@ -7,6 +7,7 @@ mod codec;
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::frame::{self, Frame, Header};
 use crate::hello::Endpoint;
+use crate::lease::{DelayView, HoldId};
 use crate::limit::{
     ADDRESS_BYTES_MAX, CLIENT_ID_BYTES_MAX, MEMBERS_MAX, NAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX,
     VALUE_BYTES_MAX, VIEW_ROWS_MAX,
@@ -43,7 +44,7 @@ pub enum EndReason {
     Released = 0,
     /// Its acquire was cancelled.
     Cancelled = 1,
-    /// Its session expired.
+    /// Its session or lease expired.
     Expired = 2,
     /// Its session was closed.
     Closed = 3,
@@ -51,20 +52,17 @@ pub enum EndReason {
     Revoked = 4,
     /// It reached the acquire's `max_hold_ms`.
     MaxHold = 5,
-    /// The cell was restored.
-    CellRestored = 6,
 }
 
 impl EndReason {
     /// All reasons, in code order.
-    pub const ALL: [EndReason; 7] = [
+    pub const ALL: [EndReason; 6] = [
         EndReason::Released,
         EndReason::Cancelled,
         EndReason::Expired,
         EndReason::Closed,
         EndReason::Revoked,
         EndReason::MaxHold,
-        EndReason::CellRestored,
     ];
 
     /// Decodes a reason.
@@ -79,7 +77,6 @@ impl EndReason {
             3 => EndReason::Closed,
             4 => EndReason::Revoked,
             5 => EndReason::MaxHold,
-            6 => EndReason::CellRestored,
             _ => return Err(DecodeError::Invalid("reason")),
         })
     }
@@ -93,7 +90,6 @@ impl EndReason {
             EndReason::Closed => "closed",
             EndReason::Revoked => "revoked",
             EndReason::MaxHold => "max-hold",
-            EndReason::CellRestored => "cell restored",
         }
     }
 }
@@ -166,10 +162,13 @@ pub struct Grant {
     pub fence: FencingToken,
     /// Semaphore slot, or 0 in other modes. The resource tracks one fence per slot.
     pub slot: u16,
-    /// Time remaining of `max_hold_ms`, or 0 if unlimited.
+    /// Validity of a lease or of a hold with `max_hold_ms`, counted from when this attempt was sent. It is 0
+    /// for other holds, and for a lease granted from the queue until it is renewed.
     pub hold_left_ms: u32,
     /// Current number of holders, including this one.
     pub holders: u32,
+    /// Whether an operator has asked the holder to release.
+    pub is_release_requested: bool,
 }
 
 /// The result of attaching one session.
@@ -209,7 +208,7 @@ pub struct KeptAlive {
 pub struct HolderView<'a> {
     /// The session.
     pub session: SessionId,
-    /// The request id of the acquire that made the hold.
+    /// The request id of the acquire that made the hold, or [`RequestId::LEASE`].
     pub acquire_id: RequestId,
     /// The hold's token.
     pub token: FencingToken,
@@ -224,6 +223,10 @@ pub struct HolderView<'a> {
     pub client_id: &'a str,
     /// The holder's value.
     pub value: &'a [u8],
+    /// Approximate time until the lease expires or max-hold is reached, or 0 if neither applies.
+    pub left_ms: u32,
+    /// Whether an operator has asked the holder to release.
+    pub is_release_requested: bool,
 }
 
 /// A waiter for a lock.
@@ -231,7 +234,7 @@ pub struct HolderView<'a> {
 pub struct WaiterView<'a> {
     /// The session.
     pub session: SessionId,
-    /// The request id of its acquire.
+    /// The request id of its acquire, or [`RequestId::LEASE`].
     pub acquire_id: RequestId,
     /// The requested mode.
     pub mode: Mode,
@@ -264,6 +267,10 @@ pub struct LockView<'a> {
     pub holders: Rows<'a, HolderView<'a>>,
     /// The waiters, in queue order.
     pub waiters: Rows<'a, WaiterView<'a>>,
+    /// Number of delays. May exceed the length of `delays`.
+    pub delays_total: u32,
+    /// The delays, in grant order.
+    pub delays: Rows<'a, DelayView>,
 }
 
 /// A hold or wait of a session.
@@ -281,6 +288,8 @@ pub struct ClaimView<'a> {
     pub since_ms: u64,
     /// The lock.
     pub name: &'a str,
+    /// Whether an operator has asked the holder to release.
+    pub is_release_requested: bool,
 }
 
 /// The state of a session.
@@ -350,7 +359,7 @@ pub struct StatusView<'a> {
     pub is_low_on_space: bool,
     /// Whether grants are suspended after a restore.
     pub in_grace_period: bool,
-    /// Time remaining in the grace period. Always 0 on non-leaders.
+    /// Approximate time remaining in the grace period.
     pub grace_left_ms: u32,
     /// A node id in use by two processes with copies of one data directory, or 0 if none was detected.
     pub duplicate_node: NodeId,
@@ -440,9 +449,9 @@ pub enum Reply<'a> {
     TimedOut,
     /// The acquire was cancelled.
     Cancelled,
-    /// The acquire was granted, but the hold has since ended.
+    /// The acquire was granted, but the hold has since ended. For a lease, the key has ended.
     Lost {
-        /// Token of the ended hold.
+        /// Token of the ended hold, or 0 for a lease that was never granted.
         token: FencingToken,
         /// Why it ended.
         reason: EndReason,
@@ -513,6 +522,8 @@ pub enum Event<'a> {
         /// Why the session ended.
         reason: EndReason,
     },
+    /// An operator asks the holder to release.
+    ReleaseRequested(HoldId<'a>),
     /// The node is stopping. The client should reconnect to the leader or any other member.
     ShuttingDown {
         /// The current leader, or 0 if unknown.

@@ -5,6 +5,7 @@
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::frame::{self, Frame, Header};
+use crate::lease::{HoldId, HoldOptions, Lease, LeaseAction, LeaseKey};
 use crate::limit::{
     CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, REQUEST_WINDOW_MAX, SESSIONS_PER_BATCH_MAX, VALUE_BYTES_MAX,
 };
@@ -61,7 +62,6 @@ macro_rules! kinds {
     };
 }
 
-// Reserved: 0x0105 SetTtl, 0x0113 Downgrade, 0x0114 Upgrade.
 kinds! {
     /// [`Request::OpenSession`](crate::request::Request::OpenSession).
     OpenSession OPEN_SESSION = 0x0101,
@@ -81,6 +81,12 @@ kinds! {
     Release RELEASE = 0x0112,
     /// [`Request::SetValue`](crate::request::Request::SetValue).
     SetValue SET_VALUE = 0x0115,
+    /// [`LeaseAction::Acquire`](crate::lease::LeaseAction::Acquire).
+    AcquireLease ACQUIRE_LEASE = 0x0116,
+    /// [`LeaseAction::Renew`](crate::lease::LeaseAction::Renew).
+    RenewLease RENEW_LEASE = 0x0117,
+    /// [`LeaseAction::Release`](crate::lease::LeaseAction::Release).
+    ReleaseLease RELEASE_LEASE = 0x0118,
     /// [`Request::CheckToken`](crate::request::Request::CheckToken).
     CheckToken CHECK_TOKEN = 0x0120,
     /// [`Request::GetLock`](crate::request::Request::GetLock).
@@ -95,6 +101,12 @@ kinds! {
     Unwatch UNWATCH = 0x0131,
     /// [`Request::Revoke`](crate::request::Request::Revoke).
     Revoke REVOKE = 0x0140,
+    /// [`Request::RequestRelease`](crate::request::Request::RequestRelease).
+    RequestRelease REQUEST_RELEASE = 0x0141,
+    /// [`Request::ClearDelay`](crate::request::Request::ClearDelay).
+    ClearDelay CLEAR_DELAY = 0x0142,
+    /// [`Request::EndGracePeriod`](crate::request::Request::EndGracePeriod).
+    EndGracePeriod END_GRACE_PERIOD = 0x0143,
     /// [`Request::Status`](crate::request::Request::Status).
     Status STATUS = 0x0150,
     /// [`Request::Members`](crate::request::Request::Members).
@@ -260,10 +272,8 @@ pub struct Acquire<'a> {
     pub mode: Mode,
     /// Wait timeout, or 0 for a try-lock. A retry carries the remaining time.
     pub wait_ms: u32,
-    /// How long the lock stays unavailable after the holder's session expires.
-    pub lock_delay_ms: u32,
-    /// Maximum duration of the hold, or 0 for unlimited.
-    pub max_hold_ms: u32,
+    /// Time limits on the hold.
+    pub options: HoldOptions,
     /// The lock.
     pub name: &'a str,
     /// Opaque bytes visible to readers and watchers of the lock.
@@ -271,17 +281,9 @@ pub struct Acquire<'a> {
 }
 
 impl<'a> Acquire<'a> {
-    /// Creates an exclusive try-lock with no value and no hold limit.
+    /// Creates an exclusive try-lock with no value and no options.
     pub fn exclusive(mutation: Mutation<'a>, name: &'a str) -> Acquire<'a> {
-        Acquire {
-            mutation,
-            mode: Mode::Exclusive,
-            wait_ms: 0,
-            lock_delay_ms: 0,
-            max_hold_ms: 0,
-            name,
-            value: b"",
-        }
+        Acquire { mutation, mode: Mode::Exclusive, wait_ms: 0, options: HoldOptions::NONE, name, value: b"" }
     }
 }
 
@@ -340,6 +342,8 @@ pub enum Request<'a> {
         /// The new value.
         value: &'a [u8],
     },
+    /// Acquires, renews or releases a lease. Needs no session.
+    Lease(Lease<'a, LeaseKey<'a>>),
     /// Checks whether a token belongs to a live hold.
     CheckToken {
         /// The lock.
@@ -377,6 +381,12 @@ pub enum Request<'a> {
         /// The request id of the acquire that made the hold.
         acquire_id: RequestId,
     },
+    /// Asks a holder to release, without ending its hold.
+    RequestRelease(HoldId<'a>),
+    /// Removes the delay that a hold left.
+    ClearDelay(HoldId<'a>),
+    /// Ends the post-restore grace period early.
+    EndGracePeriod,
     /// Reads the receiving node's view of the cell's status.
     Status,
     /// Reads the receiving node's view of the membership.
@@ -419,6 +429,14 @@ impl<'a> Request<'a> {
             Request::Watch(_) => Kind::Watch,
             Request::Unwatch { .. } => Kind::Unwatch,
             Request::Revoke { .. } => Kind::Revoke,
+            Request::Lease(lease) => match lease.action {
+                LeaseAction::Acquire(_) => Kind::AcquireLease,
+                LeaseAction::Renew { .. } => Kind::RenewLease,
+                LeaseAction::Release => Kind::ReleaseLease,
+            },
+            Request::RequestRelease(_) => Kind::RequestRelease,
+            Request::ClearDelay(_) => Kind::ClearDelay,
+            Request::EndGracePeriod => Kind::EndGracePeriod,
             Request::Status => Kind::Status,
             Request::Members => Kind::Members,
             Request::Policy(request) => request.kind(),
@@ -472,6 +490,8 @@ impl<'a> Request<'a> {
             }
             Request::GetLock { name } => out.put_bytes(name.as_bytes()),
             Request::List(list) => list.put(out),
+            Request::Lease(lease) => lease.put(out),
+            Request::RequestRelease(hold) | Request::ClearDelay(hold) => hold.put(out),
             Request::Revoke { name, session, acquire_id } => {
                 out.put_bytes(name.as_bytes());
                 out.put_u64(session.0);
@@ -486,7 +506,7 @@ impl<'a> Request<'a> {
             }
             Request::Watch(watch) => watch.put(out),
             Request::Unwatch { watch } => out.put_u64(watch.0),
-            Request::Status | Request::Members => {}
+            Request::Status | Request::Members | Request::EndGracePeriod => {}
         }
     }
 
@@ -541,6 +561,12 @@ impl<'a> Request<'a> {
                 session: SessionId(reader.u64("session")?),
                 acquire_id: RequestId(reader.u64("acquire_id")?),
             },
+            Kind::AcquireLease => Request::Lease(Lease::read_acquire(&mut reader)?),
+            Kind::RenewLease => Request::Lease(Lease::read_renew(&mut reader)?),
+            Kind::ReleaseLease => Request::Lease(Lease::read_release(&mut reader)?),
+            Kind::RequestRelease => Request::RequestRelease(HoldId::read(&mut reader)?),
+            Kind::ClearDelay => Request::ClearDelay(HoldId::read(&mut reader)?),
+            Kind::EndGracePeriod => Request::EndGracePeriod,
             Kind::Status => Request::Status,
             Kind::Members => Request::Members,
             Kind::ApplyPolicy => Request::Policy(PolicyRequest::Apply(PolicyPart::read(&mut reader)?)),
@@ -574,8 +600,7 @@ impl<'a> Acquire<'a> {
         self.mutation.put(out);
         self.mode.put(out);
         out.put_u32(self.wait_ms);
-        out.put_u32(self.lock_delay_ms);
-        out.put_u32(self.max_hold_ms);
+        self.options.put(out);
         out.put_bytes(self.name.as_bytes());
         out.put_bytes(self.value);
     }
@@ -589,8 +614,7 @@ impl<'a> Acquire<'a> {
             mutation: Mutation::read(reader)?,
             mode: Mode::read(reader)?,
             wait_ms: reader.u32("wait_ms")?,
-            lock_delay_ms: reader.u32("lock_delay_ms")?,
-            max_hold_ms: reader.u32("max_hold_ms")?,
+            options: HoldOptions::read(reader)?,
             name: reader.text(NAME_BYTES_MAX, "name")?,
             value: reader.bytes(VALUE_BYTES_MAX, "value")?,
         })

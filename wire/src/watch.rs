@@ -80,6 +80,8 @@ pub enum Change<'a> {
         token: FencingToken,
         /// Why the hold ended.
         reason: EndReason,
+        /// Length of the delay that the hold left, or 0 if it left none.
+        delay_ms: u32,
     },
 }
 
@@ -127,13 +129,14 @@ impl<'a> Row<'a> for Change<'a> {
                 out.put_bytes(client_id.as_bytes());
                 out.put_bytes(value);
             }
-            Change::Ended { name, session, acquire_id, token, reason } => {
+            Change::Ended { name, session, acquire_id, token, reason, delay_ms } => {
                 out.put_u8(2);
                 out.put_bytes(name.as_bytes());
                 out.put_u64(session.0);
                 out.put_u64(acquire_id.0);
                 out.put_u64(token.0);
                 out.put_u8(reason as u8);
+                out.put_u32(delay_ms);
             }
         }
     }
@@ -161,6 +164,7 @@ impl<'a> Row<'a> for Change<'a> {
                 acquire_id,
                 token: FencingToken(reader.u64("token")?),
                 reason: EndReason::read(reader)?,
+                delay_ms: reader.u32("delay_ms")?,
             }),
             _ => Err(DecodeError::Invalid("change")),
         }

@@ -214,7 +214,14 @@ impl Leader<'_> {
             self.replied += 1;
             let token = FencingToken(self.replied);
             let reply = if kind == kind::ACQUIRE {
-                Reply::Granted(Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1 })
+                Reply::Granted(Grant {
+                    token,
+                    fence: token,
+                    slot: 0,
+                    hold_left_ms: 0,
+                    holders: 1,
+                    is_release_requested: false,
+                })
             } else {
                 Reply::Done
             };

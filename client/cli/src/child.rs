@@ -42,6 +42,8 @@ pub(super) trait Lease {
     fn safe_until(&self) -> Time;
     /// Resolves when the lock is permanently lost.
     fn lost(&self) -> impl Future<Output = LossReason>;
+    /// Returns whether an operator has asked for the lock.
+    fn is_release_requested(&self) -> bool;
 }
 
 /// A command to run under a lease.
@@ -63,6 +65,8 @@ pub(super) struct Outcome {
     pub(super) is_interrupted: bool,
     /// The command was stopped because the lock was lost or about to expire.
     pub(super) is_stopped: bool,
+    /// The command was sent SIGTERM because of a release request.
+    pub(super) has_yielded: bool,
 }
 
 /// Listeners for [`FORWARDED_SIGNALS`].
@@ -181,7 +185,7 @@ async fn monitor(
     let lost = lease.lost();
     tokio::pin!(lost);
     let (mut sent_deadline, mut is_lost, mut group) = (Time(0), false, 0);
-    let (mut wants_terminal, mut terminal) = (false, None);
+    let (mut wants_terminal, mut terminal, mut has_yielded) = (false, None, false);
     let mut suspended = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
     loop {
         if wants_terminal && terminal.is_none() {
@@ -195,6 +199,11 @@ async fn monitor(
             sent_deadline = until;
             request(&mut requests, Request::Deadline(until)).await;
         }
+        if !has_yielded && lease.is_release_requested() {
+            has_yielded = true;
+            request(&mut requests, Request::Forward(Signal::TERM.as_raw())).await;
+            print_stderr("an operator has requested the lock's release; sending SIGTERM to the command");
+        }
         tokio::select! {
             report = reports.next_line() => match report.ok().flatten().and_then(|line| Report::parse(&line)) {
                 Some(Report::Message(message)) => print_stderr(&message),
@@ -205,13 +214,13 @@ async fn monitor(
                     if let Some(terminal) = &terminal {
                         terminal.reclaim().await;
                     }
-                    return Ok(Outcome { code, is_interrupted, is_stopped });
+                    return Ok(Outcome { code, is_interrupted, is_stopped, has_yielded });
                 }
                 None => {
                     let is_dead = kill_all(group).await;
                     let outcome = if is_dead { "was killed" } else { "could not be killed" };
                     print_stderr(&format!("supervisor process exited unexpectedly; the command {outcome}"));
-                    return Ok(Outcome { code: exit::LOST, is_interrupted: false, is_stopped: true });
+                    return Ok(Outcome { code: exit::LOST, is_interrupted: false, is_stopped: true, has_yielded });
                 }
             },
             signal = forwarded.next() => request(&mut requests, Request::Forward(signal.as_raw())).await,
@@ -353,6 +362,9 @@ mod tests {
     }
 
     impl Lease for FakeLease {
+        fn is_release_requested(&self) -> bool {
+            false
+        }
         fn safe_until(&self) -> Time {
             Time(self.safe_until.load(Ordering::Relaxed))
         }
@@ -394,12 +406,18 @@ mod tests {
         )
         .await
         .unwrap();
-        assert_eq!(outcome, Outcome { code: 7, is_interrupted: false, is_stopped: false });
+        assert_eq!(
+            outcome,
+            Outcome { code: 7, is_interrupted: false, is_stopped: false, has_yielded: false }
+        );
         let outcome =
             run(shell("kill -9 $$", 100), &FakeLease::lasting(60_000), &mut ForwardedSignals::new().unwrap())
                 .await
                 .unwrap();
-        assert_eq!(outcome, Outcome { code: 137, is_interrupted: false, is_stopped: false });
+        assert_eq!(
+            outcome,
+            Outcome { code: 137, is_interrupted: false, is_stopped: false, has_yielded: false }
+        );
     }
 
     #[tokio::test]
@@ -408,7 +426,7 @@ mod tests {
         let task = shell("trap 'exit 9' TERM; : > ready; while :; do sleep 0.01; done", 30_000);
         let (outcome, lease) =
             run_script(directory.path(), task, async |lease| lease.expire_in(30_600)).await;
-        assert_eq!(outcome, Outcome { code: 9, is_interrupted: false, is_stopped: true });
+        assert_eq!(outcome, Outcome { code: 9, is_interrupted: false, is_stopped: true, has_yielded: false });
         let left = clock::until(lease.safe_until());
         let delay = Duration::from_secs(30).checked_sub(left).expect("SIGTERM was sent early");
         assert!(delay <= latency_limit(Duration::from_secs(5)), "{delay:?}");
@@ -420,7 +438,10 @@ mod tests {
         let activity = directory.path().join("ready");
         let task = shell("trap '' TERM; (while :; do echo x >> ready; sleep 0.01; done) & wait", 200);
         let (outcome, lease) = run_script(directory.path(), task, async |lease| lease.expire_in(700)).await;
-        assert_eq!(outcome, Outcome { code: 137, is_interrupted: false, is_stopped: true });
+        assert_eq!(
+            outcome,
+            Outcome { code: 137, is_interrupted: false, is_stopped: true, has_yielded: false }
+        );
         assert_last_write_by(&activity, lease.safe_until(), 100);
         let size = std::fs::metadata(&activity).unwrap().len();
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -442,7 +463,10 @@ mod tests {
             outcome = run(shell("sleep 2.2; exit 3", 200), &lease, &mut forwarded) => outcome,
             () = renew => panic!("the command did not exit"),
         };
-        assert_eq!(outcome.unwrap(), Outcome { code: 3, is_interrupted: false, is_stopped: false });
+        assert_eq!(
+            outcome.unwrap(),
+            Outcome { code: 3, is_interrupted: false, is_stopped: false, has_yielded: false }
+        );
     }
 
     #[tokio::test]
@@ -454,7 +478,10 @@ mod tests {
         let script =
             format!("trap '' TERM; : > ready; sleep {}", latency_limit(Duration::from_secs(5)).as_secs());
         let (outcome, _) = run_script(directory.path(), shell(&script, 200), lose).await;
-        assert_eq!(outcome, Outcome { code: 137, is_interrupted: false, is_stopped: true });
+        assert_eq!(
+            outcome,
+            Outcome { code: 137, is_interrupted: false, is_stopped: true, has_yielded: false }
+        );
     }
 
     /// The shell exits on SIGTERM, while its child shuts down slowly.
@@ -470,7 +497,10 @@ mod tests {
         let task = shell(&format!("(sleep 0.5; touch {}2) & exit 3", done.display()), 100);
         let outcome =
             run(task, &FakeLease::lasting(60_000), &mut ForwardedSignals::new().unwrap()).await.unwrap();
-        assert_eq!(outcome, Outcome { code: 3, is_interrupted: false, is_stopped: false });
+        assert_eq!(
+            outcome,
+            Outcome { code: 3, is_interrupted: false, is_stopped: false, has_yielded: false }
+        );
         assert!(directory.path().join("done2").exists(), "the lock would have been released too early");
     }
 

@@ -1,15 +1,15 @@
 //! `lockstep get`: prints a lock's holders and waiters, and the revision at which they were read.
 
 use clap::Args;
-use lockstep_client::Error;
-use lockstep_client::core::{HolderInfo, Listing, LockInfo, PageRows};
+use lockstep_client::core::{DelayInfo, HolderInfo, Listing, LockInfo, PageRows};
+use lockstep_client::{Error, RequestId};
 use lockstep_wire::request::Mode;
 use serde_json::{Value, json};
 
-use super::timestamp::{ago, rfc3339};
-use super::{Cluster, GRACE_PERIOD_NOTICE, diagnose, escape, print};
+use super::timestamp::{ago, left, rfc3339};
+use super::{Cluster, GRACE_PERIOD_NOTICE, diagnose, escape, format_claimant, print};
 
-/// Show the holders and waiters of a lock.
+/// Show the holders, waiters and delays of a lock.
 #[derive(Args, Debug)]
 pub struct GetArgs {
     /// Lock name (/ls/<namespace>/...)
@@ -76,8 +76,17 @@ fn since(ms: u64) -> String {
     ago(ms).map_or(String::new(), |ago| format!("  since {} ({ago})", rfc3339(ms)))
 }
 
+/// Formats the `slot` column, which only semaphores have.
+fn slot(mode: Mode, slot: u16) -> String {
+    match mode {
+        Mode::Permits(_) => format!("  slot {slot}"),
+        Mode::Exclusive | Mode::Shared => String::new(),
+    }
+}
+
 fn describe(name: &str, lock: &LockInfo) -> String {
     let mut text = match lock.holders_total {
+        0 if lock.delays_total > 0 => format!("{name} has no holder, but a lock-delay or min-hold applies\n"),
         0 => format!("{name} is free; fence floor {}\n", lock.fence_floor),
         count => match lock.mode {
             Mode::Permits(permits) => format!("{name} is held ({count} of {permits} permits)\n"),
@@ -92,19 +101,25 @@ fn describe(name: &str, lock: &LockInfo) -> String {
     for holder in &lock.holders {
         let (client, token, fence) = (escape(&holder.client_id), holder.token, holder.fence);
         let since = since(holder.since_ms);
-        let slot = match lock.mode {
-            Mode::Permits(_) => format!("  slot {}", holder.slot),
-            Mode::Exclusive | Mode::Shared => String::new(),
-        };
-        text += &format!(
-            "  holder   {client}  token {token}  fence {fence}{slot}  session {}{since}\n",
-            holder.session
-        );
+        let slot = slot(lock.mode, holder.slot);
+        let id = format_claimant(holder.session, holder.acquire_id);
+        text += &format!("  holder   {client}  token {token}  fence {fence}{slot}  {id}{since}");
+        if holder.left_ms > 0 {
+            text += &format!("  {}", left(holder.left_ms));
+        }
+        text += if holder.is_release_requested { "  release requested\n" } else { "\n" };
         if !holder.value.is_empty() {
             text += &format!("           value {:?}\n", String::from_utf8_lossy(&holder.value));
         }
     }
     text += &omitted_line(lock.holders_total, lock.holders.len());
+    for delay in &lock.delays {
+        let (slot, id) = (slot(delay.mode, delay.slot), format_claimant(delay.session, delay.acquire_id));
+        text += &format!("  delay    token {}{slot}  {id}  {}\n", delay.token, left(delay.left_ms));
+    }
+    if let more @ 1.. = (lock.delays_total as usize).saturating_sub(lock.delays.len()) {
+        text += &format!("           and {more} more\n");
+    }
     for waiter in &lock.waiters {
         let (position, client) = (waiter.position, escape(&waiter.client_id));
         let since = since(waiter.since_ms);
@@ -112,7 +127,8 @@ fn describe(name: &str, lock: &LockInfo) -> String {
             Mode::Permits(permits) => format!("semaphore({permits})"),
             Mode::Exclusive | Mode::Shared => waiter.mode.name().to_owned(),
         };
-        text += &format!("  waiter   {position}. {client}  {mode}  session {}{since}\n", waiter.session);
+        let id = format_claimant(waiter.session, waiter.acquire_id);
+        text += &format!("  waiter   {position}. {client}  {mode}  {id}{since}\n");
     }
     text += &omitted_line(lock.waiters_total, lock.waiters.len());
     if lock.in_grace_period {
@@ -141,6 +157,9 @@ fn as_json(name: &str, lock: &LockInfo) -> Value {
                 "token": holder.token.to_string(),
                 "fence": holder.fence.to_string(),
                 "slot": holder.slot,
+                "lease": holder.acquire_id == RequestId::LEASE,
+                "left_ms": (holder.left_ms > 0).then_some(holder.left_ms),
+                "release_requested": holder.is_release_requested,
                 "since": (holder.since_ms != 0).then(|| rfc3339(holder.since_ms)),
                 "value": String::from_utf8_lossy(&holder.value),
             })
@@ -157,6 +176,7 @@ fn as_json(name: &str, lock: &LockInfo) -> Value {
                 "mode": waiter.mode.name(),
                 "permits": waiter.mode.permits(),
                 "position": waiter.position,
+                "lease": waiter.acquire_id == RequestId::LEASE,
                 "since": (waiter.since_ms != 0).then(|| rfc3339(waiter.since_ms)),
             })
         })
@@ -173,13 +193,26 @@ fn as_json(name: &str, lock: &LockInfo) -> Value {
         "holders": holders,
         "waiters_total": lock.waiters_total,
         "waiters": waiters,
+        "delays_total": lock.delays_total,
+        "delays": lock.delays.iter().map(delay_json).collect::<Value>(),
+    })
+}
+
+fn delay_json(delay: &DelayInfo) -> Value {
+    json!({
+        "session": delay.session.to_string(),
+        "acquire_id": delay.acquire_id.to_string(),
+        "token": delay.token.to_string(),
+        "mode": delay.mode.name(),
+        "slot": delay.slot,
+        "left_ms": delay.left_ms,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use lockstep_client::core::WaiterInfo;
-    use lockstep_wire::{CellId, FencingToken, RequestId, Revision, SessionId, SessionName};
+    use lockstep_wire::{CellId, FencingToken, Revision, SessionId, SessionName};
 
     use super::*;
 
@@ -192,6 +225,8 @@ mod tests {
             in_grace_period: false,
             holders_total: 1,
             waiters_total: 3,
+            delays_total: 0,
+            delays: Vec::new(),
             holders: vec![HolderInfo {
                 session: SessionName { cell: CellId(5), id: SessionId(12) },
                 acquire_id: RequestId(1),
@@ -201,6 +236,8 @@ mod tests {
                 since_ms: 0,
                 client_id: "alpha/77".to_owned(),
                 value: b"here".to_vec(),
+                left_ms: 0,
+                is_release_requested: false,
             }],
             waiters: vec![WaiterInfo {
                 session: SessionName { cell: CellId(5), id: SessionId(15) },

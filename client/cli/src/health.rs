@@ -317,8 +317,7 @@ impl CellFindings {
         }
         if leader.in_grace_period {
             let text = format!(
-                "post-restore grace period: requests are queued for up to {} s (longer if the leader \
-                 changes)",
+                "post-restore grace period: requests are queued for up to {} s",
                 grace_left.as_secs()
             );
             self.unavailable("grace period", text);

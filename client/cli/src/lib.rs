@@ -8,6 +8,7 @@
 // `println!` and `eprintln!` panic on write errors. Use `print` and `print_stderr` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod acquire;
 pub mod backup;
 mod cert;
 mod check;
@@ -20,6 +21,7 @@ mod health;
 #[allow(unreachable_pub, reason = "shared with lockstep-local")]
 #[path = "../../../loadgen/local/src/latency.rs"]
 mod latency;
+mod lease;
 mod list;
 #[cfg(target_os = "linux")]
 mod lock;
@@ -39,6 +41,7 @@ mod table;
 mod timestamp;
 mod token;
 mod transfer_leader;
+mod unblock;
 mod watch;
 
 use std::time::Duration;
@@ -47,7 +50,7 @@ use clap::{Args, Subcommand};
 use lockstep_client::admin::{cluster_at, members_of};
 use lockstep_client::core::LossReason;
 use lockstep_client::{Client, Config, Error, is_endpoint};
-use lockstep_wire::{CellId, ClusterId, Name, Status};
+use lockstep_wire::{CellId, ClusterId, Name, RequestId, SessionName, Status};
 use tokio::task::JoinSet;
 
 pub use self::credentials::CredentialArgs;
@@ -79,7 +82,7 @@ pub mod exit {
     pub const NO_SPACE: u8 = 74;
     /// The lock was not acquired within the allowed wait.
     pub const NOT_ACQUIRED: u8 = 75;
-    /// The lock was lost while the command ran, and the command was terminated.
+    /// The lock was lost or revoked and the command was terminated, or a lease has ended.
     pub const LOST: u8 = 76;
     /// The credentials are invalid, or a permission is missing.
     pub const DENIED: u8 = 77;
@@ -98,10 +101,13 @@ pub enum Command {
     Lock(lock::LockArgs),
     #[cfg(target_os = "linux")]
     Elect(lock::ElectArgs),
+    Lease(lease::LeaseArgs),
     Get(get::GetArgs),
     List(list::ListArgs),
     Sessions(sessions::SessionsArgs),
     Revoke(revoke::RevokeArgs),
+    ClearDelay(unblock::ClearDelayArgs),
+    EndGrace(unblock::EndGraceArgs),
     Check(check::CheckArgs),
     Cert(cert::CertArgs),
     Status(status::StatusArgs),
@@ -143,6 +149,9 @@ impl Command {
             Command::Lock(args) => block_on(lock::run(args)),
             #[cfg(target_os = "linux")]
             Command::Elect(args) => block_on(lock::elect(args)),
+            Command::Lease(args) => block_on(lease::run(args)),
+            Command::ClearDelay(args) => block_on(unblock::clear_delay(args)),
+            Command::EndGrace(args) => block_on(unblock::end_grace(args)),
             Command::Get(args) => block_on(get::run(args)),
             Command::List(args) => block_on(list::run(args)),
             Command::Sessions(args) => block_on(sessions::run(args)),
@@ -404,7 +413,12 @@ fn group_by_message(messages: impl IntoIterator<Item = (CellId, String)>) -> Vec
 
 /// Completes a sentence that starts with "cell".
 const GRACE_PERIOD_NOTICE: &str =
-    "is in its post-restore grace period (up to 60 s, longer if the leader changes)";
+    "is in its post-restore grace period (`lockstep status` shows the time left)";
+
+/// Formats the id of a holder or waiter: `session 3:42` or `lease 3:42`.
+fn format_claimant(id: SessionName, acquire_id: RequestId) -> String {
+    format!("{} {id}", if acquire_id == RequestId::LEASE { "lease" } else { "session" })
+}
 
 /// Prints a diagnostic. Write errors are ignored so that they cannot interrupt cleanup.
 pub fn print_stderr(text: &str) {

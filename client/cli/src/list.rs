@@ -1,4 +1,4 @@
-//! `lockstep list`: lists locks that have holders or waiters.
+//! `lockstep list`: lists locks that have holders, waiters or delays.
 //!
 //! Merges all cells in name order, buffering one page per cell.
 
@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 
 use super::table::align;
 use super::timestamp::{ago, rfc3339};
-use super::{Cluster, diagnose_cell, escape, print};
+use super::{Cluster, diagnose_cell, escape, pluralize, print};
 
-/// List locks that have holders or waiters.
+/// List locks that have holders, waiters or delays.
 #[derive(Args, Debug)]
 pub struct ListArgs {
     /// List only locks at or below this path, such as /ls/shop (default: all locks).
@@ -106,6 +106,7 @@ async fn next(cluster: &Cluster, streams: &mut Vec<Stream>) -> Result<Option<Loc
 fn columns(lock: &LockSummary) -> [String; 4] {
     let holder = match (lock.holders, lock.mode) {
         (0, _) => "(none)".to_owned(),
+        (1, Mode::Exclusive) if lock.is_lease => format!("{} (lease)", escape(&lock.client_id)),
         (1, Mode::Exclusive) => escape(&lock.client_id),
         (1, mode) => format!("{} ({})", escape(&lock.client_id), mode.name()),
         (count, mode) => format!("{} and {} more ({})", escape(&lock.client_id), count - 1, mode.name()),
@@ -114,8 +115,11 @@ fn columns(lock: &LockSummary) -> [String; 4] {
         Some(ago) => format!("{} ({ago})", rfc3339(lock.since_ms)),
         None => rfc3339(lock.since_ms),
     };
-    let waiting = if lock.waiters > 0 { format!("{} waiting", lock.waiters) } else { String::new() };
-    [escape(&lock.name), holder, since, waiting]
+    let counts = [
+        (lock.waiters > 0).then(|| format!("{} waiting", lock.waiters)),
+        (lock.delays > 0).then(|| pluralize(lock.delays, "delay")),
+    ];
+    [escape(&lock.name), holder, since, counts.into_iter().flatten().collect::<Vec<_>>().join(", ")]
 }
 
 /// Aligns a batch of rows. Column widths only grow between batches.
@@ -137,6 +141,8 @@ fn as_json(lock: &LockSummary) -> Value {
         "name": lock.name,
         "holders_total": lock.holders,
         "waiters_total": lock.waiters,
+        "delays_total": lock.delays,
+        "lease": is_held.then_some(lock.is_lease),
         "mode": is_held.then(|| lock.mode.name()),
         "permits": is_held.then(|| lock.mode.permits()),
         "client_id": is_held.then_some(&lock.client_id),
@@ -158,6 +164,8 @@ mod tests {
             mode: if holders > 1 { Mode::Permits(5) } else { Mode::Exclusive },
             holders,
             waiters,
+            delays: 0,
+            is_lease: false,
             session: SessionName { cell: CellId(5), id: SessionId(12) },
             token: FencingToken(1 << 60),
             since_ms: 0,

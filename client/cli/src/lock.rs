@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::future::poll_fn;
-use std::num::NonZeroU16;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -17,13 +16,11 @@ use lockstep_client::{Client, Error, ErrorKind, clock};
 use rustix::process::Signal;
 use tokio::sync::OnceCell;
 
+use super::acquire::{AcquireArgs, NOTICE_DELAY, explain_conflict, report_wait};
 use super::child::{self, ForwardedSignals, Lease, Task};
 use super::process_tree::proc_matches_pid_namespace;
 use super::reexec::exit_with_sigint;
-use super::{Cluster, GRACE_PERIOD_NOTICE, diagnose, escape, exit, outage, print_stderr};
-
-/// Delay before reporting that an acquire is waiting, and before campaigning again.
-const NOTICE_DELAY: Duration = Duration::from_millis(700);
+use super::{Cluster, diagnose, exit, outage, print_stderr};
 
 /// Time allowed for a cancellation to reach the cell.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(200);
@@ -41,6 +38,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// process is killed or stopped, they receive SIGTERM and then SIGKILL before the lease expires. The signals
 /// INT, TERM, HUP, QUIT, USR1, USR2 and ALRM are forwarded.
 ///
+/// The command is also stopped before --max-hold. After `lockstep revoke` without --force, it receives SIGTERM,
+/// and the lock stays held until it exits.
+///
 /// With several names, the command runs only once all locks are held. They are acquired in name order to
 /// avoid deadlock. LOCKSTEP_FENCE_1, LOCKSTEP_FENCE_2 and so on follow argument order, and the unnumbered
 /// variables describe the first lock.
@@ -51,27 +51,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 ///
 /// Exits with the command's exit code, or 128+N if signal N killed it. Other exit codes: 69 cluster
 /// unreachable; 70 request rejected or outcome unknown; 74 cluster out of disk space or memory quota;
-/// 75 lock not acquired; 76 lock lost; 126 command not executable; 127 command not found.
+/// 75 lock not acquired; 76 lock lost or revoked; 126 command not executable; 127 command not found.
 #[derive(Args, Debug)]
 pub struct LockArgs {
     /// One or more lock names (/ls/<namespace>/...)
     #[arg(required = true, index = 1, value_name = "NAME")]
     names: Vec<String>,
-    /// Acquire the lock in shared mode.
-    #[arg(long)]
-    shared: bool,
-    /// Acquire a semaphore with N permits; waits while there are N or more holders.
-    #[arg(long, value_name = "N", conflicts_with = "shared")]
-    permits: Option<NonZeroU16>,
-    /// Exit with 75 instead of waiting if the lock is unavailable.
-    #[arg(long = "try", conflicts_with = "wait")]
-    is_try: bool,
-    /// Maximum time to wait before exiting with 75 (default: 24h).
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
-    wait: Option<Duration>,
-    /// Value to publish with the lock, such as an address (up to 1 KiB).
-    #[arg(long, value_name = "TEXT")]
-    value: Option<String>,
+    #[command(flatten)]
+    options: AcquireArgs,
     /// Session TTL: how long the lock stays held after a crash or partition (1s to 60s).
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, value_name = "DURATION")]
     ttl: Duration,
@@ -105,7 +92,7 @@ pub struct ElectArgs {
 
 pub(super) async fn elect(args: ElectArgs) -> Result<u8, Error> {
     let election = args.lock.names.join(", ");
-    if args.lock.shared || args.lock.permits.is_some() {
+    if args.lock.options.shared || args.lock.options.permits.is_some() {
         let operation = format!("electing a leader for {election}");
         let detail =
             "an election has a single leader; use `lockstep lock` for --shared and --permits".to_owned();
@@ -121,7 +108,7 @@ pub(super) async fn elect(args: ElectArgs) -> Result<u8, Error> {
             Ok(RunOutcome::Lost) if args.again && !signals.is_terminating => "leadership lost".to_owned(),
             Ok(outcome) => return Ok(outcome.code()),
             // The server limits a wait to 24 hours.
-            Err(Error::TimedOut { .. }) if args.again && args.lock.wait.is_none() => continue,
+            Err(Error::TimedOut { .. }) if args.again && args.lock.options.wait().is_none() => continue,
             Err(error) if !args.again || matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Busy) => {
                 return Err(error);
             }
@@ -134,6 +121,10 @@ pub(super) async fn elect(args: ElectArgs) -> Result<u8, Error> {
 
 /// A set of locks is valid until the earliest deadline.
 impl Lease for Vec<Hold> {
+    fn is_release_requested(&self) -> bool {
+        self.iter().any(Hold::is_release_requested)
+    }
+
     fn safe_until(&self) -> Time {
         self.iter().map(Hold::safe_until).min().unwrap_or_default()
     }
@@ -164,6 +155,10 @@ impl RunOutcome {
 }
 
 pub(super) async fn run(args: LockArgs) -> Result<u8, Error> {
+    if args.options.min_hold.is_some() && args.names.len() > 1 {
+        let operation = format!("acquiring {}", args.names.join(", "));
+        return Err(Error::Invalid { operation, detail: "--min-hold requires a single lock".to_owned() });
+    }
     run_once(&args, &OnceCell::new(), &mut listen()?).await.map(RunOutcome::code)
 }
 
@@ -185,12 +180,9 @@ async fn run_once(
         return Ok(RunOutcome::Code(exit::CANNOT_RUN));
     }
     let holds = tokio::select! {
-        acquired = acquire_all(args, client) => match acquired? {
+        acquired = acquire_all(args, client) => match acquired {
             Ok(holds) => holds,
-            Err(grace_message) => {
-                print_stderr(&grace_message);
-                return Ok(RunOutcome::Code(exit::NOT_ACQUIRED));
-            }
+            Err(error) => return report_conflict(args, client, error).await,
         },
         signal = signals.next() => {
             // Dropping the acquire cancels it. Give the driver time to send the cancellation before exiting.
@@ -201,14 +193,25 @@ async fn run_once(
             return Ok(RunOutcome::Code(u8::try_from(128 + signal.as_raw()).unwrap_or(exit::FAILED)));
         }
     };
+    let max_hold = args.options.max_hold.filter(|limit| !limit.is_zero()).unwrap_or(Duration::MAX);
     let task = Task {
         command: args.command.clone(),
         environment: environment(&args.names, &holds),
-        margin: margin(holds[0].session().ttl()),
+        margin: margin(holds[0].session().ttl().min(max_hold)),
     };
     let mut is_interrupted = false;
     let mut outcome = match child::run(&task, &holds, signals).await {
-        Ok(finished) if finished.is_stopped => RunOutcome::Lost,
+        Ok(finished) if finished.is_stopped => {
+            // The supervisor acts slightly ahead of the margin.
+            if holds.iter().any(|hold| clock::until(hold.max_hold_deadline()) <= 2 * task.margin) {
+                print_stderr("the command was stopped because it reached --max-hold");
+            }
+            if args.options.lock_delay.is_some() {
+                holds.iter().for_each(Hold::abandon);
+            }
+            RunOutcome::Lost
+        }
+        Ok(finished) if finished.has_yielded => RunOutcome::Lost,
         Ok(finished) => {
             is_interrupted = finished.is_interrupted;
             RunOutcome::Code(finished.code)
@@ -231,12 +234,24 @@ async fn run_once(
     Ok(outcome)
 }
 
-/// Acquires each lock in its own session. The inner error reports a cell in its grace period. On failure,
-/// dropping the earlier holds releases them.
-async fn acquire_all(args: &LockArgs, client: &OnceCell<Client>) -> Result<Result<Vec<Hold>, String>, Error> {
+/// Names the holder if --try or --wait failed. Returns any other error.
+async fn report_conflict(
+    args: &LockArgs,
+    client: &OnceCell<Client>,
+    error: Error,
+) -> Result<RunOutcome, Error> {
+    let Some(client) = client.get().filter(|_| args.options.wait().is_some()) else { return Err(error) };
+    print_stderr(&explain_conflict(client, &error, CLOSE_TIMEOUT).await.ok_or(error)?);
+    Ok(RunOutcome::Code(exit::NOT_ACQUIRED))
+}
+
+/// Acquires each lock in its own session. On failure, dropping the earlier holds releases them.
+async fn acquire_all(args: &LockArgs, client: &OnceCell<Client>) -> Result<Vec<Hold>, Error> {
     let client = client.get_or_try_init(|| args.cluster.connect()).await?;
-    let deadline =
-        args.wait.map(|wait| clock::now().plus_ms(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)));
+    let deadline = args
+        .options
+        .wait()
+        .map(|wait| clock::now().plus_ms(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)));
     // Validate all names before waiting for any lock.
     for name in &args.names {
         client.cell(name).await?;
@@ -245,12 +260,11 @@ async fn acquire_all(args: &LockArgs, client: &OnceCell<Client>) -> Result<Resul
         let mut holds = Vec::new();
         for name in BTreeSet::from_iter(&args.names) {
             match acquire(args, name, client, deadline).await {
-                Ok(Ok(hold)) => holds.push(hold),
-                Ok(Err(grace_message)) => return Ok(Err(grace_message)),
+                Ok(hold) => holds.push(hold),
                 Err(error) => return Err(diagnose(&args.cluster, name, error).await),
             }
         }
-        let Some(lost) = holds.iter().find(|hold| !hold.is_held()) else { return Ok(Ok(holds)) };
+        let Some(lost) = holds.iter().find(|hold| !hold.is_held()) else { return Ok(holds) };
         print_stderr(&format!("{} was lost before the command started; retrying", lost.name()));
     }
 }
@@ -262,14 +276,14 @@ async fn acquire(
     name: &str,
     client: &Client,
     deadline: Option<Time>,
-) -> Result<Result<Hold, String>, Error> {
+) -> Result<Hold, Error> {
     loop {
         match acquire_in_session(args, name, client, deadline.map(clock::until)).await {
             Err(Error::SessionEnded { reason, .. }) => {
                 print_stderr(&format!("session ended ({reason}); waiting for {name} again"));
             }
             Err(Error::TimedOut { name, waited }) => {
-                return Err(Error::TimedOut { name, waited: args.wait.unwrap_or(waited) });
+                return Err(Error::TimedOut { name, waited: args.options.wait().unwrap_or(waited) });
             }
             outcome => return outcome,
         }
@@ -281,44 +295,18 @@ async fn acquire_in_session(
     name: &str,
     client: &Client,
     wait: Option<Duration>,
-) -> Result<Result<Hold, String>, Error> {
+) -> Result<Hold, Error> {
     let session = client.open_session(name, args.ttl).await?;
-    let mut acquire = client.lock(name);
-    if args.shared {
-        acquire = acquire.shared();
-    } else if let Some(permits) = args.permits {
-        acquire = acquire.permits(permits.get().into());
-    }
-    if let Some(value) = &args.value {
-        acquire = acquire.value(value.as_str());
-    }
-    if args.is_try {
-        acquire = acquire.wait(Duration::ZERO);
-    } else if let Some(wait) = wait {
-        acquire = acquire.wait(wait);
-    }
-    let granted = acquire.acquire_in(&session);
+    let granted = args.options.lock(client, name).wait(wait.unwrap_or(Duration::MAX)).acquire_in(&session);
     let guard = tokio::select! {
         guard = granted => guard,
         never = report_wait_status(client, name, &session) => match never {},
     };
-    match guard {
-        Ok(guard) => Ok(Ok(guard)),
-        Err(error) => {
-            let is_not_granted = matches!(error, Error::Busy { .. } | Error::TimedOut { .. });
-            let check_grace_period =
-                async { is_not_granted && client.get(name).await.is_ok_and(|lock| lock.in_grace_period) };
-            // Both calls are best effort: the wait is over, and the empty session expires on its own.
-            let (_, in_grace_period) = tokio::join!(
-                tokio::time::timeout(CLOSE_TIMEOUT, session.close()),
-                tokio::time::timeout(CLOSE_TIMEOUT, check_grace_period)
-            );
-            if in_grace_period.unwrap_or(false) {
-                return Ok(Err(format!("{name} was not acquired: its cell {GRACE_PERIOD_NOTICE}")));
-            }
-            Err(error)
-        }
+    if guard.is_err() {
+        // Best effort: the empty session expires on its own.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
     }
+    guard
 }
 
 /// Reports the current holder and any outage while the acquire waits.
@@ -328,29 +316,8 @@ async fn report_wait_status(client: &Client, name: &str, session: &Session) -> I
     let last_contact = || Time(session.safe_until().0.saturating_sub(ttl_ns));
     let activity = format!("still waiting for {name}");
     let (never, ()) =
-        tokio::join!(outage::report(client, name, &activity, last_contact), report_holder(client, name));
+        tokio::join!(outage::report(client, name, &activity, last_contact), report_wait(client, name));
     match never {}
-}
-
-async fn report_holder(client: &Client, name: &str) {
-    tokio::time::sleep(NOTICE_DELAY).await;
-    if let Ok(lock) = client.get(name).await {
-        if lock.in_grace_period {
-            return print_stderr(&format!("waiting for {name}; its cell {GRACE_PERIOD_NOTICE}"));
-        }
-        let holder = lock.holders.first().map(|holder| &*holder.client_id);
-        print_stderr(&wait_notice(name, holder, lock.waiters_total.saturating_sub(1)));
-    }
-}
-
-fn wait_notice(name: &str, holder: Option<&str>, other_waiters: u32) -> String {
-    let state = match holder {
-        Some(holder) => format!("held by {}", escape(holder)),
-        None => "it has no holder, but the cell has not granted it yet".to_owned(),
-    };
-    let waiters =
-        if other_waiters == 0 { String::new() } else { format!(", other waiters: {other_waiters}") };
-    format!("waiting for {name}; {state}{waiters}")
 }
 
 /// Builds each lock's variables, numbered in argument order. The first lock also gets unnumbered ones.
@@ -413,12 +380,6 @@ async fn release(guard: Hold, mut outcome: RunOutcome) -> RunOutcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn wait_notice_names_only_an_actual_holder() {
-        assert_eq!(wait_notice("x", Some("a"), 2), "waiting for x; held by a, other waiters: 2");
-        assert!(wait_notice("x", None, 0).starts_with("waiting for x; it has no holder"));
-    }
 
     #[test]
     fn margin_scales_with_ttl() {

@@ -1,30 +1,34 @@
-//! `lockstep revoke`: forcibly releases a hold.
+//! `lockstep revoke`: asks a holder to release, or forcibly ends its hold.
 //!
-//! Only the specified hold ends, so the command is idempotent. The user is warned about the risk first.
+//! Only the specified hold is affected, so the command is idempotent.
 
 use clap::Args;
 use lockstep_client::{Error, FencingToken, HolderInfo, SessionName};
 use serde_json::json;
 
 use super::timestamp::ago;
-use super::{Cluster, diagnose, escape, exit, print, print_stderr};
+use super::{Cluster, diagnose, escape, exit, format_claimant, print, print_stderr};
 
-/// Forcibly release a lock.
+/// Ask a holder to release its lock, or force it.
 ///
-/// The next waiter is granted the lock immediately. The holder is notified but may keep running briefly, so
-/// only resources that check fences are protected. Only the hold with the given token is revoked, so the
-/// command is safe to retry.
+/// By default, the hold lasts until its holder releases it. `lockstep lock`, `lockstep elect` and the client's
+/// `lead` stop their work first. A lease holder sees the request when it renews.
+///
+/// With --force, the next waiter is granted the lock immediately, or after the hold's lock-delay or min-hold.
+/// The holder may keep running, so only resources that check fences are protected.
+///
+/// Only the hold with the given token is affected, so the command is safe to retry.
 #[derive(Args, Debug)]
 pub struct RevokeArgs {
     /// Lock name (/ls/<namespace>/...)
     name: String,
     /// Token of the hold, as shown by `lockstep get`.
     token: u64,
-    /// Holder's session, such as 3:42; required for shared locks and semaphores, whose holders can have the
-    /// same token. All holds of this session with the token are revoked.
+    /// Holder's session or lease id, such as 3:42; required for shared locks and semaphores, whose holders can
+    /// have the same token. All holds of this session with the token are revoked.
     #[arg(long, value_name = "CELL:ID")]
     session: Option<SessionName>,
-    /// Revoke the hold. Without this flag, only describe the effect.
+    /// End the hold without waiting for its holder.
     #[arg(long)]
     force: bool,
     /// Print JSON.
@@ -49,15 +53,16 @@ pub(super) async fn run(args: RevokeArgs) -> Result<u8, Error> {
             let others = if found.is_empty() { holders.iter().collect() } else { found };
             let held = others.first().map_or("it has no holder".to_owned(), |other| {
                 format!(
-                    "held by {}, session {}, token {}",
+                    "held by {}, {}, token {}",
                     escape(&other.client_id),
-                    other.session,
+                    format_claimant(other.session, other.acquire_id),
                     other.token
                 )
             });
             let by_session = args.session.map_or(String::new(), |session| format!(" by session {session}"));
+            let field = if args.force { "revoked" } else { "release_requested" };
             print(&match args.json {
-                true => json!({ "name": name, "token": token.to_string(), "revoked": false }).to_string(),
+                true => json!({ "name": name, "token": token.to_string(), field: false }).to_string(),
                 false => {
                     format!("{name} is not held with token {token}{by_session}: {held}; nothing changed")
                 }
@@ -73,13 +78,17 @@ pub(super) async fn run(args: RevokeArgs) -> Result<u8, Error> {
     let client_id = escape(&holder.client_id);
     let since = ago(holder.since_ms).map_or(String::new(), |ago| format!(" (held for {ago})"));
     if !args.force {
-        return Err(Error::Invalid {
-            operation: format!("revoking {name}"),
-            detail: format!(
-                "this would revoke the lock from {client_id}{since}. The client may keep running \
-                 briefly, so only resources that check fences are protected. Add --force to proceed"
-            ),
+        let was_held = client.request_release(name, token, holder.session).await?;
+        print(&match (args.json, was_held) {
+            (true, _) => {
+                json!({ "name": name, "token": token.to_string(), "release_requested": was_held }).to_string()
+            }
+            (false, true) => {
+                format!("asked {client_id} to release {name}{since}; if it does not, add --force")
+            }
+            (false, false) => format!("{name} was already released; nothing changed"),
         });
+        return Ok(0);
     }
     print_stderr(&format!(
         "revoking {name} from {client_id}{since}; the client may keep running until notified, so only \

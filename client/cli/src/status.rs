@@ -328,8 +328,7 @@ fn describe_backends<'a>(statuses: impl Iterator<Item = &'a StatusInfo>) -> Opti
 fn grace_period_line(leader: &StatusInfo) -> String {
     match leader.in_grace_period {
         true => format!(
-            "  post-restore grace period: requests are queued for another {} s (longer if the leader \
-             changes)\n",
+            "  post-restore grace period: requests are queued for another {} s\n",
             leader.grace_left_ms.div_ceil(1_000)
         ),
         false => String::new(),
@@ -573,7 +572,7 @@ mod tests {
         let members = StatusReplies::from([("a:1".to_owned(), Ok(leader))]);
         let text = describe(CellId(0), &members, false);
         let expected = "cell 0: leader node 1, term 4; 3 sessions, 2 locks, commit index 90
-  post-restore grace period: requests are queued for another 42 s (longer if the leader changes)
+  post-restore grace period: requests are queued for another 42 s
   a:1  node 1  leader     term 4  applied 90  durable 91
 ";
         assert_eq!(text, expected);

@@ -23,6 +23,11 @@ pub(super) fn ago(ms: u64) -> Option<String> {
     Some(format_duration(elapsed))
 }
 
+/// Formats a remaining time, such as `3m 20s left`.
+pub(super) fn left(ms: u32) -> String {
+    format!("{} left", format_duration(Duration::from_secs(ms.div_ceil(1_000).into())))
+}
+
 /// Formats a duration, truncated to at most two units.
 pub(super) fn format_duration(duration: Duration) -> String {
     const MINUTE: u64 = 60;

@@ -15,8 +15,7 @@ use super::{Cluster, exit, exit_code, group_by_message, print, print_stderr, sta
 
 /// Transfer cell leadership to another member.
 ///
-/// A node does this automatically during graceful shutdown. A transfer restarts any post-restore grace period
-/// that is in progress.
+/// A node does this automatically during graceful shutdown.
 #[derive(Args, Debug)]
 pub struct TransferLeaderArgs {
     /// Target node (default: the most up-to-date member).

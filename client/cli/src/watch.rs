@@ -8,13 +8,14 @@ use std::time::Duration;
 use clap::Args;
 use lockstep_client::core::Time;
 use lockstep_client::{Change, Client, Error, HoldInfo, Observer, Watch};
-use lockstep_wire::Revision;
 use lockstep_wire::request::Mode;
+use lockstep_wire::{RequestId, Revision};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 use tokio::sync::watch::Receiver;
 
-use super::{Cluster, escape, outage, print, print_stderr};
+use super::timestamp::left;
+use super::{Cluster, escape, format_claimant, outage, print, print_stderr};
 
 /// Interval between checks for a closed stdout.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -145,16 +146,19 @@ async fn print_leaders(mut holder: Observer, is_json: bool) -> Result<Infallible
 fn describe(change: &Change) -> String {
     match change {
         Change::Held(holding) => {
-            let HoldInfo { name, mode, token, client_id, session, .. } = holding;
+            let HoldInfo { name, mode, token, client_id, session, acquire_id, .. } = holding;
+            let id = format_claimant(*session, *acquire_id);
             let (client, value) = (escape(client_id), value_suffix(holding));
             let mode = match mode {
                 Mode::Permits(permits) => format!("semaphore, {permits} permits"),
                 Mode::Exclusive | Mode::Shared => mode.name().to_owned(),
             };
-            format!("{name} is held ({mode}) by {client}{value}, token {token}, session {session}\n")
+            format!("{name} is held ({mode}) by {client}{value}, token {token}, {id}\n")
         }
-        Change::Ended { name, token, reason, session, .. } => {
-            format!("{name} hold ended: {}, token {token}, session {session}\n", reason.name())
+        Change::Ended { name, token, reason, session, acquire_id, delay_ms } => {
+            let id = format_claimant(*session, *acquire_id);
+            let delay = if *delay_ms > 0 { format!("; delayed, {}", left(*delay_ms)) } else { String::new() };
+            format!("{name} hold ended: {}, token {token}, {id}{delay}\n", reason.name())
         }
     }
 }
@@ -172,6 +176,7 @@ fn holding_json(holding: &HoldInfo) -> Value {
         "name": holding.name,
         "client_id": holding.client_id,
         "session": holding.session.to_string(),
+        "lease": holding.acquire_id == RequestId::LEASE,
         "mode": holding.mode.name(),
         "permits": holding.mode.permits(),
         "slot": holding.slot,
@@ -184,9 +189,16 @@ fn holding_json(holding: &HoldInfo) -> Value {
 fn as_json(change: &Change, revision: Revision) -> Value {
     let (kind, mut event) = match change {
         Change::Held(holding) => ("held", holding_json(holding)),
-        Change::Ended { name, token, reason, session, .. } => {
-            let (session, token) = (session.to_string(), token.to_string());
-            ("ended", json!({ "name": name, "session": session, "token": token, "reason": reason.name() }))
+        Change::Ended { name, token, reason, session, acquire_id, delay_ms } => {
+            let event = json!({
+                "name": name,
+                "session": session.to_string(),
+                "lease": *acquire_id == RequestId::LEASE,
+                "token": token.to_string(),
+                "reason": reason.name(),
+                "delay_ms": delay_ms,
+            });
+            ("ended", event)
         }
     };
     event["revision"] = revision.to_string().into();
@@ -196,7 +208,7 @@ fn as_json(change: &Change, revision: Revision) -> Value {
 #[cfg(test)]
 mod tests {
     use lockstep_wire::reply::EndReason;
-    use lockstep_wire::{CellId, FencingToken, RequestId, SessionId, SessionName};
+    use lockstep_wire::{CellId, FencingToken, SessionId, SessionName};
 
     use super::*;
 
@@ -216,7 +228,8 @@ mod tests {
             client_id: "a".to_owned(),
             value: Vec::new(),
         });
-        let ended = Change::Ended { name, session, acquire_id, token, reason: EndReason::Expired };
+        let ended =
+            Change::Ended { name, session, acquire_id, token, reason: EndReason::Expired, delay_ms: 0 };
         assert_eq!(describe(&held), "/ls/a/b is held (semaphore, 5 permits) by a, token 7, session 1:2\n");
         assert_eq!(describe(&ended), "/ls/a/b hold ended: expired, token 7, session 1:2\n");
         let (held, ended) = (as_json(&held, Revision(9)), as_json(&ended, Revision(9)));

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{Correlation, FencingToken, Incarnation, MemberChange, NodeId, RequestId};
 use smallvec::SmallVec;
@@ -26,6 +27,8 @@ pub struct AcquireOptions {
     pub wait_ms: u32,
     /// Value that other clients see on the hold, up to 1 KiB.
     pub value: Vec<u8>,
+    /// Lock-delay, max-hold and min-hold.
+    pub timing: HoldOptions,
 }
 
 /// An owned version of [`MemberChange`].
@@ -109,6 +112,8 @@ pub(super) enum Body {
     Reconcile {
         granted_max: u64,
     },
+    /// Internal read of a page of the session's claims.
+    ListClaims(Query),
     /// Internal check of one hold that a truncated `Reconcile` reply did not cover.
     Verify {
         acquire: CallId,
@@ -122,7 +127,12 @@ impl Body {
     pub(super) fn is_mutation(&self) -> bool {
         match self {
             Body::Acquire { .. } | Body::Cancel { .. } | Body::Release { .. } | Body::SetValue { .. } => true,
-            Body::Open | Body::Close | Body::Query(_) | Body::Reconcile { .. } | Body::Verify { .. } => false,
+            Body::Open
+            | Body::Close
+            | Body::Query(_)
+            | Body::Reconcile { .. }
+            | Body::Verify { .. }
+            | Body::ListClaims(_) => false,
         }
     }
 
@@ -140,7 +150,7 @@ impl Body {
     pub(super) fn is_read(&self) -> bool {
         match self {
             Body::Query(query) => query.is_read(),
-            Body::Reconcile { .. } | Body::Verify { .. } => true,
+            Body::Reconcile { .. } | Body::Verify { .. } | Body::ListClaims(_) => true,
             Body::Open
             | Body::Close
             | Body::Acquire { .. }
@@ -164,6 +174,8 @@ pub(super) struct Call {
     /// An earlier attempt may have executed: its connection was lost, or the cell reported an unknown
     /// outcome.
     pub(super) is_in_doubt: bool,
+    /// The latest attempt of this acquire was queued.
+    pub(super) was_queued: bool,
     /// The outcome is not reported to the user.
     pub(super) is_background: bool,
     /// The user cancelled this acquire. Only its cancel is retried.
@@ -189,6 +201,7 @@ impl Call {
             seen: Seen::new(),
             in_flight: None,
             is_in_doubt: false,
+            was_queued: false,
             is_background: false,
             is_cancelled: false,
             deadline,

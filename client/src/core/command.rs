@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use lockstep_wire::limit::{VALUE_BYTES_MAX, WAIT_MS_MAX};
+use lockstep_wire::lease::HoldOptions;
+use lockstep_wire::limit::{LEASE_MS_MAX, LOCK_DELAY_MS_MAX, VALUE_BYTES_MAX, WAIT_MS_MAX};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::{Name, Nonce};
 
@@ -14,7 +15,7 @@ use super::outcome::{CallId, Event, Failure, LossReason, Outcome, SessionKey};
 use super::query::Query;
 use super::session::{BACKLOG_MAX, Session};
 use super::time::Time;
-use super::{ClientCore, READS_MAX, SESSIONS_MAX, WatchId};
+use super::{ClientCore, LeaseCall, READS_MAX, SESSIONS_MAX, WatchId};
 
 impl ClientCore {
     /// Opens a session, which accepts acquires immediately. `nonce` must be 128 random bits.
@@ -33,12 +34,20 @@ impl ClientCore {
     }
 
     /// Closes a session. Its holds become invalid immediately.
+    ///
+    /// If closing would cancel the lock-delay of an [abandoned](ClientCore::abandon) hold, the call fails and
+    /// the session is left to expire.
     pub fn close_session(&mut self, key: SessionKey, now: Time) -> CallId {
         self.advance_time(now);
         let closed = Outcome::Closed { released_total: 0, released: Vec::new() };
         let Some(session) = self.sessions.get(&key).filter(|session| !session.is_closing) else {
             return self.finish_immediately(closed);
         };
+        if self.deferred_releases(key).next().is_some() {
+            self.end_session(key, LossReason::Ended(EndReason::Closed));
+            let last_error = "the session is left to expire, so that a lock-delay applies".to_owned();
+            return self.reject(Failure::NotExecuted { last_error });
+        }
         let opening = session.opening.and_then(|call| self.calls.get(&call));
         let is_unsent = opening.is_some_and(|call| call.in_flight.is_none() && !call.is_in_doubt);
         self.invalidate_session(key, LossReason::Ended(EndReason::Closed));
@@ -72,8 +81,17 @@ impl ClientCore {
         call
     }
 
+    /// Acquires, renews or releases a lease.
+    pub fn lease(&mut self, call: LeaseCall, now: Time) -> CallId {
+        self.advance_time(now);
+        let id = self.next_call();
+        self.lease_calls.start(id, call, self.now);
+        self.flush();
+        id
+    }
+
     /// Cancels a call and suppresses its further events. An acquire leaves the wait queue, or is released if
-    /// already granted.
+    /// already granted. For a lease call, see [`Leases::cancel`](super::Leases::cancel).
     pub fn cancel(&mut self, call: CallId, now: Time) {
         self.advance_time(now);
         if self.calls.contains_key(&call) {
@@ -82,6 +100,8 @@ impl ClientCore {
             let cancel = self.new_call(Some(key), Body::Cancel { acquire_id: hold.acquire_id });
             self.move_to_background(cancel);
             self.requeue(cancel);
+        } else {
+            self.lease_calls.cancel(call, self.now);
         }
         self.flush();
     }
@@ -250,10 +270,20 @@ impl ClientCore {
 
 fn validate(options: &AcquireOptions) -> Result<(), String> {
     Name::parse(&options.name).map_err(|error| error.to_string())?;
-    if options.wait_ms > WAIT_MS_MAX {
-        return Err(format!("wait must be at most {WAIT_MS_MAX} ms, got {} ms", options.wait_ms));
+    validate_acquire(options.wait_ms, &options.value, options.timing)
+}
+
+pub(super) fn validate_acquire(wait_ms: u32, value: &[u8], timing: HoldOptions) -> Result<(), String> {
+    for (option, ms, ms_max) in [
+        ("wait", wait_ms, WAIT_MS_MAX),
+        ("lock-delay", timing.lock_delay_ms, LOCK_DELAY_MS_MAX),
+        ("min-hold", timing.min_hold_ms, LEASE_MS_MAX),
+    ] {
+        if ms > ms_max {
+            return Err(format!("{option} must be at most {ms_max} ms, got {ms} ms"));
+        }
     }
-    validate_value(&options.value)
+    validate_value(value)
 }
 
 fn validate_value(value: &[u8]) -> Result<(), String> {

@@ -74,6 +74,9 @@ impl ClientCore {
         for (call, hold) in session.holds.iter_mut().filter(|(_, hold)| hold.is_withheld) {
             hold.is_withheld = false;
             self.events.push_back(Event::Finished { call: *call, outcome: Outcome::Granted(hold.grant) });
+            if hold.grant.is_release_requested {
+                self.events.push_back(Event::ReleaseRequested { session: key, acquire: *call });
+            }
         }
     }
 
@@ -132,6 +135,7 @@ impl ClientCore {
 
     pub(super) fn take_hold(&mut self, acquire: CallId) -> Option<(SessionKey, Hold)> {
         let key = self.holds.remove(&acquire)?;
+        self.max_holds.clear(acquire);
         let hold = self.sessions.get_mut(&key)?.holds.remove(&acquire)?;
         Some((key, hold))
     }

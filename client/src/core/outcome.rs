@@ -7,6 +7,7 @@ use std::fmt;
 use lockstep_wire::reply::{EndReason, Grant};
 use lockstep_wire::{ClusterId, FencingToken, NodeId, Status, Term};
 
+use super::leases::LeaseGrant;
 use super::time::Time;
 use super::view::{ChunkInfo, LockInfo, MembersInfo, PageInfo, SessionInfo, StatusInfo};
 
@@ -82,6 +83,13 @@ pub enum Event {
         /// Client addresses as `host:port`.
         members: Vec<String>,
     },
+    /// An operator asked the holder to release. Emitted at most once per hold, after its grant.
+    ReleaseRequested {
+        /// The session that holds the lock.
+        session: SessionKey,
+        /// The acquire that created the hold.
+        acquire: CallId,
+    },
     /// A hold ended without the user releasing or cancelling it. Emitted once per hold.
     HoldLost {
         /// The session that held the lock.
@@ -140,11 +148,13 @@ pub enum Outcome {
     },
     /// The lock is held.
     Granted(Grant),
+    /// The lease was granted or renewed.
+    Leased(LeaseGrant),
     /// The lock was not granted within the wait time, which may be zero.
     TimedOut,
-    /// The lock was granted, but the hold ended before the client learned of it.
+    /// The lock was granted, but the hold ended before the client learned of it. For a lease, the key has ended.
     Lost {
-        /// Token of the ended hold.
+        /// Token of the ended hold, or 0 for a lease that was never granted.
         token: FencingToken,
         /// Why it ended.
         reason: EndReason,
@@ -153,7 +163,7 @@ pub enum Outcome {
     Released,
     /// The value was updated.
     ValueSet,
-    /// The hold had already ended. Nothing changed.
+    /// The hold had already ended, or the lease key is unknown. Nothing changed.
     StaleToken,
     /// The session was closed.
     Closed {
@@ -178,9 +188,11 @@ pub enum Outcome {
     Session(SessionInfo),
     /// A page of a list.
     Page(PageInfo),
-    /// The revoke completed.
+    /// The request completed.
+    Done,
+    /// The revoke, release request or removal of a delay completed.
     Revoked {
-        /// `false` if the hold had already ended.
+        /// `false` if the hold or delay had already ended.
         was_held: bool,
     },
     /// The cell's status.

@@ -1,5 +1,6 @@
 //! Sessionless requests (reads and admin operations), and their mapping to wire requests and outcomes.
 
+use lockstep_wire::lease::HoldId;
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
@@ -50,6 +51,26 @@ pub enum Query {
         /// Request id of the acquire.
         acquire_id: RequestId,
     },
+    /// Asks a holder to release. Yields [`Outcome::Revoked`].
+    RequestRelease {
+        /// The lock.
+        name: String,
+        /// The holder's session.
+        session: SessionId,
+        /// Request id of the acquire.
+        acquire_id: RequestId,
+    },
+    /// Removes the delay that a hold left. Yields [`Outcome::Revoked`].
+    ClearDelay {
+        /// The lock.
+        name: String,
+        /// The holder's session.
+        session: SessionId,
+        /// Request id of the acquire.
+        acquire_id: RequestId,
+    },
+    /// Ends the post-restore grace period. Yields [`Outcome::Done`].
+    EndGracePeriod,
     /// Forcibly ends a session. Yields [`Outcome::Closed`].
     EndSession {
         /// The session to end.
@@ -83,6 +104,8 @@ impl Query {
             Query::Lock { name }
             | Query::Token { name, .. }
             | Query::Revoke { name, .. }
+            | Query::RequestRelease { name, .. }
+            | Query::ClearDelay { name, .. }
             | Query::List { listing: Listing::Holders { name } | Listing::Waiters { name }, .. } => {
                 name_error(name)
             }
@@ -105,6 +128,9 @@ impl Query {
             | Query::Chunk { .. } => true,
             Query::Policy(query) => !matches!(query, PolicyQuery::Apply { .. }),
             Query::Revoke { .. }
+            | Query::RequestRelease { .. }
+            | Query::ClearDelay { .. }
+            | Query::EndGracePeriod
             | Query::EndSession { .. }
             | Query::ChangeMembers(_)
             | Query::TransferLeader { .. } => false,
@@ -137,6 +163,13 @@ impl Query {
             Query::Revoke { name, session, acquire_id } => {
                 Request::Revoke { name, session: *session, acquire_id: *acquire_id }
             }
+            Query::RequestRelease { name, session, acquire_id } => {
+                Request::RequestRelease(HoldId { name, session: *session, acquire_id: *acquire_id })
+            }
+            Query::ClearDelay { name, session, acquire_id } => {
+                Request::ClearDelay(HoldId { name, session: *session, acquire_id: *acquire_id })
+            }
+            Query::EndGracePeriod => Request::EndGracePeriod,
             Query::EndSession { session } => Request::EndSession { session: *session },
             Query::Status => Request::Status,
             Query::Members => Request::Members,
@@ -160,12 +193,18 @@ impl Query {
             }
             (Query::Session { .. }, Reply::Session(view)) => Outcome::Session((*view).into()),
             (Query::List { .. }, Reply::Page(page)) => Outcome::Page(PageInfo::from_wire(cell, *page)),
-            (Query::Revoke { .. }, Reply::Done) => Outcome::Revoked { was_held: true },
-            (Query::Revoke { .. }, Reply::StaleToken) => Outcome::Revoked { was_held: false },
+            (Query::Revoke { .. } | Query::RequestRelease { .. } | Query::ClearDelay { .. }, Reply::Done) => {
+                Outcome::Revoked { was_held: true }
+            }
+            (
+                Query::Revoke { .. } | Query::RequestRelease { .. } | Query::ClearDelay { .. },
+                Reply::StaleToken,
+            ) => Outcome::Revoked { was_held: false },
             (Query::EndSession { .. }, Reply::Closed { released_total, released }) => Outcome::Closed {
                 released_total: *released_total,
                 released: released.iter().map(str::to_owned).collect(),
             },
+            (Query::EndGracePeriod, Reply::Done) => Outcome::Done,
             (Query::Status, Reply::Status(view)) => Outcome::Status((*view).into()),
             (Query::Members, Reply::Members(view)) => {
                 Outcome::Members(MembersInfo::from_wire(cluster, *view))

@@ -10,15 +10,16 @@ use super::call::{Body, InFlight, Purpose};
 use super::link::describe_rejection;
 use super::outcome::{CallId, Event, Failure, LossReason, Outcome, SessionKey};
 use super::session::Hold;
+use super::time::Time;
 use super::view::{ClaimInfo, SessionInfo};
 
 /// Minimum retry delay, also used when the server gives none.
-const RETRY_MS: u64 = 20;
+pub(super) const RETRY_MS: u64 = 20;
 /// Upper bound on a server-requested retry delay.
-const RETRY_AFTER_MS_MAX: u64 = 5_000;
+pub(super) const RETRY_AFTER_MS_MAX: u64 = 5_000;
 /// How long to retry on `NoSpace`. Recycling a segment takes about 1 s; a longer shortage needs an operator,
 /// so it is reported to the caller.
-const NO_SPACE_MS_MAX: u64 = 3_000;
+pub(super) const NO_SPACE_MS_MAX: u64 = 3_000;
 /// How long to retry on `QuotaExceeded`. This absorbs a burst, but reports sustained overuse.
 const OVER_QUOTA_MS_MAX: u64 = 3_000;
 /// Delay before retrying a keep-alive that the policy denied.
@@ -28,6 +29,7 @@ impl ClientCore {
     pub(super) fn on_server_event(&mut self, event: &ServerEvent<'_>) {
         match event {
             ServerEvent::HoldEnded { session, acquire_id, token, reason, name: _ } => {
+                self.drop_deferred_release(*session, *acquire_id);
                 let session = self.by_id.get(session).and_then(|key| self.sessions.get(key));
                 let Some(session) = session else { return };
                 if let Some(acquire) = session.call_of_hold(*acquire_id, *token) {
@@ -37,6 +39,11 @@ impl ClientCore {
             ServerEvent::SessionEnded { session, reason } => {
                 if let Some(key) = self.by_id.get(session) {
                     self.end_session(*key, LossReason::Ended(*reason));
+                }
+            }
+            ServerEvent::ReleaseRequested(hold) => {
+                if let Some(key) = self.by_id.get(&hold.session) {
+                    self.on_release_requested(*key, hold.acquire_id);
                 }
             }
             // The link handles these.
@@ -83,7 +90,7 @@ impl ClientCore {
                         self.schedule_keep_alive(key, sent_at, ttl_ms);
                         self.finish(call, Outcome::Opened { ttl_ms });
                     }
-                    reply => self.on_executed(call, &reply),
+                    reply => self.on_executed(call, &reply, sent_at),
                 }
             }
         }
@@ -94,6 +101,7 @@ impl ClientCore {
         let Some(state) = self.calls.get_mut(&call) else { return };
         state.no_space_since = None;
         state.over_quota_since = None;
+        state.was_queued = true;
         state.last_rejection = None;
         if !state.is_background {
             self.events.push_back(Event::Queued { call, position });
@@ -112,7 +120,7 @@ impl ClientCore {
         }
     }
 
-    fn on_executed(&mut self, call: CallId, reply: &Reply<'_>) {
+    fn on_executed(&mut self, call: CallId, reply: &Reply<'_>, sent_at: Time) {
         self.mark_processed(call);
         let Some(state) = self.calls.get(&call) else { return };
         let body = state.body.clone();
@@ -125,7 +133,7 @@ impl ClientCore {
             return self.finish(call, outcome);
         }
         match (body, reply) {
-            (Body::Acquire { .. }, Reply::Granted(grant)) => self.on_granted(call, *grant),
+            (Body::Acquire { .. }, Reply::Granted(grant)) => self.on_granted(call, *grant, sent_at),
             (Body::Acquire { .. }, Reply::TimedOut) => self.finish_mutation(call, Outcome::TimedOut, true),
             (Body::Acquire { .. }, Reply::Cancelled) => {
                 let failure = Failure::Rejected { status: Status::Cancelled, detail: String::new() };
@@ -154,6 +162,7 @@ impl ClientCore {
                     self.lose_hold(acquire, LossReason::Unknown);
                 }
             }
+            (Body::ListClaims(_), Reply::Page(page)) => self.on_claims_listed(call, page),
             (Body::Reconcile { granted_max }, Reply::Session(view)) => {
                 self.on_reconciled(call, &SessionInfo::from(*view), granted_max);
             }
@@ -168,7 +177,7 @@ impl ClientCore {
         }
     }
 
-    fn on_granted(&mut self, call: CallId, grant: Grant) {
+    fn on_granted(&mut self, call: CallId, grant: Grant, sent_at: Time) {
         let Some(state) = self.calls.get(&call) else { return };
         let (Some(key), Some(acquire_id), Body::Acquire { options, .. }) =
             (state.session, state.request_id, &state.body)
@@ -179,16 +188,32 @@ impl ClientCore {
             // The acquire was cancelled. The pending cancel releases the hold.
             return self.finish_mutation(call, Outcome::Granted(grant), true);
         }
+        let mut ends_at = Time::NEVER;
+        if options.timing.max_hold_ms > 0 {
+            if state.was_queued {
+                // Validity counts from the send, so it would exclude the wait. A replay states it again.
+                return self.requeue(call);
+            }
+            ends_at = sent_at.plus_validity(grant.hold_left_ms);
+            if ends_at <= self.now {
+                let outcome = Outcome::Lost { token: grant.token, reason: EndReason::MaxHold };
+                return self.finish_mutation(call, outcome, true);
+            }
+            self.max_holds.set(call, ends_at);
+        }
         let Some(session) = self.sessions.get_mut(&key) else { return };
         self.grants += 1;
         let is_withheld = !session.is_safe(self.now);
         let (options, grant_sequence) = (Arc::clone(options), self.grants);
-        session.holds.insert(call, Hold { options, acquire_id, grant, grant_sequence, is_withheld });
+        session.holds.insert(call, Hold { options, acquire_id, grant, ends_at, grant_sequence, is_withheld });
         self.holds.insert(call, key);
         if is_withheld && let Some(state) = self.calls.get_mut(&call) {
             state.is_background = true;
         }
         self.finish_mutation(call, Outcome::Granted(grant), true);
+        if grant.is_release_requested && !is_withheld {
+            self.events.push_back(Event::ReleaseRequested { session: key, acquire: call });
+        }
     }
 
     /// Completes a cancel and its acquire, which now neither holds nor waits.
@@ -238,6 +263,12 @@ impl ClientCore {
         }
         for acquire in lost {
             self.lose_hold(acquire, LossReason::Unknown);
+        }
+        for claim in view.claims.iter().filter(|claim| claim.is_release_requested) {
+            self.on_release_requested(key, claim.acquire_id);
+        }
+        if !unverified.is_empty() {
+            self.list_claims(key, Vec::new());
         }
         for (acquire, options, token) in unverified {
             let verify = self.new_call(Some(key), Body::Verify { acquire, options, token });

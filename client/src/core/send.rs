@@ -138,6 +138,7 @@ impl ClientCore {
         let timeout_ms = self.link.attempt_timeout_ms / if state.body.is_logged() { 2 } else { 1 };
         let tag = InFlight { sent_at: self.now, attempt_started: self.now, purpose: Purpose::Call(call) };
         state.in_flight = Some(self.link.send(&request, tag, self.now.plus_ms(timeout_ms)));
+        state.was_queued = false;
         self.arm_call_timer(call);
     }
 
@@ -188,8 +189,7 @@ fn acquire(state: &Call, session: SessionId, now: Time) -> Acquire<'_> {
         mutation: mutation(state, session),
         mode: options.mode,
         wait_ms: left_ms.min(options.wait_ms),
-        lock_delay_ms: 0,
-        max_hold_ms: 0,
+        options: options.timing,
         name: &options.name,
         value: &options.value,
     }
@@ -207,7 +207,7 @@ fn simple_request<'a>(body: &'a Body, session: SessionId, mutation: Mutation<'a>
         Body::SetValue { acquire_id, value } => {
             Request::SetValue { mutation, acquire_id: *acquire_id, value }
         }
-        Body::Query(query) => query.request(),
+        Body::Query(query) | Body::ListClaims(query) => query.request(),
         Body::Verify { options, token, .. } => {
             Request::CheckToken { name: &options.name, token: *token, session }
         }

@@ -12,19 +12,16 @@ use lockstep_wire::{FencingToken, Nonce, RequestId, SessionId};
 use super::call::{AcquireOptions, Seen};
 use super::collections::{SortedMap, SortedSet};
 use super::outcome::{CallId, Condition};
-use super::time::Time;
+use super::time::{Time, validity_ns};
 
 /// The rest of the request window is reserved for cancels and releases.
 const ACQUIRES_IN_FLIGHT_MAX: usize = REQUEST_WINDOW_MAX - 16;
 /// Maximum acquires queued locally for the window. Further ones fail with `Backlog`.
 pub(super) const BACKLOG_MAX: usize = 4_096;
 
-/// Returns the client-side lease: the TTL minus 1,000 ppm for clock drift, minus 5 ms (see
-/// `docs/design/client.md`).
+/// Returns the client-side lease for a session TTL.
 pub(super) fn lease_ns(ttl_ms: u32) -> u64 {
-    let ttl_ms = u64::from(ttl_ms.min(TTL_MS_MAX));
-    let margin_ns = ttl_ms * 1_000 + 5_000_000;
-    (ttl_ms * 1_000_000).saturating_sub(margin_ns)
+    validity_ns(ttl_ms.min(TTL_MS_MAX))
 }
 
 #[derive(Clone, Debug)]
@@ -32,6 +29,8 @@ pub(super) struct Hold {
     pub(super) options: Arc<AcquireOptions>,
     pub(super) acquire_id: RequestId,
     pub(super) grant: Grant,
+    /// The local max-hold deadline.
+    pub(super) ends_at: Time,
     /// Orders grants within the core, so that reconciliation ignores grants newer than its query.
     pub(super) grant_sequence: u64,
     /// The grant arrived while the session was not safe, and has not been delivered yet.

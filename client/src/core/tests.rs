@@ -9,6 +9,7 @@ mod watches;
 use std::collections::VecDeque;
 
 use lockstep_wire::Nonce;
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::request::Mode;
 
 use super::*;
@@ -163,8 +164,13 @@ impl Harness {
     }
 
     fn acquire(&mut self, key: SessionKey, name: &str, wait_ms: u32) -> CallId {
-        let options =
-            AcquireOptions { name: name.to_owned(), mode: Mode::Exclusive, wait_ms, value: Vec::new() };
+        let options = AcquireOptions {
+            name: name.to_owned(),
+            mode: Mode::Exclusive,
+            wait_ms,
+            value: Vec::new(),
+            timing: HoldOptions::NONE,
+        };
         self.core.acquire(key, options, self.now)
     }
 

@@ -23,10 +23,20 @@ impl Time {
         Time(self.0.saturating_add(ns))
     }
 
+    /// Returns the local deadline for a validity that the cell granted to a request sent at `self`.
+    pub fn plus_validity(self, ms: u32) -> Time {
+        self.plus_ns(validity_ns(ms))
+    }
+
     /// Returns the whole milliseconds since `earlier`, saturating at 0.
     pub fn ms_since(self, earlier: Time) -> u64 {
         self.0.saturating_sub(earlier.0) / 1_000_000
     }
+}
+
+/// Subtracts the margin for clock drift: 1,000 ppm plus 5 ms (see `docs/design/client.md`).
+pub(super) fn validity_ns(ms: u32) -> u64 {
+    (u64::from(ms) * 999_000).saturating_sub(5_000_000)
 }
 
 /// A timer queue with at most one deadline per key.

@@ -1,5 +1,6 @@
 //! Owned copies of the wire protocol's lock, session and member views.
 
+use lockstep_wire::lease::DelayView;
 use lockstep_wire::list::{self, ListRows};
 use lockstep_wire::policy::PolicyId;
 use lockstep_wire::reply;
@@ -12,9 +13,9 @@ use lockstep_wire::{
 /// A holder of a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HolderInfo {
-    /// The session.
+    /// The session, or the id of a lease.
     pub session: SessionName,
-    /// Request id of the acquire.
+    /// Request id of the acquire, or [`RequestId::LEASE`].
     pub acquire_id: RequestId,
     /// The hold's fencing token.
     pub token: FencingToken,
@@ -29,14 +30,35 @@ pub struct HolderInfo {
     pub client_id: String,
     /// The hold's value.
     pub value: Vec<u8>,
+    /// Time until the lease expires or max-hold is reached, or 0 if neither applies. Accurate to about 1 s.
+    pub left_ms: u32,
+    /// Whether an operator has asked the holder to release.
+    pub is_release_requested: bool,
+}
+
+/// An ended hold that still blocks grants, because of its lock-delay or min-hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DelayInfo {
+    /// The former holder's session, or the id of its lease.
+    pub session: SessionName,
+    /// Request id of the acquire, or [`RequestId::LEASE`].
+    pub acquire_id: RequestId,
+    /// The hold's token.
+    pub token: FencingToken,
+    /// The hold's mode.
+    pub mode: Mode,
+    /// Semaphore slot, or 0 for other locks.
+    pub slot: u16,
+    /// Time until the delay ends. Accurate to about 1 s.
+    pub left_ms: u32,
 }
 
 /// A waiter for a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaiterInfo {
-    /// The session.
+    /// The session, or the id of a lease.
     pub session: SessionName,
-    /// The request id of its acquire.
+    /// The request id of its acquire, or [`RequestId::LEASE`].
     pub acquire_id: RequestId,
     /// The requested mode.
     pub mode: Mode,
@@ -69,6 +91,10 @@ pub struct LockInfo {
     pub holders: Vec<HolderInfo>,
     /// Waiters in queue order.
     pub waiters: Vec<WaiterInfo>,
+    /// Total number of delays. `delays` may be truncated.
+    pub delays_total: u32,
+    /// Delays in grant order.
+    pub delays: Vec<DelayInfo>,
 }
 
 /// A hold or wait of a session.
@@ -86,6 +112,8 @@ pub struct ClaimInfo {
     pub since_ms: u64,
     /// The lock.
     pub name: String,
+    /// Whether an operator has asked the holder to release.
+    pub is_release_requested: bool,
 }
 
 /// The state of a session at one revision.
@@ -141,6 +169,8 @@ pub struct LockSummary {
     pub holders: u32,
     /// Number of waiters.
     pub waiters: u32,
+    /// Number of delays.
+    pub delays: u32,
     /// Session of the oldest holder. If the lock is free, its id and the following fields are zero or empty.
     pub session: SessionName,
     /// Token of the oldest holder.
@@ -149,6 +179,8 @@ pub struct LockSummary {
     pub since_ms: u64,
     /// Client name of the oldest holder.
     pub client_id: String,
+    /// Whether the oldest hold is a lease.
+    pub is_lease: bool,
 }
 
 /// A session in a list.
@@ -245,7 +277,7 @@ pub struct StatusInfo {
     pub is_low_on_space: bool,
     /// The cell is in its post-restore grace period and grants no locks.
     pub in_grace_period: bool,
-    /// Remaining grace period. 0 unless the responding node is the leader.
+    /// Remaining grace period. Accurate to about 1 s.
     pub grace_left_ms: u32,
     /// A node id that two processes use, each with a copy of its data directory. 0 if none was detected.
     pub duplicate_node: NodeId,
@@ -334,6 +366,8 @@ impl LockInfo {
             waiters_total: view.waiters_total,
             holders: view.holders.iter().map(|row| HolderInfo::from_wire(cell, row)).collect(),
             waiters: view.waiters.iter().map(|row| WaiterInfo::from_wire(cell, row)).collect(),
+            delays_total: view.delays_total,
+            delays: view.delays.iter().map(|row| DelayInfo::from_wire(cell, row)).collect(),
         }
     }
 }
@@ -349,7 +383,16 @@ impl HolderInfo {
             since_ms: row.since_ms,
             client_id: row.client_id.to_owned(),
             value: row.value.to_owned(),
+            left_ms: row.left_ms,
+            is_release_requested: row.is_release_requested,
         }
+    }
+}
+
+impl DelayInfo {
+    fn from_wire(cell: CellId, row: DelayView) -> DelayInfo {
+        let DelayView { session, acquire_id, token, mode, slot, left_ms } = row;
+        DelayInfo { session: SessionName { cell, id: session }, acquire_id, token, mode, slot, left_ms }
     }
 }
 
@@ -375,6 +418,7 @@ impl From<reply::ClaimView<'_>> for ClaimInfo {
             fence: row.fence,
             since_ms: row.since_ms,
             name: row.name.to_owned(),
+            is_release_requested: row.is_release_requested,
         }
     }
 }
@@ -407,6 +451,8 @@ impl LockSummary {
             mode: row.mode,
             holders: row.holders,
             waiters: row.waiters,
+            delays: row.delays,
+            is_lease: row.is_lease,
             session: SessionName { cell, id: row.session },
             token: row.token,
             since_ms: row.since_ms,

@@ -19,7 +19,7 @@ pub struct HoldInfo {
     pub name: String,
     /// The session.
     pub session: SessionName,
-    /// Request id of the acquire. Together with the session, it identifies the hold.
+    /// Request id of the acquire, or [`RequestId::LEASE`]. Together with the session, it identifies the hold.
     pub acquire_id: RequestId,
     /// The lock mode.
     pub mode: Mode,
@@ -55,6 +55,8 @@ pub enum Change {
         token: FencingToken,
         /// Why it ended.
         reason: EndReason,
+        /// How long its lock-delay or min-hold still blocks grants, or 0.
+        delay_ms: u32,
     },
 }
 
@@ -201,12 +203,13 @@ fn to_owned_change(cell: CellId, change: &watch::Change<'_>) -> Change {
             client_id: client_id.to_owned(),
             value: value.to_vec(),
         }),
-        watch::Change::Ended { name, session, acquire_id, token, reason } => Change::Ended {
+        watch::Change::Ended { name, session, acquire_id, token, reason, delay_ms } => Change::Ended {
             name: name.to_owned(),
             session: SessionName { cell, id: session },
             acquire_id,
             token,
             reason,
+            delay_ms,
         },
     }
 }

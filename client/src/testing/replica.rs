@@ -14,6 +14,7 @@ use lockstep_core::{
 };
 use lockstep_wire::frame::Frame;
 use lockstep_wire::hello::Timing;
+use lockstep_wire::lease::HoldId;
 use lockstep_wire::limit::{TTL_MS_MAX, WAIT_MS_MAX};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::request::{Acquire, Mutation, Request, kind};
@@ -183,6 +184,20 @@ impl Replica {
         }
     }
 
+    pub(super) fn request_release(&mut self, name: &str) {
+        let holds = self.cell.table().lock(name).holders().map(|holder| (holder.session, holder.acquire_id));
+        for (session, acquire_id) in holds.collect::<Vec<_>>() {
+            self.submit(Request::RequestRelease(HoldId { name, session, acquire_id }));
+        }
+    }
+
+    fn clear_delays(&mut self, name: &str) {
+        let delays = self.cell.table().lock(name).delays().map(|delay| (delay.session, delay.acquire_id));
+        for (session, acquire_id) in delays.collect::<Vec<_>>() {
+            self.submit(Request::ClearDelay(HoldId { name, session, acquire_id }));
+        }
+    }
+
     /// Queues a new session for the lock and revokes every claim ahead of it.
     pub(super) fn occupy(&mut self, name: &str) -> SessionId {
         let nonce = Nonce(u128::from(self.next_serial()).to_le_bytes());
@@ -196,8 +211,10 @@ impl Replica {
         self.occupants.insert(session);
         let mutation = Mutation { session, request_id: RequestId(1), seen: Rows::Slice(&[]) };
         self.submit(Request::Acquire(Acquire { wait_ms: WAIT_MS_MAX, ..Acquire::exclusive(mutation, name) }));
+        self.clear_delays(name);
         while self.is_held(name) && self.cell.table().held(session, mutation.request_id).is_none() {
             self.revoke(name);
+            self.clear_delays(name);
         }
         session
     }

@@ -20,6 +20,8 @@ pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {
         Outcome::Failed(Failure::ClusterChanged { found, .. }) => ("CLUSTER_CHANGED", found.to_string()),
         Outcome::Opened { .. }
         | Outcome::Granted(_)
+        | Outcome::Leased(_)
+        | Outcome::Done
         | Outcome::Released
         | Outcome::ValueSet
         | Outcome::Closed { .. }

@@ -212,7 +212,10 @@ impl Workload for IdleClients {
             Event::HoldLost { .. } => {
                 self.tally.borrow_mut().on_error("HOLD_LOST", "", now, &self.monitor);
             }
-            Event::SessionChanged { .. } | Event::Queued { .. } | Event::MembersLearned { .. } => {}
+            Event::SessionChanged { .. }
+            | Event::Queued { .. }
+            | Event::MembersLearned { .. }
+            | Event::ReleaseRequested { .. } => {}
         }
     }
 

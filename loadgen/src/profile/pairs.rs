@@ -267,6 +267,7 @@ impl Pairs {
             name: self.plan.name(name),
             mode: Mode::Exclusive,
             wait_ms: WAIT_MS,
+            timing: Default::default(),
             value: Vec::new(),
         };
         let call = core.acquire(session, options, now);
@@ -430,7 +431,7 @@ impl Workload for Pairs {
                     queued.get_or_insert(now);
                 }
             }
-            Event::Confirmed { .. } | Event::MembersLearned { .. } => {}
+            Event::Confirmed { .. } | Event::MembersLearned { .. } | Event::ReleaseRequested { .. } => {}
             Event::Finished { call, outcome } => {
                 if let Some(at) = self.by_call.get(&call).copied() {
                     self.on_finished(at, outcome, core, now);

@@ -256,7 +256,13 @@ impl Soak {
 
     fn acquire(&mut self, at: usize, name: String, is_long_lived: bool, core: &mut ClientCore, now: Time) {
         let Some(session) = self.clients[at].session else { return };
-        let options = AcquireOptions { name, mode: Mode::Exclusive, wait_ms: WAIT_MS, value: Vec::new() };
+        let options = AcquireOptions {
+            name,
+            mode: Mode::Exclusive,
+            wait_ms: WAIT_MS,
+            timing: Default::default(),
+            value: Vec::new(),
+        };
         let call = core.acquire(session, options, now);
         self.by_call.insert(call, at);
         self.clients[at].state = State::Acquiring { is_long_lived, since: now };
@@ -353,7 +359,10 @@ impl Workload for Soak {
             return;
         }
         match event {
-            Event::Queued { .. } | Event::Confirmed { .. } | Event::MembersLearned { .. } => {}
+            Event::Queued { .. }
+            | Event::Confirmed { .. }
+            | Event::MembersLearned { .. }
+            | Event::ReleaseRequested { .. } => {}
             Event::Finished { call, outcome } => self.on_finished(call, &outcome, core, now),
             Event::SessionChanged { session, condition } => match condition {
                 Condition::Ended(loss) => self.on_session_ended(session, &loss.to_string(), now),

@@ -18,6 +18,7 @@ mod garbage;
 mod last_state;
 mod leader;
 mod lease;
+mod lease_requests;
 mod list;
 mod loading;
 mod members;
@@ -28,9 +29,9 @@ mod quota;
 mod request;
 mod shares;
 mod snapshot;
+mod ticks;
 mod transfer;
 mod view;
-mod waits;
 mod watches;
 
 #[cfg(test)]
@@ -61,8 +62,8 @@ use lease::Leases;
 use policy::LoggedPolicies;
 use query::Queries;
 use snapshot::Snapshots;
+use ticks::LastTick;
 use transfer::PendingTransfer;
-use waits::WaitTimers;
 use watches::Watches;
 
 pub use authentication::{Caller, NodeAdmin};
@@ -79,10 +80,6 @@ pub const CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const APPLY_PER_ITERATION: usize = 16_384;
 /// Default memory quota of a cell's replicated state.
 pub const STATE_BYTES_MAX: usize = 2 * 1024 * 1024 * 1024;
-/// Maximum error of reported wall-clock timestamps.
-const WALL_CLOCK_STEP_MS: u64 = 1_000;
-/// Interval between the entries of an idle cell.
-const IDLE_PROBE_INTERVAL: Span = Span::from_ms(5_000);
 /// Maximum bytes of entries in flight to one follower.
 const INFLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
@@ -147,7 +144,7 @@ pub struct Cell {
     table: Table,
     leader_state: LeaderState,
     leases: Leases,
-    waits: WaitTimers,
+    last_tick: LastTick,
     calls: Calls,
     attachments: Attachments,
     /// The connections that have credentials.
@@ -235,7 +232,7 @@ impl Restore {
     }
 
     fn adopt(&mut self, LoadedSnapshot { snapshot, table }: LoadedSnapshot) {
-        self.restored.on_loaded(snapshot, table.epoch(), table.members().cloned());
+        self.restored.on_loaded(snapshot, table.epoch(), table.digest(), table.members().cloned());
         self.table = Some(table);
     }
 }
@@ -281,7 +278,7 @@ impl Cell {
             table,
             leader_state: LeaderState::default(),
             leases: Leases::default(),
-            waits: WaitTimers::default(),
+            last_tick: LastTick::default(),
             calls: Calls::default(),
             attachments: Attachments::default(),
             callers: BTreeMap::new(),
@@ -431,7 +428,6 @@ impl Cell {
     }
 
     fn on_tick(&mut self, now: Time, fx: &mut Effects) {
-        self.raft.set_leader_pinned(self.table.in_grace_period());
         self.raft.on_tick(now, fx);
         self.run_leader_duties(now, fx);
         self.free_garbage(now);
@@ -476,7 +472,7 @@ impl Cell {
         now: Time,
         fx: &mut Effects,
     ) -> Option<(LogIndex, usize)> {
-        self.log_wall_clock(now, fx);
+        self.tick_if_stale(now, fx)?;
         let mut bytes = 0;
         let index = self.raft.propose(now, fx, |out| {
             let start = out.len();
@@ -484,25 +480,6 @@ impl Cell {
             bytes = out.len() - start;
         })?;
         Some((index, bytes))
-    }
-
-    /// Proposes a `Clock` entry if the last one is stale. This runs before every other proposal.
-    fn log_wall_clock(&mut self, now: Time, fx: &mut Effects) {
-        let Some((at, ms)) = self.wall_clock else { return };
-        let wall_ms = ms + now.since(at).ms();
-        if self.leader_state.logged_wall_ms.abs_diff(wall_ms) >= WALL_CLOCK_STEP_MS
-            && self.raft.propose(now, fx, |out| Command::Clock { wall_ms }.encode(out)).is_some()
-        {
-            self.leader_state.logged_wall_ms = wall_ms;
-        }
-    }
-
-    /// Proposes a `Clock` entry in an idle cell, so that a stall is detected before a client runs into it. A
-    /// cell without disk space keeps its reserve for releases.
-    fn probe_if_idle(&mut self, now: Time, fx: &mut Effects) {
-        if self.raft.is_idle_for(IDLE_PROBE_INTERVAL, now) && self.raft.has_space(now) {
-            self.log_wall_clock(now, fx);
-        }
     }
 
     fn drain(&mut self, fx: &mut Effects) -> DrainId {

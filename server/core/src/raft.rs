@@ -231,8 +231,6 @@ pub struct Raft {
     read_cursor: usize,
     /// The local disk has no space for the next log segment.
     is_low_on_space: bool,
-    /// Automatic transfers are off, because a new leader would restart the grace period.
-    is_leader_pinned: bool,
     commit_watchdog: Watchdog,
     is_disk_stalled: bool,
 
@@ -312,7 +310,6 @@ impl Raft {
             pending_read: None,
             read_cursor: 0,
             is_low_on_space: false,
-            is_leader_pinned: false,
             commit_watchdog: Watchdog::default(),
             is_disk_stalled: false,
             leadership: Leadership {

@@ -5,7 +5,9 @@
 
 mod acquire;
 mod apply;
+mod delay;
 mod digest;
+mod lease;
 mod limits;
 mod list;
 mod mutants;
@@ -23,6 +25,8 @@ mod slab;
 mod snapshot;
 mod state;
 mod teardown;
+mod terms;
+mod timers;
 mod value;
 mod view;
 mod window;
@@ -36,7 +40,7 @@ pub(crate) use policy::{Tally, key_of};
 pub use prefetch::PREFETCH_ENTRIES;
 pub use record::SessionSlot;
 pub use restore::RestoreError;
-pub use scan::{ScannedSession, ScannedWait};
+pub use scan::ScannedSession;
 pub use snapshot::{LockLoader, SessionLoader, SnapshotError, TableLoader};
 pub use state::Table;
 pub use view::{HoldRef, LockRef, SessionRef, TokenCheck};

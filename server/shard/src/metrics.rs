@@ -174,6 +174,14 @@ pub struct CellStatus {
     pub locks: u64,
     /// Number of queued waits.
     pub waits: u64,
+    /// Number of granted and queued leases.
+    pub leases: u64,
+    /// Number of delays.
+    pub delays: u64,
+    /// Number of remembered ended lease keys.
+    pub ended_keys: u64,
+    /// Cell time in milliseconds.
+    pub time_ms: u64,
     /// Number of sessions.
     pub sessions: u64,
     /// Statistics collected as leader.
@@ -212,6 +220,10 @@ impl CellStatus {
             caches: cell.cache_bytes(),
             locks: table.locks_len() as u64,
             waits: table.waits_len() as u64,
+            leases: table.leases_len() as u64,
+            delays: table.delays_len() as u64,
+            ended_keys: table.ended_keys_len() as u64,
+            time_ms: table.now_ms(),
             sessions: table.sessions_len() as u64,
             leader_stats: cell.counts().clone(),
         }

@@ -80,6 +80,8 @@ knobs! {
         "read_percent" from 0 to 100: workload.read_percent as u64,
         "drop_percent" from 0 to 100: workload.drop_percent as u64,
         "edge_case_percent" from 0 to 100: workload.edge_case_percent as u64,
+        "lease_percent" from 0 to 100: workload.lease_percent as u64,
+        "option_percent" from 0 to 100: workload.option_percent as u64,
         "adversaries" from 0 to 4: adversaries as usize,
     }
     faults {

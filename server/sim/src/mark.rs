@@ -3,13 +3,15 @@
 //! Marks are derived from observable behavior (committed entries, their outcomes, log events), so production
 //! code is not instrumented. A search of at least [`SEARCH_RUNS_MIN`] runs fails if it misses a mark.
 
+mod timed;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::entry::Command;
 use lockstep_wire::reply::EndReason;
-use lockstep_wire::{RequestId, SessionId, Term};
+use lockstep_wire::{LogIndex, RequestId, SessionId, Term};
 
 /// A search with at least this many runs must hit every mark.
 pub const SEARCH_RUNS_MIN: u64 = 600;
@@ -157,12 +159,10 @@ marks! {
     SilentReturned => "a silent session returned",
     /// Sessions: a pending expiry or silence entry blocked a confirmation.
     ConfirmationWithheld => "a pending expiry or silence entry blocked a confirmation",
-    /// Waits: a timeout promoted a waiter.
-    PromotedByTimeout => "a timeout promoted a waiter",
+    /// Waits: a timer promoted a waiter.
+    PromotedByTimer => "a timer promoted a waiter",
     /// Waits: a cancel promoted a waiter.
     PromotedByCancel => "a cancel promoted a waiter",
-    /// Waits: a wait timeout committed after the wait ended.
-    TimerWasLate => "a wait timeout committed after the wait ended",
     /// Waits: a run of shared requests was promoted together.
     SharedRunPromoted => "a run of shared requests was promoted together",
     /// Requests: a cancel ended a hold.
@@ -183,6 +183,34 @@ marks! {
     SemaphoreShared => "a semaphore had several holders",
     /// Requests: the value of an acquire was changed.
     ValueChanged => "the value of an acquire was changed",
+    /// Leases: a lease was granted for 24 hours.
+    DayLongLease => "a lease was granted for 24 hours",
+    /// Leases: a lease was granted from the queue.
+    QueuedLeaseGranted => "a lease was granted from the queue",
+    /// Leases: a lease was renewed under a new leader.
+    LeaseRenewedByNextLeader => "a lease was renewed under a new leader",
+    /// Leases: a lease expired under a new leader.
+    LeaseExpiredByNextLeader => "a lease expired under a new leader",
+    /// Leases: a restarted client resumed a lease.
+    LeaseResumed => "a restarted client resumed a lease",
+    /// Leases: a duplicate found its key ended.
+    EndedKeyReused => "a duplicate found its key ended",
+    /// Leases: a release overtook its lease's acquire.
+    ReleaseOvertookLease => "a release overtook its lease's acquire",
+    /// Leases: a renewal reported a release request.
+    LeaseAskedToRelease => "a renewal reported a release request",
+    /// Timers: a tick left work for another slice.
+    TickLeftWork => "a tick left work for another slice",
+    /// Options: a hold reached its max-hold.
+    MaxHoldReached => "a hold reached its max-hold",
+    /// Options: a release before the min-hold left a delay.
+    MinHoldDelayed => "a release before the min-hold left a delay",
+    /// Options: an expiry left a delay.
+    ExpiryDelayed => "an expiry left a delay",
+    /// Operators: a delay was cleared.
+    DelayCleared => "a delay was cleared",
+    /// Operators: a session received a release request.
+    SessionAskedToRelease => "a session received a release request",
     /// Operators: a revocation promoted a waiter.
     HoldRevoked => "a revocation promoted a waiter",
     /// Operators: a session was ended by an operator.
@@ -256,8 +284,9 @@ pub struct EntryCoverage {
     unreaped: Option<Term>,
     /// The term in which each session's silence was last logged.
     silent: BTreeMap<SessionId, Term>,
-    /// The grace period has ended and nothing has been granted since.
-    is_after_grace_period: bool,
+    /// The cell was restored and has granted nothing since.
+    is_restored: bool,
+    term_start: LogIndex,
 }
 
 impl EntryCoverage {
@@ -268,7 +297,12 @@ impl EntryCoverage {
 
     /// Resets everything but the marks after a restore from backup.
     pub fn on_restored(&mut self) {
-        *self = EntryCoverage { marks: self.marks, ..EntryCoverage::default() };
+        *self = EntryCoverage { marks: self.marks, is_restored: true, ..EntryCoverage::default() };
+    }
+
+    /// Records the index of a committed no-op entry.
+    pub fn on_term_started(&mut self, index: LogIndex) {
+        self.term_start = index;
     }
 
     /// Records a committed entry of `term`. `newest` is the latest term with a leader.
@@ -277,16 +311,24 @@ impl EntryCoverage {
             self.marks.set(Mark::OlderTermCommitted);
         }
         let grants = count_grants(outcomes);
-        if grants > 0 && std::mem::take(&mut self.is_after_grace_period) {
+        if grants > 0 && std::mem::take(&mut self.is_restored) {
             self.marks.set(Mark::GrantedAfterGracePeriod);
         }
         for outcome in outcomes {
+            if let Some(mark) = timed::mark_of(command, outcome, self.term_start.0) {
+                self.marks.set(mark);
+            }
             if let Outcome::WaitEnded { session, acquire_id } = outcome {
                 self.waiting.remove(&(*session, *acquire_id));
             }
         }
         match command {
-            Command::Noop | Command::Members(_) | Command::Clock { .. } => {}
+            Command::Noop
+            | Command::Members(_)
+            | Command::Lease(_)
+            | Command::RequestRelease(_)
+            | Command::ClearDelay(_)
+            | Command::EndGracePeriod => {}
             Command::EndHold { .. } => self.set_if(grants > 0, Mark::HoldRevoked),
             Command::OpenSession { .. } => self.on_open(outcomes),
             Command::Acquire(acquire) => {
@@ -312,10 +354,7 @@ impl EntryCoverage {
                 let response = response_to(outcomes, mutation.session, mutation.request_id);
                 self.set_if(response == Some(Response::Done), Mark::ValueChanged);
             }
-            Command::CancelWait { .. } => {
-                self.set_if(outcomes.is_empty(), Mark::TimerWasLate);
-                self.set_if(grants > 0, Mark::PromotedByTimeout);
-            }
+            Command::Tick { .. } => self.set_if(grants > 0, Mark::PromotedByTimer),
             Command::EndSessions { reason, .. } => {
                 self.set_if(*reason == EndReason::Revoked && !outcomes.is_empty(), Mark::SessionRevoked);
                 self.on_end(term, *reason, outcomes);
@@ -335,7 +374,6 @@ impl EntryCoverage {
                 }
             }
             Command::Policy(_) | Command::DenyWait { .. } => {}
-            Command::EndGracePeriod => self.is_after_grace_period = true,
         }
     }
 
@@ -446,20 +484,20 @@ mod tests {
 
     fn granted(request_id: u64) -> Outcome {
         let token = FencingToken(9);
-        let grant = Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1 };
+        let grant =
+            Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1, is_release_requested: false };
         let response = Response::Granted(grant);
         Outcome::Reply { session: WAITER, request_id: RequestId(request_id), response }
     }
 
     #[test]
-    fn distinguishes_promoting_timeout_from_late_timeout() {
-        let timeout = Command::CancelWait { session: SessionId(5), acquire_id: RequestId(1) };
+    fn detects_promotion_by_timer() {
+        let timeout = Command::Tick { elapsed_ms: 100, wall_ms: 0 };
         let mut coverage = EntryCoverage::default();
         coverage.on_entry(Term(1), Term(1), &timeout, &[]);
-        assert_eq!(coverage.marks().count(Mark::TimerWasLate), 1);
-        assert_eq!(coverage.marks().count(Mark::PromotedByTimeout), 0);
+        assert_eq!(coverage.marks().count(Mark::PromotedByTimer), 0);
         coverage.on_entry(Term(1), Term(1), &timeout, &[granted(1)]);
-        assert_eq!(coverage.marks().count(Mark::PromotedByTimeout), 1);
+        assert_eq!(coverage.marks().count(Mark::PromotedByTimer), 1);
         assert_eq!(coverage.marks().count(Mark::OlderTermCommitted), 0);
         assert!(coverage.marks().missed().any(|mark| mark == Mark::OlderTermCommitted));
     }

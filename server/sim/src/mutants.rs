@@ -150,7 +150,8 @@ impl fmt::Display for CaseResult {
 impl Case {
     /// Searches for a seed that kills the mutant: `first_seed`, then `1..=seeds`.
     pub fn search(&self) -> CaseResult {
-        let mut seeds = std::iter::once(self.first_seed).chain(1..=self.seeds);
+        let mut seeds =
+            std::iter::once(self.first_seed).chain((1..=self.seeds).filter(|seed| *seed != self.first_seed));
         let failure = seeds.find_map(|seed| Some((seed, self.run_seed(seed, true).err()?)));
         let Some((seed, violation)) = failure else { return CaseResult::Survived };
         let detection =

@@ -5,6 +5,7 @@
 
 pub mod access;
 pub mod bootstrap;
+pub mod cell_time;
 pub mod committed_log;
 pub mod durability;
 pub mod election;
@@ -14,6 +15,7 @@ pub mod history;
 pub mod keep_alive;
 pub mod lateness;
 pub mod leadership;
+pub mod lease;
 pub mod majority;
 pub mod matching;
 pub mod membership;
@@ -26,6 +28,7 @@ pub mod rejection;
 pub mod routing;
 pub mod space;
 pub mod staleness;
+pub mod timer;
 pub mod token;
 pub mod value;
 pub mod wait;

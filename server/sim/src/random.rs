@@ -38,6 +38,8 @@ pub enum Purpose {
     Watching,
     /// Administrative operations of clients.
     Admin,
+    /// Leases and hold options.
+    Timed,
 }
 
 impl RngStream {

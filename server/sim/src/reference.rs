@@ -6,16 +6,21 @@
 mod command;
 pub mod compare;
 pub mod differential;
+pub(crate) mod lease;
 mod promotion;
 pub mod search;
 mod session;
+mod timer;
 mod view;
 
 use lockstep_core::table::{Limits, Outcome, Response};
 use lockstep_wire::entry::Command;
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode};
 use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
+
+use lease::{EndedKey, LeaseFields};
 
 /// Maximum number of unseen outcomes, and of request id gaps, per session (`docs/SEMANTICS.md`, sections 2 and 3).
 pub(crate) const WINDOW_MAX: usize = 64;
@@ -33,7 +38,12 @@ pub struct Model {
     /// Locks with an unfinished promotion, oldest first.
     pub(crate) pending_promotions: Vec<String>,
     /// Nothing is granted during the post-restore grace period.
-    pub(crate) in_grace_period: bool,
+    pub(crate) grace_deadline: Option<u64>,
+    /// Oldest first.
+    pub(crate) ended_keys: Vec<EndedKey>,
+    /// Number of grants so far.
+    pub(crate) grants: u64,
+    pub(crate) cell_ms: u64,
     pub(crate) clock_ms: u64,
 }
 
@@ -61,7 +71,7 @@ pub(crate) struct StoredOutcome {
 /// The part of a request that must match on a retry: everything except its id, remaining wait and seen list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Content {
-    Acquire { name: String, mode: Mode, value: Vec<u8>, lock_delay_ms: u32, max_hold_ms: u32 },
+    Acquire { name: String, mode: Mode, value: Vec<u8>, options: HoldOptions },
     Cancel { acquire_id: RequestId },
     Release { acquire_id: RequestId, name: String, token: FencingToken },
     SetValue { acquire_id: RequestId, value: Vec<u8> },
@@ -73,19 +83,19 @@ impl Content {
             name: acquire.name.to_owned(),
             mode: acquire.mode,
             value: acquire.value.to_vec(),
-            lock_delay_ms: acquire.lock_delay_ms,
-            max_hold_ms: acquire.max_hold_ms,
+            options: acquire.options,
         }
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Lock {
     pub(crate) name: String,
     /// In grant order.
     pub(crate) holds: Vec<Hold>,
     /// In arrival order.
     pub(crate) waits: Vec<Wait>,
+    pub(crate) delays: Vec<Delay>,
 }
 
 #[derive(Clone, Debug)]
@@ -100,6 +110,20 @@ pub(crate) struct Hold {
     pub(crate) since_ms: u64,
     pub(crate) value: Vec<u8>,
     pub(crate) is_seen: bool,
+    /// Position in the cell's grant order.
+    pub(crate) sequence: u64,
+    pub(crate) lock_delay_ms: u32,
+    /// A deadline in cell time, like `min_hold`.
+    pub(crate) max_hold: Option<u64>,
+    pub(crate) min_hold: Option<u64>,
+    pub(crate) is_release_requested: bool,
+    pub(crate) lease: Option<LeaseFields>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Delay {
+    pub(crate) hold: Hold,
+    pub(crate) end: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -111,6 +135,9 @@ pub(crate) struct Wait {
     pub(crate) since_ms: u64,
     pub(crate) value: Vec<u8>,
     pub(crate) position: u32,
+    pub(crate) timeout: u64,
+    pub(crate) options: HoldOptions,
+    pub(crate) lease: Option<LeaseFields>,
 }
 
 impl Model {
@@ -124,14 +151,18 @@ impl Model {
             locks: Vec::new(),
             reap_queue: Vec::new(),
             pending_promotions: Vec::new(),
-            in_grace_period: false,
+            grace_deadline: None,
+            ended_keys: Vec::new(),
+            grants: 0,
+            cell_ms: 0,
             clock_ms: 0,
         }
     }
 
     /// The initial state of a cell restored under `epoch` from a backup taken at `applied`.
-    pub fn restored(epoch: Epoch, limits: Limits, applied: LogIndex) -> Model {
-        Model { applied, in_grace_period: true, ..Model::new(epoch, limits) }
+    pub fn restored(epoch: Epoch, limits: Limits, applied: LogIndex, grace_ms: u32) -> Model {
+        let model = Model::new(epoch, limits);
+        Model { applied, grace_deadline: Some(model.after(grace_ms)), ..model }
     }
 
     /// Index of the last applied entry.
@@ -159,7 +190,9 @@ impl Model {
             }
             Command::Policy(_) => {}
             Command::DenyWait { session, acquire_id } => self.deny_wait(*session, *acquire_id, &mut out),
-            Command::CancelWait { session, acquire_id } => self.cancel_wait(*session, *acquire_id, &mut out),
+            Command::Lease(lease) => self.lease(lease, &mut out),
+            Command::RequestRelease(hold) => self.request_release(hold, &mut out),
+            Command::ClearDelay(hold) => self.clear_delay(hold, &mut out),
             Command::EndSessions { reason, sessions } => {
                 let ids: Vec<SessionId> = sessions.iter().collect();
                 self.end_sessions(*reason, &ids, &mut out);
@@ -179,11 +212,14 @@ impl Model {
                     self.session_mut(id).silence_ms = 0;
                 }
             }
-            Command::EndGracePeriod => self.in_grace_period = false,
+            Command::EndGracePeriod => {
+                self.grace_deadline = None;
+                out.push(Outcome::Done);
+            }
             Command::EndHold { session, acquire_id, name, reason } => {
                 self.revoke(*session, *acquire_id, name, *reason, &mut out);
             }
-            Command::Clock { wall_ms } => self.clock_ms = *wall_ms,
+            Command::Tick { elapsed_ms, wall_ms } => self.tick(*elapsed_ms, *wall_ms, &mut out),
         }
         if self.needs_reaping() {
             out.push(Outcome::ReapNeeded);
@@ -208,6 +244,15 @@ impl Model {
         self.session_record(id).is_some_and(|session| session.ended.is_none())
     }
 
+    pub(crate) fn end_reason(&self, id: SessionId) -> Option<EndReason> {
+        self.session_record(id)?.ended
+    }
+
+    /// Whether a hold or wait with this session id is live. A lease has no session, so it always is.
+    pub(crate) fn is_claim_live(&self, id: SessionId) -> bool {
+        self.end_reason(id).is_none()
+    }
+
     pub(crate) fn lock_record(&self, name: &str) -> Option<&Lock> {
         self.locks.iter().find(|lock| lock.name == name)
     }
@@ -217,17 +262,18 @@ impl Model {
         let at = match self.locks.iter().position(|lock| lock.name == name) {
             Some(at) => at,
             None => {
-                self.locks.push(Lock { name: name.to_owned(), holds: Vec::new(), waits: Vec::new() });
+                self.locks.push(Lock { name: name.to_owned(), ..Lock::default() });
                 self.locks.len() - 1
             }
         };
         &mut self.locks[at]
     }
 
-    /// Deletes a lock without holds or waits, along with its pending promotion.
+    /// Deletes a lock without holds, delays or waits, along with its pending promotion.
     pub(crate) fn delete_if_empty(&mut self, name: &str) {
-        let is_empty =
-            self.lock_record(name).is_some_and(|lock| lock.holds.is_empty() && lock.waits.is_empty());
+        let is_empty = self
+            .lock_record(name)
+            .is_some_and(|lock| lock.holds.is_empty() && lock.delays.is_empty() && lock.waits.is_empty());
         if is_empty {
             self.locks.retain(|lock| lock.name != name);
             self.pending_promotions.retain(|pending| pending != name);

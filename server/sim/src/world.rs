@@ -29,6 +29,7 @@ mod restore;
 pub mod schedule;
 mod tap;
 pub(crate) mod tenants;
+mod timed;
 pub mod trace;
 mod watch_tap;
 mod watcher;
@@ -275,6 +276,12 @@ impl World {
         leader.map_or(0, |cell| cell.table().sessions_len())
     }
 
+    /// Number of leases on the cell's leader.
+    pub fn leases(&self, cell: CellId) -> usize {
+        let leader = self.leader(cell).and_then(|leader| self.nodes[leader].cell(cell));
+        leader.map_or(0, |cell| cell.table().leases_len())
+    }
+
     /// Client index and lock name of every hold that its client considers valid.
     pub fn held(&self) -> Vec<(usize, String)> {
         let now = self.fabric.now();
@@ -408,7 +415,7 @@ impl World {
             self.second = now / (1_000 * MS);
             let verdict = self.checkers.each_cell().try_for_each(|(_, checkers)| {
                 checkers.lateness.check_all(&checkers.leadership)?;
-                checkers.waits.check_all(&checkers.leadership)
+                checkers.timers.check_all(&checkers.leadership)
             });
             self.checkers.record(verdict);
             if self.handled - self.handled_before > EVENTS_PER_SECOND_MAX {
@@ -639,6 +646,7 @@ impl World {
             return;
         }
         let start = state.take_iteration_start(now);
+        self.checkers.on_iteration(start.at);
         let Some(process) = &mut state.process else { return };
         let mut env =
             NodeEnv { fabric: &mut self.fabric, checkers: &mut self.checkers, machine: &mut state.machine };

@@ -12,7 +12,6 @@ use lockstep_cli::backup::BackupFile;
 use lockstep_cli::{exit, pluralize, print, print_stderr};
 use lockstep_core::table::{Limits, Table};
 use lockstep_server::restore::{InitialState, RestoreOutcome, restore};
-use lockstep_wire::limit::TTL_MS_MAX;
 use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, SnapshotId, Term};
 use serde_json::json;
 
@@ -20,10 +19,10 @@ use super::snapshot::{load, open_backup};
 
 /// Restore a backup into a freshly formatted data directory.
 ///
-/// Run this on every node before its first start, with the same files and epoch. Without an epoch, the
-/// command suggests one and changes nothing.
+/// Run this on every node before its first start, with the same files, epoch and grace period. If the
+/// epoch or the grace period is missing, the command suggests one and changes nothing.
 ///
-/// All sessions and their locks are discarded, and new tokens are greater than all previous tokens. With
+/// All sessions, leases and locks are discarded, and new tokens are greater than all previous tokens. With
 /// several files, the newest snapshot of each cell is used. A cell that is in none of them starts empty.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
@@ -35,9 +34,33 @@ pub(crate) struct RestoreArgs {
     data: PathBuf,
     #[command(flatten)]
     epoch_args: EpochArgs,
+    /// How long to grant no locks, so that old holders can finish: `safe`, or a duration such as 2m.
+    ///
+    /// `safe` is the longest permitted lease plus the longest lock-delay. Resources that check fences are
+    /// safe with any value.
+    #[arg(long, value_name = "DURATION", value_parser = parse_grace)]
+    grace: Option<Grace>,
     /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Grace {
+    Safe,
+    Millis(u32),
+}
+
+fn parse_grace(text: &str) -> Result<Grace, String> {
+    if text == "safe" {
+        return Ok(Grace::Safe);
+    }
+    let duration = humantime::parse_duration(text).map_err(|_| "expected `safe` or a duration such as 2m")?;
+    u32::try_from(duration.as_millis()).map(Grace::Millis).map_err(|_| "at most 49 days".to_owned())
+}
+
+fn format_ms(ms: u32) -> String {
+    humantime::format_duration(Duration::from_millis(ms.into())).to_string()
 }
 
 /// Options that select the new epoch.
@@ -70,6 +93,8 @@ struct Summary {
     /// Each cell's snapshot id, and its statistics if it was in a backup.
     cells: BTreeMap<CellId, (SnapshotId, Option<BackupStats>)>,
     epoch: Epoch,
+    grace_ms: u32,
+    safe_grace_ms: u32,
     outcome: RestoreOutcome,
 }
 
@@ -106,13 +131,22 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, (String, u8)> {
             pluralize(cells, "cell"),
         ));
     }
+    let (newest_epoch, safe_grace_ms) = survey(&mut files, cells)?;
     if args.epoch_args.epoch.is_none() && args.epoch_args.above_token.is_none() {
-        return Err((suggest_command(args, &mut files, cells)?, 2));
+        return Err((suggest_command(args, newest_epoch, safe_grace_ms), 2));
     }
     let Some(epoch) = args.epoch_args.epoch() else {
         let message =
             "--above-token is out of range: no higher epoch exists; check where the token came from";
         return fail(message.to_owned());
+    };
+    let grace_ms = match args.grace {
+        Some(Grace::Safe) => safe_grace_ms,
+        Some(Grace::Millis(ms)) => ms,
+        None => {
+            let advice = grace_advice(safe_grace_ms);
+            return Err((format!("nothing was changed: restore needs --grace.\n{advice}"), 2));
+        }
     };
     let (mut initial_states, mut summaries) = (Vec::new(), BTreeMap::new());
     for cell in (0..cells).map(CellId) {
@@ -120,11 +154,11 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, (String, u8)> {
         let (id, table, before) = match newest {
             Some((file_index, id)) => {
                 let (path, file) = &mut files[file_index];
-                let (table, before) = restore_table(args, path, file, (cell, id), epoch)?;
+                let (table, before) = restore_table(args, path, file, (cell, id), epoch, grace_ms)?;
                 (id, table, Some(before))
             }
             None => {
-                let table = Table::restored_without_backup(Limits::default(), epoch);
+                let table = Table::restored_without_backup(Limits::default(), epoch, grace_ms);
                 let id = SnapshotId { index: LogIndex(1), term: Term(1) };
                 (id, table.or_else(|error| fail(error.to_string()))?, None)
             }
@@ -137,7 +171,7 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, (String, u8)> {
         initial_states.iter_mut().for_each(|state| state.table.inherit_policy(&newest));
     }
     let outcome = restore(&args.data, &mut initial_states).or_else(|error| fail(error.to_string()))?;
-    Ok(Summary { cells: summaries, epoch, outcome })
+    Ok(Summary { cells: summaries, epoch, grace_ms, safe_grace_ms, outcome })
 }
 
 /// 2026-01-01 as Unix time: the day that maps to epoch 1.
@@ -150,30 +184,50 @@ fn suggest_epoch(today: SystemTime, newest: Epoch) -> u16 {
     day.max(newest.0.saturating_add(1)).min(Epoch::LIMIT - 1)
 }
 
-/// Builds a ready-to-run command for an operator who has no record of past epochs.
-fn suggest_command(
-    args: &RestoreArgs,
-    files: &mut [(&Path, BackupFile)],
-    cells: u16,
-) -> Result<String, (String, u8)> {
-    let mut newest = Epoch(0);
+/// Returns the newest epoch in the backups, and the grace period in milliseconds that is safe for all cells.
+fn survey(files: &mut [(&Path, BackupFile)], cells: u16) -> Result<(Epoch, u32), (String, u8)> {
+    let (mut newest, mut safe_grace_ms) = (Epoch(0), 0);
     for cell in (0..cells).map(CellId) {
-        if let Some((file_index, id)) = newest_snapshot(files, cell) {
-            let (path, file) = &mut files[file_index];
-            newest = newest.max(load_table(path, file, (cell, id))?.epoch());
-        }
+        let table = match newest_snapshot(files, cell) {
+            Some((file_index, id)) => {
+                let (path, file) = &mut files[file_index];
+                load_table(path, file, (cell, id))?
+            }
+            None => Table::new(Epoch(0), Limits::default()),
+        };
+        newest = newest.max(table.epoch());
+        safe_grace_ms = safe_grace_ms.max(table.safe_grace_ms());
     }
+    Ok((newest, safe_grace_ms))
+}
+
+fn grace_advice(safe_grace_ms: u32) -> String {
+    format!(
+        "With --grace safe, no lock is granted for {}: the longest permitted lease plus the longest \
+         lock-delay.\nIf no client uses leases or min-hold, --grace 2m is enough. If every resource checks \
+         fences, so is --grace 0s",
+        format_ms(safe_grace_ms)
+    )
+}
+
+/// Builds a ready-to-run command for an operator who has no record of past epochs.
+fn suggest_command(args: &RestoreArgs, newest: Epoch, safe_grace_ms: u32) -> String {
+    let grace = match args.grace {
+        Some(Grace::Millis(ms)) => format_ms(ms).replace(' ', ""),
+        Some(Grace::Safe) | None => "safe".to_owned(),
+    };
     let epoch = suggest_epoch(SystemTime::now(), newest);
     let files: String = args.files.iter().map(|file| format!(" {}", file.display())).collect();
-    Ok(format!(
+    format!(
         "nothing was changed: restore needs an epoch greater than any the cluster has used.\n\
          If this is the cluster's first restore today, run this on every node:\n  lockstep restore \
-         --data {} --epoch {epoch}{files}\n\
+         --data {} --grace {grace} --epoch {epoch}{files}\n\
          Otherwise add 1 for each earlier restore today (--epoch {} for the second). Use the same \
-         epoch on all nodes",
+         epoch on all nodes.\n{}",
         args.data.display(),
         epoch + 1,
-    ))
+        grace_advice(safe_grace_ms)
+    )
 }
 
 fn load_table(
@@ -205,9 +259,10 @@ fn restore_table(
     file: &mut BackupFile,
     (cell, id): (CellId, SnapshotId),
     epoch: Epoch,
+    grace_ms: u32,
 ) -> Result<(Table, BackupStats), (String, u8)> {
     let old = load_table(path, file, (cell, id))?;
-    let table = old.restored(epoch).or_else(|error| {
+    let table = old.restored(epoch, grace_ms).or_else(|error| {
         let hint = match args.epoch_args.above_token {
             Some(_) => "the token predates the backup: pass the highest token on record, or use --epoch",
             None => "use a higher epoch",
@@ -223,7 +278,7 @@ impl Summary {
     }
 
     fn describe(&self, args: &RestoreArgs) -> String {
-        let Summary { cells, epoch, outcome } = self;
+        let Summary { cells, epoch, grace_ms, safe_grace_ms, outcome } = self;
         let verb = match outcome.was_already_restored {
             true => "was already restored to",
             false => "restored to",
@@ -239,13 +294,14 @@ impl Summary {
         };
         format!(
             "node {} {verb} {} with epoch {epoch}; new tokens are greater than all previous tokens\n\
-             {}  grace period: requests are queued for {} s after each cell elects a leader\n\
-             next: restore all other nodes with the same files and --epoch {epoch}, then start all \
+             {}  grace period: requests are queued for {} after each cell elects a leader (safe: {})\n\
+             next: restore all other nodes with the same files, --grace and --epoch {epoch}, then start all \
              nodes",
             outcome.node,
             args.data.display(),
             cells.iter().map(cell).collect::<String>(),
-            TTL_MS_MAX / 1_000,
+            format_ms(*grace_ms),
+            format_ms(*safe_grace_ms),
         )
     }
 
@@ -265,7 +321,8 @@ impl Summary {
         json!({
             "node": self.outcome.node.0,
             "epoch": self.epoch.0,
-            "grace_period_ms": TTL_MS_MAX,
+            "grace_period_ms": self.grace_ms,
+            "safe_grace_period_ms": self.safe_grace_ms,
             "already_restored": self.outcome.was_already_restored,
             "cells": self.cells.iter().map(cell).collect::<Vec<_>>(),
         })
@@ -284,6 +341,15 @@ mod tests {
         assert_eq!(suggest_epoch(day(20_810), Epoch(400)), 401, "always above the backup's epoch");
         assert_eq!(suggest_epoch(day(0), Epoch(3)), 4, "an unset clock is harmless");
         assert_eq!(suggest_epoch(day(99_999), Epoch(3)), Epoch::LIMIT - 1);
+    }
+
+    #[test]
+    fn grace_is_safe_or_a_duration() {
+        assert_eq!(
+            ["safe", "0s", "1h2m"].map(parse_grace),
+            [Grace::Safe, Grace::Millis(0), Grace::Millis(3_720_000)].map(Ok)
+        );
+        assert!(["", "60", "-1s", "50d"].map(parse_grace).iter().all(Result::is_err));
     }
 
     #[test]

@@ -84,6 +84,8 @@ struct SnapshotSummary {
     locks: usize,
     holds: usize,
     waits: usize,
+    leases: usize,
+    delays: usize,
 }
 
 impl Selection {
@@ -167,6 +169,8 @@ impl SnapshotSummary {
             locks: table.locks_len(),
             holds: table.holds_len(),
             waits: table.waits_len(),
+            leases: table.leases_len(),
+            delays: table.delays_len(),
         }
     }
 
@@ -174,7 +178,7 @@ impl SnapshotSummary {
         let SnapshotInspection { id, bytes, chunks } = self.inspection;
         format!(
             "cell {}: snapshot at index {} (term {})  {bytes} bytes, {}\n  \
-             epoch {}  digest {:016x}  sessions {}, locks {}, holds {}, waits {}",
+             epoch {}  digest {:016x}  sessions {}, locks {}, holds {}, waits {}, leases {}, delays {}",
             self.cell,
             id.index,
             id.term,
@@ -184,7 +188,9 @@ impl SnapshotSummary {
             self.sessions,
             self.locks,
             self.holds,
-            self.waits
+            self.waits,
+            self.leases,
+            self.delays
         )
     }
 
@@ -202,6 +208,8 @@ impl SnapshotSummary {
             "locks": self.locks,
             "holds": self.holds,
             "waits": self.waits,
+            "leases": self.leases,
+            "delays": self.delays,
         })
     }
 }

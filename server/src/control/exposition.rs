@@ -167,8 +167,14 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     cells.encode(out, "raft_commit_stalled", "Whether commits have stopped on this replica.", |it| {
         gauge(it.is_commit_stalled)
     })?;
-    cells.encode(out, "locks", "Locks with holders or waiters.", |it| gauge(it.locks))?;
+    cells.encode(out, "locks", "Locks with holders, delays or waiters.", |it| gauge(it.locks))?;
     cells.encode(out, "waiters", "Queued acquires.", |it| gauge(it.waits))?;
+    cells.encode(out, "leases", "Granted and queued leases.", |it| gauge(it.leases))?;
+    cells.encode(out, "lock_delays", "Ended holds that still block grants.", |it| gauge(it.delays))?;
+    cells.encode(out, "ended_lease_keys", "Lease keys remembered as ended.", |it| gauge(it.ended_keys))?;
+    cells.encode(out, "cell_time_seconds", "Replicated time that leases run on.", |it| {
+        gauge(it.time_ms / 1_000)
+    })?;
     cells.encode(out, "sessions", "Open sessions.", |it| gauge(it.sessions))?;
 
     let members = cells.split("member", |cell| cell.members.iter().map(|it| (it.node, it)));

@@ -4,6 +4,7 @@
 mod chaos;
 mod frozen_disks;
 mod kills;
+mod leases;
 #[path = "../support/lib.rs"]
 #[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;

@@ -1,6 +1,6 @@
 //! Saving backups from a running cell or a surviving data directory, and restoring them.
 //!
-//! The post-restore grace period lasts a minute, so its end is tested in the core instead.
+//! The timing of the post-restore grace period is tested in the core.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -81,7 +81,7 @@ fn restore(cluster: &Cluster, at: usize, file: &Path, extra_args: &[&dyn Display
 fn restore_all(cluster: &Cluster, at: usize, files: &[&Path], extra_args: &[&dyn Display]) -> Value {
     let (data, files) = (cluster.nodes[at].data.display(), files.iter().map(|file| file.display()));
     let files: Vec<_> = files.collect();
-    let mut arguments: Vec<&dyn Display> = vec![&"restore", &"--json", &"--data", &data];
+    let mut arguments: Vec<&dyn Display> = vec![&"restore", &"--grace=1m", &"--json", &"--data", &data];
     arguments.extend(files.iter().map(|file| file as &dyn Display));
     arguments.extend(extra_args);
     json(&arguments)
@@ -285,7 +285,7 @@ fn restore_from_surviving_node_stays_above_acknowledged_tokens() {
     let (code, _, stderr) =
         run_cli(&[&"snapshot", &"save", &"--data", &from, &"--cell", &5, &path, &"--force"]);
     assert!(code == FAILED && stderr.contains("no data for cell 5"), "{stderr}");
-    let (code, _, stderr) = run_cli(&[&"restore", &"--data", &from, &"--epoch", &1, &path]);
+    let (code, _, stderr) = run_cli(&[&"restore", &"--grace=1m", &"--data", &from, &"--epoch", &1, &path]);
     assert!(code == FAILED && stderr.contains("already contains cluster data"), "{stderr}");
     assert!(contents(&data) == before, "the directory was changed");
 
@@ -380,7 +380,7 @@ fn each_cell_is_restored_from_its_newest_backup() {
 
     let smaller = Cluster::format(1, layout(2, 2), "");
     let (data, path) = (smaller.nodes[0].data.display(), early.display());
-    let (code, _, stderr) = run_cli(&[&"restore", &"--data", &data, &"--epoch", &1, &path]);
+    let (code, _, stderr) = run_cli(&[&"restore", &"--grace=1m", &"--data", &data, &"--epoch", &1, &path]);
     assert!(code == FAILED && stderr.contains("formatted with --cells 2, but the backup has 4"), "{stderr}");
 }
 
@@ -395,14 +395,17 @@ fn invalid_restore_is_rejected_without_changes() {
     let data = new.nodes[0].data.display();
     let before = contents(&new.nodes[0].data);
     let assert_rejected = |arguments: &[&dyn Display], code: Option<i32>, expected: &str| {
-        let all: Vec<&dyn Display> = [&"restore" as &dyn Display].iter().chain(arguments).copied().collect();
+        let all: Vec<&dyn Display> =
+            [&"restore" as &dyn Display, &"--grace=safe"].iter().chain(arguments).copied().collect();
         let (found, stdout, stderr) = run_cli(&all);
         assert_eq!((found, stdout.as_str()), (code, ""), "{stderr}");
         assert!(stderr.contains(expected), "{stderr}");
     };
     assert_rejected(&[&"--data", &data, &path], Some(2), "nothing was changed: restore needs an epoch");
+    let (code, _, stderr) = run_cli(&[&"restore", &"--data", &data, &"--epoch", &1, &path]);
+    assert!(code == Some(2) && stderr.contains("no lock is granted for 1day 1m"), "{stderr}");
     let (_, _, proposed) = run_cli(&[&"restore", &"--data", &data, &path]);
-    let command = format!("lockstep restore --data {data} --epoch ");
+    let command = format!("lockstep restore --data {data} --grace safe --epoch ");
     assert!(proposed.lines().any(|line| line.trim().starts_with(&command)), "{proposed}");
     assert_rejected(
         &[&"--data", &data, &"--epoch", &1, &"--above-token", &1, &path],

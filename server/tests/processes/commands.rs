@@ -388,9 +388,6 @@ fn locks_and_sessions_can_be_listed_and_revoked() {
     assert!(lock["since"].as_str().expect("a grant time").starts_with("20"), "{lock}");
 
     let token = lock["token"].as_str().expect("the lock is held");
-    let (code, stdout, stderr) = run_cli(&endpoints, &["revoke", NAME, token]);
-    assert_eq!((code, stdout.as_str()), (Some(2), ""), "{stderr}");
-    assert!(stderr.contains("Add --force"), "{stderr}");
     let revoke = ["revoke", NAME, token, "--force"];
     let (code, stdout, _) = run_cli(&endpoints, &[&revoke[..], &["--session", "0:1"]].concat());
     assert!(code == Some(1) && stdout.contains("not held") && stdout.contains("by session 0:1"), "{stdout}");

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use lockstep_local::latency::{checks_latency, latency_limit};
 use lockstep_wire::frame::{self, HEADER_BYTES, Header};
 use lockstep_wire::hello::{PeerIdentity, Role, Timing};
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, FIRST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX};
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::peer::{PeerMessage, VoteKind, kind as peer_kind};
@@ -627,8 +628,20 @@ fn invalid_requests_are_rejected_and_not_logged() {
         ("request id 0", Request::Acquire(acquire(session, 0, "/ls/bad/x"))),
         ("request id 2^63", Request::Acquire(acquire(session, 1 << 63, "/ls/bad/x"))),
         ("a wait of 49 days", Request::Acquire(Acquire { wait_ms: u32::MAX, ..good })),
-        ("a lock-delay of 49 days", Request::Acquire(Acquire { lock_delay_ms: u32::MAX, ..good })),
-        ("a max-hold", Request::Acquire(Acquire { max_hold_ms: 5, ..good })),
+        (
+            "a lock-delay of 49 days",
+            Request::Acquire(Acquire {
+                options: HoldOptions { lock_delay_ms: u32::MAX, ..HoldOptions::NONE },
+                ..good
+            }),
+        ),
+        (
+            "a min-hold of 49 days",
+            Request::Acquire(Acquire {
+                options: HoldOptions { min_hold_ms: u32::MAX, ..HoldOptions::NONE },
+                ..good
+            }),
+        ),
         ("an empty client id", open("", 10_000)),
         ("a client id that clears the screen", open("\u{1b}[2J", 10_000)),
         ("a release of a relative name", release("job", 7)),

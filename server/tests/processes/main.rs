@@ -17,6 +17,7 @@ mod health;
 mod hostile;
 mod identity;
 mod join;
+mod leases;
 mod members;
 mod multi_lock;
 mod pause;

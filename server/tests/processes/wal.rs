@@ -96,11 +96,9 @@ fn inspect_and_verify_are_read_only() {
     assert_eq!(code, Some(0), "{stderr}");
     let lines: Vec<&str> = stdout.lines().collect();
     assert_eq!(lines.len() as u64, number(&cell["last_index"]) - 1);
-    // The first request is preceded by a wall-clock entry.
-    let first = lines.iter().position(|line| !line.contains("  clock  ")).expect("no request was logged");
-    for (line, part) in
-        lines[first - 1..].iter().zip(["  clock  wall_clock 20", "  open-session  client_id "])
-    {
+    // The first request is preceded by a tick.
+    let first = lines.iter().position(|line| !line.contains("  tick  ")).expect("no request was logged");
+    for (line, part) in lines[first - 1..].iter().zip(["  wall_clock 20", "  open-session  client_id "]) {
         assert!(line.starts_with("cell 0  ") && line.contains(part), "{line}");
     }
     let (_, stdout, _) = wal("inspect", &data, &["--entries", "--json"]);

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::lease::{AcquireLease, HoldOptions, LeaseKey};
 use crate::limit::MEMBERS_MAX;
 use crate::request::Mode;
 use crate::{Incarnation, MemberRow, NodeId};
@@ -70,9 +71,11 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
             client_address: "",
         })
         .collect();
-    check(match parts.variant % 17 {
-        15 => Command::DenyWait { session: SessionId(session), acquire_id },
-        16 => Command::Policy(PolicyPart {
+    let hold = HoldId { name: &parts.text, session: SessionId(session), acquire_id };
+    let lease = |action| Command::Lease(Lease { name: &parts.text, key: KeyHash(session, last), action });
+    check(match parts.variant % 21 {
+        19 => Command::DenyWait { session: SessionId(session), acquire_id },
+        20 => Command::Policy(PolicyPart {
             id: crate::policy::PolicyId { version: last, checksum: session },
             offset: parts.short[0],
             is_last: parts.is_shared,
@@ -89,14 +92,17 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
             mutation,
             mode: Mode::from_permits(parts.permits),
             wait_ms: parts.short[0],
-            lock_delay_ms: parts.short[1],
-            max_hold_ms: parts.short[2],
+            options: HoldOptions {
+                lock_delay_ms: parts.short[1],
+                max_hold_ms: parts.short[2],
+                min_hold_ms: 3,
+            },
             name: &parts.text,
             value: &parts.value,
         }),
         3 => Command::Cancel { mutation, acquire_id },
         4 => Command::Release { mutation, acquire_id, name: &parts.text, token: FencingToken(last) },
-        5 => Command::CancelWait { session: SessionId(session), acquire_id },
+        5 => Command::RequestRelease(hold),
         6 => Command::EndSessions {
             reason: match parts.permits % 3 {
                 0 => EndReason::Expired,
@@ -119,7 +125,11 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
             name: &parts.text,
             reason: EndReason::Revoked,
         },
-        13 => Command::Clock { wall_ms: last },
+        13 => Command::Tick { elapsed_ms: parts.short[0], wall_ms: last },
+        14 => Command::ClearDelay(hold),
+        15 => lease(LeaseAction::Acquire(AcquireLease::exclusive(&parts.text, parts.short[0]))),
+        16 => lease(LeaseAction::Renew { ttl_ms: parts.short[0] }),
+        17 => lease(LeaseAction::Release),
         _ => Command::Reap,
     });
 }
@@ -201,6 +211,7 @@ fn level_2_encoding_is_stable() {
         + &hex(b"/ls/demo/ab");
     let acquire_id = RequestId(5);
     let session = SessionId(42);
+    let release = Lease { name: "/ls/demo/ab", key: LeaseKey(&[b'k'; 16]), action: LeaseAction::Release };
     let golden = [
         (Command::Noop, "02000000".to_owned()),
         (
@@ -217,8 +228,7 @@ fn level_2_encoding_is_stable() {
                 mutation,
                 mode: Mode::Permits(4),
                 wait_ms: 1000,
-                lock_delay_ms: 1,
-                max_hold_ms: 2,
+                options: HoldOptions { lock_delay_ms: 1, max_hold_ms: 2, min_hold_ms: 3 },
                 name: "/ls/demo/ab",
                 value: b"d",
             }),
@@ -228,6 +238,7 @@ fn level_2_encoding_is_stable() {
                 + "e8030000" /* wait */
                 + "01000000" /* lock delay */
                 + "02000000" /* max hold */
+                + "03000000" /* min hold */
                 + &name
                 + "010064", /* value */
         ),
@@ -240,7 +251,10 @@ fn level_2_encoding_is_stable() {
             Command::SetValue { mutation, acquire_id, value: b"d" },
             "02001500".to_owned() + &head + "0500000000000000" + "010064",
         ),
-        (Command::CancelWait { session, acquire_id }, "020020002a000000000000000500000000000000".to_owned()),
+        (
+            Command::Lease(release.hashed()),
+            "02001800".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c",
+        ),
         (
             Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(&[session]) },
             "020021000201002a00000000000000".to_owned(),
@@ -278,7 +292,7 @@ fn level_2_encoding_is_stable() {
             Command::EndHold { session, acquire_id, name: "/ls/demo/ab", reason: EndReason::Revoked },
             "020024002a000000000000000500000000000000".to_owned() + &name + "04",
         ),
-        (Command::Clock { wall_ms: 1_000 }, "02002700e803000000000000".to_owned()),
+        (Command::Tick { elapsed_ms: 7, wall_ms: 1_000 }, "0200270007000000e803000000000000".to_owned()),
     ];
     for (command, bytes) in golden {
         assert_eq!(hex(&encoded(&command)), bytes, "{command:?}");

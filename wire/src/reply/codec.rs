@@ -44,6 +44,8 @@ impl<'a> Row<'a> for HolderView<'a> {
         out.put_u64(self.since_ms);
         out.put_bytes(self.client_id.as_bytes());
         out.put_bytes(self.value);
+        out.put_u32(self.left_ms);
+        out.put_bool(self.is_release_requested);
     }
     fn read(reader: &mut Reader<'a>) -> DecodeResult<HolderView<'a>> {
         Ok(HolderView {
@@ -55,6 +57,8 @@ impl<'a> Row<'a> for HolderView<'a> {
             since_ms: reader.u64("since_ms")?,
             client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
             value: reader.bytes(VALUE_BYTES_MAX, "value")?,
+            left_ms: reader.u32("left_ms")?,
+            is_release_requested: reader.bool("is_release_requested")?,
         })
     }
 }
@@ -88,6 +92,7 @@ impl<'a> Row<'a> for ClaimView<'a> {
         out.put_u64(self.fence.0);
         out.put_u64(self.since_ms);
         out.put_bytes(self.name.as_bytes());
+        out.put_bool(self.is_release_requested);
     }
     fn read(reader: &mut Reader<'a>) -> DecodeResult<ClaimView<'a>> {
         Ok(ClaimView {
@@ -97,6 +102,7 @@ impl<'a> Row<'a> for ClaimView<'a> {
             fence: FencingToken(reader.u64("fence")?),
             since_ms: reader.u64("since_ms")?,
             name: reader.text(NAME_BYTES_MAX, "name")?,
+            is_release_requested: reader.bool("is_release_requested")?,
         })
     }
 }
@@ -198,6 +204,7 @@ impl<'a> Reply<'a> {
                 out.put_u16(grant.slot);
                 out.put_u32(grant.hold_left_ms);
                 out.put_u32(grant.holders);
+                out.put_bool(grant.is_release_requested);
             }
             Reply::Queued { position } => out.put_u32(*position),
             Reply::Lost { token, reason } => {
@@ -245,14 +252,27 @@ impl<'a> Reply<'a> {
         let status = Status::from_code(reader.u8("status")?)?;
         let reply = match (status, request_kind) {
             (Status::Ok, request_kind) => Reply::read_ok(request_kind, &mut reader)?,
-            (Status::Queued, kind::ACQUIRE) => Reply::Queued { position: reader.u32("position")? },
-            (Status::TimedOut, kind::ACQUIRE) => Reply::TimedOut,
-            (Status::Cancelled, kind::ACQUIRE) => Reply::Cancelled,
-            (Status::Lost, kind::ACQUIRE) => Reply::Lost {
-                token: FencingToken(reader.u64("token")?),
-                reason: EndReason::read(&mut reader)?,
-            },
-            (Status::StaleToken, kind::RELEASE | kind::SET_VALUE | kind::REVOKE) => Reply::StaleToken,
+            (Status::Queued, kind::ACQUIRE | kind::ACQUIRE_LEASE) => {
+                Reply::Queued { position: reader.u32("position")? }
+            }
+            (Status::TimedOut, kind::ACQUIRE | kind::ACQUIRE_LEASE) => Reply::TimedOut,
+            (Status::Cancelled, kind::ACQUIRE | kind::ACQUIRE_LEASE) => Reply::Cancelled,
+            (Status::Lost, kind::ACQUIRE | kind::ACQUIRE_LEASE | kind::RENEW_LEASE | kind::RELEASE_LEASE) => {
+                Reply::Lost {
+                    token: FencingToken(reader.u64("token")?),
+                    reason: EndReason::read(&mut reader)?,
+                }
+            }
+            (
+                Status::StaleToken,
+                kind::RELEASE
+                | kind::SET_VALUE
+                | kind::REVOKE
+                | kind::RENEW_LEASE
+                | kind::RELEASE_LEASE
+                | kind::REQUEST_RELEASE
+                | kind::CLEAR_DELAY,
+            ) => Reply::StaleToken,
             (Status::Compacted, kind::SAVE_SNAPSHOT) => Reply::SnapshotCompacted,
             (Status::Compacted, kind::WATCH) => Reply::Compacted,
             (status, _) if Rejection::is_rejection_status(status) => {
@@ -279,17 +299,22 @@ impl<'a> Reply<'a> {
                 released_total: reader.u32("released_total")?,
                 released: Rows::read(reader, VIEW_ROWS_MAX, "released")?,
             },
-            Kind::Acquire => Reply::Granted(Grant {
+            Kind::Acquire | Kind::AcquireLease | Kind::RenewLease => Reply::Granted(Grant {
                 token: FencingToken(reader.u64("token")?),
                 fence: FencingToken(reader.u64("fence")?),
                 slot: reader.u16("slot")?,
                 hold_left_ms: reader.u32("hold_left_ms")?,
                 holders: reader.u32("holders")?,
+                is_release_requested: reader.bool("is_release_requested")?,
             }),
             Kind::Cancel
             | Kind::Release
             | Kind::SetValue
             | Kind::Revoke
+            | Kind::ReleaseLease
+            | Kind::RequestRelease
+            | Kind::ClearDelay
+            | Kind::EndGracePeriod
             | Kind::AddLearner
             | Kind::Promote
             | Kind::Remove
@@ -327,6 +352,8 @@ impl<'a> LockView<'a> {
         out.put_u32(self.waiters_total);
         self.holders.put(out);
         self.waiters.put(out);
+        out.put_u32(self.delays_total);
+        self.delays.put(out);
     }
 
     fn read(reader: &mut Reader<'a>) -> DecodeResult<LockView<'a>> {
@@ -340,6 +367,8 @@ impl<'a> LockView<'a> {
             waiters_total: reader.u32("waiters_total")?,
             holders: Rows::read(reader, VIEW_ROWS_MAX, "holders")?,
             waiters: Rows::read(reader, VIEW_ROWS_MAX, "waiters")?,
+            delays_total: reader.u32("delays_total")?,
+            delays: Rows::read(reader, VIEW_ROWS_MAX, "delays")?,
         })
     }
 }
@@ -478,6 +507,10 @@ impl<'a> Event<'a> {
                 out.put_u16(leader.0);
                 out.put_bytes(leader_address.as_bytes());
             }
+            Event::ReleaseRequested(hold) => {
+                out.put_u8(5);
+                hold.put(out);
+            }
             Event::MembersChanged { members } => {
                 out.put_u8(4);
                 members.put(out);
@@ -511,6 +544,7 @@ impl<'a> Event<'a> {
                 leader_address: reader.text(ADDRESS_BYTES_MAX, "leader_address")?,
             },
             4 => Event::MembersChanged { members: Rows::read(&mut reader, MEMBERS_MAX, "members")? },
+            5 => Event::ReleaseRequested(HoldId::read(&mut reader)?),
             _ => return Err(DecodeError::Invalid("event")),
         };
         reader.finish()?;

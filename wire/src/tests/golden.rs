@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::message::{CELL, CORRELATION, Message, all_kinds, frame_of, with_frame};
 use crate::frame::HEADER_BYTES;
 use crate::hello::{Endpoint, Hello, HelloReply, PeerIdentity, Role, Timing};
+use crate::lease::{AcquireLease, DelayView, HoldId, HoldOptions, Lease, LeaseAction, LeaseKey};
 use crate::list::{List, ListRows, ListTarget, LockRow, Page, SessionRow};
 use crate::peer::*;
 use crate::policy::{PolicyId, PolicyPart, PolicyReply, PolicyRequest};
@@ -31,8 +32,7 @@ const ACQUIRE: Acquire<'static> = Acquire {
     mutation: MUTATION,
     mode: Mode::Exclusive,
     wait_ms: 30_000,
-    lock_delay_ms: 0,
-    max_hold_ms: 0,
+    options: HoldOptions::NONE,
     name: NAME,
     value: b"host-1",
 };
@@ -49,6 +49,7 @@ const CHANGES: Changes<'static> = Changes {
             acquire_id: RequestId(3),
             token: FencingToken(TOKEN.0 - 9),
             reason: EndReason::Expired,
+            delay_ms: 5_000,
         },
         Change::Held {
             name: NAME,
@@ -64,6 +65,51 @@ const CHANGES: Changes<'static> = Changes {
         },
     ]),
 };
+
+fn leases() -> Vec<(&'static str, Message<'static>)> {
+    const DELAY: DelayView = DelayView {
+        session: SESSION,
+        acquire_id: RequestId::LEASE,
+        token: TOKEN,
+        mode: Mode::Permits(3),
+        slot: 2,
+        left_ms: 4_000,
+    };
+    let lease =
+        |action| Message::Request(Request::Lease(Lease { name: NAME, key: LeaseKey(&NONCE.0), action }));
+    let options = HoldOptions { lock_delay_ms: 1, max_hold_ms: 2, min_hold_ms: 3 };
+    let acquire =
+        AcquireLease { wait_ms: 500, options, value: b"v", ..AcquireLease::exclusive("ci", 60_000) };
+    let grant = Grant {
+        token: TOKEN,
+        fence: TOKEN,
+        slot: 0,
+        hold_left_ms: 60_000,
+        holders: 1,
+        is_release_requested: true,
+    };
+    let hold = HoldId { name: NAME, session: SESSION, acquire_id: RequestId(7) };
+    let delayed = LockView { delays_total: 1, delays: Rows::Slice(&[DELAY]), ..LOCK };
+    let lost = Reply::Lost { token: TOKEN, reason: EndReason::Expired };
+    vec![
+        ("acquire-lease", lease(LeaseAction::Acquire(acquire))),
+        ("renew-lease", lease(LeaseAction::Renew { ttl_ms: 60_000 })),
+        ("release-lease", lease(LeaseAction::Release)),
+        ("request-release", Message::Request(Request::RequestRelease(hold))),
+        ("clear-delay", Message::Request(Request::ClearDelay(hold))),
+        ("end-grace-period", Message::Request(Request::EndGracePeriod)),
+        ("acquire-lease-reply", Message::Reply(kind::ACQUIRE_LEASE, Reply::Granted(grant))),
+        ("renew-lease-reply", Message::Reply(kind::RENEW_LEASE, Reply::Granted(grant))),
+        ("renew-lease-reply.lost", Message::Reply(kind::RENEW_LEASE, lost)),
+        ("release-lease-reply", Message::Reply(kind::RELEASE_LEASE, Reply::Done)),
+        ("release-lease-reply.stale-token", Message::Reply(kind::RELEASE_LEASE, Reply::StaleToken)),
+        ("request-release-reply", Message::Reply(kind::REQUEST_RELEASE, Reply::Done)),
+        ("clear-delay-reply", Message::Reply(kind::CLEAR_DELAY, Reply::Done)),
+        ("end-grace-period-reply", Message::Reply(kind::END_GRACE_PERIOD, Reply::Done)),
+        ("get-lock-reply.delayed", Message::Reply(kind::GET_LOCK, Reply::Lock(delayed))),
+        ("event.release-requested", Message::Event(Event::ReleaseRequested(hold))),
+    ]
+}
 
 fn hellos() -> Vec<(&'static str, Message<'static>)> {
     let timing = Timing { heartbeat_ms: 50, election_ms_min: 500, election_ms_max: 1_000 };
@@ -128,8 +174,7 @@ fn requests() -> Vec<(&'static str, Message<'static>)> {
         mode: Mode::Permits(4),
         wait_ms: 0,
         name: "/ls/demo/ä",
-        lock_delay_ms: 5_000,
-        max_hold_ms: 60_000,
+        options: HoldOptions { lock_delay_ms: 5_000, max_hold_ms: 60_000, min_hold_ms: 3 },
         value: b"",
         ..ACQUIRE
     };
@@ -208,7 +253,14 @@ const KEPT_ALIVE: &[KeptAlive] = &[
 ];
 
 fn session_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
-    let granted = Grant { token: TOKEN, fence: TOKEN, slot: 0, hold_left_ms: 0, holders: 1 };
+    let granted = Grant {
+        token: TOKEN,
+        fence: TOKEN,
+        slot: 0,
+        hold_left_ms: 0,
+        holders: 1,
+        is_release_requested: false,
+    };
     vec![
         (
             "open-session-reply",
@@ -279,6 +331,8 @@ const HOLDER: HolderView<'static> = HolderView {
     since_ms: SINCE_MS,
     client_id: "host-1/42",
     value: b"host-1",
+    left_ms: 9_000,
+    is_release_requested: true,
 };
 const WAITER: WaiterView<'static> = WaiterView {
     session: SessionId(43),
@@ -295,6 +349,7 @@ const CLAIM: ClaimView<'static> = ClaimView {
     fence: TOKEN,
     since_ms: SINCE_MS,
     name: NAME,
+    is_release_requested: true,
 };
 const LOCK: LockView<'static> = LockView {
     revision: Revision(0x0001_0000_0000_0060),
@@ -306,6 +361,8 @@ const LOCK: LockView<'static> = LockView {
     waiters_total: 1,
     holders: Rows::Slice(&[HOLDER]),
     waiters: Rows::Slice(&[WAITER]),
+    delays_total: 0,
+    delays: Rows::Slice(&[]),
 };
 const SESSION_VIEW: SessionView<'static> = SessionView {
     revision: Revision(0x0001_0000_0000_0060),
@@ -365,6 +422,8 @@ fn pages() -> Vec<(&'static str, u16, Reply<'static>)> {
         token: TOKEN,
         since_ms: SINCE_MS,
         client_id: "host-1/42",
+        delays: 2,
+        is_lease: true,
     };
     let session = SessionRow {
         session: SESSION,
@@ -592,6 +651,7 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     all.extend(requests());
     all.extend(replies.map(|(name, request_kind, reply)| (name, Message::Reply(request_kind, reply))));
     all.extend(events());
+    all.extend(leases());
     all.extend(peer_messages());
     all.push(("peer.heartbeats", Message::Heartbeats(Rows::Slice(HEARTBEATS))));
     all

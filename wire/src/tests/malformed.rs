@@ -7,6 +7,7 @@ use super::message::{CELL, Message, all_kinds, frame_of, with_frame};
 use crate::cursor::Writer;
 use crate::frame::{HEADER_BYTES, Header};
 use crate::hello::{HelloReply, Timing};
+use crate::lease::HoldOptions;
 use crate::limit::*;
 use crate::peer::{self, EntryRow, HEARTBEATS_PER_FRAME_MAX, Heartbeat, HeartbeatKind, PeerMessage};
 use crate::reply::*;
@@ -93,9 +94,9 @@ fn error_names_the_invalid_field() {
         ("hello-reply.accepted", 0, 255, "status"),
         ("open-session", 2, 0xff, "client_id"),
         ("get-lock", 2, 0xff, "name"),
-        ("acquire-reply.lost", 9, 7, "reason"),
+        ("acquire-reply.lost", 9, 6, "reason"),
         ("check-token-reply", 1, 2, "is_current"),
-        ("event.hold-ended", 0, 5, "event"),
+        ("event.hold-ended", 0, 6, "event"),
         ("peer.cell-hello.not-bootstrapped", 24, 2, "has_bootstrap_id"),
         ("peer.cell-hello.not-bootstrapped", 25, 1, "bootstrap_id"),
         ("peer.rejected", 0, 0, "reason"),
@@ -164,8 +165,9 @@ fn oversized_field_is_rejected_by_length() {
         ("hello detail", reply(kind::HELLO), &[11], DETAIL_BYTES_MAX, "detail"),
         ("client id", kind::OPEN_SESSION, &[], CLIENT_ID_BYTES_MAX, "client_id"),
         ("name", kind::GET_LOCK, &[], NAME_BYTES_MAX, "name"),
-        ("name of an acquire", kind::ACQUIRE, &[0; 32], NAME_BYTES_MAX, "name"),
-        ("value", kind::ACQUIRE, &[0; 34], VALUE_BYTES_MAX, "value"),
+        ("lease key", kind::RENEW_LEASE, &[0; 2], LEASE_KEY_BYTES_MAX, "key"),
+        ("name of an acquire", kind::ACQUIRE, &[0; 36], NAME_BYTES_MAX, "name"),
+        ("value", kind::ACQUIRE, &[0; 38], VALUE_BYTES_MAX, "value"),
         ("address", reply(kind::ACQUIRE), &[11, 0, 0, 0, 0, 0, 0], ADDRESS_BYTES_MAX, "leader_address"),
         ("detail", reply(kind::ACQUIRE), &[11, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], DETAIL_BYTES_MAX, "detail"),
         ("event", kind::EVENT, &[3, 0, 0], ADDRESS_BYTES_MAX, "leader_address"),
@@ -270,8 +272,7 @@ fn largest_messages_fit_frame_limits() {
         mutation,
         mode: Mode::Exclusive,
         wait_ms: 0,
-        lock_delay_ms: 0,
-        max_hold_ms: 0,
+        options: HoldOptions::NONE,
         name: &name,
         value: &value,
     });
@@ -293,6 +294,8 @@ fn largest_messages_fit_frame_limits() {
         since_ms: u64::MAX,
         client_id: &client_id,
         value: &value,
+        left_ms: 9_000,
+        is_release_requested: true,
     };
     let waiter = WaiterView {
         session: SessionId(1),
@@ -313,6 +316,8 @@ fn largest_messages_fit_frame_limits() {
         waiters_total: 1,
         holders: Rows::Slice(&holders),
         waiters: Rows::Slice(&waiters),
+        delays_total: 0,
+        delays: Rows::Slice(&[]),
     });
     let bytes = Message::Reply(kind::GET_LOCK, lock).encode();
     assert!(bytes.len() <= REPLY_FRAME_BYTES_MAX, "{} bytes", bytes.len());

@@ -29,7 +29,7 @@ pub(super) const PEER_KINDS: [u16; 14] = [
     peer::kind::DIGEST_MISMATCH,
 ];
 
-pub(super) const REQUEST_KINDS: [u16; 28] = [
+pub(super) const REQUEST_KINDS: [u16; 34] = [
     request::kind::OPEN_SESSION,
     request::kind::ATTACH_SESSIONS,
     request::kind::KEEP_ALIVE,
@@ -46,6 +46,12 @@ pub(super) const REQUEST_KINDS: [u16; 28] = [
     request::kind::WATCH,
     request::kind::UNWATCH,
     request::kind::REVOKE,
+    request::kind::ACQUIRE_LEASE,
+    request::kind::RENEW_LEASE,
+    request::kind::RELEASE_LEASE,
+    request::kind::REQUEST_RELEASE,
+    request::kind::CLEAR_DELAY,
+    request::kind::END_GRACE_PERIOD,
     request::kind::STATUS,
     request::kind::MEMBERS,
     request::kind::ADD_LEARNER,

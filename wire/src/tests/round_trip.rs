@@ -8,6 +8,7 @@ use proptest::prelude::*;
 
 use super::message::{Message, with_frame};
 use crate::hello::{Endpoint, Hello, HelloReply, PeerIdentity, Role, Timing};
+use crate::lease::HoldOptions;
 use crate::limit::*;
 use crate::list::{CURSOR_BYTES_MAX, List, ListRows, ListTarget, LockRow, Page, SessionRow};
 use crate::peer::*;
@@ -98,7 +99,8 @@ fn change() -> impl Strategy<Value = Change<'static>> {
             session,
             acquire_id,
             token,
-            reason
+            reason,
+            delay_ms: 5_000,
         }),
     ]
 }
@@ -111,7 +113,6 @@ fn reason() -> impl Strategy<Value = EndReason> {
         EndReason::Closed,
         EndReason::Revoked,
         EndReason::MaxHold,
-        EndReason::CellRestored,
     ])
 }
 
@@ -197,8 +198,7 @@ fn acquire() -> impl Strategy<Value = Acquire<'static>> {
             mutation,
             mode,
             wait_ms: times.0,
-            lock_delay_ms: times.1,
-            max_hold_ms: times.2,
+            options: HoldOptions { lock_delay_ms: times.1, max_hold_ms: times.2, min_hold_ms: 3 },
             name,
             value,
         },
@@ -299,7 +299,14 @@ fn rejected() -> impl Strategy<Value = (u16, Reply<'static>)> {
 
 fn acquire_reply() -> impl Strategy<Value = (u16, Reply<'static>)> {
     let grant = (token(), token(), any::<u16>(), any::<u32>(), any::<u32>()).prop_map(
-        |(token, fence, slot, hold_left_ms, holders)| Grant { token, fence, slot, hold_left_ms, holders },
+        |(token, fence, slot, hold_left_ms, holders)| Grant {
+            token,
+            fence,
+            slot,
+            hold_left_ms,
+            holders,
+            is_release_requested: true,
+        },
     );
     prop_oneof![
         grant.prop_map(Reply::Granted),
@@ -370,6 +377,8 @@ fn page() -> impl Strategy<Value = Page<'static>> {
             token,
             since_ms,
             client_id,
+            delays: 2,
+            is_lease: true,
         },
     );
     let session = (session(), any::<[u32; 4]>(), text(CLIENT_ID_BYTES_MAX)).prop_map(
@@ -408,6 +417,8 @@ fn holder() -> impl Strategy<Value = HolderView<'static>> {
             since_ms,
             client_id,
             value,
+            left_ms: 9_000,
+            is_release_requested: true,
         },
     )
 }
@@ -439,6 +450,8 @@ fn lock_view() -> impl Strategy<Value = LockView<'static>> {
             waiters_total: totals.1,
             holders,
             waiters,
+            delays_total: 0,
+            delays: Rows::Slice(&[]),
         },
     )
 }
@@ -452,6 +465,7 @@ fn claim() -> impl Strategy<Value = ClaimView<'static>> {
             fence,
             since_ms,
             name,
+            is_release_requested: true,
         },
     )
 }

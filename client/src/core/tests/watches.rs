@@ -111,7 +111,7 @@ fn held(session: u64, value: &[u8]) -> Row<'_> {
 
 fn ended(session: u64) -> Row<'static> {
     let (session, acquire_id, token) = (SessionId(session), RequestId(1), FencingToken(1));
-    Row::Ended { name: A, session, acquire_id, token, reason: EndReason::Expired }
+    Row::Ended { name: A, session, acquire_id, token, reason: EndReason::Expired, delay_ms: 0 }
 }
 
 #[test]

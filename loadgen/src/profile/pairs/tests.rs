@@ -59,7 +59,8 @@ impl Harness {
 
     fn grant(&mut self, at: usize, token: u64) {
         let token = FencingToken(token);
-        let grant = Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1 };
+        let grant =
+            Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1, is_release_requested: false };
         self.finish(at, Outcome::Granted(grant));
     }
 

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 
 use lockstep_wire::entry::Command;
 use lockstep_wire::hello::Endpoint;
+use lockstep_wire::lease::HoldId;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::mutant;
 use lockstep_wire::reply::{Attached, EndReason, Event, KeptAlive, Rejection, Reply};
@@ -69,7 +70,7 @@ impl Cell {
 
     fn apply_next(&mut self, now: Time, fx: &mut Effects) -> bool {
         self.prefetch();
-        let (was_in_grace_period, sessions) = (self.table.in_grace_period(), self.table.sessions_len());
+        let (was_in_grace_period, records) = (self.table.in_grace_period(), unreported_records(&self.table));
         let Some(committed) = self.raft.poll_committed() else { return false };
         let index = committed.index;
         let mut work = 1;
@@ -104,7 +105,7 @@ impl Cell {
         }
         let mut outcomes = std::mem::take(&mut self.outcomes);
         self.record_changes(&outcomes);
-        work += outcomes.len() + sessions.saturating_sub(self.table.sessions_len());
+        work += outcomes.len() + records.saturating_sub(unreported_records(&self.table));
         work += (self.table.scanned() - scanned) / SCANS_PER_UNIT;
         self.apply_budget = self.apply_budget.saturating_sub(work);
         if self.leader_state.is_serving() {
@@ -152,12 +153,22 @@ impl Cell {
                     send_response(self, call, response, fx);
                 }
             }
-            Outcome::WaitStarted { session, acquire_id, wait_ms } => {
-                mutant!(WaitCutShort, wait_ms = wait_ms / 2);
-                self.waits.start(session, acquire_id, now + Span::from_ms(u64::from(wait_ms)));
+            Outcome::LeaseReply { key, response } => self.on_lease_reply(index, key, response, fx),
+            Outcome::QueuedLeaseReply { key, response } => {
+                if let Some(call) = self.calls.take_queued_lease(key) {
+                    send_response(self, call, response, fx);
+                }
             }
-            Outcome::WaitEnded { session, acquire_id } => self.waits.stop(session, acquire_id),
-            Outcome::HoldEnded { session, acquire_id, name, token, since_ms, reason } => {
+            Outcome::ReleaseRequested { session, acquire_id } => {
+                self.notify_release_requested(session, acquire_id, fx);
+                self.on_outcome(index, Outcome::Done, now, fx);
+            }
+            Outcome::Done => {
+                if let Some(call) = self.calls.take_by_entry(index) {
+                    self.reply(call, &Reply::Done, fx);
+                }
+            }
+            Outcome::HoldEnded { session, acquire_id, name, token, since_ms, reason, delay_ms: _ } => {
                 self.counts.on_hold_ended(reason, since_ms, self.table.wall_ms());
                 match reason {
                     EndReason::Revoked | EndReason::MaxHold => {
@@ -165,16 +176,12 @@ impl Cell {
                             let event = Event::HoldEnded { session, acquire_id, token, reason, name: &name };
                             fx.notify(connection, self.config.cell, &event);
                         }
-                        if let Some(call) = self.calls.take_by_entry(index) {
+                        if let Some(call) = self.calls.take_revoke(index) {
                             self.reply(call, &Reply::Done, fx);
                         }
                     }
                     // No event needed: the client either requested this or receives `SessionEnded`.
-                    EndReason::Released
-                    | EndReason::Cancelled
-                    | EndReason::Expired
-                    | EndReason::Closed
-                    | EndReason::CellRestored => {}
+                    EndReason::Released | EndReason::Cancelled | EndReason::Expired | EndReason::Closed => {}
                 }
             }
             Outcome::HoldNotFound => {
@@ -186,7 +193,7 @@ impl Cell {
                 let released: Vec<&str> = released.iter().map(|name| &**name).collect();
                 self.on_session_ended(session, reason, released_total, &released, fx);
             }
-            Outcome::ValueChanged { .. } | Outcome::ReapNeeded => {}
+            Outcome::WaitEnded { .. } | Outcome::ValueChanged { .. } | Outcome::ReapNeeded => {}
         }
     }
 
@@ -210,7 +217,7 @@ impl Cell {
             | Response::StaleRequest
             | Response::Limit(_)
             | Response::Invalid(_)
-            | Response::Unsupported(_)
+            | Response::StillQueued
             | Response::SessionExpired
             | Response::SessionUnknown => self.calls.take_mutation(session, request_id, index),
         };
@@ -279,11 +286,7 @@ impl Cell {
                     let released = Rows::Slice(released);
                     self.reply(call, &Reply::Closed { released_total, released }, fx);
                 }
-                EndReason::Released
-                | EndReason::Cancelled
-                | EndReason::Expired
-                | EndReason::MaxHold
-                | EndReason::CellRestored => {
+                EndReason::Released | EndReason::Cancelled | EndReason::Expired | EndReason::MaxHold => {
                     self.reject(call, Status::SessionExpired, reason.name(), fx);
                 }
             }
@@ -315,6 +318,15 @@ impl Cell {
                 let released: Vec<&str> = released.iter().map(|name| &**name).collect();
                 self.on_session_ended(*session, *reason, *released_total, &released, fx);
             }
+        }
+    }
+
+    fn notify_release_requested(&self, session: SessionId, acquire_id: RequestId, fx: &mut Effects) {
+        if let Some(connection) = self.connection_of(session)
+            && let Some(hold) = self.table.held(session, acquire_id)
+        {
+            let event = Event::ReleaseRequested(HoldId { name: hold.name, session, acquire_id });
+            fx.notify(connection, self.config.cell, &event);
         }
     }
 
@@ -454,6 +466,11 @@ fn extend_returned(table: &Table, command: &Command<'_>, leases: &mut Leases) {
     }
 }
 
+/// Number of records whose removal has no outcome.
+fn unreported_records(table: &Table) -> usize {
+    table.sessions_len() + table.delays_len() + table.ended_keys_len()
+}
+
 /// Number of sessions listed in a batch command. Its outcomes are counted separately.
 fn session_count(command: &Command<'_>) -> usize {
     match command {
@@ -465,10 +482,12 @@ fn session_count(command: &Command<'_>) -> usize {
         | Command::Release { .. }
         | Command::Cancel { .. }
         | Command::SetValue { .. }
-        | Command::CancelWait { .. }
+        | Command::Lease(_)
+        | Command::RequestRelease(_)
+        | Command::ClearDelay(_)
         | Command::Reap
         | Command::EndHold { .. }
-        | Command::Clock { .. }
+        | Command::Tick { .. }
         | Command::EndGracePeriod
         | Command::Policy(_)
         | Command::DenyWait { .. }
@@ -500,7 +519,9 @@ pub(super) fn send_response(cell: &Cell, call: Call, response: Response, fx: &mu
         Response::StaleToken => Reply::StaleToken,
         Response::Limit(limit) => Reply::Rejected(Rejection::new(Status::Limit, limit.name())),
         Response::Invalid(field) => Reply::Rejected(Rejection::new(Status::Invalid, field)),
-        Response::Unsupported(field) => Reply::Rejected(Rejection::new(Status::Unsupported, field)),
+        Response::StillQueued => {
+            Reply::Rejected(Rejection::new(Status::Conflict, "the lease is still queued"))
+        }
         Response::StaleRequest | Response::SessionExpired | Response::SessionUnknown => {
             Reply::Rejected(Rejection::new(response.status(), ""))
         }

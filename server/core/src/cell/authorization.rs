@@ -5,6 +5,7 @@
 //! - State is sent to a reader only if the policy at that revision permits it.
 
 use lockstep_wire::entry::Command;
+use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::list::ListTarget;
 use lockstep_wire::policy::{ANY_NAMESPACE, Permission, PolicyRequest, namespace_of};
 use lockstep_wire::request::{Kind, Request};
@@ -75,7 +76,18 @@ impl Cell {
             Request::GetSession { session } => Need::ReadSession(session),
             Request::EndSession { session } => Need::EndSession(session),
             Request::Revoke { name, .. } => Need::On(Permission::Admin, name),
-            Request::ChangeMembers(_)
+            Request::RequestRelease(hold) | Request::ClearDelay(hold) => {
+                Need::On(Permission::Admin, hold.name)
+            }
+            // Releasing an unknown key adds state to the namespace.
+            Request::Lease(lease)
+                if lease.action == LeaseAction::Release && self.table.knows_key(lease.hashed().key) =>
+            {
+                Need::Nothing
+            }
+            Request::Lease(lease) => Need::On(Permission::Lock, lease.name),
+            Request::EndGracePeriod
+            | Request::ChangeMembers(_)
             | Request::TransferLeader { .. }
             | Request::SaveSnapshot { .. }
             | Request::Policy(
@@ -188,6 +200,10 @@ impl Cell {
             Request::SaveSnapshot { chunk: 0, .. } => "backup".to_owned(),
             _ if !is_logged => return,
             Request::Revoke { name, session, .. } => format!("{name}, held by session {session}"),
+            Request::RequestRelease(hold) | Request::ClearDelay(hold) => {
+                format!("{}, held by session {}", hold.name, hold.session)
+            }
+            Request::EndGracePeriod => format!("{} ms early", self.table.grace_left_ms()),
             Request::EndSession { session } => format!("session {session}"),
             Request::ChangeMembers(change) => describe_change(change),
             Request::Policy(PolicyRequest::Apply(part)) if part.is_last => part.id.to_string(),

@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use lockstep_wire::lease::KeyHash;
+use lockstep_wire::request::kind;
 use lockstep_wire::{Correlation, LogIndex, RequestId, SessionId};
 
 use super::authentication::Subject;
@@ -41,6 +43,8 @@ pub(crate) struct Calls {
     mutations: BTreeMap<(SessionId, RequestId), Proposed>,
     /// Calls that need no session, in log order.
     by_entry: VecDeque<Proposed>,
+    /// The latest acquire of each queued lease.
+    queued_leases: BTreeMap<KeyHash, Call>,
     /// Calls that close a session.
     closings: BTreeMap<SessionId, Proposed>,
     member_change: Option<Proposed>,
@@ -95,7 +99,7 @@ impl Calls {
         keys.iter().filter_map(|key| self.mutations.remove(key)).map(|proposed| proposed.call).collect()
     }
 
-    /// Adds a call that needs no session: `OpenSession` or `Revoke`.
+    /// Adds a call that needs no session.
     pub(crate) fn add_by_entry(&mut self, proposed: Proposed) {
         self.by_entry.push_back(proposed);
     }
@@ -108,6 +112,19 @@ impl Calls {
             return None;
         }
         self.by_entry.pop_front().map(|front| front.call)
+    }
+
+    /// Like [`Calls::take_by_entry`], but only for a `Revoke`. Other entries can reap revoked holds too.
+    pub(crate) fn take_revoke(&mut self, index: LogIndex) -> Option<Call> {
+        if self.by_entry.front()?.call.kind == kind::REVOKE { self.take_by_entry(index) } else { None }
+    }
+
+    pub(crate) fn add_queued_lease(&mut self, key: KeyHash, call: Call) {
+        self.queued_leases.insert(key, call);
+    }
+
+    pub(crate) fn take_queued_lease(&mut self, key: KeyHash) -> Option<Call> {
+        self.queued_leases.remove(&key)
     }
 
     pub(crate) fn add_closing(&mut self, session: SessionId, proposed: Proposed) {
@@ -138,7 +155,8 @@ impl Calls {
         let by_entry = std::mem::take(&mut self.by_entry).into_iter();
         let closings = std::mem::take(&mut self.closings).into_values();
         let member_change = self.member_change.take();
-        mutations.chain(by_entry).chain(closings).chain(member_change).map(|proposed| proposed.call)
+        let proposed = mutations.chain(by_entry).chain(closings).chain(member_change);
+        proposed.map(|proposed| proposed.call).chain(std::mem::take(&mut self.queued_leases).into_values())
     }
 }
 

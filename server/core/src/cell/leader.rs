@@ -1,5 +1,4 @@
-//! Leader duties: lease and wait timers, expiry, reaping, and ending the post-restore grace period
-//! (`docs/design/sessions.md`).
+//! Leader duties: session timers and expiry, ticks, and reaping (`docs/design/sessions.md`).
 //!
 //! Invariants:
 //! - No timer is armed before the leader's no-op entry is applied.
@@ -7,7 +6,7 @@
 //! - No session is expired or logged as silent before pending input has been drained.
 
 use lockstep_wire::entry::{Command, Silence};
-use lockstep_wire::limit::{SESSIONS_PER_BATCH_MAX, TTL_MS_MAX};
+use lockstep_wire::limit::SESSIONS_PER_BATCH_MAX;
 use lockstep_wire::mutant;
 use lockstep_wire::reply::{EndReason, Event, Rejection, Reply};
 use lockstep_wire::{LogIndex, Rows, Status};
@@ -16,18 +15,15 @@ use super::Cell;
 use super::lease::CHECKS_PER_ITERATION;
 use super::policy::Sweep;
 use super::quota::Meters;
-use super::request::BACKLOG_MAX;
 use super::shares::Shares;
 use crate::effect::{ConnectionId, DrainId, Effect, Effects, Report};
 use crate::raft::RaftEvent;
 use crate::time::{Span, Time};
 
-/// Maximum number of session slots, and of wait slots, that a new leader arms per iteration.
+/// Maximum number of session slots that a new leader arms per iteration.
 const ARM_PER_ITERATION: u32 = 1_024;
 /// Maximum number of sessions in one expiry entry.
 const EXPIRE_PER_ENTRY: usize = 256;
-/// Maximum number of waits timed out per iteration.
-const CANCEL_PER_ITERATION: usize = 256;
 /// Tick interval while a new leader is arming timers.
 const ARM_INTERVAL: Span = Span::from_ms(1);
 /// Maximum time between steps. Must stay well below the lease clock's stall threshold.
@@ -39,20 +35,12 @@ pub(crate) struct LeaderState {
     is_serving: bool,
     /// Next session slot to arm, or `None` when done.
     sessions_cursor: Option<u32>,
-    /// Next wait slot to arm, or `None` when done.
-    waits_cursor: Option<u32>,
     /// The drain that must complete before sessions can expire.
     draining: Option<DrainId>,
     /// The in-flight `EndSessions` or `SessionsSilent` entry.
     ending: Option<LogIndex>,
     /// The in-flight `Reap` entry.
     reaping: Option<LogIndex>,
-    /// When every lease from before the restore is certain to have expired.
-    grace_ends_at: Time,
-    /// The in-flight `EndGracePeriod` entry.
-    ending_grace: Option<LogIndex>,
-    /// Value of the last proposed `Clock` entry.
-    pub(super) logged_wall_ms: u64,
     pub(super) shares: Shares,
     pub(super) meters: Meters,
     pub(super) sweep: Sweep,
@@ -70,12 +58,11 @@ impl LeaderState {
     pub(crate) fn on_applied(&mut self, index: LogIndex) {
         self.ending = self.ending.filter(|ending| *ending != index);
         self.reaping = self.reaping.filter(|reaping| *reaping != index);
-        self.ending_grace = self.ending_grace.filter(|ending| *ending != index);
     }
 
-    /// Whether sessions or waits are left to be armed.
+    /// Whether sessions are left to be armed.
     pub(crate) fn is_arming(&self) -> bool {
-        self.sessions_cursor.is_some() || self.waits_cursor.is_some()
+        self.sessions_cursor.is_some()
     }
 }
 
@@ -84,6 +71,7 @@ impl Cell {
         match event {
             RaftEvent::Elected { .. } => {
                 self.leader_state = LeaderState::default();
+                self.start_ticks();
                 self.abort_snapshot(fx);
             }
             RaftEvent::Serving { term } => {
@@ -123,39 +111,21 @@ impl Cell {
 
     fn start_leading(&mut self, now: Time, fx: &mut Effects) {
         self.leases.start_serving();
-        self.waits.clear();
         self.digests.clear_reports();
-        let waits_cursor = Some(0);
-        mutant!(WaitForgottenAtFailover, waits_cursor = None);
-        // Always wait the full period. The log does not record how long previous leaders waited.
-        let grace_ends_at = now + Span::from_ms(u64::from(TTL_MS_MAX));
-        mutant!(RestoreWithoutGracePeriod, grace_ends_at = now);
-        self.leader_state = LeaderState {
-            is_serving: true,
-            sessions_cursor: Some(0),
-            waits_cursor,
-            grace_ends_at,
-            ..LeaderState::default()
-        };
+        self.leader_state =
+            LeaderState { is_serving: true, sessions_cursor: Some(0), ..LeaderState::default() };
         if self.table.in_grace_period() {
-            fx.push(Effect::Report(Report::GracePeriod { left: grace_ends_at.since(now) }));
+            fx.push(Effect::Report(Report::GracePeriod {
+                left: Span::from_ms(self.table.grace_left_ms().into()),
+            }));
         }
         self.run_leader_duties(now, fx);
-    }
-
-    /// Time left in the post-restore grace period if leadership does not change. Zero outside the period and
-    /// on followers.
-    pub(crate) fn grace_left_ms(&self, now: Time) -> u32 {
-        let is_counting = self.leader_state.is_serving && self.table.in_grace_period();
-        let left = if is_counting { self.leader_state.grace_ends_at.since(now).ms() } else { 0 };
-        u32::try_from(left).unwrap_or(u32::MAX)
     }
 
     /// Resets the leader state and fails all pending calls.
     fn stop_leading(&mut self, fx: &mut Effects) {
         self.leader_state = LeaderState::default();
         self.leases.reset();
-        self.waits.clear();
         let (leader, address) = self.redirect();
         let address = address.to_owned();
         let status = Status::OutcomeUnknown;
@@ -188,33 +158,25 @@ impl Cell {
             (false, true) => last_step,
             (false, false) => self.leases.deadline(),
         };
-        let in_grace_period = self.table.in_grace_period() && state.ending_grace.is_none();
-        let grace = if in_grace_period { state.grace_ends_at } else { Time::NEVER };
-        let proposals = self.waits.deadline().min(leases).min(grace).max(state.backoff_until);
+        let proposals = self.tick_deadline().min(leases).max(state.backoff_until);
         let arming =
             if state.is_arming() || self.is_sweeping() { last_step + ARM_INTERVAL } else { Time::NEVER };
         (last_step + STEP_INTERVAL_MAX).min(proposals).min(arming)
     }
 
-    /// Does a bounded amount of leader work: arming timers, timing out waits, reaping and checking leases.
+    /// Does a bounded amount of leader work: arming timers, ticking, reaping and checking leases.
     pub(crate) fn run_leader_duties(&mut self, now: Time, fx: &mut Effects) {
         if !self.leader_state.is_serving {
             return;
         }
         self.arm_sessions();
-        self.arm_waits(now);
         self.advance_saves(now, fx);
         if now < self.leader_state.backoff_until {
             return;
         }
-        self.cancel_waits(now, fx);
-        self.probe_if_idle(now, fx);
         self.sweep_waits(now, fx);
-        if self.table.in_grace_period()
-            && self.leader_state.ending_grace.is_none()
-            && now >= self.leader_state.grace_ends_at
-        {
-            self.leader_state.ending_grace = self.propose_or_back_off(&Command::EndGracePeriod, now, fx);
+        if self.tick_deadline() <= now && self.propose_tick(now, fx).is_none() {
+            self.back_off(now);
         }
         if self.table.needs_reaping() && self.leader_state.reaping.is_none() {
             self.leader_state.reaping = self.propose_or_back_off(&Command::Reap, now, fx);
@@ -230,20 +192,6 @@ impl Cell {
             });
             let drain = self.drain(fx);
             self.leader_state.draining = Some(drain);
-        }
-    }
-
-    fn cancel_waits(&mut self, now: Time, fx: &mut Effects) {
-        for _ in 0..CANCEL_PER_ITERATION {
-            let Some((session, acquire_id)) = self.waits.first_due(now) else { return };
-            if self.backlog() >= BACKLOG_MAX {
-                self.back_off(now);
-                return;
-            }
-            if self.propose_or_back_off(&Command::CancelWait { session, acquire_id }, now, fx).is_none() {
-                return;
-            }
-            self.waits.stop(session, acquire_id);
         }
     }
 
@@ -271,15 +219,6 @@ impl Cell {
         self.leader_state.sessions_cursor = self.table.scan_sessions(from, ARM_PER_ITERATION, |session| {
             let [ttl, silence] = [session.ttl_ms, session.silence_ms].map(|ms| Span::from_ms(u64::from(ms)));
             leases.arm(session.slot, ttl, silence);
-        });
-    }
-
-    fn arm_waits(&mut self, now: Time) {
-        let Some(from) = self.leader_state.waits_cursor else { return };
-        let waits = &mut self.waits;
-        self.leader_state.waits_cursor = self.table.scan_waits(from, ARM_PER_ITERATION, |wait| {
-            let deadline = now + Span::from_ms(u64::from(wait.wait_ms));
-            waits.start(wait.session, wait.acquire_id, deadline);
         });
     }
 

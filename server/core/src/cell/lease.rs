@@ -1,4 +1,4 @@
-//! The leader's in-memory lease timers, one slot per session (`docs/design/sessions.md`).
+//! The leader's in-memory timers of session leases, one slot per session (`docs/design/sessions.md`).
 //!
 //! Invariants:
 //! - A session is due only after no leader has acknowledged it for a full TTL. Process stalls and unlogged
@@ -123,6 +123,11 @@ impl Leases {
 
     pub(crate) fn last_step(&self) -> Time {
         self.last_step
+    }
+
+    /// The time of the last step, less all stalls.
+    pub(crate) fn stall_corrected_now(&self) -> Time {
+        Time(self.lease_now().0)
     }
 
     fn lease_now(&self) -> LeaseTime {

@@ -176,7 +176,7 @@ fn locks_under<'t>(table: &'t Table, path: &str, after: &str) -> PageRows<LockRo
         last = name;
         let row = lock_row(name, lock, lock.holders().next());
         // Hide locks that have only unreaped claims of ended sessions.
-        if row.holders + row.waiters > 0 {
+        if row.holders + row.waiters + row.delays > 0 {
             rows.push(row);
         }
     }
@@ -189,10 +189,12 @@ pub(super) fn lock_row<'t>(name: &'t str, lock: LockRef<'t>, holder: Option<Hold
         mode: lock.mode().unwrap_or(Mode::Exclusive),
         holders: lock.holders_total(),
         waiters: lock.waiters_total(),
+        delays: lock.delays_total(),
         session: holder.map_or(SessionId(0), |holder| holder.session),
         token: holder.map_or(FencingToken(0), |holder| holder.token),
         since_ms: holder.map_or(0, |holder| holder.since_ms),
         client_id: holder.map_or("", |holder| holder.client_id),
+        is_lease: holder.is_some_and(|holder| holder.acquire_id == RequestId::LEASE),
     }
 }
 

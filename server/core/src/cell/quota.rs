@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::entry::Command;
+use lockstep_wire::lease::{AcquireLease, KeyHash, Lease, LeaseAction};
+use lockstep_wire::limit::QUEUED_LEASE_MS;
 use lockstep_wire::policy::{Permission, Policy, PrincipalId, UNLIMITED, namespace_of};
 use lockstep_wire::reply::{Rejection, Reply};
 use lockstep_wire::{LogIndex, Status, mutant};
@@ -31,7 +33,7 @@ pub enum Quota {
     Sessions,
     /// Watches per principal.
     Watches,
-    /// Holds and waits per namespace.
+    /// Holds, waits and delays per namespace.
     Locks,
     /// Waits per namespace.
     Waiters,
@@ -99,6 +101,8 @@ pub(super) struct Meters {
     arrivals: BTreeMap<Account, Time>,
     /// For each hold slot and each wait slot, the serial of the claim that used its free release.
     released: [Vec<u64>; 2],
+    /// Likewise, the serial of the lease that last had a free renewal, and its time.
+    renewed: [Vec<(u64, Time)>; 2],
 }
 
 /// The resources that an entry uses.
@@ -111,6 +115,8 @@ pub(super) struct Charge {
     arrival: Option<(Account, Time)>,
     /// Indexes into [`Meters::released`], and the serial.
     release: Option<(usize, usize, u64)>,
+    /// The same for [`Meters::renewed`].
+    renewal: Option<(usize, usize, (u64, Time))>,
 }
 
 impl Meters {
@@ -121,6 +127,9 @@ impl Meters {
         self.arrivals.extend(charge.arrival);
         if let Some(bucket) = charge.name_bucket {
             set(&mut self.last_acquires, bucket, index);
+        }
+        if let Some((slab, slot, renewal)) = charge.renewal {
+            set(&mut self.renewed[slab], slot, renewal);
         }
         if let Some((slab, slot, serial)) = charge.release {
             set(&mut self.released[slab], slot, serial);
@@ -151,6 +160,11 @@ impl Cell {
         fx: &mut Effects,
     ) -> Option<Charge> {
         let Some(policy) = self.table.policy() else { return Some(Charge::default()) };
+        if let Some(detail) = self.exceeds_max_lease(policy, command) {
+            self.reject(call, Status::Limit, &detail, fx);
+            self.audit(call, AuditOutcome::OverQuota, detail, fx);
+            return None;
+        }
         let Meters { sessions, locks, waiters, .. } = &mut self.leader_state.meters;
         [sessions, locks, waiters].into_iter().for_each(|it| it.release(self.table.applied()));
         match self.charge(policy, call, command, now) {
@@ -221,18 +235,33 @@ impl Cell {
                 }
                 None
             }
+            Command::Lease(lease) => {
+                if let Some(exemption) = self.exemption(call, &lease, now) {
+                    return Ok(exemption);
+                }
+                match lease.action {
+                    LeaseAction::Acquire(acquire) if !self.table.knows_key(lease.key) => {
+                        charge = self.charge_claim(policy, lease.name, acquire.wait_ms > 0)?;
+                        Some(lease.name)
+                    }
+                    LeaseAction::Renew { .. } => Some(lease.name),
+                    LeaseAction::Acquire(_) | LeaseAction::Release => None,
+                }
+            }
             // A busy namespace must not block its admin.
-            Command::EndHold { .. } | Command::Policy(_) => None,
+            Command::EndHold { .. }
+            | Command::RequestRelease(_)
+            | Command::ClearDelay(_)
+            | Command::EndGracePeriod
+            | Command::Policy(_) => None,
             // A session is ended at most once, and the other entries are the leader's own.
             Command::EndSessions { .. }
             | Command::Noop
-            | Command::CancelWait { .. }
             | Command::DenyWait { .. }
             | Command::Reap
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
-            | Command::Clock { .. }
-            | Command::EndGracePeriod
+            | Command::Tick { .. }
             | Command::Members(_) => return Ok(charge),
         };
         let namespace = name.map(namespace_of);
@@ -249,6 +278,45 @@ impl Cell {
             charge.arrival = Some((account, next));
         }
         Ok(charge)
+    }
+
+    /// Exempts a lease's first release from the rate limits, and one renewal or refresh per quarter TTL.
+    fn exemption(&self, call: Call, lease: &Lease<'_, KeyHash>, now: Time) -> Option<Charge> {
+        let (meters, claim) =
+            (&self.leader_state.meters, self.table.owned_lease(call.subject.id, lease.key)?);
+        let (slab, slot, serial) = (usize::from(claim.is_wait), claim.slot, claim.serial);
+        let ttl_ms = match lease.action {
+            LeaseAction::Release => {
+                let is_first = meters.released[slab].get(slot) != Some(&serial);
+                return is_first.then(|| Charge { release: Some((slab, slot, serial)), ..Charge::default() });
+            }
+            LeaseAction::Renew { ttl_ms: 0 } => return None,
+            LeaseAction::Acquire(_) if claim.is_wait => QUEUED_LEASE_MS,
+            LeaseAction::Acquire(AcquireLease { ttl_ms, .. }) | LeaseAction::Renew { ttl_ms } => ttl_ms,
+        };
+        let last = meters.renewed[slab].get(slot).filter(|(renewed, _)| *renewed == serial);
+        let is_due = last.is_none_or(|(_, at)| now.since(*at).ms() >= u64::from(ttl_ms / 4));
+        is_due.then(|| Charge { renewal: Some((slab, slot, (serial, now))), ..Charge::default() })
+    }
+
+    /// Returns the rejection's detail if a TTL or min-hold is longer than its namespace permits.
+    fn exceeds_max_lease(&self, policy: &Policy, command: &Command<'_>) -> Option<String> {
+        let (name, ms) = match *command {
+            Command::Acquire(acquire)
+                if acquire.options.min_hold_ms > 0 && self.table.replay(command).is_none() =>
+            {
+                (acquire.name, acquire.options.min_hold_ms)
+            }
+            Command::Lease(Lease { name, action: LeaseAction::Acquire(acquire), .. }) => {
+                (name, acquire.ttl_ms.max(acquire.options.min_hold_ms))
+            }
+            Command::Lease(Lease { name, action: LeaseAction::Renew { ttl_ms }, .. }) => (name, ttl_ms),
+            _ => return None,
+        };
+        let namespace = namespace_of(name);
+        let limit = policy.quotas(namespace).1.lease_ms_max;
+        (ms > limit)
+            .then(|| format!("max_lease: namespace {namespace:?} limits TTL and min-hold to {limit} ms"))
     }
 
     /// Checks that a new hold or wait fits in its namespace.

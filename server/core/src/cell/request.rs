@@ -7,7 +7,6 @@
 
 use lockstep_wire::entry::Command;
 use lockstep_wire::frame::Header;
-use lockstep_wire::limit::{LOCK_DELAY_MS_MAX, WAIT_MS_MAX};
 use lockstep_wire::mutant;
 use lockstep_wire::reply::{EndReason, Rejection, Reply};
 use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof, kind};
@@ -15,6 +14,7 @@ use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, Name, RoundId, R
 
 use super::apply::send_response;
 use super::calls::{Call, Proposed};
+use super::lease_requests::validate_durations;
 use super::query::Query;
 use super::shares::TRACKED_BACKLOG_MIN;
 use super::{Cell, view};
@@ -115,11 +115,28 @@ impl Cell {
                 }
                 let (session, acquire_id, reason) = (*session, *acquire_id, EndReason::Revoked);
                 let command = Command::EndHold { session, acquire_id, name, reason };
-                if let Some(index) = self.admit(call, Admission::Release, &command, now, fx) {
-                    self.attachments.on_connected(connection);
-                    self.calls.add_by_entry(Proposed { index, call });
+                self.admit_sessionless(call, Admission::Release, &command, now, fx);
+            }
+            Request::RequestRelease(hold) => {
+                if self.check_owns_name(call, hold.name, fx) {
+                    self.admit_sessionless(
+                        call,
+                        Admission::Release,
+                        &Command::RequestRelease(*hold),
+                        now,
+                        fx,
+                    );
                 }
             }
+            Request::ClearDelay(hold) => {
+                if self.check_owns_name(call, hold.name, fx) {
+                    self.admit_sessionless(call, Admission::Release, &Command::ClearDelay(*hold), now, fx);
+                }
+            }
+            Request::EndGracePeriod => {
+                self.admit_sessionless(call, Admission::Release, &Command::EndGracePeriod, now, fx);
+            }
+            Request::Lease(lease) => self.on_lease(call, lease, now, fx),
             Request::Acquire(acquire) => self.on_acquire(call, acquire, now, fx),
             Request::Cancel { mutation, acquire_id } => {
                 let command = Command::Cancel { mutation: *mutation, acquire_id: *acquire_id };
@@ -329,6 +346,21 @@ impl Cell {
         Some(index)
     }
 
+    /// Like [`Cell::admit`], and keeps the call until its entry is applied.
+    pub(super) fn admit_sessionless(
+        &mut self,
+        call: Call,
+        admission: Admission,
+        command: &Command<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        if let Some(index) = self.admit(call, admission, command, now, fx) {
+            self.attachments.on_connected(call.connection);
+            self.calls.add_by_entry(Proposed { index, call });
+        }
+    }
+
     /// Whether to reject a command for lack of disk space or memory. The remainder is reserved for commands
     /// that free resources and for the leader's own entries. Retries of executed requests add no state and
     /// are admitted.
@@ -340,6 +372,8 @@ impl Cell {
         mutant!(ReleaseRejectedForSpace, frees = false);
         let is_duplicate = if let Command::OpenSession { nonce, .. } = command {
             self.table.session_by_nonce(nonce).is_some()
+        } else if let Command::Lease(lease) = command {
+            self.table.knows_key(lease.key)
         } else {
             self.table.replay(command).is_some()
         };
@@ -350,11 +384,8 @@ impl Cell {
         if !self.check_owns_name(call, acquire.name, fx) {
             return;
         }
-        if acquire.wait_ms > WAIT_MS_MAX {
-            return self.reject(call, Status::Invalid, "wait_ms: at most a day", fx);
-        }
-        if acquire.lock_delay_ms > LOCK_DELAY_MS_MAX {
-            return self.reject(call, Status::Invalid, "lock_delay_ms: at most a minute", fx);
+        if let Err(detail) = validate_durations(acquire.wait_ms, acquire.options) {
+            return self.reject(call, Status::Invalid, detail, fx);
         }
         self.on_mutation(call, &acquire.mutation, Admission::Acquire, &Command::Acquire(*acquire), now, fx);
     }

@@ -12,6 +12,7 @@ mod failover;
 mod handshake;
 mod harness;
 mod health;
+mod leases;
 mod lists;
 mod locks;
 mod members;

@@ -20,6 +20,7 @@ pub(crate) fn lock(cell: &Cell, call: Call, name: &str, fx: &mut Effects) {
     let view = cell.table.lock(name);
     let holders: Vec<HolderView<'_>> = view.holders().take(VIEW_ROWS_MAX).collect();
     let waiters: Vec<WaiterView<'_>> = view.waiters().take(VIEW_ROWS_MAX).collect();
+    let delays: Vec<_> = view.delays().take(VIEW_ROWS_MAX).collect();
     let reply = Reply::Lock(LockView {
         revision: cell.table.revision(),
         exists: view.exists(),
@@ -30,6 +31,8 @@ pub(crate) fn lock(cell: &Cell, call: Call, name: &str, fx: &mut Effects) {
         waiters_total: view.waiters_total(),
         holders: Rows::Slice(&holders),
         waiters: Rows::Slice(&waiters),
+        delays_total: view.delays_total(),
+        delays: Rows::Slice(&delays),
     });
     cell.reply(call, &reply, fx);
 }
@@ -101,7 +104,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         digest: cell.table.digest(),
         is_low_on_space: cell.raft.is_low_on_space(),
         in_grace_period: cell.table.in_grace_period(),
-        grace_left_ms: cell.grace_left_ms(now),
+        grace_left_ms: cell.table.grace_left_ms(),
         duplicate_node: cell.duplicate_node,
         is_commit_stalled: cell.raft.is_stalled(Stall::Commit),
         is_disk_stalled: cell.raft.is_stalled(Stall::Disk),

@@ -131,7 +131,8 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
         ),
         PeerRejection::InitialStateMismatch => format!(
             "cell {cell} is not bootstrapped: node {node} has a different initial state. Either all \
-             members or none must be restored, from the same backup and with the same epoch; see \
+             members or none must be restored, from the same backup and with the same epoch and grace \
+             period; see \
              \"Restore\" in docs/OPERATIONS.md"
         ),
     }

@@ -58,11 +58,6 @@ impl Raft {
         self.is_stalled(if node == self.config.node { Stall::Disk } else { Stall::Member(node) })
     }
 
-    /// Whether this leader has had no uncommitted entry for `span`.
-    pub(crate) fn is_idle_for(&self, span: Span, now: Time) -> bool {
-        self.committed == self.last_index() && now.since(self.leadership.commit_progress_at) >= span
-    }
-
     /// Reports stalls that began or ended. Call this after an iteration's inputs, so that progress made during
     /// a slow iteration is counted.
     pub(crate) fn detect_stalls(&mut self, now: Time, fx: &mut Effects) {

@@ -10,6 +10,8 @@ pub(super) struct Origin {
     pub(super) epoch: Epoch,
     /// The last entry that it includes.
     pub(super) snapshot: SnapshotId,
+    /// The digest of the state, which covers the length of the grace period.
+    pub(super) digest: u64,
 }
 
 impl Origin {
@@ -20,7 +22,7 @@ impl Origin {
         if self == Origin::default() {
             return 0;
         }
-        let words = [u64::from(self.epoch.0), self.snapshot.index.0, self.snapshot.term.0];
+        let words = [u64::from(self.epoch.0), self.snapshot.index.0, self.snapshot.term.0, self.digest];
         hash(words.into_iter().flat_map(u64::to_le_bytes)) as u32
     }
 }

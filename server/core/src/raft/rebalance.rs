@@ -17,12 +17,6 @@ impl Raft {
         self.membership().voters().nth(usize::from(self.config.cell.0) % voters.max(1))
     }
 
-    /// Suspends or resumes automatic transfers. Used during the post-restore grace period, which a new leader
-    /// would restart.
-    pub fn set_leader_pinned(&mut self, is_pinned: bool) {
-        self.is_leader_pinned = is_pinned;
-    }
-
     /// Transfers leadership once the preferred leader has been healthy for `rebalance_delay`.
     pub(super) fn maybe_rebalance(&mut self, now: Time, fx: &mut Effects) {
         let Some(to) = self.preferred_leader().filter(|to| self.can_rebalance_to(*to, now)) else {
@@ -44,7 +38,6 @@ impl Raft {
         let may_transfer = self.role == Role::Leader
             && self.leadership.is_serving
             && !self.leadership.is_requested
-            && !self.is_leader_pinned
             && !self.is_transferring()
             && !self.is_membership_changing()
             && self.stop.is_none();

@@ -152,14 +152,20 @@ impl Restored {
     }
 
     /// Records the snapshot that the state machine was loaded from.
-    pub fn on_loaded(&mut self, snapshot: SnapshotId, epoch: Epoch, members: Option<Membership>) {
+    pub fn on_loaded(
+        &mut self,
+        snapshot: SnapshotId,
+        epoch: Epoch,
+        digest: u64,
+        members: Option<Membership>,
+    ) {
         assert!(snapshot.index >= self.log.base(), "gap between snapshot {snapshot} and the log");
         if snapshot.index == self.log.base() {
             self.log.set_base_term(snapshot.term);
         }
         self.log.drop_payloads_through(snapshot.index);
         self.loaded = Some(snapshot);
-        self.origin = Origin { epoch, snapshot };
+        self.origin = Origin { epoch, snapshot, digest };
         self.loaded_membership = members;
     }
 
@@ -255,7 +261,7 @@ mod tests {
         assert_eq!([1, 2, 3, 4, 5].map(payload), [None, None, None, Some(&b"new"[..]), Some(&b"new"[..])]);
         assert_eq!([1, 2, 3].map(|index| restored.log.term_at(LogIndex(index)).unwrap().0), [1, 2, 2]);
         assert!(!restored.has_payloads(), "nothing is loaded");
-        restored.on_loaded(snapshot_id(3, 2), Epoch(0), None);
+        restored.on_loaded(snapshot_id(3, 2), Epoch(0), 0, None);
         assert!(restored.has_payloads());
     }
 
@@ -265,7 +271,7 @@ mod tests {
         for index in 1..=4 {
             record(&mut restored, RecordKind::Entry, 1, index, b"");
         }
-        restored.on_loaded(snapshot_id(1, 1), Epoch(0), None);
+        restored.on_loaded(snapshot_id(1, 1), Epoch(0), 0, None);
         assert!(!restored.has_payloads());
     }
 
@@ -287,11 +293,11 @@ mod tests {
         assert_eq!(restored.recorded_snapshot, Some(snapshot_id(81, 2)));
         assert!(restored.lacks_state());
         assert!(!restored.recovers_without(snapshot_id(81, 2)), "no state is loaded");
-        restored.on_loaded(snapshot_id(80, 2), Epoch(0), None);
+        restored.on_loaded(snapshot_id(80, 2), Epoch(0), 0, None);
         assert!(
             restored.recovers_without(snapshot_id(81, 2)) && !restored.recovers_without(snapshot_id(80, 2))
         );
-        restored.on_loaded(snapshot_id(81, 2), Epoch(0), None);
+        restored.on_loaded(snapshot_id(81, 2), Epoch(0), 0, None);
         assert!(!restored.lacks_state());
         assert_eq!(restored.last_index(), LogIndex(82));
     }
@@ -301,7 +307,7 @@ mod tests {
     fn gap_after_snapshot_panics() {
         let mut restored = Restored::new();
         record(&mut restored, RecordKind::Entry, 2, 71, b"");
-        restored.on_loaded(snapshot_id(50, 1), Epoch(0), None);
+        restored.on_loaded(snapshot_id(50, 1), Epoch(0), 0, None);
     }
 
     #[test]

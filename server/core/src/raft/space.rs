@@ -44,12 +44,11 @@ impl Raft {
     }
 
     /// Transfers leadership if this leader is low on space and a majority is not, so that one full disk
-    /// cannot block the cell. Skipped during the grace period, when nothing is granted anyway.
+    /// cannot block the cell.
     pub(super) fn transfer_if_low_on_space(&mut self, now: Time, fx: &mut Effects) {
         let is_due =
             self.leadership.is_serving && now >= self.leadership.low_space_transfer_at && self.stop.is_none();
-        let is_needed = self.is_low_on_space && !self.is_leader_pinned;
-        if !is_needed || !is_due || self.peers_with_space(now).count() < self.majority() {
+        if !self.is_low_on_space || !is_due || self.peers_with_space(now).count() < self.majority() {
             return;
         }
         let candidates = self.peers_with_space(now).filter(|peer| !peer.progress.waits_for_snapshot());

@@ -2,6 +2,7 @@
 //!
 //! An acquire is granted immediately only if the queue has no live waiter. It never promotes other waiters.
 
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::REQUEST_WINDOW_MAX;
 use lockstep_wire::mutant;
 use lockstep_wire::request::{Acquire, Mode};
@@ -9,10 +10,17 @@ use lockstep_wire::request::{Acquire, Mode};
 use super::digest;
 use super::limits::LimitKind;
 use super::outcome::{FinalResult, Outcome, Outcomes, Response};
-use super::promotion::Occupancy;
-use super::record::{LockSlot, SessionSlot};
+use super::record::{Claim, ClaimState, LockSlot, SessionSlot};
 use super::state::{Candidate, Table};
+use super::terms::{Payload, Terms};
 use super::window::acquire_fingerprint;
+
+/// What becomes of a new acquire.
+pub(super) enum Placement {
+    Grant(LockSlot),
+    Enqueue(LockSlot),
+    TimedOut,
+}
 
 impl Table {
     pub(crate) fn apply_acquire(&mut self, acquire: &Acquire<'_>, out: &mut Outcomes) {
@@ -20,25 +28,31 @@ impl Table {
         let fingerprint = acquire_fingerprint(acquire);
         let response = match self.admit(mutation, self.validate_acquire(acquire), fingerprint) {
             Ok(slot) => self.acquire_new(slot, acquire, fingerprint, out),
+            Err(response @ Response::Queued { .. }) => {
+                let session = &self.sessions[self.sessions_by_id[&mutation.session]];
+                if let Some(Claim { state: ClaimState::Waiting(wait), .. }) =
+                    session.claim(mutation.request_id)
+                {
+                    self.shorten_wait(*wait, acquire.wait_ms);
+                }
+                response
+            }
             Err(response) => response,
         };
         let (session, request_id) = (mutation.session, mutation.request_id);
         out.push(Outcome::Reply { session, request_id, response });
-        if let Response::Queued { .. } = response {
-            out.push(Outcome::WaitStarted { session, acquire_id: request_id, wait_ms: acquire.wait_ms });
-        }
     }
 
     /// Stateless validation of an acquire.
     pub(crate) fn validate_acquire(&self, acquire: &Acquire<'_>) -> Result<(), Response> {
+        self.validate_sizes(acquire.name, acquire.value)
+    }
+
+    pub(super) fn validate_sizes(&self, name: &str, value: &[u8]) -> Result<(), Response> {
         let limits = &self.limits;
-        if acquire.lock_delay_ms != 0 {
-            Err(Response::Unsupported("lock_delay_ms"))
-        } else if acquire.max_hold_ms != 0 {
-            Err(Response::Unsupported("max_hold_ms"))
-        } else if acquire.name.len() > limits.name_bytes_max as usize {
+        if name.len() > limits.name_bytes_max as usize {
             Err(Response::Limit(LimitKind::NameBytes))
-        } else if acquire.value.len() > limits.value_bytes_max as usize {
+        } else if value.len() > limits.value_bytes_max as usize {
             Err(Response::Limit(LimitKind::ValueBytes))
         } else {
             Ok(())
@@ -58,83 +72,71 @@ impl Table {
         if self.sessions[slot].claims.len() >= self.limits.locks_per_session_max as usize {
             return Response::Limit(LimitKind::LocksPerSession);
         }
-        match self.locks_by_name.get(acquire.name).copied() {
-            Some(lock) => self.acquire_contended(slot, lock, acquire, fingerprint, out),
-            None if self.locks.len() >= self.limits.locks_max as usize => Response::Limit(LimitKind::Locks),
-            None if self.in_grace_period() => self.enqueue(slot, None, acquire, fingerprint),
-            None => {
-                let lock = self.add_lock(acquire.name, digest::bytes(acquire.name.as_bytes()));
-                self.consume(slot, acquire.mutation.request_id);
-                let candidate = candidate(slot, lock, acquire, fingerprint);
-                Response::Granted(self.grant(candidate, Occupancy::Vacant))
-            }
+        let placement = match self.place(acquire.name, acquire.mode, acquire.wait_ms, out) {
+            Ok(placement) => placement,
+            Err(limit) => return Response::Limit(limit),
+        };
+        let (acquire_id, options) = (acquire.mutation.request_id, acquire.options);
+        self.consume(slot, acquire_id);
+        let terms = (options != HoldOptions::NONE).then(|| Terms { options, ..Terms::default() });
+        let candidate = |lock| Candidate {
+            session: Some(slot),
+            session_id: acquire.mutation.session,
+            lock,
+            acquire_id,
+            fingerprint,
+            mode: acquire.mode,
+            payload: Payload::new(acquire.value, terms),
+        };
+        match placement {
+            Placement::Grant(lock) => Response::Granted(self.grant(candidate(lock))),
+            Placement::Enqueue(lock) => self.enqueue(candidate(lock), acquire.wait_ms),
+            Placement::TimedOut => self.complete(slot, acquire_id, fingerprint, FinalResult::TimedOut),
         }
     }
 
-    /// Handles an acquire of a lock that already has a record.
-    fn acquire_contended(
+    /// Decides a new acquire and prepares the lock's record. The caller must then grant or enqueue it.
+    pub(super) fn place(
         &mut self,
-        slot: SessionSlot,
-        lock: LockSlot,
-        acquire: &Acquire<'_>,
-        fingerprint: u64,
+        name: &str,
+        mode: Mode,
+        wait_ms: u32,
         out: &mut Outcomes,
-    ) -> Response {
-        let occupancy = self.occupancy(lock);
-        let is_free = !self.in_grace_period() && self.admits(occupancy, acquire.mode);
-        let can_grant = is_free && !self.has_live_wait(lock);
-        mutant!(SharedBargesPast, can_grant = can_grant || is_free && acquire.mode == Mode::Shared);
-        if can_grant {
-            self.consume(slot, acquire.mutation.request_id);
-            while let Some(dead) = self.dead_hold(lock, occupancy) {
-                self.reap_hold(dead, out);
-            }
-            let candidate = candidate(slot, lock, acquire, fingerprint);
-            return Response::Granted(self.grant(candidate, occupancy));
+    ) -> Result<Placement, LimitKind> {
+        let existing = self.locks_by_name.get(name).copied();
+        if existing.is_none() && self.locks.len() >= self.limits.locks_max as usize {
+            return Err(LimitKind::Locks);
         }
-        self.enqueue(slot, Some(lock), acquire, fingerprint)
+        let is_free =
+            !self.in_grace_period() && existing.is_none_or(|lock| self.admits(self.occupancy(lock), mode));
+        let can_grant = is_free && existing.is_none_or(|lock| !self.has_live_wait(lock));
+        mutant!(SharedBargesPast, can_grant = can_grant || is_free && mode == Mode::Shared);
+        if !can_grant && wait_ms == 0 {
+            return Ok(Placement::TimedOut);
+        }
+        if !can_grant
+            && existing.map_or(0, |lock| self.locks[lock].waits.len()) >= self.limits.waiters_per_lock_max
+        {
+            return Err(LimitKind::WaitersPerLock);
+        }
+        let lock = existing.unwrap_or_else(|| self.add_lock(name, digest::bytes(name.as_bytes())));
+        if !can_grant {
+            return Ok(Placement::Enqueue(lock));
+        }
+        while let Some(dead) = self.dead_hold(lock) {
+            self.reap_hold(dead, out);
+        }
+        Ok(Placement::Grant(lock))
     }
 
-    /// Enqueues an acquire that cannot be granted now.
-    ///
-    /// During the grace period the lock has no holder whose release would trigger a promotion, and possibly
-    /// no record, so a promotion is scheduled here.
-    fn enqueue(
-        &mut self,
-        slot: SessionSlot,
-        existing: Option<LockSlot>,
-        acquire: &Acquire<'_>,
-        fingerprint: u64,
-    ) -> Response {
-        if acquire.wait_ms == 0 {
-            let id = acquire.mutation.request_id;
-            self.consume(slot, id);
-            return self.complete(slot, id, fingerprint, FinalResult::TimedOut);
-        }
-        if existing.map_or(0, |lock| self.locks[lock].waits.len()) >= self.limits.waiters_per_lock_max {
-            return Response::Limit(LimitKind::WaitersPerLock);
-        }
-        self.consume(slot, acquire.mutation.request_id);
-        let lock =
-            existing.unwrap_or_else(|| self.add_lock(acquire.name, digest::bytes(acquire.name.as_bytes())));
-        let candidate = candidate(slot, lock, acquire, fingerprint);
-        let position = self.add_wait(candidate, acquire.wait_ms);
+    pub(super) fn enqueue(&mut self, candidate: Candidate, wait_ms: u32) -> Response {
+        let lock = candidate.lock;
+        mutant!(WaitCutShort, wait_ms = wait_ms / 2);
+        let position = self.add_wait(candidate, self.after(wait_ms));
+        // In the grace period there is no holder whose release would trigger a promotion.
         if self.in_grace_period() {
             self.schedule_promotion(lock);
         }
         Response::Queued { position }
-    }
-}
-
-fn candidate(session: SessionSlot, lock: LockSlot, acquire: &Acquire<'_>, fingerprint: u64) -> Candidate {
-    Candidate {
-        session,
-        session_id: acquire.mutation.session,
-        lock,
-        acquire_id: acquire.mutation.request_id,
-        fingerprint,
-        mode: acquire.mode,
-        value: Box::from(acquire.value),
-        value_hash: digest::bytes(acquire.value),
     }
 }

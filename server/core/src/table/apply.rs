@@ -1,6 +1,7 @@
 //! Dispatches log entries to the table's state transitions (`docs/SEMANTICS.md`).
 
 use lockstep_wire::entry::{Command, Silence};
+use lockstep_wire::lease::HoldId;
 use lockstep_wire::mutant;
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::{LogIndex, Nonce, RequestId, SessionId};
@@ -36,15 +37,21 @@ impl Table {
             Command::SetValue { mutation, acquire_id, value } => {
                 self.apply_set_value(mutation, *acquire_id, value, out);
             }
-            Command::CancelWait { session, acquire_id } => self.apply_cancel_wait(*session, *acquire_id, out),
+            Command::Lease(lease) => self.apply_lease(lease, out),
+            Command::RequestRelease(hold) => self.apply_request_release(*hold, out),
+            Command::ClearDelay(hold) => self.apply_clear_delay(*hold, out),
             Command::EndSessions { reason, sessions } => {
                 self.apply_end_sessions(*reason, sessions.iter(), out);
             }
             Command::Reap => self.reap_slice(out),
             Command::EndHold { session, acquire_id, name, reason } => {
-                self.apply_end_hold((*session, *acquire_id), name, *reason, out);
+                self.apply_end_hold(
+                    HoldId { name, session: *session, acquire_id: *acquire_id },
+                    *reason,
+                    out,
+                );
             }
-            Command::Clock { wall_ms } => self.set_wall_ms(*wall_ms),
+            Command::Tick { elapsed_ms, wall_ms } => self.apply_tick(*elapsed_ms, *wall_ms, out),
             Command::SessionsSilent { silences } => {
                 for silence in silences.iter() {
                     self.add_silence(silence);
@@ -60,7 +67,10 @@ impl Table {
             Command::Policy(part) => self.update_policy(|policy| policy.apply(part)),
             Command::DenyWait { session, acquire_id } => self.apply_deny_wait(*session, *acquire_id, out),
             Command::Members(members) => self.set_members(Membership::from_wire(members)),
-            Command::EndGracePeriod => self.end_grace_period(),
+            Command::EndGracePeriod => {
+                self.end_grace_period();
+                out.push(Outcome::Done);
+            }
         }
         if self.needs_reaping() {
             out.push(Outcome::ReapNeeded);
@@ -80,11 +90,11 @@ impl Table {
         self.applied = index;
     }
 
-    /// Returns the response to a request that needs no log entry, or `None` if it must be proposed.
+    /// Returns the response to a request of a session that adds no state, or `None` for any other command.
     ///
     /// This covers retries with a known result, ids below the request window, and rejections that do not
-    /// depend on lock state. The request's `seen` list is ignored. The response is valid only after a
-    /// ReadIndex round.
+    /// depend on lock state. The request's `seen` list is ignored. The response must not be sent,
+    /// because the state and the cell time may be stale.
     pub fn replay(&self, command: &Command<'_>) -> Option<Response> {
         match command {
             Command::Acquire(acquire) => {
@@ -106,11 +116,13 @@ impl Table {
             }
             Command::Noop
             | Command::OpenSession { .. }
-            | Command::CancelWait { .. }
+            | Command::Lease(_)
+            | Command::RequestRelease(_)
+            | Command::ClearDelay(_)
             | Command::EndSessions { .. }
             | Command::Reap
             | Command::EndHold { .. }
-            | Command::Clock { .. }
+            | Command::Tick { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
@@ -124,6 +136,7 @@ impl Table {
     pub fn validate(&self, command: &Command<'_>) -> Option<Response> {
         let validation = match command {
             Command::OpenSession { client_id, .. } => self.validate_client_id(client_id),
+            Command::Lease(lease) => self.validate_lease(lease),
             Command::Acquire(acquire) => {
                 check_request_id(acquire.mutation.request_id).and_then(|()| self.validate_acquire(acquire))
             }
@@ -133,11 +146,12 @@ impl Table {
             Command::SetValue { mutation, acquire_id, value } => check_request_id(mutation.request_id)
                 .and_then(|()| self.validate_set_value(mutation, *acquire_id, value)),
             Command::Noop
-            | Command::CancelWait { .. }
+            | Command::RequestRelease(_)
+            | Command::ClearDelay(_)
             | Command::EndSessions { .. }
             | Command::Reap
             | Command::EndHold { .. }
-            | Command::Clock { .. }
+            | Command::Tick { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod

@@ -22,6 +22,9 @@ pub(crate) enum Fact {
     Fingerprint,
     Members,
     Policy,
+    /// Part of a hold or wait. Not summed directly.
+    Terms,
+    EndedKey,
 }
 
 /// Hashes one fact.

@@ -30,6 +30,10 @@ pub struct Limits {
     pub ttl_ms_max: u32,
     /// Maximum number of removals and promotions per entry. Must be at least 4.
     pub transitions_per_entry_max: u32,
+    /// Maximum number of ended lease keys that are remembered.
+    pub ended_keys_max: u32,
+    /// Maximum number of ended lease keys that are remembered for one namespace.
+    pub ended_keys_per_namespace_max: u32,
 }
 
 impl Default for Limits {
@@ -46,6 +50,8 @@ impl Default for Limits {
             ttl_ms_min: limit::TTL_MS_MIN,
             ttl_ms_max: limit::TTL_MS_MAX,
             transitions_per_entry_max: 4_096,
+            ended_keys_max: 131_072,
+            ended_keys_per_namespace_max: 32_768,
         }
     }
 }
@@ -61,7 +67,7 @@ impl Limits {
         assert!(self.ttl_ms_min <= self.ttl_ms_max, "ttl_ms_min must not exceed ttl_ms_max");
     }
 
-    pub(crate) const FIELDS: usize = 11;
+    pub(crate) const FIELDS: usize = 13;
 
     /// Returns the fields in the order used by digests and snapshots.
     pub(crate) fn fields(&self) -> [u32; Limits::FIELDS] {
@@ -77,6 +83,8 @@ impl Limits {
             self.ttl_ms_min,
             self.ttl_ms_max,
             self.transitions_per_entry_max,
+            self.ended_keys_max,
+            self.ended_keys_per_namespace_max,
         ]
     }
 }

@@ -28,7 +28,7 @@ impl Table {
     /// Returns the hold that a repeated revoke wrongly ends.
     pub(super) fn first_hold_if_live(&self, name: &str) -> Option<HoldSlot> {
         let lock = &self.locks[*self.locks_by_name.get(name)?];
-        lock.holds.first().filter(|hold| self.is_live(self.holds[*hold].session))
+        lock.holds.first().filter(|hold| self.is_held(&self.holds[*hold]))
     }
 
     /// Clears every session's retained results and highest request id.

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use lockstep_wire::lease::KeyHash;
 use lockstep_wire::reply::{EndReason, Grant};
 use lockstep_wire::{FencingToken, RequestId, SessionId, Status};
 
@@ -16,7 +17,7 @@ pub type Outcomes = Vec<Outcome>;
 /// The table's response to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// The lock was granted. The leader fills in `hold_left_ms`.
+    /// The lock was granted.
     Granted(Grant),
     /// The acquire is queued. A final response follows.
     Queued {
@@ -44,8 +45,8 @@ pub enum Response {
     Limit(LimitKind),
     /// The named field is invalid. The request had no effect.
     Invalid(&'static str),
-    /// The named field requests an unimplemented feature. The request had no effect.
-    Unsupported(&'static str),
+    /// The lease cannot be renewed because it is still queued.
+    StillQueued,
     /// The session has ended.
     SessionExpired,
     /// The session never existed.
@@ -65,7 +66,7 @@ impl Response {
             Response::StaleRequest => Status::StaleRequest,
             Response::Limit(_) => Status::Limit,
             Response::Invalid(_) => Status::Invalid,
-            Response::Unsupported(_) => Status::Unsupported,
+            Response::StillQueued => Status::Conflict,
             Response::SessionExpired => Status::SessionExpired,
             Response::SessionUnknown => Status::SessionUnknown,
         }
@@ -98,16 +99,30 @@ pub enum Outcome {
         /// The exceeded limit or invalid field.
         response: Response,
     },
-    /// An acquire was queued, or a queued one was retried. Its timer must fire within `wait_ms`.
-    WaitStarted {
+    /// The response to the entry's own lease command.
+    LeaseReply {
+        /// The lease.
+        key: KeyHash,
+        /// The response.
+        response: Response,
+    },
+    /// The final response to a queued lease.
+    QueuedLeaseReply {
+        /// The lease.
+        key: KeyHash,
+        /// `Granted`, `TimedOut` or `Cancelled`.
+        response: Response,
+    },
+    /// `RequestRelease` matched a live hold.
+    ReleaseRequested {
         /// The session.
         session: SessionId,
         /// The request id of the acquire.
         acquire_id: RequestId,
-        /// Wait timeout, counted from now.
-        wait_ms: u32,
     },
-    /// An acquire left the queue, so its timer can be cancelled.
+    /// `ClearDelay` removed a delay, or `EndGracePeriod` was applied.
+    Done,
+    /// An acquire left the queue.
     WaitEnded {
         /// The session.
         session: SessionId,
@@ -135,8 +150,10 @@ pub enum Outcome {
         since_ms: u64,
         /// Why the hold ended.
         reason: EndReason,
+        /// Length of the delay that the hold left, or 0 if it left none.
+        delay_ms: u32,
     },
-    /// `EndHold` did not match a live hold and had no effect.
+    /// `EndHold`, `RequestRelease` or `ClearDelay` did not find its target and had no effect.
     HoldNotFound,
     /// A session ended. Its outstanding requests fail with `SESSION_EXPIRED`.
     SessionEnded {

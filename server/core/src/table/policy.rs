@@ -7,6 +7,7 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use lockstep_wire::cursor::{Reader, Writer};
+use lockstep_wire::lease::KeyHash;
 use lockstep_wire::limit::POLICY_BYTES_MAX;
 use lockstep_wire::policy::{Policy, PolicyId, PolicyPart, PrincipalId, checksum, namespace_of};
 use lockstep_wire::{DecodeError, DecodeResult, RequestId, SessionId};
@@ -135,7 +136,7 @@ pub(crate) fn namespace_key(name: &str) -> u64 {
     key_of(namespace_of(name))
 }
 
-/// A hold or wait of a live session.
+/// A hold or wait of a live session, or a lease.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnedClaim<'a> {
     pub(crate) owner: PrincipalId,
@@ -173,14 +174,23 @@ impl Table {
 
     pub(crate) fn owned_claim(&self, session: SessionId, acquire_id: RequestId) -> Option<OwnedClaim<'_>> {
         let session = &self.sessions[self.live_session(session).ok()?];
-        let (lock, is_wait, slot, serial) = match session.claim(acquire_id)?.state {
+        Some(self.claim_of(session.principal, session.claim(acquire_id)?.state))
+    }
+
+    /// Looks up a lease, which belongs to any `caller` that presents its key.
+    pub(crate) fn owned_lease(&self, caller: PrincipalId, key: KeyHash) -> Option<OwnedClaim<'_>> {
+        Some(self.claim_of(caller, *self.leases.get(&key)?))
+    }
+
+    fn claim_of(&self, owner: PrincipalId, state: ClaimState) -> OwnedClaim<'_> {
+        let (lock, is_wait, slot, serial) = match state {
             ClaimState::Holding(at) => (self.holds[at].lock, false, at.number(), self.holds[at].token.0),
             ClaimState::Waiting(at) => {
                 (self.waits[at].lock, true, at.number(), self.waits[at].enqueue_index.0)
             }
         };
         let name = &self.locks[lock].name;
-        Some(OwnedClaim { owner: session.principal, name, is_wait, slot: slot as usize, serial })
+        OwnedClaim { owner, name, is_wait, slot: slot as usize, serial }
     }
 
     /// Iterates over the wait slots from `first` on. A free slot yields `None`.

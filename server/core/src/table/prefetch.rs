@@ -26,6 +26,7 @@ const PREFETCH_RECORDS_MIN: usize = 16_384;
 /// The records that an entry refers to.
 #[derive(Clone, Copy, Debug)]
 struct Target<'a> {
+    /// 0 for a lease.
     session: SessionId,
     /// The acquire being released, if any.
     acquire_id: Option<RequestId>,
@@ -41,15 +42,19 @@ impl<'a> Target<'a> {
             Command::Release { mutation, acquire_id, name, .. } => {
                 Some(Target { session: mutation.session, acquire_id: Some(*acquire_id), name })
             }
+            Command::Lease(lease) => {
+                Some(Target { session: SessionId(0), acquire_id: None, name: lease.name })
+            }
             Command::Noop
             | Command::OpenSession { .. }
             | Command::Cancel { .. }
             | Command::SetValue { .. }
-            | Command::CancelWait { .. }
+            | Command::RequestRelease(_)
+            | Command::ClearDelay(_)
             | Command::EndSessions { .. }
             | Command::Reap
             | Command::EndHold { .. }
-            | Command::Clock { .. }
+            | Command::Tick { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod

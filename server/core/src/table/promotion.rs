@@ -8,17 +8,17 @@ use lockstep_wire::mutant;
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
 
-use super::outcome::{Outcome, Outcomes, Response};
+use super::outcome::{FinalResult, Outcome, Outcomes, Response};
 use super::record::{GrantInfo, HoldSlot, LockSlot};
 use super::state::{Candidate, Table};
 
-/// How live sessions hold a lock.
+/// How live holds and delays occupy a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Occupancy {
-    /// No live holders.
+    /// No occupants.
     Vacant,
-    /// Shared holders, which all have the same fence.
-    Shared { holders: u32, fence: FencingToken },
+    /// Shared holders.
+    Shared { holders: u32 },
     /// An exclusive holder or semaphore holders. `permits` is the minimum over all holders.
     Counted { holders: u32, permits: u16 },
 }
@@ -27,15 +27,15 @@ impl Occupancy {
     fn holders(self) -> u32 {
         match self {
             Occupancy::Vacant => 0,
-            Occupancy::Shared { holders, .. } | Occupancy::Counted { holders, .. } => holders,
+            Occupancy::Shared { holders } | Occupancy::Counted { holders, .. } => holders,
         }
     }
 
     /// Returns the occupancy after adding an admitted holder.
-    fn with_holder(self, mode: Mode, fence: FencingToken) -> Occupancy {
+    fn with_holder(self, mode: Mode) -> Occupancy {
         let holders = self.holders() + 1;
         match (self, mode) {
-            (_, Mode::Shared) => Occupancy::Shared { holders, fence },
+            (_, Mode::Shared) => Occupancy::Shared { holders },
             (Occupancy::Counted { permits, .. }, mode) => {
                 Occupancy::Counted { holders, permits: permits.min(mode.permits()) }
             }
@@ -46,19 +46,16 @@ impl Occupancy {
 
 impl Table {
     pub(crate) fn occupancy(&self, lock: LockSlot) -> Occupancy {
-        let mut live = self.locks[lock]
-            .holds
+        let holds = &self.locks[lock].holds;
+        let mut modes = holds
             .iter(&self.holds)
-            .map(|(_, hold)| hold)
-            .filter(|hold| self.is_live(hold.session));
-        let Some(first) = live.next() else { return Occupancy::Vacant };
-        match first.mode {
-            Mode::Exclusive => Occupancy::Counted { holders: 1, permits: 1 },
-            Mode::Shared => Occupancy::Shared { holders: self.live_holds_len(lock), fence: first.fence },
-            Mode::Permits(_) => {
-                let initial = Occupancy::Vacant.with_holder(first.mode, first.fence);
-                live.fold(initial, |occupancy, hold| occupancy.with_holder(hold.mode, hold.fence))
-            }
+            .filter(|(_, hold)| self.is_live(hold.session) || self.blocks_until(hold).is_some())
+            .map(|(_, hold)| hold.mode);
+        match modes.next() {
+            None => Occupancy::Vacant,
+            Some(Mode::Exclusive) => Occupancy::Counted { holders: 1, permits: 1 },
+            Some(Mode::Shared) if self.reap_queue.is_empty() => Occupancy::Shared { holders: holds.len() },
+            Some(first) => modes.fold(Occupancy::Vacant.with_holder(first), Occupancy::with_holder),
         }
     }
 
@@ -70,7 +67,7 @@ impl Table {
         let limit = self.limits.holders_per_lock_max;
         match (occupancy, mode) {
             (Occupancy::Vacant, _) => true,
-            (Occupancy::Shared { holders, .. }, Mode::Shared) => holders < limit,
+            (Occupancy::Shared { holders }, Mode::Shared) => holders < limit,
             (Occupancy::Shared { .. }, _) | (Occupancy::Counted { .. }, Mode::Shared) => false,
             (Occupancy::Counted { holders, permits }, mode) => {
                 mutant!(HoldersPermitsIgnored, permits = mode.permits());
@@ -79,11 +76,11 @@ impl Table {
         }
     }
 
-    /// Finds an unreaped hold of an ended session. `occupancy` avoids the scan if there is none.
-    pub(crate) fn dead_hold(&self, lock: LockSlot, occupancy: Occupancy) -> Option<HoldSlot> {
+    /// Finds an unreaped hold of an ended session.
+    pub(crate) fn dead_hold(&self, lock: LockSlot) -> Option<HoldSlot> {
         let holds = &self.locks[lock].holds;
         mutant!(DeadHoldsLinger, { return None });
-        if holds.len() <= occupancy.holders() {
+        if self.reap_queue.is_empty() {
             return None;
         }
         holds.iter(&self.holds).find(|(_, hold)| !self.is_live(hold.session)).map(|(slot, _)| slot)
@@ -97,8 +94,15 @@ impl Table {
         // One pass over the holds covers the default holder limit.
         let free = (0..u16::MAX).step_by(16 * 64).find_map(|first| {
             let mut taken = [0_u64; 16];
-            for bit in holds.iter(&self.holds).filter_map(|(_, hold)| hold.slot.checked_sub(first)) {
-                if let Some(word) = taken.get_mut(usize::from(bit / 64)) {
+            for (_, hold) in holds.iter(&self.holds) {
+                mutant!(DelayedSlotReused, {
+                    if hold.is_delay() {
+                        continue;
+                    }
+                });
+                if let Some(bit) = hold.slot.checked_sub(first)
+                    && let Some(word) = taken.get_mut(usize::from(bit / 64))
+                {
                     *word |= 1 << (bit % 64);
                 }
             }
@@ -112,17 +116,17 @@ impl Table {
         self.locks[lock].waits.iter(&self.waits).any(|(_, wait)| self.is_live(wait.session))
     }
 
-    /// Counts the holds of live sessions. O(1) unless reaping is pending.
+    /// Counts the live holds. O(1) unless reaping is pending.
     pub(crate) fn live_holds_len(&self, lock: LockSlot) -> u32 {
         let holds = &self.locks[lock].holds;
         if self.reap_queue.is_empty() {
-            return holds.len();
+            return holds.len() - self.delays_by_lock.get(&lock).unwrap_or(&0);
         }
-        let live = holds.iter(&self.holds).filter(|(_, hold)| self.is_live(hold.session));
+        let live = holds.iter(&self.holds).filter(|(_, hold)| self.is_held(hold));
         live.fold(0, |count, _| count + 1)
     }
 
-    /// Counts the waits of live sessions. O(1) unless reaping is pending.
+    /// Counts the live waits. O(1) unless reaping is pending.
     pub(crate) fn live_waits_len(&self, lock: LockSlot) -> u32 {
         let waits = &self.locks[lock].waits;
         if self.reap_queue.is_empty() {
@@ -132,17 +136,27 @@ impl Table {
         live.fold(0, |count, _| count + 1)
     }
 
-    /// Grants the lock. `occupancy` must admit the candidate, and dead holds must already be removed.
-    pub(crate) fn grant(&mut self, candidate: Candidate, occupancy: Occupancy) -> Grant {
+    /// Grants the lock. Its occupants must admit the candidate, and dead holds must already be removed.
+    pub(crate) fn grant(&mut self, mut candidate: Candidate) -> Grant {
         let token = self.token();
         mutant!(
             TokenFromCounter,
             token = FencingToken(u64::from(self.locks[candidate.lock].holds.len()) + 1)
         );
-        let fence = match occupancy {
-            Occupancy::Shared { fence, .. } => fence,
-            Occupancy::Vacant | Occupancy::Counted { .. } => token,
+        let fence = match candidate.mode {
+            Mode::Shared => {
+                let mut holds = self.locks[candidate.lock].holds.iter(&self.holds);
+                holds.find(|(_, hold)| self.is_held(hold)).map_or(token, |(_, hold)| hold.fence)
+            }
+            Mode::Exclusive | Mode::Permits(_) => token,
         };
+        if let Some(terms) = candidate.payload.terms_mut() {
+            terms.granted_ms = self.now_ms();
+            if let Some(lease) = &mut terms.lease {
+                mutant!(QueuedLeaseGetsFullTtl, { lease.expires_ms = u64::MAX });
+                lease.expires_ms = lease.expires_ms.min(self.after(lease.ttl_ms));
+            }
+        }
         let slot = match candidate.mode {
             Mode::Permits(_) => self.free_slot(candidate.lock),
             Mode::Exclusive | Mode::Shared => 0,
@@ -171,22 +185,20 @@ impl Table {
                 break false;
             }
             *budget -= 1;
-            if is_live && let Some(dead) = self.dead_hold(lock, occupancy) {
+            if !is_live {
+                self.end_wait(head, FinalResult::Cancelled, out);
+            } else if let Some(dead) = self.dead_hold(lock) {
                 self.reap_hold(dead, out);
-                continue;
-            }
-            let session = self.sessions[wait.session].id;
-            let candidate = self.remove_wait(head);
-            let acquire_id = candidate.acquire_id;
-            out.push(Outcome::WaitEnded { session, acquire_id });
-            if is_live {
-                let mode = candidate.mode;
-                let grant = self.grant(candidate, occupancy);
-                occupancy = occupancy.with_holder(mode, grant.fence);
-                out.push(Outcome::Reply {
-                    session,
-                    request_id: acquire_id,
-                    response: Response::Granted(grant),
+            } else {
+                let candidate = self.remove_wait(head);
+                let (session, acquire_id) = (candidate.session_id, candidate.acquire_id);
+                let key = candidate.payload.lease().map(|lease| lease.key);
+                occupancy = occupancy.with_holder(candidate.mode);
+                let response = Response::Granted(self.grant(candidate));
+                out.push(Outcome::WaitEnded { session, acquire_id });
+                out.push(match key {
+                    Some(key) => Outcome::QueuedLeaseReply { key, response },
+                    None => Outcome::Reply { session, request_id: acquire_id, response },
                 });
             }
         };

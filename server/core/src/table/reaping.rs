@@ -38,10 +38,18 @@ impl Table {
         self.reap_slice(out);
     }
 
-    /// Removes records of ended sessions, then runs pending promotions, within one entry's budget.
+    /// Fires due timers, removes records of ended sessions, and runs pending promotions, within one entry's
+    /// budget.
     pub(crate) fn reap_slice(&mut self, out: &mut Outcomes) {
         let limit = self.limits.transitions_per_entry_max;
         let mut removals = 0;
+        while removals < limit / 2
+            && let Some(record) = self.due_timer()
+        {
+            removals += 1;
+            let lock = self.fire(record, out);
+            self.on_claim_removed(lock);
+        }
         while removals < limit / 2 {
             let Some(slot) = self.reap_queue.front().copied() else { break };
             removals += 1;
@@ -75,13 +83,8 @@ impl Table {
 
     /// Removes a hold of an ended session and returns its lock.
     pub(super) fn reap_hold(&mut self, slot: HoldSlot, out: &mut Outcomes) -> LockSlot {
-        let removed = self.remove_hold(slot);
-        let reason = self.sessions[removed.session].ended.expect("only ended sessions are reaped");
-        let (session, acquire_id, lock) = (removed.session_id, removed.acquire_id, removed.lock);
-        let (token, since_ms) = (removed.token, removed.since_ms);
-        let name = self.locks[lock].name.clone();
-        out.push(Outcome::HoldEnded { session, acquire_id, name, token, since_ms, reason });
-        lock
+        let reason = self.holds[slot].session.and_then(|session| self.sessions[session].ended);
+        self.end_hold(slot, reason.expect("only ended sessions are reaped"), out)
     }
 
     /// Schedules a promotion if the lock has waiters, or deletes the lock if it is empty.

@@ -16,6 +16,7 @@ use super::digest::{self, Fact};
 use super::list::{Linked, Links, List};
 use super::outcome::FinalResult;
 use super::slab::Slot;
+use super::terms::Payload;
 
 macro_rules! slot {
     ($(#[$doc:meta])* $visible:vis $name:ident) => {
@@ -125,10 +126,11 @@ pub(crate) struct Lock {
     pub(crate) copied_for: u64,
 }
 
-/// An acquire that holds a lock.
+/// An acquire that holds a lock, or the delay that it left.
 #[derive(Clone, Debug)]
 pub(crate) struct Hold {
-    pub(crate) session: SessionSlot,
+    /// `None` for a lease or a delay.
+    pub(crate) session: Option<SessionSlot>,
     pub(crate) session_id: SessionId,
     pub(crate) lock: LockSlot,
     pub(crate) acquire_id: RequestId,
@@ -141,8 +143,7 @@ pub(crate) struct Hold {
     pub(crate) slot: u16,
     /// Grant time, from [`Table::wall_ms`](super::state::Table::wall_ms).
     pub(crate) since_ms: u64,
-    pub(crate) value: Box<[u8]>,
-    pub(crate) value_hash: u64,
+    pub(crate) payload: Payload,
     /// Whether the client has acknowledged the grant.
     pub(crate) is_seen: bool,
     pub(crate) links: Links<HoldSlot>,
@@ -161,16 +162,17 @@ pub(crate) struct GrantInfo {
 /// An acquire that waits for a lock.
 #[derive(Clone, Debug)]
 pub(crate) struct Wait {
-    pub(crate) session: SessionSlot,
+    /// `None` for a lease.
+    pub(crate) session: Option<SessionSlot>,
     pub(crate) session_id: SessionId,
     pub(crate) lock: LockSlot,
     pub(crate) acquire_id: RequestId,
     /// Fingerprint of the acquire request.
     pub(crate) fingerprint: u64,
     pub(crate) mode: Mode,
-    pub(crate) value: Box<[u8]>,
-    pub(crate) value_hash: u64,
-    pub(crate) wait_ms: u32,
+    pub(crate) payload: Payload,
+    /// The cell time at which the wait times out.
+    pub(crate) timeout_ms: u64,
     /// 1-based queue position at the time it was enqueued.
     pub(crate) position: u32,
     /// Index of the entry that enqueued it.
@@ -280,7 +282,7 @@ impl Hold {
             self.fence.0,
             u64::from(self.slot),
             self.since_ms,
-            self.value_hash,
+            self.payload.hash(),
             u64::from(self.is_seen),
         ];
         digest::fact(Fact::Hold, &words)
@@ -295,8 +297,8 @@ impl Wait {
             self.acquire_id.0,
             self.fingerprint,
             u64::from(self.mode.permits()),
-            self.value_hash,
-            u64::from(self.wait_ms),
+            self.payload.hash(),
+            self.timeout_ms,
             u64::from(self.position),
             self.enqueue_index.0,
             self.since_ms,

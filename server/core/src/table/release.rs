@@ -1,14 +1,15 @@
-//! Releases, cancellations, revocations and wait timeouts (`docs/SEMANTICS.md`, sections 4 and 5).
+//! Releases, cancellations and revocations (`docs/SEMANTICS.md`, sections 4 and 5).
 //!
 //! The entry that removes a hold or wait also promotes the waiters that become eligible.
 
+use lockstep_wire::lease::HoldId;
 use lockstep_wire::mutant;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mutation;
-use lockstep_wire::{FencingToken, RequestId, SessionId};
+use lockstep_wire::{FencingToken, RequestId};
 
 use super::outcome::{FinalResult, Outcome, Outcomes, Response};
-use super::record::{ClaimState, HoldSlot, LockSlot, Retained, SessionSlot, WaitSlot};
+use super::record::{ClaimState, Hold, HoldSlot, LockSlot, Retained, SessionSlot, WaitSlot};
 use super::state::Table;
 use super::window::{cancel_fingerprint, release_fingerprint};
 
@@ -94,40 +95,29 @@ impl Table {
         self.promote_vacated(vacated, out);
     }
 
-    pub(crate) fn apply_cancel_wait(
-        &mut self,
-        session: SessionId,
-        acquire_id: RequestId,
-        out: &mut Outcomes,
-    ) {
-        let Ok(slot) = self.live_session(session) else { return };
-        let Some(claim) = self.sessions[slot].claim(acquire_id) else { return };
-        if let ClaimState::Waiting(wait) = claim.state {
-            let lock = self.end_wait(wait, FinalResult::TimedOut, out);
-            self.promote_vacated(Some(lock), out);
-        }
-    }
-
     /// Revokes a hold, even if the holder still considers its lease valid.
-    pub(crate) fn apply_end_hold(
-        &mut self,
-        (session, acquire_id): (SessionId, RequestId),
-        name: &str,
-        reason: EndReason,
-        out: &mut Outcomes,
-    ) {
-        let claim = self.live_session(session).ok().and_then(|slot| self.sessions[slot].claim(acquire_id));
-        let hold = match claim.map(|claim| claim.state) {
-            Some(ClaimState::Holding(hold)) => Some(hold),
-            Some(ClaimState::Waiting(_)) | None => None,
-        };
-        mutant!(RevokeEndsNext, hold = hold.or_else(|| self.first_hold_if_live(name)));
+    pub(crate) fn apply_end_hold(&mut self, id: HoldId<'_>, reason: EndReason, out: &mut Outcomes) {
+        let hold = self.hold_by_id(id).filter(|hold| self.is_held(&self.holds[*hold]));
+        mutant!(RevokeEndsNext, hold = hold.or_else(|| self.first_hold_if_live(id.name)));
         let Some(hold) = hold else { return out.push(Outcome::HoldNotFound) };
-        if *self.locks[self.holds[hold].lock].name != *name {
-            return out.push(Outcome::HoldNotFound);
-        }
         let vacated = self.end_hold(hold, reason, out);
         self.promote_vacated(Some(vacated), out);
+    }
+
+    pub(crate) fn apply_request_release(&mut self, id: HoldId<'_>, out: &mut Outcomes) {
+        let hold = self.hold_by_id(id).filter(|hold| self.is_held(&self.holds[*hold]));
+        let Some(hold) = hold else { return out.push(Outcome::HoldNotFound) };
+        self.update_hold(hold, |hold| hold.payload.request_release());
+        out.push(Outcome::ReleaseRequested { session: id.session, acquire_id: id.acquire_id });
+        mutant!(ReleaseRequestEndsHold, { self.apply_end_hold(id, EndReason::Revoked, out) });
+    }
+
+    /// Finds a live hold, a dead hold or a delay.
+    pub(super) fn hold_by_id(&self, id: HoldId<'_>) -> Option<HoldSlot> {
+        let mut holds = self.locks[*self.locks_by_name.get(id.name)?].holds.iter(&self.holds);
+        holds
+            .find(|(_, hold)| hold.session_id == id.session && hold.acquire_id == id.acquire_id)
+            .map(|(slot, _)| slot)
     }
 
     /// Finds the hold that matches the release's acquire id, name and token.
@@ -142,30 +132,55 @@ impl Table {
         }
     }
 
-    /// Ends a hold of a live session and returns its lock.
+    /// Removes a hold or turns it into a delay, and returns its lock.
     pub(super) fn end_hold(&mut self, slot: HoldSlot, reason: EndReason, out: &mut Outcomes) -> LockSlot {
-        let removed = self.remove_hold(slot);
-        let (session, acquire_id, lock) = (removed.session_id, removed.acquire_id, removed.lock);
-        let (token, since_ms) = (removed.token, removed.since_ms);
-        if !removed.is_seen {
-            let result = FinalResult::Lost { token, reason };
-            self.retain_result(
-                removed.session,
-                Retained { id: acquire_id, fingerprint: removed.fingerprint, result },
-            );
+        let hold = &self.holds[slot];
+        let Hold { session, session_id, acquire_id, lock, token, since_ms, fingerprint, is_seen, .. } = *hold;
+        let (key, delay) = (hold.payload.lease().map(|lease| lease.key), self.delay_after(hold, reason));
+        match delay {
+            Some(ends_ms) => self.replace_with_delay(slot, ends_ms),
+            None => drop(self.remove_hold(slot)),
         }
         let name = self.locks[lock].name.clone();
-        out.push(Outcome::HoldEnded { session, acquire_id, name, token, since_ms, reason });
+        if let Some(key) = key {
+            self.end_key(&name, key, token, reason);
+        } else if !is_seen
+            && self.is_live(session)
+            && let Some(session) = session
+        {
+            let result = FinalResult::Lost { token, reason };
+            self.retain_result(session, Retained { id: acquire_id, fingerprint, result });
+        }
+        let delay_ms = self.displayed_left_ms(delay);
+        out.push(Outcome::HoldEnded {
+            session: session_id,
+            acquire_id,
+            name,
+            token,
+            since_ms,
+            reason,
+            delay_ms,
+        });
         lock
     }
 
-    /// Ends a wait of a live session without a grant, and replies to the acquire.
+    /// Ends a wait without a grant, replies to the acquire if it is live, and returns its lock.
     pub(super) fn end_wait(&mut self, wait: WaitSlot, result: FinalResult, out: &mut Outcomes) -> LockSlot {
         let removed = self.remove_wait(wait);
-        let (session, acquire_id) = (self.sessions[removed.session].id, removed.acquire_id);
-        let response = self.complete(removed.session, acquire_id, removed.fingerprint, result);
+        let (session, acquire_id) = (removed.session_id, removed.acquire_id);
         out.push(Outcome::WaitEnded { session, acquire_id });
-        out.push(Outcome::Reply { session, request_id: acquire_id, response });
+        if let Some(lease) = removed.payload.lease() {
+            let reason =
+                if result == FinalResult::TimedOut { EndReason::Expired } else { EndReason::Released };
+            let name = self.locks[removed.lock].name.clone();
+            self.end_key(&name, lease.key, FencingToken(0), reason);
+            out.push(Outcome::QueuedLeaseReply { key: lease.key, response: result.response() });
+        } else if self.is_live(removed.session)
+            && let Some(slot) = removed.session
+        {
+            let response = self.complete(slot, acquire_id, removed.fingerprint, result);
+            out.push(Outcome::Reply { session, request_id: acquire_id, response });
+        }
         removed.lock
     }
 

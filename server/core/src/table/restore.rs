@@ -5,10 +5,13 @@
 
 use std::fmt;
 
+use lockstep_wire::limit::{LEASE_MS_MAX, LOCK_DELAY_MS_MAX, TTL_MS_MAX};
+use lockstep_wire::policy::ANY_NAMESPACE;
 use lockstep_wire::{Epoch, LogIndex};
 
 use super::limits::Limits;
 use super::state::{Table, TableMeta};
+use super::timers::deadline;
 
 /// An invalid epoch for a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,20 +43,40 @@ impl fmt::Display for RestoreError {
 impl std::error::Error for RestoreError {}
 
 impl Table {
+    /// Returns the grace period, in milliseconds, that outlasts every hold and delay that this cell could
+    /// have granted after this state was saved, under the same policy. This scans all records.
+    pub fn safe_grace_ms(&self) -> u32 {
+        let permitted_ms = self.policy().map_or(LEASE_MS_MAX, |policy| {
+            let unlisted_ms = policy.quotas(ANY_NAMESPACE).1.lease_ms_max;
+            policy.namespaces.values().map(|quotas| quotas.lease_ms_max).fold(unlisted_ms, u32::max)
+        });
+        // Existing records may date from a more generous policy.
+        let payloads = self
+            .holds
+            .iter()
+            .map(|(_, hold)| &hold.payload)
+            .chain(self.waits.iter().map(|(_, wait)| &wait.payload));
+        let existing_ms = payloads.filter_map(|payload| payload.terms()).map(|terms| {
+            let ends_ms = terms.lease.as_ref().map(|lease| lease.expires_ms).or(terms.delay_ends_ms);
+            self.left_ms(ends_ms.unwrap_or(0)).max(terms.options.min_hold_ms)
+        });
+        existing_ms.fold(permitted_ms, u32::max).clamp(TTL_MS_MAX, LEASE_MS_MAX) + LOCK_DELAY_MS_MAX
+    }
+
     /// Returns the initial table for a cell restored from this state under a new epoch.
     ///
-    /// All sessions, holds and waits are dropped. No lock is granted before an `EndGracePeriod` entry.
+    /// All sessions, holds and waits are dropped. No lock is granted for `grace_ms` milliseconds.
     ///
     /// # Errors
     /// Fails unless `epoch` is greater than the current epoch and below [`Epoch::LIMIT`].
-    pub fn restored(&self, epoch: Epoch) -> Result<Table, RestoreError> {
+    pub fn restored(&self, epoch: Epoch, grace_ms: u32) -> Result<Table, RestoreError> {
         if epoch.0 >= Epoch::LIMIT {
             return Err(RestoreError::EpochTooLarge(epoch));
         }
         if epoch <= self.epoch {
             return Err(RestoreError::EpochTooSmall { requested: epoch, backup: self.epoch });
         }
-        let mut table = Table::with_grace_period(self.limits, epoch, self.applied);
+        let mut table = Table::with_grace_period(self.limits, epoch, self.applied, grace_ms);
         table.inherit_policy(self);
         Ok(table)
     }
@@ -65,14 +88,21 @@ impl Table {
     ///
     /// # Errors
     /// Fails if `epoch` is 0 or not below [`Epoch::LIMIT`].
-    pub fn restored_without_backup(limits: Limits, epoch: Epoch) -> Result<Table, RestoreError> {
+    pub fn restored_without_backup(
+        limits: Limits,
+        epoch: Epoch,
+        grace_ms: u32,
+    ) -> Result<Table, RestoreError> {
         let empty = Table::new(Epoch(0), limits);
         // A snapshot needs a non-zero applied index.
-        empty.restored(epoch).map(|_| Table::with_grace_period(limits, epoch, LogIndex(1)))
+        empty
+            .restored(epoch, grace_ms)
+            .map(|_| Table::with_grace_period(limits, epoch, LogIndex(1), grace_ms))
     }
 
-    fn with_grace_period(limits: Limits, epoch: Epoch, applied: LogIndex) -> Table {
-        let meta = TableMeta { epoch, applied, in_grace_period: true, ..TableMeta::default() };
+    fn with_grace_period(limits: Limits, epoch: Epoch, applied: LogIndex, grace_ms: u32) -> Table {
+        let meta =
+            TableMeta { epoch, applied, grace_ends_ms: Some(deadline(0, grace_ms)), ..TableMeta::default() };
         Table::from_meta(limits, meta)
     }
 }

@@ -1,12 +1,12 @@
-//! Resumable scans over all sessions and waits, which let a new leader arm its timers without stalling
+//! A resumable scan over all sessions, which lets a new leader arm its timers without stalling
 //! (`docs/design/sessions.md`).
 //!
 //! A record that exists for the whole scan is visited exactly once. Records created during the scan may be
 //! missed, but are reported through outcomes.
 
-use lockstep_wire::{RequestId, SessionId};
+use lockstep_wire::SessionId;
 
-use super::record::{SessionSlot, WaitSlot};
+use super::record::SessionSlot;
 use super::slab::Slot;
 use super::state::Table;
 
@@ -21,17 +21,6 @@ pub struct ScannedSession {
     pub ttl_ms: u32,
     /// Logged time without keep-alives.
     pub silence_ms: u32,
-}
-
-/// A live session's wait, visited by a scan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ScannedWait {
-    /// The session.
-    pub session: SessionId,
-    /// The request id of the acquire.
-    pub acquire_id: RequestId,
-    /// The full wait timeout originally requested.
-    pub wait_ms: u32,
 }
 
 impl Table {
@@ -49,21 +38,6 @@ impl Table {
             if let Some(session) = self.sessions.get(slot).filter(|session| session.is_live()) {
                 let (ttl_ms, silence_ms) = (session.ttl_ms, session.silence_ms);
                 visit(ScannedSession { session: session.id, slot, ttl_ms, silence_ms });
-            }
-        }
-        (stop < end).then_some(stop)
-    }
-
-    /// Like [`Table::scan_sessions`], for the waits of live sessions.
-    pub fn scan_waits(&self, cursor: u32, slots_max: u32, mut visit: impl FnMut(ScannedWait)) -> Option<u32> {
-        let end = self.waits.slots_end();
-        let stop = cursor.saturating_add(slots_max).min(end);
-        for slot in (cursor..stop).map(WaitSlot::new) {
-            let Some(wait) = self.waits.get(slot) else { continue };
-            let session = &self.sessions[wait.session];
-            if session.is_live() {
-                let (session, acquire_id, wait_ms) = (session.id, wait.acquire_id, wait.wait_ms);
-                visit(ScannedWait { session, acquire_id, wait_ms });
             }
         }
         (stop < end).then_some(stop)

@@ -5,12 +5,14 @@
 //! and values are prefixed with a `u16` length. The items are, in order:
 //!
 //! - **Header**: feature level u16, epoch u16, applied u64, digest u64, last reap seq u64, last promotion seq
-//!   u64, grace period u8, `wall_ms` u64, 11 limits u32, session count u32, lock count u32, hash of the
-//!   preceding fields u64.
+//!   u64, end of the grace period u64 (0 if none), cell time u64, `wall_ms` u64, 13 limits u32, ended key
+//!   count u32, session count u32, lock count u32, hash of the preceding fields u64.
 //! - **Members**: empty for the bootstrap membership. Otherwise highest node id u16, count u16, and for each
 //!   member by id: node u16, incarnation (16 bytes), voter u8, peer address, client address.
 //! - **Policy**: empty if there is none. Otherwise version u64, staged length u32, the staged bytes, and the
 //!   encoded policy unless the version is 0.
+//! - **Ended keys**, oldest first: seq u64, key hash (16 bytes), namespace hash u64, due time u64, token u64,
+//!   reason u8.
 //! - **Sessions**, by id: id u64, client id, `ttl_ms` u32, hashed nonce (16 bytes), principal u64,
 //!   `silence_ms` u32, highest u64,
 //!   ended u8 (if set: reason u8, reap seq u64), gap count u16, each gap u64, result count u32, and for each
@@ -21,8 +23,11 @@
 //!
 //! - **Holds**, in grant order: session u64, acquire id u64, fingerprint u64, permits u16, token u64, fence
 //!   u64, slot u16, `since_ms` u64, value, seen u8.
-//! - **Waits**, in queue order: session u64, acquire id u64, fingerprint u64, permits u16, value, `wait_ms`
-//!   u32, position u32, enqueue index u64, `since_ms` u64.
+//! - **Waits**, in queue order: session u64, acquire id u64, fingerprint u64, permits u16, value, timeout
+//!   u64, position u32, enqueue index u64, `since_ms` u64.
+//!
+//! A hold or wait with terms continues with: 3 options u32, grant time u64, release requested u8, end of the
+//! delay u64 (0 unless it is one), lease u8 (if set: key hash, owner, `ttl_ms` u32, expiry u64, confirmed u8).
 //!
 //! Result kinds are 1 timed out, 2 cancelled, 3 lost (followed by token u64 and reason u8), 4 done and 5
 //! stale token.
@@ -33,6 +38,7 @@
 
 mod arena;
 mod item;
+mod keys;
 mod loader;
 mod prefetch;
 mod writer;

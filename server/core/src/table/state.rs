@@ -1,13 +1,15 @@
 //! The table's records and indexes, and the primitive mutators on them.
 //!
-//! All changes to replicated state go through this file or `state/locks.rs`. Each mutator updates the digest
+//! All changes to replicated state go through this file or its submodules. Each mutator updates the digest
 //! and lets a snapshot in progress copy the record first.
 
+mod ended_keys;
 mod locks;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
 
+use lockstep_wire::lease::KeyHash;
 use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
 
 use super::digest::{self, Digest, Fact};
@@ -19,8 +21,10 @@ use super::record::{
 };
 use super::slab::Slab;
 use super::snapshot::SnapshotWriter;
+use super::timers::Timer;
 use crate::members::Membership;
 
+pub(crate) use ended_keys::{EndedKey, EndedKeys};
 pub(crate) use locks::Candidate;
 
 /// The replicated state of one cell.
@@ -41,18 +45,26 @@ pub struct Table {
     pub(crate) locks_by_name: NameMap<LockSlot>,
     pub(crate) holds: Slab<HoldSlot, Hold>,
     pub(crate) waits: Slab<WaitSlot, Wait>,
+    pub(crate) timers: BTreeMap<Timer, ClaimState>,
+    /// Granted and queued leases.
+    pub(crate) leases: BTreeMap<KeyHash, ClaimState>,
+    pub(crate) ended_keys: EndedKeys,
+    /// Number of delays of each lock that has any.
+    pub(crate) delays_by_lock: BTreeMap<LockSlot, u32>,
+    delays_len: usize,
     /// Ended sessions that still have records, oldest first.
     pub(crate) reap_queue: VecDeque<SessionSlot>,
     last_reap_seq: u64,
-    /// No lock is granted while this is set.
-    in_grace_period: bool,
-    /// Time from the last `Clock` entry, in Unix milliseconds.
+    /// The end of the grace period in cell time. No lock is granted while this is set.
+    grace_ends_ms: Option<u64>,
+    now_ms: u64,
+    /// Time from the last `Tick` entry, in Unix milliseconds.
     wall_ms: u64,
     /// Locks with a deferred promotion, by sequence number.
     pub(crate) pending_promotions: BTreeMap<NonZeroU64, LockSlot>,
     last_promotion_seq: u64,
     digest: Digest,
-    /// Total length of all values, and of both copies of each lock name.
+    /// Total size of all values and terms, and of both copies of each lock name.
     pub(super) payload_bytes: usize,
     /// The snapshot in progress.
     pub(super) snapshot: Option<Box<SnapshotWriter>>,
@@ -70,7 +82,8 @@ pub(crate) struct TableMeta {
     pub(crate) last_reap_seq: u64,
     /// The last sequence number assigned to a pending promotion.
     pub(crate) last_promotion_seq: u64,
-    pub(crate) in_grace_period: bool,
+    pub(crate) grace_ends_ms: Option<u64>,
+    pub(crate) now_ms: u64,
     pub(crate) wall_ms: u64,
 }
 
@@ -86,7 +99,8 @@ impl Table {
 
     /// Creates a table without records.
     pub(crate) fn from_meta(limits: Limits, meta: TableMeta) -> Table {
-        let TableMeta { epoch, applied, last_reap_seq, last_promotion_seq, in_grace_period, wall_ms } = meta;
+        let TableMeta { epoch, applied, last_reap_seq, last_promotion_seq, grace_ends_ms, now_ms, wall_ms } =
+            meta;
         let mut table = Table {
             epoch,
             limits,
@@ -101,9 +115,15 @@ impl Table {
             locks_by_name: NameMap::new(),
             holds: Slab::new(),
             waits: Slab::new(),
+            timers: BTreeMap::new(),
+            leases: BTreeMap::new(),
+            ended_keys: EndedKeys::default(),
+            delays_by_lock: BTreeMap::new(),
+            delays_len: 0,
             reap_queue: VecDeque::new(),
             last_reap_seq,
-            in_grace_period,
+            grace_ends_ms,
+            now_ms,
             wall_ms,
             pending_promotions: BTreeMap::new(),
             last_promotion_seq,
@@ -154,7 +174,17 @@ impl Table {
 
     /// Returns the number of holds, including unreaped holds of ended sessions.
     pub fn holds_len(&self) -> usize {
-        self.holds.len()
+        self.holds.len() - self.delays_len
+    }
+
+    /// Returns the number of granted and queued leases.
+    pub fn leases_len(&self) -> usize {
+        self.leases.len()
+    }
+
+    /// Returns the number of delays.
+    pub fn delays_len(&self) -> usize {
+        self.delays_len
     }
 
     /// Returns the number of waits, including unreaped waits of ended sessions.
@@ -164,8 +194,8 @@ impl Table {
 
     /// Estimates the table's memory from typical record sizes, including indexes, and actual payload sizes.
     pub fn memory_bytes(&self) -> usize {
-        let claims = self.holds.len() + self.waits.len();
-        self.sessions.len() * 512 + self.locks.len() * 128 + claims * 160 + self.payload_bytes
+        let records = self.holds.len() + self.waits.len() + self.ended_keys_len();
+        self.sessions.len() * 512 + self.locks.len() * 128 + records * 160 + self.payload_bytes
     }
 
     /// Returns a running count of the records visited by scans. The difference across an operation measures
@@ -176,13 +206,20 @@ impl Table {
 
     /// Returns whether a `Reap` entry would make progress.
     pub fn needs_reaping(&self) -> bool {
-        !self.reap_queue.is_empty() || (!self.pending_promotions.is_empty() && !self.in_grace_period)
+        !self.reap_queue.is_empty()
+            || (!self.pending_promotions.is_empty() && !self.in_grace_period())
+            || self.due_timer().is_some()
     }
 
     /// Returns whether grants are suspended after a restore, because former holders may still consider their
     /// leases valid.
     pub fn in_grace_period(&self) -> bool {
-        self.in_grace_period
+        self.grace_ends_ms.is_some()
+    }
+
+    /// Returns the cell time in milliseconds (`docs/design/cell-time.md`).
+    pub fn now_ms(&self) -> u64 {
+        self.now_ms
     }
 
     /// Returns the approximate time of the last entry in Unix milliseconds, or 0 if unknown.
@@ -190,8 +227,9 @@ impl Table {
         self.wall_ms
     }
 
-    pub(crate) fn set_wall_ms(&mut self, wall_ms: u64) {
+    pub(crate) fn advance_time(&mut self, elapsed_ms: u32, wall_ms: u64) {
         self.digest.remove(self.cell_fact());
+        self.now_ms = self.now_ms.saturating_add(elapsed_ms.into());
         self.wall_ms = wall_ms;
         self.digest.add(self.cell_fact());
     }
@@ -199,7 +237,7 @@ impl Table {
     /// Resumes grants. Every lock with waiters already has a pending promotion.
     pub(crate) fn end_grace_period(&mut self) {
         self.digest.remove(self.cell_fact());
-        self.in_grace_period = false;
+        self.grace_ends_ms = None;
         self.digest.add(self.cell_fact());
     }
 
@@ -208,8 +246,14 @@ impl Table {
         FencingToken(self.epoch.with_index(self.applied))
     }
 
-    pub(crate) fn is_live(&self, session: SessionSlot) -> bool {
-        self.sessions[session].is_live()
+    /// Returns whether a record's session, if it has one, is live.
+    pub(crate) fn is_live(&self, session: Option<SessionSlot>) -> bool {
+        session.is_none_or(|session| self.sessions[session].is_live())
+    }
+
+    /// Returns whether the record is a live hold, rather than a dead one or a delay.
+    pub(crate) fn is_held(&self, hold: &Hold) -> bool {
+        self.is_live(hold.session) && !hold.is_delay()
     }
 
     pub(crate) fn meta(&self) -> TableMeta {
@@ -218,17 +262,26 @@ impl Table {
             applied: self.applied,
             last_reap_seq: self.last_reap_seq,
             last_promotion_seq: self.last_promotion_seq,
-            in_grace_period: self.in_grace_period,
+            grace_ends_ms: self.grace_ends_ms,
+            now_ms: self.now_ms,
             wall_ms: self.wall_ms,
         }
     }
 
     fn cell_fact(&self) -> u64 {
         let limits = digest::fact(Fact::Cell, &self.limits.fields().map(u64::from));
-        let (epoch, in_grace_period) = (u64::from(self.epoch.0), u64::from(self.in_grace_period));
+        let (epoch, grace_ends_ms) = (u64::from(self.epoch.0), self.grace_ends_ms.unwrap_or(0));
         digest::fact(
             Fact::Cell,
-            &[epoch, limits, self.last_reap_seq, self.last_promotion_seq, in_grace_period, self.wall_ms],
+            &[
+                epoch,
+                limits,
+                self.last_reap_seq,
+                self.last_promotion_seq,
+                grace_ends_ms,
+                self.now_ms,
+                self.wall_ms,
+            ],
         )
     }
 
@@ -377,14 +430,14 @@ impl Table {
             return;
         }
         if let Some(Claim { state: ClaimState::Holding(hold), .. }) = session.claim(id) {
-            self.mark_grant_seen(*hold);
+            self.mark_grant_seen(slot, *hold);
         }
     }
 
-    fn mark_grant_seen(&mut self, slot: HoldSlot) {
+    fn mark_grant_seen(&mut self, session: SessionSlot, slot: HoldSlot) {
         if !self.holds[slot].is_seen {
             self.update_hold(slot, |hold| hold.is_seen = true);
-            self.sessions[self.holds[slot].session].unseen -= 1;
+            self.sessions[session].unseen -= 1;
         }
     }
 
@@ -406,6 +459,7 @@ impl Table {
         for (_, wait) in self.waits.iter() {
             digest.add(wait.fact(self.locks[wait.lock].name_hash));
         }
+        self.ended_keys.by_seq.values().for_each(|ended| digest.add(ended.fact()));
         for (seq, lock) in &self.pending_promotions {
             digest.add(self.locks[*lock].promotion_fact(*seq));
         }

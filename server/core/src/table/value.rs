@@ -60,8 +60,8 @@ impl Table {
         let Some(claim) = self.sessions[slot].claim(acquire_id) else { return FinalResult::StaleToken };
         mutant!(SetValueIgnored, { return FinalResult::Done });
         match claim.state {
-            ClaimState::Waiting(wait) => self.set_wait_value(wait, value),
-            ClaimState::Holding(hold) => self.set_hold_value(hold, value),
+            ClaimState::Waiting(wait) => self.update_wait(wait, |wait| wait.payload.set_value(value)),
+            ClaimState::Holding(hold) => self.update_hold(hold, |hold| hold.payload.set_value(value)),
         }
         FinalResult::Done
     }

@@ -6,16 +6,17 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use lockstep_wire::lease::{DelayView, KeyHash};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::{ClaimView, HolderView, WaiterView};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, LogIndex, Nonce, RequestId, Revision, SessionId};
 
 use super::outcome::Response;
-use super::promotion::Occupancy;
-use super::record::{ClaimState, HoldSlot, LockSlot, SessionSlot};
+use super::record::{ClaimState, Hold, HoldSlot, LockSlot, SessionSlot};
 use super::slab::Slot;
 use super::state::Table;
+use super::terms::Payload;
 
 /// A read-only view of a lock.
 #[derive(Clone, Copy, Debug)]
@@ -97,11 +98,24 @@ impl Table {
         Some(self.hold_at(hold))
     }
 
+    /// Returns the hold of a granted lease.
+    pub fn leased(&self, key: KeyHash) -> Option<HoldRef<'_>> {
+        let ClaimState::Holding(hold) = self.leases.get(&key)? else { return None };
+        Some(self.hold_at(*hold))
+    }
+
+    /// The session's client id, or the lease's owner.
+    fn client_id<'a>(&'a self, session: Option<SessionSlot>, payload: &'a Payload) -> &'a str {
+        match session {
+            Some(session) => &self.sessions[session].client_id,
+            None => payload.lease().map_or("", |lease| &lease.owner),
+        }
+    }
+
     fn hold_at(&self, slot: HoldSlot) -> HoldRef<'_> {
         let hold = &self.holds[slot];
-        let session = &self.sessions[hold.session];
         HoldRef {
-            session: session.id,
+            session: hold.session_id,
             acquire_id: hold.acquire_id,
             name: &self.locks[hold.lock].name,
             mode: hold.mode,
@@ -109,8 +123,8 @@ impl Table {
             token: hold.token,
             fence: hold.fence,
             since_ms: hold.since_ms,
-            client_id: &session.client_id,
-            value: &hold.value,
+            client_id: self.client_id(hold.session, &hold.payload),
+            value: hold.payload.value(),
         }
     }
 
@@ -155,17 +169,18 @@ impl Table {
 }
 
 impl<'a> LockRef<'a> {
-    /// Returns whether the lock has any holds or waits, including unreaped ones.
+    /// Returns whether the lock has any holds, delays or waits, including unreaped ones.
     pub fn exists(&self) -> bool {
         self.lock.is_some()
     }
 
     /// Returns the most restrictive mode among the live holders, or `None` if the lock is vacant.
     pub fn mode(&self) -> Option<Mode> {
-        match self.table.occupancy(self.lock?) {
-            Occupancy::Vacant => None,
-            Occupancy::Shared { .. } => Some(Mode::Shared),
-            Occupancy::Counted { permits, .. } => Some(Mode::from_permits(permits)),
+        let mut modes =
+            self.records().filter(|(_, hold)| self.table.is_held(hold)).map(|(_, hold)| hold.mode);
+        match modes.next()? {
+            Mode::Permits(first) => Some(Mode::from_permits(modes.map(Mode::permits).fold(first, u16::min))),
+            mode @ (Mode::Exclusive | Mode::Shared) => Some(mode),
         }
     }
 
@@ -178,27 +193,46 @@ impl<'a> LockRef<'a> {
     /// Iterates over the holders in grant order.
     pub fn holders(&self) -> impl Iterator<Item = HolderView<'a>> + use<'a> {
         let table = self.table;
-        let holds = self.lock.into_iter().flat_map(|lock| table.locks[lock].holds.iter(&table.holds));
-        holds.filter(|(_, hold)| table.is_live(hold.session)).map(|(_, hold)| {
-            let session = &table.sessions[hold.session];
-            HolderView {
-                session: session.id,
-                acquire_id: hold.acquire_id,
-                token: hold.token,
-                fence: hold.fence,
-                slot: hold.slot,
-                since_ms: hold.since_ms,
-                client_id: &session.client_id,
-                value: &hold.value,
-            }
+        self.records().filter(|(_, hold)| table.is_held(hold)).map(|(_, hold)| HolderView {
+            session: hold.session_id,
+            acquire_id: hold.acquire_id,
+            token: hold.token,
+            fence: hold.fence,
+            slot: hold.slot,
+            since_ms: hold.since_ms,
+            client_id: table.client_id(hold.session, &hold.payload),
+            value: hold.payload.value(),
+            left_ms: table.displayed_left_ms(hold.timer().map(|timer| timer.deadline_ms)),
+            is_release_requested: hold.payload.is_release_requested(),
         })
     }
 
     /// Iterates in grant order over the holds that watchers see, which include those of ended sessions.
     pub fn unreaped_holds(&self) -> impl Iterator<Item = HoldRef<'a>> + use<'a> {
         let table = self.table;
-        let holds = self.lock.into_iter().flat_map(|lock| table.locks[lock].holds.iter(&table.holds));
-        holds.map(|(slot, _)| table.hold_at(slot))
+        self.records().filter(|(_, hold)| !hold.is_delay()).map(|(slot, _)| table.hold_at(slot))
+    }
+
+    /// Iterates in grant order over the delays, including dead holds that will leave one.
+    pub fn delays(&self) -> impl Iterator<Item = DelayView> + use<'a> {
+        let table = self.table;
+        let lock =
+            self.lock.filter(|lock| !table.reap_queue.is_empty() || table.delays_by_lock.contains_key(lock));
+        LockRef { table, lock }.records().filter_map(|(_, hold)| {
+            let Hold { session_id: session, acquire_id, token, mode, slot, .. } = *hold;
+            let left_ms = table.displayed_left_ms(table.blocks_until(hold));
+            (left_ms != 0).then_some(DelayView { session, acquire_id, token, mode, slot, left_ms })
+        })
+    }
+
+    /// Returns the number of [`Self::delays`].
+    pub fn delays_total(&self) -> u32 {
+        self.delays().fold(0, |count, _| count + 1)
+    }
+
+    fn records(&self) -> impl Iterator<Item = (HoldSlot, &'a Hold)> + use<'a> {
+        let table = self.table;
+        self.lock.into_iter().flat_map(|lock| table.locks[lock].holds.iter(&table.holds))
     }
 
     /// Iterates over the waiters in queue order, with their current positions.
@@ -211,14 +245,13 @@ impl<'a> LockRef<'a> {
         let table = self.table;
         let waits = self.lock.into_iter().flat_map(|lock| table.locks[lock].waits.iter(&table.waits));
         waits.filter(|(_, wait)| table.is_live(wait.session)).zip(1..).map(|((_, wait), position)| {
-            let session = &table.sessions[wait.session];
             let waiter = WaiterView {
-                session: session.id,
+                session: wait.session_id,
                 acquire_id: wait.acquire_id,
                 mode: wait.mode,
                 position,
                 since_ms: wait.since_ms,
-                client_id: &session.client_id,
+                client_id: table.client_id(wait.session, &wait.payload),
             };
             (wait.enqueue_index, waiter)
         })
@@ -301,6 +334,7 @@ impl<'a> SessionRef<'a> {
                     fence: hold.fence,
                     since_ms: hold.since_ms,
                     name: &table.locks[hold.lock].name,
+                    is_release_requested: hold.payload.is_release_requested(),
                 }
             }
             ClaimState::Waiting(wait) => {
@@ -312,6 +346,7 @@ impl<'a> SessionRef<'a> {
                     fence: FencingToken(0),
                     since_ms: wait.since_ms,
                     name: &table.locks[wait.lock].name,
+                    is_release_requested: false,
                 }
             }
         })

@@ -12,14 +12,16 @@ use super::digest::{self, Fact};
 use super::outcome::{FinalResult, Response};
 use super::record::{ClaimState, GrantInfo, HoldSlot, Retained, Session, SessionSlot};
 use super::state::Table;
+use super::terms::option_words;
 
 /// Hashes the fields that a retry must repeat. Excludes the request id, `wait_ms` and `seen`.
 pub(crate) fn acquire_fingerprint(acquire: &Acquire<'_>) -> u64 {
+    let [delays, max_hold] = option_words(acquire.options);
     let words = [
         1,
         u64::from(acquire.mode.permits()),
-        u64::from(acquire.lock_delay_ms),
-        u64::from(acquire.max_hold_ms),
+        delays,
+        max_hold,
         digest::bytes(acquire.name.as_bytes()),
         digest::bytes(acquire.value),
     ];
@@ -82,7 +84,7 @@ impl Table {
     /// Looks up a live session (`docs/SEMANTICS.md`, section 2, rule 1).
     pub(crate) fn live_session(&self, id: SessionId) -> Result<SessionSlot, Response> {
         match self.sessions_by_id.get(&id) {
-            Some(slot) if self.is_live(*slot) => Ok(*slot),
+            Some(slot) if self.sessions[*slot].is_live() => Ok(*slot),
             Some(_) => Err(Response::SessionExpired),
             None if id.0 <= self.token().0 && id.0 << 16 != 0 => Err(Response::SessionExpired),
             None => Err(Response::SessionUnknown),
@@ -107,7 +109,14 @@ impl Table {
         if let Some(retained) = session.retained(id) {
             mutant!(ReplayIgnoresHold, {
                 if let FinalResult::Lost { token, .. } = retained.result {
-                    let grant = Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1 };
+                    let grant = Grant {
+                        token,
+                        fence: token,
+                        slot: 0,
+                        hold_left_ms: 0,
+                        holders: 1,
+                        is_release_requested: false,
+                    };
                     return Some(Response::Granted(grant));
                 }
             });
@@ -122,7 +131,15 @@ impl Table {
         let hold = &self.holds[slot];
         let holders = self.live_holds_len(hold.lock);
         let GrantInfo { token, fence, slot, since_ms: _ } = hold.grant_info();
-        Grant { token, fence, slot, hold_left_ms: 0, holders }
+        let hold_left_ms = hold.payload.terms().map_or(0, |terms| self.validity_ms(terms));
+        Grant {
+            token,
+            fence,
+            slot,
+            hold_left_ms,
+            holders,
+            is_release_requested: hold.payload.is_release_requested(),
+        }
     }
 
     /// Consumes a new request id (`docs/SEMANTICS.md`, section 2, rule 5).

@@ -6,10 +6,12 @@
 use std::collections::BTreeSet;
 
 use lockstep_client::core::{
-    AcquireOptions, Action, CallId, ClientConfig, ClientCore, ConnectionId, Event, Outcome, Query, Time,
+    AcquireOptions, Action, CallId, ClientConfig, ClientCore, ConnectionId, Event, LeaseCall, LeaseOperation,
+    LeaseOptions, Outcome, Query, Time,
 };
 use lockstep_wire::frame::{self, Assembler, HEADER_BYTES, Header};
 use lockstep_wire::hello::HelloReply;
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::request::{self, Mode};
 use lockstep_wire::{CellId, Correlation, FencingToken, Nonce, SessionId};
 
@@ -56,15 +58,22 @@ fn run_case(rng: &mut RngStream) -> Result<usize, String> {
         open: BTreeSet::new(),
         granted: 0,
     };
-    let (session, call) = harness.core.open_session(5_000, Nonce([7; 16]), now);
-    harness.open.insert(call);
+    // Leases and sessions use separate connections, and the harness serves one.
+    let opened = rng.percent(75).then(|| harness.core.open_session(5_000, Nonce([7; 16]), now));
+    harness.open.extend(opened.map(|(_, call)| call));
     for _ in 0..ROUNDS {
-        if rng.percent(30) {
+        if opened.is_none() && rng.percent(30) {
+            harness.open.insert(harness.core.lease(lease_call(rng), harness.now));
+        }
+        if let Some((session, _)) = opened
+            && rng.percent(30)
+        {
             let options = AcquireOptions {
                 name: "/ls/demo/job".to_owned(),
                 mode: Mode::Exclusive,
                 wait_ms: rng.one_of(&[0, 5_000]),
                 value: Vec::new(),
+                timing: HoldOptions { max_hold_ms: rng.one_of(&[0, 0, 3_000]), ..HoldOptions::NONE },
             };
             let call = harness.core.acquire(session, options, harness.now);
             harness.open.insert(call);
@@ -77,7 +86,7 @@ fn run_case(rng: &mut RngStream) -> Result<usize, String> {
                 harness.open.insert(release);
             }
         }
-        if rng.percent(20) {
+        if opened.is_some() && rng.percent(20) {
             let check = harness.core.query(
                 Query::Token {
                     name: "/ls/demo/job".to_owned(),
@@ -106,6 +115,22 @@ fn run_case(rng: &mut RngStream) -> Result<usize, String> {
         return Err(format!("calls still pending after 10 minutes: {:?}", harness.open));
     }
     Ok(harness.granted)
+}
+
+fn lease_call(rng: &mut RngStream) -> LeaseCall {
+    let operation = match rng.below(4) {
+        0 => LeaseOperation::Release,
+        1 => LeaseOperation::Renew { ttl_ms: rng.one_of(&[0, 5_000]) },
+        _ => LeaseOperation::Acquire(LeaseOptions {
+            owner: "fuzz".to_owned(),
+            mode: Mode::Exclusive,
+            ttl_ms: 5_000,
+            wait_ms: rng.one_of(&[0, 5_000]),
+            value: Vec::new(),
+            timing: HoldOptions::NONE,
+        }),
+    };
+    LeaseCall { name: "/ls/demo/job".to_owned(), key: rng.bytes_16().to_vec(), operation }
 }
 
 impl Harness {

@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use lockstep_wire::entry::{Command, Silence};
 use lockstep_wire::frame::{Assembler, Frame, HEADER_BYTES, Header};
 use lockstep_wire::hello::{Hello, HelloReply};
+use lockstep_wire::lease::{AcquireLease, HoldId, HoldOptions, KeyHash, Lease, LeaseAction};
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::peer::{self, PeerMessage};
 use lockstep_wire::reply::{EndReason, Event, Reply};
@@ -158,8 +159,7 @@ fn payloads() -> Vec<Vec<u8>> {
         mutation,
         mode: Mode::Permits(3),
         wait_ms: 1_000,
-        lock_delay_ms: 0,
-        max_hold_ms: 0,
+        options: HoldOptions::NONE,
         name: "/ls/demo/job",
         value: b"host",
     };
@@ -175,7 +175,13 @@ fn payloads() -> Vec<Vec<u8>> {
         Command::Cancel { mutation, acquire_id: RequestId(6) },
         Command::Release { mutation, acquire_id: RequestId(6), name: "/ls/demo/job", token: FencingToken(4) },
         Command::SetValue { mutation, acquire_id: RequestId(6), value: b"host" },
-        Command::CancelWait { session: SessionId(7), acquire_id: RequestId(6) },
+        Command::Tick { elapsed_ms: 100, wall_ms: 1 },
+        Command::Lease(Lease {
+            name: "/ls/demo/job",
+            key: KeyHash(1, 2),
+            action: LeaseAction::Acquire(AcquireLease::exclusive("host", 1_000)),
+        }),
+        Command::ClearDelay(HoldId { name: "/ls/demo/job", session: SessionId(7), acquire_id: RequestId(3) }),
         Command::EndSessions {
             reason: EndReason::Expired,
             sessions: Rows::Slice(&[SessionId(7), SessionId(9)]),

@@ -138,3 +138,15 @@ pub(super) fn busy_watchers(seed: u64) -> Plan {
     plan.workload.close_percent = 5;
     plan
 }
+
+/// Leases and hold options under failovers and the highest drift, with idle periods between entries.
+pub(super) fn leases(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.drift_ppm_max = 500;
+    plan.latency_mean = 3 * MS;
+    plan.workload.hold_mean = 500 * MS;
+    (plan.workload.lease_percent, plan.workload.long_lease_percent) = (60, 20);
+    (plan.workload.option_percent, plan.workload.revokes) = (40, true);
+    plan.faults = FaultPlan { kills: true, client_crashes: true, ..faults(1_500) };
+    plan
+}

@@ -260,3 +260,20 @@ pub(super) fn follower_without_entries(mut plan: Plan) -> Verdict {
     world.run_for(12_000 * MS)?;
     world.check_liveness()
 }
+
+/// Ticks are the only entries of a restored cell without clients, and its leader crashes every few seconds.
+pub(super) fn failovers_in_idle_grace_period(mut plan: Plan) -> Verdict {
+    (plan.workload.clients, plan.grace_ms) = (0, 10_000);
+    let mut world = World::new(plan, Trace::silent());
+    world.run_for(3_000 * MS)?;
+    world.inject(&Fault::Snapshot(0));
+    world.run_for(500 * MS)?;
+    world.inject(&Fault::Restore { node: 0, is_older: false });
+    for _ in 0..3 {
+        world.run_for(4_500 * MS)?;
+        let leader = world.leader(CELL).unwrap_or_default();
+        world.inject(&Fault::Kill(leader));
+        world.inject(&Fault::Start(leader));
+    }
+    world.check_liveness()
+}

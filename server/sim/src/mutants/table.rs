@@ -5,7 +5,7 @@
 
 use lockstep_wire::mutant::Mutant;
 
-use crate::oracle::{once, orphan, queue, value};
+use crate::oracle::{cell_time, lease, once, orphan, queue, timer, value};
 
 use super::{Bug, Case, Trial, plans, scenarios};
 use crate::world::defect::Defect;
@@ -81,7 +81,31 @@ pub const TABLE: &[Case] = &[
     product(Mutant::SuccessorIgnoresSilence, Trial::Plan(plans::abandoned_sessions), 300).with_first_seed(4),
     product(Mutant::DeadlineDoubledAtFailover, Trial::Random, 300).with_first_seed(4),
     product(Mutant::WaitCutShort, Trial::Random, 60),
-    product(Mutant::WaitForgottenAtFailover, Trial::Plan(plans::silence_and_failover), 300),
+    without_model(Mutant::DeadlineWithoutMargin, timer::EARLY, Trial::Plan(plans::leases), 30),
+    without_model(Mutant::EntryWithoutTick, cell_time::RULE, Trial::Plan(plans::leases), 30),
+    without_model(
+        Mutant::TickCountsTimeAsFollower,
+        cell_time::RULE,
+        Trial::Scenario(scenarios::failovers_in_idle_grace_period),
+        10,
+    ),
+    without_model(
+        Mutant::NoPeriodicTick,
+        timer::LATE,
+        Trial::Scenario(scenarios::failovers_in_idle_grace_period),
+        10,
+    ),
+    without_model(Mutant::RenewalShortensLease, timer::EARLY, Trial::Commands(300), 300),
+    without_model(Mutant::EndedKeyForgotten, lease::KEYS, Trial::Plan(plans::leases), 30),
+    without_model(Mutant::UnknownKeyNotEnded, lease::KEYS, Trial::Commands(300), 300),
+    product(Mutant::QueuedLeaseGetsFullTtl, Trial::Commands(300), 300),
+    without_model(Mutant::ReplayRestartsValidity, timer::EARLY, Trial::Commands(300), 300),
+    without_model(Mutant::MaxHoldIgnored, timer::LATE, Trial::Plan(plans::leases), 30),
+    without_model(Mutant::LockDelayIgnored, timer::DELAYS, Trial::Commands(300), 300),
+    without_model(Mutant::MinHoldIgnored, timer::DELAYS, Trial::Plan(plans::leases), 30),
+    without_model(Mutant::DeadHoldSkipsDelay, timer::DELAYS, Trial::Commands(300), 300),
+    without_model(Mutant::DelayedSlotReused, timer::DELAYS, Trial::Commands(300), 300),
+    without_model(Mutant::ReleaseRequestEndsHold, lease::RELEASE_REQUESTS, Trial::Commands(300), 300),
     product(Mutant::ReleaseRejectedForSpace, Trial::Random, 60).with_first_seed(8),
     product(Mutant::WindowLostInSnapshot, Trial::Random, 60),
     product(Mutant::SnapshotIndexAhead, Trial::Random, 60).with_first_seed(3),

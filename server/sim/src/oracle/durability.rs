@@ -66,7 +66,7 @@ impl Acknowledgements {
                         released: released.clone(),
                     });
                 }
-                Outcome::HoldEnded { session, acquire_id, name, token, reason, since_ms: _ } => {
+                Outcome::HoldEnded { session, acquire_id, name, token, reason, .. } => {
                     let hold = EndedHold { index, name: Arc::clone(name), token: *token, reason: *reason };
                     self.ended_holds.insert((*session, *acquire_id), hold);
                 }
@@ -77,7 +77,10 @@ impl Acknowledgements {
                     }
                 }
                 Outcome::OpenRejected { .. }
-                | Outcome::WaitStarted { .. }
+                | Outcome::LeaseReply { .. }
+                | Outcome::QueuedLeaseReply { .. }
+                | Outcome::ReleaseRequested { .. }
+                | Outcome::Done
                 | Outcome::WaitEnded { .. }
                 | Outcome::ValueChanged { .. }
                 | Outcome::HoldNotFound
@@ -301,7 +304,8 @@ mod tests {
     #[test]
     fn reply_must_match_committed_outcome() {
         let token = FencingToken(2);
-        let grant = Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1 };
+        let grant =
+            Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1, is_release_requested: false };
         let request = (SessionId(1), RequestId(1));
         let mut acks = Acknowledgements::default();
         let response = Response::Granted(grant);
@@ -354,6 +358,7 @@ mod tests {
             name: "n".into(),
             token,
             since_ms: 0,
+            delay_ms: 0,
             reason,
         };
         acks.on_entry(LogIndex(4), &[ended]);

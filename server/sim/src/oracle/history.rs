@@ -388,7 +388,7 @@ impl Replay {
         })?;
         let logged = state.acquires.get(&tag);
         let request = logged.and_then(|logged| logged.requests.first().copied()).unwrap_or_default();
-        let grant = Grant { token, fence, slot: 0, hold_left_ms: 0, holders: 0 };
+        let grant = Grant { token, fence, slot: 0, hold_left_ms: 0, holders: 0, is_release_requested: false };
         state.acknowledgements.on_reply((requested.session, request), &Response::Granted(grant))?;
         let is_valid = logged.is_some_and(|logged| {
             let same =

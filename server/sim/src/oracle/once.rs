@@ -203,7 +203,7 @@ fn consumes_request_id(response: &Response) -> bool {
         | Response::StaleRequest => true,
         Response::Limit(_)
         | Response::Invalid(_)
-        | Response::Unsupported(_)
+        | Response::StillQueued
         | Response::SessionExpired
         | Response::SessionUnknown => false,
     }
@@ -246,7 +246,14 @@ mod tests {
 
     fn granted(token: u64) -> Response {
         let token = FencingToken(token);
-        Response::Granted(Grant { token, fence: token, slot: 0, hold_left_ms: 0, holders: 1 })
+        Response::Granted(Grant {
+            token,
+            fence: token,
+            slot: 0,
+            hold_left_ms: 0,
+            holders: 1,
+            is_release_requested: false,
+        })
     }
 
     fn lost(token: u64) -> Response {
@@ -324,6 +331,7 @@ mod tests {
             name: "n".into(),
             token: FencingToken(2),
             since_ms: 0,
+            delay_ms: 0,
             reason: EndReason::Released,
         };
         let outcomes = [ended, done.clone()];

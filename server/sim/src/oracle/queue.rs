@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::entry::Command;
+use lockstep_wire::limit::TICK_MS;
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, LogIndex, SessionId};
@@ -59,7 +60,9 @@ struct LockState {
     queue: Vec<(RequestKey, Mode)>,
     holds: BTreeMap<RequestKey, Held>,
     /// Holds of ended sessions that have not been reported as ended.
-    dead_holds: BTreeSet<RequestKey>,
+    dead_holds: BTreeMap<RequestKey, Held>,
+    /// The mode and latest end of each delay, which can keep the lock vacant. `timer` checks that it does.
+    delays: BTreeMap<RequestKey, (Mode, u64)>,
     newest: FencingToken,
     newest_index: LogIndex,
     /// Semaphore slots granted by the entry at `newest_index`.
@@ -79,7 +82,9 @@ pub struct Queues {
     last_dequeued: Option<(RequestKey, usize)>,
     /// Names changed since the last vacancy check.
     dirty: BTreeSet<String>,
-    in_grace_period: bool,
+    cell_ms: u64,
+    /// The cell time at which the grace period ends.
+    grace_end_ms: u64,
 }
 
 impl Queues {
@@ -91,20 +96,22 @@ impl Queues {
             requested: BTreeMap::new(),
             last_dequeued: None,
             dirty: BTreeSet::new(),
-            in_grace_period: false,
+            cell_ms: 0,
+            grace_end_ms: 0,
         }
     }
 
     /// Clears all holds and waits after a restore, but keeps the token history.
-    pub fn on_restored(&mut self) {
+    pub fn on_restored(&mut self, grace_ms: u32) {
         for name in self.names.values_mut() {
             name.queue.clear();
             name.holds.clear();
             name.dead_holds.clear();
+            name.delays.clear();
             name.newest_index = LogIndex(0);
         }
         self.last_dequeued = None;
-        self.in_grace_period = true;
+        (self.cell_ms, self.grace_end_ms) = (0, u64::from(grace_ms + TICK_MS));
     }
 
     /// Checks a committed entry and its outcomes.
@@ -120,8 +127,16 @@ impl Queues {
             }
             _ => None,
         };
-        if matches!(command, Command::EndGracePeriod) {
-            self.in_grace_period = false;
+        match command {
+            Command::EndGracePeriod => self.grace_end_ms = 0,
+            Command::Tick { elapsed_ms, .. } => {
+                self.cell_ms += u64::from(*elapsed_ms);
+                self.end_delays(None);
+            }
+            Command::ClearDelay(hold) if outcomes.contains(&Outcome::Done) => {
+                self.end_delays(Some((hold.session, hold.acquire_id)))
+            }
+            _ => {}
         }
         let mut is_unfinished = false;
         for outcome in outcomes {
@@ -132,8 +147,8 @@ impl Queues {
                     self.on_response(index, request, response, requested.map(|(_, requested)| requested))?;
                 }
                 Outcome::WaitEnded { session, acquire_id } => self.dequeue((*session, *acquire_id)),
-                Outcome::HoldEnded { session, acquire_id, name, .. } => {
-                    self.end_hold((*session, *acquire_id), name);
+                Outcome::HoldEnded { session, acquire_id, name, delay_ms, .. } => {
+                    self.end_hold((*session, *acquire_id), name, *delay_ms);
                 }
                 Outcome::SessionEnded { session, .. } => self.end_session(*session),
                 Outcome::ReapNeeded => is_unfinished = true,
@@ -141,10 +156,13 @@ impl Queues {
                 | Outcome::OpenRejected { .. }
                 | Outcome::ValueChanged { .. }
                 | Outcome::HoldNotFound
-                | Outcome::WaitStarted { .. } => {}
+                | Outcome::LeaseReply { .. }
+                | Outcome::QueuedLeaseReply { .. }
+                | Outcome::ReleaseRequested { .. }
+                | Outcome::Done => {}
             }
         }
-        if is_unfinished || self.in_grace_period { Ok(()) } else { self.check_vacancy(index) }
+        if is_unfinished || self.in_grace_period() { Ok(()) } else { self.check_vacancy(index) }
     }
 
     fn on_response(
@@ -154,7 +172,7 @@ impl Queues {
         response: &Response,
         requested: Option<&Requested>,
     ) -> Verdict {
-        if let (Response::Granted(grant), true) = (response, self.in_grace_period) {
+        if let (Response::Granted(grant), true) = (response, self.in_grace_period()) {
             return violated(
                 GRACE_PERIOD,
                 format!("{request:?} is granted token {} at {index}", grant.token),
@@ -217,11 +235,28 @@ impl Queues {
         }
     }
 
-    fn end_hold(&mut self, request: RequestKey, name: &str) {
-        if let Some(state) = self.names.get_mut(name) {
-            state.dead_holds.remove(&request);
-            if state.holds.remove(&request).is_some() {
-                self.dirty.insert(name.to_owned());
+    fn in_grace_period(&self) -> bool {
+        self.cell_ms < self.grace_end_ms
+    }
+
+    fn end_hold(&mut self, request: RequestKey, name: &str, delay_ms: u32) {
+        if let Some(state) = self.names.get_mut(name)
+            && let Some(held) = state.holds.remove(&request).or(state.dead_holds.remove(&request))
+        {
+            if delay_ms > 0 {
+                state.delays.insert(request, (held.mode, self.cell_ms + u64::from(delay_ms + TICK_MS)));
+            }
+            self.dirty.insert(name.to_owned());
+        }
+    }
+
+    /// Removes the delays that are due or `cleared`.
+    fn end_delays(&mut self, cleared: Option<RequestKey>) {
+        for (name, state) in &mut self.names {
+            let before = state.delays.len();
+            state.delays.retain(|id, (_, end)| *end > self.cell_ms && Some(*id) != cleared);
+            if state.delays.len() != before {
+                self.dirty.insert(name.clone());
             }
         }
     }
@@ -230,10 +265,8 @@ impl Queues {
     fn end_session(&mut self, session: SessionId) {
         for (name, state) in &mut self.names {
             let before = state.holds.len() + state.queue.len();
-            let owned = state.holds.keys().filter(|(owner, _)| *owner == session).copied();
-            let owned: Vec<RequestKey> = owned.collect();
+            state.dead_holds.extend(state.holds.iter().filter(|((owner, _), _)| *owner == session));
             state.holds.retain(|(owner, _), _| *owner != session);
-            state.dead_holds.extend(owned);
             state.queue.retain(|((owner, _), _)| *owner != session);
             if state.holds.len() + state.queue.len() != before {
                 self.dirty.insert(name.clone());
@@ -246,7 +279,8 @@ impl Queues {
         for name in std::mem::take(&mut self.dirty) {
             let Some(state) = self.names.get(&name) else { continue };
             let Some((first, mode)) = state.queue.first() else { continue };
-            if state.can_grant(*mode, self.holders_per_lock_max) {
+            let delays: Vec<Mode> = state.delays.values().map(|(mode, _)| *mode).collect();
+            if state.can_grant(*mode, &delays, self.holders_per_lock_max) {
                 let holds = &state.holds;
                 return violated(
                     VACANCY,
@@ -259,14 +293,14 @@ impl Queues {
 }
 
 impl LockState {
-    fn can_grant(&self, mode: Mode, holders_max: usize) -> bool {
-        let modes = self.holds.values().map(|held| held.mode).chain([mode]);
+    fn can_grant(&self, mode: Mode, delays: &[Mode], holders_max: usize) -> bool {
+        let modes = self.holds.values().map(|held| held.mode).chain(delays.iter().copied()).chain([mode]);
         let is_compatible = modes.clone().all(|other| (other == Mode::Shared) == (mode == Mode::Shared));
         let capacity = |mode: Mode| match mode.permits() {
             0 => holders_max,
             permits => holders_max.min(usize::from(permits)),
         };
-        is_compatible && modes.map(capacity).all(|capacity| self.holds.len() < capacity)
+        is_compatible && modes.map(capacity).all(|capacity| self.holds.len() + delays.len() < capacity)
     }
 
     /// Checks and records a grant. `has_waited` means that it was promoted from the head of the queue.
@@ -282,7 +316,7 @@ impl LockState {
         {
             return violated(FIFO, format!("{holder:?} is granted at {index} ahead of waiter {first:?}"));
         }
-        if let Some(dead) = self.dead_holds.first() {
+        if let Some(dead) = self.dead_holds.keys().next() {
             return violated(
                 DEAD_HOLDS,
                 format!("{holder:?} is granted at {index} before the end of {dead:?} was reported"),
@@ -290,7 +324,7 @@ impl LockState {
         }
         let is_slot_free =
             held.mode == Mode::Shared || self.holds.values().all(|other| other.slot != held.slot);
-        if !is_slot_free || !self.can_grant(held.mode, holders_max) {
+        if !is_slot_free || !self.can_grant(held.mode, &[], holders_max) {
             let holds = &self.holds;
             return violated(
                 EXCLUSION,
@@ -364,12 +398,26 @@ mod tests {
 
     fn granted(token: u64, fence: u64) -> Response {
         let (token, fence) = (FencingToken(token), FencingToken(fence));
-        Response::Granted(Grant { token, fence, slot: 0, hold_left_ms: 0, holders: 1 })
+        Response::Granted(Grant {
+            token,
+            fence,
+            slot: 0,
+            hold_left_ms: 0,
+            holders: 1,
+            is_release_requested: false,
+        })
     }
 
     fn granted_slot(token: u64, slot: u16) -> Response {
         let token = FencingToken(token);
-        Response::Granted(Grant { token, fence: token, slot, hold_left_ms: 0, holders: 1 })
+        Response::Granted(Grant {
+            token,
+            fence: token,
+            slot,
+            hold_left_ms: 0,
+            holders: 1,
+            is_release_requested: false,
+        })
     }
 
     fn released(session: u64, token: u64) -> Outcome {
@@ -379,6 +427,7 @@ mod tests {
             name: "n".into(),
             token: FencingToken(token),
             since_ms: 0,
+            delay_ms: 0,
             reason: EndReason::Released,
         }
     }
@@ -494,7 +543,7 @@ mod tests {
     #[test]
     fn detects_grant_during_grace_period() {
         let mut queues = queue(&[Mode::Exclusive]);
-        queues.on_restored();
+        queues.on_restored(60_000);
         assert!(
             acquire(&mut queues, 4, 9, Mode::Exclusive, QUEUED).is_ok(),
             "queued although the lock is free"
@@ -506,7 +555,7 @@ mod tests {
     fn tokens_must_increase_across_restore() {
         for (token, is_valid) in [(5, false), (1 << 48 | 4, true)] {
             let mut queues = queue(&[]);
-            queues.on_restored();
+            queues.on_restored(60_000);
             queues.on_entry(LogIndex(3), &Command::EndGracePeriod, &[]).unwrap();
             let granted = acquire(&mut queues, 4, 9, Mode::Exclusive, granted(token, token));
             assert_eq!(granted.is_ok(), is_valid, "token {token}");

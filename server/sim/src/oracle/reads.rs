@@ -42,6 +42,8 @@ pub struct Lock {
     pub holders: Vec<Holder>,
     /// In queue order.
     pub waiters: Vec<Waiter>,
+    /// The holds that left a delay, in grant order.
+    pub delays: Vec<(SessionId, RequestId)>,
 }
 
 /// A row of a lock list: name, holder and waiter counts, and the session and token of the oldest hold.
@@ -334,7 +336,7 @@ mod tests {
         let token = FencingToken(3);
         let (session, acquire_id) = (SessionId(1), RequestId(1));
         let holder = Holder { session, acquire_id, token, fence: token, slot: 0, value: Vec::new() };
-        Lock { holders: vec![holder], waiters: Vec::new() }
+        Lock { holders: vec![holder], waiters: Vec::new(), delays: Vec::new() }
     }
 
     /// Nine entries. Lock `n` is acquired at 3 and released at 6.

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_wire::lease::KeyHash;
 use lockstep_wire::{LogIndex, Nonce, Retry, SessionId, Status};
 
 use super::once::RequestKey;
@@ -30,6 +31,12 @@ pub enum Operation {
     End(SessionId),
     /// Revokes any hold.
     Revoke(RequestKey),
+    /// Asks any holder to release.
+    RequestRelease(RequestKey),
+    /// Clears a delay.
+    ClearDelay(RequestKey),
+    /// A lease command, by key and entry kind.
+    Lease(KeyHash, u16),
     /// A mutation in a session.
     Mutation {
         /// Session and request id.

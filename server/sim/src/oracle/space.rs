@@ -32,6 +32,11 @@ impl Space {
         self.full.remove(&node);
     }
 
+    /// Whether any running member has a full disk.
+    pub fn is_any_full(&self) -> bool {
+        !self.full.is_empty()
+    }
+
     /// Whether exactly one running member has a full disk, and has had it for at least `span`.
     pub fn is_one_full(&self, now: u64, span: u64) -> bool {
         self.full.len() == 1 && self.full.values().all(|since| now - since >= span)

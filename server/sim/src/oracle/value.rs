@@ -84,7 +84,7 @@ mod tests {
             slot: 0,
             value: value.to_vec(),
         };
-        let lock = |value| Lock { holders: vec![holder(value)], waiters: Vec::new() };
+        let lock = |value| Lock { holders: vec![holder(value)], ..Lock::default() };
         let mut values = Values::default();
         let acquire = Acquire { value: b"old", ..Acquire::exclusive(mutation(1), "n") };
         values.on_entry(&Command::Acquire(acquire), &reply(1, queued));

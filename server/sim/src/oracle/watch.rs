@@ -9,6 +9,7 @@ use lockstep_client::core::{Batch, Change, HoldInfo};
 use lockstep_core::table::{Outcome, Response, Table};
 use lockstep_wire::{CellId, Epoch, FencingToken, Revision, SessionName};
 
+use super::lease::Leases;
 use super::{Verdict, violated};
 
 const RULE: &str = "a watcher receives every change once and in order (guarantee 7)";
@@ -28,10 +29,11 @@ impl Changes {
     }
 
     /// Records a committed entry. `table` is the state after applying it.
-    pub fn on_entry(&mut self, outcomes: &[Outcome], table: &Table) {
+    pub fn on_entry(&mut self, outcomes: &[Outcome], table: &Table, leases: &Leases) {
         let (cell, revision) = (self.cell, table.revision());
         let held = |id, acquire_id| {
-            let hold = table.held(id, acquire_id).expect("a new or updated hold exists");
+            let hold = leases.key(id).map_or_else(|| table.held(id, acquire_id), |key| table.leased(key));
+            let hold = hold.expect("a new or updated hold exists");
             Change::Held(HoldInfo {
                 name: hold.name.to_string(),
                 session: SessionName { cell, id },
@@ -53,9 +55,9 @@ impl Changes {
                     held(session, request_id)
                 }
                 Outcome::ValueChanged { session, acquire_id } => held(session, acquire_id),
-                Outcome::HoldEnded { session: id, acquire_id, ref name, token, reason, .. } => {
+                Outcome::HoldEnded { session: id, acquire_id, ref name, token, reason, delay_ms, .. } => {
                     let session = SessionName { cell, id };
-                    Change::Ended { name: name.to_string(), session, acquire_id, token, reason }
+                    Change::Ended { name: name.to_string(), session, acquire_id, token, reason, delay_ms }
                 }
                 _ => continue,
             };

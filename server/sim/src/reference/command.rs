@@ -8,8 +8,9 @@ use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mutation};
 use lockstep_wire::{FencingToken, Nonce, RequestId, SessionId};
 
+use super::lease::LeaseFields;
 use super::session::count;
-use super::{Content, Hold, Model, Session, WINDOW_MAX, Wait};
+use super::{Content, Delay, Hold, Model, Session, WINDOW_MAX, Wait};
 
 /// Maximum number of lock names reported for a closed session (section 5).
 const RELEASED_MAX: usize = VIEW_ROWS_MAX;
@@ -67,9 +68,8 @@ impl Model {
             return;
         }
         let (session, request_id) = (acquire.mutation.session, acquire.mutation.request_id);
-        let response = self.execute_acquire(acquire, content.clone(), out);
-        let is_consumed =
-            !matches!(response, Response::Limit(_) | Response::Invalid(_) | Response::Unsupported(_));
+        let response = self.execute_acquire(acquire, content.clone(), None, out);
+        let is_consumed = !matches!(response, Response::Limit(_) | Response::Invalid(_));
         if is_consumed {
             self.consume(session, request_id);
         }
@@ -77,9 +77,6 @@ impl Model {
             self.store_outcome(session, request_id, content, response);
         }
         out.push(Outcome::Reply { session, request_id, response });
-        if matches!(response, Response::Queued { .. }) {
-            out.push(Outcome::WaitStarted { session, acquire_id: request_id, wait_ms: acquire.wait_ms });
-        }
     }
 
     pub(super) fn validate_cancel(mutation: &Mutation<'_>, acquire_id: RequestId) -> Option<Response> {
@@ -88,11 +85,7 @@ impl Model {
     }
 
     pub(super) fn validate_acquire(&self, acquire: &Acquire<'_>) -> Option<Response> {
-        if acquire.lock_delay_ms != 0 {
-            Some(Response::Unsupported("lock_delay_ms"))
-        } else if acquire.max_hold_ms != 0 {
-            Some(Response::Unsupported("max_hold_ms"))
-        } else if acquire.name.len() > self.limits.name_bytes_max as usize {
+        if acquire.name.len() > self.limits.name_bytes_max as usize {
             Some(Response::Limit(LimitKind::NameBytes))
         } else if acquire.value.len() > self.limits.value_bytes_max as usize {
             Some(Response::Limit(LimitKind::ValueBytes))
@@ -101,11 +94,12 @@ impl Model {
         }
     }
 
-    /// Implements the Acquire table of section 4.
-    fn execute_acquire(
+    /// Implements the Acquire table of section 4. A lease has no other claims, so it passes the first two rows.
+    pub(super) fn execute_acquire(
         &mut self,
         acquire: &Acquire<'_>,
         content: Content,
+        lease: Option<LeaseFields>,
         out: &mut Vec<Outcome>,
     ) -> Response {
         let session = acquire.mutation.session;
@@ -131,8 +125,11 @@ impl Model {
             since_ms: self.clock_ms,
             value: acquire.value.to_vec(),
             position: count(waits.len()) + 1,
+            timeout: self.after(acquire.wait_ms),
+            options: acquire.options,
+            lease,
         };
-        let vacant = super::Lock { name: name.clone(), holds: Vec::new(), waits: Vec::new() };
+        let vacant = super::Lock::default();
         let lock = lock.as_ref().unwrap_or(&vacant);
         if self.is_grantable(lock, acquire.mode, waits) {
             while self.remove_dead_hold(&name, out) {}
@@ -146,7 +143,7 @@ impl Model {
         }
         let position = request.position;
         self.lock_mut(&name).waits.push(request);
-        if self.in_grace_period && !self.pending_promotions.contains(&name) {
+        if self.in_grace_period() && !self.pending_promotions.contains(&name) {
             self.pending_promotions.push(name);
         }
         Response::Queued { position }
@@ -237,8 +234,8 @@ impl Model {
         }
     }
 
-    /// Ends a hold of a live session.
-    fn end_hold(
+    /// Removes a live or dead hold.
+    pub(super) fn end_hold(
         &mut self,
         session: SessionId,
         acquire_id: RequestId,
@@ -249,11 +246,25 @@ impl Model {
         let lock = self.lock_mut(name);
         let is_target = |hold: &Hold| hold.session == session && hold.id == acquire_id;
         let at = lock.holds.iter().position(is_target).expect("the hold was found");
-        let Hold { token, content, is_seen, since_ms, .. } = lock.holds.remove(at);
-        out.push(Outcome::HoldEnded { session, acquire_id, name: name.into(), token, since_ms, reason });
-        if !is_seen {
-            self.store_outcome(session, acquire_id, content, Response::Lost { token, reason });
+        let hold = lock.holds.remove(at);
+        let Hold { token, since_ms, .. } = hold;
+        let end = self.delay_end(&hold, reason);
+        let delay_ms = end.map_or(0, |end| self.left(end).max(1));
+        out.push(Outcome::HoldEnded {
+            session,
+            acquire_id,
+            name: name.into(),
+            token,
+            since_ms,
+            reason,
+            delay_ms,
+        });
+        if let Some(lease) = &hold.lease {
+            self.end_key(name, lease.key, token, reason);
+        } else if !hold.is_seen && self.is_live(session) {
+            self.store_outcome(session, acquire_id, hold.content.clone(), Response::Lost { token, reason });
         }
+        self.lock_mut(name).delays.extend(end.map(|end| Delay { hold, end }));
     }
 
     pub(super) fn cancel(&mut self, mutation: &Mutation<'_>, acquire_id: RequestId, out: &mut Vec<Outcome>) {
@@ -303,7 +314,7 @@ impl Model {
     ) {
         let is_target = |hold: &Hold| hold.session == session && hold.id == acquire_id;
         let is_held = self.lock_record(name).is_some_and(|lock| lock.holds.iter().any(is_target));
-        if is_held && self.is_live(session) {
+        if is_held && self.is_claim_live(session) {
             self.end_hold(session, acquire_id, name, reason, out);
             self.promote(name, self.limits.transitions_per_entry_max, out);
         } else {
@@ -311,7 +322,7 @@ impl Model {
         }
     }
 
-    fn end_wait(
+    pub(super) fn end_wait(
         &mut self,
         session: SessionId,
         acquire_id: RequestId,
@@ -324,19 +335,14 @@ impl Model {
         let at = lock.waits.iter().position(is_target).expect("the wait was found");
         let wait = lock.waits.remove(at);
         out.push(Outcome::WaitEnded { session, acquire_id });
-        self.store_outcome(session, acquire_id, wait.content, response);
-        out.push(Outcome::Reply { session, request_id: acquire_id, response });
-    }
-
-    pub(super) fn cancel_wait(&mut self, session: SessionId, acquire_id: RequestId, out: &mut Vec<Outcome>) {
-        let waiting = self
-            .locks
-            .iter()
-            .find(|lock| lock.waits.iter().any(|wait| wait.session == session && wait.id == acquire_id));
-        let Some(name) = waiting.map(|lock| lock.name.clone()) else { return };
-        if self.is_live(session) {
-            self.end_wait(session, acquire_id, &name, Response::TimedOut, out);
-            self.promote(&name, self.limits.transitions_per_entry_max, out);
+        if let Some(LeaseFields { key, .. }) = wait.lease {
+            let reason =
+                if response == Response::TimedOut { EndReason::Expired } else { EndReason::Released };
+            self.end_key(name, key, FencingToken(0), reason);
+            out.push(Outcome::QueuedLeaseReply { key, response });
+        } else if self.is_live(session) {
+            self.store_outcome(session, acquire_id, wait.content, response);
+            out.push(Outcome::Reply { session, request_id: acquire_id, response });
         }
     }
 

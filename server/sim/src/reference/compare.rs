@@ -41,6 +41,9 @@ pub(super) fn check_eq<T: PartialEq + std::fmt::Debug>(
 pub fn compare(table: &Table, model: &Model) -> Result<(), Difference> {
     check_eq("applied index", &table.applied(), &model.applied())?;
     check_eq("needs reaping", &table.needs_reaping(), &model.needs_reaping())?;
+    check_eq("cell time", &table.now_ms(), &model.cell_ms)?;
+    check_eq("grace period", &table.in_grace_period(), &model.in_grace_period())?;
+    check_eq("ended keys", &table.ended_keys_len(), &model.ended_keys.len())?;
     let names: Vec<&str> = table.locks_from("").map(|(name, _)| name).collect();
     let mut expected: Vec<&str> = model.lock_names().collect();
     expected.sort_unstable();
@@ -120,6 +123,7 @@ pub fn lock_of(table: &Table, name: &str) -> LockState {
         exists: view.exists(),
         mode: view.mode(),
         fence_floor: view.fence_floor(),
+        delays: view.delays().collect(),
         holders: view
             .holders()
             .map(|holder| HolderState {
@@ -131,6 +135,8 @@ pub fn lock_of(table: &Table, name: &str) -> LockState {
                 since_ms: holder.since_ms,
                 client_id: holder.client_id.to_owned(),
                 value: holder.value.to_vec(),
+                left_ms: holder.left_ms,
+                is_release_requested: holder.is_release_requested,
             })
             .collect(),
         waiters: view

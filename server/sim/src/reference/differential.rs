@@ -25,8 +25,8 @@ impl Differential {
     }
 
     /// Resets both to a table restored from a backup.
-    pub fn restore(&mut self, table: Table) {
-        self.model = Model::restored(table.epoch(), *table.limits(), table.applied());
+    pub fn restore(&mut self, table: Table, grace_ms: u32) {
+        self.model = Model::restored(table.epoch(), *table.limits(), table.applied(), grace_ms);
         self.table = table;
     }
 

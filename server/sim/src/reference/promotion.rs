@@ -7,6 +7,7 @@ use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, RequestId, SessionId};
 
+use super::lease::LeaseFields;
 use super::session::count;
 use super::{Hold, Lock, Model, Wait};
 
@@ -23,57 +24,52 @@ impl Model {
 
     /// Whether a request can be granted, given the waiters `ahead` of it.
     pub(super) fn is_grantable(&self, lock: &Lock, mode: Mode, ahead: &[Wait]) -> bool {
-        let has_waiter_ahead = ahead.iter().any(|wait| self.is_live(wait.session));
+        let has_waiter_ahead = ahead.iter().any(|wait| self.is_claim_live(wait.session));
         let mut modes = vec![mode];
-        modes.extend(lock.holds.iter().filter(|hold| self.is_live(hold.session)).map(|hold| hold.mode));
+        modes.extend(self.occupants(lock).iter().map(|hold| hold.mode));
         let is_compatible = modes.iter().all(|other| (*other == Mode::Shared) == (mode == Mode::Shared));
         let has_capacity = modes.iter().all(|other| modes.len() <= self.capacity(*other));
-        is_compatible && has_capacity && !has_waiter_ahead && !self.in_grace_period
+        is_compatible && has_capacity && !has_waiter_ahead && !self.in_grace_period()
     }
 
     /// Removes the lock's first hold of an ended session. Returns whether there was one.
     pub(super) fn remove_dead_hold(&mut self, name: &str, out: &mut Vec<Outcome>) -> bool {
         let Some(lock) = self.lock_record(name) else { return false };
-        let Some(at) = lock.holds.iter().position(|hold| !self.is_live(hold.session)) else { return false };
-        let hold = self.lock_mut(name).holds.remove(at);
-        let reason =
-            self.session_record(hold.session).and_then(|record| record.ended).expect("the session has ended");
-        out.push(Outcome::HoldEnded {
-            session: hold.session,
-            acquire_id: hold.id,
-            name: name.into(),
-            token: hold.token,
-            since_ms: hold.since_ms,
-            reason,
-        });
+        let Some(at) = lock.holds.iter().position(|hold| !self.is_claim_live(hold.session)) else {
+            return false;
+        };
+        let Hold { session, id, .. } = lock.holds[at];
+        self.end_hold(session, id, name, self.end_reason(session).expect("the session has ended"), out);
         true
     }
 
     pub(super) fn live_holders(&self, lock: &Lock) -> u32 {
-        count(lock.holds.iter().filter(|hold| self.is_live(hold.session)).count())
+        count(lock.holds.iter().filter(|hold| self.is_claim_live(hold.session)).count())
     }
 
     /// Turns `request` into a hold and returns the grant.
     pub(super) fn grant(&mut self, name: &str, request: Wait) -> Response {
         let token = FencingToken(self.now());
         let shared_fence = self.lock_record(name).and_then(|lock| {
-            lock.holds.iter().find(|hold| self.is_live(hold.session)).map(|hold| hold.fence)
+            lock.holds.iter().find(|hold| self.is_claim_live(hold.session)).map(|hold| hold.fence)
         });
         let fence = match request.mode {
             Mode::Exclusive | Mode::Permits(_) => token,
             Mode::Shared => shared_fence.unwrap_or(token),
         };
-        let holds = self.lock_record(name).map_or(&[][..], |lock| &lock.holds);
-        let is_taken = |slot: &u16| holds.iter().any(|hold| self.is_live(hold.session) && hold.slot == *slot);
+        let occupants = self.lock_record(name).map(|lock| self.occupants(lock)).unwrap_or_default();
+        let is_taken = |slot: &u16| occupants.iter().any(|hold| hold.slot == *slot);
         let slot = match request.mode {
             Mode::Exclusive | Mode::Shared => 0,
             Mode::Permits(_) => {
                 (0..).find(|slot| !is_taken(slot)).expect("there are more slots than holders")
             }
         };
-        let now_ms = self.clock_ms;
-        let lock = self.lock_mut(name);
-        lock.holds.push(Hold {
+        self.grants += 1;
+        let deadline = |ms| (ms > 0).then(|| self.after(ms));
+        let limit_expiry =
+            |lease: LeaseFields| LeaseFields { expiry: lease.expiry.min(self.after(lease.ttl_ms)), ..lease };
+        let hold = Hold {
             session: request.session,
             id: request.id,
             content: request.content,
@@ -81,18 +77,33 @@ impl Model {
             token,
             fence,
             slot,
-            since_ms: now_ms,
+            since_ms: self.clock_ms,
             value: request.value,
             is_seen: false,
-        });
-        let holders = self.live_holders(self.lock_record(name).expect("a held lock has a record"));
-        Response::Granted(Grant { token, fence, slot, hold_left_ms: 0, holders })
+            sequence: self.grants,
+            lock_delay_ms: request.options.lock_delay_ms,
+            max_hold: deadline(request.options.max_hold_ms),
+            min_hold: deadline(request.options.min_hold_ms),
+            is_release_requested: false,
+            lease: request.lease.map(limit_expiry),
+        };
+        self.lock_mut(name).holds.push(hold);
+        let lock = self.lock_record(name).expect("a held lock has a record");
+        self.granted(lock, &lock.holds[lock.holds.len() - 1])
+    }
+
+    pub(super) fn granted(&self, lock: &Lock, hold: &Hold) -> Response {
+        let Hold { token, fence, slot, is_release_requested, .. } = *hold;
+        let hold_left_ms =
+            hold.timer().filter(|_| !hold.is_unconfirmed()).map_or(0, |timer| self.left(timer));
+        let holders = self.live_holders(lock);
+        Response::Granted(Grant { token, fence, slot, hold_left_ms, holders, is_release_requested })
     }
 
     /// `Promote(lock, budget)` from section 1. Returns the remaining budget and whether the promotion
     /// finished.
     pub(super) fn promote(&mut self, name: &str, budget: u32, out: &mut Vec<Outcome>) -> (u32, bool) {
-        if self.in_grace_period {
+        if self.in_grace_period() {
             self.delete_if_empty(name);
             return (budget, true);
         }
@@ -101,7 +112,7 @@ impl Model {
             let Some(head) = self.lock_record(name).and_then(|lock| lock.waits.first()).cloned() else {
                 break true;
             };
-            let is_live = self.is_live(head.session);
+            let is_live = self.is_claim_live(head.session);
             let lock = self.lock_record(name).expect("a lock with a waiter has a record");
             if is_live && !self.is_grantable(lock, head.mode, &[]) {
                 break true;
@@ -117,8 +128,12 @@ impl Model {
             let (session, acquire_id) = (head.session, head.id);
             out.push(Outcome::WaitEnded { session, acquire_id });
             if is_live {
+                let key = head.lease.as_ref().map(|lease| lease.key);
                 let response = self.grant(name, head);
-                out.push(Outcome::Reply { session, request_id: acquire_id, response });
+                out.push(match key {
+                    Some(key) => Outcome::QueuedLeaseReply { key, response },
+                    None => Outcome::Reply { session, request_id: acquire_id, response },
+                });
             }
         };
         if is_done {
@@ -134,13 +149,16 @@ impl Model {
     pub(super) fn reap_slice(&mut self, out: &mut Vec<Outcome>) {
         let budget = self.limits.transitions_per_entry_max;
         let mut used = 0;
+        while used < budget / 2 && self.fire_timer(out) {
+            used += 1;
+        }
         while used < budget / 2 {
             let Some(session) = self.reap_queue.first().copied() else { break };
             used += 1;
             self.reap_one(session, out);
         }
         let mut left = budget - used;
-        while left > 0 && !self.in_grace_period {
+        while left > 0 && !self.in_grace_period() {
             let Some(name) = self.pending_promotions.first().cloned() else { break };
             left -= 1;
             let (rest, is_done) = self.promote(&name, left, out);
@@ -151,20 +169,8 @@ impl Model {
     /// Removes one record of an ended session: a hold, else a wait, else the session itself.
     fn reap_one(&mut self, session: SessionId, out: &mut Vec<Outcome>) {
         if let Some((name, acquire_id)) = self.lowest_hold(session) {
-            let reason =
-                self.session_record(session).and_then(|record| record.ended).expect("the session has ended");
-            let lock = self.lock_mut(&name);
-            let is_target = |hold: &Hold| hold.session == session && hold.id == acquire_id;
-            let at = lock.holds.iter().position(is_target).expect("the hold exists");
-            let hold = lock.holds.remove(at);
-            out.push(Outcome::HoldEnded {
-                session,
-                acquire_id,
-                name: name.as_str().into(),
-                token: hold.token,
-                since_ms: hold.since_ms,
-                reason,
-            });
+            let reason = self.end_reason(session).expect("the session has ended");
+            self.end_hold(session, acquire_id, &name, reason, out);
             self.schedule_promotion_or_delete(&name);
         } else if let Some((name, acquire_id)) = self.lowest_wait(session) {
             self.lock_mut(&name).waits.retain(|wait| wait.session != session || wait.id != acquire_id);
@@ -200,7 +206,7 @@ impl Model {
         found
     }
 
-    fn schedule_promotion_or_delete(&mut self, name: &str) {
+    pub(super) fn schedule_promotion_or_delete(&mut self, name: &str) {
         let has_waits = self.lock_record(name).is_some_and(|lock| !lock.waits.is_empty());
         if has_waits && !self.pending_promotions.iter().any(|pending| pending == name) {
             self.pending_promotions.push(name.to_owned());

@@ -4,10 +4,13 @@
 //! the table's incremental digest must match a recomputed one. Limits are mostly small, so that rejections
 //! are exercised.
 
+mod timed;
+
 use std::collections::BTreeSet;
 
-use lockstep_core::table::{Limits, Outcome, Outcomes, Response, Table};
+use lockstep_core::table::{Limits, Outcome, Outcomes, Response, Table, TableLoader};
 use lockstep_wire::entry::{Command, Silence};
+use lockstep_wire::lease::{AcquireLease, HoldId, HoldOptions, KeyHash, Lease, LeaseAction};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
 use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, Rows, SessionId};
@@ -15,11 +18,16 @@ use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, Rows, Sessi
 use super::Model;
 use super::compare::{Difference, compare, lock_of};
 use crate::oracle::Verdict;
+use crate::oracle::lease::Leases;
 use crate::oracle::once::ExactlyOnce;
 use crate::oracle::orphan::Orphans;
 use crate::oracle::queue::Queues;
+use crate::oracle::timer::{EntryTime, Timers};
 use crate::oracle::value::Values;
 use crate::random::{Purpose, RngStream};
+
+/// The grace period after a restore.
+const GRACE_MS: u32 = 2_000;
 
 /// A command that owns its data, so that it can be retried.
 #[derive(Clone, Debug)]
@@ -52,9 +60,20 @@ enum OwnedCommand {
         acquire_id: RequestId,
         value: Vec<u8>,
     },
-    CancelWait {
+    Lease {
+        name: String,
+        key: KeyHash,
+        action: LeaseAction<'static>,
+    },
+    RequestRelease {
         session: SessionId,
         acquire_id: RequestId,
+        name: String,
+    },
+    ClearDelay {
+        session: SessionId,
+        acquire_id: RequestId,
+        name: String,
     },
     EndSessions {
         reason: EndReason,
@@ -66,7 +85,10 @@ enum OwnedCommand {
         acquire_id: RequestId,
         name: String,
     },
-    Clock(u64),
+    Tick {
+        elapsed_ms: u32,
+        wall_ms: u64,
+    },
     EndGracePeriod,
     Silent {
         silences: Vec<Silence>,
@@ -83,8 +105,7 @@ struct OwnedAcquire {
     seen: Vec<RequestId>,
     mode: Mode,
     wait_ms: u32,
-    lock_delay_ms: u32,
-    max_hold_ms: u32,
+    options: HoldOptions,
     name: String,
     value: Vec<u8>,
 }
@@ -104,7 +125,9 @@ impl OwnedCommand {
                 name,
                 reason: EndReason::Revoked,
             }),
-            OwnedCommand::Clock(wall_ms) => f(&Command::Clock { wall_ms: *wall_ms }),
+            OwnedCommand::Tick { elapsed_ms, wall_ms } => {
+                f(&Command::Tick { elapsed_ms: *elapsed_ms, wall_ms: *wall_ms })
+            }
             OwnedCommand::Open { client_id, ttl_ms, nonce } => f(&Command::OpenSession {
                 client_id,
                 ttl_ms: *ttl_ms,
@@ -115,8 +138,7 @@ impl OwnedCommand {
                 mutation: mutation(acquire.session, acquire.request_id, &acquire.seen),
                 mode: acquire.mode,
                 wait_ms: acquire.wait_ms,
-                lock_delay_ms: acquire.lock_delay_ms,
-                max_hold_ms: acquire.max_hold_ms,
+                options: acquire.options,
                 name: &acquire.name,
                 value: &acquire.value,
             })),
@@ -139,8 +161,14 @@ impl OwnedCommand {
                     value,
                 })
             }
-            OwnedCommand::CancelWait { session, acquire_id } => {
-                f(&Command::CancelWait { session: *session, acquire_id: *acquire_id })
+            OwnedCommand::Lease { name, key, action } => {
+                f(&Command::Lease(Lease { name, key: *key, action: *action }))
+            }
+            OwnedCommand::RequestRelease { session, acquire_id, name } => {
+                f(&Command::RequestRelease(HoldId { name, session: *session, acquire_id: *acquire_id }))
+            }
+            OwnedCommand::ClearDelay { session, acquire_id, name } => {
+                f(&Command::ClearDelay(HoldId { name, session: *session, acquire_id: *acquire_id }))
             }
             OwnedCommand::EndSessions { reason, sessions } => {
                 f(&Command::EndSessions { reason: *reason, sessions: Rows::Slice(sessions) })
@@ -165,6 +193,10 @@ struct Generator {
     history: Vec<OwnedCommand>,
     tokens: Vec<FencingToken>,
     acquires: Vec<(SessionId, RequestId, String)>,
+    /// The name and content of each lease key.
+    leases: Vec<(String, AcquireLease<'static>)>,
+    /// The probability of a command that concerns timers, and of each hold option.
+    timed_percent: u64,
 }
 
 /// Draws limits small enough to be hit.
@@ -182,6 +214,8 @@ fn draw_limits(rng: &mut RngStream) -> Limits {
         ttl_ms_min: 1_000,
         ttl_ms_max: small(1_000, 20_000),
         transitions_per_entry_max: small(4, 12),
+        ended_keys_max: small(2, 8),
+        ended_keys_per_namespace_max: small(1, 6),
     }
 }
 
@@ -215,10 +249,16 @@ pub fn search(seed: u64, entries: u64) -> Result<BTreeSet<String>, Difference> {
         check_eq(&outcomes, &expected, "outcomes").map_err(with_context)?;
         compare(&table, &model).map_err(with_context)?;
         check_eq(&table.digest(), &table.recomputed_digest(), "digest").map_err(with_context)?;
-        generator.observe(&generated, &outcomes);
+        generator.observe(&generated, &table, &outcomes);
         reached.extend(outcomes.iter().filter_map(coverage_label));
+        // Timers and indexes are rebuilt on load, so later entries must behave the same.
+        if index.0.is_multiple_of(64) {
+            let digest = table.digest();
+            table = reloaded(&mut table);
+            check_eq(&table.digest(), &digest, "digest after a snapshot").map_err(with_context)?;
+        }
         if restored_after == Some(index) {
-            (table, model) = (restored(&table), Model::restored(Epoch(epoch.0 + 1), limits, index));
+            (table, model) = (restored(&table), Model::restored(Epoch(epoch.0 + 1), limits, index, GRACE_MS));
             compare(&table, &model).map_err(with_context)?;
             reached.insert("restored".to_owned());
         }
@@ -235,6 +275,7 @@ pub fn search_without_model(seed: u64, entries: u64) -> Verdict {
     let mut table = Table::new(epoch, limits);
     let mut queues = Queues::new(limits.holders_per_lock_max);
     let (mut once, mut orphans, mut values) = (ExactlyOnce::default(), Orphans::default(), Values::default());
+    let (mut leases, mut timers) = (Leases::default(), Timers::default());
     let restored_after = generator.restored_after(entries);
     let mut outcomes = Outcomes::new();
     for index in (1..=entries).map(LogIndex) {
@@ -242,19 +283,24 @@ pub fn search_without_model(seed: u64, entries: u64) -> Verdict {
         outcomes.clear();
         generated.with(|command| {
             table.apply(index, command, &mut outcomes);
-            queues.on_entry(index, command, &outcomes)?;
+            let unified = leases.on_entry(command, &outcomes, &table)?;
+            let now = table.now_ms() * 1_000_000;
+            queues.on_entry(index, &unified.command, &unified.outcomes)?;
+            timers.on_entry(EntryTime { appended: now, committed: now }, &unified, &table)?;
             once.on_entry(index, command, &outcomes)?;
-            values.on_entry(command, &outcomes);
+            values.on_entry(&unified.command, &unified.outcomes);
             orphans.on_entry(command, &outcomes)
         })?;
         generator
             .names
             .iter()
             .try_for_each(|name| values.on_lock(&lock_of(&table, name).to_observation()))?;
-        generator.observe(&generated, &outcomes);
+        generator.observe(&generated, &table, &outcomes);
         if restored_after == Some(index) {
             table = restored(&table);
-            queues.on_restored();
+            queues.on_restored(GRACE_MS);
+            leases.on_restored();
+            timers.on_restored(0, GRACE_MS);
         }
     }
     Ok(())
@@ -262,25 +308,39 @@ pub fn search_without_model(seed: u64, entries: u64) -> Verdict {
 
 /// Restores `table` under the next epoch.
 fn restored(table: &Table) -> Table {
-    table.restored(Epoch(table.epoch().0 + 1)).expect("the new epoch is higher")
+    table.restored(Epoch(table.epoch().0 + 1), GRACE_MS).expect("the new epoch is higher")
+}
+
+/// Writes a snapshot of `table` and loads it.
+fn reloaded(table: &mut Table) -> Table {
+    let (mut bytes, mut loader) = (Vec::new(), TableLoader::new(*table.limits()));
+    table.begin_snapshot();
+    assert!(table.write_snapshot(&mut bytes, usize::MAX), "an unbounded write completes");
+    loader.push(&bytes).expect("the snapshot is valid");
+    loader.finish().expect("the snapshot is complete")
 }
 
 fn coverage_label(outcome: &Outcome) -> Option<String> {
     let response = match outcome {
         Outcome::Reply { response, .. } | Outcome::OpenRejected { response } => response,
         Outcome::Opened { is_new, .. } => return Some(format!("opened new {is_new}")),
+        Outcome::LeaseReply { response, .. } => return Some(format!("lease {}", response.status().name())),
+        Outcome::QueuedLeaseReply { response, .. } => {
+            return Some(format!("queued lease {}", response.status().name()));
+        }
+        Outcome::ReleaseRequested { .. } => return Some("release requested".to_owned()),
+        Outcome::HoldEnded { reason, delay_ms: 1.., .. } => return Some(format!("delay {}", reason.name())),
         Outcome::HoldEnded { reason, .. } => return Some(format!("hold {}", reason.name())),
         Outcome::ValueChanged { .. } => return Some("value changed".to_owned()),
         Outcome::ReapNeeded => return Some("reap".to_owned()),
         Outcome::HoldNotFound => return Some("no such hold".to_owned()),
-        Outcome::WaitStarted { .. } | Outcome::WaitEnded { .. } | Outcome::SessionEnded { .. } => {
+        Outcome::Done | Outcome::WaitEnded { .. } | Outcome::SessionEnded { .. } => {
             return None;
         }
     };
     Some(match response {
         Response::Limit(limit) => format!("limit {}", limit.name()),
         Response::Invalid(field) => format!("invalid {field}"),
-        Response::Unsupported(field) => format!("unsupported {field}"),
         Response::Lost { reason, .. } => format!("lost {}", reason.name()),
         other => other.status().name().to_owned(),
     })
@@ -309,6 +369,8 @@ impl Generator {
             history: Vec::new(),
             tokens: vec![FencingToken(1)],
             acquires: Vec::new(),
+            leases: Vec::new(),
+            timed_percent: if seed.is_multiple_of(3) { 0 } else { 35 },
         };
         (generator, epoch, limits)
     }
@@ -322,6 +384,9 @@ impl Generator {
         if !self.history.is_empty() && self.rng.percent(12) {
             return self.retry();
         }
+        if self.rng.percent(self.timed_percent) {
+            return self.timed_command();
+        }
         match self.rng.below(100) {
             0 => OwnedCommand::Noop,
             1 => {
@@ -333,15 +398,11 @@ impl Generator {
             56..=59 => self.set_value(),
             60..=68 => self.cancel(),
             69..=85 => self.release(),
-            86..=90 => {
-                let (session, acquire_id, _) = self.some_acquire();
-                OwnedCommand::CancelWait { session, acquire_id }
-            }
+            86..=90 => self.tick(),
             91..=94 => self.end_sessions(),
             95 => self.silence(),
             96 => OwnedCommand::Returned { sessions: self.some_sessions() },
             97 => OwnedCommand::EndGracePeriod,
-            98 => OwnedCommand::Clock(self.rng.below(1 << 40)),
             _ => OwnedCommand::Reap,
         }
     }
@@ -421,8 +482,7 @@ impl Generator {
             seen,
             mode: Mode::from_permits(self.rng.one_of(&[0, 0, 0, 1, 1, 2, 2, 3])),
             wait_ms: if self.rng.percent(25) { 0 } else { 1_000 },
-            lock_delay_ms: u32::from(roll == 3),
-            max_hold_ms: u32::from(roll == 4),
+            options: self.options(),
             name: self.name(),
             value: vec![1; if roll == 5 { 9 } else { 0 }],
         }
@@ -490,12 +550,18 @@ impl Generator {
         OwnedCommand::Silent { silences }
     }
 
-    fn observe(&mut self, generated: &OwnedCommand, outcomes: &Outcomes) {
+    fn observe(&mut self, generated: &OwnedCommand, table: &Table, outcomes: &Outcomes) {
+        if let OwnedCommand::Lease { name, action: LeaseAction::Acquire(_), .. } = generated {
+            self.acquires.push((SessionId(table.revision().0), RequestId::LEASE, name.clone()));
+        }
         if let OwnedCommand::Acquire(acquire) = generated {
             self.acquires.push((acquire.session, acquire.request_id, acquire.name.clone()));
         }
         for outcome in outcomes {
             match outcome {
+                Outcome::HoldEnded { session, acquire_id, name, delay_ms: 1.., .. } => {
+                    self.acquires.push((*session, *acquire_id, name.to_string()));
+                }
                 Outcome::Opened { session, is_new: true, .. } => {
                     self.sessions.push(*session);
                     self.used.push(0);

@@ -3,7 +3,6 @@
 //! Invariant: a rejected request has no effect other than applying its seen list.
 
 use lockstep_core::table::{Outcome, Response};
-use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mutation;
 use lockstep_wire::{RequestId, SessionId};
 
@@ -11,7 +10,7 @@ use super::{Content, Model, StoredOutcome, WINDOW_MAX};
 
 /// The result of looking up a request id in the window.
 pub(super) enum RequestStatus {
-    /// A retry of a completed or queued request. If `is_wait`, its wait timer is started again.
+    /// A retry of a completed or queued request. If `is_wait`, it can shorten the timeout.
     Replay { response: Response, is_wait: bool },
     /// Must not be executed.
     Rejected(Response),
@@ -78,14 +77,7 @@ impl Model {
     fn known_request(&self, id: SessionId, request_id: RequestId) -> Option<(Content, Response, bool)> {
         for lock in &self.locks {
             if let Some(hold) = lock.holds.iter().find(|hold| hold.session == id && hold.id == request_id) {
-                let grant = Grant {
-                    token: hold.token,
-                    fence: hold.fence,
-                    slot: hold.slot,
-                    hold_left_ms: 0,
-                    holders: self.live_holders(lock),
-                };
-                return Some((hold.content.clone(), Response::Granted(grant), false));
+                return Some((hold.content.clone(), self.granted(lock, hold), false));
             }
             if let Some(wait) = lock.waits.iter().find(|wait| wait.session == id && wait.id == request_id) {
                 return Some((wait.content.clone(), Response::Queued { position: wait.position }, true));
@@ -159,7 +151,11 @@ impl Model {
             RequestStatus::Replay { response, is_wait } => {
                 out.push(reply(response));
                 if is_wait {
-                    out.push(Outcome::WaitStarted { session, acquire_id: request_id, wait_ms });
+                    let timeout = self.after(wait_ms);
+                    let waits = self.locks.iter_mut().flat_map(|lock| &mut lock.waits);
+                    for wait in waits.filter(|wait| (wait.session, wait.id) == (session, request_id)) {
+                        wait.timeout = wait.timeout.min(timeout);
+                    }
                 }
                 false
             }

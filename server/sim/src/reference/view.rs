@@ -3,6 +3,7 @@
 
 use lockstep_core::table::Response;
 use lockstep_wire::entry::Command;
+use lockstep_wire::lease::DelayView;
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, Nonce, RequestId, SessionId};
@@ -24,6 +25,8 @@ pub struct LockState {
     pub holders: Vec<HolderState>,
     /// Live waits, in queue order.
     pub waiters: Vec<WaiterState>,
+    /// Occupants that are not live holds, in grant order.
+    pub delays: Vec<DelayView>,
 }
 
 /// One live hold.
@@ -41,10 +44,14 @@ pub struct HolderState {
     pub slot: u16,
     /// Grant time in Unix milliseconds.
     pub since_ms: u64,
-    /// The session's client id.
+    /// The session's client id, or the lease's owner.
     pub client_id: String,
     /// The hold's value.
     pub value: Vec<u8>,
+    /// Time until the hold's timer, or 0 without one.
+    pub left_ms: u32,
+    /// Whether the holder was asked to release.
+    pub is_release_requested: bool,
 }
 
 /// One live wait.
@@ -89,7 +96,8 @@ impl LockState {
             value: holder.value.clone(),
         });
         let waiters = self.waiters.iter().map(|waiter| (waiter.session, waiter.acquire_id, waiter.mode));
-        reads::Lock { holders: holders.collect(), waiters: waiters.collect() }
+        let delays = self.delays.iter().map(|delay| (delay.session, delay.acquire_id)).collect();
+        reads::Lock { holders: holders.collect(), waiters: waiters.collect(), delays }
     }
 }
 
@@ -112,18 +120,20 @@ impl Model {
 
     /// Whether something is left to reap.
     pub fn needs_reaping(&self) -> bool {
-        !self.reap_queue.is_empty() || (!self.pending_promotions.is_empty() && !self.in_grace_period)
+        !self.reap_queue.is_empty()
+            || (!self.pending_promotions.is_empty() && !self.in_grace_period())
+            || self.has_due_timer()
     }
 
     /// Executes `GetLock`.
     pub fn lock(&self, name: &str) -> LockState {
-        let vacant = Lock { name: name.to_owned(), holds: Vec::new(), waits: Vec::new() };
+        let vacant = Lock::default();
         let record = self.lock_record(name);
         let lock = record.unwrap_or(&vacant);
         let holders: Vec<HolderState> = lock
             .holds
             .iter()
-            .filter(|hold| self.is_live(hold.session))
+            .filter(|hold| self.is_claim_live(hold.session))
             .map(|hold| HolderState {
                 session: hold.session,
                 acquire_id: hold.id,
@@ -131,14 +141,19 @@ impl Model {
                 fence: hold.fence,
                 slot: hold.slot,
                 since_ms: hold.since_ms,
-                client_id: self.session_record(hold.session).map_or("", |it| &it.client_id).to_owned(),
+                client_id: match &hold.lease {
+                    Some(lease) => lease.owner.clone(),
+                    None => self.session_record(hold.session).map_or("", |it| &it.client_id).to_owned(),
+                },
                 value: hold.value.clone(),
+                left_ms: hold.timer().map_or(0, |timer| self.left(timer).max(1)),
+                is_release_requested: hold.is_release_requested,
             })
             .collect();
         let waiters: Vec<WaiterState> = lock
             .waits
             .iter()
-            .filter(|wait| self.is_live(wait.session))
+            .filter(|wait| self.is_claim_live(wait.session))
             .zip(1..)
             .map(|(wait, position)| WaiterState {
                 session: wait.session,
@@ -149,10 +164,18 @@ impl Model {
             })
             .collect();
         // Report the most restrictive of the holders' modes.
-        let live = lock.holds.iter().filter(|hold| self.is_live(hold.session));
+        let live = lock.holds.iter().filter(|hold| self.is_claim_live(hold.session));
         let mode = live.map(|hold| hold.mode).min_by_key(|mode| mode.permits());
         let fence_floor = FencingToken(if holders.is_empty() { self.now() } else { 0 });
-        LockState { exists: record.is_some(), mode, fence_floor, holders, waiters }
+        let delays = self.delays(lock).into_iter().map(|(hold, end)| DelayView {
+            session: hold.session,
+            acquire_id: hold.id,
+            token: hold.token,
+            mode: hold.mode,
+            slot: hold.slot,
+            left_ms: self.left(end).max(1),
+        });
+        LockState { exists: record.is_some(), mode, fence_floor, holders, waiters, delays: delays.collect() }
     }
 
     /// Executes `GetSession`, and includes the next request id.
@@ -220,11 +243,13 @@ impl Model {
             }
             Command::Noop
             | Command::OpenSession { .. }
-            | Command::CancelWait { .. }
+            | Command::Lease(_)
+            | Command::RequestRelease(_)
+            | Command::ClearDelay(_)
             | Command::EndSessions { .. }
             | Command::Reap
             | Command::EndHold { .. }
-            | Command::Clock { .. }
+            | Command::Tick { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod

@@ -4,8 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::{
-    LOCK_DELAY_MS_MAX, NAME_BYTES_MAX, REQUEST_ID_LIMIT, REQUEST_WINDOW_MAX, WAIT_MS_MAX,
+    LEASE_MS_MAX, LOCK_DELAY_MS_MAX, NAME_BYTES_MAX, REQUEST_ID_LIMIT, REQUEST_WINDOW_MAX, WAIT_MS_MAX,
 };
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Acquire, Mode, Mutation, Request};
@@ -36,8 +37,7 @@ struct AcquireArgs {
     name: String,
     mode: Mode,
     wait_ms: u32,
-    lock_delay_ms: u32,
-    max_hold_ms: u32,
+    options: HoldOptions,
     value: &'static [u8],
 }
 
@@ -55,8 +55,7 @@ impl OwnedMutation {
                     mutation,
                     mode: args.mode,
                     wait_ms: args.wait_ms,
-                    lock_delay_ms: args.lock_delay_ms,
-                    max_hold_ms: args.max_hold_ms,
+                    options: args.options,
                     name: &args.name,
                     value: args.value,
                 }));
@@ -222,8 +221,7 @@ impl RequestGenerator {
             name: self.name(rng),
             mode: Mode::from_permits(rng.one_of(&[0, 0, 1, 2])),
             wait_ms: rng.one_of(&[0, 100, 2_000]),
-            lock_delay_ms: 0,
-            max_hold_ms: 0,
+            options: HoldOptions::NONE,
             value: b"forged",
         }
     }
@@ -283,16 +281,12 @@ impl RequestGenerator {
                 body = Some(Body::SetValue { acquire_id: request_id });
                 Status::Invalid
             }
-            3 => {
-                args.lock_delay_ms = 5;
-                Status::Unsupported
-            }
-            4 => {
-                args.max_hold_ms = 5;
-                Status::Unsupported
+            3 | 4 => {
+                args.options.min_hold_ms = LEASE_MS_MAX + 1;
+                Status::Invalid
             }
             5 => {
-                args.lock_delay_ms = LOCK_DELAY_MS_MAX + 1;
+                args.options.lock_delay_ms = LOCK_DELAY_MS_MAX + 1;
                 Status::Invalid
             }
             6 => {

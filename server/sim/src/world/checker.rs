@@ -8,12 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use lockstep_core::table::{Outcome, Response, Table};
 use lockstep_core::{Cell, RecordHead};
 use lockstep_wire::entry::Command;
+use lockstep_wire::lease::{HoldId, Lease};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, NodeId, Nonce, SessionId, Term};
 
 use crate::mark::{EntryCoverage, Mark, Marks};
 use crate::oracle::bootstrap::BootstrapOracle;
+use crate::oracle::cell_time::CellTime;
 use crate::oracle::committed_log::CommittedLog;
 use crate::oracle::durability::Acknowledgements;
 use crate::oracle::election::Elections;
@@ -21,6 +23,7 @@ use crate::oracle::exclusion::Resources;
 use crate::oracle::keep_alive::{KeepAliveOracle, ProcessId};
 use crate::oracle::lateness::Lateness;
 use crate::oracle::leadership::Leadership;
+use crate::oracle::lease::Leases;
 use crate::oracle::majority::{Disks, HardState};
 use crate::oracle::matching::Matching;
 use crate::oracle::membership::Memberships;
@@ -32,6 +35,7 @@ use crate::oracle::reads::Reads;
 use crate::oracle::rejection::Rejections;
 use crate::oracle::space::Space;
 use crate::oracle::staleness::Staleness;
+use crate::oracle::timer::{EntryTime, Timers};
 use crate::oracle::token::Tokens;
 use crate::oracle::value::Values;
 use crate::oracle::wait::Waits;
@@ -74,6 +78,11 @@ pub(super) struct CellCheckers {
     pub(super) leadership: Leadership,
     pub(super) lateness: Lateness,
     pub(super) waits: Waits,
+    pub(super) leases: Leases,
+    pub(super) timers: Timers,
+    cell_time: CellTime,
+    /// The true time at which the leader appended each uncommitted entry.
+    appended: BTreeMap<(LogIndex, Term), SimTime>,
     /// Every wire to which a leader has attached each session.
     attached: BTreeSet<(SessionId, WireId)>,
     pub(super) nonces: Nonces,
@@ -148,6 +157,8 @@ pub(super) struct Checkers {
     pub(super) changes_done: Vec<(CellId, Change, usize)>,
     violation: Option<Violation>,
     pub(super) now: SimTime,
+    /// When the running iteration read its clock, which precedes `now` after a stall.
+    iteration_start: SimTime,
     /// Number of committed entries.
     pub(super) entries: u64,
     marks: Marks,
@@ -168,6 +179,10 @@ impl Checkers {
             leadership: Leadership::default(),
             lateness: Lateness::default(),
             waits: Waits::default(),
+            leases: Leases::default(),
+            timers: Timers::default(),
+            cell_time: CellTime::default(),
+            appended: BTreeMap::new(),
             attached: BTreeSet::new(),
             coverage: EntryCoverage::default(),
             revoked: Revoked::default(),
@@ -196,6 +211,7 @@ impl Checkers {
             changes_done: Vec::new(),
             violation: None,
             now: 0,
+            iteration_start: 0,
             entries: 0,
             marks: Marks::default(),
         }
@@ -232,6 +248,13 @@ impl Checkers {
         self.cells.iter().map(|(cell, checkers)| (*cell, checkers))
     }
 
+    pub(super) fn on_iteration(&mut self, start: SimTime) {
+        self.iteration_start = start;
+        if self.space.is_any_full() {
+            self.cells.values_mut().for_each(|cell| cell.timers.on_disk_full(self.now));
+        }
+    }
+
     /// Checks an append. `mirror` is the log before it.
     pub(super) fn on_appended(
         &mut self,
@@ -242,6 +265,10 @@ impl Checkers {
         payload: &[u8],
     ) {
         let index = LogIndex(mirror.len() as u64 + 1);
+        let (start, checkers) = (self.iteration_start, self.cell(id));
+        if index > checkers.committed_log.last() {
+            checkers.appended.entry((index, term)).or_insert(start);
+        }
         let prev_term = mirror.last().map_or(Term(0), |(term, _)| *term);
         let verdict = self.cell(id).matching.on_appended(node, index, term, prev_term, hash_bytes(payload));
         self.record(verdict);
@@ -274,9 +301,10 @@ impl Checkers {
     }
 
     /// Resets a cell to the restored `table`, whose last entry has `term`.
-    pub(super) fn on_cell_restored(&mut self, id: CellId, term: Term, table: Table) {
+    pub(super) fn on_cell_restored(&mut self, id: CellId, term: Term, table: Table, grace_ms: u32) {
         self.hit(Mark::CellRestored);
-        self.cell(id).on_restored(term, table);
+        let now = self.now;
+        self.cell(id).on_restored(term, table, grace_ms, now);
     }
 
     /// Ignores in-flight replies from the old cluster.
@@ -332,7 +360,7 @@ impl Checkers {
         cell: &Cell,
         mirror: &Mirror,
     ) -> Verdict {
-        let applied = cell.applied();
+        let (applied, now) = (cell.applied(), self.now);
         for index in (before.0 + 1..=applied.0).map(LogIndex) {
             let at = usize::try_from(index.0 - 1).expect("index fits in usize");
             let Some((term, payload)) = mirror.get(at) else {
@@ -346,7 +374,7 @@ impl Checkers {
             if checkers.committed_log.on_applied(node, index, *term, payload, newest)? {
                 checkers.check_majority(index, *term, cell.raft().is_leader(), mirror)?;
                 let removed = checkers.memberships.on_committed(index, payload, newest)?;
-                let outcomes = checkers.on_committed(index, (*term, newest), payload)?;
+                let outcomes = checkers.on_committed(index, (*term, newest), payload, now)?;
                 checkers.committed_log.on_digest(CHECKER_NODE, index, checkers.tables.table().digest())?;
                 self.entries += 1;
                 self.collect_session_ends(id, &outcomes);
@@ -496,7 +524,7 @@ fn is_granted_at_once(payload: &[u8], outcomes: &[Outcome]) -> bool {
 impl CellCheckers {
     /// Discards the history after the backup and ends the old epoch. Issued tokens and the clients' leases
     /// stay in force.
-    fn on_restored(&mut self, term: Term, table: Table) {
+    fn on_restored(&mut self, term: Term, table: Table, grace_ms: u32, now: SimTime) {
         let (epoch, through) = (table.epoch(), table.applied());
         self.committed_log.on_restored(through, term);
         self.elections.on_restored();
@@ -514,10 +542,14 @@ impl CellCheckers {
         self.disks.on_restored();
         self.memberships.on_restored();
         self.matching.on_restored(through);
-        self.queues.on_restored();
+        self.queues.on_restored(grace_ms);
+        self.leases.on_restored();
+        self.timers.on_restored(now, grace_ms);
+        self.cell_time = CellTime::default();
+        self.appended.clear();
         self.staleness = Staleness::default();
         self.coverage.on_restored();
-        self.tables.restore(table);
+        self.tables.restore(table, grace_ms);
     }
 
     /// `term` is the entry's term, and `newest` the latest term with a leader.
@@ -526,6 +558,7 @@ impl CellCheckers {
         index: LogIndex,
         (term, newest): (Term, Term),
         payload: &[u8],
+        now: SimTime,
     ) -> Result<Vec<Outcome>, Violation> {
         let command = match Command::decode(payload) {
             Ok(command) => command,
@@ -544,15 +577,23 @@ impl CellCheckers {
             .apply(index, &command)
             .or_else(|it| model_mismatch(format!("entry {index}: {it}")))?;
         self.acknowledgements.on_entry(index, &outcomes);
-        self.queues.on_entry(index, &command, &outcomes)?;
-        self.changes.on_entry(&outcomes, self.tables.table());
+        let unified = self.leases.on_entry(&command, &outcomes, self.tables.table())?;
+        self.queues.on_entry(index, &unified.command, &unified.outcomes)?;
+        self.changes.on_entry(&unified.outcomes, self.tables.table(), &self.leases);
         self.revoked.on_entry(&outcomes);
         for outcome in &outcomes {
             if let Outcome::Opened { session, ttl_ms, is_new: true } = outcome {
                 self.lateness.on_opened(*session, *ttl_ms, &self.leadership);
             }
         }
-        self.waits.on_entry(&command, &outcomes, &self.leadership)?;
+        let appended = self.appended.remove(&(index, term)).expect("a committed entry was appended");
+        match command {
+            Command::Tick { .. } | Command::Reap => self.timers.check_all(&self.leadership)?,
+            Command::Noop => self.coverage.on_term_started(index),
+            _ => {}
+        }
+        self.timers.on_entry(EntryTime { appended, committed: now }, &unified, self.tables.table())?;
+        self.cell_time.on_entry(appended, &command)?;
         self.coverage.on_entry(term, newest, &command, &outcomes);
         self.nonces.on_entry(index, &command, &outcomes)?;
         if self.once.is_completed(&command) {
@@ -561,7 +602,7 @@ impl CellCheckers {
         self.once.on_entry(index, &command, &outcomes)?;
         self.orphans.on_entry(&command, &outcomes)?;
         self.reads.on_entry(index);
-        self.values.on_entry(&command, &outcomes);
+        self.values.on_entry(&unified.command, &unified.outcomes);
         for name in self.affected_names(&command) {
             let lock = lock_of(self.tables.table(), &name).to_observation();
             self.values.on_lock(&lock)?;
@@ -584,13 +625,16 @@ impl CellCheckers {
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
             | Command::Policy(_)
-            | Command::Clock { .. }
+            | Command::RequestRelease(_)
             | Command::Members(_) => Vec::new(),
             Command::Acquire(acquire) => vec![acquire.name.to_owned()],
-            Command::Release { name, .. } | Command::EndHold { name, .. } => vec![(*name).to_owned()],
+            Command::Lease(Lease { name, .. })
+            | Command::ClearDelay(HoldId { name, .. })
+            | Command::Release { name, .. }
+            | Command::EndHold { name, .. } => vec![(*name).to_owned()],
             Command::Cancel { .. }
             | Command::SetValue { .. }
-            | Command::CancelWait { .. }
+            | Command::Tick { .. }
             | Command::EndSessions { .. }
             | Command::DenyWait { .. }
             | Command::Reap => self.reads.names().map(str::to_owned).collect(),

@@ -212,6 +212,7 @@ impl Client {
                 fence: hold.fence,
                 slot: hold.slot,
             })
+            .chain(self.valid_leases(checkers, now))
             .collect()
     }
 
@@ -222,6 +223,9 @@ impl Client {
         (incarnation, call): (u64, u64),
         now: SimTime,
     ) -> bool {
+        if self.valid_leases(checkers, now).any(|lease| lease.holder == (self.index, incarnation, call)) {
+            return self.is_running;
+        }
         let is_match = |hold: &&TaskHold| {
             hold.call == CallId(call) && !checkers.is_revoked(self.cell, hold.session, hold.token)
         };

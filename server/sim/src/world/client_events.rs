@@ -24,6 +24,10 @@ impl Client {
             env.fabric.trace.record(now, &words, || format!("client {}: {event:?}", self.index));
             match event {
                 Event::Queued { .. } | Event::Confirmed { .. } | Event::MembersLearned { .. } => {}
+                Event::ReleaseRequested { acquire, .. } => {
+                    env.checkers.hit(Mark::SessionAskedToRelease);
+                    self.driver.asked_to_release.insert(acquire);
+                }
                 Event::Finished { call, outcome } => self.on_finished(call, outcome, env),
                 Event::SessionChanged { session, condition } => {
                     self.on_condition(session, condition, leases, env);
@@ -90,7 +94,8 @@ impl Client {
         let is_safe = self.relies_on(key, now);
         let Some(index) = self.driver.task_of(acquire) else { return };
         if let State::Holding(hold) = &self.driver.tasks[index].state {
-            if is_safe && !env.checkers.is_revoked(self.cell, hold.session, hold.token) {
+            let is_max_hold = hold.has_max_hold && reason == LossReason::Ended(EndReason::MaxHold);
+            if is_safe && !is_max_hold && !env.checkers.is_revoked(self.cell, hold.session, hold.token) {
                 env.checkers.record(violated(
                     HOLD_LASTS,
                     format!(
@@ -111,13 +116,16 @@ impl Client {
         let Some(index) = self.driver.task_of(call) else { return };
         env.checkers.record(self.check_probe(index, &outcome));
         match (self.driver.tasks[index].state.clone(), outcome) {
-            (State::Acquiring { .. }, Outcome::Granted(grant)) => self.on_granted(index, call, grant, now),
+            (State::Acquiring { .. }, Outcome::Granted(grant)) => self.on_granted(index, call, grant, env),
+            (State::Leasing(lease), outcome) => self.on_lease_finished(index, *lease, &outcome, env),
             (State::Releasing { hold, .. }, Outcome::StaleToken) => {
                 self.on_stale_release(index, &hold, env);
             }
             (State::Acquiring { name, .. }, Outcome::Lost { token, reason }) => {
                 let key = self.driver.slots[self.driver.tasks[index].slot].session;
-                if reason != EndReason::Revoked && key.is_some_and(|key| self.relies_on(key, now)) {
+                if !matches!(reason, EndReason::Revoked | EndReason::MaxHold)
+                    && key.is_some_and(|key| self.relies_on(key, now))
+                {
                     env.checkers.record(violated(
                         HOLD_LASTS,
                         format!(
@@ -152,28 +160,31 @@ impl Client {
         }
     }
 
-    fn on_granted(&mut self, index: usize, call: CallId, grant: Grant, now: SimTime) {
+    fn on_granted(&mut self, index: usize, call: CallId, grant: Grant, env: &mut ClientEnv<'_>) {
+        let now = env.fabric.now();
         let key = self.driver.slots[self.driver.tasks[index].slot].session;
         let session = key.and_then(|key| self.core.session_id(key));
         let State::Acquiring { name, mode, .. } = self.driver.tasks[index].state.clone() else { return };
-        let (Some(session), Some(_)) = (session, self.core.acquire_id(call)) else {
+        let (Some(session), Some(acquire_id)) = (session, self.core.acquire_id(call)) else {
             // The hold is already lost, and its event follows.
             return self.driver.set_idle(index, now);
         };
         self.driver.last_token = grant.token;
         let release_at = now + self.driver.rng.exponential(self.driver.workload.hold_mean);
         let Grant { token, fence, slot, .. } = grant;
-        let hold = TaskHold { call, name, mode, token, fence, slot, session, release_at };
+        let has_max_hold = env.checkers.cell(self.cell).timers.has_timer((session, acquire_id));
+        let hold =
+            TaskHold { call, name, mode, token, fence, slot, session, acquire_id, has_max_hold, release_at };
         self.driver.holds_changed = true;
         self.driver.tasks[index].state = State::Holding(hold);
         self.driver.tasks[index].due = now;
     }
 
-    /// Unless revoked, a hold must still exist while its session is safe.
+    /// Unless revoked or limited by a max-hold, a hold must still exist while its session is safe.
     fn on_stale_release(&mut self, index: usize, hold: &TaskHold, env: &mut ClientEnv<'_>) {
         let now = env.fabric.now();
         let is_revoked = env.checkers.is_revoked(self.cell, hold.session, hold.token);
-        if !is_revoked && self.relies_on_hold(index, hold, now) {
+        if !is_revoked && !hold.has_max_hold && self.relies_on_hold(index, hold, now) {
             env.checkers.record(violated(
                 HOLD_LASTS,
                 format!(
@@ -190,10 +201,6 @@ pub(super) fn describe_end(reason: EndReason) -> &'static str {
     match reason {
         EndReason::Expired => "expires",
         EndReason::Closed => "is closed",
-        EndReason::Released
-        | EndReason::Cancelled
-        | EndReason::Revoked
-        | EndReason::MaxHold
-        | EndReason::CellRestored => "ends",
+        EndReason::Released | EndReason::Cancelled | EndReason::Revoked | EndReason::MaxHold => "ends",
     }
 }

@@ -416,7 +416,9 @@ impl World {
             return false;
         }
         let (incarnation, clock, cell) = (old.incarnation + 1, old.clock.clone(), old.cell);
-        self.clients[client] = Client::new(&self.plan, (client, cell), incarnation, clock, now);
+        let mut new = Client::new(&self.plan, (client, cell), incarnation, clock, now);
+        new.driver.inherit_keys(&old.driver);
+        self.clients[client] = new;
         if self.is_winding_down {
             self.clients[client].driver.wind_down();
         }

@@ -16,6 +16,7 @@ use super::fault::{Cuts, Fault, cut_both};
 use super::network::Site;
 use super::probe;
 use super::schedule::{Event, MS, SimTime};
+use super::timed::LONG_LEASE_SUFFIX;
 use crate::mark::Mark;
 use crate::oracle::orphan::Orphans;
 use crate::oracle::{Verdict, Violation};
@@ -99,7 +100,10 @@ impl World {
             |(id, checkers, node)| {
                 let is_checked = self.is_healthy(node.index) && self.is_member(node.index, id);
                 let table = node.cell(id).filter(|_| is_checked)?.table();
-                let (sessions, locks) = (table.sessions_len(), table.locks_len());
+                let has_long_lease =
+                    checkers.timers.sessionless().any(|name| name.ends_with(LONG_LEASE_SUFFIX));
+                let (sessions, locks) =
+                    (table.sessions_len(), table.locks_len() - usize::from(has_long_lease));
                 let open = checkers.lateness.sessions().count();
                 ((sessions, locks, open) != (0, 0, 0)).then(|| {
                     format!(
@@ -265,6 +269,11 @@ impl World {
         self.checkers.each_cell().find_map(|(cell, checkers)| {
             let committed = checkers.committed_log.last();
             if !self.cannot_bootstrap(cell) {
+                if let Some(name) =
+                    checkers.timers.sessionless().find(|name| !name.ends_with(LONG_LEASE_SUFFIX))
+                {
+                    return Some(format!("{name} still has a lease or delay"));
+                }
                 let orphan = || self.orphaned_session(cell, checkers);
                 return self.pending_cell_work(cell, committed).or_else(|| {
                     orphan()

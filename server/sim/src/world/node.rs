@@ -43,6 +43,8 @@ struct Stall {
 /// The clock reading and arrival count at the start of an iteration.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IterationStart {
+    /// The true time at which the clock was read.
+    pub(super) at: SimTime,
     pub(super) clock: Time,
     /// Counted from process start.
     pub(super) arrived: u64,
@@ -171,6 +173,6 @@ impl Node {
 
     fn iteration_start(&self, now: SimTime) -> IterationStart {
         let arrived = self.process.as_ref().map_or(0, Process::arrived);
-        IterationStart { clock: Time(self.clock.read(now)), arrived }
+        IterationStart { at: now, clock: Time(self.clock.read(now)), arrived }
     }
 }

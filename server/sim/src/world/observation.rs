@@ -46,6 +46,10 @@ impl Checkers {
                 let verdict = checkers.acknowledge(origin);
                 self.record(verdict);
             }
+            Event::ReleaseRequested(hold) => {
+                let verdict = self.cell(cell).leases.on_release_requested((hold.session, hold.acquire_id));
+                self.record(verdict);
+            }
             Event::ShuttingDown { .. } => {}
             Event::MembersChanged { .. } => self.hit(Mark::MembersNotified),
         }
@@ -57,6 +61,7 @@ impl Checkers {
         }
         if let Pending::Lock { name, .. }
         | Pending::Token { name, .. }
+        | Pending::Lease { name, .. }
         | Pending::Mutation(PendingMutation { kind: MutationKind::Acquire { name, .. }, .. }) = pending
         {
             routing::on_reply(name, cell, self.cells_total(), reply)?;
@@ -102,7 +107,16 @@ impl Checkers {
                 checkers.acknowledge(checkers.acknowledgements.on_revoked(*acquire))
             }
             // The acquire may still be waiting and be granted later.
-            (Pending::Revoke(_), Reply::StaleToken) => Ok(()),
+            (Pending::Revoke(_) | Pending::RequestRelease(_), Reply::StaleToken) => Ok(()),
+            (Pending::RequestRelease(hold), Reply::Done) => {
+                self.cell(cell).leases.on_release_requested(*hold)
+            }
+            (Pending::ClearDelay(_), Reply::Done | Reply::StaleToken) => Ok(()),
+            (Pending::Lease { key, committed, .. }, reply) => {
+                let Ok(response) = to_response(reply) else { return Ok(()) };
+                let checkers = self.cell(cell);
+                checkers.acknowledge(checkers.leases.on_reply(*key, *committed, response))
+            }
             (Pending::Listing { listing, floor }, Reply::Page(page)) => {
                 self.cell(cell).check_page(listing, *floor, page)
             }
@@ -166,7 +180,8 @@ impl Checkers {
             value: row.value.to_vec(),
         });
         let waiters = view.waiters.iter().map(|row| (row.session, row.acquire_id, row.mode));
-        let actual = Lock { holders: holders.collect(), waiters: waiters.collect() };
+        let delays = view.delays.iter().map(|row| (row.session, row.acquire_id)).collect();
+        let actual = Lock { holders: holders.collect(), waiters: waiters.collect(), delays };
         let at = (index_of(view.revision), view.fence_floor);
         self.cell(cell).reads.on_lock_read(name, at, &actual, floor)?;
         self.check_floor(cell, name, view.fence_floor, token_floor)

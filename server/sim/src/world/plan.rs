@@ -13,6 +13,7 @@ use lockstep_wire::{BootstrapId, CellId, ClusterId, Epoch, Incarnation, Name, No
 
 use super::defect::Defect;
 use super::schedule::{MS, SimTime};
+use super::timed::{LEASE_TTL_MS_MAX, OPTION_MS_MAX};
 use crate::random::{Purpose, RngStream};
 
 /// Timing of a differently configured node. Two of its heartbeat intervals exceed the others' minimum
@@ -99,6 +100,13 @@ pub struct Workload {
     pub edge_case_percent: u64,
     /// Uses names that are prefixes of each other or have the maximum length.
     pub has_edge_case_names: bool,
+    /// Percentage of acquires that take a lease.
+    pub lease_percent: u64,
+    /// Percentage of leases that last 24 hours. A restore would then need a grace period of that length.
+    pub long_lease_percent: u64,
+    /// Percentage of acquires with each hold option, and of lock reads that lead to a release request or
+    /// clear a delay.
+    pub option_percent: u64,
 }
 
 /// The parameters of a run.
@@ -154,6 +162,8 @@ pub struct Plan {
     pub faults: FaultPlan,
     /// Duration of the safety phase, in which faults are injected.
     pub fault_duration: SimTime,
+    /// The grace period after a restore.
+    pub grace_ms: u32,
     /// Maximum number of nodes that stay faulty in the liveness phase. Capped at a minority.
     pub unhealed_max: usize,
     /// Mean time between faults in the bootstrap burst.
@@ -209,7 +219,22 @@ impl Plan {
         if timing.percent(10) {
             plan.slow_nodes = timing.index(plan.nodes + 1);
         }
+        plan.draw_timers(&mut RngStream::new(seed, Purpose::Timed, u64::MAX));
         plan
+    }
+
+    fn draw_timers(&mut self, rng: &mut RngStream) {
+        // The shortest safe period.
+        self.grace_ms = self.workload.ttl_ms.1.max(LEASE_TTL_MS_MAX) + OPTION_MS_MAX;
+        if rng.percent(60) {
+            return;
+        }
+        (self.workload.lease_percent, self.workload.option_percent) =
+            rng.one_of(&[(0, 30), (30, 0), (30, 10), (80, 30)]);
+        self.workload.long_lease_percent = if self.faults.restores { 0 } else { 10 };
+        if rng.percent(20) {
+            self.limits.ended_keys_per_namespace_max = 8;
+        }
     }
 
     fn draw_rare_features(&mut self, rng: &mut RngStream) {
@@ -279,6 +304,7 @@ impl Plan {
             watch_limits: WatchLimits::default(),
             faults: FaultPlan::default(),
             fault_duration: 20_000 * MS,
+            grace_ms: 60_000,
             unhealed_max: 0,
             start_mean: 0,
             bootstrap_gap_mean: 50 * MS,
@@ -428,6 +454,9 @@ impl Workload {
             drop_percent: 10,
             edge_case_percent: 10,
             has_edge_case_names: false,
+            lease_percent: 0,
+            long_lease_percent: 0,
+            option_percent: 0,
         }
     }
 
@@ -450,6 +479,9 @@ impl Workload {
             drop_percent: 0,
             edge_case_percent: 0,
             has_edge_case_names: false,
+            lease_percent: 0,
+            long_lease_percent: 0,
+            option_percent: 0,
         }
     }
 

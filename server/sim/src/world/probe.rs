@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use lockstep_client::core::{AcquireOptions, Outcome, Query, SessionKey};
 use lockstep_wire::CellId;
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::request::Mode;
 
 use super::client::Client;
@@ -71,7 +72,13 @@ impl Client {
             State::Reading { call, name: None }
         } else if let Some(name) = probe.names.front().cloned() {
             let mode = Mode::Exclusive;
-            let options = AcquireOptions { name: name.clone(), mode, wait_ms: 0, value: Vec::new() };
+            let options = AcquireOptions {
+                name: name.clone(),
+                mode,
+                wait_ms: 0,
+                value: Vec::new(),
+                timing: HoldOptions::NONE,
+            };
             let call = self.core.acquire(key, options, local);
             State::Acquiring { call, name, mode, cancel_at: None }
         } else {

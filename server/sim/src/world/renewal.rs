@@ -19,6 +19,10 @@ pub(super) fn kept_alive_by(
         Request::OpenSession { nonce, .. } => by_nonce(nonce).into_iter().collect(),
         Request::CloseSession { .. }
         | Request::Acquire(_)
+        | Request::Lease(_)
+        | Request::RequestRelease(_)
+        | Request::ClearDelay(_)
+        | Request::EndGracePeriod
         | Request::Cancel { .. }
         | Request::Release { .. }
         | Request::SetValue { .. }

@@ -37,7 +37,7 @@ impl World {
         };
         self.epoch = Epoch(self.epoch.0 + 1);
         let restore = |backup: Backup| Backup {
-            table: backup.table.restored(self.epoch).expect("the new epoch is higher"),
+            table: backup.table.restored(self.epoch, self.plan.grace_ms).expect("the new epoch is higher"),
             ..backup
         };
         let mut restored: Vec<Backup> = backups.into_iter().map(restore).collect();
@@ -48,9 +48,10 @@ impl World {
             node.machine.restore(&self.plan, index, &mut restored);
             node.lost_cells.clear();
         }
+        self.checkers.now = self.fabric.now();
         self.checkers.on_cluster_restored();
         for Backup { cell, snapshot, table } in restored {
-            self.checkers.on_cell_restored(cell, snapshot.term, table);
+            self.checkers.on_cell_restored(cell, snapshot.term, table, self.plan.grace_ms);
         }
         for node in 0..self.nodes.len() {
             self.inject(&Fault::Start(node));

@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 
 use lockstep_client::core::Listing;
-use lockstep_wire::entry::Command;
+use lockstep_wire::entry::{self, Command};
 use lockstep_wire::frame::{Assembler, Frame};
+use lockstep_wire::lease::KeyHash;
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX};
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::policy::PrincipalId;
@@ -37,6 +38,15 @@ pub(super) enum Pending {
     Close(SessionId),
     EndSession(SessionId),
     Revoke(RequestKey),
+    RequestRelease(RequestKey),
+    ClearDelay(RequestKey),
+    Lease {
+        name: String,
+        key: KeyHash,
+        /// The entry kind.
+        kind: u16,
+        committed: LogIndex,
+    },
     /// The first page of a list.
     Listing {
         listing: Listing,
@@ -77,6 +87,7 @@ impl Pending {
     pub(super) fn allocates(&self) -> bool {
         match self {
             Pending::Open { .. } => true,
+            Pending::Lease { kind, .. } => *kind == entry::kind::ACQUIRE_LEASE,
             Pending::Mutation(pending) => {
                 matches!(pending.kind, MutationKind::Acquire { .. } | MutationKind::SetValue)
             }
@@ -85,6 +96,8 @@ impl Pending {
             | Pending::Close(_)
             | Pending::EndSession(_)
             | Pending::Revoke(_)
+            | Pending::RequestRelease(_)
+            | Pending::ClearDelay(_)
             | Pending::Listing { .. }
             | Pending::Lock { .. }
             | Pending::Token { .. }
@@ -99,6 +112,9 @@ impl Pending {
             Pending::Open { operation, .. } => Some(*operation),
             Pending::Close(session) => Some(Operation::Close(*session)),
             Pending::EndSession(session) => Some(Operation::End(*session)),
+            Pending::Lease { key, kind, .. } => Some(Operation::Lease(*key, *kind)),
+            Pending::RequestRelease(hold) => Some(Operation::RequestRelease(*hold)),
+            Pending::ClearDelay(hold) => Some(Operation::ClearDelay(*hold)),
             Pending::Revoke(acquire) => Some(Operation::Revoke(*acquire)),
             Pending::Mutation(pending) => {
                 Some(Operation::Mutation { request: pending.request, content: pending.content })
@@ -224,6 +240,17 @@ impl Checkers {
             Request::CloseSession { session } => Pending::Close(session),
             Request::EndSession { session } => Pending::EndSession(session),
             Request::Revoke { session, acquire_id, .. } => Pending::Revoke((session, acquire_id)),
+            Request::RequestRelease(hold) => Pending::RequestRelease((hold.session, hold.acquire_id)),
+            Request::ClearDelay(hold) => Pending::ClearDelay((hold.session, hold.acquire_id)),
+            Request::Lease(lease) => {
+                let (lease, committed) = (lease.hashed(), self.cell(cell).committed_log.last());
+                Pending::Lease {
+                    name: lease.name.to_owned(),
+                    key: lease.key,
+                    kind: Command::Lease(lease).kind(),
+                    committed,
+                }
+            }
             // Simulated lists always fit in one page.
             Request::List(List { target, after: [] }) => {
                 let listing = match target {
@@ -270,6 +297,7 @@ impl Checkers {
             Request::List(_)
             | Request::Watch(_)
             | Request::Unwatch { .. }
+            | Request::EndGracePeriod
             | Request::Status
             | Request::Members
             | Request::Policy(_)
@@ -315,11 +343,13 @@ pub(super) fn operations_of(command: &Command<'_>) -> Vec<Operation> {
             sessions.iter().map(Operation::End).collect()
         }
         Command::EndHold { session, acquire_id, .. } => vec![Operation::Revoke((*session, *acquire_id))],
+        Command::RequestRelease(hold) => vec![Operation::RequestRelease((hold.session, hold.acquire_id))],
+        Command::ClearDelay(hold) => vec![Operation::ClearDelay((hold.session, hold.acquire_id))],
+        Command::Lease(lease) => vec![Operation::Lease(lease.key, command.kind())],
         Command::Noop
-        | Command::CancelWait { .. }
         | Command::EndSessions { .. }
         | Command::Reap
-        | Command::Clock { .. }
+        | Command::Tick { .. }
         | Command::SessionsSilent { .. }
         | Command::SessionsReturned { .. }
         | Command::EndGracePeriod

@@ -3,15 +3,18 @@
 //! Each task has at most one operation that it waits for. Ordinary and unusual operations use separate RNG
 //! streams. Rates are in `plan`, and `client_events` handles the outcomes.
 
-use lockstep_client::core::{AcquireOptions, CallId, Listing, LockInfo, Query, SessionKey};
+use std::collections::BTreeSet;
+
+use lockstep_client::core::{AcquireOptions, CallId, LeaseCall, Listing, LockInfo, Query, SessionKey};
 use lockstep_wire::limit::{VALUE_BYTES_MAX, WAIT_MS_MAX};
 use lockstep_wire::request::Mode;
-use lockstep_wire::{CellId, FencingToken, Nonce, SessionId};
+use lockstep_wire::{CellId, FencingToken, Nonce, RequestId, SessionId};
 
 use super::client::{Client, ClientEnv};
 use super::plan::{Names, Plan, Workload};
 use super::probe::Probe;
 use super::schedule::{Event as Scheduled, MS, SimTime};
+use super::timed::LeaseTask;
 use crate::oracle::exclusion::Write;
 use crate::random::{Purpose, RngStream};
 
@@ -26,6 +29,9 @@ pub(super) struct TaskHold {
     pub(super) fence: FencingToken,
     pub(super) slot: u16,
     pub(super) session: SessionId,
+    pub(super) acquire_id: RequestId,
+    /// The hold may end while its session is safe. `oracle::timer` checks when.
+    pub(super) has_max_hold: bool,
     pub(super) release_at: SimTime,
 }
 
@@ -39,6 +45,7 @@ pub(super) enum State {
         cancel_at: Option<SimTime>,
     },
     Holding(TaskHold),
+    Leasing(Box<LeaseTask>),
     Releasing {
         call: CallId,
         hold: TaskHold,
@@ -79,6 +86,12 @@ pub(super) struct Driver {
     pub(super) variety_rng: RngStream,
     /// Decides lists and revocations.
     pub(super) admin_rng: RngStream,
+    /// Decides leases and hold options.
+    pub(super) timed_rng: RngStream,
+    /// Requests to send again as delayed duplicates.
+    pub(super) finished_leases: Vec<LeaseCall>,
+    /// The acquires for which a release request has arrived.
+    pub(super) asked_to_release: BTreeSet<CallId>,
     pub(super) slots: Vec<SessionSlot>,
     pub(super) tasks: Vec<Task>,
     /// The most recent token granted to any task.
@@ -116,6 +129,9 @@ impl Driver {
             rng,
             variety_rng: RngStream::new(plan.seed, Purpose::Variety, number + 1),
             admin_rng: RngStream::new(plan.seed, Purpose::Admin, number),
+            timed_rng: RngStream::new(plan.seed, Purpose::Timed, number),
+            finished_leases: Vec::new(),
+            asked_to_release: BTreeSet::new(),
             slots,
             tasks,
             last_token: FencingToken(0),
@@ -146,6 +162,7 @@ impl Driver {
         self.tasks.iter().filter_map(|task| match &task.state {
             State::Holding(hold) => Some(hold),
             State::Idle
+            | State::Leasing(_)
             | State::Acquiring { .. }
             | State::Releasing { .. }
             | State::Reading { .. }
@@ -175,6 +192,7 @@ impl Driver {
             | State::Reading { call: own, .. }
             | State::Closing { call: own } => *own == call,
             State::Holding(hold) => hold.call == call,
+            State::Leasing(lease) => lease.call == Some(call),
             State::Idle => false,
         })
     }
@@ -197,13 +215,16 @@ impl Driver {
     /// Sometimes revokes the hold or session of the lock's first holder.
     pub(super) fn draw_revocation(&mut self, name: &str, info: &LockInfo) -> Option<Query> {
         let revokes = self.workload.revokes && !self.is_winding_down && self.probe.is_none();
+        if revokes && let Some(query) = self.draw_timed_admin(name, info) {
+            return Some(query);
+        }
         let holder = info.holders.first().filter(|_| revokes)?;
         let owner = holder.session.id;
         match self.admin_rng.below(100) {
             0..4 => {
                 Some(Query::Revoke { name: name.to_owned(), session: owner, acquire_id: holder.acquire_id })
             }
-            4..6 => Some(Query::EndSession { session: owner }),
+            4..6 if holder.acquire_id != RequestId::LEASE => Some(Query::EndSession { session: owner }),
             _ => None,
         }
     }
@@ -233,8 +254,10 @@ impl Client {
                     self.core.cancel(call, local);
                     self.driver.set_idle(index, now);
                 }
+                State::Leasing(lease) if task.due <= now => self.advance_lease(index, *lease, env),
                 State::Holding(hold) if task.due <= now => self.use_hold(index, &hold, env),
                 State::Idle
+                | State::Leasing(_)
                 | State::Acquiring { .. }
                 | State::Holding(_)
                 | State::Releasing { .. }
@@ -294,10 +317,14 @@ impl Client {
             } else {
                 Mode::Exclusive
             };
+            if self.driver.timed_rng.percent(workload.lease_percent) {
+                return self.start_lease(index, name, mode, now);
+            }
             let wait_ms = rng.one_of(&[0, 50, 500, 5_000, 20_000]);
             let cancels = rng.percent(workload.cancel_percent);
             let cancel_at = cancels.then(|| now + rng.exponential(50 * MS));
-            let options = AcquireOptions { name: name.clone(), mode, wait_ms, value: Vec::new() };
+            let timing = self.driver.draw_options();
+            let options = AcquireOptions { name: name.clone(), mode, wait_ms, value: Vec::new(), timing };
             State::Acquiring { call: self.core.acquire(key, options, local), name, mode, cancel_at }
         };
         self.driver.tasks[index].state = state;
@@ -314,6 +341,7 @@ impl Client {
             mode: Mode::Exclusive,
             wait_ms: WAIT_MS_MAX,
             value: vec![b'd'; VALUE_BYTES_MAX],
+            timing: self.driver.draw_options(),
         };
         let variety_rng = &mut self.driver.variety_rng;
         let mut draw = variety_rng.below(10);
@@ -374,11 +402,27 @@ impl Client {
         State::Reading { call, name: None }
     }
 
+    pub(super) fn write(&mut self, write: Write, env: &mut ClientEnv<'_>) {
+        // Model a pause between the lease check and the write, which fencing must handle.
+        let rng = &mut self.driver.rng;
+        let delay = if rng.percent(3) { rng.exponential(2_000 * MS) } else { rng.exponential(MS) };
+        env.fabric.schedule.after(delay, Scheduled::ResourceWrite(write));
+    }
+
     /// Writes to the resource or releases the lock.
     fn use_hold(&mut self, index: usize, hold: &TaskHold, env: &mut ClientEnv<'_>) {
         let now = env.fabric.now();
         let local = self.local_time(now);
+        if hold.has_max_hold
+            && let Some(safe_until) = self.core.max_hold_deadline(hold.call)
+        {
+            self.check_local_deadline((hold.session, hold.acquire_id), safe_until, env);
+        }
         if now >= hold.release_at {
+            if self.awaits_release_request(hold, env.checkers) {
+                self.driver.tasks[index].due = now + 100 * MS;
+                return;
+            }
             if self.driver.variety_rng.percent(self.driver.workload.drop_percent) {
                 self.core.cancel(hold.call, local);
                 return self.driver.set_idle(index, now);
@@ -400,10 +444,7 @@ impl Client {
                 fence: hold.fence,
                 slot: hold.slot,
             };
-            // Model a pause between the lease check and the write, which fencing must handle.
-            let rng = &mut self.driver.rng;
-            let delay = if rng.percent(3) { rng.exponential(2_000 * MS) } else { rng.exponential(MS) };
-            env.fabric.schedule.after(delay, Scheduled::ResourceWrite(write));
+            self.write(write, env);
         }
         let pause = self.driver.rng.exponential(self.driver.workload.hold_mean / 3 + MS);
         self.driver.tasks[index].due = (now + pause).min(hold.release_at.max(now + 1));

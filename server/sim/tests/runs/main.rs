@@ -5,6 +5,7 @@
 mod clients;
 mod degradation;
 mod faults;
+mod leases;
 mod membership;
 mod mutants;
 mod restore;

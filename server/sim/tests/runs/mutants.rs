@@ -26,7 +26,9 @@ fn every_mutant_has_unique_name_case_and_doc_line() {
 
 #[test]
 fn trials_pass_without_mutants() {
-    for case in TABLE {
+    let mut done = BTreeSet::new();
+    // Several cases share a trial. Its debug output contains the address of its function.
+    for case in TABLE.iter().filter(|case| done.insert(format!("{:?}", case.trial))) {
         let seeds = match case.trial {
             // Covered by other tests.
             Trial::Random | Trial::Commands(_) => 0,

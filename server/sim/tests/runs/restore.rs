@@ -61,7 +61,7 @@ fn clients_detect_restore_and_resume_after_grace_period() {
 }
 
 #[test]
-fn grace_period_restarts_after_failover() {
+fn grace_period_continues_after_failover() {
     let mut world = running_world(7, holding);
     let node = leader(&mut world);
     back_up(&mut world, node);
@@ -71,9 +71,9 @@ fn grace_period_restarts_after_failover() {
     world.inject(&Fault::Kill(old));
     advance(&mut world, 1_000);
     world.inject(&Fault::Start(old));
-    advance(&mut world, GRACE_MS - 5_000);
-    assert!(world.in_grace_period(CELL), "the new leader waits the full period");
-    advance(&mut world, 10_000);
+    advance(&mut world, 3_000);
+    assert!(world.in_grace_period(CELL), "the new leader waits for the remainder");
+    advance(&mut world, 5_000);
     assert!(!world.in_grace_period(CELL));
     finish(world);
 }

@@ -3,6 +3,7 @@
 
 use lockstep_cli::rfc3339;
 use lockstep_wire::entry::{Command, kind};
+use lockstep_wire::lease::{KeyHash, Lease, LeaseAction};
 use lockstep_wire::request::Mutation;
 use lockstep_wire::{CellId, SessionId, SessionName};
 use serde_json::{Map, Value, json};
@@ -19,7 +20,11 @@ pub(super) fn name(code: u16) -> &'static str {
         kind::CANCEL => "cancel",
         kind::RELEASE => "release",
         kind::SET_VALUE => "set-value",
-        kind::CANCEL_WAIT => "cancel-wait",
+        kind::ACQUIRE_LEASE => "acquire-lease",
+        kind::RENEW_LEASE => "renew-lease",
+        kind::RELEASE_LEASE => "release-lease",
+        kind::REQUEST_RELEASE => "request-release",
+        kind::CLEAR_DELAY => "clear-delay",
         kind::END_SESSIONS => "end-sessions",
         kind::REAP => "reap",
         kind::SESSIONS_SILENT => "sessions-silent",
@@ -29,7 +34,7 @@ pub(super) fn name(code: u16) -> &'static str {
         kind::DENY_WAIT => "deny-wait",
         kind::END_GRACE_PERIOD => "end-grace-period",
         kind::END_HOLD => "end-hold",
-        kind::CLOCK => "clock",
+        kind::TICK => "tick",
         _ => "unreadable",
     }
 }
@@ -50,8 +55,9 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
                 "name": acquire.name,
                 "wait_ms": acquire.wait_ms,
                 "permits": acquire.mode.permits(),
-                "lock_delay_ms": acquire.lock_delay_ms,
-                "max_hold_ms": acquire.max_hold_ms,
+                "lock_delay_ms": acquire.options.lock_delay_ms,
+                "max_hold_ms": acquire.options.max_hold_ms,
+                "min_hold_ms": acquire.options.min_hold_ms,
                 "value_bytes": acquire.value.len(),
             }),
         ),
@@ -68,9 +74,12 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
             mutation,
             json!({ "acquire_id": acquire_id.to_string(), "value_bytes": value.len() }),
         ),
-        Command::CancelWait { session, acquire_id } => {
-            json!({ "session": session_name(*session), "acquire_id": acquire_id.to_string() })
-        }
+        Command::Lease(lease) => lease_fields(lease),
+        Command::RequestRelease(hold) | Command::ClearDelay(hold) => json!({
+            "session": session_name(hold.session),
+            "acquire_id": hold.acquire_id.to_string(),
+            "name": hold.name,
+        }),
         Command::EndSessions { reason, sessions } => {
             json!({ "reason": reason.name(), "sessions": strings(sessions.iter().map(session_name)) })
         }
@@ -80,7 +89,9 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
             "name": name,
             "reason": reason.name(),
         }),
-        Command::Clock { wall_ms } => json!({ "wall_clock": rfc3339(*wall_ms) }),
+        Command::Tick { elapsed_ms, wall_ms } => {
+            json!({ "elapsed_ms": elapsed_ms, "wall_clock": rfc3339(*wall_ms) })
+        }
         Command::SessionsSilent { silences } => json!({
             "sessions": strings(silences.iter().map(|silence| session_name(silence.session))),
             "silent_ms": silences.iter().map(|silence| silence.ms).collect::<Vec<_>>(),
@@ -108,6 +119,28 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
         Value::Object(fields) => fields,
         other => unreachable!("the fields of a command are an object, not {other}"),
     }
+}
+
+fn lease_fields(lease: &Lease<'_, KeyHash>) -> Value {
+    let mut fields = match lease.action {
+        LeaseAction::Acquire(acquire) => json!({
+            "owner": acquire.owner,
+            "ttl_ms": acquire.ttl_ms,
+            "mode": acquire.mode.name(),
+            "wait_ms": acquire.wait_ms,
+            "permits": acquire.mode.permits(),
+            "lock_delay_ms": acquire.options.lock_delay_ms,
+            "max_hold_ms": acquire.options.max_hold_ms,
+            "min_hold_ms": acquire.options.min_hold_ms,
+            "value_bytes": acquire.value.len(),
+        }),
+        LeaseAction::Renew { ttl_ms } => json!({ "ttl_ms": ttl_ms }),
+        LeaseAction::Release => json!({}),
+    };
+    fields["name"] = json!(lease.name);
+    // Half of the hash is enough to follow one lease through the log.
+    fields["key_hash"] = json!(format!("{:016x}", lease.key.0));
+    fields
 }
 
 fn with_mutation(cell: CellId, mutation: &Mutation<'_>, mut fields: Value) -> Value {
@@ -149,6 +182,7 @@ fn unquoted(value: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use lockstep_wire::lease::HoldOptions;
     use lockstep_wire::request::{Acquire, Mode};
     use lockstep_wire::{Nonce, RequestId, Rows};
 
@@ -177,8 +211,7 @@ mod tests {
             },
             mode: Mode::Exclusive,
             wait_ms: 250,
-            lock_delay_ms: 0,
-            max_hold_ms: 0,
+            options: HoldOptions::NONE,
             name: "/ls/a/b",
             value: b"",
         });
@@ -191,6 +224,6 @@ mod tests {
     #[test]
     fn every_command_kind_has_a_name() {
         let names: std::collections::BTreeSet<_> = (0..=0x60).map(name).collect();
-        assert_eq!(names.len(), 16, "expected 15 commands plus the fallback: {names:?}");
+        assert_eq!(names.len(), 22, "expected 21 commands plus the fallback: {names:?}");
     }
 }

@@ -176,7 +176,7 @@ fn saves_are_limited_per_connection_and_cell() {
     harness.take_replies(all[1]);
     harness.advance(3_000);
     let late = harness.connect(1);
-    assert_eq!(harness.call(late, begin()), [chunk(0, snapshot)]);
+    assert_eq!(harness.call(late, begin()), [chunk(0, harness.snapshots(1)[1])]);
     assert_eq!(harness.call(all[0], save(snapshot, 1)), ["COMPACTED"], "the longest-idle save was evicted");
     assert_eq!(harness.call(all[1], save(snapshot, 2)), [chunk(2, snapshot)]);
 }

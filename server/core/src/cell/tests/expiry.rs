@@ -214,7 +214,7 @@ fn failed_expiry_proposal_keeps_session_and_backs_off() {
     harness.advance(900);
     assert!(harness.cell(leader).raft().is_leader());
     assert!(harness.ticks - ticks < 300, "{} ticks in 900 ms", harness.ticks - ticks);
-    assert_eq!(harness.count(leader, "end") + harness.count(leader, "cancel-wait"), 0);
+    assert_eq!((harness.count(leader, "end"), harness.count(leader, "tick")), (0, 1));
     harness.take_replies(a);
     harness.keep_alive(a, session);
     harness.advance(20);

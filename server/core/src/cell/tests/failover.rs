@@ -180,7 +180,7 @@ fn new_leader_arms_full_ttls_in_slices() {
 }
 
 #[test]
-fn wait_timer_restarts_after_failover() {
+fn wait_timer_continues_after_failover() {
     let mut harness = Harness::serving(3);
     let a = harness.connect(harness.leader());
     let (one, two) = (harness.open(a, 1, 30_000), harness.open(a, 2, 30_000));
@@ -192,16 +192,17 @@ fn wait_timer_restarts_after_failover() {
     harness.attach(b, two, 2);
     // The retry carries the remaining wait time.
     assert_eq!(harness.call(b, acquire(two, 1, NAME, 500)), ["QUEUED 1"]);
-    harness.advance(560);
+    harness.advance(600);
     assert_eq!(harness.take_replies(b), ["TIMED_OUT"]);
-    // Without a retry, the timer restarts with the full wait time.
-    harness.submit(b, acquire(two, 2, NAME, 1_000));
+    // Without a retry, the timer keeps the time that it has already run.
+    harness.submit(b, acquire(two, 2, NAME, 3_000));
     harness.heal();
+    harness.advance(2_000);
     let (_, newer) = harness.fail_over();
     harness.advance(990);
-    assert_eq!(harness.count(newer, &format!("cancel-wait {two}/2")), 0);
-    harness.advance(100);
-    assert_eq!(harness.count(newer, &format!("cancel-wait {two}/2")), 1);
+    assert_eq!(harness.cell(newer).table().waits_len(), 1);
+    harness.advance(1_110);
+    assert_eq!(harness.cell(newer).table().waits_len(), 0, "a failover loses at most 1 s");
 }
 
 #[test]

@@ -183,10 +183,10 @@ fn grant_time_comes_from_leader_clock() {
     harness.call(client, acquire(session, 3, "/ls/a/3", 0));
     let (rows, _) = page(&mut harness, client, ListTarget::Locks { path: "/ls/a" }, &[]);
     let since: Vec<u64> = rows.iter().filter_map(|word| word.parse().ok()).collect();
-    assert!(since[0] >= 1_000_000 && since[1] == since[0] && since[2] >= since[0] + 1_000, "{since:?}");
-    assert_eq!(harness.count(leader, "clock"), 2);
+    assert!(since[0] >= 1_000_000 && since[1] == since[0] + 400 && since[2] >= since[0] + 1_000, "{since:?}");
+    assert_eq!(harness.count(leader, "tick"), 3);
     harness.advance(5_000);
-    assert_eq!(harness.count(leader, "clock"), 3, "an idle cell logs only its health probe");
+    assert_eq!(harness.count(leader, "tick"), 4, "an idle cell logs only its health probe");
 
     harness.call(client, cancel(session, 4, 1));
     let counts = harness.cell(leader).counts();

@@ -22,7 +22,7 @@ fn lock_is_granted_tried_queued_cancelled_released_and_timed_out() {
     harness.submit(b, cancel(two, 4, 2));
     harness.advance(299);
     harness.submit(b, Request::GetLock { name: NAME });
-    harness.advance(60);
+    harness.advance(101);
     harness.submit(b, acquire(two, 5, NAME, 60_000));
     harness.submit(a, release(one, 2, 1, NAME, first + 1));
     harness.submit(a, release(one, 3, 1, NAME, first));
@@ -131,7 +131,7 @@ fn simultaneous_wait_timeouts_complete_promptly() {
     }
     harness.advance(499);
     harness.take_replies(a);
-    harness.advance(51);
+    harness.advance(101);
     let replies = harness.take_replies(a);
     assert_eq!(replies.iter().filter(|line| *line == "TIMED_OUT").count(), 1_200);
     assert_eq!(harness.pending_calls(), 0);

@@ -1,5 +1,6 @@
 //! Authentication, and changes of the policy.
 
+mod leases;
 mod matrix;
 mod quotas;
 
@@ -300,7 +301,7 @@ fn large_policy_is_atomic_across_snapshots_and_survives_a_restore() {
     }
     let table = harness.cell(1).table();
     assert_eq!(table.digest(), table.recomputed_digest());
-    assert_eq!(table.restored(Epoch(1)).unwrap().policy(), Some(&large));
+    assert_eq!(table.restored(Epoch(1), 0).unwrap().policy(), Some(&large));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use lockstep_wire::{Epoch, FencingToken, NodeId, Revision, SessionId, SnapshotId
 use super::harness::Harness;
 use super::requests::{acquire, cancel, release, token};
 use crate::table::{Limits, Table};
-use crate::{ConnectionId, Input, Report, Span};
+use crate::{ConnectionId, Report, Span};
 
 const NAME: &str = "/ls/a/b";
 const GRACE_MS: u64 = 60_000;
@@ -36,7 +36,7 @@ fn restored(backup: &Backup, epochs: &[u16]) -> Harness {
     let mut harness = Harness::unstarted(count, Limits::default(), crate::CACHE_BYTES_MAX);
     for (node, epoch) in (1..).zip(epochs) {
         if *epoch > 0 {
-            let mut table = backup.table.restored(Epoch(*epoch)).unwrap();
+            let mut table = backup.table.restored(Epoch(*epoch), 60_000).unwrap();
             harness.seed_from_snapshot(node, backup.snapshot, &mut table);
         }
         harness.start(node);
@@ -64,7 +64,7 @@ fn restored_members_bootstrap_from_snapshot() {
     let leader = harness.cell(harness.leader());
     assert!(leader.raft().term() > backup.snapshot.term, "the election starts a new term");
     assert_eq!(leader.applied(), backup.snapshot.index.next(), "the leader's no-op entry is applied");
-    harness.advance(1_000);
+    harness.advance(1_500);
     let states: Vec<_> =
         (1..=3).map(|node| (harness.cell(node).applied(), harness.cell(node).table().digest())).collect();
     assert_eq!(states, [states[0]; 3]);
@@ -106,7 +106,7 @@ fn restore_invalidates_old_sessions_and_tokens() {
 }
 
 #[test]
-fn nothing_is_granted_until_the_leader_has_served_for_the_longest_ttl() {
+fn nothing_is_granted_in_the_grace_period() {
     let backup = backup();
     let mut harness = serving(&backup, 1);
     let served_from = harness.now;
@@ -122,33 +122,29 @@ fn nothing_is_granted_until_the_leader_has_served_for_the_longest_ttl() {
     harness.advance_with_keep_alives(left - 10, 2_000, &[(client, session)]);
     let replies = harness.take_replies(client);
     assert!(replies.iter().all(|line| line.starts_with("alive")), "{replies:?}");
-    assert_eq!(harness.count(harness.leader(), "end grace period"), 0);
-    harness.advance(20);
+    harness.advance(120);
     let granted = token(&harness.take_replies(client)[0]);
     assert!(granted > backup.token + (1 << 47), "{granted} belongs to the new epoch");
-    assert_eq!(harness.count(harness.leader(), "end grace period"), 1);
     assert_eq!(harness.count(harness.leader(), "reap"), 1);
     assert!(token(&harness.call(client, acquire(session, 6, "/ls/a/e", 0))[0]) > granted);
-    harness.advance(2 * GRACE_MS);
-    assert_eq!(harness.count(harness.leader(), "end grace period"), 1, "the grace period ends once");
 }
 
 #[test]
 fn status_reports_grace_period() {
     let mut harness = serving(&backup(), 1);
     let (leader, follower) = (harness.leader(), harness.follower());
-    let served_from = harness.now;
     let grace = Report::GracePeriod { left: Span::from_ms(GRACE_MS) };
     assert_eq!(harness.reports(leader).iter().filter(|report| **report == grace).count(), 1);
-    assert!(!harness.reports(follower).contains(&grace), "only the leader knows the duration");
+    assert!(!harness.reports(follower).contains(&grace), "only the leader reports it");
     harness.advance(10_000);
+    harness.advance(100);
     let (client, other) = (harness.connect(leader), harness.connect(follower));
-    let left = GRACE_MS - harness.now.since(served_from).ms();
+    let left = GRACE_MS - 10_000;
     assert_eq!(
         harness.call(client, Request::Status),
         [format!("OK leader sessions 0, grace period for {left} ms")]
     );
-    assert_eq!(harness.call(other, Request::Status), ["OK follower sessions 0, grace period for 0 ms"]);
+    assert_eq!(harness.call(other, Request::Status), ["OK follower sessions 0, grace period for 50000 ms"]);
     assert_eq!(
         harness.call(client, Request::GetLock { name: NAME }),
         ["OK held by:, waiting:, grace period"]
@@ -168,15 +164,13 @@ fn status_reports_grace_period() {
 }
 
 #[test]
-fn grace_period_restarts_after_failover() {
+fn grace_period_continues_after_failover() {
     let mut harness = serving(&backup(), 1);
     harness.advance(GRACE_MS - 1_000);
     let (_, new) = harness.fail_over();
-    let served_from = harness.now;
-    harness.advance(GRACE_MS - 10);
-    assert!(harness.cell(new).table().in_grace_period(), "the new leader waits the full period");
-    harness.advance_until(20, |harness| !harness.cell(new).table().in_grace_period());
-    assert!(harness.now.since(served_from).ms() >= GRACE_MS);
+    harness.advance(1_000);
+    assert!(harness.cell(new).table().in_grace_period(), "time without a leader does not count");
+    harness.advance_until(110, |harness| !harness.cell(new).table().in_grace_period());
     // Once ended, the grace period does not restart.
     harness.heal();
     harness.advance(1_000);
@@ -187,16 +181,28 @@ fn grace_period_restarts_after_failover() {
 }
 
 #[test]
-fn full_disk_does_not_transfer_leadership_in_grace_period() {
+fn grace_period_can_be_ended_early() {
     let mut harness = serving(&backup(), 1);
-    let full = harness.leader();
-    harness.advance(1_100);
-    harness.step(full, Input::DiskSpace { is_low: true });
-    harness.advance(GRACE_MS - 2_000);
-    assert_eq!(harness.leader(), full, "a new leader would restart the grace period");
-    harness.advance_until(2_000, |harness| !harness.cell(full).table().in_grace_period());
-    harness.advance(2_000);
-    assert_ne!(harness.leader(), full);
+    let (client, session) = new_client(&mut harness);
+    harness.call(client, acquire(session, 1, NAME, 90_000));
+    let replies = harness.call(client, Request::EndGracePeriod);
+    assert!(replies[0] == "OK" && replies[1].starts_with("OK token"), "{replies:?}");
+    assert_eq!(harness.call(client, Request::EndGracePeriod), ["OK"]);
+}
+
+#[test]
+fn different_grace_periods_do_not_bootstrap() {
+    let (backup, mut harness) = (backup(), Harness::unstarted(2, Limits::default(), crate::CACHE_BYTES_MAX));
+    for (node, grace_ms) in [(1, 1_000), (2, 2_000)] {
+        harness.seed_from_snapshot(
+            node,
+            backup.snapshot,
+            &mut backup.table.restored(Epoch(1), grace_ms).unwrap(),
+        );
+        harness.start(node);
+    }
+    harness.advance(3_000);
+    assert!(!harness.has_leader());
 }
 
 #[test]
@@ -223,7 +229,7 @@ fn mismatched_restores_do_not_bootstrap() {
     let mut harness = Harness::unstarted(2, Limits::default(), crate::CACHE_BYTES_MAX);
     for (node, term) in [(1, 1), (2, 2)] {
         let snapshot = SnapshotId { term: Term(term), ..backup.snapshot };
-        harness.seed_from_snapshot(node, snapshot, &mut backup.table.restored(Epoch(1)).unwrap());
+        harness.seed_from_snapshot(node, snapshot, &mut backup.table.restored(Epoch(1), 60_000).unwrap());
         harness.start(node);
     }
     harness.advance(3_000);
@@ -237,7 +243,11 @@ fn restore_ignores_join_setting() {
     let mut harness = Harness::unstarted(3, Limits::default(), crate::CACHE_BYTES_MAX);
     harness.is_joining = true;
     for node in 1..=3 {
-        harness.seed_from_snapshot(node, backup.snapshot, &mut backup.table.restored(Epoch(1)).unwrap());
+        harness.seed_from_snapshot(
+            node,
+            backup.snapshot,
+            &mut backup.table.restored(Epoch(1), 60_000).unwrap(),
+        );
         harness.start(node);
     }
     harness.advance_until(5_000, Harness::has_leader);
@@ -247,7 +257,7 @@ fn restore_ignores_join_setting() {
 fn single_member_can_be_restored() {
     let mut harness = restored(&backup(), &[3]);
     harness.advance_until(5_000, Harness::has_leader);
-    harness.advance_until(GRACE_MS + 10, |harness| !harness.cell(1).table().in_grace_period());
+    harness.advance_until(GRACE_MS + 110, |harness| !harness.cell(1).table().in_grace_period());
     let (client, session) = new_client(&mut harness);
     token(&harness.call(client, acquire(session, 1, NAME, 0))[0]);
 }

@@ -17,7 +17,9 @@ pub(super) fn command(command: &Command<'_>) -> String {
         Command::SetValue { mutation, acquire_id, .. } => {
             format!("set value {}/{acquire_id}", mutation.session)
         }
-        Command::CancelWait { session, acquire_id } => format!("cancel-wait {session}/{acquire_id}"),
+        Command::Lease(lease) => format!("lease {}", lease.name),
+        Command::RequestRelease(hold) => format!("request release {}", hold.name),
+        Command::ClearDelay(hold) => format!("clear delay {}", hold.name),
         Command::EndSessions { reason, sessions } => {
             format!("end {} {}", reason.name(), sessions.len())
         }
@@ -31,7 +33,7 @@ pub(super) fn command(command: &Command<'_>) -> String {
         Command::EndHold { session, acquire_id, reason, .. } => {
             format!("end hold {session}/{acquire_id} {}", reason.name())
         }
-        Command::Clock { wall_ms } => format!("clock {wall_ms}"),
+        Command::Tick { .. } => "tick".to_owned(),
     }
 }
 
@@ -41,6 +43,7 @@ pub(super) fn event(event: &Event<'_>) -> String {
             format!("event: hold {session}/{acquire_id} {}", reason.name())
         }
         Event::SessionEnded { session, reason } => format!("event: session {session} {}", reason.name()),
+        Event::ReleaseRequested(hold) => format!("event: release {}/{}", hold.session, hold.acquire_id),
         Event::ShuttingDown { leader_address: "", .. } => "event: shutting down".to_owned(),
         Event::ShuttingDown { leader_address, .. } => format!("event: shutting down, try {leader_address}"),
         Event::MembersChanged { members } => {
@@ -81,6 +84,9 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
             format!("alive:{}", rows.collect::<String>())
         }
         Reply::Closed { released_total, .. } => format!("{status} released {released_total}"),
+        Reply::Granted(grant) if grant.hold_left_ms != 0 => {
+            format!("{status} token {} holders {} valid {}", grant.token, grant.holders, grant.hold_left_ms)
+        }
         Reply::Granted(grant) => format!("{status} token {} holders {}", grant.token, grant.holders),
         Reply::Queued { position } => format!("{status} {position}"),
         Reply::Lost { token, reason } => format!("{status} token {token} {}", reason.name()),
@@ -91,8 +97,10 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
         Reply::Lock(lock) => {
             let holders: String = lock.holders.iter().map(|row| format!(" {}", row.session)).collect();
             let waiters: String = lock.waiters.iter().map(|row| format!(" {}", row.session)).collect();
+            let delays: String =
+                lock.delays.iter().map(|row| format!(", delay of {}", row.session)).collect();
             let grace = if lock.in_grace_period { ", grace period" } else { "" };
-            format!("{status} held by:{holders}, waiting:{waiters}{grace}")
+            format!("{status} held by:{holders}, waiting:{waiters}{delays}{grace}")
         }
         Reply::Session(session) => format!("{status} claims {}", session.claims_total),
         Reply::Page(page) => {

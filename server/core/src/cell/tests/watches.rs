@@ -344,7 +344,7 @@ fn idle_watcher_gets_progress_until_disconnect() {
     harness.call(watcher, Request::Watch(watch("/ls/a/idle")));
     let token = granted(&mut harness, one, 1, NAME);
     harness.advance(5_100);
-    assert_eq!(harness.take_replies(watcher), [format!("changes {token}:")]);
+    assert_eq!(harness.take_replies(watcher), [format!("changes {}:", token + 1)], "after one idle tick");
     let other = harness.connect(harness.leader());
     let rejected = harness.call(other, Request::Watch(watch("leader")));
     assert!(rejected[0].starts_with("INVALID"), "{rejected:?}");

@@ -20,7 +20,7 @@ pub(super) type Position = u64;
 #[derive(Debug)]
 enum Kind {
     Held { mode: Mode, slot: u16, fence: FencingToken, since_ms: u64, client_id: Box<str>, value: Box<[u8]> },
-    Ended(EndReason),
+    Ended { reason: EndReason, delay_ms: u32 },
 }
 
 /// One change.
@@ -49,28 +49,40 @@ impl Record {
             acquire_id,
             kind,
         };
-        let (session, acquire_id) = match outcome {
+        let hold = match outcome {
             // A replayed grant carries an older token.
             Outcome::Reply { session, request_id, response: Response::Granted(grant) }
                 if grant.token.0 == revision.0 =>
             {
-                (*session, *request_id)
+                table.held(*session, *request_id)
             }
-            Outcome::ValueChanged { session, acquire_id } => (*session, *acquire_id),
-            Outcome::HoldEnded { session, acquire_id, name, token, reason, .. } => {
-                return Some(record(*session, *acquire_id, name, *token, Kind::Ended(*reason)));
+            Outcome::LeaseReply { key, response: Response::Granted(grant) }
+            | Outcome::QueuedLeaseReply { key, response: Response::Granted(grant) }
+                if grant.token.0 == revision.0 =>
+            {
+                table.leased(*key)
+            }
+            Outcome::ValueChanged { session, acquire_id } => table.held(*session, *acquire_id),
+            Outcome::HoldEnded { session, acquire_id, name, token, reason, delay_ms, .. } => {
+                return Some(record(
+                    *session,
+                    *acquire_id,
+                    name,
+                    *token,
+                    Kind::Ended { reason: *reason, delay_ms: *delay_ms },
+                ));
             }
             _ => return None,
         };
-        let HoldRef { name, token, mode, slot, fence, since_ms, client_id, value, .. } =
-            table.held(session, acquire_id).expect("a new or updated hold exists");
+        let HoldRef { name, session, acquire_id, token, mode, slot, fence, since_ms, client_id, value } =
+            hold.expect("a new or updated hold exists");
         let kind =
             Kind::Held { mode, slot, fence, since_ms, client_id: client_id.into(), value: value.into() };
         Some(record(session, acquire_id, name, token, kind))
     }
 
     pub(super) fn is_end(&self) -> bool {
-        matches!(self.kind, Kind::Ended(_))
+        matches!(self.kind, Kind::Ended { .. })
     }
 
     pub(super) fn change(&self) -> Change<'_> {
@@ -88,7 +100,9 @@ impl Record {
                 client_id,
                 value,
             },
-            Kind::Ended(reason) => Change::Ended { name, session, acquire_id, token, reason },
+            Kind::Ended { reason, delay_ms } => {
+                Change::Ended { name, session, acquire_id, token, reason, delay_ms }
+            }
         }
     }
 

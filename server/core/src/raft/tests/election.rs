@@ -341,19 +341,6 @@ fn rebalances_to_healthy_preferred_leader() {
 }
 
 #[test]
-fn pinned_leader_is_not_rebalanced() {
-    let mut cluster = with_rebalancing(25);
-    cluster.step(NodeId(1), |raft, _, _| raft.set_leader_pinned(true));
-    cluster.run_for(Span::from_ms(60_000));
-    assert_eq!(cluster.serving_leader(), Some(NodeId(1)));
-    cluster.step(NodeId(1), |raft, _, _| raft.set_leader_pinned(false));
-    cluster.run_for(Span::from_ms(4_500));
-    assert_eq!(cluster.serving_leader(), Some(NodeId(1)), "the delay starts on unpinning");
-    cluster.run_for(Span::from_ms(1_000));
-    assert_eq!(cluster.serving_leader(), Some(PREFERRED));
-}
-
-#[test]
 fn requested_leader_is_not_rebalanced() {
     let mut cluster = with_rebalancing(22);
     cluster.run_for(Span::from_ms(6_000));

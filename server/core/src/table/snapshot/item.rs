@@ -18,6 +18,7 @@ use crate::table::limits::Limits;
 use crate::table::outcome::FinalResult;
 use crate::table::record::{self, GrantInfo, Hold, Lock, Retained, Session, Wait};
 use crate::table::state::TableMeta;
+use crate::table::terms::Terms;
 
 /// Size of an item's length prefix.
 pub(super) const LENGTH_BYTES: usize = 4;
@@ -31,6 +32,7 @@ pub(super) struct Header {
     pub(super) digest: u64,
     /// [`Limits::fields`].
     pub(super) limits: [u32; Limits::FIELDS],
+    pub(super) ended_keys: u32,
     pub(super) sessions: u32,
     pub(super) locks: u32,
 }
@@ -50,6 +52,7 @@ pub(super) struct HoldItem<'a> {
     pub(super) grant_info: GrantInfo,
     pub(super) value: &'a [u8],
     pub(super) is_seen: bool,
+    pub(super) terms: Option<Terms>,
 }
 
 pub(super) struct WaitItem<'a> {
@@ -58,10 +61,11 @@ pub(super) struct WaitItem<'a> {
     pub(super) fingerprint: u64,
     pub(super) mode: Mode,
     pub(super) value: &'a [u8],
-    pub(super) wait_ms: u32,
+    pub(super) timeout_ms: u64,
     pub(super) position: u32,
     pub(super) enqueue_index: LogIndex,
     pub(super) since_ms: u64,
+    pub(super) terms: Option<Terms>,
 }
 
 /// Appends a length-prefixed item.
@@ -87,11 +91,13 @@ impl Header {
             out.put_u64(self.digest);
             out.put_u64(self.meta.last_reap_seq);
             out.put_u64(self.meta.last_promotion_seq);
-            out.put_bool(self.meta.in_grace_period);
+            out.put_u64(self.meta.grace_ends_ms.unwrap_or(0));
+            out.put_u64(self.meta.now_ms);
             out.put_u64(self.meta.wall_ms);
             for field in self.limits {
                 out.put_u32(field);
             }
+            out.put_u32(self.ended_keys);
             out.put_u32(self.sessions);
             out.put_u32(self.locks);
             let checksum = digest::bytes(&out[start..]);
@@ -113,20 +119,23 @@ impl Header {
         let digest = reader.u64("digest")?;
         let last_reap_seq = reader.u64("last_reap_seq")?;
         let last_promotion_seq = reader.u64("last_promotion_seq")?;
-        let in_grace_period = reader.bool("grace_period")?;
+        let grace_ends_ms = Some(reader.u64("grace_period")?).filter(|ms| *ms != 0);
+        let now_ms = reader.u64("now_ms")?;
         let wall_ms = reader.u64("wall_ms")?;
         let mut limits = [0; Limits::FIELDS];
         for field in &mut limits {
             *field = reader.u32("limits")?;
         }
+        let ended_keys = reader.u32("ended_keys")?;
         let (sessions, locks) = (reader.u32("sessions")?, reader.u32("locks")?);
         let hashed = &item[..item.len() - reader.remaining()];
         if reader.u64("checksum")? != digest::bytes(hashed) {
             return Err(DecodeError::Invalid("checksum"));
         }
         reader.finish()?;
-        let meta = TableMeta { epoch, applied, last_reap_seq, last_promotion_seq, in_grace_period, wall_ms };
-        Ok(Header { meta, digest, limits, sessions, locks })
+        let meta =
+            TableMeta { epoch, applied, last_reap_seq, last_promotion_seq, grace_ends_ms, now_ms, wall_ms };
+        Ok(Header { meta, digest, limits, ended_keys, sessions, locks })
     }
 }
 
@@ -291,8 +300,11 @@ pub(super) fn put_hold(hold: &Hold, out: &mut Vec<u8>) {
         out.put_u64(hold.fence.0);
         out.put_u16(hold.slot);
         out.put_u64(hold.since_ms);
-        out.put_bytes(&hold.value);
+        out.put_bytes(hold.payload.value());
         out.put_bool(hold.is_seen);
+        if let Some(terms) = hold.payload.terms() {
+            terms.put(out);
+        }
     });
 }
 
@@ -313,6 +325,7 @@ impl<'a> HoldItem<'a> {
             },
             value: reader.bytes(VALUE_BYTES_MAX, "value")?,
             is_seen: reader.bool("seen")?,
+            terms: Terms::read(reader)?,
         };
         reader.finish()?;
         Ok(hold)
@@ -325,11 +338,14 @@ pub(super) fn put_wait(wait: &Wait, out: &mut Vec<u8>) {
         out.put_u64(wait.acquire_id.0);
         out.put_u64(wait.fingerprint);
         wait.mode.put(out);
-        out.put_bytes(&wait.value);
-        out.put_u32(wait.wait_ms);
+        out.put_bytes(wait.payload.value());
+        out.put_u64(wait.timeout_ms);
         out.put_u32(wait.position);
         out.put_u64(wait.enqueue_index.0);
         out.put_u64(wait.since_ms);
+        if let Some(terms) = wait.payload.terms() {
+            terms.put(out);
+        }
     });
 }
 
@@ -342,10 +358,11 @@ impl<'a> WaitItem<'a> {
             fingerprint: reader.u64("fingerprint")?,
             mode: Mode::read(reader)?,
             value: reader.bytes(VALUE_BYTES_MAX, "value")?,
-            wait_ms: reader.u32("wait_ms")?,
+            timeout_ms: reader.u64("timeout_ms")?,
             position: reader.u32("position")?,
             enqueue_index: LogIndex(reader.u64("enqueue_index")?),
             since_ms: reader.u64("since_ms")?,
+            terms: Terms::read(reader)?,
         };
         reader.finish()?;
         Ok(wait)

@@ -27,7 +27,7 @@ use crate::table::state::Table;
 pub struct TableLoader {
     sessions: SessionLoader,
     locks: LockLoader,
-    /// The owning session of each hold and wait in the current chunk.
+    /// The owning session of each hold and wait in the current chunk that has one.
     owners: Vec<SessionSlot>,
     error: Option<SnapshotError>,
 }
@@ -114,6 +114,7 @@ fn init_from_header(table: &mut Table, header: &Header) -> LoadResult<()> {
     if header.limits != limits.fields() {
         return Err(SnapshotError::LimitsMismatch);
     }
+    check(header.ended_keys <= limits.ended_keys_max, "ended_keys")?;
     check(header.sessions <= limits.sessions_max, "sessions")?;
     check(header.locks <= limits.locks_max, "locks")?;
     *table = Table::from_meta(limits, header.meta);

@@ -42,7 +42,7 @@ impl<'a, I: Iterator<Item = (&'a str, &'a LockSlot)>> PrefetchIter<'a, I> {
         let holds = || to_write().filter_map(|lock| lock.holds.first()).map(|hold| &table.holds[hold]);
         black_box(locks().fold(0, |sink, lock| sink ^ lock.copied_for));
         black_box(holds().fold(0, |sink, hold| sink ^ hold.token.0));
-        black_box(holds().filter_map(|hold| hold.value.first()).fold(0, |sink, byte| sink ^ byte));
+        black_box(holds().filter_map(|hold| hold.payload.value().first()).fold(0, |sink, byte| sink ^ byte));
     }
 }
 

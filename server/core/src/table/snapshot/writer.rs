@@ -13,6 +13,7 @@ use lockstep_wire::SessionId;
 
 use super::arena::{CopyArena, CopyRef};
 use super::item::{Header, put_hold, put_item, put_lock_head, put_members, put_session, put_wait};
+use super::keys::KeyCursor;
 use super::prefetch::{PREFETCH_LOCKS, PrefetchIter};
 use crate::table::list::Linked;
 use crate::table::name_map::{NameMap, PREFETCH_NAMES_MAX};
@@ -24,8 +25,9 @@ use crate::table::state::Table;
 pub(crate) struct SnapshotWriter {
     /// Records whose `copied_for` equals this are already copied or are newer than the snapshot.
     generation: u64,
-    /// Total number of sessions and locks in the snapshot.
+    /// Total number of keys, sessions and locks in the snapshot.
     records: usize,
+    pub(crate) keys: KeyCursor,
     sessions: SessionCursor,
     locks: LockCursor,
     /// Storage for the session and lock copies.
@@ -102,10 +104,10 @@ impl Table {
         self.snapshot.is_some()
     }
 
-    /// Returns the `(written, total)` number of sessions and locks of the current snapshot.
+    /// Returns the `(written, total)` number of keys, sessions and locks of the current snapshot.
     pub fn snapshot_progress(&self) -> Option<(usize, usize)> {
         let writer = self.snapshot.as_ref()?;
-        let remaining = writer.sessions.remaining + writer.locks.remaining;
+        let remaining = writer.keys.remaining + writer.sessions.remaining + writer.locks.remaining;
         Some((writer.records - remaining, writer.records))
     }
 
@@ -171,6 +173,7 @@ impl SnapshotWriter {
             meta: table.meta(),
             digest: table.digest(),
             limits: table.limits.fields(),
+            ended_keys: count(table.ended_keys_len()),
             sessions: count(sessions),
             locks: count(locks),
         };
@@ -180,7 +183,8 @@ impl SnapshotWriter {
         put_item(&mut pending, |out| table.policy.put(out));
         SnapshotWriter {
             generation: table.snapshot_generation,
-            records: sessions + locks,
+            records: table.ended_keys_len() + sessions + locks,
+            keys: KeyCursor::new(table),
             sessions: SessionCursor { remaining: sessions, last: None, copies: BTreeMap::new() },
             locks: LockCursor { remaining: locks, last: String::new(), copies: NameMap::new() },
             arena: CopyArena::default(),
@@ -193,12 +197,13 @@ impl SnapshotWriter {
     fn is_done(&self) -> bool {
         let is_written =
             self.sessions.remaining == 0 && self.locks.remaining == 0 && self.open_lock.is_none();
-        is_written && self.pending_offset == self.pending.len()
+        is_written && self.keys.remaining == 0 && self.pending_offset == self.pending.len()
     }
 
     /// Appends until `out` is `end` bytes long or the snapshot is complete.
     fn write(&mut self, table: &Table, out: &mut Vec<u8>, end: usize) {
         self.write_pending(out, end);
+        self.keys.write(table, out, end);
         self.write_sessions(table, out, end);
         self.write_locks(table, out, end);
         if out.len() > end {
@@ -309,11 +314,12 @@ impl SnapshotWriter {
     /// Frees a bounded part of a retired writer. Returns `true` if more remains.
     fn free_slice(&mut self) -> bool {
         for _ in 0..FREED_PER_SLICE {
+            self.keys.copies.pop_first();
             self.sessions.copies.pop_first();
             self.locks.copies.free_slice();
         }
         let is_indexed = !self.sessions.copies.is_empty() || self.locks.copies.len() > 0;
-        self.arena.free_any() || is_indexed
+        self.arena.free_any() || is_indexed || !self.keys.copies.is_empty()
     }
 }
 

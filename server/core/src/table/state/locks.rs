@@ -10,23 +10,22 @@ use lockstep_wire::request::Mode;
 use lockstep_wire::{LogIndex, RequestId, SessionId};
 
 use super::Table;
-use crate::table::digest;
 use crate::table::list::{Links, List};
 use crate::table::policy::namespace_key;
 use crate::table::record::{
     Claim, ClaimState, GrantInfo, Hold, HoldSlot, Lock, LockSlot, SessionSlot, Wait, WaitSlot,
 };
+use crate::table::terms::{Payload, Terms};
 
 /// An acquire that is about to be granted or enqueued.
 pub(crate) struct Candidate {
-    pub(crate) session: SessionSlot,
+    pub(crate) session: Option<SessionSlot>,
     pub(crate) session_id: SessionId,
     pub(crate) lock: LockSlot,
     pub(crate) acquire_id: RequestId,
     pub(crate) fingerprint: u64,
     pub(crate) mode: Mode,
-    pub(crate) value: Box<[u8]>,
-    pub(crate) value_hash: u64,
+    pub(crate) payload: Payload,
 }
 
 impl Table {
@@ -101,7 +100,9 @@ impl Table {
     pub(crate) fn add_hold(&mut self, candidate: Candidate, grant_info: GrantInfo) -> HoldSlot {
         let (session, acquire_id) = (candidate.session, candidate.acquire_id);
         let slot = self.insert_hold(candidate, grant_info, false);
-        self.claim_hold(session, slot, acquire_id, false);
+        if let Some(session) = session {
+            self.claim_hold(session, slot, acquire_id, false);
+        }
         slot
     }
 
@@ -113,8 +114,7 @@ impl Table {
         is_seen: bool,
     ) -> HoldSlot {
         self.before_lock_change(candidate.lock);
-        let Candidate { session, session_id, lock, acquire_id, fingerprint, mode, value, value_hash } =
-            candidate;
+        let Candidate { session, session_id, lock, acquire_id, fingerprint, mode, payload } = candidate;
         let GrantInfo { token, fence, slot, since_ms } = grant_info;
         let links = Links::unlinked();
         let hold = Hold {
@@ -128,15 +128,13 @@ impl Table {
             fence,
             slot,
             since_ms,
-            value,
-            value_hash,
+            payload,
             is_seen,
             links,
         };
-        self.digest.add(hold.fact(self.locks[lock].name_hash));
-        self.payload_bytes += hold.value.len();
         self.usage.holds.add(namespace_key(&self.locks[lock].name));
         let slot = self.holds.insert(hold);
+        self.index_hold(slot);
         self.locks[lock].holds.push(&mut self.holds, slot);
         slot
     }
@@ -154,54 +152,113 @@ impl Table {
         insert_claim(&mut session.claims, Claim { id: acquire_id, state: ClaimState::Holding(hold) });
     }
 
-    /// Modifies a hold and updates the digest.
-    pub(super) fn update_hold(&mut self, slot: HoldSlot, change: impl FnOnce(&mut Hold)) {
-        let lock = self.holds[slot].lock;
-        self.before_lock_change(lock);
-        let (hold, name_hash) = (&mut self.holds[slot], self.locks[lock].name_hash);
-        self.digest.remove(hold.fact(name_hash));
-        change(hold);
-        self.digest.add(hold.fact(name_hash));
+    /// Adds a hold to the digest, the memory estimate and the indexes.
+    #[inline]
+    fn index_hold(&mut self, slot: HoldSlot) {
+        let hold = &self.holds[slot];
+        self.digest.add(hold.fact(self.locks[hold.lock].name_hash));
+        self.payload_bytes += hold.payload.bytes();
+        // Leases and delays always have a timer.
+        let Some(timer) = hold.timer() else { return };
+        self.timers.insert(timer, ClaimState::Holding(slot));
+        if let Some(lease) = hold.payload.lease() {
+            self.leases.insert(lease.key, ClaimState::Holding(slot));
+        }
+        if hold.is_delay() {
+            *self.delays_by_lock.entry(hold.lock).or_default() += 1;
+            self.delays_len += 1;
+        }
     }
 
-    pub(crate) fn set_hold_value(&mut self, slot: HoldSlot, value: &[u8]) {
-        self.payload_bytes = self.payload_bytes - self.holds[slot].value.len() + value.len();
-        self.update_hold(slot, |hold| {
-            (hold.value, hold.value_hash) = (Box::from(value), digest::bytes(value));
-        });
+    /// Reverses [`Table::index_hold`].
+    #[inline]
+    fn unindex_hold(&mut self, slot: HoldSlot) {
+        let hold = &self.holds[slot];
+        self.digest.remove(hold.fact(self.locks[hold.lock].name_hash));
+        self.payload_bytes -= hold.payload.bytes();
+        let Some(timer) = hold.timer() else { return };
+        self.timers.remove(&timer);
+        if let Some(lease) = hold.payload.lease() {
+            self.leases.remove(&lease.key);
+        }
+        if hold.is_delay() {
+            if let Some(count @ 2..) = self.delays_by_lock.remove(&hold.lock) {
+                self.delays_by_lock.insert(hold.lock, count - 1);
+            }
+            self.delays_len -= 1;
+        }
     }
 
-    pub(crate) fn set_wait_value(&mut self, slot: WaitSlot, value: &[u8]) {
-        let lock = self.waits[slot].lock;
-        self.before_lock_change(lock);
-        let (wait, name_hash) = (&mut self.waits[slot], self.locks[lock].name_hash);
-        self.digest.remove(wait.fact(name_hash));
-        self.payload_bytes = self.payload_bytes - wait.value.len() + value.len();
-        (wait.value, wait.value_hash) = (Box::from(value), digest::bytes(value));
-        self.digest.add(wait.fact(name_hash));
+    /// Like [`Table::index_hold`].
+    fn index_wait(&mut self, slot: WaitSlot) {
+        let wait = &self.waits[slot];
+        self.digest.add(wait.fact(self.locks[wait.lock].name_hash));
+        self.payload_bytes += wait.payload.bytes();
+        self.timers.insert(wait.timer(), ClaimState::Waiting(slot));
+        if let Some(lease) = wait.payload.lease() {
+            self.leases.insert(lease.key, ClaimState::Waiting(slot));
+        }
     }
 
-    /// Removes a hold and its claim.
+    fn unindex_wait(&mut self, slot: WaitSlot) {
+        let wait = &self.waits[slot];
+        self.digest.remove(wait.fact(self.locks[wait.lock].name_hash));
+        self.payload_bytes -= wait.payload.bytes();
+        self.timers.remove(&wait.timer());
+        if let Some(lease) = wait.payload.lease() {
+            self.leases.remove(&lease.key);
+        }
+    }
+
+    pub(crate) fn update_hold(&mut self, slot: HoldSlot, change: impl FnOnce(&mut Hold)) {
+        self.before_lock_change(self.holds[slot].lock);
+        self.unindex_hold(slot);
+        change(&mut self.holds[slot]);
+        self.index_hold(slot);
+    }
+
+    pub(crate) fn update_wait(&mut self, slot: WaitSlot, change: impl FnOnce(&mut Wait)) {
+        self.before_lock_change(self.waits[slot].lock);
+        self.unindex_wait(slot);
+        change(&mut self.waits[slot]);
+        self.index_wait(slot);
+    }
+
+    /// Removes a hold and its claim, or a delay.
     pub(crate) fn remove_hold(&mut self, slot: HoldSlot) -> Hold {
         let lock = self.holds[slot].lock;
         self.before_lock_change(lock);
+        self.unindex_hold(slot);
+        self.unclaim_hold(slot);
         self.locks[lock].holds.unlink(&mut self.holds, slot);
-        let hold = self.holds.remove(slot);
-        self.payload_bytes -= hold.value.len();
         self.usage.holds.remove(namespace_key(&self.locks[lock].name));
-        let session = &mut self.sessions[hold.session];
-        session.unseen -= usize::from(!hold.is_seen);
-        remove_claim(&mut session.claims, hold.acquire_id);
-        self.digest.remove(hold.fact(self.locks[lock].name_hash));
-        hold
+        self.holds.remove(slot)
+    }
+
+    /// Turns a hold into a delay, and removes its claim.
+    pub(crate) fn replace_with_delay(&mut self, slot: HoldSlot, ends_ms: u64) {
+        self.unclaim_hold(slot);
+        let terms = Terms { delay_ends_ms: Some(ends_ms), ..Terms::default() };
+        self.update_hold(slot, |hold| (hold.session, hold.payload) = (None, Payload::new(b"", Some(terms))));
+    }
+
+    fn unclaim_hold(&mut self, slot: HoldSlot) {
+        let hold = &self.holds[slot];
+        if let Some(session) = hold.session {
+            let session = &mut self.sessions[session];
+            session.unseen -= usize::from(!hold.is_seen);
+            remove_claim(&mut session.claims, hold.acquire_id);
+        }
     }
 
     /// Enqueues a wait, adds its claim, and returns its queue position.
-    pub(crate) fn add_wait(&mut self, candidate: Candidate, wait_ms: u32) -> u32 {
+    pub(crate) fn add_wait(&mut self, candidate: Candidate, timeout_ms: u64) -> u32 {
         let (session, acquire_id) = (candidate.session, candidate.acquire_id);
         let position = self.locks[candidate.lock].waits.len() + 1;
-        let slot = self.insert_wait(candidate, wait_ms, position, (self.applied, self.wall_ms));
-        self.claim_wait(session, slot, acquire_id);
+        let slot = self.insert_wait(candidate, timeout_ms, position, (self.applied, self.wall_ms));
+        if let Some(session) = session {
+            self.claim_wait(session, slot, acquire_id);
+        }
         position
     }
 
@@ -209,13 +266,12 @@ impl Table {
     pub(crate) fn insert_wait(
         &mut self,
         candidate: Candidate,
-        wait_ms: u32,
+        timeout_ms: u64,
         position: u32,
         (enqueue_index, since_ms): (LogIndex, u64),
     ) -> WaitSlot {
         self.before_lock_change(candidate.lock);
-        let Candidate { session, session_id, lock, acquire_id, fingerprint, mode, value, value_hash } =
-            candidate;
+        let Candidate { session, session_id, lock, acquire_id, fingerprint, mode, payload } = candidate;
         let links = Links::unlinked();
         let wait = Wait {
             session,
@@ -224,18 +280,16 @@ impl Table {
             acquire_id,
             fingerprint,
             mode,
-            value,
-            value_hash,
-            wait_ms,
+            payload,
+            timeout_ms,
             position,
             enqueue_index,
             since_ms,
             links,
         };
-        self.digest.add(wait.fact(self.locks[lock].name_hash));
-        self.payload_bytes += wait.value.len();
         self.usage.waits.add(namespace_key(&self.locks[lock].name));
         let slot = self.waits.insert(wait);
+        self.index_wait(slot);
         self.locks[lock].waits.push(&mut self.waits, slot);
         slot
     }
@@ -251,16 +305,17 @@ impl Table {
     pub(crate) fn remove_wait(&mut self, slot: WaitSlot) -> Candidate {
         let lock = self.waits[slot].lock;
         self.before_lock_change(lock);
+        self.unindex_wait(slot);
         self.locks[lock].waits.unlink(&mut self.waits, slot);
         let wait = self.waits.remove(slot);
-        self.payload_bytes -= wait.value.len();
         self.usage.waits.remove(namespace_key(&self.locks[lock].name));
-        let session = &mut self.sessions[wait.session];
-        session.waiting -= 1;
-        remove_claim(&mut session.claims, wait.acquire_id);
-        self.digest.remove(wait.fact(self.locks[lock].name_hash));
-        let Wait { session, session_id, acquire_id, fingerprint, mode, value, value_hash, .. } = wait;
-        Candidate { session, session_id, lock, acquire_id, fingerprint, mode, value, value_hash }
+        if let Some(session) = wait.session {
+            let session = &mut self.sessions[session];
+            session.waiting -= 1;
+            remove_claim(&mut session.claims, wait.acquire_id);
+        }
+        let Wait { session, session_id, acquire_id, fingerprint, mode, payload, .. } = wait;
+        Candidate { session, session_id, lock, acquire_id, fingerprint, mode, payload }
     }
 }
 

@@ -12,8 +12,8 @@ use crate::table::record::{ClaimState, LockSlot, SessionSlot};
 
 pub(super) fn assert_invariants(table: &Table) {
     let names = table.locks.iter().map(|(_, lock)| 2 * lock.name.len());
-    let holds = table.holds.iter().map(|(_, hold)| hold.value.len());
-    let waits = table.waits.iter().map(|(_, wait)| wait.value.len());
+    let holds = table.holds.iter().map(|(_, hold)| hold.payload.bytes());
+    let waits = table.waits.iter().map(|(_, wait)| wait.payload.bytes());
     assert_eq!(table.payload_bytes, names.chain(holds).chain(waits).sum::<usize>());
     assert_eq!(table.digest(), table.recomputed_digest(), "incremental digest is out of date");
     let mut usage = Usage::default();
@@ -21,7 +21,8 @@ pub(super) fn assert_invariants(table: &Table) {
     table.holds.iter().for_each(|(_, it)| usage.holds.add(namespace_key(&table.locks[it.lock].name)));
     table.waits.iter().for_each(|(_, it)| usage.waits.add(namespace_key(&table.locks[it.lock].name)));
     assert_eq!(table.usage, usage);
-    let mut claims = 0;
+    assert_index_invariants(table);
+    let mut claims = table.leases_len() + table.delays_len();
     for (slot, session) in table.sessions.iter() {
         assert_session_invariants(table, slot);
         claims += session.claims.len();
@@ -51,6 +52,24 @@ pub(super) fn assert_invariants(table: &Table) {
     for (seq, lock) in &table.pending_promotions {
         assert_eq!(table.locks[*lock].promotion_seq, Some(*seq), "pending promotion does not match its lock");
     }
+}
+
+fn assert_index_invariants(table: &Table) {
+    let holds =
+        table.holds.iter().map(|(slot, hold)| (hold.timer(), &hold.payload, ClaimState::Holding(slot)));
+    let waits =
+        table.waits.iter().map(|(slot, wait)| (Some(wait.timer()), &wait.payload, ClaimState::Waiting(slot)));
+    let (mut timers, mut leases) = (table.timers.clone(), table.leases.clone());
+    for (timer, payload, record) in holds.chain(waits) {
+        assert!(timer.is_none_or(|timer| timers.remove(&timer) == Some(record)));
+        if let Some(lease) = payload.lease() {
+            assert_eq!(leases.remove(&lease.key), Some(record));
+            assert!(table.ended_keys.get(lease.key).is_none(), "an ended key has a lease");
+        }
+    }
+    assert!(timers.is_empty() && leases.is_empty(), "stale index entries");
+    assert_eq!(table.delays_by_lock.values().sum::<u32>() as usize, table.delays_len());
+    assert!(table.ended_keys_len() <= table.limits.ended_keys_max as usize);
 }
 
 fn assert_session_invariants(table: &Table, slot: SessionSlot) {
@@ -86,7 +105,7 @@ fn assert_session_invariants(table: &Table, slot: SessionSlot) {
                 (hold.session, hold.session_id)
             }
         };
-        assert_eq!(owner, (slot, session.id), "no hold or wait outlives its session");
+        assert_eq!(owner, (Some(slot), session.id), "no hold or wait outlives its session");
     }
     assert_eq!(session.unseen, unseen);
 }
@@ -96,32 +115,38 @@ fn assert_lock_invariants(table: &Table, slot: LockSlot) {
     assert!(!lock.is_empty(), "empty lock {} was not deleted", lock.name);
     let is_pending = lock.promotion_seq.is_some_and(|seq| table.pending_promotions.get(&seq) == Some(&slot));
     assert_eq!(lock.promotion_seq.is_some(), is_pending);
-    let live = lock.holds.iter(&table.holds).filter(|(_, hold)| table.is_live(hold.session));
-    let live: Vec<_> = live.map(|(_, hold)| hold).collect();
-    let is_shared = live.iter().any(|hold| hold.mode == Mode::Shared);
+    let occupants = lock
+        .holds
+        .iter(&table.holds)
+        .filter(|(_, hold)| table.is_held(hold) || table.blocks_until(hold).is_some());
+    let occupants: Vec<_> = occupants.map(|(_, hold)| hold).collect();
+    let is_shared = occupants.iter().any(|hold| hold.mode == Mode::Shared);
     if is_shared {
         assert!(
-            live.iter().all(|hold| hold.mode == Mode::Shared),
+            occupants.iter().all(|hold| hold.mode == Mode::Shared),
             "{} mixes shared and other holds",
             lock.name
         );
         assert!(
-            live.windows(2).all(|pair| pair[0].fence == pair[1].fence),
+            occupants
+                .iter()
+                .filter(|hold| table.is_held(hold))
+                .is_sorted_by(|one, two| one.fence == two.fence),
             "shared holders have the same fence"
         );
     } else {
-        let permits = live.iter().map(|hold| usize::from(hold.mode.permits())).min();
+        let permits = occupants.iter().map(|hold| usize::from(hold.mode.permits())).min();
         assert!(
-            permits.is_none_or(|permits| live.len() <= permits),
+            permits.is_none_or(|permits| occupants.len() <= permits),
             "{} has more holders than permits",
             lock.name
         );
-        let slots: BTreeSet<u16> = live.iter().map(|hold| hold.slot).collect();
-        assert_eq!(slots.len(), live.len(), "duplicate semaphore slot");
-        assert!(live.iter().all(|hold| hold.fence == hold.token));
+        let slots: BTreeSet<u16> = occupants.iter().map(|hold| hold.slot).collect();
+        assert_eq!(slots.len(), occupants.len(), "duplicate semaphore slot");
+        assert!(occupants.iter().all(|hold| hold.fence == hold.token));
     }
-    assert!(live.len() <= table.limits.holders_per_lock_max as usize);
-    assert!(live.iter().all(|hold| hold.fence <= hold.token));
+    assert!(occupants.len() <= table.limits.holders_per_lock_max as usize);
+    assert!(occupants.iter().all(|hold| hold.fence <= hold.token));
     let waits: Vec<_> = lock.waits.iter(&table.waits).map(|(_, wait)| wait).collect();
     assert!(
         waits.is_sorted_by(|prev, next| prev.enqueue_index < next.enqueue_index),
@@ -132,5 +157,5 @@ fn assert_lock_invariants(table: &Table, slot: LockSlot) {
         let is_grantable = table.admits(table.occupancy(slot), head.mode);
         assert!(!is_grantable, "first waiter of {} was not promoted", lock.name);
     }
-    assert_eq!(table.occupancy(slot) == Occupancy::Vacant, live.is_empty());
+    assert_eq!(table.occupancy(slot) == Occupancy::Vacant, occupants.is_empty());
 }

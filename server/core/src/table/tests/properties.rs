@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_wire::entry::{Command, Silence};
+use lockstep_wire::lease::{AcquireLease, HoldId, HoldOptions, Lease, LeaseAction, LeaseKey};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
 use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, Rows, SessionId};
@@ -25,7 +26,10 @@ pub(super) enum Step {
     SetValue { client: u8, id: Id, back: u8, value: u8 },
     Release { client: u8, id: Id, claim_index: u8, is_stale: bool },
     Cancel { client: u8, id: Id, back: u8 },
-    CancelWait { client: u8, back: u8 },
+    Tick { elapsed_ms: u32 },
+    Lease { name: usize, key: u8, action: LeaseAction<'static> },
+    RequestRelease,
+    ClearDelay,
     End { client: Vec<u8>, is_closed: bool },
     Silent { client: u8, ms: u32 },
     Returned { client: u8 },
@@ -45,6 +49,27 @@ fn id() -> impl Strategy<Value = Id> {
     prop_oneof![8 => (1u8..3).prop_map(Id::Ahead), 1 => (0u8..6).prop_map(Id::Back), 1 => (60u8..70).prop_map(Id::Ahead)]
 }
 
+/// Selects no option for half of the values in `0..8`.
+fn options(choice: u8) -> HoldOptions {
+    let ms = |option: u8| if choice == option || choice == 7 { 30 * u32::from(option) } else { 0 };
+    HoldOptions { lock_delay_ms: ms(4), max_hold_ms: ms(5), min_hold_ms: ms(6) }
+}
+
+fn lease_action() -> impl Strategy<Value = LeaseAction<'static>> {
+    let acquire =
+        (1u32..200, 0u16..3, 0u32..3, 0u8..8).prop_map(|(ttl_ms, permits, wait, choice)| AcquireLease {
+            mode: Mode::from_permits(permits),
+            wait_ms: 200 * wait,
+            options: options(choice),
+            ..AcquireLease::exclusive("owner", ttl_ms)
+        });
+    prop_oneof![
+        3 => acquire.prop_map(LeaseAction::Acquire),
+        1 => (0u32..200).prop_map(|ttl_ms| LeaseAction::Renew { ttl_ms }),
+        1 => Just(LeaseAction::Release),
+    ]
+}
+
 pub(super) fn step() -> impl Strategy<Value = Step> {
     let acquire = (
         any::<u8>(),
@@ -52,7 +77,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         prop_oneof![3 => Just(0u8), 1 => 1u8..3],
         0u8..8,
         prop_oneof![6 => Just(0u16), 3 => Just(1u16), 5 => 2u16..5],
-        prop_oneof![1 => Just(0u32), 4 => 1u32..9],
+        prop_oneof![1 => Just(0u32), 4 => 1u32..900],
         prop::collection::vec(0u8..8, 0..6),
     );
     prop_oneof![
@@ -65,7 +90,9 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         2 => (any::<u8>(), id(), 0u8..6).prop_map(|(client, id, back)| Step::Cancel { client, id, back }),
         2 => (any::<u8>(), id(), 0u8..6, any::<u8>())
             .prop_map(|(client, id, back, value)| Step::SetValue { client, id, back, value }),
-        1 => (any::<u8>(), 0u8..6).prop_map(|(client, back)| Step::CancelWait { client, back }),
+        3 => (0u32..120).prop_map(|elapsed_ms| Step::Tick { elapsed_ms }),
+        8 => (0..NAMES.len(), 0u8..5, lease_action()).prop_map(|(name, key, action)| Step::Lease { name, key, action }),
+        1 => prop_oneof![Just(Step::RequestRelease), Just(Step::ClearDelay)],
         1 => (prop::collection::vec(any::<u8>(), 1..4), any::<bool>())
             .prop_map(|(client, is_closed)| Step::End { client, is_closed }),
         1 => (any::<u8>(), 0u32..4_000).prop_map(|(client, ms)| Step::Silent { client, ms }),
@@ -81,6 +108,7 @@ pub(super) fn limits() -> impl Strategy<Value = Limits> {
     counts.prop_map(|(transitions, holders, waiters, locks)| Limits {
         sessions_max: 6,
         locks_max: 3,
+        ended_keys_max: 4,
         holders_per_lock_max: holders,
         waiters_per_lock_max: waiters,
         locks_per_session_max: locks,
@@ -165,8 +193,7 @@ impl Harness {
                     },
                     mode: Mode::from_permits(*permits),
                     wait_ms: *wait_ms,
-                    lock_delay_ms: 0,
-                    max_hold_ms: 0,
+                    options: options(*value),
                     name: NAMES[usize::from(*name) % NAMES.len()],
                     value: &[*value],
                 }));
@@ -196,10 +223,24 @@ impl Harness {
                 let mutation = Mutation { session, request_id: self.request_id(session, *id), seen: no_ids };
                 self.request(&Command::SetValue { mutation, acquire_id, value: &[*value] });
             }
-            Step::CancelWait { client, back } => {
-                let session = self.session(*client);
-                let acquire_id = RequestId(self.next_id(session).saturating_sub(u64::from(*back)));
-                self.apply(&Command::CancelWait { session, acquire_id });
+            Step::Tick { elapsed_ms } => {
+                drop(self.apply(&Command::Tick { elapsed_ms: *elapsed_ms, wall_ms: 0 }))
+            }
+            Step::Lease { name, key, action } => {
+                let lease = Lease { name: NAMES[*name], key: LeaseKey(&[*key]), action: *action };
+                self.apply(&Command::Lease(lease.hashed()));
+            }
+            Step::RequestRelease => {
+                if let Some(last) = self.table.lock(NAMES[0]).holders().last() {
+                    let hold = HoldId { name: NAMES[0], session: last.session, acquire_id: last.acquire_id };
+                    self.apply(&Command::RequestRelease(hold));
+                }
+            }
+            Step::ClearDelay => {
+                if let Some(last) = self.table.lock(NAMES[0]).delays().last() {
+                    let hold = HoldId { name: NAMES[0], session: last.session, acquire_id: last.acquire_id };
+                    self.apply(&Command::ClearDelay(hold));
+                }
             }
             Step::End { client, is_closed } => {
                 let reason = if *is_closed { EndReason::Closed } else { EndReason::Expired };
@@ -223,7 +264,7 @@ impl Harness {
     /// Restores the table under the next epoch. Later steps still use the old sessions too.
     pub(super) fn restore(&mut self) {
         let epoch = Epoch(self.table.epoch().0 + 1);
-        self.table = self.table.restored(epoch).expect("the epoch is greater");
+        self.table = self.table.restored(epoch, 300).expect("the epoch is greater");
         assert_invariants(&self.table);
         self.cancelled.clear();
         self.log.clear();
@@ -238,8 +279,7 @@ impl Harness {
         }
         let digest = self.table.digest();
         let (predicted, retried) = (self.table.replay(command), self.apply_request(command));
-        let is_rejected =
-            matches!(response, Response::Limit(_) | Response::Invalid(_) | Response::Unsupported(_));
+        let is_rejected = matches!(response, Response::Limit(_) | Response::Invalid(_));
         if !is_rejected {
             assert_eq!(predicted, Some(retried), "a consumed request id must be replayed");
             assert!(
@@ -360,13 +400,17 @@ impl Harness {
         let sessions = self.sessions.clone();
         self.apply(&Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(&sessions) });
         for name in NAMES {
-            assert_eq!(self.table.lock(name).holders().count(), 0, "an ended session holds nothing");
+            assert!(
+                self.table.lock(name).holders().all(|holder| holder.acquire_id == RequestId::LEASE),
+                "an ended session holds nothing"
+            );
         }
         for _ in 0..1_000 {
-            if !self.table.needs_reaping() {
-                break;
+            if self.table.needs_reaping() {
+                self.apply(&Command::Reap);
+            } else if self.table.next_deadline_ms().is_some() {
+                self.step(&Step::Tick { elapsed_ms: 1_000 });
             }
-            self.apply(&Command::Reap);
         }
         assert!(!self.table.needs_reaping(), "reaping did not terminate");
         assert_eq!((self.table.sessions_len(), self.table.locks_len()), (0, 0), "nothing is left");
@@ -435,20 +479,16 @@ proptest! {
     }
 
     #[test]
-    fn scans_visit_each_live_session_and_wait_once(
+    fn scan_visits_each_live_session_once(
         limits in limits(),
         steps in prop::collection::vec(step(), 1..80),
         slots_max in 1u32..4,
     ) {
         let mut harness = Harness::new(limits);
         steps.iter().for_each(|step| harness.step(step));
-        let (mut sessions, mut waits, mut cursor) = (Vec::new(), Vec::new(), Some(0));
+        let (mut sessions, mut cursor) = (Vec::new(), Some(0));
         while let Some(from) = cursor {
             cursor = harness.table.scan_sessions(from, slots_max, |step| sessions.push((step.session, step.slot)));
-        }
-        cursor = Some(0);
-        while let Some(from) = cursor {
-            cursor = harness.table.scan_waits(from, slots_max, |step| waits.push((step.session, step.acquire_id)));
         }
         for (session, slot) in &sessions {
             prop_assert_eq!(harness.table.slot_of(*session), Some(*slot));
@@ -459,10 +499,6 @@ proptest! {
         live.sort();
         visited.sort();
         prop_assert_eq!(visited, live);
-        let mut waiting: Vec<_> = NAMES.iter().flat_map(|name| harness.waiting(name)).collect();
-        waiting.sort();
-        waits.sort();
-        prop_assert_eq!(waits, waiting);
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! - Requests: `A acquire 1 job x wait=9 seen=1,2`, `A release 2 of=1 job token=3`, `A cancel 2 of=1`, `A
 //!   set-value 2 of=1 value=new`.
-//! - Other entries: `open A`, `timeout A 1`, `expire A B`, `close A`, `end A`, `revoke A 1 job`, `silent 700
-//!   A`, `returned A`, `clock 5000`, `reap`, `noop`, `end-grace`.
+//! - Other entries: `open A`, `tick 100`, `expire A B`, `close A`, `end A`, `revoke A 1 job`, `silent 700
+//!   A`, `returned A`, `clock 5000`, `reap`, `noop`, `end-grace`, `request-release A 1 job`, `clear A 1 job`.
+//! - Leases, with the key `k`: `lease k job x ttl=9`, `renew k job ttl=9`, `unlease k job`.
 //! - Reads: `get job`, `check job 3`, `session A`, `replay <request>`.
 //! - `restore 1` restores the table under epoch 1.
 //!
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use lockstep_wire::entry::{Command, Silence};
+use lockstep_wire::lease::{AcquireLease, HoldId, HoldOptions, Lease, LeaseAction, LeaseKey};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
 use lockstep_wire::{Epoch, FencingToken, Nonce, RequestId, Rows, SessionId};
@@ -58,6 +60,18 @@ impl<'a> Line<'a> {
         self.options.get(key).map_or(0, |value| value.parse().expect("an option is a number"))
     }
 
+    fn ms(&self, key: &str) -> u32 {
+        u32::try_from(self.number(key)).unwrap()
+    }
+
+    fn hold_options(&self) -> HoldOptions {
+        HoldOptions {
+            lock_delay_ms: self.ms("delay"),
+            max_hold_ms: self.ms("max_hold"),
+            min_hold_ms: self.ms("min_hold"),
+        }
+    }
+
     fn seen(&self) -> Vec<RequestId> {
         let list = self.options.get("seen").copied().unwrap_or_default();
         list.split(',')
@@ -98,7 +112,7 @@ impl Script {
     }
 
     fn restore(&mut self, epoch: u16) {
-        match self.table.restored(Epoch(epoch)) {
+        match self.table.restored(Epoch(epoch), 60_000) {
             Ok(table) => self.table = table,
             Err(error) => writeln!(self.trace, "  {error}").unwrap(),
         }
@@ -124,9 +138,34 @@ impl Script {
                     self.sessions.insert(name.to_owned(), session);
                 }
             }
-            ["timeout", name, id] => {
+            ["tick", ms] => {
+                self.table.apply(
+                    index,
+                    &Command::Tick { elapsed_ms: ms.parse().unwrap(), wall_ms: 0 },
+                    &mut out,
+                );
+            }
+            [verb @ ("lease" | "renew" | "unlease"), key, lock, ..] => {
+                let name = format!("/ls/{}/{lock}", line.options.get("namespace").unwrap_or(&"t"));
+                let action = match verb {
+                    "lease" => LeaseAction::Acquire(AcquireLease {
+                        mode: parse_mode(line.words[3]),
+                        wait_ms: line.ms("wait"),
+                        options: line.hold_options(),
+                        ..AcquireLease::exclusive(key, line.ms("ttl"))
+                    }),
+                    "renew" => LeaseAction::Renew { ttl_ms: line.ms("ttl") },
+                    _ => LeaseAction::Release,
+                };
+                let lease = Lease { name: &name, key: LeaseKey(key.as_bytes()), action };
+                self.table.apply(index, &Command::Lease(lease.hashed()), &mut out);
+            }
+            [verb @ ("request-release" | "clear"), name, id, lock] => {
                 let (session, acquire_id) = (self.id(name), RequestId(id.parse().unwrap()));
-                self.table.apply(index, &Command::CancelWait { session, acquire_id }, &mut out);
+                let hold = HoldId { name: &format!("/ls/t/{lock}"), session, acquire_id };
+                let command =
+                    if verb == "clear" { Command::ClearDelay(hold) } else { Command::RequestRelease(hold) };
+                self.table.apply(index, &command, &mut out);
             }
             ["revoke", name, id, lock] => {
                 let (session, acquire_id) = (self.id(name), RequestId(id.parse().unwrap()));
@@ -135,7 +174,11 @@ impl Script {
                 self.table.apply(index, &command, &mut out);
             }
             ["clock", ms] => {
-                self.table.apply(index, &Command::Clock { wall_ms: ms.parse().unwrap() }, &mut out);
+                self.table.apply(
+                    index,
+                    &Command::Tick { elapsed_ms: 0, wall_ms: ms.parse().unwrap() },
+                    &mut out,
+                );
             }
             [verb @ ("expire" | "close" | "end"), ref names @ ..] => {
                 let reason = match verb {
@@ -189,15 +232,9 @@ impl Script {
                 let path = format!("/ls/t/{name}");
                 let acquire = Acquire {
                     mutation,
-                    // `s`, `x`, or a number of permits.
-                    mode: match *mode {
-                        "s" => Mode::Shared,
-                        "x" => Mode::Exclusive,
-                        permits => Mode::from_permits(permits.parse().expect("a number of permits")),
-                    },
-                    wait_ms: u32::try_from(line.number("wait")).unwrap(),
-                    lock_delay_ms: u32::try_from(line.number("delay")).unwrap(),
-                    max_hold_ms: u32::try_from(line.number("max_hold")).unwrap(),
+                    mode: parse_mode(mode),
+                    wait_ms: line.ms("wait"),
+                    options: line.hold_options(),
                     name: &path,
                     value: line.options.get("value").copied().unwrap_or_default().as_bytes(),
                 };
@@ -234,6 +271,10 @@ impl Script {
                 holder.client_id, holder.acquire_id, holder.token, holder.fence
             )
             .unwrap();
+        }
+        for delay in lock.delays() {
+            writeln!(trace, "  delay of token {} slot {} for {}", delay.token, delay.slot, delay.left_ms)
+                .unwrap();
         }
         for waiter in lock.waiters() {
             let (client, id, mode) = (waiter.client_id, waiter.acquire_id, format_mode(waiter.mode));
@@ -305,16 +346,17 @@ impl Script {
                 format!("opened {session} ttl {ttl_ms}{}", if *is_new { "" } else { " existing" })
             }
             Outcome::OpenRejected { response } => format!("rejected {}", format_response(*response)),
-            Outcome::WaitStarted { session, acquire_id, wait_ms } => {
-                format!("timer {}.{acquire_id} {wait_ms}", self.name(*session))
-            }
+            Outcome::LeaseReply { response, .. } => format_response(*response),
+            Outcome::QueuedLeaseReply { response, .. } => format!("waiter {}", format_response(*response)),
+            Outcome::ReleaseRequested { .. } | Outcome::Done => "done".to_owned(),
             Outcome::WaitEnded { session, acquire_id } => {
-                format!("no timer {}.{acquire_id}", self.name(*session))
+                format!("dequeued {}.{acquire_id}", self.name(*session))
             }
-            Outcome::HoldEnded { session, acquire_id, name, token, reason, since_ms: _ } => {
+            Outcome::HoldEnded { session, acquire_id, name, token, reason, delay_ms, since_ms: _ } => {
                 let name = name.trim_start_matches("/ls/t/");
                 let reason = reason.name();
                 format!("ended {}.{acquire_id} {name} token {token}: {reason}", self.name(*session))
+                    + &unless_zero("with delay", *delay_ms)
             }
             Outcome::SessionEnded { session, reason, released_total, released } => {
                 let names: Vec<&str> =
@@ -336,6 +378,19 @@ fn format_since(ms: u64) -> String {
     if ms == 0 { String::new() } else { format!(" since {ms}") }
 }
 
+/// Parses `s`, `x`, or a number of permits.
+fn parse_mode(mode: &str) -> Mode {
+    match mode {
+        "s" => Mode::Shared,
+        "x" => Mode::Exclusive,
+        permits => Mode::from_permits(permits.parse().expect("a number of permits")),
+    }
+}
+
+fn unless_zero(label: &str, ms: u32) -> String {
+    if ms == 0 { String::new() } else { format!(" {label} {ms}") }
+}
+
 fn format_mode(mode: Mode) -> String {
     match mode {
         Mode::Exclusive | Mode::Shared => mode.name().to_owned(),
@@ -349,14 +404,17 @@ fn format_response(response: Response) -> String {
         Response::Granted(grant) => {
             let slot = if grant.slot == 0 { String::new() } else { format!(" slot {}", grant.slot) };
             format!("GRANTED token {} fence {}{slot} holders {}", grant.token, grant.fence, grant.holders)
+                + &unless_zero("valid", grant.hold_left_ms)
+                + if grant.is_release_requested { ", release requested" } else { "" }
         }
         Response::Queued { position } => format!("{status} {position}"),
         Response::Lost { token, reason } => format!("{status} token {token}: {}", reason.name()),
         Response::Limit(kind) => format!("{status} {}", LimitKind::name(kind)),
-        Response::Invalid(field) | Response::Unsupported(field) => format!("{status} {field}"),
+        Response::Invalid(field) => format!("{status} {field}"),
         Response::TimedOut
         | Response::Cancelled
         | Response::Done
+        | Response::StillQueued
         | Response::StaleToken
         | Response::StaleRequest
         | Response::SessionExpired

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use expect_test::expect;
 use lockstep_wire::entry::Command;
+use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::peer::MemberIncarnation;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
@@ -53,8 +54,7 @@ fn table_with_limits_and_holds(limits: Limits, sessions: u64) -> Table {
             },
             mode: Mode::Exclusive,
             wait_ms: 0,
-            lock_delay_ms: 0,
-            max_hold_ms: 0,
+            options: HoldOptions::NONE,
             name: &format!("/ls/a/{number:05}"),
             value: b"",
         });
@@ -188,9 +188,9 @@ fn fixture() -> Script {
         C acquire 1 job s wait=9
         C acquire 2 job s wait=9
         C acquire 3 job s wait=9
-        C acquire 4 job x wait=9
+        C acquire 4 job x wait=1
         C acquire 5 job x wait=9
-        timeout C 4
+        tick 101
         C cancel 6 of=5
         B acquire 5 lent s
         B acquire 6 lent s seen=5
@@ -327,10 +327,11 @@ fn encoding_is_stable() {
         hex += "\n";
     }
     expect![[r#"
-        69 00 00 00 02 00 00 00 04 00 00 00 00 00 00 00 68 ae eb 9f 1d 8a 87 cc 00 00 00 00 00 00 00 00
-        00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 40 42 0f 00 80 84 1e 00 00 04 00 00 00 40 00
-        00 00 04 00 00 00 02 00 00 80 00 00 00 00 04 00 00 e8 03 00 00 60 ea 00 00 00 10 00 00 01 00 00
-        00 01 00 00 00 52 15 b9 a8 67 d4 a2 5a
+        84 00 00 00 02 00 00 00 04 00 00 00 00 00 00 00 d3 90 29 f1 74 e1 a4 3f 00 00 00 00 00 00 00 00
+        00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00
+        40 42 0f 00 80 84 1e 00 00 04 00 00 00 40 00 00 00 04 00 00 00 02 00 00 80 00 00 00 00 04 00 00
+        e8 03 00 00 60 ea 00 00 00 10 00 00 00 00 02 00 00 80 00 00 00 00 00 00 01 00 00 00 01 00 00 00
+        d8 65 bd 25 ad 8d 58 2e
 
         1b 00 00 00 02 00 01 00 02 00 aa aa aa aa aa aa aa aa aa aa aa aa aa aa aa aa 01 00 00 00 00
 
@@ -345,8 +346,8 @@ fn encoding_is_stable() {
         39 00 00 00 01 00 00 00 00 00 00 00 02 00 00 00 00 00 00 00 e5 06 03 51 22 82 71 2a 01 00 02 00
         00 00 00 00 00 00 02 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 02 00 6d 65 00
 
-        34 00 00 00 01 00 00 00 00 00 00 00 03 00 00 00 00 00 00 00 25 49 0c e5 7d 1e 33 41 01 00 00 00
-        1e 00 00 00 01 00 00 00 03 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00
+        38 00 00 00 01 00 00 00 00 00 00 00 03 00 00 00 00 00 00 00 25 49 0c e5 7d 1e 33 41 01 00 00 00
+        82 00 00 00 00 00 00 00 01 00 00 00 03 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00
 
     "#]]
     .assert_eq(&hex);
@@ -363,7 +364,6 @@ fn snapshot_excludes_changes_at_any_offset() {
           reap needed
         E acquire 2 lent x wait=9
           E.2 QUEUED 1
-          timer E.2 9
           reap needed
         B release 11 of=5 lent token=15
           ended B.5 lent token 15: released
@@ -376,18 +376,18 @@ fn snapshot_excludes_changes_at_any_offset() {
           reap needed
         reap
           ended D.1 left token 23: expired
-          no timer B.4
+          dequeued B.4
           B.4 GRANTED token 32 fence 25 holders 2
           reap needed
         reap
-          no timer D.2
-          no timer C.1
+          dequeued D.2
+          dequeued C.1
           C.1 GRANTED token 33 fence 25 holders 3
           reap needed
         reap
-          no timer C.2
+          dequeued C.2
           C.2 GRANTED token 34 fence 25 holders 4
-          no timer C.3
+          dequeued C.3
           C.3 GRANTED token 34 fence 25 holders 5
         reap
         E acquire 3 own x
@@ -560,6 +560,20 @@ fn bit_flips_and_duplicate_or_missing_items_are_rejected() {
 }
 
 #[test]
+fn bit_flips_in_leases_delays_and_ended_keys_are_rejected() {
+    let mut script = Script::new(small_budget());
+    script.lines("lease a job 2 ttl=9 min_hold=9\nunlease a job\nlease b job 2 ttl=9 max_hold=9");
+    script.lines("lease c job x ttl=9 wait=9 delay=9\nunlease d job");
+    let bytes = snapshot(&mut script.table);
+    assert_invariants(&load(small_budget(), &bytes).unwrap());
+    for bit in 0..bytes.len() * 8 {
+        let mut flipped = bytes.clone();
+        flipped[bit / 8] ^= 1 << (bit % 8);
+        assert!(load(small_budget(), &flipped).is_err(), "bit {bit}");
+    }
+}
+
+#[test]
 fn duplicate_acquire_id_is_rejected() {
     const ACQUIRE_ID_OFFSET: usize = 4 + 8;
     let mut script = Script::new(small_budget());
@@ -596,7 +610,7 @@ fn restored_table_is_independent_of_old_records() {
     let full = fixture();
     let mut empty = Table::new(Epoch(0), small_budget());
     empty.advance(full.table.applied());
-    let bytes = [&full.table, &empty].map(|table| snapshot(&mut table.restored(Epoch(1)).unwrap()));
+    let bytes = [&full.table, &empty].map(|table| snapshot(&mut table.restored(Epoch(1), 0).unwrap()));
     assert!(bytes[0] == bytes[1], "restored tables must be identical");
     let loaded = load(small_budget(), &bytes[0]).expect("a snapshot loads");
     assert!(loaded.in_grace_period() && loaded.members().is_none());

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use lockstep_wire::lease::{HoldId, LeaseAction};
 use lockstep_wire::request::{Kind, SessionProof};
 use lockstep_wire::{
     Correlation, FencingToken, Incarnation, MemberChange, NodeId, RequestId, Rows, SnapshotId,
 };
 
 use super::*;
+use crate::cell::tests::leases::{ONE, lease, take};
 
 /// Each principal connects and takes a lock under a permissive policy, before the policy under test.
 const PRINCIPALS: [(char, &str); 12] = [
@@ -77,7 +79,13 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         ("olaC", open(3, 10_000)),
         ("laC", acquire(own, 2, name, 0)),
         ("laC", Request::SetValue { mutation: mutation(own, 2), acquire_id, value: b"x" }),
+        ("laC", lease(name, ONE, take(1_000, 0))),
+        ("laC", lease(name, ONE, LeaseAction::Renew { ttl_ms: 0 })),
+        ("laC", lease(name, ONE, LeaseAction::Release)),
+        ("aC", Request::RequestRelease(HoldId { name, session: own, acquire_id })),
+        ("aC", Request::ClearDelay(HoldId { name, session: own, acquire_id })),
         ("aC", Request::Revoke { name, session: own, acquire_id }),
+        ("C", Request::EndGracePeriod),
         ("C", Request::EndSession { session: foreign }),
         (
             "C",

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn limited(quotas: Quotas) -> (Harness, ConnectionId, SessionId) {
+pub(super) fn limited(quotas: Quotas) -> (Harness, ConnectionId, SessionId) {
     let mut policy = tenants();
     policy.namespaces.extend([("shop".to_owned(), quotas), ("pay".to_owned(), quotas)]);
     let shop = policy.declare("token:shop");

@@ -12,6 +12,7 @@ pub(super) enum Item<'a> {
     Header(Header),
     Members(&'a [u8]),
     Policy(&'a [u8]),
+    EndedKey(&'a [u8]),
     Session(&'a [u8]),
     Lock(&'a [u8]),
     /// A hold of the preceding lock.
@@ -33,6 +34,7 @@ pub(super) struct ItemParser {
 #[derive(Clone, Copy, Debug, Default)]
 struct ParseState {
     preamble: Preamble,
+    keys_left: u32,
     sessions_left: u32,
     locks_left: u32,
     /// Remaining holds of the current lock.
@@ -85,7 +87,8 @@ impl ItemParser {
     /// sessions are still expected.
     pub(super) fn peek_claims<'a>(&self, bytes: &'a [u8]) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let mut state = self.state;
-        let is_at_locks = state.preamble == Preamble::Done && state.sessions_left == 0;
+        let is_at_locks =
+            state.preamble == Preamble::Done && state.sessions_left == 0 && state.keys_left == 0;
         let is_at_item = self.partial.is_empty() || self.is_partial_consumed;
         let mut rest = if is_at_locks && is_at_item { bytes } else { &[] };
         std::iter::from_fn(move || {
@@ -108,8 +111,8 @@ impl ItemParser {
 
 impl ParseState {
     fn is_done(&self) -> bool {
-        let left = [self.sessions_left, self.locks_left, self.holds_left, self.waits_left];
-        self.preamble == Preamble::Done && left == [0; 4]
+        let left = [self.keys_left, self.sessions_left, self.locks_left, self.holds_left, self.waits_left];
+        self.preamble == Preamble::Done && left == [0; 5]
     }
 
     #[inline]
@@ -125,6 +128,7 @@ impl ParseState {
         match self.preamble {
             Preamble::Header => {
                 let header = Header::read(item)?;
+                self.keys_left = header.ended_keys;
                 (self.sessions_left, self.locks_left) = (header.sessions, header.locks);
                 self.preamble = Preamble::Members;
                 Ok(Item::Header(header))
@@ -136,6 +140,10 @@ impl ParseState {
             Preamble::Policy => {
                 self.preamble = Preamble::Done;
                 Ok(Item::Policy(item))
+            }
+            Preamble::Done if self.keys_left > 0 => {
+                self.keys_left -= 1;
+                Ok(Item::EndedKey(item))
             }
             Preamble::Done if self.sessions_left > 0 => {
                 self.sessions_left -= 1;

@@ -3,7 +3,7 @@
 //! Holds and waits must be inserted in snapshot order, because the first stage derived their slots from that
 //! order.
 
-use lockstep_wire::{FencingToken, LogIndex};
+use lockstep_wire::{FencingToken, LogIndex, RequestId};
 
 use super::items::{Item, ItemParser};
 use super::{LoadResult, check, empty_table, init_from_header};
@@ -13,7 +13,9 @@ use crate::table::policy::PolicyState;
 use crate::table::record::{LockSlot, SessionSlot};
 use crate::table::snapshot::SnapshotError;
 use crate::table::snapshot::item::{Header, HoldItem, LockHead, WaitItem, read_members};
-use crate::table::state::{Candidate, Table};
+use crate::table::snapshot::keys::read_ended_key;
+use crate::table::state::{Candidate, EndedKey, Table};
+use crate::table::terms::{Payload, Terms};
 
 /// Loads everything in a snapshot except the sessions.
 #[derive(Debug)]
@@ -59,7 +61,10 @@ impl LockLoader {
     pub fn push(&mut self, mut bytes: &[u8], owners: &[SessionSlot]) -> Result<(), SnapshotError> {
         let LockLoader { items, locks } = self;
         let mut owners = owners.iter().copied();
-        let mut next_owner = || owners.next().ok_or(SnapshotError::Inconsistent("session"));
+        let mut next_owner = |terms: Option<&Terms>| match terms.is_some_and(Terms::is_sessionless) {
+            true => Ok(None),
+            false => owners.next().map(Some).ok_or(SnapshotError::Inconsistent("session")),
+        };
         while let Some(item) = items.next(&mut bytes)? {
             match item {
                 Item::Header(header) => {
@@ -73,13 +78,20 @@ impl LockLoader {
                     let loaded = PolicyState::read(item)?;
                     locks.table.update_policy(|policy| *policy = loaded);
                 }
+                Item::EndedKey(item) => locks.load_ended_key(read_ended_key(item)?)?,
                 Item::Session(_) => {}
                 Item::Lock(item) => locks.load_lock(&LockHead::read(item)?)?,
-                Item::Hold(item) => locks.load_hold(next_owner()?, &HoldItem::read(item)?)?,
-                Item::Wait(item) => locks.load_wait(next_owner()?, &WaitItem::read(item)?)?,
+                Item::Hold(item) => {
+                    let hold = HoldItem::read(item)?;
+                    locks.load_hold(next_owner(hold.terms.as_ref())?, hold)?;
+                }
+                Item::Wait(item) => {
+                    let wait = WaitItem::read(item)?;
+                    locks.load_wait(next_owner(wait.terms.as_ref())?, wait)?;
+                }
             }
         }
-        assert!(next_owner().is_err(), "both stages must consume the same chunks");
+        assert!(owners.next().is_none(), "both stages must consume the same chunks");
         Ok(())
     }
 
@@ -102,6 +114,22 @@ impl LockLoader {
 }
 
 impl Locks {
+    fn load_ended_key(&mut self, ended: EndedKey) -> LoadResult<()> {
+        check(
+            self.table.ended_keys.last_seq() < ended.seq && ended.seq >> 16 <= self.table.applied().0,
+            "key_seq",
+        )?;
+        check(!self.table.knows_key(ended.key), "key")?;
+        self.table.append_ended_key(ended);
+        Ok(())
+    }
+
+    fn check_lease(&self, acquire_id: RequestId, terms: Option<&Terms>) -> LoadResult<()> {
+        let Some(Terms { lease: Some(lease), delay_ends_ms, .. }) = terms else { return Ok(()) };
+        check(acquire_id == RequestId::LEASE && delay_ends_ms.is_none(), "is_lease")?;
+        check(!self.table.knows_key(lease.key), "key")
+    }
+
     fn load_lock(&mut self, head: &LockHead<'_>) -> LoadResult<()> {
         let last = self.last.map(|last| &self.table.locks[last.lock].name);
         check(last.is_none_or(|last| **last < *head.name), "name")?;
@@ -119,7 +147,8 @@ impl Locks {
         Ok(())
     }
 
-    fn load_hold(&mut self, session: SessionSlot, hold: &HoldItem<'_>) -> LoadResult<()> {
+    fn load_hold(&mut self, session: Option<SessionSlot>, hold: HoldItem<'_>) -> LoadResult<()> {
+        self.check_lease(hold.acquire_id, hold.terms.as_ref())?;
         let open = self.last.as_mut().expect("a hold follows its lock");
         let token = hold.grant_info.token;
         check(hold.grant_info.fence <= token, "fence")?;
@@ -132,19 +161,21 @@ impl Locks {
             acquire_id: hold.acquire_id,
             fingerprint: hold.fingerprint,
             mode: hold.mode,
-            value: Box::from(hold.value),
-            value_hash: digest::bytes(hold.value),
+            payload: Payload::new(hold.value, hold.terms),
         };
-        self.table.insert_hold(candidate, hold.grant_info, hold.is_seen);
-        Ok(())
+        let timers = self.table.timers.len();
+        let slot = self.table.insert_hold(candidate, hold.grant_info, hold.is_seen);
+        check(self.table.holds[slot].timer().is_none() || self.table.timers.len() > timers, "timer")
     }
 
-    fn load_wait(&mut self, session: SessionSlot, wait: &WaitItem<'_>) -> LoadResult<()> {
+    fn load_wait(&mut self, session: Option<SessionSlot>, wait: WaitItem<'_>) -> LoadResult<()> {
+        self.check_lease(wait.acquire_id, wait.terms.as_ref())?;
         let open = self.last.as_mut().expect("a wait follows its lock");
         check(
             open.last_enqueue_index < wait.enqueue_index && wait.enqueue_index <= self.table.applied(),
             "enqueue_index",
         )?;
+        check(wait.terms.as_ref().is_none_or(|terms| terms.delay_ends_ms.is_none()), "delay_ends_ms")?;
         open.last_enqueue_index = wait.enqueue_index;
         let candidate = Candidate {
             session,
@@ -153,10 +184,15 @@ impl Locks {
             acquire_id: wait.acquire_id,
             fingerprint: wait.fingerprint,
             mode: wait.mode,
-            value: Box::from(wait.value),
-            value_hash: digest::bytes(wait.value),
+            payload: Payload::new(wait.value, wait.terms),
         };
-        self.table.insert_wait(candidate, wait.wait_ms, wait.position, (wait.enqueue_index, wait.since_ms));
-        Ok(())
+        let timers = self.table.timers.len();
+        self.table.insert_wait(
+            candidate,
+            wait.timeout_ms,
+            wait.position,
+            (wait.enqueue_index, wait.since_ms),
+        );
+        check(self.table.timers.len() > timers, "timer")
     }
 }

@@ -20,6 +20,7 @@ use crate::table::snapshot::SnapshotError;
 use crate::table::snapshot::item::{HoldItem, WaitItem, read_session};
 use crate::table::state::Table;
 use crate::table::teardown::ENTRIES_PER_SLICE;
+use crate::table::terms::Terms;
 
 /// Loads a snapshot's sessions and resolves the owner of each hold and wait.
 #[derive(Debug)]
@@ -36,7 +37,7 @@ struct Sessions {
     ids: Vec<SessionId>,
     /// Ended sessions by reap sequence number.
     ended: BTreeMap<u64, SessionSlot>,
-    /// Number of holds claimed so far.
+    /// Number of holds read so far.
     holds: u32,
     waits: u32,
     /// Prefetched owners of the upcoming holds and waits.
@@ -76,10 +77,10 @@ impl SessionLoader {
             match items.next(&mut bytes)? {
                 None => return Ok(()),
                 Some(Item::Header(header)) => init_from_header(&mut sessions.table, &header)?,
-                Some(Item::Members(_) | Item::Policy(_) | Item::Lock(_)) => {}
+                Some(Item::Members(_) | Item::Policy(_) | Item::EndedKey(_) | Item::Lock(_)) => {}
                 Some(Item::Session(item)) => sessions.load_session(read_session(item)?)?,
-                Some(Item::Hold(item)) => owners.push(sessions.claim_hold(&HoldItem::read(item)?)?),
-                Some(Item::Wait(item)) => owners.push(sessions.claim_wait(&WaitItem::read(item)?)?),
+                Some(Item::Hold(item)) => owners.extend(sessions.claim_hold(&HoldItem::read(item)?)?),
+                Some(Item::Wait(item)) => owners.extend(sessions.claim_wait(&WaitItem::read(item)?)?),
             }
         }
     }
@@ -133,28 +134,35 @@ impl Sessions {
         Ok(())
     }
 
-    fn claim_hold(&mut self, hold: &HoldItem<'_>) -> LoadResult<SessionSlot> {
-        let session = self.next_owner(hold.session)?;
-        self.check_claim(session, hold.acquire_id)?;
-        self.table.claim_hold(session, HoldSlot::new(self.holds), hold.acquire_id, hold.is_seen);
+    fn claim_hold(&mut self, hold: &HoldItem<'_>) -> LoadResult<Option<SessionSlot>> {
+        let session = self.next_owner(hold.session, hold.terms.as_ref())?;
+        if let Some(session) = session {
+            self.check_claim(session, hold.acquire_id)?;
+            self.table.claim_hold(session, HoldSlot::new(self.holds), hold.acquire_id, hold.is_seen);
+        }
         self.holds += 1;
         Ok(session)
     }
 
-    fn claim_wait(&mut self, wait: &WaitItem<'_>) -> LoadResult<SessionSlot> {
-        let session = self.next_owner(wait.session)?;
-        self.check_claim(session, wait.acquire_id)?;
-        self.table.claim_wait(session, WaitSlot::new(self.waits), wait.acquire_id);
+    fn claim_wait(&mut self, wait: &WaitItem<'_>) -> LoadResult<Option<SessionSlot>> {
+        let session = self.next_owner(wait.session, wait.terms.as_ref())?;
+        if let Some(session) = session {
+            self.check_claim(session, wait.acquire_id)?;
+            self.table.claim_wait(session, WaitSlot::new(self.waits), wait.acquire_id);
+        }
         self.waits += 1;
         Ok(session)
     }
 
-    /// Returns the session that owns the next hold or wait.
-    fn next_owner(&mut self, id: SessionId) -> LoadResult<SessionSlot> {
+    /// Returns the session that owns the next hold or wait, or `None` for a lease or a delay.
+    fn next_owner(&mut self, id: SessionId, terms: Option<&Terms>) -> LoadResult<Option<SessionSlot>> {
         // Build the reap queue incrementally to keep `finish` short. Most unreaped sessions have a claim.
         self.enqueue_ended(1);
         let session = self.prefetched.pop_front().unwrap_or_else(|| self.find(id));
-        session.ok_or(SnapshotError::Inconsistent("session"))
+        if terms.is_some_and(Terms::is_sessionless) {
+            return Ok(None);
+        }
+        session.map(Some).ok_or(SnapshotError::Inconsistent("session"))
     }
 
     fn find(&self, id: SessionId) -> Option<SessionSlot> {

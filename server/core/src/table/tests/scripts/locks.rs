@@ -40,10 +40,8 @@ fn exclusive_lock_is_granted_in_fifo_order() {
               A.1 GRANTED token 4 fence 4 holders 1
             B acquire 1 job x wait=1000
               B.1 QUEUED 1
-              timer B.1 1000
             C acquire 1 job x wait=2000
               C.1 QUEUED 2
-              timer C.1 2000
             C acquire 2 job x
               C.2 TIMED_OUT
             get job
@@ -53,7 +51,7 @@ fn exclusive_lock_is_granted_in_fifo_order() {
             A release 2 of=1 job token=4
               ended A.1 job token 4: released
               A.2 OK
-              no timer B.1
+              dequeued B.1
               B.1 GRANTED token 8 fence 8 holders 1
             get job
               exclusive B.1 token 8 fence 8 ""
@@ -61,7 +59,7 @@ fn exclusive_lock_is_granted_in_fifo_order() {
             B release 2 of=1 job token=8
               ended B.1 job token 8: released
               B.2 OK
-              no timer C.1
+              dequeued C.1
               C.1 GRANTED token 9 fence 9 holders 1
             C release 3 of=1 job token=8
               C.3 STALE_TOKEN
@@ -116,37 +114,33 @@ fn long_waits_keep_fifo_order() {
               A.1 GRANTED token 5 fence 5 holders 1
             B acquire 1 job x wait=600000
               B.1 QUEUED 1
-              timer B.1 600000
             C acquire 1 job x wait=600000
               C.1 QUEUED 2
-              timer C.1 600000
             D acquire 1 job x wait=600000
               D.1 QUEUED 3
-              timer D.1 600000
             open F
               opened 9 ttl 1000
             F acquire 1 job x wait=600000
               F.1 QUEUED 4
-              timer F.1 600000
             A release 2 of=1 job token=5
               ended A.1 job token 5: released
               A.2 OK
-              no timer B.1
+              dequeued B.1
               B.1 GRANTED token 11 fence 11 holders 1
             B release 2 of=1 job token=11
               ended B.1 job token 11: released
               B.2 OK
-              no timer C.1
+              dequeued C.1
               C.1 GRANTED token 12 fence 12 holders 1
             C release 2 of=1 job token=12
               ended C.1 job token 12: released
               C.2 OK
-              no timer D.1
+              dequeued D.1
               D.1 GRANTED token 13 fence 13 holders 1
             D release 2 of=1 job token=13
               ended D.1 job token 13: released
               D.2 OK
-              no timer F.1
+              dequeued F.1
               F.1 GRANTED token 14 fence 14 holders 1
         "#]],
     );
@@ -186,29 +180,24 @@ fn adjacent_shared_waiters_are_granted_together() {
               W.1 GRANTED token 4 fence 4 holders 1
             R acquire 1 job s wait=9
               R.1 QUEUED 1
-              timer R.1 9
             R acquire 2 job s wait=9
               R.2 QUEUED 2
-              timer R.2 9
             R acquire 3 job s wait=9
               R.3 QUEUED 3
-              timer R.3 9
             X acquire 1 job x wait=9
               X.1 QUEUED 4
-              timer X.1 9
             R acquire 4 job s wait=9
               R.4 QUEUED 5
-              timer R.4 9
             R acquire 5 job s
               R.5 TIMED_OUT
             W release 2 of=1 job token=4
               ended W.1 job token 4: released
               W.2 OK
-              no timer R.1
+              dequeued R.1
               R.1 GRANTED token 11 fence 11 holders 1
-              no timer R.2
+              dequeued R.2
               R.2 GRANTED token 11 fence 11 holders 2
-              no timer R.3
+              dequeued R.3
               R.3 GRANTED token 11 fence 11 holders 3
             get job
               shared R.1 token 11 fence 11 ""
@@ -225,12 +214,12 @@ fn adjacent_shared_waiters_are_granted_together() {
             R release 8 of=3 job token=11
               ended R.3 job token 11: released
               R.8 OK
-              no timer X.1
+              dequeued X.1
               X.1 GRANTED token 14 fence 14 holders 1
             X release 2 of=1 job token=14
               ended X.1 job token 14: released
               X.2 OK
-              no timer R.4
+              dequeued R.4
               R.4 GRANTED token 15 fence 15 holders 1
             get job
               shared R.4 token 15 fence 15 ""
@@ -248,14 +237,14 @@ fn removing_exclusive_waiter_unblocks_shared_waiters() {
         open B
         open C
         A acquire 1 job s
-        B acquire 1 job x wait=9
+        B acquire 1 job x wait=1
         C acquire 1 job s wait=9
-        timeout B 1
+        tick 101
         get job
-        B acquire 2 job x wait=9
+        B acquire 2 job x wait=1
         A acquire 2 job s wait=9
         B cancel 3 of=2
-        timeout B 2
+        tick 101
         ",
         expect![[r#"
             open A
@@ -266,33 +255,29 @@ fn removing_exclusive_waiter_unblocks_shared_waiters() {
               opened 3 ttl 1000
             A acquire 1 job s
               A.1 GRANTED token 4 fence 4 holders 1
-            B acquire 1 job x wait=9
+            B acquire 1 job x wait=1
               B.1 QUEUED 1
-              timer B.1 9
             C acquire 1 job s wait=9
               C.1 QUEUED 2
-              timer C.1 9
-            timeout B 1
-              no timer B.1
+            tick 101
+              dequeued B.1
               B.1 TIMED_OUT
-              no timer C.1
+              dequeued C.1
               C.1 GRANTED token 7 fence 4 holders 2
             get job
               shared A.1 token 4 fence 4 ""
               shared C.1 token 7 fence 4 ""
-            B acquire 2 job x wait=9
+            B acquire 2 job x wait=1
               B.2 QUEUED 1
-              timer B.2 9
             A acquire 2 job s wait=9
               A.2 QUEUED 2
-              timer A.2 9
             B cancel 3 of=2
-              no timer B.2
+              dequeued B.2
               B.2 CANCELLED
               B.3 OK
-              no timer A.2
+              dequeued A.2
               A.2 GRANTED token 10 fence 4 holders 3
-            timeout B 2
+            tick 101
         "#]],
     );
 }
@@ -398,21 +383,19 @@ fn two_acquires_of_one_session_contend_like_two_clients() {
               A.2 TIMED_OUT
             A acquire 3 job x wait=9
               A.3 QUEUED 1
-              timer A.3 9
             A acquire 4 job s wait=9
               A.4 QUEUED 2
-              timer A.4 9
             A release 5 of=3 job token=2
               A.5 STALE_TOKEN
             A release 6 of=1 job token=2
               ended A.1 job token 2: released
               A.6 OK
-              no timer A.3
+              dequeued A.3
               A.3 GRANTED token 7 fence 7 holders 1
             A cancel 7 of=3
               ended A.3 job token 7: cancelled
               A.7 OK
-              no timer A.4
+              dequeued A.4
               A.4 GRANTED token 8 fence 8 holders 1
             session A
               ttl 1000 next 8
@@ -459,10 +442,8 @@ fn semaphore_uses_minimum_permits_and_distinct_slots() {
               B.1 GRANTED token 6 fence 6 slot 1 holders 2
             C acquire 1 job 2 wait=9
               C.1 QUEUED 1
-              timer C.1 9
             D acquire 1 job 3 wait=9
               D.1 QUEUED 2
-              timer D.1 9
             get job
               semaphore(3) A.1 token 5 fence 5 ""
               semaphore(3) B.1 token 6 fence 6 slot 1 ""
@@ -471,7 +452,7 @@ fn semaphore_uses_minimum_permits_and_distinct_slots() {
             A release 2 of=1 job token=5
               ended A.1 job token 5: released
               A.2 OK
-              no timer C.1
+              dequeued C.1
               C.1 GRANTED token 9 fence 9 holders 2
             get job
               semaphore(2) B.1 token 6 fence 6 slot 1 ""
@@ -480,7 +461,7 @@ fn semaphore_uses_minimum_permits_and_distinct_slots() {
             B release 2 of=1 job token=6
               ended B.1 job token 6: released
               B.2 OK
-              no timer D.1
+              dequeued D.1
               D.1 GRANTED token 10 fence 10 slot 1 holders 2
             get job
               semaphore(2) C.1 token 9 fence 9 ""
@@ -491,11 +472,10 @@ fn semaphore_uses_minimum_permits_and_distinct_slots() {
               A.4 TIMED_OUT
             A acquire 5 job 2 wait=9
               A.5 QUEUED 1
-              timer A.5 9
             C release 2 of=1 job token=9
               ended C.1 job token 9: released
               C.2 OK
-              no timer A.5
+              dequeued A.5
               A.5 GRANTED token 14 fence 14 holders 2
             get job
               semaphore(2) D.1 token 10 fence 10 slot 1 ""
@@ -586,7 +566,6 @@ fn set_value_updates_holds_and_waits() {
               A.1 GRANTED token 3 fence 3 holders 1
             B acquire 1 job x wait=9 value=old
               B.1 QUEUED 1
-              timer B.1 9
             A set-value 2 of=1 value=new
               value changed A.1
               A.2 OK
@@ -602,7 +581,7 @@ fn set_value_updates_holds_and_waits() {
             A release 3 of=1 job token=3
               ended A.1 job token 3: released
               A.3 OK
-              no timer B.1
+              dequeued B.1
               B.1 GRANTED token 9 fence 9 holders 1
             get job
               exclusive B.1 token 9 fence 9 "newer"
@@ -646,7 +625,6 @@ fn revoke_ends_only_the_named_hold() {
             clock 9000
             B acquire 1 job x wait=1000
               B.1 QUEUED 1
-              timer B.1 1000
             get job
               exclusive A.1 token 4 fence 4 since 5000 ""
               waits 1: B.1 exclusive since 9000
@@ -654,7 +632,7 @@ fn revoke_ends_only_the_named_hold() {
               no such hold
             revoke A 1 job
               ended A.1 job token 4: revoked
-              no timer B.1
+              dequeued B.1
               B.1 GRANTED token 9 fence 9 holders 1
             get job
               exclusive B.1 token 9 fence 9 since 9000 ""

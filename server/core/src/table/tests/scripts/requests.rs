@@ -37,9 +37,8 @@ fn cancel_withdraws_acquire_in_any_state() {
               A.1 GRANTED token 3 fence 3 holders 1
             B acquire 1 job x wait=9
               B.1 QUEUED 1
-              timer B.1 9
             B cancel 2 of=1
-              no timer B.1
+              dequeued B.1
               B.1 CANCELLED
               B.2 OK
             B acquire 1 job x wait=9
@@ -92,11 +91,10 @@ fn cancelling_a_hold_promotes_next_waiter() {
               A.1 GRANTED token 3 fence 3 holders 1
             B acquire 1 job x wait=9
               B.1 QUEUED 1
-              timer B.1 9
             A cancel 2 of=1
               ended A.1 job token 3: cancelled
               A.2 OK
-              no timer B.1
+              dequeued B.1
               B.1 GRANTED token 5 fence 5 holders 1
             A acquire 1 job x seen=2
               A.1 LOST token 3: cancelled
@@ -143,10 +141,8 @@ fn retries_are_idempotent() {
               GRANTED token 3 fence 3 holders 1
             B acquire 1 job x wait=9
               B.1 QUEUED 1
-              timer B.1 9
             B acquire 1 job x wait=5
               B.1 QUEUED 1
-              timer B.1 5
             A acquire 1 other x
               A.1 INVALID request_id
             B release 1 of=1 job token=3
@@ -154,7 +150,7 @@ fn retries_are_idempotent() {
             A release 2 of=1 job token=3
               ended A.1 job token 3: released
               A.2 OK
-              no timer B.1
+              dequeued B.1
               B.1 GRANTED token 9 fence 9 holders 1
             A release 2 of=1 job token=3
               A.2 OK
@@ -280,8 +276,6 @@ fn exceeded_limit_is_named_and_has_no_effect() {
         open C
         A acquire 1 toolong x
         A acquire 1 a x value=12345
-        A acquire 1 a x delay=1
-        A acquire 1 a x max_hold=1
         A acquire 1 a s
         B acquire 1 a s
         A acquire 2 a s
@@ -304,23 +298,18 @@ fn exceeded_limit_is_named_and_has_no_effect() {
               A.1 LIMIT name_bytes
             A acquire 1 a x value=12345
               A.1 LIMIT value_bytes
-            A acquire 1 a x delay=1
-              A.1 UNSUPPORTED lock_delay_ms
-            A acquire 1 a x max_hold=1
-              A.1 UNSUPPORTED max_hold_ms
             A acquire 1 a s
-              A.1 GRANTED token 9 fence 9 holders 1
+              A.1 GRANTED token 7 fence 7 holders 1
             B acquire 1 a s
-              B.1 GRANTED token 10 fence 9 holders 2
+              B.1 GRANTED token 8 fence 7 holders 2
             A acquire 2 a s
               A.2 TIMED_OUT
             B acquire 2 b x
-              B.2 GRANTED token 12 fence 12 holders 1
+              B.2 GRANTED token 10 fence 10 holders 1
             A acquire 3 c x
               A.3 LIMIT locks
             B acquire 3 a x wait=9
               B.3 QUEUED 1
-              timer B.3 9
             A acquire 3 a x wait=9
               A.3 LIMIT waiters_per_lock
             B acquire 4 b x wait=9

@@ -50,22 +50,22 @@ fn restore_drops_sessions_and_suspends_grants() {
               absent, floor 281474976710661
             B acquire 2 job x wait=9000
               B.2 QUEUED 1
-              timer B.2 9000
             B acquire 3 job x wait=9000
               B.3 QUEUED 2
-              timer B.3 9000
             B acquire 4 job x
               B.4 TIMED_OUT
             reap
             end-grace
+              done
               reap needed
             reap
-              no timer B.2
+              dequeued B.2
               B.2 GRANTED token 281474976710667 fence 281474976710667 holders 1
             get job
               exclusive B.2 token 281474976710667 fence 281474976710667 ""
               waits 1: B.3 exclusive
             end-grace
+              done
         "#]],
     );
 }
@@ -82,9 +82,9 @@ fn removing_waiter_in_grace_period_does_not_promote() {
         A acquire 2 two x wait=9000
         B acquire 1 two s wait=9000
         B acquire 2 two s wait=9000
-        B acquire 3 gone x wait=9000
+        B acquire 3 gone x wait=1
         A cancel 3 of=2
-        timeout B 3
+        tick 101
         get gone
         expire A
         get one
@@ -103,43 +103,38 @@ fn removing_waiter_in_grace_period_does_not_promote() {
               opened 1970324836974595 ttl 9000
             A acquire 1 one x wait=9000
               A.1 QUEUED 1
-              timer A.1 9000
             A acquire 2 two x wait=9000
               A.2 QUEUED 1
-              timer A.2 9000
             B acquire 1 two s wait=9000
               B.1 QUEUED 2
-              timer B.1 9000
             B acquire 2 two s wait=9000
               B.2 QUEUED 3
-              timer B.2 9000
-            B acquire 3 gone x wait=9000
+            B acquire 3 gone x wait=1
               B.3 QUEUED 1
-              timer B.3 9000
             A cancel 3 of=2
-              no timer A.2
+              dequeued A.2
               A.2 CANCELLED
               A.3 OK
-            timeout B 3
-              no timer B.3
+            tick 101
+              dequeued B.3
               B.3 TIMED_OUT
             get gone
               absent, floor 1970324836974602
             expire A
               gone A: expired, released 0 []
-              no timer A.1
+              dequeued A.1
             get one
               absent, floor 1970324836974603
             end-grace
+              done
               reap needed
             B acquire 4 two x wait=9000
               B.4 QUEUED 3
-              timer B.4 9000
               reap needed
             reap
-              no timer B.1
+              dequeued B.1
               B.1 GRANTED token 1970324836974606 fence 1970324836974606 holders 1
-              no timer B.2
+              dequeued B.2
               B.2 GRANTED token 1970324836974606 fence 1970324836974606 holders 2
             get two
               shared B.1 token 1970324836974606 fence 1970324836974606 ""
@@ -173,25 +168,23 @@ fn queues_are_promoted_in_creation_order_within_budget() {
               opened 281474976710658 ttl 9000
             A acquire 1 c x wait=9000
               A.1 QUEUED 1
-              timer A.1 9000
             A acquire 2 b x wait=9000
               A.2 QUEUED 1
-              timer A.2 9000
             A acquire 3 a x wait=9000
               A.3 QUEUED 1
-              timer A.3 9000
             A acquire 4 a x wait=9000
               A.4 LIMIT waiters_per_lock
             end-grace
+              done
               reap needed
             reap
-              no timer A.1
+              dequeued A.1
               A.1 GRANTED token 281474976710664 fence 281474976710664 holders 1
-              no timer A.2
+              dequeued A.2
               A.2 GRANTED token 281474976710664 fence 281474976710664 holders 1
               reap needed
             reap
-              no timer A.3
+              dequeued A.3
               A.3 GRANTED token 281474976710665 fence 281474976710665 holders 1
         "#]],
     );

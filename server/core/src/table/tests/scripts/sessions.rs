@@ -74,17 +74,15 @@ fn expired_waiter_is_skipped() {
               A.1 GRANTED token 4 fence 4 holders 1
             B acquire 1 job x wait=9000
               B.1 QUEUED 1
-              timer B.1 9000
             C acquire 1 job x wait=9000
               C.1 QUEUED 2
-              timer C.1 9000
             expire B
               gone B: expired, released 0 []
-              no timer B.1
+              dequeued B.1
             A release 2 of=1 job token=4
               ended A.1 job token 4: released
               A.2 OK
-              no timer C.1
+              dequeued C.1
               C.1 GRANTED token 8 fence 8 holders 1
             B acquire 1 job x wait=9000
               B.1 SESSION_EXPIRED
@@ -106,7 +104,7 @@ fn ended_session_loses_locks_and_rejects_requests() {
         B acquire 2 job x wait=9
         close A
         A release 3 of=1 job token=3
-        timeout A 1
+        tick 200
         close A
         get job
         get s
@@ -126,16 +124,15 @@ fn ended_session_loses_locks_and_rejects_requests() {
               B.1 GRANTED token 5 fence 4 holders 2
             B acquire 2 job x wait=9
               B.2 QUEUED 1
-              timer B.2 9
             close A
               gone A: closed, released 2 ["job", "s"]
               ended A.1 job token 3: closed
               ended A.2 s token 4: closed
-              no timer B.2
+              dequeued B.2
               B.2 GRANTED token 7 fence 7 holders 1
             A release 3 of=1 job token=3
               A.3 SESSION_EXPIRED
-            timeout A 1
+            tick 200
             close A
             get job
               exclusive B.2 token 7 fence 7 ""
@@ -191,15 +188,12 @@ fn mass_expiry_vacates_immediately_and_reaps_in_slices() {
               A.2 GRANTED token 5 fence 5 holders 1
             B acquire 1 a x wait=9
               B.1 QUEUED 1
-              timer B.1 9
             B acquire 2 c x
               B.2 GRANTED token 7 fence 7 holders 1
             C acquire 1 a x wait=9
               C.1 QUEUED 2
-              timer C.1 9
             C acquire 2 b x wait=9
               C.2 QUEUED 1
-              timer C.2 9
             C acquire 3 d x
               C.3 GRANTED token 10 fence 10 holders 1
             expire A B
@@ -207,7 +201,7 @@ fn mass_expiry_vacates_immediately_and_reaps_in_slices() {
               gone B: expired, released 0 []
               ended A.1 a token 4: expired
               ended A.2 b token 5: expired
-              no timer B.1
+              dequeued B.1
               reap needed
             get a
               vacant, floor 11
@@ -221,14 +215,13 @@ fn mass_expiry_vacates_immediately_and_reaps_in_slices() {
               reap needed
             C acquire 5 a x wait=9
               C.5 QUEUED 2
-              timer C.5 9
               reap needed
             reap
-              no timer C.1
+              dequeued C.1
               C.1 GRANTED token 14 fence 14 holders 1
               reap needed
             reap
-              no timer C.2
+              dequeued C.2
               C.2 GRANTED token 15 fence 15 holders 1
             reap
             reap
@@ -271,41 +264,35 @@ fn promotion_over_budget_resumes_on_reap() {
               W.1 GRANTED token 3 fence 3 holders 1
             R acquire 1 job s wait=9
               R.1 QUEUED 1
-              timer R.1 9
             R acquire 2 job s wait=9
               R.2 QUEUED 2
-              timer R.2 9
             R acquire 3 job s wait=9
               R.3 QUEUED 3
-              timer R.3 9
             R acquire 4 job s wait=9
               R.4 QUEUED 4
-              timer R.4 9
             R acquire 5 job s wait=9
               R.5 QUEUED 5
-              timer R.5 9
             R acquire 6 job s wait=9
               R.6 QUEUED 6
-              timer R.6 9
             W release 2 of=1 job token=3
               ended W.1 job token 3: released
               W.2 OK
-              no timer R.1
+              dequeued R.1
               R.1 GRANTED token 10 fence 10 holders 1
-              no timer R.2
+              dequeued R.2
               R.2 GRANTED token 10 fence 10 holders 2
-              no timer R.3
+              dequeued R.3
               R.3 GRANTED token 10 fence 10 holders 3
-              no timer R.4
+              dequeued R.4
               R.4 GRANTED token 10 fence 10 holders 4
               reap needed
             R acquire 7 job s
               R.7 TIMED_OUT
               reap needed
             reap
-              no timer R.5
+              dequeued R.5
               R.5 GRANTED token 12 fence 10 holders 5
-              no timer R.6
+              dequeued R.6
               R.6 GRANTED token 12 fence 10 holders 6
             get job
               shared R.1 token 10 fence 10 ""
@@ -419,11 +406,10 @@ fn revoked_session_reports_released_locks() {
               A.1 GRANTED token 3 fence 3 holders 1
             B acquire 1 job x wait=1000
               B.1 QUEUED 1
-              timer B.1 1000
             end A
               gone A: revoked, released 1 ["job"]
               ended A.1 job token 3: revoked
-              no timer B.1
+              dequeued B.1
               B.1 GRANTED token 5 fence 5 holders 1
             end A
             get job

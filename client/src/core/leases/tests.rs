@@ -1,0 +1,153 @@
+//! Tests of lost and late replies, with scripted replies and a manual clock.
+
+use lockstep_wire::frame::{Assembler, Header};
+use lockstep_wire::lease::HoldOptions;
+use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, LEASE_MS_MAX};
+use lockstep_wire::request::{Mode, kind};
+
+use super::*;
+use crate::fake::{CELL, FakeCell};
+
+const TOKEN: FencingToken = FencingToken(7);
+
+struct Script {
+    leases: Leases,
+    now: Time,
+    /// The lease requests sent so far.
+    sent: Vec<(ConnectionId, Header)>,
+}
+
+impl Script {
+    fn start(operation: LeaseOperation) -> Script {
+        let mut leases = Leases::new(&ClientConfig::new(CELL, vec!["a:1".to_owned()], "test", 0));
+        leases.start(
+            CallId(1),
+            LeaseCall { name: "/ls/a/b".to_owned(), key: vec![1; 16], operation },
+            Time(0),
+        );
+        let mut script = Script { leases, now: Time(0), sent: Vec::new() };
+        script.settle();
+        script
+    }
+
+    fn settle(&mut self) {
+        self.leases.flush(self.now);
+        while let Some(action) = self.leases.poll_action() {
+            match action {
+                Action::Connect { connection, .. } => self.leases.on_connected(connection, self.now),
+                Action::Disconnect { .. } => {}
+                Action::Send { connection, bytes } => {
+                    let mut assembler = Assembler::default();
+                    let header =
+                        assembler.next(&mut &*bytes, CLIENT_FRAME_BYTES_MAX).unwrap().unwrap().header;
+                    if header.kind == kind::HELLO {
+                        let mut cell = FakeCell::default();
+                        cell.receive(0, &bytes);
+                        self.leases.on_bytes(connection, &cell.sent[0].1, self.now);
+                    } else {
+                        self.sent.push((connection, header));
+                    }
+                }
+            }
+            self.leases.flush(self.now);
+        }
+    }
+
+    fn advance_ms(&mut self, ms: u64) {
+        for _ in 0..ms {
+            self.now = self.now.plus_ms(1);
+            self.leases.on_tick(self.now);
+            self.settle();
+        }
+    }
+
+    /// Drops the reply to the latest request, and stops at its retry.
+    fn await_retry(&mut self) {
+        let count = self.sent.len();
+        while self.sent.len() == count {
+            assert!(self.leases.deadline().is_some(), "no retry");
+            self.advance_ms(1);
+        }
+    }
+
+    /// Replies to the latest request, and returns the call's outcome if it finished.
+    fn reply(&mut self, reply: &Reply<'_>) -> Option<Outcome> {
+        let ((connection, header), mut bytes) = (*self.sent.last().unwrap(), Vec::new());
+        reply.encode(header.kind, CELL, header.correlation, &mut bytes);
+        self.leases.on_bytes(connection, &bytes, self.now);
+        self.settle();
+        self.outcome()
+    }
+
+    fn outcome(&mut self) -> Option<Outcome> {
+        let Event::Finished { outcome, .. } = self.leases.poll_event()? else { return None };
+        Some(outcome)
+    }
+}
+
+fn options(ttl_ms: u32) -> LeaseOptions {
+    let (owner, timing) = ("test".to_owned(), HoldOptions::NONE);
+    LeaseOptions { owner, mode: Mode::Exclusive, ttl_ms, wait_ms: 0, value: Vec::new(), timing }
+}
+
+fn granted(hold_left_ms: u32) -> Reply<'static> {
+    let is_release_requested = false;
+    Reply::Granted(Grant {
+        token: TOKEN,
+        fence: TOKEN,
+        slot: 0,
+        hold_left_ms,
+        holders: 1,
+        is_release_requested,
+    })
+}
+
+#[test]
+fn validity_counts_from_the_answered_attempt() {
+    let mut script = Script::start(LeaseOperation::Acquire(options(LEASE_MS_MAX)));
+    script.await_retry();
+    let sent_at = script.now;
+    // The second attempt has twice the timeout of the first.
+    script.advance_ms(1_900);
+    let Some(Outcome::Leased(grant)) = script.reply(&granted(LEASE_MS_MAX)) else { panic!("no grant") };
+    assert_eq!(grant.safe_until, sent_at.plus_ms(86_400_000 - 86_400 - 5));
+}
+
+#[test]
+fn grant_that_arrives_expired_is_renewed_first() {
+    let mut script = Script::start(LeaseOperation::Acquire(options(1_000)));
+    script.advance_ms(995);
+    assert_eq!(script.reply(&granted(1_000)), None);
+    assert_eq!(script.sent[1].1.kind, kind::RENEW_LEASE);
+    assert!(matches!(script.reply(&granted(1_000)), Some(Outcome::Leased(_))));
+}
+
+#[test]
+fn retry_reports_the_outcome_of_the_lost_attempt() {
+    for (operation, token, reason, expected) in [
+        (LeaseOperation::Acquire(options(1_000)), FencingToken(0), EndReason::Expired, Outcome::TimedOut),
+        (LeaseOperation::Release, TOKEN, EndReason::Released, Outcome::Released),
+        (LeaseOperation::Release, FencingToken(0), EndReason::Cancelled, Outcome::StaleToken),
+    ] {
+        let ended = Reply::Lost { token, reason };
+        assert_eq!(Script::start(operation.clone()).reply(&ended), Some(Outcome::Lost { token, reason }));
+        let mut script = Script::start(operation);
+        script.await_retry();
+        assert_eq!(script.reply(&ended), Some(expected));
+    }
+}
+
+#[test]
+fn timeout_releases_only_a_new_key() {
+    for (operation, last_kind) in [
+        (LeaseOperation::Acquire(options(1_000)), kind::RELEASE_LEASE),
+        (LeaseOperation::Resume(options(1_000)), kind::ACQUIRE_LEASE),
+        (LeaseOperation::Renew { ttl_ms: 1_000 }, kind::RENEW_LEASE),
+    ] {
+        let mut script = Script::start(operation);
+        script.advance_ms(20_000);
+        assert!(matches!(script.outcome(), Some(Outcome::Failed(Failure::OutcomeUnknown { .. }))));
+        assert_eq!(script.sent.last().unwrap().1.kind, last_kind);
+        assert_eq!((script.outcome(), script.leases.outstanding_total()), (None, 0));
+    }
+}

@@ -1,0 +1,115 @@
+//! Tests of lock-delay, max-hold, min-hold and release requests against an in-memory cell.
+
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{NAME, hold};
+use crate::testing::Cell;
+use crate::{Error, ErrorKind, blocking};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns the whole seconds until another client gets the lock.
+async fn seconds_until_granted(cell: &Cell) -> u64 {
+    let start = Instant::now();
+    drop(cell.client().lock(NAME).wait(100 * SECOND).acquire().await.unwrap());
+    start.elapsed().as_secs()
+}
+
+#[tokio::test(start_paused = true)]
+async fn max_hold_counts_from_the_grant_and_ends_locally_first() {
+    let cell = Cell::new();
+    let (occupied, lock) = (cell.occupy(NAME), cell.client().lock(NAME).max_hold(5 * SECOND));
+    let (guard, ()) = tokio::join!(lock.acquire(), async {
+        sleep(3 * SECOND).await;
+        drop(occupied);
+    });
+    let (guard, start) = (guard.unwrap(), Instant::now());
+    guard.lost().await;
+    assert!((4_900..5_000).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
+    assert!(cell.is_held(NAME) && guard.fence().is_err());
+    assert_eq!(seconds_until_granted(&cell).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropping_the_client_at_max_hold_keeps_the_lock_delay() {
+    let cell = Cell::new();
+    let lock = cell.client().lock(NAME).max_hold(SECOND).lock_delay(20 * SECOND);
+    let result = lock.run(async |_| pending::<Result<(), Error>>().await).await;
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(seconds_until_granted(&cell).await, 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_delay_applies_to_an_abandoned_hold_but_not_a_released_one() {
+    let cell = Cell::new();
+    let client = cell.client();
+    let (session, lock) = (client.session(NAME).await.unwrap(), client.lock(NAME).lock_delay(20 * SECOND));
+    drop(lock.acquire().await.unwrap());
+    assert_eq!(seconds_until_granted(&cell).await, 0);
+    lock.acquire_in(&session).await.unwrap().abandon();
+    assert_eq!(seconds_until_granted(&cell).await, 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn min_hold_blocks_until_it_ends_or_is_cleared() {
+    let cell = Cell::new();
+    let client = cell.client();
+    let lock = client.lock(NAME).min_hold(30 * SECOND);
+    lock.acquire().await.unwrap().release().await.unwrap();
+    assert!(lock.try_acquire().await.unwrap().is_none());
+    let delay = client.get(NAME).await.unwrap().delays.remove(0);
+    assert_eq!(client.clear_delay(NAME, &delay).await, Ok(true));
+    drop(lock.try_acquire().await.unwrap().unwrap());
+    assert_eq!(seconds_until_granted(&cell).await, 30);
+    let _guard = lock.acquire().await.unwrap();
+    let _occupied = cell.occupy(NAME);
+    assert_eq!(client.get(NAME).await.unwrap().holders[0].client_id, "occupant");
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_request_is_redelivered_after_a_reconnect() {
+    let cell = Cell::new();
+    let (client, mut holds) = (cell.client(), Vec::new());
+    // More holds than fit in a session view.
+    for number in 0..300 {
+        holds.push(hold(&client, &format!("{NAME}/{number}")).await.unwrap());
+    }
+    for hold in [&holds[0], &holds[299]] {
+        cell.partition(&client);
+        cell.request_release(hold.name());
+        cell.reconnect(&client);
+        timeout(5 * SECOND, hold.release_requested()).await.unwrap();
+        assert!(hold.is_held());
+    }
+    assert_eq!(holds.iter().filter(|hold| hold.is_release_requested()).count(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_stops_its_work_before_it_releases_on_request() {
+    let cell = Cell::new();
+    tokio::spawn(cell.client().lock(NAME).lead(async |_| pending::<Result<(), Error>>().await));
+    cell.wait_until_held(NAME).await;
+    cell.request_release(NAME);
+    assert_eq!(seconds_until_granted(&cell).await, 2);
+    sleep(2 * SECOND).await;
+    assert!(cell.is_held(NAME), "the former leader campaigns again");
+}
+
+#[test]
+fn blocking_leader_keeps_the_lock_until_its_work_returns() {
+    let (cell, mut terms) = (Cell::new(), 0);
+    let client = blocking::Client::from(cell.client());
+    let result = client.lock(NAME).lead(|handle| {
+        terms += 1;
+        if terms == 1 {
+            cell.request_release(NAME);
+            handle.blocking_lost();
+            assert_eq!(client.get(NAME)?.holders_total, 1);
+        }
+        handle.fence().map(drop)
+    });
+    assert_eq!((result, terms), (Ok(()), 2));
+}

@@ -1,0 +1,100 @@
+//! Validates lease requests and routes their replies (`docs/PROTOCOL.md`, section 4.6).
+//!
+//! Only the hash of a key is proposed. Even a repeat is proposed, because only an entry can state validity.
+
+use lockstep_wire::entry::Command;
+use lockstep_wire::lease::{HoldOptions, KeyHash, Lease, LeaseAction, LeaseKey};
+use lockstep_wire::limit::{LEASE_KEY_BYTES_MIN, LEASE_MS_MAX, LEASE_MS_MIN, LOCK_DELAY_MS_MAX, WAIT_MS_MAX};
+use lockstep_wire::{LogIndex, Status};
+
+use super::Cell;
+use super::apply::send_response;
+use super::calls::Call;
+use super::request::Admission;
+use crate::effect::{Effects, RequestTime};
+use crate::table::Response;
+use crate::time::Time;
+
+impl Cell {
+    pub(super) fn on_lease(
+        &mut self,
+        call: Call,
+        lease: &Lease<'_, LeaseKey<'_>>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        if !self.check_owns_name(call, lease.name, fx) {
+            return;
+        }
+        if let Err(detail) = validate(lease) {
+            return self.reject(call, Status::Invalid, detail, fx);
+        }
+        let admission = match lease.action {
+            LeaseAction::Acquire(_) => Admission::Acquire,
+            // Shedding renewals would turn overload into lost locks.
+            LeaseAction::Renew { .. } | LeaseAction::Release => Admission::Release,
+        };
+        self.admit_sessionless(call, admission, &Command::Lease(lease.hashed()), now, fx);
+    }
+
+    /// Replies to the call that proposed the entry. A queued acquire stays pending.
+    pub(super) fn on_lease_reply(
+        &mut self,
+        index: LogIndex,
+        key: KeyHash,
+        response: Response,
+        fx: &mut Effects,
+    ) {
+        let Some(call) = self.calls.take_by_entry(index) else { return };
+        if response == Response::Invalid("key") {
+            let detail = "key: in use with another owner, mode, value or options; generate a new key";
+            return self.reject(call, Status::Invalid, detail, fx);
+        }
+        send_response(self, call, response, fx);
+        if let Response::Queued { .. } = response {
+            let previous = self.calls.take_queued_lease(key);
+            let now = self.leases.last_step();
+            let since = previous.map_or(RequestTime::QueuedSince(now), |previous| previous.since);
+            self.calls.add_queued_lease(key, Call { since, ..call });
+            if let Some(previous) = previous {
+                // The wait continues, so this reply must not be measured as its end.
+                let previous = Call { since: call.since, ..previous };
+                self.reject(
+                    previous,
+                    Status::OutcomeUnknown,
+                    "superseded by a request with the same key",
+                    fx,
+                );
+            }
+        }
+    }
+}
+
+fn validate(lease: &Lease<'_, LeaseKey<'_>>) -> Result<(), &'static str> {
+    require(lease.key.0.len() >= LEASE_KEY_BYTES_MIN, "key: must be at least 16 random bytes")?;
+    let ttl_ms = match lease.action {
+        LeaseAction::Release | LeaseAction::Renew { ttl_ms: 0 } => return Ok(()),
+        LeaseAction::Renew { ttl_ms } => ttl_ms,
+        LeaseAction::Acquire(acquire) => {
+            require(!acquire.owner.is_empty(), "owner: must not be empty")?;
+            require(
+                !acquire.owner.chars().any(char::is_control),
+                "owner: must not contain control characters",
+            )?;
+            validate_durations(acquire.wait_ms, acquire.options)?;
+            acquire.ttl_ms
+        }
+    };
+    require((LEASE_MS_MIN..=LEASE_MS_MAX).contains(&ttl_ms), "ttl_ms: must be between 1 s and 24 h")
+}
+
+/// Checks the durations of a session's or a lease's acquire. The error is the rejection's detail.
+pub(super) fn validate_durations(wait_ms: u32, options: HoldOptions) -> Result<(), &'static str> {
+    require(wait_ms <= WAIT_MS_MAX, "wait_ms: at most a day")?;
+    require(options.lock_delay_ms <= LOCK_DELAY_MS_MAX, "lock_delay_ms: at most a minute")?;
+    require(options.min_hold_ms <= LEASE_MS_MAX, "min_hold_ms: at most a day")
+}
+
+fn require(condition: bool, detail: &'static str) -> Result<(), &'static str> {
+    if condition { Ok(()) } else { Err(detail) }
+}

@@ -1,0 +1,78 @@
+//! Permissions and quotas of leases and hold options.
+
+use lockstep_wire::lease::{HoldOptions, LeaseAction};
+use lockstep_wire::request::Acquire;
+
+use super::quotas::limited;
+use super::*;
+use crate::cell::tests::leases::{ONE, TWO, lease, take, take_with};
+
+const RENEW: LeaseAction<'_> = LeaseAction::Renew { ttl_ms: 2_000 };
+
+#[test]
+fn lease_outlives_its_permission_and_can_only_be_released() {
+    let (mut harness, shop, _) = limited(Quotas::NONE);
+    harness.call(shop, lease(JOB, ONE, take(9_000, 0)));
+    harness.apply_policy(&without_shop_grant());
+    let statuses = [take(9_000, 0), RENEW, LeaseAction::Release, LeaseAction::Release]
+        .map(|action| harness.status_of(shop, lease(JOB, ONE, action)));
+    assert_eq!(statuses, ["DENIED", "DENIED", "OK", "LOST"]);
+}
+
+#[test]
+fn max_lease_caps_ttl_and_min_hold() {
+    let (mut harness, shop, session) = limited(Quotas { lease_ms_max: 1_500, ..Quotas::NONE });
+    assert_eq!(harness.status_of(shop, lease(JOB, ONE, take(1_500, 0))), "OK");
+    let options = HoldOptions { min_hold_ms: 1_501, ..HoldOptions::NONE };
+    for request in [
+        lease(JOB, ONE, take(1_501, 0)),
+        lease(JOB, ONE, RENEW),
+        lease(JOB, TWO, take_with(options)),
+        Request::Acquire(Acquire { options, ..Acquire::exclusive(mutation(session, 1), JOB) }),
+    ] {
+        assert_eq!(harness.status_of(shop, request), "LIMIT", "{request:?}");
+    }
+}
+
+#[test]
+fn leases_and_delays_count_against_the_lock_quota() {
+    let (mut harness, shop, _) = limited(Quotas { locks_max: 1, ..Quotas::NONE });
+    let first = lease(JOB, ONE, take_with(HoldOptions { min_hold_ms: 500, ..HoldOptions::NONE }));
+    let second = lease("/ls/shop/b", TWO, take(1_000, 0));
+    harness.send(shop, first);
+    assert_eq!(harness.status_of(shop, second), "QUOTA_EXCEEDED OK");
+    assert_eq!(harness.status_of(shop, first), "OK", "a retry needs no quota");
+    harness.call(shop, lease(JOB, ONE, LeaseAction::Release));
+    assert_eq!(harness.status_of(shop, second), "QUOTA_EXCEEDED");
+    harness.advance(600);
+    assert_eq!(harness.status_of(shop, second), "OK");
+}
+
+#[test]
+fn rate_limit_exempts_one_renewal_per_quarter_ttl_and_one_release() {
+    let (mut harness, shop, _) = limited(Quotas { writes_per_second_max: 1, ..Quotas::NONE });
+    harness.call(shop, lease(JOB, ONE, take(2_000, 0)));
+    for pause_ms in [0, 500] {
+        harness.advance(pause_ms);
+        harness.send(shop, lease(JOB, ONE, RENEW));
+        assert_eq!(harness.status_of(shop, lease(JOB, ONE, RENEW)), "QUOTA_EXCEEDED OK");
+    }
+    (0..101).for_each(|_| harness.send(shop, lease(JOB, TWO, LeaseAction::Release)));
+    assert!(harness.statuses(shop).starts_with("QUOTA_EXCEEDED"));
+    harness.send(shop, lease(JOB, ONE, LeaseAction::Release));
+    assert_eq!(harness.status_of(shop, lease(JOB, ONE, LeaseAction::Release)), "QUOTA_EXCEEDED OK");
+}
+
+#[test]
+fn safe_grace_period_covers_the_policy_and_older_leases() {
+    let safe_ms = |harness: &Harness| harness.cell(harness.leader()).table().safe_grace_ms();
+    let (mut harness, shop, _) = limited(Quotas { lease_ms_max: 900_000, ..Quotas::NONE });
+    assert_eq!(safe_ms(&harness), 86_460_000, "unlisted namespaces have no cap");
+    harness.call(shop, lease(JOB, ONE, take(900_000, 0)));
+    let mut policy = tenants();
+    policy.namespaces.insert("*".to_owned(), Quotas { lease_ms_max: 1_000, ..Quotas::NONE });
+    harness.apply_policy(&policy);
+    assert_eq!(safe_ms(&harness), 960_000);
+    harness.call(shop, lease(JOB, ONE, LeaseAction::Release));
+    assert_eq!(safe_ms(&harness), 120_000, "a session's TTL plus its lock-delay");
+}

@@ -1,0 +1,40 @@
+//! Marks for leases, hold options and timers.
+
+use lockstep_core::table::{Outcome, Response};
+use lockstep_wire::RequestId;
+use lockstep_wire::entry::Command;
+use lockstep_wire::lease::LeaseAction;
+use lockstep_wire::limit::LEASE_MS_MAX;
+use lockstep_wire::reply::EndReason;
+
+use super::Mark;
+
+/// The mark for one outcome of `command`. `term_start` is the index of the leader's no-op entry.
+pub(super) fn mark_of(command: &Command<'_>, outcome: &Outcome, term_start: u64) -> Option<Mark> {
+    Some(match (outcome, command) {
+        (Outcome::LeaseReply { response, .. }, Command::Lease(lease)) => match (lease.action, response) {
+            (_, Response::Granted(grant)) if grant.hold_left_ms == LEASE_MS_MAX => Mark::DayLongLease,
+            (_, Response::Granted(grant)) if grant.token.index().0 < term_start => {
+                Mark::LeaseRenewedByNextLeader
+            }
+            (LeaseAction::Acquire(_), Response::Lost { reason: EndReason::Cancelled, .. }) => {
+                Mark::ReleaseOvertookLease
+            }
+            (LeaseAction::Acquire(_), Response::Lost { .. }) => Mark::EndedKeyReused,
+            (_, _) => return None,
+        },
+        (Outcome::QueuedLeaseReply { response: Response::Granted(_), .. }, _) => Mark::QueuedLeaseGranted,
+        (&Outcome::HoldEnded { acquire_id, token, reason, delay_ms, .. }, _) => match (reason, delay_ms) {
+            (EndReason::MaxHold, _) => Mark::MaxHoldReached,
+            (EndReason::Released, 1..) => Mark::MinHoldDelayed,
+            (EndReason::Expired, 1..) => Mark::ExpiryDelayed,
+            (EndReason::Expired, _) if acquire_id == RequestId::LEASE && token.index().0 < term_start => {
+                Mark::LeaseExpiredByNextLeader
+            }
+            (_, _) => return None,
+        },
+        (Outcome::Done, Command::ClearDelay(_)) => Mark::DelayCleared,
+        (Outcome::ReapNeeded, Command::Tick { .. }) => Mark::TickLeftWork,
+        (_, _) => return None,
+    })
+}
