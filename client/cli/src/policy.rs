@@ -198,7 +198,7 @@ async fn print_surviving_holds(client: &Client, cells: &[CellId]) -> Result<(), 
         rows.extend(
             locks
                 .iter()
-                .map(|it| [escape(&it.name), format!("session {}", it.session), escape(&it.client_id)]),
+                .map(|it| [escape(&it.name), format!("holder {}", it.session), escape(&it.client_id)]),
         );
     }
     if !rows.is_empty() {

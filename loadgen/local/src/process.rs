@@ -31,10 +31,11 @@ impl Process {
     /// Spawns a command and captures its stdout and stderr.
     pub fn spawn(mut command: Command) -> Process {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.env_remove("LOCKSTEP_LOG").env_remove("LOCKSTEP_ENDPOINTS");
+        command.env_remove("LOCKSTEP_LOG");
+        let prefixes = ["LOCKSTEP_ENDPOINTS", "LOCKSTEP_TLS_", "LOCKSTEP_TOKEN_FILE", "LOCKSTEP_AUTH_TOKEN"];
         for (name, _) in std::env::vars_os() {
             let is_inherited = command.get_envs().all(|(set, _)| set != name);
-            if is_inherited && name.to_string_lossy().starts_with("LOCKSTEP_TLS_") {
+            if is_inherited && prefixes.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
                 command.env_remove(name);
             }
         }

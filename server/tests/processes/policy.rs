@@ -10,8 +10,8 @@ use lockstep_client::{Client, Config};
 use lockstep_local::program;
 use lockstep_wire::CellId;
 
-use crate::cluster::{Cluster, config};
-use crate::process::{Process, layout};
+use crate::cluster::{Cluster, config, free_port};
+use crate::process::{Process, Signal, layout};
 use crate::{WAIT_TIMEOUT, wait_until};
 
 /// Starts a command in the cluster's directory, with the token in the file `user`.
@@ -118,9 +118,28 @@ fn partial_apply_is_reported_and_restored_as_the_newest_policy() {
     let data = cluster.nodes[0].data.clone();
     fs::remove_dir_all(&data).unwrap();
     expect(&cluster, "", "format --data restored --node 1 --cells 2 --segment-mib 4", 0, "");
-    expect(&cluster, "", "restore backup --data restored --epoch 1", 0, "");
+    expect(&cluster, "", "restore backup --data restored --epoch 1 --grace safe", 0, "");
     fs::rename(cluster.directory.path().join("restored"), data).unwrap();
     cluster.start_node(0);
     expect(&cluster, "root", "policy show --cell 0", 0, "policy version 2");
     expect(&cluster, "shop", "whoami", 77, "the token is not in the policy");
+}
+
+#[test]
+fn security_guide_works_as_written() {
+    let blocks = include_str!("../../../docs/SECURITY.md").split("```sh\n").skip(1);
+    let script: String = blocks.filter_map(|block| block.split("```").next()).collect();
+    let (directory, mut command) = (lockstep_local::directory(), Command::new("bash"));
+    command.arg("-ec").arg(format!("PATH=$BIN:$PATH; trap 'kill -9 $(jobs -p); wait' EXIT\n{script}"));
+    command.current_dir(directory.path()).env("BIN", program().parent().unwrap());
+    command.envs(["PORT", "PEER_PORT"].map(|name| (name, free_port().port().to_string())));
+    let mut shell = Process::spawn(command);
+    if shell.wait(4 * WAIT_TIMEOUT).is_none() {
+        // Let the trap stop the nodes.
+        shell.signal(Signal::TERM);
+    }
+    let (code, output) = finish(shell);
+    for text in ["billing works", "shop works", "denied: 77", "locked out: 77"] {
+        assert!(code == Some(0) && output.contains(text), "{text}: {output}");
+    }
 }

@@ -1,9 +1,11 @@
 //! Serves policy requests, and ends the waits that a policy no longer permits.
 
+use std::collections::BTreeSet;
+
 use lockstep_wire::entry::{Command, kind};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{ListRows, Page};
-use lockstep_wire::policy::{Policy, PolicyReply, PolicyRequest, Principal, namespace_of};
+use lockstep_wire::policy::{ANY_NAMESPACE, Policy, PolicyReply, PolicyRequest, Principal, namespace_of};
 use lockstep_wire::reply::Reply;
 use lockstep_wire::{LogIndex, RecordKind, RequestId, Rows, SessionId, Status, mutant};
 
@@ -154,9 +156,20 @@ impl Cell {
         if self.is_sweeping() || self.leader_state.sweep.last_proposed > self.table.applied() {
             return self.reject_overloaded(call, "waits without permission are still being ended", fx);
         }
+        // A lease has no principal, so it is listed only if its namespace has no `lock` grant left.
+        let granted: Option<BTreeSet<&str>> = self
+            .table
+            .policy()
+            .map(|policy| policy.principals.values().flat_map(Principal::lockable).collect());
+        let is_abandoned = |namespace| {
+            granted.as_ref().is_some_and(|it| !it.contains(namespace) && !it.contains(ANY_NAMESPACE))
+        };
         let (mut rows, mut next, start) = (Vec::new(), "", self.table.scanned());
         for (name, lock) in self.table.locks_from(after).skip_while(|(name, _)| *name == after) {
-            let holder = lock.holders().find(|it| self.lacks_permission((it.session, it.acquire_id)));
+            let holder = lock.holders().find(|it| match it.acquire_id {
+                RequestId::LEASE => is_abandoned(namespace_of(name)),
+                acquire_id => self.lacks_permission((it.session, acquire_id)),
+            });
             rows.extend(holder.map(|holder| lock_row(name, lock, Some(holder))));
             if rows.len() == VIEW_ROWS_MAX || self.table.scanned() - start > RECORDS_PER_PAGE / 4 {
                 next = name;

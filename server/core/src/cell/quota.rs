@@ -240,7 +240,10 @@ impl Cell {
                     return Ok(exemption);
                 }
                 match lease.action {
-                    LeaseAction::Acquire(acquire) if !self.table.knows_key(lease.key) => {
+                    // An ended key counts as new, because it can be evicted before this entry is applied.
+                    LeaseAction::Acquire(acquire)
+                        if self.table.owned_lease(call.subject.id, lease.key).is_none() =>
+                    {
                         charge = self.charge_claim(policy, lease.name, acquire.wait_ms > 0)?;
                         Some(lease.name)
                     }

@@ -13,7 +13,11 @@ const RENEW: LeaseAction<'_> = LeaseAction::Renew { ttl_ms: 2_000 };
 fn lease_outlives_its_permission_and_can_only_be_released() {
     let (mut harness, shop, _) = limited(Quotas::NONE);
     harness.call(shop, lease(JOB, ONE, take(9_000, 0)));
+    let (ops, survivors) =
+        (harness.login("cert:ops"), Request::Policy(PolicyRequest::SurvivingHolds { after: "" }));
+    assert_eq!(harness.call(ops, survivors), ["OK: next="]);
     harness.apply_policy(&without_shop_grant());
+    assert!(harness.call(ops, survivors)[0].contains(JOB));
     let statuses = [take(9_000, 0), RENEW, LeaseAction::Release, LeaseAction::Release]
         .map(|action| harness.status_of(shop, lease(JOB, ONE, action)));
     assert_eq!(statuses, ["DENIED", "DENIED", "OK", "LOST"]);
@@ -46,6 +50,7 @@ fn leases_and_delays_count_against_the_lock_quota() {
     assert_eq!(harness.status_of(shop, second), "QUOTA_EXCEEDED");
     harness.advance(600);
     assert_eq!(harness.status_of(shop, second), "OK");
+    assert_eq!(harness.status_of(shop, first), "QUOTA_EXCEEDED", "an ended key may be evicted in flight");
 }
 
 #[test]
