@@ -11,9 +11,9 @@ use lockstep_wire::entry::Command;
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::policy::{
-    ANONYMOUS, Permission, Policy, PolicyPart, PolicyRequest, PrincipalId, Quotas, TokenHash,
+    ANONYMOUS, Permission, Policy, PolicyPart, PolicyRequest, PrincipalId, Quotas, TokenHash, UNLIMITED,
 };
-use lockstep_wire::reply::Reply;
+use lockstep_wire::reply::{EndReason, Reply};
 use lockstep_wire::request::{Acquire, Mutation, Request};
 use lockstep_wire::transport::Transport;
 use lockstep_wire::watch::Watch;
@@ -25,6 +25,7 @@ use super::network::Site;
 use super::plan::Plan;
 use super::process::NodeEnv;
 use super::schedule::{Event, MS};
+use super::tap::operations_of;
 use super::trace::Trace;
 use crate::oracle::access::{NAMESPACE, Observation, Rights, Rules, TENANTS};
 use crate::oracle::{Verdict, violated};
@@ -81,7 +82,7 @@ impl Tenants {
     fn change_policy(&mut self, leader: usize, version: u64) {
         let rng = &mut self.rng;
         let quotas @ [sessions_max, locks_max, waiters_max] =
-            [[1, 4], [4, 20], [2, 12]].map(|it| rng.one_of(&it));
+            [[2, UNLIMITED], [4, 20], [2, 12]].map(|it| rng.one_of(&it));
         let (mut policy, mut rights) = (Policy::default(), BTreeMap::new());
         policy.declare(ANONYMOUS).is_cluster_admin = true;
         policy.namespaces.insert(NAMESPACE.to_owned(), Quotas { locks_max, waiters_max, ..Quotas::NONE });
@@ -196,6 +197,22 @@ impl Tenants {
 
     fn send(&mut self, node: usize, connection: ConnectionId, request: Request<'_>) {
         self.serial += 1;
+        // The rejection oracle must know the origin of every entry.
+        let command = match request {
+            Request::OpenSession { client_id, ttl_ms, nonce } => {
+                let principal = PrincipalId::of(client_id);
+                Command::OpenSession { client_id, ttl_ms, nonce: nonce.hashed(principal), principal }
+            }
+            Request::CloseSession { ref session } => Command::EndSessions {
+                reason: EndReason::Closed,
+                sessions: Rows::Slice(std::slice::from_ref(session)),
+            },
+            Request::Acquire(acquire) => Command::Acquire(acquire),
+            _ => Command::Noop,
+        };
+        for operation in operations_of(&command) {
+            self.world.checkers.cell(CELL).rejections.on_sent(operation);
+        }
         self.deliver(node, Input::Request { connection, correlation: Correlation(self.serial), request });
     }
 
@@ -204,6 +221,7 @@ impl Tenants {
         let (state, now) = (&mut nodes[node], fabric.now());
         let Some(process) = &mut state.process else { return };
         checkers.now = now;
+        checkers.on_iteration(now);
         let mut env = NodeEnv { fabric, checkers, machine: &mut state.machine };
         process
             .with_shard(Time(state.clock.read(now)), &mut env, |shard, host| shard.step(CELL, input, host));
