@@ -190,6 +190,8 @@ struct Generator {
     sessions: Vec<SessionId>,
     /// The highest request id used, per session of `sessions`.
     used: Vec<u64>,
+    /// The positions of live sessions in `sessions`.
+    live: Vec<usize>,
     history: Vec<OwnedCommand>,
     tokens: Vec<FencingToken>,
     acquires: Vec<(SessionId, RequestId, String)>,
@@ -366,6 +368,7 @@ impl Generator {
             names,
             sessions: vec![SessionId(0), SessionId(epoch.with_index(LogIndex(1 << 40)))],
             used: vec![0, 0],
+            live: Vec::new(),
             history: Vec::new(),
             tokens: vec![FencingToken(1)],
             acquires: Vec::new(),
@@ -425,6 +428,9 @@ impl Generator {
     }
 
     fn session(&mut self) -> usize {
+        if !self.live.is_empty() && self.rng.percent(60) {
+            return self.rng.one_of(&self.live);
+        }
         // Recent sessions are the most likely to be live.
         let recent = self.sessions.len().min(6);
         if self.rng.percent(90) {
@@ -559,10 +565,19 @@ impl Generator {
         }
         for outcome in outcomes {
             match outcome {
-                Outcome::HoldEnded { session, acquire_id, name, delay_ms: 1.., .. } => {
-                    self.acquires.push((*session, *acquire_id, name.to_string()));
+                Outcome::HoldEnded { session, acquire_id, name, delay_ms, .. } => {
+                    // Make it likely that the delay is cleared and the acquire is retried.
+                    if *delay_ms > 0 {
+                        self.acquires.push((*session, *acquire_id, name.to_string()));
+                    }
+                    let acquire = self.history.iter().find(|command| match command {
+                        OwnedCommand::Acquire(it) => (it.session, it.request_id) == (*session, *acquire_id),
+                        _ => false,
+                    });
+                    self.history.extend(acquire.cloned());
                 }
                 Outcome::Opened { session, is_new: true, .. } => {
+                    self.live.push(self.sessions.len());
                     self.sessions.push(*session);
                     self.used.push(0);
                 }
@@ -579,6 +594,7 @@ impl Generator {
                 _ => {}
             }
         }
+        self.live.retain(|at| table.session(self.sessions[*at]).is_ok());
         self.history.push(generated.clone());
     }
 }
@@ -616,15 +632,29 @@ mod tests {
             STALE_REQUEST
             STALE_TOKEN
             TIMED_OUT
+            delay closed
+            delay expired
+            delay max-hold
+            delay released
+            delay revoked
             hold cancelled
             hold closed
             hold expired
+            hold max-hold
             hold released
             hold revoked
             invalid acquire_id
             invalid client_id
             invalid nonce
             invalid request_id
+            lease CONFLICT
+            lease INVALID
+            lease LIMIT
+            lease LOST
+            lease OK
+            lease QUEUED
+            lease STALE_TOKEN
+            lease TIMED_OUT
             limit client_id_bytes
             limit locks
             limit locks_per_session
@@ -633,15 +663,18 @@ mod tests {
             limit value_bytes
             limit waiters_per_lock
             lost cancelled
+            lost max-hold
             lost released
             lost revoked
             no such hold
             opened new false
             opened new true
+            queued lease CANCELLED
+            queued lease OK
+            queued lease TIMED_OUT
             reap
+            release requested
             restored
-            unsupported lock_delay_ms
-            unsupported max_hold_ms
             value changed"#]]
         .assert_eq(&listed.join("\n"));
     }
