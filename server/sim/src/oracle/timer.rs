@@ -193,7 +193,7 @@ impl Timers {
                 let (id, _) = entry.lease.expect("a renewal has a lease");
                 self.on_granted((id, RequestId::LEASE), grant, ttl_ms)?;
             }
-            (&Outcome::HoldEnded { session, acquire_id, reason, .. }, _) => {
+            (&Outcome::HoldEnded { session, acquire_id, reason, delay_ms, .. }, _) => {
                 if reason == EndReason::MaxHold
                     || (reason, acquire_id) == (EndReason::Expired, RequestId::LEASE)
                 {
@@ -201,6 +201,8 @@ impl Timers {
                 }
                 if let Some(claim) = self.claims.get_mut(&(session, acquire_id)) {
                     end_hold(claim, Stage::Delay, reason, self.start);
+                    // A min-hold has no timer until now, so its lateness counts from this entry.
+                    claim.extensions.push(Period { earliest: 0, ..self.start.period(delay_ms) });
                 }
             }
             (&Outcome::SessionEnded { session, reason, .. }, _) => self.claims.retain(|(owner, _), claim| {
