@@ -166,6 +166,12 @@ mutants! {
     DelayedSlotReused = "delayed-slot-reused",
     /// A graceful revoke ends the hold (SEMANTICS, section 14).
     ReleaseRequestEndsHold = "release-request-ends-hold",
+    /// A client counts a lease's validity from the reply instead of the request (SEMANTICS, section 13).
+    LeaseValidFromReceipt = "lease-valid-from-receipt",
+    /// A client's drift margin is too small for leases longer than an hour (SEMANTICS, section 13).
+    DriftMarginCapped = "drift-margin-capped",
+    /// A client misses a release request that committed while it was disconnected (SEMANTICS, section 5).
+    ReleaseRequestMissed = "release-request-missed",
     /// A leader with a full disk also rejects releases (PROTOCOL, section 5).
     ReleaseRejectedForSpace = "release-rejected-for-space",
     /// Loading a snapshot clears the request windows, so retries execute again (guarantee 5).

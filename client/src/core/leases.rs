@@ -13,7 +13,7 @@ use lockstep_wire::lease::{AcquireLease, Lease, LeaseAction, LeaseKey};
 use lockstep_wire::limit::{LEASE_MS_MIN, QUEUED_LEASE_MS};
 use lockstep_wire::reply::{EndReason, Grant, Rejection, Reply};
 use lockstep_wire::request::Request;
-use lockstep_wire::{Correlation, FencingToken, Retry, Status};
+use lockstep_wire::{Correlation, FencingToken, Retry, Status, mutant};
 
 pub use self::call::{LeaseCall, LeaseGrant, LeaseOperation, LeaseOptions};
 use super::ClientConfig;
@@ -333,6 +333,7 @@ impl Leases {
         let Some(pending) = self.calls.get_mut(&id) else { return };
         let Grant { token, fence, slot, hold_left_ms, is_release_requested, .. } = *grant;
         let safe_until = pending.sent_at.plus_validity(hold_left_ms);
+        mutant!(LeaseValidFromReceipt, safe_until = now.plus_validity(hold_left_ms));
         if now < safe_until || pending.call.operation == (LeaseOperation::Renew { ttl_ms: 0 }) {
             self.report(
                 id,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use lockstep_wire::reply::{EndReason, Event as ServerEvent, Grant, Rejection, Reply};
-use lockstep_wire::{Correlation, Retry, Status};
+use lockstep_wire::{Correlation, Retry, Status, mutant};
 
 use super::ClientCore;
 use super::call::{Body, InFlight, Purpose};
@@ -265,6 +265,7 @@ impl ClientCore {
             self.lose_hold(acquire, LossReason::Unknown);
         }
         for claim in view.claims.iter().filter(|claim| claim.is_release_requested) {
+            mutant!(ReleaseRequestMissed, { continue });
             self.on_release_requested(key, claim.acquire_id);
         }
         if !unverified.is_empty() {

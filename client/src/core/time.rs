@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hash;
 
+use lockstep_wire::mutant;
+
 use super::collections::IdMap;
 
 /// Nanoseconds since a driver-chosen origin, on a clock that keeps running during suspend (`CLOCK_BOOTTIME`).
@@ -36,6 +38,11 @@ impl Time {
 
 /// Subtracts the margin for clock drift: 1,000 ppm plus 5 ms (see `docs/design/client.md`).
 pub(super) fn validity_ns(ms: u32) -> u64 {
+    mutant!(DriftMarginCapped, {
+        if ms > 3_600_000 {
+            return u64::from(ms - 3_605) * 1_000_000;
+        }
+    });
     (u64::from(ms) * 999_000).saturating_sub(5_000_000)
 }
 

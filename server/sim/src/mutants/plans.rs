@@ -150,3 +150,15 @@ pub(super) fn leases(seed: u64) -> Plan {
     plan.faults = FaultPlan { kills: true, client_crashes: true, ..faults(1_500) };
     plan
 }
+
+/// Holders are often asked to release while their connections are being reset.
+pub(super) fn release_requests(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    plan.latency_mean = 10 * MS;
+    (plan.workload.names, plan.workload.read_percent, plan.workload.close_percent) = (4, 70, 0);
+    (plan.workload.option_percent, plan.workload.revokes) = (30, true);
+    (plan.workload.hold_mean, plan.workload.shared_percent) = (500 * MS, 100);
+    plan.workload.edge_case_percent = 0;
+    plan.faults = FaultPlan { resets: true, ..faults(20) };
+    plan
+}

@@ -4,16 +4,17 @@
 //! the table's incremental digest must match a recomputed one. Limits are mostly small, so that rejections
 //! are exercised.
 
+mod owned;
 mod timed;
 
 use std::collections::BTreeSet;
 
 use lockstep_core::table::{Limits, Outcome, Outcomes, Response, Table, TableLoader};
-use lockstep_wire::entry::{Command, Silence};
-use lockstep_wire::lease::{AcquireLease, HoldId, HoldOptions, KeyHash, Lease, LeaseAction};
+use lockstep_wire::entry::Silence;
+use lockstep_wire::lease::{AcquireLease, LeaseAction};
 use lockstep_wire::reply::EndReason;
-use lockstep_wire::request::{Acquire, Mode, Mutation};
-use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, Rows, SessionId};
+use lockstep_wire::request::Mode;
+use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
 
 use super::Model;
 use super::compare::{Difference, compare, lock_of};
@@ -25,163 +26,10 @@ use crate::oracle::queue::Queues;
 use crate::oracle::timer::{EntryTime, Timers};
 use crate::oracle::value::Values;
 use crate::random::{Purpose, RngStream};
+use owned::{OwnedAcquire, OwnedCommand};
 
 /// The grace period after a restore.
 const GRACE_MS: u32 = 2_000;
-
-/// A command that owns its data, so that it can be retried.
-#[derive(Clone, Debug)]
-enum OwnedCommand {
-    Noop,
-    Open {
-        client_id: String,
-        ttl_ms: u32,
-        nonce: Nonce,
-    },
-    Acquire(OwnedAcquire),
-    Cancel {
-        session: SessionId,
-        request_id: RequestId,
-        seen: Vec<RequestId>,
-        acquire_id: RequestId,
-    },
-    Release {
-        session: SessionId,
-        request_id: RequestId,
-        seen: Vec<RequestId>,
-        acquire_id: RequestId,
-        name: String,
-        token: FencingToken,
-    },
-    SetValue {
-        session: SessionId,
-        request_id: RequestId,
-        seen: Vec<RequestId>,
-        acquire_id: RequestId,
-        value: Vec<u8>,
-    },
-    Lease {
-        name: String,
-        key: KeyHash,
-        action: LeaseAction<'static>,
-    },
-    RequestRelease {
-        session: SessionId,
-        acquire_id: RequestId,
-        name: String,
-    },
-    ClearDelay {
-        session: SessionId,
-        acquire_id: RequestId,
-        name: String,
-    },
-    EndSessions {
-        reason: EndReason,
-        sessions: Vec<SessionId>,
-    },
-    Reap,
-    Revoke {
-        session: SessionId,
-        acquire_id: RequestId,
-        name: String,
-    },
-    Tick {
-        elapsed_ms: u32,
-        wall_ms: u64,
-    },
-    EndGracePeriod,
-    Silent {
-        silences: Vec<Silence>,
-    },
-    Returned {
-        sessions: Vec<SessionId>,
-    },
-}
-
-#[derive(Clone, Debug)]
-struct OwnedAcquire {
-    session: SessionId,
-    request_id: RequestId,
-    seen: Vec<RequestId>,
-    mode: Mode,
-    wait_ms: u32,
-    options: HoldOptions,
-    name: String,
-    value: Vec<u8>,
-}
-
-impl OwnedCommand {
-    fn with<R>(&self, f: impl FnOnce(&Command<'_>) -> R) -> R {
-        fn mutation(session: SessionId, request_id: RequestId, seen: &[RequestId]) -> Mutation<'_> {
-            Mutation { session, request_id, seen: Rows::Slice(seen) }
-        }
-        match self {
-            OwnedCommand::Noop => f(&Command::Noop),
-            OwnedCommand::Reap => f(&Command::Reap),
-            OwnedCommand::EndGracePeriod => f(&Command::EndGracePeriod),
-            OwnedCommand::Revoke { session, acquire_id, name } => f(&Command::EndHold {
-                session: *session,
-                acquire_id: *acquire_id,
-                name,
-                reason: EndReason::Revoked,
-            }),
-            OwnedCommand::Tick { elapsed_ms, wall_ms } => {
-                f(&Command::Tick { elapsed_ms: *elapsed_ms, wall_ms: *wall_ms })
-            }
-            OwnedCommand::Open { client_id, ttl_ms, nonce } => f(&Command::OpenSession {
-                client_id,
-                ttl_ms: *ttl_ms,
-                nonce: *nonce,
-                principal: Default::default(),
-            }),
-            OwnedCommand::Acquire(acquire) => f(&Command::Acquire(Acquire {
-                mutation: mutation(acquire.session, acquire.request_id, &acquire.seen),
-                mode: acquire.mode,
-                wait_ms: acquire.wait_ms,
-                options: acquire.options,
-                name: &acquire.name,
-                value: &acquire.value,
-            })),
-            OwnedCommand::Cancel { session, request_id, seen, acquire_id } => f(&Command::Cancel {
-                mutation: mutation(*session, *request_id, seen),
-                acquire_id: *acquire_id,
-            }),
-            OwnedCommand::Release { session, request_id, seen, acquire_id, name, token } => {
-                f(&Command::Release {
-                    mutation: mutation(*session, *request_id, seen),
-                    acquire_id: *acquire_id,
-                    name,
-                    token: *token,
-                })
-            }
-            OwnedCommand::SetValue { session, request_id, seen, acquire_id, value } => {
-                f(&Command::SetValue {
-                    mutation: mutation(*session, *request_id, seen),
-                    acquire_id: *acquire_id,
-                    value,
-                })
-            }
-            OwnedCommand::Lease { name, key, action } => {
-                f(&Command::Lease(Lease { name, key: *key, action: *action }))
-            }
-            OwnedCommand::RequestRelease { session, acquire_id, name } => {
-                f(&Command::RequestRelease(HoldId { name, session: *session, acquire_id: *acquire_id }))
-            }
-            OwnedCommand::ClearDelay { session, acquire_id, name } => {
-                f(&Command::ClearDelay(HoldId { name, session: *session, acquire_id: *acquire_id }))
-            }
-            OwnedCommand::EndSessions { reason, sessions } => {
-                f(&Command::EndSessions { reason: *reason, sessions: Rows::Slice(sessions) })
-            }
-            OwnedCommand::Silent { silences } => {
-                f(&Command::SessionsSilent { silences: Rows::Slice(silences) })
-            }
-            OwnedCommand::Returned { sessions } => {
-                f(&Command::SessionsReturned { sessions: Rows::Slice(sessions) })
-            }
-        }
-    }
-}
 
 /// Generates commands, biased towards sessions, holds and tokens that exist.
 struct Generator {
