@@ -73,7 +73,7 @@ impl Driver {
     /// Runs until the load is over and the sessions are closed.
     pub(crate) async fn run(mut self) {
         std::future::poll_fn(|cx| self.poll(cx)).await;
-        self.monitor.on_closed(self.config.cell.0, self.is_close_acked || self.core.is_idle());
+        self.monitor.on_closed(self.config.cell.0, self.is_close_acked || self.is_core_idle());
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -185,8 +185,12 @@ impl Driver {
         }
     }
 
+    fn is_core_idle(&self) -> bool {
+        self.core.is_idle() && !self.core.has_lease_calls()
+    }
+
     fn is_done(&self, now: Time) -> bool {
-        self.close_deadline.is_some_and(|until| self.core.is_idle() || until <= now)
+        self.close_deadline.is_some_and(|until| self.is_core_idle() || until <= now)
     }
 
     /// Returns `Ready` when a deadline is due. A timer that would fire early is not reset: one spurious

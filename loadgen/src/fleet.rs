@@ -337,7 +337,7 @@ impl Run {
         self.measure_with(|second, monitor, at| progress.print(second, monitor, at));
     }
 
-    fn measure_with(&self, mut on_second: impl FnMut(u32, &Monitor, Time) -> ControlFlow<()>) {
+    pub(crate) fn measure_with(&self, mut on_second: impl FnMut(u32, &Monitor, Time) -> ControlFlow<()>) {
         for second in 1..=self.fleet.options.seconds {
             let at = self.monitor.started_at().plus_ms(u64::from(second) * 1_000);
             if !self.sleep_until(at) || on_second(second, &self.monitor, at).is_break() {

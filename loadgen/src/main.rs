@@ -14,7 +14,8 @@ use lockstep_loadgen::metrics::Totals;
 use lockstep_loadgen::output::{self, progress};
 use lockstep_loadgen::page::{Page, format_us};
 use lockstep_loadgen::profile::{
-    capacity, contend, deploy, failover, heartbeats, overload, pairs, peak, scorecard, soak, storm,
+    capacity, contend, deploy, failover, heartbeats, leases, noisy_neighbor, overload, pairs, peak,
+    scorecard, soak, storm,
 };
 use lockstep_loadgen::report::{Merged, ProfileReport, Verdict};
 use lockstep_loadgen::slo::Slo;
@@ -135,6 +136,14 @@ enum Profile {
     Storm(storm::Options),
     /// Kill, freeze, stop and transfer leaders under load (local cluster only).
     Failover(failover::Options),
+    /// Compare a tenant's latency alone and beside one at 10x its quota (local cluster only).
+    NoisyNeighbor(noisy_neighbor::Options),
+    /// Compare lease pairs with session pairs.
+    #[command(
+        mut_arg("sessions_per_connection", |arg| arg.default_value("8")),
+        mut_arg("seconds", |arg| arg.default_value("5").help("Duration of each half of a round, in seconds")),
+    )]
+    Leases(leases::Options),
     /// Soak test: long-lived locks plus millions of short acquires and releases.
     #[command(
         mut_arg("clients", |arg| arg.default_value("200")),
@@ -170,6 +179,8 @@ impl Profile {
             Profile::Heartbeats(_) => "heartbeats",
             Profile::Storm(_) => "storm",
             Profile::Failover(_) => "failover",
+            Profile::NoisyNeighbor(_) => "noisy-neighbor",
+            Profile::Leases(_) => "leases",
             Profile::Soak(_) => "soak",
             Profile::Scorecard(_) => "scorecard",
             Profile::Merge { .. } => "merge",
@@ -179,7 +190,7 @@ impl Profile {
     /// Returns the fleet options, or `None` if the profile cannot target an external cluster.
     fn fleet(&mut self) -> Option<&mut fleet::Options> {
         Some(match self {
-            Profile::Failover(_) | Profile::Merge { .. } => return None,
+            Profile::Failover(_) | Profile::NoisyNeighbor(_) | Profile::Merge { .. } => return None,
             Profile::Capacity(options) => &mut options.population.fleet,
             Profile::Deploy(options) => &mut options.population.fleet,
             Profile::Pairs(options) => &mut options.fleet,
@@ -188,6 +199,7 @@ impl Profile {
             Profile::Contend(options) => &mut options.fleet,
             Profile::Heartbeats(options) => &mut options.fleet,
             Profile::Storm(options) => &mut options.fleet,
+            Profile::Leases(options) => &mut options.fleet,
             Profile::Soak(options) => &mut options.fleet,
             Profile::Scorecard(options) => &mut options.fleet,
         })
@@ -305,6 +317,13 @@ fn load(
             reporting.io_backends = io_backends(&nodes.endpoints());
             reporting.publish(name, cluster, &failover::run(&options, &mut nodes)?)
         }
+        Profile::NoisyNeighbor(options) => {
+            let mut nodes = local_cluster::start(local)?;
+            reporting.io_backends = io_backends(&nodes.endpoints());
+            let report = noisy_neighbor::run(&options, &nodes)?;
+            reporting.publish(name, Some(&mut nodes), &report)
+        }
+        Profile::Leases(options) => reporting.publish(name, cluster, &leases::run(&options)?),
         Profile::Soak(options) => reporting.publish(name, cluster, &soak::run(&options)?),
         Profile::Scorecard(options) => reporting.publish(name, cluster, &scorecard::run(&options)?),
         Profile::Merge { logs } => reporting.publish(name, cluster, &Merged::new(log::read(&logs)?)),

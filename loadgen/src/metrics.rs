@@ -121,7 +121,10 @@ impl Totals {
             acquire_mean_us: rounded(
                 seconds * 1e6 / sum("lockstep_request_duration_seconds_count", &[acquire]),
             ),
-            refusals: rounded(sum("lockstep_requests_total", &[("status", "OVERLOADED")])),
+            refusals: rounded(
+                sum("lockstep_requests_total", &[("status", "OVERLOADED")])
+                    + sum("lockstep_requests_total", &[("status", "QUOTA_EXCEEDED")]),
+            ),
             sessions_expired: rounded(sum("lockstep_sessions_ended_total", &[("reason", "expired")])),
         })
     }
@@ -131,7 +134,7 @@ impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [grants, refusals, expired] = [self.grants, self.refusals, self.sessions_expired].map(grouped);
         let mean = format_us(self.acquire_mean_us.into());
-        write!(f, "node metrics, including setup and teardown: {grants} grants (mean {mean}), ")?;
+        write!(f, "node metrics, including setup and teardown: {grants} session grants (mean {mean}), ")?;
         write!(f, "{refusals} refusals, {expired} expired sessions")
     }
 }

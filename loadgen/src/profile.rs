@@ -9,6 +9,8 @@ pub mod failover;
 mod failure;
 pub mod heartbeats;
 mod idle;
+pub mod leases;
+pub mod noisy_neighbor;
 pub mod overload;
 mod paced;
 pub mod pairs;

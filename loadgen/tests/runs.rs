@@ -7,8 +7,9 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use lockstep_loadgen::require_io_uring;
+use lockstep_local::cluster::{Cluster, free_port};
 use lockstep_local::latency::{checks_latency, latency_limit};
-use lockstep_local::process::{Process, Signal};
+use lockstep_local::process::{Process, SINGLE_CELL, Signal};
 use lockstep_local::{WAIT_TIMEOUT, skip_unless, wait_until};
 use lockstep_server::IoMode;
 use lockstep_server::dev::{DevCluster, Topology};
@@ -486,6 +487,27 @@ fn capacity_is_not_confirmed_without_a_snapshot() {
 }
 
 #[test]
+fn capacity_confirmation_lasts_until_a_snapshot() {
+    skip_unless!(require_io_uring());
+    // With the small segments of a test cluster, a snapshot is due after about 1,500 disk writes.
+    let http = free_port();
+    let mut cluster = Cluster::format(1, SINGLE_CELL, &format!("listen.http = '{http}'"));
+    cluster.start_all();
+    cluster.leader(CellId(0));
+    let arguments = format!("--saturate --metrics {http} --p99 10s --max-writes 2000 {SMALL_CAPACITY_RUN}");
+    let arguments = arguments.replace("--seconds 10", "--seconds 200");
+    let output = run("capacity", &cluster.endpoints()[0].to_string(), &Vec::from_iter(arguments.split(' ')));
+    let report = report(&output);
+    assert!(report["flaws"][0].is_null(), "{report:#}");
+    // A busy machine can miss the objective, or reach the time limit first.
+    let last = report["confirmations"].as_array().and_then(|all| all.last());
+    if checks_latency() || last.is_some_and(|it| it["is_met"] == true && it["seconds"].as_f64() < Some(19.0))
+    {
+        assert!(output.status.success() && report["is_confirmed"] == true, "{report:#}");
+    }
+}
+
+#[test]
 fn capacity_needs_consent_for_an_external_cluster_and_reports_an_unmet_slo() {
     skip_unless!(require_io_uring());
     let (_directory, cluster, endpoints) = start();
@@ -495,5 +517,29 @@ fn capacity_needs_consent_for_an_external_cluster_and_reports_an_unmet_slo() {
     let report = report(&output);
     assert!(!output.status.success() && report["recommended_per_second"].is_null(), "{report:#}");
     assert_eq!(report["scenarios"][0]["members"].as_object().map(|members| members.len()), Some(3));
+    stop(cluster);
+}
+
+#[test]
+fn noisy_neighbor_is_refused_and_its_victim_is_not() {
+    skip_unless!(require_io_uring());
+    let arguments = "noisy-neighbor --tls --cells 2 --rate 100 --quota 20 --seconds 2 --rounds 1";
+    let report = report(&with_local_cluster(disk().path(), arguments).output().unwrap());
+    let round = &report["rounds"][0];
+    let rate = |key: &str| round[key].as_f64().unwrap();
+    // The quota allows a burst of one second.
+    assert!(rate("noisy_grants_per_second") <= 31.0, "{report:#}");
+    assert!(rate("noisy_attempts_per_second") > rate_floor(140.0), "{report:#}");
+    assert!(round["beside"]["refused"] == 0 && report["p99_ratio"].is_f64(), "{report:#}");
+    assert!(report["node_totals"]["refusals"].as_u64() > Some(0), "{report:#}");
+}
+
+#[test]
+fn lease_pairs_are_compared_with_session_pairs() {
+    skip_unless!(require_io_uring());
+    let (_directory, cluster, endpoints) = start();
+    let report = report(&run("leases", &endpoints, &["--clients", "8", "--seconds", "1", "--rounds", "1"]));
+    assert!(report["ratio"].as_f64() > Some(0.0) && report["flaws"][0].is_null(), "{report:#}");
+    assert!(report["runs"][1]["last_error"] == "" && report["check"]["violations_total"] == 0, "{report:#}");
     stop(cluster);
 }

@@ -355,6 +355,7 @@ impl ClientCore {
 
     /// Retries with exponential backoff, and then reports the quota.
     fn on_over_quota(&mut self, call: CallId, rejection: &Rejection<'_>) {
+        self.refusals += 1;
         let Some(state) = self.calls.get_mut(&call) else { return };
         state.last_rejection = Some(describe_rejection(rejection.status, rejection.detail));
         let elapsed_ms = self.now.ms_since(*state.over_quota_since.get_or_insert(self.now));

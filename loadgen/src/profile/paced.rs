@@ -49,6 +49,9 @@ pub(super) struct Plan {
     /// A pair counts as unsent if no client becomes free within this time.
     pub(super) backlog_timeout_ms: u64,
     pub(super) storm: Option<Storm>,
+    /// Marks load that only disturbs another group. Its retries replace new arrivals, so that the rate is one of
+    /// attempts, and its writes stay out of the run's tally.
+    pub(super) is_noise: bool,
 }
 
 impl Plan {
@@ -63,6 +66,7 @@ impl Plan {
             reads: 0,
             backlog_timeout_ms: TIMEOUT_MS,
             storm: None,
+            is_noise: false,
         }
     }
 
@@ -154,6 +158,8 @@ pub(super) struct Paced {
     next: Option<Time>,
     /// The core's refusals that have been recorded.
     refusals: u64,
+    /// Arrivals to skip; see [`Plan::is_noise`].
+    retries: u64,
     is_closing: bool,
     tally: Rc<RefCell<Tally>>,
     monitor: Arc<Monitor>,
@@ -186,6 +192,7 @@ impl Paced {
             steps_started: 0,
             next: None,
             refusals: 0,
+            retries: 0,
             is_closing: false,
             tally,
             monitor,
@@ -223,6 +230,7 @@ impl Paced {
             let step = self.plan.step(self.steps_started).expect("a step is due");
             self.next = Some(self.next_arrival(step.from, &step));
             (self.step, self.steps_started) = (Some(step), self.steps_started + 1);
+            self.retries = 0;
             return;
         };
         if due >= step.until() {
@@ -231,6 +239,10 @@ impl Paced {
         self.next = Some(self.next_arrival(due, &step));
         // Absent clients issue no requests. This hides no latency, because the outage is fixed in advance.
         if self.outage().is_some_and(|outage| (outage.from..outage.until).contains(&due)) {
+            return;
+        }
+        if self.retries > 0 {
+            self.retries -= 1;
             return;
         }
         let is_read = self.uniform() * self.arrival_rate(&step) < f64::from(self.plan.reads);
@@ -280,6 +292,10 @@ impl Paced {
         let Some(step) = &self.step else { return };
         for _ in recorded..self.refusals {
             step.on_refused(now);
+            if self.plan.is_noise {
+                self.retries += 1;
+                continue;
+            }
             self.tally.borrow_mut().on_scheduled_failure(
                 Operation::Acquire,
                 ("REFUSED", ""),
@@ -291,7 +307,9 @@ impl Paced {
 
     fn on_failure(&self, request: &Request, error: (&'static str, &str), now: Time) {
         request.step.on_outcome(request.operation, request.due, None);
-        self.tally.borrow_mut().on_scheduled_failure(request.operation, error, now, &self.monitor);
+        if !self.plan.is_noise {
+            self.tally.borrow_mut().on_scheduled_failure(request.operation, error, now, &self.monitor);
+        }
     }
 
     fn record(&self, request: &Request, outcome: &Outcome, now: Time) {
@@ -300,15 +318,18 @@ impl Paced {
             return self.on_failure(request, (status, &detail), now);
         }
         request.step.on_outcome(request.operation, request.due, Some(now));
-        let mut tally = self.tally.borrow_mut();
-        tally.on_scheduled_success(request.operation, request.due, now, &self.monitor);
-        if request.operation == Operation::Release {
-            tally.on_done(self.cell, 1, now, &self.monitor);
-        }
         if request.operation != Operation::Read
             && let Some(step) = &self.step
         {
             step.on_write_completed(now);
+        }
+        if self.plan.is_noise {
+            return;
+        }
+        let mut tally = self.tally.borrow_mut();
+        tally.on_scheduled_success(request.operation, request.due, now, &self.monitor);
+        if request.operation == Operation::Release {
+            tally.on_done(self.cell, 1, now, &self.monitor);
         }
     }
 

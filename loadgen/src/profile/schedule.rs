@@ -233,7 +233,7 @@ pub(super) fn phase_table<'p>(title: &str, rows: impl Iterator<Item = (impl ToSt
     let mut table =
         table([title, "time", "target/s", "writes/s", "acquire p50", "p99", "lag p99", "failed", "refused"]);
     for (name, phase) in rows {
-        let mut row = vec![name.to_string(), format!("{:.0} s", phase.seconds)];
+        let mut row = vec![name.to_string(), format!("{} s", (phase.seconds * 10.0).round() / 10.0)];
         row.extend([phase.target_per_second.into(), phase.writes_per_second].map(format_count));
         row.extend([phase.acquire.p50_us, phase.acquire.p99_us, phase.send_lag.p99_us].map(format_us));
         row.extend([phase.failed, phase.refused].map(grouped));
