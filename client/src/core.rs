@@ -334,7 +334,7 @@ impl ClientCore {
 
     /// Returns how many attempts the cell has refused with a request to retry later.
     pub fn refusals(&self) -> u64 {
-        self.refusals
+        self.refusals + self.lease_calls.refusals()
     }
 
     /// Returns whether any session is opening, open or closing.

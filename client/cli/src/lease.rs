@@ -31,7 +31,7 @@ const CREATE_ATTEMPTS_MAX: usize = 8;
 ///
 /// Exit codes: 2 invalid arguments or key file; 69 cluster unreachable; 70 request rejected or outcome
 /// unknown; 74 cluster out of disk space or memory quota; 75 lock not acquired or key file in use; 76 lease
-/// ended or key unknown.
+/// ended or key unknown; 77 permission denied.
 #[derive(Args, Debug)]
 pub struct LeaseArgs {
     #[command(subcommand)]
@@ -92,8 +92,8 @@ struct StoredLease {
     #[arg(long, value_name = "FILE")]
     key_file: PathBuf,
     /// Expected LOCKSTEP_TOKEN; exit with 76 if a later run has replaced the key file.
-    #[arg(long)]
-    token: Option<u64>,
+    #[arg(long, value_name = "TOKEN")]
+    if_token: Option<u64>,
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
@@ -187,7 +187,10 @@ fn proves_no_lease(error: &Error, is_key_new: bool) -> bool {
         | Error::TimedOut { .. }
         | Error::LeaseEnded { .. }
         | Error::LeaseUnknown { .. } => true,
-        Error::Invalid { .. } | Error::Unavailable { .. } | Error::NoSpace { .. } => is_key_new,
+        Error::Invalid { .. }
+        | Error::Rejected { .. }
+        | Error::Unavailable { .. }
+        | Error::NoSpace { .. } => is_key_new,
         _ => false,
     }
 }
@@ -302,7 +305,7 @@ fn load(stored: &StoredLease) -> Result<(KeyFile, Record), Error> {
     let record =
         file.read().map_err(invalid)?.ok_or_else(|| file_error(path, "it is empty and has no lease"))?;
     check_name(path, &record, stored.name.as_ref().unwrap_or(&record.name))?;
-    if stored.token.is_some_and(|token| record.token != Some(FencingToken(token))) {
+    if stored.if_token.is_some_and(|token| record.token != Some(FencingToken(token))) {
         print_stderr(&format!("key file {} belongs to a lease with another token", path.display()));
         return Err(Error::NotHeld { name: escape(&record.name) });
     }

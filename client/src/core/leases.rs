@@ -20,7 +20,7 @@ use super::ClientConfig;
 use super::collections::{IdMap, SortedSet};
 use super::link::{Incoming, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
 use super::outcome::{Action, CallId, ConnectionId, Event, Failure, Outcome};
-use super::reply::{NO_SPACE_MS_MAX, RETRY_AFTER_MS_MAX, RETRY_MS};
+use super::reply::{NO_SPACE_MS_MAX, OVER_QUOTA_MS_MAX, RETRY_AFTER_MS_MAX, RETRY_MS};
 use super::time::{LazyTimers, Time};
 
 /// Number of pending lease calls at which new ones are rejected.
@@ -56,6 +56,7 @@ struct Pending {
     retries: u32,
     timeouts: u32,
     no_space_since: Option<Time>,
+    over_quota_since: Option<Time>,
     last_rejection: Option<String>,
 }
 
@@ -112,6 +113,7 @@ pub struct Leases {
     timers: LazyTimers<CallId>,
     /// When the leader last executed a request.
     progress_at: Time,
+    refusals: u64,
     events: VecDeque<Event>,
 }
 
@@ -129,6 +131,7 @@ impl Leases {
             unsent: SortedSet::new(),
             timers: LazyTimers::new(),
             progress_at: Time(0),
+            refusals: 0,
             events: VecDeque::new(),
         }
     }
@@ -248,6 +251,11 @@ impl Leases {
         self.calls.len()
     }
 
+    /// Returns how many attempts the cell has refused with a request to retry later.
+    pub fn refusals(&self) -> u64 {
+        self.refusals
+    }
+
     fn insert(&mut self, id: CallId, call: LeaseCall, is_background: bool, now: Time) {
         let wait_until = now.plus_ms(call.options().map_or(0, |options| options.wait_ms.into()));
         let pending = Pending {
@@ -262,6 +270,7 @@ impl Leases {
             retries: 0,
             timeouts: 0,
             no_space_since: None,
+            over_quota_since: None,
             last_rejection: None,
         };
         self.calls.insert(id, pending);
@@ -291,7 +300,7 @@ impl Leases {
         let Some(&mut id) = self.link.tag_mut(correlation) else { return };
         let Some(pending) = self.calls.get_mut(&id) else { return };
         if !matches!(reply, Reply::Rejected(_)) {
-            (pending.no_space_since, pending.last_rejection) = (None, None);
+            (pending.no_space_since, pending.over_quota_since, pending.last_rejection) = (None, None, None);
             self.progress_at = now;
             self.link.on_progress();
         }
@@ -354,24 +363,43 @@ impl Leases {
         let Some(pending) = self.calls.get_mut(&id) else { return };
         let Rejection { status, detail, .. } = *rejection;
         let description = describe_rejection(status, detail);
+        let rejected = || Failure::Rejected { status, detail: detail.to_owned() };
         match (status.retry(), status) {
-            (Retry::SameRequestId, _) | (Retry::Anywhere, Status::Overloaded | Status::NoSpace) => {
-                pending.is_in_doubt |= status.retry() == Retry::SameRequestId;
-                pending.last_rejection = Some(description);
-                let since = (status == Status::NoSpace).then(|| *pending.no_space_since.get_or_insert(now));
-                if since.is_some_and(|since| since.plus_ms(NO_SPACE_MS_MAX) <= now) {
-                    return self.time_out(id, now);
+            (Retry::SameRequestId, _) => {
+                if !rejection.leader_address.is_empty() {
+                    self.link.fail_over(&description, rejection.leader_address, now);
                 }
-                self.back_off(id, rejection.retry_after_ms.into(), now);
+                (pending.is_in_doubt, pending.last_rejection) = (true, Some(description));
+                self.back_off(id, 0, now);
+            }
+            (Retry::Anywhere, Status::Overloaded | Status::NoSpace | Status::QuotaExceeded) => {
+                self.refusals += 1;
+                pending.last_rejection = Some(description);
+                let elapsed_ms = |since: &mut Option<Time>| now.ms_since(*since.get_or_insert(now));
+                // Other calls continue until their deadline, because a lease may depend on them.
+                let is_new = pending.call.options().is_some() && !pending.may_have_executed();
+                if status == Status::NoSpace && elapsed_ms(&mut pending.no_space_since) >= NO_SPACE_MS_MAX {
+                    self.time_out(id, now);
+                } else if status == Status::QuotaExceeded
+                    && is_new
+                    && elapsed_ms(&mut pending.over_quota_since) >= OVER_QUOTA_MS_MAX
+                {
+                    self.fail(id, rejected(), now);
+                } else {
+                    self.back_off(id, rejection.retry_after_ms.into(), now);
+                }
             }
             (Retry::Anywhere, _) => {
                 self.link.fail_over(&description, rejection.leader_address, now);
                 self.resend(id);
             }
-            (Retry::Done | Retry::Never, _) => {
-                self.report(id, Outcome::Failed(Failure::Rejected { status, detail: detail.to_owned() }));
-                self.abandon(id, now);
+            // The rejection says nothing about an earlier attempt, which may hold or await the lock.
+            (Retry::Done | Retry::Never, _)
+                if pending.call.options().is_some() && pending.may_have_executed() =>
+            {
+                self.fail(id, Failure::OutcomeUnknown { last_error: description }, now);
             }
+            (Retry::Done | Retry::Never, _) => self.fail(id, rejected(), now),
         }
     }
 
@@ -384,6 +412,10 @@ impl Leases {
             (false, Some(_)) => Failure::NoSpace,
             (false, None) => Failure::NotExecuted { last_error },
         };
+        self.fail(id, failure, now);
+    }
+
+    fn fail(&mut self, id: CallId, failure: Failure, now: Time) {
         self.report(id, Outcome::Failed(failure));
         self.abandon(id, now);
     }

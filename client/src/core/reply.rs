@@ -21,7 +21,7 @@ pub(super) const RETRY_AFTER_MS_MAX: u64 = 5_000;
 /// so it is reported to the caller.
 pub(super) const NO_SPACE_MS_MAX: u64 = 3_000;
 /// How long to retry on `QuotaExceeded`. This absorbs a burst, but reports sustained overuse.
-const OVER_QUOTA_MS_MAX: u64 = 3_000;
+pub(super) const OVER_QUOTA_MS_MAX: u64 = 3_000;
 /// Delay before retrying a keep-alive that the policy denied.
 const DENIED_RETRY_MS: u64 = 500;
 

@@ -172,8 +172,8 @@ fn overlapping_runs_never_share_a_key_file() {
     let lease = get(&cluster)["holders"][0]["session"].as_str().unwrap().to_owned();
     expect(&cluster, &format!("revoke NAME {old} --session {lease} --force"), 0, "revoked");
     let new = race();
-    expect(&cluster, &format!("lease release --key-file @key --token {old}"), 76, "another token");
-    expect(&cluster, &format!("lease release --key-file @key --token {new}"), 0, "released");
+    expect(&cluster, &format!("lease release --key-file @key --if-token {old}"), 76, "another token");
+    expect(&cluster, &format!("lease release --key-file @key --if-token {new}"), 0, "released");
 }
 
 #[test]

@@ -82,6 +82,8 @@ fn tenants_are_isolated_and_can_be_locked_out() {
         ("", "whoami --token-file pay", 0, "token:pay\n  /ls/pay  read, lock\n"),
         ("pay", "get /ls/shop/job", 77, "token:pay lacks the `read` permission"),
         ("pay", "lock /ls/shop/job -- true", 77, "token:pay lacks the `lock` permission"),
+        ("pay", "lease acquire /ls/shop/job --ttl 1m --key-file key", 77, "lacks the `lock` permission"),
+        ("pay", "lease release --key-file key", 2, "cannot use key file"),
         ("pay", "policy apply pay.toml", 77, "`cluster_admin`"),
         ("shop", "lock /ls/shop/other --try -- true", 70, "max_locks = 1"),
         ("root", "policy apply bad.toml", 2, "bad.toml: line 2: unknown principal"),

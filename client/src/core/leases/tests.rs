@@ -151,3 +151,26 @@ fn timeout_releases_only_a_new_key() {
         assert_eq!((script.outcome(), script.leases.outstanding_total()), (None, 0));
     }
 }
+
+#[test]
+fn rejection_means_not_executed_only_without_an_earlier_attempt() {
+    let denied = Reply::Rejected(Rejection::new(Status::Denied, ""));
+    let start = || Script::start(LeaseOperation::Resume(options(1_000)));
+    assert!(matches!(start().reply(&denied), Some(Outcome::Failed(Failure::Rejected { .. }))));
+    let mut script = start();
+    script.await_retry();
+    assert!(matches!(script.reply(&denied), Some(Outcome::Failed(Failure::OutcomeUnknown { .. }))));
+}
+
+#[test]
+fn quota_is_retried_on_the_same_connection_and_then_reported() {
+    let mut script = Script::start(LeaseOperation::Acquire(options(1_000)));
+    let over_quota = Reply::Rejected(Rejection::new(Status::QuotaExceeded, ""));
+    while script.now < Time(0).plus_ms(OVER_QUOTA_MS_MAX) {
+        assert_eq!(script.reply(&over_quota), None);
+        script.await_retry();
+    }
+    assert!(matches!(script.reply(&over_quota), Some(Outcome::Failed(Failure::Rejected { .. }))));
+    assert!(script.sent.iter().all(|(connection, _)| *connection == script.sent[0].0));
+    assert_eq!(script.leases.refusals(), script.sent.len() as u64);
+}
