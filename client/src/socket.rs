@@ -123,3 +123,27 @@ impl Socket {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, BufWriter, duplex};
+
+    use super::*;
+
+    /// Like TLS, `BufWriter` accepts bytes that the socket has no space for.
+    #[tokio::test(start_paused = true)]
+    async fn bytes_buffered_by_the_stream_are_flushed() {
+        let ((local, mut remote), mut sockets) = (duplex(4), Sockets::default());
+        let stream: Box<dyn Stream> = Box::new(BufWriter::new(local));
+        sockets.connect(ConnectionId(1), Box::pin(async { Ok(stream) }));
+        let (mut input, mut received) = ([0; 1], [0; 100]);
+        sockets.next(&mut input).await;
+        sockets.send(ConnectionId(1), &[7; 100]);
+        assert!(!sockets.is_flushed());
+        tokio::select! {
+            event = sockets.next(&mut input) => panic!("{event:?}"),
+            () = tokio::time::sleep(std::time::Duration::from_secs(1)) => panic!("the bytes are stuck"),
+            _ = remote.read_exact(&mut received) => assert!(sockets.is_flushed()),
+        }
+    }
+}

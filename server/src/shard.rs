@@ -134,7 +134,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         uncovered_entries_max: UNCOVERED_ENTRIES_MAX,
     };
     let mut shard = Shard::new(config, recovered, plan.cells, started);
-    shard.start_accepting(&mut host);
+    let mut is_first_iteration = true;
     ready();
     let node = plan.identity.node;
     let mailbox = &plan.ingress.mailboxes[usize::from(plan.shard)];
@@ -165,6 +165,10 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
             .and_then(|()| shard.end_iteration(&mut host));
         if end.map_err(|end| ShardError::from_exit(end, node))? {
             return Ok(());
+        }
+        // Dial the configured addresses before a peer can advertise another, so that a wrong one is logged.
+        if std::mem::take(&mut is_first_iteration) {
+            shard.start_accepting(&mut host);
         }
     }
 }

@@ -22,7 +22,7 @@ pub(crate) struct Key {
     generation: u32,
 }
 
-/// Handle to a socket. Valid only for the driver that owns it, until it is closed or detached.
+/// Handle to a socket. Valid only for the driver that owns it, until it is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Socket(pub(crate) Key);
 
@@ -213,19 +213,6 @@ impl Descriptors {
         let token = slot.closing.take();
         self.free(key);
         token
-    }
-
-    /// Releases ownership of the descriptor, unless it has operations in flight.
-    pub(crate) fn detach(&mut self, key: Key) -> Option<OwnedFd> {
-        let slot = self.get_open(key);
-        if slot.ops_in_flight > 0 {
-            return None;
-        }
-        assert!(slot.registered.is_none(), "registered files cannot be detached");
-        let fd = self.take_fd(key);
-        self.clear_barrier(key);
-        self.free(key);
-        Some(fd)
     }
 
     fn take_fd(&mut self, key: Key) -> OwnedFd {

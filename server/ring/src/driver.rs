@@ -61,9 +61,6 @@ pub trait SocketIo {
     /// on it.
     fn adopt_socket(&self, fd: OwnedFd) -> Socket;
 
-    /// Releases ownership of a socket. Returns `None` and does nothing if it has an operation in flight.
-    fn detach_socket(&self, socket: Socket) -> Option<OwnedFd>;
-
     /// Cancels the socket's in-flight operations and closes it. Its last completion is
     /// [`Completion::Closed`](crate::Completion::Closed).
     ///
@@ -82,7 +79,7 @@ pub trait SocketIo {
     /// Whether [`Driver::completions`] has delivered all bytes that arrived before the last
     /// [`Self::set_receive_barrier`].
     ///
-    /// Sockets that have since ended, closed or been detached are ignored. A socket without an armed receive
+    /// Sockets that have since ended or closed are ignored. A socket without an armed receive
     /// holds back the barrier until it is re-armed and delivers its data.
     fn receive_barrier_reached(&self) -> bool;
 
@@ -96,8 +93,8 @@ pub trait SocketIo {
     /// the socket already has a receive in flight.
     fn receive_multishot(&self, socket: Socket, group: GroupId, token: Token);
 
-    /// Receives at most `len_max` bytes into one of the group's buffers. Further data stays in the socket, so
-    /// it can be passed to another owner. Panics if the socket already has a receive in flight.
+    /// Receives at most `len_max` bytes into one of the group's buffers. Further data stays in the socket.
+    /// Panics if the socket already has a receive in flight.
     fn receive(&self, socket: Socket, group: GroupId, len_max: u32, token: Token);
 
     /// Ends the socket's multishot receive with [`Completion::ReceiveStopped`], unless it ends otherwise first.

@@ -7,7 +7,7 @@
 //! - [`probe`] checks that the host meets the server's requirements.
 //!
 //! The ring owns all memory passed to the kernel until the final completion is reaped, and owns descriptors
-//! until they are closed or detached. No use of the public API, including `drop` and `mem::forget`, lets the
+//! until they are closed. No use of the public API, including `drop` and `mem::forget`, lets the
 //! kernel access freed memory or a reused descriptor.
 //!
 //! There is no async runtime. Retry and timeout policy is left to the caller.

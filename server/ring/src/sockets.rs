@@ -44,10 +44,6 @@ impl SocketIo for Ring {
         self.descriptors.borrow_mut().insert_socket(fd)
     }
 
-    fn detach_socket(&self, socket: Socket) -> Option<OwnedFd> {
-        self.descriptors.borrow_mut().detach(socket.0)
-    }
-
     fn close(&self, socket: Socket, token: Token) {
         if self.descriptors.borrow_mut().begin_close(socket.0, token) {
             self.start_close(socket.0);

@@ -76,7 +76,7 @@ struct PendingReceive {
     is_stopping: bool,
 }
 
-/// Returns `None` if the socket was closed or detached after its key was queued.
+/// Returns `None` if the socket was closed after its key was queued.
 fn lookup(sockets: &mut [Option<SocketState>], key: Key) -> Option<&mut SocketState> {
     sockets.get_mut(key.index as usize)?.as_mut().filter(|socket| socket.key == key)
 }
@@ -242,7 +242,7 @@ impl State {
         self.ready.push_back((Some(key), completion));
     }
 
-    /// Discards the state of a socket that is being closed or detached. Returns `false` for a file.
+    /// Discards the state of a socket that is being closed. Returns `false` for a file.
     pub(super) fn forget_socket(&mut self, key: Key, fd: &OwnedFd) -> bool {
         let is_socket = self.sockets.get_mut(key.index as usize).and_then(Option::take).is_some();
         if is_socket {
@@ -283,13 +283,6 @@ impl SocketIo for Epoll {
             has_urgent_data: false,
         });
         Socket(key)
-    }
-
-    fn detach_socket(&self, socket: Socket) -> Option<OwnedFd> {
-        let mut state = self.state.borrow_mut();
-        let fd = state.descriptors.detach(socket.0)?;
-        state.forget_socket(socket.0, &fd);
-        Some(fd)
     }
 
     fn close(&self, socket: Socket, token: Token) {

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::os::fd::OwnedFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -17,7 +16,7 @@ conformance!(
     echo_survives_starved_buffer_groups,
     large_sends_arrive_whole_and_in_order,
     empty_sends_complete,
-    single_receive_leaves_the_rest_in_the_socket_for_the_next_owner,
+    single_receive_leaves_the_rest_in_the_socket,
     connect_reports_success_and_connection_refused,
     close_cancels_operations_and_completes_last,
     using_a_closed_socket_panics,
@@ -29,7 +28,7 @@ conformance!(
     submit_sends_without_waiting,
     queue_overflow_loses_no_operations,
     dropping_the_driver_with_everything_in_flight_closes_the_connections,
-    adopted_socket_can_be_inspected_and_detached,
+    adopted_socket_can_be_inspected,
     dropping_the_driver_frees_its_port,
     send_to_closed_peer_fails_without_sigpipe,
     closed_listener_accepts_no_more,
@@ -206,7 +205,7 @@ fn empty_sends_complete(backend: Backend) {
     });
 }
 
-fn single_receive_leaves_the_rest_in_the_socket_for_the_next_owner(backend: Backend) {
+fn single_receive_leaves_the_rest_in_the_socket(backend: Backend) {
     let driver = small_driver(backend);
     let group = driver.add_buffer_group(4, 4096).expect("a group");
     let (socket, mut client) = connection(&*driver);
@@ -220,16 +219,11 @@ fn single_receive_leaves_the_rest_in_the_socket_for_the_next_owner(backend: Back
         }
         other => panic!("unexpected {other:?}"),
     });
-    let fd = driver.detach_socket(socket).expect("nothing is in flight");
-    let next_owner = small_driver(backend);
-    let group = next_owner.add_buffer_group(4, 4096).expect("a group");
-    let socket = next_owner.adopt_socket(fd);
-    next_owner.receive_multishot(socket, group, RECEIVE);
-    run_until(&*next_owner, |_, completion| match completion {
+    driver.receive_multishot(socket, group, RECEIVE);
+    run_until(&*driver, |_, completion| match completion {
         Completion::Received { bytes, .. } => Some(assert_eq!(&*bytes, b" and more")),
         other => panic!("unexpected {other:?}"),
     });
-    assert!(next_owner.detach_socket(socket).is_none(), "a receive is in flight");
 }
 
 fn connect_reports_success_and_connection_refused(backend: Backend) {
@@ -518,13 +512,11 @@ fn dropping_the_driver_with_everything_in_flight_closes_the_connections(backend:
     assert!(TcpStream::connect(address).is_err(), "the listener is closed");
 }
 
-fn adopted_socket_can_be_inspected_and_detached(backend: Backend) {
+fn adopted_socket_can_be_inspected(backend: Backend) {
     let driver = small_driver(backend);
     let (socket, client) = connection(&*driver);
     let peer = driver.peer_address(socket).expect("open");
     assert_eq!(peer, client.local_addr().expect("an address"));
-    let fd: OwnedFd = driver.detach_socket(socket).expect("idle");
-    assert_eq!(peer_address(&fd).expect("a peer"), peer);
 }
 
 fn dropping_the_driver_frees_its_port(backend: Backend) {
