@@ -144,7 +144,6 @@ fn with_good_client(cluster: &Cluster, leader: usize, work: impl FnOnce()) {
     assert!(slowest < latency_limit(LATENCY_MAX), "a good client had to wait for {slowest:?}");
 }
 
-/// Returns the leader's term and log position, which bad input must not change.
 /// The part of a node's state that stays constant while its cell is idle.
 #[derive(Debug, PartialEq)]
 pub(crate) struct NodeState {
@@ -152,7 +151,7 @@ pub(crate) struct NodeState {
     leader: u16,
     sessions: u64,
     locks: u64,
-    /// The WAL entries, without the clock entries that an idle leader writes.
+    /// The WAL entries, without the ticks that an idle leader writes.
     entries: Vec<String>,
 }
 
@@ -162,7 +161,7 @@ pub(crate) fn node_state(cluster: &Cluster, index: usize) -> NodeState {
     let data = cluster.nodes[index].data.display().to_string();
     let (status, stdout, stderr) = run(["wal", "inspect", &data, "--entries"]);
     assert!(status.success() && stdout.contains("noop"), "{stdout}{stderr}");
-    let entries = stdout.lines().filter(|line| !line.contains("  clock  ")).map(str::to_owned).collect();
+    let entries = stdout.lines().filter(|line| !line.contains("  tick  ")).map(str::to_owned).collect();
     NodeState { term, leader, sessions, locks, entries }
 }
 

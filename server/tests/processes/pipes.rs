@@ -30,7 +30,7 @@ fn backup_is_saved_to_and_restored_from_pipes() {
     check("head -c 4100 backup | lockstep snapshot verify -", 65, "backup is incomplete");
     check("cat backup /dev/zero | lockstep snapshot verify -", 65, "after the end of the backup");
     check("lockstep format --data new --node 1 --cells 1 --segment-mib 1", 0, "formatted");
-    check("cat backup | lockstep restore --data new --epoch 9 -", 0, "epoch 9");
+    check("cat backup | lockstep restore --data new --epoch 9 --grace 0s -", 0, "epoch 9");
     check("lockstep format --data x --join a:1 --client a:2 --peer a:3 --config -", 70, "must name a file");
     cluster.kill(0);
     check("cd \"$DATA\"; lockstep snapshot save --data . - | lockstep snapshot verify -", 0, "ok: 1");
