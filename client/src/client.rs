@@ -186,6 +186,16 @@ impl Client {
         Ok(Client::new(host::system()?, config))
     }
 
+    /// Like [`Client::connect`], but starts a background thread that only this client uses and that never
+    /// exits. The thread inherits the caller's network namespace, which partition tests rely on.
+    #[doc(hidden)]
+    pub async fn connect_on_new_thread(config: Config) -> Result<Client, Error> {
+        config.validate()?;
+        let client = Client::new(host::dedicated()?, config);
+        client.connected().await?;
+        Ok(client)
+    }
+
     /// Connects with [`Config::from_env`].
     ///
     /// # Errors

@@ -76,11 +76,20 @@ pub(crate) fn system() -> Result<Arc<dyn Host>, Error> {
     if let Some(system) = current.clone().filter(|system| !system.process.is_forked()) {
         return Ok(system);
     }
-    let stopped = |error| Error::Stopped { operation: format!("starting the client ({error})") };
-    let system = Arc::new(SystemHost::start().map_err(stopped)?);
+    let system = start()?;
     // After a fork, dropping the parent's runtime would wait for threads that do not exist in the child.
     std::mem::forget(current.replace(Arc::clone(&system)));
     Ok(system)
+}
+
+/// Returns a host with its own thread, which runs until exit.
+pub(crate) fn dedicated() -> Result<Arc<dyn Host>, Error> {
+    Ok(start()?)
+}
+
+fn start() -> Result<Arc<SystemHost>, Error> {
+    let stopped = |error| Error::Stopped { operation: format!("starting the client ({error})") };
+    SystemHost::start().map(Arc::new).map_err(stopped)
 }
 
 impl SystemHost {

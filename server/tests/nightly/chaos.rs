@@ -141,7 +141,7 @@ fn try_connect(runtime: &Runtime, endpoints: &[String]) -> Option<Client> {
         grace: Duration::from_secs(8),
         ..Config::new(endpoints.iter().map(String::as_str))
     };
-    runtime.block_on(Client::connect(config)).ok()
+    runtime.block_on(Client::connect_on_new_thread(config)).ok()
 }
 
 /// Checks that every lock is available, no session or lock has leaked, and the nodes converge.
