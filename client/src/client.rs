@@ -327,7 +327,11 @@ impl Client {
     }
 
     /// Describes why requests to the cell that owns `name` are not completing.
-    pub(crate) async fn last_error(&self, name: &str) -> Result<String, Error> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid or the client is closed.
+    pub async fn last_error(&self, name: &str) -> Result<String, Error> {
         let drivers = match self.driver_of(parse_name(name)?) {
             Some(handle) => vec![handle.clone()],
             None => self.0.probes.borrow().clone(),
@@ -512,7 +516,7 @@ fn ttl_ms(ttl: Duration) -> Result<u32, Error> {
     let ms = u32::try_from(ttl.as_millis()).ok().filter(|ms| (TTL_MS_MIN..=TTL_MS_MAX).contains(ms));
     ms.ok_or_else(|| Error::Invalid {
         operation: "opening a session".to_owned(),
-        detail: format!("TTL must be between {TTL_MS_MIN} ms and {TTL_MS_MAX} ms, got {ttl:?}"),
+        detail: format!("TTL must be between 1s and 60s, got {ttl:?}; a lease can last longer"),
     })
 }
 

@@ -68,10 +68,11 @@ impl Credentials {
     /// Fails if the file is unreadable or the token is malformed.
     pub fn load_token(&mut self, file: Option<&Path>) -> Result<(), Error> {
         let var = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+        let file_source = if file.is_some() { "the token file" } else { "the file in LOCKSTEP_TOKEN_FILE" };
         let file = file.map(Path::to_owned).or_else(|| var("LOCKSTEP_TOKEN_FILE").map(PathBuf::from));
         // Errors omit the path, in case it is the token itself.
         let (source, text) = match (file, var("LOCKSTEP_AUTH_TOKEN")) {
-            (Some(file), _) => ("the token file", std::fs::read_to_string(file)),
+            (Some(file), _) => (file_source, std::fs::read_to_string(file)),
             (None, Some(text)) => ("LOCKSTEP_AUTH_TOKEN", Ok(text.to_string_lossy().into_owned())),
             (None, None) => return Ok(()),
         };

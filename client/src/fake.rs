@@ -297,6 +297,7 @@ impl FakeCell {
                     is_commit_stalled: false,
                     is_disk_stalled: false,
                     policy: Default::default(),
+                    access_checksum: 0,
                     members: Rows::Slice(&[]),
                 };
                 self.send_reply(port, request_kind, correlation, &Reply::Status(view));

@@ -87,7 +87,7 @@ pub async fn change_members(
 /// # Errors
 ///
 /// Fails if no endpoint responds within `timeout`. An endpoint that rejects the request, such as a peer port,
-/// counts as unavailable.
+/// counts as unavailable, unless it rejects the credentials.
 pub async fn cluster_at(
     endpoints: &[String],
     timeout: Duration,
@@ -125,6 +125,9 @@ pub(crate) async fn discover(endpoints: &[String], probes: &[Handle]) -> Result<
 fn all_unavailable(operation: &str, endpoints: &[String], errors: Vec<Error>) -> Error {
     let causes = endpoints.iter().zip(errors).map(|(endpoint, error)| match error {
         error @ Error::Rejected { status: Status::Unauthenticated, .. } => Err(error),
+        Error::Rejected { operation, detail, .. } if lockstep_tls::blames_local_credentials(&detail) => {
+            Err(Error::Rejected { operation, status: Status::Unauthenticated, detail })
+        }
         Error::Rejected { detail, .. } => Ok(format!("{endpoint}: {detail}")),
         Error::Unavailable { last_error, .. } => Ok(last_error),
         other => Err(other),

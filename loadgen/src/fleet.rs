@@ -451,9 +451,21 @@ async fn run_executor(number: u32, fleet: &Fleet, make: impl Factory, monitor: &
         let config = ClientConfig { token: crate::transport::credentials().token, ..config };
         tasks.push(glommio::spawn_local(Driver::new(config, workload, Arc::clone(monitor)).run()));
     }
+    // On a busy host, a glommio 0.9 executor can stay asleep past its timers until some other event arrives.
+    let waker = std::future::poll_fn(|cx| std::task::Poll::Ready(cx.waker().clone())).await;
+    let (running, finished) = std::sync::mpsc::channel::<()>();
+    let watchdog = std::thread::spawn(move || {
+        let interval = std::time::Duration::from_millis(crate::driver::SLEEP_MS_MAX);
+        while finished.recv_timeout(interval) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+            waker.wake_by_ref();
+        }
+        waker
+    });
     for task in tasks {
         task.await;
     }
+    drop(running);
+    watchdog.join().expect("the watchdog does not panic");
     tally.replace(Tally::new())
 }
 

@@ -25,6 +25,9 @@ use lockstep_local::cluster::Cluster;
 use lockstep_local::connection::Connection;
 use lockstep_local::process::Process;
 use lockstep_wire::CellId;
+use lockstep_wire::policy::{Permission, Policy, PolicyRequest, Quotas, UNLIMITED};
+use lockstep_wire::reply::Reply;
+use lockstep_wire::request::Request;
 
 #[derive(Debug, Parser)]
 #[command(version, about = "Load-test a Lockstep cluster with simulated clients")]
@@ -207,7 +210,11 @@ impl Profile {
 }
 
 fn main() -> ExitCode {
-    let Arguments { profile, reporting, local, tls, token_file } = Arguments::parse();
+    let Arguments { mut profile, reporting, local, tls, token_file } = Arguments::parse();
+    if let Err(error) = validate(&mut profile, &reporting, &local) {
+        progress(&format!("lockstep-loadgen: {error:#}"));
+        return ExitCode::from(2);
+    }
     match transport::configure(tls, token_file.as_deref(), local.tls)
         .and_then(|()| run(profile, reporting, &local))
     {
@@ -223,13 +230,13 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs a profile, starting a local cluster if no endpoints were given.
-fn run(
-    mut profile: Profile,
-    mut reporting: ReportOptions,
+/// Checks the combinations of arguments that the parser cannot.
+fn validate(
+    profile: &mut Profile,
+    reporting: &ReportOptions,
     local: &local_cluster::Options,
-) -> anyhow::Result<ExitCode> {
-    if let Profile::Capacity(options) = &profile {
+) -> anyhow::Result<()> {
+    if let Profile::Capacity(options) = &*profile {
         ensure!(
             reporting.log.is_none() && reporting.slo.is_none(),
             "`capacity` does not support --log or --slo; use --p99 for a latency objective"
@@ -240,6 +247,45 @@ fn run(
         reporting.svg.is_none() || matches!(profile, Profile::Capacity(_) | Profile::Deploy(_)),
         "only `deploy` and `capacity` support --svg; use --html"
     );
+    ensure!(
+        profile.fleet().is_none_or(|fleet| fleet.endpoints.is_empty())
+            || *local == local_cluster::Options::default(),
+        "--cells, --shards, --disk and --tls configure the local cluster and cannot be used with --endpoints or \
+         LOCKSTEP_ENDPOINTS"
+    );
+    Ok(())
+}
+
+/// Warns about the policy's limits on the generator, which would otherwise pass for the cluster's.
+fn policy_warning(endpoints: &[String]) -> Option<String> {
+    let lockstep_client::Credentials { tls, token } = transport::credentials();
+    let response = endpoints.iter().find_map(|endpoint| {
+        Connection::open_as(endpoint, CellId(0), tls.as_ref(), token.as_ref())
+            .ok()?
+            .call(&Request::Policy(PolicyRequest::WhoAmI))
+            .ok()
+    })?;
+    let Reply::Policy(reply) = response.reply() else { return None };
+    let policy = Policy::decode(reply.encoded).ok()?;
+    let principal = policy.principals.values().next()?;
+    let is_limited = policy.quotas("load0").1 != Quotas::NONE
+        || principal.sessions_max.min(principal.connections_max) != UNLIMITED
+        || !(reply.is_node_admin || principal.may(Permission::Lock, "load0"));
+    is_limited.then(|| {
+        format!(
+            "warning: the policy limits {} in the generator's namespaces (load, load0, load1, ...), so this run may stall \
+             or measure a quota; see `lockstep whoami`",
+            principal.name
+        )
+    })
+}
+
+/// Runs a profile, starting a local cluster if no endpoints were given.
+fn run(
+    mut profile: Profile,
+    mut reporting: ReportOptions,
+    local: &local_cluster::Options,
+) -> anyhow::Result<ExitCode> {
     if !matches!(profile, Profile::Merge { .. }) {
         lockstep_loadgen::require_io_uring()?;
     }
@@ -260,11 +306,10 @@ fn run(
         Some(fleet) if fleet.endpoints.is_empty() => {
             fleet.endpoints = local_cluster::endpoints(cluster.insert(local_cluster::start(local)?));
         }
-        Some(_) => ensure!(
-            *local == local_cluster::Options::default(),
-            "--cells, --shards, --disk and --tls configure the local cluster and cannot be used with \
-             --endpoints"
-        ),
+        Some(fleet) => {
+            let warning = policy_warning(&fleet.endpoints);
+            reporting.warnings.extend(warning.inspect(|warning| progress(warning)));
+        }
         None => {}
     }
     if let (Profile::Soak(options), Some(cluster)) = (&mut profile, &cluster) {

@@ -115,15 +115,19 @@ impl Totals {
         let sum =
             |name, filter: &[(&str, &str)]| nodes.iter().map(|node| node.sum(name, filter)).sum::<f64>();
         let acquire = ("call", "acquire");
+        let granted = |call| sum("lockstep_requests_total", &[call, ("status", "OK")]);
+        let refused = |call| {
+            let replies = |status| sum("lockstep_requests_total", &[("call", call), ("status", status)]);
+            replies("OVERLOADED") + replies("QUOTA_EXCEEDED")
+        };
         let seconds = sum("lockstep_request_duration_seconds_sum", &[acquire]);
         Ok(Totals {
-            grants: rounded(sum("lockstep_requests_total", &[acquire, ("status", "OK")])),
+            grants: rounded(granted(acquire) + granted(("call", "acquire_lease"))),
             acquire_mean_us: rounded(
                 seconds * 1e6 / sum("lockstep_request_duration_seconds_count", &[acquire]),
             ),
             refusals: rounded(
-                sum("lockstep_requests_total", &[("status", "OVERLOADED")])
-                    + sum("lockstep_requests_total", &[("status", "QUOTA_EXCEEDED")]),
+                ["acquire", "release", "acquire_lease", "release_lease"].map(refused).iter().sum(),
             ),
             sessions_expired: rounded(sum("lockstep_sessions_ended_total", &[("reason", "expired")])),
         })
@@ -134,8 +138,8 @@ impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [grants, refusals, expired] = [self.grants, self.refusals, self.sessions_expired].map(grouped);
         let mean = format_us(self.acquire_mean_us.into());
-        write!(f, "node metrics, including setup and teardown: {grants} session grants (mean {mean}), ")?;
-        write!(f, "{refusals} refusals, {expired} expired sessions")
+        write!(f, "node metrics, including setup and teardown: {grants} grants (mean {mean}), ")?;
+        write!(f, "{refusals} refused writes, {expired} expired sessions")
     }
 }
 

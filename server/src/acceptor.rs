@@ -3,7 +3,7 @@
 //! Each port has its own threads and limits, so peers never queue behind clients. A connection then moves to
 //! the shard that its Hello names, which validates it.
 
-mod admission;
+pub(crate) mod admission;
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use self::admission::{Admission, Permits, Registration};
+use self::admission::{Admission, Permits, Registration, Turns};
 use crate::descriptors::Descriptors;
 use crate::report::Reporter;
 use crate::shard::handoff::{Handoff, Mailboxes};
@@ -165,8 +165,6 @@ async fn accept(port: Port, listener: Arc<TcpListener>, ingress: Arc<Ingress>) {
         let registration = admission.register(remote.ip());
         let connection = Pending { socket, remote, port, ingress: Arc::clone(&ingress), permits };
         tokio::spawn(connection.run(registration));
-        // Under overload, finish the handshakes in progress before starting more.
-        tokio::task::yield_now().await;
     }
 }
 
@@ -184,7 +182,7 @@ impl Pending {
     async fn run(mut self, mut registration: Registration) {
         let result = tokio::select! {
             biased;
-            result = timeout(HANDSHAKE_TIMEOUT, self.handshake()) => result.map_err(|_| Outcome::TimedOut),
+            result = timeout(HANDSHAKE_TIMEOUT, self.handshake(&registration.turns)) => result.map_err(|_| Outcome::TimedOut),
             _ = &mut registration.evicted => Err(Outcome::Shed),
         };
         match result {
@@ -207,7 +205,11 @@ impl Pending {
         }
     }
 
-    async fn handshake(&mut self) -> Result<Established, ChannelError> {
+    async fn handshake(&mut self, turns: &Turns) -> Result<Established, ChannelError> {
+        // Only the start is queued, so that under overload the handshakes in progress finish first.
+        if self.ingress.tls.is_some() && !turns.wait_for_input(&self.socket).await {
+            return Err(ChannelError::Closed);
+        }
         let mut inbound = Inbound::new(self.ingress.tls.as_ref().map(Tls::state), self.port == Port::Peer);
         let mut input = [0; 2_048];
         while let Ok(len @ 1..) = self.socket.read(&mut input).await {

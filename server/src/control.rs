@@ -11,7 +11,6 @@
 mod exposition;
 mod guard;
 
-use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -30,11 +29,11 @@ use lockstep_wire::NodeId;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::Mutex;
-use tokio::task::JoinHandle;
+use tokio::sync::{Mutex, Semaphore};
 use tokio_rustls::TlsAcceptor;
 
 use self::guard::Guard;
+use crate::acceptor::admission::{Admission, Turns};
 use crate::acceptor::{Ingress, linger};
 use crate::node::NodeError;
 use crate::shard::handoff::StatusReport;
@@ -62,6 +61,8 @@ struct Shared {
     started: SystemTime,
     /// Serializes status queries.
     last_query: Arc<Mutex<Option<Query>>>,
+    /// Spaces out the rendering of metrics, so that a flood of scrapes cannot delay a probe.
+    scrapes: Turns,
 }
 
 /// A completed status query.
@@ -74,7 +75,14 @@ struct Query {
 impl StatusHandle {
     pub(crate) fn new(node: NodeId, backend: Backend, ingress: Arc<Ingress>) -> StatusHandle {
         let (started, last_query) = (SystemTime::now(), Arc::default());
-        StatusHandle(Arc::new(Shared { node, backend, ingress, started, last_query }))
+        StatusHandle(Arc::new(Shared {
+            node,
+            backend,
+            ingress,
+            started,
+            last_query,
+            scrapes: Turns::default(),
+        }))
     }
 
     /// Returns each shard's status, or `None` for a shard that times out.
@@ -144,26 +152,29 @@ pub fn serve(listener: TcpListener, handle: StatusHandle, hosts: Vec<String>) ->
 /// Serves one request per connection, with a timeout so that idle clients do not tie up connections.
 async fn accept(listener: TcpListener, routes: Router, ingress: Arc<Ingress>) -> std::io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let mut open: VecDeque<JoinHandle<()>> = VecDeque::new();
+    let admission = Admission::new(ingress.descriptors.http, Semaphore::MAX_PERMITS);
     loop {
         let Ok((stream, remote)) = listener.accept().await else {
             // Most likely out of file descriptors. Back off and retry.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let connection = serve_connection(stream, remote, routes.clone(), Arc::clone(&ingress));
-        open.retain(|task| !task.is_finished());
-        // Evict the oldest, so that idle connections cannot make a probe fail.
-        if open.len() == ingress.descriptors.http
-            && let Some(oldest) = open.pop_front()
-        {
-            oldest.abort();
-            let _ = oldest.await;
-        }
-        open.push_back(tokio::spawn(async move {
+        let permits = admission.reserve().await;
+        let mut registration = admission.register(remote.ip());
+        let (routes, ingress) = (routes.clone(), Arc::clone(&ingress));
+        tokio::spawn(async move {
+            let connection = async {
+                if registration.turns.wait_for_input(&stream).await {
+                    serve_connection(stream, remote, routes, ingress).await;
+                }
+            };
             // On a malformed or slow request, just close the connection.
-            let _ = tokio::time::timeout(REQUEST_TIMEOUT, connection).await;
-        }));
+            tokio::select! {
+                _ = tokio::time::timeout(REQUEST_TIMEOUT, connection) => {}
+                _ = &mut registration.evicted => {}
+            }
+            drop(permits);
+        });
     }
 }
 
@@ -196,6 +207,7 @@ async fn serve_request(stream: impl AsyncRead + AsyncWrite + Unpin, routes: Rout
 
 async fn metrics(State(handle): State<StatusHandle>) -> impl IntoResponse {
     let statuses = handle.statuses().await;
+    handle.0.scrapes.wait().await;
     let text = exposition::write(handle.0.backend, handle.0.started, &statuses, &handle.0.ingress);
     ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text)
 }
@@ -247,6 +259,8 @@ async fn readyz(State(handle): State<StatusHandle>, RawQuery(query): RawQuery) -
     let statuses = handle.statuses().await;
     let mut checks = check_shards(&statuses);
     checks.extend(statuses.iter().flatten().flat_map(|status| &status.shard.cells).map(check_cell));
+    let is_expired = handle.0.ingress.tls.as_ref().is_some_and(|tls| tls.state().is_expired);
+    checks.extend(is_expired.then(|| Err("the node's certificate has expired".to_owned())));
     probe_response(&checks, query.as_deref())
 }
 

@@ -257,6 +257,8 @@ pub struct Heartbeat {
     pub leader_commit: LogIndex,
     /// Set in a response if the follower has no disk space for another log segment.
     pub is_low_on_space: bool,
+    /// Set in a response if clients would reject the follower, so it should not lead.
+    pub declines_leadership: bool,
 }
 
 impl Row<'_> for Heartbeat {
@@ -268,6 +270,7 @@ impl Row<'_> for Heartbeat {
         out.put_u64(self.committed.0);
         out.put_u64(self.leader_commit.0);
         out.put_bool(self.is_low_on_space);
+        out.put_bool(self.declines_leadership);
     }
     fn read(reader: &mut Reader<'_>) -> DecodeResult<Heartbeat> {
         Ok(Heartbeat {
@@ -283,6 +286,7 @@ impl Row<'_> for Heartbeat {
             committed: LogIndex(reader.u64("committed")?),
             leader_commit: LogIndex(reader.u64("leader_commit")?),
             is_low_on_space: reader.bool("is_low_on_space")?,
+            declines_leadership: reader.bool("declines_leadership")?,
         })
     }
 }

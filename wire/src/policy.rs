@@ -95,6 +95,8 @@ pub struct Principal {
     pub sessions_max: u32,
     /// Maximum number of watches per cell and node.
     pub watches_max: u32,
+    /// Maximum number of connections per shard and node.
+    pub connections_max: u32,
     /// Permissions by namespace or [`ANY_NAMESPACE`].
     pub grants: BTreeMap<String, Permission>,
 }
@@ -107,6 +109,7 @@ impl Principal {
             is_cluster_admin: false,
             sessions_max: UNLIMITED,
             watches_max: UNLIMITED,
+            connections_max: UNLIMITED,
             grants: BTreeMap::new(),
         }
     }
@@ -188,6 +191,7 @@ impl Policy {
             out.put_bool(principal.is_cluster_admin);
             out.put_u32(principal.sessions_max);
             out.put_u32(principal.watches_max);
+            out.put_u32(principal.connections_max);
             out.put_u32(count(principal.grants.len()));
             for (namespace, permission) in &principal.grants {
                 out.put_bytes(namespace.as_bytes());
@@ -225,6 +229,7 @@ impl Policy {
             principal.is_cluster_admin = reader.bool("cluster_admin")?;
             principal.sessions_max = reader.u32("max_sessions")?;
             principal.watches_max = reader.u32("max_watches")?;
+            principal.connections_max = reader.u32("max_connections")?;
             for _ in 0..reader.u32("grants")? {
                 let namespace = reader.text(NAME_BYTES_MAX, "namespace")?;
                 check(!namespace.is_empty() && !namespace.contains('/'), "namespace")?;

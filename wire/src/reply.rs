@@ -369,6 +369,8 @@ pub struct StatusView<'a> {
     pub is_disk_stalled: bool,
     /// The policy that the node has applied.
     pub policy: PolicyId,
+    /// Checksum of the node's `admins` and deny-list, which should be the same on all nodes.
+    pub access_checksum: u64,
     /// The cell's members.
     pub members: Rows<'a, MemberView<'a>>,
 }

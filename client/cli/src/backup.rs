@@ -27,7 +27,7 @@ pub enum BackupError {
     #[error(transparent)]
     Unreadable(#[from] io::Error),
     /// The file does not start with a backup header.
-    #[error("not a backup file; create one with `lockstep snapshot save`")]
+    #[error("not a backup file; if it is compressed, decompress it first")]
     NotABackup,
     /// The path is a directory, terminal or other device.
     #[error("not a regular file or a pipe")]

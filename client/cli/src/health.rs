@@ -3,7 +3,7 @@
 //! [`evaluate`] is a pure function of the members' status replies. The most severe finding determines the
 //! exit code.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
@@ -212,6 +212,7 @@ pub(super) fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
         cell_findings.check_certificates(members);
         cell_findings.check_disks(members);
         cell_findings.check_duplicates(members);
+        cell_findings.check_access_settings(members);
         if let Some(own) = status::leader(members).map(|it| it.policy).filter(|own| *own != newest_policy) {
             let text = format!("{own}, but other cells have {newest_policy}; rerun `lockstep policy apply`");
             cell_findings.degraded("policy differs", None, text);
@@ -323,15 +324,15 @@ impl CellFindings {
             self.unavailable("grace period", text);
         }
         for member in &leader.members {
-            self.check_member(leader, member, reply_from(members, member.node));
+            self.check_member(leader, member, members);
         }
         self.check_joining(members);
     }
 
     /// Checks one member against the leader's view and its own reply.
-    fn check_member(&mut self, leader: &StatusInfo, member: &MemberInfo, reply: Option<&StatusInfo>) {
+    fn check_member(&mut self, leader: &StatusInfo, member: &MemberInfo, members: &StatusReplies) {
         let MemberInfo { node, address, is_reachable, is_stalled, .. } = member;
-        let subject = Some(*node);
+        let (subject, reply) = (Some(*node), reply_from(members, *node));
         if *is_reachable && *is_stalled && !reply.is_some_and(|reply| reply.is_disk_stalled) {
             let text = format!(
                 "node {node} responds to heartbeats but acknowledges no entries; unless it is receiving a \
@@ -350,10 +351,15 @@ impl CellFindings {
                 // There is no known address to query.
                 true if address.is_empty() => {}
                 true => {
-                    let text = format!(
-                        "node {node} is not responding at {address}, but the leader can reach it; \
-                         check client connectivity to that address"
-                    );
+                    let text = match members.get(address) {
+                        Some(Err(Error::Rejected { detail, .. })) => {
+                            format!("node {node} is running, but connecting to {address} fails: {detail}")
+                        }
+                        _ => format!(
+                            "node {node} is not responding at {address}, but the leader can reach it; \
+                             check client connectivity to that address"
+                        ),
+                    };
                     self.degraded("member unreachable", subject, text);
                 }
             }
@@ -399,6 +405,22 @@ impl CellFindings {
         for node in stalled.map(|status| status.node).collect::<BTreeSet<_>>() {
             let text = format!("node {node} is not completing WAL writes; check its disk");
             self.degraded("disk stalled", Some(node), text);
+        }
+    }
+
+    /// Reports nodes that disagree about `admins` or the deny-list.
+    fn check_access_settings(&mut self, members: &StatusReplies) {
+        let mut groups: BTreeMap<u64, BTreeSet<u16>> = BTreeMap::new();
+        for status in members.values().flatten() {
+            groups.entry(status.access_checksum).or_default().insert(status.node.0);
+        }
+        if groups.len() > 1 {
+            let groups: Vec<_> = groups.values().map(|nodes| format!("{nodes:?}")).collect();
+            let text = format!(
+                "`admins` or the deny-list differs between nodes {}; make them the same everywhere",
+                groups.join(" and ")
+            );
+            self.degraded("access settings differ", None, text);
         }
     }
 

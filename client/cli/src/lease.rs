@@ -123,7 +123,7 @@ pub(super) async fn run(args: LeaseArgs) -> Result<u8, Error> {
 async fn acquire(args: &LeaseArgs, new: &NewLease) -> Result<u8, Error> {
     let (client, name, path) = (args.cluster.connect().await?, &new.name, &*new.key_file);
     client.cell(name).await?;
-    let (file, record, is_new) = match claim_key_file(&client, new).await? {
+    let (file, record, is_new) = match claim_key_file(&client, &cluster_id(args).await?, new).await? {
         Claim::Created(file, record) => (file, record, true),
         Claim::Resumed(file, record) => (file, record, false),
         Claim::Refused(reason) => {
@@ -210,15 +210,18 @@ enum Claim {
 }
 
 /// Obtains a locked, durable key file.
-async fn claim_key_file(client: &Client, new: &NewLease) -> Result<Claim, Error> {
+async fn claim_key_file(client: &Client, cluster: &str, new: &NewLease) -> Result<Claim, Error> {
     let path = &*new.key_file;
     let invalid = |error: io::Error| file_error(path, &error.to_string());
+    if path == Path::new("-") {
+        return Err(file_error(path, "--key-file must name a file"));
+    }
     if path.is_symlink() {
         return Err(file_error(path, "it is a symbolic link"));
     }
     let owner = new.owner.clone().unwrap_or_else(|| client.id().to_owned());
-    let record =
-        Record { name: new.name.clone(), key: LeaseKey::generate()?, owner, ttl: new.ttl, token: None };
+    let (name, key) = (new.name.clone(), LeaseKey::generate()?);
+    let record = Record { cluster: cluster.to_owned(), name, key, owner, ttl: new.ttl, token: None };
     for _ in 0..CREATE_ATTEMPTS_MAX {
         if let Some(file) = KeyFile::create(path, &record).map_err(invalid)? {
             return Ok(Claim::Created(file, record));
@@ -231,6 +234,7 @@ async fn claim_key_file(client: &Client, new: &NewLease) -> Result<Claim, Error>
             continue;
         }
         if let Some(old) = file.read().map_err(invalid)? {
+            check_cluster(path, &old, cluster)?;
             if new.resume {
                 check_name(path, &old, &new.name)?;
                 // The previous run may have been killed before its sync.
@@ -261,7 +265,7 @@ async fn end_key(client: &Client, record: &Record) -> Result<(), Error> {
 }
 
 async fn renew(args: &LeaseArgs, stored: &StoredLease, ttl: Option<Duration>) -> Result<u8, Error> {
-    let (_, record) = load(stored)?;
+    let (_, record) = load(args, stored).await?;
     match renew_record(&args.cluster.connect().await?, &record, ttl.unwrap_or(record.ttl)).await {
         Ok(lease) => print_lease(&lease, args.json),
         Err(error) => Err(diagnose(&args.cluster, &record.name, error).await),
@@ -277,7 +281,7 @@ async fn renew_record(client: &Client, record: &Record, ttl: Duration) -> Result
 }
 
 async fn release(args: &LeaseArgs, stored: &StoredLease) -> Result<u8, Error> {
-    let (file, Record { name, key, token, .. }) = load(stored)?;
+    let (file, Record { name, key, token, .. }) = load(args, stored).await?;
     let result = match args.cluster.connect().await?.release_lease(&name, &key).await {
         Ok(()) => Ok(true),
         Err(error) if error.kind() != ErrorKind::Lost => {
@@ -298,7 +302,7 @@ async fn release(args: &LeaseArgs, stored: &StoredLease) -> Result<u8, Error> {
     Ok(0)
 }
 
-fn load(stored: &StoredLease) -> Result<(KeyFile, Record), Error> {
+async fn load(args: &LeaseArgs, stored: &StoredLease) -> Result<(KeyFile, Record), Error> {
     let path = &*stored.key_file;
     let invalid = |error: io::Error| file_error(path, &error.to_string());
     let file = KeyFile::open(path).map_err(invalid)?;
@@ -309,7 +313,27 @@ fn load(stored: &StoredLease) -> Result<(KeyFile, Record), Error> {
         print_stderr(&format!("key file {} belongs to a lease with another token", path.display()));
         return Err(Error::NotHeld { name: escape(&record.name) });
     }
+    check_cluster(path, &record, &cluster_id(args).await?)?;
     Ok((file, record))
+}
+
+async fn cluster_id(args: &LeaseArgs) -> Result<String, Error> {
+    let mut cluster = args.cluster.clone();
+    cluster.discover(None).await?;
+    Ok(cluster.id.to_string())
+}
+
+/// Another cluster would report the key as unknown, and the only copy of a live key would then be deleted.
+fn check_cluster(path: &Path, record: &Record, cluster: &str) -> Result<(), Error> {
+    if record.cluster == cluster {
+        return Ok(());
+    }
+    let detail = format!(
+        "it belongs to cluster {}, but the endpoints lead to {cluster}; check --endpoints. If the first \
+         cluster no longer exists, delete the file",
+        escape(&record.cluster)
+    );
+    Err(file_error(path, &detail))
 }
 
 fn check_name(path: &Path, record: &Record, name: &str) -> Result<(), Error> {

@@ -206,6 +206,12 @@ async fn run_once(
             // The supervisor acts slightly ahead of the margin.
             if holds.iter().any(|hold| clock::until(hold.max_hold_deadline()) <= 2 * task.margin) {
                 print_stderr("the command was stopped because it reached --max-hold");
+            } else if let (Some(client), Some(hold)) =
+                (client.get(), holds.iter().min_by_key(|it| it.safe_until()))
+                && clock::until(hold.session().safe_until()) <= 2 * task.margin
+                && let Ok(cause) = client.last_error(hold.name()).await
+            {
+                print_stderr(&format!("the session could not be renewed: {cause}"));
             }
             if args.options.lock_delay.is_some() {
                 holds.iter().for_each(Hold::abandon);

@@ -225,6 +225,16 @@ async fn build_request(
                     return Ok(Err(reason));
                 }
             }
+            let own =
+                status_of(address, (any, cell), args.cluster.timeout, &args.cluster.credentials).await?;
+            let (_, leader) = status::wait_for_leader(&args.cluster, cell).await?;
+            if own.access_checksum != leader.access_checksum {
+                return Ok(Err(format!(
+                    "node {} has other `admins` or another deny-list than node {}; copy `admins` and \
+                     `tls.deny_list` into its configuration, and restart it",
+                    new.node, leader.node
+                )));
+            }
             MembershipChange::AddLearner {
                 node: new.node,
                 incarnation: new.incarnation,

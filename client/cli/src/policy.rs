@@ -2,6 +2,7 @@
 
 mod file;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -28,7 +29,7 @@ enum Action {
         /// Policy file.
         file: PathBuf,
         /// Explain only this principal, such as cert:web or token:ci.
-        #[arg(long = "as", value_name = "PRINCIPAL")]
+        #[arg(long = "as", value_name = "PRINCIPAL", value_parser = file::principal_name)]
         principal: Option<String>,
     },
     /// Replace the policy of every cell. Safe to rerun after a partial failure.
@@ -37,6 +38,9 @@ enum Action {
     Apply {
         /// Policy file.
         file: PathBuf,
+        /// List the principals that would be added, changed or removed, and change nothing.
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -66,7 +70,7 @@ pub struct WhoamiArgs {
 pub(super) async fn run(args: PolicyArgs) -> Result<u8, Error> {
     match args.action {
         Action::Check { file, principal } => print(&check(&load(&file)?, principal.as_deref())),
-        Action::Apply { file, cluster } => return apply(&file, cluster).await,
+        Action::Apply { file, dry_run, cluster } => return apply(&file, dry_run, cluster).await,
         Action::Show { cell, cluster } => {
             let info = cluster.connect().await?.policy(CellId(cell)).await?;
             print(&format!("# Cell {cell} has {}.\n{}", info.id, file::render(&info.policy)));
@@ -141,28 +145,57 @@ fn next_id(current: &[PolicyId], checksum: u64) -> PolicyId {
     PolicyId { version: newest.saturating_add(u64::from(!is_same)), checksum }
 }
 
-async fn apply(path: &Path, mut cluster: Cluster) -> Result<u8, Error> {
+/// Lists the principals whose access differs, one line per kind of change.
+fn changes(old: &Policy, new: &Policy) -> Vec<String> {
+    let access = |policy: &Policy| -> BTreeMap<String, (String, Vec<_>)> {
+        let mut tokens: BTreeMap<PrincipalId, Vec<_>> = BTreeMap::new();
+        policy.tokens.iter().for_each(|(hash, owner)| tokens.entry(*owner).or_default().push(*hash));
+        let row = |(id, it): (_, &Principal)| {
+            (escape(&it.name), (explain(policy, it), tokens.remove(id).unwrap_or_default()))
+        };
+        policy.principals.iter().map(row).collect()
+    };
+    let (old, new) = (access(old), access(new));
+    let changed = new.iter().filter(|(name, it)| old.get(*name).is_some_and(|old| old != *it));
+    let kinds: [(_, Vec<&str>); 3] = [
+        ("added", new.keys().filter(|name| !old.contains_key(*name)).map(String::as_str).collect()),
+        ("changed", changed.map(|(name, _)| name.as_str()).collect()),
+        ("removed", old.keys().filter(|name| !new.contains_key(*name)).map(String::as_str).collect()),
+    ];
+    let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
+    kinds.map(|(kind, names)| format!("{kind}: {}", names.join(", "))).collect()
+}
+
+async fn apply(path: &Path, is_dry_run: bool, mut cluster: Cluster) -> Result<u8, Error> {
     let policy = load(path)?;
     let cells = cluster.discover_unique(None).await?;
     let client = cluster.connect().await?;
     let before = query_cells(&cells, |cell| {
         let client = client.clone();
-        async move { client.policy(cell).await.map(|info| (info.id, info.is_node_admin)) }
+        async move { client.policy(cell).await }
     })
     .await;
     let has_admin = policy.principals.values().any(|principal| principal.is_cluster_admin);
-    if !has_admin && before.iter().flatten().any(|(_, is_node_admin)| !is_node_admin) {
+    if !has_admin && before.iter().flatten().any(|info| !info.is_node_admin) {
         let detail = "this policy would lock out the operators: set `cluster_admin = true` for a principal, or \
                       apply it as one of the nodes' `admins`";
         return Err(invalid(path, detail.to_owned()));
     }
-    let current: Vec<PolicyId> = before.iter().flatten().map(|(id, _)| *id).collect();
+    let newest = before.iter().flatten().max_by_key(|info| info.id);
+    newest.iter().flat_map(|info| changes(&info.policy, &policy)).for_each(|line| print(&line));
+    if is_dry_run {
+        before.into_iter().try_for_each(|info| info.map(drop))?;
+        print("dry run: nothing was changed");
+        return Ok(0);
+    }
+    let current: Vec<PolicyId> = before.iter().flatten().map(|info| info.id).collect();
     let id = next_id(&current, checksum(&policy.encode()));
     // An unavailable cell must not prevent a lock-out in the others.
     let results = query_cells(&cells, |cell| {
-        let (client, policy, before) = (client.clone(), policy.clone(), before[usize::from(cell.0)].clone());
+        let (client, policy) = (client.clone(), policy.clone());
+        let before = before[usize::from(cell.0)].as_ref().map(|info| info.id).map_err(Error::clone);
         async move {
-            if before?.0 == id {
+            if before? == id {
                 return Ok(format!("unchanged at {id}"));
             }
             client.apply_policy(cell, id.version, &policy).await.map(|()| format!("applied {id}"))

@@ -51,14 +51,17 @@ pub(super) async fn run(args: RevokeArgs) -> Result<u8, Error> {
         [] => {
             // Either the session or the token did not match. Show the closest holder.
             let others = if found.is_empty() { holders.iter().collect() } else { found };
-            let held = others.first().map_or("it has no holder".to_owned(), |other| {
-                format!(
-                    "held by {}, {}, token {}",
-                    escape(&other.client_id),
-                    format_claimant(other.session, other.acquire_id),
-                    other.token
-                )
-            });
+            let held = others.first().map_or(
+                "it has no holder (for a delay, use `lockstep clear-delay`)".to_owned(),
+                |other| {
+                    format!(
+                        "held by {}, {}, token {}",
+                        escape(&other.client_id),
+                        format_claimant(other.session, other.acquire_id),
+                        other.token
+                    )
+                },
+            );
             let by_session = args.session.map_or(String::new(), |session| format!(" by session {session}"));
             let field = if args.force { "revoked" } else { "release_requested" };
             print(&match args.json {

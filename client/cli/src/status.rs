@@ -477,6 +477,7 @@ mod tests {
             is_commit_stalled: false,
             is_disk_stalled: false,
             policy: Default::default(),
+            access_checksum: 0,
             members: match role {
                 "leader" => ["a:1", "b:1", "bb:1", "c:1", "d:1"].map(member).to_vec(),
                 _ => Vec::new(),

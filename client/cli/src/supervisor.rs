@@ -375,7 +375,7 @@ impl Group {
         }
         let term_in = kill_in.saturating_sub(self.margin);
         if term_in.is_zero() {
-            self.stop("cannot renew the lease");
+            self.stop("the lock is about to expire");
         }
         // Read the clock again, because `stop` scans `/proc`, which is slow on a busy host.
         interval.min(if self.is_stopped { self.kill_in() } else { term_in })

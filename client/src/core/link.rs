@@ -28,6 +28,7 @@ use super::time::{LazyTimers, Time};
 
 /// Reserved before encoding a request, so that the buffer does not grow field by field.
 const REQUEST_BYTES_TYPICAL: usize = 256;
+const NOT_A_CLIENT_PORT: &str = "expected a Hello reply; this may not be a Lockstep node's client port";
 
 /// The member that a link connects to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,6 +202,7 @@ impl<T> Link<T> {
         }
         let result = match buffer.assembler.next(bytes, REPLY_FRAME_BYTES_MAX) {
             Ok(frame) => self.on_frame(&frame?, now),
+            Err(_) if !self.is_ready() => Err(NOT_A_CLIENT_PORT.to_owned()),
             Err(error) => Err(error.to_string()),
         };
         Some(result.unwrap_or_else(|violation| {
@@ -361,7 +363,7 @@ impl<T> Link<T> {
         let Header { kind, cell, correlation } = frame.header;
         if !self.is_ready() {
             if kind != kind::HELLO | kind::REPLY {
-                return Err("expected a Hello reply; this may not be a Lockstep server".to_owned());
+                return Err(NOT_A_CLIENT_PORT.to_owned());
             }
             self.on_hello(&HelloReply::decode(frame.body).map_err(|error| error.to_string())?, now);
         } else if cell != self.cell {

@@ -287,6 +287,8 @@ pub struct StatusInfo {
     pub is_disk_stalled: bool,
     /// The policy that the node has applied.
     pub policy: PolicyId,
+    /// Checksum of the node's `admins` and deny-list, which should be the same on all nodes.
+    pub access_checksum: u64,
     /// The cell's members.
     pub members: Vec<MemberInfo>,
 }
@@ -518,6 +520,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             is_commit_stalled: view.is_commit_stalled,
             is_disk_stalled: view.is_disk_stalled,
             policy: view.policy,
+            access_checksum: view.access_checksum,
             members: members.collect(),
         }
     }

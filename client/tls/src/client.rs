@@ -163,8 +163,7 @@ impl ClientTls {
     ///
     /// Fails if the host is neither a DNS name nor an IP address.
     pub fn server_name(&self, endpoint: &str) -> Result<ServerName<'static>, Error> {
-        let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host).trim_matches(['[', ']']);
-        parse_host(self.0.options.server_name.as_deref().unwrap_or(host))
+        parse_host(self.0.options.server_name.as_deref().unwrap_or(host_of(endpoint)))
     }
 
     /// Starts a sans-io handshake with `host:port`.
@@ -176,6 +175,11 @@ impl ClientTls {
         ClientConnection::new(self.config(), self.server_name(endpoint)?)
             .map_err(|error| Error(describe(&error)))
     }
+}
+
+/// Returns the host of `host:port`, without the brackets of an IPv6 address.
+pub(crate) fn host_of(endpoint: &str) -> &str {
+    endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 pub(crate) fn parse_host(host: &str) -> Result<ServerName<'static>, Error> {

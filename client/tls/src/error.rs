@@ -8,6 +8,11 @@ use rustls::{AlertDescription, CertificateError, InvalidMessage};
 
 use crate::format_time;
 
+pub(crate) const TLS_REQUIRED: &str =
+    "plaintext on a TLS port; set --tls-ca for a client, or `[tls]` in a node's configuration";
+const CERTIFICATE_REQUIRED: &str = "the server requires a client certificate; set a TLS certificate and key";
+const CERTIFICATE_REJECTED: &str = "the remote end rejected the local certificate";
+
 /// An invalid TLS option, file or certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -43,6 +48,11 @@ pub fn describe_io(error: &io::Error) -> Option<String> {
     error.get_ref()?.downcast_ref().map(describe)
 }
 
+/// Whether a failed handshake's description blames this end's credentials rather than the remote end.
+pub fn blames_local_credentials(description: &str) -> bool {
+    [TLS_REQUIRED, CERTIFICATE_REQUIRED, CERTIFICATE_REJECTED].iter().any(|cause| description.contains(cause))
+}
+
 /// Completes a sentence that starts with "the certificate".
 pub(crate) fn describe_certificate(error: &CertificateError) -> String {
     match error {
@@ -66,16 +76,14 @@ pub(crate) fn describe_certificate(error: &CertificateError) -> String {
 
 fn describe_alert(alert: AlertDescription) -> String {
     let reason = match alert {
-        AlertDescription::CertificateRequired => {
-            return "the server requires a client certificate; set a TLS certificate and key".to_owned();
-        }
+        AlertDescription::CertificateRequired => return CERTIFICATE_REQUIRED.to_owned(),
         AlertDescription::CertificateExpired => "it has expired or is not valid yet",
         AlertDescription::UnknownCA | AlertDescription::DecryptError => "it is not signed by a trusted CA",
         AlertDescription::CertificateRevoked => "it is on the deny-list",
-        AlertDescription::CertificateUnknown => "it has the wrong role or cluster",
+        AlertDescription::CertificateUnknown => "it has the wrong role or cluster, or the port is wrong",
         AlertDescription::UnsupportedCertificate => "it has the wrong extended key usage",
         AlertDescription::BadCertificate => "it is malformed or does not cover the host name",
         other => return format!("the remote end sent the alert {other:?}"),
     };
-    format!("the remote end rejected the local certificate: {reason}")
+    format!("{CERTIFICATE_REJECTED}: {reason}")
 }

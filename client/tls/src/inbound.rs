@@ -13,11 +13,11 @@ use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, ClusterId, Correlation, Incarnation, NodeId, Rows, Status};
 use rustls::ServerConnection;
 
+use crate::error::TLS_REQUIRED;
 use crate::{Certificate, Channel, ChannelError, ServerState, describe};
 
 /// Input allowed before the first frame is complete: a certificate chain plus one full record.
 const INPUT_BYTES_MAX: usize = 32 * 1024;
-const TLS_REQUIRED: &str = "plaintext on a TLS port; configure TLS, for example with --tls-ca";
 const TLS_DISABLED: &str = "TLS on a plaintext port; this node has no [tls] configuration";
 
 /// An accepted connection that has not sent a complete frame yet.

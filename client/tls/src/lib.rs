@@ -22,7 +22,7 @@ mod verifier;
 pub use certificate::{Certificate, Fingerprint, format_time};
 pub use channel::{Channel, ChannelError};
 pub use client::{ClientOptions, ClientTls};
-pub use error::{Error, describe, describe_io};
+pub use error::{Error, blames_local_credentials, describe, describe_io};
 pub use inbound::{Established, Inbound};
 pub use rustls;
 pub use server::{DenyList, ServerOptions, ServerState, ServerTls};

@@ -9,11 +9,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::client::danger::ServerCertVerifier;
-use rustls::pki_types::UnixTime;
+use rustls::client::verify_server_name;
+use rustls::pki_types::{ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ServerConfig};
 
+use crate::client::{host_of, parse_host};
 use crate::error::describe_certificate;
 use crate::files::{self, PemFile};
 use crate::roles::{ClusterName, Roles};
@@ -109,6 +112,11 @@ impl Material {
         let fingerprint = cert.parsed()?[0].fingerprint;
         Ok(Material { files, verifier, own, fingerprint, expiries })
     }
+
+    fn covers(&self, host: &ServerName<'_>) -> bool {
+        ParsedCertificate::try_from(&self.own.cert[0])
+            .is_ok_and(|leaf| verify_server_name(&leaf, host).is_ok())
+    }
 }
 
 /// A node's loaded TLS files.
@@ -117,6 +125,8 @@ pub struct ServerTls {
     options: ServerOptions,
     material: Material,
     denied: DenyList,
+    /// See [`ServerTls::require_host`].
+    host: Option<ServerName<'static>>,
     reload_errors: Vec<Error>,
 }
 
@@ -136,6 +146,8 @@ pub struct ServerState {
     pub fingerprint: Fingerprint,
     /// The earliest expiry in the `cert` and in the `ca` file, in Unix seconds.
     pub expiries: [(&'static str, u64); 2],
+    /// Whether the node's certificate has expired, so that clients reject it. The warning then says so.
+    pub is_expired: bool,
     /// Whether a file on disk is unusable.
     pub has_reload_failed: bool,
     /// The problems that need an operator. Empty if there are none.
@@ -157,7 +169,7 @@ impl ServerTls {
             patterns: [&options.node_names, &options.proxy_names, &options.client_names].map(Vec::clone),
         };
         let (material, denied) = (Material::new(files, roles)?, options.read_deny_list()?);
-        Ok(ServerTls { options, material, denied, reload_errors: Vec::new() })
+        Ok(ServerTls { options, material, denied, host: None, reload_errors: Vec::new() })
     }
 
     /// Reads the files again, and returns whether new contents took effect. A failure keeps the previous
@@ -178,9 +190,20 @@ impl ServerTls {
         let files = self.options.read()?;
         let has_changed = files != self.material.files;
         if has_changed {
-            self.material = Material::new(files, self.material.verifier.roles.clone())?;
+            let material = Material::new(files, self.material.verifier.roles.clone())?;
+            if let Some(host) = self.host.as_ref().filter(|host| !material.covers(host)) {
+                let reason = format!("the certificate is not valid for host {}", host.to_str());
+                return Err(Error::file(&self.options.cert, reason));
+            }
+            self.material = material;
         }
         Ok(has_changed)
+    }
+
+    /// Returns whether the certificate is valid for the host of `host:port`. If so, its replacements must be too.
+    pub fn require_host(&mut self, endpoint: &str) -> bool {
+        self.host = parse_host(host_of(endpoint)).ok().filter(|host| self.material.covers(host));
+        self.host.is_some()
     }
 
     /// Returns the current settings.
@@ -188,6 +211,8 @@ impl ServerTls {
         let Material { verifier, own, fingerprint, expiries, .. } = &self.material;
         let port = |required| verifier.with(&self.denied, required).into_server_config(Arc::clone(own));
         let requires_client_cert = self.options.require_client_cert;
+        // Read the clock for the warning first, so that a warning about the expiry implies the flag.
+        let warning = self.warning();
         Arc::new(ServerState {
             client_port: port(if requires_client_cert { Required::AnyRole } else { Required::Optional }),
             peer_port: port(Required::Node),
@@ -198,7 +223,8 @@ impl ServerTls {
             fingerprint: *fingerprint,
             expiries: *expiries,
             has_reload_failed: !self.reload_errors.is_empty(),
-            warning: self.warning(),
+            is_expired: expiries[0].1 < UnixTime::now().as_secs(),
+            warning,
         })
     }
 

@@ -91,6 +91,9 @@ pub fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::Result<R
     let report = Report::new(options, slo_us, &options.population.fleet.members()?);
     // Report a wrong address before loading the state.
     Sample::take(&options.metrics)?;
+    if cluster.is_none() && options.metrics.is_empty() {
+        progress("warning: without --metrics, no snapshot can be observed, so no rate can be confirmed");
+    }
     let mut unbounded = options.population.clone();
     unbounded.fleet.seconds = u32::MAX;
     let (population, run) = Population::start(&unbounded, None, 1_000.max(2 * slo_us / 1_000))?;

@@ -150,7 +150,7 @@ impl ProfileReport for Report {
         let Some(surge) = self.phases.get(2) else { return Vec::new() };
         vec![
             (format_count(surge.writes.writes_per_second), "writes/s in the surge"),
-            (format_count(surge.heartbeats_per_second), "heartbeats/s in the surge"),
+            (format_count(surge.heartbeats_per_second), "keep-alives/s in the surge"),
             (format_us(surge.writes.acquire.p99_us), "acquire p99 in the surge"),
             (
                 format_us(self.all_recovered_ms.map_or(u64::MAX, |ms| ms * 1_000)),
@@ -166,7 +166,7 @@ impl ProfileReport for Report {
             grouped(self.sessions_lost)
         );
         let lines: [(_, &[_]); 2] =
-            [("writes", &[Operation::Acquire, Operation::Release]), ("heartbeats", &[Operation::Heartbeat])];
+            [("writes", &[Operation::Acquire, Operation::Release]), ("keep-alives", &[Operation::Heartbeat])];
         let rates = rate_chart(&self.timeline, &title, &lines);
         let title =
             if self.timeline.has_high_lag() { "Acquire latency (upper bound)" } else { "Acquire latency" };
@@ -188,13 +188,13 @@ impl fmt::Display for Report {
         writeln!(f, "{sessions} sessions on {connections} connections, plus {writers} writers\n")?;
         writeln!(
             f,
-            "{}\n",
+            "{}\n In the reconnect phase, the offered rate rises from 0 to the target.\n",
             phase_table("phase", self.phases.iter().map(|phase| (phase.name, &phase.writes)))
         )?;
         for DeployPhase { name, heartbeats_per_second, heartbeat, .. } in &self.phases {
-            writeln!(f, " {name:<9} {:>7} heartbeats/s  {heartbeat}", format_count(*heartbeats_per_second))?;
+            writeln!(f, " {name:<9} {:>7} keep-alives/s  {heartbeat}", format_count(*heartbeats_per_second))?;
         }
-        writeln!(f, "\nreconnect  {}", self.reconnect)?;
+        writeln!(f, "\nreattach   {}", self.reconnect)?;
         write!(f, "sessions   {} lost; ", grouped(self.sessions_lost))?;
         match self.all_recovered_ms {
             Some(ms) => {

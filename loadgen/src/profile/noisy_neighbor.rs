@@ -196,7 +196,11 @@ impl fmt::Display for Report {
         for (number, round) in (1..).zip(&self.rounds) {
             let (attempts, grants) = (round.noisy_attempts_per_second, round.noisy_grants_per_second);
             write!(f, "round {number}    {:.2}x; noisy tenant: ", round.ratio())?;
-            writeln!(f, "{attempts:.0} attempts/s, {grants:.0} grants/s, quota {}", self.quota)?;
+            writeln!(
+                f,
+                "{attempts:.0} attempts/s, {grants:.0} grants/s (quota {}/s, plus a 1 s burst)",
+                self.quota
+            )?;
         }
         write!(f, "{}", self.check)
     }

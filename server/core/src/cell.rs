@@ -168,6 +168,8 @@ pub struct Cell {
     watches: Watches,
     /// Last wall-clock reading: when it was taken, and its value in Unix milliseconds.
     wall_clock: Option<(Time, u64)>,
+    /// See [`Input::DenyList`].
+    deny_list_checksum: u64,
     /// See [`Input::TlsWarning`].
     tls_warning: String,
     /// See [`Input::DuplicateNode`].
@@ -294,6 +296,7 @@ impl Cell {
             saves: Saves::default(),
             backpressure: Backpressure::default(),
             watches,
+            deny_list_checksum: 0,
             wall_clock: None,
             tls_warning: String::new(),
             duplicate_node: NodeId(0),
@@ -350,6 +353,8 @@ impl Cell {
                 self.backpressure.on_disconnected(connection);
                 self.watches.on_disconnected(connection);
             }
+            Input::CertificateExpired(is_expired) => self.raft.decline_leadership(is_expired),
+            Input::DenyList { checksum } => self.deny_list_checksum = checksum,
             Input::Writable { connection } => self.on_writable(connection),
             Input::TlsWarning(text) => text.clone_into(&mut self.tls_warning),
             Input::DuplicateNode { node } => self.duplicate_node = node,

@@ -136,6 +136,13 @@ pub enum Input<'a> {
         /// The duplicate node, or 0 if there is none.
         node: NodeId,
     },
+    /// The node's certificate has expired or was renewed. While it is expired, the node avoids leading.
+    CertificateExpired(bool),
+    /// The node's deny-list changed. Used for status reports.
+    DenyList {
+        /// A hash of its entries, or 0 if it is empty.
+        checksum: u64,
+    },
     /// The node's certificate problems changed. Empty if there are none. Used for status reports.
     TlsWarning(&'a str),
     /// Begin a graceful shutdown: transfer leadership and reject new work.

@@ -231,6 +231,8 @@ pub struct Raft {
     read_cursor: usize,
     /// The local disk has no space for the next log segment.
     is_low_on_space: bool,
+    /// See [`Raft::decline_leadership`].
+    declines_leadership: bool,
     commit_watchdog: Watchdog,
     is_disk_stalled: bool,
 
@@ -310,6 +312,7 @@ impl Raft {
             pending_read: None,
             read_cursor: 0,
             is_low_on_space: false,
+            declines_leadership: false,
             commit_watchdog: Watchdog::default(),
             is_disk_stalled: false,
             leadership: Leadership {
@@ -384,6 +387,7 @@ impl Raft {
         let durable_before = self.durability.durable_index();
         let was_hard_state_durable = self.durability.is_hard_state_durable();
         self.durability.on_durable(append);
+        self.durability.on_progress(now);
         while let Some(deferred) = self.durability.poll_deferred() {
             self.on_deferred(deferred, now, fx);
         }

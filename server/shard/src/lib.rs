@@ -19,6 +19,7 @@ mod receive;
 mod recovery;
 mod schedule;
 mod shard;
+mod tenants;
 #[cfg(test)]
 mod tests;
 

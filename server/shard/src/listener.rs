@@ -148,7 +148,8 @@ impl<S: Copy + Debug> Shard<S> {
             return self.close_connection(id, false, host);
         }
         if let Accepted::Client(cell) = accepted {
-            match self.cells[&cell].authenticate(&transport, hello.credentials) {
+            let caller = self.cells[&cell].authenticate(&transport, hello.credentials);
+            match caller.and_then(|caller| self.admit_tenant(id, cell, &caller).map(|()| caller)) {
                 Ok(caller) => self.step(cell, Input::Connected { connection: id, caller: &caller }, host)?,
                 Err(rejection) => {
                     self.metrics.authentication_failures += 1;

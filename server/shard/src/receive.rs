@@ -180,6 +180,7 @@ impl<S: Copy + Debug> Shard<S> {
             self.on_peer_disconnected(node);
         }
         if let Some(cell) = client {
+            self.tenants.on_closed(id);
             self.step(cell, Input::Disconnected { connection: id }, host)?;
         }
         if let Some(node) = link {

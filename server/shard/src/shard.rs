@@ -27,6 +27,7 @@ use crate::listener::Listener;
 use crate::log::{ReadResult, ShardLog};
 use crate::metrics::{CellMetrics, CellStatus, ShardMetrics, ShardStatus};
 use crate::schedule::Schedule;
+use crate::tenants::Tenants;
 
 /// How long a graceful shutdown waits for leadership transfers.
 const STOP_TIMEOUT: Span = Span::from_ms(3_000);
@@ -132,6 +133,7 @@ pub struct Shard<S> {
     pub(crate) connections: Connections<S>,
     pub(crate) deferred: DeferredInput,
     pub(crate) listener: Listener,
+    pub(crate) tenants: Tenants,
     pub(crate) delayed_hellos: DelayedHellos,
     pub(crate) links: BTreeMap<NodeId, Link>,
     /// `links` may no longer match the cells' peers.
@@ -185,6 +187,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             deferred: DeferredInput::default(),
             connections: Connections::new(),
             listener: Listener::default(),
+            tenants: Tenants::default(),
             delayed_hellos: DelayedHellos::default(),
             links: BTreeMap::new(),
             are_links_stale: true,
@@ -514,6 +517,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             self.wall_clock_due = now + WALL_CLOCK_INTERVAL;
             let ms = host.wall_clock_ms();
             self.step_all(|_| Input::WallClock { ms }, host)?;
+            self.close_locked_out(host)?;
         }
         self.tick_cells(host)?;
         self.close_timed_out(host)?;

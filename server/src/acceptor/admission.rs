@@ -1,7 +1,8 @@
 //! Limits the connections of one port that have not sent their Hello.
 //!
 //! When the port is full, the address with the most pending connections loses its oldest. One address can
-//! therefore use spare capacity, as a NAT gateway must, but cannot displace another.
+//! therefore use spare capacity, as a NAT gateway must, but cannot displace another. Addresses also take turns
+//! at starting handshakes, which is where the CPU time goes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +10,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// A connection is safe from eviction for this long per pending connection. A full listen backlog then
@@ -17,7 +19,7 @@ const GRACE_PER_CONNECTION: Duration = Duration::from_micros(250);
 const GRACE_MIN: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(crate) struct Admission {
     slots: Arc<Semaphore>,
     descriptors: Arc<Semaphore>,
     pending: Arc<Mutex<Pending>>,
@@ -25,21 +27,43 @@ pub(super) struct Admission {
 
 /// A connection's share of the port's limits.
 #[derive(Debug)]
-pub(super) struct Permits {
+pub(crate) struct Permits {
     /// Held until a shard takes the connection.
-    pub(super) slot: OwnedSemaphorePermit,
+    pub(crate) slot: OwnedSemaphorePermit,
     /// Held until the socket is closed.
-    pub(super) descriptor: OwnedSemaphorePermit,
+    pub(crate) descriptor: OwnedSemaphorePermit,
 }
 
 /// Makes a connection evictable until dropped.
 #[derive(Debug)]
-pub(super) struct Registration {
+pub(crate) struct Registration {
     pending: Arc<Mutex<Pending>>,
     source: IpAddr,
     id: u64,
     /// Completes on eviction.
-    pub(super) evicted: oneshot::Receiver<()>,
+    pub(crate) evicted: oneshot::Receiver<()>,
+    /// Shared by the connections of one source.
+    pub(crate) turns: Turns,
+}
+
+/// A queue of tasks, of which one proceeds each time that the runtime has polled all other ready tasks.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Turns(Arc<tokio::sync::Mutex<()>>);
+
+impl Turns {
+    pub(crate) async fn wait(&self) {
+        let _front = self.0.lock().await;
+        tokio::task::yield_now().await;
+    }
+
+    /// Waits for a connection's first input and then for its turn. Returns `false` if it was reset meanwhile.
+    pub(crate) async fn wait_for_input(&self, socket: &TcpStream) -> bool {
+        let is_readable = matches!(socket.peek(&mut [0]).await, Ok(1..));
+        if is_readable {
+            self.wait().await;
+        }
+        is_readable && socket.peer_addr().is_ok()
+    }
 }
 
 /// The pending connections of one source, by ascending id.
@@ -48,6 +72,8 @@ type Queue = BTreeMap<u64, (Instant, oneshot::Sender<()>)>;
 #[derive(Debug, Default)]
 struct Pending {
     queues: BTreeMap<IpAddr, Queue>,
+    /// Has the same keys as `queues`.
+    turns: BTreeMap<IpAddr, Turns>,
     /// Each source's count and oldest id. The last entry is the next to be evicted.
     ranking: BTreeSet<(usize, Reverse<u64>, IpAddr)>,
     len: usize,
@@ -55,13 +81,13 @@ struct Pending {
 }
 
 impl Admission {
-    pub(super) fn new(slots: usize, descriptors: usize) -> Admission {
+    pub(crate) fn new(slots: usize, descriptors: usize) -> Admission {
         let [slots, descriptors] = [slots, descriptors].map(|count| Arc::new(Semaphore::new(count)));
         Admission { slots, descriptors, pending: Arc::default() }
     }
 
     /// Waits for capacity, evicting if necessary. Returns `None` if established connections use all of it.
-    pub(super) async fn reserve(&self) -> Option<Permits> {
+    pub(crate) async fn reserve(&self) -> Option<Permits> {
         loop {
             let mut wait = GRACE_MIN;
             if self.slots.available_permits() == 0 || self.descriptors.available_permits() == 0 {
@@ -82,7 +108,7 @@ impl Admission {
         }
     }
 
-    pub(super) fn register(&self, address: IpAddr) -> Registration {
+    pub(crate) fn register(&self, address: IpAddr) -> Registration {
         let source = match address.to_canonical() {
             // One host can control a whole /64.
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -93,7 +119,8 @@ impl Admission {
         pending.next_id += 1;
         let id = pending.next_id;
         pending.update(source, |queue| drop(queue.insert(id, (Instant::now(), evict))));
-        Registration { pending: Arc::clone(&self.pending), source, id, evicted }
+        let turns = pending.turns.entry(source).or_default().clone();
+        Registration { pending: Arc::clone(&self.pending), source, id, evicted, turns }
     }
 }
 
@@ -128,6 +155,8 @@ impl Pending {
             self.ranking.insert(rank);
             self.len += queue.len();
             self.queues.insert(source, queue);
+        } else {
+            self.turns.remove(&source);
         }
     }
 }
@@ -159,5 +188,21 @@ mod tests {
         drop(all);
         let pending = lock(&admission.pending);
         assert_eq!((pending.len, pending.queues.len(), pending.ranking.len()), (0, 0, 0));
+        assert!(pending.turns.is_empty());
+    }
+
+    #[tokio::test]
+    async fn late_source_overtakes_a_flood() {
+        let (admission, order) = (Admission::new(200, 200), Arc::new(Mutex::new(Vec::new())));
+        let mut tasks = tokio::task::JoinSet::new();
+        for address in ["10.0.0.1"; 100].into_iter().chain(["10.0.0.2"]) {
+            let (registration, order) = (admission.register(address.parse().unwrap()), Arc::clone(&order));
+            tasks.spawn(async move {
+                registration.turns.wait().await;
+                order.lock().unwrap().push(address);
+            });
+        }
+        tasks.join_all().await;
+        assert!(order.lock().unwrap()[..5].contains(&"10.0.0.2"));
     }
 }

@@ -63,7 +63,16 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         None => control::bind(control::DEFAULT_ADDRESS).ok(),
     };
     let (client, peer, node) = (ports.client, ports.peer, settings.node.node);
-    let tls = settings.tls.map(ServerTls::load).transpose().map_err(NodeError::from)?;
+    let mut tls = settings.tls.map(ServerTls::load).transpose().map_err(NodeError::from)?;
+    if let (Some(tls), Some(own)) = (&mut tls, settings.node.nodes.iter().find(|it| it.node == node))
+        && !tls.require_host(&own.client)
+    {
+        tracing::warn!(
+            address = own.client,
+            "`tls.cert` is not valid for this node's client address, so clients will reject it unless they \
+             set --tls-server-name; check that the certificate belongs to this node"
+        );
+    }
     let mut plaintext = if tls.is_some() { Vec::new() } else { vec![client, peer] };
     if tls.as_ref().is_none_or(|tls| tls.state().http_port.is_none()) {
         plaintext.extend(http.as_ref().map(|listener| listener.local_addr()).transpose()?);

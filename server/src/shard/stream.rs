@@ -265,6 +265,11 @@ impl SystemHost<'_> {
         if state.warning != self.streams.warning && !shard.is_stopping() {
             self.streams.warning.clone_from(&state.warning);
             shard.step_all(|_| Input::TlsWarning(&state.warning), self)?;
+            shard.step_all(|_| Input::CertificateExpired(state.is_expired), self)?;
+        }
+        if !DenyList::ptr_eq(&self.streams.denied, &state.denied) && !shard.is_stopping() {
+            let checksum = state.denied.iter().fold(0, |sum, entry| sum ^ entry.prefix());
+            shard.step_all(|_| Input::DenyList { checksum }, self)?;
         }
         let Streams { by_id, denied, earliest_expiry, .. } = &mut self.streams;
         if DenyList::ptr_eq(denied, &state.denied) && unix_time <= *earliest_expiry {

@@ -242,6 +242,12 @@ fn restore_ends_leases_and_the_grace_period_can_be_ended() {
     assert!(status.success(), "{stderr}");
     new.start_all();
     std::fs::copy(path(&old, "key"), path(&new, "key")).unwrap();
+    for command in ["lease renew --key-file", "lease release --key-file", ACQUIRE] {
+        expect(&new, &format!("{command} @key"), 2, "it belongs to cluster");
+    }
+    // Edit the file as if the restored cluster had kept its id.
+    let text = std::fs::read_to_string(path(&new, "key")).unwrap();
+    std::fs::write(path(&new, "key"), text.replace(&old.id.to_string(), &new.id.to_string())).unwrap();
     expect(&new, "lease renew --key-file @key", 76, "");
     expect(&new, "end-grace", 2, "--force");
     acquire(&new, "@key --try", 75, "grace period");

@@ -9,8 +9,10 @@ use lockstep_client::admin::Policy;
 use lockstep_client::{Client, Config};
 use lockstep_local::program;
 use lockstep_wire::CellId;
+use lockstep_wire::request::Request;
 
 use crate::cluster::{Cluster, config, free_port};
+use crate::connection::Connection;
 use crate::process::{Process, Signal, layout};
 use crate::{WAIT_TIMEOUT, wait_until};
 
@@ -77,6 +79,8 @@ fn tenants_are_isolated_and_can_be_locked_out() {
     fs::write(directory.join("bad.toml"), "[namespaces.shop]\nlock = ['cert:x']").unwrap();
     for (user, line, code, text) in [
         ("", "token create root", 70, "exists"),
+        ("", "policy check both.toml --as shop", 2, "expected cert:NAME"),
+        ("root", "policy apply pay.toml --dry-run", 0, "removed: token:shop\ndry run"),
         ("", "policy check both.toml --as token:shop", 0, "/ls/shop  read, lock  max_locks = 1"),
         ("", "status", 77, "a token or client certificate is required"),
         ("", "whoami --token-file pay", 0, "token:pay\n  /ls/pay  read, lock\n"),
@@ -113,7 +117,8 @@ fn partial_apply_is_reported_and_restored_as_the_newest_policy() {
     assert_eq!(lockstep_cli::block_on(partial), 0);
     expect(&cluster, "root", "health", 1, "policy differs");
     expect(&cluster, "root", "snapshot save backup", 0, "");
-    expect(&cluster, "root", "policy apply /dev/null", 0, "cell 0: applied policy version 2");
+    expect(&cluster, "root", "policy apply /dev/null", 2, "no principals");
+    expect(&cluster, "root", "policy apply pay.toml", 0, "cells 0 and 1: applied policy version 3");
     expect(&cluster, "root", "health", 0, "healthy");
 
     cluster.kill(0);
@@ -144,4 +149,27 @@ fn security_guide_works_as_written() {
     for text in ["billing works", "shop works", "denied: 77", "locked out: 77"] {
         assert!(code == Some(0) && output.contains(text), "{text}: {output}");
     }
+}
+
+#[test]
+fn tenant_cannot_exhaust_connections_and_loses_them_when_locked_out() {
+    let mut cluster = two_tenants();
+    cluster.kill(0);
+    cluster.start_limited(0, "-n 512");
+    let directory = cluster.directory.path();
+    let open = |user: &str| {
+        let token = fs::read_to_string(directory.join(user)).unwrap().parse().unwrap();
+        Connection::open_as(cluster.nodes[0].client, CellId(0), None, Some(&token))
+    };
+    wait_until("the node serves", WAIT_TIMEOUT, || {
+        open("shop").ok()?.call(&Request::GetLock { name: "/ls/shop/a" }).ok()
+    });
+    let mut idle: Vec<_> = (0..512).map_while(|_| open("shop").ok()).collect();
+    assert!((50..512).contains(&idle.len()), "{}", idle.len());
+    let limited = fs::read_to_string(directory.join("pay.toml")).unwrap();
+    fs::write(directory.join("pay.toml"), limited.replace("tokens", "max_connections = 2\ntokens")).unwrap();
+    expect(&cluster, "root", "policy apply pay.toml", 0, "removed: token:shop");
+    let _allowed = [open("pay").unwrap(), open("pay").unwrap()];
+    expect(&cluster, "pay", "whoami", 69, "max_connections = 2");
+    wait_until("the connections are closed", WAIT_TIMEOUT * 2, || idle[0].call(&Request::Status).err());
 }

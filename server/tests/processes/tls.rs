@@ -52,7 +52,12 @@ fn commands_and_joining_work_over_tls() {
     );
     assert_output(run_with(cluster.tls_flags("admin"), &join), 70, "the new node's certificate");
     assert_output(run_with(cluster.tls_flags("node-3"), &join), 0, "wrote");
-    let _node = Process::start(["serve", "--config", &format!("{root}/3.toml")]);
+    let (config, odd) = (format!("{root}/3.toml"), format!("{root}/odd.toml"));
+    fs::write(&odd, format!("admins = ['cert:admin']\n{}", read(config.as_ref()))).unwrap();
+    let odd_node = Process::start(["serve", "--config", &odd]);
+    assert_output(run_as(&cluster, "admin", &format!("members add {client}")), 70, "other `admins`");
+    drop(odd_node);
+    let _node = Process::start(["serve", "--config", &config]);
     for command in [
         "lock /ls/a/job -- true",
         "get /ls/a/job",
@@ -97,9 +102,16 @@ fn failed_handshakes_are_explained_at_both_ends() {
         (vec![], client, "plaintext on a TLS port", "plaintext on a TLS port"),
         (admin.clone(), peer, "wrong role", "belongs to client admin, but the node role is required"),
     ] {
+        // Only a bad server certificate is an outage. The others are the client's mistakes.
+        let (code, health) = if at_client == "certificate is not signed" { (69, 2) } else { (77, 3) };
+        assert_output(run_with(flags.clone(), &format!("health --endpoints {port}")), health, at_client);
         // The log is rate-limited.
         wait_until(at_node, WAIT_TIMEOUT, || {
-            assert_output(run_with(flags.clone(), &format!("get /ls/a/b --endpoints {port}")), 69, at_client);
+            assert_output(
+                run_with(flags.clone(), &format!("get /ls/a/b --endpoints {port}")),
+                code,
+                at_client,
+            );
             cluster.process(0).stderr().contains(at_node).then_some(())
         });
     }
@@ -121,6 +133,9 @@ fn misconfigured_peers_are_explained_at_both_ends() {
     cluster.cert("other", "node node-2 --force --host 127.0.0.1");
     let [foreign, plain] = [1, 2].map(|index| &cluster.nodes[index].config);
     assert_output(run_with(vec![], &format!("serve --config {}", foreign.display())), 78, "not signed");
+    cluster.cert("certs", "node node-1 --force --host elsewhere");
+    let check = format!("serve --check --config {}", cluster.nodes[0].config.display());
+    assert_output(run_with(vec![], &check), 0, "not valid for this node's client address");
     replace(foreign, &read(foreign).replace("certs/bundle.crt", "other/ca.crt"));
     replace(plain, read(plain).split("[tls]").next().unwrap());
     cluster.start_all();
@@ -154,7 +169,7 @@ fn expiry_broken_files_and_the_deny_list_take_effect_without_a_restart() {
     let show = format!("cert show --fingerprint {}", cluster.tls_file("stolen.crt").display());
     replace(&cluster.tls_file("denied"), &run_with(vec![], &show).1);
     wait_until("the denied client is disconnected", WAIT_TIMEOUT, || stolen.status().err());
-    assert_output(run_as(&cluster, "stolen", "status"), 69, "deny-list");
+    assert_output(run_as(&cluster, "stolen", "status"), 77, "deny-list");
     assert!(run_as(&cluster, "admin", "health").1.contains("node-1.key: no unencrypted PEM private key"));
     let metrics = http_get(http, "/metrics").1.replace("{}", "");
     for line in ["tls_reload_failed 1", "tls_denied_keys 1", "tls_expiry_timestamp_seconds{file=\"cert\"}"] {

@@ -420,6 +420,7 @@ impl<'a> StatusView<'a> {
         out.put_bool(self.is_commit_stalled);
         out.put_bool(self.is_disk_stalled);
         self.policy.put(out);
+        out.put_u64(self.access_checksum);
         self.members.put(out);
     }
 
@@ -445,6 +446,7 @@ impl<'a> StatusView<'a> {
             is_commit_stalled: reader.bool("is_commit_stalled")?,
             is_disk_stalled: reader.bool("is_disk_stalled")?,
             policy: PolicyId::read(reader)?,
+            access_checksum: reader.u64("access_checksum")?,
             members: Rows::read(reader, MEMBERS_MAX, "members")?,
         })
     }

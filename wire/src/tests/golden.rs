@@ -395,6 +395,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     is_commit_stalled: true,
     is_disk_stalled: false,
     policy: POLICY.id,
+    access_checksum: 9,
     members: Rows::Slice(&[MemberView {
         node: NodeId(2),
         is_voter: true,
@@ -623,6 +624,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         committed: LogIndex(96),
         leader_commit: LogIndex(98),
         is_low_on_space: false,
+        declines_leadership: false,
     },
     Heartbeat {
         cell: CellId(1),
@@ -632,6 +634,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: true,
+        declines_leadership: true,
     },
     Heartbeat {
         cell: CellId(2),
@@ -641,6 +644,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: false,
+        declines_leadership: false,
     },
 ];
 

@@ -143,7 +143,7 @@ fn oversized_list_is_rejected_by_count() {
         ("holders", reply(kind::GET_LOCK), &[0; 29], VIEW_ROWS_MAX, "holders"),
         ("waiters", reply(kind::GET_LOCK), &[0; 31], VIEW_ROWS_MAX, "waiters"),
         ("claims", reply(kind::GET_SESSION), &[0; 19], VIEW_ROWS_MAX, "claims"),
-        ("members", reply(kind::STATUS), &[0; 95], MEMBERS_MAX, "members"),
+        ("members", reply(kind::STATUS), &[0; 103], MEMBERS_MAX, "members"),
         ("manifest", peer::kind::MANIFEST, &[0; 16], MEMBERS_MAX, "members"),
         ("heartbeats", peer::kind::HEARTBEATS, &[], HEARTBEATS_PER_FRAME_MAX, "heartbeats"),
     ] {
@@ -243,6 +243,7 @@ fn heartbeats_are_split_across_frames() {
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: false,
+        declines_leadership: false,
     };
     let heartbeats: Vec<Heartbeat> = (0..).map(heartbeat).take(HEARTBEATS_PER_FRAME_MAX * 2 + 1).collect();
     let mut bytes = Vec::new();

@@ -544,6 +544,7 @@ fn status_view() -> impl Strategy<Value = StatusView<'static>> {
             is_commit_stalled: health.3,
             is_disk_stalled: health.4,
             policy: crate::policy::PolicyId { version: term.0, checksum: !term.0 },
+            access_checksum: term.0.rotate_left(1),
             members,
         },
     )
@@ -705,6 +706,7 @@ fn heartbeats() -> impl Strategy<Value = Rows<'static, Heartbeat>> {
             committed,
             leader_commit,
             is_low_on_space,
+            declines_leadership: round.0 % 2 == 1,
         },
     );
     vec(heartbeat, 1..30).prop_map(|heartbeats| Rows::Slice(leak(heartbeats)))

@@ -37,6 +37,7 @@ fn status(node: u16, role: &str) -> StatusInfo {
         is_commit_stalled: false,
         is_disk_stalled: false,
         policy: Default::default(),
+        access_checksum: 0,
         members: (1..=3).map(member).collect(),
     }
 }
@@ -189,8 +190,7 @@ fn restored_cell_reports_remaining_grace_period() {
     let health =
         evaluate(&[(CellId(0), restored(41_200)), (CellId(1), restored(39_000)), (CellId(2), healthy())]);
     let expected = "unavailable: 2 of 3 cells; grace period\n\
-     cells 0 and 1: post-restore grace period: requests are queued for up to 42 s (longer if the \
-     leader changes)";
+     cells 0 and 1: post-restore grace period: requests are queued for up to 42 s";
     assert_eq!(health.describe(), expected);
     assert_eq!(health.state(), HealthState::Unavailable);
 }
@@ -274,4 +274,19 @@ fn stalled_follower_puts_quorum_at_risk() {
     assert!(text.contains("quorum at risk, member stalled\n"), "{text}");
     let text = report(healthy_except(3, |follower| follower.is_disk_stalled = true), 1);
     assert!(text.contains("quorum at risk, disk stalled\n"), "{text}");
+}
+
+#[test]
+fn differing_access_settings_are_reported() {
+    let text = report(healthy_except(3, |follower| follower.access_checksum = 7), 1);
+    assert!(text.contains("differs between nodes {1, 2} and {3}"), "{text}");
+}
+
+#[test]
+fn rejected_connection_is_reported_with_its_cause() {
+    let (mut members, detail) = (healthy(), "TLS: wrong host".to_owned());
+    let rejected =
+        Error::Rejected { operation: String::new(), status: lockstep_wire::Status::Denied, detail };
+    members.insert("n3:1".to_owned(), Err(rejected));
+    assert!(report(members, 1).contains("connecting to n3:1 fails: TLS: wrong host"));
 }

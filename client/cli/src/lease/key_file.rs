@@ -23,6 +23,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The contents of a key file.
 #[derive(Debug)]
 pub(super) struct Record {
+    /// The id of the cluster that has the lease.
+    pub(super) cluster: String,
     pub(super) name: String,
     pub(super) key: LeaseKey,
     pub(super) owner: String,
@@ -36,6 +38,7 @@ impl Record {
         let mut lines = text.lines();
         let fields: Value = serde_json::from_str(lines.next()?).ok()?;
         Some(Record {
+            cluster: fields["cluster"].as_str()?.to_owned(),
             name: fields["name"].as_str()?.to_owned(),
             key: fields["key"].as_str()?.parse().ok()?,
             owner: fields["owner"].as_str()?.to_owned(),
@@ -63,9 +66,11 @@ impl KeyFile {
         if !created.try_lock()? {
             return Ok(None);
         }
-        let Record { name, key, owner, ttl, token: _ } = record;
+        let Record { cluster, name, key, owner, ttl, token: _ } = record;
         let ttl = humantime::format_duration(*ttl).to_string();
-        let line = format!("{}\n", json!({ "name": name, "key": key.expose(), "owner": owner, "ttl": ttl }));
+        let fields =
+            json!({ "cluster": cluster, "name": name, "key": key.expose(), "owner": owner, "ttl": ttl });
+        let line = format!("{fields}\n");
         let written = (&created.file).write_all(line.as_bytes()).and_then(|()| created.sync());
         written.inspect_err(|_| drop(fs::remove_file(path)))?;
         Ok(Some(created))
@@ -145,8 +150,8 @@ mod tests {
     async fn locked_or_replaced_file_is_not_removed() {
         let directory = tempfile::tempdir().unwrap();
         let (path, key) = (directory.path().join("key"), LeaseKey::generate().unwrap());
-        let record =
-            Record { name: "a".to_owned(), key, owner: "b".to_owned(), ttl: Duration::ZERO, token: None };
+        let [cluster, name, owner] = ["c", "a", "b"].map(str::to_owned);
+        let record = Record { cluster, name, key, owner, ttl: Duration::ZERO, token: None };
         let first = KeyFile::create(&path, &record).unwrap().unwrap();
         assert!(KeyFile::create(&path, &record).unwrap().is_none());
         assert!(KeyFile::open(&path).unwrap().remove(Duration::ZERO).await.is_err());

@@ -30,6 +30,7 @@ struct PrincipalTable {
     cluster_admin: bool,
     max_sessions: Option<u32>,
     max_watches: Option<u32>,
+    max_connections: Option<NonZeroU32>,
 }
 
 #[derive(Default, Deserialize)]
@@ -41,7 +42,7 @@ struct NamespaceTable {
     max_locks: Option<u32>,
     max_waiters: Option<u32>,
     max_writes_per_second: Option<NonZeroU32>,
-    max_lease: Option<Text>,
+    max_lease: Option<Spanned<Value>>,
 }
 
 /// Parses and validates a policy. An error starts with its line number, and never quotes a token.
@@ -54,8 +55,8 @@ pub(super) fn parse(text: &str) -> Result<Policy, String> {
     }
 }
 
-fn at(text: &Text, problem: impl Into<String>) -> Located {
-    (text.span().start, problem.into())
+fn at<T>(item: &Spanned<T>, problem: impl Into<String>) -> Located {
+    (item.span().start, problem.into())
 }
 
 fn compile(text: &str) -> Result<Policy, Located> {
@@ -76,21 +77,28 @@ fn compile(text: &str) -> Result<Policy, Located> {
     for (name, table) in any.into_iter().chain(named) {
         add_namespace(&mut policy, name, table)?;
     }
+    // An empty file is more likely a failed template or redirection than a wish to lock everyone out.
+    if policy.principals.is_empty() {
+        return Err((
+            0,
+            "the policy lists no principals; to lock out all tenants, list only an admin".to_owned(),
+        ));
+    }
     Ok(policy)
 }
 
-fn add_principal(policy: &mut Policy, key: &Text, table: &PrincipalTable) -> Result<(), Located> {
-    let name = key.get_ref();
+/// Checks the syntax of a principal's name.
+pub(super) fn principal_name(name: &str) -> Result<String, String> {
     let has_prefix = matches!(name.split_once(':'), Some(("cert" | "token", rest)) if !rest.is_empty());
-    if !(has_prefix || name == ANONYMOUS)
-        || name.len() > PRINCIPAL_BYTES_MAX
-        || name.contains(char::is_control)
-    {
-        return Err(at(
-            key,
-            format!("invalid principal {name:?}: expected cert:NAME, token:NAME or anonymous"),
-        ));
-    }
+    let is_valid = (has_prefix || name == ANONYMOUS)
+        && name.len() <= PRINCIPAL_BYTES_MAX
+        && !name.contains(char::is_control);
+    let invalid = || format!("invalid principal {name:?}: expected cert:NAME, token:NAME or anonymous");
+    is_valid.then(|| name.to_owned()).ok_or_else(invalid)
+}
+
+fn add_principal(policy: &mut Policy, key: &Text, table: &PrincipalTable) -> Result<(), Located> {
+    let name = &principal_name(key.get_ref()).map_err(|problem| at(key, problem))?;
     if name.starts_with("token:") == table.tokens.is_empty() {
         return Err(at(key, "`tokens` is required for a token: principal, and not allowed for any other"));
     }
@@ -107,6 +115,7 @@ fn add_principal(policy: &mut Policy, key: &Text, table: &PrincipalTable) -> Res
     principal.is_cluster_admin = table.cluster_admin;
     principal.sessions_max = table.max_sessions.unwrap_or(UNLIMITED);
     principal.watches_max = table.max_watches.unwrap_or(UNLIMITED);
+    principal.connections_max = table.max_connections.map_or(UNLIMITED, u32::from);
     for token in &table.tokens {
         let hash = token.get_ref().parse().map_err(|problem: &str| at(token, problem))?;
         if let Some(other) = policy.tokens.insert(hash, PrincipalId::of(name)) {
@@ -130,6 +139,7 @@ fn add_namespace(policy: &mut Policy, key: &Text, table: &NamespaceTable) -> Res
     }
     for (permission, grantees) in Permission::ALL.into_iter().zip([&table.read, &table.lock, &table.admin]) {
         for grantee in grantees {
+            principal_name(grantee.get_ref()).map_err(|problem| at(grantee, problem))?;
             let unknown =
                 || at(grantee, format!("unknown principal; add [principals.{:?}]", grantee.get_ref()));
             let principal =
@@ -148,10 +158,11 @@ fn add_namespace(policy: &mut Policy, key: &Text, table: &NamespaceTable) -> Res
     Ok(())
 }
 
-fn lease_ms(text: &Text) -> Result<u32, Located> {
-    let ms = humantime::parse_duration(text.get_ref()).ok().and_then(|it| u32::try_from(it.as_millis()).ok());
+fn lease_ms(value: &Spanned<Value>) -> Result<u32, Located> {
+    let duration = value.get_ref().as_str().and_then(|text| humantime::parse_duration(text).ok());
+    let ms = duration.and_then(|it| u32::try_from(it.as_millis()).ok());
     ms.filter(|ms| *ms <= 86_400_000)
-        .ok_or_else(|| at(text, "expected a duration up to 24h, such as \"30m\""))
+        .ok_or_else(|| at(value, "expected a duration up to 24h, such as \"30m\""))
 }
 
 /// Renders a policy as a file that [`parse`] accepts.
@@ -196,7 +207,11 @@ fn settings(limits: &[(&str, u32)]) -> Vec<String> {
 }
 
 pub(super) fn principal_quotas(principal: &Principal) -> Vec<String> {
-    settings(&[("max_sessions", principal.sessions_max), ("max_watches", principal.watches_max)])
+    settings(&[
+        ("max_sessions", principal.sessions_max),
+        ("max_watches", principal.watches_max),
+        ("max_connections", principal.connections_max),
+    ])
 }
 
 pub(super) fn namespace_quotas(quotas: Quotas) -> Vec<String> {
@@ -251,6 +266,9 @@ mod tests {
             ("shop", "\"/ls/shop\"", "line 6: invalid namespace"),
             ("shop", "\"shop-*\"", "line 6: invalid namespace"),
             ("[\"token:ci", "[\"cert:ci", "line 7: unknown principal"),
+            ("[\"token:ci", "[\"*", "line 7: invalid principal"),
+            (VALID, "", "line 1: the policy lists no principals"),
+            ("\"90m\"", "3600", "line 10: expected a duration"),
             ("= 10", "= 0", "line 8: "),
             ("90m", "25h", "line 10: expected a duration"),
         ] {

@@ -1,5 +1,6 @@
 //! The results of a capacity run, and the conclusions drawn from them.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -85,12 +86,23 @@ impl Scenario {
         Scenario { name, is_hot, is_degraded, members, ..Scenario::default() }
     }
 
-    /// Returns the worst pass at each rate, by ascending rate.
+    /// Returns the worst pass at each rate, by ascending rate. At the result, only the deciding passes count.
     fn curve(&self) -> Vec<&Pass> {
-        let mut passes = Vec::from_iter(&self.passes);
+        let (earlier, deciding) = self.passes.split_at(self.passes.len().saturating_sub(DECIDING_PASSES));
+        let earlier = earlier.iter().filter(|pass| Some(pass.rate()) != self.rate);
+        let mut passes = Vec::from_iter(earlier.chain(deciding));
         passes.sort_by_key(|pass| (pass.rate(), pass.is_met, std::cmp::Reverse(pass.p99_us())));
         passes.dedup_by_key(|pass| pass.rate());
         passes
+    }
+
+    /// Labels a row of the curve. A rate above the result can pass once and still not be reliable.
+    fn label(&self, pass: &Pass) -> &'static str {
+        match (pass.is_met, Some(pass.rate()).cmp(&self.rate)) {
+            (true, Ordering::Equal) => "met 3 of 3",
+            (true, Ordering::Greater) => "met once",
+            _ => pass.result(),
+        }
     }
 
     fn describe_rate(&self) -> String {
@@ -185,7 +197,9 @@ impl Report {
         self.recommended_per_second = held.map(Pass::rate);
         self.is_confirmed = held.is_some_and(Pass::has_snapshot);
         self.target_fits = self.is_confirmed && self.recommended_per_second >= Some(self.target_per_second);
-        self.extrapolated = held.and_then(|pass| {
+        // More shards cannot help if the generator was the limit.
+        let is_generator_bound = self.weakest(false).is_some_and(|it| it.is_lower_bound) && !self.target_fits;
+        self.extrapolated = held.filter(|_| !is_generator_bound).and_then(|pass| {
             let measured_shards = pass.usage.nodes.first()?.shards;
             let hot_cell_rate = self.weakest(self.cells > 1)?.rate?;
             let shards = (self.target_per_second * measured_shards).div_ceil(pass.rate());
@@ -197,8 +211,14 @@ impl Report {
         let mut deciding = decided.flat_map(|scenario| scenario.passes.iter().rev().take(DECIDING_PASSES));
         let notes = [
             (
+                held.is_some() && is_generator_bound,
+                "The generator or --max-writes ended the search, so the cluster may sustain more, and no layout is \
+                 suggested. Run the generator on its own machine, with more --cores.",
+            ),
+            (
                 self.nodes_share_a_host,
-                "The nodes shared a host, so these results do not predict dedicated machines.",
+                "The nodes shared a host, so these results do not predict dedicated machines, and stopping a \
+                 node can make the others faster.",
             ),
             (self.scenarios.iter().all(|it| !it.is_degraded), "No node was stopped during this run."),
             (
@@ -213,7 +233,7 @@ impl Report {
                 self.extrapolated.as_ref().is_some_and(|it| it.cells as usize > CELLS_MAX),
                 "The target needs more cells than one cluster can have.",
             ),
-            (true, "Cell and shard counts are fixed when a cluster is formatted."),
+            (true, "Cell and shard counts are fixed when a cluster is formatted. Extra cells cost little."),
         ];
         self.notes = notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)).collect();
     }
@@ -313,15 +333,6 @@ impl ProfileReport for Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for scenario in &self.scenarios {
-            let up = scenario.members.values().filter(|is_up| **is_up).count();
-            write!(f, "{} ({up} of {} members reachable): ", scenario.name, scenario.members.len())?;
-            writeln!(f, "{}", scenario.describe_rate())?;
-            let rows = scenario.curve().into_iter().map(|pass| (pass.result(), &pass.phase));
-            writeln!(f, "{}", phase_table("worst pass", rows))?;
-            writeln!(f, " limit: {}\n", scenario.limited_by.as_deref().unwrap_or("not reached"))?;
-        }
-        self.fmt_confirmations(f)?;
         let [target, sessions, locks] = [self.target_per_second, self.sessions, self.locks].map(grouped);
         let (slo, fit) = (format_us(self.slo_p99_us), self.fit());
         writeln!(
@@ -345,11 +356,23 @@ impl fmt::Display for Report {
             )?;
             writeln!(
                 f,
-                "Cells (extrapolated): max(shards, ceil({target} / ({hot} x {HEADROOM}))) = {cells}"
+                "Minimum cells (extrapolated): max(shards, ceil({target} / ({hot} x {HEADROOM}))) = {cells}"
             )?;
         }
-        writeln!(f, "\n{}\nsessions   {} lost", self.notes.join("\n"), self.sessions_lost)?;
+        writeln!(f, "\n{}\n", self.notes.join("\n"))?;
+        self.fmt_confirmations(f)?;
+        for scenario in &self.scenarios {
+            let up = scenario.members.values().filter(|is_up| **is_up).count();
+            write!(f, "{} ({up} of {} members reachable): ", scenario.name, scenario.members.len())?;
+            writeln!(f, "{}", scenario.describe_rate())?;
+            let rows = scenario.curve().into_iter().map(|pass| (scenario.label(pass), &pass.phase));
+            writeln!(f, "{}", phase_table("SLO", rows))?;
+            writeln!(f, " limit: {}\n", scenario.limited_by.as_deref().unwrap_or("not reached"))?;
+        }
+        writeln!(f, "sessions   {} lost", self.sessions_lost)?;
         write!(f, "{}", self.check)?;
-        self.errors.iter().try_for_each(|(status, count)| writeln!(f, "{status} {count}"))
+        let mut errors = self.errors.iter();
+        errors
+            .try_for_each(|(status, count)| writeln!(f, "{status} {count}, including the overloaded passes"))
     }
 }

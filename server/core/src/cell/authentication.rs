@@ -178,6 +178,21 @@ impl Cell {
             || self.principal(subject).is_some_and(|it| it.is_cluster_admin || test(it))
     }
 
+    /// The caller's entry in the policy, if its permissions come from there.
+    pub fn policy_entry(&self, caller: &Caller) -> Option<&Principal> {
+        self.principal(self.resolve(Some(caller)).0)
+    }
+
+    /// Whether a connection's credentials are no longer valid.
+    pub fn is_locked_out(&self, connection: ConnectionId) -> bool {
+        self.identify(connection).0.authority == Authority::None
+    }
+
+    /// Hashes the access settings that are configured per node. Their order does not matter.
+    pub(super) fn access_checksum(&self) -> u64 {
+        self.config.admins.iter().fold(self.deny_list_checksum, |sum, admin| sum.wrapping_add(admin.0.id.0))
+    }
+
     /// Whether the owner of a session may lock in `namespace`.
     pub(super) fn may_owner_lock(&self, owner: PrincipalId, namespace: &str) -> bool {
         let Some(policy) = self.table.policy() else { return true };

@@ -109,6 +109,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         is_commit_stalled: cell.raft.is_stalled(Stall::Commit),
         is_disk_stalled: cell.raft.is_stalled(Stall::Disk),
         policy: cell.table.policy_id(),
+        access_checksum: cell.access_checksum(),
         members: Rows::Slice(&members),
     });
     cell.reply(call, &reply, fx);

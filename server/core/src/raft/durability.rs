@@ -47,6 +47,8 @@ pub(super) struct Durability {
     deferred: VecDeque<(AppendId, Deferred)>,
     /// Outstanding appends, grouped by time: each group's last id and first issue time.
     issued: VecDeque<(AppendId, Time)>,
+    /// When a write last completed.
+    progress_at: Time,
     issued_granularity: Span,
 }
 
@@ -61,6 +63,7 @@ impl Durability {
             entries: VecDeque::new(),
             deferred: VecDeque::new(),
             issued: VecDeque::new(),
+            progress_at: Time(0),
             issued_granularity,
         }
     }
@@ -171,9 +174,14 @@ impl Durability {
         Some(deferred)
     }
 
-    /// Whether an append has been outstanding for longer than `limit`.
+    /// Records that a write completed. A backlog can take many writes, which is no sign of a hung disk.
+    pub(super) fn on_progress(&mut self, now: Time) {
+        self.progress_at = now;
+    }
+
+    /// Whether an append is outstanding and no write has completed for longer than `limit`.
     pub(super) fn is_hung(&self, now: Time, limit: Span) -> bool {
-        self.issued.front().is_some_and(|(_, since)| now.since(*since) > limit)
+        self.issued.front().is_some_and(|(_, since)| now.since(self.progress_at.max(*since)) > limit)
     }
 }
 
@@ -216,5 +224,8 @@ mod tests {
         disk.on_durable(first);
         assert!(!disk.is_hung(Time(201), Span(100)));
         assert!(disk.is_hung(Time(251), Span(100)));
+        disk.on_progress(Time(240));
+        assert!(!disk.is_hung(Time(340), Span(100)));
+        assert!(disk.is_hung(Time(341), Span(100)));
     }
 }

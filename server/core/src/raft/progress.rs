@@ -23,6 +23,8 @@ pub(super) struct Progress {
     pub(super) has_responded: bool,
     /// As last reported in this term.
     pub(super) is_low_on_space: bool,
+    /// Whether the follower has asked not to lead.
+    pub(super) declines_leadership: bool,
     /// Earliest time for the next snapshot attempt.
     pub(super) snapshot_retry_at: Time,
     /// The minimum index that the snapshot must cover.
@@ -52,6 +54,7 @@ impl Progress {
         self.has_responded = false;
         self.watchdog = Watchdog::default();
         self.is_low_on_space = false;
+        self.declines_leadership = false;
         self.snapshot_retry_at = now;
         self.snapshot_index_min = LogIndex(0);
         self.last_snapshot_sent = None;

@@ -54,5 +54,6 @@ impl Raft {
             && !self.is_member_stalled(node)
             && !progress.waits_for_snapshot()
             && !progress.is_low_on_space
+            && !progress.declines_leadership
     }
 }

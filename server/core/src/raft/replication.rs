@@ -117,6 +117,7 @@ impl Raft {
                 committed,
                 leader_commit: self.commit_in_term().unwrap_or_default(),
                 is_low_on_space: false,
+                declines_leadership: false,
             };
             fx.push(Effect::Heartbeat { to: peer.node, heartbeat });
         }
@@ -180,6 +181,7 @@ impl Raft {
                 committed: LogIndex(0),
                 leader_commit: LogIndex(0),
                 is_low_on_space,
+                declines_leadership: self.declines_leadership,
                 ..heartbeat
             };
             fx.push(Effect::Heartbeat { to: from, heartbeat: response });
@@ -195,6 +197,7 @@ impl Raft {
             committed: LogIndex(0),
             leader_commit: LogIndex(0),
             is_low_on_space: false,
+            declines_leadership: false,
         };
         fx.push(Effect::Heartbeat { to, heartbeat });
     }
@@ -210,6 +213,7 @@ impl Raft {
         let progress = &mut self.peers[peer_index].progress;
         progress.on_contact(now);
         progress.is_low_on_space = heartbeat.is_low_on_space;
+        progress.declines_leadership = heartbeat.declines_leadership;
         progress.acked_round = progress.acked_round.max(heartbeat.round);
         self.confirm_rounds();
     }

@@ -1,5 +1,7 @@
 //! Tracks which members are low on disk space and moves leadership away from them (`docs/design/wal.md`).
 //!
+//! A member that declines leadership, because its certificate has expired, is avoided in the same way.
+//!
 //! Raft itself never blocks an append for lack of space. The cell decides which requests to reject.
 
 use lockstep_wire::NodeId;
@@ -14,6 +16,11 @@ impl Raft {
     /// Sets whether the local disk lacks space for the next log segment.
     pub fn set_low_on_space(&mut self, is_low: bool) {
         self.is_low_on_space = is_low;
+    }
+
+    /// Sets whether this member leads only if no other can. It still votes and may win elections.
+    pub fn decline_leadership(&mut self, declines: bool) {
+        self.declines_leadership = declines;
     }
 
     /// Whether the local disk lacks space for the next log segment.
@@ -44,15 +51,21 @@ impl Raft {
     }
 
     /// Transfers leadership if this leader is low on space and a majority is not, so that one full disk
-    /// cannot block the cell.
+    /// cannot block the cell. A leader that declines leadership transfers it to a member that does not.
     pub(super) fn transfer_if_low_on_space(&mut self, now: Time, fx: &mut Effects) {
         let is_due =
             self.leadership.is_serving && now >= self.leadership.low_space_transfer_at && self.stop.is_none();
-        if !self.is_low_on_space || !is_due || self.peers_with_space(now).count() < self.majority() {
+        let is_unfit = match self.is_low_on_space {
+            true => self.peers_with_space(now).count() >= self.majority(),
+            false => self.declines_leadership,
+        };
+        if !is_unfit || !is_due {
             return;
         }
         let candidates = self.peers_with_space(now).filter(|peer| !peer.progress.waits_for_snapshot());
-        let successor = candidates.max_by_key(|peer| peer.progress.matched);
+        let successor = candidates
+            .filter(|peer| self.is_low_on_space || !peer.progress.declines_leadership)
+            .max_by_key(|peer| (!peer.progress.declines_leadership, peer.progress.matched));
         if let Some(node) = successor.map(|peer| peer.node) {
             let retry_delay = Span(self.config.election_max.0 * TRANSFER_RETRY_TIMEOUTS);
             self.leadership.low_space_transfer_at = now + retry_delay;

@@ -98,7 +98,7 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
         return Ok(exit::FAILED);
     }
     print(&format!(
-        "wrote {file}; copy any other settings from an existing node, such as [timing] and tls.deny_list\n{}",
+        "wrote {file}; copy `admins`, tls.deny_list and any other settings from an existing node\n{}",
         next_steps(&arguments.join, new_node)
     ));
     Ok(0)

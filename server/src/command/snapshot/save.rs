@@ -32,7 +32,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Save a backup of the cluster.
 ///
 /// Fetches the committed state of each cell from its leader, or reads a stopped node's WAL with --data. The
-/// file contains session secrets; protect it like a data directory.
+/// file contains lock names, values and the policy; protect it like a data directory.
 ///
 /// A backup to standard output or a pipe is streamed, and the summary goes to standard error. If the command
 /// fails, the output is incomplete and cannot be restored.

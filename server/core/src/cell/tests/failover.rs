@@ -345,6 +345,7 @@ fn replica_halted_by_raft_stops_replying() {
     let term = harness.cell(leader).raft().term();
     let (round, committed) = (RoundId(0), LogIndex(0));
     let heartbeat = Heartbeat {
+        declines_leadership: false,
         cell: CELL,
         kind: HeartbeatKind::Request,
         term,

@@ -139,6 +139,20 @@ fn leader_with_full_disk_transfers_leadership() {
 }
 
 #[test]
+fn leader_with_expired_certificate_transfers_only_to_a_valid_one() {
+    let mut harness = Harness::serving(3);
+    let first = harness.leader();
+    (1..=3).for_each(|node| harness.step(node, Input::CertificateExpired(true)));
+    let term = harness.cell(first).raft().term();
+    harness.advance(10_000);
+    assert_eq!((harness.leader(), harness.cell(first).raft().term()), (first, term));
+    let renewed = first % 3 + 1;
+    harness.step(renewed, Input::CertificateExpired(false));
+    harness.advance(10_000);
+    assert_eq!(harness.leader(), renewed);
+}
+
+#[test]
 fn new_leader_learns_from_its_followers_that_they_are_full() {
     let mut harness = Harness::serving(3);
     let (_, session, _) = holder(&mut harness);

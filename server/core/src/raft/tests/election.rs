@@ -518,6 +518,7 @@ fn one_message_cannot_exhaust_terms() {
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: false,
+        declines_leadership: false,
     };
     for kind in [HeartbeatKind::HigherTerm, HeartbeatKind::Request, HeartbeatKind::Response] {
         cluster.step(leader, |raft, now, fx| raft.on_heartbeat(adversary, heartbeat(kind), now, fx));

@@ -595,6 +595,7 @@ fn learner_without_progress_is_not_promoted() {
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: false,
+        declines_leadership: false,
     };
     cluster.step(leader, |raft, now, fx| raft.on_heartbeat(node, heartbeat, now, fx));
     assert_eq!(change(&mut cluster, &promotion), Err(MembershipError::ProgressUnknown(node)));
