@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A Lockstep client that uses only the Python standard library. Copy and adapt it.
+"""The conformance test of docs/PROTOCOL.md. Applications should use the package in docs/PYTHON.md instead.
 
     with Session("db1:7400,db2:7400,db3:7400", "/ls/shop/report") as session:
         with session.acquire("/ls/shop/report", wait=30) as hold:

@@ -1,0 +1,82 @@
+"""Distributed locks, semaphores, leases and leader election.
+
+    client = lockstep.Client("db1:7400,db2:7400,db3:7400")
+    with client.lock("/ls/shop/import", timeout=30) as hold:
+        for row in rows:
+            write(row, fence=hold.fence)  # Raises LockLostError once the lock is lost.
+
+`AsyncClient` is the asyncio version, and `lockstep.testing` provides pytest fixtures.
+"""
+
+from ._async import AsyncClient, AsyncHold, AsyncLease, AsyncLock, AsyncWatch
+from ._base import Duration, LockOptions, Tls, escape_segment
+from ._errors import (
+    ClosedError,
+    ClusterChangedError,
+    ForkedError,
+    InvalidRequestError,
+    LockBusyError,
+    LockLostError,
+    LockstepError,
+    OutcomeUnknownError,
+    PermissionDeniedError,
+    QuotaExceededError,
+    UnavailableError,
+)
+from ._records import (
+    Batch,
+    Delay,
+    Ended,
+    EndReason,
+    Held,
+    Holder,
+    LockInfo,
+    LockSummary,
+    Mode,
+    TokenInfo,
+    Waiter,
+)
+from ._sync import Client, Hold, Lease, Lock, Watch
+
+__all__ = [
+    "AsyncClient",
+    "AsyncHold",
+    "AsyncLease",
+    "AsyncLock",
+    "AsyncWatch",
+    "Batch",
+    "Client",
+    "ClosedError",
+    "ClusterChangedError",
+    "Delay",
+    "Duration",
+    "EndReason",
+    "Ended",
+    "ForkedError",
+    "Held",
+    "Hold",
+    "Holder",
+    "InvalidRequestError",
+    "Lease",
+    "Lock",
+    "LockBusyError",
+    "LockInfo",
+    "LockLostError",
+    "LockOptions",
+    "LockSummary",
+    "LockstepError",
+    "Mode",
+    "OutcomeUnknownError",
+    "PermissionDeniedError",
+    "QuotaExceededError",
+    "Tls",
+    "TokenInfo",
+    "UnavailableError",
+    "Waiter",
+    "Watch",
+    "escape_segment",
+]
+
+# Show the public names in tracebacks.
+for _error in (LockstepError, QuotaExceededError, *LockstepError.__subclasses__()):
+    _error.__module__ = __name__

@@ -1,0 +1,255 @@
+"""The asyncio API. Cancelling a call leaves the wait queue, and releases any lock that it acquired."""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from types import TracebackType
+from typing import Generic, Self, TypeVar, Unpack
+
+from . import _native
+from ._base import (
+    RELEASE_TIMEOUT,
+    Backoff,
+    BaseClient,
+    BaseHold,
+    BaseLease,
+    BaseLock,
+    Duration,
+    LockOptions,
+    duration,
+    ending_block,
+    seconds,
+)
+from ._errors import ClosedError, LockBusyError, LockLostError
+from ._records import Batch, Held, LockInfo, LockSummary, TokenInfo
+from ._wait import wait
+
+T = TypeVar("T")
+
+
+class AsyncClient(BaseClient):
+    """An asyncio client. Create one per process. It is not bound to an event loop."""
+
+    async def connect(self) -> None:
+        """Connect now instead of on first use. Raises `UnavailableError` if no member responds."""
+        await wait(self._client().connect())
+
+    async def aclose(self) -> None:
+        """Release all locks except leases, end all waits and watches, and wait up to 2 s for confirmation."""
+        await wait(self._close())
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    def lock(
+        self, name: str, /, *more: str, shared: bool = False, **options: Unpack[LockOptions]
+    ) -> "AsyncLock":
+        """Describe a lock such as `/ls/shop/import`. Nothing is sent until it is acquired.
+
+        Several names are acquired all or none, in sorted order. `shared` selects reader mode.
+        """
+        return AsyncLock(self, (name, *more), None if shared else 1, **options)
+
+    def semaphore(self, name: str, /, permits: int, **options: Unpack[LockOptions]) -> "AsyncLock":
+        """Describe a lock that up to `permits` clients can hold, each in its own slot."""
+        return AsyncLock(self, (name,), permits, **options)
+
+    async def get(self, name: str) -> LockInfo:
+        """Return a lock's holders and waiters."""
+        return await wait(self._client().get(name))
+
+    async def list_locks(self, path: str) -> list[LockSummary]:
+        """Return the locks in use at or below a path such as `/ls/shop`, ordered by name."""
+        return await wait(self._client().list_locks(path.removesuffix("/")))
+
+    async def check(self, name: str, token: int, session: str | None = None) -> TokenInfo:
+        """Check whether a token is current. The session is optional only for exclusive locks."""
+        return await wait(self._client().check(name, token, session))
+
+    async def revoke(self, name: str, token: int, session: str, *, force: bool = False) -> bool:
+        """Ask a holder to release, or end its hold with `force`. Return whether the hold existed."""
+        return await wait(self._client().revoke(name, token, session, force))
+
+    async def renew_lease(self, name: str, key: str, ttl: Duration) -> "AsyncLease":
+        """Extend the lease of `key` to `ttl` from now. Raises `LockLostError` if it has ended."""
+        return AsyncLease(self, name, await wait(self._client().renew_lease(name, key, duration(ttl, "ttl"))))
+
+    async def release_lease(self, name: str, key: str) -> None:
+        """Release the lease of `key`. Raises `LockLostError` if it had already ended."""
+        await wait(self._client().release_lease(name, key))
+
+    def watch(self, name: str, *, prefix: bool = False) -> "AsyncWatch[Batch]":
+        """Follow a lock's holders: the initial state, then every change. `prefix` adds the locks below it."""
+        return AsyncWatch(self._client().watch(name, prefix), self)
+
+    def observe(self, name: str) -> "AsyncWatch[Held | None]":
+        """Follow the holder of an exclusive lock, such as a leader. `None` means that the lock is free."""
+        return AsyncWatch(self._client().observe(name), self)
+
+
+class AsyncLock(BaseLock["AsyncHold"]):
+    """A reusable description of a lock, from `AsyncClient.lock` or `AsyncClient.semaphore`.
+
+    `async with lock as hold:` acquires and releases it. If the lock is lost, the block is cancelled at its
+    current `await` and raises `LockLostError`.
+    """
+
+    async def acquire(self) -> "AsyncHold":
+        """Wait for the lock, which stays held until it is released. Raises `LockBusyError` on timeout."""
+        return AsyncHold(self._client, self._names, await wait(self._lock().acquire()))
+
+    async def try_acquire(self) -> "AsyncHold | None":
+        """Acquire the lock without waiting, or return `None` if it is taken."""
+        try:
+            return AsyncHold(self._client, self._names, await wait(self._lock(wait=False).acquire()))
+        except LockBusyError:
+            return None
+
+    async def lease(self, ttl: Duration, *, owner: str | None = None, key: str | None = None) -> "AsyncLease":
+        """Acquire the lock for `ttl`, from 1 s to 24 h, independently of this process.
+
+        `owner` is a label for other clients. To survive a crash during the call, store a new random `key`
+        first, such as `secrets.token_hex()`: repeating the call with it resumes the same lease.
+        """
+        lease = await wait(self._lock().lease(duration(ttl, "ttl"), owner, key))
+        return AsyncLease(self._client, self._names[0], lease)
+
+    async def lead(self, work: Callable[["AsyncHold"], Awaitable[T]]) -> T:
+        """Run `work` each time this client is elected, until it returns with the lock held.
+
+        A loss or a release request cancels `work`. The lock is released only after `work` has stopped.
+        """
+        backoff = Backoff()
+        while True:
+            await asyncio.sleep(backoff.next_delay())
+            hold = await self.acquire()
+            hold._is_leader = True
+            backoff.start_term()
+            try:
+                async with hold:
+                    result = await work(hold)
+            except LockLostError:
+                if not hold._was_lost:
+                    raise
+            if not hold._was_lost:
+                return result
+
+    async def __aenter__(self) -> "AsyncHold":
+        hold = await self.acquire()
+        self._blocks.append((asyncio.current_task(), hold))
+        return await hold.__aenter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._leave_block(asyncio.current_task()).__aexit__(kind, error, traceback)
+
+
+class AsyncHold(BaseHold):
+    """An acquired lock. As a context manager, it behaves like `AsyncLock`."""
+
+    async def release(self) -> None:
+        """Release the lock. Raises `LockLostError` if it was already lost. Further calls do nothing."""
+        with self._releasing() as task:
+            await wait(task)
+
+    async def set_value(self, value: bytes | str) -> None:
+        """Replace the value that readers and watchers see, up to 1 KiB."""
+        await wait(self._set_value(value))
+
+    async def wait_lost(self, timeout: Duration | None = None, *, margin: Duration = 0) -> bool:
+        """Wait until the lock is lost, or at most `margin` remains. Return `False` on timeout."""
+        try:
+            await wait(self._ending(margin), seconds(timeout))
+        except TimeoutError:
+            return False
+        return True
+
+    async def wait_release_requested(self, timeout: Duration | None = None) -> bool:
+        """Wait until an operator asks for the lock. Return `False` on timeout, or if the hold ends first."""
+        try:
+            await wait(self._hold.ending(timedelta(), True), seconds(timeout))
+        except TimeoutError:
+            return False
+        return self.release_requested
+
+    async def __aenter__(self) -> Self:
+        # A timeout that expires on demand distinguishes our cancellation from any other.
+        self._scope = await asyncio.timeout(None).__aenter__()
+        self._monitor = asyncio.create_task(self._cancel_block_on_loss())
+        return self
+
+    async def _cancel_block_on_loss(self) -> None:
+        await self.wait_lost()
+        if not self._is_released:
+            self._scope.reschedule(0)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self._hold.is_inherited():
+            return
+        self._monitor.cancel()
+        try:
+            await self._scope.__aexit__(kind, error, traceback)
+        except TimeoutError:
+            raise self._lost_error() from None
+        finally:
+            with ending_block(error), self._releasing() as task:
+                await wait(task, RELEASE_TIMEOUT)
+
+
+class AsyncLease(BaseLease):
+    """A lock that lasts until its TTL runs out. Only `release` or the end of a `with` block releases it."""
+
+    async def renew(self, ttl: Duration) -> None:
+        """Extend the lease to `ttl` from now. Raises `LockLostError` if it has ended."""
+        with self._renewing(ttl) as task:
+            self._adopt(await wait(task))
+
+    async def release(self) -> None:
+        """Release the lease. Raises `LockLostError` if it had already ended."""
+        with self._releasing() as task:
+            await wait(task)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if not self._is_released and not self._lease.is_inherited():
+            with ending_block(error):
+                await self.release()
+
+
+class AsyncWatch(Generic[T]):
+    """An iterator over changes, which survives outages. It ends when it or its client is closed."""
+
+    def __init__(self, watch: "_native.Watch[T]", client: AsyncClient) -> None:
+        self._watch = watch
+        self._client = client
+
+    async def next(self, timeout: Duration | None = None) -> T:
+        """Return the next item. Raises `TimeoutError`, after which no item is missed, or `ClosedError`."""
+        return await wait(self._watch.next(), seconds(timeout))
+
+    def close(self) -> None:
+        """End the watch."""
+        self._watch.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        with contextlib.suppress(ClosedError):
+            return await self.next()
+        raise StopAsyncIteration
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,454 @@
+"""The parts of the API that do not wait, shared by the blocking and asyncio versions."""
+
+import atexit
+import contextlib
+import math
+import os
+import time
+import weakref
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from typing import Generic, TypeAlias, TypedDict, TypeVar, Unpack
+
+from . import _native
+from ._errors import (
+    ClosedError,
+    ClusterChangedError,
+    InvalidRequestError,
+    LockLostError,
+    LockstepError,
+    OutcomeUnknownError,
+    UnavailableError,
+)
+from ._wait import begin_exit, block, checkpoint
+
+T = TypeVar("T")
+
+Duration: TypeAlias = float | timedelta
+"""Seconds, or a `timedelta`."""
+StrPath: TypeAlias = str | os.PathLike[str]
+
+# How long the end of a `with` block waits for its release, which then continues in the background.
+RELEASE_TIMEOUT = 1.0
+_UNCONFIRMED = (TimeoutError, UnavailableError, OutcomeUnknownError)
+
+# A hold must last until it is released, even if the caller keeps no reference to it or to its client.
+_holds: set["BaseHold"] = set()
+_clients: weakref.WeakSet[_native.Client] = weakref.WeakSet()
+
+
+def duration(value: Duration, name: str) -> timedelta:
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    if not 0 <= value < timedelta.max.total_seconds():
+        raise InvalidRequestError(f"{name} must be a finite, non-negative number of seconds, got {value}")
+    return timedelta(seconds=value)
+
+
+def seconds(timeout: Duration | None) -> float | None:
+    return None if timeout is None or timeout == math.inf else duration(timeout, "timeout").total_seconds()
+
+
+def encode(value: bytes | str) -> bytes:
+    return value.encode() if isinstance(value, str) else value
+
+
+def escape_segment(segment: bytes | str) -> str:
+    """Escape untrusted input into exactly one segment of a lock name. Distinct inputs stay distinct."""
+    return _native.escape_segment(encode(segment))
+
+
+@dataclass(frozen=True)
+class Tls:
+    """TLS settings. Each new connection reads the PEM files again, so rotating them needs no restart."""
+
+    ca: StrPath
+    """The trusted CAs."""
+    cert: StrPath | None = None
+    key: StrPath | None = None
+    server_name: str | None = None
+    """The name to expect in every node's certificate, instead of the dialed host."""
+    cluster: str | None = None
+    """The cluster name to expect. The default is that of `cert`."""
+    node_names: Sequence[str] = ()
+    """Patterns that identify nodes whose certificates have no role URI."""
+
+
+class LockOptions(TypedDict, total=False):
+    """The keyword arguments of `lock` and `semaphore`."""
+
+    timeout: Duration | None
+    """Limits the wait. 0 tries once, and the default waits indefinitely, even through outages."""
+    value: bytes | str
+    """Up to 1 KiB that other clients see, such as a leader's address."""
+    lock_delay: Duration
+    """Keeps the lock unavailable this long, up to 60 s, after an expiry, a forced revoke or max-hold."""
+    max_hold: Duration
+    """Ends the hold this long after its grant, from 1 s to 30 days, even if the process is alive."""
+    min_hold: Duration
+    """Keeps the lock unavailable this long after its grant, up to 24 h, even if it is released."""
+    reentrant: str | None
+    """An owner, such as a request id. Acquires with the same client and owner share one hold."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    endpoints: list[str]
+    client_id: str | None
+    ttl: timedelta
+    call_timeout: timedelta
+    tls: Tls | None
+    token: str | None = field(repr=False)
+    token_file: StrPath | None
+    trust_env: bool
+
+
+@dataclass(frozen=True)
+class Request:
+    permits: int | None
+    wait: timedelta | None
+    value: bytes
+    lock_delay: timedelta
+    max_hold: timedelta
+    min_hold: timedelta
+    reentrant: str | None
+
+
+class BaseClient:
+    def __init__(
+        self,
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        client_id: str | None = None,
+        ttl: Duration = 10,
+        call_timeout: Duration = 10,
+        tls: Tls | None = None,
+        token: str | None = None,
+        token_file: StrPath | None = None,
+        trust_env: bool = True,
+    ) -> None:
+        """Create a client, which connects on first use.
+
+        Args:
+            endpoints: Members as `host:port`, in a list or comma-separated. One is enough to find the rest.
+                The default is `LOCKSTEP_ENDPOINTS`.
+            client_id: The name shown on this client's holds. The default is `<hostname>/<pid>`.
+            ttl: How long locks survive without a keep-alive, from 1 to 60 s.
+            call_timeout: Limits each call, apart from the time in a wait queue.
+            tls: The default comes from the `LOCKSTEP_TLS_*` variables.
+            token: A bearer token. The default comes from `token_file`, `LOCKSTEP_TOKEN_FILE` or
+                `LOCKSTEP_AUTH_TOKEN`.
+            token_file: A file that contains the token.
+            trust_env: Set this to `False` to ignore all of these variables.
+        """
+        if endpoints is None and trust_env:
+            endpoints = os.environ.get("LOCKSTEP_ENDPOINTS")
+        if not endpoints:
+            raise InvalidRequestError('pass endpoints such as "db1:7400,db2:7400", or set LOCKSTEP_ENDPOINTS')
+        if isinstance(endpoints, str):
+            endpoints = [endpoint.strip() for endpoint in endpoints.split(",")]
+        self._settings = Settings(
+            endpoints=list(endpoints),
+            client_id=client_id,
+            ttl=duration(ttl, "ttl"),
+            call_timeout=duration(call_timeout, "call_timeout"),
+            tls=tls,
+            token=token,
+            token_file=token_file,
+            trust_env=trust_env,
+        )
+        self._is_closed = False
+        self._current = _native.Client(self._settings)
+        _clients.add(self._current)
+
+    @property
+    def id(self) -> str:
+        """The name shown on this client's holds."""
+        return self._client().id()
+
+    def __repr__(self) -> str:
+        state = " closed" if self._is_closed else ""
+        return f"<{type(self).__name__} {','.join(self._settings.endpoints)}{state}>"
+
+    def _client(self) -> _native.Client:
+        """Return this process's native client. A forked child gets its own connections and sessions."""
+        checkpoint()
+        if self._is_closed:
+            raise ClosedError("the client is closed; create a new one")
+        if self._current.is_inherited():
+            fresh = _native.Client(self._settings)
+            _clients.add(fresh)
+            # Another thread may have been faster.
+            if self._current.is_inherited():
+                self._current = fresh
+        return self._current
+
+    def _close(self) -> "_native.Task[object]":
+        self._is_closed = True
+        _holds.difference_update([hold for hold in _holds.copy() if hold._client is self])
+        return self._current.close()
+
+
+class BaseLock(Generic[T]):
+    def __init__(
+        self, client: BaseClient, names: Iterable[str], permits: int | None, **options: Unpack[LockOptions]
+    ) -> None:
+        if unknown := options.keys() - LockOptions.__annotations__.keys():
+            raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+        if permits is not None and not 1 <= permits <= 65_535:
+            raise InvalidRequestError(f"permits must be between 1 and 65535, got {permits}")
+        timeout = seconds(options.get("timeout"))
+        self._client = client
+        self._names = tuple(sorted(set(names)))
+        self._request = Request(
+            permits=permits,
+            wait=None if timeout is None else timedelta(seconds=timeout),
+            value=encode(options.get("value", b"")),
+            lock_delay=duration(options.get("lock_delay", 0), "lock_delay"),
+            max_hold=duration(options.get("max_hold", 0), "max_hold"),
+            min_hold=duration(options.get("min_hold", 0), "min_hold"),
+            reentrant=options.get("reentrant"),
+        )
+        # The open `with` blocks, each with its thread or task.
+        self._blocks: list[tuple[Hashable, T]] = []
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {', '.join(self._names)}>"
+
+    def _lock(self, *, wait: bool = True) -> _native.Lock:
+        request = self._request if wait else replace(self._request, wait=timedelta())
+        return self._client._client().lock(self._names, request)
+
+    def _leave_block(self, owner: Hashable) -> T:
+        blocks = self._blocks.copy()
+        # Some frameworks enter and exit a block on different threads or tasks.
+        candidates = [block for block in blocks if block[0] == owner]
+        if not candidates and len(blocks) != 1:
+            raise RuntimeError("cannot tell which hold to release; create a lock object for each block")
+        entry = (candidates or blocks)[-1]
+        self._blocks.remove(entry)
+        return entry[1]
+
+
+class Backoff:
+    """Delays the next campaign after a term shorter than 1 s, for 50 ms doubling up to 1 s."""
+
+    def __init__(self) -> None:
+        self._delay = 0.0
+        self._stable_at = 0.0
+
+    def start_term(self) -> None:
+        self._stable_at = time.monotonic() + 1
+
+    def next_delay(self) -> float:
+        self._delay = min(max(self._delay * 2, 0.05), 1) if time.monotonic() < self._stable_at else 0
+        return self._delay
+
+
+class BaseHold:
+    def __init__(self, client: BaseClient, names: tuple[str, ...], hold: _native.Hold) -> None:
+        self._client = client
+        self._names = names
+        self._hold = hold
+        self._is_released = False
+        # A leader treats a release request as a loss.
+        self._is_leader = False
+        # Whether the lock was already lost when it was released.
+        self._was_lost = False
+        _holds.add(self)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The lock names, sorted."""
+        return self._names
+
+    @property
+    def fence(self) -> int:
+        """The number to send with every write. Raises `LockLostError` once the lock is lost."""
+        return self.fence_of(self._name())
+
+    def fence_of(self, name: str) -> int:
+        """Return the fence of one of several locks. Raises `LockLostError` once any of them is lost."""
+        return self._grant(name)[0]
+
+    @property
+    def token(self) -> int:
+        """The token for `Client.check`. It equals the fence, except in shared mode."""
+        return self._grant(self._name())[1]
+
+    @property
+    def slot(self) -> int:
+        """The semaphore slot, from 0. The resource must track one fence per slot."""
+        return self._grant(self._name())[2]
+
+    @property
+    def session(self) -> str:
+        """The session that holds the lock, for `Client.check`."""
+        return self._grant(self._name())[3]
+
+    @property
+    def held(self) -> bool:
+        """Whether the lock is held now. Once this is false, it stays false."""
+        return self.remaining > 0
+
+    @property
+    def remaining(self) -> float:
+        """The seconds for which the lock is certain to last. Each keep-alive extends this."""
+        checkpoint()
+        return 0.0 if self._has_given_up() else self._hold.remaining()
+
+    @property
+    def release_requested(self) -> bool:
+        """Whether an operator has asked for the lock with `lockstep revoke`."""
+        return self._hold.is_release_requested()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {', '.join(self._names)} {'held' if self.held else 'not held'}>"
+
+    def _name(self) -> str:
+        if len(self._names) > 1:
+            raise InvalidRequestError(f"this hold covers {len(self._names)} locks; use fence_of(name)")
+        return self._names[0]
+
+    def _has_given_up(self) -> bool:
+        return self._is_released or (self._is_leader and self.release_requested)
+
+    def _grant(self, name: str) -> tuple[int, int, int, str]:
+        try:
+            if self._has_given_up():
+                raise self._lost_error()
+            return self._hold.grant(name)
+        finally:
+            checkpoint()
+
+    def _lost_error(self) -> LockLostError:
+        return LockLostError(f"{', '.join(self._names)} is no longer held; stop any work that depends on it")
+
+    def _set_value(self, value: bytes | str) -> "_native.Task[object]":
+        self._grant(self._names[0])
+        return self._hold.set_value(encode(value))
+
+    def _ending(self, margin: Duration) -> "_native.Task[object]":
+        margin = timedelta.max if self._is_released else duration(margin, "margin")
+        return self._hold.ending(margin, self._is_leader)
+
+    @contextlib.contextmanager
+    def _releasing(self) -> Iterator["_native.Task[object]"]:
+        task = self._hold.release()
+        self._was_lost |= not self._is_released and not self.held
+        self._is_released = True
+        _holds.discard(self)
+        try:
+            yield task
+        except LockLostError:
+            self._was_lost = True
+            raise
+        except _UNCONFIRMED:
+            if self._was_lost:
+                raise self._lost_error() from None
+            raise
+
+
+class BaseLease:
+    def __init__(self, client: BaseClient, name: str, lease: _native.Lease) -> None:
+        self._client = client
+        self._name = name
+        self._lease = lease
+        self._token = lease.grant()[1]
+        self._is_lost = False
+        self._is_released = False
+
+    @property
+    def name(self) -> str:
+        """The lock name."""
+        return self._name
+
+    @property
+    def key(self) -> str:
+        """The secret with which any process can renew or release the lease. Do not log it."""
+        return self._lease.key()
+
+    @property
+    def fence(self) -> int:
+        """The number to send with every write. Raises `LockLostError` once no time remains."""
+        return self._grant()[0]
+
+    @property
+    def token(self) -> int:
+        """The token, which equals the fence except in shared mode."""
+        return self._grant()[1]
+
+    @property
+    def slot(self) -> int:
+        """The semaphore slot, from 0."""
+        return self._grant()[2]
+
+    @property
+    def held(self) -> bool:
+        """Whether any time remains. A lease learns of a revoke only when it is renewed."""
+        return self.remaining > 0
+
+    @property
+    def remaining(self) -> float:
+        """The seconds until the local deadline, which always comes before the cluster expires the lease."""
+        return 0.0 if self._is_lost or self._is_released else self._lease.remaining()
+
+    @property
+    def release_requested(self) -> bool:
+        """Whether an operator had asked for a release by the time of the latest renewal."""
+        return self._lease.is_release_requested()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._name} {'held' if self.held else 'not held'}>"
+
+    def _grant(self) -> tuple[int, int, int]:
+        if self._is_lost or self._is_released:
+            raise self._lost_error()
+        return self._lease.grant()
+
+    def _lost_error(self) -> LockLostError:
+        return LockLostError(f"the lease on {self._name} has ended; stop any work that depends on it")
+
+    @contextlib.contextmanager
+    def _renewing(self, ttl: Duration) -> Iterator["_native.Task[_native.Lease]"]:
+        try:
+            yield self._client._client().renew_lease(self._name, self.key, duration(ttl, "ttl"))
+        except (LockLostError, ClusterChangedError):
+            self._is_lost = True
+            raise
+
+    def _adopt(self, renewal: _native.Lease) -> None:
+        # A different token means that the cluster forgot the ended key, and it was used again.
+        self._is_lost |= renewal.grant()[1] != self._token
+        self._lease = renewal
+        self._grant()
+
+    @contextlib.contextmanager
+    def _releasing(self) -> Iterator["_native.Task[object]"]:
+        task = self._client._client().release_lease(self._name, self.key)
+        self._is_lost |= not self._is_released and not self.held
+        self._is_released = True
+        try:
+            yield task
+        except _UNCONFIRMED:
+            if self._is_lost:
+                raise self._lost_error() from None
+            raise
+
+
+def ending_block(error: BaseException | None) -> contextlib.suppress:
+    """Select the release errors that the end of a `with` block ignores.
+
+    An unconfirmed release does not invalidate the work, and no release error may replace the block's own.
+    """
+    if error is None:
+        return contextlib.suppress(*_UNCONFIRMED)
+    return contextlib.suppress(TimeoutError, LockstepError)
+
+
+@atexit.register
+def _close_clients() -> None:
+    begin_exit()
+    for client in list(_clients):
+        block(client.close())

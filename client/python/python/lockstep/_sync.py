@@ -1,0 +1,234 @@
+"""The blocking API."""
+
+import threading
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Generic, Self, TypeVar, Unpack
+
+from . import _native
+from ._base import (
+    RELEASE_TIMEOUT,
+    Backoff,
+    BaseClient,
+    BaseHold,
+    BaseLease,
+    BaseLock,
+    Duration,
+    LockOptions,
+    duration,
+    ending_block,
+    seconds,
+)
+from ._errors import ClosedError, LockBusyError, LockLostError
+from ._records import Batch, Held, LockInfo, LockSummary, TokenInfo
+from ._wait import block
+
+T = TypeVar("T")
+
+
+class Client(BaseClient):
+    """A blocking client. Create one per process, and share it between threads."""
+
+    def connect(self) -> None:
+        """Connect now instead of on first use. Raises `UnavailableError` if no member responds."""
+        block(self._client().connect())
+
+    def close(self) -> None:
+        """Release all locks except leases, end all waits and watches, and wait up to 2 s for confirmation."""
+        block(self._close())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def lock(self, name: str, /, *more: str, shared: bool = False, **options: Unpack[LockOptions]) -> "Lock":
+        """Describe a lock such as `/ls/shop/import`. Nothing is sent until it is acquired.
+
+        Several names are acquired all or none, in sorted order. `shared` selects reader mode.
+        """
+        return Lock(self, (name, *more), None if shared else 1, **options)
+
+    def semaphore(self, name: str, /, permits: int, **options: Unpack[LockOptions]) -> "Lock":
+        """Describe a lock that up to `permits` clients can hold, each in its own slot."""
+        return Lock(self, (name,), permits, **options)
+
+    def get(self, name: str) -> LockInfo:
+        """Return a lock's holders and waiters."""
+        return block(self._client().get(name))
+
+    def list_locks(self, path: str) -> list[LockSummary]:
+        """Return the locks in use at or below a path such as `/ls/shop`, ordered by name."""
+        return block(self._client().list_locks(path.removesuffix("/")))
+
+    def check(self, name: str, token: int, session: str | None = None) -> TokenInfo:
+        """Check whether a token is current. The session is optional only for exclusive locks."""
+        return block(self._client().check(name, token, session))
+
+    def revoke(self, name: str, token: int, session: str, *, force: bool = False) -> bool:
+        """Ask a holder to release, or end its hold with `force`. Return whether the hold existed."""
+        return block(self._client().revoke(name, token, session, force))
+
+    def renew_lease(self, name: str, key: str, ttl: Duration) -> "Lease":
+        """Extend the lease of `key` to `ttl` from now. Raises `LockLostError` if it has ended."""
+        return Lease(self, name, block(self._client().renew_lease(name, key, duration(ttl, "ttl"))))
+
+    def release_lease(self, name: str, key: str) -> None:
+        """Release the lease of `key`. Raises `LockLostError` if it had already ended."""
+        block(self._client().release_lease(name, key))
+
+    def watch(self, name: str, *, prefix: bool = False) -> "Watch[Batch]":
+        """Follow a lock's holders: the initial state, then every change. `prefix` adds the locks below it."""
+        return Watch(self._client().watch(name, prefix), self)
+
+    def observe(self, name: str) -> "Watch[Held | None]":
+        """Follow the holder of an exclusive lock, such as a leader. `None` means that the lock is free."""
+        return Watch(self._client().observe(name), self)
+
+
+class Lock(BaseLock["Hold"]):
+    """A reusable description of a lock, from `Client.lock` or `Client.semaphore`.
+
+    `with lock as hold:` acquires and releases it. The block raises `LockLostError` at its end if the lock was
+    lost in the meantime.
+    """
+
+    def acquire(self) -> "Hold":
+        """Wait for the lock, which stays held until `Hold.release`. Raises `LockBusyError` on timeout."""
+        return Hold(self._client, self._names, block(self._lock().acquire()))
+
+    def try_acquire(self) -> "Hold | None":
+        """Acquire the lock without waiting, or return `None` if it is taken."""
+        try:
+            return Hold(self._client, self._names, block(self._lock(wait=False).acquire()))
+        except LockBusyError:
+            return None
+
+    def lease(self, ttl: Duration, *, owner: str | None = None, key: str | None = None) -> "Lease":
+        """Acquire the lock for `ttl`, from 1 s to 24 h, independently of this process.
+
+        `owner` is a label for other clients. To survive a crash during the call, store a new random `key`
+        first, such as `secrets.token_hex()`: repeating the call with it resumes the same lease.
+        """
+        lease = block(self._lock().lease(duration(ttl, "ttl"), owner, key))
+        return Lease(self._client, self._names[0], lease)
+
+    def lead(self, work: Callable[["Hold"], T]) -> T:
+        """Call `work` each time this client is elected, until it returns with the lock held.
+
+        `work` must read `hold.fence` or `hold.held` at each step. Both report a release request as a loss.
+        """
+        backoff = Backoff()
+        while True:
+            time.sleep(backoff.next_delay())
+            hold = self.acquire()
+            hold._is_leader = True
+            backoff.start_term()
+            try:
+                with hold:
+                    result = work(hold)
+            except LockLostError:
+                if not hold._was_lost:
+                    raise
+            if not hold._was_lost:
+                return result
+
+    def __enter__(self) -> "Hold":
+        hold = self.acquire()
+        self._blocks.append((threading.get_ident(), hold))
+        return hold
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._leave_block(threading.get_ident()).__exit__(kind, error, traceback)
+
+
+class Hold(BaseHold):
+    """An acquired lock. As a context manager, it releases the lock at the end of the block."""
+
+    def release(self) -> None:
+        """Release the lock. Raises `LockLostError` if it was already lost. Further calls do nothing."""
+        with self._releasing() as task:
+            block(task)
+
+    def set_value(self, value: bytes | str) -> None:
+        """Replace the value that readers and watchers see, up to 1 KiB."""
+        block(self._set_value(value))
+
+    def wait_lost(self, timeout: Duration | None = None, *, margin: Duration = 0) -> bool:
+        """Wait until the lock is lost, or at most `margin` remains. Return `False` on timeout."""
+        try:
+            block(self._ending(margin), seconds(timeout))
+        except TimeoutError:
+            return False
+        return True
+
+    def wait_release_requested(self, timeout: Duration | None = None) -> bool:
+        """Wait until an operator asks for the lock. Return `False` on timeout, or if the hold ends first."""
+        try:
+            block(self._hold.ending(timedelta(), True), seconds(timeout))
+        except TimeoutError:
+            return False
+        return self.release_requested
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if not self._hold.is_inherited():
+            with ending_block(error), self._releasing() as task:
+                block(task, RELEASE_TIMEOUT)
+
+
+class Lease(BaseLease):
+    """A lock that lasts until its TTL runs out. Only `release` or the end of a `with` block releases it."""
+
+    def renew(self, ttl: Duration) -> None:
+        """Extend the lease to `ttl` from now. Raises `LockLostError` if it has ended."""
+        with self._renewing(ttl) as task:
+            self._adopt(block(task))
+
+    def release(self) -> None:
+        """Release the lease. Raises `LockLostError` if it had already ended."""
+        with self._releasing() as task:
+            block(task)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if not self._is_released and not self._lease.is_inherited():
+            with ending_block(error):
+                self.release()
+
+
+class Watch(Generic[T]):
+    """An iterator over changes, which survives outages. It ends when it or its client is closed."""
+
+    def __init__(self, watch: "_native.Watch[T]", client: Client) -> None:
+        self._watch = watch
+        self._client = client
+
+    def next(self, timeout: Duration | None = None) -> T:
+        """Return the next item. Raises `TimeoutError`, after which no item is missed, or `ClosedError`."""
+        return block(self._watch.next(), seconds(timeout))
+
+    def close(self) -> None:
+        """End the watch. Any thread may call this."""
+        self._watch.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        try:
+            return self.next()
+        except ClosedError:
+            raise StopIteration from None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

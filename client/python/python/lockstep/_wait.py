@@ -1,0 +1,109 @@
+"""Runs native tasks on a thread or an event loop.
+
+Both wait in Python, on a socket, so signals and cancellation work as for any other I/O. A task that is
+interrupted in any way is cancelled, which leaves the lock's wait queue.
+"""
+
+import asyncio
+import itertools
+import logging
+import math
+import os
+import select
+import threading
+import time
+import weakref
+from typing import TypeVar, cast
+
+from ._native import Task, Wakeups, take_logs
+from ._records import build
+
+T = TypeVar("T")
+
+# A signal that is delivered to another thread does not interrupt `poll`. This bounds its handler's delay.
+_POLL_SECONDS_MAX = 0.25
+
+logger = logging.getLogger("lockstep")
+_is_exiting = False
+
+
+def checkpoint() -> None:
+    """Log the client's warnings, or stop a daemon thread if the interpreter is exiting."""
+    if not _is_exiting:
+        for line in take_logs():
+            logger.warning("%s", line)
+    elif threading.current_thread().daemon:
+        # The exit ends the thread's locks and calls. Unlike their errors, this prints no traceback.
+        raise SystemExit
+
+
+def begin_exit() -> None:
+    global _is_exiting
+    checkpoint()
+    _is_exiting = True
+
+
+def block(task: Task[T], timeout: float | None = None) -> T:
+    """Return the task's result, or raise `TimeoutError`."""
+    try:
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        wakeups, poller = Wakeups(), select.poll()
+        poller.register(wakeups.fileno(), select.POLLIN)
+        while (ready := task.poll(wakeups, 0)) is None:
+            checkpoint()
+            if (left := deadline - time.monotonic()) <= 0:
+                raise TimeoutError
+            poller.poll(min(left, _POLL_SECONDS_MAX) * 1000)
+            wakeups.take()
+        return cast(T, build(ready[0]))
+    finally:
+        task.cancel()
+        checkpoint()
+
+
+async def wait(task: Task[T], timeout: float | None = None) -> T:
+    """The asyncio version of `block`."""
+    try:
+        loop, key = asyncio.get_running_loop(), next(_keys)
+        dispatcher = _dispatchers.get(id(loop)) or _Dispatcher(loop)
+        async with asyncio.timeout(timeout):
+            while (ready := task.poll(dispatcher.wakeups, key)) is None:
+                checkpoint()
+                await dispatcher.sleep(key)
+        return cast(T, build(ready[0]))
+    finally:
+        task.cancel()
+        checkpoint()
+
+
+class _Dispatcher:
+    """Wakes all tasks of one event loop through one socket. It lives until the loop is closed."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.wakeups = Wakeups()
+        self._loop = loop
+        self._sleepers: dict[int, asyncio.Future[None]] = {}
+        loop.add_reader(self.wakeups.fileno(), self._wake)
+        _dispatchers[id(loop)] = self
+
+    async def sleep(self, key: int) -> None:
+        self._sleepers[key] = future = self._loop.create_future()
+        try:
+            await future
+        finally:
+            del self._sleepers[key]
+
+    def _wake(self) -> None:
+        for key in self.wakeups.take():
+            if (future := self._sleepers.get(key)) and not future.done():
+                future.set_result(None)
+
+
+def _forget_parent() -> None:
+    _dispatchers.clear()
+    take_logs()
+
+
+_keys = itertools.count()
+_dispatchers: weakref.WeakValueDictionary[int, _Dispatcher] = weakref.WeakValueDictionary()
+os.register_at_fork(after_in_child=_forget_parent)

@@ -1,0 +1,124 @@
+"""pytest fixtures that run a real Lockstep server. Installing the package makes them available.
+
+They need the `lockstep` binary, on `PATH` or named by `LOCKSTEP_BINARY`.
+"""
+
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from typing import Self
+
+import pytest
+
+from ._async import AsyncClient
+from ._records import LockInfo
+from ._sync import Client
+from ._wait import block
+
+__all__ = ["Server", "lockstep_async_client", "lockstep_client", "lockstep_server"]
+
+_START_TIMEOUT = 60
+_CREDENTIALS = ("LOCKSTEP_TLS_", "LOCKSTEP_TOKEN_FILE", "LOCKSTEP_AUTH_TOKEN")
+
+
+class Server:
+    """An empty, single-node `lockstep dev` cluster on a free port."""
+
+    endpoints: str
+    """The address to pass to a client."""
+
+    def __init__(self, binary: str | os.PathLike[str] | None = None) -> None:
+        name = os.fspath(binary or os.environ.get("LOCKSTEP_BINARY") or "lockstep")
+        if (program := shutil.which(name)) is None:
+            raise FileNotFoundError(f"cannot run {name}; add it to PATH, or set LOCKSTEP_BINARY to its path")
+        with contextlib.ExitStack() as cleanup:
+            data = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="lockstep-test-"))
+            command = [program, "dev", "--replicas=1", "--cells=1", "--listen=127.0.0.1:0", f"--data={data}"]
+            self._process = cleanup.enter_context(
+                subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+            )
+            cleanup.callback(self._process.kill)
+            self.endpoints = self._read_endpoints()
+            self._client = cleanup.enter_context(Client(self.endpoints, client_id="test", trust_env=False))
+            # Wait for a leader, so that short timeouts in tests mean what they say.
+            self._client.get("/ls/test/ready")
+            self._cleanup = cleanup.pop_all()
+
+    def _read_endpoints(self) -> str:
+        watchdog = threading.Timer(_START_TIMEOUT, self._process.kill)
+        watchdog.start()
+        try:
+            for line in self._process.stdout or ():
+                if line.startswith("endpoints: "):
+                    return line.split()[1]
+        finally:
+            watchdog.cancel()
+            watchdog.join()
+        raise RuntimeError(f"lockstep dev failed to start (exit code {self._process.wait()}); see its stderr")
+
+    def revoke(self, name: str, *, force: bool = True) -> None:
+        """End all holds of a lock. Without `force`, only ask the holders to release."""
+        for holder in self._client.get(name).holders:
+            self._client.revoke(name, holder.token, holder.session, force=force)
+
+    def wait_for(self, name: str, *, holders: int = 1, waiters: int = 0, timeout: float = 10) -> LockInfo:
+        """Block until a lock has exactly these numbers of holders and waiters, or raise `TimeoutError`."""
+        deadline = time.monotonic() + timeout
+        while True:
+            lock = self._client.get(name)
+            if (lock.holder_count, lock.waiter_count) == (holders, waiters):
+                return lock
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"expected {name} to have {holders} holders and {waiters} waiters: {lock}")
+            time.sleep(0.01)
+
+    @contextlib.contextmanager
+    def outage(self) -> Iterator[None]:
+        """Freeze the server for the duration of a `with` block."""
+        self._process.send_signal(signal.SIGSTOP)
+        try:
+            os.waitpid(self._process.pid, os.WUNTRACED)
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
+
+    def close(self) -> None:
+        """Stop the server and delete its data."""
+        self._cleanup.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+@pytest.fixture
+def lockstep_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    """A new server for each test. The environment points to it, so `lockstep.Client()` finds it."""
+    for name in [name for name in os.environ if name.startswith(_CREDENTIALS)]:
+        monkeypatch.delenv(name)
+    with Server() as server:
+        monkeypatch.setenv("LOCKSTEP_ENDPOINTS", server.endpoints)
+        yield server
+
+
+@pytest.fixture
+def lockstep_client(lockstep_server: Server) -> Iterator[Client]:
+    """A blocking client of `lockstep_server`."""
+    with Client(lockstep_server.endpoints) as client:
+        yield client
+
+
+@pytest.fixture
+def lockstep_async_client(lockstep_server: Server) -> Iterator[AsyncClient]:
+    """An asyncio client of `lockstep_server`. It works with any event loop and any async test plugin."""
+    client = AsyncClient(lockstep_server.endpoints)
+    yield client
+    block(client._close())

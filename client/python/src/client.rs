@@ -1,0 +1,168 @@
+//! The client and its configuration.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use lockstep_client::admin::{Listing, PageRows};
+use lockstep_client::{Config, Credentials, Error, FencingToken, SessionName, TlsOptions};
+use pyo3::prelude::*;
+
+use crate::error::{Result, invalid};
+use crate::local::{Local, Slot};
+use crate::lock::{Lease, Lock, LockOptions};
+use crate::record::{Record, records};
+use crate::task::Task;
+use crate::watch::Watch;
+
+#[derive(FromPyObject)]
+struct Tls {
+    ca: PathBuf,
+    cert: Option<PathBuf>,
+    key: Option<PathBuf>,
+    server_name: Option<String>,
+    cluster: Option<String>,
+    node_names: Vec<String>,
+}
+
+#[derive(FromPyObject)]
+struct Settings {
+    endpoints: Vec<String>,
+    client_id: Option<String>,
+    ttl: Duration,
+    call_timeout: Duration,
+    tls: Option<Tls>,
+    token: Option<String>,
+    token_file: Option<PathBuf>,
+    trust_env: bool,
+}
+
+impl Settings {
+    fn into_config(self) -> Result<Config> {
+        let mut credentials = Credentials::with_tls(match self.tls {
+            Some(Tls { ca, cert, key, server_name, cluster, node_names }) => {
+                TlsOptions { ca: Some(ca), cert, key, server_name, cluster, node_names }
+            }
+            None if self.trust_env => TlsOptions::from_env(),
+            None => TlsOptions::default(),
+        })?;
+        if let Some(token) = self.token {
+            credentials.token = Some(token.parse().map_err(|detail| invalid("parsing the token", detail))?);
+        } else if self.trust_env || self.token_file.is_some() {
+            credentials.load_token(self.token_file.as_deref())?;
+        }
+        let defaults = Config::new(self.endpoints);
+        let client_id = self.client_id.unwrap_or(defaults.client_id);
+        Ok(Config { client_id, ttl: self.ttl, call_timeout: self.call_timeout, credentials, ..defaults })
+    }
+}
+
+#[pyclass(frozen, weakref, module = "lockstep._native")]
+pub(crate) struct Client(Local<Slot<lockstep_client::Client>>);
+
+impl Client {
+    fn client(&self) -> Result<lockstep_client::Client> {
+        Ok(self
+            .0
+            .get()?
+            .cloned()
+            .ok_or_else(|| Error::Closed { operation: "sending a request".to_owned() })?)
+    }
+}
+
+#[pymethods]
+impl Client {
+    #[new]
+    fn new(settings: Settings) -> Result<Client> {
+        Ok(Client(Local::new(Slot::new(lockstep_client::Client::connect_lazy(settings.into_config()?)?))))
+    }
+
+    fn is_inherited(&self) -> bool {
+        self.0.is_inherited()
+    }
+
+    fn id(&self) -> Result<String> {
+        Ok(self.client()?.id().to_owned())
+    }
+
+    fn connect(&self) -> Result<Task> {
+        let client = self.client()?;
+        Ok(Task::new(async move { Ok(client.cells().await?) }))
+    }
+
+    /// Also drops the client, which flushes the cancellation of any lease acquire.
+    fn close(&self) -> Task {
+        let client = self.0.get().ok().and_then(Slot::take);
+        Task::new(async move {
+            if let Some(client) = client {
+                client.close().await;
+            }
+            Ok(())
+        })
+    }
+
+    fn lock(&self, names: Vec<String>, options: LockOptions) -> Result<Lock> {
+        Ok(Lock::new(self.client()?.locks(names), options))
+    }
+
+    fn get(&self, name: String) -> Result<Task> {
+        let client = self.client()?;
+        Ok(Task::new(async move { Ok(Record(client.get(&name).await?)) }))
+    }
+
+    fn list_locks(&self, path: String) -> Result<Task> {
+        let client = self.client()?;
+        Ok(Task::new(async move {
+            let cell = client.cell(&lockstep_wire::routing_name(&path)).await?;
+            let (mut pages, mut locks) = (client.list(cell, Listing::Locks { path }), Vec::new());
+            while let Some(page) = pages.next().await? {
+                if let PageRows::Locks(rows) = page.rows {
+                    locks.extend(rows);
+                }
+            }
+            Ok(records(locks))
+        }))
+    }
+
+    fn check(&self, name: String, token: u64, session: Option<&str>) -> Result<Task> {
+        let (client, session) = (self.client()?, session.map(parse_session).transpose()?);
+        Ok(Task::new(async move { Ok(Record(client.check(&name, FencingToken(token), session).await?)) }))
+    }
+
+    fn revoke(&self, name: String, token: u64, session: &str, force: bool) -> Result<Task> {
+        let (client, token, session) = (self.client()?, FencingToken(token), parse_session(session)?);
+        Ok(Task::new(async move {
+            Ok(match force {
+                true => client.revoke(&name, token, session).await?,
+                false => client.request_release(&name, token, session).await?,
+            })
+        }))
+    }
+
+    fn renew_lease(&self, name: String, key: &str, ttl: Duration) -> Result<Task> {
+        let (client, key) = (self.client()?, key.parse()?);
+        Ok(Task::new(async move { Ok(Lease::new(client.renew_lease(&name, &key, ttl).await?)) }))
+    }
+
+    fn release_lease(&self, name: String, key: &str) -> Result<Task> {
+        let (client, key) = (self.client()?, key.parse()?);
+        Ok(Task::new(async move { Ok(client.release_lease(&name, &key).await?) }))
+    }
+
+    fn watch(&self, path: &str, prefix: bool) -> Result<Watch> {
+        let client = self.client()?;
+        Ok(Watch::changes(if prefix { client.watch_prefix(path) } else { client.watch(path) }))
+    }
+
+    fn observe(&self, name: &str) -> Result<Watch> {
+        Ok(Watch::holders(self.client()?.observe(name)))
+    }
+}
+
+fn parse_session(text: &str) -> Result<SessionName> {
+    text.parse().map_err(|detail| invalid("parsing a session", detail))
+}
+
+#[pyfunction]
+pub(crate) fn escape_segment(segment: &[u8]) -> String {
+    lockstep_client::escape_segment(segment)
+}

@@ -1,0 +1,106 @@
+//! Futures that Python polls, and the socket that tells it when to poll again.
+
+use std::io::{Read, Write};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
+
+use pyo3::IntoPyObjectExt;
+use pyo3::exceptions::PyRuntimeError;
+use pyo3::prelude::*;
+
+use crate::error::Result;
+use crate::local::{Local, Slot};
+
+type Running = Pin<Box<dyn Future<Output = PyResult<Py<PyAny>>> + Send>>;
+
+/// A call in progress. It makes progress only when polled.
+#[pyclass(frozen, generic, module = "lockstep._native")]
+pub(crate) struct Task(Local<Slot<Running>>);
+
+impl Task {
+    pub(crate) fn new<T>(future: impl Future<Output = Result<T>> + Send + 'static) -> Task
+    where
+        T: for<'py> IntoPyObject<'py>,
+    {
+        Task(Local::new(Slot::new(Box::pin(async {
+            let output = future.await?;
+            Python::attach(|py| output.into_py_any(py))
+        }))))
+    }
+}
+
+#[pymethods]
+impl Task {
+    /// Returns `(result,)`, or `None` after arranging for `wakeups` to report `key`.
+    fn poll(&self, wakeups: &Wakeups, key: u64) -> PyResult<Option<(Py<PyAny>,)>> {
+        let waker = Waker::from(Arc::new(TaskWaker { queue: Arc::clone(wakeups.0.get()?), key }));
+        // Converting the output can run the garbage collector, so no mutex may be held.
+        let mut future = self.0.get()?.take().ok_or_else(|| PyRuntimeError::new_err("the task has ended"))?;
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return Ok(Some((output?,)));
+        }
+        self.0.get()?.replace(Some(future));
+        Ok(None)
+    }
+
+    /// Drops the future, which leaves any wait queue.
+    fn cancel(&self) {
+        drop(self.0.get().map(Slot::take));
+    }
+}
+
+/// The keys of the tasks to poll again. Its socket is readable while there are any.
+#[pyclass(frozen, module = "lockstep._native")]
+pub(crate) struct Wakeups(Local<Arc<Queue>>);
+
+struct Queue {
+    keys: Mutex<Vec<u64>>,
+    reader: UnixStream,
+    writer: UnixStream,
+}
+
+impl Queue {
+    fn keys(&self) -> MutexGuard<'_, Vec<u64>> {
+        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[pymethods]
+impl Wakeups {
+    #[new]
+    fn new() -> PyResult<Wakeups> {
+        let (reader, writer) = UnixStream::pair()?;
+        Ok(Wakeups(Local::new(Arc::new(Queue { keys: Mutex::default(), reader, writer }))))
+    }
+
+    fn fileno(&self) -> Result<RawFd> {
+        Ok(self.0.get()?.reader.as_raw_fd())
+    }
+
+    fn take(&self) -> PyResult<Vec<u64>> {
+        let queue = self.0.get()?;
+        let mut keys = queue.keys();
+        // The socket holds one byte exactly when there are keys, so neither end ever blocks.
+        if !keys.is_empty() {
+            (&queue.reader).read_exact(&mut [0])?;
+        }
+        Ok(std::mem::take(&mut keys))
+    }
+}
+
+struct TaskWaker {
+    queue: Arc<Queue>,
+    key: u64,
+}
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        let mut keys = self.queue.keys();
+        if !keys.is_empty() || (&self.queue.writer).write_all(&[0]).is_ok() {
+            keys.push(self.key);
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Watches and observers.
+
+use std::sync::Arc;
+
+use lockstep_client::{Batch, Error, HoldInfo, Observer, Shutdown};
+use pyo3::prelude::*;
+use tokio::sync::Mutex;
+
+use crate::error::Result;
+use crate::local::{Local, Slot};
+use crate::record::Record;
+use crate::task::Task;
+
+enum Source {
+    Changes(lockstep_client::Watch),
+    Holders(Observer),
+}
+
+#[derive(IntoPyObject)]
+enum Item {
+    Batch(Record<Batch>),
+    Holder(Option<Record<HoldInfo>>),
+}
+
+#[pyclass(frozen, generic, module = "lockstep._native")]
+pub(crate) struct Watch(Local<(Slot<Arc<Mutex<Source>>>, Shutdown)>);
+
+impl Watch {
+    pub(crate) fn changes(watch: lockstep_client::Watch) -> Watch {
+        Watch::new(Source::Changes(watch))
+    }
+
+    pub(crate) fn holders(observer: Observer) -> Watch {
+        Watch::new(Source::Holders(observer))
+    }
+
+    fn new(source: Source) -> Watch {
+        Watch(Local::new((Slot::new(Arc::new(Mutex::new(source))), Shutdown::new())))
+    }
+}
+
+#[pymethods]
+impl Watch {
+    /// Cancelling the task loses no item.
+    fn next(&self) -> Result<Task> {
+        let closed = || Error::Closed { operation: "watching".to_owned() };
+        let (source, shutdown) = self.0.get()?;
+        let (source, shutdown) = (source.cloned().ok_or_else(closed)?, shutdown.triggered());
+        let next = async move {
+            Ok(match &mut *source.lock().await {
+                Source::Changes(watch) => Item::Batch(Record(watch.next().await?)),
+                Source::Holders(observer) => Item::Holder(observer.next().await?.map(Record)),
+            })
+        };
+        Ok(Task::new(async move {
+            tokio::select! {
+                biased;
+                () = shutdown => Err(closed().into()),
+                item = next => item,
+            }
+        }))
+    }
+
+    fn close(&self) {
+        if let Ok((source, shutdown)) = self.0.get() {
+            source.take();
+            shutdown.trigger();
+        }
+    }
+}

@@ -1,0 +1,47 @@
+import os
+import shutil
+import subprocess
+import sys
+import textwrap
+from collections.abc import Callable, Iterator
+from typing import TypeAlias
+
+import pytest
+
+from lockstep.testing import Server
+
+NAME = "/ls/test/job"
+BINARY = os.path.abspath(shutil.which(os.environ.get("LOCKSTEP_BINARY", "lockstep")) or "lockstep")
+
+Spawn: TypeAlias = Callable[[str], "subprocess.Popen[str]"]
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+@pytest.fixture
+def server(lockstep_server: Server) -> Server:
+    return lockstep_server
+
+
+@pytest.fixture
+def spawn(server: Server) -> Iterator[Spawn]:
+    """Runs a script that has `client`, whose TTL is too long for an expiry to pass as a release."""
+    processes = []
+
+    def start(script: str) -> "subprocess.Popen[str]":
+        prelude = "import asyncio, os, sys, threading, time, lockstep\n"
+        prelude += f"NAME = {NAME!r}\nclient = lockstep.Client(ttl=60)\n"
+        # Python 3.12 warns about any fork in a process with threads.
+        flags = ["-u", "-W", "error", "-W", "ignore:This process:DeprecationWarning"]
+        command = [sys.executable, *flags, "-c", prelude + textwrap.dedent(script)]
+        pipe = subprocess.PIPE
+        processes.append(subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True))
+        return processes[-1]
+
+    yield start
+    for process in processes:
+        with process:
+            process.kill()

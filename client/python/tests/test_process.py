@@ -1,0 +1,151 @@
+"""Signals, forks and interpreter exit."""
+
+import signal
+import subprocess
+
+import pytest
+
+from conftest import NAME, Spawn
+from lockstep import Client
+from lockstep.testing import Server
+
+
+def read_line(process: "subprocess.Popen[str]") -> str:
+    assert process.stdout and process.stderr
+    return process.stdout.readline().strip() or process.stderr.read()
+
+
+def assert_clean_exit(process: "subprocess.Popen[str]", code: int = 0) -> None:
+    assert (process.communicate(timeout=60)[1], process.returncode) == ("", code)
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [
+        "client.lock(NAME).acquire()",
+        "client.lock(NAME).lease(60)",
+        "asyncio.run(lockstep.AsyncClient(ttl=60).lock(NAME).acquire())",
+    ],
+)
+@pytest.mark.parametrize("then", ["input()", "pass"])
+def test_ctrl_c_leaves_the_queue(
+    server: Server, lockstep_client: Client, spawn: Spawn, wait: str, then: str
+) -> None:
+    with lockstep_client.lock(NAME):
+        process = spawn(f"""
+            import signal
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            try:
+                {wait}
+            except KeyboardInterrupt:
+                print("interrupted")
+                {then}
+        """)
+        server.wait_for(NAME, waiters=1, timeout=30)
+        process.send_signal(signal.SIGINT)
+        assert read_line(process) == "interrupted"
+        server.wait_for(NAME, waiters=0)
+
+
+@pytest.mark.parametrize("end", ["pass", "sys.exit(3)"])
+def test_exit_releases_locks_and_stops_daemon_threads(server: Server, spawn: Spawn, end: str) -> None:
+    process = spawn(f"""
+        def spin(hold):
+            while hold.fence:
+                time.sleep(0)
+        hold = client.lock(NAME).acquire()
+        asyncio.run(lockstep.AsyncClient(ttl=60).lock("/ls/test/async").acquire())
+        for work in client.lock(NAME).acquire, lambda: list(client.watch(NAME)), lambda: spin(hold):
+            threading.Thread(target=work, daemon=True).start()
+        sys.stdin.read()
+        {end}
+    """)
+    server.wait_for(NAME, waiters=1, timeout=30)
+    assert_clean_exit(process, 0 if end == "pass" else 3)
+    server.wait_for(NAME, holders=0, timeout=0)
+    server.wait_for("/ls/test/async", holders=0, timeout=0)
+
+
+def test_exit_is_bounded_during_an_outage(server: Server, spawn: Spawn) -> None:
+    process = spawn("client.lock(NAME).acquire(); print('held'); sys.stdin.read()")
+    assert read_line(process) == "held"
+    with server.outage():
+        process.communicate(timeout=10)
+    assert process.returncode == 0
+
+
+def test_forked_child_neither_uses_nor_releases_the_parents_locks(spawn: Spawn) -> None:
+    process = spawn("""
+        import gc
+        def assert_forked(call):
+            try:
+                call()
+            except lockstep.ForkedError:
+                return
+            raise AssertionError(call)
+
+        lock, parent_id = client.lock(NAME, reentrant="job"), client.id
+        with lock as hold, client.lock("/ls/test/lease").lease(60) as lease, client.watch(NAME) as watch:
+            if child := os.fork():
+                assert os.waitpid(child, 0)[1] == 0
+                assert client.check(NAME, hold.token) and client.check(lease.name, lease.token)
+                assert next(watch).is_initial_state and client.get("/ls/test/child").holders == []
+            else:
+                assert not hold.held and not lease.held
+                for call in lambda: hold.fence, hold.release, hold.wait_lost, lease.release, watch.next:
+                    assert_forked(call)
+                assert lock.try_acquire() is None and client.id != parent_id
+                lockstep.Client(ttl=60).lock("/ls/test/child").acquire()
+        client.close()
+        del client, lock, hold, lease, watch
+        gc.collect()
+    """)
+    assert_clean_exit(process)
+
+
+def test_multiprocessing_workers_exclude_each_other_while_the_parent_is_busy(spawn: Spawn) -> None:
+    process = spawn("""
+        import multiprocessing
+        context = multiprocessing.get_context("fork")
+        counter, async_client = context.RawValue("i"), lockstep.AsyncClient()
+
+        def increment():
+            value = counter.value
+            time.sleep(0.002)
+            counter.value = value + 1
+
+        async def increment_async():
+            async with async_client.lock(NAME):
+                increment()
+
+        def work():
+            with client.lock(NAME):
+                increment()
+            asyncio.run(increment_async())
+
+        def churn():
+            while True:
+                with client.lock("/ls/test/churn"):
+                    pass
+
+        threading.Thread(target=churn, daemon=True).start()
+        work()
+        workers = [context.Process(target=work, daemon=True) for _ in range(20)]
+        for worker in workers:
+            worker.start()
+        for worker in workers:
+            worker.join(30)
+        assert counter.value == 42
+    """)
+    assert_clean_exit(process)
+
+
+def test_fixtures_are_available_without_configuration(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile("""
+        import lockstep
+
+        def test_application(lockstep_server):
+            with lockstep.Client() as client, client.lock("/ls/shop/import"):
+                lockstep_server.wait_for("/ls/shop/import")
+    """)
+    pytester.runpytest_subprocess().assert_outcomes(passed=1)
