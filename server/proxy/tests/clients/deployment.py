@@ -1,0 +1,157 @@
+"""A secured cluster of three nodes, with three proxies behind HAProxy."""
+
+import contextlib
+import json
+import os
+import secrets
+import socket
+import ssl
+import subprocess
+import time
+import urllib.request
+
+import grpc
+from lockstep_pb2_grpc import LockServiceStub
+
+import lockstep
+
+BINARY = os.environ["LOCKSTEP_BINARY"]
+# Outgoing connections use 127.0.0.1, so they cannot take the port of a process that is restarting.
+HOST = "127.0.0.34"
+IDS = (1, 2, 3)
+
+
+def wait_until(condition, timeout=30):
+    deadline = time.monotonic() + timeout
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"timed out after {timeout} s"
+        time.sleep(0.05)
+    return result
+
+
+def free_addresses(count):
+    with contextlib.ExitStack() as stack:
+        listeners = [stack.enter_context(socket.create_server((HOST, 0))) for _ in range(count)]
+        return [f"{HOST}:{listener.getsockname()[1]}" for listener in listeners]
+
+
+def tls_flags(name):
+    return f"--tls-ca certs/ca.crt --tls-cert certs/{name}.crt --tls-key certs/{name}.key"
+
+
+class Deployment:
+    def __init__(self, directory):
+        self.directory = directory
+        self.ca, self.token_file = directory / "certs/ca.crt", directory / "shop.token"
+        self.balancer, *addresses = free_addresses(10)
+        self.nodes, self._peers, self.proxies = (dict(zip(IDS, addresses[i::3])) for i in range(3))
+        self.endpoints = ",".join(self.nodes.values())
+        self.processes = {}
+        self.admin = None
+
+    def start(self):
+        self._run("cert ca test")
+        for client in ("ops", "shop"):
+            self._run(f"cert client {client}")
+        self._run(f"cert proxy proxy --host {HOST},localhost")
+        cluster = secrets.token_hex(16)
+        members = ", ".join(
+            f'{{ id = {i}, client = "{self.nodes[i]}", peer = "{self._peers[i]}" }}' for i in IDS
+        )
+        for i in IDS:
+            self._run(f"cert node db{i} --host {HOST}")
+            self._run(f"format --data data{i} --node {i} --cells 2 --cluster {cluster} --segment-mib 4")
+            (self.directory / f"node{i}.toml").write_text(f"""
+                data = "data{i}"
+                node = {i}
+                admins = ["cert:ops"]
+                tls = {{ ca = "certs/ca.crt", cert = "certs/db{i}.crt", key = "certs/db{i}.key" }}
+                nodes = [{members}]
+            """)
+            self.start_node(i)
+        (self.directory / "policy.toml").write_text(f"""
+            principals."cert:shop" = {{}}
+            principals."token:shop".tokens = ["{self._run("token create shop.token")}"]
+            namespaces.shop.lock = ["cert:shop", "token:shop"]
+        """)
+        self.token = self.token_file.read_text().strip()
+        self._run(f"policy apply policy.toml --timeout 1m --endpoints {self.endpoints} {tls_flags('ops')}")
+        ops = lockstep.Tls(self.ca, self.directory / "certs/ops.crt", self.directory / "certs/ops.key")
+        self.admin = lockstep.Client(self.endpoints, tls=ops, trust_env=False)
+        for i in IDS:
+            self.start_proxy(i)
+        self._start_balancer()
+
+    def _run(self, arguments):
+        return subprocess.check_output([BINARY, *arguments.split()], cwd=self.directory, text=True).strip()
+
+    def _spawn(self, name, command):
+        with open(self.directory / f"{name}.log", "a") as log:
+            self.processes[name] = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
+
+    def start_node(self, i):
+        self._spawn(f"node{i}", [BINARY, "serve", "--config", f"node{i}.toml"])
+
+    def start_proxy(self, i):
+        arguments = f"proxy --listen {self.proxies[i]} --endpoints {self.endpoints} {tls_flags('proxy')}"
+        self._spawn(f"proxy{i}", [BINARY, *arguments.split()])
+        wait_until(lambda: self._is_ready(self.proxies[i]))
+
+    def _is_ready(self, address):
+        context = ssl.create_default_context(cafile=self.ca)
+        with (
+            contextlib.suppress(OSError),
+            urllib.request.urlopen(f"https://{address}/readyz", None, 5, context=context),
+        ):
+            return True
+
+    def _start_balancer(self):
+        certs = self.directory / "certs"
+        (certs / "balancer.pem").write_text(
+            (certs / "proxy.crt").read_text() + (certs / "proxy.key").read_text()
+        )
+        servers = "\n".join(f"server proxy{i} {address}" for i, address in self.proxies.items())
+        # HTTP mode balances each call, not each connection.
+        (self.directory / "haproxy.cfg").write_text(f"""
+            global
+                maxconn 500
+                log stdout format raw local0
+            listen lockstep
+                mode http
+                bind {self.balancer} ssl crt certs/balancer.pem alpn h2,http/1.1
+                balance roundrobin
+                timeout connect 2s
+                timeout client 60s
+                timeout server 60s
+                log global
+                log-format "%s %ST %HP %ts"
+                option redispatch 1
+                default-server ssl ca-file certs/ca.crt alpn h2 check inter 500ms
+                {servers}\n""")
+        self._spawn("haproxy", ["haproxy", "-db", "-f", "haproxy.cfg"])
+        wait_until(lambda: self._is_ready(self.balancer))
+
+    def kill(self, name):
+        self.processes[name].kill()
+        self.processes[name].wait()
+
+    def leaders(self):
+        """Waits until all nodes have caught up, and returns the ids of those that lead a cell."""
+        options = f"--endpoints {self.endpoints} {tls_flags('ops')}"
+        health = [BINARY, "health", *options.split()]
+        wait_until(lambda: subprocess.run(health, cwd=self.directory, capture_output=True).returncode == 0)
+        return [cell["leader"] for cell in json.loads(self._run(f"status --json {options}"))["cells"]]
+
+    @contextlib.contextmanager
+    def stub(self):
+        """Connects to the load balancer with a token."""
+        tls = grpc.ssl_channel_credentials(self.ca.read_bytes())
+        credentials = grpc.composite_channel_credentials(tls, grpc.access_token_call_credentials(self.token))
+        with grpc.secure_channel(self.balancer, credentials) as channel:
+            yield LockServiceStub(channel)
+
+    def close(self):
+        if self.admin:
+            self.admin.close()
+        for name in self.processes:
+            self.kill(name)
