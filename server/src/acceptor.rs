@@ -3,8 +3,6 @@
 //! Each port has its own threads and limits, so peers never queue behind clients. A connection then moves to
 //! the shard that its Hello names, which validates it.
 
-mod admission;
-
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -13,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lockstep_core::hello::{Port, shard_of};
+use lockstep_proxy::admission::{Admission, Permits, Registration, linger};
 use lockstep_tls::{ChannelError, Established, Inbound};
 use lockstep_wire::NodeId;
 use lockstep_wire::frame::Assembler;
@@ -24,7 +23,6 @@ use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use self::admission::{Admission, Permits, Registration};
 use crate::descriptors::Descriptors;
 use crate::report::Reporter;
 use crate::shard::handoff::{Handoff, Mailboxes};
@@ -39,8 +37,6 @@ const HANDSHAKES_MAX: usize = 1_024;
 const TLS_HANDSHAKES_MAX: usize = 4_096;
 /// Delay after a failed accept, such as `ENFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// How long and how much to read from a rejected connection.
-const LINGER: (Duration, u64) = (Duration::from_secs(1), 32 * 1024);
 
 /// How a connection left the acceptor.
 #[derive(Clone, Copy, Debug)]
@@ -246,10 +242,4 @@ fn route(mut bytes: &[u8], shards: u16) -> Option<u16> {
         Role::Client => Some(shard_of(frame.header.cell, shards)),
         Role::PeerControl(peer) | Role::PeerBulk(peer) => (peer.shard < shards).then_some(peer.shard),
     }
-}
-
-/// Discards input after a rejection. Closing with unread input sends a reset, which can hide the reason.
-pub(crate) async fn linger(socket: &mut TcpStream) {
-    let _ = socket.shutdown().await;
-    let _ = timeout(LINGER.0, tokio::io::copy(&mut socket.take(LINGER.1), &mut tokio::io::sink())).await;
 }

@@ -9,6 +9,8 @@ mod format;
 #[cfg(target_os = "linux")]
 mod logging;
 #[cfg(target_os = "linux")]
+mod proxy;
+#[cfg(target_os = "linux")]
 mod restore;
 #[cfg(target_os = "linux")]
 mod serve;
@@ -43,6 +45,8 @@ pub(crate) enum Command {
     Restore(restore::RestoreArgs),
     #[cfg(target_os = "linux")]
     Serve(serve::ServeArgs),
+    #[cfg(target_os = "linux")]
+    Proxy(Box<proxy::ProxyArgs>),
     Snapshot(snapshot::SnapshotArgs),
     #[cfg(target_os = "linux")]
     Wal(wal::WalArgs),
@@ -59,6 +63,8 @@ impl Command {
             Command::Format(args) => format::run(&args),
             #[cfg(target_os = "linux")]
             Command::Serve(args) => serve::run(&args),
+            #[cfg(target_os = "linux")]
+            Command::Proxy(args) => proxy::run(&args),
             #[cfg(target_os = "linux")]
             Command::Wal(args) => wal::run(&args),
             Command::Snapshot(args) => snapshot::run(&args),
@@ -89,6 +95,25 @@ fn print_completions(args: &CompletionsArgs) -> u8 {
     clap_complete::generate(args.shell, &mut arguments, "lockstep", &mut script);
     print(&String::from_utf8_lossy(&script));
     0
+}
+
+/// Runs a server with logging, and reports its error in the same format.
+#[cfg(target_os = "linux")]
+fn run_logged(format: logging::LogFormat, serve: impl FnOnce() -> anyhow::Result<()>) -> u8 {
+    let log_guard = logging::init("info", format);
+    let outcome = serve();
+    if format == logging::LogFormat::Text {
+        // Flush the log before printing the final error.
+        drop(log_guard);
+        return report_server_exit(outcome);
+    }
+    match outcome {
+        Ok(()) => 0,
+        Err(error) => {
+            tracing::error!("{error:#}");
+            server_exit_code(&error)
+        }
+    }
 }
 
 /// Prints the server's error, if any, and returns its exit code.

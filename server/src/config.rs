@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
 use lockstep_ring::IoMode;
@@ -64,6 +65,21 @@ pub struct ServeConfig {
     pub tls: Option<ServerOptions>,
     /// Whether plaintext is allowed on addresses other than loopback.
     pub is_insecure: bool,
+    /// The embedded proxy, if any.
+    pub proxy: Option<ProxyTable>,
+}
+
+/// The `[proxy]` table.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ProxyTable {
+    /// Listen address, as `host:port`.
+    pub listen: String,
+    /// The number of threads. Defaults to 1.
+    pub threads: Option<NonZeroUsize>,
+    /// How long to keep serving after SIGTERM, with failing probes.
+    #[serde(default)]
+    pub drain_delay_ms: u16,
 }
 
 #[derive(Debug, Deserialize)]
@@ -84,6 +100,7 @@ struct ConfigFile {
     #[serde(default)]
     insecure: bool,
     tls: Option<ServerOptions>,
+    proxy: Option<ProxyTable>,
     nodes: Vec<NodeTable>,
 }
 
@@ -199,6 +216,7 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
         node: own.node,
         nodes: nodes.clone(),
         is_joining: file.join,
+        has_proxy: file.proxy.is_some(),
         admins: admins.or_else(|reason| invalid("admins", reason))?,
         state_bytes_max,
         timing,
@@ -220,6 +238,9 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
     for address in [&own.client, &own.peer].into_iter().chain(&file.listen.http) {
         http_hosts.push(split_address("listen", address)?.0.to_owned());
     }
+    if let Some(proxy) = &file.proxy {
+        http_hosts.push(split_address("proxy.listen", &proxy.listen)?.0.to_owned());
+    }
     Ok(ServeConfig {
         node,
         io,
@@ -229,6 +250,7 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
         http_hosts,
         tls: file.tls,
         is_insecure: file.insecure,
+        proxy: file.proxy,
     })
 }
 
@@ -391,6 +413,7 @@ mod tests {
             ("node = 2", "node = 2\ntiming.read_index_interval_ms = 0", "`timing.read_index_interval_ms`"),
             ("node = 2", "node = 2\ntiming.rebalance_delay_ms = 500", "`timing.rebalance_delay_ms`"),
             ("node = 2", "node = 2\nlisten.http = \"127.0.0.2:7400\"", "`listen.http`"),
+            ("node = 2", "node = 2\nproxy.listen = \"7410\"", "`proxy.listen`"),
             ("node = 2", "node = 2\nelection = 5", "election"),
             ("id = 1", "id = 1\nport = 5", "port"),
         ] {

@@ -9,7 +9,6 @@
 //! These endpoints need no identity and expose no lock names, session ids or client ids.
 
 mod exposition;
-mod guard;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -24,6 +23,8 @@ use axum::{Router, middleware};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use lockstep_proxy::admission::linger;
+use lockstep_proxy::guard::{self, Guard};
 use lockstep_ring::Backend;
 use lockstep_shard::CellStatus;
 use lockstep_wire::NodeId;
@@ -34,8 +35,8 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 
-use self::guard::Guard;
-use crate::acceptor::{Ingress, linger};
+pub use self::exposition::process_registry;
+use crate::acceptor::Ingress;
 use crate::node::NodeError;
 use crate::shard::handoff::StatusReport;
 
@@ -125,12 +126,13 @@ pub fn serve(listener: TcpListener, handle: StatusHandle, hosts: Vec<String>) ->
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(kernel)?;
     let ingress = Arc::clone(&handle.0.ingress);
     let is_tls = ingress.tls.as_ref().is_some_and(|tls| tls.state().http_port.is_some());
+    let guard = Guard { is_tls, hosts: hosts.into(), setting: "listen.http_hosts" };
     let routes = Router::new()
         .route("/metrics", get(metrics))
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .route("/version", get(version))
-        .layer(middleware::from_fn_with_state(Guard { is_tls, hosts: hosts.into() }, guard::filter))
+        .layer(middleware::from_fn_with_state(guard, guard::filter))
         .with_state(handle);
     let run = move || {
         if let Err(error) = runtime.block_on(accept(listener, routes, ingress)) {

@@ -104,6 +104,7 @@ impl DevCluster {
             nodes: nodes.clone(),
             admins: Vec::new(),
             is_joining: false,
+            has_proxy: false,
             state_bytes_max: lockstep_core::STATE_BYTES_MAX,
             timing: Timing::default(),
         };

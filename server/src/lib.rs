@@ -11,6 +11,7 @@ mod descriptors;
 pub mod dev;
 pub mod format;
 pub mod node;
+pub mod proxy;
 mod report;
 mod resolver;
 pub mod restore;

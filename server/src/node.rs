@@ -110,6 +110,8 @@ pub struct NodeConfig {
     pub nodes: Vec<NodeAddress>,
     /// Whether the node waits to be added to an existing cluster instead of bootstrapping.
     pub is_joining: bool,
+    /// Whether to leave half of the open file limit to an embedded proxy.
+    pub has_proxy: bool,
     /// Principals that administer the cluster regardless of its policy.
     pub admins: Vec<lockstep_core::NodeAdmin>,
     /// Memory quota of each cell's replicated state.
@@ -272,7 +274,7 @@ impl StopHandle {
 pub struct Node {
     backend: Backend,
     node: NodeId,
-    ingress: Arc<Ingress>,
+    pub(crate) ingress: Arc<Ingress>,
     stop_handle: StopHandle,
     shards: Vec<JoinHandle<()>>,
     exits: mpsc::Receiver<Result<(), ShardError>>,
@@ -298,7 +300,7 @@ impl Node {
         if lockstep_wire::mutant::ENABLED {
             return Err(NodeError::MutantBuild);
         }
-        let open_files = raise_open_files();
+        let open_files = raise_open_files() / if config.has_proxy { 2 } else { 1 };
         let LockedDirectory { directory, superblock } = locked;
         let mailboxes: Mailboxes = Arc::new((0..superblock.shards).map(|_| Mailbox::default()).collect());
         let stop = Arc::new(AtomicBool::new(false));
@@ -442,7 +444,7 @@ pub fn check_host(data: &Path, io: IoMode, shards: u16) -> Result<Backend, NodeE
 }
 
 /// Raises the open file limit to the hard limit and returns it.
-fn raise_open_files() -> u64 {
+pub(crate) fn raise_open_files() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     // The soft limit only exists to protect programs that use `select`. A failure is harmless, because the
     // limit is read back.

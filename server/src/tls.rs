@@ -20,7 +20,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// A handle to the TLS threads, which exit when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Tls {
-    state: watch::Receiver<Arc<ServerState>>,
+    pub(crate) state: watch::Receiver<Arc<ServerState>>,
     steps: mpsc::Sender<DialStep>,
 }
 
@@ -36,8 +36,7 @@ pub(crate) struct DialStep {
 
 impl Tls {
     pub(crate) fn start(files: ServerTls, mailboxes: Mailboxes) -> io::Result<Tls> {
-        let (publisher, state) = watch::channel(files.state());
-        thread::Builder::new().name("tls-reload".to_owned()).spawn(move || reload(files, &publisher))?;
+        let state = start_reloading(files)?;
         let (steps, queue) = mpsc::channel::<DialStep>();
         let latest = state.clone();
         thread::Builder::new().name("tls-dial".to_owned()).spawn(move || {
@@ -78,6 +77,13 @@ impl DialStep {
         }
         result.map(|()| channel).map_err(|error| error.to_string())
     }
+}
+
+/// Reloads the files on a thread, until the last receiver is dropped.
+pub(crate) fn start_reloading(files: ServerTls) -> io::Result<watch::Receiver<Arc<ServerState>>> {
+    let (publisher, state) = watch::channel(files.state());
+    thread::Builder::new().name("tls-reload".to_owned()).spawn(move || reload(files, &publisher))?;
+    Ok(state)
 }
 
 fn reload(mut files: ServerTls, publisher: &watch::Sender<Arc<ServerState>>) {

@@ -42,6 +42,14 @@ enum CertCommand {
         #[arg(long, value_name = "HOST,...", value_delimiter = ',', required = true)]
         host: Vec<String>,
     },
+    /// Issue a proxy certificate. It can act as any principal that has a client certificate.
+    Proxy {
+        #[command(flatten)]
+        issue: IssueArgs,
+        /// The DNS names and IP addresses that callers connect to.
+        #[arg(long, value_name = "HOST,...", value_delimiter = ',', required = true)]
+        host: Vec<String>,
+    },
     /// Issue a client certificate for the principal cert:NAME.
     Client(IssueArgs),
     /// Show the names, expiry and fingerprint of the certificates in a file.
@@ -89,6 +97,7 @@ fn execute(command: CertCommand) -> Outcome {
     match command {
         CertCommand::Ca { cluster, dir, valid_for } => created(&issue::create_ca(&dir, &cluster, valid_for)?),
         CertCommand::Node { issue, host } => issue.run(CertificateRole::Node, &host),
+        CertCommand::Proxy { issue, host } => issue.run(CertificateRole::Proxy, &host),
         CertCommand::Client(issue) => issue.run(CertificateRole::Client, &[]),
         CertCommand::Show { file, fingerprint: false } => show(&file),
         CertCommand::Show { file, fingerprint: true } => {

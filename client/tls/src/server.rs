@@ -1,4 +1,4 @@
-//! A node's TLS settings and their reloading.
+//! A node's or proxy's TLS settings and their reloading.
 //!
 //! The CA bundle, certificate and key are replaced together, and only if the node would accept itself as a
 //! peer. The deny-list reloads separately, so that a broken certificate file cannot delay a revocation.
@@ -8,17 +8,18 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use lockstep_wire::transport::CertificateIdentity;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::UnixTime;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, ServerConfig, ServerConnection};
 
 use crate::error::describe_certificate;
 use crate::files::{self, PemFile};
 use crate::roles::{ClusterName, Roles};
 use crate::verifier::{Required, Verifier};
-use crate::{Error, Fingerprint, format_time};
+use crate::{Certificate, ClientOptions, Error, Fingerprint, format_time};
 
 const DEFAULT_EXPIRY_WARNING_DAYS: u16 = 30;
 
@@ -58,6 +59,18 @@ pub struct ServerOptions {
 }
 
 impl ServerOptions {
+    /// Returns the options for connecting to nodes with the same files.
+    pub fn to_client(&self) -> ClientOptions {
+        ClientOptions {
+            ca: Some(self.ca.clone()),
+            cert: Some(self.cert.clone()),
+            key: Some(self.key.clone()),
+            server_name: None,
+            cluster: self.cluster.clone(),
+            node_names: self.node_names.clone(),
+        }
+    }
+
     fn read(&self) -> Result<[PemFile; 3], Error> {
         Ok([PemFile::read(&self.ca)?, PemFile::read(&self.cert)?, PemFile::read(&self.key)?])
     }
@@ -88,10 +101,10 @@ struct Material {
 }
 
 impl Material {
-    fn new(files: [PemFile; 3], roles: Roles) -> Result<Material, Error> {
+    fn new(files: [PemFile; 3], roles: Roles, required: Required) -> Result<Material, Error> {
         let [ca, cert, key] = &files;
         let own = cert.with_key(key)?;
-        let verifier = Verifier::new(ca.roots()?, roles, Required::Node);
+        let verifier = Verifier::new(ca.roots()?, roles, required);
         let (leaf, rest, now) = (&own.cert[0], &own.cert[1..], UnixTime::now());
         verifier
             .verify_client_cert(leaf, rest, now)
@@ -128,6 +141,8 @@ pub struct ServerState {
     pub(crate) roles: Roles,
     /// For the HTTP port, unless it is plaintext. Client certificates are optional.
     pub http_port: Option<Arc<ServerConfig>>,
+    /// For a proxy's port: like the client port, with ALPN for HTTP/2 and HTTP/1.1.
+    pub proxy_port: Arc<ServerConfig>,
     /// For connecting to peers. Ignores the server name.
     pub dialing: Arc<ClientConfig>,
     /// The deny-list. Established connections must be checked against it.
@@ -142,6 +157,15 @@ pub struct ServerState {
     pub warning: String,
 }
 
+impl ServerState {
+    /// Returns the certificate, if any, that a completed handshake with these settings has verified.
+    pub fn identify(&self, connection: &ServerConnection) -> Option<(Certificate, CertificateIdentity)> {
+        let certificate = Certificate::parse(connection.peer_certificates()?.first()?).ok()?;
+        let identity = self.roles.identify(&certificate).ok()?;
+        Some((certificate, identity))
+    }
+}
+
 impl ServerTls {
     /// Reads and validates the files.
     ///
@@ -149,6 +173,19 @@ impl ServerTls {
     ///
     /// Fails if a file is unreadable or malformed, or the certificate is not a valid node certificate.
     pub fn load(options: ServerOptions) -> Result<ServerTls, Error> {
+        ServerTls::load_as(options, Required::Node)
+    }
+
+    /// Like [`ServerTls::load`], for a proxy.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable or malformed, or the certificate is not a valid proxy certificate.
+    pub fn load_proxy(options: ServerOptions) -> Result<ServerTls, Error> {
+        ServerTls::load_as(options, Required::Proxy)
+    }
+
+    fn load_as(options: ServerOptions, required: Required) -> Result<ServerTls, Error> {
         let files = options.read()?;
         let [_, cert, _] = &files;
         let cluster = options.cluster.clone().or(cert.parsed()?[0].cluster());
@@ -156,7 +193,7 @@ impl ServerTls {
             cluster: cluster.map_or(ClusterName::Unnamed, ClusterName::Exactly),
             patterns: [&options.node_names, &options.proxy_names, &options.client_names].map(Vec::clone),
         };
-        let (material, denied) = (Material::new(files, roles)?, options.read_deny_list()?);
+        let (material, denied) = (Material::new(files, roles, required)?, options.read_deny_list()?);
         Ok(ServerTls { options, material, denied, reload_errors: Vec::new() })
     }
 
@@ -178,7 +215,8 @@ impl ServerTls {
         let files = self.options.read()?;
         let has_changed = files != self.material.files;
         if has_changed {
-            self.material = Material::new(files, self.material.verifier.roles.clone())?;
+            let verifier = &self.material.verifier;
+            self.material = Material::new(files, verifier.roles.clone(), verifier.required)?;
         }
         Ok(has_changed)
     }
@@ -188,8 +226,12 @@ impl ServerTls {
         let Material { verifier, own, fingerprint, expiries, .. } = &self.material;
         let port = |required| verifier.with(&self.denied, required).into_server_config(Arc::clone(own));
         let requires_client_cert = self.options.require_client_cert;
+        let client_port = port(if requires_client_cert { Required::AnyRole } else { Required::Optional });
+        let mut proxy_port = ServerConfig::clone(&client_port);
+        proxy_port.alpn_protocols = vec![b"h2".into(), b"http/1.1".into(), b"http/1.0".into()];
         Arc::new(ServerState {
-            client_port: port(if requires_client_cert { Required::AnyRole } else { Required::Optional }),
+            client_port,
+            proxy_port: Arc::new(proxy_port),
             peer_port: port(Required::Node),
             roles: verifier.roles.clone(),
             http_port: self.options.http.unwrap_or(true).then(|| port(Required::Optional)),

@@ -37,6 +37,8 @@ pub(crate) enum Required {
     NodeAtHost,
     /// Any node certificate, because nodes trust each other fully.
     Node,
+    /// Any proxy certificate.
+    Proxy,
     /// A certificate with any role.
     AnyRole,
     /// A certificate with any role, or none.
@@ -49,7 +51,7 @@ pub(crate) struct Verifier {
     client_chains: Arc<dyn ClientCertVerifier>,
     pub(crate) roles: Roles,
     denied: DenyList,
-    required: Required,
+    pub(crate) required: Required,
 }
 
 impl Verifier {
@@ -96,11 +98,16 @@ impl Verifier {
             return Err(CertificateError::Revoked);
         }
         let identity = self.roles.identify(&certificate).map_err(reject)?;
-        if matches!(self.required, Required::Node | Required::NodeAtHost)
-            && identity.role != CertificateRole::Node
-        {
-            let (role, name) = (role_name(identity.role), identity.name);
-            return Err(reject(Error(format!("belongs to {role} {name}, but the node role is required"))));
+        let required = match self.required {
+            Required::Node | Required::NodeAtHost => CertificateRole::Node,
+            Required::Proxy => CertificateRole::Proxy,
+            Required::AnyRole | Required::Optional => return Ok(()),
+        };
+        if identity.role != required {
+            let (role, name, required) = (role_name(identity.role), identity.name, role_name(required));
+            return Err(reject(Error(format!(
+                "belongs to {role} {name}, but the {required} role is required"
+            ))));
         }
         Ok(())
     }
@@ -146,7 +153,7 @@ impl ServerCertVerifier for Verifier {
         let algorithms = PROVIDER.signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
         self.check_identity(leaf)?;
-        if self.required != Required::Node {
+        if !matches!(self.required, Required::Node | Required::Proxy) {
             verify_server_name(&parsed, host)?;
         }
         Ok(ServerCertVerified::assertion())

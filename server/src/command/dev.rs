@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lockstep_cli::pluralize;
+use lockstep_proxy::Proxy;
 use lockstep_ring::probe;
-use lockstep_server::IoMode;
 use lockstep_server::dev::{DevCluster, Topology};
 use lockstep_server::format::DEFAULT_CELLS;
+use lockstep_server::{IoMode, proxy};
 
 use super::logging::{self, LogFormat};
 use super::shutdown;
@@ -30,7 +31,14 @@ pub(crate) struct DevArgs {
     /// Client address of the first replica; the others use consecutive ports. Port 0 picks free ports
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7400")]
     listen: SocketAddr,
-    /// Allow a --listen address other than loopback. Connections are not encrypted
+    /// Address of the gRPC and HTTP API (default: the IP of --listen, with port 7410 if that uses port 7400, or
+    /// else a free port)
+    #[arg(long, value_name = "IP:PORT")]
+    proxy_listen: Option<SocketAddr>,
+    /// Host names that HTTP requests may use, besides localhost and IP addresses
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
+    hosts: Vec<String>,
+    /// Allow listen addresses other than loopback. Connections are not encrypted
     #[arg(long)]
     insecure: bool,
     /// I/O backend: auto, uring or epoll
@@ -40,11 +48,14 @@ pub(crate) struct DevArgs {
 
 /// Runs the cluster until it receives a shutdown signal.
 pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
-    ensure!(
-        arguments.insecure || arguments.listen.ip().is_loopback(),
-        "refusing to listen on {} without TLS; pass --insecure if every host on the network is trusted",
-        arguments.listen
-    );
+    let proxy_port = if arguments.listen.port() == DEFAULT_ENDPOINT.port() { proxy::DEFAULT_PORT } else { 0 };
+    let proxy_address = arguments.proxy_listen.unwrap_or(SocketAddr::new(arguments.listen.ip(), proxy_port));
+    for address in [arguments.listen, proxy_address] {
+        ensure!(
+            arguments.insecure || address.ip().is_loopback(),
+            "refusing to listen on {address} without TLS; pass --insecure if every host on the network is trusted",
+        );
+    }
     let _log_guard = logging::init("warn", LogFormat::Text);
     let temporary = match arguments.data {
         Some(_) => None,
@@ -64,11 +75,14 @@ pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Stop) })?;
     let cluster = DevCluster::start(&data, shape, arguments.listen, arguments.io)?;
-    print_banner(&cluster, shape, arguments, &data);
-    runtime.block_on(shutdown::wait(signals, cluster.nodes))
+    let endpoints = cluster.endpoints.iter().map(SocketAddr::to_string).collect();
+    let config = proxy::config(endpoints, None, &arguments.hosts, "--hosts");
+    let proxy = Proxy::start(proxy::bind(proxy_address)?, config).context("cannot start the proxy")?;
+    print_banner(&cluster, proxy.url(), shape, arguments, &data);
+    runtime.block_on(shutdown::wait(signals, cluster.nodes, Some(proxy)))
 }
 
-fn print_banner(cluster: &DevCluster, shape: Topology, arguments: &DevArgs, data: &Path) {
+fn print_banner(cluster: &DevCluster, url: &str, shape: Topology, arguments: &DevArgs, data: &Path) {
     let endpoints: Vec<String> = cluster.endpoints.iter().map(SocketAddr::to_string).collect();
     let endpoints = endpoints.join(",");
     let command = std::env::args().next().unwrap_or_else(|| "lockstep".to_owned());
@@ -80,7 +94,7 @@ fn print_banner(cluster: &DevCluster, shape: Topology, arguments: &DevArgs, data
     // The cluster is usable even if stdout is closed.
     let _ = writeln!(
         std::io::stdout(),
-        "lockstep {}: {}, {}, data in {}{}\nendpoints: {endpoints}\n\nTry this in another terminal:\n  \
+        "lockstep {}: {}, {}, data in {}{}\nendpoints: {endpoints}\nproxy: {url}\n\nTry this in another terminal:\n  \
          {command} lock{option} /ls/demo/job -- sh -c 'echo token $LOCKSTEP_TOKEN'\n  {command} status{option}\n\n\
          Press Ctrl-C to stop.",
         env!("CARGO_PKG_VERSION"),

@@ -2,17 +2,17 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lockstep_cli::print;
 use lockstep_server::node::check_host;
 use lockstep_server::{
-    IoMode, LockedDirectory, Node, NodeError, Ports, config, control, resolve_listen_address,
+    IoMode, LockedDirectory, Node, NodeError, Ports, config, control, proxy, resolve_listen_address,
 };
 use lockstep_tls::ServerTls;
 
-use super::logging::{self, LogFormat};
-use super::{report_server_exit, server_exit_code, shutdown};
+use super::logging::LogFormat;
+use super::{run_logged, shutdown};
 
 /// Run a cluster node.
 #[derive(Debug, Args)]
@@ -33,20 +33,7 @@ pub(crate) struct ServeArgs {
 
 /// Runs the node until shutdown or a fatal error.
 pub(crate) fn run(arguments: &ServeArgs) -> u8 {
-    let log_guard = logging::init("info", arguments.log_format);
-    let outcome = serve(arguments);
-    if arguments.log_format == LogFormat::Text {
-        // Flush the log before printing the final error.
-        drop(log_guard);
-        return report_server_exit(outcome);
-    }
-    match outcome {
-        Ok(()) => 0,
-        Err(error) => {
-            tracing::error!("{error:#}");
-            server_exit_code(&error)
-        }
-    }
+    run_logged(arguments.log_format, || serve(arguments))
 }
 
 fn serve(arguments: &ServeArgs) -> Result<()> {
@@ -63,10 +50,18 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         None => control::bind(control::DEFAULT_ADDRESS).ok(),
     };
     let (client, peer, node) = (ports.client, ports.peer, settings.node.node);
+    let proxy_listener = match &settings.proxy {
+        Some(table) => Some(proxy::bind(resolve_listen_address(&table.listen)?)?),
+        None => None,
+    };
+    let proxy_config = proxy::embedded(&settings)?;
     let tls = settings.tls.map(ServerTls::load).transpose().map_err(NodeError::from)?;
     let mut plaintext = if tls.is_some() { Vec::new() } else { vec![client, peer] };
     if tls.as_ref().is_none_or(|tls| tls.state().http_port.is_none()) {
         plaintext.extend(http.as_ref().map(|listener| listener.local_addr()).transpose()?);
+    }
+    if tls.is_none() {
+        plaintext.extend(proxy_listener.as_ref().map(|listener| listener.local_addr()).transpose()?);
     }
     for address in plaintext.into_iter().filter(|address| !address.ip().is_loopback()) {
         ensure!(settings.is_insecure, NodeError::Insecure(address));
@@ -92,8 +87,12 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         }
         None => "none".to_owned(),
     };
-    tracing::info!(%node, %client, %peer, http, io = %backend, tls = has_tls, "serving");
-    runtime.block_on(shutdown::wait(signals, vec![running]))?;
+    let proxy =
+        proxy_listener.zip(proxy_config).map(|(listener, config)| proxy::embed(&running, listener, config));
+    let proxy = proxy.transpose().context("cannot start the proxy")?;
+    let url = proxy.as_ref().map(|proxy| proxy.url());
+    tracing::info!(%node, %client, %peer, http, proxy = url, io = %backend, tls = has_tls, "serving");
+    runtime.block_on(shutdown::wait(signals, vec![running], proxy))?;
     tracing::info!(%node, "stopped");
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! Waits for nodes to exit after a shutdown signal or a fatal error.
+//! Waits for nodes and a proxy to exit after a shutdown signal or a fatal error.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use lockstep_proxy::Proxy;
 use lockstep_server::{Node, NodeError};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
@@ -34,8 +35,8 @@ impl Signals {
 }
 
 /// Waits for all nodes to exit, shutting them down gracefully on SIGINT or SIGTERM. Returns on the first
-/// failure.
-pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>) -> Result<()> {
+/// failure. The proxy drains first, because its last requests need the nodes.
+pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>, mut proxy: Option<Proxy>) -> Result<()> {
     let handles: Vec<_> = nodes.iter().map(Node::stop_handle).collect();
     let mut running = nodes.len();
     let (exit_sender, mut exits) = mpsc::unbounded_channel::<Result<(), NodeError>>();
@@ -43,14 +44,23 @@ pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>) -> Result<()> {
         let exit_sender = exit_sender.clone();
         std::thread::spawn(move || exit_sender.send(node.wait()).unwrap_or_default());
     }
-    while running > 0 {
+    let stop = |proxy: &Option<Proxy>| match proxy {
+        Some(proxy) => proxy.stop(),
+        None => handles.iter().for_each(lockstep_server::StopHandle::stop),
+    };
+    while running > 0 || handles.is_empty() && proxy.is_some() {
         tokio::select! {
-            _ = signals.interrupt.recv() => handles.iter().for_each(lockstep_server::StopHandle::stop),
-            _ = signals.terminate.recv() => handles.iter().for_each(lockstep_server::StopHandle::stop),
+            _ = signals.interrupt.recv() => stop(&proxy),
+            _ = signals.terminate.recv() => stop(&proxy),
             _ = signals.hang_up.recv() => match signals.on_hang_up {
                 OnHangUp::Ignore => tracing::info!("ignoring SIGHUP; restart the node to apply configuration changes"),
-                OnHangUp::Stop => handles.iter().for_each(lockstep_server::StopHandle::stop),
+                OnHangUp::Stop => stop(&proxy),
             },
+            Some(was_requested) = async { Some(proxy.as_ref()?.stopped().await) } => {
+                ensure!(was_requested, "the proxy stopped unexpectedly; see the log");
+                proxy = None;
+                stop(&proxy);
+            }
             exit = exits.recv() => {
                 exit.context("a node exited without reporting a result")??;
                 running -= 1;

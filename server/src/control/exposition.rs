@@ -37,18 +37,23 @@ pub(super) fn write(
     statuses: &[Option<StatusReport>],
     ingress: &Arc<Ingress>,
 ) -> String {
-    let mut registry = Registry::default();
+    let mut registry = process_registry(started);
     let shards = statuses.iter().flatten().cloned().collect();
     registry.sub_registry_with_prefix("lockstep").register_collector(Box::new(NodeCollector {
         backend,
         shards,
         ingress: Arc::clone(ingress),
     }));
-    let process = ProcessCollector { started };
-    registry.sub_registry_with_prefix("process").register_collector(Box::new(process));
     let mut page = String::new();
     text::encode(&mut page, &registry).expect("writing to a String cannot fail");
     page
+}
+
+/// Returns a registry with the standard `process_*` metrics.
+pub fn process_registry(started: SystemTime) -> Registry {
+    let mut registry = Registry::default();
+    registry.sub_registry_with_prefix("process").register_collector(Box::new(ProcessCollector { started }));
+    registry
 }
 
 /// The metrics of the shards that responded.

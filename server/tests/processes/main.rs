@@ -23,6 +23,7 @@ mod multi_lock;
 mod pause;
 mod pipes;
 mod policy;
+mod proxy;
 mod restart;
 mod shards;
 mod snapshot;

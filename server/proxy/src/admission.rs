@@ -1,4 +1,4 @@
-//! Limits the connections of one port that have not sent their Hello.
+//! Limits the pending connections of one port: those of a node before their Hello, and all those of a proxy.
 //!
 //! When the port is full, the address with the most pending connections loses its oldest. One address can
 //! therefore use spare capacity, as a NAT gateway must, but cannot displace another.
@@ -9,15 +9,20 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// A connection is safe from eviction for this long per pending connection. A full listen backlog then
 /// drains in about a second.
 const GRACE_PER_CONNECTION: Duration = Duration::from_micros(250);
 const GRACE_MIN: Duration = Duration::from_millis(20);
+/// How long and how much to read from a rejected connection.
+const LINGER: (Duration, u64) = (Duration::from_secs(1), 32 * 1024);
 
+/// The limits of one port.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub struct Admission {
     slots: Arc<Semaphore>,
     descriptors: Arc<Semaphore>,
     pending: Arc<Mutex<Pending>>,
@@ -25,21 +30,21 @@ pub(super) struct Admission {
 
 /// A connection's share of the port's limits.
 #[derive(Debug)]
-pub(super) struct Permits {
-    /// Held until a shard takes the connection.
-    pub(super) slot: OwnedSemaphorePermit,
+pub struct Permits {
+    /// Held while the connection is pending.
+    pub slot: OwnedSemaphorePermit,
     /// Held until the socket is closed.
-    pub(super) descriptor: OwnedSemaphorePermit,
+    pub descriptor: OwnedSemaphorePermit,
 }
 
 /// Makes a connection evictable until dropped.
 #[derive(Debug)]
-pub(super) struct Registration {
+pub struct Registration {
     pending: Arc<Mutex<Pending>>,
     source: IpAddr,
     id: u64,
     /// Completes on eviction.
-    pub(super) evicted: oneshot::Receiver<()>,
+    pub evicted: oneshot::Receiver<()>,
 }
 
 /// The pending connections of one source, by ascending id.
@@ -55,13 +60,14 @@ struct Pending {
 }
 
 impl Admission {
-    pub(super) fn new(slots: usize, descriptors: usize) -> Admission {
+    /// Allows `slots` pending connections, and `descriptors` connections in total.
+    pub fn new(slots: usize, descriptors: usize) -> Admission {
         let [slots, descriptors] = [slots, descriptors].map(|count| Arc::new(Semaphore::new(count)));
         Admission { slots, descriptors, pending: Arc::default() }
     }
 
     /// Waits for capacity, evicting if necessary. Returns `None` if established connections use all of it.
-    pub(super) async fn reserve(&self) -> Option<Permits> {
+    pub async fn reserve(&self) -> Option<Permits> {
         loop {
             let mut wait = GRACE_MIN;
             if self.slots.available_permits() == 0 || self.descriptors.available_permits() == 0 {
@@ -82,12 +88,9 @@ impl Admission {
         }
     }
 
-    pub(super) fn register(&self, address: IpAddr) -> Registration {
-        let source = match address.to_canonical() {
-            // One host can control a whole /64.
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-            address @ IpAddr::V4(_) => address,
-        };
+    /// Makes a connection from `address` evictable.
+    pub fn register(&self, address: IpAddr) -> Registration {
+        let source = source_of(address);
         let (evict, evicted) = oneshot::channel();
         let mut pending = lock(&self.pending);
         pending.next_id += 1;
@@ -130,6 +133,22 @@ impl Pending {
             self.queues.insert(source, queue);
         }
     }
+}
+
+pub(crate) fn source_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        // One host can control a whole /64.
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address @ IpAddr::V4(_) => address,
+    }
+}
+
+/// Discards input after a rejection. Closing with unread input sends a reset, which can hide the reason.
+pub async fn linger(socket: &mut TcpStream) {
+    let _ = socket.shutdown().await;
+    let _ =
+        tokio::time::timeout(LINGER.0, tokio::io::copy(&mut socket.take(LINGER.1), &mut tokio::io::sink()))
+            .await;
 }
 
 fn lock(pending: &Mutex<Pending>) -> MutexGuard<'_, Pending> {

@@ -1,0 +1,234 @@
+//! One caller's connection: the TLS handshake, the caller's identity, and the reasons to close it.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use axum::http::{HeaderMap, header};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use lockstep_client::Status;
+use lockstep_client::proxy::Caller;
+use lockstep_tls::{Certificate, ServerState};
+use lockstep_wire::transport::{CertificateIdentity, CertificateRole};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+
+use crate::admission::{Registration, linger};
+use crate::budget::Account;
+use crate::metrics::Closure;
+use crate::problem::Problem;
+use crate::router;
+use crate::server::Shared;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection is closed after a whole interval without requests, or without reading its responses.
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(60);
+/// How long an idle connection gets to acknowledge its closing.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
+const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(1);
+/// HTTP/2 pings detect callers that have disappeared.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+const STREAMS_MAX: u32 = 1_024;
+/// Limits a request's headers, and the buffered output of a stream.
+const BUFFER_BYTES_MAX: u32 = 16 * 1024;
+/// Limits unread input. A stream gets only part of it, so that a paused one does not block the others.
+const WINDOW_BYTES: u32 = 256 * 1024;
+
+/// What the requests of one connection share.
+pub(crate) struct Connection {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) account: Arc<Account>,
+    /// The caller of a request without a token, or `None` if the certificate is not a client's.
+    identity: Option<Caller>,
+    /// Whether the connection uses TLS or loopback.
+    is_private: bool,
+}
+
+impl Connection {
+    /// Returns the credentials to relay. The cell verifies the token and authorizes the request.
+    pub(crate) fn caller(&self, headers: &HeaderMap) -> Result<Caller, Problem> {
+        let reject = |detail| Problem::new(Status::Unauthenticated, detail);
+        let Some(authorization) = headers.get(header::AUTHORIZATION) else {
+            return self.identity.clone().ok_or_else(|| reject("the certificate must have the client role"));
+        };
+        if !self.is_private {
+            return Err(reject(
+                "tokens need TLS, except over loopback; replace this token, which was exposed",
+            ));
+        }
+        match authorization.to_str().ok().and_then(|text| text.split_once(' ')) {
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+                Ok(Caller::Token(Arc::new(token.parse().map_err(reject)?)))
+            }
+            _ => Err(reject("expected `authorization: Bearer <token>`")),
+        }
+    }
+}
+
+pub(crate) fn serve(
+    socket: TcpStream,
+    remote: SocketAddr,
+    mut registration: Registration,
+    shared: Arc<Shared>,
+) -> impl Future<Output = ()> {
+    // Subscribes before the task starts, so that a drain cannot miss it.
+    let draining = shared.draining.subscribe();
+    async move {
+        let result = tokio::select! {
+            biased;
+            result = run(socket, remote, &shared, draining) => result,
+            _ = &mut registration.evicted => Err(Closure::Evicted),
+        };
+        result.unwrap_or_else(|closure| shared.metrics.closed(closure));
+    }
+}
+
+async fn run(
+    socket: TcpStream,
+    remote: SocketAddr,
+    shared: &Arc<Shared>,
+    draining: watch::Receiver<bool>,
+) -> Result<(), Closure> {
+    // Fails only if the connection is already closed.
+    let _ = socket.set_nodelay(true);
+    let mut connection = Connection {
+        shared: Arc::clone(shared),
+        account: shared.budget.open(remote.ip()),
+        identity: Some(Caller::Anonymous),
+        is_private: shared.tls.is_some() || remote.ip().to_canonical().is_loopback(),
+    };
+    let Some(tls) = &shared.tls else { return Box::pin(serve_http(socket, connection, draining)).await };
+    let state = Arc::clone(&tls.borrow());
+    let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake(socket, remote, &state, shared)));
+    let Some(stream) = handshake.await.map_err(|_| Closure::Handshake)?? else { return Ok(()) };
+    let Some((certificate, identity)) = state.identify(stream.get_ref().1) else {
+        return Box::pin(serve_http(stream, connection, draining)).await;
+    };
+    let CertificateIdentity { role, name } = identity;
+    connection.identity = (role == CertificateRole::Client).then(|| Caller::Certificate(name.into()));
+    tokio::select! {
+        biased;
+        result = Box::pin(serve_http(stream, connection, draining)) => result,
+        () = invalidated(&certificate, tls) => Err(Closure::Certificate),
+    }
+}
+
+/// Returns `None` if the caller just disconnects, as TCP health checks do.
+async fn handshake(
+    mut socket: TcpStream,
+    remote: SocketAddr,
+    state: &ServerState,
+    shared: &Shared,
+) -> Result<Option<Box<TlsStream<TcpStream>>>, Closure> {
+    let mut first = [0];
+    let reason = if socket.peek(&mut first).await.is_ok() && first[0].is_ascii_uppercase() {
+        let _ = socket.write_all(b"HTTP/1.0 400 Bad Request\r\n\r\nthis port requires HTTPS\n").await;
+        "plaintext on a TLS port".to_owned()
+    } else {
+        match TlsAcceptor::from(Arc::clone(&state.proxy_port)).accept(socket).into_fallible().await {
+            Ok(stream) => return Ok(Some(Box::new(stream))),
+            Err((error, failed)) => {
+                socket = failed;
+                let Some(reason) = lockstep_tls::describe_io(&error) else { return Ok(None) };
+                reason
+            }
+        }
+    };
+    {
+        let mut last = shared.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.is_none_or(|last| last.elapsed() > WARNING_INTERVAL) {
+            *last = Some(Instant::now());
+            tracing::warn!(%remote, reason, "the proxy rejected a connection");
+        }
+    }
+    linger(&mut socket).await;
+    Err(Closure::Handshake)
+}
+
+/// Completes once the certificate has expired or is denied.
+async fn invalidated(certificate: &Certificate, tls: &crate::TlsState) {
+    while UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() <= certificate.not_after)
+        && !tls.borrow().denied.contains(&certificate.fingerprint)
+    {
+        sleep(CERTIFICATE_INTERVAL).await;
+    }
+}
+
+async fn serve_http(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    connection: Connection,
+    mut draining: watch::Receiver<bool>,
+) -> Result<(), Closure> {
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder.http1().max_buf_size(BUFFER_BYTES_MAX as usize).header_read_timeout(None);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .keep_alive_interval(PING_INTERVAL)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .max_header_list_size(BUFFER_BYTES_MAX)
+        .max_send_buf_size(BUFFER_BYTES_MAX as usize)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .initial_stream_window_size(WINDOW_BYTES / 4);
+    let (account, connection) = (Arc::clone(&connection.account), Arc::new(connection));
+    let service = service_fn(move |request| {
+        let connection = Arc::clone(&connection);
+        // Boxed, because hyper moves the future several times.
+        Box::pin(async move { Ok::<_, Infallible>(router::respond(connection, request).await) })
+    });
+    let mut http = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    // A protocol error concerns only this caller.
+    let result = tokio::select! {
+        biased;
+        _ = &mut http => return Ok(()),
+        _ = draining.wait_for(|is_draining| *is_draining) => Ok(()),
+        closure = watchdog(&account) => Err(closure),
+    };
+    if result != Err(Closure::Stalled) {
+        http.as_mut().graceful_shutdown();
+        let _ = timeout(CLOSE_TIMEOUT, http).await;
+    }
+    result
+}
+
+async fn watchdog(account: &Account) -> Closure {
+    loop {
+        let [queued, written] = [&account.chunks_queued, &account.chunks_written].map(|it| it.load(Relaxed));
+        sleep(WATCHDOG_INTERVAL).await;
+        if account.chunks_written.load(Relaxed) == written {
+            if queued > written {
+                return Closure::Stalled;
+            } else if account.is_idle() {
+                return Closure::Idle;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::budget::{Budget, Class};
+
+    #[tokio::test(start_paused = true)]
+    async fn watchdog_spares_a_quiet_stream_but_not_an_unread_or_idle_one() {
+        let account = Arc::<Budget>::default().open([127, 0, 0, 1].into());
+        assert_eq!(watchdog(&account).await, Closure::Idle);
+        let _watch = account.admit(Class::Watch).unwrap();
+        assert!(timeout(WATCHDOG_INTERVAL * 10, watchdog(&account)).await.is_err());
+        account.chunks_queued.fetch_add(1, Relaxed);
+        assert_eq!(watchdog(&account).await, Closure::Stalled);
+    }
+}

@@ -1,0 +1,90 @@
+//! The HTTP form of the API: the proto3 JSON mapping, with server-sent events for streams.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use prost::Message;
+use prost_reflect::{DynamicMessage, MethodDescriptor, SerializeOptions};
+
+use crate::problem::Problem;
+use crate::service::Api;
+use crate::v1::Outcome;
+
+pub(crate) const CONTENT_TYPE: &str = "application/json";
+/// A quiet event stream sends a comment this often, so that intermediaries keep it open.
+const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Returns a method's path, such as `/v1/acquire-lease`. A stream of requests has no HTTP form.
+pub(crate) fn path(method: &MethodDescriptor) -> Option<String> {
+    let words = method.name().chars().flat_map(|it| it.is_uppercase().then_some('-').into_iter().chain([it]));
+    let name = words.skip(1).collect::<String>().to_lowercase();
+    (!method.is_client_streaming()).then(|| format!("/v1/{name}"))
+}
+
+pub(crate) async fn call(
+    api: Api,
+    method: &MethodDescriptor,
+    headers: &HeaderMap,
+    body: &[u8],
+) -> Result<Response, Problem> {
+    // A web page cannot send this type to another origin without a preflight, which always fails.
+    let media_type =
+        headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
+    if !media_type.is_some_and(|it| it.trim().eq_ignore_ascii_case(CONTENT_TYPE)) {
+        let detail = "send `content-type: application/json`";
+        return Err(Problem::malformed(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail));
+    }
+    let mut input = serde_json::Deserializer::from_slice(body);
+    let request = DynamicMessage::deserialize(method.input(), &mut input)
+        .and_then(|request| input.end().map(|()| request))
+        .map_err(|error| Problem::invalid(format!("invalid JSON request: {error}")))?;
+    api.call_json(method, request).await
+}
+
+pub(crate) fn typed<T: Message + Default>(request: DynamicMessage) -> Result<T, Problem> {
+    request.transcode_to().map_err(|error| Problem::invalid(error.to_string()))
+}
+
+fn dynamic(method: &MethodDescriptor, response: &impl Message) -> DynamicMessage {
+    DynamicMessage::decode(method.output(), &*response.encode_to_vec()).expect("the types match")
+}
+
+/// Appends a message as one line.
+fn write(message: &DynamicMessage, mut out: Vec<u8>) -> Vec<u8> {
+    let options = SerializeOptions::new().use_proto_field_name(true).skip_default_fields(false);
+    message.serialize_with_options(&mut serde_json::Serializer::new(&mut out), &options).expect("valid JSON");
+    out.push(b'\n');
+    out
+}
+
+/// An acquire without a grant gets 423, so that a script that checks only the status stays safe.
+pub(crate) fn reply(method: &MethodDescriptor, response: &impl Message) -> Response {
+    let message = dynamic(method, response);
+    let outcome = message.get_field_by_name("outcome").and_then(|outcome| outcome.as_enum_number());
+    let is_locked = outcome.is_some_and(|outcome| outcome != i32::from(Outcome::Granted));
+    let status = if is_locked { StatusCode::LOCKED } else { StatusCode::OK };
+    (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], write(&message, Vec::new())).into_response()
+}
+
+pub(crate) fn events<T: Message + 'static>(
+    method: &MethodDescriptor,
+    messages: BoxStream<'static, Result<T, Problem>>,
+) -> Response {
+    let events = stream::unfold((method.clone(), messages), |(method, mut messages)| async move {
+        let mut event = match tokio::time::timeout(COMMENT_INTERVAL, messages.next()).await {
+            Ok(Some(Ok(message))) => write(&dynamic(&method, &message), b"data: ".into()),
+            Ok(Some(Err(problem))) => format!("event: error\ndata: {}\n", problem.to_json()).into(),
+            Ok(None) => return None,
+            Err(_) => b":\n".into(),
+        };
+        event.push(b'\n');
+        Some((event, (method, messages)))
+    });
+    let body = Body::from_stream(events.map(Ok::<_, Infallible>));
+    ([("content-type", "text/event-stream"), ("x-accel-buffering", "no")], body).into_response()
+}

@@ -1,0 +1,130 @@
+//! The keep-alive stream. Each request is relayed once, so a silent caller's sessions expire.
+//!
+//! Requests are read only while responses are, so a caller that does not read pauses only itself.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, Stream, StreamExt};
+use lockstep_client::Status;
+use lockstep_client::proxy::{Pending, Renewed};
+use tokio::time::{Instant, Sleep, sleep};
+use tonic::Streaming;
+
+use crate::budget::{Class, Permit};
+use crate::convert::valid_ms;
+use crate::problem::Problem;
+use crate::service::Api;
+use crate::v1::{KeepAliveError, KeepAliveStreamRequest, KeepAliveStreamResponse};
+
+/// A stream ends after a whole interval without a request. That is longer than any session's TTL.
+const IDLE_INTERVAL: Duration = Duration::from_secs(90);
+
+pub(crate) struct KeepAlives {
+    api: Api,
+    /// Becomes the stream's final status once no more requests are read.
+    input: Result<Streaming<KeepAliveStreamRequest>, Option<tonic::Status>>,
+    renewals: FuturesUnordered<Renewal>,
+    draining: BoxFuture<'static, ()>,
+    idle_timer: Pin<Box<Sleep>>,
+    is_idle: bool,
+}
+
+struct Renewal {
+    sequence: u64,
+    result: Pending<Renewed>,
+    _permit: Permit,
+}
+
+impl Future for Renewal {
+    type Output = (u64, Result<Renewed, Problem>);
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        self.result.poll_unpin(context).map(|result| (self.sequence, result.map_err(Problem::from)))
+    }
+}
+
+impl KeepAlives {
+    pub(crate) fn new(api: Api, input: Streaming<KeepAliveStreamRequest>) -> KeepAlives {
+        let mut draining = api.connection.shared.draining.subscribe();
+        KeepAlives {
+            api,
+            input: Ok(input),
+            renewals: FuturesUnordered::new(),
+            draining: Box::pin(async move { drop(draining.wait_for(|is_draining| *is_draining).await) }),
+            idle_timer: Box::pin(sleep(IDLE_INTERVAL)),
+            is_idle: true,
+        }
+    }
+
+    fn submit(&self, request: &KeepAliveStreamRequest) -> Result<Renewal, Problem> {
+        let _permit = self.api.connection.account.admit(Class::StreamedKeepAlive)?;
+        let result = self.api.upstream().keep_alive(&self.api.caller, &request.session.parse()?);
+        Ok(Renewal { sequence: request.sequence, result, _permit })
+    }
+
+    fn reply(&self, sequence: u64, result: Result<Renewed, Problem>) -> KeepAliveStreamResponse {
+        let mut reply = KeepAliveStreamResponse { sequence, ..Default::default() };
+        match result.map_err(|problem| self.api.failed(problem)) {
+            Ok(renewed) => {
+                (reply.valid_ms, reply.change_counter) = (valid_ms(renewed.ttl_ms), renewed.changes.into())
+            }
+            Err(Problem { code, reason, detail, .. }) => {
+                reply.error =
+                    Some(KeepAliveError { code: code as u32, reason: reason.to_owned(), message: detail });
+            }
+        }
+        reply
+    }
+
+    /// Completes with the reason to stop reading requests.
+    fn poll_interruption(&mut self, context: &mut Context<'_>) -> Poll<&'static str> {
+        if self.draining.poll_unpin(context).is_ready() {
+            return Poll::Ready("the proxy is shutting down; open a new stream");
+        }
+        loop {
+            ready!(self.idle_timer.poll_unpin(context));
+            if std::mem::replace(&mut self.is_idle, true) {
+                return Poll::Ready("the stream was idle; open a new one");
+            }
+            self.idle_timer.as_mut().reset(Instant::now() + IDLE_INTERVAL);
+        }
+    }
+}
+
+impl Stream for KeepAlives {
+    type Item = tonic::Result<KeepAliveStreamResponse>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        loop {
+            if let Poll::Ready(Some((sequence, result))) = this.renewals.poll_next_unpin(context) {
+                return Poll::Ready(Some(Ok(this.reply(sequence, result))));
+            }
+            let input = match &mut this.input {
+                Ok(input) => input,
+                Err(status) if this.renewals.is_empty() => return Poll::Ready(status.take().map(Err)),
+                Err(_) => return Poll::Pending,
+            };
+            match input.poll_next_unpin(context) {
+                Poll::Ready(Some(Ok(request))) => {
+                    this.is_idle = false;
+                    match this.submit(&request) {
+                        Ok(renewal) => this.renewals.push(renewal),
+                        Err(problem) => {
+                            return Poll::Ready(Some(Ok(this.reply(request.sequence, Err(problem)))));
+                        }
+                    }
+                }
+                Poll::Ready(end) => this.input = Err(end.and_then(Result::err)),
+                Poll::Pending => {
+                    let detail = ready!(this.poll_interruption(context));
+                    this.input = Err(Some(Problem::new(Status::ShuttingDown, detail).into()));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Starts the proxy, accepts its connections, and drains it.
+
+use std::io;
+use std::num::NonZeroUsize;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use lockstep_client::proxy::{Upstream, UpstreamConfig};
+use lockstep_tls::ServerState;
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+use tokio::runtime::Builder;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+
+use crate::admission::Admission;
+use crate::budget::Budget;
+use crate::connection;
+use crate::guard::Guard;
+use crate::metrics::{Metrics, State};
+use crate::router::Router;
+use crate::v1::lock_service_server::SERVICE_NAME;
+
+/// How long a drain waits for the requests in progress. Callers can repeat any that remain.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay after a failed accept, such as `ENFILE`.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+const HEALTH_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The latest TLS settings.
+pub type TlsState = watch::Receiver<Arc<ServerState>>;
+
+/// A proxy's settings.
+#[derive(Debug)]
+pub struct Config {
+    /// How to reach the cluster.
+    pub upstream: UpstreamConfig,
+    /// The listener's TLS settings, or `None` for plaintext.
+    pub tls: Option<TlsState>,
+    /// The browser defences. `is_tls` is derived from `tls`.
+    pub guard: Guard,
+    /// Beyond this many connections, the address with the most loses its oldest.
+    pub connections_max: usize,
+    /// The number of threads that serve requests.
+    pub threads: NonZeroUsize,
+    /// How long to keep serving after [`Proxy::stop`], so that load balancers see the failing probes.
+    pub drain_delay: Duration,
+    /// Other metrics to serve.
+    pub registry: Registry,
+}
+
+/// A running proxy. Dropping it starts a drain.
+#[derive(Debug)]
+pub struct Proxy {
+    url: String,
+    /// The proxy's thread holds the only receiver until it exits.
+    stop: watch::Sender<bool>,
+}
+
+/// The state that all connections share.
+pub(crate) struct Shared {
+    pub(crate) upstream: Upstream,
+    pub(crate) tls: Option<TlsState>,
+    pub(crate) guard: Guard,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) metrics: Metrics,
+    pub(crate) router: Router,
+    /// Becomes `true` when the drain starts. The drain ends when no receiver is left.
+    pub(crate) draining: watch::Sender<bool>,
+    /// When a failed handshake was last logged.
+    pub(crate) last_warning: Mutex<Option<Instant>>,
+    is_stopping: AtomicBool,
+}
+
+impl Proxy {
+    /// Serves `listener` on background threads. The cluster need not be reachable yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the upstream configuration is invalid, or a thread cannot be created.
+    pub fn start(listener: std::net::TcpListener, config: Config) -> io::Result<Proxy> {
+        let Config { upstream, tls, mut guard, connections_max, threads, drain_delay, registry } = config;
+        guard.is_tls = tls.is_some();
+        let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
+        // The single-threaded scheduler runs tasks in order, which batches more writes.
+        let mut builder =
+            if threads.get() == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+        let runtime = builder.worker_threads(threads.get()).thread_name("proxy").enable_all().build()?;
+        listener.set_nonblocking(true)?;
+        let (listener, upstream) = {
+            let _entered = runtime.enter();
+            (TcpListener::from_std(listener)?, Upstream::start(upstream).map_err(io::Error::other)?)
+        };
+        let (budget, health) = (Arc::<Budget>::default(), HealthReporter::new());
+        let state = State { upstream: upstream.clone(), budget: Arc::clone(&budget), tls: tls.clone() };
+        let metrics = Metrics::new(registry, state);
+        let shared = Arc::new(Shared {
+            router: Router::new(&metrics, health.clone()),
+            upstream,
+            tls,
+            guard,
+            budget,
+            metrics,
+            draining: watch::Sender::new(false),
+            last_warning: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+        });
+        let (stop, mut stop_requests) = watch::channel(false);
+        std::thread::Builder::new().name("proxy".to_owned()).spawn(move || {
+            runtime.block_on(async {
+                let stopped = async {
+                    drop(stop_requests.wait_for(|is_requested| *is_requested).await);
+                    shared.is_stopping.store(true, Ordering::Relaxed);
+                    sleep(drain_delay).await;
+                };
+                tokio::select! {
+                    biased;
+                    () = report_health(&health, &shared) => {}
+                    () = stopped => {}
+                    () = accept(listener, connections_max, &shared) => {}
+                }
+                drain(health, &shared).await;
+            });
+            runtime.shutdown_background();
+            drop(stop_requests);
+        })?;
+        Ok(Proxy { url, stop })
+    }
+
+    /// Returns the base URL, such as `http://127.0.0.1:7410`.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Starts a graceful drain.
+    pub fn stop(&self) {
+        self.stop.send_replace(true);
+    }
+
+    /// Completes when the proxy has exited, and returns whether [`Proxy::stop`] was the cause.
+    pub async fn stopped(&self) -> bool {
+        self.stop.closed().await;
+        *self.stop.borrow()
+    }
+}
+
+impl Shared {
+    /// Returns the reason if load balancers should not send requests here.
+    pub(crate) fn check_ready(&self) -> Result<(), &'static str> {
+        if self.is_stopping.load(Ordering::Relaxed) {
+            return Err("the proxy is shutting down");
+        }
+        self.upstream.stats().is_ready.then_some(()).ok_or("no leader is connected")
+    }
+}
+
+async fn accept(listener: TcpListener, connections_max: usize, shared: &Arc<Shared>) {
+    // Any connection can be evicted, because none holds state.
+    let admission = Admission::new(connections_max, connections_max);
+    loop {
+        let Ok((socket, remote)) = listener.accept().await else {
+            sleep(ACCEPT_BACKOFF).await;
+            continue;
+        };
+        let Some(permits) = admission.reserve().await else { continue };
+        let connection =
+            connection::serve(socket, remote, admission.register(remote.ip()), Arc::clone(shared));
+        tokio::spawn(async move {
+            connection.await;
+            drop(permits);
+        });
+        // Serve established connections between handshakes.
+        tokio::task::yield_now().await;
+    }
+}
+
+async fn set_health(health: &HealthReporter, is_ready: bool) {
+    let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+    for service in ["", SERVICE_NAME] {
+        health.set_service_status(service, status).await;
+    }
+}
+
+async fn report_health(health: &HealthReporter, shared: &Shared) {
+    let mut reported = None;
+    loop {
+        let is_ready = shared.check_ready().is_ok();
+        if reported.replace(is_ready) != Some(is_ready) {
+            set_health(health, is_ready).await;
+        }
+        sleep(HEALTH_INTERVAL).await;
+    }
+}
+
+async fn drain(mut health: HealthReporter, shared: &Shared) {
+    set_health(&health, false).await;
+    // This ends the health watches, which would keep their connections open.
+    for service in ["", SERVICE_NAME] {
+        health.clear_service_status(service).await;
+    }
+    shared.draining.send_replace(true);
+    shared.upstream.drain();
+    if timeout(DRAIN_TIMEOUT, shared.draining.closed()).await.is_err() {
+        tracing::warn!("closing the proxy's remaining connections after {DRAIN_TIMEOUT:?}");
+    }
+}

@@ -1,0 +1,237 @@
+//! The API's methods, shared by gRPC and HTTP. The upstream validates names, sizes and durations.
+
+use std::sync::Arc;
+
+use axum::response::Response as HttpResponse;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+use lockstep_client::proxy::{Caller, LeaseRelease, LeaseRenewal, Upstream};
+use lockstep_client::{EndReason, FencingToken, LeaseKey, RequestId, Status};
+use prost_reflect::{DynamicMessage, MethodDescriptor};
+use tonic::{Request, Response, Streaming};
+
+use crate::connection::Connection;
+use crate::convert::{self, valid_ms};
+use crate::keep_alives::KeepAlives;
+use crate::problem::Problem;
+use crate::v1::lock_service_server::LockService;
+use crate::{json, v1};
+
+const DEFAULT_TTL_MS: u32 = 10_000;
+/// The label of a session or lease that has none. It must be the same on every proxy.
+const DEFAULT_LABEL: &str = "unnamed";
+
+type Result<T, E = Problem> = std::result::Result<T, E>;
+
+/// The service, on behalf of one request's caller.
+#[derive(Clone)]
+pub(crate) struct Api {
+    pub(crate) connection: Arc<Connection>,
+    pub(crate) caller: Caller,
+}
+
+fn label(text: &str) -> &str {
+    if text.is_empty() { DEFAULT_LABEL } else { text }
+}
+
+fn lease_key(text: &str) -> Result<LeaseKey> {
+    text.parse()
+        .map_err(|_| Problem::invalid("`key` must be 16 to 128 bytes of random text, such as a new UUID"))
+}
+
+impl Api {
+    pub(crate) fn upstream(&self) -> &Upstream {
+        &self.connection.shared.upstream
+    }
+
+    /// Counts an error, and returns it.
+    pub(crate) fn failed(&self, problem: impl Into<Problem>) -> Problem {
+        self.connection.shared.metrics.failed(problem)
+    }
+
+    async fn open_session(&self, request: v1::OpenSessionRequest) -> Result<v1::OpenSessionResponse> {
+        let ttl_ms = if request.ttl_ms == 0 { DEFAULT_TTL_MS } else { request.ttl_ms };
+        let client_id = label(&request.client_id);
+        let opened =
+            self.upstream().open_session(&self.caller, &request.namespace, client_id, ttl_ms).await?;
+        Ok(v1::OpenSessionResponse {
+            session: opened.session.expose(),
+            session_id: opened.name.to_string(),
+            ttl_ms: opened.ttl_ms,
+            valid_ms: valid_ms(opened.ttl_ms),
+        })
+    }
+
+    async fn keep_alive(&self, request: v1::KeepAliveRequest) -> Result<v1::KeepAliveResponse> {
+        let renewed = self.upstream().keep_alive(&self.caller, &request.session.parse()?).await?;
+        Ok(v1::KeepAliveResponse {
+            valid_ms: valid_ms(renewed.ttl_ms),
+            change_counter: renewed.changes.into(),
+        })
+    }
+
+    async fn get_session(&self, request: v1::GetSessionRequest) -> Result<v1::GetSessionResponse> {
+        let session = self.upstream().get_session(&self.caller, &request.session.parse()?).await?;
+        let claims = session.claims.into_iter().map(Into::into).collect();
+        Ok(v1::GetSessionResponse { client_id: session.client_id, ttl_ms: session.ttl_ms, claims })
+    }
+
+    async fn close_session(&self, request: v1::CloseSessionRequest) -> Result<v1::CloseSessionResponse> {
+        let closed = self.upstream().close_session(&self.caller, &request.session.parse()?).await?;
+        Ok(v1::CloseSessionResponse { released: closed.released, released_total: closed.released_total })
+    }
+
+    async fn acquire(&self, request: v1::AcquireRequest) -> Result<v1::AcquireResponse> {
+        let v1::AcquireRequest { session, name, request_id, mode, permits, wait_ms, value, options } =
+            request;
+        let lock = convert::lock_request(name, convert::mode(mode, permits)?, wait_ms, options, value);
+        let has_deadline = lock.options.max_hold_ms > 0;
+        let acquired = self.upstream().acquire(&self.caller, &session.parse()?, RequestId(request_id), lock);
+        convert::acquired(acquired.await?, has_deadline)
+    }
+
+    async fn release(&self, request: v1::ReleaseRequest) -> Result<v1::ReleaseResponse> {
+        let (session, token) = (request.session.parse()?, FencingToken(request.token));
+        let acquire_id = (request.request_id != 0).then_some(RequestId(request.request_id));
+        let released =
+            self.upstream().release(&self.caller, &session, &request.name, token, acquire_id).await?;
+        Ok(v1::ReleaseResponse { released })
+    }
+
+    async fn cancel(&self, request: v1::CancelRequest) -> Result<v1::CancelResponse> {
+        self.upstream()
+            .cancel(&self.caller, &request.session.parse()?, RequestId(request.request_id))
+            .await?;
+        Ok(v1::CancelResponse {})
+    }
+
+    async fn set_value(&self, request: v1::SetValueRequest) -> Result<v1::SetValueResponse> {
+        let v1::SetValueRequest { session, request_id, version, value } = request;
+        let found =
+            self.upstream().set_value(&self.caller, &session.parse()?, RequestId(request_id), version, value);
+        Ok(v1::SetValueResponse { found: found.await? })
+    }
+
+    async fn acquire_lease(&self, request: v1::AcquireLeaseRequest) -> Result<v1::AcquireLeaseResponse> {
+        let v1::AcquireLeaseRequest { name, key, ttl_ms, owner, mode, permits, wait_ms, value, options } =
+            request;
+        let lock = convert::lock_request(name, convert::mode(mode, permits)?, wait_ms, options, value);
+        let acquired =
+            self.upstream().acquire_lease(&self.caller, &lease_key(&key)?, label(&owner), ttl_ms, lock);
+        let v1::AcquireResponse { outcome, grant, position } = convert::acquired(acquired.await?, true)?;
+        Ok(v1::AcquireLeaseResponse { outcome, grant, position })
+    }
+
+    async fn renew_lease(&self, request: v1::RenewLeaseRequest) -> Result<v1::RenewLeaseResponse> {
+        let key = lease_key(&request.key)?;
+        match self.upstream().renew_lease(&self.caller, &request.name, &key, request.ttl_ms).await? {
+            LeaseRenewal::Renewed(grant) => {
+                Ok(v1::RenewLeaseResponse { grant: Some(convert::grant(grant, true)) })
+            }
+            LeaseRenewal::Lost { token, reason } => Err(Problem::lost(token, reason)),
+            LeaseRenewal::Unknown => Err(Problem::new(
+                Status::StaleToken,
+                "the key is wrong, or its lease ended some time ago; stop any work that depends on it",
+            )),
+        }
+    }
+
+    async fn release_lease(&self, request: v1::ReleaseLeaseRequest) -> Result<v1::ReleaseLeaseResponse> {
+        let outcome =
+            self.upstream().release_lease(&self.caller, &request.name, &lease_key(&request.key)?).await?;
+        // A repeat finds the key that an earlier attempt released.
+        let released = matches!(
+            outcome,
+            LeaseRelease::Released | LeaseRelease::Lost { reason: EndReason::Released, .. }
+        );
+        Ok(v1::ReleaseLeaseResponse { released })
+    }
+
+    async fn check_token(&self, request: v1::CheckTokenRequest) -> Result<v1::CheckTokenResponse> {
+        let checked =
+            self.upstream().check_token(&self.caller, &request.name, FencingToken(request.token)).await?;
+        Ok(v1::CheckTokenResponse {
+            current: checked.is_current,
+            latest_token: checked.latest_token.0,
+            fence_floor: checked.fence_floor.0,
+        })
+    }
+
+    async fn get_lock(&self, request: v1::GetLockRequest) -> Result<v1::GetLockResponse> {
+        Ok(self.upstream().get_lock(&self.caller, &request.name).await?.into())
+    }
+
+    async fn list_locks(&self, request: v1::ListLocksRequest) -> Result<v1::ListLocksResponse> {
+        let page = self.upstream().list_locks(&self.caller, &request.path, &request.page_token).await?;
+        let locks = page.locks.into_iter().map(Into::into).collect();
+        Ok(v1::ListLocksResponse { locks, next_page_token: page.next_page_token })
+    }
+
+    /// Waits for the first batch, so that a rejection becomes the status of the response.
+    async fn watch(
+        &self,
+        request: v1::WatchRequest,
+    ) -> Result<BoxStream<'static, Result<v1::WatchResponse>>> {
+        let cursor = (!request.cursor.is_empty()).then(|| request.cursor.parse()).transpose()?;
+        let mut updates = self.upstream().watch(&self.caller, &request.name, request.prefix, cursor);
+        let first = updates.next().await.transpose()?;
+        let api = self.clone();
+        let updates = stream::iter(first.map(Ok)).chain(updates).map_err(move |error| api.failed(error));
+        Ok(updates.map_ok(|update| stream::iter(convert::watch_parts(update).map(Ok))).try_flatten().boxed())
+    }
+}
+
+/// Exposes the methods over gRPC and JSON.
+macro_rules! expose {
+    ($($name:ident $method:ident($request:ident) -> $response:ident;)*) => {
+        #[tonic::async_trait]
+        impl LockService for Api {
+            $(async fn $method(&self, request: Request<v1::$request>) -> tonic::Result<Response<v1::$response>> {
+                let request = request.into_inner();
+                Api::$method(self, request).await.map(Response::new).map_err(|error| self.failed(error).into())
+            })*
+
+            type KeepAliveStreamStream = KeepAlives;
+            type WatchStream = BoxStream<'static, tonic::Result<v1::WatchResponse>>;
+
+            async fn keep_alive_stream(
+                &self,
+                request: Request<Streaming<v1::KeepAliveStreamRequest>>,
+            ) -> tonic::Result<Response<KeepAlives>> {
+                Ok(Response::new(KeepAlives::new(self.clone(), request.into_inner())))
+            }
+
+            async fn watch(&self, request: Request<v1::WatchRequest>) -> tonic::Result<Response<Self::WatchStream>> {
+                let parts = Api::watch(self, request.into_inner()).await.map_err(|error| self.failed(error))?;
+                Ok(Response::new(parts.err_into().boxed()))
+            }
+        }
+
+        impl Api {
+            pub(crate) async fn call_json(&self, method: &MethodDescriptor, request: DynamicMessage) -> Result<HttpResponse> {
+                Ok(match method.name() {
+                    $(stringify!($name) => json::reply(method, &self.$method(json::typed(request)?).await?),)*
+                    "Watch" => json::events(method, self.watch(json::typed(request)?).await?),
+                    name => unreachable!("{name} has no JSON route"),
+                })
+            }
+        }
+    };
+}
+
+expose! {
+    OpenSession open_session(OpenSessionRequest) -> OpenSessionResponse;
+    KeepAlive keep_alive(KeepAliveRequest) -> KeepAliveResponse;
+    GetSession get_session(GetSessionRequest) -> GetSessionResponse;
+    CloseSession close_session(CloseSessionRequest) -> CloseSessionResponse;
+    Acquire acquire(AcquireRequest) -> AcquireResponse;
+    Release release(ReleaseRequest) -> ReleaseResponse;
+    Cancel cancel(CancelRequest) -> CancelResponse;
+    SetValue set_value(SetValueRequest) -> SetValueResponse;
+    AcquireLease acquire_lease(AcquireLeaseRequest) -> AcquireLeaseResponse;
+    RenewLease renew_lease(RenewLeaseRequest) -> RenewLeaseResponse;
+    ReleaseLease release_lease(ReleaseLeaseRequest) -> ReleaseLeaseResponse;
+    CheckToken check_token(CheckTokenRequest) -> CheckTokenResponse;
+    GetLock get_lock(GetLockRequest) -> GetLockResponse;
+    ListLocks list_locks(ListLocksRequest) -> ListLocksResponse;
+}

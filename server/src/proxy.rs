@@ -1,0 +1,95 @@
+//! Configures a proxy, alone or beside a node. The proxy itself is in `lockstep-proxy`.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::num::NonZeroUsize;
+use std::time::{Duration, SystemTime};
+
+use lockstep_client::proxy::UpstreamConfig;
+use lockstep_proxy::guard::Guard;
+use lockstep_proxy::{Config, Proxy, TlsState};
+use lockstep_tls::{ClientTls, ServerTls};
+
+use crate::config::ServeConfig;
+use crate::node::{Node, NodeError, raise_open_files};
+
+/// The default port.
+pub const DEFAULT_PORT: u16 = 7410;
+
+const CONNECTIONS_MAX: usize = 16_384;
+/// Descriptors for the connections to 64 cells, the runtime and the TLS files.
+const RESERVED_FILES: usize = 256;
+const BACKLOG: i32 = 4_096;
+
+/// Binds the proxy's listener.
+///
+/// # Errors
+///
+/// Fails if the address cannot be bound.
+pub fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
+    let listener = crate::control::bind(address)?;
+    // The standard library's backlog is too short for the callers of a proxy that has failed.
+    rustix::net::listen(&listener, BACKLOG)
+        .map_err(|error| NodeError::Listen { address, source: error.into() })?;
+    Ok(listener)
+}
+
+/// Returns the default settings, with a plaintext listener. `setting` names the source of `hosts`.
+pub fn config(
+    endpoints: Vec<String>,
+    tls: Option<ClientTls>,
+    hosts: &[String],
+    setting: &'static str,
+) -> Config {
+    Config {
+        upstream: UpstreamConfig { tls, ..UpstreamConfig::new(endpoints) },
+        tls: None,
+        guard: Guard { is_tls: false, hosts: hosts.into(), setting },
+        connections_max: connections_max(raise_open_files()),
+        threads: NonZeroUsize::MIN,
+        drain_delay: Duration::ZERO,
+        registry: crate::control::process_registry(SystemTime::now()),
+    }
+}
+
+fn connections_max(open_files: u64) -> usize {
+    usize::try_from(open_files)
+        .unwrap_or(usize::MAX)
+        .saturating_sub(RESERVED_FILES)
+        .clamp(16, CONNECTIONS_MAX)
+}
+
+/// Reloads TLS files in the background.
+///
+/// # Errors
+///
+/// Fails if the thread cannot be created.
+pub fn reload(files: ServerTls) -> io::Result<TlsState> {
+    crate::tls::start_reloading(files)
+}
+
+/// Returns the settings of a node's embedded proxy, if it has one.
+///
+/// # Errors
+///
+/// Fails if a TLS file is unusable.
+pub fn embedded(settings: &ServeConfig) -> Result<Option<Config>, NodeError> {
+    let Some(table) = &settings.proxy else { return Ok(None) };
+    let endpoints = settings.node.nodes.iter().map(|node| node.client.clone()).collect();
+    let tls = settings.tls.as_ref().map(|options| options.to_client().load()).transpose()?.flatten();
+    Ok(Some(Config {
+        connections_max: connections_max(raise_open_files() / 2),
+        threads: table.threads.unwrap_or(NonZeroUsize::MIN),
+        drain_delay: Duration::from_millis(table.drain_delay_ms.into()),
+        ..config(endpoints, tls, &settings.http_hosts, "listen.http_hosts")
+    }))
+}
+
+/// Starts a proxy that shares the node's certificate and deny-list.
+///
+/// # Errors
+///
+/// See [`Proxy::start`].
+pub fn embed(node: &Node, listener: TcpListener, config: Config) -> io::Result<Proxy> {
+    Proxy::start(listener, Config { tls: node.ingress.tls.as_ref().map(|tls| tls.state.clone()), ..config })
+}

@@ -1,0 +1,95 @@
+//! The JSON API.
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+use super::{LOCK, dev, post_head, run};
+
+#[test]
+fn one_call_takes_a_lock_and_one_releases_it() {
+    let dev = dev();
+    let (caller, key, other) = (&dev.caller, "a".repeat(32), "b".repeat(32));
+    run(async {
+        let watch = caller.send(&post_head("watch"), &json!({ "name": LOCK }).to_string()).await.unwrap();
+        let mut lines = BufReader::new(watch).lines();
+        let mut next_event = async || loop {
+            if let Some(data) = lines.next_line().await.unwrap().unwrap().strip_prefix("data: ") {
+                let event: Value = serde_json::from_str(data).unwrap();
+                if event["resync"] == true || event["changes"] != json!([]) {
+                    break event;
+                }
+            }
+        };
+        assert_eq!(next_event().await["resync"], true);
+
+        let lease = |key: &str| json!({ "name": LOCK, "key": key, "ttl_ms": 60_000, "value": "aGk=" });
+        let (code, taken) = caller.post("acquire-lease", lease(&key)).await;
+        assert_eq!((code, &taken["outcome"]), (200, &json!("OUTCOME_GRANTED")), "{taken}");
+        assert!(taken["grant"]["token"].is_string() && taken["grant"]["valid_ms"].as_u64() > Some(50_000));
+        let held = &next_event().await["changes"][0]["held"];
+        assert_eq!((&held["token"], &held["value"]), (&taken["grant"]["token"], &json!("aGk=")));
+        let busy = json!({ "outcome": "OUTCOME_TIMED_OUT", "position": 0 });
+        assert_eq!(caller.post("acquire-lease", lease(&other)).await, (423, busy));
+
+        let renewal = json!({ "name": LOCK, "key": key, "ttl_ms": 120_000 });
+        assert!(
+            caller.post("renew-lease", renewal.clone()).await.1["grant"]["valid_ms"].as_u64() > Some(110_000)
+        );
+        for (key, released) in [(&key, true), (&key, true), (&other, false)] {
+            let reply = caller.post("release-lease", json!({ "name": LOCK, "key": key })).await;
+            assert_eq!(reply, (200, json!({ "released": released })));
+        }
+        assert_eq!(next_event().await["changes"][0]["ended"]["reason"], "END_REASON_RELEASED");
+        let (code, problem) = caller.post("renew-lease", renewal).await;
+        assert_eq!((code, &problem["reason"]), (410, &json!("LOST")));
+    });
+}
+
+#[test]
+fn bad_requests_get_a_typed_4xx_and_change_nothing() {
+    let dev = dev();
+    run(async {
+        let head = post_head("acquire-lease");
+        let with = |field: &str, value: Value| {
+            let mut request = json!({ "name": LOCK, "key": "k".repeat(32), "ttl_ms": 60_000 });
+            request[field] = value;
+            request.to_string()
+        };
+        let valid = with("owner", json!("ci"));
+        let mut cases = vec![
+            (head.clone(), with("owner", json!("x".repeat(1 << 20))), 413),
+            (head.replace("application/json", "text/plain"), valid.clone(), 415),
+            (head.replace("POST", "GET"), valid.clone(), 405),
+            (head.replace("POST", "OPTIONS"), valid.clone(), 405),
+            (head.replace("acquire-lease", "keep-alive-stream"), valid.clone(), 404),
+            (head.replace("localhost", "rebound.example"), valid.clone(), 403),
+            (head.clone() + "\r\norigin: http://evil.example", valid.clone(), 403),
+            (head.clone() + "\r\nauthorization: Basic YTpi", valid.clone(), 401),
+        ];
+        let fields = json!({
+            "name": "job", "key": "short", "ttl_ms": -1, "wait_ms": u32::MAX, "ttl": 1, "mode": "MODE_ANY",
+            "permits": 2, "value": "!", "options": 3, "owner": "a\nb",
+        });
+        let bodies = fields.as_object().unwrap().iter().map(|(field, value)| with(field, value.clone()));
+        let malformed = [String::new(), "[]".into(), "{}".into(), "[".repeat(9_000), valid + "x"];
+        cases.extend(bodies.chain(malformed).map(|body| (head.clone(), body, 400)));
+        for (head, body, expected) in cases {
+            let (code, response, problem) = dev.caller.request(&head, &body).await;
+            assert_eq!(code, expected, "{head}\n{body:.200}\n{problem}");
+            assert!(response.contains("application/problem+json") && !response.contains("access-control"));
+            let problem: Value = serde_json::from_str(&problem).unwrap();
+            assert!(problem["status"] == code && problem["reason"].is_string(), "{problem}");
+        }
+        assert_eq!(dev.caller.post("list-locks", json!({ "path": "/ls/shop" })).await.1["locks"], json!([]));
+
+        let document: Value = serde_json::from_str(&dev.caller.get("/openapi.json").await.1).unwrap();
+        let schemas = &document["components"]["schemas"];
+        assert_eq!(schemas["AcquireLeaseRequest"]["required"], json!(["name", "key", "ttl_ms"]));
+        assert_eq!(schemas["Grant"]["properties"]["token"]["type"], "string");
+        for (path, item) in document["paths"].as_object().unwrap() {
+            assert_ne!(item["post"]["description"], "");
+            let (code, body) = dev.caller.post(&path["/v1/".len()..], json!({})).await;
+            assert_eq!(code, if path == "/v1/list-locks" { 200 } else { 400 }, "{path}: {body}");
+        }
+    });
+}

@@ -1,0 +1,90 @@
+//! Probes, metrics, limits and the drain.
+
+use futures_util::stream;
+use lockstep_proxy::v1::{CloseSessionRequest, KeepAliveStreamRequest, Outcome, WatchRequest};
+use tokio::io::AsyncReadExt;
+use tonic::Code;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+
+use super::{LOCK, acquire, await_waiters, dev, get_lock, open, reason, run, start_proxy, until};
+use crate::WAIT_TIMEOUT;
+use crate::process::Signal;
+
+#[test]
+fn drain_ends_streams_and_keeps_locks_and_queue_positions() {
+    let mut dev = dev();
+    let (mut process, draining) = start_proxy(&dev.endpoint, "--drain-delay 500ms");
+    run(async {
+        let (mut old, mut new) = (draining.client().await, dev.caller.client().await);
+        let (holder, first, second) =
+            (open(&mut old, 60_000).await, open(&mut old, 60_000).await, open(&mut old, 60_000).await);
+        old.acquire(acquire(&holder, 1, 0)).await.unwrap();
+        let mut polls = Vec::new();
+        for (count, session) in [(1, &first), (2, &second)] {
+            let (mut client, request) = (old.clone(), acquire(session, 1, 600_000));
+            polls.push(tokio::spawn(async move { client.acquire(request).await.unwrap().into_inner() }));
+            await_waiters(&mut new, count).await;
+        }
+        let requests = stream::pending::<KeepAliveStreamRequest>();
+        let mut keep_alives = old.keep_alive_stream(requests).await.unwrap().into_inner();
+        let mut watch = old.watch(WatchRequest { name: LOCK.into(), ..Default::default() }).await.unwrap();
+        let health = HealthClient::new(draining.channel().await).watch(HealthCheckRequest::default()).await;
+        let mut health = health.unwrap().into_inner();
+        while health.message().await.unwrap().unwrap().status() != ServingStatus::Serving {}
+        assert_eq!(draining.get("/readyz").await.0, 200);
+        let metrics = draining.get("/metrics").await.1;
+        for line in [
+            "lockstep_proxy_in_progress{class=\"watch\"} 2",
+            "lockstep_proxy_request_duration_seconds_count{method=\"OpenSession\"} 3",
+            "lockstep_proxy_errors_total{reason=\"DENIED\"} 0",
+            "process_resident_memory_bytes",
+        ] {
+            assert!(metrics.contains(line), "{line}\n{metrics}");
+        }
+
+        process.signal(Signal::TERM);
+        assert_eq!(health.message().await.unwrap().unwrap().status(), ServingStatus::NotServing);
+        for (position, poll) in (1..).zip(polls) {
+            let reply = poll.await.unwrap();
+            assert_eq!((reply.outcome(), reply.position), (Outcome::Queued, position));
+        }
+        let shutting_down = (Code::Unavailable, "SHUTTING_DOWN".to_owned());
+        assert_eq!(reason(keep_alives.message().await), shutting_down);
+        let end = loop {
+            match watch.get_mut().message().await {
+                Ok(Some(_)) => {}
+                end => break end,
+            }
+        };
+        assert_eq!(reason(end), shutting_down);
+        until(async || !process.is_running()).await;
+        assert!(process.wait(WAIT_TIMEOUT).unwrap().success());
+        assert!(!process.stderr().contains("remaining connections"), "{}", process.stderr());
+
+        new.close_session(CloseSessionRequest { session: holder }).await.unwrap();
+        assert_eq!(
+            new.acquire(acquire(&first, 1, 600_000)).await.unwrap().get_ref().outcome(),
+            Outcome::Granted
+        );
+        assert_eq!(new.get_lock(get_lock()).await.unwrap().get_ref().waiters_total, 1);
+        dev.process.signal(Signal::INT);
+        until(async || !dev.process.is_running()).await;
+        assert!(dev.process.wait(WAIT_TIMEOUT).unwrap().success());
+    });
+}
+
+#[test]
+fn idle_connections_cannot_fail_a_probe() {
+    let (_process, caller) = start_proxy("127.0.0.1:1", "--max-connections 4");
+    run(async {
+        let mut idle = Vec::new();
+        for _ in 0..8 {
+            idle.push(caller.connect(b"").await.unwrap());
+        }
+        assert_eq!(caller.get("/livez").await.0, 200);
+        assert_eq!(caller.get("/readyz").await, (503, "not ok\n[-] no leader is connected\n".to_owned()));
+        assert_eq!(idle[0].read(&mut [0]).await.unwrap(), 0, "the oldest was evicted");
+    });
+}
