@@ -109,6 +109,7 @@ impl Bench {
             ttl_ms: TTL_MS_MAX,
             nonce,
             principal: Default::default(),
+            is_proxied: false,
         });
         Client { session: SessionId(self.index.0), last: RequestId(0) }
     }

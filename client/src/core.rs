@@ -21,6 +21,7 @@ mod lifecycle;
 pub mod link;
 mod outcome;
 mod policy;
+pub mod proxy;
 mod query;
 mod reply;
 mod send;
@@ -93,6 +94,10 @@ pub struct ClientConfig {
     pub first_endpoint: Option<usize>,
     /// Size of a watch's unconsumed batches above which the watch is paused.
     pub watch_buffer_bytes: usize,
+    /// Memory of all watches above which the largest ones fail with [`Failure::Backlog`].
+    pub watches_bytes_max: usize,
+    /// Connect with the proxy role. Only [`proxy::ProxyCore`] can use such connections.
+    pub is_proxy: bool,
 }
 
 impl ClientConfig {
@@ -111,6 +116,8 @@ impl ClientConfig {
             is_pinned: false,
             first_endpoint: None,
             watch_buffer_bytes: 1024 * 1024,
+            watches_bytes_max: usize::MAX,
+            is_proxy: false,
         }
     }
 }

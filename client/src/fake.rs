@@ -326,6 +326,9 @@ impl FakeCell {
             | Request::EndSession { .. } => {
                 panic!("the fake does not support admin requests")
             }
+            Request::Proxied(_) | Request::ProxiedKeepAlive(_) | Request::UpdateClaim(_) => {
+                unreachable!("proxies are tested against the real cell")
+            }
             Request::Policy(_) => unreachable!("policy requests are tested against real nodes"),
             Request::Members => {
                 let view = MembersView {

@@ -83,6 +83,12 @@ pub(crate) fn system() -> Result<Arc<dyn Host>, Error> {
     Ok(system)
 }
 
+/// Returns a host that runs on the calling thread's runtime, if it has one.
+pub(crate) fn current() -> Option<Arc<dyn Host>> {
+    let (process, thread) = (Process::current(), thread::current().id());
+    Some(Arc::new(SystemHost { process, thread, runtime: Handle::try_current().ok()? }))
+}
+
 impl SystemHost {
     fn start() -> io::Result<SystemHost> {
         let runtime = Builder::new_current_thread().enable_all().build()?;

@@ -24,7 +24,7 @@
 //!
 //! The futures work on any executor. [`blocking`] has a synchronous API, the `testing` feature adds an
 //! in-memory cell for application tests, and [`admin`] manages a cluster. [`session`] and the sans-io [`core`]
-//! are the lower layers.
+//! are the lower layers, and [`proxy`] is the upstream side of the proxy.
 //!
 //! # Fencing
 //!
@@ -38,6 +38,7 @@ pub mod core;
 
 pub mod admin;
 pub mod blocking;
+pub mod proxy;
 pub mod session;
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -33,6 +33,7 @@ use tokio::runtime::Handle;
 use self::network::Network;
 use crate::client::{Client, Config, Discovery};
 use crate::host;
+use crate::proxy::{Upstream, UpstreamConfig};
 
 /// Time that [`Cell::wait_until_held`] allows for a grant to reach the holder.
 const GRANT_DELIVERY_DELAY: Duration = Duration::from_millis(10);
@@ -72,6 +73,22 @@ impl Cell {
         let client = Client::new(host, config);
         client.start(discovery, seed);
         client
+    }
+
+    /// Creates the upstream side of an independent proxy. Like a plaintext cluster, the cell accepts no
+    /// certificate names.
+    pub fn upstream(&self) -> Upstream {
+        self.upstream_with(UpstreamConfig::new([replica::ENDPOINT]))
+    }
+
+    /// Like [`Cell::upstream`], with other timeouts and limits. The endpoints are ignored.
+    pub fn upstream_with(&self, config: UpstreamConfig) -> Upstream {
+        let (seed, endpoints) = (self.0.next_client(), vec![replica::ENDPOINT.to_owned()]);
+        Upstream::start_on(
+            self.0.host_of(&format!("proxy-{seed}")),
+            UpstreamConfig { endpoints, ..config },
+            seed,
+        )
     }
 
     /// Ends all holds of a lock, like `lockstep revoke --force`. As in production, a lock-delay applies, and

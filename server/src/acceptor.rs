@@ -243,7 +243,7 @@ fn route(mut bytes: &[u8], shards: u16) -> Option<u16> {
     let mut assembler = Assembler::default();
     let frame = assembler.next(&mut bytes, FIRST_FRAME_BYTES_MAX).ok()??;
     match Hello::decode(frame.body).ok()?.role {
-        Role::Client => Some(shard_of(frame.header.cell, shards)),
+        Role::Client | Role::Proxy => Some(shard_of(frame.header.cell, shards)),
         Role::PeerControl(peer) | Role::PeerBulk(peer) => (peer.shard < shards).then_some(peer.shard),
     }
 }

@@ -9,6 +9,7 @@ use crate::lease::{HoldId, KeyHash, Lease, LeaseAction};
 use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX, VALUE_BYTES_MAX};
 use crate::membership::Members;
 use crate::policy::{PolicyPart, PrincipalId};
+use crate::proxy::UpdateClaim;
 use crate::reply::EndReason;
 use crate::request::{Acquire, Mutation};
 use crate::rows::{Row, Rows};
@@ -58,6 +59,10 @@ pub mod kind {
     pub const POLICY: u16 = 0x0050;
     /// [`super::Command::DenyWait`].
     pub const DENY_WAIT: u16 = 0x0051;
+    /// [`super::Command::OpenSession`] with `is_proxied`.
+    pub const OPEN_PROXIED_SESSION: u16 = 0x0060;
+    /// [`super::Command::UpdateClaim`].
+    pub const UPDATE_CLAIM: u16 = 0x0061;
 }
 
 /// An increment to a session's logged time without keep-alives.
@@ -94,6 +99,8 @@ pub enum Command<'a> {
         nonce: Nonce,
         /// The session's owner.
         principal: PrincipalId,
+        /// Whether the session is used through proxies.
+        is_proxied: bool,
     },
     /// Acquires a lock.
     Acquire(Acquire<'a>),
@@ -124,6 +131,8 @@ pub enum Command<'a> {
         /// The new value.
         value: &'a [u8],
     },
+    /// Changes a hold or wait of a proxied session.
+    UpdateClaim(UpdateClaim<'a>),
     /// Acquires, renews or releases a lease.
     Lease(Lease<'a, KeyHash>),
     /// Asks a holder to release, without ending its hold.
@@ -187,7 +196,9 @@ impl<'a> Command<'a> {
     pub fn kind(&self) -> u16 {
         match self {
             Command::Noop => kind::NOOP,
-            Command::OpenSession { .. } => kind::OPEN_SESSION,
+            Command::OpenSession { is_proxied: false, .. } => kind::OPEN_SESSION,
+            Command::OpenSession { is_proxied: true, .. } => kind::OPEN_PROXIED_SESSION,
+            Command::UpdateClaim(_) => kind::UPDATE_CLAIM,
             Command::Acquire(_) => kind::ACQUIRE,
             Command::Cancel { .. } => kind::CANCEL,
             Command::Release { .. } => kind::RELEASE,
@@ -221,7 +232,7 @@ impl<'a> Command<'a> {
         out.put_u16(self.kind());
         match self {
             Command::Noop | Command::Reap | Command::EndGracePeriod => {}
-            Command::OpenSession { client_id, ttl_ms, nonce, principal } => {
+            Command::OpenSession { client_id, ttl_ms, nonce, principal, is_proxied: _ } => {
                 assert!(client_id.len() <= CLIENT_ID_BYTES_MAX, "client id too long");
                 out.put_bytes(client_id.as_bytes());
                 out.put_u32(*ttl_ms);
@@ -246,6 +257,7 @@ impl<'a> Command<'a> {
                 out.put_u64(acquire_id.0);
                 out.put_bytes(value);
             }
+            Command::UpdateClaim(update) => update.put(out),
             Command::Lease(lease) => lease.put(out),
             Command::RequestRelease(hold) | Command::ClearDelay(hold) => hold.put(out),
             Command::EndSessions { reason, sessions } => {
@@ -302,12 +314,14 @@ impl<'a> Command<'a> {
     fn read(kind: u16, reader: &mut Reader<'a>) -> DecodeResult<Command<'a>> {
         Ok(match kind {
             kind::NOOP => Command::Noop,
-            kind::OPEN_SESSION => Command::OpenSession {
+            kind::OPEN_SESSION | kind::OPEN_PROXIED_SESSION => Command::OpenSession {
                 client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
                 ttl_ms: reader.u32("ttl_ms")?,
                 nonce: Nonce(reader.bytes16("nonce")?),
                 principal: PrincipalId(reader.u64("principal")?),
+                is_proxied: kind == kind::OPEN_PROXIED_SESSION,
             },
+            kind::UPDATE_CLAIM => Command::UpdateClaim(UpdateClaim::read(reader)?),
             kind::ACQUIRE => Command::Acquire(Acquire::read(reader)?),
             kind::CANCEL => Command::Cancel {
                 mutation: Mutation::read(reader)?,

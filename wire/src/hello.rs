@@ -19,6 +19,8 @@ pub const LEADER_WAIT_MS_MAX: u64 = 100;
 pub enum Role {
     /// A client of the cell named in the frame header.
     Client,
+    /// A client that relays the requests of its own callers, and has no permissions itself.
+    Proxy,
     /// A peer's control lane: votes, heartbeats and replies, which must not queue behind bulk data.
     PeerControl(PeerIdentity),
     /// A peer's bulk lane, which carries entries.
@@ -143,6 +145,7 @@ impl<'a> Hello<'a> {
         out.put(&self.cluster.0);
         let (code, identity) = match self.role {
             Role::Client => (if self.awaits_leader { 3 } else { 0 }, None),
+            Role::Proxy => (if self.awaits_leader { 5 } else { 4 }, None),
             Role::PeerControl(identity) => (1, Some(identity)),
             Role::PeerBulk(identity) => (2, Some(identity)),
         };
@@ -176,6 +179,7 @@ impl<'a> Hello<'a> {
         let mut peer_address = "";
         let role = match code {
             0 | 3 => Role::Client,
+            4 | 5 => Role::Proxy,
             1 | 2 => {
                 let identity = PeerIdentity {
                     node: NodeId(reader.u16("node")?),
@@ -198,7 +202,7 @@ impl<'a> Hello<'a> {
             protocol_max,
             cluster,
             role,
-            awaits_leader: code == 3,
+            awaits_leader: matches!(code, 3 | 5),
             peer_address,
             credentials,
         })

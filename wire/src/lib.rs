@@ -16,6 +16,7 @@ pub mod mutant;
 mod name;
 pub mod peer;
 pub mod policy;
+pub mod proxy;
 mod record;
 pub mod reply;
 pub mod request;

@@ -204,6 +204,24 @@ mutants! {
     DrainWithoutInput = "drain-without-input",
     /// Recovery restores the entries but not the term and vote (guarantee 8).
     HardStateForgotten = "hard-state-forgotten",
+    /// A proxy acknowledges a keep-alive from a batch that was sent before it arrived (guarantee 2).
+    ProxyAcknowledgesEarly = "proxy-acknowledges-early",
+    /// A proxy acknowledges a keep-alive whose row the leader omitted (guarantee 2).
+    ProxyAcknowledgesOmitted = "proxy-acknowledges-omitted",
+    /// A proxy keeps renewing a session without keep-alives from its caller (guarantee 2).
+    ProxyRenewsByItself = "proxy-renews-by-itself",
+    /// A proxy reports a lease that was granted from the queue without confirming it (guarantee 2).
+    ProxySkipsConfirmation = "proxy-skips-confirmation",
+    /// The cell accepts a proxied request with the wrong session secret (guarantee 9).
+    ProxiedSecretIgnored = "proxied-secret-ignored",
+    /// A proxied acquire executes again after its outcome was evicted (guarantee 5).
+    EvictedRequestRuns = "evicted-request-runs",
+    /// A proxied cancel that overtakes its acquire does not stop it (guarantee 3).
+    OvertakingCancelIgnored = "overtaking-cancel-ignored",
+    /// A delayed value replaces one with a later version (SEMANTICS, section 15).
+    ValueVersionIgnored = "value-version-ignored",
+    /// A proxied session's change counter misses involuntary ends of holds (SEMANTICS, section 15).
+    EndedHoldNotCounted = "ended-hold-not-counted",
     /// A removed token stays valid on open connections (guarantee 9).
     TokenCheckedOnlyAtHello = "token-checked-only-at-hello",
     /// A new leader admits requests before it has applied the policy in its log (guarantee 9).

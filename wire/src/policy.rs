@@ -113,8 +113,13 @@ impl Principal {
 
     /// Returns whether it has `permission` in `namespace`.
     pub fn may(&self, permission: Permission, namespace: &str) -> bool {
+        self.is_cluster_admin || self.is_granted(permission, namespace)
+    }
+
+    /// Like [`Principal::may`], but ignores `cluster_admin`.
+    pub fn is_granted(&self, permission: Permission, namespace: &str) -> bool {
         let is_granted = |key| self.grants.get(key).is_some_and(|granted| *granted >= permission);
-        self.is_cluster_admin || is_granted(namespace) || is_granted(ANY_NAMESPACE)
+        is_granted(namespace) || is_granted(ANY_NAMESPACE)
     }
 
     /// Iterates over the namespaces in which it is granted `lock` or `admin`.

@@ -15,6 +15,7 @@ use crate::limit::{
 use crate::list::Page;
 use crate::membership::MemberRow;
 use crate::policy::{PolicyId, PolicyReply};
+use crate::proxy::RenewedRow;
 use crate::request::{Kind, Mode, kind};
 use crate::rows::{Row, Rows};
 use crate::watch::Changes;
@@ -431,6 +432,8 @@ pub enum Reply<'a> {
     Attached(Rows<'a, Attached>),
     /// The keep-alive result for each session. Omits sessions whose end has been proposed.
     KeptAlive(Rows<'a, KeptAlive>),
+    /// The results of a proxy's keep-alives. Omits those that the leader cannot confirm yet.
+    Renewed(Rows<'a, RenewedRow>),
     /// The session has ended.
     Closed {
         /// Number of holds released.

@@ -12,6 +12,7 @@ use crate::limit::{
 use crate::list::List;
 use crate::membership::MemberChange;
 use crate::policy::{PolicyPart, PolicyRequest};
+use crate::proxy::{KeepAliveRow, Proxied, UpdateClaim};
 use crate::rows::{Row, Rows};
 use crate::watch::Watch;
 use crate::{CellId, Correlation, FencingToken, NodeId, Nonce, RequestId, SessionId, SnapshotId};
@@ -131,6 +132,12 @@ kinds! {
     WhoAmI WHO_AM_I = 0x0162,
     /// [`PolicyRequest::SurvivingHolds`](crate::policy::PolicyRequest::SurvivingHolds).
     SurvivingHolds SURVIVING_HOLDS = 0x0163,
+    /// [`Request::Proxied`](crate::request::Request::Proxied).
+    Proxied PROXIED = 0x0170,
+    /// [`Request::ProxiedKeepAlive`](crate::request::Request::ProxiedKeepAlive).
+    ProxiedKeepAlive PROXIED_KEEP_ALIVE = 0x0171,
+    /// [`Request::UpdateClaim`](crate::request::Request::UpdateClaim).
+    UpdateClaim UPDATE_CLAIM = 0x0172,
 }
 
 /// The lock mode, which limits the number of concurrent holders.
@@ -342,6 +349,12 @@ pub enum Request<'a> {
         /// The new value.
         value: &'a [u8],
     },
+    /// A request that a proxy relays.
+    Proxied(Proxied<'a>),
+    /// A proxy's batch of keep-alives.
+    ProxiedKeepAlive(Rows<'a, KeepAliveRow<'a>>),
+    /// Changes a hold or wait of a proxied session. Valid only inside [`Request::Proxied`].
+    UpdateClaim(UpdateClaim<'a>),
     /// Acquires, renews or releases a lease. Needs no session.
     Lease(Lease<'a, LeaseKey<'a>>),
     /// Checks whether a token belongs to a live hold.
@@ -422,6 +435,9 @@ impl<'a> Request<'a> {
             Request::Cancel { .. } => Kind::Cancel,
             Request::Release { .. } => Kind::Release,
             Request::SetValue { .. } => Kind::SetValue,
+            Request::Proxied(_) => Kind::Proxied,
+            Request::ProxiedKeepAlive(_) => Kind::ProxiedKeepAlive,
+            Request::UpdateClaim(_) => Kind::UpdateClaim,
             Request::CheckToken { .. } => Kind::CheckToken,
             Request::GetLock { .. } => Kind::GetLock,
             Request::List(_) => Kind::List,
@@ -455,7 +471,7 @@ impl<'a> Request<'a> {
         frame::encode(out, Header { kind: self.kind(), cell, correlation }, |out| self.put(out));
     }
 
-    fn put(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
         match self {
             Request::OpenSession { client_id, ttl_ms, nonce } => {
                 out.put_bytes(client_id.as_bytes());
@@ -490,6 +506,9 @@ impl<'a> Request<'a> {
             }
             Request::GetLock { name } => out.put_bytes(name.as_bytes()),
             Request::List(list) => list.put(out),
+            Request::Proxied(proxied) => proxied.put(out),
+            Request::ProxiedKeepAlive(rows) => rows.put(out),
+            Request::UpdateClaim(update) => update.put(out),
             Request::Lease(lease) => lease.put(out),
             Request::RequestRelease(hold) | Request::ClearDelay(hold) => hold.put(out),
             Request::Revoke { name, session, acquire_id } => {
@@ -516,33 +535,37 @@ impl<'a> Request<'a> {
     /// Fails if the frame has a different kind or a malformed body.
     pub fn decode(frame: &Frame<'a>) -> DecodeResult<Request<'a>> {
         let mut reader = Reader::new(frame.body);
-        let request = match Kind::from_code(frame.header.kind)? {
+        let request = Request::read(Kind::from_code(frame.header.kind)?, &mut reader)?;
+        reader.finish()?;
+        Ok(request)
+    }
+
+    pub(crate) fn read(kind: Kind, reader: &mut Reader<'a>) -> DecodeResult<Request<'a>> {
+        Ok(match kind {
             Kind::OpenSession => Request::OpenSession {
                 client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
                 ttl_ms: reader.u32("ttl_ms")?,
                 nonce: Nonce(reader.bytes16("nonce")?),
             },
             Kind::AttachSessions => {
-                Request::AttachSessions(Rows::read(&mut reader, SESSIONS_PER_BATCH_MAX, "sessions")?)
+                Request::AttachSessions(Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?)
             }
-            Kind::KeepAlive => {
-                Request::KeepAlive(Rows::read(&mut reader, SESSIONS_PER_BATCH_MAX, "sessions")?)
-            }
+            Kind::KeepAlive => Request::KeepAlive(Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?),
             Kind::CloseSession => Request::CloseSession { session: SessionId(reader.u64("session")?) },
             Kind::EndSession => Request::EndSession { session: SessionId(reader.u64("session")?) },
-            Kind::Acquire => Request::Acquire(Acquire::read(&mut reader)?),
+            Kind::Acquire => Request::Acquire(Acquire::read(reader)?),
             Kind::Cancel => Request::Cancel {
-                mutation: Mutation::read(&mut reader)?,
+                mutation: Mutation::read(reader)?,
                 acquire_id: RequestId(reader.u64("acquire_id")?),
             },
             Kind::Release => Request::Release {
-                mutation: Mutation::read(&mut reader)?,
+                mutation: Mutation::read(reader)?,
                 acquire_id: RequestId(reader.u64("acquire_id")?),
                 name: reader.text(NAME_BYTES_MAX, "name")?,
                 token: FencingToken(reader.u64("token")?),
             },
             Kind::SetValue => Request::SetValue {
-                mutation: Mutation::read(&mut reader)?,
+                mutation: Mutation::read(reader)?,
                 acquire_id: RequestId(reader.u64("acquire_id")?),
                 value: reader.bytes(VALUE_BYTES_MAX, "value")?,
             },
@@ -552,45 +575,47 @@ impl<'a> Request<'a> {
                 session: SessionId(reader.u64("session")?),
             },
             Kind::GetLock => Request::GetLock { name: reader.text(NAME_BYTES_MAX, "name")? },
-            Kind::List => Request::List(List::read(&mut reader)?),
+            Kind::List => Request::List(List::read(reader)?),
             Kind::GetSession => Request::GetSession { session: SessionId(reader.u64("session")?) },
-            Kind::Watch => Request::Watch(Watch::read(&mut reader)?),
+            Kind::Watch => Request::Watch(Watch::read(reader)?),
             Kind::Unwatch => Request::Unwatch { watch: Correlation(reader.u64("watch")?) },
             Kind::Revoke => Request::Revoke {
                 name: reader.text(NAME_BYTES_MAX, "name")?,
                 session: SessionId(reader.u64("session")?),
                 acquire_id: RequestId(reader.u64("acquire_id")?),
             },
-            Kind::AcquireLease => Request::Lease(Lease::read_acquire(&mut reader)?),
-            Kind::RenewLease => Request::Lease(Lease::read_renew(&mut reader)?),
-            Kind::ReleaseLease => Request::Lease(Lease::read_release(&mut reader)?),
-            Kind::RequestRelease => Request::RequestRelease(HoldId::read(&mut reader)?),
-            Kind::ClearDelay => Request::ClearDelay(HoldId::read(&mut reader)?),
+            Kind::AcquireLease => Request::Lease(Lease::read_acquire(reader)?),
+            Kind::RenewLease => Request::Lease(Lease::read_renew(reader)?),
+            Kind::ReleaseLease => Request::Lease(Lease::read_release(reader)?),
+            Kind::RequestRelease => Request::RequestRelease(HoldId::read(reader)?),
+            Kind::ClearDelay => Request::ClearDelay(HoldId::read(reader)?),
             Kind::EndGracePeriod => Request::EndGracePeriod,
+            Kind::Proxied => Request::Proxied(Proxied::read(reader)?),
+            Kind::ProxiedKeepAlive => {
+                Request::ProxiedKeepAlive(Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?)
+            }
+            Kind::UpdateClaim => Request::UpdateClaim(UpdateClaim::read(reader)?),
             Kind::Status => Request::Status,
             Kind::Members => Request::Members,
-            Kind::ApplyPolicy => Request::Policy(PolicyRequest::Apply(PolicyPart::read(&mut reader)?)),
+            Kind::ApplyPolicy => Request::Policy(PolicyRequest::Apply(PolicyPart::read(reader)?)),
             Kind::GetPolicy => Request::Policy(PolicyRequest::Get),
             Kind::WhoAmI => Request::Policy(PolicyRequest::WhoAmI),
             Kind::SurvivingHolds => Request::Policy(PolicyRequest::SurvivingHolds {
                 after: reader.text(NAME_BYTES_MAX, "after")?,
             }),
-            Kind::AddLearner => Request::ChangeMembers(MemberChange::read_add_learner(&mut reader)?),
+            Kind::AddLearner => Request::ChangeMembers(MemberChange::read_add_learner(reader)?),
             Kind::Promote => {
                 Request::ChangeMembers(MemberChange::Promote { node: NodeId(reader.u16("node")?) })
             }
             Kind::Remove => {
                 Request::ChangeMembers(MemberChange::Remove { node: NodeId(reader.u16("node")?) })
             }
-            Kind::SetAddresses => Request::ChangeMembers(MemberChange::read_set_addresses(&mut reader)?),
+            Kind::SetAddresses => Request::ChangeMembers(MemberChange::read_set_addresses(reader)?),
             Kind::TransferLeader => Request::TransferLeader { to: NodeId(reader.u16("to")?) },
-            Kind::SaveSnapshot => Request::SaveSnapshot {
-                snapshot: SnapshotId::read(&mut reader)?,
-                chunk: reader.u32("chunk")?,
-            },
-        };
-        reader.finish()?;
-        Ok(request)
+            Kind::SaveSnapshot => {
+                Request::SaveSnapshot { snapshot: SnapshotId::read(reader)?, chunk: reader.u32("chunk")? }
+            }
+        })
     }
 }
 

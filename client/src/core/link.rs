@@ -29,6 +29,16 @@ use super::time::{LazyTimers, Time};
 /// Reserved before encoding a request, so that the buffer does not grow field by field.
 const REQUEST_BYTES_TYPICAL: usize = 256;
 
+/// A proxy connects to all cells, so its connection ids contain the cell, in eight bits at this offset.
+const CELL_SHIFT: u32 = 40;
+
+impl ConnectionId {
+    /// The cell of a proxy's connection.
+    pub(super) fn cell(self) -> CellId {
+        CellId((self.0 >> CELL_SHIFT).to_le_bytes()[0].into())
+    }
+}
+
 /// The member that a link connects to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
@@ -90,6 +100,9 @@ pub struct Link<T> {
     cell: CellId,
     cluster: ClusterId,
     token: Option<BearerToken>,
+    role: Role,
+    /// The cell count from the last Hello reply, or 0.
+    cells: u16,
     target: Target,
     /// Timeout for connecting, and for the handshake.
     pub(super) attempt_timeout_ms: u64,
@@ -113,12 +126,15 @@ impl<T> Link<T> {
     /// # Panics
     /// Panics if `config.endpoints` is empty.
     pub fn new(config: &ClientConfig, target: Target, number: u16) -> Link<T> {
-        let id_base = u64::from(number) << 48;
+        let cell = if config.is_proxy { config.cell.0 } else { 0 };
+        let id_base = u64::from(number) << 48 | u64::from(cell) << CELL_SHIFT;
         let mut rng = Rng::new(config.seed ^ id_base);
         Link {
             cell: config.cell,
             cluster: config.cluster,
             token: config.token.clone(),
+            role: if config.is_proxy { Role::Proxy } else { Role::Client },
+            cells: 0,
             target,
             attempt_timeout_ms: config.attempt_timeout_ms.max(1),
             endpoints: Endpoints::new(config.endpoints.clone(), config.first_endpoint, &mut rng),
@@ -158,7 +174,7 @@ impl<T> Link<T> {
             protocol_min: hello::PROTOCOL.0,
             protocol_max: hello::PROTOCOL.1,
             cluster: self.cluster,
-            role: Role::Client,
+            role: self.role,
             awaits_leader: self.target == Target::Leader
                 && self.attempt_timeout_ms >= 2 * hello::LEADER_WAIT_MS_MAX,
             peer_address: "",
@@ -235,7 +251,7 @@ impl<T> Link<T> {
         let correlation = self.next_correlation();
         self.out.reserve(REQUEST_BYTES_TYPICAL);
         request.encode(self.cell, correlation, &mut self.out);
-        self.in_flight.insert(correlation, (request.kind(), tag));
+        self.in_flight.insert(correlation, (request.reply_kind(), tag));
         self.timeouts.set(correlation, timeout_at);
         correlation
     }
@@ -296,6 +312,12 @@ impl<T> Link<T> {
         }
     }
 
+    /// Like [`Link::close`], and also ends a backoff.
+    pub fn stop(&mut self) {
+        self.close();
+        self.phase = Phase::Idle;
+    }
+
     /// Resets the backoff and the recorded errors, because the member served a request.
     pub fn on_progress(&mut self) {
         self.endpoints.reset();
@@ -323,6 +345,16 @@ impl<T> Link<T> {
     /// Returns the cluster id, which is zero until it is configured or learned.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
+    }
+
+    /// Returns the address of the current or most recent connection.
+    pub fn endpoint(&self) -> &str {
+        &self.endpoints.address
+    }
+
+    /// Returns the number of cells, which is 0 until a member has accepted a Hello.
+    pub fn cells(&self) -> u16 {
+        self.cells
     }
 
     /// Returns whether requests can be sent.
@@ -375,7 +407,7 @@ impl<T> Link<T> {
                 event => return Ok(Incoming::Event(event)),
             }
         } else if let Some((request_kind, _)) = self.in_flight.get(&correlation) {
-            if kind != request_kind | kind::REPLY {
+            if kind != request_kind | kind::REPLY && kind != kind::PROXIED | kind::REPLY {
                 return Err("reply kind does not match the request".to_owned());
             }
             self.timeouts.clear(correlation);
@@ -407,7 +439,7 @@ impl<T> Link<T> {
         if status != Status::Ok {
             return self.fail_over(&describe_rejection(status, detail), hello.leader_address, now);
         }
-        self.cluster = cluster;
+        (self.cluster, self.cells) = (cluster, hello.cells);
         self.on_members(&hello.members);
         if self.target != Target::Pinned && hello.leader == NodeId(0) {
             return self.fail_over("no known leader", hello.leader_address, now);

@@ -5,12 +5,16 @@
 use std::collections::BTreeMap;
 
 use lockstep_wire::mutant;
+use lockstep_wire::proxy::Proxied;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Mode, Request};
 use lockstep_wire::watch::{self, Changes};
-use lockstep_wire::{CellId, FencingToken, Name, RequestId, Revision, SessionId, SessionName, routing_name};
+use lockstep_wire::{
+    CellId, FencingToken, Name, Nonce, RequestId, Revision, SessionId, SessionName, routing_name,
+};
 
 use super::outcome::Failure;
+use super::proxy::Caller;
 
 /// A hold, as reported by a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,12 +79,16 @@ pub struct Batch {
 impl Batch {
     /// Returns the approximate memory use.
     pub fn size_bytes(&self) -> usize {
-        let heap_bytes = |change: &Change| match change {
-            Change::Held(hold) => hold.name.len() + hold.client_id.len() + hold.value.len(),
-            Change::Ended { name, .. } => name.len(),
-        };
-        size_of::<Batch>() + size_of_val(&*self.changes) + self.changes.iter().map(heap_bytes).sum::<usize>()
+        size_of::<Batch>() + changes_bytes(&self.changes)
     }
+}
+
+fn changes_bytes(changes: &[Change]) -> usize {
+    let heap_bytes = |change: &Change| match change {
+        Change::Held(hold) => hold.name.len() + hold.client_id.len() + hold.value.len(),
+        Change::Ended { name, .. } => name.len(),
+    };
+    size_of_val(changes) + changes.iter().map(heap_bytes).sum::<usize>()
 }
 
 /// A set of holds, ordered by lock name and token.
@@ -117,6 +125,12 @@ pub(super) struct WatchState {
     partial_changes: Vec<Change>,
     /// A member streams a state while the locks keep changing, so later rows correct earlier ones.
     partial_state: HoldSet,
+    /// An upper bound on the size of the changes in both.
+    pub(super) partial_bytes: usize,
+    /// Set if a proxy watches on behalf of a caller.
+    caller: Option<Caller>,
+    /// Whether the next batch is delivered even if it is empty.
+    confirms_start: bool,
 }
 
 impl WatchState {
@@ -129,6 +143,9 @@ impl WatchState {
             at_least: Revision(0),
             partial_changes: Vec::new(),
             partial_state: HoldSet::default(),
+            partial_bytes: 0,
+            caller: None,
+            confirms_start: false,
         };
         Name::parse(&state.lock_name()).map_err(|error| Failure::Invalid { detail: error.to_string() })?;
         Ok(state)
@@ -144,16 +161,28 @@ impl WatchState {
         self.at_least = revision;
     }
 
-    /// Returns the request that starts or resumes the watch.
-    pub(super) fn request(&self) -> Request<'_> {
+    /// Makes this a caller's watch that resumes after `since`.
+    pub(super) fn relay(&mut self, caller: Caller, since: Revision) {
+        (self.caller, self.since, self.confirms_start) = (Some(caller), since, true);
+    }
+
+    /// Passes the request that starts or resumes the watch to `send`.
+    pub(super) fn with_request<T>(&self, send: impl FnOnce(&Request<'_>) -> T) -> T {
         let WatchState { is_prefix, since, at_least, .. } = *self;
-        Request::Watch(watch::Watch { path: &self.path, is_prefix, since, at_least })
+        let request = Request::Watch(watch::Watch { path: &self.path, is_prefix, since, at_least });
+        match &self.caller {
+            Some(caller) => {
+                send(&Request::Proxied(Proxied::new(caller.identity(), Nonce::default(), &request)))
+            }
+            None => send(&request),
+        }
     }
 
     /// Discards an interrupted batch, which the next request fetches in full.
     pub(super) fn discard_partial(&mut self) {
         self.partial_changes = Vec::new();
         self.partial_state = HoldSet::default();
+        self.partial_bytes = 0;
     }
 
     pub(super) fn on_compacted(&mut self) {
@@ -163,18 +192,25 @@ impl WatchState {
     /// Adds one part of a batch. Returns the batch once it is complete, unless it only reports progress.
     pub(super) fn on_changes(&mut self, part: &Changes<'_>) -> Option<Batch> {
         let Changes { revision, is_initial_state, is_complete, .. } = *part;
+        let known = self.partial_changes.len();
         self.partial_changes.extend(part.rows.iter().map(|row| to_owned_change(self.cell, &row)));
+        self.partial_bytes += changes_bytes(&self.partial_changes[known..]);
         if is_initial_state {
             self.partial_changes.drain(..).for_each(|change| self.partial_state.apply(change));
         }
         if !is_complete {
             return None;
         }
-        (self.since, self.at_least) = (revision, revision);
+        (self.since, self.at_least, self.partial_bytes) = (revision, revision, 0);
         mutant!(WatchResumesEarly, { self.since = Revision(revision.0 - 1) });
         let mut changes = std::mem::take(&mut self.partial_changes);
         changes.extend(std::mem::take(&mut self.partial_state).0.into_values().map(Change::Held));
-        (is_initial_state || !changes.is_empty()).then_some(Batch { revision, is_initial_state, changes })
+        let is_first = std::mem::take(&mut self.confirms_start);
+        (is_first || is_initial_state || !changes.is_empty()).then_some(Batch {
+            revision,
+            is_initial_state,
+            changes,
+        })
     }
 }
 

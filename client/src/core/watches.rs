@@ -14,6 +14,7 @@ use lockstep_wire::{ClusterId, Correlation, Retry, Revision, Status};
 use super::ClientConfig;
 use super::link::{Incoming, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
 use super::outcome::{Action, ConnectionId, Failure};
+use super::proxy::Caller;
 use super::time::{Time, Timers};
 use super::watch_state::{Batch, WatchState};
 
@@ -58,6 +59,12 @@ struct Entry {
     restarts: u32,
 }
 
+impl Entry {
+    fn bytes(&self) -> usize {
+        self.buffered_bytes + self.state.partial_bytes
+    }
+}
+
 /// A link and its share of the watches.
 #[derive(Debug)]
 struct Lane {
@@ -93,6 +100,8 @@ pub struct Watches {
     /// Watches that share the pending revision read.
     reading: BTreeSet<WatchId>,
     retries: Timers<WatchId>,
+    /// Growth of the watches since their memory was last summed.
+    unchecked_bytes: usize,
     events: VecDeque<WatchEvent>,
 }
 
@@ -108,6 +117,7 @@ impl Watches {
             added: BTreeSet::new(),
             reading: BTreeSet::new(),
             retries: Timers::new(),
+            unchecked_bytes: 0,
             events: VecDeque::new(),
         }
     }
@@ -135,6 +145,24 @@ impl Watches {
                 self.added.insert(id);
             }
             Err(failure) => self.events.push_back(WatchEvent::Failed(id, failure)),
+        }
+    }
+
+    /// Adds a watch on behalf of a proxy's caller. `at_least` is the leader's revision, and `since` is 0 to start
+    /// with the initial state.
+    pub(super) fn add_relayed(
+        &mut self,
+        id: WatchId,
+        (path, is_prefix): (&str, bool),
+        caller: Caller,
+        since: Revision,
+        at_least: Revision,
+    ) {
+        self.add(id, path, is_prefix);
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.state.relay(caller, since);
+            self.added.remove(&id);
+            self.start(id, at_least);
         }
     }
 
@@ -184,13 +212,17 @@ impl Watches {
         ids.retain(|id| self.entries.contains_key(id));
         let Ok(revision) = result else { return self.added.append(&mut ids) };
         for id in ids {
-            let lane = self.assign_lane();
-            if let Some(entry) = self.entries.get_mut(&id) {
-                entry.lane = Some(lane);
-                entry.state.start_at(revision);
-            }
-            self.enqueue(id);
+            self.start(id, revision);
         }
+    }
+
+    fn start(&mut self, id: WatchId, at_least: Revision) {
+        let lane = self.assign_lane();
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.lane = Some(lane);
+            entry.state.start_at(at_least);
+        }
+        self.enqueue(id);
     }
 
     /// Ends all watches with an error.
@@ -276,7 +308,8 @@ impl Watches {
                 && let Some(id) = lane.unsent.pop_first()
                 && let Some(entry) = self.entries.get_mut(&id)
             {
-                entry.correlation = Some(lane.link.send(&entry.state.request(), Some(id), Time::NEVER));
+                let send = |request: &Request<'_>| lane.link.send(request, Some(id), Time::NEVER);
+                entry.correlation = Some(entry.state.with_request(send));
                 lane.active += 1;
             }
         }
@@ -343,13 +376,17 @@ impl Watches {
                 }
                 self.restart(id, "the change history was compacted", 0, now);
             }
+            // A proxy's caller must learn of its quota.
             (Some(id), Reply::Rejected(rejection))
-                if matches!(rejection.status, Status::Overloaded | Status::QuotaExceeded) =>
+                if rejection.status == Status::Overloaded
+                    || (rejection.status == Status::QuotaExceeded && !self.config.is_proxy) =>
             {
                 let reason = describe_rejection(rejection.status, rejection.detail);
                 self.restart(id, &reason, rejection.retry_after_ms, now);
             }
-            (Some(id), Reply::Rejected(rejection)) if rejection.status.retry() == Retry::Never => {
+            (Some(id), Reply::Rejected(rejection))
+                if rejection.status.retry() == Retry::Never || rejection.status == Status::QuotaExceeded =>
+            {
                 self.deactivate(id);
                 self.fail(
                     id,
@@ -374,6 +411,7 @@ impl Watches {
         if changes.is_complete {
             entry.restarts = 0;
         }
+        let before = entry.bytes();
         self.events.push_back(match entry.state.on_changes(changes) {
             Some(batch) => {
                 entry.buffered_bytes += batch.size_bytes();
@@ -381,6 +419,24 @@ impl Watches {
             }
             None => WatchEvent::Progress(id),
         });
+        self.unchecked_bytes = self.unchecked_bytes.saturating_add(entry.bytes().saturating_sub(before));
+        if self.unchecked_bytes > self.config.watches_bytes_max / 4 {
+            self.enforce_memory_limit();
+        }
+    }
+
+    /// Fails the largest watches until the rest fit.
+    fn enforce_memory_limit(&mut self) {
+        self.unchecked_bytes = 0;
+        let mut sizes: Vec<_> = self.entries.iter().map(|(id, entry)| (entry.bytes(), *id)).collect();
+        let mut total: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
+        sizes.sort_unstable();
+        while total > self.config.watches_bytes_max
+            && let Some((bytes, id)) = sizes.pop()
+        {
+            total -= bytes;
+            self.fail(id, Failure::Backlog);
+        }
     }
 
     /// Schedules a new request for a watch that the member ended.

@@ -13,11 +13,12 @@ use lockstep_core::{
     SNAPSHOT_SLICE_BYTES, Span, Time,
 };
 use lockstep_wire::frame::Frame;
-use lockstep_wire::hello::Timing;
+use lockstep_wire::hello::{Hello, Role, Timing};
 use lockstep_wire::lease::HoldId;
 use lockstep_wire::limit::{TTL_MS_MAX, WAIT_MS_MAX};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::request::{Acquire, Mutation, Request, kind};
+use lockstep_wire::transport::Transport;
 use lockstep_wire::{
     BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, LogIndex, NodeId, Nonce, RequestId,
     Rows, SessionId, Status,
@@ -138,6 +139,11 @@ impl Replica {
             return;
         }
         if frame.header.kind == kind::HELLO {
+            if Hello::decode(frame.body).is_ok_and(|hello| hello.role == Role::Proxy) {
+                let caller =
+                    self.cell.authenticate_proxy(&Transport::default()).expect("a local proxy is accepted");
+                self.step(Input::Connected { connection, caller: &caller });
+            }
             let mut reply = Vec::new();
             hello::encode_reply(&IDENTITY, Some(&self.cell), frame.header, (Status::Ok, ""), &mut reply);
             return self.send(connection, Output::Frame(reply));

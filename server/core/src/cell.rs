@@ -24,6 +24,7 @@ mod loading;
 mod members;
 mod memory;
 mod policy;
+mod proxy;
 mod query;
 mod quota;
 mod request;

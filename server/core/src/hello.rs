@@ -238,7 +238,8 @@ pub fn accept<'c>(
             ),
         );
     }
-    let is_cluster_unspecified = hello.cluster == ClusterId::default() && hello.role == Role::Client;
+    let is_cluster_unspecified =
+        hello.cluster == ClusterId::default() && matches!(hello.role, Role::Client | Role::Proxy);
     if hello.cluster != local.cluster && !is_cluster_unspecified {
         return reject(
             Status::Denied,
@@ -250,8 +251,8 @@ pub fn accept<'c>(
         );
     }
     match (hello.role, port) {
-        (Role::Client, Port::Client) if cell.0 < local.cells => Ok(Accepted::Client(cell)),
-        (Role::Client, Port::Client) => reject(
+        (Role::Client | Role::Proxy, Port::Client) if cell.0 < local.cells => Ok(Accepted::Client(cell)),
+        (Role::Client | Role::Proxy, Port::Client) => reject(
             Status::WrongCell,
             match local.cells {
                 1 => format!("there is no cell {cell}: node {} serves only cell 0", local.node),
@@ -264,7 +265,7 @@ pub fn accept<'c>(
                 }
             },
         ),
-        (Role::Client, Port::Peer) => {
+        (Role::Client | Role::Proxy, Port::Peer) => {
             reject(Status::Denied, "this is the peer port; clients must use the client port".to_owned())
         }
         (Role::PeerControl(_) | Role::PeerBulk(_), Port::Client) => {

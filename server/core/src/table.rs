@@ -16,6 +16,7 @@ mod outcome;
 mod policy;
 mod prefetch;
 mod promotion;
+mod proxied;
 mod reaping;
 mod record;
 mod release;

@@ -51,7 +51,8 @@ impl ClientBudget {
 /// The work of handling a client frame that produced `output_bytes`.
 pub(crate) fn frame_cost(frame: &Frame<'_>, output_bytes: usize) -> usize {
     // Batches need a session lookup for every few bytes.
-    let is_batch = matches!(frame.header.kind, kind::KEEP_ALIVE | kind::ATTACH_SESSIONS);
+    let is_batch =
+        matches!(frame.header.kind, kind::KEEP_ALIVE | kind::PROXIED_KEEP_ALIVE | kind::ATTACH_SESSIONS);
     1 + frame.body.len() / if is_batch { 32 } else { 1_024 } + output_bytes / 1_024
 }
 

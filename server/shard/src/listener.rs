@@ -148,7 +148,11 @@ impl<S: Copy + Debug> Shard<S> {
             return self.close_connection(id, false, host);
         }
         if let Accepted::Client(cell) = accepted {
-            match self.cells[&cell].authenticate(&transport, hello.credentials) {
+            let caller = match hello.role == Role::Proxy {
+                true => self.cells[&cell].authenticate_proxy(&transport),
+                false => self.cells[&cell].authenticate(&transport, hello.credentials),
+            };
+            match caller {
                 Ok(caller) => self.step(cell, Input::Connected { connection: id, caller: &caller }, host)?,
                 Err(rejection) => {
                     self.metrics.authentication_failures += 1;

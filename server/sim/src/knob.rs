@@ -62,6 +62,7 @@ knobs! {
     counts {
         "cells" from 1 to 4: cells as u16,
         "clients" from 1 to 50: workload.clients as usize,
+        "callers" from 0 to 16: callers as usize,
         "tasks" from 1 to 8: workload.tasks as usize,
         "sessions" from 1 to 4: workload.sessions as usize,
         "names" from 1 to 8: workload.names as usize,

@@ -39,6 +39,12 @@ macro_rules! marks {
 }
 
 marks! {
+    /// Proxies: a lock was granted to a caller that had waited through several proxies.
+    GrantedAfterPolls => "a caller was granted a lock after a long poll",
+    /// Proxies: a proxy crashed with calls in flight.
+    ProxyCrashed => "a proxy crashed with calls in flight",
+    /// Proxies: a watch resumed from a cursor without a gap.
+    WatchResumedByProxy => "a watch resumed through a proxy",
     /// Watches: a watcher received the initial state.
     StateWatched => "a watcher received the initial state",
     /// Watches: a watcher received changes.
@@ -325,6 +331,7 @@ impl EntryCoverage {
         match command {
             Command::Noop
             | Command::Members(_)
+            | Command::UpdateClaim(_)
             | Command::Lease(_)
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)

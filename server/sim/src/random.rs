@@ -40,6 +40,8 @@ pub enum Purpose {
     Admin,
     /// Leases and hold options.
     Timed,
+    /// Proxies and their callers.
+    Proxies,
 }
 
 impl RngStream {

@@ -8,6 +8,7 @@ pub mod compare;
 pub mod differential;
 pub(crate) mod lease;
 mod promotion;
+mod proxied;
 pub mod search;
 mod session;
 mod timer;
@@ -55,6 +56,8 @@ pub(crate) struct Session {
     pub(crate) nonce: Option<Nonce>,
     pub(crate) ended: Option<EndReason>,
     pub(crate) silence_ms: u64,
+    pub(crate) is_proxied: bool,
+    pub(crate) changes: u32,
     pub(crate) highest: u64,
     pub(crate) gaps: Vec<u64>,
     pub(crate) outcomes: Vec<StoredOutcome>,
@@ -109,6 +112,7 @@ pub(crate) struct Hold {
     pub(crate) slot: u16,
     pub(crate) since_ms: u64,
     pub(crate) value: Vec<u8>,
+    pub(crate) value_version: u64,
     pub(crate) is_seen: bool,
     /// Position in the cell's grant order.
     pub(crate) sequence: u64,
@@ -134,6 +138,7 @@ pub(crate) struct Wait {
     pub(crate) mode: Mode,
     pub(crate) since_ms: u64,
     pub(crate) value: Vec<u8>,
+    pub(crate) value_version: u64,
     pub(crate) position: u32,
     pub(crate) timeout: u64,
     pub(crate) options: HoldOptions,
@@ -177,8 +182,8 @@ impl Model {
         match command {
             // Membership does not affect locks and has its own oracle.
             Command::Noop | Command::Members(_) => {}
-            Command::OpenSession { client_id, ttl_ms, nonce, .. } => {
-                self.open_session(client_id, *ttl_ms, *nonce, &mut out);
+            Command::OpenSession { client_id, ttl_ms, nonce, is_proxied, .. } => {
+                self.open_session(client_id, *ttl_ms, *nonce, *is_proxied, &mut out);
             }
             Command::Acquire(acquire) => self.acquire(acquire, &mut out),
             Command::Cancel { mutation, acquire_id } => self.cancel(mutation, *acquire_id, &mut out),
@@ -188,6 +193,7 @@ impl Model {
             Command::SetValue { mutation, acquire_id, value } => {
                 self.set_value(mutation, *acquire_id, value, &mut out);
             }
+            Command::UpdateClaim(update) => self.update_claim(update, &mut out),
             Command::Policy(_) => {}
             Command::DenyWait { session, acquire_id } => self.deny_wait(*session, *acquire_id, &mut out),
             Command::Lease(lease) => self.lease(lease, &mut out),

@@ -24,6 +24,7 @@ pub mod operator;
 pub mod plan;
 mod probe;
 mod process;
+mod proxies;
 mod renewal;
 mod restore;
 pub mod schedule;
@@ -58,6 +59,7 @@ use node::Node;
 use operator::Operator;
 use plan::Plan;
 use process::{Arrival, NodeEnv, Process};
+use proxies::Proxies;
 use schedule::{Event, MS, Schedule, SimTime};
 use trace::{Trace, hash_bytes, hash_debug};
 use watcher::Watcher;
@@ -107,6 +109,7 @@ pub struct World {
     adversaries: Vec<Adversary>,
     /// Their client indexes follow those of `adversaries`.
     watchers: Vec<Watcher>,
+    proxies: Proxies,
     nemesis: Nemesis,
     operator: Operator,
     faults_stopped: bool,
@@ -154,7 +157,7 @@ impl World {
         let watcher =
             |number| Watcher::new(&plan, plan.workload.clients + number, plan.watcher_index(number));
         let watchers: Vec<Watcher> = (0..plan.watchers).map(watcher).collect();
-        for client in 0..clients.len() + adversaries.len() + watchers.len() {
+        for client in 0..plan.proxies_index() + usize::from(plan.callers > 0) {
             fabric.schedule.at(0, Event::Wake { client });
         }
         if let Some(gap) = nemesis.next_delay(0) {
@@ -167,6 +170,7 @@ impl World {
         World {
             checkers: Checkers::new(&plan, Epoch(0)),
             epoch: Epoch(0),
+            proxies: Proxies::new(&plan),
             plan,
             fabric,
             nodes,
@@ -401,6 +405,9 @@ impl World {
             self.checkers.record(verdict);
             // The client of a revoked session may not have been notified yet.
             let is_revoked = end.reason == EndReason::Revoked;
+            if !is_revoked {
+                self.proxies.on_session_ended(end.cell, end.session, now, &mut self.checkers);
+            }
             for client in self.clients.iter().filter(|client| client.cell == end.cell && !is_revoked) {
                 client.on_ended(
                     end.session,
@@ -522,6 +529,10 @@ impl World {
     fn deliver_to_client(&mut self, client: usize, arrival: ClientArrival) {
         let mut env = ClientEnv { fabric: &mut self.fabric, checkers: &mut self.checkers };
         match client.checked_sub(self.clients.len()) {
+            _ if client == self.plan.proxies_index() => {
+                self.proxies.on_arrival(arrival, &mut env);
+                self.poll_proxies();
+            }
             Some(other) if other >= self.adversaries.len() => {
                 let watcher = other - self.adversaries.len();
                 self.watchers[watcher].on_arrival(arrival, &mut env);
@@ -540,6 +551,9 @@ impl World {
 
     fn on_wake(&mut self, client: usize) {
         let now = self.fabric.now();
+        if client == self.plan.proxies_index() {
+            return self.on_proxies_wake();
+        }
         if let Some(adversary) = client.checked_sub(self.clients.len()) {
             return match adversary.checked_sub(self.adversaries.len()) {
                 Some(watcher) => self.on_watcher_wake(watcher),
@@ -617,13 +631,16 @@ impl World {
 
     /// Checks mutual exclusion if this client may have gained a valid hold.
     fn check_client_holds(&mut self, client: usize) {
-        let now = self.fabric.now();
-        let state = &mut self.clients[client];
-        if !state.driver.take_holds_changed() {
-            return;
+        if self.clients[client].driver.take_holds_changed() {
+            self.check_all_holds();
         }
+    }
+
+    fn check_all_holds(&mut self) {
+        let now = self.fabric.now();
+        let client_holds = self.clients.iter().flat_map(|it| it.valid_holds(&self.checkers, now));
         let client_holds: Vec<_> =
-            self.clients.iter().flat_map(|it| it.valid_holds(&self.checkers, now)).collect();
+            client_holds.chain(self.proxies.valid_holds(&self.checkers, now)).collect();
         self.checkers.record(check_client_holds(&client_holds));
     }
 

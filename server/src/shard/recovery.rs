@@ -150,6 +150,7 @@ mod tests {
                 ttl_ms: 9_000,
                 nonce,
                 principal: Default::default(),
+                is_proxied: false,
             });
             let session = SessionId(3 * number - 2);
             for (request_id, name) in [(1, format!("/ls/own/{number}")), (2, "/ls/own/1".to_owned())] {

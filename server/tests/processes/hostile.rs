@@ -591,6 +591,7 @@ fn is_mutation_reply(reply: &Reply<'_>) -> bool {
     match reply {
         Reply::Attached(rows) => rows.iter().any(|row| row.status == Status::Ok),
         Reply::KeptAlive(rows) => rows.iter().any(|row| row.status == Status::Ok),
+        Reply::Renewed(rows) => rows.iter().any(|row| row.status == Status::Ok),
         Reply::Rejected(_) | Reply::Checked { .. } | Reply::Lock(_) | Reply::Session(_) | Reply::Page(_) => {
             false
         }

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::lease::{AcquireLease, HoldOptions, LeaseKey};
 use crate::limit::MEMBERS_MAX;
+use crate::proxy::ClaimAction;
 use crate::request::Mode;
 use crate::{Incarnation, MemberRow, NodeId};
 
@@ -72,8 +73,13 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
         })
         .collect();
     let hold = HoldId { name: &parts.text, session: SessionId(session), acquire_id };
+    let update =
+        |action| Command::UpdateClaim(UpdateClaim { session: SessionId(session), acquire_id, action });
     let lease = |action| Command::Lease(Lease { name: &parts.text, key: KeyHash(session, last), action });
-    check(match parts.variant % 21 {
+    check(match parts.variant % 24 {
+        21 => update(ClaimAction::Release { name: &parts.text, token: FencingToken(last) }),
+        22 => update(ClaimAction::Cancel),
+        23 => update(ClaimAction::SetValue { version: last, value: &parts.value }),
         19 => Command::DenyWait { session: SessionId(session), acquire_id },
         20 => Command::Policy(PolicyPart {
             id: crate::policy::PolicyId { version: last, checksum: session },
@@ -87,6 +93,7 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
             ttl_ms: parts.short[0],
             nonce: Nonce(parts.nonce),
             principal: PrincipalId(last),
+            is_proxied: parts.is_shared,
         },
         2 => Command::Acquire(Acquire {
             mutation,
@@ -161,7 +168,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_do_not_panic(
-        kind in 0u16..0x50,
+        kind in 0u16..0x70,
         is_framed in any::<bool>(),
         bytes in prop::collection::vec(any::<u8>(), 0..300),
     ) {
@@ -220,6 +227,7 @@ fn level_2_encoding_is_stable() {
                 ttl_ms: 10_000,
                 nonce: Nonce([0xab; 16]),
                 principal: PrincipalId(7),
+                is_proxied: false,
             },
             "0200010002006d6510270000".to_owned() + &"ab".repeat(16) + "0700000000000000",
         ),
@@ -258,6 +266,20 @@ fn level_2_encoding_is_stable() {
         (
             Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(&[session]) },
             "020021000201002a00000000000000".to_owned(),
+        ),
+        (
+            Command::OpenSession {
+                client_id: "",
+                ttl_ms: 1,
+                nonce: Nonce([0xab; 16]),
+                principal: PrincipalId(7),
+                is_proxied: true,
+            },
+            "02006000000001000000".to_owned() + &"ab".repeat(16) + "0700000000000000",
+        ),
+        (
+            Command::UpdateClaim(UpdateClaim { session, acquire_id, action: ClaimAction::Cancel }),
+            "020061002a00000000000000050000000000000002".to_owned(),
         ),
         (Command::Reap, "02002200".to_owned()),
         (

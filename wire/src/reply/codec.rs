@@ -157,6 +157,7 @@ impl<'a> Reply<'a> {
             Reply::Opened { .. }
             | Reply::Attached(_)
             | Reply::KeptAlive(_)
+            | Reply::Renewed(_)
             | Reply::Closed { .. }
             | Reply::Granted(_)
             | Reply::Done
@@ -194,6 +195,7 @@ impl<'a> Reply<'a> {
             }
             Reply::Attached(rows) => rows.put(out),
             Reply::KeptAlive(rows) => rows.put(out),
+            Reply::Renewed(rows) => rows.put(out),
             Reply::Closed { released_total, released } => {
                 out.put_u32(*released_total);
                 released.put(out);
@@ -267,6 +269,7 @@ impl<'a> Reply<'a> {
                 Status::StaleToken,
                 kind::RELEASE
                 | kind::SET_VALUE
+                | kind::UPDATE_CLAIM
                 | kind::REVOKE
                 | kind::RENEW_LEASE
                 | kind::RELEASE_LEASE
@@ -295,6 +298,9 @@ impl<'a> Reply<'a> {
             },
             Kind::AttachSessions => Reply::Attached(Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?),
             Kind::KeepAlive => Reply::KeptAlive(Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?),
+            Kind::ProxiedKeepAlive => Reply::Renewed(Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?),
+            // Only the rejection of a malformed request has this kind.
+            Kind::Proxied => return Err(DecodeError::Invalid("status")),
             Kind::CloseSession | Kind::EndSession => Reply::Closed {
                 released_total: reader.u32("released_total")?,
                 released: Rows::read(reader, VIEW_ROWS_MAX, "released")?,
@@ -310,6 +316,7 @@ impl<'a> Reply<'a> {
             Kind::Cancel
             | Kind::Release
             | Kind::SetValue
+            | Kind::UpdateClaim
             | Kind::Revoke
             | Kind::ReleaseLease
             | Kind::RequestRelease

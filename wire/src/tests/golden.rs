@@ -3,6 +3,8 @@
 //! The bytes in that file must not change within a feature level. They also serve as test vectors for clients
 //! in other languages.
 
+mod proxied;
+
 use std::collections::BTreeSet;
 
 use super::message::{CELL, CORRELATION, Message, all_kinds, frame_of, with_frame};
@@ -123,7 +125,7 @@ fn hellos() -> Vec<(&'static str, Message<'static>)> {
         timing,
     };
     let hello = |role, awaits_leader| {
-        let peer_address = if role == Role::Client { "" } else { "127.0.0.1:7500" };
+        let peer_address = if matches!(role, Role::Client | Role::Proxy) { "" } else { "127.0.0.1:7500" };
         let (protocol_min, protocol_max) = (1, 1);
         Message::Hello(Hello {
             protocol_min,
@@ -153,6 +155,8 @@ fn hellos() -> Vec<(&'static str, Message<'static>)> {
     vec![
         ("hello.client", hello(Role::Client, false)),
         ("hello.client-awaiting-leader", hello(Role::Client, true)),
+        ("hello.proxy", hello(Role::Proxy, false)),
+        ("hello.proxy-awaiting-leader", hello(Role::Proxy, true)),
         ("hello.peer-control", hello(Role::PeerControl(identity), false)),
         ("hello.peer-bulk", hello(Role::PeerBulk(identity), false)),
         ("hello-reply.accepted", Message::HelloReply(accepted)),
@@ -652,6 +656,7 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     all.extend(replies.map(|(name, request_kind, reply)| (name, Message::Reply(request_kind, reply))));
     all.extend(events());
     all.extend(leases());
+    all.extend(proxied::samples());
     all.extend(peer_messages());
     all.push(("peer.heartbeats", Message::Heartbeats(Rows::Slice(HEARTBEATS))));
     all

@@ -29,7 +29,7 @@ pub(super) const PEER_KINDS: [u16; 14] = [
     peer::kind::DIGEST_MISMATCH,
 ];
 
-pub(super) const REQUEST_KINDS: [u16; 34] = [
+pub(super) const REQUEST_KINDS: [u16; 37] = [
     request::kind::OPEN_SESSION,
     request::kind::ATTACH_SESSIONS,
     request::kind::KEEP_ALIVE,
@@ -64,6 +64,9 @@ pub(super) const REQUEST_KINDS: [u16; 34] = [
     request::kind::WHO_AM_I,
     request::kind::SURVIVING_HOLDS,
     request::kind::SAVE_SNAPSHOT,
+    request::kind::PROXIED,
+    request::kind::PROXIED_KEEP_ALIVE,
+    request::kind::UPDATE_CLAIM,
 ];
 
 pub(super) fn all_kinds() -> Vec<u16> {

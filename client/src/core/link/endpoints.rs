@@ -37,7 +37,7 @@ pub(super) struct Endpoints {
     /// Failovers since the last confirmation.
     failures: u32,
     /// The current or most recent endpoint.
-    address: String,
+    pub(super) address: String,
     /// The most recent leader hint.
     leader: String,
     /// Each endpoint's latest failure since the last progress, newest first.

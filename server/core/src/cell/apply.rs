@@ -148,7 +148,7 @@ impl Cell {
             Outcome::Opened { session, ttl_ms, is_new } => {
                 self.on_opened(index, Opened { session, ttl_ms, is_new }, now, fx);
             }
-            Outcome::OpenRejected { response } => {
+            Outcome::OpenRejected { response } | Outcome::UpdateReply { response } => {
                 if let Some(call) = self.calls.take_by_entry(index) {
                     send_response(self, call, response, fx);
                 }
@@ -239,7 +239,9 @@ impl Cell {
             self.leases.open(slot, ttl);
         }
         let Some(call) = call else { return };
-        self.attach(session, slot, call, fx);
+        if !call.subject.is_relayed() {
+            self.attach(session, slot, call, fx);
+        }
         // The entry committed in this term, which confirms leadership like a ReadIndex round. A session with
         // an in-flight end or silence entry still must not be acknowledged.
         match self.renew(slot) {
@@ -257,7 +259,7 @@ impl Cell {
     }
 
     /// Renews the lease of the session in `slot` for a full TTL, if it may be acknowledged now.
-    fn renew(&mut self, slot: SessionSlot) -> Renewal {
+    pub(super) fn renew(&mut self, slot: SessionSlot) -> Renewal {
         let session = self.table.session_at(slot).expect("an acknowledged session is live");
         let ttl = Span::from_ms(u64::from(session.ttl_ms()));
         let (silence_ms, applied) = (session.silence_ms(), self.table.applied());
@@ -337,6 +339,7 @@ impl Cell {
     fn execute_query(&mut self, call: Call, query: Query, now: Time, fx: &mut Effects) {
         match query {
             Query::KeepAlive { count } => self.acknowledge(call, count, now, fx),
+            Query::Renewals(rows) => self.acknowledge_proxied(call, &rows, now, fx),
             Query::Attach(proofs) => self.complete_attach(call, &proofs, now, fx),
             Query::Lock(_)
             | Query::Session(_)
@@ -482,6 +485,7 @@ fn session_count(command: &Command<'_>) -> usize {
         | Command::Release { .. }
         | Command::Cancel { .. }
         | Command::SetValue { .. }
+        | Command::UpdateClaim(_)
         | Command::Lease(_)
         | Command::RequestRelease(_)
         | Command::ClearDelay(_)

@@ -6,10 +6,12 @@ use std::str::FromStr;
 
 use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
 use lockstep_wire::policy::{ANONYMOUS, Permission, Principal, PrincipalId, TokenHash};
+use lockstep_wire::proxy::Identity;
 use lockstep_wire::transport::{CertificateRole, Transport};
 use lockstep_wire::{Status, mutant};
 
 use super::Cell;
+use super::calls::Call;
 use crate::effect::ConnectionId;
 use crate::hello::HelloRejection;
 
@@ -19,6 +21,35 @@ enum Credential {
     Token(TokenHash),
     ClientCertificate,
     NodeCertificate,
+    /// The connection has the proxy role, and no permissions of its own.
+    Proxy(Trust),
+}
+
+/// What a proxy's connection proves, which limits the identities that it may relay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Trust {
+    /// A proxy or node certificate: any identity.
+    Certificate,
+    /// Plaintext from this host: tokens, which prove themselves, and anonymous callers.
+    Loopback,
+    /// Plaintext from another host: anonymous callers.
+    Remote,
+}
+
+/// Enough of a verified token's hash to notice its removal, without making every call larger.
+type TokenPrefix = [u8; 6];
+
+/// How a subject's request reached the cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Via {
+    /// On a client's own connection.
+    Client,
+    /// On a proxy's connection, with no caller identified yet.
+    Proxy,
+    /// Relayed for an anonymous caller or a certificate name.
+    Relayed,
+    /// Relayed with a token.
+    RelayedToken(TokenPrefix),
 }
 
 /// The verified credentials of a connection.
@@ -70,6 +101,17 @@ pub(crate) enum Authority {
 pub(crate) struct Subject {
     pub(crate) id: PrincipalId,
     pub(crate) authority: Authority,
+    pub(crate) via: Via,
+}
+
+impl Subject {
+    pub(crate) fn is_relayed(self) -> bool {
+        matches!(self.via, Via::Relayed | Via::RelayedToken(_))
+    }
+}
+
+fn is_remote(transport: &Transport) -> bool {
+    transport.remote.is_some_and(|remote| !remote.ip().to_canonical().is_loopback())
 }
 
 impl Cell {
@@ -82,10 +124,9 @@ impl Cell {
     pub fn authenticate(&self, transport: &Transport, token: &[u8]) -> Result<Caller, HelloRejection> {
         let reject =
             |detail: &str| Err(HelloRejection { status: Status::Unauthenticated, detail: detail.to_owned() });
-        let is_remote = transport.remote.is_some_and(|remote| !remote.ip().to_canonical().is_loopback());
         let mut caller = match transport.certificate.as_ref().map(|it| (it.role, &it.name)) {
             Some((CertificateRole::Proxy, _)) => return reject("a proxy certificate cannot act as a client"),
-            _ if !token.is_empty() && is_remote && !transport.is_encrypted => {
+            _ if !token.is_empty() && is_remote(transport) && !transport.is_encrypted => {
                 return reject("a token was sent without TLS; replace the token and enable TLS");
             }
             _ if !token.is_empty() => {
@@ -126,6 +167,106 @@ impl Cell {
         Err(HelloRejection { status: Status::NoQuorum, detail })
     }
 
+    /// Like [`Cell::authenticate`], for a Hello with the proxy role.
+    ///
+    /// # Errors
+    /// Fails over TLS without a proxy or node certificate, and for remote plaintext unless an anonymous client
+    /// could connect.
+    pub fn authenticate_proxy(&self, transport: &Transport) -> Result<Caller, HelloRejection> {
+        let (trust, name) = match transport.certificate.as_ref().map(|it| (it.role, &*it.name)) {
+            Some((CertificateRole::Proxy | CertificateRole::Node, name)) => (Trust::Certificate, name),
+            _ if transport.is_encrypted => {
+                let detail = "a proxy needs a certificate with the proxy or node role".to_owned();
+                return Err(HelloRejection { status: Status::Unauthenticated, detail });
+            }
+            _ if is_remote(transport) => {
+                self.authenticate(transport, b"").map(|_| (Trust::Remote, ANONYMOUS))?
+            }
+            _ => (Trust::Loopback, ANONYMOUS),
+        };
+        Ok(Caller::new(Credential::Proxy(trust), format!("proxy:{name}")))
+    }
+
+    /// Maps the caller of a relayed request to a principal. A node's `admins` do not apply.
+    ///
+    /// The error explains why the connection may not relay this identity.
+    pub(super) fn identify_relayed(
+        &self,
+        connection: ConnectionId,
+        caller: Identity<'_>,
+    ) -> Result<Subject, &'static str> {
+        let Some(Caller { credential: Credential::Proxy(trust), .. }) = self.callers.get(&connection) else {
+            return Err("the connection does not have the proxy role");
+        };
+        let policy = self.table.policy();
+        let (id, via, is_listed) = match (caller, trust) {
+            (Identity::Certificate(_), Trust::Loopback | Trust::Remote) => {
+                return Err("the proxy needs TLS to the cluster to relay a certificate name");
+            }
+            (Identity::Token(_), Trust::Remote) => {
+                return Err("the proxy relayed the token without TLS; replace the token and enable TLS");
+            }
+            (Identity::Anonymous | Identity::Token(_), Trust::Certificate) if self.is_open() => {
+                return Err("there is no policy yet, so a client certificate is required");
+            }
+            (Identity::Anonymous, _) => {
+                let id = PrincipalId::ANONYMOUS;
+                (id, Via::Relayed, policy.is_some_and(|it| it.principals.contains_key(&id)))
+            }
+            (Identity::Token(token), _) => {
+                let hash = TokenHash::of(token);
+                let owner = policy.and_then(|it| it.tokens.get(&hash)).copied();
+                let prefix = *hash.0.first_chunk().expect("a hash has 32 bytes");
+                (owner.unwrap_or(PrincipalId::ANONYMOUS), Via::RelayedToken(prefix), owner.is_some())
+            }
+            (Identity::Certificate(name), Trust::Certificate) => {
+                let name = format!("cert:{name}");
+                let id = PrincipalId::of(&name);
+                (
+                    id,
+                    Via::Relayed,
+                    policy.and_then(|it| it.principals.get(&id)).is_some_and(|it| it.name == name),
+                )
+            }
+        };
+        Ok(Subject { id, authority: self.relayed_authority(is_listed), via })
+    }
+
+    fn relayed_authority(&self, is_listed: bool) -> Authority {
+        match (is_listed, self.is_open()) {
+            (true, _) => Authority::Policy,
+            (false, true) => Authority::Open,
+            (false, false) => Authority::None,
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        self.table.policy().is_none() && self.config.admins.is_empty() && !self.is_policy_pending()
+    }
+
+    /// Resolves the subject of an earlier request under the current policy.
+    pub(super) fn reidentify(&self, connection: ConnectionId, subject: Subject) -> Subject {
+        let is_listed = match subject.via {
+            Via::Client | Via::Proxy => return self.identify(connection).0,
+            Via::Relayed => self.table.policy().is_some_and(|it| it.principals.contains_key(&subject.id)),
+            Via::RelayedToken(prefix) => self.table.policy().is_some_and(|policy| {
+                let mut first = TokenHash([0; 32]);
+                first.0[..prefix.len()].copy_from_slice(&prefix);
+                let tokens = policy.tokens.range(first..).take_while(|(hash, _)| hash.0.starts_with(&prefix));
+                tokens.map(|(_, owner)| *owner).any(|owner| owner == subject.id)
+            }),
+        };
+        Subject { authority: self.relayed_authority(is_listed), ..subject }
+    }
+
+    /// The name of a call's principal, for errors and the audit log.
+    pub(super) fn name_of(&self, call: Call) -> &str {
+        match call.subject.is_relayed() {
+            true => self.principal(call.subject).map_or("an unknown caller", |it| &it.name),
+            false => self.identify(call.connection).1,
+        }
+    }
+
     pub(super) fn on_connected(&mut self, connection: ConnectionId, caller: &Caller) {
         if caller.credential != Credential::None {
             self.callers.insert(connection, caller.clone());
@@ -143,18 +284,27 @@ impl Cell {
         let is_token = matches!(credential, Credential::Token(_));
         let mut admins = self.config.admins.iter().map(|admin| &admin.0);
         if let Some(admin) = admins.find(|it| it.credential == credential && (is_token || it.name == name)) {
-            return (Subject { id: admin.id, authority: Authority::NodeAdmin }, &admin.name);
+            return (
+                Subject { id: admin.id, authority: Authority::NodeAdmin, via: Via::Client },
+                &admin.name,
+            );
         }
         let authority = match (credential, self.table.policy()) {
             (Credential::NodeCertificate, _) => Authority::NodeAdmin,
-            (_, None) if self.config.admins.is_empty() && !self.is_policy_pending() => Authority::Open,
+            (Credential::Proxy(_), _) => {
+                return (Subject { id, authority: Authority::None, via: Via::Proxy }, name);
+            }
+            (_, None) if self.is_open() => Authority::Open,
             (_, None) => Authority::None,
             (Credential::Token(hash), Some(policy)) => {
                 let owner = policy.tokens.get(&hash);
                 mutant!(TokenCheckedOnlyAtHello, owner = owner.or(Some(&id).filter(|id| id.0 != 0)));
                 match owner.and_then(|id| policy.principals.get_key_value(id)) {
                     Some((id, owner)) => {
-                        return (Subject { id: *id, authority: Authority::Policy }, &owner.name);
+                        return (
+                            Subject { id: *id, authority: Authority::Policy, via: Via::Client },
+                            &owner.name,
+                        );
                     }
                     None => Authority::None,
                 }
@@ -164,7 +314,7 @@ impl Cell {
             }
             (_, Some(_)) => Authority::None,
         };
-        (Subject { id, authority }, name)
+        (Subject { id, authority, via: Via::Client }, name)
     }
 
     /// The subject's entry in the policy, if its permissions come from there.
@@ -172,16 +322,22 @@ impl Cell {
         self.table.policy().filter(|_| subject.authority == Authority::Policy)?.principals.get(&subject.id)
     }
 
-    /// Whether the subject is a cluster admin, or its entry in the policy passes `test`.
+    /// Whether the subject is a cluster admin, which a relayed caller never is, or its entry in the policy passes `test`.
     pub(super) fn is_admin_or(&self, subject: Subject, test: impl FnOnce(&Principal) -> bool) -> bool {
         matches!(subject.authority, Authority::NodeAdmin | Authority::Open)
-            || self.principal(subject).is_some_and(|it| it.is_cluster_admin || test(it))
+            || self
+                .principal(subject)
+                .is_some_and(|it| (it.is_cluster_admin && !subject.is_relayed()) || test(it))
     }
 
     /// Whether the owner of a session may lock in `namespace`.
-    pub(super) fn may_owner_lock(&self, owner: PrincipalId, namespace: &str) -> bool {
+    pub(super) fn may_owner_lock(&self, owner: PrincipalId, is_proxied: bool, namespace: &str) -> bool {
         let Some(policy) = self.table.policy() else { return true };
-        policy.principals.get(&owner).is_some_and(|it| it.may(Permission::Lock, namespace))
+        let principal = policy.principals.get(&owner);
+        if is_proxied {
+            return principal.is_some_and(|it| it.is_granted(Permission::Lock, namespace));
+        }
+        principal.is_some_and(|it| it.may(Permission::Lock, namespace))
             || self.config.admins.iter().any(|admin| admin.0.id == owner)
     }
 }

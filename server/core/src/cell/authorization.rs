@@ -8,7 +8,8 @@ use lockstep_wire::entry::Command;
 use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::list::ListTarget;
 use lockstep_wire::policy::{ANY_NAMESPACE, Permission, PolicyRequest, namespace_of};
-use lockstep_wire::request::{Kind, Request};
+use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
+use lockstep_wire::request::{Kind, Mutation, Request};
 use lockstep_wire::{SessionId, Status, mutant};
 
 use super::Cell;
@@ -17,7 +18,7 @@ use super::calls::Call;
 use super::members::describe_change;
 use crate::effect::{AuditOutcome, Effect, Effects, Report};
 
-const OUT_OF_DATE: &str = "this node is waiting for the latest policy";
+pub(super) const OUT_OF_DATE: &str = "this node is waiting for the latest policy";
 
 /// A condition for executing a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +34,8 @@ pub(super) enum Need<'a> {
     ReadSession(SessionId),
     /// Owning the session, or `cluster_admin`.
     EndSession(SessionId),
+    /// The secret of a proxied session, which no permission replaces.
+    SessionSecret,
     ClusterAdmin,
 }
 
@@ -55,8 +58,14 @@ impl Cell {
         match *request {
             Request::Release { .. }
             | Request::Cancel { .. }
+            | Request::UpdateClaim(UpdateClaim {
+                action: ClaimAction::Release { .. } | ClaimAction::Cancel,
+                ..
+            })
             | Request::CloseSession { .. }
             | Request::Unwatch { .. } => Need::Nothing,
+            // Each caller is authorized separately.
+            Request::Proxied(_) | Request::ProxiedKeepAlive(_) => Need::Nothing,
             Request::AttachSessions(_)
             | Request::KeepAlive(_)
             | Request::Status
@@ -64,10 +73,10 @@ impl Cell {
             | Request::Policy(PolicyRequest::WhoAmI) => Need::ValidCredentials,
             Request::OpenSession { .. } => Need::LockAnywhere,
             Request::Acquire(acquire) => Need::On(Permission::Lock, acquire.name),
-            Request::SetValue { mutation, acquire_id, .. } => {
+            Request::SetValue { mutation: Mutation { session, .. }, acquire_id, .. }
+            | Request::UpdateClaim(UpdateClaim { session, acquire_id, .. }) => {
                 // A denial must not reveal the namespace of another principal's claim.
-                let claim =
-                    self.table.owned_claim(mutation.session, acquire_id).filter(|it| it.owner == subject.id);
+                let claim = self.table.owned_claim(session, acquire_id).filter(|it| it.owner == subject.id);
                 claim.map_or(Need::LockAnywhere, |claim| Need::On(Permission::Lock, claim.name))
             }
             Request::CheckToken { name, .. } | Request::GetLock { name } => Need::On(Permission::Read, name),
@@ -102,12 +111,12 @@ impl Cell {
             || self.is_admin_or(subject, |principal| match need {
                 Need::Nothing | Need::ValidCredentials => true,
                 Need::LockAnywhere => principal.lockable().next().is_some(),
-                Need::On(permission, path) => principal.may(permission, namespace_of(path)),
+                Need::On(permission, path) => principal.is_granted(permission, namespace_of(path)),
                 Need::ReadSession(session) => {
-                    !is_foreign(session) || principal.may(Permission::Read, ANY_NAMESPACE)
+                    !is_foreign(session) || principal.is_granted(Permission::Read, ANY_NAMESPACE)
                 }
                 Need::EndSession(session) => !is_foreign(session),
-                Need::ClusterAdmin => false,
+                Need::SessionSecret | Need::ClusterAdmin => false,
             })
     }
 
@@ -141,7 +150,9 @@ impl Cell {
         });
         match need {
             // Reads are checked again when they are answered.
-            Need::Nothing | Need::On(Permission::Read, _) | Need::ReadSession(_) => false,
+            Need::Nothing | Need::On(Permission::Read, _) | Need::ReadSession(_) | Need::SessionSecret => {
+                false
+            }
             // A previous leader may already have confirmed the policy. A serving leader has not.
             Need::ValidCredentials => {
                 matches!(request, Request::AttachSessions(_) | Request::KeepAlive(_))
@@ -168,7 +179,12 @@ impl Cell {
         if !self.is_policy_current() {
             return self.reject_overloaded(call, OUT_OF_DATE, fx);
         }
-        let name = self.identify(call.connection).1;
+        let name = self.name_of(call);
+        if call.subject.authority == Authority::None && call.subject.is_relayed() {
+            let detail = "the caller's credentials are missing or not in the policy";
+            self.reject(call, Status::Unauthenticated, detail, fx);
+            return self.audit(call, AuditOutcome::Denied, detail.to_owned(), fx);
+        }
         let need = if call.subject.authority == Authority::None { Need::ValidCredentials } else { need };
         let detail = match need {
             Need::Nothing | Need::ValidCredentials => {
@@ -186,6 +202,7 @@ impl Cell {
                 format!("{name} does not own the session and lacks `read` in namespace \"*\"")
             }
             Need::EndSession(_) => format!("{name} does not own the session and lacks `cluster_admin`"),
+            Need::SessionSecret => "the session's secret is wrong, or another principal owns it".to_owned(),
             Need::ClusterAdmin => format!("{name} lacks the `cluster_admin` permission"),
         };
         self.reject(call, Status::Denied, &detail, fx);
@@ -214,7 +231,7 @@ impl Cell {
 
     pub(super) fn audit(&self, call: Call, outcome: AuditOutcome, detail: String, fx: &mut Effects) {
         let Ok(action) = Kind::from_code(call.kind) else { return };
-        let (connection, principal) = (call.connection, self.identify(call.connection).1.to_owned());
+        let (connection, principal) = (call.connection, self.name_of(call).to_owned());
         let event = crate::AuditEvent {
             connection,
             principal,

@@ -141,7 +141,7 @@ impl Cell {
     fn send_view_now(&mut self, call: Call, query: &Query, fx: &mut Effects) -> usize {
         let (before, scanned) = (fx.bytes().len(), self.table.scanned());
         // The policy may have changed since the query arrived.
-        let call = Call { subject: self.identify(call.connection).0, ..call };
+        let call = Call { subject: self.reidentify(call.connection, call.subject), ..call };
         let need = match query {
             Query::Lock(name) | Query::Token { name, .. } => Need::On(Permission::Read, name),
             Query::Session(session) => Need::ReadSession(*session),

@@ -1,8 +1,8 @@
 //! The leader's in-memory maps of pending requests and session attachments.
 //!
-//! Invariant: every pending mutation belongs to a session attached to the call's connection. After attaching
-//! elsewhere, the client must resend its requests. Their results are stored in the table and outlive these
-//! maps.
+//! Invariant: every pending mutation belongs to a session that is proxied or attached to the call's connection.
+//! After attaching elsewhere, the client must resend its requests. Their results are stored in the table and
+//! outlive these maps.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -174,12 +174,23 @@ struct Attachment {
 pub(crate) struct Attachments {
     slots: Vec<Option<Attachment>>,
     connections: BTreeSet<ConnectionId>,
+    /// The connections on which proxies send keep-alives.
+    proxies: BTreeSet<ConnectionId>,
 }
 
 impl Attachments {
     /// Registers a client connection, which can then attach sessions and receives broadcast events.
     pub(crate) fn on_connected(&mut self, connection: ConnectionId) {
         self.connections.insert(connection);
+    }
+
+    pub(crate) fn on_proxied_keep_alive(&mut self, connection: ConnectionId) {
+        self.on_connected(connection);
+        self.proxies.insert(connection);
+    }
+
+    pub(crate) fn proxies(&self) -> impl Iterator<Item = ConnectionId> {
+        self.proxies.iter().copied()
     }
 
     pub(crate) fn is_connected(&self, connection: ConnectionId) -> bool {
@@ -235,6 +246,7 @@ impl Attachments {
     /// Unregisters a connection, which invalidates its attachments.
     pub(crate) fn on_disconnected(&mut self, connection: ConnectionId) {
         self.connections.remove(&connection);
+        self.proxies.remove(&connection);
     }
 
     pub(crate) fn connections(&self) -> impl Iterator<Item = ConnectionId> {

@@ -225,8 +225,11 @@ impl Cell {
     /// The connections on which a keep-alive could save a session that the pending drain puts at stake. May
     /// contain duplicates.
     pub fn overdue_connections(&self) -> impl Iterator<Item = ConnectionId> {
-        let slots = self.leases.overdue_candidates();
-        slots.filter_map(|slot| self.attachments.connection(self.table.session_at(slot)?.id(), slot))
+        let sessions = || self.leases.overdue_candidates().filter_map(|slot| self.table.session_at(slot));
+        let has_proxied = sessions().any(|session| session.is_proxied());
+        let attached =
+            sessions().filter_map(|session| self.attachments.connection(session.id(), session.slot()));
+        attached.chain(self.attachments.proxies().filter(move |_| has_proxied))
     }
 
     /// Expires sessions and logs silence, now that every keep-alive that had already arrived has been

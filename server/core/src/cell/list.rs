@@ -103,7 +103,8 @@ impl Cell {
 
     /// The authorized subject's entry in the policy, unless it may read everything.
     fn restricted_reader(&self, subject: Subject) -> Option<&Principal> {
-        self.principal(subject).filter(|it| !it.may(Permission::Read, ANY_NAMESPACE))
+        let reads_all = self.is_admin_or(subject, |it| it.is_granted(Permission::Read, ANY_NAMESPACE));
+        self.principal(subject).filter(|_| !reads_all)
     }
 
     fn sessions_after(&self, subject: Subject, after: SessionId) -> PageRows<SessionRow<'_>> {

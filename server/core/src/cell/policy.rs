@@ -130,7 +130,9 @@ impl Cell {
 
     fn lacks_permission(&self, (session, acquire_id): (SessionId, RequestId)) -> bool {
         let claim = self.table.owned_claim(session, acquire_id);
-        claim.is_some_and(|claim| !self.may_owner_lock(claim.owner, namespace_of(claim.name)))
+        claim.is_some_and(|claim| {
+            !self.may_owner_lock(claim.owner, claim.is_proxied, namespace_of(claim.name))
+        })
     }
 
     /// Replies with the policy, or with the caller's excerpt. Returns the number of items visited.

@@ -12,6 +12,7 @@ use lockstep_wire::request::SessionProof;
 use lockstep_wire::{FencingToken, LogIndex, RoundId, SessionId};
 
 use super::calls::Call;
+use super::proxy::PendingRenewal;
 
 /// Maximum number of rows that each queue releases per iteration. This exceeds what a shard decodes per
 /// iteration, so only a delayed round reaches it and a flood cannot build a standing queue.
@@ -22,6 +23,8 @@ pub(super) const ROWS_PER_ITERATION: usize = 49_152;
 pub(crate) enum Query {
     /// Renews `count` sessions, whose ids come from [`Queries::pop_keep_alive_session`].
     KeepAlive { count: usize },
+    /// Renews proxied sessions.
+    Renewals(Box<[PendingRenewal]>),
     /// Attaches sessions to the call's connection. The nonces are hashed.
     Attach(Box<[SessionProof]>),
     /// Reads a lock's holders and waiters.
@@ -51,6 +54,7 @@ impl Query {
     fn rows(&self) -> usize {
         match self {
             Query::KeepAlive { count } => (*count).max(1),
+            Query::Renewals(rows) => rows.len(),
             Query::Attach(proofs) => proofs.len().max(1),
             _ => 1,
         }
@@ -88,6 +92,8 @@ pub(crate) struct Queries {
     confirmed: RoundId,
     /// Total number of sessions in pending attaches.
     attach_sessions_len: usize,
+    /// Total number of rows in pending [`Query::Renewals`].
+    renewals_len: usize,
     /// Rows that each queue has released in this iteration.
     released: [usize; 3],
 }
@@ -101,6 +107,10 @@ impl Queries {
     /// Total number of sessions in pending keep-alive requests.
     pub(crate) fn keep_alive_sessions_len(&self) -> usize {
         self.keep_alive_sessions.len()
+    }
+
+    pub(crate) fn renewals_len(&self) -> usize {
+        self.renewals_len
     }
 
     pub(crate) fn attach_sessions_len(&self) -> usize {
@@ -145,6 +155,13 @@ impl Queries {
         self.keep_alives.push_back(PendingQuery { round, after: LogIndex(0), call, query });
     }
 
+    /// Queues a proxy's keep-alives.
+    pub(crate) fn push_renewals(&mut self, round: RoundId, call: Call, rows: Box<[PendingRenewal]>) {
+        self.renewals_len += rows.len();
+        let query = Query::Renewals(rows);
+        self.keep_alives.push_back(PendingQuery { round, after: LogIndex(0), call, query });
+    }
+
     /// Adds a session to the next keep-alive.
     pub(crate) fn push_keep_alive_session(&mut self, session: SessionId) {
         self.keep_alive_sessions.push_back(session);
@@ -178,6 +195,8 @@ impl Queries {
             *released += query.rows();
             if let Query::Attach(proofs) = &query {
                 self.attach_sessions_len -= proofs.len();
+            } else if let Query::Renewals(rows) = &query {
+                self.renewals_len -= rows.len();
             }
             Some((call, query))
         })
@@ -186,7 +205,7 @@ impl Queries {
     /// Removes all pending calls and resets the round counter for the next term.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = Call> + use<> {
         self.keep_alive_sessions.clear();
-        self.attach_sessions_len = 0;
+        (self.attach_sessions_len, self.renewals_len) = (0, 0);
         self.confirmations.clear();
         self.confirmed = RoundId(0);
         let queues = [&mut self.keep_alives, &mut self.reads, &mut self.awaiting_apply].map(std::mem::take);

@@ -10,8 +10,10 @@ use lockstep_wire::entry::Command;
 use lockstep_wire::lease::{AcquireLease, KeyHash, Lease, LeaseAction};
 use lockstep_wire::limit::QUEUED_LEASE_MS;
 use lockstep_wire::policy::{Permission, Policy, PrincipalId, UNLIMITED, namespace_of};
+use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
 use lockstep_wire::reply::{Rejection, Reply};
-use lockstep_wire::{LogIndex, Status, mutant};
+use lockstep_wire::request::Mutation;
+use lockstep_wire::{LogIndex, RequestId, SessionId, Status, mutant};
 
 use super::Cell;
 use super::authorization::Need;
@@ -187,7 +189,7 @@ impl Cell {
         let (quota, limit) = (excess.quota.name(), excess.limit);
         let detail = match excess.namespace {
             Some(namespace) => format!("namespace {namespace:?} has reached {quota} = {limit}"),
-            None => format!("{} has reached {quota} = {limit}", self.identify(call.connection).1),
+            None => format!("{} has reached {quota} = {limit}", self.name_of(call)),
         };
         let rejection =
             Rejection { retry_after_ms: RETRY_AFTER_MS, ..Rejection::new(Status::QuotaExceeded, &detail) };
@@ -222,16 +224,25 @@ impl Cell {
                 charge = self.charge_claim(policy, acquire.name, acquire.wait_ms > 0)?;
                 Some(acquire.name)
             }
-            Command::SetValue { mutation, acquire_id, .. } => {
-                let name = self.table.owned_claim(mutation.session, acquire_id).map(|claim| claim.name);
+            Command::SetValue { mutation: Mutation { session, .. }, acquire_id, .. }
+            | Command::UpdateClaim(UpdateClaim {
+                session,
+                acquire_id,
+                action: ClaimAction::SetValue { .. },
+            }) => {
+                let name = self.table.owned_claim(session, acquire_id).map(|claim| claim.name);
                 name.filter(|name| self.satisfies(call.subject, Need::On(Permission::Lock, name)))
             }
             Command::Release { mutation, acquire_id, .. } | Command::Cancel { mutation, acquire_id } => {
-                if let Some(claim) = self.table.owned_claim(mutation.session, acquire_id)
-                    && let slab = usize::from(claim.is_wait)
-                    && meters.released[slab].get(claim.slot) != Some(&claim.serial)
-                {
-                    return Ok(Charge { release: Some((slab, claim.slot, claim.serial)), ..charge });
+                if let Some(exemption) = self.first_release(mutation.session, acquire_id) {
+                    return Ok(exemption);
+                }
+                None
+            }
+            Command::UpdateClaim(update) => {
+                let target = self.table.target_of(&update);
+                if let Some(exemption) = target.and_then(|id| self.first_release(update.session, id)) {
+                    return Ok(exemption);
                 }
                 None
             }
@@ -281,6 +292,14 @@ impl Cell {
             charge.arrival = Some((account, next));
         }
         Ok(charge)
+    }
+
+    /// Exempts the first release or cancel of a hold or wait from the rate limits.
+    fn first_release(&self, session: SessionId, acquire_id: RequestId) -> Option<Charge> {
+        let claim = self.table.owned_claim(session, acquire_id)?;
+        let slab = usize::from(claim.is_wait);
+        let is_first = self.leader_state.meters.released[slab].get(claim.slot) != Some(&claim.serial);
+        is_first.then(|| Charge { release: Some((slab, claim.slot, claim.serial)), ..Charge::default() })
     }
 
     /// Exempts a lease's first release from the rate limits, and one renewal or refresh per quarter TTL.

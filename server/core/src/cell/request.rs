@@ -27,9 +27,9 @@ use crate::time::Time;
 /// session, and twice this for releases and cancels.
 pub(crate) const BACKLOG_MAX: u64 = 32_768;
 /// Maximum length of each query queue.
-const QUERIES_MAX: usize = 32_768;
+pub(super) const QUERIES_MAX: usize = 32_768;
 /// Number of pending session keep-alives at which those of unattached sessions are dropped.
-const UNATTACHED_KEEP_ALIVES_MAX: usize = 65_536;
+pub(super) const UNATTACHED_KEEP_ALIVES_MAX: usize = 65_536;
 /// Number of sessions in pending attaches at which only batches up to [`SMALL_ATTACH_MAX`] are admitted.
 pub(super) const ATTACH_SESSIONS_MAX: usize = 262_144;
 const SMALL_ATTACH_MAX: usize = 8;
@@ -60,15 +60,38 @@ impl Cell {
         fx: &mut Effects,
     ) {
         let call = self.new_call(connection, correlation, request.kind());
+        if !self.check_role(call, request, fx) {
+            return;
+        }
+        if let Request::Proxied(proxied) = request {
+            self.on_proxied(call, proxied, now, fx);
+        } else if self.check_serves(call, request, fx) {
+            self.authorize_and_execute(call, request, now, fx);
+        }
+    }
+
+    /// Returns whether this replica serves the request, and redirects the call if not.
+    pub(super) fn check_serves(&mut self, call: Call, request: &Request<'_>, fx: &mut Effects) -> bool {
         let is_served_by_followers = match request {
             Request::Status | Request::Members | Request::Unwatch { .. } => true,
             // A stopping node accepts no new watches. Any other member can serve them.
             Request::Watch(_) => !self.is_stopping,
             _ => false,
         };
-        if !is_served_by_followers && !self.raft.is_leader() {
-            return self.reject_not_leader(call, fx);
+        let is_served = is_served_by_followers || self.raft.is_leader();
+        if !is_served {
+            self.reject_not_leader(call, fx);
         }
+        is_served
+    }
+
+    pub(super) fn authorize_and_execute(
+        &mut self,
+        call: Call,
+        request: &Request<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
         if self.authorize(call, request, fx) {
             let last = self.raft.last_index();
             self.execute(call, request, now, fx);
@@ -87,13 +110,19 @@ impl Cell {
             Request::ChangeMembers(change) => self.on_change_members(call, change, now, fx),
             Request::TransferLeader { to } => self.on_transfer(call, *to, now, fx),
             Request::KeepAlive(sessions) => self.on_keep_alive(call, sessions, fx),
+            Request::ProxiedKeepAlive(rows) => self.on_proxied_keep_alive(call, rows, fx),
+            Request::UpdateClaim(update) => self.on_update(call, update, now, fx),
+            Request::Proxied(_) => self.reject(call, Status::Invalid, "kind: cannot be relayed", fx),
             Request::AttachSessions(proofs) => self.on_attach(call, proofs, now, fx),
             Request::OpenSession { client_id, .. } if client_id.chars().any(char::is_control) => {
                 self.reject(call, Status::Invalid, "client_id: must not contain control characters", fx);
             }
             Request::OpenSession { client_id, ttl_ms, nonce } => {
-                let (principal, nonce) = (call.subject.id, nonce.hashed(call.subject.id));
-                let command = Command::OpenSession { client_id, ttl_ms: *ttl_ms, nonce, principal };
+                let (principal, is_proxied) = (call.subject.id, call.subject.is_relayed());
+                let nonce =
+                    if is_proxied { nonce.hashed_for_proxy(principal) } else { nonce.hashed(principal) };
+                let command =
+                    Command::OpenSession { client_id, ttl_ms: *ttl_ms, nonce, principal, is_proxied };
                 if let Some(index) = self.admit(call, Admission::Open, &command, now, fx) {
                     self.attachments.on_connected(connection);
                     self.calls.add_by_entry(Proposed { index, call });
@@ -216,7 +245,7 @@ impl Cell {
         }
     }
 
-    fn reject_not_leader(&mut self, call: Call, fx: &mut Effects) {
+    pub(super) fn reject_not_leader(&mut self, call: Call, fx: &mut Effects) {
         let status = if self.is_stopping { Status::ShuttingDown } else { Status::NotLeader };
         self.reject_with_redirect(call, status, "", fx);
     }
@@ -406,14 +435,19 @@ impl Cell {
         let (session, request_id) = (mutation.session, mutation.request_id);
         if let Some(previous) = self.calls.add_mutation(session, request_id, Proposed { index, call }) {
             let detail = "superseded by a retry with another correlation id";
+            // A proxy repeats a queued acquire. The wait continues, so this reply must not be measured as its end.
+            let previous =
+                if call.subject.is_relayed() { Call { since: call.since, ..previous } } else { previous };
             self.reject(previous, Status::OutcomeUnknown, detail, fx);
         }
     }
 
-    /// The slot of a live session that the caller owns and has attached to its connection.
+    /// The slot of a live session that the caller owns and has attached to its connection. A relayed call has
+    /// presented the secret instead.
     pub(crate) fn attached(&self, session: SessionId, call: Call) -> Option<SessionSlot> {
         let slot = self.table.session(session).ok().filter(|it| it.principal() == call.subject.id)?.slot();
-        self.attachments.is_attached(session, slot, call.connection).then_some(slot)
+        (call.subject.is_relayed() || self.attachments.is_attached(session, slot, call.connection))
+            .then_some(slot)
     }
 
     fn reject_unattached(&self, call: Call, fx: &mut Effects) {

@@ -157,7 +157,7 @@ impl Cell {
         let Watches { registry, history, .. } = &mut self.watches;
         match registry.rejection(key, watch, bytes_max) {
             Some(rejection) => self.reply(call, &Reply::Rejected(rejection), fx),
-            None => registry.insert(key, call.subject.id, watch, self.table.revision(), history.end(), now),
+            None => registry.insert(key, call.subject, watch, self.table.revision(), history.end(), now),
         }
     }
 
@@ -252,7 +252,7 @@ impl Cell {
     /// Returns whether the policy still permits a watch, and ends the watch if not.
     fn check_watch(&mut self, key @ (connection, correlation): Key, fx: &mut Effects) -> bool {
         mutant!(DeniedWatchesRemain, { return true });
-        let subject = self.identify(connection).0;
+        let subject = self.reidentify(connection, self.watches.registry.owner(key));
         let need = Need::On(Permission::Read, &self.watches.registry.get(key).0.path);
         if self.satisfies(subject, need) {
             return true;

@@ -66,7 +66,7 @@ impl Table {
         fingerprint: u64,
         out: &mut Outcomes,
     ) -> Response {
-        if self.sessions[slot].window_load() >= REQUEST_WINDOW_MAX {
+        if !self.sessions[slot].is_proxied && self.sessions[slot].window_load() >= REQUEST_WINDOW_MAX {
             return Response::Limit(LimitKind::UnseenOutcomes);
         }
         if self.sessions[slot].claims.len() >= self.limits.locks_per_session_max as usize {

@@ -25,8 +25,8 @@ impl Table {
             Command::Noop => {
                 mutant!(WindowLostAtFailover, { self.forget_windows() });
             }
-            Command::OpenSession { client_id, ttl_ms, nonce, principal } => {
-                out.push(self.open_session(client_id, *ttl_ms, *nonce, *principal));
+            Command::OpenSession { client_id, ttl_ms, nonce, principal, is_proxied } => {
+                out.push(self.open_session(client_id, *ttl_ms, *nonce, *principal, *is_proxied));
             }
             Command::Acquire(acquire) => self.apply_acquire(acquire, out),
             Command::Cancel { mutation, acquire_id } => self.apply_cancel(mutation, *acquire_id, out),
@@ -37,6 +37,7 @@ impl Table {
             Command::SetValue { mutation, acquire_id, value } => {
                 self.apply_set_value(mutation, *acquire_id, value, out);
             }
+            Command::UpdateClaim(update) => self.apply_update(update, out),
             Command::Lease(lease) => self.apply_lease(lease, out),
             Command::RequestRelease(hold) => self.apply_request_release(*hold, out),
             Command::ClearDelay(hold) => self.apply_clear_delay(*hold, out),
@@ -116,6 +117,7 @@ impl Table {
             }
             Command::Noop
             | Command::OpenSession { .. }
+            | Command::UpdateClaim(_)
             | Command::Lease(_)
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)
@@ -136,6 +138,7 @@ impl Table {
     pub fn validate(&self, command: &Command<'_>) -> Option<Response> {
         let validation = match command {
             Command::OpenSession { client_id, .. } => self.validate_client_id(client_id),
+            Command::UpdateClaim(update) => self.validate_update(update),
             Command::Lease(lease) => self.validate_lease(lease),
             Command::Acquire(acquire) => {
                 check_request_id(acquire.mutation.request_id).and_then(|()| self.validate_acquire(acquire))
@@ -187,6 +190,7 @@ impl Table {
         ttl_ms: u32,
         nonce: Nonce,
         principal: PrincipalId,
+        is_proxied: bool,
     ) -> Outcome {
         if let Some(slot) = self.sessions_by_nonce.get(&nonce).copied() {
             if *self.sessions[slot].client_id != *client_id {
@@ -214,6 +218,8 @@ impl Table {
             ended: None,
             reap_seq: 0,
             silence_ms: 0,
+            is_proxied,
+            changes: 0,
             highest: RequestId(0),
             gaps: Vec::new(),
             claims: Vec::new(),

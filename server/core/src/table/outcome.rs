@@ -99,6 +99,11 @@ pub enum Outcome {
         /// The exceeded limit or invalid field.
         response: Response,
     },
+    /// The response to an `UpdateClaim`.
+    UpdateReply {
+        /// The response.
+        response: Response,
+    },
     /// The response to the entry's own lease command.
     LeaseReply {
         /// The lease.

@@ -140,6 +140,7 @@ pub(crate) fn namespace_key(name: &str) -> u64 {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnedClaim<'a> {
     pub(crate) owner: PrincipalId,
+    pub(crate) is_proxied: bool,
     pub(crate) name: &'a str,
     pub(crate) is_wait: bool,
     /// Its index in the slab of holds or of waits.
@@ -174,7 +175,8 @@ impl Table {
 
     pub(crate) fn owned_claim(&self, session: SessionId, acquire_id: RequestId) -> Option<OwnedClaim<'_>> {
         let session = &self.sessions[self.live_session(session).ok()?];
-        Some(self.claim_of(session.principal, session.claim(acquire_id)?.state))
+        let claim = self.claim_of(session.principal, session.claim(acquire_id)?.state);
+        Some(OwnedClaim { is_proxied: session.is_proxied, ..claim })
     }
 
     /// Looks up a lease, which belongs to any `caller` that presents its key.
@@ -190,7 +192,7 @@ impl Table {
             }
         };
         let name = &self.locks[lock].name;
-        OwnedClaim { owner, name, is_wait, slot: slot as usize, serial }
+        OwnedClaim { owner, is_proxied: false, name, is_wait, slot: slot as usize, serial }
     }
 
     /// Iterates over the wait slots from `first` on. A free slot yields `None`.

@@ -11,6 +11,7 @@
 use std::hint::black_box;
 
 use lockstep_wire::entry::Command;
+use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
 use lockstep_wire::{RequestId, SessionId};
 
 use super::name_map::PREFETCH_NAMES_MAX;
@@ -42,6 +43,11 @@ impl<'a> Target<'a> {
             Command::Release { mutation, acquire_id, name, .. } => {
                 Some(Target { session: mutation.session, acquire_id: Some(*acquire_id), name })
             }
+            Command::UpdateClaim(UpdateClaim {
+                session,
+                acquire_id,
+                action: ClaimAction::Release { name, .. },
+            }) => Some(Target { session: *session, acquire_id: Some(*acquire_id), name }),
             Command::Lease(lease) => {
                 Some(Target { session: SessionId(0), acquire_id: None, name: lease.name })
             }
@@ -49,6 +55,7 @@ impl<'a> Target<'a> {
             | Command::OpenSession { .. }
             | Command::Cancel { .. }
             | Command::SetValue { .. }
+            | Command::UpdateClaim(_)
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)
             | Command::EndSessions { .. }

@@ -73,6 +73,10 @@ pub(crate) struct Session {
     pub(crate) reap_seq: u64,
     /// Logged time without keep-alives, capped at the TTL.
     pub(crate) silence_ms: u32,
+    /// Whether its requests arrive through proxies (`docs/SEMANTICS.md`, section 15).
+    pub(crate) is_proxied: bool,
+    /// If proxied, the wrapping count of its release requests and involuntarily ended holds.
+    pub(crate) changes: u32,
     /// The highest request id that was consumed.
     pub(crate) highest: RequestId,
     /// Unconsumed ids below `highest`, in ascending order.
@@ -228,9 +232,10 @@ impl Session {
 
     pub(crate) fn fact(&self) -> u64 {
         let ended = self.ended.map_or(0, |reason| reason as u64 + 1);
+        let flags = ended | u64::from(self.is_proxied) << 8 | u64::from(self.changes) << 32;
         digest::fact(
             Fact::Session,
-            &[self.identity_hash, self.highest.0, ended, self.reap_seq, u64::from(self.silence_ms)],
+            &[self.identity_hash, self.highest.0, flags, self.reap_seq, u64::from(self.silence_ms)],
         )
     }
 

@@ -107,7 +107,8 @@ impl Table {
     pub(crate) fn apply_request_release(&mut self, id: HoldId<'_>, out: &mut Outcomes) {
         let hold = self.hold_by_id(id).filter(|hold| self.is_held(&self.holds[*hold]));
         let Some(hold) = hold else { return out.push(Outcome::HoldNotFound) };
-        self.update_hold(hold, |hold| hold.payload.request_release());
+        self.update_hold(hold, |hold| hold.payload.update_terms(|it| it.is_release_requested = true));
+        self.count_change(self.holds[hold].session);
         out.push(Outcome::ReleaseRequested { session: id.session, acquire_id: id.acquire_id });
         mutant!(ReleaseRequestEndsHold, { self.apply_end_hold(id, EndReason::Revoked, out) });
     }
@@ -147,9 +148,16 @@ impl Table {
         } else if !is_seen
             && self.is_live(session)
             && let Some(session) = session
+            // A release names the token, so the caller has seen the grant.
+            && !(reason == EndReason::Released && self.sessions[session].is_proxied)
         {
             let result = FinalResult::Lost { token, reason };
             self.retain_result(session, Retained { id: acquire_id, fingerprint, result });
+        }
+        let is_involuntary = matches!(reason, EndReason::Revoked | EndReason::MaxHold);
+        mutant!(EndedHoldNotCounted, is_involuntary = false);
+        if is_involuntary {
+            self.count_change(session);
         }
         let delay_ms = self.displayed_left_ms(delay);
         out.push(Outcome::HoldEnded {

@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
 
 use lockstep_wire::lease::KeyHash;
-use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
+use lockstep_wire::limit::REQUEST_WINDOW_MAX;
+use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId, mutant};
 
 use super::digest::{self, Digest, Fact};
 use super::limits::Limits;
@@ -393,6 +394,13 @@ impl Table {
         }
     }
 
+    /// Increments the change counter of a live, proxied session.
+    pub(crate) fn count_change(&mut self, session: Option<SessionSlot>) {
+        if let Some(slot) = session.filter(|slot| self.sessions[*slot].is_proxied && self.is_live(session)) {
+            self.update_session(slot, |session| session.changes = session.changes.wrapping_add(1));
+        }
+    }
+
     pub(crate) fn add_gap(&mut self, slot: SessionSlot, gap: RequestId) {
         self.before_session_change(slot);
         let session = &mut self.sessions[slot];
@@ -411,7 +419,14 @@ impl Table {
         }
     }
 
+    /// Adds a result. A proxied session with a full window loses the one with the lowest id.
     pub(crate) fn retain_result(&mut self, slot: SessionSlot, retained: Retained) {
+        let session = &self.sessions[slot];
+        if session.is_proxied && session.retained.len() >= REQUEST_WINDOW_MAX {
+            let evicted = session.retained[0].id;
+            self.mark_seen(slot, evicted);
+            mutant!(EvictedRequestRuns, { self.add_gap(slot, evicted) });
+        }
         self.before_session_change(slot);
         let session = &mut self.sessions[slot];
         self.digest.add(session.retained_fact(&retained));

@@ -1,4 +1,5 @@
-//! The value of a hold or wait, and its optional terms: a lease, hold options or a release request.
+//! The value of a hold or wait, and its optional terms: a lease, hold options, a release request or a
+//! value version.
 //!
 //! Terms are boxed together with the value, so a record without them pays nothing.
 
@@ -32,6 +33,8 @@ pub(crate) struct Terms {
     /// The grant time, which the options count from.
     pub(crate) granted_ms: u64,
     pub(crate) is_release_requested: bool,
+    /// The version of the last value that a proxied session set.
+    pub(crate) value_version: u64,
     /// Set if the hold has ended and remains as a delay.
     pub(crate) delay_ends_ms: Option<u64>,
     pub(crate) lease: Option<LeaseTerms>,
@@ -103,14 +106,12 @@ impl Payload {
         self.terms().is_some_and(|terms| terms.is_release_requested)
     }
 
-    pub(crate) fn request_release(&mut self) {
-        match self {
-            Payload::Plain(value) => {
-                let terms = Terms { is_release_requested: true, ..Terms::default() };
-                *self = Payload::WithTerms(Box::new((std::mem::take(value), terms)));
-            }
-            Payload::WithTerms(boxed) => boxed.1.is_release_requested = true,
+    /// Changes the terms, starting from the defaults if there are none.
+    pub(crate) fn update_terms(&mut self, change: impl FnOnce(&mut Terms)) {
+        if let Payload::Plain(value) = self {
+            *self = Payload::WithTerms(Box::new((std::mem::take(value), Terms::default())));
         }
+        change(self.terms_mut().expect("the payload has terms"));
     }
 
     /// Estimated heap memory.
@@ -164,7 +165,16 @@ impl Terms {
         let (is_requested, delay_ends) = (self.is_release_requested.into(), self.delay_ends_ms.unwrap_or(0));
         digest::fact(
             Fact::Terms,
-            &[value_hash, delays, max_hold, self.granted_ms, is_requested, delay_ends, lease],
+            &[
+                value_hash,
+                delays,
+                max_hold,
+                self.granted_ms,
+                is_requested,
+                delay_ends,
+                lease,
+                self.value_version,
+            ],
         )
     }
 
@@ -173,6 +183,7 @@ impl Terms {
         self.options.put(out);
         out.put_u64(self.granted_ms);
         out.put_bool(self.is_release_requested);
+        out.put_u64(self.value_version);
         out.put_u64(self.delay_ends_ms.unwrap_or(0));
         out.put_bool(self.lease.is_some());
         if let Some(lease) = &self.lease {
@@ -194,6 +205,7 @@ impl Terms {
             options: HoldOptions::read(reader)?,
             granted_ms: reader.u64("granted_ms")?,
             is_release_requested: reader.bool("is_release_requested")?,
+            value_version: reader.u64("value_version")?,
             delay_ends_ms: Some(reader.u64("delay_ends_ms")?).filter(|ms| *ms != 0),
             lease: match reader.bool("is_lease")? {
                 false => None,

@@ -294,6 +294,16 @@ impl<'a> SessionRef<'a> {
         self.table.sessions[self.slot].silence_ms
     }
 
+    /// Returns whether the session is used through proxies.
+    pub fn is_proxied(&self) -> bool {
+        self.table.sessions[self.slot].is_proxied
+    }
+
+    /// Returns the change counter of a proxied session.
+    pub fn changes(&self) -> u32 {
+        self.table.sessions[self.slot].changes
+    }
+
     /// Returns the human-readable client name.
     pub fn client_id(&self) -> &'a str {
         &self.table.sessions[self.slot].client_id

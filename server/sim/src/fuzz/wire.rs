@@ -170,6 +170,7 @@ fn payloads() -> Vec<Vec<u8>> {
             ttl_ms: 10_000,
             nonce: Nonce([5; 16]),
             principal: Default::default(),
+            is_proxied: false,
         },
         Command::Acquire(acquire),
         Command::Cancel { mutation, acquire_id: RequestId(6) },

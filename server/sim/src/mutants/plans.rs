@@ -11,6 +11,15 @@ fn faults(gap_ms: u64) -> FaultPlan {
     FaultPlan { gap_mean: Some(gap_ms * MS), ..FaultPlan::default() }
 }
 
+/// Callers contend through proxies, with sessions and leases, over a slow network.
+pub(super) fn proxied_callers(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    (plan.callers, plan.latency_mean) = (4, 2 * MS);
+    (plan.workload.clients, plan.workload.lease_percent) = (1, 30);
+    plan.faults = FaultPlan { kills: true, ..faults(4_000) };
+    plan
+}
+
 /// A single node with a slow disk and frequent power loss.
 pub(super) fn single_node_power_loss(seed: u64) -> Plan {
     let mut plan = short(seed);

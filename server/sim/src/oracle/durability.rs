@@ -77,6 +77,7 @@ impl Acknowledgements {
                     }
                 }
                 Outcome::OpenRejected { .. }
+                | Outcome::UpdateReply { .. }
                 | Outcome::LeaseReply { .. }
                 | Outcome::QueuedLeaseReply { .. }
                 | Outcome::ReleaseRequested { .. }

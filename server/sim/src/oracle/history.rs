@@ -478,6 +478,7 @@ mod tests {
             ttl_ms: 1_000,
             nonce: Nonce([nonce; 16]),
             principal: Default::default(),
+            is_proxied: false,
         }
     }
 

@@ -132,7 +132,13 @@ mod tests {
         (nonce, client_id): (Nonce, &str),
         opened: (u64, bool),
     ) -> Verdict {
-        let command = Command::OpenSession { client_id, ttl_ms: 1_000, nonce, principal: Default::default() };
+        let command = Command::OpenSession {
+            client_id,
+            ttl_ms: 1_000,
+            nonce,
+            principal: Default::default(),
+            is_proxied: false,
+        };
         let (session, is_new) = (SessionId(opened.0), opened.1);
         nonces.on_entry(LogIndex(index), &command, &[Outcome::Opened { session, ttl_ms: 1_000, is_new }])
     }

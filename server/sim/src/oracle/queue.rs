@@ -154,6 +154,7 @@ impl Queues {
                 Outcome::ReapNeeded => is_unfinished = true,
                 Outcome::Opened { .. }
                 | Outcome::OpenRejected { .. }
+                | Outcome::UpdateReply { .. }
                 | Outcome::ValueChanged { .. }
                 | Outcome::HoldNotFound
                 | Outcome::LeaseReply { .. }

@@ -37,6 +37,8 @@ pub enum Operation {
     ClearDelay(RequestKey),
     /// A lease command, by key and entry kind.
     Lease(KeyHash, u16),
+    /// A proxied release, cancel or value update, by its hash.
+    Update(u64),
     /// A mutation in a session.
     Mutation {
         /// Session and request id.

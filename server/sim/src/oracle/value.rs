@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::entry::Command;
+use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
 
 use super::once::RequestKey;
 use super::reads::Lock;
@@ -18,6 +19,8 @@ pub struct Values {
     values: BTreeMap<RequestKey, Vec<u8>>,
     /// Executed requests, whose retries have no effect.
     done: BTreeSet<RequestKey>,
+    /// The highest version that a proxied session has set.
+    versions: BTreeMap<RequestKey, u64>,
 }
 
 impl Values {
@@ -30,6 +33,19 @@ impl Values {
             }
             Command::SetValue { mutation, acquire_id, value } => {
                 ((mutation.session, mutation.request_id), (mutation.session, *acquire_id), *value)
+            }
+            &Command::UpdateClaim(UpdateClaim {
+                session,
+                acquire_id,
+                action: ClaimAction::SetValue { version, value },
+            }) => {
+                let latest = self.versions.entry((session, acquire_id)).or_default();
+                if version > *latest && outcomes.contains(&Outcome::UpdateReply { response: Response::Done })
+                {
+                    *latest = version;
+                    self.values.insert((session, acquire_id), value.to_vec());
+                }
+                return;
             }
             _ => return,
         };

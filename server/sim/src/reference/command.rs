@@ -21,6 +21,7 @@ impl Model {
         client_id: &str,
         ttl_ms: u32,
         nonce: Nonce,
+        is_proxied: bool,
         out: &mut Vec<Outcome>,
     ) {
         let existing = self.sessions.iter().find(|session| session.nonce == Some(nonce));
@@ -54,6 +55,8 @@ impl Model {
             nonce: Some(nonce),
             ended: None,
             silence_ms: 0,
+            is_proxied,
+            changes: 0,
             highest: 0,
             gaps: Vec::new(),
             outcomes: Vec::new(),
@@ -106,7 +109,7 @@ impl Model {
         let name = acquire.name.to_owned();
         let limits = self.limits;
         let claims = self.claim_count(session);
-        if self.load(session) >= WINDOW_MAX {
+        if !self.is_proxied(session) && self.load(session) >= WINDOW_MAX {
             return Response::Limit(LimitKind::UnseenOutcomes);
         }
         let lock = self.lock_record(&name).cloned();
@@ -124,6 +127,7 @@ impl Model {
             mode: acquire.mode,
             since_ms: self.clock_ms,
             value: acquire.value.to_vec(),
+            value_version: 0,
             position: count(waits.len()) + 1,
             timeout: self.after(acquire.wait_ms),
             options: acquire.options,
@@ -261,8 +265,14 @@ impl Model {
         });
         if let Some(lease) = &hold.lease {
             self.end_key(name, lease.key, token, reason);
-        } else if !hold.is_seen && self.is_live(session) {
+        } else if !hold.is_seen
+            && self.is_live(session)
+            && !(self.is_proxied(session) && reason == EndReason::Released)
+        {
             self.store_outcome(session, acquire_id, hold.content.clone(), Response::Lost { token, reason });
+        }
+        if matches!(reason, EndReason::Revoked | EndReason::MaxHold) {
+            self.count_change(session);
         }
         self.lock_mut(name).delays.extend(end.map(|end| Delay { hold, end }));
     }

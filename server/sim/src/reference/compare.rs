@@ -110,6 +110,7 @@ pub fn session_of(table: &Table, id: SessionId) -> Result<SessionState, Response
             ttl_ms: view.ttl_ms(),
             client_id: view.client_id().to_owned(),
             silence_ms: u64::from(view.silence_ms()),
+            changes: view.changes(),
             next_request_id: view.next_request_id(),
             claims,
         }

@@ -79,6 +79,7 @@ impl Model {
             slot,
             since_ms: self.clock_ms,
             value: request.value,
+            value_version: request.value_version,
             is_seen: false,
             sequence: self.grants,
             lock_delay_ms: request.options.lock_delay_ms,

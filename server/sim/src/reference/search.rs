@@ -5,6 +5,7 @@
 //! are exercised.
 
 mod owned;
+mod proxied;
 mod timed;
 
 use std::collections::BTreeSet;
@@ -27,6 +28,7 @@ use crate::oracle::timer::{EntryTime, Timers};
 use crate::oracle::value::Values;
 use crate::random::{Purpose, RngStream};
 use owned::{OwnedAcquire, OwnedCommand};
+use proxied::Sessions;
 
 /// The grace period after a restore.
 const GRACE_MS: u32 = 2_000;
@@ -47,6 +49,7 @@ struct Generator {
     leases: Vec<(String, AcquireLease<'static>)>,
     /// The probability of a command that concerns timers, and of each hold option.
     timed_percent: u64,
+    kind: Sessions,
 }
 
 /// Draws limits small enough to be hit.
@@ -173,6 +176,7 @@ fn reloaded(table: &mut Table) -> Table {
 fn coverage_label(outcome: &Outcome) -> Option<String> {
     let response = match outcome {
         Outcome::Reply { response, .. } | Outcome::OpenRejected { response } => response,
+        Outcome::UpdateReply { response } => return Some(format!("update {}", response.status().name())),
         Outcome::Opened { is_new, .. } => return Some(format!("opened new {is_new}")),
         Outcome::LeaseReply { response, .. } => return Some(format!("lease {}", response.status().name())),
         Outcome::QueuedLeaseReply { response, .. } => {
@@ -222,6 +226,11 @@ impl Generator {
             acquires: Vec::new(),
             leases: Vec::new(),
             timed_percent: if seed.is_multiple_of(3) { 0 } else { 35 },
+            kind: match seed % 16 {
+                0 | 8 | 9 => Sessions::Proxied,
+                15 => Sessions::Evicting,
+                _ => Sessions::Attached,
+            },
         };
         (generator, epoch, limits)
     }
@@ -232,6 +241,11 @@ impl Generator {
     }
 
     fn generate(&mut self) -> OwnedCommand {
+        let command = self.draw();
+        self.adapt(command)
+    }
+
+    fn draw(&mut self) -> OwnedCommand {
         if !self.history.is_empty() && self.rng.percent(12) {
             return self.retry();
         }
@@ -314,7 +328,7 @@ impl Generator {
         let nonce = Nonce([u8::try_from(self.rng.below(12)).expect("value is in range"); 16]);
         let ttl_ms = u32::try_from(self.rng.below(70_000)).expect("value is in range");
         let client_id = if self.rng.percent(80) { "c".to_owned() } else { "x".repeat(length) };
-        OwnedCommand::Open { client_id, ttl_ms, nonce }
+        OwnedCommand::Open { client_id, ttl_ms, nonce, is_proxied: false }
     }
 
     fn name(&mut self) -> String {

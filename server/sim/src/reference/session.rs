@@ -122,7 +122,12 @@ impl Model {
         content: Content,
         response: Response,
     ) {
-        self.session_mut(id).outcomes.push(StoredOutcome { id: request_id, content, response });
+        let session = self.session_mut(id);
+        if session.is_proxied && session.outcomes.len() == WINDOW_MAX {
+            session.outcomes.sort_by_key(|stored| stored.id);
+            session.outcomes.remove(0);
+        }
+        session.outcomes.push(StoredOutcome { id: request_id, content, response });
     }
 
     /// Runs the checks of section 2. Returns `true` if the command should execute, and otherwise emits its

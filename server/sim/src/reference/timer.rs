@@ -141,6 +141,7 @@ impl Model {
         match self.lock_record(name).and_then(|lock| lock.holds.iter().position(is_target)) {
             Some(at) if self.is_claim_live(session) => {
                 self.lock_mut(name).holds[at].is_release_requested = true;
+                self.count_change(session);
                 out.push(Outcome::ReleaseRequested { session, acquire_id });
             }
             _ => out.push(Outcome::HoldNotFound),

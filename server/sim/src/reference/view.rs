@@ -78,6 +78,8 @@ pub struct SessionState {
     pub client_id: String,
     /// Logged time without keep-alives.
     pub silence_ms: u64,
+    /// The change counter of a proxied session.
+    pub changes: u32,
     /// One more than the highest request id used.
     pub next_request_id: RequestId,
     /// Holds and waits as `(acquire id, mode, token, fence, name)`, sorted by id.
@@ -114,8 +116,9 @@ impl Model {
 
     /// The live session that an anonymous client opened with this nonce.
     pub fn session_by_nonce(&self, nonce: &Nonce) -> Option<SessionId> {
-        let hashed = Some(nonce.hashed(PrincipalId::ANONYMOUS));
-        self.sessions.iter().find(|session| session.nonce == hashed).map(|session| session.id)
+        let hashes =
+            [Nonce::hashed, Nonce::hashed_for_proxy].map(|hash| Some(hash(*nonce, PrincipalId::ANONYMOUS)));
+        self.sessions.iter().find(|session| hashes.contains(&session.nonce)).map(|session| session.id)
     }
 
     /// Whether something is left to reap.
@@ -202,6 +205,7 @@ impl Model {
             ttl_ms: record.ttl_ms,
             client_id: record.client_id.clone(),
             silence_ms: record.silence_ms,
+            changes: record.changes,
             next_request_id: RequestId(record.highest + 1),
             claims,
         })
@@ -243,6 +247,7 @@ impl Model {
             }
             Command::Noop
             | Command::OpenSession { .. }
+            | Command::UpdateClaim(_)
             | Command::Lease(_)
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)

@@ -30,6 +30,7 @@ use crate::oracle::membership::Memberships;
 use crate::oracle::nonce::Nonces;
 use crate::oracle::once::ExactlyOnce;
 use crate::oracle::orphan::Orphans;
+use crate::oracle::proxy::Renewals;
 use crate::oracle::queue::Queues;
 use crate::oracle::reads::Reads;
 use crate::oracle::rejection::Rejections;
@@ -91,6 +92,7 @@ pub(super) struct CellCheckers {
     pub(super) orphans: Orphans,
     values: Values,
     pub(super) keep_alives: KeepAliveOracle,
+    pub(super) renewals: Renewals,
     pub(super) disks: Disks,
     pub(super) memberships: Memberships,
     matching: Matching,
@@ -194,6 +196,7 @@ impl Checkers {
             orphans: Orphans::default(),
             values: Values::default(),
             keep_alives: KeepAliveOracle::default(),
+            renewals: Renewals::default(),
             disks: Disks::default(),
             memberships: Memberships::new((0..plan.nodes).map(Plan::node_id)),
             matching: Matching::default(),
@@ -483,6 +486,7 @@ impl Checkers {
         let is_attached = |session| checkers.attached.contains(&(session, wire));
         for session in kept_alive_by(request, by_nonce, is_attached) {
             checkers.lateness.on_contact(session, now);
+            checkers.renewals.on_received(session, now);
         }
     }
 
@@ -499,6 +503,7 @@ impl Checkers {
             let verdict = checkers.acknowledgements.on_kept_alive(session);
             checkers.attached.insert((session, wire));
             checkers.lateness.on_contact(session, now);
+            checkers.renewals.on_acknowledged(session, now);
             self.record(verdict);
         }
     }
@@ -634,6 +639,7 @@ impl CellCheckers {
             | Command::EndHold { name, .. } => vec![(*name).to_owned()],
             Command::Cancel { .. }
             | Command::SetValue { .. }
+            | Command::UpdateClaim(_)
             | Command::Tick { .. }
             | Command::EndSessions { .. }
             | Command::DenyWait { .. }
@@ -656,6 +662,7 @@ fn model_mismatch<T>(detail: String) -> Result<T, Violation> {
 fn sessions_of(command: &Command<'_>, outcomes: &[Outcome]) -> Vec<SessionId> {
     let own = match command {
         Command::Acquire(acquire) => Some(acquire.mutation.session),
+        Command::UpdateClaim(update) => Some(update.session),
         Command::Cancel { mutation, .. }
         | Command::Release { mutation, .. }
         | Command::SetValue { mutation, .. } => Some(mutation.session),

@@ -13,6 +13,7 @@ use lockstep_wire::{CellId, Nonce, SessionId, Status};
 use super::host::SimulatedHost;
 use super::network::WireId;
 use super::process::Arrival;
+use super::renewal::kept_alive_by;
 use crate::oracle::keep_alive::{LeaderId, Unread};
 
 impl SimulatedHost<'_, '_> {
@@ -20,9 +21,10 @@ impl SimulatedHost<'_, '_> {
     pub(super) fn record_renewals(&mut self, cell: &Cell, id: CellId, wire: WireId, frame: &[u8]) {
         // Peek at the kind in the header to avoid decoding unrelated replies.
         let reply_kind = frame.get(8..10).map(|kind| u16::from_le_bytes([kind[0], kind[1]]));
-        let is_about_sessions = [kind::OPEN_SESSION, kind::ATTACH_SESSIONS, kind::KEEP_ALIVE]
-            .iter()
-            .any(|kind| reply_kind == Some(kind | kind::REPLY));
+        let is_about_sessions =
+            [kind::OPEN_SESSION, kind::ATTACH_SESSIONS, kind::KEEP_ALIVE, kind::PROXIED_KEEP_ALIVE]
+                .iter()
+                .any(|kind| reply_kind == Some(kind | kind::REPLY));
         if !is_about_sessions {
             return;
         }
@@ -38,6 +40,10 @@ impl SimulatedHost<'_, '_> {
         match reply {
             Reply::Opened { session, ttl_ms, .. } => renew(session, ttl_ms),
             Reply::Attached(rows) => {
+                let kept = rows.iter().filter(|row| row.status == Status::Ok);
+                kept.for_each(|row| renew(row.session, row.ttl_ms));
+            }
+            Reply::Renewed(rows) => {
                 let kept = rows.iter().filter(|row| row.status == Status::Ok);
                 kept.for_each(|row| renew(row.session, row.ttl_ms));
             }
@@ -106,12 +112,8 @@ fn unread_in(
     while let Ok(Some(frame)) = assembler.next(&mut rest, CLIENT_FRAME_BYTES_MAX) {
         match Request::decode(&frame) {
             Ok(Request::KeepAlive(sessions)) => unread.keep_alives.extend(sessions.iter()),
-            Ok(Request::AttachSessions(proofs)) => {
-                let proven = proofs.iter().filter(|proof| by_nonce(&proof.nonce) == Some(proof.session));
-                unread.attaches.extend(proven.map(|proof| proof.session));
-            }
-            Ok(Request::OpenSession { nonce, .. }) => unread.attaches.extend(by_nonce(&nonce)),
-            _ => {}
+            Ok(request) => unread.attaches.extend(kept_alive_by(&request, &by_nonce, |_| false)),
+            Err(_) => {}
         }
     }
     unread

@@ -41,6 +41,7 @@ impl World {
         for adversary in &mut self.adversaries {
             adversary.wind_down();
         }
+        self.proxies.wind_down();
         self.settle(World::unsettled)?;
         self.start_probes();
         self.settle(World::unsettled)?;
@@ -91,6 +92,7 @@ impl World {
         }
         let mut env = ClientEnv { fabric: &mut self.fabric, checkers: &mut self.checkers };
         self.watchers.iter_mut().for_each(|watcher| watcher.stop(&mut env));
+        self.proxies.stop(&mut env);
     }
 
     /// Describes any sessions or locks that remain after all clients have closed.
@@ -247,6 +249,9 @@ impl World {
         let is_served = |cell| !self.cannot_bootstrap(cell);
         if let Some(adversary) = self.adversaries.iter().find(|it| !it.is_settled() && is_served(it.cell)) {
             return Some(format!("the adversary of cell {} has not closed its session", adversary.cell));
+        }
+        if let Some(cell) = self.proxies.waiting_cells().find(|cell| is_served(*cell)) {
+            return Some(format!("a caller cannot reach cell {cell} through the proxies"));
         }
         for client in &self.clients {
             if !client.is_settled() && !self.cannot_bootstrap(client.cell) {

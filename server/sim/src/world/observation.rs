@@ -102,6 +102,16 @@ impl Checkers {
                 }
                 self.cell(cell).check_session_status(session, status)
             }),
+            (Pending::Renewals(requested), Reply::Renewed(rows)) => rows.iter().try_for_each(|row| {
+                if requested.get(usize::from(row.index)) != Some(&row.session) {
+                    return violated(ROWS, format!("keep-alive of {requested:?} returned {row:?}"));
+                }
+                self.cell(cell).check_session_status(row.session, row.status)
+            }),
+            (Pending::Update { acquire, sets_value: false, .. }, Reply::Done) => {
+                self.cell(cell).orphans.on_finished(*acquire)
+            }
+            (Pending::Update { .. }, Reply::Done | Reply::StaleToken) => Ok(()),
             (Pending::Revoke(acquire), Reply::Done) => {
                 let checkers = self.cell(cell);
                 checkers.acknowledge(checkers.acknowledgements.on_revoked(*acquire))
@@ -132,6 +142,7 @@ impl Checkers {
                 Pending::Close(session)
                 | Pending::EndSession(session)
                 | Pending::Listing { listing: Listing::Claims { session }, .. }
+                | Pending::Update { acquire: (session, _), .. }
                 | Pending::Session { session, .. },
                 Reply::Rejected(rejection),
             ) => self.cell(cell).check_session_status(*session, rejection.status),
@@ -332,6 +343,7 @@ fn implies_bootstrapped(reply: &Reply<'_>) -> bool {
         // Batch replies may contain only failures, and status needs no log.
         Reply::Attached(_)
         | Reply::KeptAlive(_)
+        | Reply::Renewed(_)
         | Reply::Status(_)
         | Reply::Members(_)
         | Reply::Policy(_)
@@ -358,6 +370,7 @@ fn to_response(reply: &Reply<'_>) -> Result<Response, Status> {
         Reply::Opened { .. }
         | Reply::Attached(_)
         | Reply::KeptAlive(_)
+        | Reply::Renewed(_)
         | Reply::Closed { .. }
         | Reply::Checked { .. }
         | Reply::Lock(_)

@@ -156,6 +156,8 @@ pub struct Plan {
     pub adversaries: usize,
     /// Number of clients that watch locks.
     pub watchers: usize,
+    /// Number of callers that use proxies.
+    pub callers: usize,
     /// Small limits force sliced batches, compaction and rejected watches.
     pub watch_limits: WatchLimits,
     /// The enabled faults.
@@ -219,6 +221,7 @@ impl Plan {
         if timing.percent(10) {
             plan.slow_nodes = timing.index(plan.nodes + 1);
         }
+        plan.callers = RngStream::new(seed, Purpose::Proxies, u64::MAX).one_of(&[0, 0, 0, 0, 0, 0, 2, 5]);
         plan.draw_timers(&mut RngStream::new(seed, Purpose::Timed, u64::MAX));
         plan
     }
@@ -301,6 +304,7 @@ impl Plan {
             workload: Workload::small(),
             adversaries: 0,
             watchers: 0,
+            callers: 0,
             watch_limits: WatchLimits::default(),
             faults: FaultPlan::default(),
             fault_duration: 20_000 * MS,
@@ -367,6 +371,11 @@ impl Plan {
     /// Watchers are numbered after the adversaries.
     pub(super) fn watcher_index(&self, number: usize) -> usize {
         self.adversary_index(self.adversaries) + number
+    }
+
+    /// The proxies share the index after the watchers.
+    pub(super) fn proxies_index(&self) -> usize {
+        self.watcher_index(self.watchers)
     }
 
     pub(super) fn cluster(&self) -> ClusterId {

@@ -17,7 +17,13 @@ pub(super) fn kept_alive_by(
         Request::KeepAlive(sessions) => sessions.iter().filter(|session| is_attached(*session)).collect(),
         Request::AttachSessions(_) => attached_in(request, by_nonce),
         Request::OpenSession { nonce, .. } => by_nonce(nonce).into_iter().collect(),
+        Request::Proxied(proxied) => kept_alive_by(&proxied.request(), by_nonce, is_attached),
+        Request::ProxiedKeepAlive(rows) => {
+            let proven = rows.iter().filter(|row| by_nonce(&row.proof.nonce) == Some(row.proof.session));
+            proven.map(|row| row.proof.session).collect()
+        }
         Request::CloseSession { .. }
+        | Request::UpdateClaim(_)
         | Request::Acquire(_)
         | Request::Lease(_)
         | Request::RequestRelease(_)
@@ -60,6 +66,9 @@ pub(super) fn acknowledged_in(frame: &[u8]) -> Vec<SessionId> {
     let Ok(Some(frame)) = assembler.next(&mut rest, REPLY_FRAME_BYTES_MAX) else { return Vec::new() };
     match Reply::decode(&frame) {
         Ok(Reply::KeptAlive(rows)) => {
+            rows.iter().filter(|row| row.status == Status::Ok).map(|row| row.session).collect()
+        }
+        Ok(Reply::Renewed(rows)) => {
             rows.iter().filter(|row| row.status == Status::Ok).map(|row| row.session).collect()
         }
         Ok(Reply::Attached(rows)) => {

@@ -12,13 +12,14 @@ use lockstep_wire::lease::KeyHash;
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX};
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::policy::PrincipalId;
+use lockstep_wire::proxy::ClaimAction;
 use lockstep_wire::reply::{EndReason, Event, Reply};
 use lockstep_wire::request::{Acquire, Mode, Mutation, Request, SessionProof, kind};
-use lockstep_wire::{CellId, Correlation, FencingToken, LogIndex, RequestId, Rows, SessionId};
+use lockstep_wire::{CellId, Correlation, FencingToken, LogIndex, Nonce, RequestId, Rows, SessionId};
 
 use super::checker::Checkers;
 use super::network::WireId;
-use super::trace::hash_bytes;
+use super::trace::{hash_bytes, hash_debug};
 use crate::oracle::nonce::Opener;
 use crate::oracle::once::RequestKey;
 use crate::oracle::rejection::Operation;
@@ -35,6 +36,13 @@ pub(super) enum Pending {
     /// Each session with its highest request id known to be used.
     Attach(Vec<(SessionProof, RequestId)>),
     KeepAlive(Vec<SessionId>),
+    /// A proxy's keep-alives, in row order.
+    Renewals(Vec<SessionId>),
+    Update {
+        acquire: RequestKey,
+        content: u64,
+        sets_value: bool,
+    },
     Close(SessionId),
     EndSession(SessionId),
     Revoke(RequestKey),
@@ -87,12 +95,14 @@ impl Pending {
     pub(super) fn allocates(&self) -> bool {
         match self {
             Pending::Open { .. } => true,
+            Pending::Update { sets_value, .. } => *sets_value,
             Pending::Lease { kind, .. } => *kind == entry::kind::ACQUIRE_LEASE,
             Pending::Mutation(pending) => {
                 matches!(pending.kind, MutationKind::Acquire { .. } | MutationKind::SetValue)
             }
             Pending::Attach(_)
             | Pending::KeepAlive(_)
+            | Pending::Renewals(_)
             | Pending::Close(_)
             | Pending::EndSession(_)
             | Pending::Revoke(_)
@@ -110,6 +120,7 @@ impl Pending {
     pub(super) fn operation(&self) -> Option<Operation> {
         match self {
             Pending::Open { operation, .. } => Some(*operation),
+            Pending::Update { content, .. } => Some(Operation::Update(*content)),
             Pending::Close(session) => Some(Operation::Close(*session)),
             Pending::EndSession(session) => Some(Operation::End(*session)),
             Pending::Lease { key, kind, .. } => Some(Operation::Lease(*key, *kind)),
@@ -121,6 +132,7 @@ impl Pending {
             }
             Pending::Attach(_)
             | Pending::KeepAlive(_)
+            | Pending::Renewals(_)
             | Pending::Listing { .. }
             | Pending::Lock { .. }
             | Pending::Token { .. }
@@ -220,9 +232,21 @@ impl Checkers {
             return Pending::Other;
         }
         let floor = self.cell(cell).reads.floor();
+        let (request, hash): (_, fn(_, _) -> _) = match request {
+            Request::Proxied(proxied) => (proxied.request(), Nonce::hashed_for_proxy),
+            request => (request, Nonce::hashed),
+        };
         match request {
+            Request::ProxiedKeepAlive(rows) => {
+                Pending::Renewals(rows.iter().map(|row| row.proof.session).collect())
+            }
+            Request::UpdateClaim(update) => Pending::Update {
+                acquire: (update.session, update.acquire_id),
+                content: hash_debug(&update),
+                sets_value: matches!(update.action, ClaimAction::SetValue { .. }),
+            },
             Request::OpenSession { nonce, client_id, ttl_ms } => {
-                let nonce = nonce.hashed(PrincipalId::ANONYMOUS);
+                let nonce = hash(nonce, PrincipalId::ANONYMOUS);
                 let request = Request::OpenSession { nonce, client_id, ttl_ms };
                 let checkers = self.cell(cell);
                 let live = checkers.nonces.live(&nonce);
@@ -295,6 +319,7 @@ impl Checkers {
             }
             Request::GetSession { session } => Pending::Session { session, floor },
             Request::List(_)
+            | Request::Proxied(_)
             | Request::Watch(_)
             | Request::Unwatch { .. }
             | Request::EndGracePeriod
@@ -345,6 +370,7 @@ pub(super) fn operations_of(command: &Command<'_>) -> Vec<Operation> {
         Command::EndHold { session, acquire_id, .. } => vec![Operation::Revoke((*session, *acquire_id))],
         Command::RequestRelease(hold) => vec![Operation::RequestRelease((hold.session, hold.acquire_id))],
         Command::ClearDelay(hold) => vec![Operation::ClearDelay((hold.session, hold.acquire_id))],
+        Command::UpdateClaim(update) => vec![Operation::Update(hash_debug(update))],
         Command::Lease(lease) => vec![Operation::Lease(lease.key, command.kind())],
         Command::Noop
         | Command::EndSessions { .. }

@@ -201,7 +201,13 @@ impl Tenants {
         let command = match request {
             Request::OpenSession { client_id, ttl_ms, nonce } => {
                 let principal = PrincipalId::of(client_id);
-                Command::OpenSession { client_id, ttl_ms, nonce: nonce.hashed(principal), principal }
+                Command::OpenSession {
+                    client_id,
+                    ttl_ms,
+                    nonce: nonce.hashed(principal),
+                    principal,
+                    is_proxied: false,
+                }
             }
             Request::CloseSession { ref session } => Command::EndSessions {
                 reason: EndReason::Closed,

@@ -8,6 +8,7 @@ mod faults;
 mod leases;
 mod membership;
 mod mutants;
+mod proxies;
 mod restore;
 mod scenarios;
 mod seeds;

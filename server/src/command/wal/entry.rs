@@ -4,6 +4,7 @@
 use lockstep_cli::rfc3339;
 use lockstep_wire::entry::{Command, kind};
 use lockstep_wire::lease::{KeyHash, Lease, LeaseAction};
+use lockstep_wire::proxy::ClaimAction;
 use lockstep_wire::request::Mutation;
 use lockstep_wire::{CellId, SessionId, SessionName};
 use serde_json::{Map, Value, json};
@@ -16,6 +17,8 @@ pub(super) fn name(code: u16) -> &'static str {
     match code {
         kind::NOOP => "noop",
         kind::OPEN_SESSION => "open-session",
+        kind::OPEN_PROXIED_SESSION => "open-proxied-session",
+        kind::UPDATE_CLAIM => "update-claim",
         kind::ACQUIRE => "acquire",
         kind::CANCEL => "cancel",
         kind::RELEASE => "release",
@@ -74,6 +77,20 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
             mutation,
             json!({ "acquire_id": acquire_id.to_string(), "value_bytes": value.len() }),
         ),
+        Command::UpdateClaim(update) => {
+            let mut fields = match update.action {
+                ClaimAction::Release { name, token } => {
+                    json!({ "action": "release", "name": name, "token": token.to_string() })
+                }
+                ClaimAction::Cancel => json!({ "action": "cancel" }),
+                ClaimAction::SetValue { version, value } => {
+                    json!({ "action": "set-value", "version": version.to_string(), "value_bytes": value.len() })
+                }
+            };
+            fields["session"] = session_name(update.session).into();
+            fields["acquire_id"] = update.acquire_id.to_string().into();
+            fields
+        }
         Command::Lease(lease) => lease_fields(lease),
         Command::RequestRelease(hold) | Command::ClearDelay(hold) => json!({
             "session": session_name(hold.session),
@@ -195,6 +212,7 @@ mod tests {
             ttl_ms: 9_000,
             nonce: Nonce([0xab; 16]),
             principal: Default::default(),
+            is_proxied: false,
         };
         let fields = fields(CellId(0), &command);
         assert_eq!(line(&fields), "  client_id \"alpha 7\"  ttl_ms 9000");

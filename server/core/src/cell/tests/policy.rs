@@ -2,6 +2,7 @@
 
 mod leases;
 mod matrix;
+mod proxies;
 mod quotas;
 
 use lockstep_wire::list::{List, ListTarget};

@@ -639,6 +639,7 @@ fn index_mismatch_leaves_state_in_loader() {
         ttl_ms: 9_000,
         nonce: Nonce([7; 16]),
         principal: Default::default(),
+        is_proxied: false,
     };
     table.apply(LogIndex(1), &open, &mut Vec::new());
     let mut bytes = Vec::new();

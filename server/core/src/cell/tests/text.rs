@@ -17,6 +17,7 @@ pub(super) fn command(command: &Command<'_>) -> String {
         Command::SetValue { mutation, acquire_id, .. } => {
             format!("set value {}/{acquire_id}", mutation.session)
         }
+        Command::UpdateClaim(update) => format!("update {}/{}", update.session, update.acquire_id),
         Command::Lease(lease) => format!("lease {}", lease.name),
         Command::RequestRelease(hold) => format!("request release {}", hold.name),
         Command::ClearDelay(hold) => format!("clear delay {}", hold.name),
@@ -82,6 +83,10 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
         Reply::KeptAlive(rows) => {
             let rows = rows.iter().map(|row| format!(" {} {}", row.session, row.status.name()));
             format!("alive:{}", rows.collect::<String>())
+        }
+        Reply::Renewed(rows) => {
+            let rows = rows.iter().map(|row| format!(" {}={}/{}", row.index, row.status.name(), row.changes));
+            format!("renewed:{}", rows.collect::<String>())
         }
         Reply::Closed { released_total, .. } => format!("{status} released {released_total}"),
         Reply::Granted(grant) if grant.hold_left_ms != 0 => {

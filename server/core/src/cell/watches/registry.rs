@@ -8,13 +8,13 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use lockstep_wire::limit::{NAME_BYTES_MAX, WATCHES_PER_CONNECTION_MAX};
-use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::Rejection;
 use lockstep_wire::watch::Watch;
 use lockstep_wire::{Correlation, Revision, Status};
 
 use super::cursor::{Cursor, Selector};
 use super::history::Position;
+use crate::cell::authentication::Subject;
 use crate::effect::ConnectionId;
 use crate::table::Tally;
 use crate::time::{Span, Time};
@@ -55,7 +55,7 @@ enum State {
 
 #[derive(Debug)]
 struct Watcher {
-    owner: PrincipalId,
+    owner: Subject,
     selector: Selector,
     cursor: Cursor,
     state: State,
@@ -142,7 +142,7 @@ impl Registry {
     pub(super) fn insert(
         &mut self,
         key: Key,
-        owner: PrincipalId,
+        owner: Subject,
         watch: &Watch<'_>,
         revision: Revision,
         end: Position,
@@ -164,7 +164,7 @@ impl Registry {
         let at_least = watch.at_least.max(watch.since);
         let state =
             if revision < at_least { State::Waiting(at_least) } else { State::Ready(self.tickets.issue()) };
-        self.owners.add(owner.0);
+        self.owners.add(owner.id.0);
         self.watchers
             .insert(key, Watcher { owner, selector, cursor: Cursor::Start { since: watch.since }, state });
         self.index(key, state);
@@ -172,7 +172,7 @@ impl Registry {
 
     pub(super) fn remove(&mut self, key: Key) {
         let Some(Watcher { owner, selector, state, .. }) = self.watchers.remove(&key) else { return };
-        self.owners.remove(owner.0);
+        self.owners.remove(owner.id.0);
         self.unindex(key, state);
         let topics = &mut self.topics[usize::from(selector.is_prefix)];
         let topic = topics.get_mut(&selector.path).expect("a watcher has a topic");
@@ -336,6 +336,11 @@ impl Registry {
     pub(super) fn get(&self, key: Key) -> (&Selector, &Cursor) {
         let watcher = &self.watchers[&key];
         (&watcher.selector, &watcher.cursor)
+    }
+
+    /// The caller when the watch started.
+    pub(super) fn owner(&self, key: Key) -> Subject {
+        self.watchers[&key].owner
     }
 
     /// The position from which no history record matches a registered selector.

@@ -179,6 +179,9 @@ pub(super) fn put_session(session: &Session, out: &mut Vec<u8>) {
         for retained in &session.retained {
             put_retained(retained, out);
         }
+        if session.is_proxied {
+            out.put_u32(session.changes);
+        }
     });
 }
 
@@ -208,6 +211,8 @@ pub(super) fn read_session(item: &[u8]) -> DecodeResult<Session> {
     for _ in 0..reader.u32("outcomes")? {
         retained.push(read_retained(reader)?);
     }
+    let is_proxied = !reader.is_empty();
+    let changes = if is_proxied { reader.u32("changes")? } else { 0 };
     reader.finish()?;
     Ok(Session {
         id,
@@ -219,6 +224,8 @@ pub(super) fn read_session(item: &[u8]) -> DecodeResult<Session> {
         ended,
         reap_seq,
         silence_ms,
+        is_proxied,
+        changes,
         highest,
         gaps,
         claims: Vec::new(),

@@ -178,6 +178,7 @@ impl Harness {
                     ttl_ms: 5_000,
                     nonce,
                     principal: Default::default(),
+                    is_proxied: false,
                 });
             }
             Step::Acquire { client, id, name, value, permits, wait_ms, seen } => {

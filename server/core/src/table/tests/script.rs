@@ -132,6 +132,7 @@ impl Script {
                     ttl_ms,
                     nonce: Nonce(nonce),
                     principal: Default::default(),
+                    is_proxied: false,
                 };
                 self.table.apply(index, &command, &mut out);
                 if let [Outcome::Opened { session, .. }, ..] = out[..] {
@@ -345,6 +346,7 @@ impl Script {
             Outcome::Opened { session, ttl_ms, is_new } => {
                 format!("opened {session} ttl {ttl_ms}{}", if *is_new { "" } else { " existing" })
             }
+            Outcome::UpdateReply { response } => format!("update {}", format_response(*response)),
             Outcome::OpenRejected { response } => format!("rejected {}", format_response(*response)),
             Outcome::LeaseReply { response, .. } => format_response(*response),
             Outcome::QueuedLeaseReply { response, .. } => format!("waiter {}", format_response(*response)),

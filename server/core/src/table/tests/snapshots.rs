@@ -43,8 +43,13 @@ fn table_with_limits_and_holds(limits: Limits, sessions: u64) -> Table {
     let mut table = Table::new(Epoch(0), limits);
     for number in 1..=sessions {
         let nonce = Nonce(u128::from(number).to_le_bytes());
-        let open =
-            Command::OpenSession { client_id: "c", ttl_ms: 9_000, nonce, principal: Default::default() };
+        let open = Command::OpenSession {
+            client_id: "c",
+            ttl_ms: 9_000,
+            nonce,
+            principal: Default::default(),
+            is_proxied: false,
+        };
         table.apply(LogIndex(2 * number - 1), &open, &mut Vec::new());
         let acquire = Command::Acquire(Acquire {
             mutation: Mutation {

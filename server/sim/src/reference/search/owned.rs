@@ -2,6 +2,7 @@
 
 use lockstep_wire::entry::{Command, Silence};
 use lockstep_wire::lease::{HoldId, HoldOptions, KeyHash, Lease, LeaseAction};
+use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
 use lockstep_wire::{FencingToken, Nonce, RequestId, Rows, SessionId};
@@ -14,6 +15,14 @@ pub(super) enum OwnedCommand {
         client_id: String,
         ttl_ms: u32,
         nonce: Nonce,
+        is_proxied: bool,
+    },
+    Update(UpdateClaim<'static>),
+    ProxiedRelease {
+        session: SessionId,
+        acquire_id: RequestId,
+        name: String,
+        token: FencingToken,
     },
     Acquire(OwnedAcquire),
     Cancel {
@@ -105,11 +114,20 @@ impl OwnedCommand {
             OwnedCommand::Tick { elapsed_ms, wall_ms } => {
                 f(&Command::Tick { elapsed_ms: *elapsed_ms, wall_ms: *wall_ms })
             }
-            OwnedCommand::Open { client_id, ttl_ms, nonce } => f(&Command::OpenSession {
+            OwnedCommand::Update(update) => f(&Command::UpdateClaim(*update)),
+            &OwnedCommand::ProxiedRelease { session, acquire_id, ref name, token } => {
+                f(&Command::UpdateClaim(UpdateClaim {
+                    session,
+                    acquire_id,
+                    action: ClaimAction::Release { name, token },
+                }))
+            }
+            OwnedCommand::Open { client_id, ttl_ms, nonce, is_proxied } => f(&Command::OpenSession {
                 client_id,
                 ttl_ms: *ttl_ms,
                 nonce: *nonce,
                 principal: Default::default(),
+                is_proxied: *is_proxied,
             }),
             OwnedCommand::Acquire(acquire) => f(&Command::Acquire(Acquire {
                 mutation: mutation(acquire.session, acquire.request_id, &acquire.seen),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use lockstep_wire::lease::{HoldId, LeaseAction};
+use lockstep_wire::proxy::{ClaimAction, Identity, Proxied, RELAYED_KINDS, UpdateClaim};
 use lockstep_wire::request::{Kind, SessionProof};
 use lockstep_wire::{
     Correlation, FencingToken, Incarnation, MemberChange, NodeId, RequestId, Rows, SnapshotId,
@@ -36,13 +37,17 @@ fn prepare(name: &str) -> (Harness, ConnectionId, [SessionId; 2]) {
     harness.apply_policy(&policy);
     let ((connection, own), (_, foreign)) = (harness.session_of(name, 1), harness.session_of("node:1", 2));
     assert_eq!(harness.status_of(connection, acquire(own, 1, JOB, 0)), "OK");
+    harness.apply_policy(&policy_under_test());
+    (harness, connection, [own, foreign])
+}
+
+fn policy_under_test() -> Policy {
     let mut policy = tenants();
     policy.declare("cert:no-grants");
     grant(&mut policy, "token:reader", "shop", Permission::Read);
     grant(&mut policy, "cert:reads-all", "*", Permission::Read);
     grant(&mut policy, "cert:shop-admin", "shop", Permission::Admin);
-    harness.apply_policy(&policy);
-    (harness, connection, [own, foreign])
+    policy
 }
 
 #[test]
@@ -51,7 +56,12 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
     let (proofs, encoded) = ([SessionProof { session: own, nonce: nonce(1) }], tenants().encode());
     let (name, acquire_id, node, incarnation) = (JOB, RequestId(1), NodeId(9), Incarnation([9; 16]));
     let (peer_address, client_address) = ("a:1", "a:2");
+    let cancel_claim =
+        Request::UpdateClaim(UpdateClaim { session: own, acquire_id, action: ClaimAction::Cancel });
     let cases = [
+        ("", cancel_claim),
+        ("", Request::Proxied(Proxied::new(Identity::Certificate("ops"), nonce(1), &cancel_claim))),
+        ("", Request::ProxiedKeepAlive(Rows::Slice(&[]))),
         (ANYONE, release(own, 2, 1, name, 1)),
         (ANYONE, cancel(own, 2, 1)),
         (ANYONE, Request::CloseSession { session: own }),
@@ -119,6 +129,62 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
                 false => status == "DENIED" && harness.log(1) == log,
             };
             assert!(is_expected, "{principal} got {status:?} for {request:?}");
+        }
+    }
+}
+
+/// Like [`prepare`], through a proxy with a node's certificate.
+fn prepare_relayed(name: &str) -> (Harness, ConnectionId, SessionId) {
+    let (mut harness, mut policy) = (Harness::with_admins(&["cert:root"]), tenants());
+    grant(&mut policy, name, "shop", Permission::Lock);
+    harness.apply_policy(&policy);
+    let proxy = harness.proxy("node:1");
+    let session = harness.open_relayed(proxy, name, 1);
+    assert!(harness.relay(proxy, name, 1, acquire(session, 1, JOB, 0)).starts_with("OK"));
+    harness.apply_policy(&policy_under_test());
+    (harness, proxy, session)
+}
+
+#[test]
+fn relayed_requests_have_only_the_grants_of_their_caller() {
+    let (_, _, session) = prepare_relayed("anonymous");
+    let (name, token) = (JOB, FencingToken(1));
+    let update = |action| Request::UpdateClaim(UpdateClaim { session, acquire_id: RequestId(1), action });
+    let cases = [
+        (ANYONE, update(ClaimAction::Release { name, token })),
+        (ANYONE, update(ClaimAction::Cancel)),
+        (ANYONE, Request::CloseSession { session }),
+        (ANYONE, acquire(session, 1, name, 0)),
+        (KNOWN, Request::GetSession { session }),
+        (KNOWN, list(ListTarget::Claims { session })),
+        (KNOWN, list(ListTarget::Locks { path: "" })),
+        ("r*la", list(ListTarget::Locks { path: "/ls/shop" })),
+        ("r*la", Request::GetLock { name }),
+        ("r*la", Request::CheckToken { name, token, session }),
+        ("r*la", watch("/ls/shop")),
+        ("*", watch("/ls/shop2")),
+        ("ola", open(3, 10_000)),
+        ("la", acquire(session, 2, name, 0)),
+        ("la", update(ClaimAction::SetValue { version: 1, value: b"x" })),
+        ("la", lease(name, ONE, take(1_000, 0))),
+        ("la", lease(name, ONE, LeaseAction::Renew { ttl_ms: 0 })),
+        ("la", lease(name, ONE, LeaseAction::Release)),
+    ];
+    let kinds: BTreeSet<u16> = cases.iter().map(|(_, request)| request.kind()).collect();
+    assert_eq!(kinds, RELAYED_KINDS.iter().map(|kind| *kind as u16).collect(), "every kind needs a case");
+    for (allowed, request) in cases {
+        for (class, principal) in PRINCIPALS.into_iter().filter(|(_, name)| *name != "node:2") {
+            let (mut harness, proxy, _) = prepare_relayed(principal);
+            let (log, reply) = (harness.log(1), harness.relay(proxy, principal, 1, request));
+            let status = reply.split(' ').next().unwrap();
+            // A node's admins are unknown through a proxy, and a removed token no longer names its principal.
+            let class = if principal == "cert:root" { '-' } else { class };
+            let is_expected = match allowed.contains(class) && principal != "token:removed" {
+                true => !["", "DENIED", "UNAUTHENTICATED", "OVERLOADED", "NOT_ATTACHED"].contains(&status),
+                false if class == '-' => status == "UNAUTHENTICATED" && harness.log(1) == log,
+                false => status == "DENIED" && harness.log(1) == log,
+            };
+            assert!(is_expected, "{principal} got {reply:?} for {request:?}");
         }
     }
 }

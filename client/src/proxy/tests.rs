@@ -1,0 +1,213 @@
+//! Tests of two proxies against the in-memory cell, in paused time.
+
+use tokio::time::{Instant, sleep};
+
+use super::*;
+use crate::testing::Cell;
+use crate::{Change, EndReason, Mode};
+
+const NAME: &str = "/ls/demo/job";
+const ME: &Caller = &Caller::Anonymous;
+
+fn exclusive(name: &str, wait_ms: u32) -> LockRequest {
+    LockRequest {
+        name: name.to_owned(),
+        mode: Mode::Exclusive,
+        wait_ms,
+        options: HoldOptions::NONE,
+        value: Vec::new(),
+    }
+}
+
+fn granted(result: Result<Acquired, Error>) -> Grant {
+    match result {
+        Ok(Acquired::Granted { grant, .. }) => grant,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn status<T: std::fmt::Debug>(result: Result<T, Error>) -> Status {
+    result.unwrap_err().status
+}
+
+async fn start(ttl_ms: u32) -> (Cell, [Upstream; 2], SessionHandle) {
+    let cell = Cell::new();
+    let proxies = [cell.upstream(), cell.upstream()];
+    let session = proxies[0].open_session(ME, "demo", "test", ttl_ms).await.unwrap().session;
+    (cell, proxies, session.expose().parse().unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_poll_keeps_its_position_and_deadline_across_proxies() {
+    let (cell, [a, b], session) = start(60_000).await;
+    let (_occupied, since) = (cell.occupy(NAME), Instant::now());
+    for proxy in [&a, &b] {
+        let result = proxy.acquire(ME, &session, RequestId(1), exclusive(NAME, 25_000)).await;
+        assert_eq!(result, Ok(Acquired::Queued { position: 1 }));
+    }
+    assert_eq!(since.elapsed().as_secs(), 20);
+    assert_eq!(a.acquire(ME, &session, RequestId(1), exclusive(NAME, 25_000)).await, Ok(Acquired::TimedOut));
+    assert_eq!((since.elapsed().as_secs(), a.stats().calls), (25, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn superseded_and_drained_polls_return_queued() {
+    let (cell, [a, b], session) = start(60_000).await;
+    let (_occupied, since) = (cell.occupy(NAME), Instant::now());
+    let first = a.acquire(ME, &session, RequestId(1), exclusive(NAME, 25_000));
+    sleep(Duration::from_millis(100)).await;
+    let (second, mut watch) =
+        (b.acquire(ME, &session, RequestId(1), exclusive(NAME, 25_000)), b.watch(ME, NAME, false, None));
+    assert_eq!(first.await, Ok(Acquired::Queued { position: 1 }));
+    b.drain();
+    assert_eq!(second.await, Ok(Acquired::Queued { position: 1 }));
+    assert_eq!((status(watch.next().await.unwrap()), watch.next().await), (Status::ShuttingDown, None));
+    assert_eq!(since.elapsed().as_secs(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn updates_are_safe_to_repeat_and_reorder() {
+    let (_cell, [a, b], session) = start(60_000).await;
+    a.cancel(ME, &session, RequestId(1)).await.unwrap();
+    assert_eq!(status(b.acquire(ME, &session, RequestId(1), exclusive(NAME, 0)).await), Status::StaleRequest);
+    let token = granted(b.acquire(ME, &session, RequestId(2), exclusive(NAME, 0)).await).token;
+    for (version, value) in [(2, b"new"), (1, b"old")] {
+        assert_eq!(a.set_value(ME, &session, RequestId(2), version, value.to_vec()).await, Ok(true));
+    }
+    assert_eq!(b.get_lock(ME, NAME).await.unwrap().holders[0].value, b"new");
+    assert!(b.check_token(ME, NAME, token).await.unwrap().is_current);
+    for is_held in [true, false] {
+        assert_eq!(a.release(ME, &session, NAME, token, None).await, Ok(is_held));
+    }
+    assert_eq!(status(b.acquire(ME, &session, RequestId(2), exclusive(NAME, 0)).await), Status::StaleRequest);
+}
+
+#[tokio::test(start_paused = true)]
+async fn holds_exceed_the_window_and_old_outcomes_are_evicted() {
+    let (_cell, [a, b], session) = start(60_000).await;
+    let acquire =
+        |id: u64| a.acquire(ME, &session, RequestId(id), exclusive(&format!("{NAME}/{}", id % 300), 0));
+    for (id, pending) in (1..).zip((1..=365).map(acquire).collect::<Vec<_>>()) {
+        assert_eq!(pending.await == Ok(Acquired::TimedOut), id > 300);
+    }
+    assert_eq!(
+        (status(acquire(301).await), acquire(302).await),
+        (Status::StaleRequest, Ok(Acquired::TimedOut))
+    );
+    assert_eq!(b.get_session(ME, &session).await.unwrap().claims.len(), 300);
+    for path in ["", "/ls/demo"] {
+        let (mut locks, mut token) = (0, String::new());
+        for _ in 0..3 {
+            let page = b.list_locks(ME, path, &token).await.unwrap();
+            (locks, token) = (locks + page.locks.len(), page.next_page_token);
+        }
+        assert_eq!((locks, &*token), (300, ""));
+    }
+    assert_eq!(b.close_session(ME, &session).await.unwrap().released_total, 300);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keep_alives_are_batched_and_never_invented() {
+    let (cell, [a, _], session) = start(1_000).await;
+    granted(a.acquire(ME, &session, RequestId(1), exclusive(NAME, 0)).await);
+    cell.request_release(NAME);
+    let mut pending = Vec::new();
+    for _ in 0..300 {
+        pending.extend((0..10).map(|_| a.keep_alive(ME, &session)));
+        sleep(Duration::from_millis(1)).await;
+    }
+    for renewed in pending {
+        assert_eq!(renewed.await, Ok(Renewed { ttl_ms: 1_000, changes: 1 }));
+    }
+    assert!(a.stats().keep_alive_rows == 3_000 && a.stats().keep_alive_frames < 10, "{:?}", a.stats());
+    sleep(Duration::from_millis(1_250)).await;
+    assert!(!cell.is_held(NAME));
+    assert_eq!(status(a.keep_alive(ME, &session).await), Status::SessionExpired);
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_lease_is_confirmed_only_for_a_caller_that_still_waits() {
+    let (cell, [a, b], _) = start(60_000).await;
+    let (occupied, keys) = (cell.occupy(NAME), [(); 2].map(|()| LeaseKey::generate().unwrap()));
+    let live = a.acquire_lease(ME, &keys[0], "live", 2_000, exclusive(NAME, 60_000));
+    sleep(Duration::from_secs(1)).await;
+    let dead = a.acquire_lease(ME, &keys[1], "dead", 3_600_000, exclusive(NAME, 60_000));
+    sleep(Duration::from_secs(7)).await;
+    drop((dead, occupied));
+    let Ok(Acquired::Granted { grant, waited_ms: 7_900..8_000 }) = live.await else {
+        panic!("not granted after 8 s")
+    };
+    assert_eq!(grant.hold_left_ms, 2_000);
+    assert!(matches!(b.renew_lease(ME, NAME, &keys[0], 5_000).await, Ok(LeaseRenewal::Renewed(_))));
+    assert_eq!(b.release_lease(ME, NAME, &keys[0]).await, Ok(LeaseRelease::Released));
+    sleep(Duration::from_secs(25)).await;
+    let result = b.renew_lease(ME, NAME, &keys[1], 5_000).await;
+    assert!(matches!(result, Ok(LeaseRenewal::Lost { reason: EndReason::Expired, .. })), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_resumes_on_another_proxy_or_resyncs() {
+    let (_cell, [a, b], session) = start(60_000).await;
+    let cursor = a.watch(ME, "/ls/demo", true, None).next().await.unwrap().unwrap().cursor;
+    let first = b.watch(ME, "/ls/demo", true, Some(cursor)).next().await.unwrap().unwrap().batch;
+    assert!(!first.is_initial_state && first.changes.is_empty());
+    granted(a.acquire(ME, &session, RequestId(1), exclusive(NAME, 0)).await);
+    let text = cursor.to_string();
+    let (foreign, future) = (format!("ffffffff{}", &text[8..]), format!("{}{}", &text[..20], "f".repeat(8)));
+    for (text, is_resync) in [(text, false), (foreign, true), (future, true)] {
+        let batch = b.watch(ME, "/ls/demo", true, text.parse().ok()).next().await.unwrap().unwrap().batch;
+        assert!(
+            batch.is_initial_state == is_resync && matches!(batch.changes[..], [Change::Held(_)]),
+            "{batch:?}"
+        );
+    }
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!((a.stats().watches, b.stats().watches), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn bad_input_and_floods_close_no_connection() {
+    let (cell, _, session) = start(60_000).await;
+    let proxy = cell.upstream_with(UpstreamConfig { calls_max: 3_000, ..UpstreamConfig::new([""]) });
+    let (long, id) = ("x".repeat(70_000), RequestId(1));
+    let errors = [
+        status(proxy.open_session(ME, "a/b", "test", 0).await),
+        status(proxy.open_session(ME, "demo", &long, 0).await),
+        status(proxy.acquire(ME, &session, id, exclusive("/ls/other/job", 0)).await),
+        status(proxy.acquire(ME, &session, RequestId(0), exclusive(NAME, 0)).await),
+        status(proxy.acquire(ME, &session, id, exclusive(NAME, u32::MAX)).await),
+        status(proxy.set_value(ME, &session, id, 1, long.clone().into()).await),
+        status(proxy.get_lock(ME, &format!("{NAME}{long}")).await),
+        status(proxy.list_locks(ME, "", "0009").await),
+        status(proxy.list_locks(ME, "", "é").await),
+        status(proxy.watch(ME, "", true, None).next().await.unwrap()),
+        status(session.expose()[..30].parse::<SessionHandle>()),
+    ];
+    assert_eq!(errors, [Status::Invalid; 11]);
+    for name in ["ops", &long] {
+        assert_eq!(
+            status(proxy.get_lock(&Caller::Certificate(name.into()), NAME).await),
+            Status::Unauthenticated
+        );
+    }
+    let flood: Vec<_> = (0..2_999).map(|_| proxy.get_lock(ME, NAME)).collect();
+    let other = Caller::Token(Arc::new(crate::BearerToken::from_random([1; 32])));
+    let (victim, excess) = (proxy.get_lock(&other, NAME), proxy.get_lock(ME, NAME));
+    assert_eq!(status(excess.await), Status::Overloaded);
+    victim.await.unwrap();
+    for pending in flood {
+        pending.await.unwrap();
+    }
+    assert_eq!(proxy.stats().connections_lost, 0);
+}
+
+#[tokio::test]
+async fn calls_fail_as_unavailable_without_a_cluster() {
+    let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let config = UpstreamConfig {
+        call_timeout: Duration::from_millis(20),
+        ..UpstreamConfig::new([address.to_string()])
+    };
+    let proxy = Upstream::start(config).unwrap();
+    assert_eq!((status(proxy.get_lock(ME, NAME).await), proxy.stats().is_ready), (Status::NoQuorum, false));
+}

@@ -1,0 +1,168 @@
+//! Serves the requests that proxies relay (`docs/design/proxy.md`).
+//!
+//! Invariants:
+//! - A relayed request has the permissions of its caller, never those of the connection.
+//! - A request of a session is executed only with that session's secret.
+
+use lockstep_wire::entry::Command;
+use lockstep_wire::proxy::{ClaimAction, KeepAliveRow, Proxied, RenewedRow, UpdateClaim};
+use lockstep_wire::reply::Reply;
+use lockstep_wire::request::{Request, SessionProof};
+use lockstep_wire::{Rows, Status, mutant};
+
+use super::Cell;
+use super::authentication::{Authority, Via};
+use super::authorization::{Need, OUT_OF_DATE};
+use super::calls::Call;
+use super::lease::Renewal;
+use super::query::Query;
+use super::request::{Admission, QUERIES_MAX, UNATTACHED_KEEP_ALIVES_MAX};
+use crate::effect::{AuditOutcome, Effects};
+use crate::raft::Urgency;
+use crate::table::SessionRef;
+use crate::time::Time;
+
+/// A row of a batch that awaits its ReadIndex round.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct PendingRenewal {
+    index: u16,
+    /// The nonce is hashed.
+    proof: SessionProof,
+    is_authenticated: bool,
+}
+
+fn is_proven(session: SessionRef<'_>, proof: &SessionProof) -> bool {
+    mutant!(ProxiedSecretIgnored, { return true });
+    session.is_opened_by(&proof.nonce)
+}
+
+impl Cell {
+    /// Returns whether the connection's role permits this kind of request, and rejects the call if not.
+    pub(super) fn check_role(&self, call: Call, request: &Request<'_>, fx: &mut Effects) -> bool {
+        let detail = match (request, call.subject.via == Via::Proxy) {
+            (Request::Proxied(_) | Request::ProxiedKeepAlive(_) | Request::Unwatch { .. }, true) => {
+                return true;
+            }
+            (_, true) => "a proxy can only relay requests",
+            (Request::Proxied(_) | Request::ProxiedKeepAlive(_) | Request::UpdateClaim(_), false) => {
+                "only a connection with the proxy role can relay requests"
+            }
+            (_, false) => return true,
+        };
+        self.reject(call, Status::Denied, detail, fx);
+        self.audit(call, AuditOutcome::Denied, detail.to_owned(), fx);
+        false
+    }
+
+    pub(super) fn on_proxied(&mut self, call: Call, proxied: &Proxied<'_>, now: Time, fx: &mut Effects) {
+        let request = proxied.request();
+        let call = Call { kind: request.kind(), ..call };
+        if !self.check_serves(call, &request, fx) {
+            return;
+        }
+        let call = match self.identify_relayed(call.connection, proxied.caller) {
+            Ok(subject) => Call { subject, ..call },
+            Err(detail) => return self.reject(call, Status::Unauthenticated, detail, fx),
+        };
+        let Some(session) = request.session() else {
+            // Unlike a client, this caller has not passed a Hello.
+            if call.subject.authority == Authority::None {
+                return self.deny_or_defer(call, Need::ValidCredentials, fx);
+            }
+            return self.authorize_and_execute(call, &request, now, fx);
+        };
+        self.attachments.on_connected(call.connection);
+        let proof = SessionProof { session, nonce: proxied.nonce.hashed_for_proxy(call.subject.id) };
+        match self.table.session(session) {
+            Ok(view) if is_proven(view, &proof) => self.authorize_and_execute(call, &request, now, fx),
+            Ok(_) => self.deny_or_defer(call, Need::SessionSecret, fx),
+            Err(_) => self.enqueue_query(call, Query::Gone(session), fx),
+        }
+    }
+
+    pub(super) fn on_update(&mut self, call: Call, update: &UpdateClaim<'_>, now: Time, fx: &mut Effects) {
+        let admission = match update.action {
+            ClaimAction::Release { name, .. } if !self.check_owns_name(call, name, fx) => return,
+            ClaimAction::Release { .. } | ClaimAction::Cancel => Admission::Release,
+            ClaimAction::SetValue { .. } => Admission::Acquire,
+        };
+        self.admit_sessionless(call, admission, &Command::UpdateClaim(*update), now, fx);
+    }
+
+    pub(super) fn on_proxied_keep_alive(
+        &mut self,
+        call: Call,
+        rows: &Rows<'_, KeepAliveRow<'_>>,
+        fx: &mut Effects,
+    ) {
+        // A previous leader may already have confirmed the policy.
+        if self.is_policy_pending() && !self.leader_state.is_serving() {
+            return self.reject_overloaded(call, OUT_OF_DATE, fx);
+        }
+        let Some(round) = self.raft.request_round(Urgency::Paced) else {
+            return self.reject_not_leader(call, fx);
+        };
+        self.attachments.on_proxied_keep_alive(call.connection);
+        let mut pending = Vec::with_capacity(rows.len());
+        for (index, KeepAliveRow { caller, mut proof }) in (0..).zip(rows.iter()) {
+            let subject = self.identify_relayed(call.connection, caller).ok();
+            let subject = subject.filter(|it| it.authority != Authority::None);
+            let mut slot = None;
+            if let Some(subject) = subject {
+                proof.nonce = proof.nonce.hashed_for_proxy(subject.id);
+                slot = self
+                    .table
+                    .session(proof.session)
+                    .ok()
+                    .filter(|it| is_proven(*it, &proof))
+                    .map(|it| it.slot());
+            } else if !self.is_policy_current() {
+                continue;
+            }
+            // A session's first pending keep-alive is always admitted.
+            if slot.is_some_and(|slot| self.leases.on_keep_alive(slot))
+                || (self.queries.renewals_len() + pending.len() < UNATTACHED_KEEP_ALIVES_MAX
+                    && self.queries.keep_alives_len() < QUERIES_MAX)
+            {
+                pending.push(PendingRenewal { index, proof, is_authenticated: subject.is_some() });
+            }
+        }
+        if pending.is_empty() {
+            return self.reply(call, &Reply::Renewed(Rows::Slice(&[])), fx);
+        }
+        self.queries.push_renewals(round, call, pending.into());
+    }
+
+    /// Replies to a confirmed batch. A session with an in-flight end or return entry gets no row.
+    pub(super) fn acknowledge_proxied(
+        &mut self,
+        call: Call,
+        pending: &[PendingRenewal],
+        now: Time,
+        fx: &mut Effects,
+    ) {
+        let (mut rows, mut silent) = (Vec::with_capacity(pending.len()), Vec::new());
+        for &PendingRenewal { index, proof, is_authenticated } in pending {
+            let session = proof.session;
+            let (status, ttl_ms, changes) = match self.table.session(session) {
+                _ if !is_authenticated => (Status::Unauthenticated, 0, 0),
+                Err(response) => (response.status(), 0, 0),
+                Ok(view) if !is_proven(view, &proof) => (Status::Denied, 0, 0),
+                Ok(view) => {
+                    let (slot, renewed) = (view.slot(), (Status::Ok, view.ttl_ms(), view.changes()));
+                    match self.renew(slot) {
+                        Renewal::Renewed => renewed,
+                        Renewal::Expiring => continue,
+                        Renewal::Silent => {
+                            silent.push(session);
+                            continue;
+                        }
+                    }
+                }
+            };
+            rows.push(RenewedRow { index, session, status, ttl_ms, changes });
+        }
+        self.log_return(&silent, now, fx);
+        self.reply(call, &Reply::Renewed(Rows::Slice(&rows)), fx);
+    }
+}

@@ -1,0 +1,196 @@
+//! The proxy role, and the identities and sessions of relayed requests.
+
+use lockstep_wire::lease::HoldId;
+use lockstep_wire::proxy::{ClaimAction, Identity, KeepAliveRow, Proxied, UpdateClaim};
+use lockstep_wire::request::SessionProof;
+use lockstep_wire::{FencingToken, RequestId, Rows};
+
+use super::*;
+
+const SHOP: &str = "token:shop";
+
+fn identity(principal: &str) -> Identity<'_> {
+    match principal.split_once(':') {
+        Some(("cert", name)) => Identity::Certificate(name),
+        Some(_) => Identity::Token(principal.as_bytes()),
+        None => Identity::Anonymous,
+    }
+}
+
+/// `peer` is a certificate such as `proxy:a`, `tls` for none, or the address of a plaintext connection.
+fn transport(peer: &str) -> Transport {
+    let roles = [
+        ("proxy:", CertificateRole::Proxy),
+        ("node:", CertificateRole::Node),
+        ("cert:", CertificateRole::Client),
+    ];
+    let role = roles.into_iter().find(|(prefix, _)| peer.starts_with(prefix));
+    let certificate = role.map(|(_, role)| CertificateIdentity { role, name: "a".to_owned() });
+    Transport { is_encrypted: peer == "tls" || certificate.is_some(), remote: peer.parse().ok(), certificate }
+}
+
+impl Harness {
+    pub(super) fn proxy(&mut self, peer: &str) -> ConnectionId {
+        let node = self.leader();
+        let (caller, connection) =
+            (self.cell(node).authenticate_proxy(&transport(peer)).unwrap(), self.connect(node));
+        self.step(node, Input::Connected { connection, caller: &caller });
+        connection
+    }
+
+    /// Relays a request with the nonce of `client`, and returns the replies.
+    pub(super) fn relay(
+        &mut self,
+        proxy: ConnectionId,
+        principal: &str,
+        client: u64,
+        request: Request<'_>,
+    ) -> String {
+        self.submit(proxy, Request::Proxied(Proxied::new(identity(principal), nonce(client), &request)));
+        self.advance(20);
+        self.take_replies(proxy).join("; ")
+    }
+
+    pub(super) fn open_relayed(&mut self, proxy: ConnectionId, principal: &str, client: u64) -> SessionId {
+        let reply = self.relay(proxy, principal, 0, open(client, 30_000));
+        SessionId(reply.split(' ').nth(2).and_then(|id| id.parse().ok()).expect(&reply))
+    }
+
+    fn renew(&mut self, proxy: ConnectionId, rows: &[(&str, SessionId, u64)]) -> String {
+        let rows = rows.iter().map(|&(principal, session, client)| KeepAliveRow {
+            caller: identity(principal),
+            proof: SessionProof { session, nonce: nonce(client) },
+        });
+        self.submit(proxy, Request::ProxiedKeepAlive(Rows::Slice(&rows.collect::<Vec<_>>())));
+        self.advance(20);
+        self.take_replies(proxy).join("; ")
+    }
+}
+
+#[test]
+fn a_connection_relays_only_the_identities_that_it_can_vouch_for() {
+    let mut secured = tenants();
+    grant(&mut secured, "cert:pay", "shop", Permission::Read);
+    let mut public = secured.clone();
+    grant(&mut public, "anonymous", "shop", Permission::Read);
+    // One letter each for an anonymous caller, a token and a certificate. No letters if the Hello fails.
+    for (policy, peer, expected) in [
+        (None, "127.0.0.1:1", "OOU"),
+        (None, "10.0.0.1:1", "OUU"),
+        (None, "proxy:a", "UUO"),
+        (None, "tls", ""),
+        (None, "cert:a", ""),
+        (Some(&secured), "127.0.0.1:1", "UOU"),
+        (Some(&secured), "10.0.0.1:1", ""),
+        (Some(&secured), "proxy:a", "UOO"),
+        (Some(&secured), "node:a", "UOO"),
+        (Some(&secured), "cert:a", ""),
+        (Some(&public), "10.0.0.1:1", "OUU"),
+    ] {
+        let mut harness =
+            policy.map_or_else(|| Harness::serving(1), |policy| Harness::with_policy(1, policy));
+        let mut letters = String::new();
+        if harness.cell(1).authenticate_proxy(&transport(peer)).is_ok() {
+            let proxy = harness.proxy(peer);
+            for caller in ["anonymous", SHOP, "cert:pay"] {
+                letters += &harness.relay(proxy, caller, 0, Request::GetLock { name: JOB })[..1];
+            }
+            for own in [Request::Status, Request::EndGracePeriod, open(1, 1_000)] {
+                assert_eq!(harness.status_of(proxy, own), "DENIED");
+            }
+        }
+        assert_eq!(letters, expected, "{peer}, with a policy: {}", policy.is_some());
+    }
+}
+
+#[test]
+fn a_session_needs_its_secret_its_principal_and_its_own_kind_of_connection() {
+    let mut harness = Harness::with_policy(1, &tenants());
+    let (proxy, (client, attached)) = (harness.proxy("proxy:a"), harness.session_of(SHOP, 2));
+    let session = harness.open_relayed(proxy, SHOP, 1);
+    for (principal, session, client) in [(SHOP, session, 9), ("cert:ops", session, 1), (SHOP, attached, 2)] {
+        assert!(
+            harness.relay(proxy, principal, client, Request::CloseSession { session }).starts_with("DENIED")
+        );
+    }
+    assert_eq!(harness.attach(client, session, 1), [format!("attached: {session} DENIED")]);
+    let rows = [(SHOP, session, 9), ("token:other", session, 1), (SHOP, SessionId(1), 1), (SHOP, session, 1)];
+    assert_eq!(
+        harness.renew(proxy, &rows),
+        "renewed: 0=DENIED/0 1=UNAUTHENTICATED/0 2=SESSION_EXPIRED/0 3=OK/0"
+    );
+    for _ in 0..4 {
+        harness.advance(8_000);
+        harness.renew(proxy, &rows[..2]);
+    }
+    assert_eq!(harness.renew(proxy, &rows[3..]), "renewed: 0=SESSION_EXPIRED/0");
+}
+
+#[test]
+fn grant_goes_to_the_latest_proxy_and_changes_are_counted_instead_of_sent() {
+    let mut harness = Harness::with_policy(1, &tenants());
+    let (first, second, admin) =
+        (harness.proxy("proxy:a"), harness.proxy("proxy:b"), harness.login("cert:ops"));
+    let session = harness.open_relayed(first, SHOP, 1);
+    harness.relay(second, SHOP, 1, acquire(session, 1, JOB, 0));
+    for proxy in [first, second] {
+        assert_eq!(harness.relay(proxy, SHOP, 1, acquire(session, 2, JOB, 9_000)), "QUEUED 1");
+    }
+    let acquire_id = RequestId(1);
+    harness.call(admin, Request::RequestRelease(HoldId { name: JOB, session, acquire_id }));
+    assert_eq!(harness.renew(second, &[(SHOP, session, 1)]), "renewed: 0=OK/1");
+    harness.call(admin, Request::Revoke { name: JOB, session, acquire_id });
+    assert_eq!((harness.statuses(first), harness.statuses(second)), ("OUTCOME_UNKNOWN".into(), "OK".into()));
+    assert_eq!(harness.renew(first, &[(SHOP, session, 1)]), "renewed: 0=OK/2");
+}
+
+#[test]
+fn quotas_are_charged_to_the_caller_and_a_first_release_is_free() {
+    let mut policy = tenants();
+    policy.declare(SHOP).sessions_max = 1;
+    let mut harness = Harness::with_policy(1, &policy);
+    let proxy = harness.proxy("node:a");
+    let session = harness.open_relayed(proxy, SHOP, 1);
+    assert_eq!(
+        harness.relay(proxy, SHOP, 0, open(2, 1_000)),
+        "QUOTA_EXCEEDED (token:shop has reached max_sessions = 1)"
+    );
+    harness.open_relayed(proxy, "cert:pay", 2);
+    policy.namespaces.insert("shop".to_owned(), Quotas { writes_per_second_max: 100, ..Quotas::NONE });
+    harness.apply_policy(&policy);
+    let granted = token(&harness.relay(proxy, SHOP, 1, acquire(session, 1, JOB, 0)));
+    for token in [1; 150].into_iter().chain([granted]).map(FencingToken) {
+        let action = ClaimAction::Release { name: JOB, token };
+        let release = Request::UpdateClaim(UpdateClaim { session, acquire_id: RequestId(0), action });
+        harness.send(proxy, Request::Proxied(Proxied::new(identity(SHOP), nonce(1), &release)));
+    }
+    let statuses = harness.statuses(proxy);
+    assert!(statuses.contains("QUOTA_EXCEEDED") && statuses.ends_with(" OK"), "{statuses}");
+}
+
+#[test]
+fn removing_a_token_ends_its_watch_although_the_principal_remains() {
+    let mut policy = tenants();
+    policy.tokens.insert(TokenHash::of(b"token:next"), PrincipalId::of(SHOP));
+    let mut harness = Harness::with_policy(1, &policy);
+    let proxy = harness.proxy("proxy:a");
+    for caller in ["token:next", SHOP] {
+        assert!(harness.relay(proxy, caller, 0, watch("/ls/shop")).starts_with("state"));
+    }
+    harness.apply_policy(&tenants());
+    harness.advance(5_100);
+    assert_eq!(harness.statuses(proxy), "UNAUTHENTICATED changes");
+}
+
+#[test]
+fn cluster_admin_sees_no_locks_through_a_proxy() {
+    let mut harness = Harness::with_policy(1, &tenants());
+    let (proxy, (client, session)) = (harness.proxy("node:a"), harness.session_of(SHOP, 1));
+    harness.call(client, acquire(session, 1, JOB, 0));
+    for (caller, sees_lock) in [("cert:ops", false), (SHOP, true)] {
+        assert_eq!(
+            harness.relay(proxy, caller, 0, list(ListTarget::Locks { path: "" })).contains(JOB),
+            sees_lock
+        );
+    }
+}
