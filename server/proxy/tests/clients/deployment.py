@@ -124,7 +124,7 @@ class Deployment:
                 timeout client 60s
                 timeout server 60s
                 log global
-                log-format "%s %ST %HP %ts"
+                log-format "%s %ST %HPO %ts"
                 option redispatch 1
                 default-server ssl ca-file certs/ca.crt alpn h2 check inter 500ms
                 {servers}\n""")

@@ -1,12 +1,15 @@
-"""schemathesis against the OpenAPI document. Set LOCKSTEP_EXAMPLES_MAX for a longer run."""
+"""schemathesis against the OpenAPI document."""
 
-import os
+import json
+import re
 import secrets
+import subprocess
 
+import lockstep_pb2 as pb
 import pytest
 import requests
 import schemathesis
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings
 from schemathesis.specs.openapi import checks
 
 CHECKS = [
@@ -16,68 +19,85 @@ CHECKS = [
     checks.response_headers_conformance,
     checks.response_schema_conformance,
 ]
-SETTINGS = settings(
-    max_examples=int(os.environ.get("LOCKSTEP_EXAMPLES_MAX", 30)),
-    deadline=None,
-    database=None,
-    suppress_health_check=list(HealthCheck),
-)
+EXAMPLES = 30
+UNARY_METHODS = {
+    re.sub("(?<=.)([A-Z])", r"-\1", method.name).lower(): method
+    for method in pb.DESCRIPTOR.services_by_name["LockService"].methods
+    if not method.server_streaming
+}
+
+
+@pytest.fixture(scope="module")
+def url(deployment):
+    deployment.leaders()
+    return f"https://{deployment.proxies[1]}"
 
 
 @pytest.fixture(scope="module")
 def http(deployment):
-    deployment.leaders()
     with requests.Session() as http:
         http.trust_env, http.verify = False, str(deployment.ca)
+        http.headers["Authorization"] = f"Bearer {deployment.token}"
         yield http
 
 
 @pytest.fixture(scope="module")
-def api(deployment, http):
-    api = schemathesis.openapi.from_dict(http.get(f"https://{deployment.proxies[1]}/openapi.json").json())
-    api.config.update(base_url=f"https://{deployment.proxies[1]}", tls_verify=str(deployment.ca))
+def api(deployment, url, http):
+    api = schemathesis.openapi.from_dict(http.get(f"{url}/openapi.json").json())
+    api.config.update(base_url=url, tls_verify=str(deployment.ca))
     return api
 
 
-@pytest.fixture(scope="module")
-def authorization(deployment):
-    return {"Authorization": f"Bearer {deployment.token}"}
+def test_generated_requests(deployment, url, http, tmp_path):
+    names = ",".join(check.__name__ for check in [*CHECKS, checks.negative_data_rejection])
+    command = ["schemathesis", "run", f"{url}/openapi.json", f"--tls-verify={deployment.ca}", f"--checks={names}"]
+    command += [f"--header=Authorization: {http.headers['Authorization']}", f"--max-examples={EXAMPLES}"]
+    subprocess.run([*command, "--phases=coverage,fuzzing", "--no-color"], cwd=tmp_path, check=True)
 
 
-@pytest.fixture(scope="module")
-def post(deployment, http, authorization):
+@pytest.mark.parametrize("method", UNARY_METHODS)
+def test_generated_requests_for_live_locks(url, http, api, method):
+    """Random names and secrets never reach a lock, so this replaces them with real ones."""
+    statuses = set()
+
     def post(method, **body):
-        response = http.post(f"https://{deployment.proxies[1]}/v1/{method}", json=body, headers=authorization)
+        response = http.post(f"{url}/v1/{method}", json=body)
         assert response.ok, response.text
         return response.json()
 
-    return post
+    def check(case):
+        name, key = f"/ls/shop/{secrets.token_hex(8)}", secrets.token_hex()
+        session = post("open-session", namespace="shop", client_id="schemathesis")["session"]
+        grant = post("acquire", session=session, name=name, request_id="1", mode="MODE_SHARED")["grant"]
+        if method in ("renew-lease", "release-lease", "get-lock"):
+            post("acquire-lease", name=name, key=key, ttl_ms=10_000, mode="MODE_SHARED")
+        real = {"session": session, "name": name, "key": key, "token": grant["token"], "wait_ms": 0}
+        real |= {"namespace": "shop", "path": "/ls/shop"}
+        # The first request is entirely valid, so that the schema of a success is always checked.
+        if not statuses:
+            case.body = {}
+            real |= {"client_id": "a", "request_id": "2", "version": "1", "ttl_ms": 1000, "mode": "MODE_SHARED"}
+        fields = UNARY_METHODS[method].input_type.fields_by_name
+        case.body |= {field: value for field, value in real.items() if field in fields}
+        response = case.call_and_validate(session=http, headers=dict(http.headers), checks=CHECKS)
+        statuses.add(response.status_code)
+
+    options = settings(max_examples=EXAMPLES, deadline=None, database=None, suppress_health_check=list(HealthCheck))
+    options(given(api[f"/v1/{method}"]["POST"].as_strategy())(check))()
+    assert 200 in statuses
 
 
-schema = schemathesis.pytest.from_fixture("api")
-
-
-@schema.parametrize()
-@SETTINGS
-def test_generated_requests(case, http, authorization):
-    case.call_and_validate(
-        session=http, headers=authorization, checks=[*CHECKS, checks.negative_data_rejection]
-    )
-
-
-# A watch that succeeds never ends.
-@schema.exclude(path="/v1/watch").parametrize()
-@SETTINGS
-def test_generated_requests_for_live_locks(case, http, authorization, post):
-    """Random names and secrets never reach a cell, so this replaces them with real ones."""
-    if not isinstance(case.body, dict):
-        return
-    name, key = f"/ls/shop/{secrets.token_hex(8)}", secrets.token_hex()
-    session = post("open-session", namespace="shop", client_id="schemathesis", ttl_ms=10_000)["session"]
-    grant = post("acquire", session=session, name=name, request_id="1", mode="MODE_SHARED")["grant"]
-    if case.path in ("/v1/renew-lease", "/v1/release-lease", "/v1/get-lock"):
-        post("acquire-lease", name=name, key=key, ttl_ms=10_000, mode="MODE_SHARED")
-    real = {"session": session, "name": name, "key": key, "token": grant["token"], "wait_ms": 0}
-    real |= {"namespace": "shop", "path": "/ls/shop"}
-    case.body |= {field: value for field, value in real.items() if field in case.body}
-    case.call_and_validate(session=http, headers=authorization, checks=CHECKS)
+def test_malformed_requests_get_a_typed_error_and_change_nothing(deployment, url, http, name):
+    valid = {"name": name, "key": secrets.token_hex(), "ttl_ms": 60_000}
+    text = json.dumps(valid)
+    changes = [{"ttl_ms": -1}, {"ttl_ms": 2**32}, {"mode": 9}, {"value": "!"}, {"value": "A" * 2000}, {"tll": 1}]
+    bodies = [json.dumps(valid | change) for change in changes]
+    bodies += [text[:-1], text + "x", text + " " * 20_000, "[" * 10_000, text.encode("utf-16"), ""]
+    for body in bodies:
+        response = http.post(f"{url}/v1/acquire-lease", data=body, headers={"content-type": "application/json"})
+        assert response.status_code in (400, 413, 422), (body[:200], response.text)
+        assert response.headers["content-type"] == "application/problem+json"
+        assert response.json()["reason"] in ("INVALID", "LIMIT")
+    assert deployment.admin.get(name).holders == []
+    # The key has not ended either.
+    assert http.post(f"{url}/v1/acquire-lease", json=valid).status_code == 200
