@@ -54,20 +54,23 @@ pub(crate) fn lock_request(
     }
 }
 
-pub(crate) fn grant(grant: Grant, has_deadline: bool) -> v1::Grant {
+/// `waited_ms` is the time before `hold_left_ms` starts to count, or `None` if the hold has no deadline.
+pub(crate) fn grant(grant: Grant, waited_ms: Option<u32>) -> v1::Grant {
     v1::Grant {
         token: grant.token.0,
         fence: grant.fence.0,
         slot: grant.slot.into(),
         holders: grant.holders,
-        valid_ms: has_deadline.then(|| valid_ms(grant.hold_left_ms)),
+        valid_ms: waited_ms.map(|waited_ms| valid_ms(waited_ms.saturating_add(grant.hold_left_ms))),
         release_requested: grant.is_release_requested,
     }
 }
 
 pub(crate) fn acquired(acquired: Acquired, has_deadline: bool) -> Result<v1::AcquireResponse, Problem> {
     let (outcome, grant, position) = match acquired {
-        Acquired::Granted(granted) => (Outcome::Granted, Some(grant(granted, has_deadline)), 0),
+        Acquired::Granted { grant: granted, waited_ms } => {
+            (Outcome::Granted, Some(grant(granted, has_deadline.then_some(waited_ms))), 0)
+        }
         Acquired::Queued { position } => (Outcome::Queued, None, position),
         Acquired::TimedOut => (Outcome::TimedOut, None, 0),
         Acquired::Cancelled => (Outcome::Cancelled, None, 0),

@@ -126,7 +126,7 @@ impl Api {
         let key = lease_key(&request.key)?;
         match self.upstream().renew_lease(&self.caller, &request.name, &key, request.ttl_ms).await? {
             LeaseRenewal::Renewed(grant) => {
-                Ok(v1::RenewLeaseResponse { grant: Some(convert::grant(grant, true)) })
+                Ok(v1::RenewLeaseResponse { grant: Some(convert::grant(grant, Some(0))) })
             }
             LeaseRenewal::Lost { token, reason } => Err(Problem::lost(token, reason)),
             LeaseRenewal::Unknown => Err(Problem::new(
