@@ -24,19 +24,23 @@ pub(crate) enum Class {
     Acquire,
     /// A request with a large reply.
     Read,
-    /// A watch, or a health stream.
     Watch,
+    /// These two need no credentials and last indefinitely, so they must not share a class.
+    HealthWatch,
+    Reflection,
     Other,
 }
 
 /// The metric label and process-wide limit of each class, in the order of [`Class`].
-pub(crate) const CLASSES: [(&str, usize); 7] = [
+pub(crate) const CLASSES: [(&str, usize); 9] = [
     ("keep_alive", 16_384),
     ("streamed_keep_alive", 196_608),
     ("keep_alive_stream", 32_768),
     ("acquire", 32_768),
     ("read", 2_048),
     ("watch", 16_384),
+    ("health_watch", 32_768),
+    ("reflection", 256),
     ("other", 16_384),
 ];
 

@@ -1,7 +1,7 @@
 //! One caller's connection: the TLS handshake, the caller's identity, and the reasons to close it.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
@@ -48,13 +48,22 @@ const WINDOW_BYTES: u32 = 256 * 1024;
 pub(crate) struct Connection {
     pub(crate) shared: Arc<Shared>,
     pub(crate) account: Arc<Account>,
+    pub(crate) peer: Peer,
+}
+
+/// What the transport has verified about the caller.
+pub(crate) struct Peer {
     /// The caller of a request without a token, or `None` if the certificate is not a client's.
     identity: Option<Caller>,
     /// Whether the connection uses TLS or loopback.
     is_private: bool,
 }
 
-impl Connection {
+impl Peer {
+    fn new(address: IpAddr, is_tls: bool) -> Peer {
+        Peer { identity: Some(Caller::Anonymous), is_private: is_tls || address.to_canonical().is_loopback() }
+    }
+
     /// Returns the credentials to relay. The cell verifies the token and authorizes the request.
     pub(crate) fn caller(&self, headers: &HeaderMap) -> Result<Caller, Problem> {
         let reject = |detail| Problem::new(Status::Unauthenticated, detail);
@@ -104,8 +113,7 @@ async fn run(
     let mut connection = Connection {
         shared: Arc::clone(shared),
         account: shared.budget.open(remote.ip()),
-        identity: Some(Caller::Anonymous),
-        is_private: shared.tls.is_some() || remote.ip().to_canonical().is_loopback(),
+        peer: Peer::new(remote.ip(), shared.tls.is_some()),
     };
     let Some(tls) = &shared.tls else { return Box::pin(serve_http(socket, connection, draining)).await };
     let state = Arc::clone(&tls.borrow());
@@ -115,7 +123,7 @@ async fn run(
         return Box::pin(serve_http(stream, connection, draining)).await;
     };
     let CertificateIdentity { role, name } = identity;
-    connection.identity = (role == CertificateRole::Client).then(|| Caller::Certificate(name.into()));
+    connection.peer.identity = (role == CertificateRole::Client).then(|| Caller::Certificate(name.into()));
     tokio::select! {
         biased;
         result = Box::pin(serve_http(stream, connection, draining)) => result,
@@ -221,6 +229,17 @@ async fn watchdog(account: &Account) -> Closure {
 mod tests {
     use super::*;
     use crate::budget::{Budget, Class};
+
+    #[test]
+    fn token_is_accepted_in_plaintext_only_over_loopback() {
+        let value = format!("Bearer {}", lockstep_client::BearerToken::from_random([1; 32]).expose());
+        let headers = HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().unwrap())]);
+        let accepts =
+            |address: &str, is_tls| Peer::new(address.parse().unwrap(), is_tls).caller(&headers).is_ok();
+        assert!(
+            accepts("::ffff:127.0.0.1", false) && accepts("10.0.0.1", true) && !accepts("10.0.0.1", false)
+        );
+    }
 
     #[tokio::test(start_paused = true)]
     async fn watchdog_spares_a_quiet_stream_but_not_an_unread_or_idle_one() {

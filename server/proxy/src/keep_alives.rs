@@ -11,6 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, Stream, StreamExt};
 use lockstep_client::Status;
 use lockstep_client::proxy::{Pending, Renewed};
+use tokio::task::coop::{Unconstrained, unconstrained};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Streaming;
 
@@ -35,7 +36,8 @@ pub(crate) struct KeepAlives {
 
 struct Renewal {
     sequence: u64,
-    result: Pending<Renewed>,
+    /// A batch completes thousands at once. With tokio's budget, all would be polled again for every 128.
+    result: Unconstrained<Pending<Renewed>>,
     _permit: Permit,
 }
 
@@ -63,7 +65,7 @@ impl KeepAlives {
     fn submit(&self, request: &KeepAliveStreamRequest) -> Result<Renewal, Problem> {
         let _permit = self.api.connection.account.admit(Class::StreamedKeepAlive)?;
         let result = self.api.upstream().keep_alive(&self.api.caller, &request.session.parse()?);
-        Ok(Renewal { sequence: request.sequence, result, _permit })
+        Ok(Renewal { sequence: request.sequence, result: unconstrained(result), _permit })
     }
 
     fn reply(&self, sequence: u64, result: Result<Renewed, Problem>) -> KeepAliveStreamResponse {

@@ -97,15 +97,15 @@ impl Router {
         let document = format!("{:#}\n", openapi::document(&service));
         for (path, target, class) in [
             ("/grpc.health.v1.Health/Check", Target::Standard(Arc::clone(&health)), Class::Other),
-            ("/grpc.health.v1.Health/Watch", Target::Standard(health), Class::Watch),
-            ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", stable, Class::Read),
-            ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", alpha, Class::Read),
+            ("/grpc.health.v1.Health/Watch", Target::Standard(health), Class::HealthWatch),
+            ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", stable, Class::Reflection),
+            ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", alpha, Class::Reflection),
             ("/openapi.json", Target::OpenApi(document.into()), Class::Other),
             ("/metrics", Target::Metrics, Class::Read),
             ("/livez", Target::Live, Class::Other),
             ("/readyz", Target::Ready, Class::Other),
         ] {
-            let is_streamed = path.starts_with("/grpc.reflection");
+            let is_streamed = class == Class::Reflection;
             routes.insert(path.to_owned(), Route { target, class, is_streamed, durations: None });
         }
         Router(routes)
@@ -178,8 +178,9 @@ async fn dispatch(
             .check(&head.uri, &head.headers)
             .map_err(|reason| Problem::new(Status::Denied, reason))?;
     }
-    let api =
-        || connection.caller(&head.headers).map(|caller| Api { connection: Arc::clone(connection), caller });
+    let api = || {
+        connection.peer.caller(&head.headers).map(|caller| Api { connection: Arc::clone(connection), caller })
+    };
     Ok(match &route.target {
         Target::Grpc => {
             let mut server = LockServiceServer::new(api()?).max_decoding_message_size(REQUEST_BYTES_MAX);

@@ -53,7 +53,7 @@ pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>, mut proxy: Opti
             _ = signals.interrupt.recv() => stop(&proxy),
             _ = signals.terminate.recv() => stop(&proxy),
             _ = signals.hang_up.recv() => match signals.on_hang_up {
-                OnHangUp::Ignore => tracing::info!("ignoring SIGHUP; restart the node to apply configuration changes"),
+                OnHangUp::Ignore => tracing::info!("ignoring SIGHUP; restart to apply configuration changes"),
                 OnHangUp::Stop => stop(&proxy),
             },
             Some(was_requested) = async { Some(proxy.as_ref()?.stopped().await) } => {

@@ -36,7 +36,7 @@ fn drain_ends_streams_and_keeps_locks_and_queue_positions() {
         assert_eq!(draining.get("/readyz").await.0, 200);
         let metrics = draining.get("/metrics").await.1;
         for line in [
-            "lockstep_proxy_in_progress{class=\"watch\"} 2",
+            "lockstep_proxy_in_progress{class=\"watch\"} 1",
             "lockstep_proxy_request_duration_seconds_count{method=\"OpenSession\"} 3",
             "lockstep_proxy_errors_total{reason=\"DENIED\"} 0",
             "process_resident_memory_bytes",
