@@ -5,7 +5,7 @@
 //! - A request of a session is executed only with that session's secret.
 
 use lockstep_wire::entry::Command;
-use lockstep_wire::proxy::{ClaimAction, KeepAliveRow, Proxied, RenewedRow, UpdateClaim};
+use lockstep_wire::proxy::{ClaimAction, Identity, KeepAliveRow, Proxied, RenewedRow, UpdateClaim};
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Request, SessionProof};
 use lockstep_wire::{Rows, Status, mutant};
@@ -60,13 +60,21 @@ impl Cell {
         if !self.check_serves(call, &request, fx) {
             return;
         }
-        let call = match self.identify_relayed(call.connection, proxied.caller) {
+        let subject = self.identify_relayed(call.connection, proxied.caller);
+        // A follower may lack the first policy, under which the leader has already accepted this watcher.
+        if matches!(request, Request::Watch(it) if it.at_least > self.table.revision())
+            && self.table.policy().is_none()
+            && (subject.is_err() || matches!(proxied.caller, Identity::Token(_)))
+        {
+            return self.reject_overloaded(call, OUT_OF_DATE, fx);
+        }
+        let call = match subject {
             Ok(subject) => Call { subject, ..call },
             Err(detail) => return self.reject(call, Status::Unauthenticated, detail, fx),
         };
         let Some(session) = request.session() else {
-            // Unlike a client, this caller has not passed a Hello.
-            if call.subject.authority == Authority::None {
+            // Releasing a lease needs no permission, but this caller has not passed a Hello.
+            if call.subject.authority == Authority::None && matches!(request, Request::Lease(_)) {
                 return self.deny_or_defer(call, Need::ValidCredentials, fx);
             }
             return self.authorize_and_execute(call, &request, now, fx);

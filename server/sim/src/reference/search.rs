@@ -537,6 +537,12 @@ mod tests {
             reap
             release requested
             restored
+            update INVALID
+            update LIMIT
+            update OK
+            update SESSION_EXPIRED
+            update SESSION_UNKNOWN
+            update STALE_TOKEN
             value changed"#]]
         .assert_eq(&listed.join("\n"));
     }
