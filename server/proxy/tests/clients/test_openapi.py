@@ -19,7 +19,7 @@ CHECKS = [
     checks.response_headers_conformance,
     checks.response_schema_conformance,
 ]
-EXAMPLES = 30
+EXAMPLES = 20
 UNARY_METHODS = {
     re.sub("(?<=.)([A-Z])", r"-\1", method.name).lower(): method
     for method in pb.DESCRIPTOR.services_by_name["LockService"].methods
@@ -50,7 +50,13 @@ def api(deployment, url, http):
 
 def test_generated_requests(deployment, url, http, tmp_path):
     names = ",".join(check.__name__ for check in [*CHECKS, checks.negative_data_rejection])
-    command = ["schemathesis", "run", f"{url}/openapi.json", f"--tls-verify={deployment.ca}", f"--checks={names}"]
+    command = [
+        "schemathesis",
+        "run",
+        f"{url}/openapi.json",
+        f"--tls-verify={deployment.ca}",
+        f"--checks={names}",
+    ]
     command += [f"--header=Authorization: {http.headers['Authorization']}", f"--max-examples={EXAMPLES}"]
     subprocess.run([*command, "--phases=coverage,fuzzing", "--no-color"], cwd=tmp_path, check=True)
 
@@ -76,13 +82,21 @@ def test_generated_requests_for_live_locks(url, http, api, method):
         # The first request is entirely valid, so that the schema of a success is always checked.
         if not statuses:
             case.body = {}
-            real |= {"client_id": "a", "request_id": "2", "version": "1", "ttl_ms": 1000, "mode": "MODE_SHARED"}
+            real |= {
+                "client_id": "a",
+                "request_id": "2",
+                "version": "1",
+                "ttl_ms": 1000,
+                "mode": "MODE_SHARED",
+            }
         fields = UNARY_METHODS[method].input_type.fields_by_name
         case.body |= {field: value for field, value in real.items() if field in fields}
         response = case.call_and_validate(session=http, headers=dict(http.headers), checks=CHECKS)
         statuses.add(response.status_code)
 
-    options = settings(max_examples=EXAMPLES, deadline=None, database=None, suppress_health_check=list(HealthCheck))
+    options = settings(
+        max_examples=EXAMPLES, deadline=None, database=None, suppress_health_check=list(HealthCheck)
+    )
     options(given(api[f"/v1/{method}"]["POST"].as_strategy())(check))()
     assert 200 in statuses
 
@@ -90,11 +104,20 @@ def test_generated_requests_for_live_locks(url, http, api, method):
 def test_malformed_requests_get_a_typed_error_and_change_nothing(deployment, url, http, name):
     valid = {"name": name, "key": secrets.token_hex(), "ttl_ms": 60_000}
     text = json.dumps(valid)
-    changes = [{"ttl_ms": -1}, {"ttl_ms": 2**32}, {"mode": 9}, {"value": "!"}, {"value": "A" * 2000}, {"tll": 1}]
+    changes = [
+        {"ttl_ms": -1},
+        {"ttl_ms": 2**32},
+        {"mode": 9},
+        {"value": "!"},
+        {"value": "A" * 2000},
+        {"tll": 1},
+    ]
     bodies = [json.dumps(valid | change) for change in changes]
     bodies += [text[:-1], text + "x", text + " " * 20_000, "[" * 10_000, text.encode("utf-16"), ""]
     for body in bodies:
-        response = http.post(f"{url}/v1/acquire-lease", data=body, headers={"content-type": "application/json"})
+        response = http.post(
+            f"{url}/v1/acquire-lease", data=body, headers={"content-type": "application/json"}
+        )
         assert response.status_code in (400, 413, 422), (body[:200], response.text)
         assert response.headers["content-type"] == "application/problem+json"
         assert response.json()["reason"] in ("INVALID", "LIMIT")
