@@ -24,23 +24,23 @@ T = TypeVar("T")
 _POLL_SECONDS_MAX = 0.25
 
 logger = logging.getLogger("lockstep")
-_is_exiting = False
+_exiting_thread: int | None = None
 
 
 def checkpoint() -> None:
     """Log the client's warnings, or stop a daemon thread if the interpreter is exiting."""
-    if not _is_exiting:
+    if _exiting_thread is None:
         for line in take_logs():
             logger.warning("%s", line)
-    elif threading.current_thread().daemon:
+    elif _exiting_thread != threading.get_ident():
         # The exit ends the thread's locks and calls. Unlike their errors, this prints no traceback.
         raise SystemExit
 
 
 def begin_exit() -> None:
-    global _is_exiting
+    global _exiting_thread
     checkpoint()
-    _is_exiting = True
+    _exiting_thread = threading.get_ident()
 
 
 def block(task: Task[T], timeout: float | None = None) -> T:
