@@ -103,6 +103,10 @@ impl Builder {
                 Direction::Request => comment.starts_with("Required."),
                 Direction::Response => !field.supports_presence(),
             };
+            if direction == Direction::Request && !is_required {
+                // The JSON mapping treats null as unset.
+                schema = json!({ "anyOf": [schema, { "type": "null" }] });
+            }
             required.extend(is_required.then(|| field.name().to_owned()));
             schema["description"] = comment.into();
             properties.insert(field.name().to_owned(), schema);
