@@ -308,6 +308,8 @@ impl Generator {
             80..=87 => used + self.rng.between(2, 5),
             88..=89 => used + self.rng.between(60, 140),
             90..=98 => self.rng.below(used + 1),
+            // The highest id would make all later requests stale.
+            _ if self.kind == Sessions::Evicting => used + 1,
             _ => [u64::MAX, (1 << 63) - 1, 1 << 63][self.rng.index(3)],
         };
         if id < 1 << 40 {
