@@ -82,6 +82,12 @@ pub(crate) fn system() -> Result<Arc<dyn Host>, Error> {
     Ok(system)
 }
 
+/// Returns a host that runs on the calling thread's runtime, if it has one.
+pub(crate) fn current() -> Option<Arc<dyn Host>> {
+    let (process, thread) = (Process::current(), thread::current().id());
+    Some(Arc::new(SystemHost { process, thread, runtime: Handle::try_current().ok()? }))
+}
+
 /// Returns a host with its own thread, which runs until exit.
 pub(crate) fn dedicated() -> Result<Arc<dyn Host>, Error> {
     Ok(start()?)

@@ -148,7 +148,10 @@ impl<S: Copy + Debug> Shard<S> {
             return self.close_connection(id, false, host);
         }
         if let Accepted::Client(cell) = accepted {
-            let caller = self.cells[&cell].authenticate(&transport, hello.credentials);
+            let caller = match hello.role == Role::Proxy {
+                true => self.cells[&cell].authenticate_proxy(&transport),
+                false => self.cells[&cell].authenticate(&transport, hello.credentials),
+            };
             match caller.and_then(|caller| self.admit_tenant(id, cell, &caller).map(|()| caller)) {
                 Ok(caller) => self.step(cell, Input::Connected { connection: id, caller: &caller }, host)?,
                 Err(rejection) => {

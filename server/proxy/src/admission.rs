@@ -1,4 +1,4 @@
-//! Limits the connections of one port that have not sent their Hello.
+//! Limits the pending connections of one port: those of a node before their Hello, and all those of a proxy.
 //!
 //! When the port is full, the address with the most pending connections loses its oldest. One address can
 //! therefore use spare capacity, as a NAT gateway must, but cannot displace another. Addresses also take turns
@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -17,9 +18,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 /// drains in about a second.
 const GRACE_PER_CONNECTION: Duration = Duration::from_micros(250);
 const GRACE_MIN: Duration = Duration::from_millis(20);
+/// How long and how much to read from a rejected connection.
+const LINGER: (Duration, u64) = (Duration::from_secs(1), 32 * 1024);
 
+/// The limits of one port.
 #[derive(Debug)]
-pub(crate) struct Admission {
+pub struct Admission {
     slots: Arc<Semaphore>,
     descriptors: Arc<Semaphore>,
     pending: Arc<Mutex<Pending>>,
@@ -27,37 +31,38 @@ pub(crate) struct Admission {
 
 /// A connection's share of the port's limits.
 #[derive(Debug)]
-pub(crate) struct Permits {
-    /// Held until a shard takes the connection.
-    pub(crate) slot: OwnedSemaphorePermit,
+pub struct Permits {
+    /// Held while the connection is pending.
+    pub slot: OwnedSemaphorePermit,
     /// Held until the socket is closed.
-    pub(crate) descriptor: OwnedSemaphorePermit,
+    pub descriptor: OwnedSemaphorePermit,
 }
 
 /// Makes a connection evictable until dropped.
 #[derive(Debug)]
-pub(crate) struct Registration {
+pub struct Registration {
     pending: Arc<Mutex<Pending>>,
     source: IpAddr,
     id: u64,
     /// Completes on eviction.
-    pub(crate) evicted: oneshot::Receiver<()>,
+    pub evicted: oneshot::Receiver<()>,
     /// Shared by the connections of one source.
-    pub(crate) turns: Turns,
+    pub turns: Turns,
 }
 
 /// A queue of tasks, of which one proceeds each time that the runtime has polled all other ready tasks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Turns(Arc<tokio::sync::Mutex<()>>);
+pub struct Turns(Arc<tokio::sync::Mutex<()>>);
 
 impl Turns {
-    pub(crate) async fn wait(&self) {
+    /// Waits for this task's turn.
+    pub async fn wait(&self) {
         let _front = self.0.lock().await;
         tokio::task::yield_now().await;
     }
 
     /// Waits for a connection's first input and then for its turn. Returns `false` if it was reset meanwhile.
-    pub(crate) async fn wait_for_input(&self, socket: &TcpStream) -> bool {
+    pub async fn wait_for_input(&self, socket: &TcpStream) -> bool {
         let is_readable = matches!(socket.peek(&mut [0]).await, Ok(1..));
         if is_readable {
             self.wait().await;
@@ -81,13 +86,14 @@ struct Pending {
 }
 
 impl Admission {
-    pub(crate) fn new(slots: usize, descriptors: usize) -> Admission {
+    /// Allows `slots` pending connections, and `descriptors` connections in total.
+    pub fn new(slots: usize, descriptors: usize) -> Admission {
         let [slots, descriptors] = [slots, descriptors].map(|count| Arc::new(Semaphore::new(count)));
         Admission { slots, descriptors, pending: Arc::default() }
     }
 
     /// Waits for capacity, evicting if necessary. Returns `None` if established connections use all of it.
-    pub(crate) async fn reserve(&self) -> Option<Permits> {
+    pub async fn reserve(&self) -> Option<Permits> {
         loop {
             let mut wait = GRACE_MIN;
             if self.slots.available_permits() == 0 || self.descriptors.available_permits() == 0 {
@@ -108,12 +114,9 @@ impl Admission {
         }
     }
 
-    pub(crate) fn register(&self, address: IpAddr) -> Registration {
-        let source = match address.to_canonical() {
-            // One host can control a whole /64.
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-            address @ IpAddr::V4(_) => address,
-        };
+    /// Makes a connection from `address` evictable.
+    pub fn register(&self, address: IpAddr) -> Registration {
+        let source = source_of(address);
         let (evict, evicted) = oneshot::channel();
         let mut pending = lock(&self.pending);
         pending.next_id += 1;
@@ -159,6 +162,22 @@ impl Pending {
             self.turns.remove(&source);
         }
     }
+}
+
+pub(crate) fn source_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        // One host can control a whole /64.
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address @ IpAddr::V4(_) => address,
+    }
+}
+
+/// Discards input after a rejection. Closing with unread input sends a reset, which can hide the reason.
+pub async fn linger(socket: &mut TcpStream) {
+    let _ = socket.shutdown().await;
+    let _ =
+        tokio::time::timeout(LINGER.0, tokio::io::copy(&mut socket.take(LINGER.1), &mut tokio::io::sink()))
+            .await;
 }
 
 fn lock(pending: &Mutex<Pending>) -> MutexGuard<'_, Pending> {
