@@ -425,7 +425,11 @@ impl Table {
         if session.is_proxied && session.retained.len() >= REQUEST_WINDOW_MAX {
             let evicted = session.retained[0].id;
             self.mark_seen(slot, evicted);
-            mutant!(EvictedRequestRuns, { self.add_gap(slot, evicted) });
+            mutant!(EvictedRequestRuns, {
+                if self.sessions[slot].gaps.len() < REQUEST_WINDOW_MAX {
+                    self.add_gap(slot, evicted);
+                }
+            });
         }
         self.before_session_change(slot);
         let session = &mut self.sessions[slot];

@@ -52,6 +52,8 @@ struct Watch {
     path: String,
     /// The serving proxy, and the call.
     call: Option<(usize, CallId)>,
+    /// The call that delivered the last batch.
+    last_served: Option<CallId>,
     cursor: Option<Cursor>,
     since: Revision,
     restart_at: SimTime,
@@ -110,7 +112,14 @@ impl Proxies {
             nodes: plan.nodes_total(),
             proxies: (0..PROXIES).map(|_| Proxy::new(&config, &mut rng)).collect(),
             applications: (0..plan.callers).map(|number| Application::new(plan, number)).collect(),
-            watch: Watch { path, call: None, cursor: None, since: Revision(0), restart_at: 0 },
+            watch: Watch {
+                path,
+                call: None,
+                last_served: None,
+                cursor: None,
+                since: Revision(0),
+                restart_at: 0,
+            },
             messages: BTreeMap::new(),
             serial: 0,
             next_fault: rng.exponential(FAULT_GAP_MEAN),
@@ -290,7 +299,7 @@ impl Proxies {
                 let changes = &env.checkers.cell(CellId(0)).changes;
                 let verdict = changes.on_batch(&self.watch.path, true, since, &update.batch);
                 env.checkers.record(verdict);
-                if !update.batch.is_initial_state && update.batch.changes.is_empty() {
+                if self.watch.last_served.replace(call) != Some(call) && !update.batch.is_initial_state {
                     env.checkers.hit(Mark::WatchResumedByProxy);
                 }
                 self.watch.cursor = Some(update.cursor);
