@@ -281,6 +281,7 @@ impl FakeCell {
                     role: "leader",
                     io_backend: "epoll",
                     tls_warning: "",
+                    backup_warning: "",
                     term: Term(1),
                     leader: NodeId(1),
                     leader_address: "",

@@ -21,10 +21,11 @@ use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 use self::admission::{Admission, Permits, Registration};
+use crate::backup::BackupStats;
 use crate::descriptors::Descriptors;
 use crate::report::Reporter;
 use crate::shard::handoff::{Handoff, Mailboxes};
@@ -70,6 +71,8 @@ pub(crate) struct Ingress {
     pub(crate) tls: Option<Tls>,
     pub(crate) descriptors: Descriptors,
     pub(crate) counts: HandshakeCounts,
+    /// `None` if the node schedules no backups.
+    pub(crate) backups: watch::Sender<Option<BackupStats>>,
     reporter: Mutex<Reporter>,
 }
 
@@ -81,7 +84,7 @@ impl Ingress {
         descriptors: Descriptors,
     ) -> Arc<Ingress> {
         let (counts, reporter) = (HandshakeCounts::default(), Mutex::new(Reporter::new(node)));
-        Arc::new(Ingress { mailboxes, tls, descriptors, counts, reporter })
+        Arc::new(Ingress { mailboxes, tls, descriptors, counts, backups: watch::Sender::default(), reporter })
     }
 
     pub(crate) fn reporter(&self) -> MutexGuard<'_, Reporter> {

@@ -12,6 +12,7 @@ use lockstep_wire::NodeId;
 use lockstep_wire::limit::MEMBERS_MAX;
 use serde::Deserialize;
 
+use crate::backup::BackupConfig;
 use crate::node::{NodeAddress, NodeConfig, Timing};
 
 /// An error loading the configuration.
@@ -64,6 +65,8 @@ pub struct ServeConfig {
     pub tls: Option<ServerOptions>,
     /// Whether plaintext is allowed on addresses other than loopback.
     pub is_insecure: bool,
+    /// The backup schedule, if any.
+    pub backup: Option<BackupConfig>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -84,6 +87,8 @@ struct ConfigFile {
     #[serde(default)]
     insecure: bool,
     tls: Option<ServerOptions>,
+    /// Parsed separately, because a parser error quotes its line, which may be a misplaced secret.
+    backup: Option<toml::Table>,
     nodes: Vec<NodeTable>,
 }
 
@@ -220,7 +225,9 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
     for address in [&own.client, &own.peer].into_iter().chain(&file.listen.http) {
         http_hosts.push(split_address("listen", address)?.0.to_owned());
     }
+    let backup = file.backup.map(|table| BackupConfig::parse(table, &own.client, file.tls.as_ref()));
     Ok(ServeConfig {
+        backup: backup.transpose().or_else(|reason| invalid("backup", reason))?,
         node,
         io,
         client,
@@ -398,6 +405,22 @@ mod tests {
             assert_ne!(text, VALID);
             let message = error_message(&text);
             assert!(message.contains(key), "{key} is not named in: {message}");
+        }
+    }
+
+    #[test]
+    fn backup_errors_name_the_key_but_no_secret() {
+        for (table, key) in [
+            ("keep = 3", "`url`"),
+            ("url = '/backup'", "`url`"),
+            ("url = 's3://key:hunter2@bucket'", "`url`"),
+            ("url = 's3://bucket'\nsecret_key = 'hunter2'", "`secret_key`"),
+            ("url = 's3://bucket'\nkeep = 0", "`keep`"),
+            ("url = 's3://bucket'\ninterval = '0s'", "`interval`"),
+            ("url = 's3://bucket'\ntimeout = 'never'", "`timeout`"),
+        ] {
+            let message = error_message(&format!("{VALID}[backup]\n{table}"));
+            assert!(message.contains(key) && !message.contains("hunter2"), "{table}: {message}");
         }
     }
 }

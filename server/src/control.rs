@@ -77,11 +77,15 @@ impl StatusHandle {
         StatusHandle(Arc::new(Shared { node, backend, ingress, started, last_query }))
     }
 
+    pub(crate) fn ingress(&self) -> &Ingress {
+        &self.0.ingress
+    }
+
     /// Returns each shard's status, or `None` for a shard that times out.
     ///
     /// All waiting requests share the next query. They wait outside the blocking pool, where an aborted
     /// request would leave its task behind.
-    async fn statuses(&self) -> Vec<Option<StatusReport>> {
+    pub(crate) async fn statuses(&self) -> Vec<Option<StatusReport>> {
         let arrived = Instant::now();
         let mut last = Arc::clone(&self.0.last_query).lock_owned().await;
         if let Some(last) = &*last {

@@ -5,6 +5,7 @@
 #![cfg(target_os = "linux")]
 
 mod acceptor;
+pub mod backup;
 pub mod config;
 pub mod control;
 mod descriptors;

@@ -337,6 +337,8 @@ pub struct StatusView<'a> {
     pub io_backend: &'a str,
     /// Expiring certificates and unusable TLS files on this node. Empty if there are none.
     pub tls_warning: &'a str,
+    /// Why this node's last scheduled backup failed. Empty if it did not.
+    pub backup_warning: &'a str,
     /// The current term.
     pub term: Term,
     /// The current leader, or 0 if unknown.

@@ -6,6 +6,7 @@
 //! An input stream is copied to an unnamed temporary file, because readers need random access.
 
 mod format;
+mod url;
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
@@ -17,8 +18,9 @@ use lockstep_wal::disk::{DiskError, FileName, StorageRead};
 use lockstep_wire::{CellId, ClusterId, SnapshotId};
 use tempfile::TempPath;
 
-pub use self::format::BackupEncoder;
+pub use self::format::{BackupEncoder, HEADER_BYTES, RECORD_BYTES, identify};
 use self::format::{Index, Section, VERSION};
+pub use self::url::ObjectUrl;
 
 /// An error opening a backup file.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +74,10 @@ fn is_stdout(path: &Path) -> bool {
 }
 
 fn spool_error(error: io::Error) -> io::Error {
+    // Only the source has errors that are not from the OS.
+    if error.get_ref().is_some() {
+        return error;
+    }
     io::Error::other(format!(
         "cannot buffer the backup in {} ({error}); set TMPDIR to another directory",
         std::env::temp_dir().display()
@@ -189,15 +195,23 @@ impl BackupFile {
         if file.is_terminal() || !(is_stream || file.metadata()?.is_file()) {
             return Err(BackupError::NotARegularFile);
         }
-        let (stream, file) = match is_stream {
-            true => (Some(file), tempfile::tempfile().map_err(spool_error)?),
-            false => (None, file),
-        };
+        if is_stream { BackupFile::from_reader(&mut &file) } else { BackupFile::scan(file, None) }
+    }
+
+    /// Copies a backup to a temporary file and validates its structure.
+    ///
+    /// # Errors
+    /// Fails if reading or copying fails, or if the input is not a valid backup.
+    pub fn from_reader(reader: &mut dyn Read) -> Result<BackupFile, BackupError> {
+        BackupFile::scan(tempfile::tempfile().map_err(spool_error)?, Some(reader))
+    }
+
+    fn scan(file: File, mut stream: Option<&mut dyn Read>) -> Result<BackupFile, BackupError> {
         let mut length = file.metadata()?.len();
         let index = Index::scan(|offset, bytes| {
             let end = offset + bytes.len() as u64;
             // Copy only as far as the scan has come, so that endless garbage cannot fill the disk.
-            if let Some(stream) = &stream {
+            if let Some(stream) = &mut stream {
                 length += io::copy(&mut stream.take(end - length), &mut &file).map_err(spool_error)?;
             }
             if end > length { Ok(false) } else { file.read_exact_at(bytes, offset).map(|()| true) }
@@ -255,7 +269,6 @@ mod tests {
     use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
     use lockstep_wire::{LogIndex, Term};
 
-    use super::format::{HEADER_BYTES, RECORD_BYTES};
     use super::*;
 
     fn id(index: u64) -> SnapshotId {
@@ -312,6 +325,12 @@ mod tests {
         }
         let valid = encoder.finish().unwrap();
         let last = valid.len() - RECORD_BYTES;
+        let identified = |bytes: &[u8]| {
+            identify(&bytes[..HEADER_BYTES], &bytes[bytes.len() - RECORD_BYTES..], bytes.len() as u64)
+        };
+        assert_eq!(identified(&valid), Some((ClusterId([7; 16]), 8)));
+        assert_eq!(identified(&valid[..last]), None);
+        assert_eq!(identified(&[&valid[..HEADER_BYTES], &valid[last..]].concat()), None);
         let second = HEADER_BYTES.midpoint(last);
         for offset in
             [8, HEADER_BYTES, second, last].into_iter().flat_map(|start| start..start + RECORD_BYTES)

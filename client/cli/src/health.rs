@@ -210,6 +210,7 @@ pub(super) fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
             None => cell_findings.check_leaderless(members),
         }
         cell_findings.check_certificates(members);
+        cell_findings.check_backups(members);
         cell_findings.check_disks(members);
         cell_findings.check_duplicates(members);
         if let Some(own) = status::leader(members).map(|it| it.policy).filter(|own| *own != newest_policy) {
@@ -390,6 +391,18 @@ impl CellFindings {
         let affected = members.values().flatten().filter(|status| !status.tls_warning.is_empty());
         for (node, warning) in affected.map(|it| (it.node, &it.tls_warning)).collect::<BTreeSet<_>>() {
             self.degraded("certificate", Some(node), format!("node {node}: {warning}"));
+        }
+    }
+
+    /// Reports a scheduled backup that failed.
+    fn check_backups(&mut self, members: &StatusReplies) {
+        let affected = members.values().flatten().filter(|status| !status.backup_warning.is_empty());
+        for (node, warning) in affected.map(|it| (it.node, &it.backup_warning)).collect::<BTreeSet<_>>() {
+            self.degraded(
+                "backup failed",
+                Some(node),
+                format!("node {node} cannot save a backup: {warning}"),
+            );
         }
     }
 

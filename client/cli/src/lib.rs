@@ -56,6 +56,7 @@ use tokio::task::JoinSet;
 pub use self::credentials::CredentialArgs;
 pub use self::members::{all_memberships, parse_address};
 pub use self::status::{find_leader, wait_for_leader};
+pub use self::table::align;
 pub use self::timestamp::rfc3339;
 
 /// Exit codes.
@@ -269,7 +270,12 @@ impl Cluster {
         Ok(cells)
     }
 
-    async fn connect(&self) -> Result<Client, Error> {
+    /// Connects a client.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no endpoint responds.
+    pub async fn connect(&self) -> Result<Client, Error> {
         let mut config = Config::new(self.endpoints.iter());
         config.call_timeout = self.timeout;
         config.credentials.clone_from(&self.credentials);

@@ -5,7 +5,7 @@ use comfy_table::{ColumnConstraint, Row, Table, Width, presets};
 const COLUMN_GAP: u16 = 2;
 
 /// Returns the aligned lines, without newlines. `widths_min` applies to the leading columns.
-pub(crate) fn align(rows: impl IntoIterator<Item: Into<Row>>, widths_min: &[u16]) -> Vec<String> {
+pub fn align(rows: impl IntoIterator<Item: Into<Row>>, widths_min: &[u16]) -> Vec<String> {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).add_rows(rows);
     table.set_constraints(

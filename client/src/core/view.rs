@@ -255,6 +255,8 @@ pub struct StatusInfo {
     pub io_backend: String,
     /// Expiring certificates and unusable TLS files on this node. Empty if there are none.
     pub tls_warning: String,
+    /// Why this node's last scheduled backup failed. Empty if it did not.
+    pub backup_warning: String,
     /// Its term.
     pub term: Term,
     /// The known leader, or 0.
@@ -502,6 +504,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             role: view.role.to_owned(),
             io_backend: view.io_backend.to_owned(),
             tls_warning: view.tls_warning.to_owned(),
+            backup_warning: view.backup_warning.to_owned(),
             term: view.term,
             leader: view.leader,
             leader_address: view.leader_address.to_owned(),

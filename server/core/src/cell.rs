@@ -170,6 +170,8 @@ pub struct Cell {
     wall_clock: Option<(Time, u64)>,
     /// See [`Input::TlsWarning`].
     tls_warning: String,
+    /// See [`Input::BackupWarning`].
+    backup_warning: String,
     /// See [`Input::DuplicateNode`].
     duplicate_node: NodeId,
     garbage: Garbage,
@@ -296,6 +298,7 @@ impl Cell {
             watches,
             wall_clock: None,
             tls_warning: String::new(),
+            backup_warning: String::new(),
             duplicate_node: NodeId(0),
             garbage: Garbage::default(),
             kept_alive: Vec::new(),
@@ -352,6 +355,7 @@ impl Cell {
             }
             Input::Writable { connection } => self.on_writable(connection),
             Input::TlsWarning(text) => text.clone_into(&mut self.tls_warning),
+            Input::BackupWarning(text) => text.clone_into(&mut self.backup_warning),
             Input::DuplicateNode { node } => self.duplicate_node = node,
             Input::WallClock { ms } => self.wall_clock = Some((now, ms)),
             Input::DiskSpace { is_low } => self.raft.set_low_on_space(is_low),

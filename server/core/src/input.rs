@@ -138,6 +138,8 @@ pub enum Input<'a> {
     },
     /// The node's certificate problems changed. Empty if there are none. Used for status reports.
     TlsWarning(&'a str),
+    /// Why the node's last scheduled backup failed, or empty. Used for status reports.
+    BackupWarning(&'a str),
     /// Begin a graceful shutdown: transfer leadership and reject new work.
     Stop,
 }

@@ -26,7 +26,7 @@ use super::snapshot::{load, open_backup};
 /// several files, the newest snapshot of each cell is used. A cell that is in none of them starts empty.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
-    /// Backup files written by `lockstep snapshot save`, or - for standard input.
+    /// Backup files or s3:// URLs written by `lockstep snapshot save`, or - for standard input.
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// Data directory; must be formatted and unused.

@@ -7,7 +7,7 @@ use clap::Args;
 use lockstep_cli::print;
 use lockstep_server::node::check_host;
 use lockstep_server::{
-    IoMode, LockedDirectory, Node, NodeError, Ports, config, control, resolve_listen_address,
+    IoMode, LockedDirectory, Node, NodeError, Ports, backup, config, control, resolve_listen_address,
 };
 use lockstep_tls::ServerTls;
 
@@ -92,6 +92,9 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         }
         None => "none".to_owned(),
     };
+    if let Some(config) = settings.backup {
+        backup::schedule(config, running.status_handle())?;
+    }
     tracing::info!(%node, %client, %peer, http, io = %backend, tls = has_tls, "serving");
     runtime.block_on(shutdown::wait(signals, vec![running]))?;
     tracing::info!(%node, "stopped");

@@ -1,4 +1,4 @@
-//! `lockstep snapshot`: saves backups, and inspects or verifies the snapshots in a backup or data directory.
+//! `lockstep snapshot`: saves and lists backups, and inspects or verifies the snapshots in a backup or data directory.
 //!
 //! Snapshots are loaded into a table one at a time, as during recovery. Inspection is read-only, takes no
 //! lock and prints no secrets, so it is safe on a running node. The WAL's snapshot records determine which
@@ -6,8 +6,11 @@
 
 #[cfg(target_os = "linux")]
 mod directory;
+mod list;
 mod loading;
 mod save;
+mod series;
+mod store;
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +28,7 @@ pub(super) use self::loading::{load, open_backup};
 #[cfg(target_os = "linux")]
 use super::wal::{OpenDirectory, open};
 
-/// Save a backup, or inspect or verify snapshots.
+/// Save or list backups, or inspect or verify snapshots.
 #[derive(Debug, Args)]
 pub(crate) struct SnapshotArgs {
     #[command(subcommand)]
@@ -38,14 +41,15 @@ enum SnapshotCommand {
     Inspect(Selection),
     /// Verify snapshot integrity.
     Verify(Selection),
-    Save(save::SaveArgs),
+    Save(Box<save::SaveArgs>),
+    List(list::ListArgs),
 }
 
 /// Options shared by `inspect` and `verify`.
 #[derive(Debug, Args)]
 struct Selection {
-    /// Backup file, - for standard input, or a data directory (the node may be running).
-    #[arg(value_name = "DIR|FILE")]
+    /// Backup file, s3://BUCKET/KEY, - for standard input, or a data directory (the node may be running).
+    #[arg(value_name = "DIR|FILE|URL")]
     data: PathBuf,
     /// Select only snapshots of this cell.
     #[arg(long, value_name = "ID")]
@@ -63,6 +67,7 @@ pub(super) fn run(args: &SnapshotArgs) -> u8 {
         SnapshotCommand::Inspect(selection) => run_inspect(selection),
         SnapshotCommand::Verify(selection) => run_verify(selection),
         SnapshotCommand::Save(args) => save::run(args),
+        SnapshotCommand::List(args) => list::run(args),
     }
 }
 

@@ -72,6 +72,7 @@ impl Collector for NodeCollector {
         });
         kinds.encode(out, "connections", "Open connections.", gauge)?;
         encode_ingress(out, &self.ingress)?;
+        encode_backups(out, &self.ingress)?;
         let shards = node.split("shard", |shards| shards.iter().map(|it| (it.shard.shard, it)));
         encode_shards(out, &shards)?;
         encode_requests(out, &shards)?;
@@ -91,6 +92,21 @@ fn encode_ingress(out: &mut DescriptorEncoder<'_>, ingress: &Ingress) -> fmt::Re
         gauge(it.has_reload_failed)
     })?;
     tls.encode(out, "tls_denied_keys", "Entries in the deny-list.", |it| gauge(it.denied.len() as u64))
+}
+
+fn encode_backups(out: &mut DescriptorEncoder<'_>, ingress: &Ingress) -> fmt::Result {
+    let Some(stats) = *ingress.backups.borrow() else { return Ok(()) };
+    let stats = Series::of(stats);
+    let outcomes = stats.split("outcome", |it| [("saved", it.saved), ("failed", it.failed)]);
+    outcomes.encode(out, "backups", "Scheduled backups that this node ran.", ConstCounter::new)?;
+    stats.encode(out, "backup_timestamp_seconds", "Start of the newest known backup, or 0.", |it| {
+        gauge(it.newest_ms / 1_000)
+    })?;
+    stats
+        .encode(out, "backup_size_bytes", "Size of the newest known backup.", |it| gauge(it.newest_bytes))?;
+    stats.encode(out, "backup_duration_seconds", "Duration of this node's last saved backup.", |it| {
+        ConstGauge::new(it.duration.as_secs_f64())
+    })
 }
 
 fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>) -> fmt::Result {

@@ -36,6 +36,8 @@ pub(crate) enum Handoff {
     },
     /// The result of a [`crate::tls::DialStep`], and the bytes to send.
     DialStep { id: ConnectionId, result: Result<Channel, String>, output: Vec<u8> },
+    /// See [`lockstep_core::Input::BackupWarning`].
+    BackupWarning(String),
 }
 
 /// A shard's inbox for other threads.

@@ -215,6 +215,8 @@ impl SystemHost<'_> {
                 shard.on_event(Event::Accepted { port, socket, transport, bytes: &bytes }, self)
             }
             Handoff::DialStep { id, result, output } => self.on_dial_step(id, result, output, shard),
+            Handoff::BackupWarning(_) if shard.is_stopping() => Ok(()),
+            Handoff::BackupWarning(text) => shard.step_all(|_| Input::BackupWarning(&text), self),
         }
     }
 

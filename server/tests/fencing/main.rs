@@ -1,7 +1,8 @@
-//! Runs the code blocks of `docs/FENCING.md` against real servers, which must be on `PATH`.
+//! Runs the code blocks of `docs/FENCING.md`, and backups to S3, against real servers, which must be on `PATH`.
 //!
 //! Plain `cargo test` omits this target. `.ci/fencing` installs the servers and runs it.
 
+mod backup;
 mod postgres;
 mod redis;
 mod s3;

@@ -1,17 +1,21 @@
 //! The S3 conditional write, against SeaweedFS.
 
+use std::net::SocketAddr;
+use std::path::Path;
+
 use crate::support::cluster::free_port;
 use crate::support::directory;
+use crate::support::process::Process;
 use crate::{Shell, check_comparison, check_paused_holder, program};
 
 const IDENTITIES: &str = r#"{"identities": [
-    {"name": "test", "credentials": [{"accessKey": "key", "secretKey": "secret"}], "actions": ["Admin"]}
+    {"name": "test", "credentials": [{"accessKey": "key-id", "secretKey": "hunter2"}], "actions": ["Admin"]}
 ]}"#;
 const OPTIONS: &str = "server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.peers=none \
     -master.volumeSizeLimitMB=64 -volume.max=100 -volume.minFreeSpace=0 -filer.localSocket=filer.sock \
     -s3 -s3.config=s3.json -s3.ip.bind=127.0.0.1 -s3.localSocket=s3.sock -s3.port.iceberg=0";
 const PRELUDE: &str = r#"
-    export no_proxy='*' AWS_ACCESS_KEY_ID=key AWS_SECRET_ACCESS_KEY=secret AWS_REGION=us-east-1
+    export no_proxy='*' AWS_ACCESS_KEY_ID=key-id AWS_SECRET_ACCESS_KEY=hunter2 AWS_REGION=us-east-1
     . ./s3.sh
     record() { . ./s3-record.sh; }
     write() { . ./s3-write.sh; }
@@ -26,13 +30,12 @@ const RACE: &str = r#"
     fenced_put "$BUCKET_URL/race" "$LOCKSTEP_FENCE" s3.json
 "#;
 
-#[test]
-fn s3_rejects_a_stale_holder() {
-    let (directory, address) = (directory(), free_port());
-    let shell = Shell::new(directory.path(), &format!("BUCKET_URL=http://{address}/bank{PRELUDE}"));
-    std::fs::write(directory.path().join("s3.json"), IDENTITIES).unwrap();
+/// Starts SeaweedFS with the bucket `bank` on the data in `directory`. The shell can use `s3 "$BUCKET_URL"`.
+pub(crate) fn start<'a>(directory: &'a Path, address: SocketAddr, flags: &[String]) -> (Shell<'a>, Process) {
+    let shell = Shell::new(directory, &format!("BUCKET_URL=http://{address}/bank{PRELUDE}"));
+    std::fs::write(directory.join("s3.json"), IDENTITIES).unwrap();
     let mut server = program("weed");
-    server.arg("-logdir=.").args(OPTIONS.split(' '));
+    server.arg("-logdir=.").args(OPTIONS.split(' ')).args(flags);
     // SeaweedFS treats port 0 as a request for its default.
     for (service, http) in
         [("master", free_port()), ("volume", free_port()), ("filer", free_port()), ("s3", address)]
@@ -40,8 +43,14 @@ fn s3_rejects_a_stale_holder() {
         server.arg(format!("-{service}.port={}", http.port()));
         server.arg(format!("-{service}.port.grpc={}", free_port().port()));
     }
-    let _server =
-        shell.start_server(server, r#"s3 -X PUT "$BUCKET_URL" && fenced_put "$BUCKET_URL/probe" 1"#);
+    let server = shell.start_server(server, r#"s3 -X PUT "$BUCKET_URL" && fenced_put "$BUCKET_URL/probe" 1"#);
+    (shell, server)
+}
+
+#[test]
+fn s3_rejects_a_stale_holder() {
+    let directory = directory();
+    let (shell, _server) = start(directory.path(), free_port(), &[]);
     // The object is absent in the first race, and present in the second.
     for fence in [1, 2] {
         shell.assert_fails(fence, RACE, "stale fence");

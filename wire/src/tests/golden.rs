@@ -379,6 +379,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     role: "leader",
     io_backend: "epoll",
     tls_warning: "expired",
+    backup_warning: "denied",
     term: Term(4),
     leader: NodeId(1),
     leader_address: ADDRESS,

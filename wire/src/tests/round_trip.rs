@@ -528,6 +528,7 @@ fn status_view() -> impl Strategy<Value = StatusView<'static>> {
             role,
             io_backend: "epoll",
             tls_warning: "expired",
+            backup_warning: "denied",
             term,
             leader,
             leader_address,

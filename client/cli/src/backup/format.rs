@@ -22,8 +22,10 @@ use super::BackupError;
 
 const MAGIC: &[u8; 8] = b"LSBACKUP";
 pub(super) const VERSION: u32 = 2;
-pub(super) const HEADER_BYTES: usize = 4_096;
-pub(super) const RECORD_BYTES: usize = 32;
+/// Length of the header.
+pub const HEADER_BYTES: usize = 4_096;
+/// Length of a record.
+pub const RECORD_BYTES: usize = 32;
 const STRIDE_BYTES: u64 = SNAPSHOT_STRIDE_BYTES as u64;
 
 /// Encodes a backup without seeking, and buffers at most one chunk.
@@ -78,6 +80,11 @@ impl<W: Write> BackupEncoder<W> {
         self.out.write_all(&self.buffer)
     }
 
+    /// Returns the output, for example to drain a buffer.
+    pub fn get_mut(&mut self) -> &mut W {
+        &mut self.out
+    }
+
     /// Writes the final record, which makes the backup valid, and returns the flushed output.
     ///
     /// # Errors
@@ -87,6 +94,16 @@ impl<W: Write> BackupEncoder<W> {
         self.out.flush()?;
         Ok(self.out)
     }
+}
+
+/// Returns the cluster id and cell count if an input of `bytes` bytes starts with a valid `header` and ends
+/// with the final record. The chunks in between may still be corrupt.
+pub fn identify(header: &[u8], last_record: &[u8], bytes: u64) -> Option<(ClusterId, u16)> {
+    let expected = encode_record(bytes.checked_sub(RECORD_BYTES as u64)?, &[0; RECORD_BYTES - 4]);
+    if header.len() != HEADER_BYTES || !header.starts_with(MAGIC) || last_record != expected {
+        return None;
+    }
+    Index::from_header(header).ok().map(|index| (index.cluster, index.cells))
 }
 
 fn encode_record(offset: u64, fields: &[u8]) -> Vec<u8> {

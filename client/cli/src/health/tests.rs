@@ -21,6 +21,7 @@ fn status(node: u16, role: &str) -> StatusInfo {
         role: role.to_owned(),
         io_backend: "uring".to_owned(),
         tls_warning: String::new(),
+        backup_warning: String::new(),
         term: Term(4),
         leader: NodeId(1),
         leader_address: String::new(),
@@ -84,6 +85,14 @@ fn unreachable_member_puts_quorum_at_risk() {
     assert_eq!(report(members.clone(), 1), expected);
     let both = evaluate(&[(CellId(0), members.clone()), (CellId(1), members)]).describe();
     assert!(both.contains("\ncells 0 and 1: node 3 is not responding"), "findings should be merged: {both}");
+}
+
+#[test]
+fn failed_backup_degrades_the_cluster() {
+    let members = healthy_except(2, |node| node.backup_warning = "s3://b/: timed out".to_owned());
+    let expected = "degraded: 1 cell available; backup failed\n\
+     cell 0: node 2 cannot save a backup: s3://b/: timed out";
+    assert_eq!(report(members, 1), expected);
 }
 
 #[test]

@@ -93,6 +93,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         role: cell.raft.role_name(),
         io_backend: cell.config.io_backend,
         tls_warning: &cell.tls_warning,
+        backup_warning: &cell.backup_warning,
         term: cell.raft.term(),
         leader,
         leader_address,

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::path::Path;
 
-use lockstep_cli::backup::{BackupError, BackupFile};
+use lockstep_cli::backup::{BackupError, BackupFile, ObjectUrl};
 use lockstep_cli::exit;
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
 use lockstep_wal::disk::{FileName, StorageRead};
@@ -13,6 +13,8 @@ use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
 use lockstep_wal::{SnapshotFileError, SnapshotInspection, inspect_snapshot};
 use lockstep_wire::{CellId, DecodeError, LogIndex};
 use serde_json::{Value, json};
+
+use super::store::Download;
 
 /// An error loading a snapshot.
 #[derive(Clone, Copy, Debug)]
@@ -139,9 +141,13 @@ fn cell_suffix(file: FileName) -> String {
     }
 }
 
-/// Opens a backup (`-` for stdin), or returns an error message and exit code.
+/// Opens a backup (a file, `-` for stdin, or an `s3://` URL), or returns an error message and exit code.
 pub(crate) fn open_backup(path: &Path) -> Result<BackupFile, (String, u8)> {
-    BackupFile::open(path).map_err(|error| {
+    let opened = match ObjectUrl::from_path(path).map_err(|message| (message, 2))? {
+        Some(url) => BackupFile::from_reader(&mut Download::open(&url)?),
+        None => BackupFile::open(path),
+    };
+    opened.map_err(|error| {
         let exit_code = match error {
             BackupError::NotABackup
             | BackupError::CorruptHeader

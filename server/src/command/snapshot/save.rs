@@ -5,24 +5,30 @@
 
 #[cfg(target_os = "linux")]
 mod offline;
+mod output;
 
 use std::collections::VecDeque;
 use std::io::Write;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use lockstep_cli::backup::{BackupWriter, is_stream};
+use lockstep_cli::backup::{ObjectUrl, is_stream};
 use lockstep_cli::{Cluster, block_on, exit, exit_code, find_leader, print, print_stderr, wait_for_leader};
 use lockstep_client::Error;
 use lockstep_client::admin::{CHUNKS_IN_FLIGHT_MAX, SnapshotDownload};
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
 use lockstep_wal::SnapshotInspection;
 use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
-use lockstep_wire::{CellId, SnapshotId, Term};
+use lockstep_wire::{CellId, FencingToken, SnapshotId, Term};
 use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
 
+use self::output::Output;
 use super::SnapshotSummary;
+use super::series::{Entry, Series};
+use super::store::Store;
 
 /// Maximum attempts per cell. A save restarts if the snapshot is replaced or the leader changes.
 const ATTEMPTS_MAX: usize = 5;
@@ -36,11 +42,20 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// A backup to standard output or a pipe is streamed, and the summary goes to standard error. If the command
 /// fails, the output is incomplete and cannot be restored.
+///
+/// A backup to S3 is streamed and then read back. The AWS_* environment variables select the endpoint, region
+/// and credentials. If the URL ends with a slash, the backup is named CLUSTER/epoch-N/TIME.backup below it.
 #[derive(Args, Debug)]
 pub(super) struct SaveArgs {
-    /// Output file, or - for standard output.
-    #[arg(value_name = "FILE")]
+    /// Output file, s3://BUCKET/KEY, s3://BUCKET/PREFIX/, or - for standard output.
+    #[arg(value_name = "FILE|URL")]
     file: PathBuf,
+    /// After saving to s3://BUCKET/PREFIX/, delete all but the newest N backups of this cluster and epoch.
+    #[arg(long, value_name = "N")]
+    keep: Option<NonZeroUsize>,
+    /// Run as a node's background job, and save nothing if the newest backup is younger than this.
+    #[arg(long, hide = true, requires = "json", value_parser = humantime::parse_duration)]
+    scheduled: Option<Duration>,
     /// Save only this cell (default: all cells).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
@@ -84,30 +99,63 @@ impl From<Error> for SaveError {
     }
 }
 
-pub(super) fn run(args: &SaveArgs) -> u8 {
-    #[cfg(target_os = "linux")]
-    if let Some(data) = &args.data {
-        return report(args, offline::from_directory(args, data));
+impl From<(String, u8)> for SaveError {
+    fn from((message, code): (String, u8)) -> SaveError {
+        SaveError(message, code)
     }
-    block_on(async { Ok(report(args, from_cluster(args).await)) })
 }
 
-/// Prints the result and returns the exit code.
-fn report(args: &SaveArgs, saved: Result<Vec<SnapshotSummary>, SaveError>) -> u8 {
-    let file = args.file.display().to_string();
-    let text = match saved {
-        Ok(summaries) if args.json => {
-            let snapshots: Vec<Value> = summaries.iter().map(SnapshotSummary::json).collect();
-            json!({ "file": file, "snapshots": snapshots }).to_string()
+/// A completed command.
+struct Saved {
+    /// The path or URL.
+    file: String,
+    /// Empty if a scheduled backup was not due.
+    summaries: Vec<SnapshotSummary>,
+    /// The backup's place in its series.
+    entry: Option<Entry>,
+    deleted: Vec<String>,
+}
+
+pub(super) fn run(args: &SaveArgs) -> u8 {
+    #[cfg(target_os = "linux")]
+    if args.scheduled.is_some() {
+        yield_to_node();
+    }
+    block_on(async {
+        Ok(match save(args).await {
+            Ok(saved) => {
+                report(args, &saved);
+                0
+            }
+            Err(SaveError(message, code)) => {
+                print_stderr(&message);
+                code
+            }
+        })
+    })
+}
+
+/// Exits with the parent node, and gives it priority for CPU and memory. None of this is essential.
+#[cfg(target_os = "linux")]
+fn yield_to_node() {
+    let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
+    let _ = rustix::process::nice(10);
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+}
+
+fn report(args: &SaveArgs, Saved { file, summaries, entry, deleted }: &Saved) {
+    let text = if args.json {
+        let snapshots: Vec<Value> = summaries.iter().map(SnapshotSummary::json).collect();
+        let mut json = json!({ "file": file, "snapshots": snapshots });
+        if let Some(Entry { started_ms, bytes, .. }) = entry {
+            (json["started_ms"], json["bytes"]) = (json!(started_ms.to_string()), json!(bytes.to_string()));
+            json["deleted"] = json!(deleted);
         }
-        Ok(summaries) => {
-            let cells: Vec<String> = summaries.iter().map(SnapshotSummary::describe).collect();
-            format!("saved {}\n{}", if file == "-" { "to standard output" } else { &file }, cells.join("\n"))
-        }
-        Err(SaveError(message, code)) => {
-            print_stderr(&message);
-            return code;
-        }
+        json.to_string()
+    } else {
+        let cells = summaries.iter().map(SnapshotSummary::describe);
+        let lines: Vec<String> = cells.chain(deleted.iter().map(|url| format!("deleted {url}"))).collect();
+        format!("saved {}\n{}", if file == "-" { "to standard output" } else { file }, lines.join("\n"))
     };
     if is_stream(&args.file) {
         // The backup is complete even if stderr is closed.
@@ -115,28 +163,120 @@ fn report(args: &SaveArgs, saved: Result<Vec<SnapshotSummary>, SaveError>) -> u8
     } else {
         print(&text);
     }
-    0
 }
 
-async fn from_cluster(args: &SaveArgs) -> Result<Vec<SnapshotSummary>, SaveError> {
+async fn save(args: &SaveArgs) -> Result<Saved, SaveError> {
+    let usage = |message: &str| SaveError(message.to_owned(), 2);
+    let url = ObjectUrl::from_path(&args.file).map_err(|message| usage(&message))?;
+    if let Some(prefix) = url.as_ref().filter(|url| url.is_prefix()) {
+        #[cfg(target_os = "linux")]
+        let is_partial = args.cell.is_some() || args.data.is_some();
+        #[cfg(not(target_os = "linux"))]
+        let is_partial = args.cell.is_some();
+        if is_partial {
+            return Err(usage("--cell and --data need a full object name, such as s3://BUCKET/KEY"));
+        }
+        return save_to_series(args, prefix).await;
+    }
+    if args.keep.is_some() {
+        return Err(usage("--keep needs a URL that ends with a slash, such as s3://BUCKET/PREFIX/"));
+    }
+    let file = args.file.display().to_string();
+    let saved = |summaries| Saved { file, summaries, entry: None, deleted: Vec::new() };
+    #[cfg(target_os = "linux")]
+    if let Some(data) = &args.data {
+        return offline::from_directory(args, url, data).await.map(saved);
+    }
     let mut cluster = args.cluster.clone();
     let cells = cluster.discover_unique(args.cell).await?;
-    let write_error = SaveError::write_error(&args.file);
-    let mut file =
-        BackupWriter::create(&args.file, cluster.id, cluster.cells, args.force).map_err(&write_error)?;
+    let output = Output::create(args, url, cluster.id, cluster.cells).await?;
+    Ok(saved(write_backup(output, async |output| save_cells(&cluster, &cells, output).await).await?.0))
+}
+
+/// Adds a backup to the cluster's series, and then applies the retention.
+async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, SaveError> {
+    let store = Store::open(prefix)?;
+    let mut cluster = args.cluster.clone();
+    let cells = cluster.discover_unique(None).await?;
+    // Any read returns a revision, which includes the epoch.
+    let epoch = FencingToken(cluster.connect().await?.get("/ls/lockstep/epoch").await?.revision.0).epoch();
+    let series = Series::new(store, prefix, cluster.id, epoch);
+    let recent = match args.scheduled {
+        Some(interval) => series.recent(SystemTime::now(), interval).await?,
+        None => None,
+    };
+    let (entry, summaries) = match recent {
+        Some(entry) => (entry, Vec::new()),
+        None => {
+            let entry = Entry::starting_at(SystemTime::now());
+            let output = Output::create(args, Some(series.url(entry)), cluster.id, cluster.cells).await?;
+            let (summaries, bytes) = write_backup(output, async |output| {
+                let summaries = save_cells(&cluster, &cells, output).await?;
+                if summaries.iter().any(|summary| summary.epoch != epoch.0) {
+                    let message = "the cells are in different epochs; save to a full object name instead";
+                    return Err(SaveError(message.to_owned(), exit::FAILED));
+                }
+                Ok(summaries)
+            })
+            .await?;
+            series.mark_verified(entry).await?;
+            (Entry { bytes, ..entry }, summaries)
+        }
+    };
+    let file = series.url(entry).to_string();
+    let deleted = match args.keep {
+        Some(keep) => series.prune(entry, keep).await.map_err(|(message, code)| {
+            SaveError(format!("cannot delete old backups: {message}; the newest is {file}"), code)
+        })?,
+        None => Vec::new(),
+    };
+    Ok(Saved { file, summaries, entry: Some(entry), deleted })
+}
+
+/// Runs `write` and completes the output, or discards it after an error or a signal. Also returns the size of
+/// an uploaded object.
+async fn write_backup(
+    mut output: Output,
+    write: impl AsyncFnOnce(&mut Output) -> Result<Vec<SnapshotSummary>, SaveError>,
+) -> Result<(Vec<SnapshotSummary>, u64), SaveError> {
+    // A write to a pipe blocks this thread, so only an upload can handle signals.
+    let is_upload = output.is_upload();
+    let saved = tokio::select! {
+        saved = async { Ok((write(&mut output).await?, output.finish().await?)) } => saved,
+        Ok(()) = interrupted(), if is_upload => {
+            Err(SaveError("interrupted; nothing was saved".to_owned(), exit::FAILED))
+        }
+    };
+    if saved.is_err() {
+        output.discard().await;
+    }
+    saved
+}
+
+async fn interrupted() -> std::io::Result<()> {
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    tokio::select! {
+        _ = interrupt.recv() => Ok(()),
+        _ = terminate.recv() => Ok(()),
+    }
+}
+
+async fn save_cells(
+    cluster: &Cluster,
+    cells: &[CellId],
+    output: &mut Output,
+) -> Result<Vec<SnapshotSummary>, SaveError> {
     let mut summaries = Vec::new();
     for cell in cells {
-        summaries.push(save_cell(args, cluster.clone(), cell, &mut file).await?);
+        summaries.push(save_cell(cluster.clone(), *cell, output).await?);
     }
-    file.finish().map_err(&write_error)?;
     Ok(summaries)
 }
 
 async fn save_cell(
-    args: &SaveArgs,
     mut cluster: Cluster,
     cell: CellId,
-    file: &mut BackupWriter,
+    file: &mut Output,
 ) -> Result<SnapshotSummary, SaveError> {
     for _ in 0..ATTEMPTS_MAX {
         file.begin(cell);
@@ -150,7 +290,7 @@ async fn save_cell(
         let save = SnapshotDownload::connect(endpoints, (cluster.id, cell), &cluster.credentials)?;
         let saved = tokio::select! {
             biased;
-            saved = save_once(args, cell, &save, file) => saved?,
+            saved = save_once(cell, &save, file) => saved?,
             () = leader_changed(&cluster, cell, leader.term) => None,
         };
         if let Some(summary) = saved {
@@ -178,10 +318,9 @@ async fn leader_changed(cluster: &Cluster, cell: CellId, term: Term) {
 
 /// Downloads one snapshot. Returns `None` if it is replaced during the download.
 async fn save_once(
-    args: &SaveArgs,
     cell: CellId,
     save: &SnapshotDownload,
-    file: &mut BackupWriter,
+    file: &mut Output,
 ) -> Result<Option<SnapshotSummary>, SaveError> {
     let mut loader = TableLoader::new(Limits::default());
     let Some(mut chunk) = save.begin().await? else { return Ok(None) };
@@ -195,7 +334,7 @@ async fn save_once(
     };
     loop {
         loader.push(&chunk.bytes).map_err(corrupt)?;
-        file.write(id, chunk.is_last, &chunk.bytes).map_err(SaveError::write_error(&args.file))?;
+        file.write(id, chunk.is_last, &chunk.bytes).await?;
         if chunk.is_last {
             break;
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use lockstep_cli::backup::{BackupWriter, is_stream};
+use lockstep_cli::backup::{ObjectUrl, is_stream};
 use lockstep_cli::{exit, print_stderr};
 use lockstep_core::hello::shard_of;
 use lockstep_core::table::{Limits, Table};
@@ -13,10 +13,14 @@ use lockstep_wal::{Superblock, inspect, load_snapshot};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, SnapshotId};
 
-use super::{SaveArgs, SaveError, SnapshotSummary, summarize};
+use super::{Output, SaveArgs, SaveError, SnapshotSummary, summarize, write_backup};
 use crate::command::wal::{OpenDirectory, exit_code, open};
 
-pub(super) fn from_directory(args: &SaveArgs, data: &Path) -> Result<Vec<SnapshotSummary>, SaveError> {
+pub(super) async fn from_directory(
+    args: &SaveArgs,
+    url: Option<ObjectUrl>,
+    data: &Path,
+) -> Result<Vec<SnapshotSummary>, SaveError> {
     let path = data.display();
     let parent_directory = args.file.parent().map(|parent| match parent.as_os_str().is_empty() {
         true => Path::new(".").canonicalize(),
@@ -50,8 +54,14 @@ pub(super) fn from_directory(args: &SaveArgs, data: &Path) -> Result<Vec<Snapsho
         print_stderr(&format!("{path}: no data for cell {cell}; skipped"));
     }
     states.sort_unstable_by_key(|(cell, ..)| *cell);
-    let write_error = SaveError::write_error(&args.file);
-    let mut file = BackupWriter::create(&args.file, cluster, cells, args.force).map_err(&write_error)?;
+    let output = Output::create(args, url, cluster, cells).await?;
+    Ok(write_backup(output, async |output| write_states(states, output).await).await?.0)
+}
+
+async fn write_states(
+    states: Vec<(CellId, SnapshotId, Table)>,
+    file: &mut Output,
+) -> Result<Vec<SnapshotSummary>, SaveError> {
     let mut summaries = Vec::new();
     for (cell, id, mut table) in states {
         file.begin(cell);
@@ -60,7 +70,7 @@ pub(super) fn from_directory(args: &SaveArgs, data: &Path) -> Result<Vec<Snapsho
         loop {
             bytes.clear();
             let is_last = table.write_snapshot(&mut bytes, SNAPSHOT_CHUNK_BYTES_MAX);
-            file.write(id, is_last, &bytes).map_err(&write_error)?;
+            file.write(id, is_last, &bytes).await?;
             chunks += 1;
             if is_last {
                 break;
@@ -68,7 +78,6 @@ pub(super) fn from_directory(args: &SaveArgs, data: &Path) -> Result<Vec<Snapsho
         }
         summaries.push(summarize(cell, id, chunks, bytes.len(), &table));
     }
-    file.finish().map_err(&write_error)?;
     Ok(summaries)
 }
 

@@ -1,0 +1,91 @@
+//! The destination of a backup: a file, a stream or an object.
+
+use std::path::PathBuf;
+
+use lockstep_cli::backup::{BackupEncoder, BackupWriter, ObjectUrl};
+use lockstep_wire::{CellId, ClusterId, SnapshotId};
+
+use super::{SaveArgs, SaveError};
+use crate::command::snapshot::store::{Store, Upload};
+
+const IN_MEMORY: &str = "writing to a Vec cannot fail";
+const FINISHED: &str = "the output is already finished";
+
+/// A backup that is being written. [`Output::finish`] takes the writer.
+pub(super) enum Output {
+    Local(Option<BackupWriter>, PathBuf),
+    Object(Option<BackupEncoder<Vec<u8>>>, Box<Upload>),
+}
+
+impl Output {
+    /// Starts a backup to `url`, or else to the path in `args`.
+    pub(super) async fn create(
+        args: &SaveArgs,
+        url: Option<ObjectUrl>,
+        cluster: ClusterId,
+        cells: u16,
+    ) -> Result<Output, SaveError> {
+        let Some(url) = url else {
+            let writer = BackupWriter::create(&args.file, cluster, cells, args.force);
+            return Ok(Output::Local(
+                Some(writer.map_err(SaveError::write_error(&args.file))?),
+                args.file.clone(),
+            ));
+        };
+        let upload = Upload::start(Store::open(&url)?, url, args.force).await?;
+        let encoder = BackupEncoder::new(Vec::new(), cluster, cells).expect(IN_MEMORY);
+        Ok(Output::Object(Some(encoder), Box::new(upload)))
+    }
+
+    pub(super) fn is_upload(&self) -> bool {
+        matches!(self, Output::Object(..))
+    }
+
+    /// See [`BackupEncoder::begin`].
+    pub(super) fn begin(&mut self, cell: CellId) {
+        match self {
+            Output::Local(writer, _) => writer.as_mut().expect(FINISHED).begin(cell),
+            Output::Object(encoder, _) => encoder.as_mut().expect(FINISHED).begin(cell),
+        }
+    }
+
+    /// See [`BackupEncoder::write`]. The chunk is appended even if the future is cancelled.
+    pub(super) async fn write(
+        &mut self,
+        id: SnapshotId,
+        is_last: bool,
+        bytes: &[u8],
+    ) -> Result<(), SaveError> {
+        match self {
+            Output::Local(writer, path) => writer
+                .as_mut()
+                .expect(FINISHED)
+                .write(id, is_last, bytes)
+                .map_err(SaveError::write_error(path)),
+            Output::Object(encoder, upload) => {
+                let encoder = encoder.as_mut().expect(FINISHED);
+                encoder.write(id, is_last, bytes).expect(IN_MEMORY);
+                Ok(upload.drain(encoder.get_mut()).await?)
+            }
+        }
+    }
+
+    /// Makes the backup durable and visible. Returns the size of an object in bytes, and otherwise 0.
+    pub(super) async fn finish(&mut self) -> Result<u64, SaveError> {
+        match self {
+            Output::Local(writer, path) => {
+                writer.take().expect(FINISHED).finish().map(|()| 0).map_err(SaveError::write_error(path))
+            }
+            Output::Object(encoder, upload) => {
+                Ok(upload.finish(encoder.take().expect(FINISHED).finish().expect(IN_MEMORY)).await?)
+            }
+        }
+    }
+
+    /// Removes what was written, if possible.
+    pub(super) async fn discard(self) {
+        if let Output::Object(_, upload) = self {
+            upload.discard().await;
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The automatically named backups of one cluster and epoch, and their retention.
+//!
+//! A backup is `PREFIX/CLUSTER/epoch-N/TIME.backup`. An empty `TIME.backup.verified` follows once it has been
+//! read back. Objects with other names are never touched.
+//!
+//! Retention starts from a verified backup and deletes only older names. Neither concurrent runs nor wrong
+//! clocks can therefore delete the last verified backup.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use lockstep_cli::backup::ObjectUrl;
+use lockstep_wire::{ClusterId, Epoch};
+
+use super::store::{Store, StoreError};
+
+/// The suffix of a verified backup's marker.
+pub(super) const VERIFIED: &str = ".verified";
+
+/// A backup in a series.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Entry {
+    /// Unix time at which the backup started.
+    pub(super) started_ms: u64,
+    pub(super) bytes: u64,
+    pub(super) is_verified: bool,
+}
+
+impl Entry {
+    pub(super) fn starting_at(time: SystemTime) -> Entry {
+        let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        Entry { started_ms: u64::try_from(since.as_millis()).unwrap_or(0), bytes: 0, is_verified: false }
+    }
+
+    /// Parses a name such as `2026-11-30T08-00-00.000Z.backup`.
+    pub(super) fn parse(name: &str) -> Option<Entry> {
+        let (date, time) = name.strip_suffix(".backup")?.split_once('T')?;
+        let time = humantime::parse_rfc3339(&format!("{date}T{}", time.replace('-', ":"))).ok()?;
+        Some(Entry::starting_at(time)).filter(|entry| entry.name() == name)
+    }
+
+    fn name(self) -> String {
+        let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(self.started_ms));
+        format!("{time}.backup").replace(':', "-")
+    }
+}
+
+pub(super) struct Series {
+    store: Store,
+    directory: ObjectUrl,
+}
+
+impl Series {
+    pub(super) fn new(store: Store, prefix: &ObjectUrl, cluster: ClusterId, epoch: Epoch) -> Series {
+        Series { store, directory: prefix.join(&format!("{cluster}/epoch-{}/", epoch.0)) }
+    }
+
+    pub(super) fn url(&self, entry: Entry) -> ObjectUrl {
+        self.directory.join(&entry.name())
+    }
+
+    fn marker(&self, entry: Entry) -> ObjectUrl {
+        self.directory.join(&(entry.name() + VERIFIED))
+    }
+
+    pub(super) async fn mark_verified(&self, entry: Entry) -> Result<(), StoreError> {
+        self.store.put_empty(&self.marker(entry)).await
+    }
+
+    /// Returns the backups, oldest first.
+    async fn entries(&self) -> Result<BTreeSet<Entry>, StoreError> {
+        let objects = self.store.list(&self.directory).await?;
+        let keys: BTreeSet<&str> = objects.iter().map(|object| object.location.as_ref()).collect();
+        let entries = objects.iter().filter_map(|object| {
+            let entry = Entry::parse(object.location.as_ref().strip_prefix(&self.directory.key)?)?;
+            Some(Entry { bytes: object.size, is_verified: keys.contains(&*self.marker(entry).key), ..entry })
+        });
+        Ok(entries.collect())
+    }
+
+    /// Returns the newest verified backup that started within `interval` before `now`.
+    pub(super) async fn recent(
+        &self,
+        now: SystemTime,
+        interval: Duration,
+    ) -> Result<Option<Entry>, StoreError> {
+        Ok(recent(&self.entries().await?, Entry::starting_at(now).started_ms, interval))
+    }
+
+    /// Keeps the verified backup `newest` and `keep - 1` before it. Returns the URLs of the deleted ones.
+    pub(super) async fn prune(&self, newest: Entry, keep: NonZeroUsize) -> Result<Vec<String>, StoreError> {
+        let mut deleted = Vec::new();
+        for entry in expired(&self.entries().await?, newest, keep) {
+            // An interruption leaves an unverified backup, which the next run deletes.
+            self.store.delete(&self.marker(entry)).await?;
+            self.store.delete(&self.url(entry)).await?;
+            deleted.push(self.url(entry).to_string());
+        }
+        Ok(deleted)
+    }
+}
+
+/// Ignores future times, so that a node with a fast clock cannot suspend the schedule.
+fn recent(entries: &BTreeSet<Entry>, now_ms: u64, interval: Duration) -> Option<Entry> {
+    let newest = entries.iter().rfind(|entry| entry.is_verified && entry.started_ms <= now_ms)?;
+    (Duration::from_millis(now_ms - newest.started_ms) < interval).then_some(*newest)
+}
+
+/// Returns the backups that are older than the `keep` verified ones up to `newest`.
+fn expired(entries: &BTreeSet<Entry>, newest: Entry, keep: NonZeroUsize) -> Vec<Entry> {
+    let older = entries.iter().rev().filter(|entry| entry.started_ms < newest.started_ms);
+    let mut kept = 1;
+    let is_kept = |entry: &&Entry| {
+        let is_kept = kept < keep.get();
+        kept += usize::from(entry.is_verified);
+        is_kept
+    };
+    older.skip_while(is_kept).copied().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(started_ms: u64) -> Entry {
+        Entry { started_ms, bytes: 0, is_verified: started_ms.is_multiple_of(10) }
+    }
+
+    #[test]
+    fn only_generated_names_belong_to_a_series() {
+        let name = "2026-09-21T14-13-20.007Z.backup";
+        assert_eq!(entry(1_790_000_000_007).name(), name);
+        assert_eq!(Entry::parse(name), Some(entry(1_790_000_000_007)));
+        for other in [&format!("{name}{VERIFIED}"), &format!("old/{name}"), "2026-09-21T14-13-20Z.backup"] {
+            assert_eq!(Entry::parse(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn unverified_and_future_backups_do_not_count() {
+        let entries = BTreeSet::from([5, 10, 20, 25, 26, 30, 35, 900].map(entry));
+        let expired = |keep| expired(&entries, entry(30), NonZeroUsize::new(keep).unwrap());
+        assert_eq!(expired(1), [26, 25, 20, 10, 5].map(entry));
+        assert_eq!(expired(2), [10, 5].map(entry));
+        assert_eq!(expired(4), []);
+        let recent = |now_ms| recent(&entries, now_ms, Duration::from_millis(10));
+        assert_eq!([9, 39, 40].map(recent), [None, Some(entry(30)), None]);
+    }
+}

@@ -1,0 +1,65 @@
+//! A TCP relay that injects faults at exact points of a transfer.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use crate::support::{WAIT_TIMEOUT, wait_until};
+
+#[derive(Default)]
+pub(super) struct Faults {
+    /// If not 0, a request stalls once it has passed this many bytes.
+    pub(super) stall_after: AtomicUsize,
+    pub(super) is_stalled: AtomicBool,
+    /// Flips a bit in the next large response.
+    pub(super) corrupts: AtomicBool,
+}
+
+impl Faults {
+    pub(super) fn await_stall(&self) {
+        wait_until("an upload stalls", 3 * WAIT_TIMEOUT, || {
+            self.is_stalled.load(Ordering::SeqCst).then_some(())
+        });
+    }
+}
+
+pub(super) fn start(store: SocketAddr) -> (SocketAddr, Arc<Faults>) {
+    let (listener, faults) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::<Faults>::default());
+    let result = (listener.local_addr().unwrap(), Arc::clone(&faults));
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let Ok(server) = TcpStream::connect(store) else { continue };
+            for (from, to, is_request) in [(&client, &server, true), (&server, &client, false)] {
+                let (from, to, faults) = (from.try_clone().unwrap(), to.try_clone().unwrap(), faults.clone());
+                thread::spawn(move || {
+                    let _ = forward(&from, &to, is_request, &faults);
+                    let _ = to.shutdown(Shutdown::Both);
+                });
+            }
+        }
+    });
+    result
+}
+
+fn forward(mut from: &TcpStream, mut to: &TcpStream, is_request: bool, faults: &Faults) -> io::Result<()> {
+    let (mut buffer, mut total) = (vec![0; 64 * 1024], 0);
+    while let count @ 1.. = from.read(&mut buffer)? {
+        total += count;
+        if !is_request && total > 1 << 20 && faults.corrupts.swap(false, Ordering::SeqCst) {
+            buffer[0] ^= 1;
+        }
+        if is_request && (1..total).contains(&faults.stall_after.load(Ordering::SeqCst)) {
+            faults.stall_after.store(0, Ordering::SeqCst);
+            faults.is_stalled.store(true, Ordering::SeqCst);
+            wait_until("the stall is lifted", 3 * WAIT_TIMEOUT, || {
+                thread::sleep(Duration::from_millis(20));
+                (!faults.is_stalled.load(Ordering::SeqCst)).then_some(())
+            });
+        }
+        to.write_all(&buffer[..count])?;
+    }
+    Ok(())
+}
