@@ -135,11 +135,10 @@ pub(super) fn run(args: &SaveArgs) -> u8 {
     })
 }
 
-/// Exits with the parent node, and gives it priority for CPU and memory. None of this is essential.
+/// Exits with the parent node, and instead of it if memory runs out. Neither is essential.
 #[cfg(target_os = "linux")]
 fn yield_to_node() {
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
-    let _ = rustix::process::nice(10);
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
 }
 
