@@ -12,6 +12,7 @@ mod descriptors;
 pub mod dev;
 pub mod format;
 pub mod node;
+pub mod proxy;
 mod report;
 mod resolver;
 pub mod restore;
