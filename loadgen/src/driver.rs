@@ -22,7 +22,7 @@ const READS_PER_POLL_MAX: usize = 8;
 /// Sleeps are capped because timers pause during suspend and a run can be stopped early.
 pub(crate) const SLEEP_MS_MAX: u64 = 100;
 /// Timeout for closing sessions. Any that remain expire on the server.
-const CLOSE_MS_MAX: u64 = 3_000;
+pub(crate) const CLOSE_MS_MAX: u64 = 3_000;
 
 pub(crate) struct Driver {
     core: ClientCore,

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, bail, ensure};
 use glommio::{LocalExecutor, LocalExecutorPoolBuilder, PoolPlacement, PoolThreadHandles};
 use lockstep_client::admin::{MembersInfo, cluster_at};
-use lockstep_client::core::{ClientConfig, SESSIONS_MAX, Time};
+use lockstep_client::core::{ClientConfig, ClientCore, SESSIONS_MAX, Time};
 use lockstep_client::is_endpoint;
 use lockstep_local::cleanup::{defer_interrupt, is_interrupted};
 use lockstep_wire::limit::{TTL_MS_MAX, TTL_MS_MIN};
@@ -27,6 +27,7 @@ use crate::driver::{Driver, SLEEP_MS_MAX};
 use crate::host;
 use crate::output::status;
 use crate::profile::Workload;
+use crate::proxy::{self, Caller};
 use crate::tally::{Monitor, Tally};
 use crate::timeline::{Operation, interval_ms};
 
@@ -42,7 +43,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const PREEMPT_INTERVAL: Duration = Duration::from_millis(2);
 const POLL_INTERVAL_MS: u64 = 5;
 /// The client id shown in session listings.
-const CLIENT_ID: &str = "loadgen";
+pub(crate) const CLIENT_ID: &str = "loadgen";
 const SESSIONS_PER_CONNECTION_MAX: u16 = 4_096;
 const _: () = assert!((u16::MAX as usize) < SESSIONS_MAX, "must fit in one client core");
 
@@ -184,13 +185,13 @@ pub(crate) struct RunResult {
 }
 
 /// Creates the workload of a connection from its clients.
-pub(crate) trait Factory:
-    Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> Box<dyn Workload> + Clone + Send + 'static
+pub(crate) trait Factory<C = ClientCore>:
+    Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> Box<dyn Workload<C>> + Clone + Send + 'static
 {
 }
 
-impl<F> Factory for F where
-    F: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> Box<dyn Workload> + Clone + Send + 'static
+impl<C, F> Factory<C> for F where
+    F: Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> Box<dyn Workload<C>> + Clone + Send + 'static
 {
 }
 
@@ -262,13 +263,36 @@ impl Fleet {
 
     /// Opens all sessions and announces the measurement window.
     pub(crate) fn start(self, make: impl Factory) -> anyhow::Result<Run> {
+        self.start_executors(async move |number, fleet, monitor| {
+            run_executor(number, &fleet, make, &monitor).await
+        })
+    }
+
+    /// Like [`Fleet::start`], but over gRPC if proxies are selected.
+    pub(crate) fn start_selected<W: Workload + Workload<Caller> + 'static>(
+        self,
+        make: impl Fn(Range<u32>, Rc<RefCell<Tally>>, Arc<Monitor>) -> W + Clone + Send + 'static,
+    ) -> anyhow::Result<Run> {
+        let Some(proxies) = proxy::selected() else {
+            return self.start(move |clients, tally, monitor| Box::new(make(clients, tally, monitor)));
+        };
+        let make = move |clients, tally, monitor| Box::new(make(clients, tally, monitor)) as _;
+        self.start_executors(async move |number, fleet, monitor| {
+            proxy::run_executor(proxies, number, &fleet, make, &monitor)
+        })
+    }
+
+    fn start_executors(
+        self,
+        executor: impl AsyncFnOnce(u32, Fleet, Arc<Monitor>) -> Tally + Clone + Send + 'static,
+    ) -> anyhow::Result<Run> {
         host::prepare(u64::from(self.options.cores), self.connections.len() as u64)?;
         let monitor = Arc::new(Monitor::new(self.counted).with_cells(self.routes.cells()));
         let (fleet, shared, numbers) = (self.clone(), Arc::clone(&monitor), Arc::new(AtomicU32::new(0)));
         let pool = LocalExecutorPoolBuilder::new(PoolPlacement::Unbound(self.options.cores as usize));
         let pool = pool.name("loadgen").io_memory(host::IO_MEMORY_BYTES).ring_depth(host::RING_DEPTH);
         let started = pool.preempt_timer(PREEMPT_INTERVAL).on_all_shards(move || async move {
-            run_executor(numbers.fetch_add(1, Ordering::Relaxed), &fleet, make, &shared).await
+            executor(numbers.fetch_add(1, Ordering::Relaxed), fleet, shared).await
         });
         let handles = started.map_err(|error| anyhow::anyhow!("failed to start the executors: {error}"))?;
         let run = Run { fleet: self, monitor, handles };

@@ -15,6 +15,7 @@ pub mod metrics;
 pub mod output;
 pub mod page;
 pub mod profile;
+pub mod proxy;
 pub mod report;
 pub mod slo;
 pub mod transport;

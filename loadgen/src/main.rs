@@ -19,7 +19,7 @@ use lockstep_loadgen::profile::{
 };
 use lockstep_loadgen::report::{Merged, ProfileReport, Verdict};
 use lockstep_loadgen::slo::Slo;
-use lockstep_loadgen::{fleet, local_cluster, log, transport};
+use lockstep_loadgen::{fleet, local_cluster, log, proxy, transport};
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_local::connection::Connection;
@@ -40,6 +40,8 @@ struct Arguments {
     reporting: ReportOptions,
     #[command(flatten)]
     local: local_cluster::Options,
+    #[command(flatten)]
+    proxy: proxy::Options,
     #[command(flatten)]
     tls: lockstep_client::TlsOptions,
     /// File with a bearer token (default: `LOCKSTEP_TOKEN_FILE`)
@@ -73,6 +75,8 @@ struct ReportOptions {
     /// The I/O backends of the nodes under test.
     #[arg(skip)]
     io_backends: BTreeSet<String>,
+    #[arg(skip)]
+    is_proxied: bool,
     #[arg(skip = CpuTimes::now())]
     cpu_at_start: CpuTimes,
 }
@@ -207,9 +211,9 @@ impl Profile {
 }
 
 fn main() -> ExitCode {
-    let Arguments { profile, reporting, local, tls, token_file } = Arguments::parse();
+    let Arguments { profile, reporting, local, proxy, tls, token_file } = Arguments::parse();
     match transport::configure(tls, token_file.as_deref(), local.tls)
-        .and_then(|()| run(profile, reporting, &local))
+        .and_then(|()| run(profile, reporting, &local, &proxy))
     {
         Ok(code) => code,
         Err(_) if is_interrupted() => {
@@ -228,7 +232,14 @@ fn run(
     mut profile: Profile,
     mut reporting: ReportOptions,
     local: &local_cluster::Options,
+    proxy: &proxy::Options,
 ) -> anyhow::Result<ExitCode> {
+    reporting.is_proxied = proxy.proxy.is_some();
+    ensure!(
+        !reporting.is_proxied
+            || matches!(profile, Profile::Pairs(_) | Profile::Heartbeats(_) | Profile::Storm(_)),
+        "only `pairs`, `heartbeats` and `storm` support --proxy"
+    );
     if let Profile::Capacity(options) = &profile {
         ensure!(
             reporting.log.is_none() && reporting.slo.is_none(),
@@ -267,6 +278,7 @@ fn run(
         ),
         None => {}
     }
+    let _proxy = proxy::configure(proxy, cluster.as_ref())?;
     if let (Profile::Soak(options), Some(cluster)) = (&mut profile, &cluster) {
         options.pids.extend(cluster.processes.iter().flatten().map(Process::id));
         options.data.extend(cluster.nodes.iter().map(|place| place.data.clone()));
@@ -377,6 +389,7 @@ impl ReportOptions {
         notes.extend(
             (!io_backends.is_empty()).then(|| format!("server I/O backend: {}", io_backends.join(", "))),
         );
+        notes.extend(self.is_proxied.then(|| "protocol: gRPC, through `lockstep proxy`".to_owned()));
         notes.extend(environment.as_ref().map(Environment::to_string));
         let caveat = if timeline.has_high_lag() { "; open-loop latencies are upper bounds" } else { "" };
         notes.extend(timeline.lag_us.map(|us| format!("generator lag: p99 {}{caveat}", format_us(us))));
@@ -390,6 +403,7 @@ impl ReportOptions {
             warnings.iter().for_each(|warning| progress(warning));
             let mut json = serde_json::to_value(report).context("failed to serialize the report")?;
             json["io_backends"] = io_backends.into();
+            json["protocol"] = if self.is_proxied { "grpc" } else { "native" }.into();
             json["flaws"] = timeline.flaws.clone().into();
             json["verdict"] = verdict.name().into();
             json["generator_lag_p99_us"] = timeline.lag_us.into();

@@ -21,18 +21,50 @@ pub mod scorecard;
 pub mod soak;
 pub mod storm;
 
-use lockstep_client::core::{AcquireOptions, ClientCore, Event, SessionKey, Time};
+use lockstep_client::core::{AcquireOptions, CallId, ClientCore, Event, SessionKey, Time};
+use lockstep_wire::Nonce;
 use lockstep_wire::request::Mode;
 
 use crate::tally::Tally;
 
-/// The simulated clients of one connection.
-pub(crate) trait Workload {
+/// The calls of [`ClientCore`] that also exist over gRPC, for exclusive locks.
+pub(crate) trait Sessions {
+    fn open_session(&mut self, ttl_ms: u32, nonce: Nonce, now: Time) -> (SessionKey, CallId);
+    fn acquire(&mut self, session: SessionKey, options: AcquireOptions, now: Time) -> CallId;
+    fn release(&mut self, acquire: CallId, now: Time) -> CallId;
+    fn close_session(&mut self, session: SessionKey, now: Time);
+    fn safe_until(&self, acquire: CallId) -> Option<Time>;
+}
+
+impl Sessions for ClientCore {
+    fn open_session(&mut self, ttl_ms: u32, nonce: Nonce, now: Time) -> (SessionKey, CallId) {
+        ClientCore::open_session(self, ttl_ms, nonce, now)
+    }
+
+    fn acquire(&mut self, session: SessionKey, options: AcquireOptions, now: Time) -> CallId {
+        ClientCore::acquire(self, session, options, now)
+    }
+
+    fn release(&mut self, acquire: CallId, now: Time) -> CallId {
+        ClientCore::release(self, acquire, now)
+    }
+
+    fn close_session(&mut self, session: SessionKey, now: Time) {
+        ClientCore::close_session(self, session, now);
+    }
+
+    fn safe_until(&self, acquire: CallId) -> Option<Time> {
+        ClientCore::safe_until(self, acquire)
+    }
+}
+
+/// The simulated clients of one connection, whose protocol `C` implements.
+pub(crate) trait Workload<C = ClientCore> {
     /// Handles an event from the client core.
-    fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time);
+    fn on_event(&mut self, event: Event, core: &mut C, now: Time);
 
     /// Performs the work that is due.
-    fn on_tick(&mut self, core: &mut ClientCore, now: Time);
+    fn on_tick(&mut self, core: &mut C, now: Time);
 
     /// Returns when [`Workload::on_tick`] is next due.
     fn deadline(&self) -> Option<Time>;
@@ -43,10 +75,10 @@ pub(crate) trait Workload {
     }
 
     /// Called when the outage ends. After a simulated restart, `core` is new and has no sessions.
-    fn on_outage_end(&mut self, _core: &mut ClientCore, _now: Time) {}
+    fn on_outage_end(&mut self, _core: &mut C, _now: Time) {}
 
     /// Stops issuing requests and closes all sessions.
-    fn close(&mut self, core: &mut ClientCore, now: Time);
+    fn close(&mut self, core: &mut C, now: Time);
 }
 
 /// A simulated connection outage.
@@ -96,7 +128,7 @@ struct ClosingClient {
 fn close_sessions(
     clients: impl Iterator<Item = ClosingClient>,
     tally: &mut Tally,
-    core: &mut ClientCore,
+    core: &mut impl Sessions,
     now: Time,
 ) {
     for ClosingClient { session, since } in clients {

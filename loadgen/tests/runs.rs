@@ -336,6 +336,31 @@ fn heartbeats_reach_target_rate() {
 }
 
 #[test]
+fn profiles_run_through_the_proxy() {
+    skip_unless!(require_io_uring());
+    let run = |arguments: &str| {
+        let output =
+            with_local_cluster(disk().path(), &format!("{arguments} --proxy --cells 2")).output().unwrap();
+        let report = report(&output);
+        assert!(output.status.success() && report["protocol"] == "grpc", "{report:#}");
+        report
+    };
+    let pairs = run("pairs --seconds 1 --clients 16 --contended 0.5 --names 2 --tls");
+    assert!(
+        pairs["pairs"].as_u64() > Some(0) && pairs["check"]["grants"].as_u64() >= pairs["pairs"].as_u64()
+    );
+    let idle = run("heartbeats --clients 400 --seconds 3 --ttl-ms 3000");
+    let frames = idle["proxy"]["upstream_frames_per_second"].as_f64().expect("the proxy is local");
+    assert!(frames > 0.0 && idle["heartbeats_per_second"].as_f64() > Some(5.0 * frames), "{idle:#}");
+    let storm = run("storm --clients 100 --seconds 6 --ttl-ms 2000 --window-ms 300 --restart");
+    assert_eq!(
+        (&storm["recovery"]["count"], &storm["check"]["grants"]),
+        (&100.into(), &200.into()),
+        "{storm:#}"
+    );
+}
+
+#[test]
 fn after_a_storm_every_client_has_its_lock_again() {
     skip_unless!(require_io_uring());
     let (_directory, cluster, endpoints) = start();

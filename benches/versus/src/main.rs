@@ -31,6 +31,7 @@ use crate::program::Program;
 use crate::report::{Machine, Report, Row, SystemInfo, is_supported};
 use crate::system::System;
 use crate::system::etcd::Etcd;
+use crate::system::grpc::Grpc;
 use crate::system::lockstep::Lockstep;
 use crate::system::redis::Redis;
 use crate::workload::{Work, Workload};
@@ -103,7 +104,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         let given = match system {
             System::Etcd => &arguments.etcd,
             System::Redis => &arguments.redis,
-            System::Lockstep => &arguments.lockstep,
+            System::Lockstep | System::Grpc => &arguments.lockstep,
         };
         programs.push((*system, program::find(*system, given.as_deref())?));
     }
@@ -186,6 +187,10 @@ fn measure(
             System::Lockstep => {
                 lockstep_local::use_program(program.path.clone());
                 drive(&Lockstep::start(data)?, workload, measured, &mut update).await
+            }
+            System::Grpc => {
+                lockstep_local::use_program(program.path.clone());
+                drive(&Grpc::start(data)?, workload, measured, &mut update).await
             }
         }
     })

@@ -12,6 +12,12 @@ use crate::workload::{Work, Workload};
 
 const NO_WAIT_QUEUE: &str =
     "Redis has no wait queue: clients must poll, so handoffs/s would only measure the polling rate.";
+/// The ratios to report, with their column headings.
+const RATIOS: [(System, System, &str); 3] = [
+    (System::Lockstep, System::Etcd, "vs etcd"),
+    (System::Lockstep, System::Redis, "vs Redis"),
+    (System::Grpc, System::Etcd, "gRPC vs etcd"),
+];
 const LINE_WIDTH: usize = 118;
 /// Fraction of CPUs that other processes may use before the report warns of noise.
 const OTHERS_MAX: f64 = 0.1;
@@ -51,7 +57,7 @@ pub(crate) struct Row {
     connections: u32,
     /// One per system, in order.
     pub(crate) cells: Vec<Cell>,
-    /// Lockstep's median divided by each other system's.
+    /// Lockstep's median divided by another system's.
     ratios: Vec<Ratio>,
 }
 
@@ -72,6 +78,7 @@ pub(crate) struct Cell {
 
 #[derive(Debug, Serialize)]
 struct Ratio {
+    of: System,
     to: System,
     ratio: f64,
 }
@@ -109,9 +116,8 @@ impl Row {
         cell.server_cpus = median(&|measurement| measurement.servers_cpu_seconds / measurement.seconds);
         let median_of =
             |system| self.cells.iter().find(|cell| cell.system == system).and_then(|cell| cell.median);
-        let own = median_of(System::Lockstep);
-        let ratio = |to| Some(Ratio { to, ratio: own? / median_of(to)? });
-        self.ratios = [System::Etcd, System::Redis].into_iter().filter_map(ratio).collect();
+        let ratio = |(of, to, _)| Some(Ratio { of, to, ratio: median_of(of)? / median_of(to)? });
+        self.ratios = RATIOS.into_iter().filter_map(ratio).collect();
     }
 }
 
@@ -180,9 +186,8 @@ impl fmt::Display for Report {
         let rounds = self.workloads.iter().flat_map(|row| &row.cells).map(|cell| cell.rounds.len()).max();
         let heading = format!("median of {} x {} s, ± max deviation", rounds.unwrap_or(0), self.seconds);
         let has = |system| self.systems.iter().any(|info| info.system == system);
-        let others = [System::Etcd, System::Redis].into_iter();
-        let others: Vec<System> = others.filter(|other| has(*other) && has(System::Lockstep)).collect();
-        let ratios: Vec<String> = others.iter().map(|other| format!("vs {}", other.title())).collect();
+        let columns: Vec<_> = RATIOS.into_iter().filter(|(of, to, _)| has(*of) && has(*to)).collect();
+        let ratios: Vec<String> = columns.iter().map(|(.., heading)| (*heading).to_owned()).collect();
         self.table(
             f,
             (&heading, &ratios),
@@ -191,11 +196,8 @@ impl fmt::Display for Report {
                 Some(format!("{} ±{spread:.0}%", grouped(cell.median?)))
             },
             |row| {
-                let ratio = |other: &System| row.ratios.iter().find(|ratio| ratio.to == *other);
-                let text = |other: &System| {
-                    ratio(other).map_or("-".to_owned(), |ratio| format!("{:.2}", ratio.ratio))
-                };
-                others.iter().map(text).collect()
+                let found = columns.iter().map(|(of, to, _)| row.ratios.iter().find(|it| (it.of, it.to) == (*of, *to)));
+                found.map(|ratio| ratio.map_or("-".to_owned(), |it| format!("{:.2}", it.ratio))).collect()
             },
         )?;
         writeln!(f)?;

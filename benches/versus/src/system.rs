@@ -3,6 +3,7 @@
 //! Dropping a system stops its processes and removes its files.
 
 pub(crate) mod etcd;
+pub(crate) mod grpc;
 pub(crate) mod lockstep;
 pub(crate) mod redis;
 
@@ -28,6 +29,8 @@ pub(crate) enum System {
     Etcd,
     Redis,
     Lockstep,
+    /// Lockstep through its proxy
+    Grpc,
 }
 
 impl System {
@@ -36,6 +39,7 @@ impl System {
             System::Etcd => "etcd",
             System::Redis => "Redis",
             System::Lockstep => "Lockstep",
+            System::Grpc => "Lockstep gRPC",
         }
     }
 
@@ -53,6 +57,10 @@ impl System {
             }
             System::Lockstep => {
                 "five nodes with eight cells; a session per client, kept alive by the client crate"
+            }
+            System::Grpc => {
+                "the same nodes behind one proxy, which counts as a server; a session per client, and \
+                 one keep-alive stream per connection"
             }
         }
     }

@@ -45,7 +45,7 @@ fn runs_all_systems_and_cleans_up() {
         row["cells"].as_array().expect("cells").iter().map(|cell| cell["median"].as_f64().is_some())
     });
     // Redis has no wait queue.
-    let expected = [[true, true, true], [true, false, true], [true, true, true]].concat();
+    let expected = [[true; 4], [true, false, true, true], [true; 4]].concat();
     assert_eq!(results.collect::<Vec<_>>(), expected, "{report:#}");
     assert!(is_empty(data.path()));
 }
@@ -53,7 +53,7 @@ fn runs_all_systems_and_cleans_up() {
 #[test]
 fn interrupt_stops_servers_and_removes_files() {
     let data = directory();
-    let mut process = versus(data.path(), &["--without", "etcd,redis", "--only", "one", "--seconds", "60"]);
+    let mut process = versus(data.path(), &["--without", "etcd,redis,grpc", "--only", "one", "--seconds", "60"]);
     wait_until("all servers run", RUN_TIMEOUT, || (processes_at(data.path()) > 5).then_some(()));
     process.signal(Signal::INT);
     let status = process.wait(lockstep_local::WAIT_TIMEOUT).expect("versus exits");

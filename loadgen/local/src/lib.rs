@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod connection;
 pub mod latency;
 pub mod process;
+mod proxy;
 pub mod summary;
 mod tls;
 

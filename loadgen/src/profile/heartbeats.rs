@@ -5,11 +5,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use lockstep_local::cleanup::is_interrupted;
 use serde::Serialize;
 
 use super::idle::{IdleClients, Plan};
 use crate::fleet::{self, Fleet, RunResult};
 use crate::page::{format_count, format_us};
+use crate::proxy::{Sample, Usage};
 use crate::report::{CellRates, Latency, ProfileReport, rate};
 use crate::timeline::{Operation, Timeline};
 
@@ -35,8 +37,10 @@ pub struct Report {
     pub heartbeats_per_second: f64,
     /// Session renewals per second, by cell.
     pub cells: CellRates,
-    /// Keep-alive frames per second. Each renews many sessions.
+    /// Keep-alive frames per second. Each renews many sessions, or one over gRPC.
     pub frames_per_second: f64,
+    /// Set if the load went through a local proxy.
+    pub proxy: Option<Usage>,
     /// The expected rate: three keep-alives per session per TTL.
     pub target_per_second: f64,
     /// Keep-alive round-trip time.
@@ -63,6 +67,7 @@ impl Report {
             heartbeats_per_second: per_second(result.tally.done_by_cell.values().sum()),
             cells: CellRates::new(&result, cells),
             frames_per_second: per_second(result.tally.keep_alive_frames),
+            proxy: None,
             target_per_second: result.sessions as f64 * 3_000.0 / f64::from(options.fleet.ttl_ms),
             latency: Latency::new(result.tally.histogram(Operation::Heartbeat)),
             gap_ms_max: result.gap_ms_max,
@@ -115,6 +120,7 @@ impl fmt::Display for Report {
             self.gap_ms_max,
             self.sessions_lost
         )?;
+        self.proxy.iter().try_for_each(|usage| writeln!(f, "{usage}"))?;
         self.errors.iter().try_for_each(|(status, count)| writeln!(f, "{status} {count}"))
     }
 }
@@ -129,9 +135,20 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         Fleet::new(&fleet::Options { seconds, ..options.fleet.clone() })?.counting(Operation::Heartbeat);
     let cells = fleet.routes.cells();
     let plan = Plan::new(&fleet, 0, None);
-    let result = fleet
-        .run(move |clients, tally, monitor| Box::new(IdleClients::new(&plan, clients, tally, monitor)))?;
-    Ok(Report::new(options, result, cells))
+    let run = fleet
+        .start_selected(move |clients, tally, monitor| IdleClients::new(&plan, clients, tally, monitor))?;
+    run.sleep_until(run.monitor.started_at());
+    let before = Sample::now();
+    run.measure();
+    let usage = before.zip(Sample::now()).map(|(before, after)| anyhow::Ok(after?.since(&before?)));
+    let mut report = Report::new(options, run.finish()?, cells);
+    match usage.transpose() {
+        Ok(usage) => report.proxy = usage,
+        // Ctrl-C also stops the proxy.
+        Err(_) if is_interrupted() => {}
+        Err(error) => report.timeline.flaws.push(format!("{error:#}")),
+    }
+    Ok(report)
 }
 
 /// Rounds the duration up to whole keep-alive intervals: with a 12 s TTL, 5 s becomes 8 s. Sessions opened

@@ -12,11 +12,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use lockstep_client::core::{CallId, ClientCore, Condition, Event, Outcome, SessionKey, Time};
+use lockstep_client::core::{CallId, Condition, Event, Outcome, SessionKey, Time};
 use lockstep_wire::Nonce;
 use lockstep_wire::rng::Rng;
 
-use super::{Outage, Storm, Workload, exclusive, failure};
+use super::{Outage, Sessions, Storm, Workload, exclusive, failure};
 use crate::clock;
 use crate::fleet::{Fleet, Routes};
 use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
@@ -114,7 +114,7 @@ impl IdleClients {
     }
 
     /// Opens sessions a few at a time, to avoid flooding the cell.
-    fn open_sessions(&mut self, core: &mut ClientCore, now: Time) {
+    fn open_sessions(&mut self, core: &mut impl Sessions, now: Time) {
         while self.starting.len() < STARTING_MAX
             && self.due <= now
             && let Some(client) = self.unopened.pop()
@@ -124,14 +124,14 @@ impl IdleClients {
         }
     }
 
-    fn acquire(&mut self, starting: Starting, core: &mut ClientCore, now: Time) {
+    fn acquire(&mut self, starting: Starting, core: &mut impl Sessions, now: Time) {
         let namespace = self.plan.routes.namespace(self.cell);
         let name = format!("/ls/{namespace}/{:016x}/held-{}", self.plan.run_id, starting.lock);
         let call = core.acquire(starting.session, exclusive(name, WAIT_MS), now);
         self.starting.insert(call, starting);
     }
 
-    fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut ClientCore, now: Time) {
+    fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut impl Sessions, now: Time) {
         let Some(mut starting) = self.starting.remove(&call) else { return };
         if let Outcome::Granted(grant) = outcome {
             // A restarted client is a different holder: the old lease must have expired.
@@ -187,8 +187,8 @@ impl IdleClients {
     }
 }
 
-impl Workload for IdleClients {
-    fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
+impl<C: Sessions> Workload<C> for IdleClients {
+    fn on_event(&mut self, event: Event, core: &mut C, now: Time) {
         if self.is_closing {
             return;
         }
@@ -219,7 +219,7 @@ impl Workload for IdleClients {
         }
     }
 
-    fn on_tick(&mut self, core: &mut ClientCore, now: Time) {
+    fn on_tick(&mut self, core: &mut C, now: Time) {
         if !self.is_closing {
             self.open_sessions(core, now);
         }
@@ -234,7 +234,7 @@ impl Workload for IdleClients {
         Some(self.plan.storm?.outage(self.monitor.started_at(), self.clients_end, self.plan.clients))
     }
 
-    fn on_outage_end(&mut self, core: &mut ClientCore, now: Time) {
+    fn on_outage_end(&mut self, core: &mut C, now: Time) {
         self.recovery = Some((now, u32::try_from(self.ready.len()).expect("a connection has few clients")));
         if self.plan.storm.is_some_and(|storm| storm.is_restart) {
             self.monitor.sessions.fetch_sub(self.ready.len() as u64, Ordering::Relaxed);
@@ -245,7 +245,7 @@ impl Workload for IdleClients {
         }
     }
 
-    fn close(&mut self, core: &mut ClientCore, now: Time) {
+    fn close(&mut self, core: &mut C, now: Time) {
         self.is_closing = true;
         for session in self.ready.keys().chain(self.starting.values().map(|starting| &starting.session)) {
             core.close_session(*session, now);

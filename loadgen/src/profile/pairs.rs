@@ -10,16 +10,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use lockstep_client::core::{
-    AcquireOptions, CallId, ClientCore, Condition, Event, Outcome, SessionKey, Time,
-};
+use lockstep_client::core::{AcquireOptions, CallId, Condition, Event, Outcome, SessionKey, Time};
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{FencingToken, Nonce};
 
 use super::contend::{FifoChecker, Handoff};
-use super::{ClosingClient, Workload, close_sessions, failure};
+use super::{ClosingClient, Sessions, Workload, close_sessions, failure};
 use crate::fleet::{self, Fleet, Progress, Routes};
 use crate::ledger::{ClientIndex, Lease, Ledger, NameIndex};
 use crate::report::Report;
@@ -113,10 +111,11 @@ fn run_fleet(
         ledger: ledger.clone(),
         fifo_checker,
     });
-    let make = move |clients, tally, monitor| Box::new(Pairs::new(&plan, clients, tally, monitor)) as _;
     let cells = fleet.routes.cells();
-    let result = fleet.run_with_callback(make, on_second)?;
-    Ok(Report::new("pairs", &options.fleet, result, cells, &ledger))
+    let run =
+        fleet.start_selected(move |clients, tally, monitor| Pairs::new(&plan, clients, tally, monitor))?;
+    run.measure_with(on_second);
+    Ok(Report::new("pairs", &options.fleet, run.finish()?, cells, &ledger))
 }
 
 /// Parameters shared by all clients of a run.
@@ -246,7 +245,7 @@ impl Pairs {
         }
     }
 
-    fn open(&mut self, at: usize, core: &mut ClientCore, now: Time) {
+    fn open(&mut self, at: usize, core: &mut impl Sessions, now: Time) {
         let nonce = Nonce(self.rng.bytes_16());
         let (session, call) = core.open_session(self.plan.ttl_ms, nonce, now);
         self.clients[at].session = Some(session);
@@ -255,7 +254,7 @@ impl Pairs {
         self.set_state(at, State::Opening { call }, None);
     }
 
-    fn acquire(&mut self, at: usize, core: &mut ClientCore, now: Time) {
+    fn acquire(&mut self, at: usize, core: &mut impl Sessions, now: Time) {
         let Some(session) = self.clients[at].session else { return };
         let name = if self.rng.bool_ppm(self.plan.contended_ppm) {
             let number = self.rng.below_u32(self.plan.names);
@@ -275,14 +274,14 @@ impl Pairs {
         self.set_state(at, State::Acquiring { call, name, since: now, queued: None }, None);
     }
 
-    fn release(&mut self, at: usize, acquire: CallId, core: &mut ClientCore, now: Time) {
+    fn release(&mut self, at: usize, acquire: CallId, core: &mut impl Sessions, now: Time) {
         self.end_lease(at);
         let call = core.release(acquire, now);
         self.by_call.insert(call, at);
         self.set_state(at, State::Releasing { call, since: now }, None);
     }
 
-    fn on_finished(&mut self, at: usize, outcome: Outcome, core: &mut ClientCore, now: Time) {
+    fn on_finished(&mut self, at: usize, outcome: Outcome, core: &mut impl Sessions, now: Time) {
         match (self.clients[at].state, outcome) {
             (State::Opening { .. }, Outcome::Opened { .. }) => {
                 self.monitor.sessions.fetch_add(1, Ordering::Relaxed);
@@ -331,7 +330,7 @@ impl Pairs {
         acquire: CallId,
         name: NameIndex,
         grant: Grant,
-        core: &ClientCore,
+        core: &impl Sessions,
         now: Time,
     ) {
         let token = grant.token;
@@ -419,8 +418,8 @@ impl Pairs {
     }
 }
 
-impl Workload for Pairs {
-    fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
+impl<C: Sessions> Workload<C> for Pairs {
+    fn on_event(&mut self, event: Event, core: &mut C, now: Time) {
         if self.is_closing {
             return;
         }
@@ -445,7 +444,7 @@ impl Workload for Pairs {
         }
     }
 
-    fn on_tick(&mut self, core: &mut ClientCore, now: Time) {
+    fn on_tick(&mut self, core: &mut C, now: Time) {
         while let Some((due, at)) = self.due.first().copied()
             && due <= now
         {
@@ -464,7 +463,7 @@ impl Workload for Pairs {
         self.due.first().map(|(due, _)| *due)
     }
 
-    fn close(&mut self, core: &mut ClientCore, now: Time) {
+    fn close(&mut self, core: &mut C, now: Time) {
         self.is_closing = true;
         self.due.clear();
         (0..self.clients.len()).for_each(|at| self.end_lease(at));

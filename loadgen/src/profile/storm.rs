@@ -136,7 +136,8 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let storm = Storm { after_ms: STORM_DELAY_MS, window_ms: options.window_ms, is_restart: options.restart };
     let plan = Plan::new(&fleet, options.fleet.clients, Some(storm));
     let shared = Arc::clone(&plan);
-    let result = fleet
-        .run(move |clients, tally, monitor| Box::new(IdleClients::new(&shared, clients, tally, monitor)))?;
-    Ok(Report::new(options, result, SafetyCheck::new(&plan.ledger)))
+    let run = fleet
+        .start_selected(move |clients, tally, monitor| IdleClients::new(&shared, clients, tally, monitor))?;
+    run.measure();
+    Ok(Report::new(options, run.finish()?, SafetyCheck::new(&plan.ledger)))
 }

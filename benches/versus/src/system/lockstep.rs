@@ -25,7 +25,7 @@ const KEEP_ALIVE_GAP_MIN: Duration = KEEP_ALIVE_INTERVAL.saturating_sub(Duration
 /// Short enough that two keep-alives are never counted as one.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) struct Lockstep(Cluster);
+pub(crate) struct Lockstep(pub(super) Cluster);
 
 impl Lockstep {
     /// Starts the nodes and waits until every cell has a leader.

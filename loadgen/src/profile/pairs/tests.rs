@@ -1,6 +1,6 @@
 //! Tests the workload with injected events, using a real client core but no server.
 
-use lockstep_client::core::{ClientConfig, Failure, LossReason};
+use lockstep_client::core::{ClientConfig, ClientCore, Failure, LossReason};
 use lockstep_wire::CellId;
 use lockstep_wire::reply::EndReason;
 

@@ -1,0 +1,189 @@
+//! The gRPC connection, and calls that retry as the proto file prescribes.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
+use lockstep_client::TlsOptions;
+use lockstep_client::core::{Failure, LossReason, Outcome};
+use lockstep_proxy::v1::lock_service_client::LockServiceClient;
+use lockstep_proxy::v1::{self, AcquireRequest, CancelRequest, ReleaseRequest};
+use lockstep_tls::rustls::pki_types::pem::PemObject;
+use lockstep_tls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use lockstep_tls::rustls::{self, ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
+use lockstep_wire::FencingToken;
+use lockstep_wire::reply::{EndReason, Grant};
+use tokio::time::{sleep, timeout};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::{Code, Request, Response, Status};
+use tonic_types::StatusExt;
+
+use crate::transport;
+
+/// Time allowed for a call and its retries, besides waiting for a lock.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const RETRY_DELAY_MS: u64 = 100;
+
+pub(super) type Api =
+    LockServiceClient<InterceptedService<Client<HttpsConnector<HttpConnector>, tonic::body::Body>, Bearer>>;
+
+/// Adds the token, if any, to each call.
+#[derive(Clone)]
+pub(super) struct Bearer(Option<AsciiMetadataValue>);
+
+impl Interceptor for Bearer {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(value) = &self.0 {
+            request.metadata_mut().insert("authorization", value.clone());
+        }
+        Ok(request)
+    }
+}
+
+/// The proxy and namespace of one connection.
+#[derive(Clone)]
+pub(super) struct Target {
+    pub(super) endpoint: &'static str,
+    pub(super) tls: Option<&'static ClientConfig>,
+    pub(super) namespace: Rc<str>,
+}
+
+impl Target {
+    /// Returns a client with its own HTTP/2 connection, which it opens and reopens on demand.
+    pub(super) fn connect(&self) -> Api {
+        let credentials = transport::credentials();
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        let unused = || tls_builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+        let config = self.tls.cloned().unwrap_or_else(unused);
+        let mut connector = HttpsConnectorBuilder::new().with_tls_config(config).https_or_http();
+        if let Some(name) = credentials.tls.and_then(|tls| tls.server_name(self.endpoint).ok()) {
+            connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name));
+        }
+        let connector = connector.enable_http2().wrap_connector(tcp);
+        let client = Client::builder(TokioExecutor::new()).http2_only(true).build(connector);
+        let bearer = credentials.token.map(|token| format!("Bearer {}", token.expose()).parse());
+        let bearer = Bearer(bearer.transpose().expect("a token is ASCII"));
+        let origin = format!("{}://{}", if self.tls.is_some() { "https" } else { "http" }, self.endpoint);
+        let origin = origin.parse().expect("the endpoint was validated");
+        LockServiceClient::with_origin(InterceptedService::new(client, bearer), origin)
+    }
+}
+
+#[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than aws-lc")]
+fn tls_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("ring supports TLS 1.3")
+}
+
+/// Builds an ordinary gRPC client's settings. The native client's accept only the certificates of nodes.
+pub(super) fn tls_config(options: &TlsOptions) -> anyhow::Result<ClientConfig> {
+    let read = |path| CertificateDer::pem_file_iter(path)?.collect::<Result<Vec<_>, _>>();
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(read(options.ca.as_ref().context("TLS needs a CA bundle")?)?);
+    let builder = tls_builder().with_root_certificates(roots);
+    Ok(match options.cert.as_ref().zip(options.key.as_ref()) {
+        Some((cert, key)) => {
+            builder.with_client_auth_cert(read(cert)?, PrivateKeyDer::from_pem_file(key)?)?
+        }
+        None => builder.with_no_client_auth(),
+    })
+}
+
+/// Converts an error that the proxy gave a `reason`.
+fn failure(reason: &str, message: &str) -> Failure {
+    match lockstep_wire::Status::ALL.iter().find(|status| status.name() == reason) {
+        Some(lockstep_wire::Status::SessionExpired | lockstep_wire::Status::SessionUnknown) => {
+            Failure::SessionEnded(LossReason::Ended(EndReason::Expired))
+        }
+        Some(status) => Failure::Rejected { status: *status, detail: message.to_owned() },
+        None => Failure::Invalid { detail: format!("{reason}: {message}") },
+    }
+}
+
+/// Repeats `attempt` until it has a final result, for at most [`CALL_TIMEOUT`] plus `wait_ms`. An attempt
+/// returns `None` to be repeated at once.
+async fn repeat<T>(
+    wait_ms: u32,
+    mut attempt: impl AsyncFnMut() -> Result<Option<T>, Status>,
+) -> Result<T, Failure> {
+    let mut last_error = "the proxy did not reply".to_owned();
+    let attempts = async {
+        loop {
+            let status = match attempt().await {
+                Ok(Some(reply)) => return Ok(reply),
+                Ok(None) => continue,
+                Err(status) => status,
+            };
+            let details = status.get_error_details();
+            let delay = details.retry_info().and_then(|info| info.retry_delay);
+            // Transport errors have no details.
+            if let Some(info) = details.error_info()
+                && delay.is_none()
+                && status.code() != Code::Unavailable
+            {
+                return Err(failure(&info.reason, status.message()));
+            }
+            status.message().clone_into(&mut last_error);
+            sleep(delay.unwrap_or(Duration::from_millis(RETRY_DELAY_MS))).await;
+        }
+    };
+    let result = timeout(CALL_TIMEOUT + Duration::from_millis(wait_ms.into()), attempts).await;
+    result.unwrap_or(Err(Failure::OutcomeUnknown { last_error }))
+}
+
+/// Performs a call that does not wait for a lock.
+pub(super) async fn unary<T>(
+    mut attempt: impl AsyncFnMut() -> Result<Response<T>, Status>,
+) -> Result<T, Failure> {
+    repeat(0, async || Ok(Some(attempt().await?.into_inner()))).await
+}
+
+pub(super) async fn acquire(mut api: Api, request: &AcquireRequest) -> Outcome {
+    let result = repeat(request.wait_ms, async || {
+        let reply = api.acquire(request.clone()).await?.into_inner();
+        Ok((reply.outcome() != v1::Outcome::Queued).then_some(reply.grant))
+    });
+    match result.await {
+        Ok(Some(grant)) => Outcome::Granted(Grant {
+            token: FencingToken(grant.token),
+            fence: FencingToken(grant.fence),
+            slot: 0,
+            hold_left_ms: 0,
+            holders: grant.holders,
+            is_release_requested: grant.release_requested,
+        }),
+        Ok(None) => Outcome::TimedOut,
+        Err(failure) => {
+            if matches!(failure, Failure::OutcomeUnknown { .. }) {
+                let cancel =
+                    CancelRequest { session: request.session.clone(), request_id: request.request_id };
+                let _ = unary(async || api.cancel(cancel.clone()).await).await;
+            }
+            Outcome::Failed(failure)
+        }
+    }
+}
+
+pub(super) async fn release(mut api: Api, request: ReleaseRequest) -> Outcome {
+    let mut attempts = 0;
+    let result = unary(async || {
+        attempts += 1;
+        api.release(request.clone()).await
+    });
+    match result.await {
+        // An earlier attempt may have released it.
+        Ok(reply) if reply.released || attempts > 1 => Outcome::Released,
+        Ok(_) => Outcome::StaleToken,
+        Err(failure) => Outcome::Failed(failure),
+    }
+}
