@@ -429,7 +429,7 @@ impl Client {
     pub async fn status(&self, cell: CellId) -> Result<StatusInfo, Error> {
         let operation = format!("querying the status of cell {cell}");
         match self.query_cell(cell, Query::Status, &operation).await? {
-            Outcome::Status(status) => Ok(status),
+            Outcome::Status(status) => Ok(*status),
             other => Err(unexpected_outcome(&operation, &other)),
         }
     }

@@ -35,7 +35,7 @@ pub async fn status_of(
     let operation = format!("querying {endpoint} for the status of cell {cell}");
     let config = pinned_config(endpoint, (cluster, cell), timeout)?;
     match query_once(config, Query::Status, &operation, credentials).await? {
-        Outcome::Status(status) => Ok(status),
+        Outcome::Status(status) => Ok(*status),
         other => Err(unexpected_outcome(&operation, &other)),
     }
 }

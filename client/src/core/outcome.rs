@@ -196,7 +196,7 @@ pub enum Outcome {
         was_held: bool,
     },
     /// The cell's status.
-    Status(StatusInfo),
+    Status(Box<StatusInfo>),
     /// The cell's membership.
     Members(MembersInfo),
     /// The membership change is in effect.

@@ -205,7 +205,7 @@ impl Query {
                 released: released.iter().map(str::to_owned).collect(),
             },
             (Query::EndGracePeriod, Reply::Done) => Outcome::Done,
-            (Query::Status, Reply::Status(view)) => Outcome::Status((*view).into()),
+            (Query::Status, Reply::Status(view)) => Outcome::Status(Box::new((*view).into())),
             (Query::Members, Reply::Members(view)) => {
                 Outcome::Members(MembersInfo::from_wire(cluster, *view))
             }
