@@ -120,7 +120,7 @@ fn client_backs_off_after_failure() {
     assert_eq!(harness.error("TIMED_OUT"), 1);
     harness.tick();
     assert!(matches!(harness.state(0), State::Ready), "still backing off");
-    let due = harness.pairs.deadline().expect("a retry is scheduled");
+    let due = <Pairs as Workload>::deadline(&harness.pairs).expect("a retry is scheduled");
     assert!(due >= harness.now.plus_ms(BACKOFF_MS) && due < harness.now.plus_ms(2 * BACKOFF_MS));
     harness.now = due;
     harness.tick();
@@ -137,7 +137,7 @@ fn lost_session_is_counted_and_reopened() {
     assert_eq!(harness.pairs.monitor.sessions.load(Ordering::Relaxed), 1);
     harness.grant(1, 6);
     assert_eq!(harness.violations(), 0, "a lost session's lease has ended");
-    harness.now = harness.pairs.deadline().expect("a reopen is scheduled");
+    harness.now = <Pairs as Workload>::deadline(&harness.pairs).expect("a reopen is scheduled");
     harness.tick();
     assert!(matches!(harness.state(0), State::Opening { .. }));
     assert_ne!(harness.pairs.clients[0].session, lost);
@@ -181,7 +181,7 @@ fn close_stops_requests_and_records_oldest_pending() {
     harness.now = harness.now.plus_ms(300);
     harness.grant(0, 5);
     harness.pairs.close(&mut harness.core, harness.now);
-    assert_eq!(harness.pairs.deadline(), None);
+    assert_eq!(<Pairs as Workload>::deadline(&harness.pairs), None);
     assert_eq!(harness.pairs.tally.borrow().pending_ms_max, 300);
     while let Some(event) = harness.core.poll_event() {
         harness.pairs.on_event(event, &mut harness.core, harness.now);
