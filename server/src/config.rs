@@ -13,6 +13,7 @@ use lockstep_wire::NodeId;
 use lockstep_wire::limit::MEMBERS_MAX;
 use serde::Deserialize;
 
+use crate::backup::BackupConfig;
 use crate::node::{NodeAddress, NodeConfig, Timing};
 
 /// An error loading the configuration.
@@ -65,6 +66,8 @@ pub struct ServeConfig {
     pub tls: Option<ServerOptions>,
     /// Whether plaintext is allowed on addresses other than loopback.
     pub is_insecure: bool,
+    /// The backup schedule, if any.
+    pub backup: Option<BackupConfig>,
     /// The embedded proxy, if any.
     pub proxy: Option<ProxyTable>,
 }
@@ -100,6 +103,8 @@ struct ConfigFile {
     #[serde(default)]
     insecure: bool,
     tls: Option<ServerOptions>,
+    /// Parsed separately, because a parser error quotes its line, which may be a misplaced secret.
+    backup: Option<toml::Table>,
     proxy: Option<ProxyTable>,
     nodes: Vec<NodeTable>,
 }
@@ -241,7 +246,9 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
     if let Some(proxy) = &file.proxy {
         http_hosts.push(split_address("proxy.listen", &proxy.listen)?.0.to_owned());
     }
+    let backup = file.backup.map(|table| BackupConfig::parse(table, &own.client, file.tls.as_ref()));
     Ok(ServeConfig {
+        backup: backup.transpose().or_else(|reason| invalid("backup", reason))?,
         node,
         io,
         client,
@@ -421,6 +428,22 @@ mod tests {
             assert_ne!(text, VALID);
             let message = error_message(&text);
             assert!(message.contains(key), "{key} is not named in: {message}");
+        }
+    }
+
+    #[test]
+    fn backup_errors_name_the_key_but_no_secret() {
+        for (table, key) in [
+            ("keep = 3", "`url`"),
+            ("url = '/backup'", "`url`"),
+            ("url = 's3://key:hunter2@bucket'", "`url`"),
+            ("url = 's3://bucket'\nsecret_key = 'hunter2'", "`secret_key`"),
+            ("url = 's3://bucket'\nkeep = 0", "`keep`"),
+            ("url = 's3://bucket'\ninterval = '0s'", "`interval`"),
+            ("url = 's3://bucket'\ntimeout = 'never'", "`timeout`"),
+        ] {
+            let message = error_message(&format!("{VALID}[backup]\n{table}"));
+            assert!(message.contains(key) && !message.contains("hunter2"), "{table}: {message}");
         }
     }
 }

@@ -7,7 +7,7 @@ use clap::Args;
 use lockstep_cli::print;
 use lockstep_server::node::check_host;
 use lockstep_server::{
-    IoMode, LockedDirectory, Node, NodeError, Ports, config, control, proxy, resolve_listen_address,
+    IoMode, LockedDirectory, Node, NodeError, Ports, backup, config, control, proxy, resolve_listen_address,
 };
 use lockstep_tls::ServerTls;
 
@@ -96,6 +96,9 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         }
         None => "none".to_owned(),
     };
+    if let Some(config) = settings.backup {
+        backup::schedule(config, running.status_handle())?;
+    }
     let proxy =
         proxy_listener.zip(proxy_config).map(|(listener, config)| proxy::embed(&running, listener, config));
     let proxy = proxy.transpose().context("cannot start the proxy")?;
