@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 pub use lockstep_wire::policy::{Permission, Policy, PolicyId, Principal, PrincipalId, Quotas, TokenHash};
-use lockstep_wire::{CellId, SessionName};
+pub use lockstep_wire::route::{AbortReason, NamespaceRow, Route, RouteState};
+use lockstep_wire::{CellId, SessionName, routing_name};
 pub use lockstep_wire::{NodeId, SnapshotId, Term};
 
 use crate::client::Client;
@@ -14,6 +15,7 @@ pub use crate::core::{
 use crate::core::{DelayInfo, HolderInfo, LossReason, Outcome, Query};
 use crate::error::Error;
 pub use crate::probe::*;
+use crate::route::Redirects;
 use crate::session::{ClosedSessionInfo, unexpected_outcome};
 
 /// A paginated list from one cell. Pages are fetched on demand.
@@ -33,6 +35,23 @@ impl Pages {
     /// # Errors
     /// Fails if the cell is unavailable or the list does not exist. Calling again retries the same page.
     pub async fn next(&mut self) -> Result<Option<PageInfo>, Error> {
+        let mut redirects = Redirects::default();
+        loop {
+            let result = self.next_in_cell().await;
+            let path = match &self.listing {
+                Listing::Locks { path }
+                | Listing::Holders { name: path }
+                | Listing::Waiters { name: path } => path,
+                Listing::Sessions | Listing::Claims { .. } => return result,
+            };
+            let Err(error) = result else { return result };
+            self.client.follow(path, error, &mut redirects).await?;
+            // Nothing that the old cell listed has survived the move.
+            (self.cell, self.after) = (self.client.cell(&routing_name(path)).await?, Some(Vec::new()));
+        }
+    }
+
+    async fn next_in_cell(&mut self) -> Result<Option<PageInfo>, Error> {
         let Some(after) = self.after.clone() else { return Ok(None) };
         let operation = format!("listing cell {}", self.cell);
         let query = Query::List { listing: self.listing.clone(), after };
@@ -47,7 +66,8 @@ impl Pages {
 }
 
 impl Client {
-    /// Starts a paginated list. Use [`Client::cell`] to find the cell that owns a lock.
+    /// Starts a paginated list. Use [`Client::cell`] to find the cell that owns a lock. A list of one
+    /// namespace starts over in its new cell if it was moved.
     pub fn list(&self, cell: CellId, listing: Listing) -> Pages {
         Pages { client: self.clone(), cell, listing, after: Some(Vec::new()) }
     }

@@ -19,6 +19,7 @@ use crate::error::{Error, ErrorKind};
 use crate::host::{self, Host};
 use crate::lock::{BACKOFF_MAX, Lock};
 use crate::probe::{discover, start_probes};
+use crate::route::{Router, SharedRoutes};
 use crate::session::{Session, unexpected_outcome};
 use crate::watch::{Observer, Watch};
 
@@ -147,6 +148,8 @@ struct Shared {
     config: Config,
     /// Indexed by cell id. Unset until the cluster is discovered.
     cells: OnceLock<Vec<Cell>>,
+    /// Set just before `cells`.
+    router: Router,
     /// Held during discovery. Stores the latest failure, which callers that were waiting for it share.
     discovery: Mutex<Option<(Time, Error)>>,
     /// The drivers of an unfinished discovery. A caller that times out reads their errors.
@@ -195,8 +198,8 @@ impl Client {
     }
 
     pub(crate) fn new(host: Arc<dyn Host>, config: Config) -> Client {
-        let (owners, cells, discovery, probes, closed) = Default::default();
-        Client(Arc::new(Shared { host, owners, config, cells, discovery, probes, closed }))
+        let (owners, cells, router, discovery, probes, closed) = Default::default();
+        Client(Arc::new(Shared { host, owners, config, cells, router, discovery, probes, closed }))
     }
 
     /// Returns the cells, discovering the cluster first if necessary.
@@ -249,12 +252,23 @@ impl Client {
         });
         let cell = |handle| Cell { handle, sessions: Mutex::default() };
         self.0.cells.get_or_init(|| {
-            start(self.host(), configs.collect(), cells, &config.credentials).into_iter().map(cell).collect()
+            let routes = SharedRoutes::new(cells);
+            let handles = start(self.host(), configs.collect(), Some(&routes), &config.credentials);
+            self.0.router.get_or_init(|| (routes, handles.iter().map(Handle::commands).collect()));
+            handles.into_iter().map(cell).collect()
         });
     }
 
     pub(crate) fn host(&self) -> &Arc<dyn Host> {
         &self.0.host
+    }
+
+    pub(crate) fn router(&self) -> &Router {
+        &self.0.router
+    }
+
+    pub(crate) fn call_timeout(&self) -> Duration {
+        self.0.config.call_timeout
     }
 
     pub(crate) fn owners(&self) -> &Owners {
@@ -368,7 +382,8 @@ impl Client {
 
     /// Returns a shared session with spare capacity in the cell that owns `name`.
     pub(crate) async fn session(&self, name: &str) -> Result<Session, Error> {
-        let mut sessions = self.cell_of(name).await?.sessions.lock().await;
+        let cell = self.cell_of(name).await?;
+        let mut sessions = cell.sessions.lock().await;
         sessions.retain(|session| !matches!(session.condition(), Condition::Ended(_)));
         if let Some(index) = sessions.iter().position(Session::has_capacity) {
             let session = sessions[index].clone();
@@ -377,7 +392,7 @@ impl Client {
             sessions.retain(|session| indices.next() <= Some(index) || !session.is_unused());
             return Ok(session);
         }
-        let session = self.open_session(name, self.0.config.ttl).await?;
+        let session = open_session(&cell.handle, ttl_ms(self.0.config.ttl)?).await?;
         sessions.push(session.clone());
         Ok(session)
     }
@@ -391,11 +406,11 @@ impl Client {
     /// session.
     pub async fn open_session(&self, name: &str, ttl: Duration) -> Result<Session, Error> {
         let ttl_ms = ttl_ms(ttl)?;
-        let handle = &self.cell_of(name).await?.handle;
-        let mut nonce = [0; 16];
-        fill_random(&mut nonce)?;
-        let nonce = Nonce(nonce);
-        handle.request("opening a session", |reply| Command::Open { ttl_ms, nonce, reply }).await
+        match self.locate_for(name, "opening a session").await {
+            // The session may be meant for other names. An acquire reports the denial.
+            Ok(_) | Err(Error::Rejected { .. }) => open_session(self.driver(name).await?, ttl_ms).await,
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns a lock's holders and waiters.
@@ -405,7 +420,7 @@ impl Client {
     /// Fails if the name is invalid or the cell is unavailable.
     pub async fn get(&self, name: &str) -> Result<LockInfo, Error> {
         let query = Query::Lock { name: name.to_owned() };
-        match self.query(name, query, &format!("reading {name}")).await? {
+        match self.query(name, query, &format!("reading {name}")).await?.1 {
             Outcome::Lock(lock) => Ok(lock),
             other => Err(unexpected_outcome("reading a lock", &other)),
         }
@@ -433,18 +448,13 @@ impl Client {
         self.connected().await.map(count)
     }
 
-    /// Returns the cell that owns `name`.
+    /// Returns the cell that owns `name`, as far as this client knows. [`Client::locate`] asks the cluster.
     ///
     /// # Errors
     ///
     /// Fails if the name is invalid, or like [`Client::cells`].
     pub async fn cell(&self, name: &str) -> Result<CellId, Error> {
-        Ok(parse_name(name)?.cell(self.cells().await?))
-    }
-
-    /// Queries the cell that owns `name`.
-    async fn query(&self, name: &str, query: Query, operation: &str) -> Result<Outcome, Error> {
-        self.cell_of(name).await?.handle.query(query, operation).await
+        Ok(route(parse_name(name)?, self.connected().await?))
     }
 
     pub(crate) async fn query_cell(
@@ -485,13 +495,24 @@ impl Client {
     }
 }
 
+async fn open_session(handle: &Handle, ttl_ms: u32) -> Result<Session, Error> {
+    let mut nonce = [0; 16];
+    fill_random(&mut nonce)?;
+    let nonce = Nonce(nonce);
+    handle.request("opening a session", |reply| Command::Open { ttl_ms, nonce, reply }).await
+}
+
 pub(crate) fn parse_name(name: &str) -> Result<Name<'_>, Error> {
     Name::parse(name)
         .map_err(|error| Error::Invalid { operation: format!("{name:?}"), detail: error.to_string() })
 }
 
 fn owner_of<'a>(name: Name<'_>, cells: &'a [Cell]) -> &'a Cell {
-    &cells[usize::from(name.cell(count(cells)).0)]
+    &cells[usize::from(route(name, cells).0)]
+}
+
+fn route(name: Name<'_>, cells: &[Cell]) -> CellId {
+    cells[0].handle.routes().expect("a client's drivers share its routes").cell(name.as_str())
 }
 
 fn count(cells: &[Cell]) -> u16 {

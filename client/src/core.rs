@@ -23,6 +23,7 @@ mod outcome;
 mod policy;
 mod query;
 mod reply;
+mod routes;
 mod send;
 mod session;
 #[cfg(test)]
@@ -42,6 +43,7 @@ pub use leases::{LEASE_CALLS_MAX, LeaseCall, LeaseGrant, LeaseOperation, LeaseOp
 pub use outcome::{Action, CallId, Condition, ConnectionId, Event, Failure, LossReason, Outcome, SessionKey};
 pub use policy::{PolicyInfo, PolicyQuery};
 pub use query::Query;
+pub use routes::Routes;
 pub use time::Time;
 pub use view::{
     ChunkInfo, ClaimInfo, DelayInfo, HolderInfo, Listing, LockInfo, LockSummary, MemberDetailInfo,

@@ -24,6 +24,7 @@ use crate::hold::{Hold, HoldState, LossNotifier};
 use crate::host::Host;
 use crate::operation::Operation;
 use crate::process::Process;
+use crate::route::SharedRoutes;
 use crate::session::{Session, SessionState};
 use crate::socket::{SocketEvent, Sockets};
 use crate::watch::{Publishers, WatchCommand};
@@ -122,8 +123,8 @@ pub(crate) struct HandleInner {
     commands: mpsc::UnboundedSender<Command>,
     /// The process that connected. A forked child cannot use its sessions.
     process: Process,
-    /// Number of cells in the cluster, or 0 if not needed.
-    cells: u16,
+    /// `None` for handles that do not route by name.
+    routes: Option<SharedRoutes>,
     member_list: MemberList,
 }
 
@@ -141,10 +142,10 @@ impl Handle {
     fn new(
         host: Arc<dyn Host>,
         commands: mpsc::UnboundedSender<Command>,
-        cells: u16,
+        routes: Option<SharedRoutes>,
         member_list: MemberList,
     ) -> Handle {
-        Handle(Arc::new(HandleInner { host, commands, process: Process::current(), cells, member_list }))
+        Handle(Arc::new(HandleInner { host, commands, process: Process::current(), routes, member_list }))
     }
 
     pub(crate) fn commands(&self) -> mpsc::UnboundedSender<Command> {
@@ -155,9 +156,8 @@ impl Handle {
         &*self.0.host
     }
 
-    /// Returns the number of cells, or 0 for handles that do not route by name.
-    pub(crate) fn cells(&self) -> u16 {
-        self.0.cells
+    pub(crate) fn routes(&self) -> Option<&SharedRoutes> {
+        self.0.routes.as_ref()
     }
 
     pub(crate) fn is_forked(&self) -> bool {
@@ -210,13 +210,13 @@ pub(crate) type MemberList = watch::Sender<Vec<String>>;
 pub(crate) fn start(
     host: &Arc<dyn Host>,
     configs: Vec<ClientConfig>,
-    cells: u16,
+    routes: Option<&SharedRoutes>,
     credentials: &Credentials,
 ) -> Vec<Handle> {
     let member_list = watch::Sender::new(Vec::new());
     let spawn = |config| {
         let (commands, inbox) = mpsc::unbounded_channel();
-        let handle = Handle::new(Arc::clone(host), commands, cells, member_list.clone());
+        let handle = Handle::new(Arc::clone(host), commands, routes.cloned(), member_list.clone());
         let config = ClientConfig { token: credentials.token.clone(), ..config };
         let driver = Driver::new(config, inbox, &handle.0, credentials.clone());
         host.runtime().spawn(driver.run());

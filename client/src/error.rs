@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lockstep_wire::reply::EndReason;
+use lockstep_wire::route::Route;
 use lockstep_wire::{ClusterId, FencingToken, Status};
 
 use crate::core::{Failure, LossReason};
@@ -159,11 +160,20 @@ pub enum Error {
         /// The token.
         token: FencingToken,
     },
-    /// The lock and the session belong to different cells.
+    /// The lock and the session belong to different cells, possibly because the namespace was moved.
     #[error("{name} is not in this session's cell; use a session opened for that name")]
     WrongCell {
         /// The lock.
         name: String,
+    },
+    /// The request named a cell that does not own the namespace. Calls that choose the cell themselves follow
+    /// the redirect instead of returning this.
+    #[error("{operation}: the namespace is in cell {}; not executed, safe to retry", route.cell)]
+    Moved {
+        /// The attempted operation.
+        operation: String,
+        /// The newest route that the cell knows.
+        route: Route,
     },
     /// The endpoints now belong to another cluster, for example after `lockstep dev` restarted without
     /// `--data`. The client never switches clusters, because fences of different clusters are not comparable.
@@ -227,6 +237,7 @@ impl Error {
         match failure {
             Failure::Invalid { detail } => Error::Invalid { operation, detail },
             Failure::Rejected { status, detail } => Error::Rejected { operation, status, detail },
+            Failure::Moved(route) => Error::Moved { operation, route },
             Failure::SessionEnded(reason) => Error::SessionEnded { operation, reason },
             Failure::NotExecuted { last_error } => Error::Unavailable { operation, last_error },
             Failure::OutcomeUnknown { last_error } => {
@@ -262,9 +273,10 @@ impl Error {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Error::Busy { .. } | Error::OwnerWaiting { .. } | Error::TimedOut { .. } => ErrorKind::Busy,
-            Error::Unavailable { .. } | Error::NoSpace { .. } | Error::Backlog { .. } => {
-                ErrorKind::Unavailable
-            }
+            Error::Unavailable { .. }
+            | Error::NoSpace { .. }
+            | Error::Backlog { .. }
+            | Error::Moved { .. } => ErrorKind::Unavailable,
             Error::Rejected { status: Status::QuotaExceeded, .. } => ErrorKind::Unavailable,
             Error::OutcomeUnknown { .. } => ErrorKind::OutcomeUnknown,
             Error::Lost { .. }

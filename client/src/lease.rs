@@ -14,6 +14,7 @@ use crate::driver::{Command, Handle};
 use crate::election::unless;
 use crate::error::{Error, ErrorKind};
 use crate::lock::{BACKOFF_MAX, BACKOFF_MIN, Lock};
+use crate::route::Redirects;
 use crate::session::{TICKETS, unexpected_outcome};
 
 /// The random secret that identifies a lease. Any process that has it can renew or release the lease.
@@ -149,6 +150,16 @@ impl LeaseBuilder {
     }
 
     async fn attempt(&self, deadline: Time) -> Result<Lease, Error> {
+        let ((name, _), mut redirects) = (self.lock.single("a lease")?, Redirects::default());
+        loop {
+            match self.attempt_in_cell(deadline).await {
+                Ok(lease) => return Ok(lease),
+                Err(error) => self.lock.client.follow(name, error, &mut redirects).await?,
+            }
+        }
+    }
+
+    async fn attempt_in_cell(&self, deadline: Time) -> Result<Lease, Error> {
         let (client, (name, mode)) = (&self.lock.client, self.lock.single("a lease")?);
         let AcquireOptions { name, mode, wait_ms, value, timing } =
             self.lock.options(name, mode, client.host().until(deadline));
@@ -159,7 +170,7 @@ impl LeaseBuilder {
             None => (LeaseKey::generate()?, LeaseOperation::Acquire(options)),
         };
         let timeout_at = client.host().now().plus_validity(wait_ms);
-        match client.call_lease(&name, &key, operation).await? {
+        match client.call_lease_in_cell(&name, &key, operation).await? {
             Outcome::Leased(grant) => Ok(Lease { client: client.clone(), name, key, grant }),
             Outcome::TimedOut if self.lock.wait.is_zero() => Err(Error::Busy { name }),
             // The wait was not refreshed in time, because of a pause or a partition.
@@ -320,6 +331,21 @@ impl Client {
     }
 
     async fn call_lease(
+        &self,
+        name: &str,
+        key: &LeaseKey,
+        operation: LeaseOperation,
+    ) -> Result<Outcome, Error> {
+        let mut redirects = Redirects::default();
+        loop {
+            match self.call_lease_in_cell(name, key, operation.clone()).await {
+                Ok(outcome) => return Ok(outcome),
+                Err(error) => self.follow(name, error, &mut redirects).await?,
+            }
+        }
+    }
+
+    async fn call_lease_in_cell(
         &self,
         name: &str,
         key: &LeaseKey,

@@ -65,6 +65,7 @@ mod operation;
 mod policy;
 mod probe;
 mod process;
+mod route;
 mod socket;
 #[cfg(test)]
 mod tests;

@@ -21,6 +21,7 @@ use crate::core::{AcquireOptions, Time};
 use crate::error::{Error, ErrorKind};
 use crate::guard::{LockGuard, LockHandle};
 use crate::hold::HoldState;
+use crate::route::Redirects;
 use crate::session::{Hold, Session};
 
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -208,7 +209,7 @@ impl Lock {
     /// See [`Session::acquire`]. Also fails for several locks or a reentrant one.
     pub async fn acquire_in(self, session: &Session) -> Result<Hold, Error> {
         let (name, mode) = self.single("`acquire_in`")?;
-        session.acquire_with(self.options(name, mode, self.wait), HoldState::new(name)).await
+        session.acquire_here(self.options(name, mode, self.wait)).await
     }
 
     /// Validates the options for a `feature` that supports only a single, non-reentrant lock.
@@ -258,12 +259,13 @@ impl Lock {
     /// Acquires one lock, retrying transient errors until `deadline`.
     async fn acquire_one(&self, name: &str, mode: Mode, deadline: Time) -> Result<Hold, Error> {
         let host = self.client.host();
-        let mut backoff = BACKOFF_MIN;
+        let (mut backoff, mut redirects) = (BACKOFF_MIN, Redirects::default());
         loop {
             let error = match self.try_one(name, mode, deadline).await {
                 Ok(hold) => return Ok(hold),
                 Err(error) => error,
             };
+            let Err(error) = self.client.follow(name, error, &mut redirects).await else { continue };
             if self.client.is_closed() {
                 return Err(Error::Closed { operation: format!("acquiring {name}") });
             }

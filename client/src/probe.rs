@@ -104,7 +104,7 @@ pub(crate) fn start_probes(
 ) -> Result<Vec<Handle>, Error> {
     let configs =
         endpoints.iter().map(|endpoint| pinned_config(endpoint, (ClusterId::default(), FIRST_CELL), timeout));
-    Ok(start(&system()?, configs.collect::<Result<_, _>>()?, 0, credentials))
+    Ok(start(&system()?, configs.collect::<Result<_, _>>()?, None, credentials))
 }
 
 /// Like [`cluster_at`], but also returns the index of the responding endpoint.
@@ -221,7 +221,7 @@ impl SnapshotDownload {
             attempt_timeout_ms: call_timeout_ms(SNAPSHOT_TIMEOUT),
             ..pinned_config("", (cluster, cell), SNAPSHOT_TIMEOUT)?
         };
-        let mut handles = start(&system()?, vec![config], 0, credentials);
+        let mut handles = start(&system()?, vec![config], None, credentials);
         let handle = handles.pop().expect("one configuration has one handle");
         Ok(SnapshotDownload { handle, operation })
     }
@@ -298,5 +298,5 @@ async fn query_once(
     operation: &str,
     credentials: &Credentials,
 ) -> Result<Outcome, Error> {
-    start(&system()?, vec![config], 0, credentials)[0].query(query, operation).await
+    start(&system()?, vec![config], None, credentials)[0].query(query, operation).await
 }

@@ -6,6 +6,9 @@
 //!
 //! A session closes when its last clone and last [`Hold`] are dropped. Dropping an acquire's future cancels
 //! the acquire.
+//!
+//! A session stays in its cell. If a namespace is moved, its acquires fail with [`Error::WrongCell`], and the
+//! caller must open a new session.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -14,7 +17,7 @@ use std::time::Duration;
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
-use lockstep_wire::{CellId, Name, SessionId, SessionName};
+use lockstep_wire::{CellId, SessionId, SessionName};
 use tokio::sync::watch;
 
 use crate::core::{AcquireOptions, Failure, LossReason, Outcome, SessionKey};
@@ -195,7 +198,19 @@ impl Session {
             value: Vec::new(),
             timing: HoldOptions::NONE,
         };
-        self.acquire_with(options, HoldState::new(name)).await
+        self.acquire_here(options).await
+    }
+
+    /// Acquires a lock in this session's cell. After a redirect, the client's next session opens in the new one.
+    pub(crate) async fn acquire_here(&self, options: AcquireOptions) -> Result<Hold, Error> {
+        let state = HoldState::new(&options.name);
+        match (self.acquire_with(options, Arc::clone(&state)).await, self.handle().routes()) {
+            (Err(Error::Moved { route, .. }), Some(routes)) => {
+                routes.learn(&state.name, route);
+                Err(Error::WrongCell { name: state.name.clone() })
+            }
+            (result, _) => result,
+        }
     }
 
     /// Acquires a lock and reports its progress in `state`.
@@ -204,11 +219,8 @@ impl Session {
         options: AcquireOptions,
         state: Arc<HoldState>,
     ) -> Result<Hold, Error> {
-        let name = &options.name;
         let operation = Operation::Acquire(Arc::clone(&state));
-        if Name::parse(name).is_ok_and(|name| name.cell(self.handle().cells()) != self.0.state.cell) {
-            return Err(Error::WrongCell { name: name.clone() });
-        }
+
         if let Condition::Ended(reason) = self.condition() {
             return Err(Error::SessionEnded { operation: operation.to_string(), reason });
         }

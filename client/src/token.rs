@@ -30,23 +30,24 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`Error::AmbiguousToken`] if `session` is `None` and a shared or semaphore hold has the token.
-    /// Also fails if the name is invalid, the session is in another cell, or the cell is unavailable.
+    /// Also fails if the name is invalid or the cell is unavailable.
     pub async fn check(
         &self,
         name: &str,
         token: FencingToken,
         session: Option<SessionName>,
     ) -> Result<TokenInfo, Error> {
-        let (cell, operation) = (self.cell(name).await?, format!("checking a token of {name}"));
-        if session.is_some_and(|session| session.cell != cell) {
-            return Err(Error::WrongCell { name: name.to_owned() });
-        }
+        let (operation, session_cell) =
+            (format!("checking a token of {name}"), session.map(|session| session.cell));
         // On the wire, session 0 matches any session.
         let session = session.map_or(SessionId(0), |session| session.id);
         let read = || async {
             let query = Query::Token { name: name.to_owned(), token, session };
-            match self.query_cell(cell, query, &operation).await? {
+            let (cell, outcome) = self.query(name, query, &operation).await?;
+            match outcome {
                 Outcome::Checked { is_current, latest_token, fence_floor } => {
+                    // A session of another cell can only have held the lock before a move.
+                    let is_current = is_current && session_cell.is_none_or(|other| other == cell);
                     Ok(TokenInfo { is_current, latest_token, fence_floor })
                 }
                 other => Err(unexpected_outcome(&operation, &other)),

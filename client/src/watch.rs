@@ -8,11 +8,13 @@ mod publisher;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use lockstep_wire::Name;
+use lockstep_wire::route::Route;
 use tokio::sync::{mpsc, watch};
 
 use self::publisher::Publisher;
@@ -22,6 +24,8 @@ use crate::core::{Batch, Change, HoldInfo, HoldSet, Time, WatchId};
 use crate::driver::Command;
 use crate::election::unless;
 use crate::error::Error;
+use crate::host::Host;
+use crate::route::{Redirects, Router};
 
 /// A stream of lock changes. Dropping it cancels the watch.
 ///
@@ -38,6 +42,19 @@ pub struct Watch {
     last_contact: watch::Receiver<Time>,
     /// The error that ended the watch.
     error: Option<Error>,
+    /// `None` once the watch has ended.
+    resume: Option<Resume>,
+}
+
+/// What a watch needs to start again in another cell.
+#[derive(Debug)]
+struct Resume {
+    host: Arc<dyn Host>,
+    router: Router,
+    path: String,
+    is_prefix: bool,
+    last_contact: watch::Sender<Time>,
+    redirects: Redirects,
 }
 
 impl Watch {
@@ -47,13 +64,20 @@ impl Watch {
         path: &str,
         is_prefix: bool,
     ) -> Watch {
-        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-        let id = WatchId(NEXT_ID.fetch_add(1, Ordering::Relaxed));
+        let id = next_id();
         let (sender, batches) = mpsc::unbounded_channel();
         let (contact, last_contact) = watch::channel(client.host().now());
+        let resume = Resume {
+            host: Arc::clone(client.host()),
+            router: Arc::clone(client.router()),
+            path: path.to_owned(),
+            is_prefix,
+            last_contact: contact.clone(),
+            redirects: Redirects::default(),
+        };
         let publisher =
             Publisher { path: path.to_owned(), is_prefix, batches: sender, last_contact: contact };
-        let mut watch = Watch { id, driver: None, batches, last_contact, error: None };
+        let mut watch = Watch { id, driver: None, batches, last_contact, error: None, resume: Some(resume) };
         match name.map(|name| (name, client.driver_of(name))) {
             Ok((_, Some(handle))) if handle.is_forked() => {
                 publisher.fail(|operation| Error::Forked { operation })
@@ -63,15 +87,9 @@ impl Watch {
                 watch.notify(WatchCommand::Start(publisher));
             }
             Ok((name, None)) => {
-                let (relay, commands) = mpsc::unbounded_channel();
-                watch.driver = Some(relay);
-                client.host().runtime().spawn(start_lazily(
-                    client.clone(),
-                    name.to_string(),
-                    id,
-                    publisher,
-                    commands,
-                ));
+                let (lazy, name) = (client.clone(), name.to_string());
+                let driver = async move { Ok(lazy.wait_for_driver(&name).await?.commands()) };
+                watch.start_later(&**client.host(), publisher, driver);
             }
             Err(error) => publisher.fail(|_| error),
         }
@@ -101,9 +119,52 @@ impl Watch {
         let result = ready!(self.batches.poll_recv(cx)).unwrap_or_else(stopped);
         match &result {
             Ok(batch) => self.notify(WatchCommand::Consumed { bytes: batch.size_bytes() }),
-            Err(error) => (self.error, self.driver) = (Some(error.clone()), None),
+            Err(Error::Moved { route, .. }) => {
+                self.follow(*route);
+                return self.poll_batch(cx);
+            }
+            Err(error) => (self.error, self.driver, self.resume) = (Some(error.clone()), None, None),
         }
         Poll::Ready(result)
+    }
+
+    /// Starts the watch once its driver is known, then relays its commands to that driver.
+    fn start_later(
+        &mut self,
+        host: &dyn Host,
+        publisher: Publisher,
+        driver: impl Future<Output = Result<mpsc::UnboundedSender<Command>, Error>> + Send + 'static,
+    ) {
+        let ((relay, mut commands), id) = (mpsc::unbounded_channel(), self.id);
+        self.driver = Some(relay);
+        host.runtime().spawn(async move {
+            let driver = match unless(publisher.batches.closed(), driver).await {
+                Some(Ok(driver)) => driver,
+                Some(Err(error)) => return publisher.fail(|_| error),
+                None => return,
+            };
+            let _ = driver.send(Command::Watch(id, WatchCommand::Start(publisher)));
+            while let Some(command) = commands.recv().await {
+                let _ = driver.send(command);
+            }
+        });
+    }
+
+    /// Starts over with an initial state in the namespace's new cell.
+    fn follow(&mut self, route: Route) {
+        let resume = self.resume.as_mut().expect("the watch has not ended");
+        let (routes, drivers) = resume.router.get().expect("a cell has replied");
+        routes.learn(&resume.path, route);
+        let driver = drivers[usize::from(routes.cell(&resume.path).0)].clone();
+        let (host, (delay, _)) = (Arc::clone(&resume.host), resume.redirects.next(&*resume.host));
+        let (batches, receiver) = mpsc::unbounded_channel();
+        let (path, last_contact) = (resume.path.clone(), resume.last_contact.clone());
+        let publisher = Publisher { path, is_prefix: resume.is_prefix, batches, last_contact };
+        (self.id, self.batches) = (next_id(), receiver);
+        self.start_later(&*Arc::clone(&host), publisher, async move {
+            host.sleep(delay).await;
+            Ok(driver)
+        });
     }
 
     fn notify(&self, command: WatchCommand) {
@@ -113,23 +174,9 @@ impl Watch {
     }
 }
 
-/// Starts a watch once a lazy client has connected, then relays its commands to the driver.
-async fn start_lazily(
-    client: Client,
-    name: String,
-    id: WatchId,
-    publisher: Publisher,
-    mut commands: mpsc::UnboundedReceiver<Command>,
-) {
-    let driver = match unless(publisher.batches.closed(), client.wait_for_driver(&name)).await {
-        Some(Ok(handle)) => handle.commands(),
-        Some(Err(error)) => return publisher.fail(|_| error),
-        None => return,
-    };
-    let _ = driver.send(Command::Watch(id, WatchCommand::Start(publisher)));
-    while let Some(command) = commands.recv().await {
-        let _ = driver.send(command);
-    }
+fn next_id() -> WatchId {
+    static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+    WatchId(NEXT_ID.fetch_add(1, Ordering::Relaxed))
 }
 
 impl Drop for Watch {
@@ -213,8 +260,8 @@ impl Observer {
     }
 
     /// Returns whether holders may have been skipped before the last result of [`Observer::next`]. This
-    /// happens if the history was compacted while the client was disconnected, or the cluster was restored
-    /// from a backup.
+    /// happens if the history was compacted while the client was disconnected, the namespace was moved, or
+    /// the cluster was restored from a backup.
     pub fn is_after_gap(&self) -> bool {
         self.is_after_gap
     }

@@ -10,7 +10,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use glommio::timer::Timer;
-use lockstep_client::core::{Action, ClientConfig, ClientCore, ConnectionId, Event, Outcome, Time};
+use lockstep_client::core::{Action, ClientConfig, ClientCore, ConnectionId, Event, Failure, Outcome, Time};
+use lockstep_wire::CellId;
+use lockstep_wire::route::Route;
 
 use crate::clock;
 use crate::profile::{Outage, Workload};
@@ -23,6 +25,8 @@ const READS_PER_POLL_MAX: usize = 8;
 pub(crate) const SLEEP_MS_MAX: u64 = 100;
 /// Timeout for closing sessions. Any that remain expire on the server.
 const CLOSE_MS_MAX: u64 = 3_000;
+/// Timeout for closing sessions in a cell that the namespace has left.
+const LEAVE_MS_MAX: u64 = 100;
 
 pub(crate) struct Driver {
     core: ClientCore,
@@ -39,6 +43,12 @@ pub(crate) struct Driver {
     is_close_acked: bool,
     /// Used to recreate the core after a simulated restart.
     config: ClientConfig,
+    /// The namespace's initial cell, under which its results are reported.
+    cell: CellId,
+    /// The newest route of the connection's namespace.
+    route: Route,
+    /// Set while the sessions in the previous cell are being closed. The workload is paused meanwhile.
+    leave_deadline: Option<Time>,
     outage: OutageState,
     /// The current endpoint, until a reply confirms that it is the leader.
     unconfirmed_leader: Option<String>,
@@ -64,6 +74,9 @@ impl Driver {
             timer_at: now,
             close_deadline: None,
             is_close_acked: false,
+            cell: config.cell,
+            route: Route { cell: config.cell, ..Route::default() },
+            leave_deadline: None,
             config,
             outage: OutageState::Pending,
             unconfirmed_leader: None,
@@ -73,7 +86,7 @@ impl Driver {
     /// Runs until the load is over and the sessions are closed.
     pub(crate) async fn run(mut self) {
         std::future::poll_fn(|cx| self.poll(cx)).await;
-        self.monitor.on_closed(self.config.cell.0, self.is_close_acked || self.is_core_idle());
+        self.monitor.on_closed(self.cell.0, self.is_close_acked || self.is_core_idle());
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -126,6 +139,14 @@ impl Driver {
         if self.core_deadline().is_some_and(|at| at <= now) {
             self.core.on_tick(now);
         }
+        if let Some(deadline) = self.leave_deadline {
+            if now < deadline && !self.is_core_idle() {
+                return;
+            }
+            self.leave_deadline = None;
+            self.config.cell = self.route.cell;
+            self.replace_core(now);
+        }
         if self.close_deadline.is_none() && self.monitor.is_stopped() {
             self.close_deadline = Some(now.plus_ms(CLOSE_MS_MAX));
             self.workload.close(&mut self.core, now);
@@ -147,11 +168,7 @@ impl Driver {
             OutageState::Active(connection) if until <= now => {
                 self.outage = OutageState::Finished;
                 if is_restart {
-                    self.socket
-                        .connection()
-                        .iter()
-                        .for_each(|connection| self.socket.disconnect(*connection));
-                    self.core = ClientCore::new(self.config.clone(), now);
+                    self.replace_core(now);
                 } else if let Some(connection) = connection {
                     self.core.on_disconnected(connection, "simulated outage", now);
                 }
@@ -161,17 +178,33 @@ impl Driver {
         }
     }
 
+    fn replace_core(&mut self, now: Time) {
+        self.socket.connection().iter().for_each(|connection| self.socket.disconnect(*connection));
+        self.core = ClientCore::new(self.config.clone(), now);
+    }
+
     /// Delivers the core's pending events to the workload, then executes its actions.
     fn drain_core(&mut self, now: Time) {
         while let Some(event) = self.core.poll_event() {
             if is_from_leader(&event)
                 && let Some(endpoint) = self.unconfirmed_leader.take()
             {
-                self.monitor.on_served(self.config.cell.0, &endpoint, now);
+                self.monitor.on_served(self.cell.0, &endpoint, now);
             }
             self.is_close_acked |= self.close_deadline.is_some()
                 && matches!(event, Event::Finished { outcome: Outcome::Closed { .. }, .. });
-            self.workload.on_event(event, &mut self.core, now);
+            match event {
+                _ if self.leave_deadline.is_some() => {}
+                Event::Finished { outcome: Outcome::Failed(Failure::Moved(route)), .. }
+                    if self.close_deadline.is_none() =>
+                {
+                    // A cell that has yet to adopt the namespace names an older route, and is tried again.
+                    self.route = self.route.max(route);
+                    self.leave_deadline = Some(now.plus_ms(LEAVE_MS_MAX));
+                    self.workload.on_moved(&mut self.core, now);
+                }
+                event => self.workload.on_event(event, &mut self.core, now),
+            }
         }
         while let Some(action) = self.core.poll_action() {
             match action {
@@ -201,10 +234,12 @@ impl Driver {
             OutageState::Active(_) => Some(outage.until),
             OutageState::Finished => None,
         });
-        let due = [self.core_deadline(), self.workload.deadline(), outage, self.close_deadline]
-            .into_iter()
-            .flatten()
-            .min();
+        let workload = match self.leave_deadline {
+            Some(_) if self.is_core_idle() => Some(now),
+            Some(deadline) => Some(deadline),
+            None => self.workload.deadline(),
+        };
+        let due = [self.core_deadline(), workload, outage, self.close_deadline].into_iter().flatten().min();
         let wake_at = now.plus_ms(SLEEP_MS_MAX).min(due.unwrap_or(Time::NEVER));
         if self.timer_at <= now || self.timer_at > wake_at {
             self.timer = Timer::new(Duration::from_nanos(wake_at.0.saturating_sub(now.0)));
@@ -240,6 +275,8 @@ mod tests {
     struct NoWork;
 
     impl Workload for NoWork {
+        fn on_moved(&mut self, _: &mut ClientCore, _: Time) {}
+
         fn on_event(&mut self, _: Event, _: &mut ClientCore, _: Time) {}
         fn on_tick(&mut self, _: &mut ClientCore, _: Time) {}
         fn close(&mut self, _: &mut ClientCore, _: Time) {}

@@ -14,6 +14,7 @@ use lockstep_core::{AuditEvent, AuditOutcome, Report};
 use lockstep_ring::{Driver, Socket};
 use lockstep_shard::LogEvent;
 use lockstep_wire::policy::PrincipalId;
+use lockstep_wire::route::MoveAction;
 use lockstep_wire::{CellId, NodeId};
 
 /// Initial interval between lines of one kind.
@@ -267,6 +268,17 @@ fn log_cell_report(
         Report::GracePeriod { left } => {
             let left_ms = left.ms();
             tracing::info!(%node, %cell, left_ms, "post-restore grace period started; requests are queued");
+        }
+        Report::Move { namespace, source, target, action } => {
+            let step = match action {
+                MoveAction::Drain { .. } => "draining".to_owned(),
+                MoveAction::Prepare => "prepared".to_owned(),
+                MoveAction::HandOff => "handed off".to_owned(),
+                MoveAction::Adopt { .. } => "adopted".to_owned(),
+                MoveAction::Confirm => "complete".to_owned(),
+                MoveAction::Abort(reason) => format!("aborted: {reason}"),
+            };
+            tracing::info!(%node, %cell, namespace, %source, %target, step, "namespace move");
         }
         Report::GracePeriodEnded => tracing::info!(%node, %cell, "post-restore grace period ended"),
         Report::Stalled(Stall::Commit) => {

@@ -11,6 +11,7 @@ use crate::membership::Members;
 use crate::policy::{PolicyPart, PrincipalId};
 use crate::reply::EndReason;
 use crate::request::{Acquire, Mutation};
+use crate::route::MoveStep;
 use crate::rows::{Row, Rows};
 use crate::{FencingToken, Nonce, RequestId, SessionId};
 
@@ -58,6 +59,8 @@ pub mod kind {
     pub const POLICY: u16 = 0x0050;
     /// [`super::Command::DenyWait`].
     pub const DENY_WAIT: u16 = 0x0051;
+    /// [`super::Command::Move`].
+    pub const MOVE: u16 = 0x0070;
 }
 
 /// An increment to a session's logged time without keep-alives.
@@ -167,6 +170,8 @@ pub enum Command<'a> {
         /// The leader's Unix time in milliseconds, or 0 if unknown. Used only for display.
         wall_ms: u64,
     },
+    /// A step of a namespace move.
+    Move(MoveStep<'a>),
     /// Ends the post-restore grace period early.
     EndGracePeriod,
     /// Sets the cell's membership. It takes effect for quorums as soon as it is appended.
@@ -206,6 +211,7 @@ impl<'a> Command<'a> {
             Command::SessionsSilent { .. } => kind::SESSIONS_SILENT,
             Command::SessionsReturned { .. } => kind::SESSIONS_RETURNED,
             Command::EndGracePeriod => kind::END_GRACE_PERIOD,
+            Command::Move(_) => kind::MOVE,
             Command::Members(_) => kind::MEMBERS,
             Command::Policy(_) => kind::POLICY,
             Command::DenyWait { .. } => kind::DENY_WAIT,
@@ -274,6 +280,7 @@ impl<'a> Command<'a> {
                 assert!(sessions.len() <= SESSIONS_PER_BATCH_MAX, "too many sessions in batch");
                 sessions.put(out);
             }
+            Command::Move(step) => step.put(out),
             Command::Members(members) => members.put(out),
             Command::Policy(part) => part.put(out),
             Command::DenyWait { session, acquire_id } => {
@@ -358,6 +365,7 @@ impl<'a> Command<'a> {
                 sessions: Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?,
             },
             kind::END_GRACE_PERIOD => Command::EndGracePeriod,
+            kind::MOVE => Command::Move(MoveStep::read(reader)?),
             kind::MEMBERS => Command::Members(Members::read(reader)?),
             kind::POLICY => Command::Policy(PolicyPart::read(reader)?),
             kind::DENY_WAIT => Command::DenyWait {

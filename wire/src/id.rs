@@ -34,15 +34,16 @@ number!(
     LogIndex, u64
 );
 number!(
-    /// A session id: `(epoch << 48) | index` of the entry that opened the session.
+    /// A session id: the [`Revision`] of the entry that opened the session.
     SessionId, u64
 );
 number!(
-    /// A fencing token: `(epoch << 48) | index` of the granting entry (`docs/design/lock-table.md`).
+    /// A fencing token: the [`Revision`] of the granting entry (`docs/design/lock-table.md`).
     FencingToken, u64
 );
 number!(
-    /// A revision of a cell's state: `(epoch << 48) | index` of the last applied entry.
+    /// A revision of a cell's state: `(epoch << 48) | (index + offset)` of the last applied entry. The
+    /// offset is 0 until a namespace moves into the cell.
     Revision, u64
 );
 number!(
@@ -132,7 +133,7 @@ impl From<FencingToken> for i64 {
 }
 
 impl FencingToken {
-    /// Returns the index of the granting entry.
+    /// Returns the index of the granting entry plus its cell's offset.
     pub fn index(self) -> LogIndex {
         LogIndex(self.0 & ((1 << 48) - 1))
     }

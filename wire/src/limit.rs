@@ -33,6 +33,12 @@ pub const WATCHES_PER_CONNECTION_MAX: usize = 4_096;
 pub const MEMBERS_MAX: usize = 15;
 /// Maximum number of cells per cluster.
 pub const CELLS_MAX: usize = 64;
+/// Number of route rows at which a cell starts no move that would add one.
+pub const ROUTES_MAX: usize = 1_024;
+/// Maximum number of concurrent moves out of one cell.
+pub const MOVES_MAX: usize = 16;
+/// Maximum drain timeout of a move (1 hour).
+pub const DRAIN_MS_MAX: u32 = 3_600_000;
 
 /// Minimum session TTL.
 pub const TTL_MS_MIN: u32 = 1_000;

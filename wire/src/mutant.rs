@@ -216,6 +216,44 @@ mutants! {
     QuotaIgnoresInFlight = "quota-ignores-in-flight",
     /// A restored cell grants locks while leases from before the restore may still be valid (guarantee 1).
     RestoreWithoutGracePeriod = "restore-without-grace-period",
+    /// A draining cell grants free locks (SEMANTICS, section 15).
+    DrainKeepsGranting = "drain-keeps-granting",
+    /// A move starts while holders from before a restore may be running (guarantee 1).
+    DrainInGracePeriod = "drain-in-grace-period",
+    /// A drain does not ask holders to release (SEMANTICS, section 15).
+    DrainWithoutReleaseRequests = "drain-without-release-requests",
+    /// An acquire is granted after its namespace was handed off (guarantee 1).
+    OwnershipOnlyAtAdmission = "ownership-only-at-admission",
+    /// A namespace is handed off while locks are held (guarantee 1).
+    HandOffWithHolds = "hand-off-with-holds",
+    /// A namespace is handed off while delays remain (SEMANTICS, section 15).
+    HandOffWithDelays = "hand-off-with-delays",
+    /// A namespace is handed off to a cell that may be unable to commit (SEMANTICS, section 15).
+    HandOffWithoutPrepare = "hand-off-without-prepare",
+    /// A delayed step of an aborted move acts on a later move (SEMANTICS, section 15).
+    StepIgnoresDrainIndex = "step-ignores-drain-index",
+    /// The target is told to adopt before the source has handed off (guarantee 1).
+    AdoptBeforeHandOff = "adopt-before-hand-off",
+    /// A delayed `Adopt` takes a namespace back (guarantee 1).
+    AdoptIgnoresGeneration = "adopt-ignores-generation",
+    /// The target's tokens continue from its own log (guarantee 1).
+    AdoptIgnoresFloor = "adopt-ignores-floor",
+    /// Adopting from a shorter log lowers the token offset (guarantee 1).
+    OffsetDecreases = "offset-decreases",
+    /// A repeated `Adopt` gets no confirmation, so its move never ends (SEMANTICS, section 15).
+    IgnoredAdoptUnconfirmed = "ignored-adopt-unconfirmed",
+    /// A completed move deletes its route row (guarantee 1).
+    RouteRowDeleted = "route-row-deleted",
+    /// An abort does not promote the waiters that the drain skipped (guarantee 3).
+    AbortForgetsWaiters = "abort-forgets-waiters",
+    /// A cell answers reads of a namespace that it has handed off (guarantee 4).
+    ReadIgnoresMove = "read-ignores-move",
+    /// A watch continues after its namespace was handed off (guarantee 7).
+    WatchIgnoresMove = "watch-ignores-move",
+    /// A watch resumes across the time that its namespace spent in another cell (guarantee 7).
+    WatchAcceptsOldCursor = "watch-accepts-old-cursor",
+    /// A restore writes each route only into its owning cell (guarantee 1).
+    RestoreKeepsOwnRoutes = "restore-keeps-own-routes",
 }
 
 /// Returns whether the mutant is active. Always `false` in this build.

@@ -91,7 +91,7 @@ impl<'a> Name<'a> {
         self.0["/ls/".len()..].split('/').next().expect("a parsed name has a namespace")
     }
 
-    /// Returns the cell that owns this lock in a cluster of `cells` cells.
+    /// Returns the cell that owns this lock in a cluster of `cells` cells, unless its namespace was moved.
     pub fn cell(self, cells: u16) -> CellId {
         cell_of(self.namespace(), cells)
     }
@@ -104,15 +104,24 @@ pub fn routing_name(path: &str) -> String {
     if Name::parse(path).is_ok() { path.to_owned() } else { format!("{path}/x") }
 }
 
-/// Returns the cell that owns a namespace: `crc32(namespace) % cells`.
-///
-/// Nodes and clients all compute this, so there is no routing table to keep in sync.
+/// Returns the cell that owns a namespace until it is moved: `crc32(namespace) % cells`.
 ///
 /// # Panics
 /// Panics if `cells` is 0.
 pub fn cell_of(namespace: &str, cells: u16) -> CellId {
     let cell = crc32fast::hash(namespace.as_bytes()) % u32::from(cells);
     CellId(u16::try_from(cell).expect("a remainder is below its divisor"))
+}
+
+/// Checks that `namespace` is one path segment, with room for a lock name.
+///
+/// # Errors
+/// Returns the rule that it violates.
+pub fn validate_namespace(namespace: &str) -> Result<(), &'static str> {
+    match Name::parse(&format!("/ls/{namespace}/x")) {
+        Ok(name) if name.namespace() == namespace => Ok(()),
+        _ => Err("namespace: must be the one segment after /ls/, such as shop"),
+    }
 }
 
 impl fmt::Display for Name<'_> {

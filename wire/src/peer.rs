@@ -6,6 +6,7 @@
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::frame::{self, Frame, Header};
 use crate::limit::{CELLS_MAX, ENTRY_BYTES_MAX, MEMBERS_MAX};
+use crate::route::MoveStep;
 use crate::rows::{Row, Rows};
 use crate::snapshot::{SnapshotChunk, SnapshotReply};
 use crate::{BootstrapId, CellId, Correlation, Incarnation, LogIndex, NodeId, RoundId, Term};
@@ -42,6 +43,8 @@ pub mod kind {
     pub const DIGEST: u16 = 0x0240;
     /// [`super::PeerMessage::DigestMismatch`].
     pub const DIGEST_MISMATCH: u16 = 0x0241;
+    /// [`super::PeerMessage::Move`].
+    pub const MOVE: u16 = 0x0250;
 }
 
 /// A member's identity in one cell, sent when a link comes up.
@@ -374,6 +377,8 @@ pub enum PeerMessage<'a> {
     SnapshotChunk(SnapshotChunk<'a>),
     /// The reply to a snapshot chunk.
     SnapshotReply(SnapshotReply),
+    /// A step of a namespace move, on its way to the leader of its recipient.
+    Move(MoveStep<'a>),
     /// Reports the sender's state digest to the leader for comparison.
     Digest {
         /// The applied index of the digest.
@@ -406,6 +411,7 @@ impl<'a> PeerMessage<'a> {
             PeerMessage::AppendReply { .. } => kind::APPEND_REPLY,
             PeerMessage::SnapshotChunk(_) => kind::SNAPSHOT_CHUNK,
             PeerMessage::SnapshotReply(_) => kind::SNAPSHOT_REPLY,
+            PeerMessage::Move(_) => kind::MOVE,
             PeerMessage::Digest { .. } => kind::DIGEST,
             PeerMessage::DigestMismatch { .. } => kind::DIGEST_MISMATCH,
         }
@@ -429,6 +435,7 @@ impl<'a> PeerMessage<'a> {
             | PeerMessage::Manifest(_)
             | PeerMessage::ManifestStored { .. }
             | PeerMessage::Bootstrapped { .. }
+            | PeerMessage::Move(_)
             | PeerMessage::Digest { .. }
             | PeerMessage::DigestMismatch { .. } => None,
         }
@@ -493,6 +500,7 @@ impl<'a> PeerMessage<'a> {
             }
             PeerMessage::SnapshotChunk(chunk) => chunk.put(out),
             PeerMessage::SnapshotReply(reply) => reply.put(out),
+            PeerMessage::Move(step) => step.put(out),
             PeerMessage::Digest { index, digest } | PeerMessage::DigestMismatch { index, digest } => {
                 out.put_u64(index.0);
                 out.put_u64(*digest);
@@ -544,6 +552,7 @@ impl<'a> PeerMessage<'a> {
             },
             kind::SNAPSHOT_CHUNK => PeerMessage::SnapshotChunk(SnapshotChunk::read(&mut reader)?),
             kind::SNAPSHOT_REPLY => PeerMessage::SnapshotReply(SnapshotReply::read(&mut reader)?),
+            kind::MOVE => PeerMessage::Move(MoveStep::read(&mut reader)?),
             kind::DIGEST => {
                 PeerMessage::Digest { index: LogIndex(reader.u64("index")?), digest: reader.u64("digest")? }
             }

@@ -16,6 +16,7 @@ use crate::list::Page;
 use crate::membership::MemberRow;
 use crate::policy::{PolicyId, PolicyReply};
 use crate::request::{Kind, Mode, kind};
+use crate::route::{Generation, NamespaceRows, Route};
 use crate::rows::{Row, Rows};
 use crate::watch::Changes;
 use crate::{
@@ -99,7 +100,7 @@ impl EndReason {
 pub struct Rejection<'a> {
     /// The reason for the rejection.
     pub status: Status,
-    /// Minimum delay before a retry. Set for `OVERLOADED`, `NO_SPACE` and `QUOTA_EXCEEDED`.
+    /// Minimum delay before a retry. Set for `OVERLOADED`, `NO_SPACE`, `QUOTA_EXCEEDED` and `MOVING`.
     pub retry_after_ms: u32,
     /// Leader hint, or 0 if unknown.
     pub leader: NodeId,
@@ -107,6 +108,8 @@ pub struct Rejection<'a> {
     pub leader_address: &'a str,
     /// The owning cell for `WRONG_CELL`, otherwise 0.
     pub cell: CellId,
+    /// The generation of that cell's route for `WRONG_CELL`, otherwise 0.
+    pub generation: Generation,
     /// Human-readable detail, such as the offending field or limit.
     pub detail: &'a str,
 }
@@ -120,8 +123,23 @@ impl<'a> Rejection<'a> {
             leader: NodeId(0),
             leader_address: "",
             cell: CellId(0),
+            generation: Generation(0),
             detail,
         }
+    }
+
+    /// Creates a `WRONG_CELL` rejection.
+    pub fn redirect(route: Route, detail: &'a str) -> Rejection<'a> {
+        Rejection {
+            cell: route.cell,
+            generation: route.generation,
+            ..Rejection::new(Status::WrongCell, detail)
+        }
+    }
+
+    /// Returns the route of a `WRONG_CELL` rejection.
+    pub fn route(&self) -> Option<Route> {
+        (self.status == Status::WrongCell).then_some(Route { generation: self.generation, cell: self.cell })
     }
 
     fn is_rejection_status(status: Status) -> bool {
@@ -139,6 +157,9 @@ impl<'a> Rejection<'a> {
         out.put_bytes(self.leader_address.as_bytes());
         out.put_u16(self.cell.0);
         put_detail(self.detail, out);
+        if self.status == Status::WrongCell {
+            out.put_u64(self.generation.0);
+        }
     }
 
     fn read(status: Status, reader: &mut Reader<'a>) -> DecodeResult<Rejection<'a>> {
@@ -149,6 +170,7 @@ impl<'a> Rejection<'a> {
             leader_address: reader.text(ADDRESS_BYTES_MAX, "leader_address")?,
             cell: CellId(reader.u16("cell")?),
             detail: reader.text(DETAIL_BYTES_MAX, "detail")?,
+            generation: Generation(if status == Status::WrongCell { reader.u64("generation")? } else { 0 }),
         })
     }
 }
@@ -486,6 +508,8 @@ pub enum Reply<'a> {
     Members(MembersView<'a>),
     /// The policy, or the caller's excerpt of it.
     Policy(PolicyReply<'a>),
+    /// A page of namespaces.
+    Namespaces(NamespaceRows<'a>),
     /// Leadership was transferred.
     Transferred {
         /// The new leader. Differs from the target if another member won the election.

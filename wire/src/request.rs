@@ -12,6 +12,7 @@ use crate::limit::{
 use crate::list::List;
 use crate::membership::MemberChange;
 use crate::policy::{PolicyPart, PolicyRequest};
+use crate::route::NamespaceRequest;
 use crate::rows::{Row, Rows};
 use crate::watch::Watch;
 use crate::{CellId, Correlation, FencingToken, NodeId, Nonce, RequestId, SessionId, SnapshotId};
@@ -131,6 +132,14 @@ kinds! {
     WhoAmI WHO_AM_I = 0x0162,
     /// [`PolicyRequest::SurvivingHolds`](crate::policy::PolicyRequest::SurvivingHolds).
     SurvivingHolds SURVIVING_HOLDS = 0x0163,
+    /// [`NamespaceRequest::Move`](crate::route::NamespaceRequest::Move).
+    MoveNamespace MOVE_NAMESPACE = 0x0190,
+    /// [`NamespaceRequest::Abort`](crate::route::NamespaceRequest::Abort).
+    AbortMove ABORT_MOVE = 0x0191,
+    /// [`NamespaceRequest::Get`](crate::route::NamespaceRequest::Get).
+    GetNamespace GET_NAMESPACE = 0x0192,
+    /// [`NamespaceRequest::List`](crate::route::NamespaceRequest::List).
+    ListNamespaces LIST_NAMESPACES = 0x0193,
 }
 
 /// The lock mode, which limits the number of concurrent holders.
@@ -391,6 +400,8 @@ pub enum Request<'a> {
     Status,
     /// Reads the receiving node's view of the membership.
     Members,
+    /// Lists or moves namespaces.
+    Namespace(NamespaceRequest<&'a str>),
     /// Changes the membership. Must be sent to the leader.
     ChangeMembers(MemberChange<'a>),
     /// Reads or replaces the policy.
@@ -439,6 +450,7 @@ impl<'a> Request<'a> {
             Request::EndGracePeriod => Kind::EndGracePeriod,
             Request::Status => Kind::Status,
             Request::Members => Kind::Members,
+            Request::Namespace(request) => request.kind(),
             Request::Policy(request) => request.kind(),
             Request::ChangeMembers(MemberChange::AddLearner { .. }) => Kind::AddLearner,
             Request::ChangeMembers(MemberChange::Promote { .. }) => Kind::Promote,
@@ -498,6 +510,7 @@ impl<'a> Request<'a> {
                 out.put_u64(acquire_id.0);
             }
             Request::TransferLeader { to } => out.put_u16(to.0),
+            Request::Namespace(request) => request.put(out),
             Request::ChangeMembers(change) => change.put(out),
             Request::Policy(request) => request.put(out),
             Request::SaveSnapshot { snapshot, chunk } => {
@@ -569,6 +582,9 @@ impl<'a> Request<'a> {
             Kind::EndGracePeriod => Request::EndGracePeriod,
             Kind::Status => Request::Status,
             Kind::Members => Request::Members,
+            kind @ (Kind::MoveNamespace | Kind::AbortMove | Kind::GetNamespace | Kind::ListNamespaces) => {
+                Request::Namespace(NamespaceRequest::read(kind, &mut reader)?)
+            }
             Kind::ApplyPolicy => Request::Policy(PolicyRequest::Apply(PolicyPart::read(&mut reader)?)),
             Kind::GetPolicy => Request::Policy(PolicyRequest::Get),
             Kind::WhoAmI => Request::Policy(PolicyRequest::WhoAmI),

@@ -109,6 +109,10 @@ statuses! {
     23 QuotaExceeded "QUOTA_EXCEEDED" Anywhere;
     /// The Hello's credentials are missing or invalid.
     24 Unauthenticated "UNAUTHENTICATED" Never;
+    /// Not executed: the namespace is being moved; try again after the delay in the reply.
+    25 Moving "MOVING" Anywhere;
+    /// Not executed: a proxied session's namespace has left the session's cell. Open a new session.
+    26 SessionMoved "SESSION_MOVED" Never;
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ mod list;
 #[cfg(target_os = "linux")]
 mod lock;
 mod members;
+mod namespace;
 mod outage;
 mod policy;
 #[cfg(target_os = "linux")]
@@ -113,6 +114,7 @@ pub enum Command {
     Status(status::StatusArgs),
     Health(health::HealthArgs),
     Members(members::MembersArgs),
+    Namespace(namespace::NamespaceArgs),
     Policy(policy::PolicyArgs),
     Token(token::TokenArgs),
     Whoami(policy::WhoamiArgs),
@@ -139,6 +141,7 @@ impl Command {
         match self {
             Command::Cert(args) => cert::run(args),
             Command::Members(args) => block_on(members::run(args)),
+            Command::Namespace(args) => block_on(namespace::run(args)),
             Command::Policy(args) => block_on(policy::run(args)),
             Command::Token(args) => token::run(&args),
             Command::Whoami(args) => block_on(policy::whoami(args)),

@@ -283,6 +283,9 @@ async fn acquire(
             Err(Error::SessionEnded { reason, .. }) => {
                 print_stderr(&format!("session ended ({reason}); waiting for {name} again"));
             }
+            Err(Error::WrongCell { .. }) => {
+                print_stderr(&format!("{name} was moved to another cell; waiting for it there"))
+            }
             Err(Error::TimedOut { name, waited }) => {
                 return Err(Error::TimedOut { name, waited: args.options.wait().unwrap_or(waited) });
             }

@@ -363,7 +363,7 @@ impl Leases {
         let Some(pending) = self.calls.get_mut(&id) else { return };
         let Rejection { status, detail, .. } = *rejection;
         let description = describe_rejection(status, detail);
-        let rejected = || Failure::Rejected { status, detail: detail.to_owned() };
+        let rejected = || Failure::from_rejection(rejection);
         match (status.retry(), status) {
             (Retry::SameRequestId, _) => {
                 if !rejection.leader_address.is_empty() {
@@ -372,7 +372,10 @@ impl Leases {
                 (pending.is_in_doubt, pending.last_rejection) = (true, Some(description));
                 self.back_off(id, 0, now);
             }
-            (Retry::Anywhere, Status::Overloaded | Status::NoSpace | Status::QuotaExceeded) => {
+            (
+                Retry::Anywhere,
+                Status::Overloaded | Status::NoSpace | Status::QuotaExceeded | Status::Moving,
+            ) => {
                 self.refusals += 1;
                 pending.last_rejection = Some(description);
                 let elapsed_ms = |since: &mut Option<Time>| now.ms_since(*since.get_or_insert(now));
@@ -393,6 +396,7 @@ impl Leases {
                 self.link.fail_over(&description, rejection.leader_address, now);
                 self.resend(id);
             }
+            (_, Status::WrongCell) => self.fail(id, rejected(), now),
             // The rejection says nothing about an earlier attempt, which may hold or await the lock.
             (Retry::Done | Retry::Never, _)
                 if pending.call.options().is_some() && pending.may_have_executed() =>

@@ -4,7 +4,8 @@
 
 use std::fmt;
 
-use lockstep_wire::reply::{EndReason, Grant};
+use lockstep_wire::reply::{EndReason, Grant, Rejection};
+use lockstep_wire::route::{NamespaceRow, Route};
 use lockstep_wire::{ClusterId, FencingToken, NodeId, Status, Term};
 
 use super::leases::LeaseGrant;
@@ -203,6 +204,8 @@ pub enum Outcome {
     MembersChanged,
     /// A policy, or an excerpt of it.
     Policy(Box<super::PolicyInfo>),
+    /// A page of namespaces.
+    Namespaces(Vec<NamespaceRow<String>>),
     /// A part of a policy was committed.
     PolicyAccepted,
     /// Leadership was transferred.
@@ -235,6 +238,8 @@ pub enum Failure {
         /// The cell's explanation.
         detail: String,
     },
+    /// The cell does not own the lock's namespace, and the call holds nothing there. See [`super::Routes`].
+    Moved(Route),
     /// The session ended. An acquire that fails this way holds nothing.
     SessionEnded(LossReason),
     /// The call timed out and was not executed.
@@ -258,4 +263,12 @@ pub enum Failure {
         /// The cluster that responds now.
         found: ClusterId,
     },
+}
+
+impl Failure {
+    /// Converts a permanent rejection.
+    pub fn from_rejection(rejection: &Rejection<'_>) -> Failure {
+        let rejected = || Failure::Rejected { status: rejection.status, detail: rejection.detail.to_owned() };
+        rejection.route().map_or_else(rejected, Failure::Moved)
+    }
 }

@@ -4,6 +4,7 @@ use lockstep_wire::lease::HoldId;
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
+use lockstep_wire::route::{NamespaceRequest, NamespaceRow};
 use lockstep_wire::{
     CellId, ClusterId, FencingToken, Name, NodeId, RequestId, SessionId, SnapshotId, routing_name,
 };
@@ -89,6 +90,8 @@ pub enum Query {
     },
     /// Changes the membership. Yields [`Outcome::MembersChanged`].
     ChangeMembers(MembershipChange),
+    /// Lists or moves namespaces. Yields [`Outcome::Namespaces`] or [`Outcome::Done`].
+    Namespace(NamespaceRequest<String>),
     /// Reads or replaces the policy.
     Policy(PolicyQuery),
     /// Transfers leadership. Yields [`Outcome::Transferred`].
@@ -126,6 +129,10 @@ impl Query {
             | Query::Status
             | Query::Members
             | Query::Chunk { .. } => true,
+            Query::Namespace(request) => !matches!(
+                request,
+                NamespaceRequest::Move { is_dry_run: false, .. } | NamespaceRequest::Abort { .. }
+            ),
             Query::Policy(query) => !matches!(query, PolicyQuery::Apply { .. }),
             Query::Revoke { .. }
             | Query::RequestRelease { .. }
@@ -173,6 +180,7 @@ impl Query {
             Query::EndSession { session } => Request::EndSession { session: *session },
             Query::Status => Request::Status,
             Query::Members => Request::Members,
+            Query::Namespace(request) => Request::Namespace(request.borrowed()),
             Query::Policy(query) => Request::Policy(query.request()),
             Query::Chunk { snapshot, chunk } => Request::SaveSnapshot { snapshot: *snapshot, chunk: *chunk },
             Query::ChangeMembers(change) => Request::ChangeMembers(change.as_change()),
@@ -204,7 +212,10 @@ impl Query {
                 released_total: *released_total,
                 released: released.iter().map(str::to_owned).collect(),
             },
-            (Query::EndGracePeriod, Reply::Done) => Outcome::Done,
+            (Query::EndGracePeriod | Query::Namespace(_), Reply::Done) => Outcome::Done,
+            (Query::Namespace(_), Reply::Namespaces(rows)) => {
+                Outcome::Namespaces(rows.iter().map(NamespaceRow::into_owned).collect())
+            }
             (Query::Status, Reply::Status(view)) => Outcome::Status((*view).into()),
             (Query::Members, Reply::Members(view)) => {
                 Outcome::Members(MembersInfo::from_wire(cluster, *view))

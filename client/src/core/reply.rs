@@ -303,7 +303,7 @@ impl ClientCore {
             return self.on_single_attempt_rejected(call, rejection);
         }
         match (status.retry(), status) {
-            (Retry::Anywhere, Status::Overloaded | Status::NoSpace) => {
+            (Retry::Anywhere, Status::Overloaded | Status::NoSpace | Status::Moving) => {
                 let ms = u64::from(rejection.retry_after_ms).clamp(RETRY_MS, RETRY_AFTER_MS_MAX);
                 state.last_rejection = Some(describe_rejection(status, rejection.detail));
                 self.refusals += 1;
@@ -382,7 +382,7 @@ impl ClientCore {
 
     fn on_permanently_rejected(&mut self, call: CallId, rejection: &Rejection<'_>) {
         let Some(state) = self.calls.get(&call) else { return };
-        let failure = Failure::Rejected { status: rejection.status, detail: rejection.detail.to_owned() };
+        let failure = Failure::from_rejection(rejection);
         match (&state.body, state.session) {
             (Body::Open, Some(key)) => {
                 self.finish(call, Outcome::Failed(failure));
@@ -393,6 +393,13 @@ impl ClientCore {
                 self.remove_session(key);
             }
             (Body::Cancel { .. }, _) => self.on_cancelled(call),
+            // A cell that once owned the namespace retains the redirect like any other outcome.
+            (Body::Acquire { .. }, _)
+                if rejection.route().is_some_and(|route| route.generation.moves() > 0) =>
+            {
+                self.mark_processed(call);
+                self.finish_mutation(call, Outcome::Failed(failure), true);
+            }
             (body, _) if body.is_mutation() => self.finish_mutation(call, Outcome::Failed(failure), false),
             (_, _) => self.finish(call, Outcome::Failed(failure)),
         }

@@ -351,10 +351,7 @@ impl Watches {
             }
             (Some(id), Reply::Rejected(rejection)) if rejection.status.retry() == Retry::Never => {
                 self.deactivate(id);
-                self.fail(
-                    id,
-                    Failure::Rejected { status: rejection.status, detail: rejection.detail.to_owned() },
-                );
+                self.fail(id, Failure::from_rejection(rejection));
             }
             (_, Reply::Rejected(rejection)) => {
                 lane.link.fail_over(&describe_rejection(rejection.status, rejection.detail), "", now);

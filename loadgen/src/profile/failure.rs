@@ -16,6 +16,7 @@ pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {
         Outcome::Failed(Failure::NoSpace) => {
             ("NO_SPACE", "disks or memory quotas are full; free up space".to_owned())
         }
+        Outcome::Failed(Failure::Moved(route)) => ("WRONG_CELL", format!("moved to cell {}", route.cell)),
         Outcome::Failed(Failure::Backlog) => ("BACKLOG", String::new()),
         Outcome::Failed(Failure::ClusterChanged { found, .. }) => ("CLUSTER_CHANGED", found.to_string()),
         Outcome::Opened { .. }

@@ -188,6 +188,15 @@ impl IdleClients {
 }
 
 impl Workload for IdleClients {
+    fn on_moved(&mut self, core: &mut ClientCore, now: Time) {
+        self.monitor.sessions.fetch_sub(self.ready.len() as u64, Ordering::Relaxed);
+        let starting = std::mem::take(&mut self.starting).into_values().map(|it| (it.session, it.client));
+        for (session, client) in std::mem::take(&mut self.ready).into_iter().chain(starting) {
+            core.close_session(session, now);
+            self.unopened.push(client);
+        }
+    }
+
     fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
         if self.is_closing {
             return;

@@ -153,6 +153,10 @@ impl LeasePairs {
 }
 
 impl Workload for LeasePairs {
+    fn on_moved(&mut self, _: &mut ClientCore, now: Time) {
+        self.waiting.extend(self.calls.drain().map(|(_, client)| (now.plus_ms(BACKOFF_MS), client)));
+    }
+
     fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
         let Event::Finished { call, outcome } = event else { return };
         let Some(mut client) = self.calls.remove(&call) else { return };

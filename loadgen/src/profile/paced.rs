@@ -149,6 +149,8 @@ pub(super) struct Paced {
     free: Vec<SessionKey>,
     writes: HashMap<CallId, (u32, SessionKey, Request)>,
     reads: HashMap<CallId, Request>,
+    /// Reads to repeat after a move.
+    moved_reads: Vec<Request>,
     /// Acquires that are waiting for a free client.
     backlog: VecDeque<Request>,
     /// The current or most recent step.
@@ -187,6 +189,7 @@ impl Paced {
             free: Vec::new(),
             writes: HashMap::new(),
             reads: HashMap::new(),
+            moved_reads: Vec::new(),
             backlog: VecDeque::new(),
             step: None,
             steps_started: 0,
@@ -250,16 +253,23 @@ impl Paced {
         step.on_scheduled(operation, due, now);
         let request = Request { operation, due, step };
         if is_read {
-            let client = self.clients.start + self.rng.below_u32(self.clients.end - self.clients.start);
-            let name = format!("{}/{client}", self.name_prefix);
-            self.reads.insert(core.query(Query::Lock { name }, now), request);
+            self.read(request, core, now);
         } else {
             self.backlog.push_back(request);
         }
     }
 
+    fn read(&mut self, request: Request, core: &mut ClientCore, now: Time) {
+        let client = self.clients.start + self.rng.below_u32(self.clients.end - self.clients.start);
+        let name = format!("{}/{client}", self.name_prefix);
+        self.reads.insert(core.query(Query::Lock { name }, now), request);
+    }
+
     /// Opens missing sessions, and assigns the oldest backlog entries to free clients.
     fn dispatch(&mut self, core: &mut ClientCore, now: Time) {
+        while let Some(request) = self.moved_reads.pop() {
+            self.read(request, core, now);
+        }
         while self.opening.len() < OPENING_MAX
             && let Some(client) = self.unopened.pop()
         {
@@ -368,6 +378,25 @@ impl Paced {
 }
 
 impl Workload for Paced {
+    fn on_moved(&mut self, core: &mut ClientCore, now: Time) {
+        self.monitor.sessions.fetch_sub(self.sessions.len() as u64, Ordering::Relaxed);
+        let opening = self.opening.drain().map(|(_, (client, session))| (session, client));
+        for (session, client) in self.sessions.drain().chain(opening) {
+            core.close_session(session, now);
+            self.unopened.push(client);
+        }
+        (self.free, self.refusals) = (Vec::new(), 0);
+        for (.., request) in std::mem::take(&mut self.writes).into_values() {
+            match request.operation {
+                // The namespace could not have left before.
+                Operation::Release => self.record(&request, &Outcome::Released, now),
+                _ => self.backlog.push_back(request),
+            }
+        }
+        self.backlog.make_contiguous().sort_by_key(|request| request.due);
+        self.moved_reads.extend(self.reads.drain().map(|(_, request)| request));
+    }
+
     fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
         if self.is_closing {
             return;
@@ -411,7 +440,13 @@ impl Workload for Paced {
         self.is_closing = true;
         if !is_interrupted() {
             self.backlog.iter().for_each(|request| self.on_failure(request, ("UNSENT", ""), now));
-            for request in self.writes.values().map(|(.., request)| request).chain(self.reads.values()) {
+            for request in self
+                .writes
+                .values()
+                .map(|(.., request)| request)
+                .chain(self.reads.values())
+                .chain(&self.moved_reads)
+            {
                 self.on_failure(request, ("UNANSWERED", ""), now);
             }
         }

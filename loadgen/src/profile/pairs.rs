@@ -420,6 +420,20 @@ impl Pairs {
 }
 
 impl Workload for Pairs {
+    fn on_moved(&mut self, core: &mut ClientCore, now: Time) {
+        self.by_session.clear();
+        for at in 0..self.clients.len() {
+            let client = &mut self.clients[at];
+            if let Some(session) = client.session.take() {
+                core.close_session(session, now);
+                let was_open = !matches!(client.state, State::Opening { .. });
+                self.monitor.sessions.fetch_sub(was_open.into(), Ordering::Relaxed);
+            }
+            self.end_lease(at);
+            self.set_state(at, State::NoSession, Some(now));
+        }
+    }
+
     fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
         if self.is_closing {
             return;

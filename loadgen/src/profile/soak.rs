@@ -196,6 +196,8 @@ struct Soak {
     rng: Rng,
     /// Whether the clients have started opening sessions.
     has_started: bool,
+    /// Whether some clients need a session.
+    must_open: bool,
     is_closing: bool,
     tally: Rc<RefCell<Tally>>,
     monitor: Arc<Monitor>,
@@ -217,6 +219,7 @@ impl Soak {
             by_session: HashMap::new(),
             rng: Rng::new(seed),
             has_started: false,
+            must_open: true,
             is_closing: false,
             tally,
             monitor,
@@ -354,6 +357,24 @@ impl Soak {
 }
 
 impl Workload for Soak {
+    fn on_moved(&mut self, core: &mut ClientCore, now: Time) {
+        self.monitor.sessions.fetch_sub(self.by_session.len() as u64, Ordering::Relaxed);
+        self.by_session.clear();
+        self.by_call.clear();
+        for client in &mut self.clients {
+            if let Some(session) = client.session.take() {
+                core.close_session(session, now);
+            }
+            if let State::Releasing { is_long_lived: true, .. } = client.state {
+                self.plan.counters.held.fetch_sub(1, Ordering::Relaxed);
+            }
+            if !matches!(client.state, State::Stopped) {
+                client.state = State::NoSession;
+            }
+        }
+        self.must_open = true;
+    }
+
     fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
         if self.is_closing {
             return;
@@ -379,14 +400,18 @@ impl Workload for Soak {
     fn on_tick(&mut self, core: &mut ClientCore, now: Time) {
         if !std::mem::replace(&mut self.has_started, true) {
             self.plan.counters.clients.fetch_add(self.clients.len() as u64, Ordering::Relaxed);
+        }
+        if std::mem::take(&mut self.must_open) {
             for at in 0..self.clients.len() {
-                self.open(at, core, now);
+                if matches!(self.clients[at].state, State::NoSession) {
+                    self.open(at, core, now);
+                }
             }
         }
     }
 
     fn deadline(&self) -> Option<Time> {
-        (!self.has_started).then_some(Time(0))
+        (self.must_open && !self.is_closing).then_some(Time(0))
     }
 
     fn close(&mut self, core: &mut ClientCore, now: Time) {

@@ -23,6 +23,8 @@ mod list;
 mod loading;
 mod members;
 mod memory;
+mod moves;
+mod namespaces;
 mod policy;
 mod query;
 mod quota;
@@ -88,7 +90,7 @@ const INFLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub struct CellConfig {
     /// Cell id.
     pub cell: CellId,
-    /// Number of cells in the cluster, which determines the cell that owns each namespace.
+    /// Number of cells in the cluster, which determines the initial route of each namespace.
     pub cells: u16,
     /// Number of shards that the data directory was formatted with. Only used for reporting.
     pub shards: u16,
@@ -337,6 +339,7 @@ impl Cell {
             Input::LinkUp { peer, election_timeout } => self.raft.on_link_up(peer, election_timeout, now, fx),
             Input::LinkDown { peer, is_refused } => self.raft.on_link_down(peer, is_refused, now),
             Input::Peer { from, message } => self.on_peer(from, &message, now, fx),
+            Input::Relayed(step) => self.on_relayed_step(step, now, fx),
             Input::Heartbeat { from, heartbeat } => self.raft.on_heartbeat(from, heartbeat, now, fx),
             Input::Request { connection, correlation, request } => {
                 self.on_request(connection, correlation, &request, now, fx);
@@ -456,6 +459,7 @@ impl Cell {
             | PeerMessage::Append(_)
             | PeerMessage::AppendReply { .. }
             | PeerMessage::SnapshotReply(_) => self.raft.on_message(from, message, now, fx),
+            PeerMessage::Move(step) => self.on_peer_step(from, step, now, fx),
             PeerMessage::SnapshotChunk(chunk) => self.on_snapshot_chunk(from, chunk, now, fx),
         }
     }

@@ -9,6 +9,7 @@ use lockstep_wire::peer::{Heartbeat, PeerMessage};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::{Event, Reply};
 use lockstep_wire::request::Kind;
+use lockstep_wire::route::MoveAction;
 use lockstep_wire::{CellId, Correlation, LogIndex, NodeId, RecordKind, SnapshotId, Term, frame};
 
 use crate::raft::Stall;
@@ -91,6 +92,13 @@ pub enum Effect {
         to: NodeId,
         /// The heartbeat.
         heartbeat: Heartbeat,
+    },
+    /// Deliver a step of a move to another cell on this node, as [`crate::Input::Relayed`]. It may be lost.
+    Relay {
+        /// The recipient.
+        cell: CellId,
+        /// The step, as a range of [`Effects::bytes`].
+        step: Range<usize>,
     },
     /// Send a frame to a client.
     Reply {
@@ -211,6 +219,17 @@ pub enum Report {
     },
     /// The post-restore grace period ended.
     GracePeriodEnded,
+    /// A step of a move took effect in this leader's cell.
+    Move {
+        /// The namespace.
+        namespace: String,
+        /// The cell that it leaves.
+        source: CellId,
+        /// Its destination.
+        target: CellId,
+        /// The step.
+        action: MoveAction,
+    },
     /// Progress has stopped.
     Stalled(Stall),
     /// Progress has resumed.

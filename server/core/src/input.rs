@@ -77,6 +77,8 @@ pub enum Input<'a> {
         /// The message.
         message: PeerMessage<'a>,
     },
+    /// The step of an [`crate::Effect::Relay`] from another cell on this node.
+    Relayed(&'a [u8]),
     /// A heartbeat from a peer.
     Heartbeat {
         /// The sender.

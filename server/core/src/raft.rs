@@ -480,6 +480,7 @@ impl Raft {
             // Handled by the cell.
             PeerMessage::SnapshotChunk(_)
             | PeerMessage::Digest { .. }
+            | PeerMessage::Move(_)
             | PeerMessage::DigestMismatch { .. } => {}
         }
         self.tick_stop(now, fx);

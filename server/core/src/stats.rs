@@ -68,12 +68,18 @@ pub struct LeaderStats {
     pub margins_sum: u64,
     /// Delay between the end of a session's TTL and the detection of its expiry.
     pub expiry_delays: Histogram,
+    /// Moves out of the cell that completed.
+    pub moves_completed: u64,
+    /// Moves out of the cell that were aborted.
+    pub moves_aborted: u64,
 }
 
 impl Default for LeaderStats {
     fn default() -> LeaderStats {
         LeaderStats {
             quota_rejections: [0; Quota::ALL.len()],
+            moves_completed: 0,
+            moves_aborted: 0,
             hold_durations: Histogram::with_first_bound(Span::from_ms(1_000)),
             holds_ended: [0; REASONS],
             sessions_ended: [0; REASONS],

@@ -180,6 +180,8 @@ impl Disk for MemoryHost {
 }
 
 impl Host for MemoryHost {
+fn relay(&mut self, _: CellId, _: &[u8]) {}
+
     fn wall_clock_ms(&mut self) -> u64 {
         1_000_000
     }

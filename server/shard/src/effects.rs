@@ -88,6 +88,7 @@ impl<S: Copy + Debug> Shard<S> {
                     self.overflowed.push(*connection);
                 }
             }
+            Effect::Relay { cell, step } => host.relay(*cell, &bytes[step.clone()]),
             Effect::AwaitWritable { connection } => self.awaiting_writable.push((cell, *connection)),
             Effect::ReadLog { first, last, bytes_max } => {
                 self.log.read(ReadRequest::Entries {

@@ -164,6 +164,10 @@ pub struct CellStatus {
     pub members: Vec<MemberStatus>,
     /// Whether the cell is in its post-restore grace period.
     pub in_grace_period: bool,
+    /// Number of route rows.
+    pub routes: u64,
+    /// Number of moves out of the cell that are in progress.
+    pub moves: u64,
     /// Memory of the replicated state.
     pub state_memory: MemoryUse,
     /// Memory of the registered watches.
@@ -215,6 +219,8 @@ impl CellStatus {
                 false => Vec::new(),
             },
             in_grace_period: table.in_grace_period(),
+            routes: table.routes().len() as u64,
+            moves: table.moves().len() as u64,
             state_memory: cell.state_memory(),
             watch_memory: cell.watch_memory(),
             caches: cell.cache_bytes(),

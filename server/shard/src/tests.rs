@@ -105,6 +105,8 @@ impl Disk for MockHost {
 }
 
 impl Host for MockHost {
+    fn relay(&mut self, _: CellId, _: &[u8]) {}
+
     fn wall_clock_ms(&mut self) -> u64 {
         1_000_000
     }

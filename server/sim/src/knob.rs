@@ -65,6 +65,7 @@ knobs! {
         "tasks" from 1 to 8: workload.tasks as usize,
         "sessions" from 1 to 4: workload.sessions as usize,
         "names" from 1 to 8: workload.names as usize,
+        "movers" from 0 to 3: movers as usize,
         "nodes" from 1 to 7: nodes as usize,
         "spares" from 0 to 4: spares as usize,
         "early_spares" from 0 to 4: early_spares as usize,

@@ -4,7 +4,7 @@
 //! thread count. Mutants of production code are defined in `lockstep_wire::mutant` and need the `mutants`
 //! feature. Those of the simulator's drivers ([`Defect`]) are always available.
 
-pub(crate) mod plans;
+pub mod plans;
 mod scenarios;
 mod table;
 

@@ -22,6 +22,7 @@ pub mod membership;
 pub mod nonce;
 pub mod once;
 pub mod orphan;
+pub mod ownership;
 pub mod queue;
 pub mod reads;
 pub mod rejection;

@@ -40,6 +40,8 @@ pub enum Purpose {
     Admin,
     /// Leases and hold options.
     Timed,
+    /// Namespace moves and their clients.
+    Moves,
 }
 
 impl RngStream {

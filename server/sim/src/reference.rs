@@ -7,13 +7,16 @@ mod command;
 pub mod compare;
 pub mod differential;
 pub(crate) mod lease;
+mod moves;
 mod promotion;
 pub mod search;
 mod session;
 mod timer;
 mod view;
 
-use lockstep_core::table::{Limits, Outcome, Response};
+use std::collections::BTreeMap;
+
+use lockstep_core::table::{Limits, Outcome, Response, RouteRow};
 use lockstep_wire::entry::Command;
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::reply::EndReason;
@@ -45,6 +48,8 @@ pub struct Model {
     pub(crate) grants: u64,
     pub(crate) cell_ms: u64,
     pub(crate) clock_ms: u64,
+    pub(crate) offset: u64,
+    pub(crate) routes: BTreeMap<String, RouteRow>,
 }
 
 #[derive(Clone, Debug)]
@@ -156,6 +161,8 @@ impl Model {
             grants: 0,
             cell_ms: 0,
             clock_ms: 0,
+            offset: 0,
+            routes: BTreeMap::new(),
         }
     }
 
@@ -189,6 +196,7 @@ impl Model {
                 self.set_value(mutation, *acquire_id, value, &mut out);
             }
             Command::Policy(_) => {}
+            Command::Move(step) => self.move_step(step),
             Command::DenyWait { session, acquire_id } => self.deny_wait(*session, *acquire_id, &mut out),
             Command::Lease(lease) => self.lease(lease, &mut out),
             Command::RequestRelease(hold) => self.request_release(hold, &mut out),
@@ -229,7 +237,7 @@ impl Model {
 
     /// The epoch combined with the current index: `at(index)` in section 1.
     pub(crate) fn now(&self) -> u64 {
-        self.epoch.with_index(self.applied)
+        self.epoch.with_index(self.applied) + self.offset
     }
 
     pub(crate) fn session_record(&self, id: SessionId) -> Option<&Session> {

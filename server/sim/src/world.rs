@@ -17,6 +17,8 @@ mod lease;
 mod liveness;
 mod machine;
 mod membership;
+mod mover;
+mod moves;
 pub mod network;
 mod node;
 mod observation;
@@ -53,6 +55,7 @@ use checker::Checkers;
 use client::{Client, ClientArrival, ClientEnv};
 use clock::Clock;
 use fault::{Fault, Nemesis};
+use moves::Moves;
 use network::{End, Fabric, Network, Site, WireId};
 use node::Node;
 use operator::Operator;
@@ -108,6 +111,7 @@ pub struct World {
     /// Their client indexes follow those of `adversaries`.
     watchers: Vec<Watcher>,
     nemesis: Nemesis,
+    moves: Moves,
     operator: Operator,
     faults_stopped: bool,
     /// Nodes that stay faulty during the liveness phase.
@@ -154,7 +158,7 @@ impl World {
         let watcher =
             |number| Watcher::new(&plan, plan.workload.clients + number, plan.watcher_index(number));
         let watchers: Vec<Watcher> = (0..plan.watchers).map(watcher).collect();
-        for client in 0..clients.len() + adversaries.len() + watchers.len() {
+        for client in 0..clients.len() + adversaries.len() + watchers.len() + plan.movers {
             fabric.schedule.at(0, Event::Wake { client });
         }
         if let Some(gap) = nemesis.next_delay(0) {
@@ -166,6 +170,7 @@ impl World {
         }
         World {
             checkers: Checkers::new(&plan, Epoch(0)),
+            moves: Moves::new(&plan),
             epoch: Epoch(0),
             plan,
             fabric,
@@ -366,6 +371,7 @@ impl World {
             }
             Event::Nemesis => self.on_nemesis(),
             Event::Operate => self.on_operate(),
+            Event::Relay { node, cell, step } => self.on_relay(node, cell, &step),
         }
     }
 
@@ -411,6 +417,7 @@ impl World {
             }
         }
         self.check_membership_changes();
+        self.schedule_relays();
         if now / (1_000 * MS) != self.second {
             self.second = now / (1_000 * MS);
             let verdict = self.checkers.each_cell().try_for_each(|(_, checkers)| {
@@ -520,6 +527,9 @@ impl World {
     }
 
     fn deliver_to_client(&mut self, client: usize, arrival: ClientArrival) {
+        if let Some(mover) = self.mover_number(client) {
+            return self.poll_mover(mover, Some(arrival));
+        }
         let mut env = ClientEnv { fabric: &mut self.fabric, checkers: &mut self.checkers };
         match client.checked_sub(self.clients.len()) {
             Some(other) if other >= self.adversaries.len() => {
@@ -539,6 +549,9 @@ impl World {
     }
 
     fn on_wake(&mut self, client: usize) {
+        if let Some(mover) = self.mover_number(client) {
+            return self.poll_mover(mover, None);
+        }
         let now = self.fabric.now();
         if let Some(adversary) = client.checked_sub(self.clients.len()) {
             return match adversary.checked_sub(self.adversaries.len()) {

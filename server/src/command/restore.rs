@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Args;
 use lockstep_cli::backup::BackupFile;
 use lockstep_cli::{exit, pluralize, print, print_stderr};
-use lockstep_core::table::{Limits, Table};
+use lockstep_core::table::{Limits, RestoredRoutes, Table};
 use lockstep_server::restore::{InitialState, RestoreOutcome, restore};
 use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, SnapshotId, Term};
 use serde_json::json;
@@ -131,7 +131,8 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, (String, u8)> {
             pluralize(cells, "cell"),
         ));
     }
-    let (newest_epoch, safe_grace_ms) = survey(&mut files, cells)?;
+    let mut routes = RestoredRoutes::default();
+    let (newest_epoch, safe_grace_ms) = survey(&mut files, cells, &mut routes)?;
     if args.epoch_args.epoch.is_none() && args.epoch_args.above_token.is_none() {
         return Err((suggest_command(args, newest_epoch, safe_grace_ms), 2));
     }
@@ -170,6 +171,7 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, (String, u8)> {
     if let Some(newest) = initial_states.iter().map(|it| &it.table).max_by_key(|it| it.policy_id()).cloned() {
         initial_states.iter_mut().for_each(|state| state.table.inherit_policy(&newest));
     }
+    initial_states.iter_mut().for_each(|state| routes.write(state.cell, &mut state.table));
     let outcome = restore(&args.data, &mut initial_states).or_else(|error| fail(error.to_string()))?;
     Ok(Summary { cells: summaries, epoch, grace_ms, safe_grace_ms, outcome })
 }
@@ -185,7 +187,12 @@ fn suggest_epoch(today: SystemTime, newest: Epoch) -> u16 {
 }
 
 /// Returns the newest epoch in the backups, and the grace period in milliseconds that is safe for all cells.
-fn survey(files: &mut [(&Path, BackupFile)], cells: u16) -> Result<(Epoch, u32), (String, u8)> {
+/// Collects the routes too.
+fn survey(
+    files: &mut [(&Path, BackupFile)],
+    cells: u16,
+    routes: &mut RestoredRoutes,
+) -> Result<(Epoch, u32), (String, u8)> {
     let (mut newest, mut safe_grace_ms) = (Epoch(0), 0);
     for cell in (0..cells).map(CellId) {
         let table = match newest_snapshot(files, cell) {
@@ -196,6 +203,7 @@ fn survey(files: &mut [(&Path, BackupFile)], cells: u16) -> Result<(Epoch, u32),
             None => Table::new(Epoch(0), Limits::default()),
         };
         newest = newest.max(table.epoch());
+        routes.add(&table);
         safe_grace_ms = safe_grace_ms.max(table.safe_grace_ms());
     }
     Ok((newest, safe_grace_ms))

@@ -164,6 +164,14 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     cells.encode(out, "cell_in_grace_period", "Whether grants are suspended after a restore.", |it| {
         gauge(it.in_grace_period)
     })?;
+    cells.encode(out, "cell_routes", "Namespaces with a route row.", |it| gauge(it.routes))?;
+    cells.encode(out, "cell_moves_active", "Namespace moves out of the cell in progress.", |it| {
+        gauge(it.moves)
+    })?;
+    let moves = cells.split("outcome", |it| {
+        [("completed", it.leader_stats.moves_completed), ("aborted", it.leader_stats.moves_aborted)]
+    });
+    moves.encode(out, "cell_moves", "Namespace moves that ended under this leader.", ConstCounter::new)?;
     cells.encode(out, "raft_commit_stalled", "Whether commits have stopped on this replica.", |it| {
         gauge(it.is_commit_stalled)
     })?;

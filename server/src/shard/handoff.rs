@@ -1,4 +1,4 @@
-//! Per-shard mailboxes for new connections, TLS handshakes and status queries. See `docs/design/shard.md`.
+//! Per-shard mailboxes for connections, TLS handshakes, moves and status queries. See `docs/design/shard.md`.
 
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
@@ -11,6 +11,7 @@ use lockstep_core::hello::Port;
 use lockstep_ring::Waker;
 use lockstep_shard::ShardStatus;
 use lockstep_tls::Channel;
+use lockstep_wire::CellId;
 use lockstep_wire::transport::Transport;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::OwnedSemaphorePermit;
@@ -36,6 +37,8 @@ pub(crate) enum Handoff {
     },
     /// The result of a [`crate::tls::DialStep`], and the bytes to send.
     DialStep { id: ConnectionId, result: Result<Channel, String>, output: Vec<u8> },
+    /// A step of a namespace move, for one of the shard's cells.
+    Step { cell: CellId, step: Vec<u8> },
 }
 
 /// A shard's inbox for other threads.

@@ -16,7 +16,9 @@ use lockstep_shard::{
 };
 use lockstep_wal::Log;
 use lockstep_wal::disk::DiskOp;
+use lockstep_wire::CellId;
 
+use super::handoff::{Handoff, Mailboxes};
 use super::stream::Streams;
 use super::{CLIENT_BUFFERS, PEER_BUFFERS, ShardError, ShardPlan, kernel};
 use crate::acceptor::Acceptor;
@@ -61,6 +63,7 @@ pub(super) struct SystemHost<'d> {
     disk: LogDisk,
     resolver: Resolver,
     removed: Arc<AtomicU16>,
+    mailboxes: Mailboxes,
     pub(super) reporter: Reporter,
 }
 
@@ -78,6 +81,7 @@ impl<'d> SystemHost<'d> {
         let acceptors: io::Result<_> =
             listeners.map(|(port, fd)| Acceptor::new(port, fd, Arc::clone(&plan.ingress))).collect();
         Ok(SystemHost {
+            mailboxes: Arc::clone(&plan.ingress.mailboxes),
             driver,
             clients: group(CLIENT_BUFFERS)?,
             members: group(PEER_BUFFERS)?,
@@ -238,6 +242,11 @@ impl Host for SystemHost<'_> {
 
     fn count_removal(&mut self) -> u16 {
         self.removed.fetch_add(1, Ordering::AcqRel) + 1
+    }
+
+    fn relay(&mut self, cell: CellId, step: &[u8]) {
+        self.mailboxes[usize::from(cell.0) % self.mailboxes.len()]
+            .push(Handoff::Step { cell, step: step.to_vec() });
     }
 }
 

@@ -214,6 +214,7 @@ impl SystemHost<'_> {
                 self.streams.unbound.insert(socket, stream);
                 shard.on_event(Event::Accepted { port, socket, transport, bytes: &bytes }, self)
             }
+            Handoff::Step { cell, step } => shard.step(cell, lockstep_core::Input::Relayed(&step), self),
             Handoff::DialStep { id, result, output } => self.on_dial_step(id, result, output, shard),
         }
     }

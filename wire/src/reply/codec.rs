@@ -168,6 +168,7 @@ impl<'a> Reply<'a> {
             | Reply::Status(_)
             | Reply::Members(_)
             | Reply::Policy(_)
+            | Reply::Namespaces(_)
             | Reply::Transferred { .. }
             | Reply::BackupChunk(_) => Status::Ok,
         }
@@ -229,6 +230,7 @@ impl<'a> Reply<'a> {
             Reply::Status(view) => view.put(out),
             Reply::Members(view) => view.put(out),
             Reply::Policy(policy) => policy.put(out),
+            Reply::Namespaces(rows) => rows.put(out),
             Reply::Transferred { leader, term } => {
                 out.put_u16(leader.0);
                 out.put_u64(term.0);
@@ -319,6 +321,8 @@ impl<'a> Reply<'a> {
             | Kind::Promote
             | Kind::Remove
             | Kind::ApplyPolicy
+            | Kind::MoveNamespace
+            | Kind::AbortMove
             | Kind::Unwatch
             | Kind::SetAddresses => Reply::Done,
             Kind::CheckToken => Reply::Checked {
@@ -330,6 +334,7 @@ impl<'a> Reply<'a> {
             Kind::GetSession => Reply::Session(SessionView::read(reader)?),
             Kind::GetPolicy | Kind::WhoAmI => Reply::Policy(PolicyReply::read(reader)?),
             Kind::List | Kind::SurvivingHolds => Reply::Page(Page::read(reader)?),
+            Kind::GetNamespace | Kind::ListNamespaces => Reply::Namespaces(crate::route::read_rows(reader)?),
             Kind::Watch => Reply::Changes(Changes::read(reader)?),
             Kind::Status => Reply::Status(StatusView::read(reader)?),
             Kind::Members => Reply::Members(MembersView::read(reader)?),

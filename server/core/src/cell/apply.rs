@@ -29,6 +29,8 @@ use crate::time::{Span, Time};
 const SCANS_PER_UNIT: usize = 256;
 /// Bytes of a policy that count as one unit of the apply budget.
 const POLICY_BYTES_PER_UNIT: usize = 64;
+/// Retry hint for `Moving`.
+const MOVING_RETRY_AFTER_MS: u32 = 50;
 
 /// A session that an `OpenSession` entry created or found by its nonce.
 struct Opened {
@@ -77,11 +79,15 @@ impl Cell {
         let scanned = self.table.scanned();
         let has_new_members;
         let mut policy_result = None;
+        let mut move_result = None;
         match Command::decode(committed.payload) {
             Ok(command) => {
                 has_new_members = matches!(command, Command::Members(_));
                 work += session_count(&command);
                 collect_ending_sessions(&self.table, &command, &mut self.ending);
+                if let Command::Move(step) = &command {
+                    move_result = Some((super::moves::encode(step), self.table.check_move(step)));
+                }
                 self.table.apply(index, &command, &mut self.outcomes);
                 if let Command::Policy(part) = &command {
                     policy_result = Some((self.table.has_policy_part(part), part.is_last));
@@ -99,6 +105,9 @@ impl Cell {
         }
         if let Some((is_accepted, is_last)) = policy_result {
             self.on_policy_applied(is_accepted, is_last, fx);
+        }
+        if let Some((step, result)) = move_result {
+            self.on_step_applied(&step, result, fx);
         }
         if was_in_grace_period && !self.table.in_grace_period() && self.leader_state.is_serving() {
             fx.push(Effect::Report(Report::GracePeriodEnded));
@@ -217,6 +226,8 @@ impl Cell {
             | Response::StaleRequest
             | Response::Limit(_)
             | Response::Invalid(_)
+            | Response::Moved(_)
+            | Response::Moving
             | Response::StillQueued
             | Response::SessionExpired
             | Response::SessionUnknown => self.calls.take_mutation(session, request_id, index),
@@ -343,6 +354,8 @@ impl Cell {
             | Query::List(_)
             | Query::Token { .. }
             | Query::Policy
+            | Query::Namespace(_)
+            | Query::Namespaces(_)
             | Query::WhoAmI
             | Query::SurvivingHolds(_) => {
                 self.send_view(call, query, fx);
@@ -489,6 +502,7 @@ fn session_count(command: &Command<'_>) -> usize {
         | Command::EndHold { .. }
         | Command::Tick { .. }
         | Command::EndGracePeriod
+        | Command::Move(_)
         | Command::Policy(_)
         | Command::DenyWait { .. }
         | Command::Members(_) => 0,
@@ -519,6 +533,11 @@ pub(super) fn send_response(cell: &Cell, call: Call, response: Response, fx: &mu
         Response::StaleToken => Reply::StaleToken,
         Response::Limit(limit) => Reply::Rejected(Rejection::new(Status::Limit, limit.name())),
         Response::Invalid(field) => Reply::Rejected(Rejection::new(Status::Invalid, field)),
+        Response::Moved(route) => Reply::Rejected(Rejection::redirect(route, "the namespace was moved")),
+        Response::Moving => Reply::Rejected(Rejection {
+            retry_after_ms: MOVING_RETRY_AFTER_MS,
+            ..Rejection::new(Status::Moving, "the namespace is being moved to another cell")
+        }),
         Response::StillQueued => {
             Reply::Rejected(Rejection::new(Status::Conflict, "the lease is still queued"))
         }

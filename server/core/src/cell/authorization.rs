@@ -9,6 +9,7 @@ use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::list::ListTarget;
 use lockstep_wire::policy::{ANY_NAMESPACE, Permission, PolicyRequest, namespace_of};
 use lockstep_wire::request::{Kind, Request};
+use lockstep_wire::route::NamespaceRequest;
 use lockstep_wire::{SessionId, Status, mutant};
 
 use super::Cell;
@@ -87,6 +88,7 @@ impl Cell {
             }
             Request::Lease(lease) => Need::On(Permission::Lock, lease.name),
             Request::EndGracePeriod
+            | Request::Namespace(_)
             | Request::ChangeMembers(_)
             | Request::TransferLeader { .. }
             | Request::SaveSnapshot { .. }
@@ -204,6 +206,10 @@ impl Cell {
                 format!("{}, held by session {}", hold.name, hold.session)
             }
             Request::EndGracePeriod => format!("{} ms early", self.table.grace_left_ms()),
+            Request::Namespace(NamespaceRequest::Move { namespace, target, .. }) => {
+                format!("{namespace} to cell {target}")
+            }
+            Request::Namespace(NamespaceRequest::Abort { namespace }) => (*namespace).to_owned(),
             Request::EndSession { session } => format!("session {session}"),
             Request::ChangeMembers(change) => describe_change(change),
             Request::Policy(PolicyRequest::Apply(part)) if part.is_last => part.id.to_string(),

@@ -149,9 +149,17 @@ impl Cell {
             Query::WhoAmI => Need::ValidCredentials,
             _ => Need::ClusterAdmin,
         };
+        let foreign = match need {
+            Need::On(_, path) => Some(path).filter(|path| !self.owns(path)),
+            _ => None,
+        };
+        lockstep_wire::mutant!(ReadIgnoresMove, foreign = None);
         let mut visited = 0;
         match query {
             _ if !self.satisfies(call.subject, need) => self.deny_or_defer(call, need, fx),
+            _ if foreign.is_some() => self.reject_foreign(call, foreign.unwrap_or_default(), fx),
+            Query::Namespace(namespace) => visited = self.reply_namespace(call, namespace, fx),
+            Query::Namespaces(after) => visited = self.reply_namespaces(call, after, fx),
             Query::Policy | Query::WhoAmI => visited = self.reply_policy(call, *query == Query::WhoAmI, fx),
             Query::SurvivingHolds(after) => self.reply_surviving_holds(call, after, fx),
             Query::Lock(name) => view::lock(self, call, name, fx),

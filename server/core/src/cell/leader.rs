@@ -13,6 +13,7 @@ use lockstep_wire::{LogIndex, Rows, Status};
 
 use super::Cell;
 use super::lease::CHECKS_PER_ITERATION;
+use super::moves::Steps;
 use super::policy::Sweep;
 use super::quota::Meters;
 use super::shares::Shares;
@@ -44,6 +45,7 @@ pub(crate) struct LeaderState {
     pub(super) shares: Shares,
     pub(super) meters: Meters,
     pub(super) sweep: Sweep,
+    pub(super) steps: Steps,
     /// After a failed proposal, the leader proposes nothing of its own until this time.
     backoff_until: Time,
 }
@@ -175,6 +177,7 @@ impl Cell {
             return;
         }
         self.sweep_waits(now, fx);
+        self.drive_moves(now, fx);
         if self.tick_deadline() <= now && self.propose_tick(now, fx).is_none() {
             self.back_off(now);
         }

@@ -38,6 +38,10 @@ pub(crate) enum Query {
     WhoAmI,
     /// Lists the holds without permission, after this lock name.
     SurvivingHolds(Box<str>),
+    /// Reads a namespace's route.
+    Namespace(Box<str>),
+    /// Lists the namespaces after this one.
+    Namespaces(Box<str>),
     /// Confirms that a requested membership change is already in effect.
     Members,
     /// Confirms the status of a session that is not live locally or is being closed.

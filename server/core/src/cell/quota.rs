@@ -256,6 +256,7 @@ impl Cell {
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)
             | Command::EndGracePeriod
+            | Command::Move(_)
             | Command::Policy(_) => None,
             // A session is ended at most once, and the other entries are the leader's own.
             Command::EndSessions { .. }
@@ -339,8 +340,11 @@ impl Cell {
         if quotas.waiters_max != UNLIMITED {
             let bucket = (key_of(name) & 0x3fff) as usize;
             let is_raced = meters.last_acquires.get(bucket).is_some_and(|last| *last > self.table.applied());
-            let may_queue =
-                can_wait && (is_raced || self.table.in_grace_period() || self.table.lock(name).exists());
+            let may_queue = can_wait
+                && (is_raced
+                    || self.table.in_grace_period()
+                    || self.table.is_draining(name)
+                    || self.table.lock(name).exists());
             if may_queue && waits + meters.waiters.tally.get(key) >= quotas.waiters_max {
                 return excess(Quota::Waiters, quotas.waiters_max);
             }

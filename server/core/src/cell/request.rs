@@ -10,7 +10,7 @@ use lockstep_wire::frame::Header;
 use lockstep_wire::mutant;
 use lockstep_wire::reply::{EndReason, Rejection, Reply};
 use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof, kind};
-use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, Name, RoundId, Rows, SessionId, Status};
+use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, RoundId, Rows, SessionId, Status};
 
 use super::apply::send_response;
 use super::calls::{Call, Proposed};
@@ -80,6 +80,7 @@ impl Cell {
         let connection = call.connection;
         match request {
             Request::Policy(request) => self.on_policy_request(call, *request, now, fx),
+            Request::Namespace(request) => self.on_namespace_request(call, *request, now, fx),
             Request::Status => view::status(self, call, now, fx),
             Request::Members => self.reply_members(call, now, fx),
             Request::Watch(watch) => self.on_watch(call, watch, now, fx),
@@ -241,25 +242,6 @@ impl Cell {
             &Reply::Rejected(Rejection { cell, ..Rejection::new(Status::WrongCell, detail) }),
             fx,
         );
-    }
-
-    /// Returns whether `name` is valid and owned by this cell, and rejects the call if not. Cells do not know
-    /// each other's grants, so a name must always map to the same cell.
-    pub(super) fn check_owns_name(&self, call: Call, name: &str, fx: &mut Effects) -> bool {
-        let owner = match Name::parse(name) {
-            Ok(name) => name.cell(self.config.cells),
-            Err(error) => {
-                self.reject(call, Status::Invalid, &format!("name: {error}"), fx);
-                return false;
-            }
-        };
-        let is_owner = owner == self.config.cell;
-        mutant!(GrantsForeignNames, is_owner = true);
-        if !is_owner {
-            let detail = format!("{name} belongs to cell {owner}, not to cell {}", self.config.cell);
-            self.reject_wrong_cell(call, owner, &detail, fx);
-        }
-        is_owner
     }
 
     pub(super) fn reject_overloaded(&self, call: Call, detail: &str, fx: &mut Effects) {

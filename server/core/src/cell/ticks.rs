@@ -78,7 +78,7 @@ impl Cell {
         self.leases.stall_corrected_now().since(self.last_tick.until)
     }
 
-    fn wall_ms(&self, now: Time) -> u64 {
+    pub(super) fn wall_ms(&self, now: Time) -> u64 {
         self.wall_clock.map_or(0, |(at, ms)| ms + now.since(at).ms())
     }
 }

@@ -15,8 +15,8 @@ use lockstep_wire::mutant;
 use lockstep_wire::policy::Permission;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::kind;
-use lockstep_wire::watch::{Changes, Watch};
-use lockstep_wire::{CellId, Correlation, Revision, Rows, routing_name};
+use lockstep_wire::watch::{Change, Changes, Watch};
+use lockstep_wire::{CellId, Correlation, Name, Revision, Rows, routing_name};
 
 use super::Cell;
 use super::authorization::Need;
@@ -101,6 +101,22 @@ impl Watches {
         self.registry.wake_all();
     }
 
+    /// Wakes the watchers of a namespace that was handed off, so that they are redirected.
+    pub(super) fn wake_namespace(&mut self, namespace: &str) {
+        self.registry.wake_below(&format!("/ls/{namespace}"), self.history.end());
+    }
+
+    /// The lock name and time of each grant among the last `changes_max` changes, newest first.
+    pub(super) fn recent_grants(&self, changes_max: usize) -> impl Iterator<Item = (&str, u64)> {
+        let records = (0..self.history.end()).rev().take(changes_max).map_while(|at| self.history.get(at));
+        records.filter_map(|record| match record.change() {
+            Change::Held { name, since_ms, token, .. } if token.0 == record.revision.0 => {
+                Some((name, since_ms))
+            }
+            Change::Held { .. } | Change::Ended { .. } => None,
+        })
+    }
+
     pub(crate) fn on_disconnected(&mut self, connection: ConnectionId) {
         self.registry.close(connection);
     }
@@ -143,7 +159,9 @@ impl Cell {
     /// Registers a watch. The first reply is sent once the replica reaches the requested revision.
     pub(super) fn on_watch(&mut self, call: Call, watch: &Watch<'_>, now: Time, fx: &mut Effects) {
         let name = if watch.is_prefix { routing_name(watch.path) } else { watch.path.to_owned() };
-        if !self.check_owns_name(call, &name, fx) {
+        // A lagging replica may have yet to adopt the namespace. `check_watch` decides once it has caught up.
+        let is_early = watch.at_least.max(watch.since) > self.table.revision() && Name::parse(&name).is_ok();
+        if !is_early && !self.check_owns_name(call, &name, fx) {
             return;
         }
         if let Some(limit) = self.principal(call.subject).map(|it| it.watches_max)
@@ -249,14 +267,12 @@ impl Cell {
         work
     }
 
-    /// Returns whether the policy still permits a watch, and ends the watch if not.
+    /// Returns whether the policy and the route still permit a watch, and ends the watch if not.
     fn check_watch(&mut self, key @ (connection, correlation): Key, fx: &mut Effects) -> bool {
         mutant!(DeniedWatchesRemain, { return true });
-        let subject = self.identify(connection).0;
-        let need = Need::On(Permission::Read, &self.watches.registry.get(key).0.path);
-        if self.satisfies(subject, need) {
-            return true;
-        }
+        let Some(served) = self.watches.registry.note_served(key, self.table.revision()) else { return true };
+        let (subject, path) = (self.identify(connection).0, &self.watches.registry.get(key).0.path);
+        let need = Need::On(Permission::Read, path);
         let call = Call {
             connection,
             correlation,
@@ -265,7 +281,20 @@ impl Cell {
             since: RequestTime::Unsolicited,
             arrival: 0,
         };
-        self.deny_or_defer(call, need, fx);
+        let is_owned = self.owns(path);
+        mutant!(WatchIgnoresMove, is_owned = true);
+        // This cell's history lacks the changes that other cells made before the namespace arrived.
+        let has_gap = served.0 != 0 && self.table.route_of(path).is_some_and(|row| served < row.adopted);
+        mutant!(WatchAcceptsOldCursor, has_gap = false);
+        if !self.satisfies(subject, need) {
+            self.deny_or_defer(call, need, fx);
+        } else if !is_owned {
+            self.reject_foreign(call, path, fx);
+        } else if has_gap {
+            send(self.config.cell, key, &Reply::Compacted, fx);
+        } else {
+            return true;
+        }
         self.watches.registry.remove(key);
         false
     }

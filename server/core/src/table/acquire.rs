@@ -6,6 +6,7 @@ use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::REQUEST_WINDOW_MAX;
 use lockstep_wire::mutant;
 use lockstep_wire::request::{Acquire, Mode};
+use lockstep_wire::route::Route;
 
 use super::digest;
 use super::limits::LimitKind;
@@ -20,6 +21,7 @@ pub(super) enum Placement {
     Grant(LockSlot),
     Enqueue(LockSlot),
     TimedOut,
+    Moved(Route),
 }
 
 impl Table {
@@ -74,7 +76,7 @@ impl Table {
         }
         let placement = match self.place(acquire.name, acquire.mode, acquire.wait_ms, out) {
             Ok(placement) => placement,
-            Err(limit) => return Response::Limit(limit),
+            Err(rejection) => return rejection,
         };
         let (acquire_id, options) = (acquire.mutation.request_id, acquire.options);
         self.consume(slot, acquire_id);
@@ -92,6 +94,9 @@ impl Table {
             Placement::Grant(lock) => Response::Granted(self.grant(candidate(lock))),
             Placement::Enqueue(lock) => self.enqueue(candidate(lock), acquire.wait_ms),
             Placement::TimedOut => self.complete(slot, acquire_id, fingerprint, FinalResult::TimedOut),
+            Placement::Moved(route) => {
+                self.complete(slot, acquire_id, fingerprint, FinalResult::Moved(route))
+            }
         }
     }
 
@@ -102,22 +107,35 @@ impl Table {
         mode: Mode,
         wait_ms: u32,
         out: &mut Outcomes,
-    ) -> Result<Placement, LimitKind> {
+    ) -> Result<Placement, Response> {
+        let redirect = self.redirect(name);
+        mutant!(OwnershipOnlyAtAdmission, redirect = None);
+        if let Some(route) = redirect {
+            return Ok(Placement::Moved(route));
+        }
         let existing = self.locks_by_name.get(name).copied();
         if existing.is_none() && self.locks.len() >= self.limits.locks_max as usize {
-            return Err(LimitKind::Locks);
+            return Err(Response::Limit(LimitKind::Locks));
         }
         let is_free =
             !self.in_grace_period() && existing.is_none_or(|lock| self.admits(self.occupancy(lock), mode));
         let can_grant = is_free && existing.is_none_or(|lock| !self.has_live_wait(lock));
         mutant!(SharedBargesPast, can_grant = can_grant || is_free && mode == Mode::Shared);
+        let is_draining = self.is_draining(name);
+        mutant!(DrainKeepsGranting, is_draining = false);
+        // Reporting a free lock as busy would make its caller skip work that no other client does.
+        if is_draining && wait_ms == 0 && existing.is_none_or(|lock| self.admits(self.occupancy(lock), mode))
+        {
+            return Err(Response::Moving);
+        }
+        let can_grant = can_grant && !is_draining;
         if !can_grant && wait_ms == 0 {
             return Ok(Placement::TimedOut);
         }
         if !can_grant
             && existing.map_or(0, |lock| self.locks[lock].waits.len()) >= self.limits.waiters_per_lock_max
         {
-            return Err(LimitKind::WaitersPerLock);
+            return Err(Response::Limit(LimitKind::WaitersPerLock));
         }
         let lock = existing.unwrap_or_else(|| self.add_lock(name, digest::bytes(name.as_bytes())));
         if !can_grant {

@@ -66,6 +66,7 @@ impl Table {
             }
             Command::Policy(part) => self.update_policy(|policy| policy.apply(part)),
             Command::DenyWait { session, acquire_id } => self.apply_deny_wait(*session, *acquire_id, out),
+            Command::Move(step) => self.apply_move(step),
             Command::Members(members) => self.set_members(Membership::from_wire(members)),
             Command::EndGracePeriod => {
                 self.end_grace_period();
@@ -126,6 +127,7 @@ impl Table {
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
+            | Command::Move(_)
             | Command::Policy(_)
             | Command::DenyWait { .. }
             | Command::Members(_) => None,
@@ -155,6 +157,7 @@ impl Table {
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
+            | Command::Move(_)
             | Command::Policy(_)
             | Command::DenyWait { .. }
             | Command::Members(_) => Ok(()),

@@ -25,6 +25,7 @@ pub(crate) enum Fact {
     /// Part of a hold or wait. Not summed directly.
     Terms,
     EndedKey,
+    Route,
 }
 
 /// Hashes one fact.

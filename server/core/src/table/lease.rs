@@ -40,6 +40,12 @@ impl Table {
             let response = Response::Lost { token: ended.token, reason: ended.reason };
             return out.push(Outcome::LeaseReply { key, response });
         }
+        if record.is_none()
+            && !matches!(action, LeaseAction::Acquire(_))
+            && let Some(route) = self.redirect(name)
+        {
+            return out.push(Outcome::LeaseReply { key, response: Response::Moved(route) });
+        }
         let mut vacated = None;
         let response = match (action, record) {
             (LeaseAction::Acquire(acquire), None) => self.create_lease(name, key, &acquire, out),
@@ -84,7 +90,8 @@ impl Table {
                 self.end_key(name, key, FencingToken(0), EndReason::Expired);
                 return Response::TimedOut;
             }
-            Err(limit) => return Response::Limit(limit),
+            Ok(Placement::Moved(route)) => return Response::Moved(route),
+            Err(rejection) => return rejection,
         };
         let expires_ms = self.after(if is_granted { ttl_ms } else { QUEUED_LEASE_MS });
         let lease = LeaseTerms { key, owner: Box::from(owner), ttl_ms, expires_ms, is_confirmed: is_granted };

@@ -31,6 +31,15 @@ impl Table {
         lock.holds.first().filter(|hold| self.is_held(&self.holds[*hold]))
     }
 
+    /// Deletes a route row.
+    pub(super) fn delete_route(&mut self, namespace: &str) {
+        let mut routes = self.routes.clone();
+        routes.rows.remove(namespace);
+        routes.moving.remove(namespace);
+        routes.sweeping.remove(namespace);
+        self.set_routes(routes);
+    }
+
     /// Clears every session's retained results and highest request id.
     pub(super) fn forget_windows(&mut self) {
         let slots: Vec<SessionSlot> = self.sessions_by_id.values().copied().collect();

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use lockstep_wire::lease::KeyHash;
 use lockstep_wire::reply::{EndReason, Grant};
+use lockstep_wire::route::Route;
 use lockstep_wire::{FencingToken, RequestId, SessionId, Status};
 
 use super::limits::LimitKind;
@@ -49,6 +50,10 @@ pub enum Response {
     StillQueued,
     /// The session has ended.
     SessionExpired,
+    /// The namespace has left the cell, and the request holds and awaits nothing.
+    Moved(Route),
+    /// A drain keeps the try-lock from being granted. The request had no effect.
+    Moving,
     /// The session never existed.
     SessionUnknown,
 }
@@ -67,6 +72,8 @@ impl Response {
             Response::Limit(_) => Status::Limit,
             Response::Invalid(_) => Status::Invalid,
             Response::StillQueued => Status::Conflict,
+            Response::Moved(_) => Status::WrongCell,
+            Response::Moving => Status::Moving,
             Response::SessionExpired => Status::SessionExpired,
             Response::SessionUnknown => Status::SessionUnknown,
         }
@@ -113,7 +120,7 @@ pub enum Outcome {
         /// `Granted`, `TimedOut` or `Cancelled`.
         response: Response,
     },
-    /// `RequestRelease` matched a live hold.
+    /// `RequestRelease` matched a live hold, or a drain reached it.
     ReleaseRequested {
         /// The session.
         session: SessionId,
@@ -178,6 +185,7 @@ pub(crate) enum FinalResult {
     Lost { token: FencingToken, reason: EndReason },
     Done,
     StaleToken,
+    Moved(Route),
 }
 
 impl FinalResult {
@@ -188,6 +196,7 @@ impl FinalResult {
             FinalResult::Lost { token, reason } => Response::Lost { token, reason },
             FinalResult::Done => Response::Done,
             FinalResult::StaleToken => Response::StaleToken,
+            FinalResult::Moved(route) => Response::Moved(route),
         }
     }
 
@@ -198,6 +207,7 @@ impl FinalResult {
             FinalResult::Lost { token, reason } => [3, token.0, reason as u64],
             FinalResult::Done => [4, 0, 0],
             FinalResult::StaleToken => [5, 0, 0],
+            FinalResult::Moved(route) => [6, route.generation.0, route.cell.0.into()],
         }
     }
 }

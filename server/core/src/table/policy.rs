@@ -1,6 +1,6 @@
 //! The replicated policy, and the usage counters that the leader checks quotas against.
 //!
-//! Applying an entry never consults either of them.
+//! Applying an entry never checks permissions or quotas.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

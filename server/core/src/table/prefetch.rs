@@ -58,6 +58,7 @@ impl<'a> Target<'a> {
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
+            | Command::Move(_)
             | Command::Policy(_)
             | Command::DenyWait { .. }
             | Command::Members(_) => None,

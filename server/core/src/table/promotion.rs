@@ -168,17 +168,23 @@ impl Table {
     /// Promotes eligible waiters from the head of the queue, and deletes the lock if it becomes empty.
     ///
     /// If `budget` runs out, the rest is left as a pending promotion. During the grace period all promotions
-    /// stay pending.
+    /// stay pending. Once the namespace has left the cell, the waiters are redirected instead.
     pub(crate) fn promote(&mut self, lock: LockSlot, budget: &mut u32, out: &mut Outcomes) {
         if self.in_grace_period() {
             return self.delete_if_empty(lock);
         }
+        if self.is_draining(&self.locks[lock].name) {
+            // The sweep after the drain visits the lock again.
+            self.clear_promotion(lock);
+            return self.delete_if_empty(lock);
+        }
+        let redirect = self.redirect(&self.locks[lock].name);
         let mut occupancy = self.occupancy(lock);
         let is_done = loop {
             let Some(head) = self.locks[lock].waits.first() else { break true };
             let wait = &self.waits[head];
             let is_live = self.is_live(wait.session);
-            if is_live && !self.admits(occupancy, wait.mode) {
+            if is_live && redirect.is_none() && !self.admits(occupancy, wait.mode) {
                 break true;
             }
             if *budget == 0 {
@@ -187,6 +193,8 @@ impl Table {
             *budget -= 1;
             if !is_live {
                 self.end_wait(head, FinalResult::Cancelled, out);
+            } else if let Some(route) = redirect {
+                self.end_wait(head, FinalResult::Moved(route), out);
             } else if let Some(dead) = self.dead_hold(lock) {
                 self.reap_hold(dead, out);
             } else {

@@ -58,6 +58,11 @@ impl Table {
                 None => self.delete_first_ended(),
             }
         }
+        while removals < limit / 2
+            && let Some(used) = self.sweep_one(out)
+        {
+            removals = (removals + used).min(limit / 2);
+        }
         let mut budget = limit - removals;
         while budget > 0 && !self.in_grace_period() {
             let Some((_, lock)) = self.pending_promotions.first_key_value() else { break };
@@ -88,7 +93,7 @@ impl Table {
     }
 
     /// Schedules a promotion if the lock has waiters, or deletes the lock if it is empty.
-    fn on_claim_removed(&mut self, lock: LockSlot) {
+    pub(super) fn on_claim_removed(&mut self, lock: LockSlot) {
         if !self.locks[lock].waits.is_empty() {
             self.schedule_promotion(lock);
         }

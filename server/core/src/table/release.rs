@@ -172,8 +172,11 @@ impl Table {
         if let Some(lease) = removed.payload.lease() {
             let reason =
                 if result == FinalResult::TimedOut { EndReason::Expired } else { EndReason::Released };
-            let name = self.locks[removed.lock].name.clone();
-            self.end_key(&name, lease.key, FencingToken(0), reason);
+            // A redirected caller uses its key again.
+            if !matches!(result, FinalResult::Moved(_)) {
+                let name = self.locks[removed.lock].name.clone();
+                self.end_key(&name, lease.key, FencingToken(0), reason);
+            }
             out.push(Outcome::QueuedLeaseReply { key: lease.key, response: result.response() });
         } else if self.is_live(removed.session)
             && let Some(slot) = removed.session

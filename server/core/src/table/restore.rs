@@ -3,14 +3,16 @@
 //! The table is empty, issues tokens and session ids above all earlier ones, and depends only on the backup
 //! and the new epoch. The operator must ensure that the old cell is no longer running.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use lockstep_wire::limit::{LEASE_MS_MAX, LOCK_DELAY_MS_MAX, TTL_MS_MAX};
 use lockstep_wire::policy::ANY_NAMESPACE;
-use lockstep_wire::{Epoch, LogIndex};
+use lockstep_wire::route::{Generation, Route, RouteState};
+use lockstep_wire::{CellId, Epoch, LogIndex, Revision, mutant};
 
 use super::limits::Limits;
-use super::state::{Table, TableMeta};
+use super::state::{RouteRow, Table, TableMeta};
 use super::timers::deadline;
 
 /// An invalid epoch for a restore.
@@ -42,6 +44,37 @@ impl fmt::Display for RestoreError {
 
 impl std::error::Error for RestoreError {}
 
+/// The newest route of each moved namespace, over the backups of all cells.
+///
+/// The backups are not a consistent cut. Any cell may own a namespace in the new epoch, as long as all agree.
+#[derive(Debug, Default)]
+pub struct RestoredRoutes(BTreeMap<String, Route>);
+
+impl RestoredRoutes {
+    /// Adds the routes of one cell's backup. A drain counts as aborted, and a handoff as complete.
+    pub fn add(&mut self, backup: &Table) {
+        for (namespace, row) in backup.routes().filter(|(_, row)| row.route.generation.moves() > 0) {
+            let newest = self.0.entry(namespace.to_owned()).or_insert(row.route);
+            *newest = row.route.max(*newest);
+        }
+    }
+
+    /// Writes all routes into the restored table of `cell`.
+    pub fn write(&self, cell: CellId, table: &mut Table) {
+        for (namespace, route) in &self.0 {
+            mutant!(RestoreKeepsOwnRoutes, {
+                if route.cell != cell {
+                    continue;
+                }
+            });
+            let route =
+                Route { generation: Generation::new(table.epoch, route.generation.moves()), ..*route };
+            let state = if route.cell == cell { RouteState::Owned } else { RouteState::Foreign };
+            table.set_route(namespace, RouteRow { route, state, adopted: Revision(0), sweep: None });
+        }
+    }
+}
+
 impl Table {
     /// Returns the grace period, in milliseconds, that outlasts every hold and delay that this cell could
     /// have granted after this state was saved, under the same policy. This scans all records.
@@ -65,7 +98,8 @@ impl Table {
 
     /// Returns the initial table for a cell restored from this state under a new epoch.
     ///
-    /// All sessions, holds and waits are dropped. No lock is granted for `grace_ms` milliseconds.
+    /// All sessions, holds and waits are dropped. No lock is granted for `grace_ms` milliseconds. Add
+    /// the routes with [`RestoredRoutes`].
     ///
     /// # Errors
     /// Fails unless `epoch` is greater than the current epoch and below [`Epoch::LIMIT`].

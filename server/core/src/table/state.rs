@@ -5,6 +5,7 @@
 
 mod ended_keys;
 mod locks;
+mod routes;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
@@ -26,6 +27,8 @@ use crate::members::Membership;
 
 pub(crate) use ended_keys::{EndedKey, EndedKeys};
 pub(crate) use locks::Candidate;
+pub use routes::RouteRow;
+pub(crate) use routes::Routes;
 
 /// The replicated state of one cell.
 #[derive(Clone, Debug)]
@@ -36,6 +39,7 @@ pub struct Table {
     /// The last applied membership, or `None` for the bootstrap membership.
     members: Option<Membership>,
     pub(super) policy: PolicyState,
+    pub(crate) routes: Routes,
     pub(crate) usage: Usage,
     pub(crate) sessions: Slab<SessionSlot, Session>,
     pub(crate) sessions_by_id: BTreeMap<SessionId, SessionSlot>,
@@ -107,6 +111,7 @@ impl Table {
             applied,
             members: None,
             policy: PolicyState::default(),
+            routes: Routes::default(),
             usage: Usage::default(),
             sessions: Slab::new(),
             sessions_by_id: BTreeMap::new(),
@@ -209,6 +214,7 @@ impl Table {
         !self.reap_queue.is_empty()
             || (!self.pending_promotions.is_empty() && !self.in_grace_period())
             || self.due_timer().is_some()
+            || !self.routes.sweeping.is_empty()
     }
 
     /// Returns whether grants are suspended after a restore, because former holders may still consider their
@@ -243,7 +249,7 @@ impl Table {
 
     /// Returns the token for grants made by the entry being applied.
     pub(crate) fn token(&self) -> FencingToken {
-        FencingToken(self.epoch.with_index(self.applied))
+        FencingToken(self.epoch.with_index(LogIndex(self.applied.0 + self.routes.offset)))
     }
 
     /// Returns whether a record's session, if it has one, is live.
@@ -447,6 +453,7 @@ impl Table {
         digest.add(self.cell_fact());
         digest.add(self.members_fact());
         digest.add(self.policy.fact());
+        digest.add(self.routes.facts());
         for (_, session) in self.sessions.iter() {
             digest.add(session.fact());
             session.gaps.iter().for_each(|gap| digest.add(session.gap_fact(*gap)));

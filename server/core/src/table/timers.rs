@@ -45,10 +45,10 @@ impl Wait {
 }
 
 impl Table {
-    /// Returns the cell time in milliseconds at which the next timer or the end of the grace period is due.
+    /// Returns the cell time in milliseconds at which the next timer, drain or grace period ends.
     pub fn next_deadline_ms(&self) -> Option<u64> {
         let timer = self.timers.first_key_value().map(|(timer, _)| timer.deadline_ms);
-        timer.into_iter().chain(self.meta().grace_ends_ms).min()
+        timer.into_iter().chain(self.meta().grace_ends_ms).chain(self.drain_deadlines()).min()
     }
 
     /// Returns the remaining milliseconds of the grace period, or 0 outside it.

@@ -162,7 +162,7 @@ impl Table {
     }
 
     /// Iterates in order over the locks with a name `>= from`.
-    pub fn locks_from(&self, from: &str) -> impl Iterator<Item = (&str, LockRef<'_>)> {
+    pub fn locks_from<'a>(&'a self, from: &str) -> impl Iterator<Item = (&'a str, LockRef<'a>)> + use<'a> {
         let locks = self.locks_by_name.iter_from(from).inspect(|_| self.locks.count_scan());
         locks.map(|(name, slot)| (name, LockRef { table: self, lock: Some(*slot) }))
     }
@@ -203,7 +203,7 @@ impl<'a> LockRef<'a> {
             client_id: table.client_id(hold.session, &hold.payload),
             value: hold.payload.value(),
             left_ms: table.displayed_left_ms(hold.timer().map(|timer| timer.deadline_ms)),
-            is_release_requested: hold.payload.is_release_requested(),
+            is_release_requested: table.is_release_requested(hold),
         })
     }
 
@@ -334,7 +334,7 @@ impl<'a> SessionRef<'a> {
                     fence: hold.fence,
                     since_ms: hold.since_ms,
                     name: &table.locks[hold.lock].name,
-                    is_release_requested: hold.payload.is_release_requested(),
+                    is_release_requested: table.is_release_requested(hold),
                 }
             }
             ClaimState::Waiting(wait) => {

@@ -138,7 +138,7 @@ impl Table {
             slot,
             hold_left_ms,
             holders,
-            is_release_requested: hold.payload.is_release_requested(),
+            is_release_requested: self.is_release_requested(hold),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Plans tuned to expose mutants that random plans rarely trigger. Every plan passes without a mutant.
 
+use crate::random::{Purpose, RngStream};
 use crate::world::plan::{FaultPlan, Plan};
 use crate::world::schedule::MS;
 
@@ -160,5 +161,43 @@ pub(super) fn release_requests(seed: u64) -> Plan {
     (plan.workload.hold_mean, plan.workload.shared_percent) = (500 * MS, 100);
     plan.workload.edge_case_percent = 0;
     plan.faults = FaultPlan { resets: true, ..faults(20) };
+    plan
+}
+
+/// Clients move shared namespaces between two or three cells, with faults at the steps of the moves.
+pub fn moves(seed: u64) -> Plan {
+    let mut rng = RngStream::new(seed, Purpose::Moves, u64::MAX);
+    let [kills, power_losses, pauses, cuts, resets, slow_disks, lags, transfers, snapshots] =
+        [(); 9].map(|()| rng.percent(60));
+    let mut plan = Plan {
+        nodes: rng.one_of(&[1, 3, 3, 3, 5]),
+        cells: rng.one_of(&[2, 3]),
+        movers: 3,
+        watchers: 1,
+        disk_latency_mean: rng.one_of(&[MS / 5, 3 * MS]),
+        faults: FaultPlan {
+            kills,
+            power_losses,
+            pauses,
+            cuts,
+            resets,
+            slow_disks,
+            lags,
+            transfers,
+            snapshots,
+            ..faults(2_000)
+        },
+        ..short(seed)
+    };
+    plan.limits.transitions_per_entry_max = rng.one_of(&[4, 4_096]);
+    plan
+}
+
+/// Like [`moves`], and the cluster is restored from backups taken during the moves.
+pub fn moves_and_restores(seed: u64) -> Plan {
+    let mut plan = Plan { grace_ms: 2_000, ..moves(seed) };
+    (plan.faults.snapshots, plan.faults.restores) = (true, true);
+    // The grace period must outlast every session.
+    plan.workload.ttl_ms = (1_000, 2_000);
     plan
 }

@@ -5,7 +5,7 @@
 
 use lockstep_wire::mutant::Mutant;
 
-use crate::oracle::{cell_time, lease, once, orphan, queue, timer, value};
+use crate::oracle::{cell_time, lease, once, orphan, ownership, queue, timer, value};
 
 use super::{Bug, Case, Trial, plans, scenarios};
 use crate::world::defect::Defect;
@@ -132,6 +132,30 @@ pub const TABLE: &[Case] = &[
     product(Mutant::DeniedWaitsRemain, Trial::Scenario(policy_changes), 30),
     product(Mutant::DeniedWatchesRemain, Trial::Scenario(policy_changes), 30),
     product(Mutant::QuotaIgnoresInFlight, Trial::Scenario(policy_changes), 30),
+    without_model(Mutant::DrainKeepsGranting, ownership::STEPS, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::DrainInGracePeriod, ownership::STEPS, Trial::Plan(plans::moves_and_restores), 60),
+    product(Mutant::DrainWithoutReleaseRequests, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::OwnershipOnlyAtAdmission, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::HandOffWithHolds, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::HandOffWithDelays, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::HandOffWithoutPrepare, ownership::STEPS, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::StepIgnoresDrainIndex, ownership::STEPS, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::AdoptBeforeHandOff, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::AdoptIgnoresGeneration, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::AdoptIgnoresFloor, ownership::TOKENS, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::OffsetDecreases, ownership::TOKENS, Trial::Plan(plans::moves), 60),
+    product(Mutant::IgnoredAdoptUnconfirmed, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::RouteRowDeleted, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::AbortForgetsWaiters, queue::VACANCY, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::ReadIgnoresMove, ownership::READS, Trial::Plan(plans::moves), 60),
+    product(Mutant::WatchIgnoresMove, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::WatchAcceptsOldCursor, ownership::READS, Trial::Plan(plans::moves), 60),
+    without_model(
+        Mutant::RestoreKeepsOwnRoutes,
+        ownership::ONE_OWNER,
+        Trial::Plan(plans::moves_and_restores),
+        60,
+    ),
     product(Mutant::HardStateForgotten, Trial::Scenario(scenarios::crash_between_vote_and_leader), 20),
     driver(Defect::ClientClockStops, Trial::Plan(plans::suspended_clients), 60),
 ];

@@ -200,10 +200,12 @@ fn consumes_request_id(response: &Response) -> bool {
         | Response::Lost { .. }
         | Response::Done
         | Response::StaleToken
+        | Response::Moved(_)
         | Response::StaleRequest => true,
         Response::Limit(_)
         | Response::Invalid(_)
         | Response::StillQueued
+        | Response::Moving
         | Response::SessionExpired
         | Response::SessionUnknown => false,
     }

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::entry::Command;
 use lockstep_wire::limit::TICK_MS;
+use lockstep_wire::policy::namespace_of;
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, LogIndex, SessionId};
@@ -85,6 +86,8 @@ pub struct Queues {
     cell_ms: u64,
     /// The cell time at which the grace period ends.
     grace_end_ms: u64,
+    /// The namespaces that grant nothing after the next entry, because they are being drained.
+    pub draining: BTreeSet<String>,
 }
 
 impl Queues {
@@ -98,6 +101,7 @@ impl Queues {
             dirty: BTreeSet::new(),
             cell_ms: 0,
             grace_end_ms: 0,
+            draining: BTreeSet::new(),
         }
     }
 
@@ -277,6 +281,10 @@ impl Queues {
     /// Checks that no changed queue has a grantable head.
     fn check_vacancy(&mut self, index: LogIndex) -> Verdict {
         for name in std::mem::take(&mut self.dirty) {
+            if self.draining.contains(namespace_of(&name)) {
+                self.dirty.insert(name);
+                continue;
+            }
             let Some(state) = self.names.get(&name) else { continue };
             let Some((first, mode)) = state.queue.first() else { continue };
             let delays: Vec<Mode> = state.delays.values().map(|(mode, _)| *mode).collect();

@@ -106,7 +106,7 @@ impl Rejections {
 /// Whether `status` guarantees that a send never commits. Other rejections may come from applying an entry.
 fn means_not_executed(status: Status) -> bool {
     match status.retry() {
-        Retry::Anywhere => true,
+        Retry::Anywhere => status != Status::Moving,
         Retry::Never => matches!(status, Status::Denied | Status::Unsupported),
         Retry::Done | Retry::SameRequestId => false,
     }

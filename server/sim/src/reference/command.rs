@@ -69,11 +69,11 @@ impl Model {
         }
         let (session, request_id) = (acquire.mutation.session, acquire.mutation.request_id);
         let response = self.execute_acquire(acquire, content.clone(), None, out);
-        let is_consumed = !matches!(response, Response::Limit(_) | Response::Invalid(_));
+        let is_consumed = !matches!(response, Response::Limit(_) | Response::Invalid(_) | Response::Moving);
         if is_consumed {
             self.consume(session, request_id);
         }
-        if response == Response::TimedOut {
+        if matches!(response, Response::TimedOut | Response::Moved(_)) {
             self.store_outcome(session, request_id, content, response);
         }
         out.push(Outcome::Reply { session, request_id, response });
@@ -114,6 +114,9 @@ impl Model {
         if claims >= limits.locks_per_session_max as usize {
             return Response::Limit(LimitKind::LocksPerSession);
         }
+        if let Some(route) = self.moved_to(&name) {
+            return Response::Moved(route);
+        }
         if lock.is_none() && self.locks.len() >= limits.locks_max as usize {
             return Response::Limit(LimitKind::Locks);
         }
@@ -131,7 +134,11 @@ impl Model {
         };
         let vacant = super::Lock::default();
         let lock = lock.as_ref().unwrap_or(&vacant);
-        if self.is_grantable(lock, acquire.mode, waits) {
+        if self.is_draining(&name) {
+            if acquire.wait_ms == 0 && self.is_grantable(lock, acquire.mode, &[]) {
+                return Response::Moving;
+            }
+        } else if self.is_grantable(lock, acquire.mode, waits) {
             while self.remove_dead_hold(&name, out) {}
             return self.grant(&name, request);
         }
@@ -338,7 +345,9 @@ impl Model {
         if let Some(LeaseFields { key, .. }) = wait.lease {
             let reason =
                 if response == Response::TimedOut { EndReason::Expired } else { EndReason::Released };
-            self.end_key(name, key, FencingToken(0), reason);
+            if !matches!(response, Response::Moved(_)) {
+                self.end_key(name, key, FencingToken(0), reason);
+            }
             out.push(Outcome::QueuedLeaseReply { key, response });
         } else if self.is_live(session) {
             self.store_outcome(session, acquire_id, wait.content, response);

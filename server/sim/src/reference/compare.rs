@@ -44,6 +44,9 @@ pub fn compare(table: &Table, model: &Model) -> Result<(), Difference> {
     check_eq("cell time", &table.now_ms(), &model.cell_ms)?;
     check_eq("grace period", &table.in_grace_period(), &model.in_grace_period())?;
     check_eq("ended keys", &table.ended_keys_len(), &model.ended_keys.len())?;
+    check_eq("revision", &table.revision().0, &model.now())?;
+    let routes: Vec<_> = model.routes.iter().map(|(namespace, row)| (namespace.as_str(), row)).collect();
+    check_eq("routes", &table.routes().collect(), &routes)?;
     let names: Vec<&str> = table.locks_from("").map(|(name, _)| name).collect();
     let mut expected: Vec<&str> = model.lock_names().collect();
     expected.sort_unstable();

@@ -27,6 +27,8 @@ impl Differential {
     /// Resets both to a table restored from a backup.
     pub fn restore(&mut self, table: Table, grace_ms: u32) {
         self.model = Model::restored(table.epoch(), *table.limits(), table.applied(), grace_ms);
+        self.model.routes =
+            table.routes().map(|(namespace, row)| (namespace.to_owned(), row.clone())).collect();
         self.table = table;
     }
 

@@ -52,6 +52,9 @@ impl Model {
         let response = match (action, self.find_key(name, key)) {
             (LeaseAction::Acquire(acquire), found) => self.acquire_lease(name, key, &acquire, found, out),
             (_, Found::Ended(response)) => response,
+            (_, Found::Unknown) if self.moved_to(name).is_some() => {
+                Response::Moved(self.moved_to(name).expect("the guard checked it"))
+            }
             (LeaseAction::Renew { ttl_ms }, Found::Hold(at)) => self.renew(name, at, ttl_ms),
             (LeaseAction::Renew { .. }, Found::Wait(_)) => Response::StillQueued,
             (LeaseAction::Renew { .. }, Found::Unknown) => Response::StaleToken,

@@ -97,6 +97,7 @@ impl Model {
         let hold_left_ms =
             hold.timer().filter(|_| !hold.is_unconfirmed()).map_or(0, |timer| self.left(timer));
         let holders = self.live_holders(lock);
+        let is_release_requested = is_release_requested || self.is_draining(&lock.name);
         Response::Granted(Grant { token, fence, slot, hold_left_ms, holders, is_release_requested })
     }
 
@@ -112,15 +113,23 @@ impl Model {
             let Some(head) = self.lock_record(name).and_then(|lock| lock.waits.first()).cloned() else {
                 break true;
             };
+            if self.is_draining(name) {
+                break true;
+            }
+            let moved_to = self.moved_to(name);
             let is_live = self.is_claim_live(head.session);
             let lock = self.lock_record(name).expect("a lock with a waiter has a record");
-            if is_live && !self.is_grantable(lock, head.mode, &[]) {
+            if is_live && moved_to.is_none() && !self.is_grantable(lock, head.mode, &[]) {
                 break true;
             }
             if left == 0 {
                 break false;
             }
             left -= 1;
+            if let Some(route) = moved_to {
+                self.end_wait(head.session, head.id, name, Response::Moved(route), out);
+                continue;
+            }
             if is_live && self.remove_dead_hold(name, out) {
                 continue;
             }
@@ -156,6 +165,11 @@ impl Model {
             let Some(session) = self.reap_queue.first().copied() else { break };
             used += 1;
             self.reap_one(session, out);
+        }
+        while used < budget / 2
+            && let Some(count) = self.sweep(out)
+        {
+            used = (used + count).min(budget / 2);
         }
         let mut left = budget - used;
         while left > 0 && !self.in_grace_period() {

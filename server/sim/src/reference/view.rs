@@ -123,6 +123,7 @@ impl Model {
         !self.reap_queue.is_empty()
             || (!self.pending_promotions.is_empty() && !self.in_grace_period())
             || self.has_due_timer()
+            || self.routes.values().any(|row| row.sweep.is_some())
     }
 
     /// Executes `GetLock`.
@@ -147,7 +148,7 @@ impl Model {
                 },
                 value: hold.value.clone(),
                 left_ms: hold.timer().map_or(0, |timer| self.left(timer).max(1)),
-                is_release_requested: hold.is_release_requested,
+                is_release_requested: hold.is_release_requested || self.is_draining(name),
             })
             .collect();
         let waiters: Vec<WaiterState> = lock
@@ -253,6 +254,7 @@ impl Model {
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
+            | Command::Move(_)
             | Command::Policy(_)
             | Command::DenyWait { .. }
             | Command::Members(_) => return None,

@@ -30,6 +30,7 @@ use crate::oracle::membership::Memberships;
 use crate::oracle::nonce::Nonces;
 use crate::oracle::once::ExactlyOnce;
 use crate::oracle::orphan::Orphans;
+use crate::oracle::ownership::Ownership;
 use crate::oracle::queue::Queues;
 use crate::oracle::reads::Reads;
 use crate::oracle::rejection::Rejections;
@@ -100,6 +101,8 @@ pub(super) struct CellCheckers {
     pub(super) staleness: Staleness,
     pub(super) revoked: Revoked,
     tables: Differential,
+    /// The token offset from each index on, in this epoch.
+    offsets: BTreeMap<LogIndex, u64>,
 }
 
 /// Revoked sessions and holds. Their clients may consider them valid until notified, which is not a
@@ -148,11 +151,14 @@ pub(super) struct Checkers {
     cells: BTreeMap<CellId, CellCheckers>,
     pub(super) resources: Resources,
     pub(super) tokens: Tokens,
+    pub(super) ownership: Ownership,
     pub(super) space: Space,
     pub(super) tap: Tap,
-    /// Drained by the world after each event, like the next two fields.
+    /// Drained by the world after each event, like the next three fields.
     pub(super) session_ends: Vec<SessionEnd>,
     pub(super) removals: Vec<(CellId, NodeId)>,
+    /// Steps of moves that a node has passed to one of its cells.
+    pub(super) relays: Vec<(usize, CellId, Vec<u8>)>,
     /// Acknowledged membership changes, with the number of committed configurations at request time.
     pub(super) changes_done: Vec<(CellId, Change, usize)>,
     violation: Option<Violation>,
@@ -199,11 +205,14 @@ impl Checkers {
             matching: Matching::default(),
             queues: Queues::new(limits.holders_per_lock_max),
             tables: Differential::new(epoch, limits, plan.checks_model),
+            offsets: BTreeMap::new(),
         };
         Checkers {
             cells: (0..plan.cells).map(|cell| (CellId(cell), checkers(cell))).collect(),
             resources: Resources::default(),
             tokens: Tokens::default(),
+            ownership: Ownership::new(plan.cells),
+            relays: Vec::new(),
             space: Space::default(),
             tap: Tap::default(),
             session_ends: Vec::new(),
@@ -376,6 +385,8 @@ impl Checkers {
                 let removed = checkers.memberships.on_committed(index, payload, newest)?;
                 let outcomes = checkers.on_committed(index, (*term, newest), payload, now)?;
                 checkers.committed_log.on_digest(CHECKER_NODE, index, checkers.tables.table().digest())?;
+                let command = Command::decode(payload).expect("the entry was just decoded");
+                self.ownership.on_entry(id, &command, self.cells[&id].tables.table())?;
                 self.entries += 1;
                 self.collect_session_ends(id, &outcomes);
                 self.removals.extend(removed.map(|node| (id, node)));
@@ -547,9 +558,19 @@ impl CellCheckers {
         self.timers.on_restored(now, grace_ms);
         self.cell_time = CellTime::default();
         self.appended.clear();
+        self.offsets.clear();
         self.staleness = Staleness::default();
         self.coverage.on_restored();
         self.tables.restore(table, grace_ms);
+    }
+
+    /// Converts an index to the position that tokens and revisions carry.
+    pub(super) fn position(&self, index: LogIndex) -> LogIndex {
+        LogIndex(index.0 + self.offsets.range(..=index).next_back().map_or(0, |(_, offset)| *offset))
+    }
+
+    pub(super) fn table(&self) -> &Table {
+        self.tables.table()
     }
 
     /// `term` is the entry's term, and `newest` the latest term with a leader.
@@ -576,9 +597,15 @@ impl CellCheckers {
             .tables
             .apply(index, &command)
             .or_else(|it| model_mismatch(format!("entry {index}: {it}")))?;
+        let position = FencingToken(self.tables.table().revision().0).index();
+        if position != self.position(index) {
+            self.offsets.insert(index, position.0 - index.0);
+        }
+        let draining = self.tables.table().moves().filter(|(_, row)| row.state.is_owner());
+        self.queues.draining = draining.map(|(namespace, _)| namespace.to_owned()).collect();
         self.acknowledgements.on_entry(index, &outcomes);
         let unified = self.leases.on_entry(&command, &outcomes, self.tables.table())?;
-        self.queues.on_entry(index, &unified.command, &unified.outcomes)?;
+        self.queues.on_entry(position, &unified.command, &unified.outcomes)?;
         self.changes.on_entry(&unified.outcomes, self.tables.table(), &self.leases);
         self.revoked.on_entry(&outcomes);
         for outcome in &outcomes {
@@ -589,7 +616,7 @@ impl CellCheckers {
         let appended = self.appended.remove(&(index, term)).expect("a committed entry was appended");
         match command {
             Command::Tick { .. } | Command::Reap => self.timers.check_all(&self.leadership)?,
-            Command::Noop => self.coverage.on_term_started(index),
+            Command::Noop => self.coverage.on_term_started(position),
             _ => {}
         }
         self.timers.on_entry(EntryTime { appended, committed: now }, &unified, self.tables.table())?;
@@ -599,9 +626,9 @@ impl CellCheckers {
         if self.once.is_completed(&command) {
             self.coverage.on_duplicate_request(&command);
         }
-        self.once.on_entry(index, &command, &outcomes)?;
+        self.once.on_entry(position, &command, &outcomes)?;
         self.orphans.on_entry(&command, &outcomes)?;
-        self.reads.on_entry(index);
+        self.reads.on_entry(position);
         self.values.on_entry(&unified.command, &unified.outcomes);
         for name in self.affected_names(&command) {
             let lock = lock_of(self.tables.table(), &name).to_observation();
@@ -625,6 +652,7 @@ impl CellCheckers {
             | Command::SessionsReturned { .. }
             | Command::EndGracePeriod
             | Command::Policy(_)
+            | Command::Move(_)
             | Command::RequestRelease(_)
             | Command::Members(_) => Vec::new(),
             Command::Acquire(acquire) => vec![acquire.name.to_owned()],

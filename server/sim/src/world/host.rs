@@ -309,6 +309,10 @@ impl Disk for SimulatedHost<'_, '_> {
 }
 
 impl Host for SimulatedHost<'_, '_> {
+    fn relay(&mut self, cell: CellId, step: &[u8]) {
+        self.env.checkers.relays.push((self.host_state.index, cell, step.to_vec()));
+    }
+
     /// Skewed per node, since correctness must not depend on the wall clock.
     fn wall_clock_ms(&mut self) -> u64 {
         self.now.since(Time(0)).ms() + u64::from(self.host_state.node.0) * 100_000
@@ -406,6 +410,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             }
             Effect::Append { .. }
             | Effect::Send { .. }
+            | Effect::Relay { .. }
             | Effect::AwaitWritable { .. }
             | Effect::StageSnapshot { .. }
             | Effect::DropSnapshot
@@ -535,6 +540,7 @@ impl SimulatedHost<'_, '_> {
             | Report::WaitingToBeAdded { .. }
             | Report::Leading { .. }
             | Report::GracePeriod { .. }
+            | Report::Move { .. }
             | Report::GracePeriodEnded
             | Report::Stalled(_)
             | Report::Recovered(_)

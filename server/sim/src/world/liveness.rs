@@ -41,6 +41,7 @@ impl World {
         for adversary in &mut self.adversaries {
             adversary.wind_down();
         }
+        self.wind_down_movers();
         self.settle(World::unsettled)?;
         self.start_probes();
         self.settle(World::unsettled)?;
@@ -91,6 +92,7 @@ impl World {
         }
         let mut env = ClientEnv { fabric: &mut self.fabric, checkers: &mut self.checkers };
         self.watchers.iter_mut().for_each(|watcher| watcher.stop(&mut env));
+        self.moves.movers.iter_mut().for_each(|mover| mover.stop(&mut env));
     }
 
     /// Describes any sessions or locks that remain after all clients have closed.
@@ -227,7 +229,11 @@ impl World {
 
     /// Returns the reason why the world has not settled yet.
     fn unsettled(&self) -> Option<Violation> {
-        self.pending_work().map(no_progress).or_else(|| self.orphaned_claim())
+        let can_move = !self.cells().any(|cell| self.cannot_bootstrap(cell));
+        self.pending_work()
+            .or_else(|| self.unfinished_move().filter(|_| can_move))
+            .map(no_progress)
+            .or_else(|| self.orphaned_claim())
     }
 
     /// Finds a hold or wait that no client knows about.

@@ -64,7 +64,19 @@ impl Checkers {
         | Pending::Lease { name, .. }
         | Pending::Mutation(PendingMutation { kind: MutationKind::Acquire { name, .. }, .. }) = pending
         {
-            routing::on_reply(name, cell, self.cells_total(), reply)?;
+            match reply {
+                _ if !self.ownership.tracks(name) => {
+                    routing::on_reply(name, cell, self.cells_total(), reply)?
+                }
+                Reply::Rejected(rejection) => {
+                    rejection.route().map_or(Ok(()), |route| self.ownership.on_redirect(name, route))?
+                }
+                Reply::Lock(view) => self.ownership.on_read(cell, name, None, view.revision)?,
+                Reply::Checked { fence_floor, .. } if fence_floor.0 != 0 => {
+                    self.ownership.on_read(cell, name, None, Revision(fence_floor.0))?
+                }
+                _ => {}
+            }
         }
         if let Reply::Rejected(rejection) = reply {
             if rejection.status == Status::NoSpace {
@@ -245,7 +257,7 @@ impl Checkers {
 impl CellCheckers {
     /// Requires all later reads to reflect the entry at `origin`.
     fn acknowledge(&mut self, origin: Origin) -> Verdict {
-        self.reads.on_acknowledged(origin?);
+        self.reads.on_acknowledged(self.position(origin?));
         Ok(())
     }
 
@@ -335,6 +347,7 @@ fn implies_bootstrapped(reply: &Reply<'_>) -> bool {
         | Reply::Status(_)
         | Reply::Members(_)
         | Reply::Policy(_)
+        | Reply::Namespaces(_)
         | Reply::Transferred { .. }
         | Reply::BackupChunk(_)
         | Reply::SnapshotCompacted
@@ -366,6 +379,7 @@ fn to_response(reply: &Reply<'_>) -> Result<Response, Status> {
         | Reply::Status(_)
         | Reply::Members(_)
         | Reply::Policy(_)
+        | Reply::Namespaces(_)
         | Reply::Transferred { .. }
         | Reply::BackupChunk(_)
         | Reply::Changes(_)

@@ -156,6 +156,8 @@ pub struct Plan {
     pub adversaries: usize,
     /// Number of clients that watch locks.
     pub watchers: usize,
+    /// Number of clients that use and move shared namespaces. They need at least two cells.
+    pub movers: usize,
     /// Small limits force sliced batches, compaction and rejected watches.
     pub watch_limits: WatchLimits,
     /// The enabled faults.
@@ -218,6 +220,12 @@ impl Plan {
         let mut timing = RngStream::new(seed, Purpose::Plan, 9);
         if timing.percent(10) {
             plan.slow_nodes = timing.index(plan.nodes + 1);
+        }
+        if seed >= FIRST_SEED_WITH_MOVES
+            && plan.cells > 1
+            && plan.watch_limits.node_bytes_max == limits.node_bytes_max
+        {
+            plan.movers = RngStream::new(seed, Purpose::Moves, u64::MAX).one_of(&[0, 2]);
         }
         plan.draw_timers(&mut RngStream::new(seed, Purpose::Timed, u64::MAX));
         plan
@@ -301,6 +309,7 @@ impl Plan {
             workload: Workload::small(),
             adversaries: 0,
             watchers: 0,
+            movers: 0,
             watch_limits: WatchLimits::default(),
             faults: FaultPlan::default(),
             fault_duration: 20_000 * MS,
@@ -501,6 +510,9 @@ impl Workload {
         self.think_mean = rng.one_of(&[1_000 * MS, 3_000 * MS]);
     }
 }
+
+/// Lower seeds move no namespaces, so that the seed hints of the other mutants stay valid.
+const FIRST_SEED_WITH_MOVES: u64 = 1_000;
 
 /// The lock names that a cell's clients use.
 #[derive(Clone, Debug)]

@@ -36,6 +36,7 @@ pub(super) fn kept_alive_by(
         | Request::Unwatch { .. }
         | Request::Status
         | Request::Members
+        | Request::Namespace(_)
         | Request::Policy(_)
         | Request::ChangeMembers(_)
         | Request::TransferLeader { .. }

@@ -3,7 +3,7 @@
 //! All members get new disks and incarnations with the same state, and bootstrap again. Clients keep running.
 //! The state is built by the same call that the restore command uses.
 
-use lockstep_core::table::{Limits, Table, TableLoader};
+use lockstep_core::table::{Limits, RestoredRoutes, Table, TableLoader};
 use lockstep_wal::disk::ShardId;
 use lockstep_wal::memory::MemoryDisk;
 use lockstep_wal::{Log, RecordKind, load_snapshot, lock_directory};
@@ -32,15 +32,24 @@ impl World {
             return false;
         }
         let cells = (0..self.plan.cells).map(CellId);
+        // A backup is not a consistent cut across cells, which only moves can notice.
+        let older_cells = if self.plan.movers > 0 { self.moves.rng.next_u64() } else { u64::MAX };
+        let is_older = |cell: CellId| is_older && older_cells >> cell.0 & 1 == 1;
         let Some(backups) = self.nodes[node].machine.backups(cells, self.plan.limits, is_older) else {
             return false;
         };
         self.epoch = Epoch(self.epoch.0 + 1);
+        let mut routes = RestoredRoutes::default();
+        backups.iter().for_each(|backup| routes.add(&backup.table));
         let restore = |backup: Backup| Backup {
             table: backup.table.restored(self.epoch, self.plan.grace_ms).expect("the new epoch is higher"),
             ..backup
         };
         let mut restored: Vec<Backup> = backups.into_iter().map(restore).collect();
+        restored.iter_mut().for_each(|backup| routes.write(backup.cell, &mut backup.table));
+        let tables: Vec<_> = restored.iter().map(|backup| (backup.cell, &backup.table)).collect();
+        let verdict = self.checkers.ownership.on_restored(&tables);
+        self.checkers.record(verdict);
         for node in 0..self.nodes.len() {
             self.inject(&Fault::Kill(node));
         }
@@ -66,7 +75,7 @@ impl Machine {
         &self,
         cells: impl Iterator<Item = CellId>,
         limits: Limits,
-        is_older: bool,
+        is_older: impl Fn(CellId) -> bool,
     ) -> Option<Vec<Backup>> {
         // Use a crashed copy, so that in-flight operations do not interfere.
         let mut disk = self.disk.clone();
@@ -79,7 +88,7 @@ impl Machine {
                 Some(Backup { cell, snapshot, table })
             });
             let mut intact: Vec<Backup> = intact.collect();
-            intact.truncate(if is_older { 2 } else { 1 });
+            intact.truncate(if is_older(cell) { 2 } else { 1 });
             intact.pop()
         };
         cells.map(backup).collect()

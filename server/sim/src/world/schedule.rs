@@ -6,6 +6,8 @@
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
+use lockstep_wire::CellId;
+
 use lockstep_wal::memory::Ticket;
 
 use super::fault::Fault;
@@ -20,6 +22,15 @@ pub const MS: SimTime = 1_000_000;
 /// A simulation event.
 #[derive(Debug)]
 pub enum Event {
+    /// A step of a move reaches a cell from another cell on the same node.
+    Relay {
+        /// The node index.
+        node: usize,
+        /// The recipient.
+        cell: CellId,
+        /// The encoded step.
+        step: Vec<u8>,
+    },
     /// Data arrives on a connection.
     Arrive {
         /// The connection.

@@ -300,6 +300,7 @@ impl Checkers {
             | Request::EndGracePeriod
             | Request::Status
             | Request::Members
+            | Request::Namespace(_)
             | Request::Policy(_)
             | Request::ChangeMembers(_)
             | Request::TransferLeader { .. }
@@ -353,6 +354,7 @@ pub(super) fn operations_of(command: &Command<'_>) -> Vec<Operation> {
         | Command::SessionsSilent { .. }
         | Command::SessionsReturned { .. }
         | Command::EndGracePeriod
+        | Command::Move(_)
         | Command::Policy(_)
         | Command::DenyWait { .. }
         | Command::Members(_) => Vec::new(),

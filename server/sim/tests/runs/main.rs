@@ -7,6 +7,7 @@ mod degradation;
 mod faults;
 mod leases;
 mod membership;
+mod moves;
 mod mutants;
 mod restore;
 mod scenarios;

@@ -31,6 +31,7 @@ pub(super) fn name(code: u16) -> &'static str {
         kind::SESSIONS_RETURNED => "sessions-returned",
         kind::MEMBERS => "members",
         kind::POLICY => "policy",
+        kind::MOVE => "move",
         kind::DENY_WAIT => "deny-wait",
         kind::END_GRACE_PERIOD => "end-grace-period",
         kind::END_HOLD => "end-hold",
@@ -99,6 +100,14 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
         Command::SessionsReturned { sessions } => {
             json!({ "sessions": strings(sessions.iter().map(session_name)) })
         }
+        Command::Move(step) => json!({
+            "namespace": step.namespace,
+            "step": format!("{:?}", step.action),
+            "source": step.source.0,
+            "target": step.to.cell.0,
+            "generation": step.to.generation.0.to_string(),
+            "started": step.started.to_string(),
+        }),
         Command::Policy(part) => json!({
             "version": part.id.version.to_string(),
             "offset": part.offset,

@@ -4,7 +4,7 @@
 //! steps. Each watcher is in exactly one index, given by its [`State`], so removing it leaves nothing behind.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::RangeInclusive;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
 use lockstep_wire::limit::{NAME_BYTES_MAX, WATCHES_PER_CONNECTION_MAX};
@@ -59,6 +59,8 @@ struct Watcher {
     selector: Selector,
     cursor: Cursor,
     state: State,
+    /// The revision that it resumed from or was last served at, or 0 before either.
+    served: Revision,
 }
 
 /// State shared by the watchers with the same selector.
@@ -165,8 +167,16 @@ impl Registry {
         let state =
             if revision < at_least { State::Waiting(at_least) } else { State::Ready(self.tickets.issue()) };
         self.owners.add(owner.0);
-        self.watchers
-            .insert(key, Watcher { owner, selector, cursor: Cursor::Start { since: watch.since }, state });
+        self.watchers.insert(
+            key,
+            Watcher {
+                owner,
+                selector,
+                cursor: Cursor::Start { since: watch.since },
+                state,
+                served: watch.since,
+            },
+        );
         self.index(key, state);
     }
 
@@ -222,6 +232,27 @@ impl Registry {
             }
         }
         exact.get_mut(name).and_then(touch)
+    }
+
+    /// Wakes the sleeping watchers at or below `path`. `end` is the end of the history.
+    pub(super) fn wake_below(&mut self, path: &str, end: Position) {
+        for topics in &mut self.topics {
+            let later = topics.range_mut::<str, _>((Bound::Included(path), Bound::Unbounded));
+            for (other, topic) in later.take_while(|(other, _)| other.starts_with(path)) {
+                let is_below = other.as_bytes().get(path.len()).is_none_or(|next| *next == b'/');
+                if is_below && topic.group > self.woken_through {
+                    self.woken.push_back((std::mem::take(&mut topic.group), end));
+                }
+            }
+        }
+    }
+
+    /// Records that a watcher is served at `revision`, and returns its previous one. Returns `None` if it is
+    /// still waiting for the replica to catch up.
+    pub(super) fn note_served(&mut self, key: Key, revision: Revision) -> Option<Revision> {
+        let watcher = self.watcher_mut(key);
+        (!matches!(watcher.state, State::Waiting(_)))
+            .then(|| std::mem::replace(&mut watcher.served, revision))
     }
 
     /// Wakes all sleeping watchers without advancing their cursors.

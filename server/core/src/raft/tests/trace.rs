@@ -65,6 +65,7 @@ pub(super) fn describe(message: &PeerMessage<'_>) -> String {
         PeerMessage::SnapshotChunk(_)
         | PeerMessage::SnapshotReply(_)
         | PeerMessage::Digest { .. }
+        | PeerMessage::Move(_)
         | PeerMessage::DigestMismatch { .. } => panic!("unexpected message in a Raft-only test"),
     }
 }

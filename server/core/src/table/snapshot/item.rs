@@ -10,7 +10,10 @@ use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, REQUEST_WINDOW_M
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mode;
-use lockstep_wire::{DecodeError, DecodeResult, Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
+use lockstep_wire::route::Route;
+use lockstep_wire::{
+    DecodeError, DecodeResult, Epoch, FencingToken, LogIndex, Nonce, RequestId, Row, SessionId,
+};
 
 use crate::members::Membership;
 use crate::table::digest;
@@ -236,6 +239,7 @@ fn put_retained(retained: &Retained, out: &mut Vec<u8>) {
     out.put_u8(u8::try_from(kind).expect("result kinds fit in u8"));
     match retained.result {
         FinalResult::TimedOut | FinalResult::Cancelled | FinalResult::Done | FinalResult::StaleToken => {}
+        FinalResult::Moved(route) => route.put(out),
         FinalResult::Lost { token, reason } => {
             out.put_u64(token.0);
             out.put_u8(reason as u8);
@@ -254,6 +258,7 @@ fn read_retained(reader: &mut Reader<'_>) -> DecodeResult<Retained> {
         }
         4 => FinalResult::Done,
         5 => FinalResult::StaleToken,
+        6 => FinalResult::Moved(Route::read(reader)?),
         _ => return Err(DecodeError::Invalid("kind")),
     };
     Ok(Retained { id, fingerprint, result })

@@ -181,6 +181,7 @@ impl SnapshotWriter {
         header.put(&mut pending);
         put_members(table.members(), &mut pending);
         put_item(&mut pending, |out| table.policy.put(out));
+        put_item(&mut pending, |out| table.routes.put(out));
         SnapshotWriter {
             generation: table.snapshot_generation,
             records: table.ended_keys_len() + sessions + locks,

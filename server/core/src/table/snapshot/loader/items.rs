@@ -12,6 +12,7 @@ pub(super) enum Item<'a> {
     Header(Header),
     Members(&'a [u8]),
     Policy(&'a [u8]),
+    Routes(&'a [u8]),
     EndedKey(&'a [u8]),
     Session(&'a [u8]),
     Lock(&'a [u8]),
@@ -49,6 +50,7 @@ enum Preamble {
     Header,
     Members,
     Policy,
+    Routes,
     Done,
 }
 
@@ -138,8 +140,12 @@ impl ParseState {
                 Ok(Item::Members(item))
             }
             Preamble::Policy => {
-                self.preamble = Preamble::Done;
+                self.preamble = Preamble::Routes;
                 Ok(Item::Policy(item))
+            }
+            Preamble::Routes => {
+                self.preamble = Preamble::Done;
+                Ok(Item::Routes(item))
             }
             Preamble::Done if self.keys_left > 0 => {
                 self.keys_left -= 1;

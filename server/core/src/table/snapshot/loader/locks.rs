@@ -14,7 +14,7 @@ use crate::table::record::{LockSlot, SessionSlot};
 use crate::table::snapshot::SnapshotError;
 use crate::table::snapshot::item::{Header, HoldItem, LockHead, WaitItem, read_members};
 use crate::table::snapshot::keys::read_ended_key;
-use crate::table::state::{Candidate, EndedKey, Table};
+use crate::table::state::{Candidate, EndedKey, Routes, Table};
 use crate::table::terms::{Payload, Terms};
 
 /// Loads everything in a snapshot except the sessions.
@@ -78,6 +78,7 @@ impl LockLoader {
                     let loaded = PolicyState::read(item)?;
                     locks.table.update_policy(|policy| *policy = loaded);
                 }
+                Item::Routes(item) => locks.table.set_routes(Routes::read(item, locks.table.applied())?),
                 Item::EndedKey(item) => locks.load_ended_key(read_ended_key(item)?)?,
                 Item::Session(_) => {}
                 Item::Lock(item) => locks.load_lock(&LockHead::read(item)?)?,

@@ -18,7 +18,7 @@ use crate::table::record::{HoldSlot, Session, SessionSlot, WaitSlot};
 use crate::table::slab::Slot;
 use crate::table::snapshot::SnapshotError;
 use crate::table::snapshot::item::{HoldItem, WaitItem, read_session};
-use crate::table::state::Table;
+use crate::table::state::{Routes, Table};
 use crate::table::teardown::ENTRIES_PER_SLICE;
 use crate::table::terms::Terms;
 
@@ -78,6 +78,10 @@ impl SessionLoader {
                 None => return Ok(()),
                 Some(Item::Header(header)) => init_from_header(&mut sessions.table, &header)?,
                 Some(Item::Members(_) | Item::Policy(_) | Item::EndedKey(_) | Item::Lock(_)) => {}
+                // Session ids are checked against the offset. The other stage adds it to the digest.
+                Some(Item::Routes(item)) => {
+                    sessions.table.routes.offset = Routes::read(item, sessions.table.applied())?.offset
+                }
                 Some(Item::Session(item)) => sessions.load_session(read_session(item)?)?,
                 Some(Item::Hold(item)) => owners.extend(sessions.claim_hold(&HoldItem::read(item)?)?),
                 Some(Item::Wait(item)) => owners.extend(sessions.claim_wait(&WaitItem::read(item)?)?),
