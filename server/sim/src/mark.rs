@@ -325,6 +325,7 @@ impl EntryCoverage {
         match command {
             Command::Noop
             | Command::Members(_)
+            | Command::Move(_)
             | Command::Lease(_)
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)

@@ -15,11 +15,12 @@ use std::time::Duration;
 
 use lockstep_client::Client;
 use lockstep_client::session::Hold;
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, cell_of};
 
 use support::connection::leader;
 use support::dev::start_dev;
 use support::load::client_config;
+use support::moves::expect;
 use support::process::{Process, Signal};
 use support::{WAIT_TIMEOUT, directory, wait_until};
 
@@ -133,6 +134,33 @@ fn check_paused_holder(shell: &Shell<'_>) {
     shell.run(fence, "balance=2; write && touch written").unwrap();
     wait_for("rejected once written");
     assert_eq!(shell.run(fence, "balance").unwrap(), "2");
+}
+
+/// Moves a namespace from a long log to a nearly empty one, and back. Each new holder must fence off the last.
+fn check_moved_namespace(shell: &Shell<'_>) {
+    let data = directory();
+    let (_cluster, endpoints) = start_dev(&data.path().join("cluster"), &["--replicas", "1", "--cells", "2"]);
+    let (home, endpoint) = (cell_of("bank", 2), endpoints[0].to_string());
+    let applied = |cell| leader(&endpoints, cell, WAIT_TIMEOUT).status().unwrap().applied;
+    let (other, mut previous) = (CellId(1 - home.0), 0);
+    applied(home);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = Client::connect(client_config(&endpoints)).await.unwrap();
+        for _ in 0..500 {
+            let guard = client.lock(NAME).acquire().await.unwrap();
+            previous = guard.fence().unwrap().0;
+            guard.release().await.unwrap();
+        }
+    });
+    shell.run(previous, "balance=3; record && write").unwrap();
+    for cell in [other, home] {
+        expect(&endpoints, &format!("namespace move bank --to-cell {cell}"), 0, "moved");
+        let (_hold, fence) = acquire(&endpoint, Duration::from_secs(2));
+        assert!(applied(other) * 10 < previous, "the target's log is not much shorter");
+        shell.run(fence, "balance=4; record && write").unwrap();
+        shell.assert_fails(previous, "balance=99; write", "stale fence");
+        previous = fence;
+    }
 }
 
 /// Uses adjacent fences that a comparison of plain strings or of floats gets wrong.

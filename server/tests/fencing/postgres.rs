@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 
 use rustix::process::getuid;
 
-use crate::{Shell, check_comparison, check_paused_holder, program};
+use crate::{Shell, check_comparison, check_moved_namespace, check_paused_holder, program};
 
 const NOBODY: u32 = 65_534;
 const PRELUDE: &str = r#"
@@ -53,5 +53,6 @@ fn postgres_rejects_a_stale_holder() {
     assert!(shell.run(1, overlap).unwrap().contains("lock timeout"));
 
     check_paused_holder(&shell);
+    check_moved_namespace(&shell);
     check_comparison(&shell);
 }

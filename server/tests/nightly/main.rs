@@ -5,6 +5,7 @@ mod chaos;
 mod frozen_disks;
 mod kills;
 mod leases;
+mod namespaces;
 #[path = "../support/lib.rs"]
 #[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;

@@ -20,6 +20,7 @@ mod join;
 mod leases;
 mod members;
 mod multi_lock;
+mod namespaces;
 mod pause;
 mod pipes;
 mod policy;

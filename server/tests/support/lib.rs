@@ -7,6 +7,7 @@ pub(crate) mod filler;
 pub(crate) mod http;
 pub(crate) mod load;
 pub(crate) mod log;
+pub(crate) mod moves;
 pub(crate) mod tls;
 pub(crate) mod worker;
 

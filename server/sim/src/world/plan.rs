@@ -222,10 +222,11 @@ impl Plan {
             plan.slow_nodes = timing.index(plan.nodes + 1);
         }
         if seed >= FIRST_SEED_WITH_MOVES
+            && seed % 4 == 3
             && plan.cells > 1
             && plan.watch_limits.node_bytes_max == limits.node_bytes_max
         {
-            plan.movers = RngStream::new(seed, Purpose::Moves, u64::MAX).one_of(&[0, 2]);
+            plan.movers = 2;
         }
         plan.draw_timers(&mut RngStream::new(seed, Purpose::Timed, u64::MAX));
         plan

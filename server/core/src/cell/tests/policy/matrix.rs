@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use lockstep_wire::lease::{HoldId, LeaseAction};
 use lockstep_wire::request::{Kind, SessionProof};
+use lockstep_wire::route::NamespaceRequest;
 use lockstep_wire::{
     Correlation, FencingToken, Incarnation, MemberChange, NodeId, RequestId, Rows, SnapshotId,
 };
@@ -86,6 +87,18 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         ("aC", Request::ClearDelay(HoldId { name, session: own, acquire_id })),
         ("aC", Request::Revoke { name, session: own, acquire_id }),
         ("C", Request::EndGracePeriod),
+        (
+            "C",
+            Request::Namespace(NamespaceRequest::Move {
+                namespace: "shop",
+                target: lockstep_wire::CellId(0),
+                timeout_ms: 1,
+                is_dry_run: false,
+            }),
+        ),
+        ("C", Request::Namespace(NamespaceRequest::Abort { namespace: "shop" })),
+        ("C", Request::Namespace(NamespaceRequest::Get { namespace: "shop" })),
+        ("C", Request::Namespace(NamespaceRequest::List { after: "" })),
         ("C", Request::EndSession { session: foreign }),
         (
             "C",

@@ -1,0 +1,149 @@
+//! Namespace moves, through the CLI and the client. `pay` starts in cell 0 of 2.
+
+use std::time::Duration;
+
+use lockstep_client::admin::RouteState;
+use lockstep_client::{Client, Error};
+use lockstep_wire::CellId;
+
+use crate::cluster::Cluster;
+use crate::load::client_config;
+use crate::process::{layout, run};
+use crate::support::moves::{expect, move_under_load, spawn};
+use crate::{WAIT_TIMEOUT, wait_until};
+
+const JOB: &str = "/ls/pay/job";
+const TTL: Duration = Duration::from_secs(60);
+
+async fn start() -> (Cluster, Client) {
+    let mut cluster = Cluster::format(1, layout(2, 2), "");
+    cluster.start_all();
+    (0..2).for_each(|cell| _ = cluster.leader(CellId(cell)));
+    let client = connect(&cluster).await;
+    (cluster, client)
+}
+
+async fn connect(cluster: &Cluster) -> Client {
+    Client::connect(client_config(&cluster.endpoints())).await.expect("a client")
+}
+
+async fn within<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(WAIT_TIMEOUT, future).await.expect("timed out")
+}
+
+#[test]
+fn clients_follow_repeated_moves_without_errors() {
+    move_under_load(3, 4, false);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn move_finishes_after_its_command_is_killed() {
+    let (cluster, client) = start().await;
+    let (endpoints, stale) = (cluster.endpoints(), connect(&cluster).await);
+    let (mut observer, session) = (stale.observe(JOB), client.open_session(JOB, TTL).await.unwrap());
+    let hold = session.acquire(JOB).await.unwrap();
+    let before = hold.token().unwrap();
+    while within(observer.next()).await.unwrap().is_none() {}
+    let waiter = tokio::spawn(async move { client.lock(JOB).acquire().await });
+
+    expect(&endpoints, "namespace move pay --to-cell 1 --dry-run", 0, JOB);
+    assert!(!hold.is_release_requested());
+    let mut command = spawn(&endpoints, "namespace move pay --to-cell 1");
+    within(hold.release_requested()).await;
+    command.kill();
+    expect(&endpoints, "namespace list", 0, "draining for a move to cell 1");
+    let trying = stale.lock("/ls/pay/free");
+    let trying = tokio::spawn(async move { trying.try_acquire().await });
+    hold.release().await.unwrap();
+
+    let guard = within(waiter).await.unwrap().unwrap();
+    assert!(guard.token().unwrap() > before);
+    assert!(within(trying).await.unwrap().unwrap().is_some(), "a free lock is not reported as busy");
+    while within(observer.next()).await.unwrap().is_none_or(|holder| holder.session.cell != CellId(1)) {}
+    assert_eq!(session.acquire(JOB).await.unwrap_err(), Error::WrongCell { name: JOB.to_owned() });
+
+    // Each new client starts at the initial cell.
+    assert_eq!(connect(&cluster).await.open_session(JOB, TTL).await.unwrap().id().cell, CellId(1));
+    assert_eq!(connect(&cluster).await.holders(JOB).await.unwrap().len(), 1);
+    let old = connect(&cluster).await.check(JOB, before, Some(session.id())).await.unwrap();
+    assert!(!old.is_current);
+    let lease = connect(&cluster).await.lock("/ls/pay/lease").lease(TTL).acquire().await.unwrap();
+    connect(&cluster).await.release_lease(lease.name(), lease.key()).await.unwrap();
+    expect(&endpoints, "list /ls/pay", 0, JOB);
+    expect(&endpoints, "namespace move pay --to-cell 1", 0, "already in cell 1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn move_that_cannot_drain_names_the_cause_and_loses_no_hold() {
+    let (cluster, client) = start().await;
+    let (endpoints, guard) = (cluster.endpoints(), client.lock(JOB).acquire().await.unwrap());
+    expect(&endpoints, "namespace move pay --to-cell 2", 2, "cell 2 does not exist");
+    expect(&endpoints, "namespace abort pay", 70, "is not being moved");
+
+    let lease = client.lock("/ls/pay/deploy").lease(TTL).owner("pipeline").acquire().await.unwrap();
+    expect(&endpoints, "namespace move pay --to-cell 1", 70, r#"the lease of "pipeline" on /ls/pay/deploy"#);
+    assert!(!guard.is_release_requested());
+    lease.release().await.unwrap();
+
+    let output = expect(&endpoints, "namespace move pay --to-cell 1 --drain-timeout 200ms", 70, "still held");
+    assert!(output.contains(JOB) && output.contains(client.id()), "{output}");
+
+    let mut command = spawn(&endpoints, "namespace move pay --to-cell 1");
+    wait_until("the move starts", WAIT_TIMEOUT, || command.stderr().contains("moving").then_some(()));
+    let skipped = client.lock("/ls/pay/free");
+    let skipped = tokio::spawn(async move { skipped.acquire().await });
+    within(async { while client.namespace(CellId(0), "pay").await.unwrap().waits == 0 {} }).await;
+    expect(&endpoints, "namespace abort pay", 0, "stays in cell 0");
+    assert_eq!(command.wait(WAIT_TIMEOUT).unwrap().code(), Some(70));
+    assert!(within(skipped).await.unwrap().unwrap().is_held());
+    assert!(client.check(JOB, guard.token().unwrap(), None).await.unwrap().is_current);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn waiting_command_follows_a_move() {
+    let (cluster, client) = start().await;
+    let (endpoints, guard) = (cluster.endpoints(), client.lock(JOB).acquire().await.unwrap());
+    let line = ["lock", "--endpoints", &endpoints[0].to_string(), JOB, "--", "true"].map(String::from);
+    let mut command = crate::process::Process::start(line);
+    within(async { while client.get(JOB).await.unwrap().waiters.is_empty() {} }).await;
+    client.start_move("pay", (CellId(0), CellId(1)), TTL, false).await.unwrap();
+    guard.release().await.unwrap();
+    assert!(command.wait(WAIT_TIMEOUT).unwrap().success(), "{}", command.stderr());
+    assert!(command.stderr().contains("was moved to another cell"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn restore_gives_every_cell_the_newest_route() {
+    let (cluster, client) = start().await;
+    let (endpoints, backup) = (cluster.endpoints(), cluster.directory.path().join("backup"));
+    expect(&endpoints, "namespace move pay --to-cell 1", 0, "moved");
+    let before = client.lock(JOB).acquire().await.unwrap().token().unwrap();
+    // The cell that gave the namespace away has no backup.
+    expect(&endpoints, &format!("snapshot save {} --cell 1", backup.display()), 0, "");
+
+    let mut restored = Cluster::format(1, layout(2, 2), "");
+    let (data, backup) = (restored.nodes[0].data.display().to_string(), backup.display().to_string());
+    let (status, _, stderr) = run(["restore", "--data", &data, "--epoch", "1", "--grace", "0s", &backup]);
+    assert!(status.success(), "{stderr}");
+    restored.start_all();
+    let client = connect(&restored).await;
+    assert!(within(client.lock(JOB).acquire()).await.unwrap().token().unwrap() > before);
+    assert_eq!(client.cell(JOB).await, Ok(CellId(1)));
+    assert_eq!(client.namespace(CellId(0), "pay").await.unwrap().state, RouteState::Foreign);
+}
+
+#[tokio::test]
+async fn list_pages_through_namespaces_in_the_order_of_their_locks() {
+    let (_cluster, client) = start().await;
+    let (mut names, mut guards) = (Vec::new(), Vec::new());
+    for name in (0..150).flat_map(|number| [format!("n{number}"), format!("n{number}-b")]) {
+        guards.push(client.lock(format!("/ls/{name}/x")).acquire().await.unwrap());
+        names.push(name);
+    }
+    let mut rows = client.namespaces(CellId(0)).await.unwrap();
+    rows.extend(client.namespaces(CellId(1)).await.unwrap());
+    assert!(rows.iter().all(|row| row.holds == 1));
+    let mut listed: Vec<String> = rows.into_iter().map(|row| row.namespace).collect();
+    [&mut listed, &mut names].into_iter().for_each(|names| names.sort());
+    assert_eq!(listed, names);
+}
