@@ -204,6 +204,24 @@ mutants! {
     DrainWithoutInput = "drain-without-input",
     /// Recovery restores the entries but not the term and vote (guarantee 8).
     HardStateForgotten = "hard-state-forgotten",
+    /// A proxy acknowledges a keep-alive from a batch that was sent before it arrived (guarantee 2).
+    ProxyAcknowledgesEarly = "proxy-acknowledges-early",
+    /// A proxy acknowledges a keep-alive whose row the leader omitted (guarantee 2).
+    ProxyAcknowledgesOmitted = "proxy-acknowledges-omitted",
+    /// A proxy keeps renewing a session without keep-alives from its caller (guarantee 2).
+    ProxyRenewsByItself = "proxy-renews-by-itself",
+    /// A proxy reports a lease that was granted from the queue without confirming it (guarantee 2).
+    ProxySkipsConfirmation = "proxy-skips-confirmation",
+    /// The cell accepts a proxied request with the wrong session secret (guarantee 9).
+    ProxiedSecretIgnored = "proxied-secret-ignored",
+    /// A proxied acquire executes again after its outcome was evicted (guarantee 5).
+    EvictedRequestRuns = "evicted-request-runs",
+    /// A proxied cancel that overtakes its acquire does not stop it (guarantee 3).
+    OvertakingCancelIgnored = "overtaking-cancel-ignored",
+    /// A delayed value replaces one with a later version (SEMANTICS, section 15).
+    ValueVersionIgnored = "value-version-ignored",
+    /// A proxied session's change counter misses involuntary ends of holds (SEMANTICS, section 15).
+    EndedHoldNotCounted = "ended-hold-not-counted",
     /// A removed token stays valid on open connections (guarantee 9).
     TokenCheckedOnlyAtHello = "token-checked-only-at-hello",
     /// A new leader admits requests before it has applied the policy in its log (guarantee 9).
@@ -216,21 +234,21 @@ mutants! {
     QuotaIgnoresInFlight = "quota-ignores-in-flight",
     /// A restored cell grants locks while leases from before the restore may still be valid (guarantee 1).
     RestoreWithoutGracePeriod = "restore-without-grace-period",
-    /// A draining cell grants free locks (SEMANTICS, section 15).
+    /// A draining cell grants free locks (SEMANTICS, section 16).
     DrainKeepsGranting = "drain-keeps-granting",
     /// A move starts while holders from before a restore may be running (guarantee 1).
     DrainInGracePeriod = "drain-in-grace-period",
-    /// A drain does not ask holders to release (SEMANTICS, section 15).
+    /// A drain does not ask holders to release (SEMANTICS, section 16).
     DrainWithoutReleaseRequests = "drain-without-release-requests",
     /// An acquire is granted after its namespace was handed off (guarantee 1).
     OwnershipOnlyAtAdmission = "ownership-only-at-admission",
     /// A namespace is handed off while locks are held (guarantee 1).
     HandOffWithHolds = "hand-off-with-holds",
-    /// A namespace is handed off while delays remain (SEMANTICS, section 15).
+    /// A namespace is handed off while delays remain (SEMANTICS, section 16).
     HandOffWithDelays = "hand-off-with-delays",
-    /// A namespace is handed off to a cell that may be unable to commit (SEMANTICS, section 15).
+    /// A namespace is handed off to a cell that may be unable to commit (SEMANTICS, section 16).
     HandOffWithoutPrepare = "hand-off-without-prepare",
-    /// A delayed step of an aborted move acts on a later move (SEMANTICS, section 15).
+    /// A delayed step of an aborted move acts on a later move (SEMANTICS, section 16).
     StepIgnoresDrainIndex = "step-ignores-drain-index",
     /// The target is told to adopt before the source has handed off (guarantee 1).
     AdoptBeforeHandOff = "adopt-before-hand-off",
@@ -240,7 +258,7 @@ mutants! {
     AdoptIgnoresFloor = "adopt-ignores-floor",
     /// Adopting from a shorter log lowers the token offset (guarantee 1).
     OffsetDecreases = "offset-decreases",
-    /// A repeated `Adopt` gets no confirmation, so its move never ends (SEMANTICS, section 15).
+    /// A repeated `Adopt` gets no confirmation, so its move never ends (SEMANTICS, section 16).
     IgnoredAdoptUnconfirmed = "ignored-adopt-unconfirmed",
     /// A completed move deletes its route row (guarantee 1).
     RouteRowDeleted = "route-row-deleted",

@@ -120,7 +120,7 @@ pub fn cell_of(namespace: &str, cells: u16) -> CellId {
 pub fn validate_namespace(namespace: &str) -> Result<(), &'static str> {
     match Name::parse(&format!("/ls/{namespace}/x")) {
         Ok(name) if name.namespace() == namespace => Ok(()),
-        _ => Err("namespace: must be the one segment after /ls/, such as shop"),
+        _ => Err("namespace: must be one segment of a lock name, such as demo in /ls/demo/job"),
     }
 }
 

@@ -24,7 +24,10 @@ impl Routes {
 
     /// Returns the cell to ask about a lock name or path.
     pub fn cell(&self, path: &str) -> CellId {
-        let namespace = namespace_of(path);
+        self.cell_of_namespace(namespace_of(path))
+    }
+
+    pub(super) fn cell_of_namespace(&self, namespace: &str) -> CellId {
         self.learned.get(namespace).map_or_else(|| cell_of(namespace, self.cells), |route| route.cell)
     }
 

@@ -26,6 +26,7 @@ mod memory;
 mod moves;
 mod namespaces;
 mod policy;
+mod proxy;
 mod query;
 mod quota;
 mod request;

@@ -17,6 +17,7 @@ mod outcome;
 mod policy;
 mod prefetch;
 mod promotion;
+mod proxied;
 mod reaping;
 mod record;
 mod release;

@@ -23,6 +23,7 @@ pub mod nonce;
 pub mod once;
 pub mod orphan;
 pub mod ownership;
+pub mod proxy;
 pub mod queue;
 pub mod reads;
 pub mod rejection;

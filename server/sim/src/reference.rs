@@ -9,6 +9,7 @@ pub mod differential;
 pub(crate) mod lease;
 mod moves;
 mod promotion;
+mod proxied;
 pub mod search;
 mod session;
 mod timer;
@@ -60,6 +61,8 @@ pub(crate) struct Session {
     pub(crate) nonce: Option<Nonce>,
     pub(crate) ended: Option<EndReason>,
     pub(crate) silence_ms: u64,
+    pub(crate) is_proxied: bool,
+    pub(crate) changes: u32,
     pub(crate) highest: u64,
     pub(crate) gaps: Vec<u64>,
     pub(crate) outcomes: Vec<StoredOutcome>,
@@ -114,6 +117,7 @@ pub(crate) struct Hold {
     pub(crate) slot: u16,
     pub(crate) since_ms: u64,
     pub(crate) value: Vec<u8>,
+    pub(crate) value_version: u64,
     pub(crate) is_seen: bool,
     /// Position in the cell's grant order.
     pub(crate) sequence: u64,
@@ -139,6 +143,7 @@ pub(crate) struct Wait {
     pub(crate) mode: Mode,
     pub(crate) since_ms: u64,
     pub(crate) value: Vec<u8>,
+    pub(crate) value_version: u64,
     pub(crate) position: u32,
     pub(crate) timeout: u64,
     pub(crate) options: HoldOptions,
@@ -184,8 +189,8 @@ impl Model {
         match command {
             // Membership does not affect locks and has its own oracle.
             Command::Noop | Command::Members(_) => {}
-            Command::OpenSession { client_id, ttl_ms, nonce, .. } => {
-                self.open_session(client_id, *ttl_ms, *nonce, &mut out);
+            Command::OpenSession { client_id, ttl_ms, nonce, is_proxied, .. } => {
+                self.open_session(client_id, *ttl_ms, *nonce, *is_proxied, &mut out);
             }
             Command::Acquire(acquire) => self.acquire(acquire, &mut out),
             Command::Cancel { mutation, acquire_id } => self.cancel(mutation, *acquire_id, &mut out),
@@ -195,6 +200,7 @@ impl Model {
             Command::SetValue { mutation, acquire_id, value } => {
                 self.set_value(mutation, *acquire_id, value, &mut out);
             }
+            Command::UpdateClaim(update) => self.update_claim(update, &mut out),
             Command::Policy(_) => {}
             Command::Move(step) => self.move_step(step),
             Command::DenyWait { session, acquire_id } => self.deny_wait(*session, *acquire_id, &mut out),

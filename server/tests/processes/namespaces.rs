@@ -3,8 +3,12 @@
 use std::time::Duration;
 
 use lockstep_client::admin::RouteState;
-use lockstep_client::{Client, Error};
-use lockstep_wire::CellId;
+use lockstep_client::proxy::{
+    Acquired, Caller, HoldOptions, LeaseRelease, LockRequest, Upstream, UpstreamConfig,
+};
+use lockstep_client::{Client, Error, LeaseKey};
+use lockstep_wire::request::Mode;
+use lockstep_wire::{CellId, RequestId, Status};
 
 use crate::cluster::Cluster;
 use crate::load::client_config;
@@ -146,4 +150,54 @@ async fn list_pages_through_namespaces_in_the_order_of_their_locks() {
     let mut listed: Vec<String> = rows.into_iter().map(|row| row.namespace).collect();
     [&mut listed, &mut names].into_iter().for_each(|names| names.sort());
     assert_eq!(listed, names);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn proxies_follow_a_move() {
+    let (cluster, client) = start().await;
+    let new_proxy = || Upstream::start(UpstreamConfig::new([cluster.nodes[0].client.to_string()])).unwrap();
+    let (proxy, caller) = (new_proxy(), &Caller::Anonymous);
+    let lock = || LockRequest {
+        name: JOB.to_owned(),
+        mode: Mode::Exclusive,
+        wait_ms: 60_000,
+        options: HoldOptions::NONE,
+        value: Vec::new(),
+    };
+    let token = |acquired| match acquired {
+        Acquired::Granted { grant, .. } => grant.token,
+        other => panic!("{other:?}"),
+    };
+    let old = proxy.open_session(caller, "pay", "test", 60_000).await.unwrap().session;
+    let first = token(proxy.acquire(caller, &old, RequestId(1), lock()).await.unwrap());
+    let mut watch = proxy.watch(caller, JOB, false, None);
+    let cursor = watch.next().await.unwrap().unwrap().cursor;
+    let (key, waiting) = (LeaseKey::generate().unwrap(), proxy.acquire(caller, &old, RequestId(2), lock()));
+    let leasing = proxy.acquire_lease(caller, &key, "test", 60_000, lock());
+    within(async { while client.get(JOB).await.unwrap().waiters.len() < 2 {} }).await;
+
+    client.start_move("pay", (CellId(0), CellId(1)), TTL, false).await.unwrap();
+    within(async { while proxy.keep_alive(caller, &old).await.unwrap().changes == 0 {} }).await;
+    assert_eq!(proxy.release(caller, &old, JOB, first, None).await, Ok(true));
+    assert_eq!(waiting.await.unwrap_err().status, Status::SessionMoved);
+    let second = token(leasing.await.unwrap());
+    assert!(second > first);
+    while !within(watch.next()).await.unwrap().unwrap().batch.is_initial_state {}
+    proxy.close_session(caller, &old).await.unwrap();
+
+    // Proxies that have not seen the move.
+    assert!(
+        new_proxy()
+            .watch(caller, JOB, false, Some(cursor))
+            .next()
+            .await
+            .unwrap()
+            .unwrap()
+            .batch
+            .is_initial_state
+    );
+    assert_eq!(new_proxy().release_lease(caller, JOB, &key).await, Ok(LeaseRelease::Released));
+    let new = new_proxy().open_session(caller, "pay", "test", 60_000).await.unwrap().session;
+    let new = new.expose().parse().unwrap();
+    assert!(token(new_proxy().acquire(caller, &new, RequestId(1), lock()).await.unwrap()) > second);
 }

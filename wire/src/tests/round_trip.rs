@@ -291,7 +291,17 @@ fn rejected() -> impl Strategy<Value = (u16, Reply<'static>)> {
         |(status, retry_after_ms, (leader, leader_address), (cell, detail), request_kind)| {
             (
                 request_kind,
-                Reply::Rejected(Rejection { status, retry_after_ms, leader, leader_address, cell, detail }),
+                Reply::Rejected(Rejection {
+                    status,
+                    retry_after_ms,
+                    leader,
+                    leader_address,
+                    cell,
+                    detail,
+                    generation: crate::route::Generation(
+                        u64::from(status == Status::WrongCell) * u64::from(retry_after_ms),
+                    ),
+                }),
             )
         },
     )

@@ -175,7 +175,7 @@ impl Cell {
         let Watches { registry, history, .. } = &mut self.watches;
         match registry.rejection(key, watch, bytes_max) {
             Some(rejection) => self.reply(call, &Reply::Rejected(rejection), fx),
-            None => registry.insert(key, call.subject.id, watch, self.table.revision(), history.end(), now),
+            None => registry.insert(key, call.subject, watch, self.table.revision(), history.end(), now),
         }
     }
 
@@ -271,7 +271,10 @@ impl Cell {
     fn check_watch(&mut self, key @ (connection, correlation): Key, fx: &mut Effects) -> bool {
         mutant!(DeniedWatchesRemain, { return true });
         let Some(served) = self.watches.registry.note_served(key, self.table.revision()) else { return true };
-        let (subject, path) = (self.identify(connection).0, &self.watches.registry.get(key).0.path);
+        let (subject, path) = (
+            self.reidentify(connection, self.watches.registry.owner(key)),
+            &self.watches.registry.get(key).0.path,
+        );
         let need = Need::On(Permission::Read, path);
         let call = Call {
             connection,

@@ -1,4 +1,4 @@
-//! Applies the steps of namespace moves (`docs/SEMANTICS.md`, section 15).
+//! Applies the steps of namespace moves (`docs/SEMANTICS.md`, section 16).
 //!
 //! Invariants:
 //! - A cell that does not own a namespace has no hold or delay in it.
@@ -212,11 +212,11 @@ impl Table {
         let mut used = 1;
         if let Some(name) = &next {
             if self.is_draining(name) {
-                for holder in self.lock(name).holders() {
-                    out.push(Outcome::ReleaseRequested {
-                        session: holder.session,
-                        acquire_id: holder.acquire_id,
-                    });
+                let holders: Vec<_> =
+                    self.lock(name).holders().map(|it| (it.session, it.acquire_id)).collect();
+                for (session, acquire_id) in holders {
+                    self.count_change(self.slot_of(session));
+                    out.push(Outcome::ReleaseRequested { session, acquire_id });
                     used += 1;
                 }
             } else {

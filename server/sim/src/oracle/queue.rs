@@ -158,6 +158,7 @@ impl Queues {
                 Outcome::ReapNeeded => is_unfinished = true,
                 Outcome::Opened { .. }
                 | Outcome::OpenRejected { .. }
+                | Outcome::UpdateReply { .. }
                 | Outcome::ValueChanged { .. }
                 | Outcome::HoldNotFound
                 | Outcome::LeaseReply { .. }

@@ -1,4 +1,4 @@
-//! Routes and moves (`docs/SEMANTICS.md`, section 15).
+//! Routes and moves (`docs/SEMANTICS.md`, section 16).
 
 use lockstep_core::table::{Outcome, RouteRow};
 use lockstep_wire::route::{Generation, MoveAction, MoveStep, Route, RouteState};
@@ -89,8 +89,12 @@ impl Model {
             self.schedule_promotion_or_delete(&lock.name);
             return Some(1);
         }
-        let live = lock.holds.iter().filter(|hold| self.is_claim_live(hold.session));
-        out.extend(live.map(|hold| Outcome::ReleaseRequested { session: hold.session, acquire_id: hold.id }));
+        for hold in &lock.holds {
+            if self.is_claim_live(hold.session) {
+                self.count_change(hold.session);
+                out.push(Outcome::ReleaseRequested { session: hold.session, acquire_id: hold.id });
+            }
+        }
         Some(1 + self.live_holders(&lock))
     }
 }

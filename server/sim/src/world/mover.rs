@@ -91,7 +91,7 @@ impl Mover {
         let cores = (0..plan.cells).map(new_core).collect();
         let watch = |(serial, namespace)| ((0, serial), Task::Watch(format!("/ls/{namespace}")));
         Mover {
-            index: plan.watcher_index(plan.watchers) + number,
+            index: plan.mover_index(number),
             cells: plan.cells,
             rng,
             routes: Routes::new(plan.cells),

@@ -18,7 +18,7 @@ use crate::random::{Purpose, RngStream};
 #[derive(Debug)]
 pub(super) struct Moves {
     pub(super) rng: RngStream,
-    /// Their client indexes follow those of the watchers.
+    /// Their client indexes follow that of the proxies.
     pub(super) movers: Vec<Mover>,
 }
 
@@ -31,7 +31,7 @@ impl Moves {
 
 impl World {
     pub(super) fn mover_number(&self, client: usize) -> Option<usize> {
-        client.checked_sub(self.plan.watcher_index(self.plan.watchers))
+        client.checked_sub(self.plan.mover_index(0))
     }
 
     /// Runs a mover for an arrival, or for its timer.

@@ -156,6 +156,8 @@ pub struct Plan {
     pub adversaries: usize,
     /// Number of clients that watch locks.
     pub watchers: usize,
+    /// Number of callers that use proxies.
+    pub callers: usize,
     /// Number of clients that use and move shared namespaces. They need at least two cells.
     pub movers: usize,
     /// Small limits force sliced batches, compaction and rejected watches.
@@ -221,6 +223,7 @@ impl Plan {
         if timing.percent(10) {
             plan.slow_nodes = timing.index(plan.nodes + 1);
         }
+        plan.callers = RngStream::new(seed, Purpose::Proxies, u64::MAX).one_of(&[0, 0, 0, 0, 0, 0, 2, 5]);
         if seed >= FIRST_SEED_WITH_MOVES
             && seed % 4 == 3
             && plan.cells > 1
@@ -310,6 +313,7 @@ impl Plan {
             workload: Workload::small(),
             adversaries: 0,
             watchers: 0,
+            callers: 0,
             movers: 0,
             watch_limits: WatchLimits::default(),
             faults: FaultPlan::default(),
@@ -377,6 +381,16 @@ impl Plan {
     /// Watchers are numbered after the adversaries.
     pub(super) fn watcher_index(&self, number: usize) -> usize {
         self.adversary_index(self.adversaries) + number
+    }
+
+    /// The proxies share the index after the watchers.
+    pub(super) fn proxies_index(&self) -> usize {
+        self.watcher_index(self.watchers)
+    }
+
+    /// The client index of a mover.
+    pub(super) fn mover_index(&self, number: usize) -> usize {
+        self.proxies_index() + 1 + number
     }
 
     pub(super) fn cluster(&self) -> ClusterId {

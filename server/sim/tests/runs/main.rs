@@ -9,6 +9,7 @@ mod leases;
 mod membership;
 mod moves;
 mod mutants;
+mod proxies;
 mod restore;
 mod scenarios;
 mod seeds;
