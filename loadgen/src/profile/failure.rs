@@ -22,6 +22,7 @@ pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {
         Outcome::Opened { .. }
         | Outcome::Granted(_)
         | Outcome::Leased(_)
+        | Outcome::Namespaces(_)
         | Outcome::Done
         | Outcome::Released
         | Outcome::ValueSet
