@@ -169,8 +169,12 @@ impl Mover {
         let now = Time(env.fabric.now());
         match arrival {
             Connected(_) => self.core(cell).on_connected(connection, now),
-            Bytes(_, bytes) => self.core(cell).on_bytes(connection, &bytes, now),
-            Refused(_) | Closed(_) => {
+            Bytes(wire, bytes) => {
+                env.checkers.on_received(wire, &bytes);
+                self.core(cell).on_bytes(connection, &bytes, now);
+            }
+            Refused(wire) | Closed(wire) => {
+                env.checkers.on_disconnected(wire);
                 self.wires.remove(&(cell, connection));
                 self.core(cell).on_disconnected(connection, "closed by the member", now);
             }
@@ -288,10 +292,14 @@ impl Mover {
                     self.wires.insert((cell, connection), wire);
                 }
                 Action::Send { connection, bytes } => {
-                    env.fabric.write(self.wires[&(cell, connection)], End::Dialer, bytes)
+                    if let Some(wire) = self.wires.get(&(cell, connection)) {
+                        env.checkers.on_sent(*wire, &bytes);
+                        env.fabric.write(*wire, End::Dialer, bytes);
+                    }
                 }
                 Action::Disconnect { connection } => {
                     if let Some(wire) = self.wires.remove(&(cell, connection)) {
+                        env.checkers.on_disconnected(wire);
                         env.fabric.close(wire, End::Dialer);
                     }
                 }

@@ -10,7 +10,7 @@ fn moves_have_no_violations() {
         (std::env::var("A").unwrap().parse().unwrap(), std::env::var("B").unwrap().parse().unwrap());
     for seed in first..=last {
         let plan = if seed % 2 == 0 { moves(seed) } else { moves_and_restores(seed) };
-        match run_plan(&plan, Trace::silent()) {
+        match run_plan(&plan, if std::env::var("T").is_ok() { Trace::printed() } else { Trace::silent() }) {
             Ok(s) => println!("{seed} ok {} {}", s.entries, s.faults),
             Err(failure) => println!("{seed} {}", failure.violation),
         }
