@@ -116,8 +116,11 @@ impl Leases {
                     let Some(&id) = self.live.get(&key) else {
                         return violated(KEYS, format!("{key:?} gets {response:?} but does not wait"));
                     };
-                    if self.on_response(key, response, table).is_none() {
-                        self.end(key, table);
+                    match (self.on_response(key, response, table), response) {
+                        (Some(_), _) => {}
+                        // The caller uses the key again in the new cell, which may hand the namespace back.
+                        (None, Response::Moved(_)) => _ = self.live.remove(&key),
+                        (None, _) => self.end(key, table),
                     }
                     *outcome = reply(id, response);
                 }

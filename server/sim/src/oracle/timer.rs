@@ -181,7 +181,7 @@ impl Timers {
             }
             (&Outcome::Reply { session, request_id, response }, _) => match response {
                 Response::Granted(grant) => self.on_granted((session, request_id), &grant, None)?,
-                Response::TimedOut | Response::Cancelled => {
+                Response::TimedOut | Response::Cancelled | Response::Moved(_) => {
                     if response == Response::TimedOut {
                         self.check_fired((session, request_id))?;
                     }
