@@ -6,13 +6,7 @@ use lockstep_sim::world::trace::Trace;
 
 #[test]
 fn moves_have_no_violations() {
-    let (first, last): (u64, u64) =
-        (std::env::var("A").unwrap().parse().unwrap(), std::env::var("B").unwrap().parse().unwrap());
-    for seed in first..=last {
-        let plan = if seed % 2 == 0 { moves(seed) } else { moves_and_restores(seed) };
-        match run_plan(&plan, if std::env::var("T").is_ok() { Trace::printed() } else { Trace::silent() }) {
-            Ok(s) => println!("{seed} ok {} {}", s.entries, s.faults),
-            Err(failure) => println!("{seed} {}", failure.violation),
-        }
+    for plan in [moves(2), moves(4), moves_and_restores(7), moves_and_restores(9)] {
+        run_plan(&plan, Trace::silent()).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
