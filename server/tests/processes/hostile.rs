@@ -594,7 +594,8 @@ fn is_mutation_reply(reply: &Reply<'_>) -> bool {
         Reply::Rejected(_) | Reply::Checked { .. } | Reply::Lock(_) | Reply::Session(_) | Reply::Page(_) => {
             false
         }
-        Reply::Status(_) | Reply::Members(_) | Reply::Policy(_) | Reply::Transferred { .. } => false,
+        Reply::Status(_) | Reply::Members(_) | Reply::Policy(_) | Reply::Namespaces(_) => false,
+        Reply::Transferred { .. } => false,
         Reply::BackupChunk(_) | Reply::SnapshotCompacted | Reply::Changes(_) | Reply::Compacted => false,
         Reply::Opened { .. } | Reply::Closed { .. } | Reply::Granted(_) | Reply::Queued { .. } => true,
         Reply::TimedOut | Reply::Cancelled | Reply::Lost { .. } => true,
