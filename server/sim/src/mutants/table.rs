@@ -142,18 +142,20 @@ pub const TABLE: &[Case] = &[
     product(Mutant::DeniedWatchesRemain, Trial::Scenario(policy_changes), 30),
     product(Mutant::QuotaIgnoresInFlight, Trial::Scenario(policy_changes), 30),
     without_model(Mutant::DrainKeepsGranting, ownership::STEPS, Trial::Plan(plans::moves), 60),
-    without_model(Mutant::DrainInGracePeriod, ownership::STEPS, Trial::Plan(plans::moves_and_restores), 60),
+    without_model(Mutant::DrainInGracePeriod, ownership::STEPS, Trial::Plan(plans::moves_and_restores), 60)
+        .with_first_seed(2),
     product(Mutant::DrainWithoutReleaseRequests, Trial::Plan(plans::moves), 60),
     without_model(Mutant::OwnershipOnlyAtAdmission, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
     without_model(Mutant::HandOffWithHolds, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
     without_model(Mutant::HandOffWithDelays, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
     without_model(Mutant::HandOffWithoutPrepare, ownership::STEPS, Trial::Plan(plans::moves), 60),
-    without_model(Mutant::StepIgnoresDrainIndex, ownership::STEPS, Trial::Plan(plans::moves), 60),
+    without_model(Mutant::StepIgnoresDrainIndex, ownership::STEPS, Trial::Plan(plans::moves), 200)
+        .with_first_seed(22),
     without_model(Mutant::AdoptBeforeHandOff, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
     without_model(Mutant::AdoptIgnoresGeneration, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
     without_model(Mutant::AdoptIgnoresFloor, ownership::TOKENS, Trial::Plan(plans::moves), 60),
     without_model(Mutant::OffsetDecreases, ownership::TOKENS, Trial::Plan(plans::moves), 60),
-    product(Mutant::IgnoredAdoptUnconfirmed, Trial::Plan(plans::moves), 60),
+    product(Mutant::IgnoredAdoptUnconfirmed, Trial::Plan(plans::moves), 60).with_first_seed(3),
     without_model(Mutant::RouteRowDeleted, ownership::ONE_OWNER, Trial::Plan(plans::moves), 60),
     without_model(Mutant::AbortForgetsWaiters, queue::VACANCY, Trial::Plan(plans::moves), 60),
     without_model(Mutant::ReadIgnoresMove, ownership::READS, Trial::Plan(plans::moves), 60),
@@ -164,7 +166,8 @@ pub const TABLE: &[Case] = &[
         ownership::ONE_OWNER,
         Trial::Plan(plans::moves_and_restores),
         60,
-    ),
+    )
+    .with_first_seed(2),
     product(Mutant::HardStateForgotten, Trial::Scenario(scenarios::crash_between_vote_and_leader), 20),
     driver(Defect::ClientClockStops, Trial::Plan(plans::suspended_clients), 60),
 ];

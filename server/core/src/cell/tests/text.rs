@@ -122,6 +122,7 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
         Reply::Status(view) => format!("{status} {} sessions {}", view.role, view.sessions),
         Reply::Policy(policy) => format!("{status} policy {}", policy.id.version),
         Reply::Members(view) => format!("{status} members {}", view.members.len()),
+        Reply::Namespaces(rows) => format!("{status} namespaces {}", rows.len()),
         Reply::Transferred { leader, term } => format!("{status} leader {leader} term {term}"),
         Reply::BackupChunk(chunk) => {
             let end = if chunk.is_last { " last" } else { "" };

@@ -414,7 +414,8 @@ fn format_response(response: Response) -> String {
         Response::Limit(kind) => format!("{status} {}", LimitKind::name(kind)),
         Response::Invalid(field) => format!("{status} {field}"),
         Response::Moved(generation) => format!("{status} {generation:?}"),
-        Response::Moving | Response::TimedOut
+        Response::Moving
+        | Response::TimedOut
         | Response::Cancelled
         | Response::Done
         | Response::StillQueued
