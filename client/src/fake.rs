@@ -332,6 +332,7 @@ impl FakeCell {
                 unreachable!("proxies are tested against the real cell")
             }
             Request::Policy(_) => unreachable!("policy requests are tested against real nodes"),
+            Request::Namespace(_) => unreachable!("moves are tested against real nodes"),
             Request::Members => {
                 let view = MembersView {
                     node: NodeId(1),

@@ -3,7 +3,7 @@
 //! After every batch of inputs, call [`ProxyCore::flush`] and drain the `poll_*` methods.
 //!
 //! Invariants:
-//! - It keeps no state beyond the pending calls, and each of those is safe to repeat on any proxy.
+//! - It keeps no state beyond a route cache and the pending calls, and each of those is safe to repeat on any proxy.
 //! - It sends a keep-alive only for a pending call, and answers that call only from its own row.
 //! - It sends nothing for a call that arrived more than [`CALL_MS_MAX`] ago, other than a watch.
 
@@ -13,6 +13,7 @@ mod lane;
 mod operation;
 mod reply;
 mod response;
+mod route;
 
 use std::collections::VecDeque;
 
@@ -20,7 +21,7 @@ use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::proxy::Proxied;
 use lockstep_wire::request::Request;
-use lockstep_wire::{CellId, Correlation, Nonce, Status, cell_of};
+use lockstep_wire::{CellId, Correlation, FencingToken, Nonce, SessionId, Status};
 use smallvec::smallvec;
 
 pub use self::identity::{Caller, Cursor, PageToken, SessionHandle};
@@ -34,8 +35,8 @@ use self::lane::{Lane, Sent};
 use super::link::{Incoming, Link, LinkEvent, ReadBuffer, Target};
 use super::time::LazyTimers;
 use super::{
-    Action, CallId, ClientConfig, ConnectionId, Failure, IdMap, SessionInfo, Time, WatchEvent, WatchId,
-    Watches,
+    Action, CallId, ClientConfig, ConnectionId, Failure, IdMap, Routes, SessionInfo, Time, WatchEvent,
+    WatchId, Watches,
 };
 
 /// Maximum duration of a long poll. A queued lease must be repeated well within its 30 s.
@@ -120,6 +121,8 @@ struct Call {
     position: Option<u32>,
     /// Whether an earlier attempt may have executed.
     is_in_doubt: bool,
+    /// See [`Call::must_locate`].
+    is_located: bool,
     retries: u32,
     /// For a session with many claims: those read so far, and the next cursor.
     claims: Option<Box<(SessionInfo, Vec<u8>)>>,
@@ -142,6 +145,7 @@ pub struct ProxyCore {
     discovery_buffer: ReadBuffer,
     /// Empty until the cell count is known.
     cells: Vec<CellLinks>,
+    routes: Routes,
     calls: IdMap<CallId, Call>,
     timers: LazyTimers<CallId>,
     results: VecDeque<(CallId, Result<Response, Error>)>,
@@ -162,17 +166,13 @@ impl ProxyCore {
             discovery_buffer: ReadBuffer::default(),
             config,
             cells: Vec::new(),
+            routes: Routes::new(1),
             calls: IdMap::new(),
             timers: LazyTimers::new(),
             results: VecDeque::new(),
             stats: Stats::default(),
             is_draining: false,
         }
-    }
-
-    /// Returns the cell that owns a namespace. All routing goes through here.
-    fn route(&self, namespace: &str) -> CellId {
-        cell_of(namespace, self.stats.cells)
     }
 
     /// Starts a call. Its `id` must be new. [`ProxyCore::poll_result`] returns one result for it, or several for
@@ -196,6 +196,7 @@ impl ProxyCore {
             deadline: now.plus_ms(timeout_ms),
             position: None,
             is_in_doubt: false,
+            is_located: false,
             retries: 0,
             claims: None,
         };
@@ -364,14 +365,14 @@ impl ProxyCore {
         if self.cells.is_empty() {
             return self.schedule(id);
         }
-        let (cell, lane) = match &call.operation {
-            Operation::ListLocks { path, page } if path.is_empty() => (page.cell, REQUESTS),
-            Operation::KeepAlive(session) => (self.route(session.namespace()), KEEP_ALIVES),
-            operation => (self.route(operation.namespace()), REQUESTS),
-        };
+        let lane = if matches!(call.operation, Operation::KeepAlive(_)) { KEEP_ALIVES } else { REQUESTS };
+        let (cell, invalid) = (
+            self.route(&call.operation),
+            call.operation.session().map_or(PageToken::invalid as fn() -> Error, |_| SessionHandle::invalid),
+        );
         let (Some(links), Some(call)) = (self.cells.get_mut(usize::from(cell.0)), self.calls.get_mut(&id))
         else {
-            return self.finish(id, Err(PageToken::invalid()));
+            return self.finish(id, Err(invalid()));
         };
         (call.cell, call.state) = (cell, State::Unsent);
         links.lanes[lane].push(id, &call.caller);
@@ -425,6 +426,7 @@ impl ProxyCore {
             return;
         }
         self.discovery.stop();
+        self.routes = Routes::new(self.stats.cells);
         for cell in (0..self.stats.cells).map(CellId) {
             let config = ClientConfig {
                 cluster: self.discovery.cluster(),
@@ -499,6 +501,10 @@ impl ProxyCore {
                         after,
                     }));
                 }
+                _ if call.must_locate(self.stats.cells) => {
+                    let name = &format!("/ls/{}/x", call.operation.namespace());
+                    send(&Request::CheckToken { name, token: FencingToken(0), session: SessionId(0) });
+                }
                 _ => call.operation.with_request(send),
             }
             self.stats.request_frames += 1;
@@ -520,6 +526,9 @@ impl ProxyCore {
                     call.deadline = Time::NEVER;
                     self.timers.clear(id);
                     self.results.push_back((id, Ok(Response::Watched(WatchUpdate { cursor, batch }))));
+                }
+                WatchEvent::Failed(WatchId(id), Failure::Moved(route)) => {
+                    self.on_moved(CallId(id), route, now)
                 }
                 WatchEvent::Failed(WatchId(id), failure) => {
                     let error = match failure {

@@ -268,7 +268,8 @@ impl Replica {
                 self.send(*connection, Output::Frame(bytes[frame.clone()].to_vec()));
             }
             Effect::AwaitWritable { connection } => self.send(*connection, Output::AwaitWritable),
-            Effect::PeersChanged | Effect::Report(_) => {}
+            // The cluster has one cell, so there is no other cell to relay a step to.
+            Effect::PeersChanged | Effect::Report(_) | Effect::Relay { .. } => {}
             Effect::Send { .. }
             | Effect::Heartbeat { .. }
             | Effect::ReadLog { .. }

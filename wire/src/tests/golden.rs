@@ -3,6 +3,7 @@
 //! The bytes in that file must not change within a feature level. They also serve as test vectors for clients
 //! in other languages.
 
+mod moves;
 mod proxied;
 
 use std::collections::BTreeSet;
@@ -664,6 +665,7 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     all.extend(proxied::samples());
     all.extend(peer_messages());
     all.push(("peer.heartbeats", Message::Heartbeats(Rows::Slice(HEARTBEATS))));
+    all.extend(moves::samples());
     all
 }
 

@@ -158,6 +158,8 @@ pub struct Plan {
     pub watchers: usize,
     /// Number of callers that use proxies.
     pub callers: usize,
+    /// Number of clients that use and move shared namespaces. They need at least two cells.
+    pub movers: usize,
     /// Small limits force sliced batches, compaction and rejected watches.
     pub watch_limits: WatchLimits,
     /// The enabled faults.
@@ -222,6 +224,13 @@ impl Plan {
             plan.slow_nodes = timing.index(plan.nodes + 1);
         }
         plan.callers = RngStream::new(seed, Purpose::Proxies, u64::MAX).one_of(&[0, 0, 0, 0, 0, 0, 2, 5]);
+        if seed >= FIRST_SEED_WITH_MOVES
+            && seed % 4 == 3
+            && plan.cells > 1
+            && plan.watch_limits.node_bytes_max == limits.node_bytes_max
+        {
+            plan.movers = 2;
+        }
         plan.draw_timers(&mut RngStream::new(seed, Purpose::Timed, u64::MAX));
         plan
     }
@@ -305,6 +314,7 @@ impl Plan {
             adversaries: 0,
             watchers: 0,
             callers: 0,
+            movers: 0,
             watch_limits: WatchLimits::default(),
             faults: FaultPlan::default(),
             fault_duration: 20_000 * MS,
@@ -376,6 +386,11 @@ impl Plan {
     /// The proxies share the index after the watchers.
     pub(super) fn proxies_index(&self) -> usize {
         self.watcher_index(self.watchers)
+    }
+
+    /// The client index of a mover.
+    pub(super) fn mover_index(&self, number: usize) -> usize {
+        self.proxies_index() + 1 + number
     }
 
     pub(super) fn cluster(&self) -> ClusterId {
@@ -510,6 +525,9 @@ impl Workload {
         self.think_mean = rng.one_of(&[1_000 * MS, 3_000 * MS]);
     }
 }
+
+/// Lower seeds move no namespaces, so that the seed hints of the other mutants stay valid.
+const FIRST_SEED_WITH_MOVES: u64 = 1_000;
 
 /// The lock names that a cell's clients use.
 #[derive(Clone, Debug)]

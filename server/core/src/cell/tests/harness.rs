@@ -547,6 +547,8 @@ impl Harness {
                     self.queue.push_back(Delivery::Frame { from: node, to: *to, bytes });
                 }
             }
+            // The harness runs a single cell.
+            Effect::Relay { .. } => {}
             Effect::Heartbeat { to, heartbeat } => {
                 if !self.cut.contains(&(node, *to)) && self.node(*to).cell.is_some() {
                     self.queue.push_back(Delivery::Heartbeat { from: node, to: *to, heartbeat: *heartbeat });

@@ -28,6 +28,7 @@ pub(super) fn command(command: &Command<'_>) -> String {
         Command::SessionsSilent { silences } => format!("silent {}", silences.len()),
         Command::SessionsReturned { sessions } => format!("returned {}", sessions.len()),
         Command::Policy(part) => format!("policy {}", part.id.version),
+        Command::Move(step) => format!("move {} {:?}", step.namespace, step.action),
         Command::DenyWait { session, acquire_id } => format!("deny-wait {session}/{acquire_id}"),
         Command::Members(members) => format!("members {}", members.members.len()),
         Command::EndGracePeriod => "end grace period".to_owned(),
@@ -121,6 +122,7 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
         Reply::Status(view) => format!("{status} {} sessions {}", view.role, view.sessions),
         Reply::Policy(policy) => format!("{status} policy {}", policy.id.version),
         Reply::Members(view) => format!("{status} members {}", view.members.len()),
+        Reply::Namespaces(rows) => format!("{status} namespaces {}", rows.len()),
         Reply::Transferred { leader, term } => format!("{status} leader {leader} term {term}"),
         Reply::BackupChunk(chunk) => {
             let end = if chunk.is_last { " last" } else { "" };
