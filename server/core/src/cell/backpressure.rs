@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use lockstep_wire::mutant;
 use lockstep_wire::policy::Permission;
 
 use super::authorization::Need;
@@ -153,7 +154,7 @@ impl Cell {
             Need::On(_, path) => Some(path).filter(|path| !self.owns(path)),
             _ => None,
         };
-        lockstep_wire::mutant!(ReadIgnoresMove, foreign = None);
+        mutant!(ReadIgnoresMove, foreign = None);
         let mut visited = 0;
         match query {
             _ if !self.satisfies(call.subject, need) => self.deny_or_defer(call, need, fx),
