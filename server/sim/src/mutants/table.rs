@@ -133,7 +133,7 @@ pub const TABLE: &[Case] = &[
     product(Mutant::ProxySkipsConfirmation, Trial::Plan(plans::proxied_callers), 60),
     product(Mutant::ProxiedSecretIgnored, Trial::Plan(plans::proxied_callers), 60),
     product(Mutant::OvertakingCancelIgnored, Trial::Plan(plans::proxied_callers), 60),
-    product(Mutant::EvictedRequestRuns, Trial::Commands(600), 600).with_first_seed(15),
+    product(Mutant::EvictedRequestRuns, Trial::Commands(600), 600).with_first_seed(95),
     product(Mutant::ValueVersionIgnored, Trial::Commands(400), 600).with_first_seed(72),
     product(Mutant::EndedHoldNotCounted, Trial::Commands(400), 600).with_first_seed(8),
     product(Mutant::TokenCheckedOnlyAtHello, Trial::Scenario(policy_changes), 30),

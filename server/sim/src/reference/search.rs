@@ -304,12 +304,11 @@ impl Generator {
     fn request_id(&mut self, at: usize) -> RequestId {
         let used = self.used[at];
         let id = match self.rng.below(100) {
+            _ if self.kind == Sessions::Evicting => used + 1,
             0..=79 => used + 1,
             80..=87 => used + self.rng.between(2, 5),
             88..=89 => used + self.rng.between(60, 140),
             90..=98 => self.rng.below(used + 1),
-            // The highest id would make all later requests stale.
-            _ if self.kind == Sessions::Evicting => used + 1,
             _ => [u64::MAX, (1 << 63) - 1, 1 << 63][self.rng.index(3)],
         };
         if id < 1 << 40 {

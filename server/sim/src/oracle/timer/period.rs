@@ -33,8 +33,9 @@ impl Period {
         let failovers =
             leadership.leaderless_since(since) + leadership.changes_since(since) * LOST_PER_FAILOVER;
         let due = stable + failovers + (excused - self.excused);
-        // The previous tick commits first.
-        now.saturating_sub(due + 2 * leadership.wait_max_since(due).max(COMMIT_MIN))
+        // The previous tick commits first. It can be the slow commit that precedes a leaderless period.
+        let commit = leadership.wait_max_since(due - leadership.leaderless_since(stable));
+        now.saturating_sub(due + 2 * commit.max(COMMIT_MIN))
     }
 }
 
