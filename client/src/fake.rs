@@ -281,6 +281,7 @@ impl FakeCell {
                     role: "leader",
                     io_backend: "epoll",
                     tls_warning: "",
+                    backup_warning: "",
                     term: Term(1),
                     leader: NodeId(1),
                     leader_address: "",
@@ -297,6 +298,7 @@ impl FakeCell {
                     is_commit_stalled: false,
                     is_disk_stalled: false,
                     policy: Default::default(),
+                    access_checksum: 0,
                     members: Rows::Slice(&[]),
                 };
                 self.send_reply(port, request_kind, correlation, &Reply::Status(view));
@@ -330,6 +332,7 @@ impl FakeCell {
                 unreachable!("proxies are tested against the real cell")
             }
             Request::Policy(_) => unreachable!("policy requests are tested against real nodes"),
+            Request::Namespace(_) => unreachable!("moves are tested against real nodes"),
             Request::Members => {
                 let view = MembersView {
                     node: NodeId(1),

@@ -19,12 +19,15 @@ use lockstep_loadgen::profile::{
 };
 use lockstep_loadgen::report::{Merged, ProfileReport, Verdict};
 use lockstep_loadgen::slo::Slo;
-use lockstep_loadgen::{fleet, local_cluster, log, transport};
+use lockstep_loadgen::{fleet, local_cluster, log, proxy, transport};
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_local::connection::Connection;
 use lockstep_local::process::Process;
 use lockstep_wire::CellId;
+use lockstep_wire::policy::{Permission, Policy, PolicyRequest, Quotas, UNLIMITED};
+use lockstep_wire::reply::Reply;
+use lockstep_wire::request::Request;
 
 #[derive(Debug, Parser)]
 #[command(version, about = "Load-test a Lockstep cluster with simulated clients")]
@@ -40,6 +43,8 @@ struct Arguments {
     reporting: ReportOptions,
     #[command(flatten)]
     local: local_cluster::Options,
+    #[command(flatten)]
+    proxy: proxy::Options,
     #[command(flatten)]
     tls: lockstep_client::TlsOptions,
     /// File with a bearer token (default: `LOCKSTEP_TOKEN_FILE`)
@@ -73,6 +78,8 @@ struct ReportOptions {
     /// The I/O backends of the nodes under test.
     #[arg(skip)]
     io_backends: BTreeSet<String>,
+    #[arg(skip)]
+    is_proxied: bool,
     #[arg(skip = CpuTimes::now())]
     cpu_at_start: CpuTimes,
 }
@@ -207,9 +214,13 @@ impl Profile {
 }
 
 fn main() -> ExitCode {
-    let Arguments { profile, reporting, local, tls, token_file } = Arguments::parse();
+    let Arguments { mut profile, reporting, local, proxy, tls, token_file } = Arguments::parse();
+    if let Err(error) = validate(&mut profile, &reporting, &local, &proxy) {
+        progress(&format!("lockstep-loadgen: {error:#}"));
+        return ExitCode::from(2);
+    }
     match transport::configure(tls, token_file.as_deref(), local.tls)
-        .and_then(|()| run(profile, reporting, &local))
+        .and_then(|()| run(profile, reporting, &local, &proxy))
     {
         Ok(code) => code,
         Err(_) if is_interrupted() => {
@@ -223,13 +234,19 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs a profile, starting a local cluster if no endpoints were given.
-fn run(
-    mut profile: Profile,
-    mut reporting: ReportOptions,
+/// Checks the combinations of arguments that the parser cannot.
+fn validate(
+    profile: &mut Profile,
+    reporting: &ReportOptions,
     local: &local_cluster::Options,
-) -> anyhow::Result<ExitCode> {
-    if let Profile::Capacity(options) = &profile {
+    proxy: &proxy::Options,
+) -> anyhow::Result<()> {
+    ensure!(
+        proxy.proxy.is_none()
+            || matches!(profile, Profile::Pairs(_) | Profile::Heartbeats(_) | Profile::Storm(_)),
+        "only `pairs`, `heartbeats` and `storm` support --proxy"
+    );
+    if let Profile::Capacity(options) = &*profile {
         ensure!(
             reporting.log.is_none() && reporting.slo.is_none(),
             "`capacity` does not support --log or --slo; use --p99 for a latency objective"
@@ -240,6 +257,47 @@ fn run(
         reporting.svg.is_none() || matches!(profile, Profile::Capacity(_) | Profile::Deploy(_)),
         "only `deploy` and `capacity` support --svg; use --html"
     );
+    ensure!(
+        profile.fleet().is_none_or(|fleet| fleet.endpoints.is_empty())
+            || *local == local_cluster::Options::default(),
+        "--cells, --shards, --disk and --tls configure the local cluster and cannot be used with --endpoints or \
+         LOCKSTEP_ENDPOINTS"
+    );
+    Ok(())
+}
+
+/// Warns about the policy's limits on the generator, which would otherwise pass for the cluster's.
+fn policy_warning(endpoints: &[String]) -> Option<String> {
+    let lockstep_client::Credentials { tls, token } = transport::credentials();
+    let response = endpoints.iter().find_map(|endpoint| {
+        Connection::open_as(endpoint, CellId(0), tls.as_ref(), token.as_ref())
+            .ok()?
+            .call(&Request::Policy(PolicyRequest::WhoAmI))
+            .ok()
+    })?;
+    let Reply::Policy(reply) = response.reply() else { return None };
+    let policy = Policy::decode(reply.encoded).ok()?;
+    let principal = policy.principals.values().next()?;
+    let is_limited = policy.quotas("load0").1 != Quotas::NONE
+        || principal.sessions_max.min(principal.connections_max) != UNLIMITED
+        || !(reply.is_node_admin || principal.may(Permission::Lock, "load0"));
+    is_limited.then(|| {
+        format!(
+            "warning: the policy limits {} in the generator's namespaces (load, load0, load1, ...), so this run may stall \
+             or measure a quota; see `lockstep whoami`",
+            principal.name
+        )
+    })
+}
+
+/// Runs a profile, starting a local cluster if no endpoints were given.
+fn run(
+    mut profile: Profile,
+    mut reporting: ReportOptions,
+    local: &local_cluster::Options,
+    proxy: &proxy::Options,
+) -> anyhow::Result<ExitCode> {
+    reporting.is_proxied = proxy.proxy.is_some();
     if !matches!(profile, Profile::Merge { .. }) {
         lockstep_loadgen::require_io_uring()?;
     }
@@ -260,13 +318,13 @@ fn run(
         Some(fleet) if fleet.endpoints.is_empty() => {
             fleet.endpoints = local_cluster::endpoints(cluster.insert(local_cluster::start(local)?));
         }
-        Some(_) => ensure!(
-            *local == local_cluster::Options::default(),
-            "--cells, --shards, --disk and --tls configure the local cluster and cannot be used with \
-             --endpoints"
-        ),
+        Some(fleet) => {
+            let warning = policy_warning(&fleet.endpoints);
+            reporting.warnings.extend(warning.inspect(|warning| progress(warning)));
+        }
         None => {}
     }
+    let _proxy = proxy::configure(proxy, cluster.as_ref())?;
     if let (Profile::Soak(options), Some(cluster)) = (&mut profile, &cluster) {
         options.pids.extend(cluster.processes.iter().flatten().map(Process::id));
         options.data.extend(cluster.nodes.iter().map(|place| place.data.clone()));
@@ -377,6 +435,7 @@ impl ReportOptions {
         notes.extend(
             (!io_backends.is_empty()).then(|| format!("server I/O backend: {}", io_backends.join(", "))),
         );
+        notes.extend(self.is_proxied.then(|| "protocol: gRPC, through `lockstep proxy`".to_owned()));
         notes.extend(environment.as_ref().map(Environment::to_string));
         let caveat = if timeline.has_high_lag() { "; open-loop latencies are upper bounds" } else { "" };
         notes.extend(timeline.lag_us.map(|us| format!("generator lag: p99 {}{caveat}", format_us(us))));
@@ -390,6 +449,7 @@ impl ReportOptions {
             warnings.iter().for_each(|warning| progress(warning));
             let mut json = serde_json::to_value(report).context("failed to serialize the report")?;
             json["io_backends"] = io_backends.into();
+            json["protocol"] = if self.is_proxied { "grpc" } else { "native" }.into();
             json["flaws"] = timeline.flaws.clone().into();
             json["verdict"] = verdict.name().into();
             json["generator_lag_p99_us"] = timeline.lag_us.into();

@@ -3,8 +3,6 @@
 //! Each port has its own threads and limits, so peers never queue behind clients. A connection then moves to
 //! the shard that its Hello names, which validates it.
 
-mod admission;
-
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -13,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lockstep_core::hello::{Port, shard_of};
+use lockstep_proxy::admission::{Admission, Permits, Registration, Turns, linger};
 use lockstep_tls::{ChannelError, Established, Inbound};
 use lockstep_wire::NodeId;
 use lockstep_wire::frame::Assembler;
@@ -21,10 +20,10 @@ use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use self::admission::{Admission, Permits, Registration};
+use crate::backup::BackupStats;
 use crate::descriptors::Descriptors;
 use crate::report::Reporter;
 use crate::shard::handoff::{Handoff, Mailboxes};
@@ -39,8 +38,6 @@ const HANDSHAKES_MAX: usize = 1_024;
 const TLS_HANDSHAKES_MAX: usize = 4_096;
 /// Delay after a failed accept, such as `ENFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// How long and how much to read from a rejected connection.
-const LINGER: (Duration, u64) = (Duration::from_secs(1), 32 * 1024);
 
 /// How a connection left the acceptor.
 #[derive(Clone, Copy, Debug)]
@@ -70,6 +67,8 @@ pub(crate) struct Ingress {
     pub(crate) tls: Option<Tls>,
     pub(crate) descriptors: Descriptors,
     pub(crate) counts: HandshakeCounts,
+    /// `None` if the node schedules no backups.
+    pub(crate) backups: watch::Sender<Option<BackupStats>>,
     reporter: Mutex<Reporter>,
 }
 
@@ -81,7 +80,7 @@ impl Ingress {
         descriptors: Descriptors,
     ) -> Arc<Ingress> {
         let (counts, reporter) = (HandshakeCounts::default(), Mutex::new(Reporter::new(node)));
-        Arc::new(Ingress { mailboxes, tls, descriptors, counts, reporter })
+        Arc::new(Ingress { mailboxes, tls, descriptors, counts, backups: watch::Sender::default(), reporter })
     }
 
     pub(crate) fn reporter(&self) -> MutexGuard<'_, Reporter> {
@@ -165,8 +164,6 @@ async fn accept(port: Port, listener: Arc<TcpListener>, ingress: Arc<Ingress>) {
         let registration = admission.register(remote.ip());
         let connection = Pending { socket, remote, port, ingress: Arc::clone(&ingress), permits };
         tokio::spawn(connection.run(registration));
-        // Under overload, finish the handshakes in progress before starting more.
-        tokio::task::yield_now().await;
     }
 }
 
@@ -184,7 +181,7 @@ impl Pending {
     async fn run(mut self, mut registration: Registration) {
         let result = tokio::select! {
             biased;
-            result = timeout(HANDSHAKE_TIMEOUT, self.handshake()) => result.map_err(|_| Outcome::TimedOut),
+            result = timeout(HANDSHAKE_TIMEOUT, self.handshake(&registration.turns)) => result.map_err(|_| Outcome::TimedOut),
             _ = &mut registration.evicted => Err(Outcome::Shed),
         };
         match result {
@@ -207,7 +204,11 @@ impl Pending {
         }
     }
 
-    async fn handshake(&mut self) -> Result<Established, ChannelError> {
+    async fn handshake(&mut self, turns: &Turns) -> Result<Established, ChannelError> {
+        // Only the start is queued, so that under overload the handshakes in progress finish first.
+        if self.ingress.tls.is_some() && !turns.wait_for_input(&self.socket).await {
+            return Err(ChannelError::Closed);
+        }
         let mut inbound = Inbound::new(self.ingress.tls.as_ref().map(Tls::state), self.port == Port::Peer);
         let mut input = [0; 2_048];
         while let Ok(len @ 1..) = self.socket.read(&mut input).await {
@@ -246,10 +247,4 @@ fn route(mut bytes: &[u8], shards: u16) -> Option<u16> {
         Role::Client | Role::Proxy => Some(shard_of(frame.header.cell, shards)),
         Role::PeerControl(peer) | Role::PeerBulk(peer) => (peer.shard < shards).then_some(peer.shard),
     }
-}
-
-/// Discards input after a rejection. Closing with unread input sends a reset, which can hide the reason.
-pub(crate) async fn linger(socket: &mut TcpStream) {
-    let _ = socket.shutdown().await;
-    let _ = timeout(LINGER.0, tokio::io::copy(&mut socket.take(LINGER.1), &mut tokio::io::sink())).await;
 }

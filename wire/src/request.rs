@@ -13,6 +13,7 @@ use crate::list::List;
 use crate::membership::MemberChange;
 use crate::policy::{PolicyPart, PolicyRequest};
 use crate::proxy::{KeepAliveRow, Proxied, UpdateClaim};
+use crate::route::NamespaceRequest;
 use crate::rows::{Row, Rows};
 use crate::watch::Watch;
 use crate::{CellId, Correlation, FencingToken, NodeId, Nonce, RequestId, SessionId, SnapshotId};
@@ -138,6 +139,14 @@ kinds! {
     ProxiedKeepAlive PROXIED_KEEP_ALIVE = 0x0171,
     /// [`Request::UpdateClaim`](crate::request::Request::UpdateClaim).
     UpdateClaim UPDATE_CLAIM = 0x0172,
+    /// [`NamespaceRequest::Move`](crate::route::NamespaceRequest::Move).
+    MoveNamespace MOVE_NAMESPACE = 0x0190,
+    /// [`NamespaceRequest::Abort`](crate::route::NamespaceRequest::Abort).
+    AbortMove ABORT_MOVE = 0x0191,
+    /// [`NamespaceRequest::Get`](crate::route::NamespaceRequest::Get).
+    GetNamespace GET_NAMESPACE = 0x0192,
+    /// [`NamespaceRequest::List`](crate::route::NamespaceRequest::List).
+    ListNamespaces LIST_NAMESPACES = 0x0193,
 }
 
 /// The lock mode, which limits the number of concurrent holders.
@@ -404,6 +413,8 @@ pub enum Request<'a> {
     Status,
     /// Reads the receiving node's view of the membership.
     Members,
+    /// Lists or moves namespaces.
+    Namespace(NamespaceRequest<&'a str>),
     /// Changes the membership. Must be sent to the leader.
     ChangeMembers(MemberChange<'a>),
     /// Reads or replaces the policy.
@@ -455,6 +466,7 @@ impl<'a> Request<'a> {
             Request::EndGracePeriod => Kind::EndGracePeriod,
             Request::Status => Kind::Status,
             Request::Members => Kind::Members,
+            Request::Namespace(request) => request.kind(),
             Request::Policy(request) => request.kind(),
             Request::ChangeMembers(MemberChange::AddLearner { .. }) => Kind::AddLearner,
             Request::ChangeMembers(MemberChange::Promote { .. }) => Kind::Promote,
@@ -517,6 +529,7 @@ impl<'a> Request<'a> {
                 out.put_u64(acquire_id.0);
             }
             Request::TransferLeader { to } => out.put_u16(to.0),
+            Request::Namespace(request) => request.put(out),
             Request::ChangeMembers(change) => change.put(out),
             Request::Policy(request) => request.put(out),
             Request::SaveSnapshot { snapshot, chunk } => {
@@ -598,6 +611,9 @@ impl<'a> Request<'a> {
             Kind::Status => Request::Status,
             Kind::Members => Request::Members,
             Kind::ApplyPolicy => Request::Policy(PolicyRequest::Apply(PolicyPart::read(reader)?)),
+            kind @ (Kind::MoveNamespace | Kind::AbortMove | Kind::GetNamespace | Kind::ListNamespaces) => {
+                Request::Namespace(NamespaceRequest::read(kind, reader)?)
+            }
             Kind::GetPolicy => Request::Policy(PolicyRequest::Get),
             Kind::WhoAmI => Request::Policy(PolicyRequest::WhoAmI),
             Kind::SurvivingHolds => Request::Policy(PolicyRequest::SurvivingHolds {

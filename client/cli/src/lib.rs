@@ -26,6 +26,7 @@ mod list;
 #[cfg(target_os = "linux")]
 mod lock;
 mod members;
+mod namespace;
 mod outage;
 mod policy;
 #[cfg(target_os = "linux")]
@@ -56,6 +57,7 @@ use tokio::task::JoinSet;
 pub use self::credentials::CredentialArgs;
 pub use self::members::{all_memberships, parse_address};
 pub use self::status::{find_leader, wait_for_leader};
+pub use self::table::align;
 pub use self::timestamp::rfc3339;
 
 /// Exit codes.
@@ -113,6 +115,7 @@ pub enum Command {
     Status(status::StatusArgs),
     Health(health::HealthArgs),
     Members(members::MembersArgs),
+    Namespace(namespace::NamespaceArgs),
     Policy(policy::PolicyArgs),
     Token(token::TokenArgs),
     Whoami(policy::WhoamiArgs),
@@ -139,6 +142,7 @@ impl Command {
         match self {
             Command::Cert(args) => cert::run(args),
             Command::Members(args) => block_on(members::run(args)),
+            Command::Namespace(args) => block_on(namespace::run(args)),
             Command::Policy(args) => block_on(policy::run(args)),
             Command::Token(args) => token::run(&args),
             Command::Whoami(args) => block_on(policy::whoami(args)),
@@ -269,7 +273,12 @@ impl Cluster {
         Ok(cells)
     }
 
-    async fn connect(&self) -> Result<Client, Error> {
+    /// Connects a client.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no endpoint responds.
+    pub async fn connect(&self) -> Result<Client, Error> {
         let mut config = Config::new(self.endpoints.iter());
         config.call_timeout = self.timeout;
         config.credentials.clone_from(&self.credentials);

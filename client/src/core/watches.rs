@@ -388,10 +388,7 @@ impl Watches {
                 if rejection.status.retry() == Retry::Never || rejection.status == Status::QuotaExceeded =>
             {
                 self.deactivate(id);
-                self.fail(
-                    id,
-                    Failure::Rejected { status: rejection.status, detail: rejection.detail.to_owned() },
-                );
+                self.fail(id, Failure::from_rejection(rejection));
             }
             (_, Reply::Rejected(rejection)) => {
                 lane.link.fail_over(&describe_rejection(rejection.status, rejection.detail), "", now);

@@ -1,4 +1,4 @@
-//! A node's TLS settings and their reloading.
+//! A node's or proxy's TLS settings and their reloading.
 //!
 //! The CA bundle, certificate and key are replaced together, and only if the node would accept itself as a
 //! peer. The deny-list reloads separately, so that a broken certificate file cannot delay a revocation.
@@ -8,17 +8,21 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use lockstep_wire::transport::CertificateIdentity;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::pki_types::UnixTime;
+use rustls::client::verify_server_name;
+use rustls::pki_types::{ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, ServerConfig, ServerConnection};
 
+use crate::client::{host_of, parse_host};
 use crate::error::describe_certificate;
 use crate::files::{self, PemFile};
 use crate::roles::{ClusterName, Roles};
 use crate::verifier::{Required, Verifier};
-use crate::{Error, Fingerprint, format_time};
+use crate::{Certificate, ClientOptions, Error, Fingerprint, format_time};
 
 const DEFAULT_EXPIRY_WARNING_DAYS: u16 = 30;
 
@@ -58,6 +62,18 @@ pub struct ServerOptions {
 }
 
 impl ServerOptions {
+    /// Returns the options for connecting to nodes with the same files.
+    pub fn to_client(&self) -> ClientOptions {
+        ClientOptions {
+            ca: Some(self.ca.clone()),
+            cert: Some(self.cert.clone()),
+            key: Some(self.key.clone()),
+            server_name: None,
+            cluster: self.cluster.clone(),
+            node_names: self.node_names.clone(),
+        }
+    }
+
     fn read(&self) -> Result<[PemFile; 3], Error> {
         Ok([PemFile::read(&self.ca)?, PemFile::read(&self.cert)?, PemFile::read(&self.key)?])
     }
@@ -88,10 +104,10 @@ struct Material {
 }
 
 impl Material {
-    fn new(files: [PemFile; 3], roles: Roles) -> Result<Material, Error> {
+    fn new(files: [PemFile; 3], roles: Roles, required: Required) -> Result<Material, Error> {
         let [ca, cert, key] = &files;
         let own = cert.with_key(key)?;
-        let verifier = Verifier::new(ca.roots()?, roles, Required::Node);
+        let verifier = Verifier::new(ca.roots()?, roles, required);
         let (leaf, rest, now) = (&own.cert[0], &own.cert[1..], UnixTime::now());
         verifier
             .verify_client_cert(leaf, rest, now)
@@ -109,6 +125,11 @@ impl Material {
         let fingerprint = cert.parsed()?[0].fingerprint;
         Ok(Material { files, verifier, own, fingerprint, expiries })
     }
+
+    fn covers(&self, host: &ServerName<'_>) -> bool {
+        ParsedCertificate::try_from(&self.own.cert[0])
+            .is_ok_and(|leaf| verify_server_name(&leaf, host).is_ok())
+    }
 }
 
 /// A node's loaded TLS files.
@@ -117,6 +138,8 @@ pub struct ServerTls {
     options: ServerOptions,
     material: Material,
     denied: DenyList,
+    /// See [`ServerTls::require_host`].
+    host: Option<ServerName<'static>>,
     reload_errors: Vec<Error>,
 }
 
@@ -128,6 +151,8 @@ pub struct ServerState {
     pub(crate) roles: Roles,
     /// For the HTTP port, unless it is plaintext. Client certificates are optional.
     pub http_port: Option<Arc<ServerConfig>>,
+    /// For a proxy's port: like the client port, with ALPN for HTTP/2 and HTTP/1.1.
+    pub proxy_port: Arc<ServerConfig>,
     /// For connecting to peers. Ignores the server name.
     pub dialing: Arc<ClientConfig>,
     /// The deny-list. Established connections must be checked against it.
@@ -136,10 +161,21 @@ pub struct ServerState {
     pub fingerprint: Fingerprint,
     /// The earliest expiry in the `cert` and in the `ca` file, in Unix seconds.
     pub expiries: [(&'static str, u64); 2],
+    /// Whether the node's certificate has expired, so that clients reject it. The warning then says so.
+    pub is_expired: bool,
     /// Whether a file on disk is unusable.
     pub has_reload_failed: bool,
     /// The problems that need an operator. Empty if there are none.
     pub warning: String,
+}
+
+impl ServerState {
+    /// Returns the certificate, if any, that a completed handshake with these settings has verified.
+    pub fn identify(&self, connection: &ServerConnection) -> Option<(Certificate, CertificateIdentity)> {
+        let certificate = Certificate::parse(connection.peer_certificates()?.first()?).ok()?;
+        let identity = self.roles.identify(&certificate).ok()?;
+        Some((certificate, identity))
+    }
 }
 
 impl ServerTls {
@@ -149,6 +185,19 @@ impl ServerTls {
     ///
     /// Fails if a file is unreadable or malformed, or the certificate is not a valid node certificate.
     pub fn load(options: ServerOptions) -> Result<ServerTls, Error> {
+        ServerTls::load_as(options, Required::Node)
+    }
+
+    /// Like [`ServerTls::load`], for a proxy.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable or malformed, or the certificate is not a valid proxy certificate.
+    pub fn load_proxy(options: ServerOptions) -> Result<ServerTls, Error> {
+        ServerTls::load_as(options, Required::Proxy)
+    }
+
+    fn load_as(options: ServerOptions, required: Required) -> Result<ServerTls, Error> {
         let files = options.read()?;
         let [_, cert, _] = &files;
         let cluster = options.cluster.clone().or(cert.parsed()?[0].cluster());
@@ -156,8 +205,8 @@ impl ServerTls {
             cluster: cluster.map_or(ClusterName::Unnamed, ClusterName::Exactly),
             patterns: [&options.node_names, &options.proxy_names, &options.client_names].map(Vec::clone),
         };
-        let (material, denied) = (Material::new(files, roles)?, options.read_deny_list()?);
-        Ok(ServerTls { options, material, denied, reload_errors: Vec::new() })
+        let (material, denied) = (Material::new(files, roles, required)?, options.read_deny_list()?);
+        Ok(ServerTls { options, material, denied, host: None, reload_errors: Vec::new() })
     }
 
     /// Reads the files again, and returns whether new contents took effect. A failure keeps the previous
@@ -178,9 +227,21 @@ impl ServerTls {
         let files = self.options.read()?;
         let has_changed = files != self.material.files;
         if has_changed {
-            self.material = Material::new(files, self.material.verifier.roles.clone())?;
+            let verifier = &self.material.verifier;
+            let material = Material::new(files, verifier.roles.clone(), verifier.required)?;
+            if let Some(host) = self.host.as_ref().filter(|host| !material.covers(host)) {
+                let reason = format!("the certificate is not valid for host {}", host.to_str());
+                return Err(Error::file(&self.options.cert, reason));
+            }
+            self.material = material;
         }
         Ok(has_changed)
+    }
+
+    /// Returns whether the certificate is valid for the host of `host:port`. If so, its replacements must be too.
+    pub fn require_host(&mut self, endpoint: &str) -> bool {
+        self.host = parse_host(host_of(endpoint)).ok().filter(|host| self.material.covers(host));
+        self.host.is_some()
     }
 
     /// Returns the current settings.
@@ -188,8 +249,14 @@ impl ServerTls {
         let Material { verifier, own, fingerprint, expiries, .. } = &self.material;
         let port = |required| verifier.with(&self.denied, required).into_server_config(Arc::clone(own));
         let requires_client_cert = self.options.require_client_cert;
+        // Read the clock for the warning first, so that a warning about the expiry implies the flag.
+        let warning = self.warning();
+        let client_port = port(if requires_client_cert { Required::AnyRole } else { Required::Optional });
+        let mut proxy_port = ServerConfig::clone(&client_port);
+        proxy_port.alpn_protocols = vec![b"h2".into(), b"http/1.1".into(), b"http/1.0".into()];
         Arc::new(ServerState {
-            client_port: port(if requires_client_cert { Required::AnyRole } else { Required::Optional }),
+            client_port,
+            proxy_port: Arc::new(proxy_port),
             peer_port: port(Required::Node),
             roles: verifier.roles.clone(),
             http_port: self.options.http.unwrap_or(true).then(|| port(Required::Optional)),
@@ -198,7 +265,8 @@ impl ServerTls {
             fingerprint: *fingerprint,
             expiries: *expiries,
             has_reload_failed: !self.reload_errors.is_empty(),
-            warning: self.warning(),
+            is_expired: expiries[0].1 < UnixTime::now().as_secs(),
+            warning,
         })
     }
 

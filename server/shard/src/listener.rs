@@ -152,7 +152,7 @@ impl<S: Copy + Debug> Shard<S> {
                 true => self.cells[&cell].authenticate_proxy(&transport),
                 false => self.cells[&cell].authenticate(&transport, hello.credentials),
             };
-            match caller {
+            match caller.and_then(|caller| self.admit_tenant(id, cell, &caller).map(|()| caller)) {
                 Ok(caller) => self.step(cell, Input::Connected { connection: id, caller: &caller }, host)?,
                 Err(rejection) => {
                     self.metrics.authentication_failures += 1;

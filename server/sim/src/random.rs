@@ -42,6 +42,8 @@ pub enum Purpose {
     Timed,
     /// Proxies and their callers.
     Proxies,
+    /// Namespace moves and their clients.
+    Moves,
 }
 
 impl RngStream {

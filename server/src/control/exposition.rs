@@ -37,18 +37,23 @@ pub(super) fn write(
     statuses: &[Option<StatusReport>],
     ingress: &Arc<Ingress>,
 ) -> String {
-    let mut registry = Registry::default();
+    let mut registry = process_registry(started);
     let shards = statuses.iter().flatten().cloned().collect();
     registry.sub_registry_with_prefix("lockstep").register_collector(Box::new(NodeCollector {
         backend,
         shards,
         ingress: Arc::clone(ingress),
     }));
-    let process = ProcessCollector { started };
-    registry.sub_registry_with_prefix("process").register_collector(Box::new(process));
     let mut page = String::new();
     text::encode(&mut page, &registry).expect("writing to a String cannot fail");
     page
+}
+
+/// Returns a registry with the standard `process_*` metrics.
+pub fn process_registry(started: SystemTime) -> Registry {
+    let mut registry = Registry::default();
+    registry.sub_registry_with_prefix("process").register_collector(Box::new(ProcessCollector { started }));
+    registry
 }
 
 /// The metrics of the shards that responded.
@@ -72,6 +77,7 @@ impl Collector for NodeCollector {
         });
         kinds.encode(out, "connections", "Open connections.", gauge)?;
         encode_ingress(out, &self.ingress)?;
+        encode_backups(out, &self.ingress)?;
         let shards = node.split("shard", |shards| shards.iter().map(|it| (it.shard.shard, it)));
         encode_shards(out, &shards)?;
         encode_requests(out, &shards)?;
@@ -91,6 +97,21 @@ fn encode_ingress(out: &mut DescriptorEncoder<'_>, ingress: &Ingress) -> fmt::Re
         gauge(it.has_reload_failed)
     })?;
     tls.encode(out, "tls_denied_keys", "Entries in the deny-list.", |it| gauge(it.denied.len() as u64))
+}
+
+fn encode_backups(out: &mut DescriptorEncoder<'_>, ingress: &Ingress) -> fmt::Result {
+    let Some(stats) = *ingress.backups.borrow() else { return Ok(()) };
+    let stats = Series::of(stats);
+    let outcomes = stats.split("outcome", |it| [("saved", it.saved), ("failed", it.failed)]);
+    outcomes.encode(out, "backups", "Scheduled backups that this node ran.", ConstCounter::new)?;
+    stats.encode(out, "backup_timestamp_seconds", "Start of the newest known backup, or 0.", |it| {
+        gauge(it.newest_ms / 1_000)
+    })?;
+    stats
+        .encode(out, "backup_size_bytes", "Size of the newest known backup.", |it| gauge(it.newest_bytes))?;
+    stats.encode(out, "backup_duration_seconds", "Duration of this node's last saved backup.", |it| {
+        ConstGauge::new(it.duration.as_secs_f64())
+    })
 }
 
 fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>) -> fmt::Result {
@@ -164,6 +185,14 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     cells.encode(out, "cell_in_grace_period", "Whether grants are suspended after a restore.", |it| {
         gauge(it.in_grace_period)
     })?;
+    cells.encode(out, "cell_routes", "Namespaces with a route row.", |it| gauge(it.routes))?;
+    cells.encode(out, "cell_moves_active", "Namespace moves out of the cell in progress.", |it| {
+        gauge(it.moves)
+    })?;
+    let moves = cells.split("outcome", |it| {
+        [("completed", it.leader_stats.moves_completed), ("aborted", it.leader_stats.moves_aborted)]
+    });
+    moves.encode(out, "cell_moves", "Namespace moves that ended under this leader.", ConstCounter::new)?;
     cells.encode(out, "raft_commit_stalled", "Whether commits have stopped on this replica.", |it| {
         gauge(it.is_commit_stalled)
     })?;

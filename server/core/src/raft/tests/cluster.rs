@@ -551,6 +551,7 @@ impl Cluster {
                 }
             }
             Effect::Send { to, lane: _, frame } => self.send(node, *to, &bytes[frame.clone()]),
+            Effect::Relay { .. } => panic!("Raft relays nothing"),
             Effect::Heartbeat { to, heartbeat } => {
                 if self.trace_heartbeats {
                     self.trace_line(format_args!("{node}>{to}  {}", describe_heartbeat(heartbeat)));
