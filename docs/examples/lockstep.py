@@ -11,7 +11,7 @@ connection and sends keep-alives. Other threads submit a `Call` and wait for its
 
 For TLS, set LOCKSTEP_TLS_CA, and LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY for a client certificate (docs/TLS.md).
 
-Limitations: a session belongs to one cell, and can wait for only a few dozen locks at once (7.3). Hold options
+Limitations: a session belongs to one cell, does not follow a namespace move (7.4), and can wait for only a few dozen locks at once (7.3). Hold options
 (4.7) are not offered, and only a `Lease` reports release requests.
 """
 

@@ -202,7 +202,9 @@ async fn monitor(
         if !has_yielded && lease.is_release_requested() {
             has_yielded = true;
             request(&mut requests, Request::Forward(Signal::TERM.as_raw())).await;
-            print_stderr("an operator has requested the lock's release; sending SIGTERM to the command");
+            print_stderr(
+                "an operator or a namespace move has requested the lock's release; sending SIGTERM to the command",
+            );
         }
         tokio::select! {
             report = reports.next_line() => match report.ok().flatten().and_then(|line| Report::parse(&line)) {

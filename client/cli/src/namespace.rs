@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use lockstep_client::admin::{AbortReason, Listing, NamespaceRow, PageRows, RouteState};
 use lockstep_client::{Client, Error};
-use lockstep_wire::{CellId, cell_of, validate_namespace};
+use lockstep_wire::limit::DRAIN_MS_MAX;
+use lockstep_wire::{CellId, Status, cell_of, validate_namespace};
 use serde_json::{Value, json};
 
 use super::table::{align, indented};
@@ -64,11 +65,17 @@ struct MoveArgs {
     #[arg(long, value_name = "ID")]
     to_cell: u16,
     /// How long to wait for holders, up to 1h.
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_drain_timeout)]
     drain_timeout: Duration,
     /// Check the move and list the holders that it would ask to release, but change nothing.
     #[arg(long)]
     dry_run: bool,
+}
+
+fn parse_drain_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let is_valid = (1..=DRAIN_MS_MAX.into()).contains(&timeout.as_millis());
+    is_valid.then_some(timeout).ok_or_else(|| "must be between 1ms and 1h".to_owned())
 }
 
 fn parse_namespace(text: &str) -> Result<String, &'static str> {
@@ -128,9 +135,9 @@ impl Command<'_> {
         }
         if self.json {
             newest.values().for_each(|row| print(&row_json(row, self.cluster.cells).to_string()));
-        } else if newest.is_empty() {
+        } else if newest.is_empty() && code == 0 {
             print("no namespace is in use or was moved");
-        } else {
+        } else if !newest.is_empty() {
             let heading =
                 ["NAMESPACE", "CELL", "MOVES", "HOLDS", "WAITERS", "GRANTS/S", "STATE"].map(String::from);
             let lines = newest.values().map(|row| {
@@ -189,6 +196,11 @@ impl Command<'_> {
                     self.report(&text, &result("unchanged", source, &Blockers::default()));
                     return Ok(0);
                 }
+                RouteState::Draining { target: other, .. } if other != target => {
+                    let detail =
+                        format!("it is being moved to cell {other}; wait, or run `lockstep namespace abort`");
+                    return Ok(refuse(namespace, &detail));
+                }
                 _ => {}
             }
             if let Some(detail) = self.check_target(source, target).await? {
@@ -199,9 +211,20 @@ impl Command<'_> {
                 Ok(()) => break (source, row),
                 // This or another move has just handed it off.
                 Err(Error::Moved { .. }) => {}
+                Err(Error::Rejected { status: Status::Conflict, detail, .. }) => {
+                    let blockers = self.blockers(source, namespace).await?;
+                    if self.json {
+                        print(&result("refused", source, &blockers).to_string());
+                    }
+                    return Ok(refuse(namespace, format!("{detail}\n{}", blockers.table()).trim_end()));
+                }
                 Err(error) => return Err(diagnose_cell(self.cluster, source, error).await),
             }
         };
+        if before.route.generation.moves() == 0 && before.holds + before.waits + before.grants_per_second == 0
+        {
+            print_stderr(&format!("namespace {namespace} is not in use at the moment; check its name"));
+        }
         if args.dry_run {
             let blockers = self.blockers(source, namespace).await?;
             let text = format!(

@@ -159,6 +159,14 @@ def test_leader_propagates_the_loss_of_another_lock(client: Client) -> None:
         client.lock(NAME).lead(lambda _: other.fence)
 
 
+def test_blocking_leader_rejects_an_async_function(client: Client) -> None:
+    async def work(_: Hold) -> None:
+        pass
+
+    with pytest.raises(TypeError, match="AsyncClient"):
+        _ = client.lock(NAME).lead(work)
+
+
 def test_lease_outlives_its_client(server: Server, client: Client) -> None:
     key = secrets.token_hex()
     with Client() as first:

@@ -66,6 +66,9 @@ func call[Request, Reply any](ctx context.Context, timeout time.Duration,
 		cancel()
 		switch status.Code(err) {
 		case codes.Unavailable, codes.DeadlineExceeded, codes.ResourceExhausted, codes.Internal, codes.Canceled:
+			if ctx.Err() == nil {
+				log.Printf("retrying: %v", err)
+			}
 			select {
 			case <-time.After(200 * time.Millisecond):
 				continue

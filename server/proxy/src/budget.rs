@@ -1,7 +1,9 @@
 //! Limits the work in progress, and with it the memory, per connection, per address and per process.
 //!
 //! Each class of work has its own limit, so that waiting acquires cannot displace releases or keep-alives. A
-//! share shrinks as the class fills: one connection can take at most half of it, and one address 80%.
+//! share shrinks as the class fills: one connection can take at most half of it, and one address 80%. Every
+//! connection may have one small request of each class in progress, so that a flood from many addresses, which needs no
+//! credentials, cannot shut it out.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -28,11 +30,13 @@ pub(crate) enum Class {
     /// These two need no credentials and last indefinitely, so they must not share a class.
     HealthWatch,
     Reflection,
+    /// A probe or a document, or an error response.
+    Public,
     Other,
 }
 
 /// The metric label and process-wide limit of each class, in the order of [`Class`].
-pub(crate) const CLASSES: [(&str, usize); 9] = [
+pub(crate) const CLASSES: [(&str, usize); 10] = [
     ("keep_alive", 16_384),
     ("streamed_keep_alive", 196_608),
     ("keep_alive_stream", 32_768),
@@ -41,6 +45,7 @@ pub(crate) const CLASSES: [(&str, usize); 9] = [
     ("watch", 16_384),
     ("health_watch", 32_768),
     ("reflection", 256),
+    ("public", 4_096),
     ("other", 16_384),
 ];
 
@@ -100,7 +105,12 @@ impl Account {
         let [process, source, own] = self.counters(class).map(|counter| counter.fetch_add(1, Relaxed));
         let permit = Permit { account: Arc::clone(self), class };
         let free = CLASSES[class as usize].1.saturating_sub(process);
-        if own < free && source < 4 * free { Ok(permit) } else { Err(Problem::overloaded()) }
+        let is_guaranteed = own == 0 && !matches!(class, Class::Read | Class::Watch | Class::Reflection);
+        if is_guaranteed || (own < free && source < 4 * free) {
+            Ok(permit)
+        } else {
+            Err(Problem::overloaded())
+        }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -149,6 +159,10 @@ mod tests {
         assert!(open("10.0.0.2").admit(Class::Read).is_ok());
         permits.extend((2..30).flat_map(|host| fill(open(&format!("10.0.0.{host}")))));
         assert_eq!(permits.len(), 2_048);
+        assert!(open("10.0.1.1").admit(Class::Read).is_err());
+        let flood = (0..100).map(|host| open(&format!("10.0.2.{host}")));
+        permits.extend(flood.flat_map(|it| std::iter::from_fn(move || it.admit(Class::Other).ok())));
+        assert!(open("10.0.1.1").admit(Class::Other).is_ok(), "the first request is guaranteed");
         drop(permits);
         assert!(budget.sources().is_empty() && budget.usage.iter().all(|count| count.load(Relaxed) == 0));
     }

@@ -96,14 +96,14 @@ impl Router {
         .map(|service| Target::Standard(service.expect("the descriptors are valid")));
         let document = format!("{:#}\n", openapi::document(&service));
         for (path, target, class) in [
-            ("/grpc.health.v1.Health/Check", Target::Standard(Arc::clone(&health)), Class::Other),
+            ("/grpc.health.v1.Health/Check", Target::Standard(Arc::clone(&health)), Class::Public),
             ("/grpc.health.v1.Health/Watch", Target::Standard(health), Class::HealthWatch),
             ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", stable, Class::Reflection),
             ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", alpha, Class::Reflection),
-            ("/openapi.json", Target::OpenApi(document.into()), Class::Other),
-            ("/metrics", Target::Metrics, Class::Read),
-            ("/livez", Target::Live, Class::Other),
-            ("/readyz", Target::Ready, Class::Other),
+            ("/openapi.json", Target::OpenApi(document.into()), Class::Public),
+            ("/metrics", Target::Metrics, Class::Public),
+            ("/livez", Target::Live, Class::Public),
+            ("/readyz", Target::Ready, Class::Public),
         ] {
             let is_streamed = class == Class::Reflection;
             routes.insert(path.to_owned(), Route { target, class, is_streamed, durations: None });
@@ -135,10 +135,13 @@ pub(crate) async fn respond(
         && matches!(content_type, b"application/grpc" | b"application/grpc+proto");
     let route = connection.shared.router.0.get(request.uri().path());
     let route = route.filter(|route| is_grpc == matches!(route.target, Target::Grpc | Target::Standard(_)));
-    let (permit, result) = match connection.account.admit(route.map_or(Class::Other, |route| route.class)) {
+    let (permit, result) = match connection.account.admit(route.map_or(Class::Public, |route| route.class)) {
         Ok(permit) => (Some(Arc::new(permit)), dispatch(&connection, route, is_grpc, request).await),
         Err(problem) => (None, Err(problem)),
     };
+    // An unread error must not occupy the class, because anyone can cause one.
+    let is_error = result.as_ref().map_or(true, |it| it.headers().contains_key("grpc-status"));
+    let permit = if is_error { connection.account.admit(Class::Public).ok().map(Arc::new) } else { permit };
     let mut response = match result.map_err(|problem| connection.shared.metrics.failed(problem)) {
         Ok(response) => response,
         Err(problem) if is_grpc => tonic::Status::from(problem).into_http(),

@@ -78,7 +78,7 @@ async fn semaphore_tokens_need_a_session_of_the_same_cell() {
     for (args, expected) in [
         (&["check", FIRST, &token][..], 2),
         (&["revoke", FIRST, &token, "--force"], 2),
-        (&["check", FIRST, &token, "--session", &foreign], 2),
+        (&["check", FIRST, &token, "--session", &foreign], 1),
         (&["check", FIRST, &token, "--session", &session], 0),
         (&["revoke", FIRST, &token, "--force", "--session", &session], 0),
         (&["check", FIRST, &token, "--session", &session], 1),

@@ -153,9 +153,10 @@ fn security_guide_works_as_written() {
 
 #[test]
 fn tenant_cannot_exhaust_connections_and_loses_them_when_locked_out() {
+    let Some(_files) = crate::support::reserve_files() else { return };
     let mut cluster = two_tenants();
     cluster.kill(0);
-    cluster.start_limited(0, "-n 512");
+    cluster.start_limited(0, "-n 768");
     let directory = cluster.directory.path();
     let open = |user: &str| {
         let token = fs::read_to_string(directory.join(user)).unwrap().parse().unwrap();
@@ -164,8 +165,8 @@ fn tenant_cannot_exhaust_connections_and_loses_them_when_locked_out() {
     wait_until("the node serves", WAIT_TIMEOUT, || {
         open("shop").ok()?.call(&Request::GetLock { name: "/ls/shop/a" }).ok()
     });
-    let mut idle: Vec<_> = (0..512).map_while(|_| open("shop").ok()).collect();
-    assert!((50..512).contains(&idle.len()), "{}", idle.len());
+    let mut idle: Vec<_> = (0..768).map_while(|_| open("shop").ok()).collect();
+    assert!((50..768).contains(&idle.len()), "{}", idle.len());
     let limited = fs::read_to_string(directory.join("pay.toml")).unwrap();
     fs::write(directory.join("pay.toml"), limited.replace("tokens", "max_connections = 2\ntokens")).unwrap();
     expect(&cluster, "root", "policy apply pay.toml", 0, "removed: token:shop");

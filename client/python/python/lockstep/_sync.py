@@ -1,5 +1,6 @@
 """The blocking API."""
 
+import inspect
 import threading
 import time
 from collections.abc import Callable
@@ -129,6 +130,9 @@ class Lock(BaseLock["Hold"]):
             try:
                 with hold:
                     result = work(hold)
+                    if inspect.iscoroutine(result):
+                        result.close()
+                        raise TypeError("an async function would run without the lock; use AsyncClient")
             except LockLostError:
                 if not hold._was_lost:
                     raise

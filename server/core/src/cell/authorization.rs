@@ -183,7 +183,8 @@ impl Cell {
         }
         let name = self.name_of(call);
         if call.subject.authority == Authority::None && call.subject.is_relayed() {
-            let detail = "the caller's credentials are missing or not in the policy";
+            let detail =
+                "the caller's credentials are missing or not in the policy; `admins` do not apply to a proxy";
             self.reject(call, Status::Unauthenticated, detail, fx);
             return self.audit(call, AuditOutcome::Denied, detail.to_owned(), fx);
         }
