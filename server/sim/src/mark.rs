@@ -317,7 +317,14 @@ impl EntryCoverage {
             self.marks.set(Mark::OlderTermCommitted);
         }
         let grants = count_grants(outcomes);
-        if grants > 0 && std::mem::take(&mut self.is_restored) {
+        let grants_lease = outcomes.iter().any(|outcome| {
+            matches!(
+                outcome,
+                Outcome::LeaseReply { response: Response::Granted(_), .. }
+                    | Outcome::QueuedLeaseReply { response: Response::Granted(_), .. }
+            )
+        });
+        if (grants > 0 || grants_lease) && std::mem::take(&mut self.is_restored) {
             self.marks.set(Mark::GrantedAfterGracePeriod);
         }
         for outcome in outcomes {
