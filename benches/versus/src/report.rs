@@ -196,7 +196,9 @@ impl fmt::Display for Report {
                 Some(format!("{} ±{spread:.0}%", grouped(cell.median?)))
             },
             |row| {
-                let found = columns.iter().map(|(of, to, _)| row.ratios.iter().find(|it| (it.of, it.to) == (*of, *to)));
+                let found = columns
+                    .iter()
+                    .map(|(of, to, _)| row.ratios.iter().find(|it| (it.of, it.to) == (*of, *to)));
                 found.map(|ratio| ratio.map_or("-".to_owned(), |it| format!("{:.2}", it.ratio))).collect()
             },
         )?;

@@ -53,7 +53,8 @@ fn runs_all_systems_and_cleans_up() {
 #[test]
 fn interrupt_stops_servers_and_removes_files() {
     let data = directory();
-    let mut process = versus(data.path(), &["--without", "etcd,redis,grpc", "--only", "one", "--seconds", "60"]);
+    let mut process =
+        versus(data.path(), &["--without", "etcd,redis,grpc", "--only", "one", "--seconds", "60"]);
     wait_until("all servers run", RUN_TIMEOUT, || (processes_at(data.path()) > 5).then_some(()));
     process.signal(Signal::INT);
     let status = process.wait(lockstep_local::WAIT_TIMEOUT).expect("versus exits");

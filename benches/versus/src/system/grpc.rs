@@ -138,15 +138,21 @@ impl load::Client for Client {
         let api = &mut self.connection.api;
         let reply = loop {
             let (session, name) = (self.session.clone(), self.lock.clone());
-            let request =
-                AcquireRequest { session, name, request_id: self.request_id, wait_ms: WAIT_MS, ..Default::default() };
+            let request = AcquireRequest {
+                session,
+                name,
+                request_id: self.request_id,
+                wait_ms: WAIT_MS,
+                ..Default::default()
+            };
             let reply = api.acquire(request).await?.into_inner();
             if reply.outcome() != Outcome::Queued {
                 break reply;
             }
         };
         let token = reply.grant.context("the lock was not granted")?.token;
-        let request = ReleaseRequest { session: self.session.clone(), name: self.lock.clone(), token, request_id: 0 };
+        let request =
+            ReleaseRequest { session: self.session.clone(), name: self.lock.clone(), token, request_id: 0 };
         let is_released = api.release(request).await?.into_inner().released;
         self.request_id += 1;
         ensure!(is_released, "the hold had already ended");
