@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lockstep_core::hello::{Port, shard_of};
-use lockstep_proxy::admission::{Admission, Permits, Registration, linger};
+use lockstep_proxy::admission::{Admission, Permits, Registration, Turns, linger};
 use lockstep_tls::{ChannelError, Established, Inbound};
 use lockstep_wire::NodeId;
 use lockstep_wire::frame::Assembler;
@@ -164,8 +164,6 @@ async fn accept(port: Port, listener: Arc<TcpListener>, ingress: Arc<Ingress>) {
         let registration = admission.register(remote.ip());
         let connection = Pending { socket, remote, port, ingress: Arc::clone(&ingress), permits };
         tokio::spawn(connection.run(registration));
-        // Under overload, finish the handshakes in progress before starting more.
-        tokio::task::yield_now().await;
     }
 }
 
@@ -183,7 +181,7 @@ impl Pending {
     async fn run(mut self, mut registration: Registration) {
         let result = tokio::select! {
             biased;
-            result = timeout(HANDSHAKE_TIMEOUT, self.handshake()) => result.map_err(|_| Outcome::TimedOut),
+            result = timeout(HANDSHAKE_TIMEOUT, self.handshake(&registration.turns)) => result.map_err(|_| Outcome::TimedOut),
             _ = &mut registration.evicted => Err(Outcome::Shed),
         };
         match result {
@@ -206,7 +204,11 @@ impl Pending {
         }
     }
 
-    async fn handshake(&mut self) -> Result<Established, ChannelError> {
+    async fn handshake(&mut self, turns: &Turns) -> Result<Established, ChannelError> {
+        // Only the start is queued, so that under overload the handshakes in progress finish first.
+        if self.ingress.tls.is_some() && !turns.wait_for_input(&self.socket).await {
+            return Err(ChannelError::Closed);
+        }
         let mut inbound = Inbound::new(self.ingress.tls.as_ref().map(Tls::state), self.port == Port::Peer);
         let mut input = [0; 2_048];
         while let Ok(len @ 1..) = self.socket.read(&mut input).await {

@@ -332,6 +332,7 @@ impl EntryCoverage {
             Command::Noop
             | Command::Members(_)
             | Command::UpdateClaim(_)
+            | Command::Move(_)
             | Command::Lease(_)
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)

@@ -17,6 +17,8 @@ mod lease;
 mod liveness;
 mod machine;
 mod membership;
+mod mover;
+mod moves;
 pub mod network;
 mod node;
 mod observation;
@@ -54,6 +56,7 @@ use checker::Checkers;
 use client::{Client, ClientArrival, ClientEnv};
 use clock::Clock;
 use fault::{Fault, Nemesis};
+use moves::Moves;
 use network::{End, Fabric, Network, Site, WireId};
 use node::Node;
 use operator::Operator;
@@ -111,6 +114,7 @@ pub struct World {
     watchers: Vec<Watcher>,
     proxies: Proxies,
     nemesis: Nemesis,
+    moves: Moves,
     operator: Operator,
     faults_stopped: bool,
     /// Nodes that stay faulty during the liveness phase.
@@ -157,7 +161,9 @@ impl World {
         let watcher =
             |number| Watcher::new(&plan, plan.workload.clients + number, plan.watcher_index(number));
         let watchers: Vec<Watcher> = (0..plan.watchers).map(watcher).collect();
-        for client in 0..plan.proxies_index() + usize::from(plan.callers > 0) {
+        for client in (0..plan.proxies_index() + usize::from(plan.callers > 0))
+            .chain((0..plan.movers).map(|it| plan.mover_index(it)))
+        {
             fabric.schedule.at(0, Event::Wake { client });
         }
         if let Some(gap) = nemesis.next_delay(0) {
@@ -169,6 +175,7 @@ impl World {
         }
         World {
             checkers: Checkers::new(&plan, Epoch(0)),
+            moves: Moves::new(&plan),
             epoch: Epoch(0),
             proxies: Proxies::new(&plan),
             plan,
@@ -370,6 +377,7 @@ impl World {
             }
             Event::Nemesis => self.on_nemesis(),
             Event::Operate => self.on_operate(),
+            Event::Relay { node, cell, step } => self.on_relay(node, cell, &step),
         }
     }
 
@@ -418,6 +426,7 @@ impl World {
             }
         }
         self.check_membership_changes();
+        self.schedule_relays();
         if now / (1_000 * MS) != self.second {
             self.second = now / (1_000 * MS);
             let verdict = self.checkers.each_cell().try_for_each(|(_, checkers)| {
@@ -527,6 +536,9 @@ impl World {
     }
 
     fn deliver_to_client(&mut self, client: usize, arrival: ClientArrival) {
+        if let Some(mover) = self.mover_number(client) {
+            return self.poll_mover(mover, Some(arrival));
+        }
         let mut env = ClientEnv { fabric: &mut self.fabric, checkers: &mut self.checkers };
         match client.checked_sub(self.clients.len()) {
             _ if client == self.plan.proxies_index() => {
@@ -550,6 +562,9 @@ impl World {
     }
 
     fn on_wake(&mut self, client: usize) {
+        if let Some(mover) = self.mover_number(client) {
+            return self.poll_mover(mover, None);
+        }
         let now = self.fabric.now();
         if client == self.plan.proxies_index() {
             return self.on_proxies_wake();

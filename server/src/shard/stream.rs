@@ -214,6 +214,7 @@ impl SystemHost<'_> {
                 self.streams.unbound.insert(socket, stream);
                 shard.on_event(Event::Accepted { port, socket, transport, bytes: &bytes }, self)
             }
+            Handoff::Step { cell, step } => shard.step(cell, lockstep_core::Input::Relayed(&step), self),
             Handoff::DialStep { id, result, output } => self.on_dial_step(id, result, output, shard),
             Handoff::BackupWarning(_) if shard.is_stopping() => Ok(()),
             Handoff::BackupWarning(text) => shard.step_all(|_| Input::BackupWarning(&text), self),
@@ -267,6 +268,11 @@ impl SystemHost<'_> {
         if state.warning != self.streams.warning && !shard.is_stopping() {
             self.streams.warning.clone_from(&state.warning);
             shard.step_all(|_| Input::TlsWarning(&state.warning), self)?;
+            shard.step_all(|_| Input::CertificateExpired(state.is_expired), self)?;
+        }
+        if !DenyList::ptr_eq(&self.streams.denied, &state.denied) && !shard.is_stopping() {
+            let checksum = state.denied.iter().fold(0, |sum, entry| sum ^ entry.prefix());
+            shard.step_all(|_| Input::DenyList { checksum }, self)?;
         }
         let Streams { by_id, denied, earliest_expiry, .. } = &mut self.streams;
         if DenyList::ptr_eq(denied, &state.denied) && unix_time <= *earliest_expiry {

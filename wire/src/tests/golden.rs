@@ -3,6 +3,7 @@
 //! The bytes in that file must not change within a feature level. They also serve as test vectors for clients
 //! in other languages.
 
+mod moves;
 mod proxied;
 
 use std::collections::BTreeSet;
@@ -400,6 +401,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     is_commit_stalled: true,
     is_disk_stalled: false,
     policy: POLICY.id,
+    access_checksum: 9,
     members: Rows::Slice(&[MemberView {
         node: NodeId(2),
         is_voter: true,
@@ -628,6 +630,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         committed: LogIndex(96),
         leader_commit: LogIndex(98),
         is_low_on_space: false,
+        declines_leadership: false,
     },
     Heartbeat {
         cell: CellId(1),
@@ -637,6 +640,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: true,
+        declines_leadership: true,
     },
     Heartbeat {
         cell: CellId(2),
@@ -646,6 +650,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: false,
+        declines_leadership: false,
     },
 ];
 
@@ -660,6 +665,7 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     all.extend(proxied::samples());
     all.extend(peer_messages());
     all.push(("peer.heartbeats", Message::Heartbeats(Rows::Slice(HEARTBEATS))));
+    all.extend(moves::samples());
     all
 }
 

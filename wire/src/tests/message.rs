@@ -12,7 +12,7 @@ pub(super) const CORRELATION: Correlation = Correlation(0x0102_0304_0506_0708);
 const HELLO_REPLY: u16 = request::kind::HELLO | request::kind::REPLY;
 
 /// All `PeerMessage` kinds. Heartbeats are separate.
-pub(super) const PEER_KINDS: [u16; 14] = [
+pub(super) const PEER_KINDS: [u16; 15] = [
     peer::kind::CELL_HELLO,
     peer::kind::REJECTED,
     peer::kind::MANIFEST,
@@ -27,9 +27,10 @@ pub(super) const PEER_KINDS: [u16; 14] = [
     peer::kind::SNAPSHOT_REPLY,
     peer::kind::DIGEST,
     peer::kind::DIGEST_MISMATCH,
+    peer::kind::MOVE,
 ];
 
-pub(super) const REQUEST_KINDS: [u16; 37] = [
+pub(super) const REQUEST_KINDS: [u16; 41] = [
     request::kind::OPEN_SESSION,
     request::kind::ATTACH_SESSIONS,
     request::kind::KEEP_ALIVE,
@@ -52,6 +53,10 @@ pub(super) const REQUEST_KINDS: [u16; 37] = [
     request::kind::REQUEST_RELEASE,
     request::kind::CLEAR_DELAY,
     request::kind::END_GRACE_PERIOD,
+    request::kind::MOVE_NAMESPACE,
+    request::kind::ABORT_MOVE,
+    request::kind::GET_NAMESPACE,
+    request::kind::LIST_NAMESPACES,
     request::kind::STATUS,
     request::kind::MEMBERS,
     request::kind::ADD_LEARNER,

@@ -10,7 +10,7 @@ use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::policy::BearerToken;
 use lockstep_wire::proxy::Identity;
 use lockstep_wire::request::SessionProof;
-use lockstep_wire::{CellId, ClusterId, Name, Nonce, Revision, SessionId};
+use lockstep_wire::{CellId, ClusterId, Nonce, Revision, SessionId};
 
 use super::Error;
 
@@ -42,6 +42,7 @@ impl Caller {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionHandle {
     pub(super) proof: SessionProof,
+    pub(super) cell: CellId,
     pub(super) namespace: Arc<str>,
 }
 
@@ -49,8 +50,17 @@ impl SessionHandle {
     /// Returns the secret, URL-safe text, which [`str::parse`] accepts. Do not log it.
     pub fn expose(&self) -> String {
         let SessionProof { session, nonce } = self.proof;
-        let bytes = to_hex(&[&session.0.to_be_bytes(), &nonce.0, self.namespace.as_bytes()]);
+        let bytes = to_hex(&[
+            &session.0.to_be_bytes(),
+            &nonce.0,
+            &self.cell.0.to_be_bytes(),
+            self.namespace.as_bytes(),
+        ]);
         format!("{HANDLE_PREFIX}{bytes}")
+    }
+
+    pub(super) fn invalid() -> Error {
+        Error::invalid("session: not a handle returned by OpenSession")
     }
 
     /// Returns the namespace in which the session can lock.
@@ -69,25 +79,25 @@ impl FromStr for SessionHandle {
 
     fn from_str(text: &str) -> Result<SessionHandle, Error> {
         let parse = || {
-            let bytes = from_hex(text.strip_prefix(HANDLE_PREFIX)?, 24 + NAME_BYTES_MAX)?;
+            let bytes = from_hex(text.strip_prefix(HANDLE_PREFIX)?, 26 + NAME_BYTES_MAX)?;
             let (session, rest) = bytes.split_first_chunk()?;
-            let (nonce, namespace) = rest.split_first_chunk()?;
+            let (nonce, rest) = rest.split_first_chunk()?;
+            let (cell, namespace) = rest.split_first_chunk()?;
             let namespace = str::from_utf8(namespace).ok().filter(|it| validate_namespace(it).is_ok())?;
             let proof =
                 SessionProof { session: SessionId(u64::from_be_bytes(*session)), nonce: Nonce(*nonce) };
-            Some(SessionHandle { proof, namespace: namespace.into() })
+            Some(SessionHandle {
+                proof,
+                cell: CellId(u16::from_be_bytes(*cell)),
+                namespace: namespace.into(),
+            })
         };
-        parse().ok_or_else(|| Error::invalid("session: not a handle returned by OpenSession"))
+        parse().ok_or_else(SessionHandle::invalid)
     }
 }
 
 pub(super) fn validate_namespace(namespace: &str) -> Result<(), Error> {
-    if namespace.contains('/') || Name::parse(&format!("/ls/{namespace}/x")).is_err() {
-        return Err(Error::invalid(
-            "namespace: must be one segment of a lock name, such as demo in /ls/demo/job",
-        ));
-    }
-    Ok(())
+    lockstep_wire::validate_namespace(namespace).map_err(Error::invalid)
 }
 
 /// Where a watch resumes. Its text form is URL-safe.

@@ -16,6 +16,8 @@ use crate::core::{CallId, LockInfo, PageInfo, PageRows, SessionInfo, Time, Watch
 const RETRY_MS_MIN: u64 = 20;
 /// Retries after which `OVERLOADED` is returned. It is brief after an election or a policy change.
 const OVERLOAD_RETRIES_MAX: u32 = 3;
+/// Retries after which `MOVING` is returned. They take over 1 s, which covers a move with short holds.
+const MOVING_RETRIES_MAX: u32 = 6;
 
 impl ProxyCore {
     pub(super) fn on_reply(
@@ -53,6 +55,13 @@ impl ProxyCore {
                 (call.state, call.position) = (State::Queued(correlation), Some(*position));
                 self.schedule(id);
             }
+            // A denial is left to the acquire, as in a cluster with one cell.
+            (Reply::Checked { .. } | Reply::Rejected(Rejection { status: Status::Denied, .. }), _)
+                if call.must_locate(self.stats.cells) =>
+            {
+                call.is_located = true;
+                self.enqueue(id);
+            }
             (Reply::Rejected(rejection), _) => self.on_rejected(id, rejection, now),
             (Reply::Granted(grant), _) if call.needs_confirmation(grant) => {
                 let deadline = now.plus_ms(self.config.call_timeout_ms);
@@ -82,6 +91,9 @@ impl ProxyCore {
     }
 
     fn on_rejected(&mut self, id: CallId, rejection: &Rejection<'_>, now: Time) {
+        if let Some(route) = rejection.route() {
+            return self.on_moved(id, route, now);
+        }
         let Some(call) = self.calls.get_mut(&id) else { return };
         match (rejection.status, call.position) {
             // A repeat may have superseded this poll. Resending could take the reply away from it.
@@ -93,6 +105,9 @@ impl ProxyCore {
                 self.delay(id, 0, now);
             }
             (Status::NoQuorum | Status::NotAttached, _) => self.delay(id, 0, now),
+            (Status::Moving, _) if call.retries < MOVING_RETRIES_MAX => {
+                self.delay(id, rejection.retry_after_ms, now)
+            }
             (Status::Overloaded, _) if call.retries < OVERLOAD_RETRIES_MAX => {
                 self.delay(id, rejection.retry_after_ms, now);
             }
@@ -106,7 +121,7 @@ impl ProxyCore {
         }
     }
 
-    fn delay(&mut self, id: CallId, ms_min: u32, now: Time) {
+    pub(super) fn delay(&mut self, id: CallId, ms_min: u32, now: Time) {
         let Some(call) = self.calls.get_mut(&id) else { return };
         call.state = State::Delayed(now.plus_ms((RETRY_MS_MIN << call.retries.min(5)).max(ms_min.into())));
         call.retries += 1;
@@ -131,7 +146,7 @@ impl Call {
         let response = match (&mut self.operation, *reply) {
             (Operation::OpenSession { namespace, nonce, .. }, Reply::Opened { session: id, ttl_ms, .. }) => {
                 let proof = SessionProof { session: id, nonce: *nonce };
-                let session = SessionHandle { proof, namespace: namespace.as_str().into() };
+                let session = SessionHandle { proof, cell, namespace: namespace.as_str().into() };
                 Response::Opened(Opened { session, name: SessionName { cell, id }, ttl_ms })
             }
             (_, Reply::Closed { released_total, released }) => Response::Closed(Closed {

@@ -21,7 +21,10 @@ pub struct Error {
 impl Error {
     /// Whether the cluster or this proxy is unavailable. Repeating the same call, on any proxy, is safe.
     pub fn is_unavailable(&self) -> bool {
-        matches!(self.status, Status::NoQuorum | Status::OutcomeUnknown | Status::ShuttingDown)
+        matches!(
+            self.status,
+            Status::NoQuorum | Status::OutcomeUnknown | Status::ShuttingDown | Status::Moving
+        )
     }
 
     pub(crate) fn new(status: Status, detail: impl Into<String>) -> Error {

@@ -42,6 +42,7 @@ pub(super) fn kept_alive_by(
         | Request::Unwatch { .. }
         | Request::Status
         | Request::Members
+        | Request::Namespace(_)
         | Request::Policy(_)
         | Request::ChangeMembers(_)
         | Request::TransferLeader { .. }
