@@ -141,6 +141,9 @@ async fn drive(target: Target, cell: u16, mut workload: Box<dyn Workload<Caller>
             close_deadline = Some(now.plus_ms(CLOSE_MS_MAX));
             workload.close(&mut caller, now);
         }
+        if caller.take_moved() && close_deadline.is_none() {
+            workload.on_moved(&mut caller, now);
+        }
         caller.on_tick(now);
         while let Some(event) = caller.poll_event() {
             is_close_acked |= close_deadline.is_some()

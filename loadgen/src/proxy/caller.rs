@@ -17,7 +17,7 @@ use lockstep_proxy::v1::{
     AcquireRequest, CloseSessionRequest, GetSessionRequest, KeepAliveStreamRequest, KeepAliveStreamResponse,
     OpenSessionRequest, OpenSessionResponse, ReleaseRequest,
 };
-use lockstep_wire::Nonce;
+use lockstep_wire::{Nonce, Status::SessionMoved};
 use tokio::sync::mpsc;
 use tonic::{Code, Response, Status};
 
@@ -84,6 +84,7 @@ pub(crate) struct Caller {
     /// Handles of the sessions to close, and the number of closes in flight.
     closing: (Vec<String>, usize),
     events: VecDeque<Event>,
+    has_moved: bool,
 }
 
 impl Caller {
@@ -101,6 +102,7 @@ impl Caller {
             calls: FuturesUnordered::new(),
             closing: (Vec::new(), 0),
             events: VecDeque::new(),
+            has_moved: false,
         }
     }
 
@@ -117,6 +119,11 @@ impl Caller {
 
     pub(super) fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
+    }
+
+    /// Returns whether the namespace has left the cell of the open sessions since the last call.
+    pub(super) fn take_moved(&mut self) -> bool {
+        std::mem::take(&mut self.has_moved)
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -188,6 +195,7 @@ impl Caller {
                         self.due.push(Reverse((retry_at(), key, false)));
                     }
                 }
+                _ if error.reason == SessionMoved.name() => self.has_moved = true,
                 _ => self.end_session(key, LossReason::Unknown),
             }
             return;
@@ -247,6 +255,9 @@ impl Caller {
                 return self.events.push_back(Event::Finished { call, outcome });
             }
         };
+        if matches!(outcome, Outcome::Failed(Failure::Rejected { status: SessionMoved, .. })) {
+            self.has_moved |= self.sessions.contains_key(&key);
+        }
         let ended = match &outcome {
             Outcome::Failed(Failure::SessionEnded(reason)) => Some(*reason),
             _ => None,
