@@ -281,6 +281,7 @@ impl FakeCell {
                     role: "leader",
                     io_backend: "epoll",
                     tls_warning: "",
+                    backup_warning: "",
                     term: Term(1),
                     leader: NodeId(1),
                     leader_address: "",
@@ -297,6 +298,7 @@ impl FakeCell {
                     is_commit_stalled: false,
                     is_disk_stalled: false,
                     policy: Default::default(),
+                    access_checksum: 0,
                     members: Rows::Slice(&[]),
                 };
                 self.send_reply(port, request_kind, correlation, &Reply::Status(view));

@@ -24,7 +24,7 @@ const READS_PER_POLL_MAX: usize = 8;
 /// Sleeps are capped because timers pause during suspend and a run can be stopped early.
 pub(crate) const SLEEP_MS_MAX: u64 = 100;
 /// Timeout for closing sessions. Any that remain expire on the server.
-const CLOSE_MS_MAX: u64 = 3_000;
+pub(crate) const CLOSE_MS_MAX: u64 = 3_000;
 /// Timeout for closing sessions in a cell that the namespace has left.
 const LEAVE_MS_MAX: u64 = 100;
 

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
 use lockstep_ring::IoMode;
@@ -12,6 +13,7 @@ use lockstep_wire::NodeId;
 use lockstep_wire::limit::MEMBERS_MAX;
 use serde::Deserialize;
 
+use crate::backup::BackupConfig;
 use crate::node::{NodeAddress, NodeConfig, Timing};
 
 /// An error loading the configuration.
@@ -64,6 +66,23 @@ pub struct ServeConfig {
     pub tls: Option<ServerOptions>,
     /// Whether plaintext is allowed on addresses other than loopback.
     pub is_insecure: bool,
+    /// The backup schedule, if any.
+    pub backup: Option<BackupConfig>,
+    /// The embedded proxy, if any.
+    pub proxy: Option<ProxyTable>,
+}
+
+/// The `[proxy]` table.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ProxyTable {
+    /// Listen address, as `host:port`.
+    pub listen: String,
+    /// The number of threads. Defaults to 1.
+    pub threads: Option<NonZeroUsize>,
+    /// How long to keep serving after SIGTERM, with failing probes.
+    #[serde(default)]
+    pub drain_delay_ms: u16,
 }
 
 #[derive(Debug, Deserialize)]
@@ -84,6 +103,9 @@ struct ConfigFile {
     #[serde(default)]
     insecure: bool,
     tls: Option<ServerOptions>,
+    /// Parsed separately, because a parser error quotes its line, which may be a misplaced secret.
+    backup: Option<toml::Table>,
+    proxy: Option<ProxyTable>,
     nodes: Vec<NodeTable>,
 }
 
@@ -199,6 +221,7 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
         node: own.node,
         nodes: nodes.clone(),
         is_joining: file.join,
+        has_proxy: file.proxy.is_some(),
         admins: admins.or_else(|reason| invalid("admins", reason))?,
         state_bytes_max,
         timing,
@@ -220,7 +243,12 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
     for address in [&own.client, &own.peer].into_iter().chain(&file.listen.http) {
         http_hosts.push(split_address("listen", address)?.0.to_owned());
     }
+    if let Some(proxy) = &file.proxy {
+        http_hosts.push(split_address("proxy.listen", &proxy.listen)?.0.to_owned());
+    }
+    let backup = file.backup.map(|table| BackupConfig::parse(table, &own.client, file.tls.as_ref()));
     Ok(ServeConfig {
+        backup: backup.transpose().or_else(|reason| invalid("backup", reason))?,
         node,
         io,
         client,
@@ -229,6 +257,7 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
         http_hosts,
         tls: file.tls,
         is_insecure: file.insecure,
+        proxy: file.proxy,
     })
 }
 
@@ -391,6 +420,7 @@ mod tests {
             ("node = 2", "node = 2\ntiming.read_index_interval_ms = 0", "`timing.read_index_interval_ms`"),
             ("node = 2", "node = 2\ntiming.rebalance_delay_ms = 500", "`timing.rebalance_delay_ms`"),
             ("node = 2", "node = 2\nlisten.http = \"127.0.0.2:7400\"", "`listen.http`"),
+            ("node = 2", "node = 2\nproxy.listen = \"7410\"", "`proxy.listen`"),
             ("node = 2", "node = 2\nelection = 5", "election"),
             ("id = 1", "id = 1\nport = 5", "port"),
         ] {
@@ -398,6 +428,22 @@ mod tests {
             assert_ne!(text, VALID);
             let message = error_message(&text);
             assert!(message.contains(key), "{key} is not named in: {message}");
+        }
+    }
+
+    #[test]
+    fn backup_errors_name_the_key_but_no_secret() {
+        for (table, key) in [
+            ("keep = 3", "`url`"),
+            ("url = '/backup'", "`url`"),
+            ("url = 's3://key:hunter2@bucket'", "`url`"),
+            ("url = 's3://bucket'\nsecret_key = 'hunter2'", "`secret_key`"),
+            ("url = 's3://bucket'\nkeep = 0", "`keep`"),
+            ("url = 's3://bucket'\ninterval = '0s'", "`interval`"),
+            ("url = 's3://bucket'\ntimeout = 'never'", "`timeout`"),
+        ] {
+            let message = error_message(&format!("{VALID}[backup]\n{table}"));
+            assert!(message.contains(key) && !message.contains("hunter2"), "{table}: {message}");
         }
     }
 }

@@ -5,12 +5,14 @@
 #![cfg(target_os = "linux")]
 
 mod acceptor;
+pub mod backup;
 pub mod config;
 pub mod control;
 mod descriptors;
 pub mod dev;
 pub mod format;
 pub mod node;
+pub mod proxy;
 mod report;
 mod resolver;
 pub mod restore;

@@ -360,6 +360,8 @@ pub struct StatusView<'a> {
     pub io_backend: &'a str,
     /// Expiring certificates and unusable TLS files on this node. Empty if there are none.
     pub tls_warning: &'a str,
+    /// Why this node's last scheduled backup failed. Empty if it did not.
+    pub backup_warning: &'a str,
     /// The current term.
     pub term: Term,
     /// The current leader, or 0 if unknown.
@@ -392,6 +394,8 @@ pub struct StatusView<'a> {
     pub is_disk_stalled: bool,
     /// The policy that the node has applied.
     pub policy: PolicyId,
+    /// Checksum of the node's `admins` and deny-list, which should be the same on all nodes.
+    pub access_checksum: u64,
     /// The cell's members.
     pub members: Rows<'a, MemberView<'a>>,
 }

@@ -216,7 +216,7 @@ impl Query {
             (Query::Namespace(_), Reply::Namespaces(rows)) => {
                 Outcome::Namespaces(rows.iter().map(NamespaceRow::into_owned).collect())
             }
-            (Query::Status, Reply::Status(view)) => Outcome::Status((*view).into()),
+            (Query::Status, Reply::Status(view)) => Outcome::Status(Box::new((*view).into())),
             (Query::Members, Reply::Members(view)) => {
                 Outcome::Members(MembersInfo::from_wire(cluster, *view))
             }

@@ -171,8 +171,12 @@ pub struct Cell {
     watches: Watches,
     /// Last wall-clock reading: when it was taken, and its value in Unix milliseconds.
     wall_clock: Option<(Time, u64)>,
+    /// See [`Input::DenyList`].
+    deny_list_checksum: u64,
     /// See [`Input::TlsWarning`].
     tls_warning: String,
+    /// See [`Input::BackupWarning`].
+    backup_warning: String,
     /// See [`Input::DuplicateNode`].
     duplicate_node: NodeId,
     garbage: Garbage,
@@ -297,8 +301,10 @@ impl Cell {
             saves: Saves::default(),
             backpressure: Backpressure::default(),
             watches,
+            deny_list_checksum: 0,
             wall_clock: None,
             tls_warning: String::new(),
+            backup_warning: String::new(),
             duplicate_node: NodeId(0),
             garbage: Garbage::default(),
             kept_alive: Vec::new(),
@@ -354,8 +360,11 @@ impl Cell {
                 self.backpressure.on_disconnected(connection);
                 self.watches.on_disconnected(connection);
             }
+            Input::CertificateExpired(is_expired) => self.raft.decline_leadership(is_expired),
+            Input::DenyList { checksum } => self.deny_list_checksum = checksum,
             Input::Writable { connection } => self.on_writable(connection),
             Input::TlsWarning(text) => text.clone_into(&mut self.tls_warning),
+            Input::BackupWarning(text) => text.clone_into(&mut self.backup_warning),
             Input::DuplicateNode { node } => self.duplicate_node = node,
             Input::WallClock { ms } => self.wall_clock = Some((now, ms)),
             Input::DiskSpace { is_low } => self.raft.set_low_on_space(is_low),

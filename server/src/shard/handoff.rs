@@ -37,6 +37,8 @@ pub(crate) enum Handoff {
     },
     /// The result of a [`crate::tls::DialStep`], and the bytes to send.
     DialStep { id: ConnectionId, result: Result<Channel, String>, output: Vec<u8> },
+    /// See [`lockstep_core::Input::BackupWarning`].
+    BackupWarning(String),
     /// A step of a namespace move, for one of the shard's cells.
     Step { cell: CellId, step: Vec<u8> },
 }

@@ -24,6 +24,7 @@ mod namespaces;
 mod pause;
 mod pipes;
 mod policy;
+mod proxy;
 mod restart;
 mod shards;
 mod snapshot;

@@ -93,6 +93,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         role: cell.raft.role_name(),
         io_backend: cell.config.io_backend,
         tls_warning: &cell.tls_warning,
+        backup_warning: &cell.backup_warning,
         term: cell.raft.term(),
         leader,
         leader_address,
@@ -109,6 +110,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         is_commit_stalled: cell.raft.is_stalled(Stall::Commit),
         is_disk_stalled: cell.raft.is_stalled(Stall::Disk),
         policy: cell.table.policy_id(),
+        access_checksum: cell.access_checksum(),
         members: Rows::Slice(&members),
     });
     cell.reply(call, &reply, fx);
