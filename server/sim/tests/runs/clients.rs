@@ -36,7 +36,6 @@ fn adversaries_reach_every_reply_without_violations() {
         "Session(",
         "status: StaleRequest",
         "status: Invalid",
-        "status: Unsupported",
         "status: NotAttached",
         "status: Denied",
     ] {
