@@ -12,6 +12,7 @@ pub use crate::core::{
     PageRows, PolicyInfo, SessionSummary, StatusInfo,
 };
 use crate::core::{DelayInfo, HolderInfo, LossReason, Outcome, Query};
+pub use crate::diagnosis::{Diagnosis, LockHistory, PastHold};
 use crate::error::Error;
 pub use crate::probe::*;
 use crate::session::{ClosedSessionInfo, unexpected_outcome};

@@ -45,6 +45,7 @@ pub mod testing;
 mod claim;
 mod client;
 mod credentials;
+mod diagnosis;
 mod driver;
 mod election;
 mod error;

@@ -4,10 +4,12 @@
 //! - `/livez`: every shard's event loop is responsive.
 //! - `/readyz`: in addition, every cell has a known leader and is committing entries to a working disk.
 //! - `/version`: the version and node id.
+//! - `/`, `/assets` and `/api`: the dashboard, which follows the policy.
 //!
 //! The server runs on its own thread and shards reply between iterations, so HTTP clients cannot stall them.
-//! These endpoints need no identity and expose no lock names, session ids or client ids.
+//! The other endpoints need no identity and expose no lock names, session ids or client ids.
 
+mod dashboard;
 mod exposition;
 mod guard;
 
@@ -22,11 +24,13 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::{Router, middleware};
 use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use lockstep_ring::Backend;
 use lockstep_shard::CellStatus;
 use lockstep_wire::NodeId;
+use lockstep_wire::transport::Transport;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -114,10 +118,16 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
 }
 
 /// Serves HTTP on a background thread until the process exits. Plaintext requests may name one of `hosts`.
+/// `client` is the address of the node's client port.
 ///
 /// # Errors
 /// Fails if the thread or its runtime cannot be created.
-pub fn serve(listener: TcpListener, handle: StatusHandle, hosts: Vec<String>) -> Result<(), NodeError> {
+pub fn serve(
+    listener: TcpListener,
+    handle: StatusHandle,
+    hosts: Vec<String>,
+    client: SocketAddr,
+) -> Result<(), NodeError> {
     let kernel = |error: std::io::Error| NodeError::Kernel {
         what: "cannot start the HTTP server thread",
         reason: error.to_string(),
@@ -130,7 +140,9 @@ pub fn serve(listener: TcpListener, handle: StatusHandle, hosts: Vec<String>) ->
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .route("/version", get(version))
+        .merge(dashboard::routes(handle.clone(), client))
         .layer(middleware::from_fn_with_state(Guard { is_tls, hosts: hosts.into() }, guard::filter))
+        .layer(middleware::map_response(dashboard::allow_own_files))
         .with_state(handle);
     let run = move || {
         if let Err(error) = runtime.block_on(accept(listener, routes, ingress)) {
@@ -168,8 +180,9 @@ async fn accept(listener: TcpListener, routes: Router, ingress: Arc<Ingress>) ->
 }
 
 async fn serve_connection(mut stream: TcpStream, remote: SocketAddr, routes: Router, ingress: Arc<Ingress>) {
-    let Some(config) = ingress.tls.as_ref().and_then(|tls| tls.state().http_port.clone()) else {
-        return serve_request(stream, routes).await;
+    let state = ingress.tls.as_ref().map(|tls| tls.state());
+    let Some((config, state)) = state.and_then(|state| Some((state.http_port.clone()?, state))) else {
+        return serve_request(stream, routes, dashboard::transport(remote, None)).await;
     };
     let mut first = [0];
     let (reason, mut stream) = if stream.peek(&mut first).await.is_ok() && first[0].is_ascii_uppercase() {
@@ -177,7 +190,11 @@ async fn serve_connection(mut stream: TcpStream, remote: SocketAddr, routes: Rou
         (Some("plaintext on a TLS port; use HTTPS".to_owned()), stream)
     } else {
         match TlsAcceptor::from(config).accept(stream).into_fallible().await {
-            Ok(stream) => return serve_request(stream, routes).await,
+            Ok(stream) => {
+                let leaf = stream.get_ref().1.peer_certificates().and_then(|chain| Some(&**chain.first()?));
+                let transport = dashboard::transport(remote, Some((&state, leaf)));
+                return serve_request(stream, routes, transport).await;
+            }
             Err((error, stream)) => (lockstep_tls::describe_io(&error), stream),
         }
     };
@@ -187,11 +204,16 @@ async fn serve_connection(mut stream: TcpStream, remote: SocketAddr, routes: Rou
     }
 }
 
-async fn serve_request(stream: impl AsyncRead + AsyncWrite + Unpin, routes: Router) {
+async fn serve_request(stream: impl AsyncRead + AsyncWrite + Unpin, routes: Router, transport: Transport) {
     let mut http = http1::Builder::new();
     // Clients such as `printf ... | nc` close their write side before reading the response.
     http.half_close(true).keep_alive(false).max_buf_size(BUFFER_BYTES_MAX);
-    let _ = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes)).await;
+    let routes = TowerToHyperService::new(routes);
+    let service = service_fn(|mut request| {
+        request.extensions_mut().insert(transport.clone());
+        routes.call(request)
+    });
+    let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 
 async fn metrics(State(handle): State<StatusHandle>) -> impl IntoResponse {

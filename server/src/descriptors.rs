@@ -17,14 +17,19 @@ pub(crate) struct Descriptors {
     /// Connections to the peer port before Hello.
     pub(crate) peer_handshakes: usize,
     pub(crate) http: usize,
+    /// Number of dashboard users with connections to the cluster, one for each cell.
+    pub(crate) dashboard_callers: usize,
 }
 
 impl Descriptors {
     pub(crate) fn divide(open_files: usize, shards: u16, cells: u16) -> Descriptors {
         let (peer_handshakes, http) = ((open_files / 16).clamp(1, 1_024), (open_files / 32).clamp(1, 256));
         let internal = PER_NODE + PER_SHARD * usize::from(shards) + PER_CELL * usize::from(cells);
+        // Half is for its users, and half for its health check.
+        let dashboard = (open_files / 16).min(256);
+        let dashboard_callers = (dashboard / 2 / usize::from(cells)).clamp(2, 16);
         let (left, clients_min) =
-            (open_files.saturating_sub(internal + peer_handshakes + http), open_files / 4);
+            (open_files.saturating_sub(internal + peer_handshakes + http + dashboard), open_files / 4);
         if left < clients_min {
             tracing::warn!(
                 "the open file limit ({open_files}) is too low to reserve descriptors for {shards} shards; \
@@ -32,6 +37,6 @@ impl Descriptors {
                 2 * internal
             );
         }
-        Descriptors { clients: left.max(clients_min), peer_handshakes, http }
+        Descriptors { clients: left.max(clients_min), peer_handshakes, http, dashboard_callers }
     }
 }

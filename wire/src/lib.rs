@@ -4,6 +4,7 @@
 //! trailing bytes. The crate performs no I/O and reads no clock.
 
 pub mod cursor;
+pub mod diagnosis;
 pub mod entry;
 pub mod frame;
 pub mod hello;

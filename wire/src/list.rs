@@ -3,7 +3,8 @@
 //! A client passes each page's opaque `next` cursor to the following request. An item that exists for the
 //! whole listing is returned exactly once.
 
-use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
+use crate::cursor::{DecodeResult, Reader, Writer};
+use crate::diagnosis::{Findings, Topic};
 use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, VIEW_ROWS_MAX};
 use crate::reply::{ClaimView, HolderView, WaiterView};
 use crate::request::Mode;
@@ -38,6 +39,8 @@ pub enum ListTarget<'a> {
         /// The session.
         session: SessionId,
     },
+    /// A diagnostic list.
+    Diagnosis(Topic<&'a str>),
 }
 
 /// A request for one page.
@@ -65,6 +68,7 @@ impl<'a> List<'a> {
                 out.put_u8(3);
                 out.put_bytes(name.as_bytes());
             }
+            ListTarget::Diagnosis(topic) => topic.put(out),
             ListTarget::Sessions => out.put_u8(4),
             ListTarget::Claims { session } => {
                 out.put_u8(5);
@@ -85,7 +89,7 @@ impl<'a> List<'a> {
             3 => ListTarget::Waiters { name: reader.text(NAME_BYTES_MAX, "name")? },
             4 => ListTarget::Sessions,
             5 => ListTarget::Claims { session: SessionId(reader.u64("session")?) },
-            _ => return Err(DecodeError::Invalid("list")),
+            code => ListTarget::Diagnosis(Topic::read(code, reader)?),
         };
         Ok(List { target, after: reader.bytes(CURSOR_BYTES_MAX, "after")? })
     }
@@ -197,6 +201,8 @@ pub enum ListRows<'a> {
     Sessions(Rows<'a, SessionRow<'a>>),
     /// [`ListTarget::Claims`].
     Claims(Rows<'a, ClaimView<'a>>),
+    /// [`ListTarget::Diagnosis`].
+    Diagnosis(Findings<'a>),
 }
 
 /// One page of a listing.
@@ -220,6 +226,7 @@ impl<'a> Page<'a> {
             ListRows::Waiters(rows) => put_rows(3, rows, out),
             ListRows::Sessions(rows) => put_rows(4, rows, out),
             ListRows::Claims(rows) => put_rows(5, rows, out),
+            ListRows::Diagnosis(findings) => findings.put(out),
         }
     }
 
@@ -232,7 +239,7 @@ impl<'a> Page<'a> {
             3 => ListRows::Waiters(Rows::read(reader, VIEW_ROWS_MAX, "waiters")?),
             4 => ListRows::Sessions(Rows::read(reader, VIEW_ROWS_MAX, "sessions")?),
             5 => ListRows::Claims(Rows::read(reader, VIEW_ROWS_MAX, "claims")?),
-            _ => return Err(DecodeError::Invalid("list")),
+            code => ListRows::Diagnosis(Findings::read(code, reader)?),
         };
         Ok(Page { revision, next, rows })
     }

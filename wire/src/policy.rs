@@ -8,7 +8,7 @@ mod token;
 use std::collections::BTreeMap;
 
 pub use self::message::{PolicyId, PolicyPart, PolicyReply, PolicyRequest};
-pub use self::token::{BearerToken, TokenHash};
+pub use self::token::{BearerToken, Delegation, TokenHash};
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::limit::{NAME_BYTES_MAX, POLICY_BYTES_MAX, PRINCIPAL_BYTES_MAX};
 use crate::{Nonce, secret};

@@ -9,7 +9,7 @@ use lockstep_client::{Credentials, TlsOptions};
 
 /// Credentials from flags and environment variables.
 #[derive(Clone, Debug, Default)]
-pub struct CredentialArgs(Credentials);
+pub struct CredentialArgs(pub(super) Credentials);
 
 impl Deref for CredentialArgs {
     type Target = Credentials;

@@ -144,7 +144,7 @@ fn omitted_line(total: u32, listed: usize) -> String {
     }
 }
 
-fn as_json(name: &str, lock: &LockInfo) -> Value {
+pub(super) fn as_json(name: &str, lock: &LockInfo) -> Value {
     let is_held = lock.holders_total > 0;
     let holders: Vec<Value> = lock
         .holders

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use lockstep_client::Error;
 use lockstep_client::core::{MemberInfo, StatusInfo};
+use lockstep_client::{Credentials, Error};
 use lockstep_wire::{CellId, NodeId};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
@@ -176,6 +176,21 @@ pub(super) async fn run(args: HealthArgs) -> Result<u8, Error> {
     };
     print(&if args.json { health.as_json().to_string() } else { health.describe() });
     Ok(health.state().exit_code())
+}
+
+/// Returns the output of `lockstep health --json`.
+///
+/// # Errors
+///
+/// Fails if no endpoint responds or accepts the credentials.
+pub async fn health_json(
+    endpoints: Vec<String>,
+    timeout: Duration,
+    credentials: Credentials,
+) -> Result<Value, Error> {
+    let credentials = super::CredentialArgs(credentials);
+    let cluster = Cluster { endpoints, timeout, credentials, id: Default::default(), cells: 0 };
+    Ok(query_health(&HealthArgs { cell: None, json: true, cluster }).await?.as_json())
 }
 
 /// Queries all members of the selected cells. Discovery may use half of the timeout, and the cells share the

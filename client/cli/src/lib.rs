@@ -10,6 +10,7 @@
 
 mod acquire;
 pub mod backup;
+mod blocked;
 mod cert;
 mod check;
 #[cfg(target_os = "linux")]
@@ -17,6 +18,7 @@ mod child;
 mod credentials;
 mod get;
 mod health;
+mod history;
 #[cfg(test)]
 #[allow(unreachable_pub, reason = "shared with lockstep-local")]
 #[path = "../../../loadgen/local/src/latency.rs"]
@@ -53,8 +55,12 @@ use lockstep_client::{Client, Config, Error, is_endpoint};
 use lockstep_wire::{CellId, ClusterId, Name, RequestId, SessionName, Status};
 use tokio::task::JoinSet;
 
+pub use self::blocked::blocked_json;
 pub use self::credentials::CredentialArgs;
+pub use self::health::health_json;
+pub use self::history::history_json;
 pub use self::members::{all_memberships, parse_address};
+pub use self::sessions::as_json as session_json;
 pub use self::status::{find_leader, wait_for_leader};
 pub use self::timestamp::rfc3339;
 
@@ -103,6 +109,8 @@ pub enum Command {
     Elect(lock::ElectArgs),
     Lease(lease::LeaseArgs),
     Get(get::GetArgs),
+    History(history::HistoryArgs),
+    Blocked(blocked::BlockedArgs),
     List(list::ListArgs),
     Sessions(sessions::SessionsArgs),
     Revoke(revoke::RevokeArgs),
@@ -153,6 +161,8 @@ impl Command {
             Command::ClearDelay(args) => block_on(unblock::clear_delay(args)),
             Command::EndGrace(args) => block_on(unblock::end_grace(args)),
             Command::Get(args) => block_on(get::run(args)),
+            Command::History(args) => block_on(history::run(args)),
+            Command::Blocked(args) => block_on(blocked::run(args)),
             Command::List(args) => block_on(list::run(args)),
             Command::Sessions(args) => block_on(sessions::run(args)),
             Command::Revoke(args) => block_on(revoke::run(args)),

@@ -92,7 +92,8 @@ fn describe(row: &SessionSummary) -> String {
     )
 }
 
-fn as_json(row: &SessionSummary) -> Value {
+/// Returns one line of `lockstep sessions --json`.
+pub fn as_json(row: &SessionSummary) -> Value {
     json!({
         "session": row.session.to_string(),
         "client_id": row.client_id,

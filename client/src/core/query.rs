@@ -112,6 +112,9 @@ impl Query {
             Query::List { listing: Listing::Locks { path }, .. } if !path.is_empty() => {
                 name_error(&routing_name(path))
             }
+            Query::List { listing: Listing::Diagnosis(topic), .. } if !topic.path().is_empty() => {
+                name_error(&routing_name(topic.path()))
+            }
             _ => None,
         }
     }
@@ -155,6 +158,7 @@ impl Query {
                     Listing::Locks { path } => ListTarget::Locks { path },
                     Listing::Holders { name } => ListTarget::Holders { name },
                     Listing::Waiters { name } => ListTarget::Waiters { name },
+                    Listing::Diagnosis(topic) => ListTarget::Diagnosis(topic.borrowed()),
                     Listing::Sessions => ListTarget::Sessions,
                     Listing::Claims { session } => ListTarget::Claims { session: *session },
                 };

@@ -1,5 +1,6 @@
 //! Owned copies of the wire protocol's lock, session and member views.
 
+use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::lease::DelayView;
 use lockstep_wire::list::{self, ListRows};
 use lockstep_wire::policy::PolicyId;
@@ -9,6 +10,8 @@ use lockstep_wire::{
     BackupChunk, CellId, ClusterId, FencingToken, Incarnation, LogIndex, NodeId, RequestId, Revision,
     SessionId, SessionName, SnapshotId, Term,
 };
+
+use crate::diagnosis::Diagnosis;
 
 /// A holder of a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -156,6 +159,8 @@ pub enum Listing {
         /// The session.
         session: SessionId,
     },
+    /// A diagnostic list.
+    Diagnosis(Topic<String>),
 }
 
 /// A lock in a list.
@@ -213,6 +218,8 @@ pub enum PageRows {
     Sessions(Vec<SessionSummary>),
     /// [`Listing::Claims`].
     Claims(Vec<ClaimInfo>),
+    /// [`Listing::Diagnosis`].
+    Diagnosis(Diagnosis),
 }
 
 /// One page of a list.
@@ -439,6 +446,7 @@ impl PageInfo {
                 PageRows::Sessions(rows.iter().map(|row| SessionSummary::from_wire(cell, row)).collect())
             }
             ListRows::Claims(rows) => PageRows::Claims(rows.iter().map(ClaimInfo::from).collect()),
+            ListRows::Diagnosis(findings) => PageRows::Diagnosis(Diagnosis::new(&findings)),
         };
         PageInfo { revision: page.revision, next: page.next.to_vec(), rows }
     }
@@ -462,7 +470,8 @@ impl LockSummary {
 }
 
 impl SessionSummary {
-    fn from_wire(cell: CellId, row: list::SessionRow<'_>) -> SessionSummary {
+    /// Copies a row of a cell's reply.
+    pub fn from_wire(cell: CellId, row: list::SessionRow<'_>) -> SessionSummary {
         SessionSummary {
             session: SessionName { cell, id: row.session },
             ttl_ms: row.ttl_ms,

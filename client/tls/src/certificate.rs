@@ -73,7 +73,11 @@ impl Certificate {
     }
 
     /// An error completes a sentence that starts with "the certificate".
-    pub(crate) fn parse(der: &[u8]) -> Result<Certificate, Error> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate is malformed.
+    pub fn parse(der: &[u8]) -> Result<Certificate, Error> {
         let malformed = |error: &dyn fmt::Display| Error(format!("is malformed: {error}"));
         let (_, parsed) = x509_parser::parse_x509_certificate(der).map_err(|error| malformed(&error))?;
         let common_name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());

@@ -76,7 +76,7 @@ impl ClientOptions {
         self.server_name.as_deref().map(parse_host).transpose()?;
         let files = self.read()?;
         let config = Mutex::new(self.build(&files)?);
-        Ok(Some(ClientTls(Arc::new(Shared { options: self, files: Mutex::new(files), config }))))
+        Ok(Some(ClientTls(Arc::new(Shared { options: self, files: Mutex::new(Some(files)), config }))))
     }
 
     fn read(&self) -> Result<Files, Error> {
@@ -119,8 +119,8 @@ pub struct ClientTls(Arc<Shared>);
 
 struct Shared {
     options: ClientOptions,
-    /// Locked during a reload.
-    files: Mutex<Files>,
+    /// Locked during a reload. `None` for a fixed configuration.
+    files: Mutex<Option<Files>>,
     config: Mutex<Arc<ClientConfig>>,
 }
 
@@ -131,6 +131,12 @@ impl fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
+    /// Wraps a configuration that has no files, and is never reloaded.
+    pub fn fixed(config: Arc<ClientConfig>) -> ClientTls {
+        let (options, files) = Default::default();
+        ClientTls(Arc::new(Shared { options, files, config: Mutex::new(config) }))
+    }
+
     /// The options that were loaded.
     pub fn options(&self) -> &ClientOptions {
         &self.0.options
@@ -143,6 +149,7 @@ impl ClientTls {
     /// Fails if a file is unreadable or invalid. The previous files then stay in use.
     pub fn reload(&self) -> Result<(), Error> {
         let Ok(mut loaded) = self.0.files.try_lock() else { return Ok(()) };
+        let Some(loaded) = &mut *loaded else { return Ok(()) };
         let files = self.0.options.read()?;
         if files != *loaded {
             let config = self.0.options.build(&files)?;

@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use lockstep_wire::transport::CertificateIdentity;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::UnixTime;
 use rustls::server::danger::ClientCertVerifier;
@@ -18,7 +19,7 @@ use crate::error::describe_certificate;
 use crate::files::{self, PemFile};
 use crate::roles::{ClusterName, Roles};
 use crate::verifier::{Required, Verifier};
-use crate::{Error, Fingerprint, format_time};
+use crate::{Certificate, Error, Fingerprint, format_time};
 
 const DEFAULT_EXPIRY_WARNING_DAYS: u16 = 30;
 
@@ -128,6 +129,8 @@ pub struct ServerState {
     pub(crate) roles: Roles,
     /// For the HTTP port, unless it is plaintext. Client certificates are optional.
     pub http_port: Option<Arc<ServerConfig>>,
+    /// Whether the client port requires a certificate.
+    pub requires_client_cert: bool,
     /// For connecting to peers. Ignores the server name.
     pub dialing: Arc<ClientConfig>,
     /// The deny-list. Established connections must be checked against it.
@@ -140,6 +143,17 @@ pub struct ServerState {
     pub has_reload_failed: bool,
     /// The problems that need an operator. Empty if there are none.
     pub warning: String,
+}
+
+impl ServerState {
+    /// Returns the role and name of a certificate that a handshake has verified.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate has no role in this cluster.
+    pub fn identify(&self, certificate: &Certificate) -> Result<CertificateIdentity, Error> {
+        self.roles.identify(certificate)
+    }
 }
 
 impl ServerTls {
@@ -193,6 +207,7 @@ impl ServerTls {
             peer_port: port(Required::Node),
             roles: verifier.roles.clone(),
             http_port: self.options.http.unwrap_or(true).then(|| port(Required::Optional)),
+            requires_client_cert,
             dialing: verifier.with(&self.denied, Required::Node).into_client_config(Some(Arc::clone(own))),
             denied: Arc::clone(&self.denied),
             fingerprint: *fingerprint,

@@ -13,6 +13,7 @@ mod authorization;
 mod backpressure;
 mod backup;
 mod calls;
+mod diagnosis;
 mod digest;
 mod garbage;
 mod last_state;

@@ -58,6 +58,8 @@ pub struct LeaderStats {
     pub quota_rejections: [u64; Quota::ALL.len()],
     /// How long locks were held, at a resolution of about 1 s.
     pub hold_durations: Histogram,
+    /// Sampled latency from append to commit.
+    pub commits: Histogram,
     /// Ended holds, by reason.
     pub holds_ended: [u64; REASONS],
     /// Ended sessions, by reason.
@@ -75,6 +77,7 @@ impl Default for LeaderStats {
         LeaderStats {
             quota_rejections: [0; Quota::ALL.len()],
             hold_durations: Histogram::with_first_bound(Span::from_ms(1_000)),
+            commits: Histogram::default(),
             holds_ended: [0; REASONS],
             sessions_ended: [0; REASONS],
             margins: [0; MARGIN_BUCKETS],

@@ -5,6 +5,7 @@
 
 mod acquire;
 mod apply;
+mod contention;
 mod delay;
 mod digest;
 mod lease;

@@ -119,16 +119,18 @@ impl CellMetrics {
         self.commit_sample.get_or_insert((index, now));
     }
 
-    /// `committed` is `None` if this node is not the leader.
-    pub(crate) fn on_committed(&mut self, committed: Option<LogIndex>, now: Time) {
+    /// `committed` is `None` if this node is not the leader. Returns the latency if a sample completed.
+    pub(crate) fn on_committed(&mut self, committed: Option<LogIndex>, now: Time) -> Option<Span> {
         match (self.commit_sample, committed) {
             (Some((index, since)), Some(committed)) if index <= committed => {
                 self.commits.observe(now.since(since));
                 self.commit_sample = None;
+                return Some(now.since(since));
             }
             (Some(_), None) => self.commit_sample = None,
             (_, _) => {}
         }
+        None
     }
 }
 

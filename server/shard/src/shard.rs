@@ -408,9 +408,12 @@ impl<S: Copy + fmt::Debug> Shard<S> {
         self.fx.clear();
         cell.step(self.now, input, &mut self.fx);
         self.execute_effects(id, host)?;
-        if let (Some(cell), Some(metrics)) = (self.cells.get(&id), self.metrics.cells.get_mut(&id)) {
+        if let (Some(cell), Some(metrics)) = (self.cells.get_mut(&id), self.metrics.cells.get_mut(&id)) {
             let raft = cell.raft();
-            metrics.on_committed(raft.is_leader().then(|| raft.committed()), self.now);
+            if let Some(latency) = metrics.on_committed(raft.is_leader().then(|| raft.committed()), self.now)
+            {
+                cell.on_commit_sampled(latency);
+            }
             host.on_stepped(cell, id, before);
         }
         Ok(())

@@ -8,9 +8,9 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lockstep_cli::pluralize;
 use lockstep_ring::probe;
-use lockstep_server::IoMode;
 use lockstep_server::dev::{DevCluster, Topology};
 use lockstep_server::format::DEFAULT_CELLS;
+use lockstep_server::{IoMode, control};
 
 use super::logging::{self, LogFormat};
 use super::shutdown;
@@ -30,6 +30,9 @@ pub(crate) struct DevArgs {
     /// Client address of the first replica; the others use consecutive ports. Port 0 picks free ports
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7400")]
     listen: SocketAddr,
+    /// Address of the dashboard and metrics (default: port 7402 if --listen is the default, or a free port)
+    #[arg(long, value_name = "IP:PORT")]
+    http_listen: Option<SocketAddr>,
     /// Allow a --listen address other than loopback. Connections are not encrypted
     #[arg(long)]
     insecure: bool,
@@ -64,11 +67,39 @@ pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Stop) })?;
     let cluster = DevCluster::start(&data, shape, arguments.listen, arguments.io)?;
-    print_banner(&cluster, shape, arguments, &data);
+    let dashboard = serve_dashboard(&cluster, arguments)?;
+    print_banner(&cluster, shape, arguments, &data, dashboard);
     runtime.block_on(shutdown::wait(signals, cluster.nodes))
 }
 
-fn print_banner(cluster: &DevCluster, shape: Topology, arguments: &DevArgs, data: &Path) {
+/// Starts the HTTP port of the first node.
+fn serve_dashboard(cluster: &DevCluster, arguments: &DevArgs) -> Result<SocketAddr> {
+    let any_port = || control::bind(SocketAddr::new(arguments.listen.ip(), 0));
+    let listener = match arguments.http_listen {
+        Some(address) => {
+            ensure!(
+                arguments.insecure || address.ip().is_loopback(),
+                "refusing to listen on {address} without TLS; pass --insecure if every host on the network is trusted"
+            );
+            control::bind(address)?
+        }
+        None if arguments.listen == DEFAULT_ENDPOINT => {
+            control::bind(control::DEFAULT_ADDRESS).or_else(|_| any_port())?
+        }
+        None => any_port()?,
+    };
+    let address = listener.local_addr()?;
+    control::serve(listener, cluster.nodes[0].status_handle(), Vec::new(), cluster.endpoints[0])?;
+    Ok(address)
+}
+
+fn print_banner(
+    cluster: &DevCluster,
+    shape: Topology,
+    arguments: &DevArgs,
+    data: &Path,
+    dashboard: SocketAddr,
+) {
     let endpoints: Vec<String> = cluster.endpoints.iter().map(SocketAddr::to_string).collect();
     let endpoints = endpoints.join(",");
     let command = std::env::args().next().unwrap_or_else(|| "lockstep".to_owned());
@@ -80,7 +111,8 @@ fn print_banner(cluster: &DevCluster, shape: Topology, arguments: &DevArgs, data
     // The cluster is usable even if stdout is closed.
     let _ = writeln!(
         std::io::stdout(),
-        "lockstep {}: {}, {}, data in {}{}\nendpoints: {endpoints}\n\nTry this in another terminal:\n  \
+        "lockstep {}: {}, {}, data in {}{}\nendpoints: {endpoints}\ndashboard: http://{dashboard}\n\n\
+         Try this in another terminal:\n  \
          {command} lock{option} /ls/demo/job -- sh -c 'echo token $LOCKSTEP_TOKEN'\n  {command} status{option}\n\n\
          Press Ctrl-C to stop.",
         env!("CARGO_PKG_VERSION"),

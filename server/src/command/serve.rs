@@ -87,7 +87,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {
         Some((address, listener)) => {
-            control::serve(listener, running.status_handle(), settings.http_hosts)?;
+            control::serve(listener, running.status_handle(), settings.http_hosts, client)?;
             address.to_string()
         }
         None => "none".to_owned(),

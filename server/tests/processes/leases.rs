@@ -248,3 +248,27 @@ fn restore_ends_leases_and_the_grace_period_can_be_ended() {
     expect(&new, "end-grace --force", 0, "is over");
     acquire(&new, "@key --try", 0, "");
 }
+
+#[test]
+fn blocked_and_history_name_the_holders() {
+    let cluster = Cluster::start(1);
+    expect(&cluster, "blocked", 0, "no clients are waiting");
+    expect(&cluster, "history NAME", 0, "has no recent holders");
+    acquire(&cluster, "@a --owner alice", 0, "");
+    let mut waiter = spawn(&cluster, &format!("{ACQUIRE} @b --owner bob"));
+    await_count(&cluster, "waiters_total", 1);
+    let table = expect(&cluster, "blocked /ls/ci/", 0, "bob (lease");
+    assert!(table.contains(NAME) && table.contains("alice (lease"), "{table}");
+    let json: Value = serde_json::from_str(&expect(&cluster, "blocked --json", 0, "")).expect("valid JSON");
+    assert_eq!([&json["waiter"]["client_id"], &json["holder"]["client_id"]], ["bob", "alice"]);
+    expect(&cluster, "blocked /ls/ci/dep", 0, "no clients are waiting");
+    expect(&cluster, "blocked ci", 2, "must start with /ls/");
+
+    expect(&cluster, "lease release --key-file @a", 0, "");
+    assert_eq!(exit_code(&mut waiter), Some(0));
+    let table = expect(&cluster, "history NAME", 0, "the history reaches back to 2");
+    let has =
+        |line: usize, words: [&str; 2]| words.iter().all(|it| table.lines().nth(line).unwrap().contains(it));
+    assert!(has(1, ["still held", "bob"]) && has(2, ["released", "alice"]), "{table}");
+    expect(&cluster, "history NAME -n 0", 0, "older holds are not shown");
+}

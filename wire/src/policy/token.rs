@@ -7,6 +7,7 @@ use crate::secret;
 
 /// Lets secret scanners recognize a token.
 const TOKEN_PREFIX: &str = "lst_";
+const DELEGATION_PREFIX: &str = "for ";
 const HASH_PREFIX: &str = "sha256:";
 
 /// A secret that authenticates a `token:` principal: `lst_` and 256 random bits in hex.
@@ -45,6 +46,30 @@ impl FromStr for BearerToken {
 impl fmt::Debug for BearerToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("BearerToken(..)")
+    }
+}
+
+/// The credentials that a node's own caller presented. A Hello that carries them with a node certificate has the
+/// permissions of that caller instead of the node's.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Delegation<'a> {
+    /// The name in a client certificate that the node has verified. It contains no spaces.
+    pub certificate: Option<&'a str>,
+    /// The text of a bearer token, or empty.
+    pub token: &'a str,
+}
+
+impl<'a> Delegation<'a> {
+    /// Returns the credentials of the Hello: `for NAME TOKEN`, where either part may be empty.
+    pub fn encode(&self) -> BearerToken {
+        BearerToken(format!("{DELEGATION_PREFIX}{} {}", self.certificate.unwrap_or_default(), self.token))
+    }
+
+    /// Returns `None` if the credentials are not a delegation.
+    pub fn decode(credentials: &'a [u8]) -> Option<Delegation<'a>> {
+        let text = std::str::from_utf8(credentials).ok()?.strip_prefix(DELEGATION_PREFIX)?;
+        let (name, token) = text.split_once(' ')?;
+        Some(Delegation { certificate: Some(name).filter(|name| !name.is_empty()), token })
     }
 }
 

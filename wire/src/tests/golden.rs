@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::message::{CELL, CORRELATION, Message, all_kinds, frame_of, with_frame};
+use crate::diagnosis::{BlockedRow, BucketRow, Findings, HistoryRow, Overview, Topic, UsageRow};
 use crate::frame::HEADER_BYTES;
 use crate::hello::{Endpoint, Hello, HelloReply, PeerIdentity, Role, Timing};
 use crate::lease::{AcquireLease, DelayView, HoldId, HoldOptions, Lease, LeaseAction, LeaseKey};
@@ -200,6 +201,9 @@ fn requests() -> Vec<(&'static str, Message<'static>)> {
         ("list.waiters", Request::List(List { target: ListTarget::Waiters { name: NAME }, after: b"place" })),
         ("list.sessions", Request::List(List { target: ListTarget::Sessions, after: b"" })),
         ("list.claims", Request::List(List { target: ListTarget::Claims { session: SESSION }, after: b"" })),
+        ("list.blocked", diagnose(Topic::Blocked { path: "/ls/demo" })),
+        ("list.history", diagnose(Topic::History { name: NAME })),
+        ("list.overview", diagnose(Topic::Overview { path: "" })),
         ("revoke", Request::Revoke { name: NAME, session: SESSION, acquire_id }),
         ("end-session", Request::EndSession { session: SESSION }),
         ("status", Request::Status),
@@ -433,15 +437,37 @@ fn pages() -> Vec<(&'static str, u16, Reply<'static>)> {
         waits: 0,
         client_id: "host-1/42",
     };
+    let (acquire_id, since_ms, client_id) = (RequestId(7), SINCE_MS, "host-2/43");
+    let wait = BlockedRow { session: SESSION, acquire_id, mode: Mode::Shared, since_ms, client_id, lock };
+    let end = Some((EndReason::Expired, SINCE_MS + 1));
+    let change = HistoryRow { session: SESSION, acquire_id, token: TOKEN, since_ms, client_id, end };
+    let history = Findings::History { start_ms: SINCE_MS, rows: Rows::Slice(leak(change)) };
+    let overview = Overview {
+        term: 3,
+        requests: 9,
+        commits: Rows::Slice(&[BucketRow { bound_us: 50, count: 4 }]),
+        is_partial: true,
+        contended: Rows::Slice(leak(wait)),
+        blocked: Rows::Slice(&[]),
+        late: Rows::Slice(leak(session)),
+        namespaces: Rows::Slice(&[UsageRow { namespace: "demo", holds: 2, waits: 1 }]),
+    };
     let rows = [
         ("list-reply.locks", ListRows::Locks(Rows::Slice(leak(lock)))),
         ("list-reply.holders", ListRows::Holders(Rows::Slice(&[HOLDER]))),
         ("list-reply.waiters", ListRows::Waiters(Rows::Slice(&[WAITER]))),
         ("list-reply.sessions", ListRows::Sessions(Rows::Slice(leak(session)))),
         ("list-reply.claims", ListRows::Claims(Rows::Slice(&[CLAIM]))),
+        ("list-reply.blocked", ListRows::Diagnosis(Findings::Blocked(Rows::Slice(leak(wait))))),
+        ("list-reply.history", ListRows::Diagnosis(history)),
+        ("list-reply.overview", ListRows::Diagnosis(Findings::Overview(overview))),
     ];
     let page = |rows| Reply::Page(Page { revision: REVISION, next: b"place", rows });
     rows.map(|(name, rows)| (name, kind::LIST, page(rows))).to_vec()
+}
+
+fn diagnose(topic: Topic<&'static str>) -> Request<'static> {
+    Request::List(List { target: ListTarget::Diagnosis(topic), after: b"" })
 }
 
 fn leak<T>(row: T) -> &'static [T] {

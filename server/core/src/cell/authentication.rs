@@ -5,8 +5,8 @@
 use std::str::FromStr;
 
 use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
-use lockstep_wire::policy::{ANONYMOUS, Permission, Principal, PrincipalId, TokenHash};
-use lockstep_wire::transport::{CertificateRole, Transport};
+use lockstep_wire::policy::{ANONYMOUS, Delegation, Permission, Principal, PrincipalId, TokenHash};
+use lockstep_wire::transport::{CertificateIdentity, CertificateRole, Transport};
 use lockstep_wire::{Status, mutant};
 
 use super::Cell;
@@ -75,11 +75,19 @@ pub(crate) struct Subject {
 impl Cell {
     /// Checks the credentials of a client's Hello. Pass the result in [`crate::Input::Connected`].
     ///
-    /// A token takes precedence over a certificate.
+    /// A token takes precedence over a certificate. A node's [`Delegation`] replaces its own credentials.
     ///
     /// # Errors
     /// Fails with `UNAUTHENTICATED`, or with `NO_QUORUM` if this replica may lack the latest policy.
     pub fn authenticate(&self, transport: &Transport, token: &[u8]) -> Result<Caller, HelloRejection> {
+        if transport.certificate.as_ref().is_some_and(|it| it.role == CertificateRole::Node)
+            && let Some(Delegation { certificate, token }) = Delegation::decode(token)
+        {
+            let client =
+                |name: &str| CertificateIdentity { role: CertificateRole::Client, name: name.to_owned() };
+            let delegated = Transport { certificate: certificate.map(client), ..transport.clone() };
+            return self.authenticate(&delegated, token.as_bytes());
+        }
         let reject =
             |detail: &str| Err(HelloRejection { status: Status::Unauthenticated, detail: detail.to_owned() });
         let is_remote = transport.remote.is_some_and(|remote| !remote.ip().to_canonical().is_loopback());

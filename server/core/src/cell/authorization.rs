@@ -4,6 +4,7 @@
 //! - A client's entry is authorized by the last policy before it in the log.
 //! - State is sent to a reader only if the policy at that revision permits it.
 
+use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::entry::Command;
 use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::list::ListTarget;
@@ -45,6 +46,12 @@ impl<'a> Need<'a> {
             | ListTarget::Holders { name }
             | ListTarget::Waiters { name } => Need::On(Permission::Read, name),
             ListTarget::Claims { session } => Need::ReadSession(session),
+            ListTarget::Diagnosis(Topic::Blocked { path: "" } | Topic::Overview { path: "" }) => {
+                Need::ValidCredentials
+            }
+            ListTarget::Diagnosis(
+                Topic::Blocked { path } | Topic::Overview { path } | Topic::History { name: path },
+            ) => Need::On(Permission::Read, path),
         }
     }
 }

@@ -156,7 +156,7 @@ impl Cell {
             Query::SurvivingHolds(after) => self.reply_surviving_holds(call, after, fx),
             Query::Lock(name) => view::lock(self, call, name, fx),
             Query::Session(session) => view::session(self, call, *session, fx),
-            Query::List(encoded) => self.reply_list(call, encoded, fx),
+            Query::List(encoded) => visited = self.reply_list(call, encoded, fx),
             Query::Token { name, token, session } => view::token(self, call, name, *token, *session, fx),
             other => unreachable!("{other:?} does not return a view"),
         }

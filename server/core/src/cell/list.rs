@@ -5,6 +5,7 @@
 //! including ended ones.
 
 use lockstep_wire::cursor::{Reader, Writer};
+use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{List, ListRows, ListTarget, LockRow, Page, SessionRow};
 use lockstep_wire::policy::{ANY_NAMESPACE, Permission, Principal};
@@ -17,7 +18,7 @@ use super::authentication::Subject;
 use super::calls::Call;
 use super::query::Query;
 use crate::effect::Effects;
-use crate::table::{LockRef, Table};
+use crate::table::{LockRef, SessionRef, Table};
 
 /// Maximum number of records scanned per page.
 pub(super) const RECORDS_PER_PAGE: usize = 16_384;
@@ -32,6 +33,8 @@ impl Cell {
             ListTarget::Locks { path: "" } | ListTarget::Sessions | ListTarget::Claims { .. } => None,
             ListTarget::Locks { path } => Some(routing_name(path)),
             ListTarget::Holders { name } | ListTarget::Waiters { name } => Some(name.to_owned()),
+            ListTarget::Diagnosis(Topic::History { name }) => Some(name.to_owned()),
+            ListTarget::Diagnosis(Topic::Blocked { .. } | Topic::Overview { .. }) => None,
         };
         if name.is_some_and(|name| !self.check_owns_name(call, &name, fx)) {
             return;
@@ -41,9 +44,17 @@ impl Cell {
         self.enqueue_query(call, Query::List(encoded.into()), fx);
     }
 
-    /// Replies to an encoded `List` request.
-    pub(super) fn reply_list(&mut self, call: Call, encoded: &[u8], fx: &mut Effects) {
+    /// Replies to an encoded `List` request. Returns the number of records visited outside the table.
+    pub(super) fn reply_list(&mut self, call: Call, encoded: &[u8], fx: &mut Effects) -> usize {
         let list = decode(encoded);
+        if let ListTarget::Diagnosis(topic) = list.target {
+            return self.reply_diagnosis(call, topic, list.after, fx);
+        }
+        self.reply_page(call, list, fx);
+        0
+    }
+
+    fn reply_page(&mut self, call: Call, list: List<'_>, fx: &mut Effects) {
         let table = &self.table;
         let (next, rows): (Vec<u8>, ListRows<'_>);
         let (locks, holders, waiters, sessions, claims);
@@ -92,17 +103,18 @@ impl Cell {
                 (claims, next) = page_of(later.map(|claim| (claim.acquire_id, claim)), |(id, _)| id.0);
                 rows = ListRows::Claims(Rows::Slice(&claims));
             }
+            ListTarget::Diagnosis(_) => unreachable!("diagnostic lists are answered separately"),
         }
         let page = Page { revision: table.revision(), next: &next, rows };
         self.reply(call, &Reply::Page(page), fx);
     }
 
-    fn reject_cursor(&self, call: Call, fx: &mut Effects) {
+    pub(super) fn reject_cursor(&self, call: Call, fx: &mut Effects) {
         self.reject(call, Status::Invalid, "after: not a cursor returned by this list", fx);
     }
 
     /// The authorized subject's entry in the policy, unless it may read everything.
-    fn restricted_reader(&self, subject: Subject) -> Option<&Principal> {
+    pub(super) fn restricted_reader(&self, subject: Subject) -> Option<&Principal> {
         self.principal(subject).filter(|it| !it.may(Permission::Read, ANY_NAMESPACE))
     }
 
@@ -115,24 +127,28 @@ impl Cell {
             }
             last = Some(id.0);
             if let Some(view) = view.filter(|view| reads_all || view.principal() == subject.id) {
-                let (holds, waits) = view.holds_and_waits();
-                let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-                rows.push(SessionRow {
-                    session: id,
-                    ttl_ms: view.ttl_ms(),
-                    silence_ms: self.leases.silence_ms(view.slot(), view.silence_ms()),
-                    holds: count(holds),
-                    waits: count(waits),
-                    client_id: view.client_id(),
-                });
+                rows.push(self.session_row(view));
             }
         }
         (rows, Vec::new())
     }
+
+    pub(super) fn session_row<'t>(&self, view: SessionRef<'t>) -> SessionRow<'t> {
+        let (holds, waits) = view.holds_and_waits();
+        let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        SessionRow {
+            session: view.id(),
+            ttl_ms: view.ttl_ms(),
+            silence_ms: self.leases.silence_ms(view.slot(), view.silence_ms()),
+            holds: count(holds),
+            waits: count(waits),
+            client_id: view.client_id(),
+        }
+    }
 }
 
 /// Decodes a cursor. Returns `None` for the first page.
-fn read_cursor<T>(
+pub(super) fn read_cursor<T>(
     cursor: &[u8],
     read: impl FnOnce(&mut Reader<'_>) -> DecodeResult<T>,
 ) -> DecodeResult<Option<T>> {

@@ -8,7 +8,7 @@
 
 mod cursor;
 mod freshness;
-mod history;
+pub(super) mod history;
 mod registry;
 
 use lockstep_wire::mutant;
@@ -111,6 +111,10 @@ impl Watches {
 
     pub(super) fn registered_bytes(&self) -> usize {
         self.registry.bytes()
+    }
+
+    pub(super) fn history(&self) -> &History {
+        &self.history
     }
 
     pub(super) fn history_bytes(&self) -> usize {

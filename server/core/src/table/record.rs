@@ -50,6 +50,11 @@ slot!(
     pub(crate) WaitSlot
 );
 
+impl WaitSlot {
+    /// Sorts after every slot in use.
+    pub(crate) const LAST: WaitSlot = WaitSlot(NonZeroU32::MAX);
+}
+
 impl SessionSlot {
     /// Returns the zero-based index.
     pub fn index(self) -> usize {

@@ -12,6 +12,7 @@ use std::num::NonZeroU64;
 use lockstep_wire::lease::KeyHash;
 use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
 
+use super::contention::Contention;
 use super::digest::{self, Digest, Fact};
 use super::limits::Limits;
 use super::name_map::NameMap;
@@ -45,6 +46,7 @@ pub struct Table {
     pub(crate) locks_by_name: NameMap<LockSlot>,
     pub(crate) holds: Slab<HoldSlot, Hold>,
     pub(crate) waits: Slab<WaitSlot, Wait>,
+    pub(crate) contention: Contention,
     pub(crate) timers: BTreeMap<Timer, ClaimState>,
     /// Granted and queued leases.
     pub(crate) leases: BTreeMap<KeyHash, ClaimState>,
@@ -115,6 +117,7 @@ impl Table {
             locks_by_name: NameMap::new(),
             holds: Slab::new(),
             waits: Slab::new(),
+            contention: Contention::default(),
             timers: BTreeMap::new(),
             leases: BTreeMap::new(),
             ended_keys: EndedKeys::default(),
@@ -340,6 +343,7 @@ impl Table {
         self.sessions_by_id.insert(id, slot);
         if let Some(nonce) = live_nonce {
             self.sessions_by_nonce.insert(nonce, slot);
+            self.contention.set_silent(slot, self.sessions[slot].silence_ms > 0);
             self.usage.sessions.add(self.sessions[slot].principal.0);
         }
         slot
@@ -354,6 +358,7 @@ impl Table {
         self.sessions_by_id = std::mem::take(&mut other.sessions_by_id);
         self.sessions_by_nonce = std::mem::take(&mut other.sessions_by_nonce);
         self.usage.sessions = std::mem::take(&mut other.usage.sessions);
+        self.contention.silent = std::mem::take(&mut other.contention.silent);
         self.reap_queue = std::mem::take(&mut other.reap_queue);
     }
 
@@ -368,6 +373,7 @@ impl Table {
         });
         self.sessions_by_nonce.remove(&self.sessions[slot].nonce);
         self.usage.sessions.remove(self.sessions[slot].principal.0);
+        self.contention.set_silent(slot, false);
         self.reap_queue.push_back(slot);
     }
 
@@ -390,6 +396,7 @@ impl Table {
     pub(crate) fn set_silence(&mut self, slot: SessionSlot, silence_ms: u32) {
         if self.sessions[slot].silence_ms != silence_ms {
             self.update_session(slot, |session| session.silence_ms = silence_ms);
+            self.contention.set_silent(slot, silence_ms > 0 && self.sessions[slot].is_live());
         }
     }
 

@@ -105,7 +105,7 @@ impl Table {
     }
 
     /// The session's client id, or the lease's owner.
-    fn client_id<'a>(&'a self, session: Option<SessionSlot>, payload: &'a Payload) -> &'a str {
+    pub(super) fn client_id<'a>(&'a self, session: Option<SessionSlot>, payload: &'a Payload) -> &'a str {
         match session {
             Some(session) => &self.sessions[session].client_id,
             None => payload.lease().map_or("", |lease| &lease.owner),

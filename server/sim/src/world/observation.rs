@@ -295,6 +295,7 @@ impl CellCheckers {
             }
             // Sessions are checked only by per-session reads.
             (Listing::Sessions, ListRows::Sessions(_)) => Ok(()),
+            (Listing::Diagnosis(_), ListRows::Diagnosis(_)) => Ok(()),
             (listing, rows) => {
                 violated("a reply matches its request", format!("{listing:?} returned {rows:?}"))
             }

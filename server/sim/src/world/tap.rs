@@ -257,6 +257,7 @@ impl Checkers {
                     ListTarget::Locks { path } => Listing::Locks { path: path.to_owned() },
                     ListTarget::Holders { name } => Listing::Holders { name: name.to_owned() },
                     ListTarget::Waiters { name } => Listing::Waiters { name: name.to_owned() },
+                    ListTarget::Diagnosis(topic) => Listing::Diagnosis(topic.into_owned()),
                     ListTarget::Sessions => Listing::Sessions,
                     ListTarget::Claims { session } => Listing::Claims { session },
                 };

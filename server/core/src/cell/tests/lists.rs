@@ -12,7 +12,7 @@ use crate::{ConnectionId, Input};
 const NAME: &str = "/ls/a/b";
 
 /// Fetches one page and returns its words and the next cursor.
-fn page(
+pub(super) fn page(
     harness: &mut Harness,
     reader: ConnectionId,
     kind: ListTarget<'_>,
@@ -28,7 +28,7 @@ fn page(
 }
 
 /// Fetches the words of all pages, calling `between` after the first page.
-fn all_pages(
+pub(super) fn all_pages(
     harness: &mut Harness,
     reader: ConnectionId,
     kind: ListTarget<'_>,

@@ -1,5 +1,6 @@
 //! Authentication, and changes of the policy.
 
+mod diagnosis;
 mod leases;
 mod matrix;
 mod quotas;

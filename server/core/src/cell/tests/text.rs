@@ -1,5 +1,7 @@
 //! Formats commands, events and replies as short lines for assertions.
 
+use lockstep_wire::Rows;
+use lockstep_wire::diagnosis::{BlockedRow, Findings};
 use lockstep_wire::entry::Command;
 use lockstep_wire::list::{ListRows, LockRow};
 use lockstep_wire::reply::{Event, Reply};
@@ -156,6 +158,38 @@ fn rows(rows: &ListRows<'_>) -> String {
         ListRows::Claims(rows) => {
             rows.iter().map(|row| format!(" {} {}", row.acquire_id, row.name)).collect()
         }
+        ListRows::Diagnosis(findings) => diagnosis(findings),
+    }
+}
+
+fn diagnosis(findings: &Findings<'_>) -> String {
+    let waits = |rows: Rows<'_, BlockedRow<'_>>| -> String {
+        let wait =
+            |row: BlockedRow<'_>| format!(" {}@{}+{}", row.acquire_id, row.lock.name, row.lock.waiters);
+        rows.iter().map(wait).collect()
+    };
+    match *findings {
+        Findings::Blocked(rows) => waits(rows),
+        Findings::History { rows, .. } => rows
+            .iter()
+            .map(|row| match row.end {
+                Some((reason, ended_ms)) => {
+                    format!(" -{}:{}:{}", row.acquire_id, reason.name(), ended_ms - row.since_ms)
+                }
+                None => format!(" +{}", row.acquire_id),
+            })
+            .collect(),
+        Findings::Overview(it) => format!(
+            " contended{}, blocked{}, late{}, namespaces{}{}",
+            waits(it.contended),
+            waits(it.blocked),
+            it.late.iter().map(|row| format!(" {}", row.session)).collect::<String>(),
+            it.namespaces
+                .iter()
+                .map(|row| format!(" {}:{}+{}", row.namespace, row.holds, row.waits))
+                .collect::<String>(),
+            if it.is_partial { ", partial" } else { "" },
+        ),
     }
 }
 

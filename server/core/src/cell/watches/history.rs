@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use lockstep_wire::diagnosis::HistoryRow;
+use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mode;
 use lockstep_wire::watch::Change;
@@ -20,7 +22,7 @@ pub(super) type Position = u64;
 #[derive(Debug)]
 enum Kind {
     Held { mode: Mode, slot: u16, fence: FencingToken, since_ms: u64, client_id: Box<str>, value: Box<[u8]> },
-    Ended { reason: EndReason, delay_ms: u32 },
+    Ended { reason: EndReason, delay_ms: u32, since_ms: u64 },
 }
 
 /// One change.
@@ -31,6 +33,8 @@ pub(super) struct Record {
     pub(super) token: FencingToken,
     /// Position of the next change to the same lock. Only recorded while the lock is watched by name.
     pub(super) next_of_lock: Option<NonZeroU64>,
+    /// When the change was applied, from [`Table::wall_ms`].
+    at_ms: u64,
     session: SessionId,
     acquire_id: RequestId,
     kind: Kind,
@@ -45,6 +49,7 @@ impl Record {
             name: Arc::clone(name),
             token,
             next_of_lock: None,
+            at_ms: table.wall_ms(),
             session,
             acquire_id,
             kind,
@@ -63,13 +68,13 @@ impl Record {
                 table.leased(*key)
             }
             Outcome::ValueChanged { session, acquire_id } => table.held(*session, *acquire_id),
-            Outcome::HoldEnded { session, acquire_id, name, token, reason, delay_ms, .. } => {
+            Outcome::HoldEnded { session, acquire_id, name, token, reason, delay_ms, since_ms } => {
                 return Some(record(
                     *session,
                     *acquire_id,
                     name,
                     *token,
-                    Kind::Ended { reason: *reason, delay_ms: *delay_ms },
+                    Kind::Ended { reason: *reason, delay_ms: *delay_ms, since_ms: *since_ms },
                 ));
             }
             _ => return None,
@@ -100,10 +105,21 @@ impl Record {
                 client_id,
                 value,
             },
-            Kind::Ended { reason, delay_ms } => {
+            Kind::Ended { reason, delay_ms, .. } => {
                 Change::Ended { name, session, acquire_id, token, reason, delay_ms }
             }
         }
+    }
+
+    /// Returns `None` for a change of value.
+    fn history_row(&self) -> Option<HistoryRow<'_>> {
+        let Record { session, acquire_id, token, .. } = *self;
+        let (since_ms, client_id, end) = match self.kind {
+            Kind::Held { .. } if token.0 != self.revision.0 => return None,
+            Kind::Held { since_ms, ref client_id, .. } => (since_ms, &**client_id, None),
+            Kind::Ended { reason, since_ms, .. } => (since_ms, "", Some((reason, self.at_ms))),
+        };
+        Some(HistoryRow { session, acquire_id, token, since_ms, client_id, end })
     }
 
     fn bytes(&self) -> usize {
@@ -111,9 +127,22 @@ impl Record {
     }
 }
 
+/// Identifies a change on any replica: its revision, and the number of earlier changes in that revision.
+type ChangeId = (Revision, u64);
+
+/// A part of one lock's history, newest first.
+#[derive(Default)]
+pub(in crate::cell) struct HistoryPage<'a> {
+    pub(in crate::cell) rows: Vec<HistoryRow<'a>>,
+    /// The last change examined, if older ones remain.
+    pub(in crate::cell) next: Option<ChangeId>,
+    /// Number of changes examined.
+    pub(in crate::cell) scanned: usize,
+}
+
 /// A bounded queue of changes, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub(in crate::cell) struct History {
     records: VecDeque<Record>,
     /// Position of the oldest record.
     first: Position,
@@ -184,6 +213,39 @@ impl History {
     pub(super) fn position_after(&self, revision: Revision) -> Option<Position> {
         (revision >= self.compacted_through)
             .then(|| self.first + self.records.partition_point(|record| record.revision <= revision) as u64)
+    }
+
+    /// The time of the oldest change.
+    pub(in crate::cell) fn start_ms(&self) -> Option<u64> {
+        self.records.front().map(|record| record.at_ms)
+    }
+
+    /// Finds a lock's grants and ends among the `changes_max` changes that precede `before`.
+    pub(in crate::cell) fn page_of(
+        &self,
+        name: &str,
+        before: Option<ChangeId>,
+        changes_max: usize,
+    ) -> HistoryPage<'_> {
+        let first_of = |revision| self.records.partition_point(|record| record.revision < revision);
+        let end = before.map_or(self.records.len(), |(revision, offset)| {
+            let limit = self.records.partition_point(|record| record.revision <= revision);
+            first_of(revision).saturating_add(usize::try_from(offset).unwrap_or(usize::MAX)).min(limit)
+        });
+        let mut page = HistoryPage::default();
+        for record in self.records.range(..end).rev().take(changes_max) {
+            page.scanned += 1;
+            if *record.name == *name {
+                page.rows.extend(record.history_row());
+                if page.rows.len() == VIEW_ROWS_MAX {
+                    break;
+                }
+            }
+        }
+        let last = end - page.scanned;
+        let revision = self.records.get(last).filter(|_| last > 0).map(|record| record.revision);
+        page.next = revision.map(|revision| (revision, (last - first_of(revision)) as u64));
+        page
     }
 
     fn index(&self, position: Position) -> Option<usize> {

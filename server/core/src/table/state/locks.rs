@@ -291,6 +291,7 @@ impl Table {
         let slot = self.waits.insert(wait);
         self.index_wait(slot);
         self.locks[lock].waits.push(&mut self.waits, slot);
+        self.contention.on_enqueued((enqueue_index, slot), lock, self.locks[lock].waits.len());
         slot
     }
 
@@ -308,6 +309,7 @@ impl Table {
         self.unindex_wait(slot);
         self.locks[lock].waits.unlink(&mut self.waits, slot);
         let wait = self.waits.remove(slot);
+        self.contention.on_dequeued((wait.enqueue_index, slot), lock, self.locks[lock].waits.len());
         self.usage.waits.remove(namespace_key(&self.locks[lock].name));
         if let Some(session) = wait.session {
             let session = &mut self.sessions[session];

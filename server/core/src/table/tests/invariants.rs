@@ -1,11 +1,13 @@
 //! Table invariants, checked by a full scan.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use lockstep_wire::limit::REQUEST_WINDOW_MAX;
 use lockstep_wire::request::Mode;
 
 use crate::table::Table;
+use crate::table::contention::Contention;
 use crate::table::policy::{Usage, namespace_key};
 use crate::table::promotion::Occupancy;
 use crate::table::record::{ClaimState, LockSlot, SessionSlot};
@@ -22,6 +24,7 @@ pub(super) fn assert_invariants(table: &Table) {
     table.waits.iter().for_each(|(_, it)| usage.waits.add(namespace_key(&table.locks[it.lock].name)));
     assert_eq!(table.usage, usage);
     assert_index_invariants(table);
+    assert_eq!(table.contention, recomputed_contention(table));
     let mut claims = table.leases_len() + table.delays_len();
     for (slot, session) in table.sessions.iter() {
         assert_session_invariants(table, slot);
@@ -158,4 +161,14 @@ fn assert_lock_invariants(table: &Table, slot: LockSlot) {
         assert!(!is_grantable, "first waiter of {} was not promoted", lock.name);
     }
     assert_eq!(table.occupancy(slot) == Occupancy::Vacant, occupants.is_empty());
+}
+
+fn recomputed_contention(table: &Table) -> Contention {
+    let queues = table.locks.iter().filter(|(_, lock)| !lock.waits.is_empty());
+    let silent = table.sessions.iter().filter(|(_, session)| session.is_live() && session.silence_ms > 0);
+    Contention {
+        waits: table.waits.iter().map(|(slot, wait)| (wait.enqueue_index, slot)).collect(),
+        queues: queues.map(|(slot, lock)| (Reverse(lock.waits.len()), slot)).collect(),
+        silent: silent.map(|(slot, _)| slot).collect(),
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::lease::{HoldId, LeaseAction};
 use lockstep_wire::request::{Kind, SessionProof};
 use lockstep_wire::{
@@ -67,6 +68,10 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         (KNOWN, list(ListTarget::Sessions)),
         (KNOWN, list(ListTarget::Locks { path: "" })),
         (READERS, list(ListTarget::Locks { path: "/ls/shop" })),
+        (KNOWN, list(ListTarget::Diagnosis(Topic::Overview { path: "" }))),
+        (READERS, list(ListTarget::Diagnosis(Topic::Overview { path: "/ls/shop" }))),
+        (READERS, list(ListTarget::Diagnosis(Topic::Blocked { path: "/ls/shop" }))),
+        (READERS, list(ListTarget::Diagnosis(Topic::History { name }))),
         (READERS, list(ListTarget::Holders { name })),
         (READERS, list(ListTarget::Waiters { name })),
         (READERS, Request::GetLock { name }),

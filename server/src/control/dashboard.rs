@@ -1,0 +1,236 @@
+//! The read-only dashboard: static files, and the JSON that they poll (`docs/OPERATIONS.md`, "Dashboard").
+//!
+//! All data comes from ordinary client requests, made with the caller's credentials.
+
+mod callers;
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use lockstep_cli::{blocked_json, health_json, history_json, session_json};
+use lockstep_client::admin::{SessionSummary, StatusInfo};
+use lockstep_client::{Client, Error};
+use lockstep_wire::diagnosis::{Findings, Overview, Topic};
+use lockstep_wire::limit::VIEW_ROWS_MAX;
+use lockstep_wire::transport::Transport;
+use lockstep_wire::{CellId, NodeId, Status};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+pub(super) use self::callers::transport;
+use self::callers::{Caller, Callers, hello_token, lock};
+use super::StatusHandle;
+
+/// Allows only the dashboard's own files, and no DOM API that parses HTML.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'; trusted-types 'none'";
+const HTML: &str = "text/html; charset=utf-8";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+const FILES: [(&str, &str, &str); 7] = [
+    ("/", HTML, include_str!("dashboard/index.html")),
+    ("/assets/app.js", SCRIPT, include_str!("dashboard/app.js")),
+    ("/assets/charts.js", SCRIPT, include_str!("dashboard/charts.js")),
+    ("/assets/dom.js", SCRIPT, include_str!("dashboard/dom.js")),
+    ("/assets/views.js", SCRIPT, include_str!("dashboard/views.js")),
+    ("/assets/style.css", "text/css; charset=utf-8", include_str!("dashboard/style.css")),
+    ("/assets/icon.svg", "image/svg+xml", include_str!("dashboard/icon.svg")),
+];
+
+/// Number of ended holds on a lock's page.
+const HISTORY_HOLDS: usize = 20;
+/// Time between health checks, each of which connects to every replica.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Age at which the result of a health check is no longer shown.
+const HEALTH_AGE_MAX: Duration = Duration::from_secs(15);
+
+#[derive(Debug)]
+struct Dashboard {
+    handle: StatusHandle,
+    callers: Callers,
+    health: Mutex<Health>,
+}
+
+/// The latest health check. Every principal may read the same status, so callers share it.
+#[derive(Debug, Default)]
+struct Health {
+    result: Option<(Instant, Value)>,
+    is_running: bool,
+}
+
+/// An error response.
+#[derive(Debug)]
+struct Problem(StatusCode, String);
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Problem {
+        match error {
+            Error::Rejected { status: Status::Unauthenticated, detail, .. } => {
+                Problem(StatusCode::UNAUTHORIZED, detail)
+            }
+            Error::Rejected { status: Status::Denied, detail, .. } => Problem(StatusCode::FORBIDDEN, detail),
+            Error::Invalid { detail, .. } => Problem(StatusCode::BAD_REQUEST, detail),
+            other => Problem(StatusCode::SERVICE_UNAVAILABLE, other.to_string()),
+        }
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let challenge =
+            (self.0 == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        (self.0, challenge, json_response(&json!({ "error": self.1 }))).into_response()
+    }
+}
+
+/// Returns the routes of a node whose client port listens on `client`.
+pub(super) fn routes<S>(handle: StatusHandle, mut client: SocketAddr) -> Router<S> {
+    if client.ip().is_unspecified() {
+        client.set_ip(if client.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    let callers = Callers::new(client, handle.0.ingress.descriptors.dashboard_callers);
+    let mut routes = Router::new().route("/api/overview", get(overview)).route("/api/lock", get(lock_page));
+    for (path, content_type, text) in FILES {
+        let headers = [(header::CONTENT_TYPE, content_type), (header::CACHE_CONTROL, "no-cache")];
+        routes = routes.route(path, get(async move || (headers, text)));
+    }
+    routes.with_state(Arc::new(Dashboard { handle, callers, health: Mutex::default() }))
+}
+
+/// Replaces the port's policy, which allows no scripts, for the dashboard's page.
+pub(super) async fn allow_own_files(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    if headers.get(header::CONTENT_TYPE).is_some_and(|value| value == HTML) {
+        headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_SECURITY_POLICY));
+        headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    }
+    response
+}
+
+impl Dashboard {
+    /// Returns the request's caller, and the value of one query parameter.
+    async fn admit(&self, request: Request, parameter: &str) -> Result<(Arc<Caller>, String), Problem> {
+        let (request, _) = request.into_parts();
+        let transport = request.extensions.get::<Transport>().expect("every connection has a transport");
+        let tls = self.handle.0.ingress.tls.as_ref().map(|tls| tls.state());
+        let token = hello_token(transport, &request.headers, tls.as_deref())?;
+        let caller = self.callers.connect(token, tls.as_deref()).await?;
+        let mut parameters = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
+        let value = parameters.find(|(name, _)| name == parameter).map(|(_, value)| value.into_owned());
+        Ok((caller, value.unwrap_or_default()))
+    }
+
+    /// Returns the latest health check, and starts another in the background if one is due.
+    fn health(self: &Arc<Self>, caller: &Caller) -> Option<Value> {
+        let mut health = lock(&self.health);
+        if !health.is_running && health.result.as_ref().is_none_or(|(at, _)| at.elapsed() >= HEALTH_INTERVAL)
+        {
+            health.is_running = true;
+            let (dashboard, credentials) = (Arc::clone(self), caller.credentials.clone());
+            tokio::spawn(async move {
+                let endpoints = vec![dashboard.callers.endpoint.clone()];
+                let result = health_json(endpoints, HEALTH_TIMEOUT, credentials).await;
+                let mut health = lock(&dashboard.health);
+                health.is_running = false;
+                health.result = result.ok().map(|json| (Instant::now(), json)).or(health.result.take());
+            });
+        }
+        health.result.clone().filter(|(at, _)| at.elapsed() < HEALTH_AGE_MAX).map(|(_, json)| json)
+    }
+}
+
+async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Result<Response, Problem> {
+    let (caller, path) = dashboard.admit(request, "path").await?;
+    let mut queries = JoinSet::new();
+    for cell in (0..caller.client.cells().await?).map(CellId) {
+        let (client, path) = (caller.client.clone(), path.clone());
+        queries.spawn(async move { (cell, read_cell(&client, cell, path).await) });
+    }
+    let (identity, mut replies) = tokio::join!(caller.client.who_am_i(CellId(0)), queries.join_all());
+    replies.sort_unstable_by_key(|(cell, _)| *cell);
+    let identity = match identity {
+        // The policy no longer accepts these credentials.
+        Err(Error::Rejected { status: Status::Denied | Status::Unauthenticated, detail, .. }) => {
+            dashboard.callers.forget(&caller);
+            return Err(Problem(StatusCode::UNAUTHORIZED, detail));
+        }
+        other => other.ok(),
+    };
+    let mut cells = Vec::new();
+    for (cell, reply) in replies {
+        cells.push(match reply.map_err(Problem::from) {
+            Ok(json) => json,
+            Err(Problem(StatusCode::SERVICE_UNAVAILABLE, error)) => json!({ "cell": cell.0, "error": error }),
+            Err(problem) => return Err(problem),
+        });
+    }
+    let principal = identity.as_ref().and_then(|info| info.policy.principals.values().next());
+    Ok(json_response(&json!({
+        "node": dashboard.handle.0.node.0,
+        "version": env!("CARGO_PKG_VERSION"),
+        "now_ms": SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis()),
+        "principal": principal.map(|principal| &principal.name),
+        "health": dashboard.health(&caller),
+        "cells": cells,
+    })))
+}
+
+async fn lock_page(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Result<Response, Problem> {
+    let (caller, name) = dashboard.admit(request, "name").await?;
+    Ok(json_response(&history_json(&caller.client, &name, HISTORY_HOLDS).await?))
+}
+
+async fn read_cell(client: &Client, cell: CellId, path: String) -> Result<Value, Error> {
+    let mut pages = client.diagnose(cell, Topic::Overview { path });
+    let (page, status) = tokio::try_join!(pages.next_diagnosis(), client.status(cell))?;
+    match page.as_ref().map(|page| page.findings()) {
+        Some(Findings::Overview(overview)) => Ok(cell_json(cell, &status, &overview)),
+        _ => Ok(json!({ "cell": cell.0, "error": "the leader sent an unexpected reply" })),
+    }
+}
+
+fn cell_json(cell: CellId, status: &StatusInfo, overview: &Overview<'_>) -> Value {
+    let members = status.members.iter().map(|member| {
+        json!({
+            "node": member.node.0,
+            "address": member.address,
+            "voter": member.is_voter,
+            "reachable": member.is_reachable,
+            "stalled": member.is_stalled,
+            "lag": (status.role == "leader").then(|| status.committed.0.saturating_sub(member.matched.0)),
+        })
+    });
+    let late = overview.late.iter().map(|row| session_json(&SessionSummary::from_wire(cell, row)));
+    let namespaces = overview.namespaces.iter();
+    let namespaces =
+        namespaces.map(|row| json!({ "name": row.namespace, "holds": row.holds, "waits": row.waits }));
+    json!({
+        "cell": cell.0,
+        "leader": (status.leader != NodeId(0)).then_some(status.leader.0),
+        "term": overview.term,
+        "committed": status.committed.0,
+        "sessions": status.sessions,
+        "locks": status.locks,
+        "members": members.collect::<Value>(),
+        "requests": overview.requests,
+        "commits": overview.commits.iter().map(|row| json!([row.bound_us, row.count])).collect::<Value>(),
+        "partial": overview.is_partial,
+        "contended": overview.contended.iter().map(|row| blocked_json(cell, &row)).collect::<Value>(),
+        "blocked": overview.blocked.iter().map(|row| blocked_json(cell, &row)).collect::<Value>(),
+        "late": late.collect::<Value>(),
+        "namespaces": namespaces.collect::<Value>(),
+        "namespaces_truncated": overview.namespaces.len() == VIEW_ROWS_MAX,
+    })
+}
+
+fn json_response(json: &Value) -> Response {
+    let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
+    (headers, json.to_string()).into_response()
+}

@@ -1,0 +1,160 @@
+//! Connects to the cluster as the dashboard's callers, so that the cells enforce the policy.
+//!
+//! Invariant: a connection that presents the node's certificate always names a caller in its Hello, and then
+//! has only that caller's permissions.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use axum::http::{HeaderMap, StatusCode, header};
+use lockstep_client::{BearerToken, Client, Config, Credentials, Tls};
+use lockstep_tls::{Certificate, ServerState};
+use lockstep_wire::policy::Delegation;
+use lockstep_wire::transport::{CertificateRole, Transport};
+use tokio::sync::Semaphore;
+
+use super::Problem;
+
+/// How long a call to a cell may take. A refresh shows the other cells if one is unavailable.
+const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long a caller's connections are reused. New ones use the latest TLS files.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+/// Maximum number of callers that are being authenticated, with one connection each.
+const SIGN_INS_MAX: usize = 4;
+
+/// Describes an HTTP connection. `tls` has the settings and the verified chain if it is encrypted.
+pub(in crate::control) fn transport(
+    remote: SocketAddr,
+    tls: Option<(&ServerState, Option<&[u8]>)>,
+) -> Transport {
+    let certificate = tls.and_then(|(state, leaf)| state.identify(&Certificate::parse(leaf?).ok()?).ok());
+    Transport { is_encrypted: tls.is_some(), remote: Some(remote), certificate }
+}
+
+/// Returns the credentials for a Hello on behalf of a request. `tls` is set if the cluster uses TLS.
+pub(super) fn hello_token(
+    transport: &Transport,
+    headers: &HeaderMap,
+    tls: Option<&ServerState>,
+) -> Result<Option<BearerToken>, Problem> {
+    let reject = |detail: &str| Problem(StatusCode::UNAUTHORIZED, detail.to_owned());
+    let token = headers.get(header::AUTHORIZATION).map(|value| {
+        let (scheme, text) = value.to_str().ok().and_then(|value| value.split_once(' ')).unwrap_or_default();
+        if scheme.eq_ignore_ascii_case("bearer") { text } else { "" }.parse::<BearerToken>()
+    });
+    let token = token.transpose().map_err(reject)?;
+    let is_loopback = transport.remote.is_some_and(|remote| remote.ip().to_canonical().is_loopback());
+    if token.is_some() && !transport.is_encrypted && !is_loopback {
+        return Err(reject("a token was sent without TLS; replace the token and enable TLS"));
+    }
+    let Some(tls) = tls else { return Ok(token) };
+    let certificate = match &transport.certificate {
+        Some(identity) if identity.role == CertificateRole::Client => Some(&*identity.name),
+        Some(_) => return Err(reject("the certificate does not have the client role")),
+        None if tls.requires_client_cert => return Err(reject("a client certificate is required")),
+        None => None,
+    };
+    let token = token.as_ref().map_or("", BearerToken::expose);
+    Ok(Some(Delegation { certificate, token }.encode()))
+}
+
+/// A connected caller.
+#[derive(Debug)]
+pub(super) struct Caller {
+    pub(super) credentials: Credentials,
+    pub(super) client: Client,
+}
+
+/// The recent callers, least recently used first.
+#[derive(Debug)]
+pub(super) struct Callers {
+    /// This node's client address. The client learns the others from it.
+    pub(super) endpoint: String,
+    connected: Arc<Mutex<Vec<Arc<Caller>>>>,
+    connected_max: usize,
+    sign_ins: Semaphore,
+}
+
+impl Callers {
+    pub(super) fn new(endpoint: SocketAddr, connected_max: usize) -> Callers {
+        let (endpoint, sign_ins) = (endpoint.to_string(), Semaphore::new(SIGN_INS_MAX));
+        Callers { endpoint, connected: Arc::default(), connected_max, sign_ins }
+    }
+
+    /// Returns a client that sends `token` in its Hellos. Rejected credentials displace no other caller.
+    pub(super) async fn connect(
+        &self,
+        token: Option<BearerToken>,
+        tls: Option<&ServerState>,
+    ) -> Result<Arc<Caller>, Problem> {
+        if let Some(caller) = self.find(token.as_ref()) {
+            return Ok(caller);
+        }
+        let _permit = self.sign_ins.acquire().await;
+        let credentials = Credentials { tls: tls.map(|tls| Tls::fixed(Arc::clone(&tls.dialing))), token };
+        let config = Config {
+            call_timeout: CALL_TIMEOUT,
+            credentials: credentials.clone(),
+            ..Config::from(&self.endpoint)
+        };
+        let caller = Arc::new(Caller { client: Client::connect(config).await?, credentials });
+        if let Some(caller) = self.find(caller.credentials.token.as_ref()) {
+            return Ok(caller);
+        }
+        let mut connected = lock(&self.connected);
+        if connected.len() >= self.connected_max {
+            let busy =
+                || Problem(StatusCode::SERVICE_UNAVAILABLE, "the dashboard has too many users".to_owned());
+            let idle = connected.iter().position(|other| Arc::strong_count(other) == 1).ok_or_else(busy)?;
+            connected.remove(idle);
+        }
+        connected.push(Arc::clone(&caller));
+        let (connected, expiring) = (Arc::clone(&self.connected), Arc::downgrade(&caller));
+        tokio::spawn(async move {
+            tokio::time::sleep(CONNECTION_LIFETIME).await;
+            lock(&connected).retain(|other| Arc::as_ptr(other) != expiring.as_ptr());
+        });
+        Ok(caller)
+    }
+
+    /// Closes a caller's connections, so that its next request is authenticated again.
+    pub(super) fn forget(&self, caller: &Arc<Caller>) {
+        lock(&self.connected).retain(|other| !Arc::ptr_eq(other, caller));
+    }
+
+    fn find(&self, token: Option<&BearerToken>) -> Option<Arc<Caller>> {
+        // Comparing hashes keeps the timing independent of other callers' secrets.
+        let (mut connected, hash) = (lock(&self.connected), token.map(BearerToken::hash));
+        let index =
+            connected.iter().position(|it| it.credentials.token.as_ref().map(BearerToken::hash) == hash)?;
+        connected[index..].rotate_left(1);
+        connected.last().cloned()
+    }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_is_accepted_in_plaintext_only_from_loopback() {
+        let token = BearerToken::from_random([1; 32]);
+        let mut headers = HeaderMap::new();
+        headers.insert(header::AUTHORIZATION, format!("Bearer {}", token.expose()).parse().unwrap());
+        let from = |remote: &str| hello_token(&transport(remote.parse().unwrap(), None), &headers, None).ok();
+        assert_eq!([from("127.0.0.1:1"), from("10.0.0.1:1")], [Some(Some(token)), None]);
+    }
+
+    #[test]
+    fn caller_cannot_supply_a_delegation() {
+        let forged = Delegation { certificate: Some("ops"), token: "" }.encode();
+        let mut headers = HeaderMap::new();
+        headers.insert(header::AUTHORIZATION, format!("Bearer {}", forged.expose()).parse().unwrap());
+        assert!(hello_token(&transport("127.0.0.1:1".parse().unwrap(), None), &headers, None).is_err());
+    }
+}

@@ -1,0 +1,215 @@
+// The pages, as functions from the node's JSON to elements.
+
+import { count, duration, h, plural, sum } from './dom.js';
+
+const RANKING_ROWS = 8;
+const NAMESPACE_ROWS = 50;
+/** Replication lag, in entries, that `lockstep health` still accepts. */
+const LAG_MAX = 4096;
+
+export const link = (parameters) => `#${new URLSearchParams(parameters)}`;
+const lockLink = (name) => h('a.name', { href: link({ lock: name }) }, h('bdi', name));
+const badge = (tone, text) => h(`span.badge.${tone}`, text);
+const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
+const localTime = (time) => (time ? new Date(time).toLocaleString([], { dateStyle: 'medium', timeStyle: 'medium' }) : '–');
+const age = (overview, since) => duration(overview.now_ms - Date.parse(since));
+const available = (overview) => overview.cells.filter((cell) => !cell.error);
+const gather = (overview, field) =>
+  available(overview).flatMap((cell) => cell[field].map((row) => ({ ...row, cell: cell.cell })));
+const byWait = (a, b) => Date.parse(a.waiter.since) - Date.parse(b.waiter.since);
+
+/** A column is `[heading, row => content, classes]`. Phones hide the class `wide`. */
+function table(rows, columns, empty) {
+  if (rows.length === 0) return h('p.empty', empty);
+  const headings = columns.map(([heading, , classes = '']) => h(`th${classes}`, { scope: 'col' }, heading));
+  const cells = (row) => columns.map(([, content, classes = '']) => h(`td${classes}`, content(row)));
+  return h('div.scroll', h('table', h('thead', h('tr', headings)), h('tbody', rows.map((row) => h('tr', cells(row))))));
+}
+
+function card(id, title, note, ...content) {
+  return h('section.card', { id }, h('div.heading', h('h2', title), note && h('span.note', note)), content);
+}
+
+export function banner(tone, title, summary, details = []) {
+  return h(`section.banner.${tone}`, { id: 'health' },
+    h('p', { role: 'status' }, h('strong', title), ' ', h('span', summary)),
+    details.length > 0 && h('ul', details.map((detail) => h('li', detail))));
+}
+
+/** Shows the latest health check, unless the leaders' more recent replies are worse. */
+function health({ health, cells }) {
+  const failed = cells.filter((cell) => cell.error);
+  if (failed.length > 0 && health?.state !== 'unavailable') {
+    return banner('bad', 'Unavailable', `no reply from the leader of ${failed.length} of ${plural(cells.length, 'cell')}`);
+  }
+  const down = new Set(cells.flatMap((cell) => cell.members ?? []).filter((it) => !it.reachable).map((it) => it.node));
+  if (down.size > 0 && (!health || health.state === 'healthy')) {
+    return banner('warn', 'Degraded', `cannot reach node ${[...down].join(', ')}`);
+  }
+  if (!health) return banner('neutral', 'Checking', 'querying all members');
+  const tone = { healthy: 'good', degraded: 'warn', unavailable: 'bad' }[health.state];
+  const scope = (ids) => (ids.length === cells.length ? 'All cells' : `Cell${ids.length > 1 ? 's' : ''} ${ids.join(', ')}`);
+  const details = health.findings.map(({ cells, message }) => (cells.length > 0 ? `${scope(cells)}: ${message}` : message));
+  return banner(tone, capitalize(health.state), health.summary.replace(/^\w+: /, ''), details);
+}
+
+/** A holder or waiter, marked if its keep-alives are late. */
+function client(overview, { client_id: name, session, lease }) {
+  const late = !lease && gather(overview, 'late').find((row) => row.session === session);
+  return [
+    h('bdi', name ?? 'unknown'), ' ', h('span.id', `${lease ? 'lease' : 'session'} ${session}`),
+    late && [' ', badge('warn', `silent ${duration(late.silence_ms)}`)],
+  ];
+}
+
+function blocker(overview, row) {
+  if (!row.holder) return badge('neutral', row.delays_total > 0 ? 'lock-delay or min-hold' : 'grants paused');
+  return [client(overview, row.holder), row.holders_total > 1 && h('span.id', ` +${count(row.holders_total - 1)} more`)];
+}
+
+function tiles(overview, path) {
+  const cells = available(overview);
+  const namespaces = gather(overview, 'namespaces');
+  const total = (rows, field) => (cells.length === 0 ? '–' : count(sum(rows, (row) => row[field])));
+  const more = cells.some((cell) => cell.namespaces_truncated) ? '+' : '';
+  const [longest] = gather(overview, 'blocked').sort(byWait);
+  const tile = (label, value) => h('div.card', h('dt', label), h('dd', value));
+  return h('dl.tiles',
+    tile('Holds', total(namespaces, 'holds') + more),
+    tile('Waiters', total(namespaces, 'waits') + more),
+    tile('Longest wait', longest ? age(overview, longest.waiter.since) : '–'),
+    tile(path ? 'Sessions in the cluster' : 'Sessions', total(cells, 'sessions')));
+}
+
+function contention(overview) {
+  const note = available(overview).some((cell) => cell.partial) && 'may be incomplete; see lockstep blocked';
+  const contended = gather(overview, 'contended').sort((a, b) => b.waiters_total - a.waiters_total || byWait(a, b));
+  const blocked = gather(overview, 'blocked').sort(byWait);
+  return [
+    card('contended', 'Most contended locks', note, table(contended.slice(0, RANKING_ROWS), [
+      ['Lock', (row) => lockLink(row.name)],
+      ['Holder', (row) => blocker(overview, row)],
+      ['Held for', (row) => age(overview, row.holder?.since), '.number.wide'],
+      ['Longest wait', (row) => age(overview, row.waiter.since), '.number.wide'],
+      ['Queue', (row) => count(row.waiters_total), '.number'],
+    ], 'No lock has a queue.')),
+    card('blocked', 'Longest waits', note, table(blocked.slice(0, RANKING_ROWS), [
+      ['Lock', (row) => lockLink(row.name)],
+      ['Waiter', (row) => client(overview, row.waiter)],
+      ['Waits for', (row) => blocker(overview, row), '.wide'],
+      ['Waited', (row) => age(overview, row.waiter.since), '.number'],
+    ], 'No clients are waiting.')),
+  ];
+}
+
+function namespaces(overview) {
+  const rows = gather(overview, 'namespaces').sort((a, b) => b.waits - a.waits || b.holds - a.holds);
+  const isTruncated = rows.length > NAMESPACE_ROWS || available(overview).some((cell) => cell.namespaces_truncated);
+  return card('namespaces', 'Namespaces', isTruncated && 'not all are shown', table(rows.slice(0, NAMESPACE_ROWS), [
+    ['Name', (row) => h('a.name', { href: link({ path: `/ls/${row.name}` }) }, h('bdi', row.name))],
+    ['Cell', (row) => row.cell, '.number'],
+    ['Holds', (row) => count(row.holds), '.number'],
+    ['Waiters', (row) => count(row.waits), '.number'],
+  ], 'No readable namespace has locks.'));
+}
+
+function lateSessions(overview) {
+  const left = (row) => row.ttl_ms - row.silence_ms;
+  const rows = gather(overview, 'late').sort((a, b) => left(a) - left(b));
+  return card('late', 'Late keep-alives', 'silent for half of the TTL', table(rows.slice(0, RANKING_ROWS), [
+    ['Client', (row) => [h('bdi', row.client_id), ' ', h('span.id', `session ${row.session}`)]],
+    ['Holds', (row) => count(row.holds), '.number'],
+    ['Silent for', (row) => duration(row.silence_ms), '.number.wide'],
+    ['Expires in', (row) => duration(left(row)), '.number'],
+  ], 'No session is late.'));
+}
+
+function replica(cell, node) {
+  if (cell.error) return h('span', { title: cell.error }, badge('bad', 'unknown'));
+  const member = cell.members.find((member) => member.node === node);
+  if (!member) return '–';
+  if (node === cell.leader) return badge('accent', 'leader');
+  if (!member.reachable) return badge('bad', 'down');
+  if (member.stalled) return badge('warn', 'stalled');
+  if (member.lag > LAG_MAX) return badge('warn', `${count(member.lag)} behind`);
+  return badge('plain', member.voter ? 'follower' : 'learner');
+}
+
+function cells(overview) {
+  const addresses = new Map(gather(overview, 'members').map((member) => [member.node, member.address]));
+  const nodes = [...addresses].sort(([a], [b]) => a - b).map(([node, address]) =>
+    [[`Node ${node}`, h('span.id.address', address)], (cell) => replica(cell, node)]);
+  const number = (field) => (cell) => (cell.error ? '–' : count(cell[field]));
+  return card('cells', 'Cells and members', false, table(overview.cells, [
+    ['Cell', (cell) => cell.cell],
+    ...(nodes.length > 0 ? nodes : [['Status', (cell) => cell.error]]),
+    ['Term', number('term'), '.number.wide'],
+    ['Sessions', number('sessions'), '.number.wide'],
+    ['Locks', number('locks'), '.number.wide'],
+  ]));
+}
+
+function title(name, ...extras) {
+  return h('div.title', h('a', { href: '#' }, '← Overview'), h('h1', h('bdi.name', name), extras));
+}
+
+export function errorPage(name, message) {
+  return [name && title(name), banner('bad', 'Cannot show this page', message)];
+}
+
+export function overviewPage(overview, path, samples) {
+  return [
+    path && title(path),
+    health(overview),
+    tiles(overview, path),
+    !path && samples.charts(),
+    contention(overview),
+    h('div.columns', namespaces(overview), lateSessions(overview)),
+    !path && cells(overview),
+  ];
+}
+
+function lockState(lock) {
+  if (lock.in_grace_period) return badge('warn', 'post-restore grace period');
+  if (lock.holders_total === 0) return lock.delays_total > 0 ? badge('warn', 'delayed') : badge('good', 'free');
+  return badge('accent', lock.permits > 1 ? `${lock.holders_total} of ${lock.permits} permits held` : `held, ${lock.mode}`);
+}
+
+export function lockPage(overview, lock) {
+  const shown = (rows, total) => (rows.length < total ? `first ${rows.length} of ${count(total)}` : total > 1 && count(total));
+  const { holds, start, truncated } = lock.history;
+  const reach = [truncated && `latest ${holds.length}`, start && `reaches back ${age(overview, start)}`];
+  const holder = (row) => [
+    client(overview, row),
+    row.release_requested && [' ', badge('warn', 'release requested')],
+    row.value !== '' && h('bdi.value', row.value),
+  ];
+  const tone = (reason) => (['released', 'closed', 'cancelled'].includes(reason) ? 'neutral' : 'warn');
+  return [
+    title(lock.name, ' ', lockState(lock)),
+    health(overview),
+    card('holders', 'Holders', shown(lock.holders, lock.holders_total), table(lock.holders, [
+      ['Client', holder],
+      ['Token', (row) => row.token, '.number'],
+      ['Ends in', (row) => duration(row.left_ms), '.number.wide'],
+      ['Held for', (row) => age(overview, row.since), '.number'],
+    ], 'The lock has no holder.')),
+    lock.delays_total > 0 && card('delays', 'Delays', 'ended holds that still block grants', table(lock.delays, [
+      ['Former holder', (row) => row.session],
+      ['Token', (row) => row.token, '.number'],
+      ['Ends in', (row) => duration(row.left_ms), '.number'],
+    ])),
+    card('queue', 'Queue', shown(lock.waiters, lock.waiters_total), table(lock.waiters, [
+      ['Client', (row) => [h('span.position', row.position), client(overview, row)]],
+      ['Mode', (row) => row.mode, '.number.wide'],
+      ['Waited', (row) => age(overview, row.since), '.number'],
+    ], 'No clients are waiting.')),
+    card('history', 'History', reach.filter(Boolean).join(', '), table(holds, [
+      ['Client', (row) => client(overview, row)],
+      ['Granted', (row) => localTime(row.since), '.wide'],
+      ['End', (row) => badge(tone(row.reason), row.reason)],
+      ['Token', (row) => row.token, '.number.wide'],
+      ['Held for', (row) => duration(row.held_ms), '.number'],
+    ], 'No hold has ended within the history.')),
+  ];
+}

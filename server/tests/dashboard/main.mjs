@@ -1,0 +1,249 @@
+// Tests the dashboard in Chromium. Run it with `.ci/dashboard`.
+
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import { createRequire } from 'node:module';
+import { after, test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import { Cluster, Leases, TIMEOUT_MS, until } from './cluster.mjs';
+
+const { CHROMIUM, WORK_DIRECTORY, LOCKSTEP_DASHBOARD_LOCKS = 1_000_000 } = process.env;
+const { chromium } = createRequire(`${WORK_DIRECTORY}/`)('playwright-core');
+const browser = await chromium.launch({ executablePath: CHROMIUM, args: ['--disable-gpu', '--disable-quic'] });
+after(() => browser.close());
+
+const DESKTOP = { width: 1200, height: 800 };
+const OPTIONS = { timeout: 1_800_000 };
+/** Holds a lock until `lockstep lock` exits and closes the command's input. */
+const HOLD = ['--', 'cat'];
+
+/** Opens a page. The test fails on a script error, a CSP violation, a dialog, a cookie or a foreign request. */
+async function open(t, url, options = {}) {
+  const context = await browser.newContext({ viewport: DESKTOP, ignoreHTTPSErrors: true, ...options });
+  const [page, problems] = [await context.newPage(), []];
+  page.setDefaultTimeout(TIMEOUT_MS);
+  page.on('pageerror', (error) => problems.push(error.message));
+  page.on('dialog', (dialog) => problems.push(dialog.message()));
+  page.on('console', (it) => it.type() === 'error' && !it.text().startsWith('Failed to load') && problems.push(it.text()));
+  page.on('request', (it) => (!it.url().startsWith(url) || it.url().includes('lst_')) && problems.push(it.url()));
+  t.after(async () => {
+    problems.push(...(await context.cookies()));
+    await context.close();
+    // Throwing here would skip the other hooks.
+    if (problems.length > 0) process.exitCode = 1;
+    problems.forEach((problem) => console.error('browser problem:', problem));
+  });
+  await page.goto(url);
+  return page;
+}
+
+const shows = (page, selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
+
+async function search(page, text) {
+  await page.fill('#search input', text);
+  await page.press('#search input', 'Enter');
+}
+
+async function screenshots(page, name) {
+  const layouts = { phone: [{ width: 390, height: 844 }, 'light'], dark: [DESKTOP, 'dark'], light: [DESKTOP, 'light'] };
+  for (const [layout, [viewport, colorScheme]] of Object.entries(layouts)) {
+    await page.setViewportSize(viewport);
+    await page.emulateMedia({ colorScheme });
+    await page.screenshot({ path: `${WORK_DIRECTORY}/screenshots/${name}-${layout}.png`, fullPage: true });
+    assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} overflows`);
+  }
+}
+
+test('a queue builds up behind a holder that stops responding', OPTIONS, async (t) => {
+  const cluster = new Cluster(t);
+  const url = await cluster.dev('--replicas 3 --cells 4');
+  await cluster.ready();
+  const page = await open(t, url);
+  await shows(page, '#health', 'Healthy');
+  await shows(page, '#blocked', 'No clients are waiting');
+
+  const lease = (name, owner) => cluster.start(`lease acquire ${name} --ttl 1h --key-file ${owner} --owner ${owner}`);
+  const name = '/ls/shop/import';
+  await lease(name, 'importer-1').closed;
+  await cluster.run('lease release --key-file importer-1');
+  await cluster.run(`lease acquire ${name} --ttl 1s --key-file importer-2 --owner importer-2`);
+  const holder = cluster.start(`lock ${name} --ttl 60s --value batch-1742`, ...HOLD);
+  await until('the grant', async () => (await cluster.run(`get ${name}`)).includes('batch-1742'));
+  await Promise.all([lease('/ls/billing/invoices', 'billing-1').closed, lease('/ls/search/reindex', 'indexer-1').closed]);
+  lease(name, 'importer-3');
+  await shows(page, '#blocked', 'importer-3');
+  lease('/ls/billing/invoices', 'billing-2');
+  lease(name, 'importer-4');
+  await shows(page, '#contended tbody tr:first-child td:last-child', '2');
+  await shows(page, '#contended tbody tr:first-child', new RegExp(`${name}.*/${holder.pid}`));
+  await shows(page, '#blocked tbody tr:first-child', 'importer-3');
+  await shows(page, '#namespaces', 'search');
+
+  holder.kill('SIGSTOP');
+  await shows(page, '#late', `/${holder.pid}`);
+  await shows(page, '#contended', 'silent');
+  await shows(page, '.legend', /Median [\d.]+ m?s/);
+  await screenshots(page, 'overview');
+  await page.click('#contended a');
+  await shows(page, '#holders', 'batch-1742');
+  await shows(page, '#queue', /importer-3.*importer-4/);
+  await shows(page, '#history', /importer-2.*expired.*importer-1.*released/);
+  await screenshots(page, 'lock');
+  await shows(page, '#holders', 'importer-3');
+  await shows(page, '#history tbody tr:first-child', new RegExp(`/${holder.pid}.*expired`));
+
+  await search(page, 'billing');
+  await shows(page, '#contended tbody tr:only-child', 'invoices');
+  await search(page, '/etc/shop/x');
+  await shows(page, '#health', 'must start with /ls/');
+});
+
+test('names, owners and values are shown as text', OPTIONS, async (t) => {
+  const cluster = new Cluster(t);
+  const url = await cluster.dev('--replicas 1 --cells 1');
+  const markup = '<img src=x onerror=alert(1)><script>alert(2)</script>"\'&amp;#?%41+';
+  const name = `/ls/<b>x/${markup}${'w'.repeat(400)}`;
+  await cluster.run('lease acquire --ttl 1h --key-file a', name, '--owner', markup, '--value', markup);
+  cluster.start('lease acquire --ttl 1h --key-file b', name, '--owner', markup);
+  const page = await open(t, url);
+  await shows(page, '#contended a', name);
+  await shows(page, '#namespaces a', '<b>x');
+  await screenshots(page, 'markup');
+  assert.equal(await page.locator('main :is(img, script, td b)').count(), 0);
+  await page.click('#contended a');
+  await shows(page, '#holders .value', markup);
+  assert.equal(await page.textContent('h1 .name'), name);
+  assert.equal(await page.locator('main :is(img, script, b)').count(), 0);
+  await assert.rejects(page.evaluate(() => (document.body.innerHTML = '<b>')), /TrustedHTML/);
+  const foreign = await fetch(`${url}/api/overview`, { headers: { origin: 'http://example.com' } });
+  assert.equal(foreign.status, 403);
+});
+
+test('a killed leader is replaced, and quorum loss is reported', OPTIONS, async (t) => {
+  const cluster = new Cluster(t);
+  const nodes = await cluster.serve(2);
+  await cluster.ready();
+  const overview = async (node) => (await fetch(`http://${node.http}/api/overview`)).json();
+  const id = await until('a leader', async () => (await overview(nodes[0])).cells?.[0].leader);
+  const [leader, own, other] = [0, 1, 2].map((offset) => nodes[(id - 1 + offset) % 3]);
+  const page = await open(t, `http://${own.http}`);
+  await shows(page, '#health', 'Healthy');
+  leader.process.kill('SIGKILL');
+  await shows(page, '#health', new RegExp(`Degraded.*node ${id} is not responding`));
+  await shows(page, `#cells tbody tr:first-child td:nth-child(${id + 1})`, 'down');
+  await shows(page, '#cells tbody tr:first-child', 'leader');
+  await screenshots(page, 'degraded');
+  other.process.kill('SIGKILL');
+  await shows(page, '#health', /Unavailable.*no leader/);
+  await screenshots(page, 'unavailable');
+  own.process.kill('SIGKILL');
+  await shows(page, '.banner', 'Disconnected');
+  nodes.forEach(({ node }) => cluster.start(`serve --config ${node}.toml`));
+  await shows(page, '#health:visible', 'Healthy');
+});
+
+test('each caller sees what the policy permits', OPTIONS, async (t) => {
+  const cluster = new Cluster(t);
+  await cluster.run('cert ca test');
+  for (const node of [1, 2, 3]) await cluster.run(`cert node db${node} --host 127.0.0.${node + 1}`);
+  for (const name of ['ops', 'shop', 'stranger']) await cluster.run(`cert client ${name}`);
+  const hash = (await cluster.run('token create billing.token')).trim();
+  const token = readFileSync(`${cluster.directory}/billing.token`, 'utf8').trim();
+  const nodes = await cluster.serve(1, (node) => `admins = ['cert:ops']
+    tls = { ca = 'certs/ca.crt', cert = 'certs/db${node}.crt', key = 'certs/db${node}.key' }`);
+  cluster.env.LOCKSTEP_TLS_CA = 'certs/ca.crt';
+  const [url, ops] = [`https://${nodes[0].http}`, '--tls-cert certs/ops.crt --tls-key certs/ops.key'];
+  await cluster.ready(ops);
+  const openAs = (name) => {
+    const path = `${cluster.directory}/certs/${name}`;
+    return open(t, url, { clientCertificates: [{ origin: url, certPath: `${path}.crt`, keyPath: `${path}.key` }] });
+  };
+  const page = await open(t, url);
+  const signIn = async (text) => {
+    await page.fill('#sign-in input', text);
+    await page.click('#sign-in button');
+  };
+  await signIn(token);
+  await shows(page, '#rejection', 'no policy yet');
+
+  const shop = `[principals."cert:shop"]\n[namespaces.shop]\nlock = ["cert:shop"]\n`;
+  const billing = `[principals."token:billing"]\ntokens = ["${hash}"]\n[namespaces.billing]\nread = ["token:billing"]\n`;
+  cluster.write('policy.toml', shop + billing);
+  await cluster.run(`policy apply policy.toml ${ops}`);
+  for (const namespace of ['shop', 'billing']) {
+    const acquire = (owner) => `lease acquire /ls/${namespace}/job --ttl 1h --key-file ${owner} --owner ${owner} ${ops}`;
+    await cluster.run(acquire(`${namespace}-holder`));
+    cluster.start(acquire(`${namespace}-waiter`));
+  }
+  const admin = await openAs('ops');
+  await shows(admin, '#blocked', 'shop-waiter');
+  await shows(admin, '#blocked', 'billing-waiter');
+  await admin.close();
+  await shows(await openAs('stranger'), '#rejection', 'cert:stranger is not in the policy');
+  await shows(await openAs('db2'), '#rejection', 'client role');
+
+  await signIn(`lst_${'0'.repeat(64)}`);
+  await shows(page, '#rejection', 'not in the policy');
+  await screenshots(page, 'sign-in');
+  await signIn(token);
+  for (const [tenant, own, other] of [[page, 'billing', 'shop'], [await openAs('shop'), 'shop', 'billing']]) {
+    await shows(tenant, '#blocked', `${own}-waiter`);
+    await shows(tenant, '#identity', `:${own}`);
+    const response = await tenant.waitForResponse(/api\/overview/);
+    assert.doesNotMatch(await response.text(), new RegExp(other));
+    for (const name of [`/ls/${other}/job`, `/ls/${other}`]) {
+      await search(tenant, name);
+      await shows(tenant, 'h1', new RegExp(`^${name}$`));
+      await shows(tenant, '#health', `lacks the \`read\` permission in namespace "${other}"`);
+    }
+  }
+  await page.click('.brand');
+  await shows(page, '#blocked', 'billing-waiter');
+  cluster.write('policy.toml', shop);
+  await cluster.run(`policy apply policy.toml ${ops}`);
+  await page.locator('#sign-in').waitFor();
+  assert.equal(await page.textContent('main'), '');
+});
+
+test('a refresh stays cheap with many locks', OPTIONS, async (t) => {
+  const [cluster, locks] = [new Cluster(t), Number(LOCKSTEP_DASHBOARD_LOCKS)];
+  const url = await cluster.dev('--replicas 1 --cells 1');
+  await cluster.ready();
+  const leases = new Leases(t, cluster.env.LOCKSTEP_ENDPOINTS);
+  const name = (index) => `/ls/bulk${index % 100}/${index}`;
+  const acquireAll = async (count, prefix, status) => {
+    let next = 0;
+    await Promise.all(Array.from({ length: 2_000 }, async () => {
+      for (let index; (index = next++) < count; ) {
+        assert.equal(await leases.acquire(name(index), `${prefix}-${index}`), status);
+      }
+    }));
+  };
+  await acquireAll(locks, 'holder', 0);
+  const page = await open(t, url);
+  await shows(page, '.tiles', locks.toLocaleString('en-US'));
+  await acquireAll(locks / 50, 'waiter', 1);
+  await shows(page, '#blocked tbody tr', 'waiter-0');
+  await screenshots(page, 'large');
+  await page.close();
+
+  const shardCpuMs = async () =>
+    1000 * (await (await fetch(`${url}/metrics`)).text()).match(/^lockstep_shard_cpu_seconds_total\S* (.*)$/m)[1];
+  const median = (values) => values.sort((a, b) => a - b)[values.length >> 1];
+  for (const path of ['overview', `lock?name=${name(0)}`]) {
+    const [cpu, latency] = [[], []];
+    for (let round = 0; round < 21; round++) {
+      const [before, started] = [await shardCpuMs(), performance.now()];
+      const response = await fetch(`${url}/api/${path}`);
+      assert.equal(response.status, 200);
+      assert.doesNotMatch(await response.text(), /"error"/);
+      latency.push(performance.now() - started);
+      cpu.push((await shardCpuMs()) - before);
+      await sleep(20);
+    }
+    t.diagnostic(`${path}: ${median(latency).toFixed(1)} ms, ${median(cpu).toFixed(2)} ms of shard CPU time`);
+    // A page refreshes once a second, so this is 1% of a shard.
+    assert.ok(median(cpu) < 10 && median(latency) < 250, path);
+  }
+});
