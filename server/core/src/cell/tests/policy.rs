@@ -3,6 +3,7 @@
 mod diagnosis;
 mod leases;
 mod matrix;
+mod proxies;
 mod quotas;
 
 use lockstep_wire::list::{List, ListTarget};
