@@ -77,6 +77,10 @@ impl From<Error> for Problem {
             }
             Error::Rejected { status: Status::Denied, detail, .. } => Problem(StatusCode::FORBIDDEN, detail),
             Error::Invalid { detail, .. } => Problem(StatusCode::BAD_REQUEST, detail),
+            Error::Unavailable { last_error, .. } => Problem(
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!("no reply from the cell's leader ({last_error})"),
+            ),
             other => Problem(StatusCode::SERVICE_UNAVAILABLE, other.to_string()),
         }
     }

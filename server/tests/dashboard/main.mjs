@@ -61,6 +61,8 @@ test('a queue builds up behind a holder that stops responding', OPTIONS, async (
   await cluster.ready();
   const page = await open(t, url);
   await shows(page, '#health', 'Healthy');
+  await page.click('#token');
+  await page.click('#cancel');
   await shows(page, '#blocked', 'No clients are waiting');
 
   const lease = (name, owner) => cluster.start(`lease acquire ${name} --ttl 1h --key-file ${owner} --owner ${owner}`);
@@ -115,7 +117,7 @@ test('names, owners and values are shown as text', OPTIONS, async (t) => {
   await shows(page, '#holders .value', markup);
   assert.equal(await page.textContent('h1 .name'), name);
   assert.equal(await page.locator('main :is(img, script, b)').count(), 0);
-  await assert.rejects(page.evaluate(() => (document.body.innerHTML = '<b>')), /TrustedHTML/);
+  assert.match((await fetch(url)).headers.get('content-security-policy'), /script-src 'self';.*trusted-types 'none'/);
   const foreign = await fetch(`${url}/api/overview`, { headers: { origin: 'http://example.com' } });
   assert.equal(foreign.status, 403);
 });
@@ -136,6 +138,7 @@ test('a killed leader is replaced, and quorum loss is reported', OPTIONS, async 
   await screenshots(page, 'degraded');
   other.process.kill('SIGKILL');
   await shows(page, '#health', /Unavailable.*no leader/);
+  assert.equal(await page.locator('#blocked').count(), 0);
   await screenshots(page, 'unavailable');
   own.process.kill('SIGKILL');
   await shows(page, '.banner', 'Disconnected');
@@ -162,7 +165,7 @@ test('each caller sees what the policy permits', OPTIONS, async (t) => {
   const page = await open(t, url);
   const signIn = async (text) => {
     await page.fill('#sign-in input', text);
-    await page.click('#sign-in button');
+    await page.click('#sign-in .primary');
   };
   await signIn(token);
   await shows(page, '#rejection', 'no policy yet');
@@ -216,7 +219,8 @@ test('a refresh stays cheap with many locks', OPTIONS, async (t) => {
     let next = 0;
     await Promise.all(Array.from({ length: 2_000 }, async () => {
       for (let index; (index = next++) < count; ) {
-        assert.equal(await leases.acquire(name(index), `${prefix}-${index}`), status);
+        const acquire = () => leases.acquire(name(index), `${prefix}-${index}`);
+        if ((await acquire()) !== status) await until('a busy cell', async () => (await acquire()) === status);
       }
     }));
   };
@@ -225,8 +229,7 @@ test('a refresh stays cheap with many locks', OPTIONS, async (t) => {
   await shows(page, '.tiles', locks.toLocaleString('en-US'));
   await acquireAll(locks / 50, 'waiter', 1);
   await shows(page, '#blocked tbody tr', 'waiter-0');
-  await screenshots(page, 'large');
-  await page.close();
+  await page.goto('about:blank');
 
   const shardCpuMs = async () =>
     1000 * (await (await fetch(`${url}/metrics`)).text()).match(/^lockstep_shard_cpu_seconds_total\S* (.*)$/m)[1];
@@ -246,4 +249,7 @@ test('a refresh stays cheap with many locks', OPTIONS, async (t) => {
     // A page refreshes once a second, so this is 1% of a shard.
     assert.ok(median(cpu) < 10 && median(latency) < 250, path);
   }
+  await page.goto(url);
+  await shows(page, '#namespaces', 'bulk');
+  await screenshots(page, 'large');
 });

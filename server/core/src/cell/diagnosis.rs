@@ -142,6 +142,8 @@ impl Cell {
         let mut silent = self.table.silent_sessions();
         let visible = silent.by_ref().take(SCANS_MAX).filter(|it| reads_all || it.principal() == subject.id);
         let mut rows: Vec<SessionRow<'_>> = visible.map(|session| self.session_row(session)).collect();
+        // A new leader logs silence sooner.
+        rows.retain(|row| row.silence_ms >= row.ttl_ms / 2);
         rows.sort_unstable_by_key(|row| (row.ttl_ms.saturating_sub(row.silence_ms), row.session));
         rows.truncate(RANKING_ROWS_MAX);
         (rows, silent.next().is_some())

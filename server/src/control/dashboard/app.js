@@ -39,13 +39,16 @@ function show(...content) {
   patch($('main'), h('main', h('div.page', content)));
 }
 
-function showSignIn(rejection) {
+function showSignIn(rejection, isOptional = false) {
   stop();
   last = null;
   sessionStorage.removeItem(TOKEN);
   $('main').replaceChildren();
   $('#identity').textContent = '';
-  $('#rejection').textContent = rejection;
+  // The node would reject the token only after it had crossed the network.
+  $('#sign-in input').disabled = $('#sign-in .primary').disabled = !isSecureContext;
+  $('#rejection').textContent = isSecureContext ? rejection : 'A token needs HTTPS, or a connection to localhost.';
+  $('#cancel').hidden = !isOptional;
   $('#sign-in').hidden = false;
   $('#search').hidden = $('#token').hidden = true;
   $('#sign-in input').focus();
@@ -62,8 +65,8 @@ async function refresh() {
     samples.add(overview);
     const build = () => (lock ? lockPage(overview, lock) : overviewPage(overview, path, samples));
     last = { hash, build, time: new Date() };
-    const identity = [overview.principal, `node ${overview.node}`, `v${overview.version}`];
-    $('#identity').textContent = identity.filter(Boolean).join(' · ');
+    const identity = [overview.principal, `node ${overview.node}`].filter(Boolean).join(' · ');
+    patch($('#identity'), h('span', identity, h('span.version', ` · v${overview.version}`)));
     show(build());
   } catch (error) {
     if (current !== generation) return;
@@ -73,7 +76,7 @@ async function refresh() {
     const cause = error.status ? error.message : 'this node is not responding; open the dashboard of another node';
     if (last?.hash === hash && (error.status ?? 500) >= 500) {
       const details = [`Showing data from ${last.time.toLocaleTimeString()}.`];
-      show(banner('bad', 'Disconnected', cause, details), h('div.page.stale', last.build()));
+      show(banner('bad', error.status ? 'Unavailable' : 'Disconnected', cause, details), h('div.page.stale', last.build()));
     } else {
       show(errorPage(name ?? path, cause));
     }
@@ -99,9 +102,11 @@ $('#sign-in').addEventListener('submit', (event) => {
 
 $('#token').addEventListener('click', () => {
   const wasSignedIn = sessionStorage.getItem(TOKEN);
-  showSignIn('');
+  showSignIn('', !wasSignedIn);
   if (wasSignedIn) refresh();
 });
+
+$('#cancel').addEventListener('click', refresh);
 
 window.addEventListener('hashchange', () => {
   scrollTo(0, 0);

@@ -3,12 +3,13 @@
 import { count, duration, h, plural, sum } from './dom.js';
 
 const RANKING_ROWS = 8;
-const NAMESPACE_ROWS = 50;
+const NAMESPACE_ROWS = 20;
 /** Replication lag, in entries, that `lockstep health` still accepts. */
 const LAG_MAX = 4096;
 
 export const link = (parameters) => `#${new URLSearchParams(parameters)}`;
-const lockLink = (name) => h('a.name', { href: link({ lock: name }) }, h('bdi', name));
+const segments = (name) => name.split(/(?<=\/)/).map((segment) => [segment, h('wbr')]);
+const lockLink = (name) => h('a.name', { href: link({ lock: name }), title: name }, h('bdi', segments(name)));
 const badge = (tone, text) => h(`span.badge.${tone}`, text);
 const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
 const localTime = (time) => (time ? new Date(time).toLocaleString([], { dateStyle: 'medium', timeStyle: 'medium' }) : '–');
@@ -53,6 +54,12 @@ function health({ health, cells }) {
   return banner(tone, capitalize(health.state), health.summary.replace(/^\w+: /, ''), details);
 }
 
+/** On a lock's or namespace's page, "Healthy" would seem to describe that lock or namespace. */
+function problems(overview) {
+  const element = health(overview);
+  return element.matches('.warn, .bad') && element;
+}
+
 /** A holder or waiter, marked if its keep-alives are late. */
 function client(overview, { client_id: name, session, lease }) {
   const late = !lease && gather(overview, 'late').find((row) => row.session === session);
@@ -70,19 +77,25 @@ function blocker(overview, row) {
 function tiles(overview, path) {
   const cells = available(overview);
   const namespaces = gather(overview, 'namespaces');
-  const total = (rows, field) => (cells.length === 0 ? '–' : count(sum(rows, (row) => row[field])));
-  const more = cells.some((cell) => cell.namespaces_truncated) ? '+' : '';
+  const total = (rows, field) => count(sum(rows, (row) => row[field]));
+  const more = overview.cells.some((cell) => cell.error || cell.namespaces_truncated) ? '+' : '';
   const [longest] = gather(overview, 'blocked').sort(byWait);
   const tile = (label, value) => h('div.card', h('dt', label), h('dd', value));
   return h('dl.tiles',
-    tile('Holds', total(namespaces, 'holds') + more),
-    tile('Waiters', total(namespaces, 'waits') + more),
+    tile(path ? 'Holds in the namespace' : 'Holds', total(namespaces, 'holds') + more),
+    tile(path ? 'Waiters in the namespace' : 'Waiters', total(namespaces, 'waits') + more),
     tile('Longest wait', longest ? age(overview, longest.waiter.since) : '–'),
     tile(path ? 'Sessions in the cluster' : 'Sessions', total(cells, 'sessions')));
 }
 
+function missing(overview) {
+  const failed = overview.cells.length - available(overview).length;
+  return failed > 0 && `excludes ${plural(failed, 'unavailable cell')}`;
+}
+
 function contention(overview) {
-  const note = available(overview).some((cell) => cell.partial) && 'may be incomplete; see lockstep blocked';
+  const isPartial = overview.cells.some((cell) => cell.partial);
+  const note = missing(overview) || (isPartial && 'may be incomplete; run lockstep blocked');
   const contended = gather(overview, 'contended').sort((a, b) => b.waiters_total - a.waiters_total || byWait(a, b));
   const blocked = gather(overview, 'blocked').sort(byWait);
   return [
@@ -105,7 +118,8 @@ function contention(overview) {
 function namespaces(overview) {
   const rows = gather(overview, 'namespaces').sort((a, b) => b.waits - a.waits || b.holds - a.holds);
   const isTruncated = rows.length > NAMESPACE_ROWS || available(overview).some((cell) => cell.namespaces_truncated);
-  return card('namespaces', 'Namespaces', isTruncated && 'not all are shown', table(rows.slice(0, NAMESPACE_ROWS), [
+  const note = missing(overview) || (isTruncated && 'not all are shown');
+  return card('namespaces', 'Namespaces', note, table(rows.slice(0, NAMESPACE_ROWS), [
     ['Name', (row) => h('a.name', { href: link({ path: `/ls/${row.name}` }) }, h('bdi', row.name))],
     ['Cell', (row) => row.cell, '.number'],
     ['Holds', (row) => count(row.holds), '.number'],
@@ -116,7 +130,8 @@ function namespaces(overview) {
 function lateSessions(overview) {
   const left = (row) => row.ttl_ms - row.silence_ms;
   const rows = gather(overview, 'late').sort((a, b) => left(a) - left(b));
-  return card('late', 'Late keep-alives', 'silent for half of the TTL', table(rows.slice(0, RANKING_ROWS), [
+  const note = missing(overview) || 'silent for at least half of the TTL';
+  return card('late', 'Late keep-alives', note, table(rows.slice(0, RANKING_ROWS), [
     ['Client', (row) => [h('bdi', row.client_id), ' ', h('span.id', `session ${row.session}`)]],
     ['Holds', (row) => count(row.holds), '.number'],
     ['Silent for', (row) => duration(row.silence_ms), '.number.wide'],
@@ -142,7 +157,7 @@ function cells(overview) {
   const number = (field) => (cell) => (cell.error ? '–' : count(cell[field]));
   return card('cells', 'Cells and members', false, table(overview.cells, [
     ['Cell', (cell) => cell.cell],
-    ...(nodes.length > 0 ? nodes : [['Status', (cell) => cell.error]]),
+    ...(nodes.length > 0 ? nodes : [['Status', (cell) => cell.error, '.error']]),
     ['Term', number('term'), '.number.wide'],
     ['Sessions', number('sessions'), '.number.wide'],
     ['Locks', number('locks'), '.number.wide'],
@@ -158,9 +173,10 @@ export function errorPage(name, message) {
 }
 
 export function overviewPage(overview, path, samples) {
+  if (available(overview).length === 0) return [path && title(path), health(overview), cells(overview), samples.charts()];
   return [
     path && title(path),
-    health(overview),
+    path ? problems(overview) : health(overview),
     tiles(overview, path),
     !path && samples.charts(),
     contention(overview),
@@ -176,18 +192,18 @@ function lockState(lock) {
 }
 
 export function lockPage(overview, lock) {
-  const shown = (rows, total) => (rows.length < total ? `first ${rows.length} of ${count(total)}` : total > 1 && count(total));
+  const shown = (rows, total) => rows.length < total && `first ${rows.length} of ${count(total)}`;
   const { holds, start, truncated } = lock.history;
   const reach = [truncated && `latest ${holds.length}`, start && `reaches back ${age(overview, start)}`];
   const holder = (row) => [
     client(overview, row),
     row.release_requested && [' ', badge('warn', 'release requested')],
-    row.value !== '' && h('bdi.value', row.value),
+    row.value !== '' && h('div', h('span.id', 'value '), h('bdi.value', row.value)),
   ];
   const tone = (reason) => (['released', 'closed', 'cancelled'].includes(reason) ? 'neutral' : 'warn');
   return [
     title(lock.name, ' ', lockState(lock)),
-    health(overview),
+    problems(overview),
     card('holders', 'Holders', shown(lock.holders, lock.holders_total), table(lock.holders, [
       ['Client', holder],
       ['Token', (row) => row.token, '.number'],

@@ -11,6 +11,7 @@ use crate::cell::tests::lists::{all_pages, page};
 const BLOCKED: ListTarget<'_> = ListTarget::Diagnosis(Topic::Blocked { path: "" });
 
 fn overview(harness: &mut Harness, reader: ConnectionId, path: &str) -> String {
+    harness.take_replies(reader);
     page(harness, reader, ListTarget::Diagnosis(Topic::Overview { path }), &[]).0.join(" ")
 }
 
@@ -49,6 +50,7 @@ fn work_is_bounded_and_paging_finds_the_rest() {
             harness.submit(pay, acquire(session, id, &format!("/ls/pay/{client}/{}", id % 32), 60_000));
         }
         harness.settle();
+        harness.take_replies(pay);
     }
     let session = harness.open(shop, 1, 60_000);
     (1..=2).for_each(|id| drop(harness.call(shop, acquire(session, id, JOB, 60_000))));
