@@ -10,8 +10,8 @@ use crate::cell::tests::lists::{all_pages, page};
 
 const BLOCKED: ListTarget<'_> = ListTarget::Diagnosis(Topic::Blocked { path: "" });
 
-fn overview(harness: &mut Harness, reader: ConnectionId, path: &str) -> String {
-    harness.take_replies(reader);
+fn overview(harness: &mut Harness, principal: &str, path: &str) -> String {
+    let reader = harness.login(principal);
     page(harness, reader, ListTarget::Diagnosis(Topic::Overview { path }), &[]).0.join(" ")
 }
 
@@ -28,16 +28,17 @@ fn overview_ranks_what_the_caller_may_read() {
     harness.call(shop, acquire(waiter, 1, JOB, 60_000));
     harness.advance_with_keep_alives(16_000, 1_000, &[(shop, waiter)]);
     assert_eq!(
-        overview(&mut harness, ops, ""),
+        overview(&mut harness, "cert:ops", ""),
         format!(
             "contended 5@/ls/pay/a+2 1@{JOB}+1, blocked 5@/ls/pay/a+2 6@/ls/pay/a+2 1@{JOB}+1, late {holder}, \
              namespaces pay:1+2 shop-eu:1+0 shop:1+1"
         )
     );
     let own = format!("contended 1@{JOB}+1, blocked 1@{JOB}+1, late, namespaces shop:1+1");
-    assert_eq!(overview(&mut harness, shop, ""), own);
+    assert_eq!(overview(&mut harness, "token:shop", ""), own);
     harness.keep_alive(ops, holder);
-    assert_eq!(overview(&mut harness, ops, "/ls/shop"), own);
+    harness.advance(100);
+    assert_eq!(overview(&mut harness, "cert:ops", "/ls/shop"), own);
 }
 
 #[test]
@@ -55,7 +56,10 @@ fn work_is_bounded_and_paging_finds_the_rest() {
     let session = harness.open(shop, 1, 60_000);
     (1..=2).for_each(|id| drop(harness.call(shop, acquire(session, id, JOB, 60_000))));
     let before = harness.cell(1).table().scanned();
-    assert_eq!(overview(&mut harness, shop, ""), "contended, blocked, late, namespaces shop:1+1, partial");
+    assert_eq!(
+        overview(&mut harness, "token:shop", ""),
+        "contended, blocked, late, namespaces shop:1+1, partial"
+    );
     assert!(harness.cell(1).table().scanned() - before < 2 * SCANS_MAX + 16);
     assert_eq!(all_pages(&mut harness, shop, BLOCKED, |_| {}), [format!("2@{JOB}+1")]);
     assert_eq!(all_pages(&mut harness, pay, BLOCKED, |_| {}).len(), SCANS_MAX + 4 * 32);
