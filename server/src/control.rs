@@ -11,7 +11,6 @@
 
 mod dashboard;
 mod exposition;
-mod guard;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -27,6 +26,8 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use lockstep_proxy::admission::linger;
+use lockstep_proxy::guard::{self, Guard};
 use lockstep_ring::Backend;
 use lockstep_shard::CellStatus;
 use lockstep_wire::NodeId;
@@ -38,8 +39,8 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 
-use self::guard::Guard;
-use crate::acceptor::{Ingress, linger};
+pub use self::exposition::process_registry;
+use crate::acceptor::Ingress;
 use crate::node::NodeError;
 use crate::shard::handoff::StatusReport;
 
@@ -135,13 +136,14 @@ pub fn serve(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(kernel)?;
     let ingress = Arc::clone(&handle.0.ingress);
     let is_tls = ingress.tls.as_ref().is_some_and(|tls| tls.state().http_port.is_some());
+    let guard = Guard { is_tls, hosts: hosts.into(), setting: "listen.http_hosts" };
     let routes = Router::new()
         .route("/metrics", get(metrics))
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .route("/version", get(version))
         .merge(dashboard::routes(handle.clone(), client))
-        .layer(middleware::from_fn_with_state(Guard { is_tls, hosts: hosts.into() }, guard::filter))
+        .layer(middleware::from_fn_with_state(guard, guard::filter))
         .layer(middleware::map_response(dashboard::allow_own_files))
         .with_state(handle);
     let run = move || {
@@ -182,7 +184,12 @@ async fn accept(listener: TcpListener, routes: Router, ingress: Arc<Ingress>) ->
 async fn serve_connection(mut stream: TcpStream, remote: SocketAddr, routes: Router, ingress: Arc<Ingress>) {
     let state = ingress.tls.as_ref().map(|tls| tls.state());
     let Some((config, state)) = state.and_then(|state| Some((state.http_port.clone()?, state))) else {
-        return serve_request(stream, routes, dashboard::transport(remote, None)).await;
+        return serve_request(
+            stream,
+            routes,
+            Transport { is_encrypted: false, remote: Some(remote), certificate: None },
+        )
+        .await;
     };
     let mut first = [0];
     let (reason, mut stream) = if stream.peek(&mut first).await.is_ok() && first[0].is_ascii_uppercase() {
@@ -191,8 +198,8 @@ async fn serve_connection(mut stream: TcpStream, remote: SocketAddr, routes: Rou
     } else {
         match TlsAcceptor::from(config).accept(stream).into_fallible().await {
             Ok(stream) => {
-                let leaf = stream.get_ref().1.peer_certificates().and_then(|chain| Some(&**chain.first()?));
-                let transport = dashboard::transport(remote, Some((&state, leaf)));
+                let certificate = state.identify(stream.get_ref().1).map(|(_, identity)| identity);
+                let transport = Transport { is_encrypted: true, remote: Some(remote), certificate };
                 return serve_request(stream, routes, transport).await;
             }
             Err((error, stream)) => (lockstep_tls::describe_io(&error), stream),

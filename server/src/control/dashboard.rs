@@ -23,7 +23,6 @@ use lockstep_wire::{CellId, NodeId, Status};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-pub(super) use self::callers::transport;
 use self::callers::{Caller, Callers, hello_token, lock};
 use super::StatusHandle;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode, header};
 use lockstep_client::{BearerToken, Client, Config, Credentials, Tls};
-use lockstep_tls::{Certificate, ServerState};
+use lockstep_tls::ServerState;
 use lockstep_wire::policy::Delegation;
 use lockstep_wire::transport::{CertificateRole, Transport};
 use tokio::sync::Semaphore;
@@ -22,15 +22,6 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 /// Maximum number of callers that are being authenticated, with one connection each.
 const SIGN_INS_MAX: usize = 4;
-
-/// Describes an HTTP connection. `tls` has the settings and the verified chain if it is encrypted.
-pub(in crate::control) fn transport(
-    remote: SocketAddr,
-    tls: Option<(&ServerState, Option<&[u8]>)>,
-) -> Transport {
-    let certificate = tls.and_then(|(state, leaf)| state.identify(&Certificate::parse(leaf?).ok()?).ok());
-    Transport { is_encrypted: tls.is_some(), remote: Some(remote), certificate }
-}
 
 /// Returns the credentials for a Hello on behalf of a request. `tls` is set if the cluster uses TLS.
 pub(super) fn hello_token(
@@ -141,12 +132,16 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 mod tests {
     use super::*;
 
+    fn plaintext(remote: &str) -> Transport {
+        Transport { is_encrypted: false, remote: remote.parse().ok(), certificate: None }
+    }
+
     #[test]
     fn token_is_accepted_in_plaintext_only_from_loopback() {
         let token = BearerToken::from_random([1; 32]);
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, format!("Bearer {}", token.expose()).parse().unwrap());
-        let from = |remote: &str| hello_token(&transport(remote.parse().unwrap(), None), &headers, None).ok();
+        let from = |remote: &str| hello_token(&plaintext(remote), &headers, None).ok();
         assert_eq!([from("127.0.0.1:1"), from("10.0.0.1:1")], [Some(Some(token)), None]);
     }
 
@@ -155,6 +150,6 @@ mod tests {
         let forged = Delegation { certificate: Some("ops"), token: "" }.encode();
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, format!("Bearer {}", forged.expose()).parse().unwrap());
-        assert!(hello_token(&transport("127.0.0.1:1".parse().unwrap(), None), &headers, None).is_err());
+        assert!(hello_token(&plaintext("127.0.0.1:1"), &headers, None).is_err());
     }
 }
