@@ -80,13 +80,14 @@ impl Client {
     /// # Errors
     /// Fails if the name is invalid or not readable, or the cell is unavailable.
     pub async fn history(&self, name: &str, limit: usize) -> Result<LockHistory, Error> {
-        let cell = self.cell(name).await?;
-        let mut pages = self.diagnose(cell, Topic::History { name: name.to_owned() });
+        let mut pages = self.diagnose(self.cell(name).await?, Topic::History { name: name.to_owned() });
         let mut history = LockHistory::default();
         // The indexes of the holds whose name must come from their grant.
         let mut unnamed: Vec<usize> = Vec::new();
         while let Some(page) = pages.next_diagnosis().await? {
             let Findings::History { start_ms, rows } = page.findings() else { break };
+            // The list follows a namespace that was moved.
+            let cell = self.cell(name).await?;
             history.start_ms = history.start_ms.max(start_ms);
             for row in rows.iter() {
                 let (acquire_id, token, since_ms) = (row.acquire_id, row.token, row.since_ms);

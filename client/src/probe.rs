@@ -35,7 +35,7 @@ pub async fn status_of(
     let operation = format!("querying {endpoint} for the status of cell {cell}");
     let config = pinned_config(endpoint, (cluster, cell), timeout)?;
     match query_once(config, Query::Status, &operation, credentials).await? {
-        Outcome::Status(status) => Ok(status),
+        Outcome::Status(status) => Ok(*status),
         other => Err(unexpected_outcome(&operation, &other)),
     }
 }
@@ -87,7 +87,7 @@ pub async fn change_members(
 /// # Errors
 ///
 /// Fails if no endpoint responds within `timeout`. An endpoint that rejects the request, such as a peer port,
-/// counts as unavailable.
+/// counts as unavailable, unless it rejects the credentials.
 pub async fn cluster_at(
     endpoints: &[String],
     timeout: Duration,
@@ -104,7 +104,7 @@ pub(crate) fn start_probes(
 ) -> Result<Vec<Handle>, Error> {
     let configs =
         endpoints.iter().map(|endpoint| pinned_config(endpoint, (ClusterId::default(), FIRST_CELL), timeout));
-    Ok(start(&system()?, configs.collect::<Result<_, _>>()?, 0, credentials))
+    Ok(start(&system()?, configs.collect::<Result<_, _>>()?, None, credentials))
 }
 
 /// Like [`cluster_at`], but also returns the index of the responding endpoint.
@@ -125,6 +125,9 @@ pub(crate) async fn discover(endpoints: &[String], probes: &[Handle]) -> Result<
 fn all_unavailable(operation: &str, endpoints: &[String], errors: Vec<Error>) -> Error {
     let causes = endpoints.iter().zip(errors).map(|(endpoint, error)| match error {
         error @ Error::Rejected { status: Status::Unauthenticated, .. } => Err(error),
+        Error::Rejected { operation, detail, .. } if lockstep_tls::blames_local_credentials(&detail) => {
+            Err(Error::Rejected { operation, status: Status::Unauthenticated, detail })
+        }
         Error::Rejected { detail, .. } => Ok(format!("{endpoint}: {detail}")),
         Error::Unavailable { last_error, .. } => Ok(last_error),
         other => Err(other),
@@ -221,7 +224,7 @@ impl SnapshotDownload {
             attempt_timeout_ms: call_timeout_ms(SNAPSHOT_TIMEOUT),
             ..pinned_config("", (cluster, cell), SNAPSHOT_TIMEOUT)?
         };
-        let mut handles = start(&system()?, vec![config], 0, credentials);
+        let mut handles = start(&system()?, vec![config], None, credentials);
         let handle = handles.pop().expect("one configuration has one handle");
         Ok(SnapshotDownload { handle, operation })
     }
@@ -298,5 +301,5 @@ async fn query_once(
     operation: &str,
     credentials: &Credentials,
 ) -> Result<Outcome, Error> {
-    start(&system()?, vec![config], 0, credentials)[0].query(query, operation).await
+    start(&system()?, vec![config], None, credentials)[0].query(query, operation).await
 }

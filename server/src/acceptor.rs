@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lockstep_core::hello::{Port, shard_of};
-use lockstep_proxy::admission::{Admission, Permits, Registration, linger};
+use lockstep_proxy::admission::{Admission, Permits, Registration, Turns, linger};
 use lockstep_tls::{ChannelError, Established, Inbound};
 use lockstep_wire::NodeId;
 use lockstep_wire::frame::Assembler;
@@ -20,9 +20,10 @@ use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
+use crate::backup::BackupStats;
 use crate::descriptors::Descriptors;
 use crate::report::Reporter;
 use crate::shard::handoff::{Handoff, Mailboxes};
@@ -66,6 +67,8 @@ pub(crate) struct Ingress {
     pub(crate) tls: Option<Tls>,
     pub(crate) descriptors: Descriptors,
     pub(crate) counts: HandshakeCounts,
+    /// `None` if the node schedules no backups.
+    pub(crate) backups: watch::Sender<Option<BackupStats>>,
     reporter: Mutex<Reporter>,
 }
 
@@ -77,7 +80,7 @@ impl Ingress {
         descriptors: Descriptors,
     ) -> Arc<Ingress> {
         let (counts, reporter) = (HandshakeCounts::default(), Mutex::new(Reporter::new(node)));
-        Arc::new(Ingress { mailboxes, tls, descriptors, counts, reporter })
+        Arc::new(Ingress { mailboxes, tls, descriptors, counts, backups: watch::Sender::default(), reporter })
     }
 
     pub(crate) fn reporter(&self) -> MutexGuard<'_, Reporter> {
@@ -161,8 +164,6 @@ async fn accept(port: Port, listener: Arc<TcpListener>, ingress: Arc<Ingress>) {
         let registration = admission.register(remote.ip());
         let connection = Pending { socket, remote, port, ingress: Arc::clone(&ingress), permits };
         tokio::spawn(connection.run(registration));
-        // Under overload, finish the handshakes in progress before starting more.
-        tokio::task::yield_now().await;
     }
 }
 
@@ -180,7 +181,7 @@ impl Pending {
     async fn run(mut self, mut registration: Registration) {
         let result = tokio::select! {
             biased;
-            result = timeout(HANDSHAKE_TIMEOUT, self.handshake()) => result.map_err(|_| Outcome::TimedOut),
+            result = timeout(HANDSHAKE_TIMEOUT, self.handshake(&registration.turns)) => result.map_err(|_| Outcome::TimedOut),
             _ = &mut registration.evicted => Err(Outcome::Shed),
         };
         match result {
@@ -203,7 +204,11 @@ impl Pending {
         }
     }
 
-    async fn handshake(&mut self) -> Result<Established, ChannelError> {
+    async fn handshake(&mut self, turns: &Turns) -> Result<Established, ChannelError> {
+        // Only the start is queued, so that under overload the handshakes in progress finish first.
+        if self.ingress.tls.is_some() && !turns.wait_for_input(&self.socket).await {
+            return Err(ChannelError::Closed);
+        }
         let mut inbound = Inbound::new(self.ingress.tls.as_ref().map(Tls::state), self.port == Port::Peer);
         let mut input = [0; 2_048];
         while let Ok(len @ 1..) = self.socket.read(&mut input).await {

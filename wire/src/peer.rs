@@ -6,6 +6,7 @@
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::frame::{self, Frame, Header};
 use crate::limit::{CELLS_MAX, ENTRY_BYTES_MAX, MEMBERS_MAX};
+use crate::route::MoveStep;
 use crate::rows::{Row, Rows};
 use crate::snapshot::{SnapshotChunk, SnapshotReply};
 use crate::{BootstrapId, CellId, Correlation, Incarnation, LogIndex, NodeId, RoundId, Term};
@@ -42,6 +43,8 @@ pub mod kind {
     pub const DIGEST: u16 = 0x0240;
     /// [`super::PeerMessage::DigestMismatch`].
     pub const DIGEST_MISMATCH: u16 = 0x0241;
+    /// [`super::PeerMessage::Move`].
+    pub const MOVE: u16 = 0x0250;
 }
 
 /// A member's identity in one cell, sent when a link comes up.
@@ -257,6 +260,8 @@ pub struct Heartbeat {
     pub leader_commit: LogIndex,
     /// Set in a response if the follower has no disk space for another log segment.
     pub is_low_on_space: bool,
+    /// Set in a response if clients would reject the follower, so it should not lead.
+    pub declines_leadership: bool,
 }
 
 impl Row<'_> for Heartbeat {
@@ -268,6 +273,7 @@ impl Row<'_> for Heartbeat {
         out.put_u64(self.committed.0);
         out.put_u64(self.leader_commit.0);
         out.put_bool(self.is_low_on_space);
+        out.put_bool(self.declines_leadership);
     }
     fn read(reader: &mut Reader<'_>) -> DecodeResult<Heartbeat> {
         Ok(Heartbeat {
@@ -283,6 +289,7 @@ impl Row<'_> for Heartbeat {
             committed: LogIndex(reader.u64("committed")?),
             leader_commit: LogIndex(reader.u64("leader_commit")?),
             is_low_on_space: reader.bool("is_low_on_space")?,
+            declines_leadership: reader.bool("declines_leadership")?,
         })
     }
 }
@@ -374,6 +381,8 @@ pub enum PeerMessage<'a> {
     SnapshotChunk(SnapshotChunk<'a>),
     /// The reply to a snapshot chunk.
     SnapshotReply(SnapshotReply),
+    /// A step of a namespace move, on its way to the leader of its recipient.
+    Move(MoveStep<'a>),
     /// Reports the sender's state digest to the leader for comparison.
     Digest {
         /// The applied index of the digest.
@@ -406,6 +415,7 @@ impl<'a> PeerMessage<'a> {
             PeerMessage::AppendReply { .. } => kind::APPEND_REPLY,
             PeerMessage::SnapshotChunk(_) => kind::SNAPSHOT_CHUNK,
             PeerMessage::SnapshotReply(_) => kind::SNAPSHOT_REPLY,
+            PeerMessage::Move(_) => kind::MOVE,
             PeerMessage::Digest { .. } => kind::DIGEST,
             PeerMessage::DigestMismatch { .. } => kind::DIGEST_MISMATCH,
         }
@@ -429,6 +439,7 @@ impl<'a> PeerMessage<'a> {
             | PeerMessage::Manifest(_)
             | PeerMessage::ManifestStored { .. }
             | PeerMessage::Bootstrapped { .. }
+            | PeerMessage::Move(_)
             | PeerMessage::Digest { .. }
             | PeerMessage::DigestMismatch { .. } => None,
         }
@@ -493,6 +504,7 @@ impl<'a> PeerMessage<'a> {
             }
             PeerMessage::SnapshotChunk(chunk) => chunk.put(out),
             PeerMessage::SnapshotReply(reply) => reply.put(out),
+            PeerMessage::Move(step) => step.put(out),
             PeerMessage::Digest { index, digest } | PeerMessage::DigestMismatch { index, digest } => {
                 out.put_u64(index.0);
                 out.put_u64(*digest);
@@ -544,6 +556,7 @@ impl<'a> PeerMessage<'a> {
             },
             kind::SNAPSHOT_CHUNK => PeerMessage::SnapshotChunk(SnapshotChunk::read(&mut reader)?),
             kind::SNAPSHOT_REPLY => PeerMessage::SnapshotReply(SnapshotReply::read(&mut reader)?),
+            kind::MOVE => PeerMessage::Move(MoveStep::read(&mut reader)?),
             kind::DIGEST => {
                 PeerMessage::Digest { index: LogIndex(reader.u64("index")?), digest: reader.u64("digest")? }
             }

@@ -422,6 +422,7 @@ fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "role": status.role,
                 "io_backend": status.io_backend,
                 "tls_warning": (!status.tls_warning.is_empty()).then_some(&status.tls_warning),
+                "backup_warning": (!status.backup_warning.is_empty()).then_some(&status.backup_warning),
                 "term": status.term.to_string(),
                 "leader": status.leader.0,
                 "committed": status.committed.to_string(),
@@ -461,6 +462,7 @@ mod tests {
             role: role.to_owned(),
             io_backend: "uring".to_owned(),
             tls_warning: String::new(),
+            backup_warning: String::new(),
             term: Term(4),
             leader: NodeId(1),
             leader_address: String::new(),
@@ -477,6 +479,7 @@ mod tests {
             is_commit_stalled: false,
             is_disk_stalled: false,
             policy: Default::default(),
+            access_checksum: 0,
             members: match role {
                 "leader" => ["a:1", "b:1", "bb:1", "c:1", "d:1"].map(member).to_vec(),
                 _ => Vec::new(),

@@ -262,6 +262,8 @@ pub struct StatusInfo {
     pub io_backend: String,
     /// Expiring certificates and unusable TLS files on this node. Empty if there are none.
     pub tls_warning: String,
+    /// Why this node's last scheduled backup failed. Empty if it did not.
+    pub backup_warning: String,
     /// Its term.
     pub term: Term,
     /// The known leader, or 0.
@@ -294,6 +296,8 @@ pub struct StatusInfo {
     pub is_disk_stalled: bool,
     /// The policy that the node has applied.
     pub policy: PolicyId,
+    /// Checksum of the node's `admins` and deny-list, which should be the same on all nodes.
+    pub access_checksum: u64,
     /// The cell's members.
     pub members: Vec<MemberInfo>,
 }
@@ -511,6 +515,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             role: view.role.to_owned(),
             io_backend: view.io_backend.to_owned(),
             tls_warning: view.tls_warning.to_owned(),
+            backup_warning: view.backup_warning.to_owned(),
             term: view.term,
             leader: view.leader,
             leader_address: view.leader_address.to_owned(),
@@ -527,6 +532,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             is_commit_stalled: view.is_commit_stalled,
             is_disk_stalled: view.is_disk_stalled,
             policy: view.policy,
+            access_checksum: view.access_checksum,
             members: members.collect(),
         }
     }

@@ -24,6 +24,8 @@ mod list;
 mod loading;
 mod members;
 mod memory;
+mod moves;
+mod namespaces;
 mod policy;
 mod proxy;
 mod query;
@@ -90,7 +92,7 @@ const INFLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub struct CellConfig {
     /// Cell id.
     pub cell: CellId,
-    /// Number of cells in the cluster, which determines the cell that owns each namespace.
+    /// Number of cells in the cluster, which determines the initial route of each namespace.
     pub cells: u16,
     /// Number of shards that the data directory was formatted with. Only used for reporting.
     pub shards: u16,
@@ -170,8 +172,12 @@ pub struct Cell {
     watches: Watches,
     /// Last wall-clock reading: when it was taken, and its value in Unix milliseconds.
     wall_clock: Option<(Time, u64)>,
+    /// See [`Input::DenyList`].
+    deny_list_checksum: u64,
     /// See [`Input::TlsWarning`].
     tls_warning: String,
+    /// See [`Input::BackupWarning`].
+    backup_warning: String,
     /// See [`Input::DuplicateNode`].
     duplicate_node: NodeId,
     garbage: Garbage,
@@ -296,8 +302,10 @@ impl Cell {
             saves: Saves::default(),
             backpressure: Backpressure::default(),
             watches,
+            deny_list_checksum: 0,
             wall_clock: None,
             tls_warning: String::new(),
+            backup_warning: String::new(),
             duplicate_node: NodeId(0),
             garbage: Garbage::default(),
             kept_alive: Vec::new(),
@@ -339,6 +347,7 @@ impl Cell {
             Input::LinkUp { peer, election_timeout } => self.raft.on_link_up(peer, election_timeout, now, fx),
             Input::LinkDown { peer, is_refused } => self.raft.on_link_down(peer, is_refused, now),
             Input::Peer { from, message } => self.on_peer(from, &message, now, fx),
+            Input::Relayed(step) => self.on_relayed_step(step, now, fx),
             Input::Heartbeat { from, heartbeat } => self.raft.on_heartbeat(from, heartbeat, now, fx),
             Input::Request { connection, correlation, request } => {
                 self.on_request(connection, correlation, &request, now, fx);
@@ -352,8 +361,11 @@ impl Cell {
                 self.backpressure.on_disconnected(connection);
                 self.watches.on_disconnected(connection);
             }
+            Input::CertificateExpired(is_expired) => self.raft.decline_leadership(is_expired),
+            Input::DenyList { checksum } => self.deny_list_checksum = checksum,
             Input::Writable { connection } => self.on_writable(connection),
             Input::TlsWarning(text) => text.clone_into(&mut self.tls_warning),
+            Input::BackupWarning(text) => text.clone_into(&mut self.backup_warning),
             Input::DuplicateNode { node } => self.duplicate_node = node,
             Input::WallClock { ms } => self.wall_clock = Some((now, ms)),
             Input::DiskSpace { is_low } => self.raft.set_low_on_space(is_low),
@@ -458,6 +470,7 @@ impl Cell {
             | PeerMessage::Append(_)
             | PeerMessage::AppendReply { .. }
             | PeerMessage::SnapshotReply(_) => self.raft.on_message(from, message, now, fx),
+            PeerMessage::Move(step) => self.on_peer_step(from, step, now, fx),
             PeerMessage::SnapshotChunk(chunk) => self.on_snapshot_chunk(from, chunk, now, fx),
         }
     }

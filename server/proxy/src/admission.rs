@@ -1,7 +1,8 @@
 //! Limits the pending connections of one port: those of a node before their Hello, and all those of a proxy.
 //!
 //! When the port is full, the address with the most pending connections loses its oldest. One address can
-//! therefore use spare capacity, as a NAT gateway must, but cannot displace another.
+//! therefore use spare capacity, as a NAT gateway must, but cannot displace another. Addresses also take turns
+//! at starting handshakes, which is where the CPU time goes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,6 +46,29 @@ pub struct Registration {
     id: u64,
     /// Completes on eviction.
     pub evicted: oneshot::Receiver<()>,
+    /// Shared by the connections of one source.
+    pub turns: Turns,
+}
+
+/// A queue of tasks, of which one proceeds each time that the runtime has polled all other ready tasks.
+#[derive(Clone, Debug, Default)]
+pub struct Turns(Arc<tokio::sync::Mutex<()>>);
+
+impl Turns {
+    /// Waits for this task's turn.
+    pub async fn wait(&self) {
+        let _front = self.0.lock().await;
+        tokio::task::yield_now().await;
+    }
+
+    /// Waits for a connection's first input and then for its turn. Returns `false` if it was reset meanwhile.
+    pub async fn wait_for_input(&self, socket: &TcpStream) -> bool {
+        let is_readable = matches!(socket.peek(&mut [0]).await, Ok(1..));
+        if is_readable {
+            self.wait().await;
+        }
+        is_readable && socket.peer_addr().is_ok()
+    }
 }
 
 /// The pending connections of one source, by ascending id.
@@ -53,6 +77,8 @@ type Queue = BTreeMap<u64, (Instant, oneshot::Sender<()>)>;
 #[derive(Debug, Default)]
 struct Pending {
     queues: BTreeMap<IpAddr, Queue>,
+    /// Has the same keys as `queues`.
+    turns: BTreeMap<IpAddr, Turns>,
     /// Each source's count and oldest id. The last entry is the next to be evicted.
     ranking: BTreeSet<(usize, Reverse<u64>, IpAddr)>,
     len: usize,
@@ -96,7 +122,8 @@ impl Admission {
         pending.next_id += 1;
         let id = pending.next_id;
         pending.update(source, |queue| drop(queue.insert(id, (Instant::now(), evict))));
-        Registration { pending: Arc::clone(&self.pending), source, id, evicted }
+        let turns = pending.turns.entry(source).or_default().clone();
+        Registration { pending: Arc::clone(&self.pending), source, id, evicted, turns }
     }
 }
 
@@ -131,6 +158,8 @@ impl Pending {
             self.ranking.insert(rank);
             self.len += queue.len();
             self.queues.insert(source, queue);
+        } else {
+            self.turns.remove(&source);
         }
     }
 }
@@ -178,5 +207,21 @@ mod tests {
         drop(all);
         let pending = lock(&admission.pending);
         assert_eq!((pending.len, pending.queues.len(), pending.ranking.len()), (0, 0, 0));
+        assert!(pending.turns.is_empty());
+    }
+
+    #[tokio::test]
+    async fn late_source_overtakes_a_flood() {
+        let (admission, order) = (Admission::new(200, 200), Arc::new(Mutex::new(Vec::new())));
+        let mut tasks = tokio::task::JoinSet::new();
+        for address in ["10.0.0.1"; 100].into_iter().chain(["10.0.0.2"]) {
+            let (registration, order) = (admission.register(address.parse().unwrap()), Arc::clone(&order));
+            tasks.spawn(async move {
+                registration.turns.wait().await;
+                order.lock().unwrap().push(address);
+            });
+        }
+        tasks.join_all().await;
+        assert!(order.lock().unwrap()[..5].contains(&"10.0.0.2"));
     }
 }

@@ -172,8 +172,6 @@ async fn accept(listener: TcpListener, connections_max: usize, shared: &Arc<Shar
             connection.await;
             drop(permits);
         });
-        // Serve established connections between handshakes.
-        tokio::task::yield_now().await;
     }
 }
 

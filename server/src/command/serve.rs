@@ -7,7 +7,7 @@ use clap::Args;
 use lockstep_cli::print;
 use lockstep_server::node::check_host;
 use lockstep_server::{
-    IoMode, LockedDirectory, Node, NodeError, Ports, config, control, proxy, resolve_listen_address,
+    IoMode, LockedDirectory, Node, NodeError, Ports, backup, config, control, proxy, resolve_listen_address,
 };
 use lockstep_tls::ServerTls;
 
@@ -55,7 +55,16 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         None => None,
     };
     let proxy_config = proxy::embedded(&settings)?;
-    let tls = settings.tls.map(ServerTls::load).transpose().map_err(NodeError::from)?;
+    let mut tls = settings.tls.map(ServerTls::load).transpose().map_err(NodeError::from)?;
+    if let (Some(tls), Some(own)) = (&mut tls, settings.node.nodes.iter().find(|it| it.node == node))
+        && !tls.require_host(&own.client)
+    {
+        tracing::warn!(
+            address = own.client,
+            "`tls.cert` is not valid for this node's client address, so clients will reject it unless they \
+             set --tls-server-name; check that the certificate belongs to this node"
+        );
+    }
     let mut plaintext = if tls.is_some() { Vec::new() } else { vec![client, peer] };
     if tls.as_ref().is_none_or(|tls| tls.state().http_port.is_none()) {
         plaintext.extend(http.as_ref().map(|listener| listener.local_addr()).transpose()?);
@@ -87,6 +96,9 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         }
         None => "none".to_owned(),
     };
+    if let Some(config) = settings.backup {
+        backup::schedule(config, running.status_handle())?;
+    }
     let proxy =
         proxy_listener.zip(proxy_config).map(|(listener, config)| proxy::embed(&running, listener, config));
     let proxy = proxy.transpose().context("cannot start the proxy")?;

@@ -169,6 +169,7 @@ impl<'a> Reply<'a> {
             | Reply::Status(_)
             | Reply::Members(_)
             | Reply::Policy(_)
+            | Reply::Namespaces(_)
             | Reply::Transferred { .. }
             | Reply::BackupChunk(_) => Status::Ok,
         }
@@ -231,6 +232,7 @@ impl<'a> Reply<'a> {
             Reply::Status(view) => view.put(out),
             Reply::Members(view) => view.put(out),
             Reply::Policy(policy) => policy.put(out),
+            Reply::Namespaces(rows) => rows.put(out),
             Reply::Transferred { leader, term } => {
                 out.put_u16(leader.0);
                 out.put_u64(term.0);
@@ -326,6 +328,8 @@ impl<'a> Reply<'a> {
             | Kind::Promote
             | Kind::Remove
             | Kind::ApplyPolicy
+            | Kind::MoveNamespace
+            | Kind::AbortMove
             | Kind::Unwatch
             | Kind::SetAddresses => Reply::Done,
             Kind::CheckToken => Reply::Checked {
@@ -337,6 +341,7 @@ impl<'a> Reply<'a> {
             Kind::GetSession => Reply::Session(SessionView::read(reader)?),
             Kind::GetPolicy | Kind::WhoAmI => Reply::Policy(PolicyReply::read(reader)?),
             Kind::List | Kind::SurvivingHolds => Reply::Page(Page::read(reader)?),
+            Kind::GetNamespace | Kind::ListNamespaces => Reply::Namespaces(crate::route::read_rows(reader)?),
             Kind::Watch => Reply::Changes(Changes::read(reader)?),
             Kind::Status => Reply::Status(StatusView::read(reader)?),
             Kind::Members => Reply::Members(MembersView::read(reader)?),
@@ -411,6 +416,7 @@ impl<'a> StatusView<'a> {
         out.put_bytes(self.role.as_bytes());
         out.put_bytes(self.io_backend.as_bytes());
         put_detail(self.tls_warning, out);
+        put_detail(self.backup_warning, out);
         out.put_u64(self.term.0);
         out.put_u16(self.leader.0);
         out.put_bytes(self.leader_address.as_bytes());
@@ -427,6 +433,7 @@ impl<'a> StatusView<'a> {
         out.put_bool(self.is_commit_stalled);
         out.put_bool(self.is_disk_stalled);
         self.policy.put(out);
+        out.put_u64(self.access_checksum);
         self.members.put(out);
     }
 
@@ -436,6 +443,7 @@ impl<'a> StatusView<'a> {
             role: reader.text(ROLE_BYTES_MAX, "role")?,
             io_backend: reader.text(BACKEND_BYTES_MAX, "io_backend")?,
             tls_warning: reader.text(DETAIL_BYTES_MAX, "tls_warning")?,
+            backup_warning: reader.text(DETAIL_BYTES_MAX, "backup_warning")?,
             term: Term(reader.u64("term")?),
             leader: NodeId(reader.u16("leader")?),
             leader_address: reader.text(ADDRESS_BYTES_MAX, "leader_address")?,
@@ -452,6 +460,7 @@ impl<'a> StatusView<'a> {
             is_commit_stalled: reader.bool("is_commit_stalled")?,
             is_disk_stalled: reader.bool("is_disk_stalled")?,
             policy: PolicyId::read(reader)?,
+            access_checksum: reader.u64("access_checksum")?,
             members: Rows::read(reader, MEMBERS_MAX, "members")?,
         })
     }

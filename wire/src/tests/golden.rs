@@ -3,6 +3,7 @@
 //! The bytes in that file must not change within a feature level. They also serve as test vectors for clients
 //! in other languages.
 
+mod moves;
 mod proxied;
 
 use std::collections::BTreeSet;
@@ -387,6 +388,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     role: "leader",
     io_backend: "epoll",
     tls_warning: "expired",
+    backup_warning: "denied",
     term: Term(4),
     leader: NodeId(1),
     leader_address: ADDRESS,
@@ -403,6 +405,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     is_commit_stalled: true,
     is_disk_stalled: false,
     policy: POLICY.id,
+    access_checksum: 9,
     members: Rows::Slice(&[MemberView {
         node: NodeId(2),
         is_voter: true,
@@ -653,6 +656,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         committed: LogIndex(96),
         leader_commit: LogIndex(98),
         is_low_on_space: false,
+        declines_leadership: false,
     },
     Heartbeat {
         cell: CellId(1),
@@ -662,6 +666,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: true,
+        declines_leadership: true,
     },
     Heartbeat {
         cell: CellId(2),
@@ -671,6 +676,7 @@ const HEARTBEATS: &[Heartbeat] = &[
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: false,
+        declines_leadership: false,
     },
 ];
 
@@ -685,6 +691,7 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     all.extend(proxied::samples());
     all.extend(peer_messages());
     all.push(("peer.heartbeats", Message::Heartbeats(Rows::Slice(HEARTBEATS))));
+    all.extend(moves::samples());
     all
 }
 

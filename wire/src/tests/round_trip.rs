@@ -291,7 +291,17 @@ fn rejected() -> impl Strategy<Value = (u16, Reply<'static>)> {
         |(status, retry_after_ms, (leader, leader_address), (cell, detail), request_kind)| {
             (
                 request_kind,
-                Reply::Rejected(Rejection { status, retry_after_ms, leader, leader_address, cell, detail }),
+                Reply::Rejected(Rejection {
+                    status,
+                    retry_after_ms,
+                    leader,
+                    leader_address,
+                    cell,
+                    detail,
+                    generation: crate::route::Generation(
+                        u64::from(status == Status::WrongCell) * u64::from(retry_after_ms),
+                    ),
+                }),
             )
         },
     )
@@ -528,6 +538,7 @@ fn status_view() -> impl Strategy<Value = StatusView<'static>> {
             role,
             io_backend: "epoll",
             tls_warning: "expired",
+            backup_warning: "denied",
             term,
             leader,
             leader_address,
@@ -544,6 +555,7 @@ fn status_view() -> impl Strategy<Value = StatusView<'static>> {
             is_commit_stalled: health.3,
             is_disk_stalled: health.4,
             policy: crate::policy::PolicyId { version: term.0, checksum: !term.0 },
+            access_checksum: term.0.rotate_left(1),
             members,
         },
     )
@@ -705,6 +717,7 @@ fn heartbeats() -> impl Strategy<Value = Rows<'static, Heartbeat>> {
             committed,
             leader_commit,
             is_low_on_space,
+            declines_leadership: round.0 % 2 == 1,
         },
     );
     vec(heartbeat, 1..30).prop_map(|heartbeats| Rows::Slice(leak(heartbeats)))

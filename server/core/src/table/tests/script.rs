@@ -413,7 +413,9 @@ fn format_response(response: Response) -> String {
         Response::Lost { token, reason } => format!("{status} token {token}: {}", reason.name()),
         Response::Limit(kind) => format!("{status} {}", LimitKind::name(kind)),
         Response::Invalid(field) => format!("{status} {field}"),
-        Response::TimedOut
+        Response::Moved(generation) => format!("{status} {generation:?}"),
+        Response::Moving
+        | Response::TimedOut
         | Response::Cancelled
         | Response::Done
         | Response::StillQueued
