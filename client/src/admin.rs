@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use lockstep_wire::diagnosis::Topic;
 pub use lockstep_wire::policy::{Permission, Policy, PolicyId, Principal, PrincipalId, Quotas, TokenHash};
 pub use lockstep_wire::route::{AbortReason, NamespaceRow, Route, RouteState};
 use lockstep_wire::{CellId, SessionName, routing_name};
@@ -13,6 +14,7 @@ pub use crate::core::{
     PageRows, PolicyInfo, SessionSummary, StatusInfo,
 };
 use crate::core::{DelayInfo, HolderInfo, LossReason, Outcome, Query};
+pub use crate::diagnosis::{Diagnosis, LockHistory, PastHold};
 use crate::error::Error;
 pub use crate::probe::*;
 use crate::route::Redirects;
@@ -41,8 +43,9 @@ impl Pages {
             let path = match &self.listing {
                 Listing::Locks { path }
                 | Listing::Holders { name: path }
-                | Listing::Waiters { name: path } => path,
-                Listing::Sessions | Listing::Claims { .. } => return result,
+                | Listing::Waiters { name: path }
+                | Listing::Diagnosis(Topic::History { name: path }) => path,
+                Listing::Sessions | Listing::Claims { .. } | Listing::Diagnosis(_) => return result,
             };
             let Err(error) = result else { return result };
             self.client.follow(path, error, &mut redirects).await?;

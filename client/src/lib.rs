@@ -46,6 +46,7 @@ pub mod testing;
 mod claim;
 mod client;
 mod credentials;
+mod diagnosis;
 mod driver;
 mod election;
 mod error;

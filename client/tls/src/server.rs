@@ -151,6 +151,8 @@ pub struct ServerState {
     pub(crate) roles: Roles,
     /// For the HTTP port, unless it is plaintext. Client certificates are optional.
     pub http_port: Option<Arc<ServerConfig>>,
+    /// Whether the client port requires a certificate.
+    pub requires_client_cert: bool,
     /// For a proxy's port: like the client port, with ALPN for HTTP/2 and HTTP/1.1.
     pub proxy_port: Arc<ServerConfig>,
     /// For connecting to peers. Ignores the server name.
@@ -260,6 +262,7 @@ impl ServerTls {
             peer_port: port(Required::Node),
             roles: verifier.roles.clone(),
             http_port: self.options.http.unwrap_or(true).then(|| port(Required::Optional)),
+            requires_client_cert,
             dialing: verifier.with(&self.denied, Required::Node).into_client_config(Some(Arc::clone(own))),
             denied: Arc::clone(&self.denied),
             fingerprint: *fingerprint,

@@ -58,6 +58,8 @@ pub struct LeaderStats {
     pub quota_rejections: [u64; Quota::ALL.len()],
     /// How long locks were held, at a resolution of about 1 s.
     pub hold_durations: Histogram,
+    /// Sampled latency from append to commit.
+    pub commits: Histogram,
     /// Ended holds, by reason.
     pub holds_ended: [u64; REASONS],
     /// Ended sessions, by reason.
@@ -81,6 +83,7 @@ impl Default for LeaderStats {
             moves_completed: 0,
             moves_aborted: 0,
             hold_durations: Histogram::with_first_bound(Span::from_ms(1_000)),
+            commits: Histogram::default(),
             holds_ended: [0; REASONS],
             sessions_ended: [0; REASONS],
             margins: [0; MARGIN_BUCKETS],

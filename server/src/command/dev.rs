@@ -11,7 +11,7 @@ use lockstep_proxy::Proxy;
 use lockstep_ring::probe;
 use lockstep_server::dev::{DevCluster, Topology};
 use lockstep_server::format::DEFAULT_CELLS;
-use lockstep_server::{IoMode, proxy};
+use lockstep_server::{IoMode, control, proxy};
 
 use super::logging::{self, LogFormat};
 use super::shutdown;
@@ -31,6 +31,9 @@ pub(crate) struct DevArgs {
     /// Client address of the first replica; the others use consecutive ports. Port 0 picks free ports
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7400")]
     listen: SocketAddr,
+    /// Address of the dashboard and metrics (default: the IP of --listen, with a free port)
+    #[arg(long, value_name = "IP:PORT")]
+    http_listen: Option<SocketAddr>,
     /// Address of the gRPC and HTTP API (default: the IP of --listen, with port 7410 if that uses port 7400, or
     /// else a free port)
     #[arg(long, value_name = "IP:PORT")]
@@ -50,7 +53,7 @@ pub(crate) struct DevArgs {
 pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
     let proxy_port = if arguments.listen.port() == DEFAULT_ENDPOINT.port() { proxy::DEFAULT_PORT } else { 0 };
     let proxy_address = arguments.proxy_listen.unwrap_or(SocketAddr::new(arguments.listen.ip(), proxy_port));
-    for address in [arguments.listen, proxy_address] {
+    for address in [arguments.listen, proxy_address].into_iter().chain(arguments.http_listen) {
         ensure!(
             arguments.insecure || address.ip().is_loopback(),
             "refusing to listen on {address} without TLS; pass --insecure if every host on the network is trusted",
@@ -78,11 +81,33 @@ pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
     let endpoints = cluster.endpoints.iter().map(SocketAddr::to_string).collect();
     let config = proxy::config(endpoints, None, &arguments.hosts, "--hosts");
     let proxy = Proxy::start(proxy::bind(proxy_address)?, config).context("cannot start the proxy")?;
-    print_banner(&cluster, proxy.url(), shape, arguments, &data);
+    let dashboard = serve_dashboard(&cluster, arguments)?;
+    print_banner(&cluster, proxy.url(), dashboard, shape, arguments, &data);
     runtime.block_on(shutdown::wait(signals, cluster.nodes, Some(proxy)))
 }
 
-fn print_banner(cluster: &DevCluster, url: &str, shape: Topology, arguments: &DevArgs, data: &Path) {
+/// Starts the HTTP port of the first node, and returns its address.
+fn serve_dashboard(cluster: &DevCluster, arguments: &DevArgs) -> Result<SocketAddr> {
+    // The usual HTTP port is the client port of the third replica.
+    let listener = control::bind(arguments.http_listen.unwrap_or(SocketAddr::new(arguments.listen.ip(), 0)))?;
+    let address = listener.local_addr()?;
+    control::serve(
+        listener,
+        cluster.nodes[0].status_handle(),
+        arguments.hosts.clone(),
+        cluster.endpoints[0],
+    )?;
+    Ok(address)
+}
+
+fn print_banner(
+    cluster: &DevCluster,
+    url: &str,
+    dashboard: SocketAddr,
+    shape: Topology,
+    arguments: &DevArgs,
+    data: &Path,
+) {
     let endpoints: Vec<String> = cluster.endpoints.iter().map(SocketAddr::to_string).collect();
     let endpoints = endpoints.join(",");
     let command = std::env::args().next().unwrap_or_else(|| "lockstep".to_owned());
@@ -94,7 +119,8 @@ fn print_banner(cluster: &DevCluster, url: &str, shape: Topology, arguments: &De
     // The cluster is usable even if stdout is closed.
     let _ = writeln!(
         std::io::stdout(),
-        "lockstep {}: {}, {}, data in {}{}\nendpoints: {endpoints}\nproxy: {url}\n\nTry this in another terminal:\n  \
+        "lockstep {}: {}, {}, data in {}{}\nendpoints: {endpoints}\nproxy: {url}\ndashboard: http://{dashboard}\n\n\
+         Try this in another terminal:\n  \
          {command} lock{option} /ls/demo/job -- sh -c 'echo token $LOCKSTEP_TOKEN'\n  {command} status{option}\n\n\
          Press Ctrl-C to stop.",
         env!("CARGO_PKG_VERSION"),
