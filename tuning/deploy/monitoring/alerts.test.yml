@@ -1,0 +1,417 @@
+# Run with `promtool test rules alerts.test.yml`. Each test has a sample per minute, and checks its alert
+# before and after it is due. Most have a healthy series too, which must not alert.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_raft_has_leader{cell="0",instance="a"}', values: 0+0x30}
+      - {series: 'lockstep_raft_has_leader{cell="0",instance="b"}', values: 0+0x30}
+      - {series: 'lockstep_raft_has_leader{cell="1",instance="a"}', values: 0+0x30}
+      - {series: 'lockstep_raft_has_leader{cell="1",instance="b"}', values: 1+0x30}
+    alert_rule_test:
+      - {alertname: LockstepNoLeader, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepNoLeader",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{cell="0"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="lockstep",cluster="x",instance="a"}', values: 0+0x5}
+      - {series: 'up{job="lockstep",cluster="x",instance="b"}', values: 0+0x5}
+      - {series: 'up{job="lockstep",cluster="x",instance="c"}', values: 1+0x5}
+      - {series: 'up{job="lockstep",cluster="y",instance="a"}', values: 0+0x5}
+      - {series: 'up{job="lockstep",cluster="y",instance="b"}', values: 1+0x5}
+      - {series: 'up{job="lockstep",cluster="y",instance="c"}', values: 1+0x5}
+    alert_rule_test:
+      - {alertname: LockstepMajorityDown, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepMajorityDown",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{cluster="x"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="lockstep"}', values: 1+0x9 stale}
+    alert_rule_test:
+      - {alertname: LockstepNotScraped, eval_time: 14m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepNotScraped",alertstate="firing"})'
+        eval_time: 15m
+        exp_samples: [{labels: '{job="lockstep"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_raft_commit_stalled{cell="0",instance="a"}', values: 1+0x30}
+      - {series: 'lockstep_raft_commit_stalled{cell="0",instance="b"}', values: 0+0x30}
+      - {series: 'lockstep_raft_commit_stalled{cell="1",instance="a"}', values: 0+0x30}
+      - {series: 'lockstep_raft_commit_stalled{cell="1",instance="b"}', values: 1+0x30}
+      - {series: 'lockstep_raft_is_leader{cell="0",instance="a"}', values: 1+0x30}
+      - {series: 'lockstep_raft_is_leader{cell="0",instance="b"}', values: 0+0x30}
+      - {series: 'lockstep_raft_is_leader{cell="1",instance="a"}', values: 1+0x30}
+      - {series: 'lockstep_raft_is_leader{cell="1",instance="b"}', values: 0+0x30}
+    alert_rule_test:
+      - {alertname: LockstepCommitsStalled, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepCommitsStalled",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{cell="0",instance="a"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_raft_member_reachable{cell="0",member="2"}', values: 0+0x30}
+      - {series: 'lockstep_raft_member_reachable{cell="0",member="3"}', values: 0+0x30}
+      - {series: 'lockstep_raft_member_reachable{cell="0",member="4"}', values: 1+0x30}
+      - {series: 'lockstep_raft_member_reachable{cell="0",member="5"}', values: 1+0x30}
+      - {series: 'lockstep_raft_member_reachable{cell="1",member="2"}', values: 0+0x30}
+      - {series: 'lockstep_raft_member_reachable{cell="1",member="3"}', values: 1+0x30}
+      - {series: 'lockstep_raft_member_reachable{cell="1",member="4"}', values: 1+0x30}
+      - {series: 'lockstep_raft_member_reachable{cell="1",member="5"}', values: 1+0x30}
+    alert_rule_test:
+      - {alertname: LockstepQuorumAtRisk, eval_time: 4m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepQuorumAtRisk",alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: [{labels: '{cell="0"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'up{instance="a",job="lockstep"}', values: 0+0x30}
+      - {series: 'up{instance="b",job="lockstep"}', values: 1+0x30}
+    alert_rule_test:
+      - {alertname: LockstepNodeDown, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepNodeDown",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{instance="a",job="lockstep"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_raft_member_reachable{cell="0",instance="a",member="2"}', values: 0+0x9 stale}
+      - {series: 'lockstep_raft_member_reachable{cell="0",instance="b",member="2"}', values: _x10 0+0x20}
+      - {series: 'lockstep_raft_member_reachable{cell="0",instance="b",member="3"}', values: 1+0x30}
+    alert_rule_test:
+      - {alertname: LockstepMemberUnreachable, eval_time: 19m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepMemberUnreachable",alertstate="firing"})'
+        eval_time: 20m
+        exp_samples: [{labels: '{member="2"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_raft_member_stalled{cell="0",member="2"}', values: 1+0x30}
+      - {series: 'lockstep_raft_member_stalled{cell="0",member="3"}', values: 0+0x30}
+    alert_rule_test:
+      - {alertname: LockstepMemberStalled, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepMemberStalled",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{member="2"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_raft_commit_stalled{cell="0",instance="a"}', values: 1+0x30}
+      - {series: 'lockstep_raft_commit_stalled{cell="0",instance="b"}', values: 0+0x30}
+      - {series: 'lockstep_raft_commit_stalled{cell="0",instance="c"}', values: 0+0x30}
+      - {series: 'lockstep_raft_has_leader{cell="0",instance="a"}', values: 1+0x30}
+      - {series: 'lockstep_raft_has_leader{cell="0",instance="b"}', values: 1+0x30}
+      - {series: 'lockstep_raft_has_leader{cell="0",instance="c"}', values: 0+0x30}
+    alert_rule_test:
+      - {alertname: LockstepReplicaStale, eval_time: 1m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepReplicaStale",alertstate="firing"})'
+        eval_time: 2m
+        exp_samples: [{labels: '{instance="a"}', value: 1}, {labels: '{instance="c"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_raft_leader_changes_total{cell="0",instance="a"}', values: 1+0x15 2+1x4}
+      - {series: 'lockstep_raft_leader_changes_total{cell="1",instance="a"}', values: 1+0x15 2 3 3 3 3}
+      - {series: 'lockstep_raft_leader_changes_total{cell="1",instance="b"}', values: 1+0x15 2 3 3 3 3}
+    alert_rule_test:
+      - {alertname: LockstepFrequentElections, eval_time: 18m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepFrequentElections",alertstate="firing"})'
+        eval_time: 19m
+        exp_samples: [{labels: '{cell="0"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_cell_in_grace_period{cell="0",instance="a"}', values: 1+0x30}
+      - {series: 'lockstep_cell_in_grace_period{cell="1",instance="a"}', values: 0+0x30}
+    alert_rule_test:
+      - {alertname: LockstepGracePeriod, eval_time: 4m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepGracePeriod",alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: [{labels: '{cell="0"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_wal_write_duration_seconds_bucket{instance="a",le="0.0256"}', values: 0+95x30}
+      - {series: 'lockstep_wal_write_duration_seconds_bucket{instance="a",le="0.1024"}', values: 0+100x30}
+      - {series: 'lockstep_wal_write_duration_seconds_bucket{instance="a",le="+Inf"}', values: 0+100x30}
+      - {series: 'lockstep_wal_write_duration_seconds_bucket{instance="b",le="0.0256"}', values: 0+100x30}
+      - {series: 'lockstep_wal_write_duration_seconds_bucket{instance="b",le="0.1024"}', values: 0+100x30}
+      - {series: 'lockstep_wal_write_duration_seconds_bucket{instance="b",le="+Inf"}', values: 0+100x30}
+    alert_rule_test:
+      - {alertname: LockstepSlowDisk, eval_time: 10m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepSlowDisk",alertstate="firing"})'
+        eval_time: 11m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_request_duration_seconds_bucket{instance="a",le="0.1024"}', values: 0+95x30}
+      - {series: 'lockstep_request_duration_seconds_bucket{instance="a",le="0.2048"}', values: 0+100x30}
+      - {series: 'lockstep_request_duration_seconds_bucket{instance="a",le="+Inf"}', values: 0+100x30}
+      - {series: 'lockstep_request_duration_seconds_bucket{instance="b",le="0.1024"}', values: 0+100x30}
+      - {series: 'lockstep_request_duration_seconds_bucket{instance="b",le="0.2048"}', values: 0+100x30}
+      - {series: 'lockstep_request_duration_seconds_bucket{instance="b",le="+Inf"}', values: 0+100x30}
+    alert_rule_test:
+      - {alertname: LockstepSlowRequests, eval_time: 10m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepSlowRequests",alertstate="firing"})'
+        eval_time: 11m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_throttled_connections{instance="a"}', values: 3+0x30}
+      - {series: 'lockstep_throttled_connections{instance="b"}', values: 0+0x30}
+    alert_rule_test:
+      - {alertname: LockstepShardSaturated, eval_time: 4m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepShardSaturated",alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_keep_alive_margin_ratio_bucket{cell="0",le="0.3"}', values: 0+20x10}
+      - {series: 'lockstep_keep_alive_margin_ratio_bucket{cell="1",le="0.3"}', values: 0+5x10}
+      - {series: 'lockstep_keep_alive_margin_ratio_count{cell="0"}', values: 0+1000x10}
+      - {series: 'lockstep_keep_alive_margin_ratio_count{cell="1"}', values: 0+1000x10}
+    alert_rule_test:
+      - {alertname: LockstepLateKeepAlives, eval_time: 5m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepLateKeepAlives",alertstate="firing"})'
+        eval_time: 6m
+        exp_samples: [{labels: '{cell="0"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_holds_ended_total{cluster="x",reason="expired"}', values: 0+0x120 50+50x20}
+      - {series: 'lockstep_holds_ended_total{cluster="steady",reason="expired"}', values: 0+50x141}
+      - {series: 'lockstep_holds_ended_total{cluster="quiet",reason="expired"}', values: 0+0x120 2+0x20}
+    alert_rule_test:
+      - {alertname: LockstepHoldsExpiring, eval_time: 125m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepHoldsExpiring",alertstate="firing"})'
+        eval_time: 126m
+        exp_samples: [{labels: '{cluster="x"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_wal_stalled{instance="a"}', values: 1+0x30}
+      - {series: 'lockstep_wal_stalled{instance="b"}', values: 0+0x30}
+    alert_rule_test:
+      - {alertname: LockstepDiskStalled, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepDiskStalled",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_wal_low_on_space{instance="a"}', values: 1+0x30}
+      - {series: 'lockstep_wal_low_on_space{instance="b"}', values: 0+0x30}
+    alert_rule_test:
+      - {alertname: LockstepDiskFull, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepDiskFull",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_cell_memory_bytes{cell="0",instance="a"}', values: 80+0x30}
+      - {series: 'lockstep_cell_memory_bytes{cell="1",instance="a"}', values: 70+0x30}
+      - {series: 'lockstep_cell_memory_limit_bytes{cell="0",instance="a"}', values: 100+0x30}
+      - {series: 'lockstep_cell_memory_limit_bytes{cell="1",instance="a"}', values: 100+0x30}
+    alert_rule_test:
+      - {alertname: LockstepCellMemoryHigh, eval_time: 4m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepCellMemoryHigh",alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: [{labels: '{cell="0"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_quota_rejections_total{quota="locks"}', values: 0+5x30}
+      - {series: 'lockstep_quota_rejections_total{quota="waiters"}', values: 0 9+0x30}
+    alert_rule_test:
+      - {alertname: LockstepQuotaExceeded, eval_time: 15m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepQuotaExceeded",alertstate="firing"})'
+        eval_time: 16m
+        exp_samples: [{labels: '{quota="locks"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'process_open_fds{instance="a",job="lockstep"}', values: 90+0x30}
+      - {series: 'process_open_fds{instance="b",job="lockstep"}', values: 70+0x30}
+      - {series: 'process_max_fds{instance="a",job="lockstep"}', values: 100+0x30}
+      - {series: 'process_max_fds{instance="b",job="lockstep"}', values: 100+0x30}
+    alert_rule_test:
+      - {alertname: LockstepFileDescriptorsHigh, eval_time: 4m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepFileDescriptorsHigh",alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: [{labels: '{instance="a",job="lockstep"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_backups_total{cluster="x",outcome="failed"}', values: 0+1x30}
+      - {series: 'lockstep_backups_total{cluster="y",outcome="failed"}', values: 0 1+0x30}
+      - {series: 'lockstep_backups_total{cluster="y",outcome="saved"}', values: 0+1x30}
+    alert_rule_test:
+      - {alertname: LockstepBackupsFailing, eval_time: 15m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepBackupsFailing",alertstate="firing"})'
+        eval_time: 16m
+        exp_samples: [{labels: '{cluster="x"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_backup_timestamp_seconds{cluster="x",instance="a"}', values: 0+0x140}
+      - {series: 'lockstep_backup_timestamp_seconds{cluster="y",instance="a"}', values: 0+0x140}
+      - {series: 'lockstep_backup_timestamp_seconds{cluster="y",instance="b"}', values: 3600+0x140}
+    alert_rule_test:
+      - {alertname: LockstepBackupOverdue, eval_time: 135m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepBackupOverdue",alertstate="firing"})'
+        eval_time: 136m
+        exp_samples: [{labels: '{cluster="x"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_tls_expiry_timestamp_seconds{instance="a"}', values: 1209900+0x10}
+      - {series: 'lockstep_proxy_tls_expiry_timestamp_seconds{instance="p"}', values: 1209900+0x10}
+    alert_rule_test:
+      - {alertname: LockstepCertificateExpiring, eval_time: 5m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepCertificateExpiring",alertstate="firing"})'
+        eval_time: 6m
+        exp_samples: [{labels: '{instance="a"}', value: 1}, {labels: '{instance="p"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_tls_expiry_timestamp_seconds{instance="a"}', values: 173100+0x10}
+      - {series: 'lockstep_proxy_tls_expiry_timestamp_seconds{instance="p"}', values: 173100+0x10}
+    alert_rule_test:
+      - {alertname: LockstepCertificateExpiryImminent, eval_time: 5m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepCertificateExpiryImminent",alertstate="firing"})'
+        eval_time: 6m
+        exp_samples: [{labels: '{instance="a"}', value: 1}, {labels: '{instance="p"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_tls_reload_failed{instance="a"}', values: 1+0x30}
+      - {series: 'lockstep_tls_reload_failed{instance="b"}', values: 0+0x30}
+      - {series: 'lockstep_proxy_tls_reload_failed{instance="p"}', values: 1+0x10}
+    alert_rule_test:
+      - {alertname: LockstepTlsReloadFailed, eval_time: 4m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepTlsReloadFailed",alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: [{labels: '{instance="a"}', value: 1}, {labels: '{instance="p"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_tls_denied_keys{instance="a",cluster="x"}', values: 1+0x30}
+      - {series: 'lockstep_tls_denied_keys{instance="b",cluster="x"}', values: 2+0x30}
+      - {series: 'lockstep_tls_denied_keys{instance="a",cluster="y"}', values: 2+0x30}
+      - {series: 'lockstep_tls_denied_keys{instance="b",cluster="y"}', values: 2+0x30}
+    alert_rule_test:
+      - {alertname: LockstepDenyListsDiffer, eval_time: 14m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepDenyListsDiffer",alertstate="firing"})'
+        eval_time: 15m
+        exp_samples: [{labels: '{cluster="x"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_policy_version{instance="a",cluster="x"}', values: 1+0x30}
+      - {series: 'lockstep_policy_version{instance="b",cluster="x"}', values: 2+0x30}
+      - {series: 'lockstep_policy_version{instance="a",cluster="y"}', values: 2+0x30}
+      - {series: 'lockstep_policy_version{instance="b",cluster="y"}', values: 2+0x30}
+    alert_rule_test:
+      - {alertname: LockstepPoliciesDiffer, eval_time: 14m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepPoliciesDiffer",alertstate="firing"})'
+        eval_time: 15m
+        exp_samples: [{labels: '{cluster="x"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_handshakes_total{instance="a",outcome="failed"}', values: 0+120x30}
+      - {series: 'lockstep_handshakes_total{instance="b",outcome="failed"}', values: 0+30x30}
+      - {series: 'lockstep_handshakes_total{instance="b",outcome="completed"}', values: 0+900x30}
+    alert_rule_test:
+      - {alertname: LockstepHandshakesFailing, eval_time: 10m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepHandshakesFailing",alertstate="firing"})'
+        eval_time: 15m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_authentication_failures_total{cluster="x"}', values: 0+120x30}
+      - {series: 'lockstep_authentication_failures_total{cluster="y"}', values: 0+30x30}
+    alert_rule_test:
+      - {alertname: LockstepAuthenticationFailing, eval_time: 10m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepAuthenticationFailing",alertstate="firing"})'
+        eval_time: 15m
+        exp_samples: [{labels: '{cluster="x"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'up{instance="a",job="lockstep-proxy"}', values: 0+0x30}
+      - {series: 'up{instance="b",job="lockstep-proxy"}', values: 1+0x30}
+    alert_rule_test:
+      - {alertname: LockstepProxyDown, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepProxyDown",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{instance="a",job="lockstep-proxy"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_proxy_cells{instance="a"}', values: 8+0x5}
+      - {series: 'lockstep_proxy_cells{instance="b"}', values: 8+0x5}
+      - {series: 'lockstep_proxy_cells{instance="c"}', values: 0+0x5}
+      - {series: 'lockstep_proxy_cells_connected{instance="a"}', values: 7+0x5}
+      - {series: 'lockstep_proxy_cells_connected{instance="b"}', values: 8+0x5}
+      - {series: 'lockstep_proxy_cells_connected{instance="c"}', values: 0+0x5}
+    alert_rule_test:
+      - {alertname: LockstepProxyDisconnected, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepProxyDisconnected",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{instance="a"}', value: 1}, {labels: '{instance="c"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_proxy_errors_total{instance="a",reason="OVERLOADED"}', values: 0+5x30}
+      - {series: 'lockstep_proxy_errors_total{instance="b",reason="OVERLOADED"}', values: 0+0x30}
+    alert_rule_test:
+      - {alertname: LockstepProxyOverloaded, eval_time: 10m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepProxyOverloaded",alertstate="firing"})'
+        eval_time: 11m
+        exp_samples: [{labels: '{instance="a",reason="OVERLOADED"}', value: 1}]

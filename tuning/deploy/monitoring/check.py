@@ -1,0 +1,189 @@
+"""Checks the alert rules and the dashboard against a live cluster. `.ci/monitoring` runs this."""
+
+import contextlib
+import json
+import math
+import os
+import re
+import socket
+import ssl
+import subprocess
+import sys
+import time
+import urllib.error
+import urllib.parse
+import urllib.request
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[2]
+BINARY = sys.argv[1]
+NODES = range(1, 6)
+CELLS = 2
+SELECTOR = re.compile(r"(?<![\w:])(?:lockstep_\w+|process_\w+|\w+:lockstep_[\w:]+|up\b)(?:\{[^}]*\})?")
+
+
+def free_address(host):
+    with socket.create_server((host, 0)) as listener:
+        return f"{host}:{listener.getsockname()[1]}"
+
+
+# One host per listener, so that the ports cannot collide.
+CLIENT, PEER, HTTP = ({n: free_address(f"127.0.0.{base + n}") for n in NODES} for base in (10, 20, 30))
+PROXY, PROMETHEUS, STORE = (free_address(f"127.0.0.{n}") for n in (41, 42, 43))
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+ENVIRONMENT = {
+    "PATH": os.environ["PATH"],
+    # Nothing listens here. The backup metrics exist even if backups fail.
+    "AWS_ENDPOINT_URL": f"http://{STORE}",
+    "AWS_ACCESS_KEY_ID": "test",
+    "AWS_SECRET_ACCESS_KEY": "test",
+}
+CONNECT = ["--endpoints", ",".join(CLIENT.values()), "--tls-ca", "certs/ca.crt"]
+
+
+def identity(name):
+    return [*CONNECT, "--tls-cert", f"certs/{name}.crt", "--tls-key", f"certs/{name}.key"]
+
+
+def lockstep(*arguments):
+    subprocess.run([BINARY, *arguments], env=ENVIRONMENT, stdout=subprocess.DEVNULL, check=True, timeout=90)
+
+
+def start(stack, name, *command):
+    with open(f"{name}.log", "w") as log:
+        process = stack.enter_context(subprocess.Popen(command, env=ENVIRONMENT, stdout=log, stderr=log))
+    stack.callback(process.kill)
+    return process
+
+
+def api(path, **parameters):
+    with OPENER.open(f"http://{PROMETHEUS}/api/v1/{path}?{urllib.parse.urlencode(parameters)}", timeout=30) as reply:
+        return json.load(reply)["data"]
+
+
+def has_data(query):
+    return any(math.isfinite(float(row["value"][1])) for row in api("query", query=query)["result"])
+
+
+def expect(claim, find_problems, seconds=90):
+    """Waits until `find_problems` returns none."""
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            problems = find_problems()
+        except OSError as error:
+            problems = [error]
+        if not problems:
+            return print(f"ok: {claim}", flush=True)
+        if time.monotonic() > deadline:
+            sys.exit("\n  ".join([f"FAILED: {claim} (logs are in {Path.cwd()})", *map(str, problems)]))
+        time.sleep(2)
+
+
+def expect_data(claim, queries, seconds=90):
+    assert queries, claim
+    expect(f"{claim} ({len(queries)} queries)", lambda: [it for it in queries if not has_data(it)], seconds)
+
+
+def start_cluster(stack):
+    """Starts five nodes and a proxy with TLS, and returns the nodes."""
+    lockstep("cert", "ca", "test")
+    lockstep("cert", "client", "ops")
+    lockstep("cert", "proxy", "edge", "--host", PROXY.split(":")[0])
+    members = ", ".join(f'{{ id = {n}, client = "{CLIENT[n]}", peer = "{PEER[n]}" }}' for n in NODES)
+    cluster, nodes = os.urandom(16).hex(), {}
+    for n in NODES:
+        lockstep("cert", "node", f"db{n}", "--host", ",".join(it[n].split(":")[0] for it in (CLIENT, PEER, HTTP)))
+        lockstep(*f"format --data data{n} --node {n} --cluster {cluster} --cells {CELLS} --segment-mib 4".split())
+        Path(f"node{n}.toml").write_text(f"""
+            data = "data{n}"
+            node = {n}
+            nodes = [{members}]
+            admins = ["cert:ops"]
+            listen = {{ http = "{HTTP[n]}" }}
+            tls = {{ ca = "certs/ca.crt", cert = "certs/db{n}.crt", key = "certs/db{n}.key" }}
+            backup = {{ url = "s3://backups/test/" }}
+        """)
+        nodes[n] = start(stack, f"node{n}", BINARY, "serve", "--config", f"node{n}.toml")
+    start(stack, "proxy", BINARY, "proxy", "--listen", PROXY, *identity("edge"))
+    return nodes
+
+
+def start_prometheus(stack):
+    """Starts Prometheus with the example configuration, adapted to this cluster."""
+    config = (HERE / "prometheus.yml").read_text()
+    targets = iter([list(HTTP.values()), [PROXY]])
+    config = re.sub(r"targets: .*", lambda _: f"targets: {json.dumps(next(targets))}", config)
+    for old, new in [("15s", "3s"), ("/etc/lockstep", "certs"), ("alerts.yml", json.dumps(str(HERE / "alerts.yml")))]:
+        config = config.replace(old, new)
+    Path("prometheus.yml").write_text(config)
+    flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={PROMETHEUS}"]
+    start(stack, "prometheus", "prometheus", *flags)
+
+
+def send_requests():
+    """Causes a wait, keep-alives, and a success and an error in the proxy."""
+    lock = [BINARY, "lock", "/ls/demo/job", "--ttl", "6s", "--wait", "1m", *identity("ops"), "--", "sleep", "3"]
+    holders = [subprocess.Popen(lock, env=ENVIRONMENT) for _ in range(2)]
+    assert [holder.wait(90) for holder in holders] == [0, 0]
+    context = ssl.create_default_context(cafile="certs/ca.crt")
+    context.load_cert_chain("certs/ops.crt", "certs/ops.key")
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+    for name, expected in [("/ls/demo/job", 200), ("invalid", 400)]:
+        body, headers = json.dumps({"name": name}).encode(), {"content-type": "application/json"}
+        try:
+            status = opener.open(urllib.request.Request(f"https://{PROXY}/v1/get-lock", body, headers), timeout=30).status
+        except urllib.error.HTTPError as error:
+            status = error.code
+        assert status == expected, (name, status)
+
+
+def has_anchor(link):
+    path, anchor = link.split("#")
+    headings = re.findall(r"^#+ (.*)", re.sub(r"(?s)```.*?```", "", (ROOT / path).read_text()), re.MULTILINE)
+    return anchor in (re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings)
+
+
+def rules():
+    return [rule for group in api("rules")["groups"] for rule in group["rules"]]
+
+
+def panel_queries():
+    panels = json.loads((HERE / "grafana.json").read_text())["panels"]
+    queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
+    return [query.replace("$cluster", "prod").replace("$__rate_interval", "5m") for query in queries]
+
+
+def main(stack):
+    nodes = start_cluster(stack)
+    start_prometheus(stack)
+    expect_data("the cluster is up", [
+        "sum(up) == 6",
+        f"sum(lockstep_raft_member_reachable) == {CELLS * (len(NODES) - 1)}",
+        f"lockstep_proxy_cells_connected == {CELLS}",
+    ])
+
+    alerts = [rule for rule in rules() if rule["type"] == "alerting"]
+    links, tests = [it["annotations"]["runbook_url"] for it in alerts], (HERE / "alerts.test.yml").read_text()
+    expect("runbook anchors exist", lambda: [link for link in links if not has_anchor(link)], 0)
+    expect("every alert has a unit test", lambda: [it["name"] for it in alerts if f'"{it["name"]}"' not in tests], 0)
+
+    send_requests()
+    expect_data("the rules' metrics exist", {it for rule in rules() for it in SELECTOR.findall(rule["query"])})
+    expect_data("the panels' metrics exist", {it for query in panel_queries() for it in SELECTOR.findall(query)})
+    expect_data("every panel has data", panel_queries())
+    expect("every rule evaluates", lambda: [rule["name"] for rule in rules() if rule["health"] != "ok"])
+    expect_data("no alert fires", ['absent(ALERTS{alertstate="firing"})'], 0)
+
+    nodes[5].kill()
+    expect_data("killing a node fires an alert", [
+        f'ALERTS{{alertname="LockstepNodeDown",alertstate="firing",instance="{HTTP[5]}"}}',
+        'ALERTS{alertname="LockstepMemberUnreachable",alertstate="pending",member="5"}',
+    ], 150)
+    expect_data("one failure of five is not critical", ['absent(ALERTS{alertstate="firing",severity="critical"})'], 0)
+
+
+if __name__ == "__main__":
+    with contextlib.ExitStack() as processes:
+        main(processes)
