@@ -47,6 +47,7 @@ tests:
       - {series: 'lockstep_raft_commit_stalled{cell="0",instance="b"}', values: 0+0x30}
       - {series: 'lockstep_raft_commit_stalled{cell="1",instance="a"}', values: 0+0x30}
       - {series: 'lockstep_raft_commit_stalled{cell="1",instance="b"}', values: 1+0x30}
+      - {series: 'lockstep_raft_commit_stalled{cell="2",instance="a"}', values: 1+0x30}
       - {series: 'lockstep_raft_is_leader{cell="0",instance="a"}', values: 1+0x30}
       - {series: 'lockstep_raft_is_leader{cell="0",instance="b"}', values: 0+0x30}
       - {series: 'lockstep_raft_is_leader{cell="1",instance="a"}', values: 1+0x30}
@@ -56,7 +57,7 @@ tests:
     promql_expr_test:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepCommitsStalled",alertstate="firing"})'
         eval_time: 1m
-        exp_samples: [{labels: '{cell="0",instance="a"}', value: 1}]
+        exp_samples: [{labels: '{cell="0"}', value: 1}, {labels: '{cell="2"}', value: 1}]
 
   - interval: 1m
     input_series:
@@ -237,16 +238,23 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'lockstep_cell_memory_bytes{cell="0",instance="a"}', values: 80+0x30}
-      - {series: 'lockstep_cell_memory_bytes{cell="1",instance="a"}', values: 70+0x30}
-      - {series: 'lockstep_cell_memory_limit_bytes{cell="0",instance="a"}', values: 100+0x30}
-      - {series: 'lockstep_cell_memory_limit_bytes{cell="1",instance="a"}', values: 100+0x30}
+      - {series: 'lockstep_cell_memory_bytes{cell="0",kind="state"}', values: 80+0x30}
+      - {series: 'lockstep_cell_memory_bytes{cell="1",kind="state"}', values: 70+0x30}
+      - {series: 'lockstep_cell_memory_limit_bytes{cell="0",kind="state"}', values: 100+0x30}
+      - {series: 'lockstep_cell_memory_limit_bytes{cell="1",kind="state"}', values: 100+0x30}
     alert_rule_test:
       - {alertname: LockstepCellMemoryHigh, eval_time: 4m, exp_alerts: []}
+      - alertname: LockstepCellMemoryHigh
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {cell: "0", kind: state, severity: warning}
+            exp_annotations:
+              summary: Cell 0 uses 80% of its memory for state.
+              runbook_url: docs/OPERATIONS.md#requests-are-rejected
     promql_expr_test:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepCellMemoryHigh",alertstate="firing"})'
         eval_time: 5m
-        exp_samples: [{labels: '{cell="0"}', value: 1}]
+        exp_samples: [{labels: '{cell="0",kind="state"}', value: 1}]
 
   - interval: 1m
     input_series:

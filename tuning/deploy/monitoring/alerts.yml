@@ -33,11 +33,13 @@ groups:
           runbook_url: docs/OPERATIONS.md#alerts
 
       - alert: LockstepCommitsStalled
-        expr: lockstep_raft_commit_stalled == 1 and lockstep_raft_is_leader == 1
+        expr: |
+          max by (cluster, cell) (lockstep_raft_commit_stalled * lockstep_raft_is_leader) == 1
+            or min by (cluster, cell) (lockstep_raft_commit_stalled) == 1
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "The leader of cell {{ $labels.cell }}, {{ $labels.instance }}, commits nothing."
+          summary: "Cell {{ $labels.cell }} commits nothing and grants no locks."
           runbook_url: docs/OPERATIONS.md#locks-are-not-granted
 
       # A leader reports every member but itself. Learners count as voters here.

@@ -90,6 +90,7 @@ def start_cluster(stack):
     """Starts five nodes and a proxy with TLS, and returns the nodes."""
     lockstep("cert", "ca", "test")
     lockstep("cert", "client", "ops")
+    lockstep("cert", "client", "demo")
     lockstep("cert", "proxy", "edge", "--host", PROXY.split(":")[0])
     members = ", ".join(f'{{ id = {n}, client = "{CLIENT[n]}", peer = "{PEER[n]}" }}' for n in NODES)
     cluster, nodes = os.urandom(16).hex(), {}
@@ -103,6 +104,8 @@ def start_cluster(stack):
             admins = ["cert:ops"]
             listen = {{ http = "{HTTP[n]}" }}
             tls = {{ ca = "certs/ca.crt", cert = "certs/db{n}.crt", key = "certs/db{n}.key" }}
+            # Avoid elections on a busy machine.
+            timing = {{ heartbeat_ms = 500, election_ms_min = 5000, election_ms_max = 8000 }}
             backup = {{ url = "s3://backups/test/" }}
         """)
         nodes[n] = start(stack, f"node{n}", BINARY, "serve", "--config", f"node{n}.toml")
@@ -115,7 +118,7 @@ def start_prometheus(stack):
     config = (HERE / "prometheus.yml").read_text()
     targets = iter([list(HTTP.values()), [PROXY]])
     config = re.sub(r"targets: .*", lambda _: f"targets: {json.dumps(next(targets))}", config)
-    for old, new in [("15s", "3s"), ("/etc/lockstep", "certs"), ("alerts.yml", json.dumps(str(HERE / "alerts.yml")))]:
+    for old, new in [("15s", "10s"), ("/etc/lockstep", "certs"), ("alerts.yml", json.dumps(str(HERE / "alerts.yml")))]:
         config = config.replace(old, new)
     Path("prometheus.yml").write_text(config)
     flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={PROMETHEUS}"]
@@ -124,11 +127,13 @@ def start_prometheus(stack):
 
 def send_requests():
     """Causes a wait, keep-alives, and a success and an error in the proxy."""
-    lock = [BINARY, "lock", "/ls/demo/job", "--ttl", "6s", "--wait", "1m", *identity("ops"), "--", "sleep", "3"]
+    Path("policy.toml").write_text('[principals."cert:demo"]\n[namespaces.demo]\nlock = ["cert:demo"]\n')
+    lockstep("policy", "apply", "policy.toml", "--timeout", "1m", *identity("ops"))
+    lock = [BINARY, "lock", "/ls/demo/job", "--ttl", "15s", "--wait", "1m", *identity("demo"), "--", "sleep", "7"]
     holders = [subprocess.Popen(lock, env=ENVIRONMENT) for _ in range(2)]
     assert [holder.wait(90) for holder in holders] == [0, 0]
     context = ssl.create_default_context(cafile="certs/ca.crt")
-    context.load_cert_chain("certs/ops.crt", "certs/ops.key")
+    context.load_cert_chain("certs/demo.crt", "certs/demo.key")
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     for name, expected in [("/ls/demo/job", 200), ("invalid", 400)]:
         body, headers = json.dumps({"name": name}).encode(), {"content-type": "application/json"}
@@ -149,6 +154,12 @@ def rules():
     return [rule for group in api("rules")["groups"] for rule in group["rules"]]
 
 
+def scrape_errors():
+    targets = api("targets")["activeTargets"]
+    errors = [f"{it['scrapeUrl']}: {it['health']} {it['lastError']}" for it in targets if it["health"] != "up"]
+    return errors if targets else ["no targets"]
+
+
 def panel_queries():
     panels = json.loads((HERE / "grafana.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
@@ -158,6 +169,7 @@ def panel_queries():
 def main(stack):
     nodes = start_cluster(stack)
     start_prometheus(stack)
+    expect("scrapes succeed", scrape_errors)
     expect_data("the cluster is up", [
         "sum(up) == 6",
         f"sum(lockstep_raft_member_reachable) == {CELLS * (len(NODES) - 1)}",
@@ -170,6 +182,7 @@ def main(stack):
     expect("every alert has a unit test", lambda: [it["name"] for it in alerts if f'"{it["name"]}"' not in tests], 0)
 
     send_requests()
+    expect("scrapes succeed under a policy", scrape_errors)
     expect_data("the rules' metrics exist", {it for rule in rules() for it in SELECTOR.findall(rule["query"])})
     expect_data("the panels' metrics exist", {it for query in panel_queries() for it in SELECTOR.findall(query)})
     expect_data("every panel has data", panel_queries())
