@@ -423,3 +423,19 @@ tests:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepProxyOverloaded",alertstate="firing"})'
         eval_time: 11m
         exp_samples: [{labels: '{instance="a",reason="OVERLOADED"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="lockstep",instance="a"}', values: 1+0x5}
+      - {series: 'up{job="lockstep",instance="b"}', values: 1+0x5}
+      - {series: 'up{job="lockstep",instance="c"}', values: 1+0x5}
+      - {series: 'up{job="lockstep",instance="d"}', values: 0+0x5}
+      - {series: 'lockstep_raft_has_leader{cell="0",instance="a"}', values: 1+0x5}
+      - {series: 'lockstep_raft_has_leader{cell="0",instance="b"}', values: 1+0x5}
+      - {series: 'lockstep_raft_has_leader{cell="1",instance="b"}', values: 1+0x5}
+    alert_rule_test:
+      - {alertname: LockstepShardUnresponsive, eval_time: 1m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepShardUnresponsive",alertstate="firing"})'
+        eval_time: 2m
+        exp_samples: [{labels: '{instance="a"}', value: 1}, {labels: '{instance="c"}', value: 1}]

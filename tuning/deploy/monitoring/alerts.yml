@@ -61,6 +61,18 @@ groups:
           summary: "Prometheus cannot scrape node {{ $labels.instance }}."
           runbook_url: docs/OPERATIONS.md#a-node-is-unreachable-or-rejected
 
+      # A scrape succeeds without the metrics of a shard that does not respond.
+      - alert: LockstepShardUnresponsive
+        expr: |
+          count by (cluster, instance) (lockstep_raft_has_leader)
+              < on (cluster) group_left () max by (cluster) (count by (cluster, instance) (lockstep_raft_has_leader))
+            or count by (cluster, instance) (up{job="lockstep"} == 1 unless on (cluster, instance) lockstep_raft_has_leader)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A shard on {{ $labels.instance }} does not respond. If /livez keeps failing, restart the node."
+          runbook_url: docs/OPERATIONS.md#http-endpoints
+
       - alert: LockstepMemberUnreachable
         expr: min by (cluster, member) (member:lockstep_raft_member_reachable:max) == 0
         for: 20m

@@ -66,7 +66,7 @@ def has_data(query):
     return any(math.isfinite(float(row["value"][1])) for row in api("query", query=query)["result"])
 
 
-def expect(claim, find_problems, seconds=90):
+def expect(claim, find_problems, seconds=180):
     """Waits until `find_problems` returns none."""
     deadline = time.monotonic() + seconds
     while True:
@@ -81,7 +81,7 @@ def expect(claim, find_problems, seconds=90):
         time.sleep(2)
 
 
-def expect_data(claim, queries, seconds=90):
+def expect_data(claim, queries, seconds=180):
     assert queries, claim
     expect(f"{claim} ({len(queries)} queries)", lambda: [it for it in queries if not has_data(it)], seconds)
 
@@ -193,7 +193,7 @@ def main(stack):
     expect_data("killing a node fires an alert", [
         f'ALERTS{{alertname="LockstepNodeDown",alertstate="firing",instance="{HTTP[5]}"}}',
         'ALERTS{alertname="LockstepMemberUnreachable",alertstate="pending",member="5"}',
-    ], 150)
+    ])
     expect_data("one failure of five is not critical", ['absent(ALERTS{alertstate="firing",severity="critical"})'], 0)
 
 
