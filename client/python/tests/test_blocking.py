@@ -1,5 +1,6 @@
 import ctypes
 import secrets
+import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -8,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import lockstep
-from conftest import NAME
+from conftest import BINARY, NAME
 from lockstep import Client, Ended, Held, Hold, InvalidRequestError, LockBusyError, LockLostError
 from lockstep.testing import Server
 
@@ -205,6 +206,18 @@ def test_watch_delivers_state_then_changes(client: Client) -> None:
         hold.release()
         ended = Ended(name=NAME, hold_id=held.hold_id, token=held.token, reason="released", delay=0)
         assert next(watch).changes == [ended] and next(observer) is None
+
+
+def test_locks_and_watches_follow_a_namespace_move() -> None:
+    with Server(cells=2) as server, Client(server.endpoints) as client, client.observe(NAME) as observer:
+        fences = []
+        for cell in "010":
+            move = [BINARY, "namespace", "move", "test", "--to-cell", cell, "--endpoints", server.endpoints]
+            subprocess.run(move, check=True)
+            with client.lock(NAME) as hold:
+                fences.append(hold.fence)
+                assert any(leader and leader.token == hold.token for leader in observer)
+        assert fences == sorted(set(fences))
 
 
 def test_closing_ends_watches_and_waits(server: Server, client: Client) -> None:

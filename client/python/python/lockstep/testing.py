@@ -33,13 +33,14 @@ class Server:
     endpoints: str
     """The address to pass to a client."""
 
-    def __init__(self, binary: str | os.PathLike[str] | None = None) -> None:
+    def __init__(self, binary: str | os.PathLike[str] | None = None, *, cells: int = 1) -> None:
         name = os.fspath(binary or os.environ.get("LOCKSTEP_BINARY") or "lockstep")
         if (program := shutil.which(name)) is None:
             raise FileNotFoundError(f"cannot run {name}; add it to PATH, or set LOCKSTEP_BINARY to its path")
         with contextlib.ExitStack() as cleanup:
             data = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="lockstep-test-"))
-            command = [program, "dev", "--replicas=1", "--cells=1", "--listen=127.0.0.1:0", f"--data={data}"]
+            layout = ["--replicas=1", f"--cells={cells}"]
+            command = [program, "dev", *layout, "--listen=127.0.0.1:0", f"--data={data}"]
             self._process = cleanup.enter_context(
                 subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
             )
