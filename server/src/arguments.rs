@@ -11,7 +11,7 @@ use crate::command::Command;
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["dev", "completions"]),
     ("Use locks and elections", &["lock", "elect", "lease", "check", "watch", "observe"]),
-    ("Inspect and manage locks", &["get", "list", "sessions", "revoke", "clear-delay"]),
+    ("Inspect and manage locks", &["get", "list", "blocked", "history", "sessions", "revoke", "clear-delay"]),
     ("Run a node", &["check-host", "cert", "format", "serve", "proxy"]),
     ("Operate a cluster", &["status", "health", "members", "transfer-leader", "namespace"]),
     ("Control access", &["token", "policy", "whoami"]),
