@@ -213,7 +213,8 @@ impl Cell {
     }
 
     fn back_off(&mut self, now: Time) {
-        self.leader_state.backoff_until = now + self.config.heartbeat;
+        // Timers wait for the backoff, so a long heartbeat interval must not extend it.
+        self.leader_state.backoff_until = now + self.config.heartbeat.min(STEP_INTERVAL_MAX);
     }
 
     fn arm_sessions(&mut self) {
