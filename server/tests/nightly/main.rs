@@ -1,5 +1,7 @@
 //! Slow process tests: chaos runs and repeated kills. `.ci/nightly` runs them. The fast tests are in
 //! `tests/processes`.
+//!
+//! Run `chaos` in its own process: it starts the client's shared I/O thread inside a network namespace.
 
 mod chaos;
 mod frozen_disks;
