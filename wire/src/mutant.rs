@@ -250,7 +250,7 @@ mutants! {
     HandOffWithoutPrepare = "hand-off-without-prepare",
     /// A delayed step of an aborted move acts on a later move (SEMANTICS, section 16).
     StepIgnoresDrainIndex = "step-ignores-drain-index",
-    /// The target is told to adopt before the source has handed off (guarantee 1).
+    /// The target receives `Adopt` before the source has handed off (guarantee 1).
     AdoptBeforeHandOff = "adopt-before-hand-off",
     /// A delayed `Adopt` takes a namespace back (guarantee 1).
     AdoptIgnoresGeneration = "adopt-ignores-generation",

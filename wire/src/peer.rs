@@ -381,7 +381,7 @@ pub enum PeerMessage<'a> {
     SnapshotChunk(SnapshotChunk<'a>),
     /// The reply to a snapshot chunk.
     SnapshotReply(SnapshotReply),
-    /// A step of a namespace move, on its way to the leader of its recipient.
+    /// A step of a namespace move, addressed to the leader of the receiving cell.
     Move(MoveStep<'a>),
     /// Reports the sender's state digest to the leader for comparison.
     Digest {

@@ -77,7 +77,7 @@ fn compile(text: &str) -> Result<Policy, Located> {
     for (name, table) in any.into_iter().chain(named) {
         add_namespace(&mut policy, name, table)?;
     }
-    // An empty file is more likely a failed template or redirection than a wish to lock everyone out.
+    // An empty file is more likely a failed template or redirection than an intent to deny all access.
     if policy.principals.is_empty() {
         return Err((
             0,
