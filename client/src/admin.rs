@@ -17,6 +17,7 @@ use crate::core::{DelayInfo, HolderInfo, LossReason, Outcome, Query};
 pub use crate::diagnosis::{Diagnosis, LockHistory, PastHold};
 use crate::error::Error;
 pub use crate::probe::*;
+pub use crate::provision::{EmptyNodeInfo, provision};
 use crate::route::Redirects;
 use crate::session::{ClosedSessionInfo, unexpected_outcome};
 

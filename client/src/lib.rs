@@ -67,6 +67,7 @@ mod operation;
 mod policy;
 mod probe;
 mod process;
+mod provision;
 mod route;
 mod socket;
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Parses and validates the TOML configuration of `lockstep serve` into a [`NodeConfig`].
 //!
-//! Every validation error names the key and the expected value. No default depends on the host.
+//! Every validation error names the key and the expected value. Only an unattended node's name depends on the host.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,10 +11,12 @@ use lockstep_ring::IoMode;
 use lockstep_tls::ServerOptions;
 use lockstep_wire::NodeId;
 use lockstep_wire::limit::MEMBERS_MAX;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::backup::BackupConfig;
+use crate::format::{DEFAULT_CELLS, DEFAULT_SHARDS};
 use crate::node::{NodeAddress, NodeConfig, Timing};
+use crate::unattended::Unattended;
 
 /// An error loading the configuration.
 #[derive(Debug, thiserror::Error)]
@@ -70,6 +72,8 @@ pub struct ServeConfig {
     pub backup: Option<BackupConfig>,
     /// The embedded proxy, if any.
     pub proxy: Option<ProxyTable>,
+    /// The settings for an unattended start, if enabled. `node` then describes the initial members.
+    pub unattended: Option<Unattended>,
 }
 
 /// The `[proxy]` table.
@@ -89,7 +93,7 @@ pub struct ProxyTable {
 #[serde(deny_unknown_fields)]
 struct ConfigFile {
     data: PathBuf,
-    node: u16,
+    node: Option<u16>,
     io: Option<String>,
     #[serde(default)]
     join: bool,
@@ -106,7 +110,20 @@ struct ConfigFile {
     /// Parsed separately, because a parser error quotes its line, which may be a misplaced secret.
     backup: Option<toml::Table>,
     proxy: Option<ProxyTable>,
+    #[serde(default)]
     nodes: Vec<NodeTable>,
+    unattended: Option<UnattendedTable>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct UnattendedTable {
+    members: Vec<String>,
+    client: String,
+    peer: String,
+    cells: Option<u16>,
+    shards: Option<u16>,
+    segment_mib: Option<u16>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -148,13 +165,16 @@ impl Default for TimingTable {
     }
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-struct NodeTable {
-    id: u16,
-    client: String,
-    peer: String,
+pub(crate) struct NodeTable {
+    pub(crate) id: u16,
+    pub(crate) client: String,
+    pub(crate) peer: String,
 }
+
+/// Stands for an unattended node's name in the strings of its configuration.
+const NAME: &str = "{name}";
 
 type InvalidKey = (String, String);
 
@@ -164,41 +184,101 @@ const REMOVED_KEYS: [(&str, &str); 2] = [
     ("cells", "no longer supported: the cell count is fixed by `lockstep format --cells`; remove `cells`"),
 ];
 
-/// Reads and validates a configuration file.
+/// Reads and validates a configuration file. `name` identifies an unattended node, and defaults to the host name.
 ///
 /// # Errors
 ///
 /// Fails if the file is unreadable or malformed, or contains an invalid value.
-pub fn load(path: &Path) -> Result<ServeConfig, ConfigError> {
+pub fn load(path: &Path, name: Option<&str>) -> Result<ServeConfig, ConfigError> {
     let text = std::fs::read_to_string(path)
         .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
-    parse(path, &text)
+    let host = rustix::system::uname();
+    parse(path, &text, name.unwrap_or(&host.nodename().to_string_lossy()))
 }
 
-fn parse(path: &Path, text: &str) -> Result<ServeConfig, ConfigError> {
+fn parse(path: &Path, text: &str, name: &str) -> Result<ServeConfig, ConfigError> {
     // Syntax errors are reported below, with their location.
     let keys: toml::Table = toml::from_str(text).unwrap_or_default();
     if let Some((key, reason)) = REMOVED_KEYS.iter().find(|(key, _)| keys.contains_key(*key)) {
         let (path, key, reason) = (path.to_owned(), (*key).to_owned(), (*reason).to_owned());
         return Err(ConfigError::Invalid { path, key, reason });
     }
-    let file: ConfigFile = toml::from_str(text)
-        .map_err(|error| ConfigError::Malformed { path: path.to_owned(), message: error.to_string() })?;
-    check(file).map_err(|(key, reason)| ConfigError::Invalid { path: path.to_owned(), key, reason })
+    let read = |text: &str| {
+        toml::from_str::<ConfigFile>(text)
+            .map_err(|error| ConfigError::Malformed { path: path.to_owned(), message: error.to_string() })
+    };
+    let invalid = |(key, reason)| ConfigError::Invalid { path: path.to_owned(), key, reason };
+    let mut file = read(text)?;
+    let Some(table) = file.unattended.take() else { return check(file, None).map_err(invalid) };
+    let (unattended, nodes) = check_unattended(&file, &table, name).map_err(invalid)?;
+    check(ConfigFile { nodes, ..read(&text.replace(NAME, name))? }, Some(unattended)).map_err(invalid)
+}
+
+/// Returns the settings of the node `name`, and the initial members.
+fn check_unattended(
+    file: &ConfigFile,
+    table: &UnattendedTable,
+    name: &str,
+) -> Result<(Unattended, Vec<NodeTable>), InvalidKey> {
+    if file.node.is_some() || file.join || !file.nodes.is_empty() {
+        return invalid("unattended", "cannot be combined with `node`, `join` or `nodes`; remove them");
+    }
+    let is_name = |name: &str| {
+        !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+    };
+    if let Some(name) = table.members.iter().map(String::as_str).chain([name]).find(|name| !is_name(name)) {
+        return invalid(
+            "unattended",
+            format!("invalid node name {name:?}: use letters, digits, `.`, `_` and `-`"),
+        );
+    }
+    for (key, template) in [("unattended.client", &table.client), ("unattended.peer", &table.peer)] {
+        if !template.contains(NAME) {
+            return invalid(key, format!("must contain {NAME}, as in \"{NAME}.example.com:7400\""));
+        }
+        split_address(key, &template.replace(NAME, name))?;
+    }
+    for (key, value, max) in
+        [("cells", table.cells, 64), ("shards", table.shards, 64), ("segment_mib", table.segment_mib, 1024)]
+    {
+        if value.is_some_and(|value| !(1..=max).contains(&value)) {
+            return invalid(format!("unattended.{key}"), format!("must be between 1 and {max}"));
+        }
+    }
+    let (cells, shards) = (table.cells.unwrap_or(DEFAULT_CELLS), table.shards.unwrap_or(DEFAULT_SHARDS));
+    let node = |(id, name): (u16, &str)| NodeTable {
+        id,
+        client: table.client.replace(NAME, name),
+        peer: table.peer.replace(NAME, name),
+    };
+    let members = (1..=u16::MAX).zip(table.members.iter().map(String::as_str));
+    let nodes: Vec<NodeTable> = members.clone().map(node).collect();
+    check_nodes(&nodes).or_else(|(_, reason)| invalid("unattended.members", reason))?;
+    let NodeTable { id, client, peer } = node(members.clone().find(|it| it.1 == name).unwrap_or((0, name)));
+    let own = NodeAddress { node: NodeId(id), client, peer };
+    let segment_bytes = table.segment_mib.map(|mib| u64::from(mib) << 20);
+    Ok((Unattended { name: name.to_owned(), own, cells, shards, segment_bytes }, nodes))
 }
 
 fn invalid<T>(key: impl Into<String>, reason: impl Into<String>) -> Result<T, InvalidKey> {
     Err((key.into(), reason.into()))
 }
 
-fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
+fn check(file: ConfigFile, unattended: Option<Unattended>) -> Result<ServeConfig, InvalidKey> {
     let timing = check_timing(&file.timing)?;
     let nodes = check_nodes(&file.nodes)?;
-    let Some(own) = nodes.iter().find(|node| node.node.0 == file.node) else {
-        return invalid(
-            "node",
-            format!("node {} is not listed in `nodes`; add it or correct the id", file.node),
-        );
+    let own = match (&unattended, file.node) {
+        (Some(unattended), _) => unattended.own.clone(),
+        (None, None) => return invalid("node", "missing; set this node's id"),
+        (None, Some(id)) => match nodes.iter().find(|node| node.node.0 == id) {
+            Some(own) => own.clone(),
+            None => {
+                return invalid(
+                    "node",
+                    format!("node {id} is not listed in `nodes`; add it or correct the id"),
+                );
+            }
+        },
     };
     let client = file.listen.client.unwrap_or_else(|| own.client.clone());
     let peer = file.listen.peer.unwrap_or_else(|| own.peer.clone());
@@ -219,7 +299,7 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
     let node = NodeConfig {
         data: file.data,
         node: own.node,
-        nodes: nodes.clone(),
+        nodes,
         is_joining: file.join,
         has_proxy: file.proxy.is_some(),
         admins: admins.or_else(|reason| invalid("admins", reason))?,
@@ -258,6 +338,7 @@ fn check(file: ConfigFile) -> Result<ServeConfig, InvalidKey> {
         tls: file.tls,
         is_insecure: file.insecure,
         proxy: file.proxy,
+        unattended,
     })
 }
 
@@ -312,7 +393,7 @@ fn check_timing(table: &TimingTable) -> Result<Timing, InvalidKey> {
     Ok(Timing { heartbeat_ms, election_ms_min, election_ms_max, read_index_interval_ms, rebalance_delay_ms })
 }
 
-fn check_nodes(tables: &[NodeTable]) -> Result<Vec<NodeAddress>, InvalidKey> {
+pub(crate) fn check_nodes(tables: &[NodeTable]) -> Result<Vec<NodeAddress>, InvalidKey> {
     if tables.is_empty() || tables.len() > MEMBERS_MAX {
         return invalid(
             "nodes",
@@ -381,12 +462,12 @@ mod tests {
     "#;
 
     fn error_message(text: &str) -> String {
-        parse(Path::new("lockstep.toml"), text).map(|_| ()).unwrap_err().to_string()
+        parse(Path::new("lockstep.toml"), text, "db-1").map(|_| ()).unwrap_err().to_string()
     }
 
     #[test]
     fn valid_config_is_accepted() {
-        let config = parse(Path::new("lockstep.toml"), VALID).unwrap();
+        let config = parse(Path::new("lockstep.toml"), VALID, "db-1").unwrap();
         assert_eq!(config.node.node, NodeId(2));
         assert_eq!((config.client.as_str(), config.peer.as_str()), ("127.0.0.2:7400", "127.0.0.2:7500"));
     }
@@ -394,7 +475,8 @@ mod tests {
     /// A DNS outage must not prevent nodes from starting.
     #[test]
     fn peer_names_need_not_resolve() {
-        let config = parse(Path::new("lockstep.toml"), &VALID.replace("127.0.0.1:7500", "gone.invalid:7500"));
+        let config =
+            parse(Path::new("lockstep.toml"), &VALID.replace("127.0.0.1:7500", "gone.invalid:7500"), "db-1");
         assert_eq!(config.unwrap().node.nodes[0].peer, "gone.invalid:7500");
     }
 
@@ -427,6 +509,36 @@ mod tests {
             let text = VALID.replacen(from, to, 1);
             assert_ne!(text, VALID);
             let message = error_message(&text);
+            assert!(message.contains(key), "{key} is not named in: {message}");
+        }
+    }
+
+    const UNATTENDED: &str = r#"
+        data = "/data/{name}"
+        [unattended]
+        members = ["db-0", "db-1"]
+        client = "{name}.db:7400"
+        peer = "{name}.db:7401"
+    "#;
+
+    #[test]
+    fn unattended_node_is_identified_by_its_name() {
+        for (name, id) in [("db-1", 2), ("db-7", 0)] {
+            let config = parse(Path::new("lockstep.toml"), UNATTENDED, name).unwrap();
+            assert_eq!((config.node.node, config.node.data), (NodeId(id), Path::new("/data").join(name)));
+            assert_eq!(
+                (config.client, &*config.node.nodes[0].peer),
+                (format!("{name}.db:7400"), "db-0.db:7401")
+            );
+        }
+        for (from, to, key) in [
+            ("[unattended]", "node = 1\n[unattended]", "`unattended`"),
+            ("db-0", "db 0", "`unattended`"),
+            ("db-0", "db-1", "`unattended.members`"),
+            ("{name}.db:7400", "db:7400", "`unattended.client`"),
+            ("members", "cells = 0\nmembers", "`unattended.cells`"),
+        ] {
+            let message = error_message(&UNATTENDED.replacen(from, to, 1));
             assert!(message.contains(key), "{key} is not named in: {message}");
         }
     }

@@ -34,7 +34,7 @@ use lockstep_wire::transport::Transport;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 
 pub use self::exposition::process_registry;
@@ -164,6 +164,32 @@ pub fn serve(
     };
     std::thread::Builder::new().name("control".to_owned()).spawn(run).map_err(kernel)?;
     Ok(())
+}
+
+/// Serves the endpoints of a node whose data directory is empty, until dropped. `advice` says what it waits for.
+pub(crate) async fn serve_empty(
+    listener: TcpListener,
+    ingress: Arc<Ingress>,
+    hosts: Vec<String>,
+    advice: watch::Receiver<String>,
+) -> std::io::Result<()> {
+    let is_tls = ingress.tls.as_ref().is_some_and(|tls| tls.state().http_port.is_some());
+    let guard = Guard { is_tls, hosts: hosts.into(), setting: "listen.http_hosts" };
+    let started = SystemTime::now();
+    let metrics = move || async move {
+        let mut page = String::new();
+        prometheus_client::encoding::text::encode(&mut page, &process_registry(started))
+            .expect("writing to a String cannot fail");
+        ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], page)
+    };
+    let not_ready = move || std::future::ready(probe_response(&[Err(advice.borrow().clone())], None));
+    let routes = Router::new()
+        .route("/metrics", get(metrics))
+        .route("/livez", get(async || probe_response(&[], None)))
+        .route("/version", get(async || version_response(None)))
+        .fallback(not_ready)
+        .layer(middleware::from_fn_with_state(guard, guard::filter));
+    accept(listener, routes, ingress).await
 }
 
 /// Serves one request per connection, with a timeout so that idle clients do not tie up connections.
@@ -297,7 +323,11 @@ async fn readyz(State(handle): State<StatusHandle>, RawQuery(query): RawQuery) -
 }
 
 async fn version(State(handle): State<StatusHandle>) -> impl IntoResponse {
-    let version = json!({ "version": env!("CARGO_PKG_VERSION"), "node": handle.0.node.0 });
+    version_response(Some(handle.0.node.0))
+}
+
+fn version_response(node: Option<u16>) -> impl IntoResponse {
+    let version = json!({ "version": env!("CARGO_PKG_VERSION"), "node": node });
     ([(header::CONTENT_TYPE, "application/json")], version.to_string())
 }
 

@@ -2,12 +2,13 @@
 //!
 //! A directory that is already formatted or contains unrelated files is never modified.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Write};
 use std::path::Path;
 
 use lockstep_ring::probe;
 use lockstep_ring::storage::DataDirectory;
-use lockstep_wal::disk::{DiskError, FileName};
+use lockstep_wal::disk::{DiskError, FileName, Storage as _};
 use lockstep_wal::layout::SPARE_SEGMENTS;
 use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
 use lockstep_wire::{ClusterId, Incarnation, NodeId};
@@ -17,6 +18,13 @@ use crate::node::{NodeError, fill_random, low_space_warning};
 /// Default number of cells. The count cannot change later and idle cells are cheap. Eight is enough to spread
 /// leaders across the nodes.
 pub const DEFAULT_CELLS: u16 = 8;
+
+/// Default number of shards.
+pub const DEFAULT_SHARDS: u16 = 1;
+/// Default WAL segment size, unless the volume is small.
+pub const DEFAULT_SEGMENT_BYTES: u64 = 64 * MIB;
+/// The file in which an unattended node records that it joined an existing cluster.
+pub const JOIN_FILE: &str = "join.toml";
 
 const MIB: u64 = 1 << 20;
 
@@ -54,6 +62,15 @@ pub fn random_cluster() -> Result<ClusterId, NodeError> {
 /// Fails if the options are invalid, the directory is already formatted or contains other files, or a
 /// system call fails.
 pub fn format(path: &Path, format: &FormatOptions) -> Result<Option<String>, NodeError> {
+    format_with(path, format, None)
+}
+
+/// Like [`format`], and first stores the text of [`JOIN_FILE`], if any.
+pub(crate) fn format_with(
+    path: &Path,
+    format: &FormatOptions,
+    join: Option<&str>,
+) -> Result<Option<String>, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: path.to_owned(), reason };
     let mut incarnation = [0; 16];
     fill_random(&mut incarnation)?;
@@ -68,15 +85,18 @@ pub fn format(path: &Path, format: &FormatOptions) -> Result<Option<String>, Nod
     if let Some(reason) = superblock.validation_error() {
         return Err(data_error(reason.to_owned()));
     }
-    if let Some(name) = foreign_file(path).map_err(|error| data_error(error.to_string()))? {
-        return Err(data_error(format!(
-            "directory contains unrelated files, such as {name}; use an empty or new directory"
-        )));
-    }
+    check_foreign_files(path)?;
     let mut directory = DataDirectory::create(path).map_err(|error| data_error(error.to_string()))?;
     match probe::direct_io(path) {
         Ok(_) | Err(probe::ProbeError::NoDirectIo { .. }) => {}
         Err(error) => return Err(error.into()),
+    }
+    // If the directory is in use or formatted, the next step reports that.
+    if directory.lock().is_ok() && crate::unattended::is_empty(path)? {
+        store_join_file(path, join)
+            .map_err(|error| data_error(format!("cannot write {JOIN_FILE}: {error}")))?;
+    } else if join.is_some() {
+        return Err(data_error("directory is in use or no longer empty".to_owned()));
     }
     lockstep_wal::format(&mut directory, &superblock).map_err(|error| {
         let shortage = match error {
@@ -88,6 +108,29 @@ pub fn format(path: &Path, format: &FormatOptions) -> Result<Option<String>, Nod
         data_error(shortage.unwrap_or_else(|| error.to_string()))
     })?;
     Ok(low_space_warning(&mut directory, &superblock))
+}
+
+/// Writes the file, or removes one that an interrupted format left. Formatting then syncs the directory.
+fn store_join_file(path: &Path, text: Option<&str>) -> io::Result<()> {
+    let path = path.join(JOIN_FILE);
+    match text {
+        Some(text) => {
+            File::create(path).and_then(|mut file| file.write_all(text.as_bytes()).and(file.sync_all()))
+        }
+        None if path.exists() => std::fs::remove_file(path),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn check_foreign_files(path: &Path) -> Result<(), NodeError> {
+    let reason = match foreign_file(path) {
+        Ok(None) => return Ok(()),
+        Ok(Some(name)) => {
+            format!("directory contains unrelated files, such as {name}; use an empty or new directory")
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(NodeError::Data { path: path.to_owned(), reason })
 }
 
 /// Chooses a segment size in bytes for `logs` WALs on the volume of `path`, which need not exist yet. Halves
@@ -129,7 +172,7 @@ fn foreign_file(path: &Path) -> io::Result<Option<String>> {
     };
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if name != "lost+found" && FileName::parse(&name).is_none() {
+        if name != "lost+found" && name != JOIN_FILE && FileName::parse(&name).is_none() {
             return Ok(Some(name));
         }
     }

@@ -18,6 +18,7 @@ mod resolver;
 pub mod restore;
 mod shard;
 mod tls;
+pub mod unattended;
 
 pub use config::ConfigError;
 pub use lockstep_ring::{Backend, IoMode};

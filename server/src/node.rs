@@ -222,7 +222,7 @@ pub fn resolve_listen_address(address: &str) -> Result<SocketAddr, NodeError> {
 /// A node's client and peer listeners, bound before it starts.
 #[derive(Debug)]
 pub struct Ports {
-    listeners: Listeners,
+    pub(crate) listeners: Listeners,
     /// The bound client address.
     pub client: SocketAddr,
     /// The bound peer address.

@@ -17,6 +17,7 @@ pub mod mutant;
 mod name;
 pub mod peer;
 pub mod policy;
+pub mod provision;
 pub mod proxy;
 mod record;
 pub mod reply;

@@ -18,6 +18,8 @@ pub struct MemberRow<'a> {
     pub incarnation: Incarnation,
     /// Whether the member is a voter rather than a learner.
     pub is_voter: bool,
+    /// The member that this voter was promoted to replace, or 0. Not encoded for a learner.
+    pub replaces: NodeId,
     /// Peer address. If empty, each node uses its own configuration.
     pub peer_address: &'a str,
     /// Client address. If empty, each node uses its own configuration.
@@ -28,15 +30,27 @@ impl<'a> Row<'a> for MemberRow<'a> {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u16(self.node.0);
         out.put(&self.incarnation.0);
-        out.put_bool(self.is_voter);
+        if self.is_voter && self.replaces != NodeId(0) {
+            out.put_u8(2);
+            out.put_u16(self.replaces.0);
+        } else {
+            out.put_bool(self.is_voter);
+        }
         out.put_bytes(self.peer_address.as_bytes());
         out.put_bytes(self.client_address.as_bytes());
     }
     fn read(reader: &mut Reader<'a>) -> DecodeResult<MemberRow<'a>> {
+        let (node, incarnation) = (NodeId(reader.u16("node")?), Incarnation(reader.bytes16("incarnation")?));
+        let role = reader.u8("role")?;
+        let replaces = NodeId(if role == 2 { reader.u16("replaces")? } else { 0 });
+        if role > 1 && replaces == NodeId(0) {
+            return Err(DecodeError::Invalid("role"));
+        }
         Ok(MemberRow {
-            node: NodeId(reader.u16("node")?),
-            incarnation: Incarnation(reader.bytes16("incarnation")?),
-            is_voter: reader.bool("is_voter")?,
+            node,
+            incarnation,
+            is_voter: role != 0,
+            replaces,
             peer_address: reader.text(ADDRESS_BYTES_MAX, "peer_address")?,
             client_address: reader.text(ADDRESS_BYTES_MAX, "client_address")?,
         })
@@ -109,6 +123,8 @@ pub enum MemberChange<'a> {
     Promote {
         /// The learner.
         node: NodeId,
+        /// The member that it replaces, or 0. This only records the intent to remove that member.
+        replaces: NodeId,
     },
     /// Removes a member permanently.
     Remove {
@@ -131,7 +147,7 @@ impl<'a> MemberChange<'a> {
     pub fn node(&self) -> NodeId {
         match self {
             MemberChange::AddLearner { node, .. }
-            | MemberChange::Promote { node }
+            | MemberChange::Promote { node, .. }
             | MemberChange::Remove { node }
             | MemberChange::SetAddresses { node, .. } => *node,
         }
@@ -149,7 +165,8 @@ impl<'a> MemberChange<'a> {
                 out.put_bytes(peer_address.as_bytes());
                 out.put_bytes(client_address.as_bytes());
             }
-            MemberChange::Promote { .. } | MemberChange::Remove { .. } => {}
+            MemberChange::Promote { replaces, .. } => out.put_u16(replaces.0),
+            MemberChange::Remove { .. } => {}
         }
     }
 

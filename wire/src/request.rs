@@ -620,9 +620,10 @@ impl<'a> Request<'a> {
                 after: reader.text(NAME_BYTES_MAX, "after")?,
             }),
             Kind::AddLearner => Request::ChangeMembers(MemberChange::read_add_learner(reader)?),
-            Kind::Promote => {
-                Request::ChangeMembers(MemberChange::Promote { node: NodeId(reader.u16("node")?) })
-            }
+            Kind::Promote => Request::ChangeMembers(MemberChange::Promote {
+                node: NodeId(reader.u16("node")?),
+                replaces: NodeId(reader.u16("replaces")?),
+            }),
             Kind::Remove => {
                 Request::ChangeMembers(MemberChange::Remove { node: NodeId(reader.u16("node")?) })
             }

@@ -9,12 +9,15 @@ use std::time::Duration;
 use clap::Args;
 use lockstep_client::core::{MemberInfo, StatusInfo};
 use lockstep_client::{Credentials, Error};
+use lockstep_wire::provision::WAITING;
 use lockstep_wire::{CellId, NodeId};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
 use super::status::{self, StatusReplies};
 use super::{CONCURRENT_CELLS_MAX, Cluster, exit, format_cells, pluralize, print, print_stderr, query_cells};
+
+const WAITING_FOR_INIT: &str = "waiting for init";
 
 /// Check cluster health.
 ///
@@ -90,14 +93,11 @@ pub(super) struct Health {
 impl Health {
     /// Builds the result for a cluster in which no endpoint responded.
     fn unreachable(endpoints: &[String], last_error: &str) -> Health {
-        let text = format!("no response from {} ({last_error})", endpoints.join(", "));
-        let finding = Finding {
-            state: HealthState::Unavailable,
-            kind: "no response",
-            node: None,
-            cells: Vec::new(),
-            text,
+        let (kind, text) = match last_error.contains(WAITING) {
+            true => (WAITING_FOR_INIT, last_error.to_owned()),
+            false => ("no response", format!("no response from {} ({last_error})", endpoints.join(", "))),
         };
+        let finding = Finding { state: HealthState::Unavailable, kind, node: None, cells: Vec::new(), text };
         Health { cells: 0, findings: vec![finding] }
     }
 
@@ -278,6 +278,9 @@ impl CellFindings {
                  node with `lockstep members add HOST:PORT`",
             );
         }
+        if status::is_none_bootstrapped(members) && members.values().any(is_empty_node) {
+            return self.unavailable(WAITING_FOR_INIT, "some nodes have no data; rerun `lockstep init`");
+        }
         let kind = if status::is_none_bootstrapped(members) {
             "not bootstrapped"
         } else if status::unreachable_leader(members).is_some() {
@@ -358,6 +361,13 @@ impl CellFindings {
         }
         let Some(reply) = reply else {
             match is_reachable {
+                _ if members.get(address).is_some_and(is_empty_node) => {
+                    let text = format!(
+                        "node {node} has an empty data directory; if its data is lost, run `lockstep members \
+                         replace {node} {address}`"
+                    );
+                    self.degraded("member state lost", subject, text);
+                }
                 false => {
                     let text = format!(
                         "node {node} is not responding at {address} and is unreachable from the leader"
@@ -476,6 +486,10 @@ impl CellFindings {
             self.degraded("waiting to join", Some(status.node), text);
         }
     }
+}
+
+fn is_empty_node(reply: &Result<StatusInfo, Error>) -> bool {
+    reply.as_ref().is_err_and(|error| status::error_cause(error).contains(WAITING))
 }
 
 /// Finds a node's reply by id, regardless of the address queried.

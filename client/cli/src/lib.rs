@@ -19,6 +19,7 @@ mod credentials;
 mod get;
 mod health;
 mod history;
+mod init;
 #[cfg(test)]
 #[allow(unreachable_pub, reason = "shared with lockstep-local")]
 #[path = "../../../loadgen/local/src/latency.rs"]
@@ -120,6 +121,7 @@ pub enum Command {
     EndGrace(unblock::EndGraceArgs),
     Check(check::CheckArgs),
     Cert(cert::CertArgs),
+    Init(init::InitArgs),
     Status(status::StatusArgs),
     Health(health::HealthArgs),
     Members(members::MembersArgs),
@@ -149,6 +151,7 @@ impl Command {
     pub fn run(self) -> u8 {
         match self {
             Command::Cert(args) => cert::run(args),
+            Command::Init(args) => block_on(init::run(args)),
             Command::Members(args) => block_on(members::run(args)),
             Command::Namespace(args) => block_on(namespace::run(args)),
             Command::Policy(args) => block_on(policy::run(args)),

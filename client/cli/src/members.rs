@@ -3,6 +3,7 @@
 //! A change is applied cell by cell, through each leader, and is idempotent. Decisions rely only on the
 //! leader's view. The core's membership rules are checked for every cell before any cell is changed.
 
+mod empty;
 mod replace;
 mod show;
 mod wait;
@@ -51,7 +52,7 @@ enum Action {
 enum Change {
     /// Add a running node as a learner (non-voting member).
     Add {
-        /// Client address of the new node, which must be running with `join = true`.
+        /// Client address of the new node, which must be running with `join = true` or an empty directory.
         #[arg(value_name = "HOST:PORT", value_parser = super::parse_endpoint)]
         node: String,
     },
@@ -63,6 +64,9 @@ enum Change {
         /// Maximum time to wait for the learner to catch up.
         #[arg(long, default_value = "60s", value_parser = humantime::parse_duration, value_name = "DURATION")]
         wait: Duration,
+        /// Set by `replace`.
+        #[arg(skip)]
+        replaces: NodeId,
     },
     /// Remove a member permanently, transferring its leadership first.
     Remove {
@@ -154,6 +158,12 @@ struct AppliedChange {
 /// nothing changed.
 async fn apply_change(args: &MembersArgs, change: &Change) -> Result<Result<AppliedChange, String>, Error> {
     let mut cells = affected_cells(args, change).await?;
+    if let Change::Add { node: address } = change
+        && let Err(reason) =
+            empty::format(&args.cluster, address, &cells, |add| empty::add_error(&cells, add)).await?
+    {
+        return Ok(Err(reason));
+    }
     let request = match build_request(change, args, &cells).await? {
         Ok(request) => request,
         Err(reason) => return Ok(Err(reason)),
@@ -242,7 +252,9 @@ async fn build_request(
                 client_address: new.client_address,
             }
         }
-        Change::Promote { node, .. } => MembershipChange::Promote { node: NodeId(*node) },
+        Change::Promote { node, replaces, .. } => {
+            MembershipChange::Promote { node: NodeId(*node), replaces: *replaces }
+        }
         Change::Remove { node } => MembershipChange::Remove { node: NodeId(*node) },
         Change::Move { node, peer, client } => {
             let (peer_address, client_address) = (peer.clone(), client.clone());
@@ -310,6 +322,7 @@ fn to_membership(members: &MembersInfo) -> Membership {
         node: member.node,
         incarnation: member.incarnation,
         is_voter: member.is_voter,
+        replaces: member.replaces,
         peer_address: member.peer_address.clone(),
         client_address: member.client_address.clone(),
     };
@@ -631,7 +644,7 @@ fn describe_result(request: &MembershipChange, before: &CellView, is_partial: bo
                 ),
             }
         }
-        MembershipChange::Promote { node } => format!("node {node} is a voter"),
+        MembershipChange::Promote { node, .. } => format!("node {node} is a voter"),
         MembershipChange::Remove { node } if before.member(*node).is_none() && !members.is_changing => {
             format!("node {node} is not a member and its id is retired; nothing to do")
         }

@@ -49,6 +49,8 @@ pub enum MembershipChange {
     Promote {
         /// The learner.
         node: NodeId,
+        /// The member that it replaces, or 0. This only records the intent to remove that member.
+        replaces: NodeId,
     },
     /// Removes a member permanently.
     Remove {
@@ -78,7 +80,9 @@ impl MembershipChange {
                     client_address,
                 }
             }
-            MembershipChange::Promote { node } => MemberChange::Promote { node: *node },
+            MembershipChange::Promote { node, replaces } => {
+                MemberChange::Promote { node: *node, replaces: *replaces }
+            }
             MembershipChange::Remove { node } => MemberChange::Remove { node: *node },
             MembershipChange::SetAddresses { node, peer_address, client_address } => {
                 MemberChange::SetAddresses { node: *node, peer_address, client_address }

@@ -311,6 +311,8 @@ pub struct MemberDetailInfo {
     pub incarnation: Incarnation,
     /// `true` for a voter, `false` for a learner.
     pub is_voter: bool,
+    /// The member that this voter was promoted to replace, or 0.
+    pub replaces: NodeId,
     /// Address for peer connections.
     pub peer_address: String,
     /// Address for client connections.
@@ -544,6 +546,7 @@ impl From<reply::MemberProgress<'_>> for MemberDetailInfo {
             node: row.member.node,
             incarnation: row.member.incarnation,
             is_voter: row.member.is_voter,
+            replaces: row.member.replaces,
             peer_address: row.member.peer_address.to_owned(),
             client_address: row.member.client_address.to_owned(),
             is_reachable: row.is_reachable,

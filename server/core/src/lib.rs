@@ -8,6 +8,7 @@ mod effect;
 pub mod hello;
 mod input;
 mod members;
+pub mod provision;
 pub mod raft;
 mod round_robin;
 mod stats;

@@ -42,6 +42,8 @@ pub struct MemberInfo {
     pub incarnation: Incarnation,
     /// Whether it is a voter rather than a learner.
     pub is_voter: bool,
+    /// The member that this voter was promoted to replace, or 0.
+    pub replaces: NodeId,
     /// The peer address. If empty, each node uses its own configuration.
     pub peer_address: String,
     /// The client address. If empty, each node uses its own configuration.
@@ -63,6 +65,7 @@ impl MemberInfo {
             node: self.node,
             incarnation: self.incarnation,
             is_voter: self.is_voter,
+            replaces: self.replaces,
             peer_address: &self.peer_address,
             client_address: &self.client_address,
         }
@@ -231,6 +234,7 @@ impl Membership {
             node: member.node,
             incarnation: member.incarnation,
             is_voter: true,
+            replaces: NodeId(0),
             peer_address: String::new(),
             client_address: String::new(),
         };
@@ -245,6 +249,7 @@ impl Membership {
             node: row.node,
             incarnation: row.incarnation,
             is_voter: row.is_voter,
+            replaces: row.replaces,
             peer_address: row.peer_address.to_owned(),
             client_address: row.client_address.to_owned(),
         };
@@ -298,6 +303,12 @@ impl Membership {
         node <= self.node_max && self.get(node).is_none()
     }
 
+    /// Whether `new` may replace `old`. A voter may replace only the member that it was promoted for, because the
+    /// cell would otherwise just lose a member.
+    pub fn may_replace(&self, old: NodeId, new: NodeId) -> bool {
+        self.get(old).is_none() || self.get(new).is_none_or(|new| !new.is_voter || new.replaces == old)
+    }
+
     /// Returns the membership after `change`. Changes are idempotent, so requests can be retried.
     /// `configured` supplies the addresses of members that have none in the log.
     ///
@@ -331,6 +342,7 @@ impl Membership {
                     node,
                     incarnation: *incarnation,
                     is_voter: false,
+                    replaces: NodeId(0),
                     peer_address: (*peer_address).to_owned(),
                     client_address: (*client_address).to_owned(),
                 };
@@ -338,7 +350,12 @@ impl Membership {
                 next.members.insert(position, learner);
                 next.node_max = next.node_max.max(node);
             }
-            (MemberChange::Promote { .. }, Ok(position)) => next.members[position].is_voter = true,
+            // An existing voter never becomes a replacement.
+            (MemberChange::Promote { .. }, Ok(position)) if self.members[position].is_voter => {}
+            (MemberChange::Promote { replaces, .. }, Ok(position)) => {
+                next.members[position].is_voter = true;
+                next.members[position].replaces = *replaces;
+            }
             (MemberChange::Remove { .. }, Ok(position)) => {
                 next.members.remove(position);
                 if next.voters().next().is_none() {

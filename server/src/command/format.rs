@@ -9,13 +9,13 @@ use anyhow::Result;
 use clap::Args;
 use lockstep_cli::{CredentialArgs, block_on, parse_address, parse_endpoint, print, print_stderr};
 use lockstep_server::NodeError;
-use lockstep_server::format::{DEFAULT_CELLS, FormatOptions, choose_segment_bytes, format, random_cluster};
+use lockstep_server::format::{
+    DEFAULT_CELLS, DEFAULT_SEGMENT_BYTES, DEFAULT_SHARDS, FormatOptions, choose_segment_bytes, format,
+    random_cluster,
+};
 use lockstep_wire::{ClusterId, NodeId};
 
 use super::report_server_exit;
-
-const DEFAULT_SHARDS: u16 = 1;
-const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
 
 /// Initialize a node's data directory.
 ///

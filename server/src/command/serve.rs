@@ -7,7 +7,7 @@ use clap::Args;
 use lockstep_cli::print;
 use lockstep_server::node::check_host;
 use lockstep_server::{
-    IoMode, LockedDirectory, Node, NodeError, Ports, backup, config, control, proxy, resolve_listen_address,
+    IoMode, Node, NodeError, Ports, backup, config, control, proxy, resolve_listen_address, unattended,
 };
 use lockstep_tls::ServerTls;
 
@@ -20,6 +20,9 @@ pub(crate) struct ServeArgs {
     /// Configuration file (see docs/OPERATIONS.md)
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
+    /// This node's name in an `[unattended]` configuration (default: the host name)
+    #[arg(long, env = "LOCKSTEP_NODE_NAME", value_name = "NAME")]
+    name: Option<String>,
     /// Validate the configuration, data directory, ports and host, then exit without starting
     #[arg(long)]
     check: bool,
@@ -37,11 +40,14 @@ pub(crate) fn run(arguments: &ServeArgs) -> u8 {
 }
 
 fn serve(arguments: &ServeArgs) -> Result<()> {
-    let settings = config::load(&arguments.config)?;
+    let mut settings = config::load(&arguments.config, arguments.name.as_deref())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Ignore) })?;
+    let mut signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Ignore) })?;
     // Lock the directory first, so that starting a node twice is not reported as a port conflict.
-    let directory = LockedDirectory::open(&settings.node.data, settings.node.node)?;
+    let directory = match settings.unattended.clone() {
+        Some(unattended) if unattended::is_empty(&settings.node.data)? => Err(unattended),
+        _ => Ok(unattended::open(&mut settings)?),
+    };
     let ports =
         Ports::bind(resolve_listen_address(&settings.client)?, resolve_listen_address(&settings.peer)?)?;
     let http = match &settings.http {
@@ -54,9 +60,10 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         Some(table) => Some(proxy::bind(resolve_listen_address(&table.listen)?)?),
         None => None,
     };
-    let proxy_config = proxy::embedded(&settings)?;
-    let mut tls = settings.tls.map(ServerTls::load).transpose().map_err(NodeError::from)?;
-    if let (Some(tls), Some(own)) = (&mut tls, settings.node.nodes.iter().find(|it| it.node == node))
+    let mut proxy_config = proxy::embedded(&settings)?;
+    let mut tls = settings.tls.clone().map(ServerTls::load).transpose().map_err(NodeError::from)?;
+    let own = settings.node.nodes.iter().find(|it| it.node == node);
+    if let (Some(tls), Some(own)) = (&mut tls, own.or(settings.unattended.as_ref().map(|it| &it.own)))
         && !tls.require_host(&own.client)
     {
         tracing::warn!(
@@ -76,9 +83,14 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         ensure!(settings.is_insecure, NodeError::Insecure(address));
         tracing::warn!(%address, "listening without TLS because `insecure` is set");
     }
-    let backend = check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), directory.shards())?;
+    let shards = directory.as_ref().map_or_else(|empty| empty.shards, |directory| directory.shards());
+    let backend = check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), shards)?;
     if arguments.check {
         let data = settings.node.data.display();
+        if let Err(empty) = &directory {
+            print(&format!("node {} is ready to start, and will wait because {data} is empty", empty.name));
+            return Ok(());
+        }
         print(&format!(
             "node {node} is ready to start: client address {client}, peer address {peer}, data in \
              {data}\n\
@@ -86,7 +98,25 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         ));
         return Ok(());
     }
-    let has_tls = tls.is_some();
+    let directory = match directory {
+        Ok(directory) => directory,
+        Err(empty) => {
+            let is_formatted = runtime.block_on(async {
+                tokio::select! {
+                    result = unattended::wait(&settings, &empty, &ports, http.as_ref()) => result.map(|()| true),
+                    () = signals.stop_requested() => Ok(false),
+                }
+            })?;
+            if !is_formatted {
+                tracing::info!("stopped");
+                return Ok(());
+            }
+            let directory = unattended::open(&mut settings)?;
+            proxy_config = proxy::embedded(&settings)?;
+            directory
+        }
+    };
+    let (node, has_tls) = (settings.node.node, tls.is_some());
     let running = Node::start(settings.node, directory, ports, tls, backend)?;
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {

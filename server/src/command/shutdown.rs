@@ -32,6 +32,14 @@ impl Signals {
         let hang_up = signal(SignalKind::hangup()).context("cannot install SIGHUP handler")?;
         Ok(Signals { interrupt, terminate, hang_up, on_hang_up })
     }
+
+    /// Waits for SIGINT or SIGTERM.
+    pub(crate) async fn stop_requested(&mut self) {
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+        }
+    }
 }
 
 /// Waits for all nodes to exit, shutting them down gracefully on SIGINT or SIGTERM. Returns on the first

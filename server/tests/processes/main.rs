@@ -34,6 +34,7 @@ mod startup_errors;
 #[path = "../support/lib.rs"]
 mod support;
 mod tls;
+mod unattended;
 mod wal;
 mod watchers;
 mod watching;

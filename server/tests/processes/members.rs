@@ -4,8 +4,11 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use lockstep_client::Credentials;
+use lockstep_client::admin::change_members;
+use lockstep_client::core::MembershipChange;
 use lockstep_local::latency::latency_limit;
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, ClusterId, NodeId};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -301,6 +304,37 @@ fn moving_the_leader_transfers_leadership_first() {
     cluster.kill(leader);
 }
 
+/// Promotes node 4 in the first cell, as `members replace` does.
+fn promote_as_replacement(cluster: &Cluster, old: u16) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    wait_until("the node is promoted", WAIT_TIMEOUT, || {
+        let (leader, credentials) =
+            (cluster.nodes[cluster.leader(CELL)].client.to_string(), Credentials::default());
+        let change = MembershipChange::Promote { node: NodeId(4), replaces: NodeId(old) };
+        let cell = (ClusterId::default(), CELL);
+        runtime.block_on(change_members(&leader, cell, change, WAIT_TIMEOUT, &credentials)).ok()
+    });
+}
+
+#[test]
+fn replace_resumes_after_the_last_promotion() {
+    let mut cluster = Cluster::start(3);
+    let new = cluster.add_node("");
+    let [second, address] = [1, new].map(|at| cluster.nodes[at].client.to_string());
+    members_ok(&cluster, &["add", &address]);
+    promote_as_replacement(&cluster, 3);
+    (0..4).for_each(|at| drop(cluster.kill(at)));
+    cluster.start_all();
+    for (old, address) in [("3", &second), ("2", &address)] {
+        let (is_ok, _, err) = members(&cluster, &["replace", old, address]);
+        assert!(!is_ok && err.contains("is already a voter") && err.contains("nothing was changed"), "{err}");
+    }
+    cluster.await_caught_up(new, CELL);
+    assert_eq!(voters(&cluster, 0), [1, 2, 3, 4]);
+    members_ok(&cluster, &["replace", "3", &address]);
+    assert_eq!(voters(&cluster, 0), [1, 2, 4]);
+}
+
 #[test]
 fn replace_handles_leader_and_resumes_after_interruption() {
     let mut cluster = Cluster::format(3, layout(2, 2), "");
@@ -320,7 +354,7 @@ fn replace_handles_leader_and_resumes_after_interruption() {
     wait_until("the new node is added", WAIT_TIMEOUT, || {
         members(&cluster, &["add", &address, "--cell", "0"]).0.then_some(())
     });
-    members_ok(&cluster, &["promote", "4", "--cell", "0"]);
+    promote_as_replacement(&cluster, cluster.nodes[old].id);
     let out = members_ok(&cluster, &["replace", &old_id, &address]);
     assert!(out.starts_with(&format!("cells 0 and 1: node 4 replaced node {old_id}")), "{out}");
     let (_, stderr) = cluster.wait(old, WAIT_TIMEOUT);

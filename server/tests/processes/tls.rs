@@ -51,6 +51,8 @@ fn commands_and_joining_work_over_tls() {
          --segment-mib 1"
     );
     assert_output(run_with(cluster.tls_flags("admin"), &join), 70, "the new node's certificate");
+    cluster.cert("certs", "node other --host 127.0.0.9");
+    assert_output(run_with(cluster.tls_flags("other"), &join), 70, &format!("is not valid for {client}"));
     assert_output(run_with(cluster.tls_flags("node-3"), &join), 0, "wrote");
     let (config, odd) = (format!("{root}/3.toml"), format!("{root}/odd.toml"));
     fs::write(&odd, format!("admins = ['cert:admin']\n{}", read(config.as_ref()))).unwrap();

@@ -68,6 +68,7 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
             node: NodeId(*node),
             incarnation: Incarnation(parts.nonce),
             is_voter: index == 0 || parts.is_shared,
+            replaces: NodeId(u16::from(parts.is_shared)),
             peer_address: &parts.text,
             client_address: "",
         })
@@ -297,6 +298,7 @@ fn level_2_encoding_is_stable() {
                     node: NodeId(4),
                     incarnation: Incarnation([0xab; 16]),
                     is_voter: true,
+                    replaces: NodeId(0),
                     peer_address: "p",
                     client_address: "",
                 }]),

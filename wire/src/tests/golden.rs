@@ -229,7 +229,7 @@ fn requests() -> Vec<(&'static str, Message<'static>)> {
                 client_address: "127.0.0.1:7406",
             }),
         ),
-        ("promote", Request::ChangeMembers(MemberChange::Promote { node: NodeId(6) })),
+        ("promote", Request::ChangeMembers(MemberChange::Promote { node: NodeId(6), replaces: NodeId(3) })),
         ("remove", Request::ChangeMembers(MemberChange::Remove { node: NodeId(3) })),
         (
             "set-addresses",
@@ -522,6 +522,7 @@ fn read_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
                         node: NodeId(6),
                         incarnation: INCARNATION,
                         is_voter: false,
+                        replaces: NodeId(0),
                         peer_address: "127.0.0.1:7506",
                         client_address: "127.0.0.1:7406",
                     },

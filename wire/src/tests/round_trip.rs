@@ -260,7 +260,7 @@ fn member_change() -> impl Strategy<Value = MemberChange<'static>> {
                 client_address,
             }
         ),
-        node().prop_map(|node| MemberChange::Promote { node }),
+        (node(), node()).prop_map(|(node, replaces)| MemberChange::Promote { node, replaces }),
         node().prop_map(|node| MemberChange::Remove { node }),
         (node(), address(), address()).prop_map(|(node, peer_address, client_address)| {
             MemberChange::SetAddresses { node, peer_address, client_address }
@@ -270,8 +270,9 @@ fn member_change() -> impl Strategy<Value = MemberChange<'static>> {
 
 fn member_row() -> impl Strategy<Value = MemberRow<'static>> {
     let addresses = (text(ADDRESS_BYTES_MAX), text(ADDRESS_BYTES_MAX));
-    (node(), incarnation(), any::<bool>(), addresses).prop_map(
-        |(node, incarnation, is_voter, (peer_address, client_address))| MemberRow {
+    (node(), incarnation(), any::<bool>(), 0..3_u16, addresses).prop_map(
+        |(node, incarnation, is_voter, replaces, (peer_address, client_address))| MemberRow {
+            replaces: NodeId(if is_voter { replaces } else { 0 }),
             node,
             incarnation,
             is_voter,

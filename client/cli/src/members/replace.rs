@@ -3,7 +3,6 @@
 //! All steps are validated before the first change, and each leaves a reachable quorum. Steps are idempotent,
 //! so a second run resumes an interrupted one.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -16,13 +15,13 @@ use serde_json::json;
 use super::super::{exit, format_cells, print, print_stderr, select_cells};
 use super::wait::{self, Goal};
 use super::{
-    CellView, Change, MembersArgs, abort, affected_cells, apply_change, build_request, id_gap_error,
+    CellView, Change, MembersArgs, abort, affected_cells, apply_change, build_request, empty, id_gap_error,
     to_membership,
 };
 
 /// Replace a member with a new node in all cells.
 ///
-/// The new node must be running and waiting to join. It is added as a learner and promoted once it catches
+/// The new node must be waiting to join, or have an empty directory. It is added as a learner and promoted once it catches
 /// up. The old node then transfers any leadership and is permanently removed. If interrupted, rerun the
 /// command to resume.
 #[derive(Args, Debug)]
@@ -73,19 +72,24 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
     args.cluster.discover_unique(None).await?;
     let add = Change::Add { node: options.new.clone() };
     let cells = affected_cells(&args, &add).await?;
+    let old = NodeId(options.old);
+    let validate = |request: &MembershipChange| {
+        id_gap_error(&cells, |_| true, request)
+            .or_else(|| validation_error(&cells, old, request, &order(&cells, old, request)))
+    };
+    if let Err(reason) = empty::format(&args.cluster, &options.new, &cells, validate).await? {
+        return Ok(abort(&reason));
+    }
     let request = match build_request(&add, &args, &cells).await? {
         Ok(request) => request,
         Err(reason) => return Ok(abort(&reason)),
     };
-    let (old, new) = (NodeId(options.old), node_of(&request));
-    let steps = order(&cells, old, &request);
-    let error =
-        id_gap_error(&cells, |_| true, &request).or_else(|| validation_error(&cells, old, &request, &steps));
-    if let Some(reason) = error {
+    if let Some(reason) = validate(&request) {
         return Ok(abort(&reason));
     }
+    let (new, steps) = (node_of(&request), order(&cells, old, &request));
     let all = select_cells(args.cluster.cells, None)?;
-    let result = run_steps(&mut args, options, steps, new, &cells).await;
+    let result = run_steps(&args, options, steps, new, &cells).await;
     if !matches!(result, Ok(Ok(()))) {
         print_stderr("replacement incomplete; rerun the same command to resume");
     }
@@ -113,25 +117,9 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
     Ok(0)
 }
 
-/// Expands the steps into changes to one cell, or to all cells (`None`).
-///
-/// A promotion and the removal that follows it are completed cell by cell. Until the end, some cell therefore
-/// shows that a replacement is in progress: see [`is_resumable`].
-fn schedule(steps: [Step; 3], cells: &[CellView], old: NodeId) -> Vec<(Step, Option<u16>)> {
-    if steps != DEFAULT_ORDER {
-        return steps.map(|step| (step, None)).to_vec();
-    }
-    let mut changes = vec![(Step::Add, None)];
-    for view in cells {
-        changes.push((Step::Promote, Some(view.cell.0)));
-        changes.extend((old <= view.members.node_max).then_some((Step::Remove, Some(view.cell.0))));
-    }
-    changes
-}
-
 /// Runs the steps and reports progress. The inner error explains why a step could not run.
 async fn run_steps(
-    args: &mut MembersArgs,
+    args: &MembersArgs,
     options: &ReplaceArgs,
     steps: [Step; 3],
     new: NodeId,
@@ -139,16 +127,18 @@ async fn run_steps(
 ) -> Result<Result<(), String>, Error> {
     let all: Vec<CellId> = cells.iter().map(|view| view.cell).collect();
     let (old, deadline) = (options.old, Instant::now() + options.wait);
-    for (step, cell) in schedule(steps, cells, NodeId(old)) {
+    for step in steps {
         let wait = deadline.saturating_duration_since(Instant::now()).max(args.cluster.timeout);
         let (change, progress) = match step {
             Step::Add => {
                 (Change::Add { node: options.new.clone() }, format!("node {new} added; catching up"))
             }
-            Step::Promote => (Change::Promote { node: new.0, wait }, format!("node {new} promoted to voter")),
+            Step::Promote => (
+                Change::Promote { node: new.0, wait, replaces: NodeId(old) },
+                format!("node {new} promoted to voter"),
+            ),
             Step::Remove => (Change::Remove { node: old }, format!("node {old} removed")),
         };
-        args.cell = cell;
         // Apply even a step that looks complete: it may not be committed yet.
         let before = match apply_change(args, &change).await? {
             Ok(applied) => applied.done,
@@ -171,7 +161,7 @@ async fn run_steps(
 
 fn node_of(request: &MembershipChange) -> NodeId {
     let (MembershipChange::AddLearner { node, .. }
-    | MembershipChange::Promote { node }
+    | MembershipChange::Promote { node, .. }
     | MembershipChange::Remove { node }
     | MembershipChange::SetAddresses { node, .. }) = request;
     *node
@@ -200,13 +190,12 @@ fn validation_error(
     if old == new {
         return Some(format!("that address belongs to node {old} itself; pass the address of the new node"));
     }
-    let nodes: BTreeSet<NodeId> = cells.iter().map(|view| view.members.node_max).collect();
-    if nodes.iter().all(|highest| *highest < old) {
+    if cells.iter().all(|view| view.members.node_max < old) {
         return Some(format!("node {old} was never a member; see `lockstep members`"));
     }
-    if cells.iter().any(|view| view.is_voter(new)) && !is_resumable(cells, old, new) {
+    if !cells.iter().all(|view| to_membership(&view.members).may_replace(old, new)) {
         return Some(format!(
-            "node {new} is already a voter and does not appear to be replacing node {old}; pass the \
+            "node {new} is already a voter and is not replacing node {old}; pass the \
              address of a new node. If it was added for that purpose, finish with \
              `lockstep members promote {new}` and `lockstep members remove {old}`"
         ));
@@ -215,27 +204,6 @@ fn validation_error(
         let error = dry_run(view, old, add, steps).err()?;
         Some(format!("cell {}: {error}", view.cell))
     })
-}
-
-/// Returns whether the cells look like an interrupted or completed replacement of `old` by the voter `new`.
-///
-/// Between the promotion and the removal, a single-cell cluster shows no sign of a replacement. Removal is
-/// permanent, so the operator must then request it explicitly.
-fn is_resumable(cells: &[CellView], old: NodeId, new: NodeId) -> bool {
-    let is_newest = old < new && cells.iter().all(|view| view.members.node_max <= new);
-    let others = |view: &CellView| -> BTreeSet<(NodeId, bool)> {
-        let others = view.members.members.iter().filter(|it| it.node != old && it.node != new);
-        others.map(|it| (it.node, it.is_voter)).collect()
-    };
-    let Some((last, earlier)) = cells.split_last() else { return false };
-    // No other learner is pending, and all cells end with the same voters.
-    let is_only_change = others(last).iter().all(|(_, is_voter)| *is_voter)
-        && earlier.iter().all(|view| others(view) == others(last));
-    // The last promotion follows the removal from all earlier cells.
-    let is_removed = |view: &CellView| old <= view.members.node_max && view.member(old).is_none();
-    let is_on_schedule = cells.iter().any(|view| !view.is_voter(new))
-        || (earlier.iter().all(is_removed) && cells.iter().any(is_removed));
-    is_newest && is_only_change && is_on_schedule
 }
 
 /// Simulates all steps. The new node counts as reachable: it just responded, and promotion waits for it.
@@ -250,7 +218,7 @@ fn dry_run(
     for step in steps {
         let request = match step {
             Step::Add => add.clone(),
-            Step::Promote => MembershipChange::Promote { node: new },
+            Step::Promote => MembershipChange::Promote { node: new, replaces: old },
             // Skip cells that never had the old node.
             Step::Remove if old > view.members.node_max => continue,
             Step::Remove => MembershipChange::Remove { node: old },
@@ -328,20 +296,21 @@ mod tests {
 
     #[test]
     fn rerun_is_valid_after_every_change() {
-        for (voters, cells) in [(3, 2), (4, 2), (5, 8), (6, 8)] {
-            let (mut cells, new) = (cluster(voters, cells), voters + 1);
-            for (step, only) in schedule(DEFAULT_ORDER, &cells, THREE) {
-                for index in
-                    (0..cells.len()).filter(|index| only.is_none_or(|only| usize::from(only) == *index))
-                {
+        for (voters, cells) in [(1, 1), (3, 1), (3, 2), (4, 2), (5, 8), (6, 8)] {
+            let (mut cells, old, new) = (cluster(voters, cells), NodeId(1), voters + 1);
+            for step in DEFAULT_ORDER {
+                for index in 0..cells.len() {
                     let MembersInfo { members, node_max, .. } = &mut cells[index].members;
                     *node_max = NodeId(new);
                     match step {
                         Step::Add => members.push(member(new, false, true, 90)),
-                        Step::Promote => members.last_mut().unwrap().is_voter = true,
-                        Step::Remove => members.retain(|member| member.node != THREE),
+                        Step::Promote => {
+                            let new = members.last_mut().unwrap();
+                            (new.is_voter, new.replaces) = (true, old);
+                        }
+                        Step::Remove => members.retain(|member| member.node != old),
                     }
-                    let error = validation_error(&cells, THREE, &add(new, new), &DEFAULT_ORDER);
+                    let error = validation_error(&cells, old, &add(new, new), &DEFAULT_ORDER);
                     assert_eq!(error, None, "{voters} voters, after {step:?} in cell {index}");
                 }
             }
@@ -360,16 +329,12 @@ mod tests {
 
     #[test]
     fn partial_removal_is_not_mistaken_for_a_replacement() {
-        for removed in 1..=8 {
+        for removed in 1..8 {
             let mut cells = cluster(5, 8);
             cells[..removed].iter_mut().for_each(|view| view.members.members.retain(|it| it.node != THREE));
-            let is_accepted = |cells: &[CellView], new| {
-                validation_error(cells, THREE, &add(new, new), &DEFAULT_ORDER).is_none()
-            };
-            assert!(!is_accepted(&cells, 2) && !is_accepted(&cells, 4), "not the newest node");
-            assert_eq!(is_accepted(&cells, 5), removed >= 7);
-            cells.iter_mut().for_each(|view| view.members.members[1].is_voter = false);
-            assert!(!is_accepted(&cells, 5), "another learner is pending");
+            for new in [2, 4, 5] {
+                assert!(validation_error(&cells, THREE, &add(new, new), &DEFAULT_ORDER).is_some());
+            }
         }
     }
 

@@ -10,6 +10,7 @@ pub(super) fn member(node: u16, is_voter: bool, is_reachable: bool, matched: u64
         node: NodeId(node),
         incarnation: Incarnation([7; 16]),
         is_voter,
+        replaces: NodeId(0),
         peer_address: format!("10.0.0.{node}:7500"),
         client_address: format!("10.0.0.{node}:7400"),
         is_reachable,

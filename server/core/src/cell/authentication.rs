@@ -83,6 +83,21 @@ impl FromStr for NodeAdmin {
     }
 }
 
+impl NodeAdmin {
+    /// Whether a connection has this admin's credentials. A token takes precedence over a certificate.
+    pub(crate) fn is_caller(&self, transport: &Transport, token: &[u8]) -> bool {
+        match &transport.certificate {
+            Some(CertificateIdentity { role: CertificateRole::Proxy, .. }) => false,
+            _ if !token.is_empty() => {
+                (transport.is_encrypted || !is_remote(transport))
+                    && self.0.credential == Credential::Token(TokenHash::of(token))
+            }
+            Some(CertificateIdentity { name, .. }) => self.0.name.strip_prefix("cert:") == Some(name),
+            None => false,
+        }
+    }
+}
+
 /// The source of a caller's permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Authority {

@@ -68,6 +68,7 @@ impl Cell {
                     node,
                     incarnation: member.incarnation,
                     is_voter: member.is_voter,
+                    replaces: member.replaces,
                     peer_address: self.peer_address(node),
                     client_address: self.client_address(node),
                 },
@@ -140,7 +141,8 @@ pub(super) fn describe_change(change: &MemberChange<'_>) -> String {
         MemberChange::AddLearner { node, client_address, .. } => {
             format!("add node {node} as a learner at {client_address}")
         }
-        MemberChange::Promote { node } => format!("promote node {node} to voter"),
+        MemberChange::Promote { node, replaces: NodeId(0) } => format!("promote node {node} to voter"),
+        MemberChange::Promote { node, replaces } => format!("promote node {node} to replace node {replaces}"),
         MemberChange::Remove { node } => format!("remove node {node} permanently"),
         MemberChange::SetAddresses { node, peer_address, client_address } => {
             format!("set node {node} to client address {client_address} and peer address {peer_address}")

@@ -104,7 +104,7 @@ fn change_must_keep_a_voter_and_a_reachable_majority() {
 fn changes_are_idempotent() {
     let list = bootstrap(&[1, 2, 3]).after(&learner(4)).unwrap();
     assert_eq!(list.after(&learner(4)).as_ref(), Ok(&list));
-    let promote = MemberChange::Promote { node: NodeId(4) };
+    let promote = MemberChange::Promote { node: NodeId(4), replaces: NodeId(0) };
     let promoted = list.after(&promote).unwrap();
     assert_eq!(promoted.after(&promote).as_ref(), Ok(&promoted));
     assert_eq!(promoted.after(&learner(4)).as_ref(), Ok(&promoted), "a late retry must not demote the voter");
@@ -120,9 +120,31 @@ fn changes_are_idempotent() {
 }
 
 #[test]
+fn voter_replaces_only_the_member_that_it_was_promoted_for() {
+    let [two, three, four] = [2, 3, 4].map(NodeId);
+    let promote = |node, replaces| MemberChange::Promote { node, replaces };
+    let initial = bootstrap(&[1, 2, 3]);
+    let added = initial.after(&learner(4)).unwrap();
+    let promoted = added.after(&promote(four, three)).unwrap();
+    let removed = promoted.after(&MemberChange::Remove { node: three }).unwrap();
+    for list in [&initial, &added, &promoted, &removed] {
+        assert!(list.may_replace(three, four));
+        assert_eq!(&list.with_rows(Membership::from_wire), list);
+    }
+    assert!(
+        !promoted.may_replace(three, two)
+            && !promoted.may_replace(two, four)
+            && !removed.may_replace(two, four)
+    );
+    assert!(!added.after(&promote(four, NodeId(0))).unwrap().may_replace(three, four));
+    assert_eq!(promoted.after(&promote(two, three)).as_ref(), Ok(&promoted));
+    assert_eq!(promoted.after(&promote(four, two)).as_ref(), Ok(&promoted));
+}
+
+#[test]
 fn invalid_changes_are_rejected() {
     let list = bootstrap(&[1, 2, 3]);
-    let unknown = MemberChange::Promote { node: NodeId(9) };
+    let unknown = MemberChange::Promote { node: NodeId(9), replaces: NodeId(0) };
     assert_eq!(list.after(&unknown), Err(MembershipError::NotMember(NodeId(9))));
     assert_eq!(list.after(&learner(0)), Err(MembershipError::ZeroId));
     let no_address = set_addresses(1, "", "x");

@@ -110,7 +110,7 @@ impl Raft {
     ) -> Result<(), MembershipError> {
         match change {
             MemberChange::AddLearner { .. } | MemberChange::SetAddresses { .. } => return Ok(()),
-            MemberChange::Promote { node } => {
+            MemberChange::Promote { node, .. } => {
                 let progress = self.find_peer(*node).filter(|peer_index| self.is_active(*peer_index));
                 let progress = progress.map(|peer_index| &self.peers[peer_index].progress);
                 let Some(progress) = progress.filter(|_| self.is_reachable(*node, now)) else {

@@ -61,7 +61,8 @@ impl Change {
                 peer_address: address,
                 client_address: address,
             },
-            Change::Promote(node) => MemberChange::Promote { node: *node },
+            // Covers both encodings of a voter in entries and snapshots.
+            Change::Promote(node) => MemberChange::Promote { node: *node, replaces: NodeId(node.0 % 2) },
             Change::Remove(node) => MemberChange::Remove { node: *node },
             Change::Move { node, address } => {
                 MemberChange::SetAddresses { node: *node, peer_address: address, client_address: address }

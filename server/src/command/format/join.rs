@@ -189,6 +189,7 @@ mod tests {
             node: NodeId(node),
             incarnation: Incarnation([7; 16]),
             is_voter: true,
+            replaces: NodeId(0),
             peer_address: format!("10.0.0.{node}:7500"),
             client_address: format!("10.0.0.{node}:7400"),
             is_reachable: true,
@@ -259,7 +260,7 @@ mod tests {
         let data = "/var/lib/a \"b\" \\c";
         std::fs::write(&file, configuration(data, NodeId(4), &new_node, &others(&[cell()], &new_node), ""))
             .unwrap();
-        let loaded = config::load(&file).expect("configuration is valid");
+        let loaded = config::load(&file, None).expect("configuration is valid");
         assert!(loaded.node.is_joining);
         assert_eq!((loaded.node.node, loaded.node.data.as_path()), (NodeId(4), Path::new(data)));
         assert_eq!([loaded.client.to_string(), loaded.peer.to_string()], [client.clone(), peer.clone()]);

@@ -38,7 +38,7 @@ fn impostor_before_commit_does_not_exclude_member() {
     cluster.run_for(Span::from_ms(5_000));
     assert!(!cluster.raft(restarted.0).is_membership_changing());
     assert!(cluster.raft(restarted.0).accepts(node), "the handshake was repeated");
-    commit_change(&mut cluster, &MemberChange::Promote { node });
+    commit_change(&mut cluster, &MemberChange::Promote { node, replaces: NodeId(0) });
     let leader = cluster.serving_leader().unwrap();
     cluster.step(leader, |raft, now, fx| assert!(raft.transfer(restarted, now, fx)));
     cluster

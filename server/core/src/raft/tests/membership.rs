@@ -60,7 +60,7 @@ fn a_learner_catches_up_and_counts_only_once_it_is_promoted() {
     assert_eq!(cluster.raft(learner.0).role_name(), "learner");
     assert_eq!(cluster.raft(learner.0).last_index(), cluster.raft(leader.0).last_index());
     assert_eq!(cluster.raft(leader.0).majority(), 2);
-    commit_change(&mut cluster, &MemberChange::Promote { node: learner });
+    commit_change(&mut cluster, &MemberChange::Promote { node: learner, replaces: NodeId(0) });
     assert_eq!(voters(&cluster, leader), [1, 2, 3, 4]);
     assert_eq!(voters(&cluster, learner), [1, 2, 3, 4]);
     assert_eq!(cluster.raft(learner.0).role_name(), "follower");
@@ -96,7 +96,7 @@ fn a_dead_node_is_replaced_by_one_with_a_new_id() {
     cluster.crash(dead);
     cluster.run_for(Span::from_ms(100));
     let new = add(&mut cluster);
-    commit_change(&mut cluster, &MemberChange::Promote { node: new });
+    commit_change(&mut cluster, &MemberChange::Promote { node: new, replaces: NodeId(0) });
     commit_change(&mut cluster, &MemberChange::Remove { node: dead });
     // The cell tolerates one failure again.
     cluster.crash(left);
@@ -181,7 +181,7 @@ fn change_that_loses_quorum_is_rejected() {
     let request = learner(&mut cluster, node);
     commit_change(&mut cluster, &request);
     assert_eq!(
-        change(&mut cluster, &MemberChange::Promote { node }),
+        change(&mut cluster, &MemberChange::Promote { node, replaces: NodeId(0) }),
         Err(MembershipError::Unreachable(node))
     );
     assert_eq!(change(&mut cluster, &request), Ok(None), "a retry is a no-op");
@@ -205,7 +205,10 @@ fn stalled_member_is_not_relied_on_but_can_be_removed() {
         let error = MembershipError::NoMajority { reachable: 1, voters: 2 };
         assert_eq!(change(&mut cluster, &MemberChange::Remove { node }), Err(error));
     }
-    assert_eq!(change(&mut cluster, &MemberChange::Promote { node }), Err(MembershipError::Stalled(node)));
+    assert_eq!(
+        change(&mut cluster, &MemberChange::Promote { node, replaces: NodeId(0) }),
+        Err(MembershipError::Stalled(node))
+    );
     assert_eq!(cluster.step(leader, |raft, now, fx| raft.transfer(stalled, now, fx)), Some(false));
     commit_change(&mut cluster, &MemberChange::Remove { node: stalled });
 }
@@ -338,7 +341,7 @@ fn uncommitted_incarnation_does_not_exclude_another() {
     });
     let request = learner(&mut cluster, node);
     commit_change(&mut cluster, &request);
-    commit_change(&mut cluster, &MemberChange::Promote { node });
+    commit_change(&mut cluster, &MemberChange::Promote { node, replaces: NodeId(0) });
     let leader = cluster.serving_leader().unwrap();
     cluster.step(leader, |raft, now, fx| assert!(raft.transfer(node, now, fx)));
     cluster.run_until(SECOND, "no leadership transfer", |cluster| cluster.serving_leader() == Some(node));
@@ -383,7 +386,7 @@ fn incarnation_is_enforced_once_committed_or_promoted() {
     };
     let node = add(&mut cluster);
     assert_eq!(conflict_after_restart(&mut cluster, node), None);
-    commit_change(&mut cluster, &MemberChange::Promote { node });
+    commit_change(&mut cluster, &MemberChange::Promote { node, replaces: NodeId(0) });
     assert_eq!(conflict_after_restart(&mut cluster, node), Some(PeerRejection::IncarnationMismatch));
 }
 
@@ -420,7 +423,7 @@ fn stale_member_follows_unknown_leader() {
     let offline = cluster.nodes().into_iter().find(|node| *node != leader).unwrap();
     cluster.crash(offline);
     let new = add(&mut cluster);
-    commit_change(&mut cluster, &MemberChange::Promote { node: new });
+    commit_change(&mut cluster, &MemberChange::Promote { node: new, replaces: NodeId(0) });
     cluster.step(leader, |raft, now, fx| assert!(raft.transfer(new, now, fx)));
     cluster.run_until(SECOND, "no leadership transfer", |cluster| cluster.serving_leader() == Some(new));
     cluster.start(offline);
@@ -434,7 +437,7 @@ fn stale_member_follows_unknown_leader() {
 fn a_node_knows_the_members_after_a_restart() {
     let mut cluster = Cluster::serving(3, 9);
     let new = add(&mut cluster);
-    commit_change(&mut cluster, &MemberChange::Promote { node: new });
+    commit_change(&mut cluster, &MemberChange::Promote { node: new, replaces: NodeId(0) });
     for node in cluster.nodes() {
         cluster.crash(node);
     }
@@ -551,7 +554,7 @@ fn node_started_before_bootstrap_can_join() {
     let request = learner(&mut cluster, early);
     commit_change(&mut cluster, &request);
     assert_eq!(cluster.raft(early.0).role_name(), "learner");
-    commit_change(&mut cluster, &MemberChange::Promote { node: early });
+    commit_change(&mut cluster, &MemberChange::Promote { node: early, replaces: NodeId(0) });
 }
 
 #[test]
@@ -571,7 +574,7 @@ fn idle_guests_do_not_block_joining() {
         }
     }
     let new = add(&mut cluster);
-    commit_change(&mut cluster, &MemberChange::Promote { node: new });
+    commit_change(&mut cluster, &MemberChange::Promote { node: new, replaces: NodeId(0) });
     assert_eq!(voters(&cluster, new), [1, 2, 3, 4]);
 }
 
@@ -584,7 +587,7 @@ fn learner_without_progress_is_not_promoted() {
     cluster.cut.insert((node, leader));
     let request = learner(&mut cluster, node);
     commit_change(&mut cluster, &request);
-    let promotion = MemberChange::Promote { node };
+    let promotion = MemberChange::Promote { node, replaces: NodeId(0) };
     assert_eq!(change(&mut cluster, &promotion), Err(MembershipError::Unreachable(node)));
     // The learner responds to heartbeats but has acknowledged no entries.
     let heartbeat = Heartbeat {

@@ -16,6 +16,7 @@ fn config(voters: &[u16], learners: &[u16]) -> Vec<u8> {
         node: NodeId(node),
         incarnation: incarnation(node),
         is_voter,
+        replaces: NodeId(0),
         peer_address: "",
         client_address: "",
     };
@@ -176,7 +177,7 @@ fn skipped_node_may_exit_once_config_commits() {
 #[test]
 fn acknowledged_change_must_commit_and_reach_later_leaders() {
     let mut oracle = bootstrapped();
-    let promote = MemberChange::Promote { node: NodeId(4) };
+    let promote = MemberChange::Promote { node: NodeId(4), replaces: NodeId(0) };
     assert_eq!(rule(oracle.on_change_acknowledged(&promote, 1, Term(1))), Some(KEPT));
     commit(&mut oracle, 1, &config(&[1, 2, 3], &[4])).unwrap();
     commit(&mut oracle, 2, &config(&[1, 2, 3, 4], &[])).unwrap();

@@ -124,7 +124,7 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
                 client_address,
             }),
         ),
-        ("C", Request::ChangeMembers(MemberChange::Promote { node })),
+        ("C", Request::ChangeMembers(MemberChange::Promote { node, replaces: NodeId(0) })),
         ("C", Request::ChangeMembers(MemberChange::Remove { node })),
         ("C", Request::ChangeMembers(MemberChange::SetAddresses { node, peer_address, client_address })),
         ("C", Request::TransferLeader { to: node }),

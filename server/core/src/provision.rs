@@ -1,0 +1,183 @@
+//! The rules for formatting empty nodes over the network (`docs/design/membership.md`).
+//!
+//! An empty node has no cluster id and no node id, so it takes no part in Raft. Invariants:
+//!
+//! - Only an administrator's request gives it those ids.
+//! - It gets an initial member's id only if no initial member has bootstrapped.
+//! - A new cluster id goes to the first member alone, and the others copy it from a running node. Concurrent
+//!   runs of `lockstep init` therefore agree.
+
+use std::collections::BTreeSet;
+
+use lockstep_wire::provision::{Assignment, EmptyNode};
+use lockstep_wire::transport::{CertificateRole, Transport};
+use lockstep_wire::{ClusterId, NodeId, Status};
+
+use crate::NodeAdmin;
+
+/// The status and detail with which to reject a request.
+pub type Rejection = (Status, &'static str);
+
+/// Checks that a caller may provision an empty node.
+///
+/// The node cannot know whether its cluster has a policy. It is therefore open only if it has neither TLS nor
+/// `admins`.
+///
+/// # Errors
+///
+/// Fails unless the caller is a node or one of `admins`, or the node is open.
+pub fn authorize(admins: &[NodeAdmin], transport: &Transport, token: &[u8]) -> Result<(), Rejection> {
+    let is_open = admins.is_empty() && !transport.is_encrypted;
+    let is_node = transport.certificate.as_ref().is_some_and(|it| it.role == CertificateRole::Node);
+    if is_open || is_node || admins.iter().any(|admin| admin.is_caller(transport, token)) {
+        return Ok(());
+    }
+    Err((
+        Status::Denied,
+        "an empty node accepts only the `admins` in its configuration, or a node certificate",
+    ))
+}
+
+/// Checks an assignment against the node that received it.
+///
+/// # Errors
+///
+/// Fails if the assignment was meant for an earlier process, or its ids are invalid.
+pub fn validate(node: &EmptyNode<'_>, assignment: &Assignment<'_>) -> Result<(), Rejection> {
+    if assignment.nonce != node.nonce {
+        return Err((Status::Conflict, "the node has restarted since it was queried"));
+    }
+    let is_id_valid = match assignment.contacts.iter().map(|contact| contact.node).max() {
+        Some(highest) => assignment.node > highest,
+        None => assignment.node == node.own.node && assignment.node != NodeId(0),
+    };
+    if !is_id_valid || assignment.cluster == ClusterId::default() {
+        return Err((Status::Invalid, "the node id or the cluster id is invalid for this node"));
+    }
+    Ok(())
+}
+
+/// What `lockstep init` has observed of an initial member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberState {
+    /// It did not respond.
+    Unknown,
+    /// Its data directory is empty.
+    Empty,
+    /// It is formatted and waits for the other initial members.
+    Formatted(ClusterId),
+    /// It belongs to a cluster that may have granted locks.
+    Bootstrapped(ClusterId),
+}
+
+/// The next action of `lockstep init`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InitStep {
+    /// Observe the members again.
+    Wait,
+    /// Format the first member with a new cluster id.
+    Create,
+    /// Format the empty members with this cluster id.
+    Extend(ClusterId),
+    /// The cluster is initialized. An empty member has lost its data, and needs a new node id.
+    Done(ClusterId),
+    /// The members belong to different clusters.
+    Conflict,
+}
+
+/// Decides the next action from the states of all initial members. The empty ones must have been observed first,
+/// so that a bootstrap cannot hide between two observations.
+pub fn init_step(members: &[MemberState]) -> InitStep {
+    let (mut clusters, mut is_bootstrapped) = (BTreeSet::new(), false);
+    for member in members {
+        if let MemberState::Formatted(cluster) | MemberState::Bootstrapped(cluster) = member {
+            clusters.insert(cluster.0);
+            is_bootstrapped |= matches!(member, MemberState::Bootstrapped(_));
+        }
+    }
+    match clusters.first().copied().map(ClusterId) {
+        _ if clusters.len() > 1 => InitStep::Conflict,
+        Some(cluster) if is_bootstrapped => InitStep::Done(cluster),
+        // The silent member may be the only one that remembers the cluster.
+        _ if members.contains(&MemberState::Unknown) => InitStep::Wait,
+        Some(cluster) => InitStep::Extend(cluster),
+        None => InitStep::Create,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_wire::Rows;
+    use lockstep_wire::policy::TokenHash;
+    use lockstep_wire::provision::Contact;
+    use lockstep_wire::transport::CertificateIdentity;
+
+    use super::MemberState::{Bootstrapped, Empty, Formatted, Unknown};
+    use super::*;
+
+    const A: ClusterId = ClusterId([1; 16]);
+    const B: ClusterId = ClusterId([2; 16]);
+
+    #[test]
+    fn init_formats_only_if_every_member_is_known_to_be_new() {
+        for (members, step) in [
+            ([Empty, Empty, Empty], InitStep::Create),
+            ([Empty, Empty, Unknown], InitStep::Wait),
+            ([Formatted(A), Empty, Unknown], InitStep::Wait),
+            ([Formatted(A), Empty, Empty], InitStep::Extend(A)),
+            ([Empty, Formatted(A), Empty], InitStep::Extend(A)),
+            ([Empty, Empty, Bootstrapped(A)], InitStep::Done(A)),
+            ([Formatted(A), Unknown, Bootstrapped(A)], InitStep::Done(A)),
+            ([Formatted(A), Formatted(B), Empty], InitStep::Conflict),
+            ([Formatted(A), Bootstrapped(B), Empty], InitStep::Conflict),
+        ] {
+            assert_eq!(init_step(&members), step, "{members:?}");
+        }
+    }
+
+    #[test]
+    fn assignment_needs_the_nonce_and_a_valid_id() {
+        let contact = |node| Contact { node: NodeId(node), peer_address: "p", client_address: "c" };
+        let check = |own, nonce, cluster, node, contacts: &[Contact<'_>]| {
+            let empty =
+                EmptyNode { nonce: 9, own: contact(own), cells: 1, shards: 1, members: Rows::Slice(&[]) };
+            let assignment =
+                Assignment { nonce, cluster, node: NodeId(node), contacts: Rows::Slice(contacts) };
+            validate(&empty, &assignment).map_err(|(status, _)| status)
+        };
+        assert_eq!(check(2, 9, A, 2, &[]), Ok(()));
+        assert_eq!(check(2, 9, A, 4, &[contact(1), contact(3)]), Ok(()));
+        assert_eq!(check(2, 8, A, 2, &[]), Err(Status::Conflict));
+        assert_eq!(check(2, 9, A, 2, &[contact(1), contact(3)]), Err(Status::Invalid));
+        assert_eq!(check(2, 9, A, 1, &[]), Err(Status::Invalid));
+        assert_eq!(check(0, 9, A, 0, &[]), Err(Status::Invalid));
+        assert_eq!(check(2, 9, ClusterId::default(), 2, &[]), Err(Status::Invalid));
+    }
+
+    #[test]
+    fn secured_node_requires_an_administrator() {
+        let tls = |role, name: &str| Transport {
+            is_encrypted: true,
+            remote: None,
+            certificate: Some(CertificateIdentity { role, name: name.to_owned() }),
+        };
+        let admins = ["cert:ops", &TokenHash::of(b"secret").to_string()].map(|it| it.parse().unwrap());
+        let (local, remote) = (Transport::default(), "10.0.0.1:1".parse().ok());
+        for (admins, transport, token, is_allowed) in [
+            (&[][..], local.clone(), "", true),
+            (&[], tls(CertificateRole::Client, "ops"), "", false),
+            (&[], tls(CertificateRole::Node, "db1"), "", true),
+            (&admins, tls(CertificateRole::Client, "ops"), "", true),
+            (&admins, tls(CertificateRole::Client, "shop"), "", false),
+            (&admins, tls(CertificateRole::Client, "shop"), "secret", true),
+            (&admins, tls(CertificateRole::Proxy, "ops"), "", false),
+            (&admins, local.clone(), "secret", true),
+            (&admins, local.clone(), "wrong", false),
+            (&admins, local.clone(), "", false),
+            (&admins, Transport { remote, ..local }, "secret", false),
+        ] {
+            let result = authorize(admins, &transport, token.as_bytes());
+            assert_eq!(result.is_ok(), is_allowed, "{transport:?} with {token:?}");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Works out which command an empty node is waiting for. The result is only advice: it changes no state.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use lockstep_client::admin::{StatusInfo, provision, status_of};
+use lockstep_client::{Credentials, Error};
+use lockstep_wire::{CellId, ClusterId, NodeId};
+use tokio::sync::watch;
+
+use super::Unattended;
+use crate::config::ServeConfig;
+use crate::node::{NodeAddress, NodeError};
+
+const QUERY_INTERVAL: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Keeps querying the initial members, and logs and publishes the advice. Returns only on failure.
+pub(super) async fn publish(
+    settings: &ServeConfig,
+    unattended: &Unattended,
+    advice: watch::Sender<String>,
+) -> NodeError {
+    let credentials = match settings.tls.as_ref().map(|options| options.to_client().load()).transpose() {
+        Ok(tls) => Credentials { tls: tls.flatten(), token: None },
+        Err(error) => return error.into(),
+    };
+    let others =
+        settings.node.nodes.iter().map(|node| &*node.client).filter(|it| *it != unattended.own.client);
+    let mut logged_at = Instant::now();
+    loop {
+        let replies = join_all(others.clone().map(|address| query(address, &credentials))).await;
+        let text = advise(&unattended.own, &replies.into_iter().flatten().collect::<Vec<_>>());
+        if advice.send_replace(text.clone()) != text || logged_at.elapsed() >= REPEAT_INTERVAL {
+            tracing::warn!("{text}");
+            logged_at = Instant::now();
+        }
+        tokio::time::sleep(QUERY_INTERVAL).await;
+    }
+}
+
+/// Returns `None` unless a node with data is at `address`. It may refuse to report its status.
+async fn query<'a>(
+    address: &'a str,
+    credentials: &Credentials,
+) -> Option<(&'a str, Result<StatusInfo, Error>)> {
+    let None = provision(address, None, QUERY_TIMEOUT, credentials).await.ok()? else { return None };
+    Some((address, status_of(address, (ClusterId::default(), CellId(0)), QUERY_TIMEOUT, credentials).await))
+}
+
+fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)]) -> String {
+    let address = &own.client;
+    let endpoints = replies.iter().map(|(address, _)| *address).collect::<Vec<_>>().join(",");
+    let statuses = replies.iter().filter_map(|(_, status)| status.as_ref().ok());
+    let newest = statuses.filter(|it| it.role != "bootstrapping").max_by_key(|it| it.committed);
+    match newest.map(|status| status.members.iter().find(|member| member.address == *address)) {
+        Some(Some(member)) => format!(
+            "the data directory is empty, but node {0} had this address. If its data is lost, run `lockstep members \
+             replace {0} {address} --endpoints {endpoints}`",
+            member.node
+        ),
+        Some(None) => format!(
+            "the data directory is empty and this node is not a member; run `lockstep members add {address} \
+             --endpoints {endpoints}`"
+        ),
+        None if replies.iter().any(|(_, status)| status.is_err()) => format!(
+            "the data directory is empty, but other nodes have data. If `lockstep health --endpoints {endpoints}` \
+             names no command for this node, run `lockstep members add {address} --endpoints {endpoints}`"
+        ),
+        None if own.node == NodeId(0) => {
+            "the data directory is empty, and this node is not in `unattended.members`; \
+             waiting for a running cluster to add it to"
+                .to_owned()
+        }
+        None => format!(
+            "waiting for `lockstep init`: the data directory is empty, and no running cluster was found. If this \
+             cluster has granted locks before, start its other members or restore a backup. If it is new, run \
+             `lockstep init --endpoints {address}`"
+        ),
+    }
+}

@@ -1,0 +1,179 @@
+//! The client and peer ports of an empty node. Both reject every Hello, and the client port then serves one
+//! Provision request.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use lockstep_core::NodeAdmin;
+use lockstep_core::hello::{Identity, Port, encode_reply};
+use lockstep_core::provision::{Rejection, authorize, validate};
+use lockstep_proxy::admission::{Admission, linger};
+use lockstep_tls::{Channel, ChannelError, Established, Inbound};
+use lockstep_wire::frame::{self, Assembler, Header};
+use lockstep_wire::hello::{Endpoint, Hello, Timing};
+use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, FIRST_FRAME_BYTES_MAX};
+use lockstep_wire::provision::{self, Assignment, Contact, EmptyNode, ProvisionReply, WAITING};
+use lockstep_wire::request::kind;
+use lockstep_wire::{ClusterId, Incarnation, NodeId, Rows, Status};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, oneshot};
+
+use super::{Order, Unattended};
+use crate::acceptor::Ingress;
+use crate::config::{NodeTable, check_nodes};
+use crate::tls::Tls;
+
+/// Maximum lifetime of a connection.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connections per port.
+const CONNECTIONS_MAX: usize = 128;
+
+/// The state that the connections share.
+#[derive(Debug)]
+pub(super) struct Waiting {
+    pub(super) ingress: Arc<Ingress>,
+    pub(super) settings: Unattended,
+    /// The client addresses of the initial members.
+    pub(super) members: Vec<String>,
+    pub(super) admins: Vec<NodeAdmin>,
+    pub(super) nonce: u64,
+    /// The first valid assignment takes this.
+    pub(super) order: Mutex<Option<oneshot::Sender<Order>>>,
+}
+
+/// Serves a port until dropped. The listener stays open for the running node.
+pub(super) async fn accept(node: &Arc<Waiting>, port: Port, listener: &OwnedFd) -> io::Result<()> {
+    let listener = std::net::TcpListener::from(listener.try_clone()?);
+    listener.set_nonblocking(true)?;
+    let listener = TcpListener::from_std(listener)?;
+    let admission = Admission::new(CONNECTIONS_MAX, Semaphore::MAX_PERMITS);
+    loop {
+        let Ok((mut socket, remote)) = listener.accept().await else {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            continue;
+        };
+        let permits = admission.reserve().await;
+        let (mut registration, node) = (admission.register(remote.ip()), Arc::clone(node));
+        tokio::spawn(async move {
+            let connection = async {
+                if registration.turns.wait_for_input(&socket).await {
+                    node.serve(&mut socket, remote, port).await;
+                    linger(&mut socket).await;
+                }
+            };
+            tokio::select! {
+                _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection) => {}
+                _ = &mut registration.evicted => {}
+            }
+            drop(permits);
+        });
+    }
+}
+
+impl Waiting {
+    async fn serve(&self, socket: &mut TcpStream, remote: SocketAddr, port: Port) -> Option<()> {
+        let Established { transport, mut channel, plaintext, .. } =
+            self.handshake(socket, remote, port).await?;
+        let (mut assembler, mut rest) = (Assembler::default(), &plaintext[..]);
+        let first = assembler.next(&mut rest, FIRST_FRAME_BYTES_MAX).ok()??;
+        let hello = Hello::decode(first.body).ok().filter(|_| first.header.kind == kind::HELLO)?;
+        let access = authorize(&self.admins, &transport, hello.credentials);
+        let (cluster, incarnation, timing) = (ClusterId::default(), Incarnation([0; 16]), Timing::default());
+        let nobody = Identity { cluster, node: NodeId(0), incarnation, cells: 0, shards: 0, timing };
+        let mut output = Vec::new();
+        encode_reply(&nobody, None, first.header, (Status::NoQuorum, WAITING), &mut output);
+        send(socket, &mut channel, output).await?;
+        // An ordinary client may have sent its requests already.
+        if port == Port::Peer || !rest.is_empty() {
+            return None;
+        }
+        let (header, body) = receive(socket, &mut channel).await.filter(|it| it.0.kind == provision::KIND)?;
+        let Unattended { own, cells, shards, .. } = &self.settings;
+        let members: Vec<Endpoint<'_>> = self.members.iter().map(|member| Endpoint(member)).collect();
+        let node = EmptyNode {
+            nonce: self.nonce,
+            own: Contact { node: own.node, peer_address: &own.peer, client_address: &own.client },
+            cells: *cells,
+            shards: *shards,
+            members: Rows::Slice(&members),
+        };
+        let reply =
+            match access.and_then(|()| if body.is_empty() { Ok(()) } else { self.assign(&node, &body) }) {
+                Ok(()) => ProvisionReply::Accepted(node),
+                Err((status, detail)) => ProvisionReply::Rejected(status, detail),
+            };
+        if matches!(reply, ProvisionReply::Accepted(_)) && !body.is_empty() {
+            let certificate = transport.certificate.map(|certificate| certificate.name);
+            tracing::info!(%remote, certificate, "accepted a request to format the data directory");
+        }
+        let mut output = Vec::new();
+        frame::encode(&mut output, Header { kind: header.kind | kind::REPLY, ..header }, |out| {
+            reply.put(out)
+        });
+        send(socket, &mut channel, output).await
+    }
+
+    async fn handshake(&self, socket: &mut TcpStream, remote: SocketAddr, port: Port) -> Option<Established> {
+        let mut inbound = Inbound::new(self.ingress.tls.as_ref().map(Tls::state), port == Port::Peer);
+        let mut input = [0; 2_048];
+        while let Ok(len @ 1..) = socket.read(&mut input).await {
+            let mut output = Vec::new();
+            let result = inbound.on_bytes(&input[..len], &mut output);
+            socket.write_all(&output).await.ok()?;
+            if let Err(ChannelError::Failed(reason)) = &result {
+                let port = if port == Port::Peer { "peer" } else { "client" };
+                self.ingress.reporter().tls_failed(port, remote, reason);
+            }
+            if result.ok()? {
+                return Some(inbound.finish(remote));
+            }
+        }
+        None
+    }
+
+    fn assign(&self, node: &EmptyNode<'_>, body: &[u8]) -> Result<(), Rejection> {
+        const MALFORMED: Rejection = (Status::Invalid, "the assignment is malformed");
+        let assignment = Assignment::decode(body).map_err(|_| MALFORMED)?;
+        validate(node, &assignment)?;
+        let contacts = assignment.contacts.iter().map(|contact| NodeTable {
+            id: contact.node.0,
+            client: contact.client_address.to_owned(),
+            peer: contact.peer_address.to_owned(),
+        });
+        let contacts: Vec<NodeTable> = contacts.collect();
+        if !contacts.is_empty() {
+            check_nodes(&contacts).map_err(|_| MALFORMED)?;
+        }
+        let order = Order { cluster: assignment.cluster, node: assignment.node, contacts };
+        let sender = self.order.lock().unwrap_or_else(PoisonError::into_inner).take();
+        sender
+            .and_then(|sender| sender.send(order).ok())
+            .ok_or((Status::Conflict, "the node is still formatting its data directory"))
+    }
+}
+
+async fn send(socket: &mut TcpStream, channel: &mut Option<Channel>, mut bytes: Vec<u8>) -> Option<()> {
+    if let Some(channel) = channel {
+        channel.encrypt(&mut bytes);
+    }
+    socket.write_all(&bytes).await.ok()
+}
+
+async fn receive(socket: &mut TcpStream, channel: &mut Option<Channel>) -> Option<(Header, Vec<u8>)> {
+    let (mut assembler, mut input) = (Assembler::default(), [0; 2_048]);
+    while let Ok(len @ 1..) = socket.read(&mut input).await {
+        let mut plaintext = Vec::new();
+        match channel {
+            Some(channel) => channel.decrypt(&input[..len], &mut plaintext).ok()?,
+            None => plaintext.extend_from_slice(&input[..len]),
+        }
+        if let Some(frame) = assembler.next(&mut &plaintext[..], CLIENT_FRAME_BYTES_MAX).ok()? {
+            return Some((frame.header, frame.body.to_vec()));
+        }
+    }
+    None
+}

@@ -1,0 +1,183 @@
+//! The messages of a node whose data directory is empty (`docs/PROTOCOL.md`, `Provision`).
+//!
+//! Such a node rejects every Hello with [`WAITING`], and then serves one Provision request.
+
+use crate::cursor::{DecodeResult, Reader, Writer};
+use crate::hello::Endpoint;
+use crate::limit::{ADDRESS_BYTES_MAX, MEMBERS_MAX};
+use crate::reply::{DETAIL_BYTES_MAX, put_detail};
+use crate::rows::{Row, Rows};
+use crate::{ClusterId, NodeId, Status};
+
+/// The frame kind of a Provision request.
+pub const KIND: u16 = 0x0002;
+
+/// The detail of an empty node's Hello reply, whose status is `NO_QUORUM`.
+pub const WAITING: &str =
+    "the node has no data and is waiting for `lockstep init` or to be added to a cluster";
+
+/// A member that a joining node can contact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Contact<'a> {
+    /// The node.
+    pub node: NodeId,
+    /// Its peer address.
+    pub peer_address: &'a str,
+    /// Its client address.
+    pub client_address: &'a str,
+}
+
+impl<'a> Row<'a> for Contact<'a> {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u16(self.node.0);
+        out.put_bytes(self.peer_address.as_bytes());
+        out.put_bytes(self.client_address.as_bytes());
+    }
+    fn read(reader: &mut Reader<'a>) -> DecodeResult<Contact<'a>> {
+        Ok(Contact {
+            node: NodeId(reader.u16("node")?),
+            peer_address: reader.text(ADDRESS_BYTES_MAX, "peer_address")?,
+            client_address: reader.text(ADDRESS_BYTES_MAX, "client_address")?,
+        })
+    }
+}
+
+/// A request to format the directory. A Provision request without a body only asks for the [`EmptyNode`].
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Assignment<'a> {
+    /// [`EmptyNode::nonce`], so that a delayed request cannot format a later directory.
+    pub nonce: u64,
+    /// The cluster id.
+    pub cluster: ClusterId,
+    /// The node id.
+    pub node: NodeId,
+    /// The members of the cluster to join. Empty for an initial member.
+    pub contacts: Rows<'a, Contact<'a>>,
+}
+
+impl<'a> Assignment<'a> {
+    /// Appends the encoding to `out`.
+    pub fn put(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.nonce);
+        out.put(&self.cluster.0);
+        out.put_u16(self.node.0);
+        self.contacts.put(out);
+    }
+
+    /// Decodes the message body.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    pub fn decode(body: &'a [u8]) -> DecodeResult<Assignment<'a>> {
+        let mut reader = Reader::new(body);
+        let assignment = Assignment {
+            nonce: reader.u64("nonce")?,
+            cluster: ClusterId(reader.bytes16("cluster")?),
+            node: NodeId(reader.u16("node")?),
+            contacts: Rows::read(&mut reader, MEMBERS_MAX - 1, "contacts")?,
+        };
+        reader.finish().map(|()| assignment)
+    }
+}
+
+/// The configuration of a node whose data directory is empty.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct EmptyNode<'a> {
+    /// A random number that identifies the process.
+    pub nonce: u64,
+    /// The node's addresses, and its id as an initial member or else 0.
+    pub own: Contact<'a>,
+    /// The cell count that it would format.
+    pub cells: u16,
+    /// The shard count that it would format.
+    pub shards: u16,
+    /// The client addresses of the initial members, by id.
+    pub members: Rows<'a, Endpoint<'a>>,
+}
+
+/// The reply to a Provision request.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum ProvisionReply<'a> {
+    /// The request was accepted. An assignment is carried out afterwards, and may still fail.
+    Accepted(EmptyNode<'a>),
+    /// The request was rejected with a status other than `OK`, for the given reason.
+    Rejected(Status, &'a str),
+}
+
+impl<'a> ProvisionReply<'a> {
+    /// Appends the encoding to `out`.
+    pub fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            ProvisionReply::Accepted(node) => {
+                out.put_u8(Status::Ok as u8);
+                out.put_u64(node.nonce);
+                node.own.put(out);
+                out.put_u16(node.cells);
+                out.put_u16(node.shards);
+                node.members.put(out);
+            }
+            ProvisionReply::Rejected(status, detail) => {
+                out.put_u8(*status as u8);
+                put_detail(detail, out);
+            }
+        }
+    }
+
+    /// Decodes the message body.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    pub fn decode(body: &'a [u8]) -> DecodeResult<ProvisionReply<'a>> {
+        let mut reader = Reader::new(body);
+        let reply = match Status::from_code(reader.u8("status")?)? {
+            Status::Ok => ProvisionReply::Accepted(EmptyNode {
+                nonce: reader.u64("nonce")?,
+                own: Contact::read(&mut reader)?,
+                cells: reader.u16("cells")?,
+                shards: reader.u16("shards")?,
+                members: Rows::read(&mut reader, MEMBERS_MAX, "members")?,
+            }),
+            status => ProvisionReply::Rejected(status, reader.text(DETAIL_BYTES_MAX, "detail")?),
+        };
+        reader.finish().map(|()| reply)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CONTACT: Contact<'static> = Contact { node: NodeId(2), peer_address: "p", client_address: "c" };
+
+    #[test]
+    fn assignment_has_a_fixed_encoding() {
+        let contacts = Rows::Slice(&[CONTACT]);
+        let assignment = Assignment { nonce: 9, cluster: ClusterId([7; 16]), node: NodeId(4), contacts };
+        let mut bytes = Vec::new();
+        assignment.put(&mut bytes);
+        assert_eq!(
+            bytes,
+            [&b"\x09\0\0\0\0\0\0\0"[..], &[7; 16], b"\x04\0\x01\0\x02\0\x01\0p\x01\0c"].concat()
+        );
+        assert_eq!(Assignment::decode(&bytes), Ok(assignment));
+        assert!((0..bytes.len()).all(|len| Assignment::decode(&bytes[..len]).is_err()));
+    }
+
+    #[test]
+    fn reply_has_a_fixed_encoding() {
+        let members = Rows::Slice(&[Endpoint("c")]);
+        let node = EmptyNode { nonce: 9, own: CONTACT, cells: 8, shards: 1, members };
+        let accepted = b"\0\x09\0\0\0\0\0\0\0\x02\0\x01\0p\x01\0c\x08\0\x01\0\x01\0\x01\0c";
+        let rejected = [Status::Denied as u8, 1, 0, b'x'];
+        for (reply, expected) in [
+            (ProvisionReply::Accepted(node), &accepted[..]),
+            (ProvisionReply::Rejected(Status::Denied, "x"), &rejected),
+        ] {
+            let mut bytes = Vec::new();
+            reply.put(&mut bytes);
+            assert_eq!(bytes, expected);
+            assert_eq!(ProvisionReply::decode(&bytes), Ok(reply));
+            assert!((0..bytes.len()).all(|len| ProvisionReply::decode(&bytes[..len]).is_err()));
+        }
+    }
+}
