@@ -35,8 +35,8 @@ pub struct EmptyNodeInfo {
     pub members: Vec<String>,
 }
 
-/// Describes the empty node at `endpoint`, and sends it the assignment, if any. Returns `None` if the node has
-/// data. Makes one attempt, and must run on a Tokio runtime.
+/// Describes the empty node at `endpoint`, and sends it the assignment, if any. Returns `None` if the node
+/// has data. Makes one attempt, and must run on a Tokio runtime.
 ///
 /// # Errors
 ///

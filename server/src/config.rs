@@ -1,6 +1,7 @@
 //! Parses and validates the TOML configuration of `lockstep serve` into a [`NodeConfig`].
 //!
-//! Every validation error names the key and the expected value. Only an unattended node's name depends on the host.
+//! Every validation error names the key and the expected value. Only an unattended node's name depends on the
+//! host.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -184,7 +185,8 @@ const REMOVED_KEYS: [(&str, &str); 2] = [
     ("cells", "no longer supported: the cell count is fixed by `lockstep format --cells`; remove `cells`"),
 ];
 
-/// Reads and validates a configuration file. `name` identifies an unattended node, and defaults to the host name.
+/// Reads and validates a configuration file. `name` identifies an unattended node, and defaults to the host
+/// name.
 ///
 /// # Errors
 ///

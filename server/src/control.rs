@@ -166,7 +166,8 @@ pub fn serve(
     Ok(())
 }
 
-/// Serves the endpoints of a node whose data directory is empty, until dropped. `advice` says what it waits for.
+/// Serves the endpoints of a node whose data directory is empty, until dropped. `advice` says what it waits
+/// for.
 pub(crate) async fn serve_empty(
     listener: TcpListener,
     ingress: Arc<Ingress>,

@@ -1,8 +1,8 @@
 //! Unattended start: a node whose data directory is empty waits until an administrator assigns its ids.
 //!
-//! It formats only then, so a node that lost its volume has no identity to vote with, and a cluster that lost all
-//! volumes stays down. A node that was added later keeps its id and first contacts in [`JOIN_FILE`], because the
-//! shared configuration names neither.
+//! It formats only then, so a node that lost its volume has no identity to vote with, and a cluster that lost
+//! all volumes stays down. A node that was added later keeps its id and first contacts in [`JOIN_FILE`],
+//! because the shared configuration names neither.
 
 mod advice;
 mod listener;
@@ -83,8 +83,8 @@ pub fn is_empty(data: &Path) -> Result<bool, NodeError> {
     Ok(is_empty)
 }
 
-/// Opens a formatted directory. For an unattended node that was added later, this also replaces the configured id
-/// and members with those in the directory.
+/// Opens a formatted directory. For an unattended node that was added later, this also replaces the
+/// configured id and members with those in the directory.
 ///
 /// # Errors
 ///

@@ -90,8 +90,8 @@ pub(super) async fn run(InitArgs { mut cluster }: InitArgs) -> Result<u8, Error>
             let differs = |(id, node): &(u16, &Observed)| node.node.0 != *id || node.layout != *layout;
             if let Some((id, _)) = (1..).zip(nodes.iter().flatten()).find(differs) {
                 return Ok(refuse(&format!(
-                    "{} has another name, `members`, `cells` or `shards` than expected; give all nodes the same \
-                     `[unattended]` table",
+                    "{} has another name, `members`, `cells` or `shards` than expected; give all nodes the \
+                     same `[unattended]` table",
                     addresses[usize::from(id) - 1]
                 )));
             }

@@ -303,8 +303,8 @@ impl Membership {
         node <= self.node_max && self.get(node).is_none()
     }
 
-    /// Whether `new` may replace `old`. A voter may replace only the member that it was promoted for, because the
-    /// cell would otherwise just lose a member.
+    /// Whether `new` may replace `old`. A voter may replace only the member that it was promoted for, because
+    /// the cell would otherwise just lose a member.
     pub fn may_replace(&self, old: NodeId, new: NodeId) -> bool {
         self.get(old).is_none() || self.get(new).is_none_or(|new| !new.is_voter || new.replaces == old)
     }

@@ -85,8 +85,8 @@ pub enum InitStep {
     Conflict,
 }
 
-/// Decides the next action from the states of all initial members. The empty ones must have been observed first,
-/// so that a bootstrap cannot hide between two observations.
+/// Decides the next action from the states of all initial members. The empty ones must have been observed
+/// first, so that a bootstrap cannot hide between two observations.
 pub fn init_step(members: &[MemberState]) -> InitStep {
     let (mut clusters, mut is_bootstrapped) = (BTreeSet::new(), false);
     for member in members {

@@ -101,9 +101,10 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let directory = match directory {
         Ok(directory) => directory,
         Err(empty) => {
+            let wait = unattended::wait(&settings, &empty, &ports, http.as_ref());
             let is_formatted = runtime.block_on(async {
                 tokio::select! {
-                    result = unattended::wait(&settings, &empty, &ports, http.as_ref()) => result.map(|()| true),
+                    result = wait => result.map(|()| true),
                     () = signals.stop_requested() => Ok(false),
                 }
             })?;

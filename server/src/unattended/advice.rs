@@ -56,8 +56,8 @@ fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)]) -> S
     let newest = statuses.filter(|it| it.role != "bootstrapping").max_by_key(|it| it.committed);
     match newest.map(|status| status.members.iter().find(|member| member.address == *address)) {
         Some(Some(member)) => format!(
-            "the data directory is empty, but node {0} had this address. If its data is lost, run `lockstep members \
-             replace {0} {address} --endpoints {endpoints}`",
+            "the data directory is empty, but node {0} had this address. If its data is lost, run `lockstep \
+             members replace {0} {address} --endpoints {endpoints}`",
             member.node
         ),
         Some(None) => format!(
@@ -65,8 +65,9 @@ fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)]) -> S
              --endpoints {endpoints}`"
         ),
         None if replies.iter().any(|(_, status)| status.is_err()) => format!(
-            "the data directory is empty, but other nodes have data. If `lockstep health --endpoints {endpoints}` \
-             names no command for this node, run `lockstep members add {address} --endpoints {endpoints}`"
+            "the data directory is empty, but other nodes have data. If `lockstep health --endpoints \
+             {endpoints}` names no command for this node, run `lockstep members add {address} --endpoints \
+             {endpoints}`"
         ),
         None if own.node == NodeId(0) => {
             "the data directory is empty, and this node is not in `unattended.members`; \
@@ -74,9 +75,9 @@ fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)]) -> S
                 .to_owned()
         }
         None => format!(
-            "waiting for `lockstep init`: the data directory is empty, and no running cluster was found. If this \
-             cluster has granted locks before, start its other members or restore a backup. If it is new, run \
-             `lockstep init --endpoints {address}`"
+            "waiting for `lockstep init`: the data directory is empty, and no running cluster was found. If \
+             this cluster has granted locks before, start its other members or restore a backup. If it is \
+             new, run `lockstep init --endpoints {address}`"
         ),
     }
 }

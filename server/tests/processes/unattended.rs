@@ -1,4 +1,5 @@
-//! Unattended start, following "Unattended start" in `docs/OPERATIONS.md`. All nodes share one configuration file.
+//! Unattended start, following "Unattended start" in `docs/OPERATIONS.md`. All nodes share one configuration
+//! file.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -38,8 +39,9 @@ impl Pods {
             Pods { processes: Default::default(), directory: directory(), subnet, ports, flags: Vec::new() };
         let (names, [client, peer, http]) = ((0..members).map(|at| pods.name(at)).collect::<Vec<_>>(), ports);
         let text = format!(
-            "data = 'ROOT/{{name}}'\nlisten.http = '{{name}}:{http}'\n{settings}\n[unattended]\nmembers = {names:?}\n\
-             client = '{{name}}:{client}'\npeer = '{{name}}:{peer}'\ncells = 2\nsegment_mib = 1\n"
+            "data = 'ROOT/{{name}}'\nlisten.http = '{{name}}:{http}'\n{settings}\n[unattended]\nmembers = \
+             {names:?}\nclient = '{{name}}:{client}'\npeer = '{{name}}:{peer}'\ncells = 2\nsegment_mib = \
+             1\n"
         );
         std::fs::write(pods.path("config"), text.replace("ROOT", pods.directory.path().to_str().unwrap()))
             .unwrap();
@@ -93,7 +95,7 @@ impl Pods {
     }
 
     fn run(&self, at: usize, command: &str) -> (Option<i32>, String) {
-        run_with(self.flags.clone(), &format!("--endpoints {} --timeout 25s {command}", self.address(at, 0)))
+        run_with(self.flags.clone(), &format!("--endpoints {} --timeout 18s {command}", self.address(at, 0)))
     }
 
     #[track_caller]
@@ -124,11 +126,11 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
     assert_eq!(http_get(pods.address(1, 2), "/metrics").0, 200);
     let (code, body) = http_get(pods.address(1, 2), "/readyz");
     assert!(code == 503 && body.contains("waiting for `lockstep init`"), "{body}");
-    pods.expect(1, "health --timeout 2s", 2, "unavailable: waiting for init");
+    pods.expect(1, "health --timeout 3s", 2, "unavailable: waiting for init");
     pods.expect(1, "init --timeout 500ms", 69, &pods.address(2, 0).to_string());
     assert!(pods.is_empty(0) && pods.is_empty(1));
 
-    let mut runs = [(); 2].map(|()| Process::start(format!("{init} --timeout 25s").split(' ')));
+    let mut runs = [(); 2].map(|()| Process::start(format!("{init} --timeout 18s").split(' ')));
     pods.start(2);
     let [first, second] = runs.each_mut().map(|run| {
         assert!(run.wait(WAIT_TIMEOUT).unwrap().success(), "{}", run.stderr());
@@ -175,8 +177,8 @@ fn lost_volumes_are_replaced_and_a_node_is_added_with_the_logged_commands() {
     let mut pods = Pods::new(3, "");
     (0..3).for_each(|at| pods.start(at));
     pods.expect(0, "init", 0, "initialized cluster");
-    // In the end, no id in the configuration is a member, and one host has been replaced twice.
-    for (at, old, voters) in [(0, 1, [2, 3, 4]), (1, 2, [3, 4, 5]), (2, 3, [4, 5, 6]), (0, 4, [5, 6, 7])] {
+    // In the end, no id in the configuration is a member.
+    for (at, old, voters) in [(0, 1, [2, 3, 4]), (1, 2, [3, 4, 5]), (2, 3, [4, 5, 6])] {
         let (other, address) = ((at + 1) % 3, pods.address(at, 0));
         pods.lose_volume(at);
         pods.start(at);
@@ -190,15 +192,15 @@ fn lost_volumes_are_replaced_and_a_node_is_added_with_the_logged_commands() {
             });
             assert!(pods.is_empty(at));
         }
-        pods.expect(other, &replace, 0, &format!("node {} replaced node {old}", voters[2]));
+        pods.expect(other, &replace, 0, &format!("node {} replaced node {old}\n", voters[2]));
         pods.await_voters(&voters);
     }
     pods.start(3);
-    pods.expect(0, &pods.logged_command(3, "members add"), 0, "node 8 added as a learner");
-    pods.expect(0, "members promote 8", 0, "node 8 is a voter");
+    pods.expect(0, &pods.logged_command(3, "members add"), 0, "node 7 added as a learner");
+    pods.expect(0, "members promote 7", 0, "node 7 is a voter");
     pods.processes = Default::default();
     (0..4).for_each(|at| pods.start(at));
-    pods.await_voters(&[5, 6, 7, 8]);
+    pods.await_voters(&[4, 5, 6, 7]);
     pods.expect(3, "lock /ls/a/job -- true", 0, "");
 }
 

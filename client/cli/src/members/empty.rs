@@ -17,7 +17,8 @@ use super::{CellView, id_gap_error, validate_change};
 
 /// If the node at `address` is empty, gives it the next node id and waits until it has started.
 ///
-/// `validation_error` explains why the addition would fail. That is the inner error, and nothing is formatted then.
+/// `validation_error` explains why the addition would fail. That is the inner error, and nothing is formatted
+/// then.
 pub(super) async fn format(
     cluster: &Cluster,
     address: &str,

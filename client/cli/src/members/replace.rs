@@ -21,9 +21,9 @@ use super::{
 
 /// Replace a member with a new node in all cells.
 ///
-/// The new node must be waiting to join, or have an empty directory. It is added as a learner and promoted once it catches
-/// up. The old node then transfers any leadership and is permanently removed. If interrupted, rerun the
-/// command to resume.
+/// The new node must be waiting to join, or have an empty directory. It is added as a learner and promoted
+/// once it catches up. The old node then transfers any leadership and is permanently removed. If interrupted,
+/// rerun the command to resume.
 #[derive(Args, Debug)]
 pub(super) struct ReplaceArgs {
     /// Id of the node to replace; it may be down.
@@ -109,10 +109,16 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
         false if !is_changed => {
             print(&format!("node {new} is already a voter and node {old} is not a member; nothing to do"))
         }
-        false => print(&format!(
-            "{}: node {new} replaced node {old}; delete the data directory of node {old}",
-            format_cells(&all)
-        )),
+        false => {
+            // A new node at the same address may also use the same directory.
+            let is_elsewhere = steps == DEFAULT_ORDER && cells.iter().any(|view| view.member(old).is_some());
+            let advice = if is_elsewhere {
+                format!("; delete the data directory of node {old}")
+            } else {
+                String::new()
+            };
+            print(&format!("{}: node {new} replaced node {old}{advice}", format_cells(&all)));
+        }
     }
     Ok(0)
 }
