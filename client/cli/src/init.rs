@@ -97,7 +97,11 @@ pub(super) async fn run(InitArgs { mut cluster }: InitArgs) -> Result<u8, Error>
             }
             is_new = true;
         }
-        let mut errors: Vec<Error> = nodes.iter().filter_map(|node| node.as_ref().err().cloned()).collect();
+        let describe =
+            |index: usize, error: &Error| format!("{}: {}", addresses[index], status::error_cause(error));
+        let errors =
+            nodes.iter().enumerate().filter_map(|(index, node)| Some(describe(index, node.as_ref().err()?)));
+        let mut errors: Vec<String> = errors.collect();
         for index in targets {
             let Ok(Observed { node, nonce, .. }) = nodes[index] else { continue };
             let assignment = Assignment { nonce, cluster: id, node, contacts: Rows::Slice(&[]) };
@@ -105,10 +109,10 @@ pub(super) async fn run(InitArgs { mut cluster }: InitArgs) -> Result<u8, Error>
             {
                 // The node is already formatting, or has restarted.
                 Ok(_) | Err(Error::Rejected { status: Status::Conflict, .. }) => {}
-                Err(error) => errors.push(error),
+                Err(error) => errors.push(describe(index, &error)),
             }
         }
-        let reason = errors.iter().map(Error::to_string).collect::<Vec<_>>().join("; ");
+        let reason = errors.join("; ");
         if Instant::now() >= deadline {
             let reason =
                 if errors.is_empty() { "the nodes have not bootstrapped; check their logs" } else { &reason };

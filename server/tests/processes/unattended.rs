@@ -39,9 +39,9 @@ impl Pods {
             Pods { processes: Default::default(), directory: directory(), subnet, ports, flags: Vec::new() };
         let (names, [client, peer, http]) = ((0..members).map(|at| pods.name(at)).collect::<Vec<_>>(), ports);
         let text = format!(
-            "data = 'ROOT/{{name}}'\nlisten.http = '{{name}}:{http}'\n{settings}\n[unattended]\nmembers = \
-             {names:?}\nclient = '{{name}}:{client}'\npeer = '{{name}}:{peer}'\ncells = 2\nsegment_mib = \
-             1\n"
+            "data = 'ROOT/{{name}}'\nlisten.http = '{{name}}:{http}'\n{settings}\n\
+             [unattended]\nmembers = {names:?}\ncells = 2\nsegment_mib = 1\n\
+             client = '{{name}}:{client}'\npeer = '{{name}}:{peer}'\n"
         );
         std::fs::write(pods.path("config"), text.replace("ROOT", pods.directory.path().to_str().unwrap()))
             .unwrap();
