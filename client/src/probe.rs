@@ -34,6 +34,8 @@ pub async fn status_of(
 ) -> Result<StatusInfo, Error> {
     let operation = format!("querying {endpoint} for the status of cell {cell}");
     let config = pinned_config(endpoint, (cluster, cell), timeout)?;
+    // Abandoning a slow handshake for a new one would only add to the member's load.
+    let config = ClientConfig { attempt_timeout_ms: config.call_timeout_ms, ..config };
     match query_once(config, Query::Status, &operation, credentials).await? {
         Outcome::Status(status) => Ok(*status),
         other => Err(unexpected_outcome(&operation, &other)),

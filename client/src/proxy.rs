@@ -49,6 +49,8 @@ pub struct UpstreamConfig {
     pub keep_alives_max: usize,
     /// Maximum number of watches.
     pub watches_max: usize,
+    /// Memory for the unread batches of all watches, in bytes.
+    pub watches_bytes_max: usize,
 }
 
 impl UpstreamConfig {
@@ -64,6 +66,7 @@ impl UpstreamConfig {
             calls_max: defaults.calls_max,
             keep_alives_max: defaults.keep_alives_max,
             watches_max: defaults.watches_max,
+            watches_bytes_max: defaults.watches_bytes_max,
         }
     }
 }
@@ -111,6 +114,7 @@ impl Upstream {
             calls_max: config.calls_max,
             keep_alives_max: config.keep_alives_max,
             watches_max: config.watches_max,
+            watches_bytes_max: config.watches_bytes_max,
             ..ProxyConfig::new(config.endpoints, seed)
         });
         let ((commands, inbox), stats) = (mpsc::unbounded_channel(), Arc::default());
@@ -272,7 +276,7 @@ impl Upstream {
     }
 
     /// Watches a lock or a prefix. The first item arrives promptly, and is an initial state unless the watch can
-    /// resume at `cursor` without a gap.
+    /// resume at `cursor` without a gap. It ends with `NO_QUORUM` if no member confirms for 15 s that it is current.
     pub fn watch(&self, caller: &Caller, path: &str, is_prefix: bool, cursor: Option<Cursor>) -> WatchStream {
         let (operation, queue) = (Operation::Watch { path: path.into(), is_prefix, cursor }, Arc::default());
         let sink = Sink::Stream(driver::Publisher(Arc::clone(&queue)));

@@ -91,6 +91,13 @@ impl Cell {
         )
     }
 
+    #[cfg(test)]
+    pub(crate) fn partition_proxies(&self) {
+        for seed in 0..self.0.next_client() {
+            self.0.with(|replica| replica.partition(&format!("proxy-{seed}")));
+        }
+    }
+
     /// Ends all holds of a lock, like `lockstep revoke --force`. As in production, a lock-delay applies, and
     /// holders are notified asynchronously: await [`LockHandle::lost`](crate::LockHandle::lost) or the work.
     ///

@@ -17,6 +17,7 @@ use lockstep_client::admin::{MembersInfo, cluster_at};
 use lockstep_client::core::{ClientConfig, ClientCore, SESSIONS_MAX, Time};
 use lockstep_client::is_endpoint;
 use lockstep_local::cleanup::{defer_interrupt, is_interrupted};
+use lockstep_proxy::Memory;
 use lockstep_wire::limit::{TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, namespace_in_cell};
@@ -84,6 +85,21 @@ impl Options {
     /// Raises `sessions_per_connection` if the open-file limit requires it, and returns a warning if so.
     pub fn fit_to_open_files(&mut self) -> Option<String> {
         self.fit_to(getrlimit(Resource::Nofile).maximum?)
+    }
+
+    /// Raises `sessions_per_connection` if the connections would fill most of a default proxy's limit, and returns
+    /// a warning if so.
+    pub fn fit_to_local_proxy(&mut self) -> Option<String> {
+        let limit = Memory::from_mib(Memory::DEFAULT_MIB).connections();
+        let (requested, capacity) = (self.connections(), u32::try_from(limit * 7 / 8).ok()?);
+        (requested > capacity).then(|| {
+            self.sessions_per_connection =
+                self.clients.div_ceil(capacity).min(SESSIONS_PER_CONNECTION_MAX.into());
+            format!(
+                "the proxy allows {limit} connections: using {} instead of {requested}",
+                self.connections()
+            )
+        })
     }
 
     fn fit_to(&mut self, files: u64) -> Option<String> {

@@ -303,6 +303,9 @@ fn run(
     }
     reporting.prepare()?;
     reporting.warnings.extend(profile.fleet().and_then(fleet::Options::fit_to_open_files));
+    if proxy.proxy.as_ref().is_some_and(Vec::is_empty) {
+        reporting.warnings.extend(profile.fleet().and_then(fleet::Options::fit_to_local_proxy));
+    }
     if let Profile::Soak(options) = &profile
         && options.check.is_enabled
     {

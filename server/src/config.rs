@@ -80,6 +80,8 @@ pub struct ProxyTable {
     pub listen: String,
     /// The number of threads. Defaults to 1.
     pub threads: Option<NonZeroUsize>,
+    /// The memory budget. Defaults to 512, and values below 32 count as 32.
+    pub memory_mib: Option<u32>,
     /// How long to keep serving after SIGTERM, with failing probes.
     #[serde(default)]
     pub drain_delay_ms: u16,

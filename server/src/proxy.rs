@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use lockstep_client::proxy::UpstreamConfig;
 use lockstep_proxy::guard::Guard;
-use lockstep_proxy::{Config, Proxy, TlsState};
+use lockstep_proxy::{Config, Memory, Proxy, TlsState};
 use lockstep_tls::{ClientTls, ServerTls};
 
 use crate::config::ServeConfig;
@@ -16,7 +16,6 @@ use crate::node::{Node, NodeError, raise_open_files};
 /// The default port.
 pub const DEFAULT_PORT: u16 = 7410;
 
-const CONNECTIONS_MAX: usize = 16_384;
 /// Descriptors for the connections to 64 cells, the runtime and the TLS files.
 const RESERVED_FILES: usize = 256;
 const BACKLOG: i32 = 4_096;
@@ -40,12 +39,15 @@ pub fn config(
     tls: Option<ClientTls>,
     hosts: &[String],
     setting: &'static str,
+    memory_mib: Option<u32>,
 ) -> Config {
+    let memory = Memory::from_mib(memory_mib.unwrap_or(Memory::DEFAULT_MIB));
     Config {
         upstream: UpstreamConfig { tls, ..UpstreamConfig::new(endpoints) },
         tls: None,
         guard: Guard { is_tls: false, hosts: hosts.into(), setting },
-        connections_max: connections_max(raise_open_files()),
+        memory,
+        connections_max: connections_max(raise_open_files()).min(memory.connections()),
         threads: NonZeroUsize::MIN,
         drain_delay: Duration::ZERO,
         registry: crate::control::process_registry(SystemTime::now()),
@@ -53,10 +55,7 @@ pub fn config(
 }
 
 fn connections_max(open_files: u64) -> usize {
-    usize::try_from(open_files)
-        .unwrap_or(usize::MAX)
-        .saturating_sub(RESERVED_FILES)
-        .clamp(16, CONNECTIONS_MAX)
+    usize::try_from(open_files).unwrap_or(usize::MAX).saturating_sub(RESERVED_FILES).max(16)
 }
 
 /// Reloads TLS files in the background.
@@ -77,11 +76,12 @@ pub fn embedded(settings: &ServeConfig) -> Result<Option<Config>, NodeError> {
     let Some(table) = &settings.proxy else { return Ok(None) };
     let endpoints = settings.node.nodes.iter().map(|node| node.client.clone()).collect();
     let tls = settings.tls.as_ref().map(|options| options.to_client().load()).transpose()?.flatten();
+    let defaults = config(endpoints, tls, &settings.http_hosts, "listen.http_hosts", table.memory_mib);
     Ok(Some(Config {
-        connections_max: connections_max(raise_open_files() / 2),
+        connections_max: connections_max(raise_open_files() / 2).min(defaults.connections_max),
         threads: table.threads.unwrap_or(NonZeroUsize::MIN),
         drain_delay: Duration::from_millis(table.drain_delay_ms.into()),
-        ..config(endpoints, tls, &settings.http_hosts, "listen.http_hosts")
+        ..defaults
     }))
 }
 

@@ -186,6 +186,8 @@ pub(super) struct Call {
     pub(super) not_before: Time,
     /// Time of the first `NoSpace` rejection.
     pub(super) no_space_since: Option<Time>,
+    /// Time of the first `Moving` rejection.
+    pub(super) moving_since: Option<Time>,
     /// When a quota first rejected the call.
     pub(super) over_quota_since: Option<Time>,
     /// The latest rejection that was retried on the same connection.
@@ -207,6 +209,7 @@ impl Call {
             deadline,
             not_before: Time(0),
             no_space_since: None,
+            moving_since: None,
             over_quota_since: None,
             last_rejection: None,
         }

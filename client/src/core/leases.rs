@@ -20,7 +20,7 @@ use super::ClientConfig;
 use super::collections::{IdMap, SortedSet};
 use super::link::{Incoming, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
 use super::outcome::{Action, CallId, ConnectionId, Event, Failure, Outcome};
-use super::reply::{NO_SPACE_MS_MAX, OVER_QUOTA_MS_MAX, RETRY_AFTER_MS_MAX, RETRY_MS};
+use super::reply::{MOVING_MS_MAX, NO_SPACE_MS_MAX, OVER_QUOTA_MS_MAX, RETRY_AFTER_MS_MAX, RETRY_MS};
 use super::time::{LazyTimers, Time};
 
 /// Number of pending lease calls at which new ones are rejected.
@@ -56,6 +56,7 @@ struct Pending {
     retries: u32,
     timeouts: u32,
     no_space_since: Option<Time>,
+    moving_since: Option<Time>,
     over_quota_since: Option<Time>,
     last_rejection: Option<String>,
 }
@@ -270,6 +271,7 @@ impl Leases {
             retries: 0,
             timeouts: 0,
             no_space_since: None,
+            moving_since: None,
             over_quota_since: None,
             last_rejection: None,
         };
@@ -381,7 +383,9 @@ impl Leases {
                 let elapsed_ms = |since: &mut Option<Time>| now.ms_since(*since.get_or_insert(now));
                 // Other calls continue until their deadline, because a lease may depend on them.
                 let is_new = pending.call.options().is_some() && !pending.may_have_executed();
-                if status == Status::NoSpace && elapsed_ms(&mut pending.no_space_since) >= NO_SPACE_MS_MAX {
+                if (status == Status::NoSpace && elapsed_ms(&mut pending.no_space_since) >= NO_SPACE_MS_MAX)
+                    || (status == Status::Moving && elapsed_ms(&mut pending.moving_since) >= MOVING_MS_MAX)
+                {
                     self.time_out(id, now);
                 } else if status == Status::QuotaExceeded
                     && is_new

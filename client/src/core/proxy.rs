@@ -14,6 +14,7 @@ mod operation;
 mod reply;
 mod response;
 mod route;
+mod watch;
 
 use std::collections::VecDeque;
 
@@ -35,8 +36,7 @@ use self::lane::{Lane, Sent};
 use super::link::{Incoming, Link, LinkEvent, ReadBuffer, Target};
 use super::time::LazyTimers;
 use super::{
-    Action, CallId, ClientConfig, ConnectionId, Failure, IdMap, Routes, SessionInfo, Time, WatchEvent,
-    WatchId, Watches,
+    Action, CallId, ClientConfig, ConnectionId, IdMap, Routes, SessionInfo, Time, WatchId, Watches,
 };
 
 /// Maximum duration of a long poll. A queued lease must be repeated well within its 30 s.
@@ -45,9 +45,8 @@ pub const POLL_MS_MAX: u64 = 10_000;
 pub const CALL_MS_MAX: u64 = 30_000;
 /// Maximum age of a keep-alive that is sent, which bounds how long one outlives its caller.
 const KEEP_ALIVE_MS_MAX: u64 = 3_000;
-/// Memory for the unconsumed batches of one watch, and of all watches.
+/// Memory for the unconsumed batches of one watch.
 const WATCH_BYTES: usize = 256 * 1024;
-const WATCHES_BYTES: usize = 256 * 1024 * 1024;
 /// A close can return 128 names, and the leader does not pace such replies.
 const CLOSE_COST: usize = 16;
 /// The lanes of a cell.
@@ -75,6 +74,8 @@ pub struct ProxyConfig {
     pub keep_alives_max: usize,
     /// Maximum number of watches.
     pub watches_max: usize,
+    /// Memory for the unconsumed batches of all watches. They can exceed it by a quarter.
+    pub watches_bytes_max: usize,
 }
 
 impl ProxyConfig {
@@ -90,6 +91,7 @@ impl ProxyConfig {
             calls_max: 131_072,
             keep_alives_max: 262_144,
             watches_max: 65_536,
+            watches_bytes_max: 48 << 20,
         }
     }
 }
@@ -273,6 +275,7 @@ impl ProxyCore {
             self.links(cell).lanes[lane].buffer = buffer;
         }
         self.links(cell).watches.on_bytes(connection, bytes, now);
+        self.limit_watch_memory();
     }
 
     /// Fires timers, maintains the connections and sends what is pending. Call no later than
@@ -392,6 +395,12 @@ impl ProxyCore {
         if now < call.ends_at(&self.config) {
             return self.enqueue(id);
         }
+        // A watch that waits for its caller receives nothing.
+        if call.state == State::Watching
+            && self.cells[usize::from(call.cell.0)].watches.is_paused(WatchId(id.0))
+        {
+            return self.on_watch_progress(id, now);
+        }
         let result = match call.position {
             Some(position) => Ok(Response::Acquired(Acquired::Queued { position })),
             None if call.is_in_doubt || (call.state == State::Sent && call.operation.is_write()) => {
@@ -431,7 +440,8 @@ impl ProxyCore {
             let config = ClientConfig {
                 cluster: self.discovery.cluster(),
                 watch_buffer_bytes: WATCH_BYTES,
-                watches_bytes_max: WATCHES_BYTES / usize::from(self.stats.cells.min(8)),
+                // The cells share one limit.
+                watches_bytes_max: usize::MAX,
                 ..link_config(&self.config, cell)
             };
             // Watches number their links from 1. A request may wait for a slow disk, unlike a keep-alive.
@@ -508,41 +518,6 @@ impl ProxyCore {
                 _ => call.operation.with_request(send),
             }
             self.stats.request_frames += 1;
-        }
-    }
-
-    fn flush_watches(&mut self, cell: CellId, now: Time) {
-        let links = self.links(cell);
-        links.watches.on_tick(now);
-        if let Some(members) = links.watches.flush(now) {
-            links.learn_members(&members);
-        }
-        while let Some(event) = self.links(cell).watches.poll_event() {
-            match event {
-                WatchEvent::Batch(WatchId(id), batch) => {
-                    let (id, cursor) =
-                        (CallId(id), Cursor::new(self.discovery.cluster(), cell, batch.revision));
-                    let Some(call) = self.calls.get_mut(&id) else { continue };
-                    call.deadline = Time::NEVER;
-                    self.timers.clear(id);
-                    self.results.push_back((id, Ok(Response::Watched(WatchUpdate { cursor, batch }))));
-                }
-                WatchEvent::Failed(WatchId(id), Failure::Moved(route)) => {
-                    self.on_moved(CallId(id), route, now)
-                }
-                WatchEvent::Failed(WatchId(id), failure) => {
-                    let error = match failure {
-                        Failure::Rejected { status: status @ Status::QuotaExceeded, detail } => {
-                            Error { status, ..Error::overloaded(&detail) }
-                        }
-                        Failure::Rejected { status, detail } => Error::new(status, detail),
-                        Failure::Backlog => Error::overloaded("the proxy's memory for watches is full"),
-                        _ => Error::new(Status::NoQuorum, "the proxy cannot reach the cell"),
-                    };
-                    self.finish(CallId(id), Err(error));
-                }
-                WatchEvent::Progress(_) | WatchEvent::Stalled(_) => {}
-            }
         }
     }
 }

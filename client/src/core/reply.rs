@@ -20,6 +20,8 @@ pub(super) const RETRY_AFTER_MS_MAX: u64 = 5_000;
 /// How long to retry on `NoSpace`. Recycling a segment takes about 1 s; a longer shortage needs an operator,
 /// so it is reported to the caller.
 pub(super) const NO_SPACE_MS_MAX: u64 = 3_000;
+/// How long a try-lock waits for its namespace to move. This covers a move with short holds.
+pub(super) const MOVING_MS_MAX: u64 = 1_000;
 /// How long to retry on `QuotaExceeded`. This absorbs a burst, but reports sustained overuse.
 pub(super) const OVER_QUOTA_MS_MAX: u64 = 3_000;
 /// Delay before retrying a keep-alive that the policy denied.
@@ -307,9 +309,10 @@ impl ClientCore {
                 let ms = u64::from(rejection.retry_after_ms).clamp(RETRY_MS, RETRY_AFTER_MS_MAX);
                 state.last_rejection = Some(describe_rejection(status, rejection.detail));
                 self.refusals += 1;
-                let is_full = status == Status::NoSpace;
-                let since = is_full.then(|| *state.no_space_since.get_or_insert(self.now));
-                if since.is_some_and(|since| since.plus_ms(NO_SPACE_MS_MAX) <= self.now) {
+                let elapsed_ms = |since: &mut Option<Time>| self.now.ms_since(*since.get_or_insert(self.now));
+                if (status == Status::NoSpace && elapsed_ms(&mut state.no_space_since) >= NO_SPACE_MS_MAX)
+                    || (status == Status::Moving && elapsed_ms(&mut state.moving_since) >= MOVING_MS_MAX)
+                {
                     self.time_out(call);
                 }
                 // A timed-out acquire is cancelled. Other mutations retry in the background, so that their

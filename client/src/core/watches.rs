@@ -422,10 +422,25 @@ impl Watches {
         }
     }
 
+    /// Whether the watch waits for its consumer.
+    pub(super) fn is_paused(&self, id: WatchId) -> bool {
+        self.entries.get(&id).is_some_and(|entry| entry.is_paused)
+    }
+
+    /// The growth since the last [`Watches::measure`].
+    pub(super) fn unchecked_bytes(&self) -> usize {
+        self.unchecked_bytes
+    }
+
+    /// Returns the memory of each watch.
+    pub(super) fn measure(&mut self) -> Vec<(usize, WatchId)> {
+        self.unchecked_bytes = 0;
+        self.entries.iter().map(|(id, entry)| (entry.bytes(), *id)).collect()
+    }
+
     /// Fails the largest watches until the rest fit.
     fn enforce_memory_limit(&mut self) {
-        self.unchecked_bytes = 0;
-        let mut sizes: Vec<_> = self.entries.iter().map(|(id, entry)| (entry.bytes(), *id)).collect();
+        let mut sizes = self.measure();
         let mut total: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
         sizes.sort_unstable();
         while total > self.config.watches_bytes_max
@@ -472,7 +487,7 @@ impl Watches {
         }
     }
 
-    fn fail(&mut self, id: WatchId, failure: Failure) {
+    pub(super) fn fail(&mut self, id: WatchId, failure: Failure) {
         if self.entries.contains_key(&id) {
             self.remove(id);
             self.events.push_back(WatchEvent::Failed(id, failure));

@@ -166,6 +166,36 @@ async fn watch_resumes_on_another_proxy_or_resyncs() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn quiet_watch_stays_open_only_while_a_member_confirms_it() {
+    let (cell, [a, _], _) = start(60_000).await;
+    let mut watch = a.watch(ME, NAME, false, None);
+    watch.next().await.unwrap().unwrap();
+    assert!(tokio::time::timeout(Duration::from_secs(60), watch.next()).await.is_err());
+    let since = Instant::now();
+    cell.partition_proxies();
+    assert_eq!(status(watch.next().await.unwrap()), Status::NoQuorum);
+    assert!((10..=15).contains(&since.elapsed().as_secs()), "{:?}", since.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_of_the_greediest_caller_end_first() {
+    let (cell, [a, _], session) = start(60_000).await;
+    let proxy =
+        cell.upstream_with(UpstreamConfig { watches_bytes_max: 100_000, ..UpstreamConfig::new([""]) });
+    for id in 1..=20 {
+        let lock = LockRequest { value: vec![0; 1_000], ..exclusive(&format!("{NAME}/{id}"), 0) };
+        granted(a.acquire(ME, &session, RequestId(id), lock).await);
+    }
+    let other = Caller::Token(Arc::new(crate::BearerToken::from_random([1; 32])));
+    let mut large = proxy.watch(&other, NAME, true, None);
+    let small: Vec<_> = (0..200).map(|_| proxy.watch(ME, &format!("{NAME}/1"), false, None)).collect();
+    sleep(Duration::from_secs(1)).await;
+    assert!((50..125).contains(&proxy.stats().watches), "{:?}", proxy.stats());
+    assert_eq!(large.next().await.unwrap().unwrap().batch.changes.len(), 20);
+    drop(small);
+}
+
+#[tokio::test(start_paused = true)]
 async fn bad_input_and_floods_close_no_connection() {
     let (cell, _, session) = start(60_000).await;
     let proxy = cell.upstream_with(UpstreamConfig { calls_max: 3_000, ..UpstreamConfig::new([""]) });

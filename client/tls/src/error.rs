@@ -12,6 +12,7 @@ pub(crate) const TLS_REQUIRED: &str =
     "plaintext on a TLS port; set --tls-ca for a client, or `[tls]` in a node's configuration";
 const CERTIFICATE_REQUIRED: &str = "the server requires a client certificate; set a TLS certificate and key";
 const CERTIFICATE_REJECTED: &str = "the remote end rejected the local certificate";
+pub(crate) const OTHER_CLUSTER: &str = "but the local certificate or TLS cluster name is for";
 
 /// An invalid TLS option, file or certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +51,9 @@ pub fn describe_io(error: &io::Error) -> Option<String> {
 
 /// Whether a failed handshake's description blames this end's credentials rather than the remote end.
 pub fn blames_local_credentials(description: &str) -> bool {
-    [TLS_REQUIRED, CERTIFICATE_REQUIRED, CERTIFICATE_REJECTED].iter().any(|cause| description.contains(cause))
+    [TLS_REQUIRED, CERTIFICATE_REQUIRED, CERTIFICATE_REJECTED, OTHER_CLUSTER]
+        .iter()
+        .any(|cause| description.contains(cause))
 }
 
 /// Completes a sentence that starts with "the certificate".
@@ -80,7 +83,9 @@ fn describe_alert(alert: AlertDescription) -> String {
         AlertDescription::CertificateExpired => "it has expired or is not valid yet",
         AlertDescription::UnknownCA | AlertDescription::DecryptError => "it is not signed by a trusted CA",
         AlertDescription::CertificateRevoked => "it is on the deny-list",
-        AlertDescription::CertificateUnknown => "it has the wrong role or cluster, or the port is wrong",
+        AlertDescription::CertificateUnknown => {
+            "it has the wrong role or cluster, the remote end has credentials for another cluster, or the port is wrong"
+        }
         AlertDescription::UnsupportedCertificate => "it has the wrong extended key usage",
         AlertDescription::BadCertificate => "it is malformed or does not cover the host name",
         other => return format!("the remote end sent the alert {other:?}"),

@@ -5,6 +5,7 @@
 
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole};
 
+use crate::error::OTHER_CLUSTER;
 use crate::{Certificate, Error};
 
 pub(crate) const SCHEME: &str = "lockstep://";
@@ -66,14 +67,18 @@ impl Roles {
             || Error(format!("has a URI that is not {SCHEME}<cluster>/<node|proxy|client>/<name>"));
         let [cluster, role, name] = uri.split('/').collect::<Vec<_>>()[..] else { return Err(malformed()) };
         let role = ROLES.into_iter().find(|known| role_name(*known) == role).ok_or_else(malformed)?;
+        self.check_cluster(cluster).map(|()| (role, name))
+    }
+
+    pub(crate) fn check_cluster(&self, cluster: &str) -> Result<(), Error> {
         match &self.cluster {
             ClusterName::Exactly(own) if own != cluster => {
-                Err(Error(format!("belongs to cluster {cluster:?}, not {own:?}")))
+                Err(Error(format!("belongs to cluster {cluster:?}, {OTHER_CLUSTER} {own:?}")))
             }
             ClusterName::Unnamed => {
                 Err(Error(format!("belongs to cluster {cluster:?}, but no TLS cluster name is configured")))
             }
-            ClusterName::Exactly(_) | ClusterName::Any => Ok((role, name)),
+            ClusterName::Exactly(_) | ClusterName::Any => Ok(()),
         }
     }
 

@@ -92,7 +92,6 @@ impl Verifier {
     }
 
     fn check_identity(&self, der: &CertificateDer<'_>) -> Result<(), CertificateError> {
-        let reject = |error: Error| CertificateError::Other(OtherError(Arc::new(error)));
         let certificate = Certificate::parse(der).map_err(reject)?;
         if self.denied.contains(&certificate.fingerprint) {
             return Err(CertificateError::Revoked);
@@ -111,6 +110,10 @@ impl Verifier {
         }
         Ok(())
     }
+}
+
+fn reject(error: Error) -> CertificateError {
+    CertificateError::Other(OtherError(Arc::new(error)))
 }
 
 /// The methods that both verifier traits have.
@@ -151,6 +154,12 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let parsed = ParsedCertificate::try_from(leaf)?;
         let algorithms = PROVIDER.signature_verification_algorithms.all;
+        // Another cluster usually has another CA too, but its name explains the failure better.
+        if self.required == Required::NodeAtHost
+            && let Some(cluster) = Certificate::parse(leaf).ok().and_then(|it| it.cluster())
+        {
+            self.roles.check_cluster(&cluster).map_err(reject)?;
+        }
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
         self.check_identity(leaf)?;
         if !matches!(self.required, Required::Node | Required::Proxy) {

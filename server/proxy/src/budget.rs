@@ -1,62 +1,117 @@
-//! Limits the work in progress, and with it the memory, per connection, per address and per process.
+//! Divides the proxy's memory between its callers (`docs/design/proxy.md`).
 //!
-//! Each class of work has its own limit, so that waiting acquires cannot displace releases or keep-alives. A
-//! share shrinks as the class fills: one connection can take at most half of it, and one address 80%. Every
-//! connection may have one small request of each class in progress, so that a flood from many addresses, which needs no
-//! credentials, cannot shut it out.
+//! Work is charged its estimated size to a pool, so that waiting acquires cannot displace releases or keep-alives.
+//! A share shrinks as its pool fills: one connection can take at most half of the pool, and one caller 80%.
+//!
+//! Anyone can invent a token, so a caller gets a share of its own only after a cell has accepted one of its
+//! calls. Until then it uses that of its address, and all such callers together get a quarter of the pool.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use lockstep_client::proxy::Caller;
 
 use crate::admission::source_of;
 use crate::problem::Problem;
 
+/// The pools' sizes are in this many parts of the budget. Connections get the parts that are not listed.
+const PARTS: usize = 64;
+const WATCH_BUFFER_PARTS: usize = 6;
+/// The metric label and size of each pool, in the order of [`Pool`].
+pub(crate) const POOLS: [(&str, usize); 7] = [
+    ("keep_alive", 8),
+    ("other", 3),
+    ("acquire", 8),
+    ("read", 6),
+    ("public", 1),
+    ("public_stream", 2),
+    ("concurrency", 6),
+];
+/// The budget allows one connection per this many bytes.
+const BYTES_PER_CONNECTION: usize = 128 * 1024;
+/// A connection that uses no more than this is not limited by other callers, except for acquires and reads.
+const GUARANTEED_BYTES: usize = 20 * 1024;
+/// How long an accepted call vouches for its caller.
+const VERIFIED_FOR: Duration = Duration::from_secs(600);
+/// A cluster without a policy accepts any token, so the list of verified callers needs a limit.
+const VERIFIED_MAX: usize = 65_536;
+
+/// The memory that a proxy may use, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Class {
-    /// A unary keep-alive.
-    KeepAlive,
-    /// A keep-alive within a stream.
-    StreamedKeepAlive,
-    /// The stream itself.
-    KeepAliveStream,
-    /// A long poll.
-    Acquire,
-    /// A request with a large reply.
-    Read,
-    Watch,
-    /// These two need no credentials and last indefinitely, so they must not share a class.
-    HealthWatch,
-    Reflection,
-    /// A probe or a document, or an error response.
-    Public,
-    Other,
+pub struct Memory(usize);
+
+impl Memory {
+    /// The default budget.
+    pub const DEFAULT_MIB: u32 = 512;
+    /// The smallest budget.
+    pub const MIB_MIN: u32 = 32;
+
+    /// Returns a budget of at least [`Memory::MIB_MIN`].
+    pub fn from_mib(mib: u32) -> Memory {
+        Memory((mib.max(Memory::MIB_MIN) as usize) << 20)
+    }
+
+    /// The number of connections that fit.
+    pub fn connections(self) -> usize {
+        self.0 / BYTES_PER_CONNECTION
+    }
+
+    pub(crate) fn watch_buffer_bytes(self) -> usize {
+        self.0 / PARTS * WATCH_BUFFER_PARTS
+    }
 }
 
-/// The metric label and process-wide limit of each class, in the order of [`Class`].
-pub(crate) const CLASSES: [(&str, usize); 10] = [
-    ("keep_alive", 16_384),
-    ("streamed_keep_alive", 196_608),
-    ("keep_alive_stream", 32_768),
-    ("acquire", 32_768),
-    ("read", 2_048),
-    ("watch", 16_384),
-    ("health_watch", 32_768),
-    ("reflection", 256),
-    ("public", 4_096),
-    ("other", 16_384),
-];
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pool {
+    /// Keep-alives and their streams.
+    KeepAlive,
+    /// Releases, and other short calls.
+    Other,
+    /// Long polls.
+    Acquire,
+    /// Reads and watches.
+    Read,
+    /// Probes and documents.
+    Public,
+    /// Health watches and reflection, which last indefinitely.
+    PublicStream,
+    /// The tables that a connection keeps for its highest number of concurrent requests.
+    Concurrency,
+}
 
-type Usage = [AtomicUsize; CLASSES.len()];
+/// A keyed hash of a caller's credentials, or of its address if it has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct CallerId(pub(crate) u64);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Share {
+    Caller(CallerId),
+    Address(IpAddr),
+}
+
+type Usage = [usize; POOLS.len()];
 
 #[derive(Debug, Default)]
+struct Ledger {
+    total: Usage,
+    /// The sum of the addresses' shares.
+    unverified: Usage,
+    shares: HashMap<Share, Usage>,
+    /// When a cell last accepted a call of each caller.
+    verified: HashMap<CallerId, Instant>,
+}
+
+#[derive(Debug)]
 pub(crate) struct Budget {
-    pub(crate) usage: Usage,
+    memory: Memory,
+    hasher: RandomState,
+    ledger: Mutex<Ledger>,
     pub(crate) connections: AtomicUsize,
-    /// Each address's usage and number of accounts.
-    sources: Mutex<HashMap<IpAddr, (Arc<Usage>, usize)>>,
 }
 
 /// One connection's use of the budget.
@@ -64,106 +119,270 @@ pub(crate) struct Budget {
 pub(crate) struct Account {
     budget: Arc<Budget>,
     source: IpAddr,
-    source_usage: Arc<Usage>,
-    usage: Usage,
+    usage: [AtomicUsize; POOLS.len()],
+    /// The number of requests in progress whose caller is verified.
+    verified_requests: AtomicUsize,
     /// Response chunks that were produced.
     pub(crate) chunks_queued: AtomicU64,
     /// Response chunks that were written to the socket, or discarded.
     pub(crate) chunks_written: AtomicU64,
 }
 
-/// One unit of work, returned on drop.
+/// Memory that is returned on drop. The atomics change only under the ledger's lock.
 #[derive(Debug)]
 pub(crate) struct Permit {
     pub(crate) account: Arc<Account>,
-    class: Class,
+    pub(crate) caller: CallerId,
+    pool: Pool,
+    bytes: AtomicUsize,
+    is_verified: AtomicBool,
 }
 
 impl Budget {
+    pub(crate) fn new(memory: Memory) -> Arc<Budget> {
+        let (hasher, ledger, connections) = Default::default();
+        Arc::new(Budget { memory, hasher, ledger, connections })
+    }
+
     pub(crate) fn open(self: &Arc<Budget>, address: IpAddr) -> Arc<Account> {
-        let (source, mut sources) = (source_of(address), self.sources());
-        let (source_usage, accounts) = sources.entry(source).or_default();
-        *accounts += 1;
         self.connections.fetch_add(1, Relaxed);
         Arc::new(Account {
             budget: Arc::clone(self),
-            source,
-            source_usage: Arc::clone(source_usage),
-            usage: Usage::default(),
+            source: source_of(address),
+            usage: Default::default(),
+            verified_requests: AtomicUsize::new(0),
             chunks_queued: AtomicU64::new(0),
             chunks_written: AtomicU64::new(0),
         })
     }
 
-    fn sources(&self) -> MutexGuard<'_, HashMap<IpAddr, (Arc<Usage>, usize)>> {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The bytes in use in each pool.
+    pub(crate) fn usage(&self) -> Usage {
+        self.ledger().total
+    }
+
+    /// The size of each pool in bytes.
+    pub(crate) fn limits(&self) -> Usage {
+        POOLS.map(|(_, parts)| self.memory.0 / PARTS * parts)
+    }
+
+    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Account {
-    pub(crate) fn admit(self: &Arc<Account>, class: Class) -> Result<Permit, Problem> {
-        let [process, source, own] = self.counters(class).map(|counter| counter.fetch_add(1, Relaxed));
-        let permit = Permit { account: Arc::clone(self), class };
-        let free = CLASSES[class as usize].1.saturating_sub(process);
-        let is_guaranteed = own == 0 && !matches!(class, Class::Read | Class::Watch | Class::Reflection);
-        if is_guaranteed || (own < free && source < 4 * free) {
-            Ok(permit)
-        } else {
-            Err(Problem::overloaded())
-        }
+    pub(crate) fn identify(&self, caller: &Caller) -> CallerId {
+        let hasher = &self.budget.hasher;
+        CallerId(match caller {
+            Caller::Anonymous => hasher.hash_one((0, self.source)),
+            Caller::Token(token) => hasher.hash_one((1, token.expose())),
+            Caller::Certificate(name) => hasher.hash_one((2, name)),
+        })
     }
 
+    pub(crate) fn admit(
+        self: &Arc<Account>,
+        pool: Pool,
+        caller: CallerId,
+        bytes: usize,
+    ) -> Result<Permit, Problem> {
+        let is_verified =
+            self.budget.ledger().verified.get(&caller).is_some_and(|at| at.elapsed() < VERIFIED_FOR);
+        let permit = Permit {
+            account: Arc::clone(self),
+            caller,
+            pool,
+            bytes: 0.into(),
+            is_verified: is_verified.into(),
+        };
+        self.verified_requests.fetch_add(permit.verified_requests(), Relaxed);
+        permit.grow(bytes).map(|()| permit)
+    }
+
+    /// Whether the connection has no request in progress that needs valid credentials and has them.
     pub(crate) fn is_idle(&self) -> bool {
-        self.usage.iter().all(|count| count.load(Relaxed) == 0)
-    }
-
-    fn counters(&self, class: Class) -> [&AtomicUsize; 3] {
-        [&self.budget.usage, &*self.source_usage, &self.usage].map(|usage| &usage[class as usize])
+        self.verified_requests.load(Relaxed) == 0
     }
 }
 
 impl Drop for Account {
     fn drop(&mut self) {
         self.budget.connections.fetch_sub(1, Relaxed);
-        let mut sources = self.budget.sources();
-        let (_, accounts) = sources.get_mut(&self.source).expect("an account keeps its source");
-        *accounts -= 1;
-        if *accounts == 0 {
-            sources.remove(&self.source);
+    }
+}
+
+impl Permit {
+    /// Charges more memory to the same pool and caller, under a permit of its own.
+    pub(crate) fn admit(&self, bytes: usize) -> Result<Permit, Problem> {
+        self.account.admit(self.pool, self.caller, bytes)
+    }
+
+    pub(crate) fn grow(&self, bytes: usize) -> Result<(), Problem> {
+        let (Account { budget, usage, .. }, pool) = (&*self.account, self.pool as usize);
+        let mut ledger = budget.ledger();
+        let (share, free) = self.standing(&ledger);
+        let is_fair = free
+            .checked_sub(bytes)
+            .is_some_and(|left| usage[pool].load(Relaxed) + bytes <= left && share + bytes <= 4 * left);
+        let is_guaranteed = || {
+            !matches!(self.pool, Pool::Acquire | Pool::Read | Pool::Concurrency)
+                && usage.iter().map(|used| used.load(Relaxed)).sum::<usize>() + bytes <= GUARANTEED_BYTES
+        };
+        if !is_fair && !is_guaranteed() {
+            return Err(Problem::overloaded());
+        }
+        self.resize(&mut ledger, self.bytes.load(Relaxed) + bytes);
+        Ok(())
+    }
+
+    /// Whether the caller uses more of the pool than is left for it.
+    pub(crate) fn is_crowding(&self) -> bool {
+        let (share, free) = self.standing(&self.account.budget.ledger());
+        share > free
+    }
+
+    /// Returns the bytes in the caller's share, and the free bytes that it can draw on.
+    fn standing(&self, ledger: &Ledger) -> (usize, usize) {
+        let pool = self.pool as usize;
+        let limit = self.account.budget.limits()[pool];
+        let mut free = limit.saturating_sub(ledger.total[pool]);
+        if !self.is_verified() && !matches!(self.pool, Pool::Public | Pool::PublicStream) {
+            free = free.min((limit / 4).saturating_sub(ledger.unverified[pool]));
+        }
+        (ledger.shares.get(&self.share()).map_or(0, |share| share[pool]), free)
+    }
+
+    /// Charges a buffer that never shrinks, if `bytes` exceeds its `peak` size.
+    pub(crate) fn grow_peak(&self, peak: &mut usize, bytes: usize) -> Result<(), Problem> {
+        if bytes > *peak {
+            self.grow(bytes - *peak)?;
+            *peak = bytes;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_verified(&self) -> bool {
+        self.is_verified.load(Relaxed)
+    }
+
+    /// Records that a cell accepted the caller, and moves this permit to the caller's share.
+    pub(crate) fn verify(&self) {
+        let mut ledger = self.account.budget.ledger();
+        if ledger.verified.len() >= VERIFIED_MAX {
+            ledger.verified.clear();
+        }
+        ledger.verified.insert(self.caller, Instant::now());
+        if !self.is_verified() {
+            let bytes = self.bytes.load(Relaxed);
+            self.resize(&mut ledger, 0);
+            self.is_verified.store(true, Relaxed);
+            self.account.verified_requests.fetch_add(self.verified_requests(), Relaxed);
+            self.resize(&mut ledger, bytes);
+        }
+    }
+
+    fn verified_requests(&self) -> usize {
+        usize::from(self.is_verified() && self.pool != Pool::Concurrency)
+    }
+
+    fn share(&self) -> Share {
+        if self.is_verified() { Share::Caller(self.caller) } else { Share::Address(self.account.source) }
+    }
+
+    fn resize(&self, ledger: &mut Ledger, bytes: usize) {
+        let (old, pool, key) = (self.bytes.swap(bytes, Relaxed), self.pool as usize, self.share());
+        let update = |used: &mut usize| *used = *used + bytes - old;
+        let own = &self.account.usage[pool];
+        own.store(own.load(Relaxed) + bytes - old, Relaxed);
+        update(&mut ledger.total[pool]);
+        if !self.is_verified() {
+            update(&mut ledger.unverified[pool]);
+        }
+        let share = ledger.shares.entry(key).or_default();
+        update(&mut share[pool]);
+        if *share == Usage::default() {
+            ledger.shares.remove(&key);
         }
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        for counter in self.account.counters(self.class) {
-            counter.fetch_sub(1, Relaxed);
-        }
+        self.resize(&mut self.account.budget.ledger(), 0);
+        self.account.verified_requests.fetch_sub(self.verified_requests(), Relaxed);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::keep_alives::RENEWAL_BYTES;
+    use crate::router::REQUEST_BYTES;
+
+    const BALANCER: [u8; 4] = [10, 0, 0, 1];
+    const LARGE: usize = 2 * GUARANTEED_BYTES;
+
+    fn budget(verified: &[u64]) -> Arc<Budget> {
+        let budget = Budget::new(Memory::from_mib(Memory::DEFAULT_MIB));
+        for caller in verified {
+            budget.open(BALANCER.into()).admit(Pool::Other, CallerId(*caller), 1).unwrap().verify();
+        }
+        budget
+    }
+
+    /// Takes all that one new connection can get.
+    fn fill(budget: &Arc<Budget>, address: [u8; 4], pool: Pool, caller: u64) -> Vec<Permit> {
+        let account = budget.open(address.into());
+        std::iter::from_fn(|| account.admit(pool, CallerId(caller), LARGE).ok()).collect()
+    }
+
+    fn percent(budget: &Budget, pool: Pool) -> usize {
+        (100 * budget.usage()[pool as usize]).div_ceil(budget.limits()[pool as usize])
+    }
 
     #[test]
-    fn one_caller_cannot_exhaust_a_class_or_affect_another() {
-        let budget = Arc::new(Budget::default());
-        let open = |address: &str| budget.open(address.parse().unwrap());
-        let fill = |account: Arc<Account>| std::iter::from_fn(move || account.admit(Class::Read).ok());
-        let mut permits: Vec<_> = fill(open("10.0.0.1")).collect();
-        assert_eq!(permits.len(), 1_024);
-        permits.extend((0..20).flat_map(|_| fill(open("10.0.0.1"))));
-        assert_eq!(permits.len(), 1_639);
-        assert!(permits[0].account.admit(Class::KeepAlive).is_ok());
-        assert!(open("10.0.0.2").admit(Class::Read).is_ok());
-        permits.extend((2..30).flat_map(|host| fill(open(&format!("10.0.0.{host}")))));
-        assert_eq!(permits.len(), 2_048);
-        assert!(open("10.0.1.1").admit(Class::Read).is_err());
-        let flood = (0..100).map(|host| open(&format!("10.0.2.{host}")));
-        permits.extend(flood.flat_map(|it| std::iter::from_fn(move || it.admit(Class::Other).ok())));
-        assert!(open("10.0.1.1").admit(Class::Other).is_ok(), "the first request is guaranteed");
+    fn one_caller_cannot_exhaust_a_pool_behind_a_load_balancer() {
+        let budget = budget(&[1, 2]);
+        let mut permits = fill(&budget, BALANCER, Pool::Acquire, 1);
+        assert_eq!(percent(&budget, Pool::Acquire), 50);
+        permits.extend((0..20).flat_map(|host| fill(&budget, [10, 0, 0, host], Pool::Acquire, 1)));
+        assert_eq!(percent(&budget, Pool::Acquire), 80);
+        assert!(permits[0].account.admit(Pool::KeepAlive, CallerId(1), LARGE).is_ok());
+        assert!(fill(&budget, BALANCER, Pool::Acquire, 2).len() > 100);
         drop(permits);
-        assert!(budget.sources().is_empty() && budget.usage.iter().all(|count| count.load(Relaxed) == 0));
+        let ledger = budget.ledger();
+        assert!(ledger.shares.is_empty() && ledger.total == Usage::default());
+    }
+
+    #[test]
+    fn unverified_callers_share_a_quarter() {
+        let budget = budget(&[1]);
+        let mut permits: Vec<_> =
+            (2..50).flat_map(|token| fill(&budget, BALANCER, Pool::Other, token)).collect();
+        assert_eq!(percent(&budget, Pool::Other), 20);
+        permits.extend((2..50).flat_map(|host| fill(&budget, [10, 0, 1, host], Pool::Other, host.into())));
+        assert_eq!(percent(&budget, Pool::Other), 25);
+        assert!(fill(&budget, BALANCER, Pool::Other, 1).len() > 100);
+
+        let newcomer = budget.open(BALANCER.into());
+        let first = newcomer.admit(Pool::Other, CallerId(99), REQUEST_BYTES).expect("it is guaranteed");
+        assert!(first.grow(LARGE).is_err() && newcomer.is_idle());
+        first.verify();
+        assert!(first.grow(LARGE).is_ok() && !newcomer.is_idle());
+        drop((permits, first));
+        assert!(newcomer.is_idle() && budget.ledger().unverified == Usage::default());
+    }
+
+    #[test]
+    fn default_fits_half_a_second_of_keep_alives_from_200_000_sessions() {
+        let (budget, mut permits) = (budget(&[1]), Vec::new());
+        for _ in 0..2_000 {
+            let stream =
+                budget.open(BALANCER.into()).admit(Pool::KeepAlive, CallerId(1), 2 * REQUEST_BYTES).unwrap();
+            permits.extend((0..13).map(|_| stream.admit(RENEWAL_BYTES).unwrap()));
+            permits.push(stream);
+        }
+        assert!(percent(&budget, Pool::KeepAlive) < 75);
     }
 }

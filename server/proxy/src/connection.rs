@@ -1,10 +1,9 @@
 //! One caller's connection: the TLS handshake, the caller's identity, and the reasons to close it.
 
-use std::convert::Infallible;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use axum::http::{HeaderMap, header};
@@ -17,13 +16,14 @@ use lockstep_tls::{Certificate, ServerState};
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::admission::{Registration, Turns, linger};
-use crate::budget::Account;
+use crate::budget::{Account, CallerId, Permit};
+use crate::concurrency::{Concurrency, Observed};
 use crate::metrics::Closure;
 use crate::problem::Problem;
 use crate::router;
@@ -34,6 +34,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long an idle connection gets to acknowledge its closing.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same for a connection that is closed to free memory.
+const CROWDED_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(1);
 /// HTTP/2 pings detect callers that have disappeared.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -41,14 +43,38 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const STREAMS_MAX: u32 = 1_024;
 /// Limits a request's headers, and the buffered output of a stream.
 const BUFFER_BYTES_MAX: u32 = 16 * 1024;
-/// Limits unread input. A stream gets only part of it, so that a paused one does not block the others.
-const WINDOW_BYTES: u32 = 256 * 1024;
+/// Limits unread input. Requests are always read at once, so the protocol's initial window is enough.
+const WINDOW_BYTES: u32 = 65_535;
 
 /// What the requests of one connection share.
 pub(crate) struct Connection {
     pub(crate) shared: Arc<Shared>,
     pub(crate) account: Arc<Account>,
     pub(crate) peer: Peer,
+    pub(crate) concurrency: Arc<Concurrency>,
+    pub(crate) signals: Arc<Signals>,
+}
+
+/// How requests reach their connection's task.
+#[derive(Default)]
+pub(crate) struct Signals {
+    /// The first caller that a cell accepted.
+    owner: OnceLock<CallerId>,
+    owned: Notify,
+    pub(crate) out_of_memory: Notify,
+}
+
+impl Connection {
+    /// Records that a cell accepted the caller of `permit`.
+    pub(crate) fn verify(&self, permit: &Permit) {
+        if !permit.is_verified() {
+            self.concurrency.verify(permit.caller);
+        }
+        permit.verify();
+        if self.signals.owner.set(permit.caller).is_ok() {
+            self.signals.owned.notify_one();
+        }
+    }
 }
 
 /// What the transport has verified about the caller.
@@ -87,19 +113,37 @@ impl Peer {
 pub(crate) fn serve(
     socket: TcpStream,
     remote: SocketAddr,
-    mut registration: Registration,
+    registration: Registration,
     shared: Arc<Shared>,
 ) -> impl Future<Output = ()> {
     // Subscribes before the task starts, so that a drain cannot miss it.
     let draining = shared.draining.subscribe();
     async move {
+        let (turns, signals) = (registration.turns.clone(), Arc::<Signals>::default());
         let result = tokio::select! {
             biased;
-            result = run(socket, remote, &registration.turns, &shared, draining) => result,
-            _ = &mut registration.evicted => Err(Closure::Evicted),
+            result = run(socket, remote, &turns, &shared, &signals, draining) => result,
+            () = signals.out_of_memory.notified() => Err(Closure::Memory),
+            () = evicted(registration, &signals, &shared) => Err(Closure::Evicted),
         };
         result.unwrap_or_else(|closure| shared.metrics.closed(closure));
     }
+}
+
+/// Completes on eviction. A connection counts against its address until it has an owner, and then against that
+/// caller, so that a flood through a load balancer displaces only its own connections.
+async fn evicted(mut registration: Registration, signals: &Signals, shared: &Shared) {
+    tokio::select! {
+        biased;
+        _ = &mut registration.evicted => return,
+        () = signals.owned.notified() => {}
+    }
+    if let Some(CallerId(owner)) = signals.owner.get() {
+        // No connection comes from a multicast address.
+        let group = Ipv6Addr::from_bits(u128::from(owner | 0xff << 56) << 64);
+        registration = shared.admission.register(group.into());
+    }
+    let _ = (&mut registration.evicted).await;
 }
 
 async fn run(
@@ -107,6 +151,7 @@ async fn run(
     remote: SocketAddr,
     turns: &Turns,
     shared: &Arc<Shared>,
+    signals: &Arc<Signals>,
     draining: watch::Receiver<bool>,
 ) -> Result<(), Closure> {
     // Fails only if the connection is already closed.
@@ -115,6 +160,8 @@ async fn run(
         shared: Arc::clone(shared),
         account: shared.budget.open(remote.ip()),
         peer: Peer::new(remote.ip(), shared.tls.is_some()),
+        concurrency: Arc::default(),
+        signals: Arc::clone(signals),
     };
     let Some(tls) = &shared.tls else { return Box::pin(serve_http(socket, connection, draining)).await };
     let state = Arc::clone(&tls.borrow());
@@ -149,7 +196,10 @@ async fn handshake(
         "plaintext on a TLS port".to_owned()
     } else {
         match TlsAcceptor::from(Arc::clone(&state.proxy_port)).accept(socket).into_fallible().await {
-            Ok(stream) => return Ok(Some(Box::new(stream))),
+            Ok(mut stream) => {
+                stream.get_mut().1.set_buffer_limit(Some(BUFFER_BYTES_MAX as usize));
+                return Ok(Some(Box::new(stream)));
+            }
             Err((error, failed)) => {
                 socket = failed;
                 let Some(reason) = lockstep_tls::describe_io(&error) else { return Ok(None) };
@@ -194,13 +244,11 @@ async fn serve_http(
         .max_header_list_size(BUFFER_BYTES_MAX)
         .max_send_buf_size(BUFFER_BYTES_MAX as usize)
         .initial_connection_window_size(WINDOW_BYTES)
-        .initial_stream_window_size(WINDOW_BYTES / 4);
-    let (account, connection) = (Arc::clone(&connection.account), Arc::new(connection));
-    let service = service_fn(move |request| {
-        let connection = Arc::clone(&connection);
-        // Boxed, because hyper moves the future several times.
-        Box::pin(async move { Ok::<_, Infallible>(router::respond(connection, request).await) })
-    });
+        .initial_stream_window_size(WINDOW_BYTES);
+    let (account, concurrency) = (Arc::clone(&connection.account), Arc::clone(&connection.concurrency));
+    let stream = Observed(stream, Arc::clone(&concurrency));
+    let connection = Arc::new(connection);
+    let service = service_fn(move |request| router::respond(&connection, request));
     let mut http = pin!(builder.serve_connection(TokioIo::new(stream), service));
     // A protocol error concerns only this caller.
     let result = tokio::select! {
@@ -208,10 +256,12 @@ async fn serve_http(
         _ = &mut http => return Ok(()),
         _ = draining.wait_for(|is_draining| *is_draining) => Ok(()),
         closure = watchdog(&account) => Err(closure),
+        () = concurrency.crowded() => Err(Closure::Memory),
     };
     if result != Err(Closure::Stalled) {
         http.as_mut().graceful_shutdown();
-        let _ = timeout(CLOSE_TIMEOUT, http).await;
+        let limit = if result == Err(Closure::Memory) { CROWDED_CLOSE_TIMEOUT } else { CLOSE_TIMEOUT };
+        let _ = timeout(limit, http).await;
     }
     result
 }
@@ -233,7 +283,7 @@ async fn watchdog(account: &Account) -> Closure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::budget::{Budget, Class};
+    use crate::budget::{Budget, Memory, Pool};
 
     #[test]
     fn token_is_accepted_in_plaintext_only_over_loopback() {
@@ -248,9 +298,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn watchdog_spares_a_quiet_stream_but_not_an_unread_or_idle_one() {
-        let account = Arc::<Budget>::default().open([127, 0, 0, 1].into());
+        let account = Budget::new(Memory::from_mib(0)).open([127, 0, 0, 1].into());
         assert_eq!(watchdog(&account).await, Closure::Idle);
-        let _watch = account.admit(Class::Watch).unwrap();
+        let watch = account.admit(Pool::Read, CallerId(1), 1).unwrap();
+        assert_eq!(watchdog(&account).await, Closure::Idle, "the caller is not verified");
+        watch.verify();
         assert!(timeout(WATCHDOG_INTERVAL * 10, watchdog(&account)).await.is_err());
         account.chunks_queued.fetch_add(1, Relaxed);
         assert_eq!(watchdog(&account).await, Closure::Stalled);

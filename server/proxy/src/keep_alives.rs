@@ -1,6 +1,4 @@
 //! The keep-alive stream. Each request is relayed once, so a silent caller's sessions expire.
-//!
-//! Requests are read only while responses are, so a caller that does not read pauses only itself.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -15,14 +13,18 @@ use tokio::task::coop::{Unconstrained, unconstrained};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Streaming;
 
-use crate::budget::{Class, Permit};
+use crate::budget::Permit;
 use crate::convert::valid_ms;
 use crate::problem::Problem;
 use crate::service::Api;
 use crate::v1::{KeepAliveError, KeepAliveStreamRequest, KeepAliveStreamResponse};
 
-/// A stream ends after a whole interval without a request. That is longer than any session's TTL.
+/// A stream ends after a whole interval without a renewal. That is longer than any session's TTL.
 const IDLE_INTERVAL: Duration = Duration::from_secs(90);
+/// The first interval, if the caller is not verified. A session's first keep-alive is due within 20 s.
+const UNVERIFIED_INTERVAL: Duration = Duration::from_secs(30);
+/// The memory of one pending keep-alive, here and in the upstream.
+pub(crate) const RENEWAL_BYTES: usize = 768;
 
 pub(crate) struct KeepAlives {
     api: Api,
@@ -52,26 +54,30 @@ impl Future for Renewal {
 impl KeepAlives {
     pub(crate) fn new(api: Api, input: Streaming<KeepAliveStreamRequest>) -> KeepAlives {
         let mut draining = api.connection.shared.draining.subscribe();
+        let interval = if api.permit.is_verified() { IDLE_INTERVAL } else { UNVERIFIED_INTERVAL };
         KeepAlives {
             api,
             input: Ok(input),
             renewals: FuturesUnordered::new(),
             draining: Box::pin(async move { drop(draining.wait_for(|is_draining| *is_draining).await) }),
-            idle_timer: Box::pin(sleep(IDLE_INTERVAL)),
+            idle_timer: Box::pin(sleep(interval)),
             is_idle: true,
         }
     }
 
     fn submit(&self, request: &KeepAliveStreamRequest) -> Result<Renewal, Problem> {
-        let _permit = self.api.connection.account.admit(Class::StreamedKeepAlive)?;
+        let _permit = self.api.permit.admit(RENEWAL_BYTES)?;
         let result = self.api.upstream().keep_alive(&self.api.caller, &request.session.parse()?);
         Ok(Renewal { sequence: request.sequence, result: unconstrained(result), _permit })
     }
 
-    fn reply(&self, sequence: u64, result: Result<Renewed, Problem>) -> KeepAliveStreamResponse {
+    fn reply(&mut self, sequence: u64, result: Result<Renewed, Problem>) -> KeepAliveStreamResponse {
         let mut reply = KeepAliveStreamResponse { sequence, ..Default::default() };
         match result.map_err(|problem| self.api.failed(problem)) {
             Ok(renewed) => {
+                if std::mem::take(&mut self.is_idle) {
+                    self.api.connection.verify(&self.api.permit);
+                }
                 (reply.valid_ms, reply.change_counter) = (valid_ms(renewed.ttl_ms), renewed.changes.into())
             }
             Err(Problem { code, reason, detail, .. }) => {
@@ -90,7 +96,7 @@ impl KeepAlives {
         loop {
             ready!(self.idle_timer.poll_unpin(context));
             if std::mem::replace(&mut self.is_idle, true) {
-                return Poll::Ready("the stream was idle; open a new one");
+                return Poll::Ready("the stream renewed no session; open a new one");
             }
             self.idle_timer.as_mut().reset(Instant::now() + IDLE_INTERVAL);
         }
@@ -112,15 +118,12 @@ impl Stream for KeepAlives {
                 Err(_) => return Poll::Pending,
             };
             match input.poll_next_unpin(context) {
-                Poll::Ready(Some(Ok(request))) => {
-                    this.is_idle = false;
-                    match this.submit(&request) {
-                        Ok(renewal) => this.renewals.push(renewal),
-                        Err(problem) => {
-                            return Poll::Ready(Some(Ok(this.reply(request.sequence, Err(problem)))));
-                        }
+                Poll::Ready(Some(Ok(request))) => match this.submit(&request) {
+                    Ok(renewal) => this.renewals.push(renewal),
+                    Err(problem) => {
+                        return Poll::Ready(Some(Ok(this.reply(request.sequence, Err(problem)))));
                     }
-                }
+                },
                 Poll::Ready(end) => this.input = Err(end.and_then(Result::err)),
                 Poll::Pending => {
                     let detail = ready!(this.poll_interruption(context));

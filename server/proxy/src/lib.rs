@@ -8,6 +8,8 @@
 
 pub mod admission;
 mod budget;
+mod codec;
+mod concurrency;
 mod connection;
 mod convert;
 pub mod guard;
@@ -20,6 +22,7 @@ mod router;
 mod server;
 mod service;
 
+pub use budget::Memory;
 pub use server::{Config, Proxy, TlsState};
 
 /// The generated messages, client and server of `lockstep.v1`.

@@ -16,7 +16,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 use crate::TlsState;
-use crate::budget::{Budget, CLASSES};
+use crate::budget::{Budget, POOLS};
 use crate::problem::Problem;
 
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -37,9 +37,10 @@ pub(crate) enum Closure {
     Idle,
     Stalled,
     Certificate,
+    Memory,
 }
 
-const CLOSURES: [&str; 5] = ["handshake", "evicted", "idle", "stalled", "certificate"];
+const CLOSURES: [&str; 6] = ["handshake", "evicted", "idle", "stalled", "certificate", "memory"];
 
 impl Metrics {
     pub(crate) fn new(registry: Registry, state: State) -> Metrics {
@@ -119,10 +120,14 @@ impl Collector for State {
         for (name, help, value) in gauges {
             out.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)?;
         }
-        let mut metric =
-            out.encode_descriptor("in_progress", "Work in progress.", None, MetricType::Gauge)?;
-        for ((class, _), count) in CLASSES.iter().zip(&self.budget.usage) {
-            metric.encode_family(&[("class", *class)])?.encode_gauge(&(count.load(Relaxed) as u64))?;
+        for (name, help, values) in [
+            ("pool_used_bytes", "Memory that is charged to callers.", self.budget.usage()),
+            ("pool_limit_bytes", "The size of each pool.", self.budget.limits()),
+        ] {
+            let mut metric = out.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for ((pool, _), bytes) in POOLS.iter().zip(values) {
+                metric.encode_family(&[("pool", *pool)])?.encode_gauge(&(bytes as u64))?;
+            }
         }
         Ok(())
     }

@@ -14,6 +14,8 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 /// The suggested delay if the cell gave none.
 const RETRY_AFTER_MS: u32 = 100;
+/// A message can quote the request, and errors are not charged by size.
+const DETAIL_BYTES_MAX: usize = 768;
 
 /// A failed request.
 #[derive(Debug)]
@@ -47,7 +49,11 @@ impl Problem {
             _ => (Code::FailedPrecondition, StatusCode::CONFLICT),
         };
         let retry_after_ms = is_retryable.then_some(RETRY_AFTER_MS);
-        Problem { reason: status.name(), code, http, detail: detail.into(), retry_after_ms }
+        let mut detail = detail.into();
+        if detail.len() > DETAIL_BYTES_MAX {
+            detail = detail.chars().take(DETAIL_BYTES_MAX).collect();
+        }
+        Problem { reason: status.name(), code, http, detail, retry_after_ms }
     }
 
     pub(crate) fn invalid(detail: impl Into<String>) -> Problem {

@@ -5,23 +5,27 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
 use axum::http::{self, HeaderValue, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
-use futures_util::future::BoxFuture;
+use futures_util::future::{self, BoxFuture};
+use futures_util::stream;
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Buf, Frame, Incoming, SizeHint};
 use lockstep_client::Status;
+use lockstep_client::proxy::Caller;
 use prometheus_client::metrics::histogram::Histogram;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
+use tokio::sync::mpsc;
 use tonic::codegen::Service;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
-use crate::budget::{Class, Permit};
+use crate::budget::{Account, Permit, Pool};
+use crate::concurrency::Slot;
 use crate::connection::Connection;
 use crate::metrics::{self, Metrics};
 use crate::problem::Problem;
@@ -35,19 +39,35 @@ const REQUEST_BYTES_MAX: usize = 16 * 1024;
 const DISCARD_BYTES_MAX: usize = 4 << 20;
 /// Also ensures that a delayed request is not executed long after its caller has given up.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The memory of a request, without its headers, its body and a large response. A stream costs twice as much.
+pub(crate) const REQUEST_BYTES: usize = 5 * 1024;
+/// The memory of a header or a queued chunk of input, without its contents.
+const ENTRY_BYTES: usize = 128;
+/// A stream's buffers are covered by its request up to this size.
+const STREAM_BUFFER_BYTES: usize = 2 * 1024;
 
 type Request = http::Request<Body>;
 type GrpcService = Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>;
 
 /// The routes, by path.
-pub(crate) struct Router(HashMap<String, Route>);
+pub(crate) struct Router(HashMap<String, Arc<Route>>);
 
 struct Route {
     target: Target,
-    class: Class,
-    /// Whether the request is a stream, and so cannot be read in advance.
-    is_streamed: bool,
+    pool: Pool,
+    shape: Shape,
     durations: Option<Histogram>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    /// The response is small, or shared.
+    Small,
+    Large,
+    /// The response is a stream.
+    Stream,
+    /// The request is a stream too, and so cannot be read in advance.
+    Duplex,
 }
 
 enum Target {
@@ -67,16 +87,17 @@ impl Router {
         let service = pool.get_service_by_name(SERVICE_NAME).expect("the service is defined");
         let mut routes = HashMap::new();
         for method in service.methods() {
-            let class = match method.name() {
-                "KeepAlive" => Class::KeepAlive,
-                "KeepAliveStream" => Class::KeepAliveStream,
-                "Acquire" | "AcquireLease" => Class::Acquire,
-                "GetLock" | "GetSession" | "ListLocks" => Class::Read,
-                "Watch" => Class::Watch,
-                _ => Class::Other,
+            let (pool, shape) = match method.name() {
+                "KeepAlive" => (Pool::KeepAlive, Shape::Small),
+                "KeepAliveStream" => (Pool::KeepAlive, Shape::Duplex),
+                "Acquire" | "AcquireLease" => (Pool::Acquire, Shape::Small),
+                "GetLock" | "GetSession" | "ListLocks" => (Pool::Read, Shape::Large),
+                "Watch" => (Pool::Read, Shape::Stream),
+                "CloseSession" => (Pool::Other, Shape::Large),
+                _ => (Pool::Other, Shape::Small),
             };
-            let (is_streamed, durations) = (method.is_client_streaming(), metrics.durations(method.name()));
-            let route = |target| Route { target, class, is_streamed, durations: Some(durations.clone()) };
+            let durations = metrics.durations(method.name());
+            let route = |target| Arc::new(Route { target, pool, shape, durations: Some(durations.clone()) });
             routes.insert(format!("/{SERVICE_NAME}/{}", method.name()), route(Target::Grpc));
             routes.extend(json::path(&method).map(|path| (path, route(Target::Json(method.clone())))));
         }
@@ -95,20 +116,43 @@ impl Router {
         ]
         .map(|service| Target::Standard(service.expect("the descriptors are valid")));
         let document = format!("{:#}\n", openapi::document(&service));
-        for (path, target, class) in [
-            ("/grpc.health.v1.Health/Check", Target::Standard(Arc::clone(&health)), Class::Public),
-            ("/grpc.health.v1.Health/Watch", Target::Standard(health), Class::HealthWatch),
-            ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", stable, Class::Reflection),
-            ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", alpha, Class::Reflection),
-            ("/openapi.json", Target::OpenApi(document.into()), Class::Public),
-            ("/metrics", Target::Metrics, Class::Public),
-            ("/livez", Target::Live, Class::Public),
-            ("/readyz", Target::Ready, Class::Public),
+        for (path, target, shape) in [
+            ("/grpc.health.v1.Health/Check", Target::Standard(Arc::clone(&health)), Shape::Small),
+            ("/grpc.health.v1.Health/Watch", Target::Standard(health), Shape::Stream),
+            ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", stable, Shape::Duplex),
+            ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", alpha, Shape::Duplex),
+            ("/openapi.json", Target::OpenApi(document.into()), Shape::Small),
+            ("/metrics", Target::Metrics, Shape::Large),
+            ("/livez", Target::Live, Shape::Small),
+            ("/readyz", Target::Ready, Shape::Small),
         ] {
-            let is_streamed = class == Class::Reflection;
-            routes.insert(path.to_owned(), Route { target, class, is_streamed, durations: None });
+            let pool = if shape.is_stream() { Pool::PublicStream } else { Pool::Public };
+            routes.insert(path.to_owned(), Arc::new(Route { target, pool, shape, durations: None }));
         }
         Router(routes)
+    }
+}
+
+impl Shape {
+    fn is_stream(self) -> bool {
+        matches!(self, Shape::Stream | Shape::Duplex)
+    }
+}
+
+impl Route {
+    /// Estimates the memory of a request whose body has not been read.
+    fn cost(&self, request: &http::Request<Incoming>) -> usize {
+        let headers =
+            request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + ENTRY_BYTES);
+        let uri = request.uri();
+        let uri = uri.query().map_or(0, str::len) + uri.authority().map_or(0, |it| it.as_str().len());
+        let base = match (&self.target, self.shape) {
+            // Reflection has a task of its own, and a queue of large replies.
+            (Target::Standard(_), Shape::Duplex) => 32 * REQUEST_BYTES,
+            (_, Shape::Stream | Shape::Duplex) => 2 * REQUEST_BYTES,
+            (_, Shape::Small | Shape::Large) => REQUEST_BYTES,
+        };
+        base + uri + headers.sum::<usize>()
     }
 }
 
@@ -124,24 +168,73 @@ where
     })
 }
 
-pub(crate) async fn respond(
-    connection: Arc<Connection>,
+/// Admits a request before it gets a task, so that a burst of rejected ones takes little memory.
+pub(crate) fn respond(
+    connection: &Arc<Connection>,
     request: http::Request<Incoming>,
-) -> Response<Reply> {
+) -> BoxFuture<'static, Result<Response<Reply>, &'static str>> {
     let started = Instant::now();
     let content_type = request.headers().get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
     let is_grpc = request.version() == Version::HTTP_2
         && request.method() == Method::POST
         && matches!(content_type, b"application/grpc" | b"application/grpc+proto");
-    let route = connection.shared.router.0.get(request.uri().path());
-    let route = route.filter(|route| is_grpc == matches!(route.target, Target::Grpc | Target::Standard(_)));
-    let (permit, result) = match connection.account.admit(route.map_or(Class::Public, |route| route.class)) {
-        Ok(permit) => (Some(Arc::new(permit)), dispatch(&connection, route, is_grpc, request).await),
-        Err(problem) => (None, Err(problem)),
+    let caller = connection.peer.caller(request.headers());
+    let id = connection.account.identify(caller.as_ref().unwrap_or(&Caller::Anonymous));
+    let Some(slot) = connection.concurrency.enter(&connection.account, id) else {
+        connection.signals.out_of_memory.notify_one();
+        return Box::pin(future::err("too many concurrent requests"));
     };
-    // An unread error must not occupy the class, because anyone can cause one.
-    let is_error = result.as_ref().map_or(true, |it| it.headers().contains_key("grpc-status"));
-    let permit = if is_error { connection.account.admit(Class::Public).ok().map(Arc::new) } else { permit };
+    let route = connection.shared.router.0.get(request.uri().path());
+    let admitted = route
+        .filter(|route| is_grpc == matches!(route.target, Target::Grpc | Target::Standard(_)))
+        .ok_or_else(|| {
+            let detail = "unknown method; see /openapi.json, or use gRPC reflection over HTTP/2";
+            Problem::new(Status::Unsupported, detail)
+        })
+        .and_then(|route| {
+            Ok((Arc::clone(route), connection.account.admit(route.pool, id, route.cost(&request))?))
+        });
+    let (connection, (route, permit)) = match admitted {
+        Ok(admitted) => (Arc::clone(connection), admitted),
+        Err(problem) => return Box::pin(future::ok(finish(connection, Err(problem), is_grpc, None, slot))),
+    };
+    Box::pin(async move {
+        let permit = Arc::new(permit);
+        let mut result = dispatch(&connection, &route, (caller, &permit), is_grpc, request).await;
+        let is_success = result.as_ref().is_ok_and(|it| {
+            !it.headers().contains_key("grpc-status") && it.status() != StatusCode::METHOD_NOT_ALLOWED
+        });
+        // A keep-alive stream starts without asking a cell.
+        if is_success
+            && matches!(route.target, Target::Grpc | Target::Json(_))
+            && route.shape != Shape::Duplex
+        {
+            connection.verify(&permit);
+        }
+        if is_success
+            && route.shape == Shape::Large
+            && let Ok(response) = result
+        {
+            result = Box::pin(charge(response, &permit, route.pool)).await;
+        }
+        if let Some(durations) = &route.durations {
+            durations.observe(started.elapsed().as_secs_f64());
+        }
+        // An unread error must not occupy the pool, because anyone can cause one.
+        let permit = (is_success && result.is_ok()).then_some(permit);
+        let mut response = finish(&connection, result, is_grpc, permit, slot);
+        response.body_mut().buffer_bytes = route.shape.is_stream().then_some(STREAM_BUFFER_BYTES);
+        Ok(response)
+    })
+}
+
+fn finish(
+    connection: &Connection,
+    result: Result<Response, Problem>,
+    is_grpc: bool,
+    permit: Option<Arc<Permit>>,
+    slot: Slot,
+) -> Response<Reply> {
     let mut response = match result.map_err(|problem| connection.shared.metrics.failed(problem)) {
         Ok(response) => response,
         Err(problem) if is_grpc => tonic::Status::from(problem).into_http(),
@@ -151,28 +244,47 @@ pub(crate) async fn respond(
         guard::protect(response.headers_mut());
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
-    if let Some(durations) = route.and_then(|route| route.durations.as_ref()) {
-        durations.observe(started.elapsed().as_secs_f64());
+    let charges = Arc::new(Charges { account: Arc::clone(&connection.account), permit, _slot: slot });
+    response.map(|body| Reply { body, charges, buffer_bytes: None })
+}
+
+/// Encodes a large response and charges its size, or discards it.
+async fn charge(response: Response, permit: &Permit, pool: Pool) -> Result<Response, Problem> {
+    let (head, mut body) = response.into_parts();
+    // A JSON body is already encoded.
+    let mut bytes = body.size_hint().exact().and_then(|len| usize::try_from(len).ok());
+    if bytes.is_none() {
+        let (mut frames, mut len) = (Vec::new(), 0);
+        while let Some(frame) = body.frame().await {
+            len += frame.as_ref().ok().and_then(Frame::data_ref).map_or(0, Bytes::len);
+            frames.push(frame);
+        }
+        (body, bytes) = (Body::new(http_body_util::StreamBody::new(stream::iter(frames))), Some(len));
     }
-    response.map(|body| Reply { body, permit })
+    // The buffer grew by doubling.
+    match permit.grow(2 * bytes.unwrap_or(0)) {
+        Ok(()) => Ok(Response::from_parts(head, body)),
+        Err(_) if pool == Pool::Other => Err(Problem::new(
+            Status::OutcomeUnknown,
+            "the proxy has no memory for the response; repeat the request",
+        )),
+        Err(problem) => Err(problem),
+    }
 }
 
 async fn dispatch(
     connection: &Arc<Connection>,
-    route: Option<&Route>,
+    route: &Route,
+    (caller, permit): (Result<Caller, Problem>, &Arc<Permit>),
     is_grpc: bool,
     request: http::Request<Incoming>,
 ) -> Result<Response, Problem> {
     let (shared, (head, incoming)) = (&connection.shared, request.into_parts());
-    let Some(route) = route else {
-        let detail = "unknown method; see /openapi.json, or use gRPC reflection over HTTP/2";
-        return Err(Problem::new(Status::Unsupported, detail));
-    };
-    let (bytes, stream) = if route.is_streamed {
-        (Bytes::new(), Some(Body::new(incoming)))
+    let (bytes, stream) = if route.shape == Shape::Duplex {
+        (Bytes::new(), Some(read_ahead(incoming, Arc::clone(permit))))
     } else {
         let late = |_| Problem::late(BODY_TIMEOUT);
-        (tokio::time::timeout(BODY_TIMEOUT, read(incoming)).await.map_err(late)??, None)
+        (tokio::time::timeout(BODY_TIMEOUT, read(incoming, permit)).await.map_err(late)??, None)
     };
     // A browser sends `Origin` with every POST, so gRPC callers need no `Host` check.
     if !is_grpc || head.headers.contains_key(header::ORIGIN) {
@@ -182,7 +294,7 @@ async fn dispatch(
             .map_err(|reason| Problem::new(Status::Denied, reason))?;
     }
     let api = || {
-        connection.peer.caller(&head.headers).map(|caller| Api { connection: Arc::clone(connection), caller })
+        caller.map(|caller| Api { connection: Arc::clone(connection), caller, permit: Arc::clone(permit) })
     };
     Ok(match &route.target {
         Target::Grpc => {
@@ -218,7 +330,35 @@ fn wrong_method(connection: &Connection, allowed: &'static str) -> Response {
     ([(header::ALLOW, allowed)], connection.shared.metrics.failed(problem)).into_response()
 }
 
-async fn read(mut body: Incoming) -> Result<Bytes, Problem> {
+/// Reads a stream's input as it arrives, so that it is charged even while the caller reads no responses.
+fn read_ahead(mut incoming: Incoming, permit: Arc<Permit>) -> Body {
+    let (sender, mut receiver) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        let mut buffer_bytes = STREAM_BUFFER_BYTES;
+        loop {
+            let frame = tokio::select! {
+                biased;
+                () = sender.closed() => return,
+                frame = incoming.frame() => frame,
+            };
+            let Some(Ok(frame)) = frame else { return };
+            let data = frame.into_data().unwrap_or_default();
+            let charged = permit.grow_peak(&mut buffer_bytes, 2 * data.len());
+            // A slice would keep the connection's whole read buffer alive.
+            let chunk = charged.and_then(|()| Ok((permit.admit(data.len() + ENTRY_BYTES)?, data.to_vec())));
+            let is_last = chunk.is_err();
+            if sender.send(chunk.map_err(Box::new)).is_err() || is_last {
+                return;
+            }
+        }
+    });
+    let chunks = stream::poll_fn(move |context| {
+        receiver.poll_recv(context).map_ok(|(_, data)| data).map_err(|problem| tonic::Status::from(*problem))
+    });
+    Body::from_stream(chunks)
+}
+
+async fn read(mut body: Incoming, permit: &Permit) -> Result<Bytes, Problem> {
     let (mut bytes, mut len) = (Vec::new(), 0);
     while len <= DISCARD_BYTES_MAX
         && let Some(frame) = body.frame().await
@@ -227,6 +367,8 @@ async fn read(mut body: Incoming) -> Result<Bytes, Problem> {
         let data = frame.into_data().unwrap_or_default();
         len += data.len();
         if len <= REQUEST_BYTES_MAX {
+            // The body is also held in decoded form, here and in the upstream.
+            permit.grow(3 * data.len())?;
             bytes.extend_from_slice(&data);
         }
     }
@@ -241,12 +383,21 @@ async fn read(mut body: Incoming) -> Result<Bytes, Problem> {
 /// a caller does not read count against its budget.
 pub(crate) struct Reply {
     body: Body,
-    permit: Option<Arc<Permit>>,
+    charges: Arc<Charges>,
+    /// The largest size of a stream's encoding buffer.
+    buffer_bytes: Option<usize>,
 }
 
 pub(crate) struct Chunk {
     bytes: Bytes,
+    charges: Arc<Charges>,
+}
+
+struct Charges {
+    account: Arc<Account>,
+    /// An error has none.
     permit: Option<Arc<Permit>>,
+    _slot: Slot,
 }
 
 impl HttpBody for Reply {
@@ -257,14 +408,20 @@ impl HttpBody for Reply {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Chunk>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(context).map_ok(|frame| {
-            frame.map_data(|bytes| {
-                if let Some(permit) = &self.permit {
-                    permit.account.chunks_queued.fetch_add(1, Relaxed);
-                }
-                Chunk { bytes, permit: self.permit.clone() }
-            })
-        })
+        let Reply { body, charges, buffer_bytes } = &mut *self;
+        let frame = ready!(Pin::new(body).poll_frame(context)?);
+        if let (Some(peak), Some(permit), Some(bytes)) =
+            (buffer_bytes, &charges.permit, frame.as_ref().and_then(Frame::data_ref))
+        {
+            // The stream is reset, because there is no way to add an error to it here.
+            permit.grow_peak(peak, 2 * bytes.len()).map_err(|problem| axum::Error::new(problem.detail))?;
+        }
+        Poll::Ready(frame.map(|frame| {
+            Ok(frame.map_data(|bytes| {
+                charges.account.chunks_queued.fetch_add(1, Relaxed);
+                Chunk { bytes, charges: Arc::clone(charges) }
+            }))
+        }))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -292,8 +449,6 @@ impl Buf for Chunk {
 
 impl Drop for Chunk {
     fn drop(&mut self) {
-        if let Some(permit) = &self.permit {
-            permit.account.chunks_written.fetch_add(1, Relaxed);
-        }
+        self.charges.account.chunks_written.fetch_add(1, Relaxed);
     }
 }

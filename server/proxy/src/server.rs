@@ -17,7 +17,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::admission::Admission;
-use crate::budget::Budget;
+use crate::budget::{Budget, Memory};
 use crate::connection;
 use crate::guard::Guard;
 use crate::metrics::{Metrics, State};
@@ -42,7 +42,9 @@ pub struct Config {
     pub tls: Option<TlsState>,
     /// The browser defences. `is_tls` is derived from `tls`.
     pub guard: Guard,
-    /// Beyond this many connections, the address with the most loses its oldest.
+    /// The memory budget. It also sets the upstream's limit for watches.
+    pub memory: Memory,
+    /// Beyond this many connections, the caller with the most loses its oldest. See [`Memory::connections`].
     pub connections_max: usize,
     /// The number of threads that serve requests.
     pub threads: NonZeroUsize,
@@ -66,6 +68,7 @@ pub(crate) struct Shared {
     pub(crate) tls: Option<TlsState>,
     pub(crate) guard: Guard,
     pub(crate) budget: Arc<Budget>,
+    pub(crate) admission: Admission,
     pub(crate) metrics: Metrics,
     pub(crate) router: Router,
     /// Becomes `true` when the drain starts. The drain ends when no receiver is left.
@@ -82,7 +85,9 @@ impl Proxy {
     ///
     /// Fails if the upstream configuration is invalid, or a thread cannot be created.
     pub fn start(listener: std::net::TcpListener, config: Config) -> io::Result<Proxy> {
-        let Config { upstream, tls, mut guard, connections_max, threads, drain_delay, registry } = config;
+        let Config { mut upstream, tls, mut guard, memory, connections_max, threads, drain_delay, registry } =
+            config;
+        upstream.watches_bytes_max = memory.watch_buffer_bytes();
         guard.is_tls = tls.is_some();
         let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
         // The single-threaded scheduler runs tasks in order, which batches more writes.
@@ -94,7 +99,7 @@ impl Proxy {
             let _entered = runtime.enter();
             (TcpListener::from_std(listener)?, Upstream::start(upstream).map_err(io::Error::other)?)
         };
-        let (budget, health) = (Arc::<Budget>::default(), HealthReporter::new());
+        let (budget, health) = (Budget::new(memory), HealthReporter::new());
         let state = State { upstream: upstream.clone(), budget: Arc::clone(&budget), tls: tls.clone() };
         let metrics = Metrics::new(registry, state);
         let shared = Arc::new(Shared {
@@ -103,6 +108,8 @@ impl Proxy {
             tls,
             guard,
             budget,
+            // Any connection can be evicted, because none holds state.
+            admission: Admission::new(connections_max, connections_max),
             metrics,
             draining: watch::Sender::new(false),
             last_warning: Mutex::default(),
@@ -120,7 +127,7 @@ impl Proxy {
                     biased;
                     () = report_health(&health, &shared) => {}
                     () = stopped => {}
-                    () = accept(listener, connections_max, &shared) => {}
+                    () = accept(listener, &shared) => {}
                 }
                 drain(health, &shared).await;
             });
@@ -157,9 +164,8 @@ impl Shared {
     }
 }
 
-async fn accept(listener: TcpListener, connections_max: usize, shared: &Arc<Shared>) {
-    // Any connection can be evicted, because none holds state.
-    let admission = Admission::new(connections_max, connections_max);
+async fn accept(listener: TcpListener, shared: &Arc<Shared>) {
+    let admission = &shared.admission;
     loop {
         let Ok((socket, remote)) = listener.accept().await else {
             sleep(ACCEPT_BACKOFF).await;

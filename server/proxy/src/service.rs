@@ -5,11 +5,12 @@ use std::sync::Arc;
 use axum::response::Response as HttpResponse;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
-use lockstep_client::proxy::{Caller, LeaseRelease, LeaseRenewal, Upstream};
+use lockstep_client::proxy::{Caller, LeaseRelease, LeaseRenewal, Upstream, WatchUpdate};
 use lockstep_client::{EndReason, FencingToken, LeaseKey, RequestId, Status};
 use prost_reflect::{DynamicMessage, MethodDescriptor};
 use tonic::{Request, Response, Streaming};
 
+use crate::budget::Permit;
 use crate::connection::Connection;
 use crate::convert::{self, valid_ms};
 use crate::keep_alives::KeepAlives;
@@ -28,6 +29,7 @@ type Result<T, E = Problem> = std::result::Result<T, E>;
 pub(crate) struct Api {
     pub(crate) connection: Arc<Connection>,
     pub(crate) caller: Caller,
+    pub(crate) permit: Arc<Permit>,
 }
 
 fn label(text: &str) -> &str {
@@ -175,9 +177,28 @@ impl Api {
         let cursor = (!request.cursor.is_empty()).then(|| request.cursor.parse()).transpose()?;
         let mut updates = self.upstream().watch(&self.caller, &request.name, request.prefix, cursor);
         let first = updates.next().await.transpose()?;
+        let first = first.map(|update| self.watch_parts(update)).transpose()?;
         let api = self.clone();
-        let updates = stream::iter(first.map(Ok)).chain(updates).map_err(move |error| api.failed(error));
-        Ok(updates.map_ok(|update| stream::iter(convert::watch_parts(update).map(Ok))).try_flatten().boxed())
+        let rest = updates.map(move |update| {
+            update
+                .map_err(Problem::from)
+                .and_then(|update| api.watch_parts(update))
+                .map_err(|error| api.failed(error))
+        });
+        // Skipping a batch would leave a gap, so the stream ends at its first error.
+        let parts = stream::iter(first.map(Ok)).chain(rest).try_flatten().boxed();
+        Ok(stream::try_unfold(parts, async |mut parts| Ok(parts.try_next().await?.map(|part| (part, parts))))
+            .boxed())
+    }
+
+    /// Splits a batch into messages. It is charged to the caller until the last one has been taken.
+    fn watch_parts(&self, update: WatchUpdate) -> Result<BoxStream<'static, Result<v1::WatchResponse>>> {
+        let permit = self.permit.admit(update.batch.size_bytes())?;
+        let parts = convert::watch_parts(update).map(move |part| {
+            let _held = &permit;
+            Ok(part)
+        });
+        Ok(stream::iter(parts).boxed())
     }
 }
 

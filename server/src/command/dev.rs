@@ -79,7 +79,7 @@ pub(crate) fn run(arguments: &DevArgs) -> Result<()> {
     let signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Stop) })?;
     let cluster = DevCluster::start(&data, shape, arguments.listen, arguments.io)?;
     let endpoints = cluster.endpoints.iter().map(SocketAddr::to_string).collect();
-    let config = proxy::config(endpoints, None, &arguments.hosts, "--hosts");
+    let config = proxy::config(endpoints, None, &arguments.hosts, "--hosts", None);
     let proxy = Proxy::start(proxy::bind(proxy_address)?, config).context("cannot start the proxy")?;
     let dashboard = serve_dashboard(&cluster, arguments)?;
     print_banner(&cluster, proxy.url(), dashboard, shape, arguments, &data);

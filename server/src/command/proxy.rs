@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use lockstep_cli::{parse_endpoint, print};
-use lockstep_proxy::{Config, Proxy};
+use lockstep_proxy::{Config, Memory, Proxy};
 use lockstep_server::{NodeError, proxy, resolve_listen_address};
 use lockstep_tls::{ClientOptions, ServerOptions, ServerTls};
 
@@ -36,7 +36,11 @@ pub(crate) struct ProxyArgs {
     /// Number of threads
     #[arg(long, value_name = "COUNT", default_value = "1")]
     threads: NonZeroUsize,
-    /// Connection limit (default: 16384, or what the open file limit allows)
+    /// Memory budget for connections, requests and watches
+    #[arg(long, value_name = "MIB", default_value_t = Memory::DEFAULT_MIB)]
+    #[arg(value_parser = clap::value_parser!(u32).range(i64::from(Memory::MIB_MIN)..))]
+    memory_mib: u32,
+    /// Connection limit (default: 8 per MiB of the budget, or what the open file limit allows)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     max_connections: Option<u32>,
     /// How long to keep serving after SIGTERM, so that load balancers see the failing probes
@@ -92,7 +96,13 @@ fn serve(arguments: &ProxyArgs) -> Result<()> {
     }
     let mut hosts = arguments.hosts.clone();
     hosts.extend(arguments.listen.rsplit_once(':').map(|(host, _)| host.to_owned()));
-    let defaults = proxy::config(arguments.endpoints.clone(), upstream_tls, &hosts, "--hosts");
+    let defaults = proxy::config(
+        arguments.endpoints.clone(),
+        upstream_tls,
+        &hosts,
+        "--hosts",
+        Some(arguments.memory_mib),
+    );
     let config = Config {
         tls,
         connections_max: arguments.max_connections.map_or(defaults.connections_max, |count| count as usize),

@@ -87,6 +87,8 @@ fn failed_handshakes_are_explained_at_both_ends() {
     cluster.cert("certs", "client old --valid-for 0s");
     cluster.cert("other", "ca local");
     cluster.cert("other", "client foreign");
+    cluster.cert("staging", "ca staging");
+    cluster.cert("staging", "client visitor");
     cluster.start_all();
     await_health(&cluster, 0, "healthy");
     wait_until("the certificate expires", WAIT_TIMEOUT, || {
@@ -94,7 +96,13 @@ fn failed_handshakes_are_explained_at_both_ends() {
     });
     let (client, peer, admin) = (cluster.nodes[0].client, cluster.nodes[0].peer, cluster.tls_flags("admin"));
     let other_ca = vec![format!("--tls-ca={}", cluster.tls_file("../other/ca.crt").display())];
+    let staging =
+        |flag, file| format!("--tls-{flag}={}", cluster.tls_file(&format!("../staging/{file}")).display());
+    let visitor = |ca| vec![ca, staging("cert", "visitor.crt"), staging("key", "visitor.key")];
+    let (mismatch, at_node) = ("TLS cluster name is for \"staging\"", "credentials for another cluster");
     for (flags, port, at_client, at_node) in [
+        (visitor(admin[0].clone()), client, mismatch, at_node),
+        (visitor(staging("ca", "ca.crt")), client, mismatch, at_node),
         (cluster.tls_flags("old"), client, "it has expired", "certificate expired at"),
         (cluster.tls_flags("foreign"), client, "it is not signed", "certificate is not signed"),
         (other_ca, client, "certificate is not signed", "it is not signed"),

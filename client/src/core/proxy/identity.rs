@@ -29,6 +29,15 @@ pub enum Caller {
 }
 
 impl Caller {
+    /// The text by which callers share resources. It can be secret.
+    pub(super) fn key(&self) -> &str {
+        match self {
+            Caller::Anonymous => "",
+            Caller::Token(token) => token.expose(),
+            Caller::Certificate(name) => name,
+        }
+    }
+
     pub(in crate::core) fn identity(&self) -> Identity<'_> {
         match self {
             Caller::Anonymous => Identity::Anonymous,

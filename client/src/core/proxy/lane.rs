@@ -62,12 +62,7 @@ impl Lane {
     }
 
     pub(super) fn push(&mut self, id: CallId, caller: &Caller) {
-        let key = match caller {
-            Caller::Anonymous => "",
-            Caller::Token(token) => token.expose(),
-            Caller::Certificate(name) => name,
-        };
-        let last = &mut self.last_rounds[usize::from(cell_of(key, QUEUES).0)];
+        let last = &mut self.last_rounds[usize::from(cell_of(caller.key(), QUEUES).0)];
         *last = self.round.max(*last) + 1;
         self.backlog.push(Reverse((*last, id)));
     }

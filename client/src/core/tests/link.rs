@@ -304,6 +304,19 @@ fn no_space_is_retried_then_reported() {
 }
 
 #[test]
+fn try_lock_waits_only_briefly_for_a_move() {
+    let mut harness = Harness::new();
+    let key = harness.open(60_000);
+    harness.cell.rejections.extend(std::iter::repeat_n((kind::ACQUIRE, Status::Moving), 1_000));
+    let call = harness.acquire(key, NAME, 0);
+    harness.advance_ms(900);
+    assert_eq!(harness.outcome(call), None);
+    harness.advance_ms(500);
+    let outcome = harness.outcome(call);
+    assert!(matches!(outcome, Some(Outcome::Failed(Failure::NotExecuted { .. }))), "{outcome:?}");
+}
+
+#[test]
 fn acquire_without_reply_fails_as_unknown_and_is_cancelled() {
     let mut harness = Harness::new();
     let key = harness.open(60_000);

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A client's entry is authorized by the last policy before it in the log.
 //! - State is sent to a reader only if the policy at that revision permits it.
+//! - No reply reveals whether a session is live, except to its owner and to those who may read all sessions.
 
 use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::entry::Command;
@@ -19,6 +20,7 @@ use super::authentication::{Authority, Subject};
 use super::calls::Call;
 use super::members::describe_change;
 use crate::effect::{AuditOutcome, Effect, Effects, Report};
+use crate::table::{Response, SessionRef};
 
 pub(super) const OUT_OF_DATE: &str = "this node is waiting for the latest policy";
 
@@ -32,9 +34,7 @@ pub(super) enum Need<'a> {
     LockAnywhere,
     /// A permission in the namespace of this lock name or path.
     On(Permission, &'a str),
-    /// Owning the session, or `read` in all namespaces.
-    ReadSession(SessionId),
-    /// Owning the session, or `cluster_admin`.
+    /// `cluster_admin`, if the session is visible and belongs to another principal.
     EndSession(SessionId),
     /// The secret of a proxied session, which no permission replaces.
     SessionSecret,
@@ -45,11 +45,12 @@ impl<'a> Need<'a> {
     pub(super) fn for_list(target: ListTarget<'a>) -> Need<'a> {
         match target {
             // The rows are filtered.
-            ListTarget::Locks { path: "" } | ListTarget::Sessions => Need::ValidCredentials,
+            ListTarget::Locks { path: "" } | ListTarget::Sessions | ListTarget::Claims { .. } => {
+                Need::ValidCredentials
+            }
             ListTarget::Locks { path: name }
             | ListTarget::Holders { name }
             | ListTarget::Waiters { name } => Need::On(Permission::Read, name),
-            ListTarget::Claims { session } => Need::ReadSession(session),
             ListTarget::Diagnosis(Topic::Blocked { path: "" } | Topic::Overview { path: "" }) => {
                 Need::ValidCredentials
             }
@@ -76,6 +77,7 @@ impl Cell {
             Request::Proxied(_) | Request::ProxiedKeepAlive(_) => Need::Nothing,
             Request::AttachSessions(_)
             | Request::KeepAlive(_)
+            | Request::GetSession { .. }
             | Request::Status
             | Request::Members
             | Request::Policy(PolicyRequest::WhoAmI) => Need::ValidCredentials,
@@ -90,7 +92,6 @@ impl Cell {
             Request::CheckToken { name, .. } | Request::GetLock { name } => Need::On(Permission::Read, name),
             Request::Watch(watch) => Need::On(Permission::Read, watch.path),
             Request::List(list) => Need::for_list(list.target),
-            Request::GetSession { session } => Need::ReadSession(session),
             Request::EndSession { session } => Need::EndSession(session),
             Request::Revoke { name, .. } => Need::On(Permission::Admin, name),
             Request::RequestRelease(hold) | Request::ClearDelay(hold) => {
@@ -114,16 +115,26 @@ impl Cell {
         }
     }
 
+    /// Looks up a live session. That of another principal appears to have ended, unless the subject may read
+    /// all sessions.
+    pub(super) fn visible_session(
+        &self,
+        subject: Subject,
+        id: SessionId,
+    ) -> Result<SessionRef<'_>, Response> {
+        let session = self.table.session(id)?;
+        let is_visible = session.principal() == subject.id
+            || self.is_admin_or(subject, |it| it.is_granted(Permission::Read, ANY_NAMESPACE));
+        if is_visible { Ok(session) } else { Err(Response::SessionExpired) }
+    }
+
     pub(super) fn satisfies(&self, subject: Subject, need: Need<'_>) -> bool {
-        let is_foreign = |session| self.table.session(session).is_ok_and(|it| it.principal() != subject.id);
+        let is_foreign = |id| self.visible_session(subject, id).is_ok_and(|it| it.principal() != subject.id);
         need == Need::Nothing
             || self.is_admin_or(subject, |principal| match need {
                 Need::Nothing | Need::ValidCredentials => true,
                 Need::LockAnywhere => principal.lockable().next().is_some(),
                 Need::On(permission, path) => principal.is_granted(permission, namespace_of(path)),
-                Need::ReadSession(session) => {
-                    !is_foreign(session) || principal.is_granted(Permission::Read, ANY_NAMESPACE)
-                }
                 Need::EndSession(session) => !is_foreign(session),
                 Need::SessionSecret | Need::ClusterAdmin => false,
             })
@@ -159,9 +170,7 @@ impl Cell {
         });
         match need {
             // Reads are checked again when they are answered.
-            Need::Nothing | Need::On(Permission::Read, _) | Need::ReadSession(_) | Need::SessionSecret => {
-                false
-            }
+            Need::Nothing | Need::On(Permission::Read, _) | Need::SessionSecret => false,
             // A previous leader may already have confirmed the policy. A serving leader has not.
             Need::ValidCredentials => {
                 matches!(request, Request::AttachSessions(_) | Request::KeepAlive(_))
@@ -207,9 +216,6 @@ impl Cell {
                     permission.name(),
                     namespace_of(path)
                 )
-            }
-            Need::ReadSession(_) => {
-                format!("{name} does not own the session and lacks `read` in namespace \"*\"")
             }
             Need::EndSession(_) => format!("{name} does not own the session and lacks `cluster_admin`"),
             Need::SessionSecret => "the session's secret is wrong, or another principal owns it".to_owned(),

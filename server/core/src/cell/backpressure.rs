@@ -145,9 +145,8 @@ impl Cell {
         let call = Call { subject: self.reidentify(call.connection, call.subject), ..call };
         let need = match query {
             Query::Lock(name) | Query::Token { name, .. } => Need::On(Permission::Read, name),
-            Query::Session(session) => Need::ReadSession(*session),
             Query::List(encoded) => Need::for_list(list::decode(encoded).target),
-            Query::WhoAmI => Need::ValidCredentials,
+            Query::Session(_) | Query::WhoAmI => Need::ValidCredentials,
             _ => Need::ClusterAdmin,
         };
         let foreign = match need {

@@ -22,6 +22,8 @@ use crate::table::{LockRef, SessionRef, Table};
 
 /// Maximum number of records scanned per page.
 pub(super) const RECORDS_PER_PAGE: usize = 16_384;
+/// Well below [`RECORDS_PER_PAGE`], so that a rounded cursor still advances.
+const CURSOR_ROUNDING: u64 = 1_024;
 
 /// The rows of a page and the next cursor, which is empty on the last page.
 type PageRows<T> = (Vec<T>, Vec<u8>);
@@ -95,7 +97,7 @@ impl Cell {
                     return self.reject_cursor(call, fx);
                 };
                 let after = RequestId(after.unwrap_or_default());
-                let view = match table.session(session) {
+                let view = match self.visible_session(call.subject, session) {
                     Ok(view) => view,
                     Err(response) => return self.reject(call, response.status(), "", fx),
                 };
@@ -121,12 +123,15 @@ impl Cell {
 
     fn sessions_after(&self, subject: Subject, after: SessionId) -> PageRows<SessionRow<'_>> {
         let reads_all = self.restricted_reader(subject).is_none();
-        let (mut rows, mut last) = (Vec::new(), None);
+        let (mut rows, mut last) = (Vec::new(), 0);
         for (scanned, (id, view)) in self.table.sessions_after(after).enumerate() {
             if rows.len() == VIEW_ROWS_MAX || scanned == RECORDS_PER_PAGE {
-                return (rows, last.map_or(Vec::new(), encode_cursor));
+                // Rounding keeps the cursor from naming another principal's session.
+                let rounded = last - last % CURSOR_ROUNDING;
+                let cursor = rows.last().map_or(rounded, |row: &SessionRow<'_>| row.session.0.max(rounded));
+                return (rows, encode_cursor(cursor));
             }
-            last = Some(id.0);
+            last = id.0;
             if let Some(view) = view.filter(|view| reads_all || view.principal() == subject.id) {
                 rows.push(self.session_row(view));
             }

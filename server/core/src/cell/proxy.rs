@@ -11,7 +11,7 @@ use lockstep_wire::request::{Request, SessionProof};
 use lockstep_wire::{Rows, Status, mutant};
 
 use super::Cell;
-use super::authentication::{Authority, Via};
+use super::authentication::{Authority, Subject, Via};
 use super::authorization::{Need, OUT_OF_DATE};
 use super::calls::Call;
 use super::lease::Renewal;
@@ -28,7 +28,8 @@ pub(crate) struct PendingRenewal {
     index: u16,
     /// The nonce is hashed.
     proof: SessionProof,
-    is_authenticated: bool,
+    /// `None` if the credentials are not valid.
+    subject: Option<Subject>,
 }
 
 fn is_proven(session: SessionRef<'_>, proof: &SessionProof) -> bool {
@@ -81,9 +82,12 @@ impl Cell {
         };
         self.attachments.on_connected(call.connection);
         let proof = SessionProof { session, nonce: proxied.nonce.hashed_for_proxy(call.subject.id) };
-        match self.table.session(session) {
+        match self.visible_session(call.subject, session) {
             Ok(view) if is_proven(view, &proof) => self.authorize_and_execute(call, &request, now, fx),
             Ok(_) => self.deny_or_defer(call, Need::SessionSecret, fx),
+            Err(_) if call.subject.authority == Authority::None => {
+                self.deny_or_defer(call, Need::ValidCredentials, fx)
+            }
             Err(_) => self.enqueue_query(call, Query::Gone(session), fx),
         }
     }
@@ -132,7 +136,7 @@ impl Cell {
                 || (self.queries.renewals_len() + pending.len() < UNATTACHED_KEEP_ALIVES_MAX
                     && self.queries.keep_alives_len() < QUERIES_MAX)
             {
-                pending.push(PendingRenewal { index, proof, is_authenticated: subject.is_some() });
+                pending.push(PendingRenewal { index, proof, subject });
             }
         }
         if pending.is_empty() {
@@ -150,13 +154,13 @@ impl Cell {
         fx: &mut Effects,
     ) {
         let (mut rows, mut silent) = (Vec::with_capacity(pending.len()), Vec::new());
-        for &PendingRenewal { index, proof, is_authenticated } in pending {
+        for &PendingRenewal { index, proof, subject } in pending {
             let session = proof.session;
-            let (status, ttl_ms, changes) = match self.table.session(session) {
-                _ if !is_authenticated => (Status::Unauthenticated, 0, 0),
-                Err(response) => (response.status(), 0, 0),
-                Ok(view) if !is_proven(view, &proof) => (Status::Denied, 0, 0),
-                Ok(view) => {
+            let (status, ttl_ms, changes) = match subject.map(|it| self.visible_session(it, session)) {
+                None => (Status::Unauthenticated, 0, 0),
+                Some(Err(response)) => (response.status(), 0, 0),
+                Some(Ok(view)) if !is_proven(view, &proof) => (Status::Denied, 0, 0),
+                Some(Ok(view)) => {
                     let (slot, renewed) = (view.slot(), (Status::Ok, view.ttl_ms(), view.changes()));
                     match self.renew(slot) {
                         Renewal::Renewed => renewed,

@@ -437,7 +437,7 @@ impl Cell {
     }
 
     fn on_close(&mut self, call: Call, session: SessionId, now: Time, fx: &mut Effects) {
-        if self.table.session(session).is_err() {
+        if self.visible_session(call.subject, session).is_err() {
             return self.enqueue_query(call, Query::Gone(session), fx);
         }
         if self.attached(session, call).is_none() {
@@ -455,7 +455,7 @@ impl Cell {
         now: Time,
         fx: &mut Effects,
     ) {
-        let Ok(slot) = self.table.session(session).map(|session| session.slot()) else {
+        let Ok(slot) = self.visible_session(call.subject, session).map(|session| session.slot()) else {
             return self.enqueue_query(call, Query::Gone(session), fx);
         };
         if let Some(index) = self.calls.closing(session) {

@@ -52,7 +52,7 @@ pub(crate) fn token(
 
 /// Replies with a session's holds and waits.
 pub(crate) fn session(cell: &Cell, call: Call, session: SessionId, fx: &mut Effects) {
-    let view = match cell.table.session(session) {
+    let view = match cell.visible_session(call.subject, session) {
         Ok(view) => view,
         Err(response) => return cell.reject(call, response.status(), "", fx),
     };

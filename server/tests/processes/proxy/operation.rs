@@ -1,14 +1,16 @@
 //! Probes, metrics, limits and the drain.
 
 use futures_util::stream;
-use lockstep_proxy::v1::{CloseSessionRequest, KeepAliveStreamRequest, Outcome, WatchRequest};
+use lockstep_proxy::v1::{
+    CloseSessionRequest, KeepAliveRequest, KeepAliveStreamRequest, Outcome, WatchRequest,
+};
 use tokio::io::AsyncReadExt;
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::{LOCK, acquire, await_waiters, dev, get_lock, open, reason, run, start_proxy, until};
+use super::{Caller, LOCK, acquire, await_waiters, dev, get_lock, open, reason, run, start_proxy, until};
 use crate::WAIT_TIMEOUT;
 use crate::process::Signal;
 
@@ -36,7 +38,7 @@ fn drain_ends_streams_and_keeps_locks_and_queue_positions() {
         assert_eq!(draining.get("/readyz").await.0, 200);
         let metrics = draining.get("/metrics").await.1;
         for line in [
-            "lockstep_proxy_in_progress{class=\"watch\"} 1",
+            "lockstep_proxy_pool_limit_bytes{pool=\"acquire\"} 67108864",
             "lockstep_proxy_request_duration_seconds_count{method=\"OpenSession\"} 3",
             "lockstep_proxy_errors_total{reason=\"DENIED\"} 0",
             "process_resident_memory_bytes",
@@ -72,6 +74,50 @@ fn drain_ends_streams_and_keeps_locks_and_queue_positions() {
         dev.process.signal(Signal::INT);
         until(async || !dev.process.is_running()).await;
         assert!(dev.process.wait(WAIT_TIMEOUT).unwrap().success());
+    });
+}
+
+#[test]
+fn flood_from_the_same_address_does_not_affect_a_verified_caller() {
+    let dev = dev();
+    let (_process, proxy) = start_proxy(&dev.endpoint, "--memory-mib 32 --max-connections 8");
+    let caller = |seed| {
+        let token = lockstep_client::BearerToken::from_random([seed; 32]);
+        Caller { token: Some(token.expose().to_owned()), ..proxy.clone() }
+    };
+    run(async {
+        let mut victim = caller(0).client().await;
+        let session = open(&mut victim, 60_000).await;
+        let (mut streams, mut rejected) = (Vec::new(), 0);
+        for seed in 1..=4 {
+            let mut attacker = caller(seed).client().await;
+            for _ in 0..50 {
+                match attacker.keep_alive_stream(stream::pending::<KeepAliveStreamRequest>()).await {
+                    Ok(stream) => streams.push(stream),
+                    error => rejected += usize::from(reason(error).1 == "OVERLOADED"),
+                }
+            }
+        }
+        // A quarter of 4 MiB.
+        assert!(streams.len() < 100 && streams.len() + rejected == 200, "{}", streams.len());
+        let mut idle = Vec::new();
+        for _ in 0..16 {
+            idle.push(proxy.connect(b"").await.unwrap());
+        }
+        assert_eq!(idle[0].read(&mut [0]).await.unwrap(), 0, "the flood displaces itself");
+        let renewals = (0..50).map(|_| {
+            let (mut client, session) = (victim.clone(), session.clone());
+            async move { client.keep_alive(KeepAliveRequest { session }).await }
+        });
+        futures_util::future::try_join_all(renewals).await.unwrap();
+        victim.close_session(CloseSessionRequest { session }).await.unwrap();
+        drop((streams, victim));
+        let is_free = |line: &str| {
+            !line.starts_with("lockstep_proxy_pool_used")
+                || line.ends_with(" 0")
+                || line.contains("\"public\"")
+        };
+        until(async || proxy.get("/metrics").await.1.lines().all(is_free)).await;
     });
 }
 

@@ -79,7 +79,7 @@ fn cell_authorizes_the_callers_certificate_or_token() {
             assert_eq!(ci.post("get-lock", json!({ "name": LOCK })).await.1["mode"], "MODE_SHARED");
             assert_eq!(ci.post("get-lock", json!({ "name": "/ls/pay/run" })).await.0, 403);
             let stolen = ci.client().await.keep_alive(KeepAliveRequest { session }).await;
-            assert_eq!(reason(stolen), (Code::PermissionDenied, "DENIED".into()));
+            assert_eq!(reason(stolen), (Code::NotFound, "SESSION_EXPIRED".into()));
             let wrong = Some(BearerToken::from_random([8; 32]).expose().to_owned());
             let wrong = Caller { token: wrong, ..with_tls(proxy, &cluster, Some("shop")) };
             for caller in [wrong, with_tls(proxy, &cluster, Some("node-1")), anonymous.clone()] {

@@ -90,8 +90,8 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         (READERS, watch("/ls/shop")),
         ("*C", watch("/ls/shop2")),
         ("*C", watch("/ls")),
-        ("*C", Request::GetSession { session: foreign }),
-        ("*C", list(ListTarget::Claims { session: foreign })),
+        (KNOWN, Request::GetSession { session: foreign }),
+        (KNOWN, list(ListTarget::Claims { session: foreign })),
         ("olaC", open(3, 10_000)),
         ("laC", acquire(own, 2, name, 0)),
         ("laC", Request::SetValue { mutation: mutation(own, 2), acquire_id, value: b"x" }),
@@ -114,7 +114,8 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         ("C", Request::Namespace(NamespaceRequest::Abort { namespace: "shop" })),
         ("C", Request::Namespace(NamespaceRequest::Get { namespace: "shop" })),
         ("C", Request::Namespace(NamespaceRequest::List { after: "" })),
-        ("C", Request::EndSession { session: foreign }),
+        // The session is hidden from all but these two, so only a reader of everything is denied.
+        ("norlaC", Request::EndSession { session: foreign }),
         (
             "C",
             Request::ChangeMembers(MemberChange::AddLearner {

@@ -108,7 +108,8 @@ fn a_session_needs_its_secret_its_principal_and_its_own_kind_of_connection() {
     let mut harness = Harness::with_policy(1, &tenants());
     let (proxy, (client, attached)) = (harness.proxy("proxy:a"), harness.session_of(SHOP, 2));
     let session = harness.open_relayed(proxy, SHOP, 1);
-    for (principal, session, client) in [(SHOP, session, 9), ("cert:ops", session, 1), (SHOP, attached, 2)] {
+    assert_eq!(harness.relay(proxy, "cert:ops", 1, Request::CloseSession { session }), "SESSION_EXPIRED");
+    for (principal, session, client) in [(SHOP, session, 9), (SHOP, attached, 2)] {
         assert!(
             harness.relay(proxy, principal, client, Request::CloseSession { session }).starts_with("DENIED")
         );
@@ -124,6 +125,52 @@ fn a_session_needs_its_secret_its_principal_and_its_own_kind_of_connection() {
         harness.renew(proxy, &rows[..2]);
     }
     assert_eq!(harness.renew(proxy, &rows[3..]), "renewed: 0=SESSION_EXPIRED/0");
+}
+
+#[test]
+fn session_of_another_tenant_looks_like_one_that_has_ended() {
+    let mut policy = tenants();
+    grant(&mut policy, "cert:pay", "pay", Permission::Admin);
+    let mut harness = Harness::with_policy(1, &policy);
+    let (proxy, (owner, session), (pay, _)) =
+        (harness.proxy("proxy:a"), harness.session_of(SHOP, 1), harness.session_of("cert:pay", 2));
+    harness.call(owner, acquire(session, 1, JOB, 0));
+    let (ids, proofs) = ([session], [SessionProof { session, nonce: nonce(9) }]);
+    let (name, acquire_id) = ("/ls/pay/run", RequestId(1));
+    let relayable = [
+        Request::GetSession { session },
+        Request::CloseSession { session },
+        list(ListTarget::Claims { session }),
+        acquire(session, 2, name, 0),
+    ];
+    let direct = [
+        Request::EndSession { session },
+        Request::KeepAlive(Rows::Slice(&ids)),
+        Request::AttachSessions(Rows::Slice(&proofs)),
+        Request::SetValue { mutation: mutation(session, 2), acquire_id, value: b"x" },
+        Request::Revoke { name, session, acquire_id },
+        Request::RequestRelease(HoldId { name, session, acquire_id }),
+        release(session, 2, 1, name, 1),
+        cancel(session, 2, 1),
+    ];
+    let probe = |harness: &mut Harness| {
+        let mut replies = Vec::new();
+        for request in relayable.iter().chain(&direct) {
+            harness.submit(pay, *request);
+            harness.advance(20);
+            replies.push(harness.take_replies(pay).join("; "));
+        }
+        for caller in ["cert:pay", "token:unknown"] {
+            replies.extend(relayable.map(|request| harness.relay(proxy, caller, 9, request)));
+            replies.push(harness.renew(proxy, &[(caller, session, 9)]));
+        }
+        assert!(!replies.contains(&String::new()));
+        replies
+    };
+    let while_live = probe(&mut harness);
+    assert_eq!(harness.status_of(owner, Request::GetSession { session }), "OK");
+    harness.call(owner, Request::CloseSession { session });
+    assert_eq!(while_live, probe(&mut harness));
 }
 
 #[test]
