@@ -35,9 +35,7 @@ pub use self::response::{
 use self::lane::{Lane, Sent};
 use super::link::{Incoming, Link, LinkEvent, ReadBuffer, Target};
 use super::time::LazyTimers;
-use super::{
-    Action, CallId, ClientConfig, ConnectionId, IdMap, Routes, SessionInfo, Time, WatchId, Watches,
-};
+use super::{Action, CallId, ClientConfig, ConnectionId, IdMap, Routes, SessionInfo, Time, WatchId, Watches};
 
 /// Maximum duration of a long poll. A queued lease must be repeated well within its 30 s.
 pub const POLL_MS_MAX: u64 = 10_000;

@@ -96,13 +96,12 @@ fn failed_handshakes_are_explained_at_both_ends() {
     });
     let (client, peer, admin) = (cluster.nodes[0].client, cluster.nodes[0].peer, cluster.tls_flags("admin"));
     let other_ca = vec![format!("--tls-ca={}", cluster.tls_file("../other/ca.crt").display())];
-    let staging =
-        |flag, file| format!("--tls-{flag}={}", cluster.tls_file(&format!("../staging/{file}")).display());
-    let visitor = |ca| vec![ca, staging("cert", "visitor.crt"), staging("key", "visitor.key")];
+    let staging_ca = format!("--tls-ca={}", cluster.tls_file("../staging/ca.crt").display());
+    let visitor = cluster.tls_flags("visitor");
     let (mismatch, at_node) = ("TLS cluster name is for \"staging\"", "credentials for another cluster");
     for (flags, port, at_client, at_node) in [
-        (visitor(admin[0].clone()), client, mismatch, at_node),
-        (visitor(staging("ca", "ca.crt")), client, mismatch, at_node),
+        (visitor.clone(), client, mismatch, at_node),
+        ([&[staging_ca], &visitor[1..]].concat(), client, mismatch, at_node),
         (cluster.tls_flags("old"), client, "it has expired", "certificate expired at"),
         (cluster.tls_flags("foreign"), client, "it is not signed", "certificate is not signed"),
         (other_ca, client, "certificate is not signed", "it is not signed"),
