@@ -1,6 +1,6 @@
 //! What the transport layer has verified about a connection before its Hello.
 
-use core::net::SocketAddr;
+use core::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// The role that a certificate has in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,4 +31,12 @@ pub struct Transport {
     pub remote: Option<SocketAddr>,
     /// The remote end's certificate, if it presented one.
     pub certificate: Option<CertificateIdentity>,
+}
+
+/// The address to which per-host limits apply: an IPv4 address, or the /64 that one IPv6 host can control.
+pub fn host_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address @ IpAddr::V4(_) => address,
+    }
 }

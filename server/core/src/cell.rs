@@ -52,6 +52,7 @@ use crate::effect::{ConnectionId, DrainId, Effect, Effects, Halt, RecordHead};
 use crate::input::Input;
 use crate::members::Member;
 use crate::raft::{Raft, RaftConfig, Restored};
+use crate::round_robin::Source;
 use crate::stats::LeaderStats;
 use crate::table::{Limits, Outcomes, SessionSlot, Table};
 use crate::time::{Span, Time};
@@ -153,6 +154,8 @@ pub struct Cell {
     attachments: Attachments,
     /// The connections that have credentials.
     callers: BTreeMap<ConnectionId, Caller>,
+    /// Kept apart from `callers`, which every request searches and which omits anonymous connections.
+    sources: BTreeMap<ConnectionId, Source>,
     logged_policies: LoggedPolicies,
     queries: Queries,
     digests: DigestTracker,
@@ -290,6 +293,7 @@ impl Cell {
             calls: Calls::default(),
             attachments: Attachments::default(),
             callers: BTreeMap::new(),
+            sources: BTreeMap::new(),
             logged_policies: restore.logged_policies,
             queries: Queries::default(),
             digests: DigestTracker::default(),
@@ -356,6 +360,7 @@ impl Cell {
             Input::Connected { connection, caller } => self.on_connected(connection, caller),
             Input::Disconnected { connection } => {
                 self.callers.remove(&connection);
+                self.sources.remove(&connection);
                 self.attachments.on_disconnected(connection);
                 self.saves.on_disconnected(connection);
                 self.backpressure.on_disconnected(connection);

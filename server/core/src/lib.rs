@@ -25,6 +25,6 @@ pub use effect::{
 pub use input::{Input, LogRead, SnapshotRead};
 pub use lockstep_wire::RecordKind;
 pub use members::{Member, MemberInfo, Membership, MembershipError};
-pub use round_robin::RoundRobin;
+pub use round_robin::{RoundRobin, Source};
 pub use stats::{BUCKETS, Histogram, LeaderStats, MARGIN_BUCKETS};
 pub use time::{Span, Time};

@@ -6,10 +6,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use lockstep_wire::transport::host_of;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -116,7 +117,7 @@ impl Admission {
 
     /// Makes a connection from `address` evictable.
     pub fn register(&self, address: IpAddr) -> Registration {
-        let source = source_of(address);
+        let source = host_of(address);
         let (evict, evicted) = oneshot::channel();
         let mut pending = lock(&self.pending);
         pending.next_id += 1;
@@ -161,14 +162,6 @@ impl Pending {
         } else {
             self.turns.remove(&source);
         }
-    }
-}
-
-pub(crate) fn source_of(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        // One host can control a whole /64.
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address @ IpAddr::V4(_) => address,
     }
 }
 

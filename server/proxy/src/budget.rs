@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::admission::source_of;
 use crate::problem::Problem;
+use lockstep_wire::transport::host_of;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Class {
@@ -81,7 +81,7 @@ pub(crate) struct Permit {
 
 impl Budget {
     pub(crate) fn open(self: &Arc<Budget>, address: IpAddr) -> Arc<Account> {
-        let (source, mut sources) = (source_of(address), self.sources());
+        let (source, mut sources) = (host_of(address), self.sources());
         let (source_usage, accounts) = sources.entry(source).or_default();
         *accounts += 1;
         self.connections.fetch_add(1, Relaxed);

@@ -1,7 +1,7 @@
 //! Limits the client input decoded per iteration and the memory of client buffers (`docs/design/shard.md`).
 //!
 //! Input is decoded on arrival until the iteration's budget is spent. The rest is deferred, and decoded
-//! round-robin under a second budget of the same size. Peer input is never deferred.
+//! under a second budget of the same size, for which each [`Source`] takes turns. Peer input is never deferred.
 //!
 //! A connection with more than a small backlog is *throttled*: it gets nothing from the first budget, and one
 //! short read whenever its backlog is empty. Its input therefore queues in its own socket, and that budget and
@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
 
-use lockstep_core::{ConnectionId, RoundRobin};
+use lockstep_core::{ConnectionId, RoundRobin, Source};
 use lockstep_wire::frame::Frame;
 use lockstep_wire::request::kind;
 
@@ -24,10 +24,13 @@ use crate::shard::{Shard, ShardExit};
 const NODE_BUFFER_BYTES: usize = 256 * 1024 * 1024;
 /// Lower bound of a shard's share, so that one busy connection always fits.
 const SHARD_BUFFER_BYTES_MIN: usize = 64 * 1024 * 1024;
-/// Work after which a connection yields to the next one.
+/// Work after which a connection yields to the next one. It is also the minimum charge for serving a
+/// connection, because its system calls cost more than a small request.
 const QUANTUM: usize = 16;
 /// The largest backlog of a sparse connection. It fits any single lock request.
 const SPARSE_BYTES_MAX: usize = 2 * 1024;
+/// Number of backlogged connections above which a source is *crowded*: a drain treats them as throttled.
+const CROWDED_CONNECTIONS: usize = 64;
 /// A read that takes at most one of the host's buffers.
 const SINGLE_READ: ReadMode = ReadMode::Once(2 * SPARSE_BYTES_MAX);
 
@@ -92,6 +95,14 @@ impl DeferredInput {
         self.throttled.iter().map(|id| (*id, self.awaited.contains(id)))
     }
 
+    /// Removes the input of crowded sources from the barrier, except on awaited connections.
+    pub(crate) fn exempt_crowded(&mut self) {
+        for id in self.order.crowded(CROWDED_CONNECTIONS).filter(|id| !self.awaited.contains(id)) {
+            self.barrier_bytes -=
+                self.backlogs.get_mut(&id).map_or(0, |it| std::mem::take(&mut it.barrier_bytes));
+        }
+    }
+
     pub(crate) fn set_awaited(&mut self, awaited: BTreeSet<ConnectionId>) {
         if !awaited.is_subset(&self.awaited) {
             self.order.promote(|id| awaited.contains(&id));
@@ -100,11 +111,11 @@ impl DeferredInput {
     }
 
     /// Throttles a connection and queues it for its next turn.
-    fn requeue(&mut self, id: ConnectionId) {
+    fn requeue(&mut self, source: Source, id: ConnectionId) {
         self.throttled.insert(id);
         match self.awaited.contains(&id) {
-            true => self.order.push(id),
-            false => self.order.requeue(id),
+            true => self.order.push(source, id),
+            false => self.order.requeue(source, id),
         }
     }
 
@@ -148,9 +159,9 @@ impl<S: Copy + Debug> Shard<S> {
         mut bytes: &[u8],
         host: &mut impl Host<Socket = S>,
     ) -> Result<(), ShardExit> {
-        if !self.is_open_client(id) {
+        let Some(source) = self.client_source(id) else {
             return self.decode(id, &mut bytes, usize::MAX, host).map(drop);
-        }
+        };
         if !bytes.is_empty() {
             self.release_hello(id);
         }
@@ -158,16 +169,16 @@ impl<S: Copy + Debug> Shard<S> {
             if (1..=SPARSE_BYTES_MAX).contains(&bytes.len()) {
                 self.deferred.throttled.remove(&id);
             }
-            if !self.deferred.throttled.contains(&id) {
+            if !self.deferred.throttled.contains(&id) && !bytes.is_empty() {
                 let budget = self.config.budget.input_per_iteration.saturating_sub(self.deferred.spent);
-                self.deferred.spent += self.decode(id, &mut bytes, budget, host)?;
+                self.deferred.spent += self.decode(id, &mut bytes, budget, host)?.max(QUANTUM);
             }
-            if bytes.is_empty() || !self.is_open_client(id) {
+            if bytes.is_empty() || self.client_source(id).is_none() {
                 return Ok(());
             }
             match bytes.len() {
-                ..=SPARSE_BYTES_MAX => self.deferred.order.push(id),
-                _ => self.deferred.requeue(id),
+                ..=SPARSE_BYTES_MAX => self.deferred.order.push(source, id),
+                _ => self.deferred.requeue(source, id),
             }
         }
         let backlog = self.deferred.backlogs.entry(id).or_default();
@@ -194,7 +205,7 @@ impl<S: Copy + Debug> Shard<S> {
             }
         } else if let Some(backlog) = self.deferred.backlogs.get_mut(&id) {
             backlog.is_paused = true;
-        } else if bytes.is_empty() && self.is_open_client(id) {
+        } else if bytes.is_empty() && self.client_source(id).is_some() {
             // The host may be out of buffers, so let the sockets take turns.
             host.read(id, socket, SINGLE_READ);
         } else {
@@ -202,10 +213,10 @@ impl<S: Copy + Debug> Shard<S> {
         }
     }
 
-    fn is_open_client(&mut self, id: ConnectionId) -> bool {
-        self.connections
-            .get(id)
-            .is_some_and(|it| matches!(it.stage, Stage::Client { .. }) && !it.is_closing())
+    /// Returns `None` unless `id` is an open client connection.
+    fn client_source(&mut self, id: ConnectionId) -> Option<Source> {
+        let connection = self.connections.get(id).filter(|it| !it.is_closing())?;
+        if let Stage::Client { source, .. } = connection.stage { Some(source) } else { None }
     }
 
     /// Decodes one iteration's share of the deferred input.
@@ -213,13 +224,15 @@ impl<S: Copy + Debug> Shard<S> {
         self.deferred.spent = 0;
         let mut budget = self.config.budget.input_per_iteration;
         while budget > 0
-            && let Some(id) = self.deferred.order.pop()
+            && let Some((source, id)) = self.deferred.order.pop()
         {
             let Some(backlog) = self.deferred.backlogs.get_mut(&id) else { continue };
             let mut bytes = std::mem::take(&mut backlog.bytes);
             let (front, _) = bytes.as_slices();
             let mut rest = front;
-            let work = self.decode(id, &mut rest, budget.min(QUANTUM), host)?.max(1);
+            let work = self.decode(id, &mut rest, budget.min(QUANTUM), host)?;
+            // Charging a full turn also bounds the buffers that restarted reads take in one iteration.
+            let work = work.max(QUANTUM.min(self.config.budget.input_per_iteration));
             budget = budget.saturating_sub(work);
             self.drains.work += work;
             let decoded = front.len() - rest.len();
@@ -232,7 +245,7 @@ impl<S: Copy + Debug> Shard<S> {
             self.deferred.barrier_bytes -= before_barrier;
             if !backlog.bytes.is_empty() {
                 self.connections.set_deferred_charge(id, backlog.bytes.capacity());
-                self.deferred.requeue(id);
+                self.deferred.requeue(source, id);
             } else if backlog.is_disconnected {
                 self.close_connection(id, false, host)?;
             } else {
@@ -240,8 +253,6 @@ impl<S: Copy + Debug> Shard<S> {
                     && let Some(socket) = self.connections.socket(id)
                 {
                     host.read(id, socket, SINGLE_READ);
-                    // Charging a full turn bounds the buffers that these reads take in one iteration.
-                    budget = budget.saturating_sub(QUANTUM.saturating_sub(work));
                 }
                 self.deferred.backlogs.remove(&id);
                 self.connections.set_deferred_charge(id, 0);

@@ -2,8 +2,8 @@
 //!
 //! A drain waits first for the host's receive barrier, and then for the input that was deferred by then.
 //!
-//! Invariant: it skips input only on a throttled connection to which none of the sessions at stake is attached,
-//! or by closing the connection.
+//! Invariant: it skips input only by closing the connection, or on a throttled or crowded connection to which
+//! none of the sessions at stake is attached.
 
 use std::fmt::Debug;
 use std::mem;
@@ -73,6 +73,7 @@ impl<S: Copy + Debug> Shard<S> {
         }
         let cells = self.drains.current.iter().map(|(cell, _)| &self.cells[cell]);
         self.deferred.set_awaited(cells.flat_map(|cell| cell.overdue_connections()).collect());
+        self.deferred.exempt_crowded();
         for (id, is_awaited) in self.deferred.throttled().collect::<Vec<_>>() {
             if is_awaited && self.drains.work < WORK_MAX {
                 continue;

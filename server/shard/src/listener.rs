@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 
 use lockstep_core::hello::{self, Accepted, HelloRejection, Port, accept, shard_of};
-use lockstep_core::{ConnectionId, Input, Span, Time};
+use lockstep_core::{ConnectionId, Input, Source, Span, Time};
 use lockstep_wire::Status;
 use lockstep_wire::frame::{Assembler, Header};
 use lockstep_wire::hello::{Hello, Role};
@@ -147,13 +147,17 @@ impl<S: Copy + Debug> Shard<S> {
             host.log(LogEvent::ProtocolError { from: socket, reason: "the Hello is for another shard" });
             return self.close_connection(id, false, host);
         }
+        let mut source = Source::Unknown;
         if let Accepted::Client(cell) = accepted {
             let caller = match hello.role == Role::Proxy {
                 true => self.cells[&cell].authenticate_proxy(&transport),
                 false => self.cells[&cell].authenticate(&transport, hello.credentials),
             };
             match caller.and_then(|caller| self.admit_tenant(id, cell, &caller).map(|()| caller)) {
-                Ok(caller) => self.step(cell, Input::Connected { connection: id, caller: &caller }, host)?,
+                Ok(caller) => {
+                    source = caller.source();
+                    self.step(cell, Input::Connected { connection: id, caller: &caller }, host)?;
+                }
                 Err(rejection) => {
                     self.metrics.authentication_failures += 1;
                     host.log(LogEvent::Unauthenticated { from: socket, detail: &rejection.detail });
@@ -169,7 +173,7 @@ impl<S: Copy + Debug> Shard<S> {
         connection.stage = match accepted {
             Accepted::Client(cell) => {
                 host.on_client(cell, socket);
-                Stage::Client { cell }
+                Stage::Client { cell, source }
             }
             Accepted::Peer { node, incarnation, .. } => Stage::Peer { node, incarnation },
         };

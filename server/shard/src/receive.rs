@@ -65,7 +65,7 @@ impl<S: Copy + Debug> Shard<S> {
             activity.last_contact = self.now;
         }
         let sender = match connection.stage {
-            Stage::Client { cell } => Sender::Client(cell),
+            Stage::Client { cell, .. } => Sender::Client(cell),
             Stage::Peer { node, .. } => Sender::Peer(node),
             Stage::Link { node, lane, incarnation } => {
                 Sender::Link { node, lane, is_established: incarnation.is_some() }
@@ -169,7 +169,7 @@ impl<S: Copy + Debug> Shard<S> {
     ) -> Result<(), ShardExit> {
         let Some(connection) = self.connections.get(id) else { return Ok(()) };
         let (client, link, peer) = match connection.stage {
-            Stage::Client { cell } => (Some(cell), None, None),
+            Stage::Client { cell, .. } => (Some(cell), None, None),
             Stage::Link { node, .. } => (None, Some(node), None),
             Stage::Peer { node, .. } => (None, None, Some(node)),
             Stage::Handshake { .. } | Stage::Closing => (None, None, None),

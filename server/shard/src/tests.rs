@@ -243,9 +243,13 @@ impl Harness {
 
     /// Opens a connection and returns its socket.
     fn connect(&mut self, port: Port) -> usize {
+        self.connect_from(port, Transport::default())
+    }
+
+    fn connect_from(&mut self, port: Port, transport: Transport) -> usize {
         let socket = self.accepted;
         self.accepted += 1;
-        self.iterate(vec![Event::Accepted { port, socket, transport: Transport::default(), bytes: &[] }]);
+        self.iterate(vec![Event::Accepted { port, socket, transport, bytes: &[] }]);
         socket
     }
 

@@ -7,13 +7,14 @@ use std::str::FromStr;
 use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
 use lockstep_wire::policy::{ANONYMOUS, Delegation, Permission, Principal, PrincipalId, TokenHash};
 use lockstep_wire::proxy::Identity;
-use lockstep_wire::transport::{CertificateIdentity, CertificateRole, Transport};
+use lockstep_wire::transport::{CertificateIdentity, CertificateRole, Transport, host_of};
 use lockstep_wire::{Status, mutant};
 
 use super::Cell;
 use super::calls::Call;
 use crate::effect::ConnectionId;
 use crate::hello::HelloRejection;
+use crate::round_robin::Source;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Credential {
@@ -59,11 +60,27 @@ pub struct Caller {
     /// For a token, its principal at the time of the Hello.
     name: String,
     id: PrincipalId,
+    source: Source,
 }
 
 impl Caller {
     fn new(credential: Credential, name: String) -> Caller {
-        Caller { credential, id: PrincipalId::of(&name), name }
+        Caller { credential, id: PrincipalId::of(&name), name, source: Source::Unknown }
+    }
+
+    fn with_source(self, transport: &Transport) -> Caller {
+        let is_anonymous = self.id == PrincipalId::ANONYMOUS
+            || matches!(self.credential, Credential::Proxy(Trust::Loopback | Trust::Remote));
+        let source = match is_anonymous {
+            true => transport.remote.map_or(Source::Unknown, |remote| Source::Host(host_of(remote.ip()))),
+            false => Source::Principal(self.id),
+        };
+        Caller { source, ..self }
+    }
+
+    /// The owner of the connection, for fair scheduling.
+    pub fn source(&self) -> Source {
+        self.source
     }
 }
 
@@ -159,7 +176,7 @@ impl Cell {
             }
             (Authority::Open | Authority::NodeAdmin | Authority::Policy, _) => {
                 (caller.name, caller.id) = (name.to_owned(), subject.id);
-                return Ok(caller);
+                return Ok(caller.with_source(transport));
             }
             _ if self.table.policy().is_none() => {
                 "there is no policy yet, so only the node's `admins` may connect".to_owned()
@@ -192,7 +209,7 @@ impl Cell {
             }
             _ => (Trust::Loopback, ANONYMOUS),
         };
-        Ok(Caller::new(Credential::Proxy(trust), format!("proxy:{name}")))
+        Ok(Caller::new(Credential::Proxy(trust), format!("proxy:{name}")).with_source(transport))
     }
 
     /// Maps the caller of a relayed request to a principal. A node's `admins` do not apply.
@@ -276,9 +293,14 @@ impl Cell {
     }
 
     pub(super) fn on_connected(&mut self, connection: ConnectionId, caller: &Caller) {
+        self.sources.insert(connection, caller.source);
         if caller.credential != Credential::None {
             self.callers.insert(connection, caller.clone());
         }
+    }
+
+    pub(super) fn source(&self, connection: ConnectionId) -> Source {
+        self.sources.get(&connection).copied().unwrap_or_default()
     }
 
     /// The current principal of a connection, and its name.

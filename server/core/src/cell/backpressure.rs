@@ -16,7 +16,7 @@ use super::calls::Call;
 use super::query::Query;
 use super::{Cell, list, view};
 use crate::effect::{ConnectionId, Effect, Effects};
-use crate::round_robin::RoundRobin;
+use crate::round_robin::{RoundRobin, Source};
 
 /// Bytes of views after which a connection must flush before it gets more.
 const UNSENT_BYTES_MAX: usize = 256 * 1024;
@@ -67,18 +67,23 @@ impl Backpressure {
     }
 
     /// Queues a connection with `push` if it is writable and has deferred queries.
-    fn schedule(&mut self, connection: ConnectionId, push: fn(&mut RoundRobin, ConnectionId)) {
+    fn schedule(
+        &mut self,
+        source: Source,
+        connection: ConnectionId,
+        push: fn(&mut RoundRobin, Source, ConnectionId),
+    ) {
         let Some(window) = self.connections.get_mut(&connection) else { return };
         if !window.is_blocked && !window.is_scheduled && !window.waiting.is_empty() {
             window.is_scheduled = true;
-            push(&mut self.ready, connection);
+            push(&mut self.ready, source, connection);
         }
     }
 
     /// Takes the oldest query of the next writable connection.
     fn pop_ready(&mut self) -> Option<(Call, Query)> {
         loop {
-            let Some(window) = self.connections.get_mut(&self.ready.pop()?) else { continue };
+            let Some(window) = self.connections.get_mut(&self.ready.pop()?.1) else { continue };
             window.is_scheduled = false;
             if !window.is_blocked
                 && let Some(next) = window.waiting.pop_front()
@@ -119,7 +124,7 @@ impl Cell {
         } else if window.waiting.len() < waiting_max {
             window.waiting.push_back((call, query));
             state.waiting_len += 1;
-            state.schedule(call.connection, RoundRobin::push);
+            self.backpressure.schedule(self.source(call.connection), call.connection, RoundRobin::push);
         } else {
             self.reject_overloaded(call, "too many reads are pending on this connection", fx);
         }
@@ -134,7 +139,7 @@ impl Cell {
             && let Some((call, query)) = self.backpressure.pop_ready()
         {
             work += self.send_view_now(call, &query, fx);
-            self.backpressure.schedule(call.connection, RoundRobin::requeue);
+            self.backpressure.schedule(self.source(call.connection), call.connection, RoundRobin::requeue);
         }
     }
 
@@ -194,6 +199,6 @@ impl Cell {
         let Some(window) = self.backpressure.connections.get_mut(&connection) else { return };
         (window.used, window.is_blocked) = (0, false);
         self.watches.on_writable(connection);
-        self.backpressure.schedule(connection, RoundRobin::requeue);
+        self.backpressure.schedule(self.source(connection), connection, RoundRobin::requeue);
     }
 }

@@ -175,11 +175,12 @@ impl Cell {
             return self.reject_excess(call, &Excess { quota: Quota::Watches, limit, namespace: None }, fx);
         }
         let key = (call.connection, call.correlation);
-        let bytes_max = self.watch_memory().bytes_max;
+        let (bytes_max, owner) =
+            (self.watch_memory().bytes_max, (call.subject, self.source(call.connection)));
         let Watches { registry, history, .. } = &mut self.watches;
         match registry.rejection(key, watch, bytes_max) {
             Some(rejection) => self.reply(call, &Reply::Rejected(rejection), fx),
-            None => registry.insert(key, call.subject, watch, self.table.revision(), history.end(), now),
+            None => registry.insert(key, owner, watch, self.table.revision(), history.end(), now),
         }
     }
 

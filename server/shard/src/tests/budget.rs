@@ -228,6 +228,39 @@ fn expiry_skips_unrelated_connections_only_if_they_are_throttled() {
 }
 
 #[test]
+fn flood_of_sparse_connections_delays_neither_another_host_nor_expiry() {
+    const FLOOD: usize = 2_000;
+    let mut harness = with_clients(FLOOD + 1);
+    harness.shard.config.connections_max += 1;
+    harness.shard.config.budget.buffer_bytes = usize::MAX;
+    let other = harness
+        .connect_from(Port::Client, Transport { remote: "10.0.0.2:1".parse().ok(), ..Transport::default() });
+    harness.send(other, &hello(superblock().cluster));
+    let (abandoned, request) = (harness.open(other), status_request());
+    harness.advance(100);
+    let nonce = Nonce([2; 16]);
+    harness.send(FLOOD, &encode(Request::OpenSession { client_id: "b", ttl_ms: 1_000, nonce }));
+    harness.advance(850);
+    let table = harness.shard.cells[&CellId(0)].table();
+    let kept = table.session_by_nonce(&nonce.hashed(PrincipalId::ANONYMOUS)).unwrap().id();
+    harness.take_sent(other);
+
+    // At two connections per millisecond, the flood takes a second to serve.
+    harness.shard.config.budget.input_per_iteration = 32;
+    let keep_alive = encode(Request::KeepAlive(Rows::Slice(&[kept])));
+    let mut events: Vec<_> = (0..FLOOD).map(|socket| harness.received(socket, &request)).collect();
+    events.extend([harness.received(FLOOD, &keep_alive), harness.received(other, &request)]);
+    let before = harness.replies();
+    harness.iterate(events);
+    assert_eq!(harness.replies() - before, 4);
+    assert!(harness.host.sent.iter().any(|(to, _)| *to == other));
+    harness.advance(400);
+    assert!(!harness.is_live(abandoned) && !harness.shard.deferred.is_empty());
+    harness.advance(650);
+    assert!(harness.is_live(kept) && harness.host.closed.is_empty());
+}
+
+#[test]
 fn keep_alive_on_a_throttled_connection_overtakes_other_backlogs() {
     let (mut harness, session) = about_to_expire(21);
     let keep_alive = encode(Request::KeepAlive(Rows::Slice(&[session])));

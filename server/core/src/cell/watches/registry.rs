@@ -16,6 +16,7 @@ use super::cursor::{Cursor, Selector};
 use super::history::Position;
 use crate::cell::authentication::Subject;
 use crate::effect::ConnectionId;
+use crate::round_robin::{RoundRobin, Source};
 use crate::table::Tally;
 use crate::time::{Span, Time};
 
@@ -80,8 +81,7 @@ struct Topic {
 struct Subscriber {
     watchers: usize,
     bytes: usize,
-    /// Its position in `Registry::turns`.
-    turn: Option<Ticket>,
+    source: Source,
     progress_at: Time,
     /// Where the current round of progress messages continues.
     progress_from: Option<Correlation>,
@@ -104,8 +104,10 @@ pub(super) struct Registry {
     woken: VecDeque<(Ticket, Position)>,
     /// All groups up to this one are being woken, because the table was replaced.
     woken_through: Ticket,
-    /// Connections with pending output, in round-robin order.
-    turns: BTreeMap<Ticket, ConnectionId>,
+    /// Connections with pending output. Closed ones are removed lazily.
+    turns: RoundRobin,
+    /// The connections in `turns`.
+    scheduled: BTreeSet<ConnectionId>,
     progress_timers: BTreeSet<(Time, ConnectionId)>,
     /// Closed connections whose watchers are being removed.
     closed: VecDeque<ConnectionId>,
@@ -144,7 +146,7 @@ impl Registry {
     pub(super) fn insert(
         &mut self,
         key: Key,
-        owner: Subject,
+        (owner, source): (Subject, Source),
         watch: &Watch<'_>,
         revision: Revision,
         end: Position,
@@ -156,7 +158,7 @@ impl Registry {
         topic.or_insert(new).watchers += 1;
         let subscriber = self.subscribers.entry(key.0).or_insert_with(|| {
             self.progress_timers.insert((now + PROGRESS_INTERVAL, key.0));
-            Subscriber { progress_at: now + PROGRESS_INTERVAL, ..Subscriber::default() }
+            Subscriber { source, progress_at: now + PROGRESS_INTERVAL, ..Subscriber::default() }
         });
         let bytes = watcher_bytes(watch.path, watch.is_prefix);
         subscriber.watchers += 1;
@@ -205,8 +207,10 @@ impl Registry {
     pub(super) fn close(&mut self, connection: ConnectionId) {
         let Some(subscriber) = self.subscribers.remove(&connection) else { return };
         self.progress_timers.remove(&(subscriber.progress_at, connection));
-        if let Some(turn) = subscriber.turn {
-            self.turns.remove(&turn);
+        // A stale replica takes no turns, so closed connections would accumulate.
+        if self.scheduled.len() > 2 * self.subscribers.len() {
+            self.turns = RoundRobin::default();
+            std::mem::take(&mut self.scheduled).into_iter().for_each(|connection| self.schedule(connection));
         }
         if subscriber.watchers > 0 {
             self.closed.push_back(connection);
@@ -318,12 +322,11 @@ impl Registry {
 
     /// Queues a connection for a turn if it has pending output.
     pub(super) fn schedule(&mut self, connection: ConnectionId) {
-        if self.subscribers.get(&connection).is_some_and(|subscriber| subscriber.turn.is_none())
+        if let Some(subscriber) = self.subscribers.get(&connection)
             && self.has_output(connection)
+            && self.scheduled.insert(connection)
         {
-            let turn = self.tickets.issue();
-            self.turns.insert(turn, connection);
-            self.subscribers.entry(connection).and_modify(|subscriber| subscriber.turn = Some(turn));
+            self.turns.requeue(subscriber.source, connection);
         }
     }
 
@@ -332,9 +335,13 @@ impl Registry {
     }
 
     pub(super) fn next_turn(&mut self) -> Option<ConnectionId> {
-        let (_, connection) = self.turns.pop_first()?;
-        self.subscribers.get_mut(&connection).expect("a queued connection has a subscriber").turn = None;
-        Some(connection)
+        loop {
+            let (_, connection) = self.turns.pop()?;
+            self.scheduled.remove(&connection);
+            if self.subscribers.contains_key(&connection) {
+                return Some(connection);
+            }
+        }
     }
 
     pub(super) fn has_output(&self, connection: ConnectionId) -> bool {
