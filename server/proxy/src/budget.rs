@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use lockstep_client::proxy::Caller;
+use lockstep_wire::transport::host_of;
 
-use crate::admission::source_of;
 use crate::problem::Problem;
 
 /// The pools' sizes are in this many parts of the budget. Connections get the parts that are not listed.
@@ -148,7 +148,7 @@ impl Budget {
         self.connections.fetch_add(1, Relaxed);
         Arc::new(Account {
             budget: Arc::clone(self),
-            source: source_of(address),
+            source: host_of(address),
             usage: Default::default(),
             verified_requests: AtomicUsize::new(0),
             chunks_queued: AtomicU64::new(0),
