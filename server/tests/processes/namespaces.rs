@@ -57,7 +57,15 @@ async fn move_finishes_after_its_command_is_killed() {
     command.kill();
     expect(&endpoints, "namespace list", 0, "draining for a move to cell 1");
     let trying = stale.lock("/ls/pay/free");
-    let trying = tokio::spawn(async move { trying.try_acquire().await });
+    let trying = tokio::spawn(async move {
+        loop {
+            match trying.try_acquire().await {
+                // On a busy machine, the move can outlast a try-lock.
+                Err(Error::Unavailable { last_error, .. }) if last_error.contains("being moved") => {}
+                result => return result,
+            }
+        }
+    });
     hold.release().await.unwrap();
 
     let guard = within(waiter).await.unwrap().unwrap();
