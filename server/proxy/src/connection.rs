@@ -16,12 +16,12 @@ use lockstep_tls::{Certificate, ServerState};
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::admission::{Registration, Turns, linger};
+use crate::admission::{Entry, Registration, linger};
 use crate::budget::{Account, CallerId, Permit};
 use crate::concurrency::{Concurrency, Observed};
 use crate::metrics::Closure;
@@ -119,12 +119,12 @@ pub(crate) fn serve(
     // Subscribes before the task starts, so that a drain cannot miss it.
     let draining = shared.draining.subscribe();
     async move {
-        let (turns, signals) = (registration.turns.clone(), Arc::<Signals>::default());
+        let (entry, signals) = (Arc::new(registration.entry), Arc::<Signals>::default());
         let result = tokio::select! {
             biased;
-            result = run(socket, remote, &turns, &shared, &signals, draining) => result,
+            result = run(socket, remote, Arc::clone(&entry), &shared, &signals, draining) => result,
             () = signals.out_of_memory.notified() => Err(Closure::Memory),
-            () = evicted(registration, &signals, &shared) => Err(Closure::Evicted),
+            () = evicted(entry, registration.evicted, &signals, &shared) => Err(Closure::Evicted),
         };
         result.unwrap_or_else(|closure| shared.metrics.closed(closure));
     }
@@ -132,24 +132,24 @@ pub(crate) fn serve(
 
 /// Completes on eviction. A connection counts against its address until it has an owner, and then against that
 /// caller, so that a flood through a load balancer displaces only its own connections.
-async fn evicted(mut registration: Registration, signals: &Signals, shared: &Shared) {
+async fn evicted(entry: Arc<Entry>, eviction: oneshot::Receiver<()>, signals: &Signals, shared: &Shared) {
     tokio::select! {
         biased;
-        _ = &mut registration.evicted => return,
+        _ = eviction => return,
         () = signals.owned.notified() => {}
     }
-    if let Some(CallerId(owner)) = signals.owner.get() {
-        // No connection comes from a multicast address.
-        let group = Ipv6Addr::from_bits(u128::from(owner | 0xff << 56) << 64);
-        registration = shared.admission.register(group.into());
-    }
+    drop(entry);
+    let CallerId(owner) = signals.owner.get().expect("the owner is set before the signal");
+    // No connection comes from a multicast address.
+    let group = Ipv6Addr::from_bits(u128::from(owner | 0xff << 56) << 64);
+    let mut registration = shared.admission.register(group.into());
     let _ = (&mut registration.evicted).await;
 }
 
 async fn run(
     socket: TcpStream,
     remote: SocketAddr,
-    turns: &Turns,
+    entry: Arc<Entry>,
     shared: &Arc<Shared>,
     signals: &Arc<Signals>,
     draining: watch::Receiver<bool>,
@@ -163,9 +163,12 @@ async fn run(
         concurrency: Arc::default(),
         signals: Arc::clone(signals),
     };
-    let Some(tls) = &shared.tls else { return Box::pin(serve_http(socket, connection, draining)).await };
+    let Some(tls) = &shared.tls else {
+        drop(entry);
+        return Box::pin(serve_http(socket, connection, draining)).await;
+    };
     let state = Arc::clone(&tls.borrow());
-    let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake(socket, remote, turns, &state, shared)));
+    let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake(socket, remote, entry, &state, shared)));
     let Some(stream) = handshake.await.map_err(|_| Closure::Handshake)?? else { return Ok(()) };
     let Some((certificate, identity)) = state.identify(stream.get_ref().1) else {
         return Box::pin(serve_http(stream, connection, draining)).await;
@@ -183,11 +186,11 @@ async fn run(
 async fn handshake(
     mut socket: TcpStream,
     remote: SocketAddr,
-    turns: &Turns,
+    entry: Arc<Entry>,
     state: &ServerState,
     shared: &Shared,
 ) -> Result<Option<Box<TlsStream<TcpStream>>>, Closure> {
-    if !turns.wait_for_input(&socket).await {
+    if !entry.wait_for_input(&socket).await {
         return Ok(None);
     }
     let mut first = [0];
