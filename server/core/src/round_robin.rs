@@ -1,7 +1,7 @@
 //! Fair scheduling of connections that have deferred work (`docs/design/shard.md`).
 
+use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
-use std::net::IpAddr;
 
 use lockstep_wire::policy::PrincipalId;
 
