@@ -60,7 +60,7 @@ pub(super) async fn accept(node: &Arc<Waiting>, port: Port, listener: &OwnedFd) 
         let (mut registration, node) = (admission.register(remote.ip()), Arc::clone(node));
         tokio::spawn(async move {
             let connection = async {
-                if registration.turns.wait_for_input(&socket).await {
+                if registration.entry.wait_for_input(&socket).await {
                     node.serve(&mut socket, remote, port).await;
                     linger(&mut socket).await;
                 }
