@@ -6,7 +6,7 @@ use lockstep_wire::diagnosis::Topic;
 pub use lockstep_wire::policy::{Permission, Policy, PolicyId, Principal, PrincipalId, Quotas, TokenHash};
 pub use lockstep_wire::route::{AbortReason, NamespaceRow, Route, RouteState};
 use lockstep_wire::{CellId, SessionName, routing_name};
-pub use lockstep_wire::{NodeId, SnapshotId, Term};
+pub use lockstep_wire::{FeatureLevel, Levels, NodeId, SnapshotId, Term};
 
 use crate::client::Client;
 pub use crate::core::{
@@ -116,6 +116,16 @@ impl Client {
     pub async fn end_grace_period(&self, cell: CellId) -> Result<(), Error> {
         let operation = format!("ending the grace period of cell {cell}");
         self.query_cell(cell, Query::EndGracePeriod, &operation).await.map(drop)
+    }
+
+    /// Raises a cell's feature level to at least `level`. Versions that lack it can never run the cell again.
+    ///
+    /// # Errors
+    /// Fails if the cell is unavailable, or a member is unreachable or does not support the level. Retrying is
+    /// safe.
+    pub async fn raise_level(&self, cell: CellId, level: FeatureLevel) -> Result<(), Error> {
+        let operation = format!("raising cell {cell} to feature level {level}");
+        self.query_cell(cell, Query::RaiseLevel(level), &operation).await.map(drop)
     }
 
     /// Forcibly ends a session and its holds. Returns `None` if it had already ended. The caveat of

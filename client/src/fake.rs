@@ -14,8 +14,8 @@ use lockstep_wire::reply::{
 };
 use lockstep_wire::request::{Mode, Request, kind};
 use lockstep_wire::{
-    BackupChunk, CellId, ClusterId, Correlation, FencingToken, Incarnation, LogIndex, NodeId, Nonce,
-    RequestId, Revision, Rows, SessionId, SnapshotId, Status, Term,
+    BackupChunk, CellId, ClusterId, Correlation, FeatureLevel, FencingToken, Incarnation, Levels, LogIndex,
+    NodeId, Nonce, RequestId, Revision, Rows, SessionId, SnapshotId, Status, Term,
 };
 
 pub(crate) const CELL: CellId = CellId(0);
@@ -324,6 +324,7 @@ impl FakeCell {
             Request::Revoke { .. }
             | Request::RequestRelease(_)
             | Request::ClearDelay(_)
+            | Request::RaiseLevel(_)
             | Request::EndGracePeriod
             | Request::EndSession { .. } => {
                 panic!("the fake does not support admin requests")
@@ -346,6 +347,8 @@ impl FakeCell {
                     last: LogIndex(self.index),
                     is_changing: false,
                     node_max: NodeId(1),
+                    level: FeatureLevel::FIRST,
+                    levels: Levels::RELEASED,
                     members: Rows::Slice(&[]),
                 };
                 self.send_reply(port, request_kind, correlation, &Reply::Members(view));

@@ -45,7 +45,7 @@ PERMANENT = {3, 7, 8, 9, 12, 16, 17, 18, 22, 24}  # never retry; all remaining s
 REASONS = dict(enumerate("released cancelled expired closed revoked max-hold restored".split()))
 
 EXCLUSIVE, SHARED = 1, 0
-LEVEL, PROTOCOL = 2, 1
+FRAME_VERSION, PROTOCOL = 2, 1
 FRAME_BYTES_MAX = 1_048_576  # excluding the length and checksum (8)
 WAIT_MS_MAX = 86_400_000
 REPLY_GRACE = 1.0  # seconds to wait for the reply after a wait has timed out
@@ -175,7 +175,7 @@ class Connection:
     def send(self, kind, body):
         """Sends a request and returns its correlation id."""
         self.correlation += 1
-        frame = struct.pack("<HHHHQ", kind, 0, self.cell, LEVEL, self.correlation) + body
+        frame = struct.pack("<HHHHQ", kind, 0, self.cell, FRAME_VERSION, self.correlation) + body
         self.socket.sendall(struct.pack("<II", len(frame), zlib.crc32(frame)) + frame)
         return self.correlation
 
@@ -188,8 +188,8 @@ class Connection:
                 raise ConnectionError(f"invalid frame length {length}")
             if len(self.received) >= 8 + length:
                 frame, self.received = self.received[8 : 8 + length], self.received[8 + length :]
-                kind, flags, _, level, correlation = struct.unpack_from("<HHHHQ", frame)
-                if zlib.crc32(frame) != checksum or level != LEVEL or flags != 0:
+                kind, flags, _, version, correlation = struct.unpack_from("<HHHHQ", frame)
+                if zlib.crc32(frame) != checksum or version != FRAME_VERSION or flags != 0:
                     raise ConnectionError("invalid frame checksum or header")
                 return kind, correlation, Body(frame[16:])
             ready = self.poll.poll(math.ceil(max(0, until - clock()) * 1000))

@@ -11,6 +11,7 @@ pub mod control;
 mod descriptors;
 pub mod dev;
 pub mod format;
+mod level;
 pub mod node;
 pub mod proxy;
 mod report;

@@ -19,6 +19,7 @@ use lockstep_ring::net::{self, SocketOptions};
 use lockstep_ring::probe::{self, Requirements};
 use lockstep_ring::storage::DataDirectory;
 use lockstep_ring::{Backend, IoMode};
+use lockstep_shard::find_unsupported_level;
 use lockstep_tls::ServerTls;
 use lockstep_wal::disk::{FileName, Storage as _, StorageRead as _};
 use lockstep_wal::layout::BLOCK_BYTES;
@@ -29,6 +30,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::acceptor::Ingress;
 use crate::control::StatusHandle;
 use crate::descriptors::Descriptors;
+use crate::level;
 use crate::resolver::Resolver;
 use crate::shard::handoff::{Mailbox, Mailboxes};
 use crate::shard::{self, CLIENT_BUFFERS, Listeners, PEER_BUFFERS, RING, ShardError, ShardPlan};
@@ -302,6 +304,8 @@ impl Node {
         }
         let open_files = raise_open_files() / if config.has_proxy { 2 } else { 1 };
         let LockedDirectory { directory, superblock } = locked;
+        level::mark_used(&config.data)
+            .map_err(|error| NodeError::Data { path: config.data.clone(), reason: error.to_string() })?;
         let mailboxes: Mailboxes = Arc::new((0..superblock.shards).map(|_| Mailbox::default()).collect());
         let stop = Arc::new(AtomicBool::new(false));
         let removed = Arc::new(AtomicU16::new(0));
@@ -469,7 +473,8 @@ impl LockedDirectory {
     ///
     /// # Errors
     ///
-    /// Fails if the directory is missing, unformatted, corrupt or in use, or belongs to another node.
+    /// Fails if the directory is missing, unformatted, corrupt or in use, belongs to another node, or needs
+    /// a newer version.
     pub fn open(data: &Path, node: NodeId) -> Result<LockedDirectory, NodeError> {
         let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
         let mut directory = DataDirectory::open(data).map_err(|error| match error.kind() {
@@ -492,6 +497,12 @@ impl LockedDirectory {
                  `data` or `node`",
                 superblock.node
             )));
+        }
+        if level::was_used_by_newer(data).map_err(|error| data_error(error.to_string()))?
+            && let Some(unsupported) =
+                find_unsupported_level(&mut directory, &superblock, level::supported()).map_err(classify)?
+        {
+            return Err(unusable(unsupported.to_string()));
         }
         let corrupt = Superblock::damaged_copy(&mut directory).map_err(classify)?;
         if let Some(copy) = corrupt {
@@ -570,6 +581,7 @@ fn cell_configs(
                 incarnation: superblock.incarnation,
                 bootstrap_id: BootstrapId(bootstrap_id),
                 epoch: Epoch(0),
+                levels: level::supported(),
                 limits: Limits::default(),
                 watch_limits: lockstep_core::WatchLimits::default(),
                 heartbeat: Span::from_ms(config.timing.heartbeat_ms),

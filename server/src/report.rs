@@ -272,7 +272,7 @@ fn log_cell_report(
         Report::Move { namespace, source, target, action } => {
             let step = match action {
                 MoveAction::Drain { .. } => "draining".to_owned(),
-                MoveAction::Prepare => "prepared".to_owned(),
+                MoveAction::Prepare { .. } => "prepared".to_owned(),
                 MoveAction::HandOff => "handed off".to_owned(),
                 MoveAction::Adopt { .. } => "adopted".to_owned(),
                 MoveAction::Confirm => "complete".to_owned(),

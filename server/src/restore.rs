@@ -7,11 +7,13 @@ use std::path::Path;
 use lockstep_core::hello::shard_of;
 use lockstep_core::table::{Limits, Table, TableLoader};
 use lockstep_ring::storage::DataDirectory;
+use lockstep_shard::UnsupportedLevel;
 use lockstep_wal::disk::{DiskError, ShardId};
 use lockstep_wal::{Failure, Log, RecordKind, Superblock, inspect, load_snapshot, lock_directory};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, NodeId, SnapshotId};
 
+use crate::level;
 use crate::node::{NodeError, random};
 
 /// The state that a restored cell starts from.
@@ -38,7 +40,7 @@ pub struct RestoreOutcome {
 ///
 /// # Errors
 /// Fails if the directory is unformatted or in use, has a different cell count, contains records from
-/// anything but the same restore, or on an I/O error.
+/// anything but the same restore, if this version lacks a state's feature level, or on an I/O error.
 pub fn restore(data: &Path, states: &mut [InitialState]) -> Result<RestoreOutcome, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
     let mut directory = DataDirectory::open(data).map_err(|error| match error.kind() {
@@ -68,6 +70,10 @@ pub fn restore(data: &Path, states: &mut [InitialState]) -> Result<RestoreOutcom
     let mut missing = Vec::new();
     for state in states {
         let InitialState { cell, id, table } = state;
+        let (level, levels) = (table.level(), level::supported());
+        if !levels.contains(level) {
+            return Err(data_error(UnsupportedLevel { cell: *cell, level, levels }.to_string()));
+        }
         match inspect_cell(&mut directory, &superblock, shard_of(*cell), *cell).map_err(data_error)? {
             CellContents::Empty => missing.push(state),
             CellContents::Restored(existing)
@@ -85,6 +91,7 @@ pub fn restore(data: &Path, states: &mut [InitialState]) -> Result<RestoreOutcom
         }
     }
     let was_already_restored = missing.is_empty();
+    level::mark_used(data).map_err(|error| data_error(error.to_string()))?;
     for InitialState { cell, id, table } in missing {
         let salt = random()?;
         let opened = Log::open(&mut directory, &superblock, shard_of(*cell), salt, &mut |_, _| {});

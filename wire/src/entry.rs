@@ -1,10 +1,10 @@
 //! Log entry payloads, each holding one command for the lock table (`docs/SEMANTICS.md`).
 //!
-//! A payload is a feature level (`u16`), a kind (`u16`) and the fields of that kind. Its meaning never
-//! changes within a feature level. Unknown levels and kinds fail to decode, so they never reach the table.
+//! A payload is a feature level (`u16`), a kind (`u16`) and the fields of that kind. The level is the one
+//! that a cell needs for the entry: that which introduced its layout, or the target of a raise.
+//! Unknown levels and kinds fail to decode, so they never reach the table.
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
-use crate::frame::LEVEL;
 use crate::lease::{HoldId, KeyHash, Lease, LeaseAction};
 use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX, VALUE_BYTES_MAX};
 use crate::membership::Members;
@@ -14,7 +14,7 @@ use crate::reply::EndReason;
 use crate::request::{Acquire, Mutation};
 use crate::route::MoveStep;
 use crate::rows::{Row, Rows};
-use crate::{FencingToken, Nonce, RequestId, SessionId};
+use crate::{FeatureLevel, FencingToken, Nonce, RequestId, SessionId};
 
 /// Command kind codes.
 pub mod kind {
@@ -56,6 +56,8 @@ pub mod kind {
     pub const END_GRACE_PERIOD: u16 = 0x0028;
     /// [`super::Command::Members`].
     pub const MEMBERS: u16 = 0x0041;
+    /// [`super::Command::RaiseLevel`].
+    pub const RAISE_LEVEL: u16 = 0x0042;
     /// [`super::Command::Policy`].
     pub const POLICY: u16 = 0x0050;
     /// [`super::Command::DenyWait`].
@@ -66,6 +68,8 @@ pub mod kind {
     pub const UPDATE_CLAIM: u16 = 0x0061;
     /// [`super::Command::Move`].
     pub const MOVE: u16 = 0x0070;
+    /// [`super::Command::TestMarker`].
+    pub const TEST_MARKER: u16 = 0x7f00;
 }
 
 /// An increment to a session's logged time without keep-alives.
@@ -185,6 +189,10 @@ pub enum Command<'a> {
     EndGracePeriod,
     /// Sets the cell's membership. It takes effect for quorums as soon as it is appended.
     Members(Members<'a>),
+    /// Raises the cell's feature level, unless it is at least this already.
+    RaiseLevel(FeatureLevel),
+    /// Increments a counter that exists only at [`FeatureLevel::TEST`].
+    TestMarker,
     /// Stages a part of a policy, and installs the policy with its last part.
     Policy(PolicyPart<'a>),
     /// Cancels a wait that the policy no longer permits.
@@ -224,8 +232,19 @@ impl<'a> Command<'a> {
             Command::EndGracePeriod => kind::END_GRACE_PERIOD,
             Command::Move(_) => kind::MOVE,
             Command::Members(_) => kind::MEMBERS,
+            Command::RaiseLevel(_) => kind::RAISE_LEVEL,
+            Command::TestMarker => kind::TEST_MARKER,
             Command::Policy(_) => kind::POLICY,
             Command::DenyWait { .. } => kind::DENY_WAIT,
+        }
+    }
+
+    /// Returns the feature level that a node must support to store this command.
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            Command::RaiseLevel(level) => *level,
+            Command::TestMarker => FeatureLevel::TEST,
+            _ => FeatureLevel::FIRST,
         }
     }
 
@@ -234,10 +253,14 @@ impl<'a> Command<'a> {
     /// # Panics
     /// Panics if a field exceeds its hard limit or a reason is not valid for the command.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u16(LEVEL.0);
+        out.put_u16(self.level().0);
         out.put_u16(self.kind());
         match self {
-            Command::Noop | Command::Reap | Command::EndGracePeriod => {}
+            Command::Noop
+            | Command::Reap
+            | Command::EndGracePeriod
+            | Command::RaiseLevel(_)
+            | Command::TestMarker => {}
             Command::OpenSession { client_id, ttl_ms, nonce, principal, is_proxied: _ } => {
                 assert!(client_id.len() <= CLIENT_ID_BYTES_MAX, "client id too long");
                 out.put_bytes(client_id.as_bytes());
@@ -308,17 +331,17 @@ impl<'a> Command<'a> {
     /// Fails if the feature level or kind is unknown, or the fields are malformed.
     pub fn decode(payload: &'a [u8]) -> DecodeResult<Command<'a>> {
         let mut reader = Reader::new(payload);
-        let level = reader.u16("feature_level")?;
-        if level != LEVEL.0 {
-            return Err(DecodeError::UnknownLevel(level));
-        }
+        let level = FeatureLevel::read_known(&mut reader)?;
         let kind = reader.u16("kind")?;
-        let command = Command::read(kind, &mut reader)?;
+        let command = Command::read(level, kind, &mut reader)?;
         reader.finish()?;
+        if command.level() != level {
+            return Err(DecodeError::Invalid("feature_level"));
+        }
         Ok(command)
     }
 
-    fn read(kind: u16, reader: &mut Reader<'a>) -> DecodeResult<Command<'a>> {
+    fn read(level: FeatureLevel, kind: u16, reader: &mut Reader<'a>) -> DecodeResult<Command<'a>> {
         Ok(match kind {
             kind::NOOP => Command::Noop,
             kind::OPEN_SESSION | kind::OPEN_PROXIED_SESSION => Command::OpenSession {
@@ -381,6 +404,8 @@ impl<'a> Command<'a> {
             kind::END_GRACE_PERIOD => Command::EndGracePeriod,
             kind::MOVE => Command::Move(MoveStep::read(reader)?),
             kind::MEMBERS => Command::Members(Members::read(reader)?),
+            kind::RAISE_LEVEL => Command::RaiseLevel(level),
+            kind::TEST_MARKER => Command::TestMarker,
             kind::POLICY => Command::Policy(PolicyPart::read(reader)?),
             kind::DENY_WAIT => Command::DenyWait {
                 session: SessionId(reader.u64("session")?),

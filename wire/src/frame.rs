@@ -4,9 +4,9 @@
 //!  0  u32  length       bytes after the checksum field (16 + body)
 //!  4  u32  checksum     CRC-32 (IEEE) of those bytes
 //!  8  u16  kind         message kind
-//! 10  u16  flags        0 at level 2
+//! 10  u16  flags        0
 //! 12  u16  cell         target cell
-//! 14  u16  level        feature level
+//! 14  u16  version      frame version
 //! 16  u64  correlation  matches a reply to its request
 //! 24       body
 //! ```
@@ -17,14 +17,14 @@ use std::fmt;
 use std::ops::Range;
 
 use crate::cursor::Writer;
-use crate::{CellId, Correlation, FeatureLevel};
+use crate::{CellId, Correlation};
 
 /// Size of the frame header.
 pub const HEADER_BYTES: usize = 24;
 /// Size of the length and checksum fields, which `length` excludes.
 const PREFIX_BYTES: usize = 8;
-/// The only feature level that this build reads and writes.
-pub const LEVEL: FeatureLevel = FeatureLevel(2);
+/// The version of the frame header. It depends on neither the protocol version nor the feature level.
+pub const VERSION: u16 = 2;
 
 /// The header fields that identify a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,8 +63,8 @@ pub enum FrameError {
     },
     /// The checksum does not match.
     Checksum,
-    /// This build does not support the feature level.
-    Level(u16),
+    /// The frame version is not [`VERSION`].
+    Version(u16),
     /// Unknown flags are set.
     Flags(u16),
 }
@@ -83,8 +83,8 @@ impl fmt::Display for FrameError {
                 )
             }
             FrameError::Checksum => f.write_str("frame checksum mismatch"),
-            FrameError::Level(level) => {
-                write!(f, "unsupported feature level {level} in frame; this build supports {LEVEL}")
+            FrameError::Version(version) => {
+                write!(f, "unsupported frame version {version}; this build supports {VERSION}")
             }
             FrameError::Flags(flags) => write!(f, "unknown frame flags {flags:#06x}"),
         }
@@ -103,7 +103,7 @@ pub fn encode(out: &mut Vec<u8>, header: Header, body: impl FnOnce(&mut Vec<u8>)
     out.put_u16(header.kind);
     out.put_u16(0);
     out.put_u16(header.cell.0);
-    out.put_u16(LEVEL.0);
+    out.put_u16(VERSION);
     out.put_u64(header.correlation.0);
     body(out);
     let payload = &out[start + PREFIX_BYTES..];
@@ -153,7 +153,7 @@ fn parse(bytes: &[u8]) -> Result<Frame<'_>, FrameError> {
         return Err(FrameError::Checksum);
     }
     match (u16_at(bytes, 14), u16_at(bytes, 10)) {
-        (level, _) if level != LEVEL.0 => Err(FrameError::Level(level)),
+        (version, _) if version != VERSION => Err(FrameError::Version(version)),
         (_, flags) if flags != 0 => Err(FrameError::Flags(flags)),
         _ => {
             let correlation = u64::from(u32_at(bytes, 16)) | u64::from(u32_at(bytes, 20)) << 32;
@@ -291,8 +291,8 @@ mod tests {
     }
 
     #[test]
-    fn unknown_level_and_flags_are_rejected() {
-        for (offset, error) in [(14, FrameError::Level(1)), (10, FrameError::Flags(1))] {
+    fn unknown_version_and_flags_are_rejected() {
+        for (offset, error) in [(14, FrameError::Version(1)), (10, FrameError::Flags(1))] {
             let mut bytes = frame(1, b"");
             bytes[offset] = 1;
             let checksum = crc32fast::hash(&bytes[8..]).to_le_bytes();

@@ -60,7 +60,7 @@ number!(
     Epoch, u16
 );
 number!(
-    /// The set of features that an entry, a frame or a snapshot may use. Level 2 is the first release.
+    /// The version of a cell's entries, snapshots and rules for applying entries.
     FeatureLevel, u16
 );
 number!(

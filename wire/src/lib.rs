@@ -10,6 +10,7 @@ pub mod frame;
 pub mod hello;
 mod id;
 pub mod lease;
+mod level;
 pub mod limit;
 pub mod list;
 mod membership;
@@ -34,6 +35,7 @@ pub mod watch;
 
 pub use cursor::{DecodeError, DecodeResult};
 pub use id::*;
+pub use level::Levels;
 pub use membership::{MemberChange, MemberRow, Members};
 pub use name::{Name, NameError, cell_of, namespace_in_cell, routing_name, validate_namespace};
 pub use record::RecordKind;

@@ -272,6 +272,16 @@ mutants! {
     WatchAcceptsOldCursor = "watch-accepts-old-cursor",
     /// A restore writes each route only into its owning cell (guarantee 1).
     RestoreKeepsOwnRoutes = "restore-keeps-own-routes",
+    /// The leader raises the feature level although a member does not support it (`docs/design/upgrades.md`).
+    RaiseIgnoresMembers = "raise-ignores-members",
+    /// A follower that was downgraded during a raise stores its entry (`docs/design/upgrades.md`).
+    FollowerIgnoresLevel = "follower-ignores-level",
+    /// A leader writes the newest level that it supports, not the active one (`docs/design/upgrades.md`).
+    LeaderWritesOwnLevel = "leader-writes-own-level",
+    /// An old version starts on a directory that contains a newer level (`docs/design/upgrades.md`).
+    StartIgnoresLevel = "start-ignores-level",
+    /// A namespace moves between cells at different levels (`docs/design/upgrades.md`).
+    MoveIgnoresLevel = "move-ignores-level",
 }
 
 /// Returns whether the mutant is active. Always `false` in this build.

@@ -9,7 +9,7 @@ use crate::limit::{CELLS_MAX, ENTRY_BYTES_MAX, MEMBERS_MAX};
 use crate::route::MoveStep;
 use crate::rows::{Row, Rows};
 use crate::snapshot::{SnapshotChunk, SnapshotReply};
-use crate::{BootstrapId, CellId, Correlation, Incarnation, LogIndex, NodeId, RoundId, Term};
+use crate::{BootstrapId, CellId, Correlation, Incarnation, Levels, LogIndex, NodeId, RoundId, Term};
 
 /// Frame kinds of peer messages.
 pub mod kind {
@@ -58,6 +58,8 @@ pub struct CellHello {
     pub bootstrap_id: Option<BootstrapId>,
     /// Whether the sender knows that all members have stored that manifest.
     pub is_bootstrapped: bool,
+    /// The feature levels that the sender supports.
+    pub levels: Levels,
 }
 
 /// A node id with its incarnation.
@@ -133,6 +135,8 @@ pub enum PeerRejection {
     Removed = 6,
     /// The nodes are trying to bootstrap from different initial states.
     InitialStateMismatch = 7,
+    /// The node does not support the cell's feature level.
+    UnsupportedLevel = 9,
 }
 
 impl PeerRejection {
@@ -145,6 +149,7 @@ impl PeerRejection {
             5 => PeerRejection::NotMember,
             6 => PeerRejection::Removed,
             7 => PeerRejection::InitialStateMismatch,
+            9 => PeerRejection::UnsupportedLevel,
             _ => return Err(DecodeError::Invalid("reason")),
         })
     }
@@ -459,6 +464,7 @@ impl<'a> PeerMessage<'a> {
                 out.put_bool(hello.bootstrap_id.is_some());
                 out.put(&hello.bootstrap_id.unwrap_or_default().0);
                 out.put_bool(hello.is_bootstrapped);
+                hello.levels.put(out);
             }
             PeerMessage::Rejected { reason } => out.put_u8(*reason as u8),
             PeerMessage::Manifest(manifest) => manifest.put(out),
@@ -587,6 +593,7 @@ impl CellHello {
             members_hash,
             bootstrap_id: has_bootstrap_id.then_some(bootstrap_id),
             is_bootstrapped,
+            levels: Levels::read(reader)?,
         })
     }
 }

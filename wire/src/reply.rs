@@ -21,8 +21,8 @@ use crate::route::{Generation, NamespaceRows, Route};
 use crate::rows::{Row, Rows};
 use crate::watch::Changes;
 use crate::{
-    BackupChunk, CellId, Correlation, FencingToken, Incarnation, LogIndex, NodeId, RequestId, Retry,
-    Revision, SessionId, Status, Term,
+    BackupChunk, CellId, Correlation, FeatureLevel, FencingToken, Incarnation, Levels, LogIndex, NodeId,
+    RequestId, Retry, Revision, SessionId, Status, Term,
 };
 
 /// Maximum length of a rejection's detail text. Longer text is truncated when encoded.
@@ -409,6 +409,8 @@ pub struct MemberProgress<'a> {
     pub is_reachable: bool,
     /// The member's match index. Always 0 on non-leaders.
     pub matched: LogIndex,
+    /// The feature levels that the member supports, or `None` if it is not connected to the replying node.
+    pub levels: Option<Levels>,
 }
 
 /// A cell's membership as seen by the replying node.
@@ -436,6 +438,10 @@ pub struct MembersView<'a> {
     pub is_changing: bool,
     /// The highest node id ever used.
     pub node_max: NodeId,
+    /// The cell's feature level at the node's applied index.
+    pub level: FeatureLevel,
+    /// The feature levels that the node supports.
+    pub levels: Levels,
     /// The members, by id. Empty if the node has not joined yet.
     pub members: Rows<'a, MemberProgress<'a>>,
 }

@@ -16,7 +16,9 @@ use crate::proxy::{KeepAliveRow, Proxied, UpdateClaim};
 use crate::route::NamespaceRequest;
 use crate::rows::{Row, Rows};
 use crate::watch::Watch;
-use crate::{CellId, Correlation, FencingToken, NodeId, Nonce, RequestId, SessionId, SnapshotId};
+use crate::{
+    CellId, Correlation, FeatureLevel, FencingToken, NodeId, Nonce, RequestId, SessionId, SnapshotId,
+};
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident $constant:ident = $code:literal,)+) => {
@@ -125,6 +127,8 @@ kinds! {
     SaveSnapshot SAVE_SNAPSHOT = 0x0157,
     /// [`MemberChange::SetAddresses`](crate::MemberChange::SetAddresses).
     SetAddresses SET_ADDRESSES = 0x0158,
+    /// [`Request::RaiseLevel`](crate::request::Request::RaiseLevel).
+    RaiseLevel RAISE_LEVEL = 0x015a,
     /// [`PolicyRequest::Apply`](crate::policy::PolicyRequest::Apply).
     ApplyPolicy APPLY_POLICY = 0x0160,
     /// [`PolicyRequest::Get`](crate::policy::PolicyRequest::Get).
@@ -417,6 +421,8 @@ pub enum Request<'a> {
     Namespace(NamespaceRequest<&'a str>),
     /// Changes the membership. Must be sent to the leader.
     ChangeMembers(MemberChange<'a>),
+    /// Raises the cell's feature level. Must be sent to the leader.
+    RaiseLevel(FeatureLevel),
     /// Reads or replaces the policy.
     Policy(PolicyRequest<'a>),
     /// Transfers leadership. Must be sent to the leader.
@@ -464,6 +470,7 @@ impl<'a> Request<'a> {
             Request::RequestRelease(_) => Kind::RequestRelease,
             Request::ClearDelay(_) => Kind::ClearDelay,
             Request::EndGracePeriod => Kind::EndGracePeriod,
+            Request::RaiseLevel(_) => Kind::RaiseLevel,
             Request::Status => Kind::Status,
             Request::Members => Kind::Members,
             Request::Namespace(request) => request.kind(),
@@ -536,6 +543,7 @@ impl<'a> Request<'a> {
                 snapshot.put(out);
                 out.put_u32(*chunk);
             }
+            Request::RaiseLevel(level) => out.put_u16(level.0),
             Request::Watch(watch) => watch.put(out),
             Request::Unwatch { watch } => out.put_u64(watch.0),
             Request::Status | Request::Members | Request::EndGracePeriod => {}
@@ -603,6 +611,7 @@ impl<'a> Request<'a> {
             Kind::RequestRelease => Request::RequestRelease(HoldId::read(reader)?),
             Kind::ClearDelay => Request::ClearDelay(HoldId::read(reader)?),
             Kind::EndGracePeriod => Request::EndGracePeriod,
+            Kind::RaiseLevel => Request::RaiseLevel(FeatureLevel(reader.u16("level")?)),
             Kind::Proxied => Request::Proxied(Proxied::read(reader)?),
             Kind::ProxiedKeepAlive => {
                 Request::ProxiedKeepAlive(Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?)

@@ -6,7 +6,7 @@ use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::limit::{NAME_BYTES_MAX, VIEW_ROWS_MAX};
 use crate::request::Kind;
 use crate::rows::{Row, Rows};
-use crate::{CellId, Epoch, FencingToken, LogIndex, cell_of};
+use crate::{CellId, Epoch, FeatureLevel, FencingToken, LogIndex, cell_of};
 
 /// Exclusive upper bound of a token floor without its epoch. It leaves room for the entries that follow.
 const FLOOR_LIMIT: u64 = 1 << 47;
@@ -71,6 +71,8 @@ pub enum AbortReason {
     TargetInGracePeriod = 3,
     /// An operator aborted it.
     Cancelled = 4,
+    /// The cells are at different feature levels.
+    LevelMismatch = 5,
 }
 
 impl AbortReason {
@@ -80,6 +82,7 @@ impl AbortReason {
             2 => AbortReason::TargetUnavailable,
             3 => AbortReason::TargetInGracePeriod,
             4 => AbortReason::Cancelled,
+            5 => AbortReason::LevelMismatch,
             _ => return Err(DecodeError::Invalid("abort_reason")),
         })
     }
@@ -92,6 +95,7 @@ impl fmt::Display for AbortReason {
             AbortReason::TargetUnavailable => "the target cell did not commit an entry before the deadline",
             AbortReason::TargetInGracePeriod => "the target cell is in its post-restore grace period",
             AbortReason::Cancelled => "an operator cancelled it",
+            AbortReason::LevelMismatch => "the cells are at different feature levels; run `lockstep upgrade`",
         })
     }
 }
@@ -188,7 +192,10 @@ pub enum MoveAction {
         timeout_ms: u32,
     },
     /// The target shows that it can commit. This changes no state.
-    Prepare,
+    Prepare {
+        /// The source's feature level, which the target must share.
+        level: FeatureLevel,
+    },
     /// The source gives the namespace up, if no hold or delay remains.
     HandOff,
     /// The target takes the namespace over.
@@ -227,7 +234,7 @@ impl<'a> MoveStep<'a> {
     /// Returns the cell that applies this step.
     pub fn recipient(&self) -> CellId {
         match self.action {
-            MoveAction::Prepare | MoveAction::Adopt { .. } => self.to.cell,
+            MoveAction::Prepare { .. } | MoveAction::Adopt { .. } => self.to.cell,
             MoveAction::Drain { .. } | MoveAction::HandOff | MoveAction::Confirm | MoveAction::Abort(_) => {
                 self.source
             }
@@ -246,7 +253,10 @@ impl<'a> Row<'a> for MoveStep<'a> {
                 out.put_u8(1);
                 out.put_u32(timeout_ms);
             }
-            MoveAction::Prepare => out.put_u8(2),
+            MoveAction::Prepare { level } => {
+                out.put_u8(2);
+                out.put_u16(level.0);
+            }
             MoveAction::HandOff => out.put_u8(3),
             MoveAction::Adopt { floor } => {
                 out.put_u8(4);
@@ -265,7 +275,7 @@ impl<'a> Row<'a> for MoveStep<'a> {
             started: LogIndex(reader.u64("started")?),
             action: match reader.u8("step")? {
                 1 => MoveAction::Drain { timeout_ms: reader.u32("timeout_ms")? },
-                2 => MoveAction::Prepare,
+                2 => MoveAction::Prepare { level: FeatureLevel(reader.u16("level")?) },
                 3 => MoveAction::HandOff,
                 4 => MoveAction::Adopt { floor: read_floor(reader)? },
                 5 => MoveAction::Confirm,

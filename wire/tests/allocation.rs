@@ -157,7 +157,7 @@ proptest! {
         kind in 0u16..0x50,
         fields in prop::collection::vec(prop_oneof![3 => 0u8..4, 1 => any::<u8>()], 0..300),
     ) {
-        let mut payload = frame::LEVEL.0.to_le_bytes().to_vec();
+        let mut payload = lockstep_wire::FeatureLevel::FIRST.0.to_le_bytes().to_vec();
         payload.extend(kind.to_le_bytes());
         payload.extend(fields);
         prop_assert!(!matches!(Command::decode(&payload), Err(DecodeError::UnknownLevel(_))));

@@ -10,15 +10,15 @@ use std::time::Instant;
 
 use anyhow::{bail, ensure};
 use lockstep_ring::{Completion, Ring, SocketIo};
-use lockstep_wire::frame::{self, Frame, Header, LEVEL};
+use lockstep_wire::frame::{self, Frame, Header};
 use lockstep_wire::hello::{HelloReply, PROTOCOL, Timing};
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::peer::{Append, AppendOutcome, EntryRow, PeerMessage};
 use lockstep_wire::reply::{Grant, KeptAlive, Reply};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::{
-    CellId, ClusterId, Correlation, FencingToken, Incarnation, LogIndex, NodeId, RequestId, Rows, SessionId,
-    Status, Term,
+    CellId, ClusterId, Correlation, FeatureLevel, FencingToken, Incarnation, LogIndex, NodeId, RequestId,
+    Rows, SessionId, Status, Term,
 };
 
 use super::disk::Disk;
@@ -110,7 +110,7 @@ impl Leader<'_> {
             return self.on_session_request(client, frame);
         }
         self.appended += 1;
-        self.payloads.extend_from_slice(&LEVEL.0.to_le_bytes());
+        self.payloads.extend_from_slice(&FeatureLevel::FIRST.0.to_le_bytes());
         self.payloads.extend_from_slice(&kind.to_le_bytes());
         self.payloads.extend_from_slice(frame.body);
         self.ends.push(self.payloads.len());

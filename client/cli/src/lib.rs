@@ -45,6 +45,7 @@ mod timestamp;
 mod token;
 mod transfer_leader;
 mod unblock;
+mod upgrade;
 mod watch;
 
 use std::time::Duration;
@@ -124,6 +125,7 @@ pub enum Command {
     Health(health::HealthArgs),
     Members(members::MembersArgs),
     Namespace(namespace::NamespaceArgs),
+    Upgrade(upgrade::UpgradeArgs),
     Policy(policy::PolicyArgs),
     Token(token::TokenArgs),
     Whoami(policy::WhoamiArgs),
@@ -151,6 +153,7 @@ impl Command {
             Command::Cert(args) => cert::run(args),
             Command::Members(args) => block_on(members::run(args)),
             Command::Namespace(args) => block_on(namespace::run(args)),
+            Command::Upgrade(args) => block_on(upgrade::run(args)),
             Command::Policy(args) => block_on(policy::run(args)),
             Command::Token(args) => token::run(&args),
             Command::Whoami(args) => block_on(policy::whoami(args)),

@@ -279,6 +279,11 @@ fn join_error(members: &MembersInfo, new: &MembersInfo, role: &str) -> Option<St
             members.shards
         ));
     }
+    if !new.levels.contains(members.level) {
+        return Some(
+            MembershipError::UnsupportedLevel { node, levels: new.levels, level: members.level }.to_string(),
+        );
+    }
     let is_same = |it: &MemberDetailInfo| it.node == node && it.incarnation == new.incarnation;
     if members.members.iter().any(is_same) {
         return None;
@@ -521,6 +526,11 @@ async fn affected_cells(args: &MembersArgs, change: &Change) -> Result<Vec<CellV
 /// Fails if a cell has no reachable leader within the timeout.
 pub async fn all_memberships(cluster: &Cluster) -> Result<Vec<MembersInfo>, Error> {
     Ok(all_cells(cluster).await?.into_iter().map(|view| view.members).collect())
+}
+
+/// Like [`all_memberships`], for one cell.
+pub(super) async fn leader_membership(cluster: &Cluster, cell: CellId) -> Result<MembersInfo, Error> {
+    Ok(query_leader(cluster, cell, true).await?.members)
 }
 
 /// Queries every cell's leader, failing on the first error.

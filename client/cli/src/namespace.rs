@@ -12,6 +12,7 @@ use lockstep_wire::limit::DRAIN_MS_MAX;
 use lockstep_wire::{CellId, Status, cell_of, validate_namespace};
 use serde_json::{Value, json};
 
+use super::members::leader_membership;
 use super::table::{align, indented};
 use super::{
     Cluster, GRACE_PERIOD_NOTICE, diagnose_cell, escape, exit, exit_code, format_claimant, pluralize, print,
@@ -281,6 +282,10 @@ impl Command<'_> {
                 return Ok(Some(format!("cell {cell} {GRACE_PERIOD_NOTICE}")));
             }
             policies.push(status.policy);
+        }
+        let [from, to] = [source, target].map(|cell| leader_membership(self.cluster, cell));
+        if from.await?.level != to.await?.level {
+            return Ok(Some(AbortReason::LevelMismatch.to_string()));
         }
         let differ =
             || format!("cells {source} and {target} have different policies; rerun `lockstep policy apply`");

@@ -6,7 +6,8 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::request::Request;
 use lockstep_wire::route::{NamespaceRequest, NamespaceRow};
 use lockstep_wire::{
-    CellId, ClusterId, FencingToken, Name, NodeId, RequestId, SessionId, SnapshotId, routing_name,
+    CellId, ClusterId, FeatureLevel, FencingToken, Name, NodeId, RequestId, SessionId, SnapshotId,
+    routing_name,
 };
 
 use super::call::MembershipChange;
@@ -72,6 +73,8 @@ pub enum Query {
     },
     /// Ends the post-restore grace period. Yields [`Outcome::Done`].
     EndGracePeriod,
+    /// Raises the cell's feature level. Yields [`Outcome::Done`].
+    RaiseLevel(FeatureLevel),
     /// Forcibly ends a session. Yields [`Outcome::Closed`].
     EndSession {
         /// The session to end.
@@ -141,6 +144,7 @@ impl Query {
             | Query::RequestRelease { .. }
             | Query::ClearDelay { .. }
             | Query::EndGracePeriod
+            | Query::RaiseLevel(_)
             | Query::EndSession { .. }
             | Query::ChangeMembers(_)
             | Query::TransferLeader { .. } => false,
@@ -181,6 +185,7 @@ impl Query {
                 Request::ClearDelay(HoldId { name, session: *session, acquire_id: *acquire_id })
             }
             Query::EndGracePeriod => Request::EndGracePeriod,
+            Query::RaiseLevel(level) => Request::RaiseLevel(*level),
             Query::EndSession { session } => Request::EndSession { session: *session },
             Query::Status => Request::Status,
             Query::Members => Request::Members,
@@ -216,7 +221,9 @@ impl Query {
                 released_total: *released_total,
                 released: released.iter().map(str::to_owned).collect(),
             },
-            (Query::EndGracePeriod | Query::Namespace(_), Reply::Done) => Outcome::Done,
+            (Query::EndGracePeriod | Query::RaiseLevel(_) | Query::Namespace(_), Reply::Done) => {
+                Outcome::Done
+            }
             (Query::Namespace(_), Reply::Namespaces(rows)) => {
                 Outcome::Namespaces(rows.iter().map(NamespaceRow::into_owned).collect())
             }

@@ -7,8 +7,8 @@ use lockstep_wire::policy::PolicyId;
 use lockstep_wire::reply;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{
-    BackupChunk, CellId, ClusterId, FencingToken, Incarnation, LogIndex, NodeId, RequestId, Revision,
-    SessionId, SessionName, SnapshotId, Term,
+    BackupChunk, CellId, ClusterId, FeatureLevel, FencingToken, Incarnation, Levels, LogIndex, NodeId,
+    RequestId, Revision, SessionId, SessionName, SnapshotId, Term,
 };
 
 use crate::diagnosis::Diagnosis;
@@ -319,6 +319,8 @@ pub struct MemberDetailInfo {
     pub is_reachable: bool,
     /// Raft match index. 0 unless the responding node is the leader.
     pub matched: LogIndex,
+    /// The feature levels that it supports, or `None` if it is not connected to the responding node.
+    pub levels: Option<Levels>,
 }
 
 /// A cell's membership, as seen by the responding node.
@@ -348,6 +350,10 @@ pub struct MembersInfo {
     pub is_changing: bool,
     /// The highest node id ever used.
     pub node_max: NodeId,
+    /// The cell's feature level at the node's applied index.
+    pub level: FeatureLevel,
+    /// The feature levels that the responding node supports.
+    pub levels: Levels,
     /// Members ordered by id. Empty if the node has not joined yet.
     pub members: Vec<MemberDetailInfo>,
 }
@@ -548,6 +554,7 @@ impl From<reply::MemberProgress<'_>> for MemberDetailInfo {
             client_address: row.member.client_address.to_owned(),
             is_reachable: row.is_reachable,
             matched: row.matched,
+            levels: row.levels,
         }
     }
 }
@@ -567,6 +574,8 @@ impl MembersInfo {
             last: view.last,
             is_changing: view.is_changing,
             node_max: view.node_max,
+            level: view.level,
+            levels: view.levels,
             members: view.members.iter().map(MemberDetailInfo::from).collect(),
         }
     }

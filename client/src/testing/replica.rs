@@ -20,8 +20,8 @@ use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::request::{Acquire, Mutation, Request, kind};
 use lockstep_wire::transport::Transport;
 use lockstep_wire::{
-    BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, LogIndex, NodeId, Nonce, RequestId,
-    Rows, SessionId, Status,
+    BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, Levels, LogIndex, NodeId, Nonce,
+    RequestId, Rows, SessionId, Status,
 };
 use tokio::sync::mpsc;
 
@@ -304,6 +304,7 @@ fn config() -> CellConfig {
         incarnation,
         bootstrap_id: BootstrapId([3; 16]),
         epoch: Epoch(0),
+        levels: Levels::RELEASED,
         limits: Limits::default(),
         watch_limits: lockstep_core::WatchLimits::default(),
         heartbeat: Span::from_ms(timing.heartbeat_ms.into()),

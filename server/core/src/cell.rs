@@ -20,6 +20,7 @@ mod last_state;
 mod leader;
 mod lease;
 mod lease_requests;
+mod level;
 mod list;
 mod loading;
 mod members;
@@ -46,7 +47,9 @@ use std::collections::{BTreeMap, VecDeque};
 use lockstep_wire::entry::Command;
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::reply::KeptAlive;
-use lockstep_wire::{BootstrapId, CellId, Epoch, Incarnation, LogIndex, NodeId, SessionId, SnapshotId};
+use lockstep_wire::{
+    BootstrapId, CellId, Epoch, Incarnation, Levels, LogIndex, NodeId, SessionId, SnapshotId,
+};
 
 use crate::effect::{ConnectionId, DrainId, Effect, Effects, Halt, RecordHead};
 use crate::input::Input;
@@ -112,6 +115,8 @@ pub struct CellConfig {
     pub bootstrap_id: BootstrapId,
     /// Epoch that the cell's tokens and session ids start from.
     pub epoch: Epoch,
+    /// The feature levels that this node supports. The recovered state must not contain any other.
+    pub levels: Levels,
     /// Resource limits of the lock table.
     pub limits: Limits,
     /// Resource limits for watches.
@@ -241,6 +246,7 @@ impl Restore {
 
     fn adopt(&mut self, LoadedSnapshot { snapshot, table }: LoadedSnapshot) {
         self.restored.on_loaded(snapshot, table.epoch(), table.digest(), table.members().cloned());
+        self.restored.level = Some(table.level());
         self.table = Some(table);
     }
 }
@@ -270,6 +276,7 @@ impl Cell {
                 inflight_bytes_max: INFLIGHT_BYTES_MAX,
                 round_interval: config.round_interval,
                 rebalance_delay: config.rebalance_delay,
+                levels: config.levels,
             },
             restore.restored,
             now,

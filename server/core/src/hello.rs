@@ -15,6 +15,9 @@ use crate::cell::Cell;
 use crate::effect::Lane;
 use crate::time::Span;
 
+// With more than one version, each connection must remember the highest common one, and be answered in it.
+const _: () = assert!(PROTOCOL.0 == PROTOCOL.1);
+
 /// The port that a connection arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {

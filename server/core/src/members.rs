@@ -8,7 +8,9 @@ use lockstep_wire::cursor::Reader;
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::mutant;
 use lockstep_wire::peer::MemberIncarnation;
-use lockstep_wire::{DecodeResult, Incarnation, LogIndex, MemberChange, MemberRow, Members, NodeId, Rows};
+use lockstep_wire::{
+    DecodeResult, FeatureLevel, Incarnation, Levels, LogIndex, MemberChange, MemberRow, Members, NodeId, Rows,
+};
 
 /// Maximum number of ids that a new member may skip. Gaps arise from changes that only other cells have
 /// applied.
@@ -129,6 +131,15 @@ pub enum MembershipError {
     },
     /// The node is the leader.
     IsLeader(NodeId),
+    /// The node does not support the cell's feature level.
+    UnsupportedLevel {
+        /// The node.
+        node: NodeId,
+        /// The levels that it supports.
+        levels: Levels,
+        /// The cell's level.
+        level: FeatureLevel,
+    },
 }
 
 impl MembershipError {
@@ -150,6 +161,7 @@ impl MembershipError {
             | MembershipError::Stalled(_)
             | MembershipError::LastVoter(_)
             | MembershipError::NoMajority { .. }
+            | MembershipError::UnsupportedLevel { .. }
             | MembershipError::IsLeader(_) => false,
         }
     }
@@ -206,6 +218,10 @@ impl fmt::Display for MembershipError {
                 f,
                 "the cell would lose quorum: only {reachable} of {voters} voters would be reachable \
                  and not stalled; start or repair the others, or add and promote new nodes first"
+            ),
+            MembershipError::UnsupportedLevel { node, levels, level } => write!(
+                f,
+                "the cell is at feature level {level}, but node {node} supports only {levels}; upgrade it first"
             ),
             MembershipError::IsLeader(node) => {
                 write!(f, "node {node} is the leader; move leadership with transfer-leader first")

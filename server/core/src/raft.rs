@@ -1,8 +1,8 @@
 //! The sans-io Raft node of one cell (`docs/design/raft.md`).
 //!
 //! Every emitted effect is safe to execute immediately. Actions that depend on the disk wait in `durability`;
-//! heartbeats and ReadIndex rounds never wait for it. Snapshots and entries, except memberships, are opaque
-//! to Raft.
+//! heartbeats and ReadIndex rounds never wait for it. Snapshots and entries, except memberships and
+//! feature levels, are opaque to Raft.
 //!
 //! This file holds the state and dispatches to:
 //!
@@ -11,6 +11,7 @@
 //! - `transfer`, `rebalance`: leadership transfer
 //! - `replication`: log replication, heartbeats and commit
 //! - `install`: snapshot transfer
+//! - `level`: feature levels
 //! - `round`: ReadIndex rounds
 //! - `space`: low disk space
 //! - `health`: stall detection
@@ -21,6 +22,7 @@ mod election;
 mod event;
 mod health;
 mod install;
+mod level;
 mod log;
 mod membership;
 mod origin;
@@ -40,7 +42,9 @@ use std::collections::{BTreeMap, VecDeque};
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::peer::{CellHello, Heartbeat, HeartbeatKind, PeerMessage, PeerRejection};
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{BootstrapId, CellId, Incarnation, LogIndex, NodeId, RoundId, SnapshotId, Term};
+use lockstep_wire::{
+    BootstrapId, CellId, FeatureLevel, Incarnation, Levels, LogIndex, NodeId, RoundId, SnapshotId, Term,
+};
 
 use self::bootstrap::Bootstrap;
 use self::durability::Durability;
@@ -92,6 +96,8 @@ pub struct RaftConfig {
     pub rebalance_delay: Span,
     /// Minimum interval between ReadIndex rounds that serve only keep-alives.
     pub round_interval: Span,
+    /// The feature levels that this node supports.
+    pub levels: Levels,
 }
 
 impl RaftConfig {
@@ -120,6 +126,8 @@ struct Peer {
     is_linked: bool,
     /// The peer's latest hello on this link, if it was accepted.
     hello: Option<CellHello>,
+    /// The levels in its latest hello on this link, accepted or not.
+    levels: Option<Levels>,
     /// Why its hello was rejected. Its Raft messages are then ignored.
     rejection: Option<PeerRejection>,
     has_rejected_us: bool,
@@ -141,6 +149,7 @@ impl Peer {
             node,
             is_linked: false,
             hello: None,
+            levels: None,
             rejection: None,
             has_rejected_us: false,
             stale_hellos: 0,
@@ -187,6 +196,8 @@ pub struct Raft {
     are_removal_notices_due: bool,
     is_removed: bool,
     bootstrap: Bootstrap,
+    /// The feature level of the applied state.
+    level: FeatureLevel,
     rng: Rng,
 
     term: Term,
@@ -285,6 +296,7 @@ impl Raft {
             memberships,
             are_removal_notices_due: false,
             is_removed: false,
+            level: restored.level.unwrap_or(FeatureLevel::FIRST),
             rng: Rng::new(config.seed),
             term: restored.term.max(restored.log.last_term()),
             vote: restored.vote,
@@ -428,6 +440,7 @@ impl Raft {
         let peer = &mut self.peers[peer_index];
         peer.is_linked = false;
         peer.hello = None;
+        peer.levels = None;
         peer.rejection = None;
         peer.has_rejected_us = false;
         peer.stale_hellos = 0;

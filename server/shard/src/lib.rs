@@ -10,6 +10,7 @@ mod delayed_hello;
 mod drain;
 mod effects;
 mod host;
+mod level;
 mod link;
 mod listener;
 mod log;
@@ -25,6 +26,7 @@ mod tests;
 
 pub use budget::ClientBudget;
 pub use host::{DialTarget, Disk, Host, LogEvent, Network, Observer, ReadMode};
+pub use level::{UnsupportedLevel, find_unsupported_level};
 pub use metrics::{
     CallMetrics, CellMetrics, CellStatus, MemberStatus, RequestMetrics, ShardMetrics, ShardStatus,
 };

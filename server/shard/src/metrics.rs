@@ -6,7 +6,7 @@ use lockstep_core::raft::Stall;
 use lockstep_core::{CacheBytes, Cell, Histogram, LeaderStats, MemoryUse, Report, RequestTime, Span, Time};
 use lockstep_wire::frame::HEADER_BYTES;
 use lockstep_wire::request::{Kind, kind};
-use lockstep_wire::{CellId, LogIndex, NodeId, Status, Term};
+use lockstep_wire::{CellId, FeatureLevel, LogIndex, NodeId, Status, Term};
 
 /// First bucket bound for queue waits, which puts the last at about 17 minutes.
 const WAIT_FIRST_BOUND: Span = Span::from_ms(4);
@@ -158,6 +158,8 @@ pub struct CellStatus {
     pub is_leader: bool,
     /// The version of the applied policy, or 0.
     pub policy_version: u64,
+    /// The feature level of the applied state.
+    pub level: FeatureLevel,
     /// See [`Stall::Commit`].
     pub is_commit_stalled: bool,
     /// See [`Stall::Disk`].
@@ -220,6 +222,7 @@ impl CellStatus {
                 true => others.map(|member| member_status(member.node)).collect(),
                 false => Vec::new(),
             },
+            level: table.level(),
             in_grace_period: table.in_grace_period(),
             routes: table.routes().len() as u64,
             moves: table.moves().len() as u64,

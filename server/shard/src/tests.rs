@@ -19,7 +19,9 @@ use lockstep_wire::limit::CLIENT_FRAME_BYTES_MAX;
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::transport::Transport;
-use lockstep_wire::{BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, NodeId, Status};
+use lockstep_wire::{
+    BootstrapId, CellId, ClusterId, Correlation, Epoch, Incarnation, Levels, NodeId, Status,
+};
 
 use crate::{
     DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode, Recovery, Shard, ShardConfig,
@@ -177,6 +179,7 @@ impl Harness {
             incarnation: superblock.incarnation,
             bootstrap_id: BootstrapId([3; 16]),
             epoch: Epoch(0),
+            levels: Levels::RELEASED,
             limits: Limits::default(),
             watch_limits: lockstep_core::WatchLimits::default(),
             heartbeat: Span::from_ms(50),

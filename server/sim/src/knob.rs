@@ -106,6 +106,7 @@ knobs! {
         bootstrap_faults,
         transfers,
         restores,
+        upgrades,
     }
 }
 

@@ -39,6 +39,12 @@ macro_rules! marks {
 }
 
 marks! {
+    /// Upgrades: a raise of the feature level was committed.
+    LevelRaised => "the feature level was raised",
+    /// Upgrades: a follower that was downgraded after the leader's check refused the raise.
+    RaiseNotAcknowledged => "a downgraded follower refused a raise",
+    /// Upgrades: the old version refused a data directory with a newer level.
+    OldVersionRefused => "an old version refused its data directory",
     /// Proxies: a lock was granted to a caller that had waited through several proxies.
     GrantedAfterPolls => "a caller was granted a lock after a long poll",
     /// Proxies: a proxy crashed with calls in flight.
@@ -343,6 +349,8 @@ impl EntryCoverage {
             | Command::Lease(_)
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)
+            | Command::RaiseLevel(_)
+            | Command::TestMarker
             | Command::EndGracePeriod => {}
             Command::EndHold { .. } => self.set_if(grants > 0, Mark::HoldRevoked),
             Command::OpenSession { .. } => self.on_open(outcomes),

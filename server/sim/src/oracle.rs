@@ -16,6 +16,7 @@ pub mod keep_alive;
 pub mod lateness;
 pub mod leadership;
 pub mod lease;
+pub mod level;
 pub mod majority;
 pub mod matching;
 pub mod membership;

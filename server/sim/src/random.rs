@@ -44,6 +44,8 @@ pub enum Purpose {
     Proxies,
     /// Namespace moves and their clients.
     Moves,
+    /// Version changes and raises of the feature level.
+    Upgrades,
 }
 
 impl RngStream {

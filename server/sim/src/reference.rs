@@ -189,6 +189,9 @@ impl Model {
         match command {
             // Membership does not affect locks and has its own oracle.
             Command::Noop | Command::Members(_) => {}
+            // The feature level has its own oracle too.
+            Command::RaiseLevel(_) => out.push(Outcome::Done),
+            Command::TestMarker => {}
             Command::OpenSession { client_id, ttl_ms, nonce, is_proxied, .. } => {
                 self.open_session(client_id, *ttl_ms, *nonce, *is_proxied, &mut out);
             }

@@ -34,6 +34,7 @@ mod tap;
 pub(crate) mod tenants;
 mod timed;
 pub mod trace;
+mod upgrades;
 mod watch_tap;
 mod watcher;
 mod workload;
@@ -115,6 +116,7 @@ pub struct World {
     proxies: Proxies,
     nemesis: Nemesis,
     moves: Moves,
+    upgrade_rng: RngStream,
     operator: Operator,
     faults_stopped: bool,
     /// Nodes that stay faulty during the liveness phase.
@@ -169,6 +171,9 @@ impl World {
         if let Some(gap) = nemesis.next_delay(0) {
             fabric.schedule.at(gap, Event::Nemesis);
         }
+        if plan.faults.upgrades {
+            fabric.schedule.at(0, Event::Upgrade);
+        }
         let mut operator = Operator::new(&plan);
         if let Some(gap) = operator.next_delay() {
             fabric.schedule.at(gap, Event::Operate);
@@ -176,6 +181,7 @@ impl World {
         World {
             checkers: Checkers::new(&plan, Epoch(0)),
             moves: Moves::new(&plan),
+            upgrade_rng: RngStream::new(plan.seed, Purpose::Upgrades, 0),
             epoch: Epoch(0),
             proxies: Proxies::new(&plan),
             plan,
@@ -377,6 +383,7 @@ impl World {
             }
             Event::Nemesis => self.on_nemesis(),
             Event::Operate => self.on_operate(),
+            Event::Upgrade => self.on_upgrade(),
             Event::Relay { node, cell, step } => self.on_relay(node, cell, &step),
         }
     }

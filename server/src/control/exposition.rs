@@ -185,6 +185,8 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     cells.encode(out, "cell_in_grace_period", "Whether grants are suspended after a restore.", |it| {
         gauge(it.in_grace_period)
     })?;
+    cells
+        .encode(out, "cell_feature_level", "The active feature level.", |it| gauge(u64::from(it.level.0)))?;
     cells.encode(out, "cell_routes", "Namespaces with a route row.", |it| gauge(it.routes))?;
     cells.encode(out, "cell_moves_active", "Namespace moves out of the cell in progress.", |it| {
         gauge(it.moves)

@@ -174,7 +174,7 @@ proptest! {
     ) {
         let mut payload = Vec::new();
         if is_framed {
-            payload.put_u16(LEVEL.0);
+            payload.put_u16(FeatureLevel::FIRST.0);
             payload.put_u16(kind);
         }
         payload.extend_from_slice(&bytes);
@@ -187,6 +187,8 @@ proptest! {
 #[test]
 fn invalid_payloads_return_specific_errors() {
     assert_eq!(Command::decode(&[1, 0, 0, 0]), Err(DecodeError::UnknownLevel(1)));
+    assert_eq!(Command::decode(&[3, 0, 0x42, 0]), Err(DecodeError::UnknownLevel(3)));
+    assert_eq!(Command::decode(&[2, 0, 0, 0x7f]), Err(DecodeError::Invalid("feature_level")));
     assert_eq!(Command::decode(&[0, 0, 0, 0]), Err(DecodeError::UnknownLevel(0)));
     assert_eq!(Command::decode(&[2, 0, 0x13, 0]), Err(DecodeError::UnknownKind(0x13)));
     assert_eq!(Command::decode(&[2, 0, 0x21, 0, 0, 0, 0]), Err(DecodeError::Invalid("reason")));
@@ -310,6 +312,7 @@ fn level_2_encoding_is_stable() {
                 + "0000", /* client address */
         ),
         (Command::EndGracePeriod, "02002800".to_owned()),
+        (Command::RaiseLevel(FeatureLevel::TEST), "e8034200".to_owned()),
         (
             Command::EndHold { session, acquire_id, name: "/ls/demo/ab", reason: EndReason::Revoked },
             "020024002a000000000000000500000000000000".to_owned() + &name + "04",

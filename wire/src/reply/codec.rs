@@ -1,6 +1,7 @@
 //! Encoding and decoding of replies and events. Every reply within the limits round-trips.
 
 use super::*;
+use crate::{FeatureLevel, Levels};
 
 impl Row<'_> for Attached {
     fn put(&self, out: &mut Vec<u8>) {
@@ -133,12 +134,14 @@ impl<'a> Row<'a> for MemberProgress<'a> {
         self.member.put(out);
         out.put_bool(self.is_reachable);
         out.put_u64(self.matched.0);
+        self.levels.put(out);
     }
     fn read(reader: &mut Reader<'a>) -> DecodeResult<MemberProgress<'a>> {
         Ok(MemberProgress {
             member: MemberRow::read(reader)?,
             is_reachable: reader.bool("is_reachable")?,
             matched: LogIndex(reader.u64("matched")?),
+            levels: Option::read(reader)?,
         })
     }
 }
@@ -324,6 +327,7 @@ impl<'a> Reply<'a> {
             | Kind::RequestRelease
             | Kind::ClearDelay
             | Kind::EndGracePeriod
+            | Kind::RaiseLevel
             | Kind::AddLearner
             | Kind::Promote
             | Kind::Remove
@@ -479,6 +483,8 @@ impl<'a> MembersView<'a> {
         out.put_u64(self.last.0);
         out.put_bool(self.is_changing);
         out.put_u16(self.node_max.0);
+        out.put_u16(self.level.0);
+        self.levels.put(out);
         self.members.put(out);
     }
 
@@ -495,6 +501,8 @@ impl<'a> MembersView<'a> {
             last: LogIndex(reader.u64("last")?),
             is_changing: reader.bool("is_changing")?,
             node_max: NodeId(reader.u16("node_max")?),
+            level: FeatureLevel(reader.u16("level")?),
+            levels: Levels::read(reader)?,
             members: Rows::read(reader, MEMBERS_MAX, "members")?,
         })
     }

@@ -1,11 +1,10 @@
 //! Checks the codes, kinds and limits in `docs/PROTOCOL.md` against the code.
 
 use super::message::all_kinds;
-use crate::frame::LEVEL;
 use crate::limit::*;
 use crate::reply::DETAIL_BYTES_MAX;
 use crate::request::kind::REPLY;
-use crate::{DecodeError, Retry, Status, entry};
+use crate::{DecodeError, FeatureLevel, Retry, Status, entry};
 
 const DOCUMENT: &str = include_str!("../../../docs/PROTOCOL.md");
 const GOLDEN: &str = include_str!("../../golden.txt");
@@ -59,7 +58,7 @@ fn entry_kinds_are_documented() {
     // Ask the decoder which kinds exist, so that a new one cannot be missed.
     let rows: Vec<&str> = section.lines().filter_map(|line| line.strip_prefix("| 0x")?.get(..4)).collect();
     for kind in 0..=u16::MAX {
-        let payload = [LEVEL.0.to_le_bytes(), kind.to_le_bytes()].concat();
+        let payload = [FeatureLevel::FIRST.0.to_le_bytes(), kind.to_le_bytes()].concat();
         let exists = !matches!(entry::Command::decode(&payload), Err(DecodeError::UnknownKind(_)));
         assert_eq!(rows.contains(&format!("{kind:04x}").as_str()), exists, "{kind:#06x}");
     }

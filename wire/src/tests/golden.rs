@@ -1,6 +1,6 @@
 //! Compares a sample of every message with `wire/golden.txt`.
 //!
-//! The bytes in that file must not change within a feature level. They also serve as test vectors for clients
+//! The bytes in that file must never change. They also serve as test vectors for clients
 //! in other languages.
 
 mod moves;
@@ -102,6 +102,7 @@ fn leases() -> Vec<(&'static str, Message<'static>)> {
         ("request-release", Message::Request(Request::RequestRelease(hold))),
         ("clear-delay", Message::Request(Request::ClearDelay(hold))),
         ("end-grace-period", Message::Request(Request::EndGracePeriod)),
+        ("raise-level", Message::Request(Request::RaiseLevel(FeatureLevel(3)))),
         ("acquire-lease-reply", Message::Reply(kind::ACQUIRE_LEASE, Reply::Granted(grant))),
         ("renew-lease-reply", Message::Reply(kind::RENEW_LEASE, Reply::Granted(grant))),
         ("renew-lease-reply.lost", Message::Reply(kind::RENEW_LEASE, lost)),
@@ -517,6 +518,8 @@ fn read_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
                 last: LogIndex(97),
                 is_changing: false,
                 node_max: NodeId(6),
+                level: FeatureLevel(3),
+                levels: Levels { min: FeatureLevel(2), max: FeatureLevel(4) },
                 members: Rows::Slice(&[MemberProgress {
                     member: MemberRow {
                         node: NodeId(6),
@@ -527,9 +530,11 @@ fn read_replies() -> Vec<(&'static str, u16, Reply<'static>)> {
                     },
                     is_reachable: true,
                     matched: LogIndex(90),
+                    levels: Some(Levels { min: FeatureLevel(2), max: FeatureLevel(3) }),
                 }]),
             }),
         ),
+        ("raise-level-reply", kind::RAISE_LEVEL, Reply::Done),
         ("add-learner-reply", kind::ADD_LEARNER, Reply::Done),
         ("promote-reply", kind::PROMOTE, Reply::Done),
         ("remove-reply", kind::REMOVE, Reply::Done),
@@ -582,6 +587,7 @@ fn peer_messages() -> Vec<(&'static str, Message<'static>)> {
         members_hash: 0xabcd,
         bootstrap_id: None,
         is_bootstrapped: false,
+        levels: Levels { min: FeatureLevel(2), max: FeatureLevel(3) },
     };
     let append = Append {
         term,

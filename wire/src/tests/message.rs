@@ -30,7 +30,7 @@ pub(super) const PEER_KINDS: [u16; 15] = [
     peer::kind::MOVE,
 ];
 
-pub(super) const REQUEST_KINDS: [u16; 41] = [
+pub(super) const REQUEST_KINDS: [u16; 42] = [
     request::kind::OPEN_SESSION,
     request::kind::ATTACH_SESSIONS,
     request::kind::KEEP_ALIVE,
@@ -53,6 +53,7 @@ pub(super) const REQUEST_KINDS: [u16; 41] = [
     request::kind::REQUEST_RELEASE,
     request::kind::CLEAR_DELAY,
     request::kind::END_GRACE_PERIOD,
+    request::kind::RAISE_LEVEL,
     request::kind::MOVE_NAMESPACE,
     request::kind::ABORT_MOVE,
     request::kind::GET_NAMESPACE,

@@ -244,6 +244,7 @@ fn request() -> impl Strategy<Value = Request<'static>> {
         Just(Request::Status),
         Just(Request::Members),
         member_change().prop_map(Request::ChangeMembers),
+        any::<u16>().prop_map(|level| Request::RaiseLevel(FeatureLevel(level))),
         any::<u16>().prop_map(|to| Request::TransferLeader { to: NodeId(to) }),
         (snapshot(), any::<u32>()).prop_map(|(snapshot, chunk)| Request::SaveSnapshot { snapshot, chunk }),
     ]
@@ -493,13 +494,26 @@ fn session_view() -> impl Strategy<Value = SessionView<'static>> {
     )
 }
 
+fn levels() -> impl Strategy<Value = Levels> {
+    (1..=u16::MAX, 1..=u16::MAX)
+        .prop_map(|(a, b)| Levels { min: FeatureLevel(a.min(b)), max: FeatureLevel(a.max(b)) })
+}
+
 fn members_view() -> impl Strategy<Value = MembersView<'static>> {
-    let member = (member_row(), any::<bool>(), index())
-        .prop_map(|(member, is_reachable, matched)| MemberProgress { member, is_reachable, matched });
+    let member = (member_row(), any::<bool>(), index(), prop::option::of(levels())).prop_map(
+        |(member, is_reachable, matched, levels)| MemberProgress { member, is_reachable, matched, levels },
+    );
     let addresses = (text(ADDRESS_BYTES_MAX), text(ADDRESS_BYTES_MAX), text(ADDRESS_BYTES_MAX));
-    let identity = (node(), incarnation(), node(), addresses);
+    let identity = (node(), incarnation(), node(), addresses, levels());
     (identity, any::<(u16, u16)>(), index(), any::<bool>(), node(), rows(member, MEMBERS_MAX)).prop_map(
-        |((node, incarnation, leader, addresses), (cells, shards), last, is_changing, node_max, members)| {
+        |(
+            (node, incarnation, leader, addresses, levels),
+            (cells, shards),
+            last,
+            is_changing,
+            node_max,
+            members,
+        )| {
             MembersView {
                 node,
                 incarnation,
@@ -512,6 +526,8 @@ fn members_view() -> impl Strategy<Value = MembersView<'static>> {
                 last,
                 is_changing,
                 node_max,
+                level: levels.min,
+                levels,
                 members,
             }
         },
@@ -667,13 +683,10 @@ fn peer_message() -> impl Strategy<Value = PeerMessage<'static>> {
         Just(SnapshotOutcome::Missing),
     ];
     prop_oneof![
-        (incarnation(), any::<u64>(), prop::option::of(bootstrap_id()), any::<bool>()).prop_map(
-            |(incarnation, members_hash, bootstrap_id, is_bootstrapped)| PeerMessage::CellHello(CellHello {
-                incarnation,
-                members_hash,
-                bootstrap_id,
-                is_bootstrapped
-            })
+        (incarnation(), any::<u64>(), prop::option::of(bootstrap_id()), any::<bool>(), levels()).prop_map(
+            |(incarnation, members_hash, bootstrap_id, is_bootstrapped, levels)| PeerMessage::CellHello(
+                CellHello { incarnation, members_hash, bootstrap_id, is_bootstrapped, levels }
+            )
         ),
         prop::sample::select(rejections).prop_map(|reason| PeerMessage::Rejected { reason }),
         manifest().prop_map(PeerMessage::Manifest),

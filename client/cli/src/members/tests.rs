@@ -1,6 +1,6 @@
 //! Tests for the local validation and output of `lockstep members`.
 
-use lockstep_wire::{ClusterId, Incarnation, LogIndex};
+use lockstep_wire::{ClusterId, FeatureLevel, Incarnation, Levels, LogIndex};
 
 use super::show::{as_json, describe, describe_all};
 use super::*;
@@ -14,6 +14,7 @@ pub(super) fn member(node: u16, is_voter: bool, is_reachable: bool, matched: u64
         client_address: format!("10.0.0.{node}:7400"),
         is_reachable,
         matched: LogIndex(matched),
+        levels: Some(Levels::RELEASED),
     }
 }
 
@@ -31,6 +32,8 @@ pub(super) fn cell() -> MembersInfo {
         last: LogIndex(90),
         is_changing: false,
         node_max: NodeId(3),
+        level: FeatureLevel::FIRST,
+        levels: Levels::RELEASED,
         members: vec![member(1, true, true, 90), member(2, true, true, 90), member(3, true, false, 40)],
     }
 }
@@ -190,6 +193,8 @@ fn leader_removal_is_validated_before_transfer() {
 #[test]
 fn members_are_shown_with_lag() {
     let members = MembersInfo {
+        level: FeatureLevel::FIRST,
+        levels: Levels::RELEASED,
         cluster: ClusterId::default(),
         node: NodeId(1),
         incarnation: Incarnation([7; 16]),

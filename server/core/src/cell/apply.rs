@@ -77,6 +77,7 @@ impl Cell {
         let index = committed.index;
         let mut work = 1;
         let scanned = self.table.scanned();
+        let level = self.table.level();
         let has_new_members;
         let mut policy_result = None;
         let mut move_result = None;
@@ -102,6 +103,9 @@ impl Cell {
                 self.halt(fx, format!("failed to apply entry {index} of cell {cell}: {error}"));
                 return false;
             }
+        }
+        if self.table.level() != level {
+            self.raft.set_level(self.table.level(), fx);
         }
         if let Some((is_accepted, is_last)) = policy_result {
             self.on_policy_applied(is_accepted, is_last, fx);
@@ -505,6 +509,8 @@ fn session_count(command: &Command<'_>) -> usize {
         | Command::Reap
         | Command::EndHold { .. }
         | Command::Tick { .. }
+        | Command::RaiseLevel(_)
+        | Command::TestMarker
         | Command::EndGracePeriod
         | Command::Move(_)
         | Command::Policy(_)

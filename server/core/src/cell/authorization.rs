@@ -106,6 +106,7 @@ impl Cell {
             Request::EndGracePeriod
             | Request::Namespace(_)
             | Request::ChangeMembers(_)
+            | Request::RaiseLevel(_)
             | Request::TransferLeader { .. }
             | Request::SaveSnapshot { .. }
             | Request::Policy(
@@ -237,6 +238,7 @@ impl Cell {
             Request::Namespace(NamespaceRequest::Abort { namespace }) => (*namespace).to_owned(),
             Request::EndSession { session } => format!("session {session}"),
             Request::ChangeMembers(change) => describe_change(change),
+            Request::RaiseLevel(level) => format!("from level {} to {level}", self.table.level()),
             Request::Policy(PolicyRequest::Apply(part)) if part.is_last => part.id.to_string(),
             _ => return,
         };

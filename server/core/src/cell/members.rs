@@ -73,6 +73,7 @@ impl Cell {
                 },
                 is_reachable: self.raft.is_reachable(node, now),
                 matched: if node == self.config.node { self.raft.durable() } else { matched },
+                levels: self.raft.levels_of(node),
             }
         };
         let rows: Vec<MemberProgress<'_>> = membership.members().iter().map(progress).collect();
@@ -90,6 +91,8 @@ impl Cell {
             last: self.raft.last_index(),
             is_changing: self.raft.is_membership_changing(),
             node_max: membership.node_max(),
+            level: self.table.level(),
+            levels: self.config.levels,
             members: Rows::Slice(&rows),
         };
         self.reply(call, &Reply::Members(view), fx);

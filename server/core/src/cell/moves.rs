@@ -179,6 +179,7 @@ impl Cell {
             Err(MoveRefusal::GracePeriod) => {
                 (Status::Conflict, format!("cell {cell} is in its post-restore grace period"))
             }
+            Err(MoveRefusal::LevelMismatch) => (Status::Conflict, AbortReason::LevelMismatch.to_string()),
             Err(MoveRefusal::TooManyMoves) => {
                 (Status::Limit, format!("moves: cell {cell} is running {MOVES_MAX}"))
             }
@@ -212,7 +213,7 @@ impl Cell {
             RouteState::Draining { .. } if is_drained => {
                 mutant!(HandOffWithoutPrepare, { return Some(MoveAction::HandOff) });
                 mutant!(AdoptBeforeHandOff, { return Some(MoveAction::Adopt { floor: self.table.token() }) });
-                Some(MoveAction::Prepare)
+                Some(MoveAction::Prepare { level: self.table.level() })
             }
             RouteState::HandedOff { floor, .. } => Some(MoveAction::Adopt { floor }),
             RouteState::Draining { .. }
@@ -272,7 +273,7 @@ impl Cell {
         let is_wanted = match step.action {
             // Only an authorized client starts a move.
             MoveAction::Drain { .. } => false,
-            MoveAction::Prepare => self.raft.has_space(now),
+            MoveAction::Prepare { .. } => self.raft.has_space(now),
             MoveAction::Adopt { .. } => true,
             MoveAction::HandOff | MoveAction::Confirm | MoveAction::Abort(_) => {
                 self.table.check_move(step).is_ok()
@@ -309,8 +310,11 @@ impl Cell {
             self.reply_move(call, &step, result, fx);
         }
         let answer = match (step.action, result) {
-            (MoveAction::Prepare, Ok(())) => Some(MoveAction::HandOff),
-            (MoveAction::Prepare, Err(_)) => Some(MoveAction::Abort(AbortReason::TargetInGracePeriod)),
+            (MoveAction::Prepare { .. }, Ok(())) => Some(MoveAction::HandOff),
+            (MoveAction::Prepare { .. }, Err(MoveRefusal::LevelMismatch)) => {
+                Some(MoveAction::Abort(AbortReason::LevelMismatch))
+            }
+            (MoveAction::Prepare { .. }, Err(_)) => Some(MoveAction::Abort(AbortReason::TargetInGracePeriod)),
             (MoveAction::Adopt { .. }, _) => Some(MoveAction::Confirm),
             _ => None,
         };
@@ -318,7 +322,7 @@ impl Cell {
         if let Some(action) = answer {
             self.send_step(&MoveStep { action, ..step }, fx);
         }
-        if result.is_ok() && step.action != MoveAction::Prepare {
+        if result.is_ok() && !matches!(step.action, MoveAction::Prepare { .. }) {
             self.counts.moves_completed += u64::from(step.action == MoveAction::Confirm);
             self.counts.moves_aborted += u64::from(matches!(step.action, MoveAction::Abort(_)));
             let MoveStep { namespace, source, to, action, .. } = step;

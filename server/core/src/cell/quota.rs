@@ -266,6 +266,8 @@ impl Cell {
             Command::EndHold { .. }
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)
+            | Command::RaiseLevel(_)
+            | Command::TestMarker
             | Command::EndGracePeriod
             | Command::Move(_)
             | Command::Policy(_) => None,

@@ -109,6 +109,7 @@ impl Cell {
             Request::Watch(watch) => self.on_watch(call, watch, now, fx),
             Request::Unwatch { watch } => self.on_unwatch(call, *watch, fx),
             Request::ChangeMembers(change) => self.on_change_members(call, change, now, fx),
+            Request::RaiseLevel(level) => self.on_raise_level(call, *level, now, fx),
             Request::TransferLeader { to } => self.on_transfer(call, *to, now, fx),
             Request::KeepAlive(sessions) => self.on_keep_alive(call, sessions, fx),
             Request::ProxiedKeepAlive(rows) => self.on_proxied_keep_alive(call, rows, fx),

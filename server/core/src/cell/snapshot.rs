@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::mutant;
-use lockstep_wire::{NodeId, SnapshotChunk, SnapshotId, SnapshotOutcome};
+use lockstep_wire::{FeatureLevel, NodeId, SnapshotChunk, SnapshotId, SnapshotOutcome};
 
 use super::Cell;
 use crate::effect::{Effect, Effects, Report};
@@ -219,6 +219,7 @@ impl Cell {
             mutant!(InstallKeepsTable, { return self.raft.install(snapshot, members, now, fx) });
             self.garbage.add(std::mem::replace(&mut self.table, table));
             self.watches.on_state_replaced(self.table.revision());
+            self.raft.set_level(self.table.level(), fx);
             self.raft.install(snapshot, members, now, fx);
         }
     }
@@ -271,6 +272,10 @@ impl Cell {
             return;
         }
         let snapshot = chunk.snapshot;
+        let level = FeatureLevel::of_snapshot(chunk.bytes).filter(|_| chunk.chunk == 0);
+        if level.is_some_and(|level| !self.raft.check_level(from, level, fx)) {
+            return self.raft.send_snapshot_reply(snapshot, SnapshotOutcome::Rejected, fx);
+        }
         match &self.snapshots.receiving {
             // Another snapshot is about to be installed, which may make this one unnecessary.
             Some(other) if other.snapshot != snapshot && !other.is_loading() => {

@@ -13,6 +13,7 @@ mod handshake;
 mod harness;
 mod health;
 mod leases;
+mod levels;
 mod lists;
 mod locks;
 mod members;

@@ -71,6 +71,7 @@ impl Cell {
         // The fraction of a millisecond carries over to the next tick.
         let until = Time(self.leases.stall_corrected_now().0 - self.unlogged().0 % Span::from_ms(1).0);
         self.last_tick = LastTick { index, until, wall_ms };
+        self.propose_test_marker(now, fx);
         Some(())
     }
 

@@ -135,6 +135,10 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
              period; see \
              \"Restore\" in docs/OPERATIONS.md"
         ),
+        PeerRejection::UnsupportedLevel => format!(
+            "cell {cell}: node {node} runs a version that does not support the cell's feature level; \
+             upgrade it. `lockstep upgrade` shows the levels"
+        ),
     }
 }
 
@@ -162,6 +166,7 @@ impl Raft {
             },
             bootstrap_id: stored.map(|manifest| manifest.bootstrap_id),
             is_bootstrapped: self.bootstrap.is_bootstrapped,
+            levels: self.config.levels,
         };
         self.peers[peer_index].hello_sent_at = Some(now);
         fx.send(self.peers[peer_index].node, Lane::Control, self.config.cell, &PeerMessage::CellHello(hello));
@@ -173,6 +178,7 @@ impl Raft {
         let Some(peer_index) = known else {
             return self.reject(from, PeerRejection::NotMember, fx);
         };
+        self.peers[peer_index].levels = Some(hello.levels);
         if self.is_waiting_to_join() && hello.bootstrap_id.is_none() {
             // Neither side has a manifest. Wait for the peer to bootstrap.
             return;
@@ -233,7 +239,9 @@ impl Raft {
             let was_member = hello.bootstrap_id.is_some();
             return Some(if was_member { PeerRejection::Removed } else { PeerRejection::NotMember });
         }
+        let is_unsupported = !hello.levels.contains(self.level);
         self.incarnation_conflict(from, hello.incarnation)
+            .or(is_unsupported.then_some(PeerRejection::UnsupportedLevel))
     }
 
     /// Checks that both nodes have the same member list and initial state.
@@ -598,7 +606,9 @@ impl Raft {
     fn needs_hello(&self, peer_index: usize) -> bool {
         let peer = &self.peers[peer_index];
         let is_incomplete = peer.hello.is_none() || !self.bootstrap.is_bootstrapped;
-        peer.is_linked && peer.rejection.is_none() && !peer.has_rejected_us && is_incomplete
+        // A hello with an old range may have been a delayed one from before the peer's upgrade.
+        let may_retry = peer.rejection.is_none_or(|reason| reason == PeerRejection::UnsupportedLevel);
+        peer.is_linked && may_retry && !peer.has_rejected_us && is_incomplete
     }
 
     fn report_not_bootstrapped(&mut self, fx: &mut Effects) {

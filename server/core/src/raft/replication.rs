@@ -12,7 +12,7 @@ use lockstep_wire::mutant;
 use lockstep_wire::peer::{
     Append, AppendOutcome, EntryRow, Heartbeat, HeartbeatKind, PeerMessage, PeerRejection,
 };
-use lockstep_wire::{DecodeError, LogIndex, Members, NodeId, RoundId, Rows, Term};
+use lockstep_wire::{DecodeError, FeatureLevel, LogIndex, Members, NodeId, RoundId, Rows, Term};
 
 use super::{Raft, RaftEvent, Role};
 use crate::{Effect, Effects, Halt, Lane, LogRead, RecordHead, RecordKind, Report, Span, Time};
@@ -372,6 +372,10 @@ impl Raft {
             return self.send_higher_term(from, fx);
         }
         if !is_well_formed(append) || !self.on_leader_contact(from, append.term, now, fx) {
+            return;
+        }
+        let level = append.entries.iter().filter_map(|entry| FeatureLevel::of_entry(entry.payload)).max();
+        if level.is_some_and(|level| !self.check_level(from, level, fx)) {
             return;
         }
         if let Some(error) = membership_decode_error(append) {

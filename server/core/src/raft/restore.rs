@@ -4,7 +4,7 @@
 //! by a snapshot that has a snapshot record.
 
 use lockstep_wire::peer::{Manifest, MemberIncarnation};
-use lockstep_wire::{BootstrapId, Epoch, LogIndex, Members, NodeId, SnapshotId, Term};
+use lockstep_wire::{BootstrapId, Epoch, FeatureLevel, LogIndex, Members, NodeId, SnapshotId, Term};
 
 use super::RaftConfig;
 use super::log::Log;
@@ -41,6 +41,8 @@ pub struct Restored {
     pub(super) loaded: Option<SnapshotId>,
     /// The loaded snapshot and its epoch: the initial state if the cell is not bootstrapped.
     pub(super) origin: Origin,
+    /// The loaded snapshot's feature level.
+    pub(crate) level: Option<FeatureLevel>,
     pub(super) manifest: Option<StoredManifest>,
     pub(super) is_bootstrapped: bool,
     membership_entries: Vec<(LogIndex, Membership)>,

@@ -69,6 +69,11 @@ impl Table {
             Command::DenyWait { session, acquire_id } => self.apply_deny_wait(*session, *acquire_id, out),
             Command::Move(step) => self.apply_move(step),
             Command::Members(members) => self.set_members(Membership::from_wire(members)),
+            Command::RaiseLevel(level) => {
+                self.raise_level(*level);
+                out.push(Outcome::Done);
+            }
+            Command::TestMarker => self.count_test_marker(),
             Command::EndGracePeriod => {
                 self.end_grace_period();
                 out.push(Outcome::Done);
@@ -128,6 +133,8 @@ impl Table {
             | Command::Tick { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
+            | Command::RaiseLevel(_)
+            | Command::TestMarker
             | Command::EndGracePeriod
             | Command::Move(_)
             | Command::Policy(_)
@@ -159,6 +166,8 @@ impl Table {
             | Command::Tick { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
+            | Command::RaiseLevel(_)
+            | Command::TestMarker
             | Command::EndGracePeriod
             | Command::Move(_)
             | Command::Policy(_)

@@ -31,6 +31,8 @@ pub enum MoveRefusal {
     AlreadyMoving,
     /// The cell is in its post-restore grace period.
     GracePeriod,
+    /// The cell's feature level differs from the source's.
+    LevelMismatch,
     /// The cell has [`MOVES_MAX`] moves in progress.
     TooManyMoves,
     /// The cell has [`ROUTES_MAX`] rows.
@@ -127,7 +129,11 @@ impl Table {
                 let has_room = self.route(step.namespace).is_some() || self.routes().len() < ROUTES_MAX;
                 require(has_room, MoveRefusal::TooManyRoutes)
             }
-            (MoveAction::Prepare, _) => require(!self.in_grace_period(), MoveRefusal::GracePeriod),
+            (MoveAction::Prepare { level }, _) => {
+                mutant!(MoveIgnoresLevel, level = self.level());
+                require(level == self.level(), MoveRefusal::LevelMismatch)?;
+                require(!self.in_grace_period(), MoveRefusal::GracePeriod)
+            }
             (MoveAction::HandOff | MoveAction::Abort(_), RouteState::Draining { target, started, .. }) => {
                 let to = Route { generation: route.generation.next(), cell: target };
                 mutant!(StepIgnoresDrainIndex, started = step.started);
@@ -178,7 +184,7 @@ impl Table {
                 row.state = RouteState::Draining { target, started: self.applied, deadline_ms };
                 mutant!(DrainWithoutReleaseRequests, { row.sweep = None });
             }
-            MoveAction::Prepare => return,
+            MoveAction::Prepare { .. } => return,
             MoveAction::HandOff => {
                 row.route = step.to;
                 row.state = RouteState::HandedOff { started: step.started, floor: self.token() };

@@ -132,7 +132,7 @@ pub enum Outcome {
         /// The request id of the acquire.
         acquire_id: RequestId,
     },
-    /// `ClearDelay` removed a delay, or `EndGracePeriod` was applied.
+    /// `ClearDelay` removed a delay, or `EndGracePeriod` or `RaiseLevel` was applied.
     Done,
     /// An acquire left the queue.
     WaitEnded {

@@ -64,6 +64,8 @@ impl<'a> Target<'a> {
             | Command::Tick { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
+            | Command::RaiseLevel(_)
+            | Command::TestMarker
             | Command::EndGracePeriod
             | Command::Move(_)
             | Command::Policy(_)

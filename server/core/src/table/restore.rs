@@ -98,8 +98,8 @@ impl Table {
 
     /// Returns the initial table for a cell restored from this state under a new epoch.
     ///
-    /// All sessions, holds and waits are dropped. No lock is granted for `grace_ms` milliseconds. Add
-    /// the routes with [`RestoredRoutes`].
+    /// All sessions, holds and waits are dropped, and the feature level is kept. No lock is granted for
+    /// `grace_ms` milliseconds. Add the routes with [`RestoredRoutes`].
     ///
     /// # Errors
     /// Fails unless `epoch` is greater than the current epoch and below [`Epoch::LIMIT`].
@@ -111,6 +111,7 @@ impl Table {
             return Err(RestoreError::EpochTooSmall { requested: epoch, backup: self.epoch });
         }
         let mut table = Table::with_grace_period(self.limits, epoch, self.applied, grace_ms);
+        table.raise_level(self.level());
         table.inherit_policy(self);
         Ok(table)
     }
@@ -135,8 +136,7 @@ impl Table {
     }
 
     fn with_grace_period(limits: Limits, epoch: Epoch, applied: LogIndex, grace_ms: u32) -> Table {
-        let meta =
-            TableMeta { epoch, applied, grace_ends_ms: Some(deadline(0, grace_ms)), ..TableMeta::default() };
+        let meta = TableMeta { applied, grace_ends_ms: Some(deadline(0, grace_ms)), ..TableMeta::new(epoch) };
         Table::from_meta(limits, meta)
     }
 }

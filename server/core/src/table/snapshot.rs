@@ -6,7 +6,8 @@
 //!
 //! - **Header**: feature level u16, epoch u16, applied u64, digest u64, last reap seq u64, last promotion seq
 //!   u64, end of the grace period u64 (0 if none), cell time u64, `wall_ms` u64, 13 limits u32, ended key
-//!   count u32, session count u32, lock count u32, hash of the preceding fields u64.
+//!   count u32, session count u32, lock count u32, marker count u64 (only at the test level), hash of the
+//!   preceding fields u64.
 //! - **Members**: empty for the bootstrap membership. Otherwise highest node id u16, count u16, and for each
 //!   member by id: node u16, incarnation (16 bytes), voter u8, peer address, client address.
 //! - **Policy**: empty if there is none. Otherwise version u64, staged length u32, the staged bytes, and the

@@ -12,7 +12,7 @@ use std::num::NonZeroU64;
 
 use lockstep_wire::lease::KeyHash;
 use lockstep_wire::limit::REQUEST_WINDOW_MAX;
-use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId, mutant};
+use lockstep_wire::{Epoch, FeatureLevel, FencingToken, LogIndex, Nonce, RequestId, SessionId, mutant};
 
 use super::contention::Contention;
 use super::digest::{self, Digest, Fact};
@@ -38,6 +38,9 @@ pub struct Table {
     pub(crate) epoch: Epoch,
     pub(crate) limits: Limits,
     pub(crate) applied: LogIndex,
+    level: FeatureLevel,
+    /// Number of `TestMarker` entries applied at the test level.
+    test_markers: u64,
     /// The last applied membership, or `None` for the bootstrap membership.
     members: Option<Membership>,
     pub(super) policy: PolicyState,
@@ -81,8 +84,10 @@ pub struct Table {
 }
 
 /// The table's scalar state, excluding its limits and digest.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TableMeta {
+    pub(crate) level: FeatureLevel,
+    pub(crate) test_markers: u64,
     pub(crate) epoch: Epoch,
     pub(crate) applied: LogIndex,
     /// The last sequence number assigned in the reap queue.
@@ -94,6 +99,23 @@ pub(crate) struct TableMeta {
     pub(crate) wall_ms: u64,
 }
 
+impl TableMeta {
+    /// The state of a new cell.
+    pub(crate) fn new(epoch: Epoch) -> TableMeta {
+        TableMeta {
+            level: FeatureLevel::FIRST,
+            test_markers: 0,
+            epoch,
+            applied: LogIndex(0),
+            last_reap_seq: 0,
+            last_promotion_seq: 0,
+            grace_ends_ms: None,
+            now_ms: 0,
+            wall_ms: 0,
+        }
+    }
+}
+
 impl Table {
     /// Creates an empty table.
     ///
@@ -101,17 +123,28 @@ impl Table {
     /// Panics if the limits are inconsistent.
     pub fn new(epoch: Epoch, limits: Limits) -> Table {
         limits.assert_valid();
-        Table::from_meta(limits, TableMeta { epoch, ..TableMeta::default() })
+        Table::from_meta(limits, TableMeta::new(epoch))
     }
 
     /// Creates a table without records.
     pub(crate) fn from_meta(limits: Limits, meta: TableMeta) -> Table {
-        let TableMeta { epoch, applied, last_reap_seq, last_promotion_seq, grace_ends_ms, now_ms, wall_ms } =
-            meta;
+        let TableMeta {
+            level,
+            test_markers,
+            epoch,
+            applied,
+            last_reap_seq,
+            last_promotion_seq,
+            grace_ends_ms,
+            now_ms,
+            wall_ms,
+        } = meta;
         let mut table = Table {
             epoch,
             limits,
             applied,
+            level,
+            test_markers,
             members: None,
             policy: PolicyState::default(),
             routes: Routes::default(),
@@ -154,6 +187,11 @@ impl Table {
     /// Returns the epoch embedded in tokens and session ids.
     pub fn epoch(&self) -> Epoch {
         self.epoch
+    }
+
+    /// Returns the active feature level.
+    pub fn level(&self) -> FeatureLevel {
+        self.level
     }
 
     /// Returns the cell's limits.
@@ -251,6 +289,18 @@ impl Table {
         self.digest.add(self.cell_fact());
     }
 
+    pub(crate) fn raise_level(&mut self, level: FeatureLevel) {
+        self.digest.remove(self.cell_fact());
+        self.level = self.level.max(level);
+        self.digest.add(self.cell_fact());
+    }
+
+    pub(crate) fn count_test_marker(&mut self) {
+        self.digest.remove(self.cell_fact());
+        self.test_markers += u64::from(self.level >= FeatureLevel::TEST);
+        self.digest.add(self.cell_fact());
+    }
+
     /// Returns the token for grants made by the entry being applied.
     pub(crate) fn token(&self) -> FencingToken {
         FencingToken(self.epoch.with_index(LogIndex(self.applied.0 + self.routes.offset)))
@@ -269,6 +319,8 @@ impl Table {
     pub(crate) fn meta(&self) -> TableMeta {
         TableMeta {
             epoch: self.epoch,
+            level: self.level,
+            test_markers: self.test_markers,
             applied: self.applied,
             last_reap_seq: self.last_reap_seq,
             last_promotion_seq: self.last_promotion_seq,
@@ -281,7 +333,7 @@ impl Table {
     fn cell_fact(&self) -> u64 {
         let limits = digest::fact(Fact::Cell, &self.limits.fields().map(u64::from));
         let (epoch, grace_ends_ms) = (u64::from(self.epoch.0), self.grace_ends_ms.unwrap_or(0));
-        digest::fact(
+        let fact = digest::fact(
             Fact::Cell,
             &[
                 epoch,
@@ -291,8 +343,13 @@ impl Table {
                 grace_ends_ms,
                 self.now_ms,
                 self.wall_ms,
+                u64::from(self.level.0),
             ],
-        )
+        );
+        match self.level >= FeatureLevel::TEST {
+            true => digest::fact(Fact::Cell, &[fact, self.test_markers]),
+            false => fact,
+        }
     }
 
     fn members_fact(&self) -> u64 {

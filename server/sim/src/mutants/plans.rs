@@ -210,3 +210,10 @@ pub fn moves_and_restores(seed: u64) -> Plan {
     plan.workload.ttl_ms = (1_000, 2_000);
     plan
 }
+
+/// Like [`moves`], while nodes change versions and the cells are raised one at a time.
+pub fn upgrades(seed: u64) -> Plan {
+    let mut plan = moves(seed);
+    plan.faults.upgrades = true;
+    plan
+}

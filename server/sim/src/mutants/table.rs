@@ -5,7 +5,7 @@
 
 use lockstep_wire::mutant::Mutant;
 
-use crate::oracle::{cell_time, lease, once, orphan, ownership, queue, timer, value};
+use crate::oracle::{cell_time, lease, level, once, orphan, ownership, queue, timer, value};
 
 use super::{Bug, Case, Trial, plans, scenarios};
 use crate::world::defect::Defect;
@@ -168,6 +168,11 @@ pub const TABLE: &[Case] = &[
         60,
     )
     .with_first_seed(2),
+    without_model(Mutant::RaiseIgnoresMembers, level::RAISED, Trial::Plan(plans::upgrades), 60),
+    without_model(Mutant::FollowerIgnoresLevel, level::STORED, Trial::Plan(plans::upgrades), 60),
+    without_model(Mutant::LeaderWritesOwnLevel, level::ACTIVE, Trial::Plan(plans::upgrades), 60),
+    without_model(Mutant::StartIgnoresLevel, level::STORED, Trial::Plan(plans::upgrades), 60),
+    without_model(Mutant::MoveIgnoresLevel, ownership::STEPS, Trial::Plan(plans::upgrades), 60),
     product(Mutant::HardStateForgotten, Trial::Scenario(scenarios::crash_between_vote_and_leader), 20),
     driver(Defect::ClientClockStops, Trial::Plan(plans::suspended_clients), 60),
 ];

@@ -36,7 +36,7 @@ struct Namespace {
     periods: Vec<Period>,
     /// Index of the owner's active `Drain` entry.
     drain: Option<LogIndex>,
-    /// The source and drain index of each move whose target has committed a `Prepare`.
+    /// The source and drain index of each move whose target has committed a `Prepare` at the same level.
     prepared: BTreeSet<(CellId, LogIndex)>,
     routes: BTreeSet<Route>,
 }
@@ -100,7 +100,7 @@ impl Ownership {
                 routes: BTreeSet::new(),
             };
             let namespace = self.namespaces.entry(step.namespace.to_owned()).or_insert(new);
-            if step.action == MoveAction::Prepare && cell == step.to.cell {
+            if step.action == (MoveAction::Prepare { level: table.level() }) && cell == step.to.cell {
                 namespace.prepared.insert((step.source, step.started));
             }
         }

@@ -258,6 +258,8 @@ impl Model {
             | Command::Tick { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
+            | Command::RaiseLevel(_)
+            | Command::TestMarker
             | Command::EndGracePeriod
             | Command::Move(_)
             | Command::Policy(_)

@@ -24,6 +24,7 @@ use crate::oracle::keep_alive::{KeepAliveOracle, ProcessId};
 use crate::oracle::lateness::Lateness;
 use crate::oracle::leadership::Leadership;
 use crate::oracle::lease::Leases;
+use crate::oracle::level::Versions;
 use crate::oracle::majority::{Disks, HardState};
 use crate::oracle::matching::Matching;
 use crate::oracle::membership::Memberships;
@@ -154,6 +155,7 @@ pub(super) struct Checkers {
     pub(super) resources: Resources,
     pub(super) tokens: Tokens,
     pub(super) ownership: Ownership,
+    pub(super) versions: Versions,
     pub(super) space: Space,
     pub(super) tap: Tap,
     /// Drained by the world after each event, like the next three fields.
@@ -215,6 +217,7 @@ impl Checkers {
             resources: Resources::default(),
             tokens: Tokens::default(),
             ownership: Ownership::new(plan.cells),
+            versions: Versions::default(),
             relays: Vec::new(),
             space: Space::default(),
             tap: Tap::default(),
@@ -373,6 +376,7 @@ impl Checkers {
         mirror: &Mirror,
     ) -> Verdict {
         let (applied, now) = (cell.applied(), self.now);
+        self.versions.on_stored(node, cell.table().level())?;
         for index in (before.0 + 1..=applied.0).map(LogIndex) {
             let at = usize::try_from(index.0 - 1).expect("index fits in usize");
             let Some((term, payload)) = mirror.get(at) else {
@@ -390,6 +394,10 @@ impl Checkers {
                 checkers.committed_log.on_digest(CHECKER_NODE, index, checkers.tables.table().digest())?;
                 let command = Command::decode(payload).expect("the entry was just decoded");
                 self.ownership.on_entry(id, &command, self.cells[&id].tables.table())?;
+                if let Command::RaiseLevel(_) = command {
+                    self.versions.on_raised();
+                    self.hit(Mark::LevelRaised);
+                }
                 self.entries += 1;
                 self.collect_session_ends(id, &outcomes);
                 self.removals.extend(removed.map(|node| (id, node)));
@@ -655,6 +663,8 @@ impl CellCheckers {
             | Command::OpenSession { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
+            | Command::RaiseLevel(_)
+            | Command::TestMarker
             | Command::EndGracePeriod
             | Command::Policy(_)
             | Command::Move(_)

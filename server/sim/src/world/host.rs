@@ -24,6 +24,7 @@ use super::process::{Arrival, NodeEnv, TRANSFER_CONNECTION};
 use super::schedule::Event as Scheduled;
 use super::tenants::POLICY_CONNECTION;
 use super::trace::hash_debug;
+use super::upgrades::UPGRADE_CONNECTION;
 use crate::mark::Mark;
 use crate::oracle::majority::HardState;
 
@@ -379,6 +380,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             Effect::Reply { connection: TRANSFER_CONNECTION, frame, .. } => {
                 self.on_transfer_reply(cell, id, &bytes[frame.clone()]);
             }
+            Effect::Reply { connection: UPGRADE_CONNECTION, .. } => {}
             Effect::Reply { connection: MEMBERSHIP_CONNECTION, frame, .. } => {
                 self.on_change_reply(&bytes[frame.clone()])
             }
@@ -444,6 +446,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             RecordKind::Entry => {
                 push_pending(false);
                 checkers.on_appended(id, node, mirror, term, payload);
+                checkers.check_entry_level(node, cell, payload);
             }
             RecordKind::Truncate => {
                 checkers.hit(Mark::SuffixTruncated);
@@ -531,6 +534,9 @@ impl SimulatedHost<'_, '_> {
             }
             Report::Rejected { reason, .. } if reason.contains("running with a different data directory") => {
                 checkers.hit(Mark::MemberReplaced);
+            }
+            Report::Rejected { reason, .. } if reason.contains("uses feature level") => {
+                checkers.hit(Mark::RaiseNotAcknowledged);
             }
             Report::SnapshotTaken { .. } => checkers.hit(Mark::SnapshotTaken),
             Report::SnapshotInstalled { .. } => checkers.hit(Mark::SnapshotInstalled),

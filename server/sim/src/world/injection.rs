@@ -3,7 +3,7 @@
 use lockstep_wal::Failure;
 use lockstep_wal::disk::SegmentSequence;
 use lockstep_wal::memory::Corruption;
-use lockstep_wire::LogIndex;
+use lockstep_wire::{FeatureLevel, LogIndex};
 
 use super::World;
 use super::checker::CellCheckers;
@@ -206,7 +206,7 @@ impl World {
     fn start(&mut self, node: usize) -> bool {
         let now = self.fabric.now();
         let state = &self.nodes[node];
-        if state.process.is_some() || state.is_spare || self.is_discarded(node) {
+        if state.process.is_some() || state.is_spare || self.is_discarded(node) || !self.check_version(node) {
             return false;
         }
         let state = &mut self.nodes[node];
@@ -328,6 +328,12 @@ impl World {
         for (cell, mirror) in &host_state.mirrors {
             let hard_state = host_state.hard_states.get(cell).copied().unwrap_or_default();
             self.checkers.on_recovered(*cell, Plan::node_id(node), mirror, hard_state);
+            // The mirror includes the entries of a snapshot, even if it is corrupt.
+            let level = mirror.iter().filter_map(|(_, payload)| FeatureLevel::of_entry(payload)).max();
+            if let Some(level) = level.filter(|_| process.snapshot_errors.is_empty()) {
+                let verdict = self.checkers.versions.on_stored(Plan::node_id(node), level);
+                self.checkers.record(verdict);
+            }
         }
         for (cell, manifest) in &host_state.manifests {
             self.checkers.on_manifest_stored(*cell, Plan::node_id(node), manifest);

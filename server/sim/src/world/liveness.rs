@@ -125,6 +125,7 @@ impl World {
         self.faults_stopped = true;
         self.fabric.network.clear_delays();
         self.fabric.heal_all();
+        self.finish_upgrade();
         self.choose_unhealed();
         for node in 0..self.nodes.len() {
             self.nodes[node].machine.set_error_rate(0);

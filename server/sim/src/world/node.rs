@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use lockstep_core::{Cell, Time};
 use lockstep_wal::RecoveryError;
 use lockstep_wal::memory::{Completion, Ticket};
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, Levels};
 
 use super::checker::Checkers;
 use super::clock::Clock;
@@ -23,6 +23,8 @@ pub(super) struct Node {
     pub(super) machine: Machine,
     pub(super) process: Option<Process>,
     pub(super) is_paused: bool,
+    /// The installed version.
+    pub(super) levels: Levels,
     pub(super) is_powered_off: bool,
     /// A spare that has not been started yet.
     pub(super) is_spare: bool,
@@ -58,6 +60,7 @@ impl Node {
             machine: Machine::new(plan, index),
             process: None,
             is_paused: false,
+            levels: Levels::RELEASED,
             is_powered_off: false,
             is_spare: index >= plan.started(),
             lost_cells: BTreeSet::new(),
@@ -81,8 +84,12 @@ impl Node {
         self.is_powered_off = false;
         self.incarnations += 1;
         let local = Time(self.clock.read(now));
-        let mut process =
-            Process::start(plan, (self.index, self.incarnations), local, (&mut self.machine, checkers))?;
+        let mut process = Process::start(
+            plan,
+            (self.index, self.incarnations, self.levels),
+            local,
+            (&mut self.machine, checkers),
+        )?;
         process.host_state.lost_cells.clone_from(&self.lost_cells);
         self.process = Some(process);
         Ok(())

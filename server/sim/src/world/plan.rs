@@ -9,7 +9,9 @@ use lockstep_core::{
 };
 use lockstep_wire::hello::Timing;
 use lockstep_wire::limit::NAME_BYTES_MAX;
-use lockstep_wire::{BootstrapId, CellId, ClusterId, Epoch, Incarnation, Name, NodeId, namespace_in_cell};
+use lockstep_wire::{
+    BootstrapId, CellId, ClusterId, Epoch, Incarnation, Levels, Name, NodeId, namespace_in_cell,
+};
 
 use super::defect::Defect;
 use super::schedule::{MS, SimTime};
@@ -63,6 +65,8 @@ pub struct FaultPlan {
     pub transfers: bool,
     /// The cluster is lost and restored from a backup.
     pub restores: bool,
+    /// Nodes change versions, and an operator raises the feature level.
+    pub upgrades: bool,
 }
 
 /// The client workload.
@@ -231,6 +235,7 @@ impl Plan {
         {
             plan.movers = 2;
         }
+        plan.faults.upgrades = seed >= FIRST_SEED_WITH_UPGRADES && seed % 4 == 1;
         plan.draw_timers(&mut RngStream::new(seed, Purpose::Timed, u64::MAX));
         plan
     }
@@ -441,6 +446,7 @@ impl Plan {
                     incarnation,
                     bootstrap_id: BootstrapId(rng.bytes_16()),
                     epoch: Epoch(0),
+                    levels: Levels::RELEASED,
                     limits: self.limits,
                     watch_limits: self.watch_limits,
                     heartbeat: span(heartbeat_ms),
@@ -528,6 +534,8 @@ impl Workload {
 
 /// Lower seeds move no namespaces, so that the seed hints of the other mutants stay valid.
 const FIRST_SEED_WITH_MOVES: u64 = 1_000;
+/// The same for upgrades. It is low enough for a search of `SEARCH_RUNS_MIN` seeds to reach their marks.
+const FIRST_SEED_WITH_UPGRADES: u64 = 540;
 
 /// The lock names that a cell's clients use.
 #[derive(Clone, Debug)]

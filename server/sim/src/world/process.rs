@@ -14,7 +14,7 @@ use lockstep_wal::memory::Completion;
 use lockstep_wal::{Failure, Inspection, RecoveryError, lock_directory};
 use lockstep_wire::request::Request;
 use lockstep_wire::transport::Transport;
-use lockstep_wire::{CellId, Correlation, NodeId};
+use lockstep_wire::{CellId, Correlation, Levels, NodeId};
 
 use super::checker::Checkers;
 use super::defect::Defect;
@@ -81,7 +81,7 @@ impl Process {
     /// Fails if the disk or its WAL is unusable.
     pub(super) fn start(
         plan: &Plan,
-        (index, incarnation): (usize, u64),
+        (index, incarnation, levels): (usize, u64, Levels),
         now: Time,
         (machine, checkers): (&mut Machine, &Checkers),
     ) -> Result<Process, RecoveryError> {
@@ -89,7 +89,10 @@ impl Process {
         let disk = &mut machine.disk;
         let superblock = lock_directory(disk)?;
         let mut configs = plan.cell_configs(index, incarnation, superblock.incarnation);
-        configs.iter_mut().for_each(|config| checkers.configure_joiner(plan, index, config));
+        for config in &mut configs {
+            config.levels = levels;
+            checkers.configure_joiner(plan, index, config);
+        }
         let cells: Vec<CellId> = configs.iter().map(|config| config.cell).collect();
         let mut host_state = HostState::new(plan, index, incarnation, &cells);
         let shard = ShardId(0);

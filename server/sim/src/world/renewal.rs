@@ -28,6 +28,7 @@ pub(super) fn kept_alive_by(
         | Request::Lease(_)
         | Request::RequestRelease(_)
         | Request::ClearDelay(_)
+        | Request::RaiseLevel(_)
         | Request::EndGracePeriod
         | Request::Cancel { .. }
         | Request::Release { .. }

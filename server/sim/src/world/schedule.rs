@@ -22,6 +22,8 @@ pub const MS: SimTime = 1_000_000;
 /// A simulation event.
 #[derive(Debug)]
 pub enum Event {
+    /// The operator changes a node's version, or raises the feature level.
+    Upgrade,
     /// A step of a move reaches a cell from another cell on the same node.
     Relay {
         /// The node index.

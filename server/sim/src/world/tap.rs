@@ -323,6 +323,7 @@ impl Checkers {
             | Request::Proxied(_)
             | Request::Watch(_)
             | Request::Unwatch { .. }
+            | Request::RaiseLevel(_)
             | Request::EndGracePeriod
             | Request::Status
             | Request::Members
@@ -380,6 +381,8 @@ pub(super) fn operations_of(command: &Command<'_>) -> Vec<Operation> {
         | Command::Tick { .. }
         | Command::SessionsSilent { .. }
         | Command::SessionsReturned { .. }
+        | Command::RaiseLevel(_)
+        | Command::TestMarker
         | Command::EndGracePeriod
         | Command::Move(_)
         | Command::Policy(_)

@@ -180,12 +180,14 @@ fn next_steps(endpoints: &[String], new_node: &NewNode<'_>) -> String {
 mod tests {
     use lockstep_client::core::MemberDetailInfo;
     use lockstep_server::config;
+    use lockstep_wire::{FeatureLevel, Levels};
     use lockstep_wire::{Incarnation, LogIndex};
 
     use super::*;
 
     fn member(node: u16) -> MemberDetailInfo {
         MemberDetailInfo {
+            levels: None,
             node: NodeId(node),
             incarnation: Incarnation([7; 16]),
             is_voter: true,
@@ -198,6 +200,8 @@ mod tests {
 
     fn cell() -> MembersInfo {
         MembersInfo {
+            level: FeatureLevel::FIRST,
+            levels: Levels::RELEASED,
             cluster: ClusterId([1; 16]),
             node: NodeId(1),
             incarnation: Incarnation([7; 16]),

@@ -33,6 +33,8 @@ pub(super) fn name(code: u16) -> &'static str {
         kind::SESSIONS_SILENT => "sessions-silent",
         kind::SESSIONS_RETURNED => "sessions-returned",
         kind::MEMBERS => "members",
+        kind::RAISE_LEVEL => "raise-level",
+        kind::TEST_MARKER => "test-marker",
         kind::POLICY => "policy",
         kind::MOVE => "move",
         kind::DENY_WAIT => "deny-wait",
@@ -47,7 +49,8 @@ pub(super) fn name(code: u16) -> &'static str {
 pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> {
     let session_name = |id: SessionId| SessionName { cell, id }.to_string();
     let fields = match command {
-        Command::Noop | Command::Reap | Command::EndGracePeriod => json!({}),
+        Command::Noop | Command::Reap | Command::EndGracePeriod | Command::TestMarker => json!({}),
+        Command::RaiseLevel(level) => json!({ "level": level.0 }),
         Command::OpenSession { client_id, ttl_ms, .. } => {
             json!({ "client_id": client_id, "ttl_ms": ttl_ms })
         }

@@ -41,7 +41,7 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
         ("list-namespaces-reply", rows(kind::LIST_NAMESPACES, ROWS)),
         ("acquire-reply.moved", Message::Reply(kind::ACQUIRE, Reply::Rejected(Rejection::redirect(TO, "")))),
         ("peer.move.drain", step(MoveAction::Drain { timeout_ms: 30_000 })),
-        ("peer.move.prepare", step(MoveAction::Prepare)),
+        ("peer.move.prepare", step(MoveAction::Prepare { level: crate::FeatureLevel::FIRST })),
         ("peer.move.hand-off", step(MoveAction::HandOff)),
         ("peer.move.adopt", step(MoveAction::Adopt { floor: TOKEN })),
         ("peer.move.confirm", step(MoveAction::Confirm)),

@@ -13,7 +13,7 @@ use lockstep_wire::peer::{Heartbeat, PeerMessage};
 use lockstep_wire::reply::{Event, Reply};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::{
-    BootstrapId, CellId, Correlation, DecodeError, Epoch, Incarnation, LogIndex, NodeId, SessionId,
+    BootstrapId, CellId, Correlation, DecodeError, Epoch, Incarnation, Levels, LogIndex, NodeId, SessionId,
     SnapshotId, Status,
 };
 
@@ -69,6 +69,8 @@ pub(super) struct Harness {
     pub(super) state_bytes_max: usize,
     /// Configures members to join an existing cell.
     pub(super) is_joining: bool,
+    /// The version of the members that start from now on.
+    pub(super) levels: Levels,
     pub(super) admins: Vec<crate::NodeAdmin>,
     /// Reports the log budget as exhausted, so that snapshots complete within `settle`.
     pub(super) skips_snapshot_pacing: bool,
@@ -145,6 +147,7 @@ impl Harness {
             apply_per_iteration: crate::APPLY_PER_ITERATION,
             state_bytes_max: crate::STATE_BYTES_MAX,
             is_joining: false,
+            levels: Levels::RELEASED,
             admins: Vec::new(),
             skips_snapshot_pacing: true,
             ticks: 0,
@@ -229,7 +232,7 @@ impl Harness {
         let admins = self.admins.clone();
         let state_bytes_max = self.state_bytes_max;
         let (cache_bytes_max, apply_per_iteration) = (self.cache_bytes_max, self.apply_per_iteration);
-        let (is_joining, watch_limits) = (self.is_joining, self.watch_limits);
+        let (is_joining, watch_limits, levels) = (self.is_joining, self.watch_limits, self.levels);
         let members = (1..=u16::try_from(self.nodes.len()).unwrap())
             .map(|node| Member {
                 node: NodeId(node),
@@ -254,6 +257,7 @@ impl Harness {
             incarnation: Incarnation([u8::try_from(node).unwrap(); 16]),
             bootstrap_id: BootstrapId([9; 16]),
             epoch: Epoch::default(),
+            levels,
             limits,
             watch_limits,
             heartbeat: Span::from_ms(50),

@@ -34,6 +34,8 @@ pub(super) fn command(command: &Command<'_>) -> String {
         Command::DenyWait { session, acquire_id } => format!("deny-wait {session}/{acquire_id}"),
         Command::Members(members) => format!("members {}", members.members.len()),
         Command::EndGracePeriod => "end grace period".to_owned(),
+        Command::RaiseLevel(level) => format!("raise {level}"),
+        Command::TestMarker => "marker".to_owned(),
         Command::EndHold { session, acquire_id, reason, .. } => {
             format!("end hold {session}/{acquire_id} {}", reason.name())
         }

@@ -5,7 +5,7 @@ use lockstep_wire::peer::{
     CellHello, Manifest, MemberIncarnation, PeerMessage, PeerRejection, VoteKind, kind,
 };
 use lockstep_wire::reply::DETAIL_BYTES_MAX;
-use lockstep_wire::{BootstrapId, CellId, LogIndex, NodeId, Rows, Term};
+use lockstep_wire::{BootstrapId, CellId, Levels, LogIndex, NodeId, Rows, Term};
 
 use super::cluster::{Cluster, ELECTION_MIN};
 use crate::Span;
@@ -373,6 +373,7 @@ fn different_member_list_is_rejected() {
         members_hash: 1,
         bootstrap_id: None,
         is_bootstrapped: false,
+        levels: Levels::RELEASED,
     };
     cluster.begin_trace();
     cluster.step(NodeId(1), |raft, now, fx| {
@@ -397,6 +398,7 @@ fn handshake_recovers_from_stale_hello() {
         members_hash: members_hash(&cluster.nodes()),
         bootstrap_id: None,
         is_bootstrapped: false,
+        levels: Levels::RELEASED,
     };
     cluster.step(NodeId(3), |raft, now, fx| raft.on_hello(NodeId(2), &early, now, fx));
     assert!(cluster.raft(3).accepts(NodeId(2)), "a newer hello was already accepted");

@@ -10,7 +10,9 @@ use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::PEER_FRAME_BYTES_MAX;
 use lockstep_wire::peer::{Heartbeat, PeerMessage};
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{BootstrapId, CellId, Incarnation, LogIndex, NodeId, RoundId, Term};
+use lockstep_wire::{
+    BootstrapId, CellId, FeatureLevel, Incarnation, Levels, LogIndex, NodeId, RoundId, Term,
+};
 
 use super::super::{Raft, RaftConfig, RaftEvent, Restored, Urgency};
 use super::oracle::Oracle;
@@ -217,6 +219,8 @@ impl Cluster {
             election_max: ELECTION_MAX,
             seed,
             noop_payload: b"no-op".to_vec(),
+            // The payloads are arbitrary text.
+            levels: Levels { max: FeatureLevel(u16::MAX), ..Levels::RELEASED },
             cache_bytes_max,
             inflight_bytes_max: 64 * 1024,
             round_interval: Span::from_ms(3),

@@ -1,7 +1,7 @@
 //! Tests with impostors: processes that use a member's id with a different data directory.
 
 use lockstep_wire::peer::{CellHello, PeerMessage};
-use lockstep_wire::{Incarnation, MemberChange, NodeId};
+use lockstep_wire::{Incarnation, Levels, MemberChange, NodeId};
 
 use super::cluster::{Cluster, ELECTION_MIN};
 use super::membership::{SECOND, add, commit_change};
@@ -10,7 +10,13 @@ use crate::Span;
 /// A hello with the right manifest and the wrong incarnation.
 fn impostor_hello(cluster: &Cluster) -> CellHello {
     let bootstrap_id = cluster.raft(1).bootstrap.id();
-    CellHello { incarnation: Incarnation([77; 16]), members_hash: 0, bootstrap_id, is_bootstrapped: true }
+    CellHello {
+        incarnation: Incarnation([77; 16]),
+        members_hash: 0,
+        bootstrap_id,
+        is_bootstrapped: true,
+        levels: Levels::RELEASED,
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use lockstep_wire::peer::{
     Append, CellHello, EntryRow, Heartbeat, HeartbeatKind, Manifest, MemberIncarnation, PeerMessage,
     PeerRejection, kind,
 };
-use lockstep_wire::{BootstrapId, Incarnation, LogIndex, MemberChange, NodeId, RoundId, Rows, Term};
+use lockstep_wire::{BootstrapId, Incarnation, Levels, LogIndex, MemberChange, NodeId, RoundId, Rows, Term};
 
 use super::super::{Raft, RaftConfig, Restored, Urgency};
 use super::cluster::{CELL, Cluster};
@@ -526,8 +526,13 @@ fn only_removed_incarnation_gets_removal_notice() {
     let incarnation = Incarnation([77; 16]);
     for (bootstrap_id, expected) in [(Some(BootstrapId([78; 16])), "BootstrapMismatch"), (None, "NotMember")]
     {
-        let hello =
-            CellHello { incarnation, members_hash: 0, bootstrap_id, is_bootstrapped: bootstrap_id.is_some() };
+        let hello = CellHello {
+            incarnation,
+            members_hash: 0,
+            bootstrap_id,
+            is_bootstrapped: bootstrap_id.is_some(),
+            levels: Levels::RELEASED,
+        };
         cluster.begin_trace();
         cluster.step(leader, |raft, now, fx| {
             raft.on_message(removed, &PeerMessage::CellHello(hello), now, fx);
@@ -563,6 +568,7 @@ fn idle_guests_do_not_block_joining() {
             members_hash: 0,
             bootstrap_id: cluster.raft(1).bootstrap.id(),
             is_bootstrapped: true,
+            levels: Levels::RELEASED,
         };
         for node in cluster.nodes() {
             cluster.step(node, |raft, now, fx| {
@@ -663,6 +669,7 @@ fn messages_after_state_loss(nodes: &[u16]) -> (Option<String>, Option<String>) 
         election_max: Span::from_ms(1_000),
         seed: 1,
         noop_payload: Vec::new(),
+        levels: Levels::RELEASED,
         cache_bytes_max: 0,
         inflight_bytes_max: 0,
         rebalance_delay: Span(0),

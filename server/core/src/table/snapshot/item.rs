@@ -5,14 +5,13 @@
 use std::num::NonZeroU64;
 
 use lockstep_wire::cursor::{Reader, Writer};
-use lockstep_wire::frame::LEVEL;
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, REQUEST_WINDOW_MAX, VALUE_BYTES_MAX};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mode;
 use lockstep_wire::route::Route;
 use lockstep_wire::{
-    DecodeError, DecodeResult, Epoch, FencingToken, LogIndex, Nonce, RequestId, Row, SessionId,
+    DecodeError, DecodeResult, Epoch, FeatureLevel, FencingToken, LogIndex, Nonce, RequestId, Row, SessionId,
 };
 
 use crate::members::Membership;
@@ -88,7 +87,7 @@ impl Header {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         put_item(out, |out| {
             let start = out.len();
-            out.put_u16(LEVEL.0);
+            out.put_u16(self.meta.level.0);
             out.put_u16(self.meta.epoch.0);
             out.put_u64(self.meta.applied.0);
             out.put_u64(self.digest);
@@ -103,6 +102,9 @@ impl Header {
             out.put_u32(self.ended_keys);
             out.put_u32(self.sessions);
             out.put_u32(self.locks);
+            if self.meta.level >= FeatureLevel::TEST {
+                out.put_u64(self.meta.test_markers);
+            }
             let checksum = digest::bytes(&out[start..]);
             out.put_u64(checksum);
         });
@@ -110,10 +112,7 @@ impl Header {
 
     pub(super) fn read(item: &[u8]) -> DecodeResult<Header> {
         let reader = &mut Reader::new(item);
-        let level = reader.u16("feature_level")?;
-        if level != LEVEL.0 {
-            return Err(DecodeError::UnknownLevel(level));
-        }
+        let level = FeatureLevel::read_known(reader)?;
         let epoch = Epoch(reader.u16("epoch")?);
         let applied = LogIndex(reader.u64("applied")?);
         if epoch.0 >= Epoch::LIMIT || applied.0 >= 1 << 48 {
@@ -131,13 +130,23 @@ impl Header {
         }
         let ended_keys = reader.u32("ended_keys")?;
         let (sessions, locks) = (reader.u32("sessions")?, reader.u32("locks")?);
+        let test_markers = if level >= FeatureLevel::TEST { reader.u64("test_markers")? } else { 0 };
         let hashed = &item[..item.len() - reader.remaining()];
         if reader.u64("checksum")? != digest::bytes(hashed) {
             return Err(DecodeError::Invalid("checksum"));
         }
         reader.finish()?;
-        let meta =
-            TableMeta { epoch, applied, last_reap_seq, last_promotion_seq, grace_ends_ms, now_ms, wall_ms };
+        let meta = TableMeta {
+            level,
+            test_markers,
+            epoch,
+            applied,
+            last_reap_seq,
+            last_promotion_seq,
+            grace_ends_ms,
+            now_ms,
+            wall_ms,
+        };
         Ok(Header { meta, digest, limits, ended_keys, sessions, locks })
     }
 }

@@ -8,7 +8,7 @@ use lockstep_wire::proxy::{ClaimAction, Identity, Proxied, RELAYED_KINDS, Update
 use lockstep_wire::request::{Kind, SessionProof};
 use lockstep_wire::route::NamespaceRequest;
 use lockstep_wire::{
-    Correlation, FencingToken, Incarnation, MemberChange, NodeId, RequestId, Rows, SnapshotId,
+    Correlation, FeatureLevel, FencingToken, Incarnation, MemberChange, NodeId, RequestId, Rows, SnapshotId,
 };
 
 use super::*;
@@ -102,6 +102,7 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         ("aC", Request::ClearDelay(HoldId { name, session: own, acquire_id })),
         ("aC", Request::Revoke { name, session: own, acquire_id }),
         ("C", Request::EndGracePeriod),
+        ("C", Request::RaiseLevel(FeatureLevel::FIRST)),
         (
             "C",
             Request::Namespace(NamespaceRequest::Move {
