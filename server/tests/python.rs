@@ -105,6 +105,22 @@ fn lock_passes_between_python_and_cli() {
 }
 
 #[test]
+#[cfg(debug_assertions)]
+fn python_works_across_a_raise_of_the_feature_level() {
+    let mut cluster = Cluster::format(1, support::process::SINGLE_CELL, "");
+    cluster.start_next_version(0);
+    cluster.leader(CELL);
+    let mut holder = python(&cluster, "lock", NAME, &[]);
+    let before = fence(&mut holder);
+    let (status, _, stderr) = run(["upgrade", "--to", "1000", "--endpoints", &endpoints(&cluster)]);
+    assert!(status.success(), "{stderr}");
+    let mut waiter = python(&cluster, "lock", NAME, &[]);
+    holder.signal(Signal::TERM);
+    assert_eq!(holder.wait(WAIT_TIMEOUT).expect("the process exits").code(), Some(143));
+    assert!(before < fence(&mut waiter));
+}
+
+#[test]
 fn python_keeps_its_lock_when_the_leader_is_killed() {
     const TTL: Duration = Duration::from_secs(6);
     let mut cluster = Cluster::start(3);

@@ -158,6 +158,14 @@ impl Cluster {
         self.processes[index] = Some(Process::start(["serve", "--config", &config]));
     }
 
+    /// Starts a node that also supports the test feature level, as the next release would. This needs a build
+    /// with debug assertions.
+    pub fn start_next_version(&mut self, index: usize) {
+        let mut command = Command::new(program());
+        command.env("LOCKSTEP_TEST_LEVEL", "1").args(["serve", "--config"]).arg(&self.nodes[index].config);
+        self.processes[index] = Some(Process::spawn(command));
+    }
+
     /// Starts a node under `ulimit <limit>`.
     pub fn start_limited(&mut self, index: usize, limit: &str) {
         let mut command = Command::new("sh");

@@ -13,6 +13,7 @@ mod edge_cases;
 mod examples;
 mod failover;
 mod flood;
+mod golden;
 mod health;
 mod hostile;
 mod identity;
@@ -34,6 +35,9 @@ mod startup_errors;
 #[path = "../support/lib.rs"]
 mod support;
 mod tls;
+// Other builds lack the test level.
+#[cfg(debug_assertions)]
+mod upgrade;
 mod wal;
 mod watchers;
 mod watching;

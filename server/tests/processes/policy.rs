@@ -31,7 +31,7 @@ fn finish(mut process: Process) -> (Option<i32>, String) {
 }
 
 #[track_caller]
-fn expect(cluster: &Cluster, user: &str, line: &str, code: i32, text: &str) -> String {
+pub(crate) fn expect(cluster: &Cluster, user: &str, line: &str, code: i32, text: &str) -> String {
     let (found, output) = finish(spawn(cluster, user, line));
     assert!(found == Some(code) && output.contains(text), "{user}: {line}: {found:?}: {output}");
     output

@@ -1,0 +1,123 @@
+//! Rolling upgrades under load. The next version is this binary with the test feature level.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use lockstep_wire::{CellId, namespace_in_cell};
+use serde_json::{Value, json};
+
+use crate::cluster::Cluster;
+use crate::load::Load;
+use crate::policy::expect;
+use crate::process::{Signal, format, layout};
+use crate::{WAIT_TIMEOUT, wait_until};
+
+const CELLS: [CellId; 2] = [CellId(0), CellId(1)];
+const REFUSAL: &str = "uses feature level 1000, but this version supports only level 2; nothing was changed";
+
+fn stop(cluster: &mut Cluster, index: usize) -> String {
+    cluster.process(index).signal(Signal::TERM);
+    let (status, log) = cluster.wait(index, WAIT_TIMEOUT);
+    assert!(status.success(), "{log}");
+    log
+}
+
+fn restart(cluster: &mut Cluster, loads: &[Load], index: usize, start: fn(&mut Cluster, usize)) {
+    stop(cluster, index);
+    start(cluster, index);
+    CELLS.iter().for_each(|cell| cluster.await_caught_up(index, *cell));
+    loads.iter().for_each(|load| load.await_successes(50));
+}
+
+/// Returns the cells' levels and the newest level that every member supports.
+fn levels(cluster: &Cluster) -> Value {
+    wait_until("every member is reachable", WAIT_TIMEOUT, || {
+        let shown: Value = serde_json::from_str(&expect(cluster, "", "upgrade --json", 0, "")).unwrap();
+        let levels = json!([shown["cells"][0]["level"], shown["cells"][1]["level"], shown["available"]]);
+        shown["available"].is_number().then_some(levels)
+    })
+}
+
+fn files(data: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
+    let read = |path: PathBuf| {
+        let contents = (fs::metadata(&path).unwrap().modified().unwrap(), fs::read(&path).unwrap());
+        (path, contents)
+    };
+    fs::read_dir(data).unwrap().map(|entry| read(entry.unwrap().path())).collect()
+}
+
+#[track_caller]
+fn assert_refused(cluster: &mut Cluster, index: usize) {
+    let before = files(&cluster.nodes[index].data);
+    cluster.start_node(index);
+    let (status, log) = cluster.wait(index, WAIT_TIMEOUT);
+    assert!(status.code() == Some(78) && log.contains(REFUSAL), "{status}: {log}");
+    assert!(files(&cluster.nodes[index].data) == before, "the directory was changed");
+}
+
+#[test]
+fn upgrade_rollback_and_raise_lose_no_lock() {
+    let mut cluster = Cluster::format(3, layout(2, 2), "");
+    cluster.start_all();
+    CELLS.iter().for_each(|cell| _ = cluster.leader(*cell));
+    let loads = CELLS.map(|cell| Load::start(&cluster.endpoints(), &namespace_in_cell("up", cell, 2)));
+    loads.iter().for_each(|load| load.await_successes(400));
+
+    (0..2).for_each(|index| restart(&mut cluster, &loads, index, Cluster::start_next_version));
+    assert_eq!(levels(&cluster), json!([2, 2, 2]));
+    expect(&cluster, "", "upgrade --to 1000", 70, "node 3 supports only level 2; upgrade it first");
+    restart(&mut cluster, &loads, 2, Cluster::start_next_version);
+    assert_eq!(levels(&cluster), json!([2, 2, 1000]));
+    // The old version must load snapshots that the new one wrote.
+    expect(&cluster, "", "snapshot save before", 0, "");
+
+    (0..3).for_each(|index| restart(&mut cluster, &loads, index, Cluster::start_node));
+    assert_eq!(levels(&cluster), json!([2, 2, 2]));
+    (0..3).for_each(|index| restart(&mut cluster, &loads, index, Cluster::start_next_version));
+    assert_eq!(levels(&cluster), json!([2, 2, 1000]));
+    expect(&cluster, "", "upgrade", 0, "run `lockstep upgrade --to 1000`");
+
+    // As after an interrupted command, one cell is raised already.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let client = lockstep_client::Client::connect(crate::load::client_config(&cluster.endpoints())).await;
+        client.unwrap().raise_level(CELLS[1], lockstep_wire::FeatureLevel::TEST).await.unwrap();
+    });
+    let moved = format!("namespace move {} --to-cell 1", namespace_in_cell("up", CELLS[0], 2));
+    expect(&cluster, "", &moved, 70, "different feature levels");
+    expect(&cluster, "", "upgrade --to 1000 --json", 0, r#""raised":[0]"#);
+    expect(&cluster, "", "upgrade --to 1000", 0, "cells 0 and 1: level 1000");
+    expect(&cluster, "", "upgrade --to 2", 70, "cannot be lowered");
+    expect(&cluster, "", "snapshot save after", 0, "");
+
+    let mut logs = String::new();
+    for index in 0..3 {
+        CELLS.iter().for_each(|cell| cluster.await_caught_up(index, *cell));
+        logs += &stop(&mut cluster, index);
+        assert_refused(&mut cluster, index);
+        cluster.start_next_version(index);
+        CELLS.iter().for_each(|cell| cluster.await_caught_up(index, *cell));
+    }
+    assert_eq!(logs.matches("from level 2 to 1000").count(), 2, "each raise is audited: {logs}");
+
+    let joiner = cluster.add_node("");
+    wait_until("the old node is rejected", WAIT_TIMEOUT, || {
+        cluster.process(joiner).stderr().contains("does not support the cell's feature level").then_some(())
+    });
+    let add = format!("members add {}", cluster.nodes[joiner].client);
+    expect(&cluster, "", &add, 70, "node 4 supports only level 2");
+    cluster.kill(joiner);
+
+    for load in loads {
+        load.await_successes(50);
+        assert!(load.verify_kept() > 0);
+        load.finish();
+    }
+    CELLS.iter().for_each(|cell| cluster.assert_converged(*cell));
+
+    format(&cluster.directory.path().join("restored"), 1, None, layout(2, 2), 1);
+    expect(&cluster, "", "restore --data restored --epoch 1 --grace 0s after", 70, REFUSAL);
+    expect(&cluster, "", "restore --data restored --epoch 1 --grace 0s before", 0, "");
+}
