@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lockstep_core::hello::{Port, shard_of};
-use lockstep_proxy::admission::{Admission, Permits, Registration, Turns, linger};
+use lockstep_proxy::admission::{Admission, Entry, Permits, Registration, linger};
 use lockstep_tls::{ChannelError, Established, Inbound};
 use lockstep_wire::NodeId;
 use lockstep_wire::frame::Assembler;
@@ -21,7 +21,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::error::Elapsed;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::backup::BackupStats;
 use crate::descriptors::Descriptors;
@@ -32,6 +33,8 @@ use crate::tls::Tls;
 
 /// Time from accepting a connection to the end of its first frame.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a handshake gets even if it had to wait for its turn until near the timeout.
+const HANDSHAKE_TIME_MIN: Duration = Duration::from_secs(1);
 /// Limit of pending plaintext clients.
 const HANDSHAKES_MAX: usize = 1_024;
 /// Limit of pending TLS clients, which need longer.
@@ -181,7 +184,7 @@ impl Pending {
     async fn run(mut self, mut registration: Registration) {
         let result = tokio::select! {
             biased;
-            result = timeout(HANDSHAKE_TIMEOUT, self.handshake(&registration.turns)) => result.map_err(|_| Outcome::TimedOut),
+            result = self.queue_and_handshake(&registration.entry) => result.map_err(|_| Outcome::TimedOut),
             _ = &mut registration.evicted => Err(Outcome::Shed),
         };
         match result {
@@ -204,11 +207,19 @@ impl Pending {
         }
     }
 
-    async fn handshake(&mut self, turns: &Turns) -> Result<Established, ChannelError> {
-        // Only the start is queued, so that under overload the handshakes in progress finish first.
-        if self.ingress.tls.is_some() && !turns.wait_for_input(&self.socket).await {
-            return Err(ChannelError::Closed);
+    /// Only the start is queued, so that under overload the handshakes in progress finish first.
+    async fn queue_and_handshake(
+        &mut self,
+        entry: &Entry,
+    ) -> Result<Result<Established, ChannelError>, Elapsed> {
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        if self.ingress.tls.is_some() && !timeout_at(deadline, entry.wait_for_input(&self.socket)).await? {
+            return Ok(Err(ChannelError::Closed));
         }
+        timeout_at(deadline.max(Instant::now() + HANDSHAKE_TIME_MIN), self.handshake()).await
+    }
+
+    async fn handshake(&mut self) -> Result<Established, ChannelError> {
         let mut inbound = Inbound::new(self.ingress.tls.as_ref().map(Tls::state), self.port == Port::Peer);
         let mut input = [0; 2_048];
         while let Ok(len @ 1..) = self.socket.read(&mut input).await {

@@ -181,7 +181,7 @@ async fn accept(listener: TcpListener, routes: Router, ingress: Arc<Ingress>) ->
         let (routes, ingress) = (routes.clone(), Arc::clone(&ingress));
         tokio::spawn(async move {
             let connection = async {
-                if registration.turns.wait_for_input(&stream).await {
+                if registration.entry.wait_for_input(&stream).await {
                     serve_connection(stream, remote, routes, ingress).await;
                 }
             };

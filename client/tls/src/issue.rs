@@ -9,7 +9,7 @@ use std::time::Duration;
 use lockstep_wire::transport::CertificateRole;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+    KeyUsagePurpose, SanType, SignatureAlgorithm,
 };
 use rustls::pki_types::UnixTime;
 
@@ -18,6 +18,8 @@ use crate::files::{self, PemFile};
 use crate::roles::{SCHEME, role_name};
 use crate::{Error, format_time};
 
+/// rcgen's default, P-384, makes a handshake several times slower.
+const KEY_ALGORITHM: &SignatureAlgorithm = &rcgen::PKCS_ECDSA_P256_SHA256;
 /// Certificates are backdated by this much, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(3_600);
 const VALIDITY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -89,7 +91,7 @@ pub fn create_ca(directory: &Path, cluster: &str, valid_for: Duration) -> Result
     if let Some(path) = paths.existing() {
         return Err(Error::file(path, "already exists; create a new CA in another directory"));
     }
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(KEY_ALGORITHM)?;
     // Both CAs are in one bundle during a rotation, so their names must differ.
     let id: String = key.public_key_raw()[1..5].iter().map(|byte| format!("{byte:02x}")).collect();
     let mut params = params(&format!("Lockstep CA {id}"), cluster, &[], valid_for)?;
@@ -128,7 +130,7 @@ pub fn issue(ca_directory: &Path, subject: &Subject<'_>, directory: &Path) -> Re
     if subject.role != CertificateRole::Client {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(KEY_ALGORITHM)?;
     Paths::new(directory, subject.name).write(&params.signed_by(&key, &issuer)?, &key)
 }
 

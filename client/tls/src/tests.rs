@@ -244,3 +244,12 @@ fn oversized_handshake_is_rejected() {
     let error = (0..9).find_map(|_| inbound.on_bytes(&record, &mut Vec::new()).err()).unwrap();
     assert!(error.to_string().contains("exceeds 32 KiB"), "{error}");
 }
+
+#[test]
+fn generated_keys_use_p256() {
+    let ca = Ca::new("prod");
+    for path in [ca.path("ca.key"), ca.issue(Node, "n1").key] {
+        let key = rcgen::KeyPair::from_pem(&fs::read_to_string(path).unwrap()).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
+}

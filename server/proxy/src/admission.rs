@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -41,13 +42,21 @@ pub struct Permits {
 /// Makes a connection evictable until dropped.
 #[derive(Debug)]
 pub struct Registration {
-    pending: Arc<Mutex<Pending>>,
-    source: IpAddr,
-    id: u64,
     /// Completes on eviction.
     pub evicted: oneshot::Receiver<()>,
+    /// The connection's position among those of its source.
+    pub entry: Entry,
+}
+
+/// A connection's position in the queues for eviction and for starting a handshake.
+#[derive(Debug)]
+pub struct Entry {
+    pending: Arc<Mutex<Pending>>,
+    source: IpAddr,
+    /// Changed only while `pending` is locked.
+    id: AtomicU64,
     /// Shared by the connections of one source.
-    pub turns: Turns,
+    turns: Turns,
 }
 
 /// A queue of tasks, of which one proceeds each time that the runtime has polled all other ready tasks.
@@ -60,14 +69,31 @@ impl Turns {
         let _front = self.0.lock().await;
         tokio::task::yield_now().await;
     }
+}
 
+impl Entry {
     /// Waits for a connection's first input and then for its turn. Returns `false` if it was reset meanwhile.
     pub async fn wait_for_input(&self, socket: &TcpStream) -> bool {
         let is_readable = matches!(socket.peek(&mut [0]).await, Ok(1..));
         if is_readable {
-            self.wait().await;
+            self.turns.wait().await;
+            self.renew();
         }
         is_readable && socket.peer_addr().is_ok()
+    }
+
+    /// Makes the connection the newest of its source. Under overload, only the oldest connections reach their
+    /// turn, so eviction would otherwise abort every handshake that has started.
+    fn renew(&self) {
+        let mut pending = lock(&self.pending);
+        pending.next_id += 1;
+        let id = pending.next_id;
+        let old = self.id.swap(id, Ordering::Relaxed);
+        pending.update(self.source, |queue| {
+            if let Some((_, evict)) = queue.remove(&old) {
+                queue.insert(id, (Instant::now(), evict));
+            }
+        });
     }
 }
 
@@ -123,13 +149,16 @@ impl Admission {
         let id = pending.next_id;
         pending.update(source, |queue| drop(queue.insert(id, (Instant::now(), evict))));
         let turns = pending.turns.entry(source).or_default().clone();
-        Registration { pending: Arc::clone(&self.pending), source, id, evicted, turns }
+        Registration {
+            evicted,
+            entry: Entry { pending: Arc::clone(&self.pending), source, id: id.into(), turns },
+        }
     }
 }
 
-impl Drop for Registration {
+impl Drop for Entry {
     fn drop(&mut self) {
-        lock(&self.pending).update(self.source, |queue| drop(queue.remove(&self.id)));
+        lock(&self.pending).update(self.source, |queue| drop(queue.remove(self.id.get_mut())));
     }
 }
 
@@ -210,6 +239,20 @@ mod tests {
         assert!(pending.turns.is_empty());
     }
 
+    #[test]
+    fn started_handshake_is_evicted_last() {
+        let admission = Admission::new(2, 2);
+        let mut all = [(); 2].map(|()| admission.register("10.0.0.1".parse().unwrap()));
+        all[0].entry.renew();
+        lock(&admission.pending).evict(Instant::now() + GRACE_MIN);
+        assert_eq!(
+            all.each_mut().map(|it| it.evicted.try_recv() == Err(TryRecvError::Closed)),
+            [false, true]
+        );
+        drop(all);
+        assert_eq!(lock(&admission.pending).len, 0);
+    }
+
     #[tokio::test]
     async fn late_source_overtakes_a_flood() {
         let (admission, order) = (Admission::new(200, 200), Arc::new(Mutex::new(Vec::new())));
@@ -217,7 +260,7 @@ mod tests {
         for address in ["10.0.0.1"; 100].into_iter().chain(["10.0.0.2"]) {
             let (registration, order) = (admission.register(address.parse().unwrap()), Arc::clone(&order));
             tasks.spawn(async move {
-                registration.turns.wait().await;
+                registration.entry.turns.wait().await;
                 order.lock().unwrap().push(address);
             });
         }

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::admission::{Registration, Turns, linger};
+use crate::admission::{Entry, Registration, linger};
 use crate::budget::Account;
 use crate::metrics::Closure;
 use crate::problem::Problem;
@@ -95,7 +95,7 @@ pub(crate) fn serve(
     async move {
         let result = tokio::select! {
             biased;
-            result = run(socket, remote, &registration.turns, &shared, draining) => result,
+            result = run(socket, remote, &registration.entry, &shared, draining) => result,
             _ = &mut registration.evicted => Err(Closure::Evicted),
         };
         result.unwrap_or_else(|closure| shared.metrics.closed(closure));
@@ -105,7 +105,7 @@ pub(crate) fn serve(
 async fn run(
     socket: TcpStream,
     remote: SocketAddr,
-    turns: &Turns,
+    entry: &Entry,
     shared: &Arc<Shared>,
     draining: watch::Receiver<bool>,
 ) -> Result<(), Closure> {
@@ -118,7 +118,7 @@ async fn run(
     };
     let Some(tls) = &shared.tls else { return Box::pin(serve_http(socket, connection, draining)).await };
     let state = Arc::clone(&tls.borrow());
-    let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake(socket, remote, turns, &state, shared)));
+    let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake(socket, remote, entry, &state, shared)));
     let Some(stream) = handshake.await.map_err(|_| Closure::Handshake)?? else { return Ok(()) };
     let Some((certificate, identity)) = state.identify(stream.get_ref().1) else {
         return Box::pin(serve_http(stream, connection, draining)).await;
@@ -136,11 +136,11 @@ async fn run(
 async fn handshake(
     mut socket: TcpStream,
     remote: SocketAddr,
-    turns: &Turns,
+    entry: &Entry,
     state: &ServerState,
     shared: &Shared,
 ) -> Result<Option<Box<TlsStream<TcpStream>>>, Closure> {
-    if !turns.wait_for_input(&socket).await {
+    if !entry.wait_for_input(&socket).await {
         return Ok(None);
     }
     let mut first = [0];

@@ -1,6 +1,4 @@
 //! Limits the connections of the policy's principals, and closes those of removed ones (`docs/design/access.md`).
-//!
-//! Scheduling is fair per connection, so this also bounds how much one tenant can delay another.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

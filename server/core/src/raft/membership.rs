@@ -108,7 +108,7 @@ impl Raft {
         next: &Membership,
         now: Time,
     ) -> Result<(), MembershipError> {
-        if let MemberChange::AddLearner { node, .. } | MemberChange::Promote { node } = *change
+        if let MemberChange::AddLearner { node, .. } | MemberChange::Promote { node, .. } = *change
             && let Some(levels) = self.levels_of(node).filter(|levels| !levels.contains(self.level))
         {
             return Err(MembershipError::UnsupportedLevel { node, levels, level: self.level });

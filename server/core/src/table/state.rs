@@ -343,12 +343,11 @@ impl Table {
                 grace_ends_ms,
                 self.now_ms,
                 self.wall_ms,
-                u64::from(self.level.0),
             ],
         );
-        match self.level >= FeatureLevel::TEST {
-            true => digest::fact(Fact::Cell, &[fact, self.test_markers]),
-            false => fact,
+        match self.level {
+            FeatureLevel::FIRST => fact,
+            level => digest::fact(Fact::Cell, &[fact, level.0.into(), self.test_markers]),
         }
     }
 
