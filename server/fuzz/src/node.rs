@@ -12,7 +12,7 @@ use lockstep_wal::{Log, Superblock};
 use lockstep_wire::hello::Timing;
 use lockstep_wire::request::Request;
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{Levels, BootstrapId, CellId, ClusterId, Epoch, Incarnation, NodeId};
+use lockstep_wire::{BootstrapId, CellId, ClusterId, Epoch, Incarnation, Levels, NodeId};
 
 /// What the shard did with a connection.
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ impl Node {
             incarnation,
             bootstrap_id: BootstrapId([3; 16]),
             epoch: Epoch(0),
-levels: Levels::RELEASED,
+            levels: Levels::RELEASED,
             limits: Default::default(),
             watch_limits: Default::default(),
             heartbeat: Span::from_ms(50),
@@ -181,7 +181,7 @@ impl Disk for MemoryHost {
 }
 
 impl Host for MemoryHost {
-fn relay(&mut self, _: CellId, _: &[u8]) {}
+    fn relay(&mut self, _: CellId, _: &[u8]) {}
 
     fn wall_clock_ms(&mut self) -> u64 {
         1_000_000

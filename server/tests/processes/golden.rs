@@ -68,13 +68,17 @@ fn generate() -> String {
     fs::write(directory.join("root.hash"), root).unwrap();
     let policy = format!("[principals.'token:shop']\ntokens = ['{}']\n", shop.trim());
     fs::write(directory.join("policy.toml"), policy + "[namespaces.shop]\nlock = ['token:shop']").unwrap();
-    start(&mut cluster);
 
+    // The worker has no token, so it runs before the node has an admin.
+    cluster.start_node(0);
     let mut connection = leader(&cluster.endpoints(), CellId(0), WAIT_TIMEOUT);
     let name = format!("/ls/{}/worker", lockstep_wire::namespace_in_cell("jobs", CellId(0), 2));
     let mut worker = Worker::new(CellId(0), &name);
     worker.open_or_attach(&mut connection).unwrap();
     (0..3).for_each(|_| worker.step(&mut connection).unwrap());
+    cluster.kill(0);
+
+    start(&mut cluster);
     let run = |user, line: &str| expect(&cluster, user, line, 0, "");
     run("root", &format!("namespace move shop --to-cell {}", moved_to()));
     run("root", "policy apply policy.toml");
