@@ -15,6 +15,9 @@ use crate::cell::Cell;
 use crate::effect::Lane;
 use crate::time::Span;
 
+// With more than one version, each connection must remember the highest common one, and be answered in it.
+const _: () = assert!(PROTOCOL.0 == PROTOCOL.1);
+
 /// The port that a connection arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
@@ -388,6 +391,8 @@ mod tests {
         let mut newer = hello(Role::Client);
         (newer.protocol_min, newer.protocol_max) = (2, 3);
         assert_eq!(status(Port::Client, 0, &newer), Err(Status::Unsupported));
+        newer.protocol_min = 1;
+        assert_eq!(status(Port::Client, 0, &newer), Ok(Accepted::Client(CellId(0))));
     }
 
     #[test]

@@ -13,6 +13,7 @@ mod edge_cases;
 mod examples;
 mod failover;
 mod flood;
+mod golden;
 mod health;
 mod hostile;
 mod identity;
@@ -35,6 +36,9 @@ mod startup_errors;
 mod support;
 mod tls;
 mod unattended;
+// Other builds lack the test level.
+#[cfg(debug_assertions)]
+mod upgrade;
 mod wal;
 mod watchers;
 mod watching;
