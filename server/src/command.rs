@@ -20,12 +20,11 @@ mod snapshot;
 #[cfg(target_os = "linux")]
 mod wal;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use lockstep_cli::print;
-#[cfg(target_os = "linux")]
-use lockstep_cli::{exit, print_stderr};
+use lockstep_cli::{exit, print, print_stderr};
 #[cfg(target_os = "linux")]
 use lockstep_server::{ConfigError, NodeError};
 
@@ -37,6 +36,8 @@ pub(crate) enum Command {
     #[cfg(target_os = "linux")]
     Dev(dev::DevArgs),
     Completions(CompletionsArgs),
+    #[command(hide = true)]
+    ManPages(ManPagesArgs),
     #[cfg(target_os = "linux")]
     CheckHost(check_host::CheckHostArgs),
     #[cfg(target_os = "linux")]
@@ -71,6 +72,7 @@ impl Command {
             #[cfg(target_os = "linux")]
             Command::Restore(args) => restore::run(&args),
             Command::Completions(args) => print_completions(&args),
+            Command::ManPages(args) => write_man_pages(&args),
             #[cfg(target_os = "linux")]
             Command::CheckHost(args) => check_host::run(&args),
         };
@@ -95,6 +97,23 @@ fn print_completions(args: &CompletionsArgs) -> u8 {
     clap_complete::generate(args.shell, &mut arguments, "lockstep", &mut script);
     print(&String::from_utf8_lossy(&script));
     0
+}
+
+/// Generate a man page for every command.
+#[derive(Args, Debug)]
+pub(crate) struct ManPagesArgs {
+    /// An existing directory for the pages.
+    directory: PathBuf,
+}
+
+fn write_man_pages(args: &ManPagesArgs) -> u8 {
+    match clap_mangen::generate_to(crate::arguments::definition(), &args.directory) {
+        Ok(()) => 0,
+        Err(error) => {
+            print_stderr(&format!("cannot write to {}: {error}", args.directory.display()));
+            exit::FAILED
+        }
+    }
 }
 
 /// Runs a server with logging, and reports its error in the same format.

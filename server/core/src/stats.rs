@@ -74,6 +74,8 @@ pub struct LeaderStats {
     pub moves_completed: u64,
     /// Moves out of the cell that were aborted.
     pub moves_aborted: u64,
+    /// Digest comparisons that found diverged replicas.
+    pub digest_mismatches: u64,
 }
 
 impl Default for LeaderStats {
@@ -82,6 +84,7 @@ impl Default for LeaderStats {
             quota_rejections: [0; Quota::ALL.len()],
             moves_completed: 0,
             moves_aborted: 0,
+            digest_mismatches: 0,
             hold_durations: Histogram::with_first_bound(Span::from_ms(1_000)),
             commits: Histogram::default(),
             holds_ended: [0; REASONS],

@@ -116,7 +116,7 @@ impl<S: Copy + Debug> Shard<S> {
             }
             Effect::Report(report) => {
                 if let Some(metrics) = self.metrics.cells.get_mut(&cell) {
-                    metrics.on_report(report);
+                    metrics.on_report(report, || host.wall_clock_ms());
                 }
                 let requested_by = match report {
                     Report::Audit(event) => self.connections.socket(event.connection),

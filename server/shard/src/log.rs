@@ -62,6 +62,8 @@ pub(crate) struct ShardLog {
     snapshot_check_due: Time,
     reclaim_due: Time,
     space_check_due: Time,
+    /// The last measurement of free disk space, or `None` before the first iteration.
+    free_bytes: Option<u64>,
     /// The value last reported to the cells.
     is_low_on_space: bool,
     /// Reads in flight. Those that exceed the WAL's limit wait in `queued_reads`.
@@ -82,6 +84,7 @@ impl ShardLog {
             snapshot_check_due: now,
             reclaim_due: now,
             space_check_due: now + SPACE_CHECK_INTERVAL,
+            free_bytes: None,
             is_low_on_space: false,
             reads: BTreeMap::new(),
             queued_reads: VecDeque::new(),
@@ -90,6 +93,10 @@ impl ShardLog {
 
     pub(crate) fn log(&self) -> &Log {
         &self.log
+    }
+
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free_bytes.unwrap_or(0)
     }
 
     pub(crate) fn on_disk_done(&mut self, done: DiskDone<'_>, now: Time, metrics: &mut ShardMetrics) {
@@ -280,9 +287,11 @@ impl ShardLog {
 
     /// Periodically reports free disk space to the WAL, which has no clock.
     fn check_space(&mut self, now: Time, host: &mut impl Host) {
+        self.free_bytes.get_or_insert_with(|| host.free_bytes().unwrap_or(0));
         if self.space_check_due <= now {
             self.space_check_due = now + SPACE_CHECK_INTERVAL;
             if let Some(free) = host.free_bytes() {
+                self.free_bytes = Some(free);
                 self.log.update_free_space(free);
             }
         }
@@ -323,11 +332,13 @@ mod tests {
     #[test]
     fn full_disk_is_retried_every_second() {
         let mut host = MockHost::default();
-        host.free_bytes = Some(10 * SEGMENT_BYTES_MIN);
+        host.free_bytes = Some(9 * SEGMENT_BYTES_MIN);
         let mut log = log_on_full_disk(&mut host);
         log.check_space(NOW, &mut host);
-        assert_eq!(log.log.poll_op(), None);
+        assert_eq!((log.log.poll_op(), log.free_bytes()), (None, 9 * SEGMENT_BYTES_MIN));
+        host.free_bytes = Some(10 * SEGMENT_BYTES_MIN);
         log.check_space(NOW + SPACE_CHECK_INTERVAL, &mut host);
+        assert_eq!(log.free_bytes(), 10 * SEGMENT_BYTES_MIN);
         let op = log.log.poll_op().unwrap();
         assert!(matches!(op.action, Action::Create { .. }), "{op:?}");
         assert_eq!([log.poll_space(), log.poll_space()], [Some(true), None], "reported once");

@@ -95,6 +95,8 @@ pub struct CellMetrics {
     pub commits: Histogram,
     /// Number of snapshots that this replica has completed.
     pub snapshots: u64,
+    /// When this replica last completed or installed a snapshot, in Unix milliseconds, or 0.
+    pub last_snapshot_ms: u64,
     /// Number of terms in which this replica has seen a leader.
     pub leader_changes: u64,
     /// The latest such term.
@@ -104,7 +106,10 @@ pub struct CellMetrics {
 }
 
 impl CellMetrics {
-    pub(crate) fn on_report(&mut self, report: &Report) {
+    pub(crate) fn on_report(&mut self, report: &Report, wall_clock_ms: impl FnOnce() -> u64) {
+        if matches!(report, Report::SnapshotTaken { .. } | Report::SnapshotInstalled { .. }) {
+            self.last_snapshot_ms = wall_clock_ms();
+        }
         self.snapshots += u64::from(matches!(report, Report::SnapshotTaken { .. }));
         if let Report::Leading { term } | Report::Following { term, .. } = report
             && *term > self.leader_term
@@ -190,6 +195,8 @@ pub struct CellStatus {
     pub time_ms: u64,
     /// Number of sessions.
     pub sessions: u64,
+    /// Number of client connections that have the proxy role.
+    pub proxy_connections: u64,
     /// Statistics collected as leader.
     pub leader_stats: LeaderStats,
 }
@@ -233,6 +240,7 @@ impl CellStatus {
             ended_keys: table.ended_keys_len() as u64,
             time_ms: table.now_ms(),
             sessions: table.sessions_len() as u64,
+            proxy_connections: cell.proxy_connections() as u64,
             leader_stats: cell.counts().clone(),
         }
     }
@@ -253,6 +261,8 @@ pub struct ShardStatus {
     pub throttled_connections: u64,
     /// Whether the disk lacks space for the next log segment.
     pub is_low_on_space: bool,
+    /// Free bytes on the file system, measured every second.
+    pub free_bytes: u64,
     /// Disk usage of the log and of snapshots.
     pub disk_bytes: (u64, u64),
 }
@@ -313,8 +323,22 @@ mod tests {
         let mut metrics = CellMetrics::default();
         let following = |term| Report::Following { term: Term(term), leader: NodeId(2) };
         for report in [following(1), following(1), Report::Leading { term: Term(2) }, following(5)] {
-            metrics.on_report(&report);
+            metrics.on_report(&report, || 0);
         }
         assert_eq!(metrics.leader_changes, 3);
+    }
+
+    #[test]
+    fn taken_and_installed_snapshots_set_the_timestamp() {
+        let mut metrics = CellMetrics::default();
+        let snapshot = lockstep_wire::SnapshotId { index: LogIndex(9), term: Term(1) };
+        for (report, now_ms, expected) in [
+            (Report::SnapshotTaken { snapshot }, 1, 1),
+            (Report::Bootstrapped, 2, 1),
+            (Report::SnapshotInstalled { snapshot }, 3, 3),
+        ] {
+            metrics.on_report(&report, || now_ms);
+            assert_eq!(metrics.last_snapshot_ms, expected);
+        }
     }
 }

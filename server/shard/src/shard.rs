@@ -232,6 +232,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             connections: self.connections.counts(),
             throttled_connections: self.deferred.throttled().count() as u64,
             is_low_on_space: self.log.log().is_low_on_space(),
+            free_bytes: self.log.free_bytes(),
             disk_bytes: self.log.log().disk_bytes(),
         }
     }

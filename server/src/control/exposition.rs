@@ -28,6 +28,12 @@ use crate::shard::handoff::StatusReport;
 
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
+/// The commit that this binary was built from, if the build set `LOCKSTEP_REVISION`.
+const REVISION: &str = match option_env!("LOCKSTEP_REVISION") {
+    Some(revision) => revision,
+    None => "unknown",
+};
+
 type Labels = Vec<(&'static str, String)>;
 
 /// Renders all of a node's metrics.
@@ -67,13 +73,20 @@ struct NodeCollector {
 impl Collector for NodeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let out = &mut encoder;
-        let build = vec![("version", env!("CARGO_PKG_VERSION").to_owned()), ("io", self.backend.to_string())];
+        let build = vec![
+            ("version", env!("CARGO_PKG_VERSION").to_owned()),
+            ("revision", REVISION.to_owned()),
+            ("level", lockstep_wire::frame::LEVEL.to_string()),
+            ("io", self.backend.to_string()),
+        ];
         Series(vec![(build, ())])
             .encode(out, "build_info", "Build information. Always 1.", |()| gauge(true))?;
         let node = Series::of(&self.shards);
         let kinds = node.split("kind", |shards| {
             let counts = shards.iter().map(|it| it.shard.connections);
-            [("client", counts.clone().map(|it| it.0).sum::<u64>()), ("member", counts.map(|it| it.1).sum())]
+            let proxies = shards.iter().flat_map(|it| &it.shard.cells).map(|it| it.proxy_connections).sum();
+            let clients = counts.clone().map(|it| it.0).sum::<u64>().saturating_sub(proxies);
+            [("client", clients), ("proxy", proxies), ("member", counts.map(|it| it.1).sum())]
         });
         kinds.encode(out, "connections", "Open connections.", gauge)?;
         encode_ingress(out, &self.ingress)?;
@@ -145,6 +158,9 @@ fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>
     shards.encode(out, "wal_low_on_space", "Whether the disk lacks space for the next segment.", |it| {
         gauge(it.shard.is_low_on_space)
     })?;
+    shards.encode(out, "wal_space_available_bytes", "Free space on the WAL's file system.", |it| {
+        gauge(it.shard.free_bytes)
+    })?;
     let kinds =
         shards.split("kind", |it| [("wal", it.shard.disk_bytes.0), ("snapshots", it.shard.disk_bytes.1)]);
     kinds.encode(out, "disk_bytes", "Disk space used by the shard.", gauge)
@@ -174,6 +190,10 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
         ConstCounter::new(it.leader_changes)
     })?;
     counters.encode(out, "snapshots", "Snapshots completed.", |it| ConstCounter::new(it.snapshots))?;
+    let help = "Time of the last snapshot since startup, or 0.";
+    counters.encode(out, "snapshot_last_success_timestamp_seconds", help, |it| {
+        gauge(it.last_snapshot_ms / 1_000)
+    })?;
     counters.encode(out, "commit_duration_seconds", "Sampled latency from append to commit.", |it| {
         durations(&it.commits)
     })?;
@@ -195,6 +215,9 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
     moves.encode(out, "cell_moves", "Namespace moves that ended under this leader.", ConstCounter::new)?;
     cells.encode(out, "raft_commit_stalled", "Whether commits have stopped on this replica.", |it| {
         gauge(it.is_commit_stalled)
+    })?;
+    cells.encode(out, "digest_mismatches", "Diverged state found by this replica as leader.", |it| {
+        ConstCounter::new(it.leader_stats.digest_mismatches)
     })?;
     cells.encode(out, "locks", "Locks with holders, delays or waiters.", |it| gauge(it.locks))?;
     cells.encode(out, "waiters", "Queued acquires.", |it| gauge(it.waits))?;

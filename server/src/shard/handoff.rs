@@ -137,6 +137,7 @@ mod tests {
             connections: (0, 0),
             throttled_connections: 0,
             is_low_on_space: false,
+            free_bytes: 0,
             disk_bytes: (0, 0),
         });
         assert!(mailbox.request_status(Duration::ZERO).is_none());

@@ -138,6 +138,12 @@ fn http_probes_and_metrics_are_served() {
         "lockstep_shard_iteration_duration_seconds_count{shard=\"1\"} ",
         "lockstep_wal_write_duration_seconds_bucket{le=\"+Inf\",shard=\"0\"} ",
         "process_open_fds ",
+        "lockstep_digest_mismatches_total{cell=\"3\"} 0",
+        "lockstep_snapshot_last_success_timestamp_seconds{cell=\"3\"} ",
+        "lockstep_wal_space_available_bytes{shard=\"1\"} ",
+        "lockstep_connections{kind=\"proxy\"} 0",
+        "\",revision=\"",
+        "\",level=\"",
         "\",io=\"",
     ] {
         assert!(metrics.contains(sample), "{sample} is missing in:\n{metrics}");

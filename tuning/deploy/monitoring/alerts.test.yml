@@ -439,3 +439,40 @@ tests:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepShardUnresponsive",alertstate="firing"})'
         eval_time: 2m
         exp_samples: [{labels: '{instance="a"}', value: 1}, {labels: '{instance="c"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_digest_mismatches_total{cell="0",instance="a"}', values: 0+0x4 1+0x5}
+      - {series: 'lockstep_digest_mismatches_total{cell="1",instance="a"}', values: 0+0x10}
+    alert_rule_test:
+      - {alertname: LockstepReplicasDiverged, eval_time: 4m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepReplicasDiverged",alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: [{labels: '{cell="0"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_wal_space_available_bytes{instance="a"}', values: 2000-10x40}
+      - {series: 'lockstep_wal_space_available_bytes{instance="b"}', values: 2000-1x40}
+    alert_rule_test:
+      - {alertname: LockstepDiskFillingUp, eval_time: 30m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepDiskFillingUp",alertstate="firing"})'
+        eval_time: 31m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_snapshot_last_success_timestamp_seconds{instance="a"}', values: 0+0x80}
+      - {series: 'lockstep_snapshot_last_success_timestamp_seconds{instance="busy"}', values: 0+60x80}
+      - {series: 'lockstep_snapshot_last_success_timestamp_seconds{instance="quiet"}', values: 0+0x80}
+      - {series: 'lockstep_wal_records_total{instance="a"}', values: 0+50000x80}
+      - {series: 'lockstep_wal_records_total{instance="busy"}', values: 0+50000x80}
+      - {series: 'lockstep_wal_records_total{instance="quiet"}', values: 0+100x80}
+    alert_rule_test:
+      - {alertname: LockstepSnapshotsOverdue, eval_time: 75m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepSnapshotsOverdue",alertstate="firing"})'
+        eval_time: 76m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]

@@ -112,6 +112,14 @@ groups:
           summary: "Cell {{ $labels.cell }} grants no locks until its post-restore grace period ends."
           runbook_url: docs/OPERATIONS.md#choose-the-grace-period
 
+      # The leader counts mismatches. If it is the replica that diverged, it exits, and LockstepNodeDown fires instead.
+      - alert: LockstepReplicasDiverged
+        expr: sum by (cluster, cell) (increase(lockstep_digest_mismatches_total[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The replicas of cell {{ $labels.cell }} have different states."
+          runbook_url: docs/OPERATIONS.md#replicas-are-inconsistent
+
   - name: lockstep-performance
     rules:
       - record: cluster:lockstep_holds_expired:increase15m
@@ -182,6 +190,26 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Node {{ $labels.instance }} has no disk space for its next WAL segment."
+          runbook_url: docs/OPERATIONS.md#a-disk-is-full
+
+      # The delay ignores the initial growth of the WAL, which is bounded.
+      - alert: LockstepDiskFillingUp
+        expr: min by (cluster, instance) (predict_linear(lockstep_wal_space_available_bytes[1h], 4 * 3600)) < 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "At the current rate, the disk of node {{ $labels.instance }} is full within 4 hours."
+          runbook_url: docs/OPERATIONS.md#a-disk-is-full
+
+      # A quiet node needs no snapshot for hours. A busy shard takes one at least every 786,432 entries.
+      - alert: LockstepSnapshotsOverdue
+        expr: |
+          time() - max by (cluster, instance) (lockstep_snapshot_last_success_timestamp_seconds) > 3600
+          and max by (cluster, instance) (increase(lockstep_wal_records_total[1h])) > 2e6
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} is busy, but has completed no snapshot for an hour."
           runbook_url: docs/OPERATIONS.md#a-disk-is-full
 
       - alert: LockstepCellMemoryHigh

@@ -174,6 +174,8 @@ def main(stack):
         "sum(up) == 6",
         f"sum(lockstep_raft_member_reachable) == {CELLS * (len(NODES) - 1)}",
         f"lockstep_proxy_cells_connected == {CELLS}",
+        f'sum(lockstep_connections{{kind="proxy"}}) >= {CELLS}',
+        "min(lockstep_wal_space_available_bytes) > 0",
     ])
 
     alerts = [rule for rule in rules() if rule["type"] == "alerting"]

@@ -281,6 +281,11 @@ impl Cell {
         }
     }
 
+    /// The number of connections that have the proxy role.
+    pub fn proxy_connections(&self) -> usize {
+        self.callers.values().filter(|caller| matches!(caller.credential, Credential::Proxy(_))).count()
+    }
+
     /// The current principal of a connection, and its name.
     pub(super) fn identify(&self, connection: ConnectionId) -> (Subject, &str) {
         self.resolve(self.callers.get(&connection))

@@ -115,7 +115,9 @@ impl Cell {
             // This replica may not have been the leader when it applied the entry.
             self.digests.add(self.config.node, index, own);
         }
-        match self.digests.on_reported(from, index, digest, self.raft.membership()) {
+        let verdict = self.digests.on_reported(from, index, digest, self.raft.membership());
+        self.counts.digest_mismatches += u64::from(verdict.is_some());
+        match verdict {
             None => {}
             Some(Verdict::Disagree { index, digest, members }) => {
                 for member in members {

@@ -328,10 +328,12 @@ fn leader_that_diverged_as_follower_halts() {
     assert!(harness.cell(leader).applied() >= LogIndex(4_096));
     for peer in [old, 6 - old - leader] {
         assert!(harness.halted(leader).is_none());
+        assert_eq!(harness.cell(leader).counts().digest_mismatches, 0);
         let message = PeerMessage::Digest { index: LogIndex(4_096), digest: 1 };
         harness.step(leader, Input::Peer { from: NodeId(peer), message });
     }
     assert!(harness.halted(leader).unwrap().contains("entry 4096"));
+    assert_eq!(harness.cell(leader).counts().digest_mismatches, 1);
 }
 
 #[test]
