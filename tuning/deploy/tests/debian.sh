@@ -21,7 +21,7 @@ trap 'echo "failed: $BASH_COMMAND"' ERR
 install=(dpkg --path-include '/usr/share/*' --install /run/lockstep.deb)
 "${install[@]}"
 [[ -z $(systemd-analyze verify lockstep.service 2>&1 | tee /dev/stderr) ]]
-[[ $(man lockstep members replace) == *--wait* ]]
+[[ $(man lockstep-members-replace) == *--wait* ]]
 bash -c 'source /usr/share/bash-completion/completions/lockstep && complete -p lockstep'
 
 # Follow the default configuration's instructions, but start the unit's command without systemd.
