@@ -13,7 +13,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from sandbox import DEPLOY, GATEWAY, Container, create_network, documented, run, take_lease, wait
+from sandbox import DEPLOY, GATEWAY, PODMAN, Container, create_network, documented, run, take_lease, wait
 
 CHART = DEPLOY / "helm"
 SERVER, TOKEN = "https://127.0.0.1:6443", os.urandom(16).hex()
@@ -183,13 +183,12 @@ class Kubelet(threading.Thread):
         kinds = ["startupProbe", "livenessProbe", "readinessProbe"]
         return [self.probe(pod, kind) for pod in pods for kind in kinds] == [200, 200, 503]
 
-    def follow(self, start):
-        """Runs a block of the documentation. `kubectl exec` needs a real kubelet, so it is translated."""
-        for line in documented(start).replace("\\\n", "").replace(".locks.", f".{self.namespace}.").splitlines():
-            if match := re.match(r"kubectl exec (\S+) -- (.*)", line):
-                self.by_name[match[1]].exec(match[2])
-            else:
-                run(line.replace("tuning/deploy/helm", str(CHART)))
+    def follow(self, start, variables=""):
+        """Runs a block of the documentation. `kubectl exec` needs a real kubelet, so podman replaces it."""
+        ids = " ".join(f"[{name}]={container.id}" for name, container in self.by_name.items())
+        block = documented(start).replace(".locks.", f".{self.namespace}.")
+        block = re.sub(r"kubectl exec (-i )?(\S+) --", rf"{PODMAN} exec \1${{ids[\2]}}", block)
+        run(f"declare -A ids=({ids})\n{variables}\n{block}")
 
 
 def validate():
@@ -240,8 +239,9 @@ def exercise(kubelet, take_lock, backend):
     assert all(kubelet.by_name[name] is not before[name] for name in nodes) and "init" not in run("kubectl get jobs")
     await_health("a rolling upgrade completes")
     tokens.append(take_lock())
-    assert tokens == sorted(set(tokens)), tokens
 
+    run(f"{PODMAN} exec {kubelet.by_name[nodes[0]].id} lockstep snapshot save - > backup")
+    cluster = re.search(r"\b[0-9a-f]{32}\b", run("lockstep snapshot inspect --json backup"))[0]
     run(f"kubectl delete pvc --all --wait=false; kubectl delete pod {' '.join(nodes)}")
     wait("the nodes wait after the loss of all volumes", lambda: all(map(kubelet.is_waiting, nodes)))
     run(f"helm upgrade lockstep {CHART} --reuse-values; helm rollback lockstep 1")
@@ -249,6 +249,11 @@ def exercise(kubelet, take_lock, backend):
     time.sleep(10)
     wait("neither an upgrade nor a rollback creates a new cluster", lambda: all(map(kubelet.is_waiting, nodes)))
     assert "waiting for init" in lockstep("health", 2)
+
+    kubelet.follow("for i in 0 1 2", f"CLUSTER={cluster} CELLS=2 GRACE=0s EPOCH=1")
+    await_health("the backup is restored")
+    tokens.append(take_lock())
+    assert tokens == sorted(set(tokens)), tokens
 
 
 def main(stack):
