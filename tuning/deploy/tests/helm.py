@@ -277,7 +277,7 @@ def main(stack):
         ops = "--tls-ca certs/ca.crt --tls-cert certs/ops.crt --tls-key certs/ops.key"
         run(f"lockstep policy apply policy.toml --endpoints lockstep-0.lockstep.locks.svc.cluster.local:7400 {ops}")
         ops = "--cacert certs/ca.crt --cert certs/ops.crt --key certs/ops.key"
-        exercise(kubelet, lambda: take_lease("https://lockstep-proxy.locks.svc:7410", ops), '"io":"io_uring"')
+        exercise(kubelet, lambda: take_lease("https://lockstep-proxy.locks.svc:7410", ops), '"io":"uring"')
 
 
 if __name__ == "__main__":
