@@ -11,7 +11,7 @@ mod client;
 mod error;
 mod files;
 mod inbound;
-#[cfg(feature = "issue")]
+#[cfg(any(feature = "issue", test))]
 pub mod issue;
 mod roles;
 mod server;

@@ -241,7 +241,7 @@ def exercise(kubelet, take_lock, backend):
     tokens.append(take_lock())
 
     run(f"{PODMAN} exec {kubelet.by_name[nodes[0]].id} lockstep snapshot save - > backup")
-    cluster = re.search(r"\b[0-9a-f]{32}\b", run("lockstep snapshot inspect --json backup"))[0]
+    cluster = re.search(r"cluster (\w+) is already initialized", lockstep("init"))[1]
     run(f"kubectl delete pvc --all --wait=false; kubectl delete pod {' '.join(nodes)}")
     wait("the nodes wait after the loss of all volumes", lambda: all(map(kubelet.is_waiting, nodes)))
     run(f"helm upgrade lockstep {CHART} --reuse-values; helm rollback lockstep 1")
