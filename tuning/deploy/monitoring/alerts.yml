@@ -61,7 +61,7 @@ groups:
           summary: "Prometheus cannot scrape node {{ $labels.instance }}."
           runbook_url: docs/OPERATIONS.md#a-node-is-unreachable-or-rejected
 
-      # A scrape succeeds without the metrics of a shard that does not respond.
+      # A scrape succeeds without the metrics of a shard that does not respond, or of a node that lost its volume.
       - alert: LockstepShardUnresponsive
         expr: |
           count by (cluster, instance) (lockstep_raft_has_leader)
@@ -70,7 +70,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "A shard on {{ $labels.instance }} does not respond. If /livez keeps failing, restart the node."
+          summary: "A shard on {{ $labels.instance }} does not respond, or the node has no data. /readyz says which."
           runbook_url: docs/OPERATIONS.md#http-endpoints
 
       - alert: LockstepMemberUnreachable
