@@ -1,6 +1,6 @@
 //! Runs workloads through `lockstep proxy`, over gRPC.
 //!
-//! A [`Caller`] replaces the client core, so the workloads, safety checks and reports are the same as for the
+//! A `Caller` replaces the client core, so the workloads, safety checks and reports are the same as for the
 //! native protocol.
 
 mod caller;

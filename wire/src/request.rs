@@ -24,6 +24,7 @@ macro_rules! kinds {
         /// miss a new kind.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[repr(u16)]
+        #[allow(rustdoc::redundant_explicit_links, reason = "`kind` shares the comments, and needs the paths")]
         pub enum Kind {
             $($(#[$doc])* $kind = $code,)+
         }

@@ -4,7 +4,7 @@
 //!
 //! - No replica is serving.
 //! - The latest leader is paused, stopping or transferring leadership.
-//! - Its oldest entry or ReadIndex round is pending, and that wait reaches [`STUCK_MIN`] or outlasts its
+//! - Its oldest entry or ReadIndex round is pending, and that wait reaches `STUCK_MIN` or outlasts its
 //!   leadership.
 //!
 //! A partitioned leader with nothing pending still counts as a leader. A *leader change* occurs when a
