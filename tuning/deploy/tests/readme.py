@@ -75,8 +75,9 @@ def main(stack):
     expect("dev.log", 0, "^dashboard: http://")
     run_terminal(stack)
     run_python()
-    assert f"`cargo run -p lockstep-client --example {Path(WORKER).name}`" in README
-    assert "job 3" in subprocess.run([WORKER], stdout=subprocess.PIPE, text=True, check=True, timeout=60).stdout
+    [variables] = re.findall(rf"`(.*)cargo run -p lockstep-client --example {Path(WORKER).name}`", README)
+    command = ["env", *variables.split(), WORKER]
+    assert "job 3" in subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=60).stdout
     print("ok: the terminal sessions, the Python code and the Rust example")
 
 
