@@ -314,6 +314,11 @@ impl Cell {
         }
     }
 
+    /// The number of connections that have the proxy role.
+    pub fn proxy_connections(&self) -> usize {
+        self.callers.values().filter(|caller| matches!(caller.credential, Credential::Proxy(_))).count()
+    }
+
     pub(super) fn source(&self, connection: ConnectionId) -> Source {
         self.sources.get(&connection).copied().unwrap_or_default()
     }
