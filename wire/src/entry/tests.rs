@@ -221,6 +221,7 @@ fn level_2_encoding_is_stable() {
     let acquire_id = RequestId(5);
     let session = SessionId(42);
     let release = Lease { name: "/ls/demo/ab", key: LeaseKey(&[b'k'; 16]), action: LeaseAction::Release };
+    let hold = HoldId { name: "/ls/demo/ab", session, acquire_id };
     let golden = [
         (Command::Noop, "02000000".to_owned()),
         (
@@ -284,6 +285,13 @@ fn level_2_encoding_is_stable() {
             "020061002a00000000000000050000000000000002".to_owned(),
         ),
         (Command::Reap, "02002200".to_owned()),
+        (
+            Command::Lease(Lease { action: LeaseAction::Renew { ttl_ms: 1_000 }, ..release }.hashed()),
+            "02001700".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c" + "e8030000",
+        ),
+        (Command::RequestRelease(hold), "02001900".to_owned() + &name + "2a000000000000000500000000000000"),
+        (Command::ClearDelay(hold), "02002300".to_owned() + &name + "2a000000000000000500000000000000"),
+        (Command::DenyWait { session, acquire_id }, "020051002a000000000000000500000000000000".to_owned()),
         (
             Command::SessionsSilent { silences: Rows::Slice(&[Silence { session, ms: 1_000 }]) },
             "0200250001002a00000000000000e8030000".to_owned(),

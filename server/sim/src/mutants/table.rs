@@ -168,8 +168,10 @@ pub const TABLE: &[Case] = &[
         60,
     )
     .with_first_seed(2),
-    without_model(Mutant::RaiseIgnoresMembers, level::RAISED, Trial::Plan(plans::upgrades), 60),
-    without_model(Mutant::FollowerIgnoresLevel, level::STORED, Trial::Plan(plans::upgrades), 60),
+    without_model(Mutant::RaiseIgnoresMembers, level::RAISED, Trial::Plan(plans::upgrades), 60)
+        .with_first_seed(7),
+    without_model(Mutant::FollowerIgnoresLevel, level::STORED, Trial::Plan(plans::upgrades), 120)
+        .with_first_seed(19),
     without_model(Mutant::LeaderWritesOwnLevel, level::ACTIVE, Trial::Plan(plans::upgrades), 60),
     without_model(Mutant::StartIgnoresLevel, level::STORED, Trial::Plan(plans::upgrades), 60),
     without_model(Mutant::MoveIgnoresLevel, ownership::STEPS, Trial::Plan(plans::upgrades), 60),
