@@ -246,7 +246,8 @@ fn oversized_handshake_is_rejected() {
 }
 
 #[test]
-fn generated_keys_use_p256() {
+fn handshakes_avoid_p384_by_default() {
+    assert_eq!(crate::verifier::PROVIDER.kx_groups[0].name(), rustls::NamedGroup::X25519);
     let ca = Ca::new("prod");
     for path in [ca.path("ca.key"), ca.issue(Node, "n1").key] {
         let key = rcgen::KeyPair::from_pem(&fs::read_to_string(path).unwrap()).unwrap();

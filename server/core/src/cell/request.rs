@@ -332,14 +332,16 @@ impl Cell {
         // Followers can commit without the leader, so its own WAL may be the slowest stage.
         let finished = self.table.applied().min(self.raft.durable());
         self.leader_state.shares.release(finished);
-        let exempt = self.leader_state.shares.exempt_entries(call.connection);
+        let (shares, source) = (&self.leader_state.shares, || self.source(call.connection));
+        let exempt = shares.exempt_entries(call.connection).filter(|_| !shares.is_source_full(source));
         let is_busy = exempt.is_none_or(|exempt| match admission {
             Admission::Release => self.new_backlog() >= exempt + BACKLOG_MAX * 2,
             Admission::Acquire => self.backlog() >= exempt + BACKLOG_MAX,
             // Opening sessions faster than they can expire would delay every expiry.
             Admission::Open => {
                 self.backlog() >= exempt + BACKLOG_MAX / 2
-                    || (self.leader_state.shares.is_used_by(call.connection) && self.leases.is_behind())
+                    || ((shares.is_used_by(call.connection) || shares.is_source_busy(source))
+                        && self.leases.is_behind())
             }
         });
         if is_busy {
@@ -353,7 +355,8 @@ impl Cell {
         };
         self.leader_state.meters.on_proposed(index, charge);
         if index.0 - finished.0 >= TRACKED_BACKLOG_MIN {
-            self.leader_state.shares.on_proposed(index, call.connection, bytes);
+            let source = self.source(call.connection);
+            self.leader_state.shares.on_proposed(index, source, call.connection, bytes);
         }
         Some(index)
     }

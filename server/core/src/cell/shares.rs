@@ -2,12 +2,15 @@
 //!
 //! Each connection has a small guaranteed share. Entries beyond it come from a common pool, and do not count
 //! against other connections, so a flood is rejected before it delays or displaces ordinary requests.
+//!
+//! Entries commit in order, so the backlog delays every write. While sources compete, each has a limit too.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::LogIndex;
 
 use crate::effect::ConnectionId;
+use crate::round_robin::Source;
 
 /// Backlog, in entries, below which proposals are not tracked. This keeps the accounting off the hot path.
 pub(super) const TRACKED_BACKLOG_MIN: u64 = 256;
@@ -22,10 +25,16 @@ const POOL_BYTES: usize = 2 * 1024 * 1024;
 const POOL_ENTRIES: u64 = 8_192;
 /// Total at which a share shrinks to one entry.
 const TOTAL_BYTES_MAX: usize = 3 * 1024 * 1024;
+/// The limit of one source while sources compete. An entry counts as at least [`SOURCE_ENTRY_BYTES_MIN`].
+const SOURCE_BYTES_MAX: usize = 2_048 * SOURCE_ENTRY_BYTES_MIN;
+const SOURCE_ENTRY_BYTES_MIN: usize = 256;
+/// Sources compete for this many tracked entries after two of them have proposed.
+const COMPETITION_ENTRIES: u32 = 262_144;
 
 #[derive(Debug)]
 struct Proposal {
     index: LogIndex,
+    source: Source,
     connection: ConnectionId,
     bytes: usize,
     is_pooled: bool,
@@ -39,6 +48,10 @@ pub(super) struct Shares {
     total_bytes: usize,
     pooled_bytes: usize,
     pooled_entries: u64,
+    bytes_by_source: BTreeMap<Source, usize>,
+    last_source: Option<Source>,
+    /// Counts down from [`COMPETITION_ENTRIES`].
+    competition_left: u32,
 }
 
 impl Shares {
@@ -64,7 +77,36 @@ impl Shares {
         self.bytes_by_connection.contains_key(&connection)
     }
 
-    pub(super) fn on_proposed(&mut self, index: LogIndex, connection: ConnectionId, bytes: usize) {
+    /// What a source has in the backlog, or 0 unless sources compete.
+    fn competing_bytes(&self, source: impl FnOnce() -> Source) -> usize {
+        match self.competition_left > 0 && !self.proposals.is_empty() {
+            true => self.bytes_by_source.get(&source()).copied().unwrap_or(0),
+            false => 0,
+        }
+    }
+
+    /// Whether a source must back off in favour of others.
+    pub(super) fn is_source_full(&self, source: impl FnOnce() -> Source) -> bool {
+        self.competing_bytes(source) >= SOURCE_BYTES_MAX
+    }
+
+    /// Whether a source competes with others and has more than one connection's share.
+    pub(super) fn is_source_busy(&self, source: impl FnOnce() -> Source) -> bool {
+        self.competing_bytes(source) >= SHARE_BYTES
+    }
+
+    pub(super) fn on_proposed(
+        &mut self,
+        index: LogIndex,
+        source: Source,
+        connection: ConnectionId,
+        bytes: usize,
+    ) {
+        self.competition_left = match self.last_source.replace(source) {
+            Some(last) if last != source => COMPETITION_ENTRIES,
+            _ => self.competition_left.saturating_sub(1),
+        };
+        *self.bytes_by_source.entry(source).or_default() += bytes.max(SOURCE_ENTRY_BYTES_MIN);
         let used = self.bytes_by_connection.entry(connection).or_default();
         let before = std::mem::replace(used, *used + bytes);
         let is_pooled = !self.is_within_share(before);
@@ -73,25 +115,30 @@ impl Shares {
             self.pooled_bytes += bytes;
             self.pooled_entries += 1;
         }
-        self.proposals.push_back(Proposal { index, connection, bytes, is_pooled });
+        self.proposals.push_back(Proposal { index, source, connection, bytes, is_pooled });
     }
 
     /// Frees the shares of the entries up to and including `through`.
     pub(super) fn release(&mut self, through: LogIndex) {
-        while let Some(&Proposal { index, connection, bytes, is_pooled }) = self.proposals.front()
+        while let Some(&Proposal { index, source, connection, bytes, is_pooled }) = self.proposals.front()
             && index <= through
         {
             self.proposals.pop_front();
-            let used = self.bytes_by_connection.get_mut(&connection).expect("the proposal was charged");
-            *used -= bytes;
-            if *used == 0 {
-                self.bytes_by_connection.remove(&connection);
-            }
+            refund(&mut self.bytes_by_connection, connection, bytes);
+            refund(&mut self.bytes_by_source, source, bytes.max(SOURCE_ENTRY_BYTES_MIN));
             self.total_bytes -= bytes;
             if is_pooled {
                 self.pooled_bytes -= bytes;
                 self.pooled_entries -= 1;
             }
         }
+    }
+}
+
+fn refund<K: Ord>(charges: &mut BTreeMap<K, usize>, key: K, bytes: usize) {
+    let used = charges.get_mut(&key).expect("the proposal was charged");
+    *used -= bytes;
+    if *used == 0 {
+        charges.remove(&key);
     }
 }

@@ -178,7 +178,7 @@ impl Cell {
         let (bytes_max, owner) =
             (self.watch_memory().bytes_max, (call.subject, self.source(call.connection)));
         let Watches { registry, history, .. } = &mut self.watches;
-        match registry.rejection(key, watch, bytes_max) {
+        match registry.rejection(key, call.subject, watch, bytes_max) {
             Some(rejection) => self.reply(call, &Reply::Rejected(rejection), fx),
             None => registry.insert(key, owner, watch, self.table.revision(), history.end(), now),
         }

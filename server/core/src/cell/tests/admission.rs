@@ -121,6 +121,28 @@ fn write_flood_from_many_connections_spares_a_new_client() {
 }
 
 #[test]
+fn competing_source_gets_a_bounded_backlog_whatever_its_connection_count() {
+    let mut harness = Harness::serving(1);
+    let other = harness.connect_from(1, "10.0.0.2:1");
+    let revoke = || Request::Revoke { name: NAME, session: SessionId(1), acquire_id: RequestId(9) };
+    harness.hold_disk(1);
+    for index in 0..4_000 {
+        let flooder = harness.connect_from(1, "10.0.0.1:1");
+        harness.send(flooder, revoke());
+        if index % 400 == 399 {
+            harness.send(other, revoke());
+        }
+    }
+    harness.settle();
+    assert!((2_048..2_400).contains(&harness.cell(1).backlog()));
+    harness.release_disk(1);
+    harness.advance(100);
+    assert_eq!(harness.take_replies(other), ["STALE_TOKEN"; 10]);
+    let flooder = harness.connect_from(1, "10.0.0.1:1");
+    assert_eq!(harness.call(flooder, revoke()), ["STALE_TOKEN"]);
+}
+
+#[test]
 fn keep_alives_bypass_a_blocked_attach() {
     let mut harness = Harness::serving(3);
     let leader = harness.leader();

@@ -12,6 +12,7 @@ use lockstep_wire::limit::{PEER_FRAME_BYTES_MAX, REPLY_FRAME_BYTES_MAX};
 use lockstep_wire::peer::{Heartbeat, PeerMessage};
 use lockstep_wire::reply::{Event, Reply};
 use lockstep_wire::request::{Request, kind};
+use lockstep_wire::transport::Transport;
 use lockstep_wire::{
     BootstrapId, CellId, Correlation, DecodeError, Epoch, Incarnation, Levels, LogIndex, NodeId, SessionId,
     SnapshotId, Status,
@@ -412,6 +413,18 @@ impl Harness {
         self.connections_made += 1;
         let connection = ConnectionId(self.connections_made);
         self.connections.insert(connection, NodeId(node));
+        connection
+    }
+
+    /// Connects an anonymous client from `address`.
+    pub(super) fn connect_from(&mut self, node: u16, address: &str) -> ConnectionId {
+        self.connect_with(node, &Transport { remote: Some(address.parse().unwrap()), ..Transport::default() })
+    }
+
+    pub(super) fn connect_with(&mut self, node: u16, transport: &Transport) -> ConnectionId {
+        let connection = self.connect(node);
+        let caller = self.cell(node).authenticate(transport, b"").unwrap();
+        self.step(node, Input::Connected { connection, caller: &caller });
         connection
     }
 

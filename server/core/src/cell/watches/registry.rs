@@ -8,6 +8,7 @@ use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
 use lockstep_wire::limit::{NAME_BYTES_MAX, WATCHES_PER_CONNECTION_MAX};
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::Rejection;
 use lockstep_wire::watch::Watch;
 use lockstep_wire::{Correlation, Revision, Status};
@@ -23,7 +24,8 @@ use crate::time::{Span, Time};
 /// Memory of a watcher with its own topic, excluding names. B-tree nodes are assumed to be half full.
 const WATCHER_BYTES: usize =
     2 * (size_of::<(Key, Watcher)>() + size_of::<(Arc<str>, Topic)>() + size_of::<(Ticket, Key)>()) + 96;
-/// The last quarter of the memory budget is for connections that use at most `free / RESERVE_SHARES`.
+/// The last quarter of the memory budget is for connections that use at most `free / RESERVE_SHARES`, of
+/// principals that use at most `free`.
 const RESERVE_SHARES: usize = 64;
 /// Suggested delay before retrying a watch that exceeded the memory budget.
 const RETRY_AFTER_MS: u32 = 1_000;
@@ -122,6 +124,7 @@ impl Registry {
     pub(super) fn rejection(
         &self,
         key: Key,
+        owner: Subject,
         watch: &Watch<'_>,
         bytes_max: usize,
     ) -> Option<Rejection<'static>> {
@@ -134,7 +137,12 @@ impl Registry {
             return Some(Rejection::new(Status::Limit, "watches per connection"));
         }
         let free = bytes_max.checked_sub(self.bytes + watcher_bytes(watch.path, watch.is_prefix));
-        let fits = free.is_some_and(|free| free >= bytes_max / 4 || bytes <= free / RESERVE_SHARES);
+        let owned = match owner.id {
+            PrincipalId::ANONYMOUS => 0,
+            id => self.owners.get(id.0) as usize * WATCHER_BYTES,
+        };
+        let fits = free
+            .is_some_and(|free| free >= bytes_max / 4 || (bytes <= free / RESERVE_SHARES && owned <= free));
         let detail = "this node's memory for watches is full; use fewer watches or another member";
         (!fits).then(|| Rejection {
             retry_after_ms: RETRY_AFTER_MS,

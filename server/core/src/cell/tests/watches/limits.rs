@@ -1,5 +1,7 @@
 //! Bounds on the work and memory of watches.
 
+use lockstep_wire::transport::{CertificateIdentity, CertificateRole, Transport};
+
 use super::*;
 
 fn rows(replies: &[String]) -> usize {
@@ -88,6 +90,20 @@ fn memory_budget_keeps_a_reserve_for_ordinary_connections() {
     all.iter().for_each(|(connection, _)| harness.disconnect(*connection));
     harness.advance(20);
     assert_eq!(register(&mut harness, 2_000).1, all[0].1, "all memory is released");
+}
+
+#[test]
+fn memory_budget_keeps_a_reserve_for_other_principals() {
+    let mut harness =
+        limited(Limits::default(), WatchLimits { node_bytes_max: 1 << 20, ..Default::default() });
+    let mut is_accepted = |name: &str| {
+        let certificate = Some(CertificateIdentity { role: CertificateRole::Client, name: name.to_owned() });
+        let connection =
+            harness.connect_with(1, &Transport { is_encrypted: true, remote: None, certificate });
+        !harness.call(connection, watch_prefix("/ls/a")).iter().any(|reply| reply.starts_with("OVERLOADED"))
+    };
+    assert!((0..1_500).any(|_| !is_accepted("greedy")));
+    assert!((0..100).all(|_| is_accepted("other")));
 }
 
 #[test]
