@@ -246,7 +246,9 @@ impl Cell {
         for _ in 0..CHECKS_PER_ITERATION.div_ceil(EXPIRE_PER_ENTRY) {
             self.expire(now, fx);
         }
-        self.log_silence(now, fx);
+        for _ in 0..CHECKS_PER_ITERATION.div_ceil(SESSIONS_PER_BATCH_MAX) {
+            self.log_silence(now, fx);
+        }
     }
 
     fn expire(&mut self, now: Time, fx: &mut Effects) {

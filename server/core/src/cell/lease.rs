@@ -26,7 +26,12 @@ const RECHECK_DELAY: Span = Span::from_ms(100);
 /// Timer wheel resolution. A deadline is detected at most this late.
 const BUCKET: Span = Span::from_ms(16);
 /// Maximum number of slots checked per iteration. After a failover, all sessions may share one bucket.
-pub(super) const CHECKS_PER_ITERATION: usize = 1_024;
+///
+/// Each batch waits for a drain and a commit, which take 100 ms under a flood. It must be large enough to expire
+/// sessions as fast as clients can open them.
+pub(super) const CHECKS_PER_ITERATION: usize = 16_384;
+/// Number of long-overdue timers at which expiry counts as behind.
+const OVERDUE_MAX: usize = 1_024;
 /// Bucket sentinel: the slot is in the `due` queue.
 const DUE: u64 = u64::MAX;
 /// Bucket sentinel: the slot is in the `silent` queue.
@@ -406,11 +411,11 @@ impl Leases {
         })
     }
 
-    /// Whether more timers are long overdue than one iteration can check.
+    /// Whether more than [`OVERDUE_MAX`] timers are long overdue or wait for a drain.
     pub(crate) fn is_behind(&self) -> bool {
         let overdue = self.wheel.range(..self.lease_now().0.saturating_sub(RECHECK_DELAY.0) / BUCKET.0);
-        let mut slots = overdue.flat_map(|(_, slots)| slots);
-        slots.nth(CHECKS_PER_ITERATION).is_some()
+        overdue.flat_map(|(_, slots)| slots).nth(OVERDUE_MAX).is_some()
+            || self.due.len() + self.silent.len() > OVERDUE_MAX
     }
 
     /// Whether any due or silent sessions await processing.
