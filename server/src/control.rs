@@ -243,12 +243,25 @@ async fn serve_connection(mut stream: TcpStream, remote: SocketAddr, routes: Rou
                 let transport = Transport { is_encrypted: true, remote: Some(remote), certificate };
                 return serve_request(stream, routes, transport).await;
             }
-            Err((error, stream)) => (lockstep_tls::describe_io(&error), stream),
+            Err((error, stream)) => (describe_handshake_error(&error), stream),
         }
     };
     if let Some(reason) = reason {
         ingress.reporter().tls_failed("http", remote, &reason);
         linger(&mut stream).await;
+    }
+}
+
+/// Browsers report any distrust with the alert that our own clients use for a wrong role or cluster.
+fn describe_handshake_error(error: &std::io::Error) -> Option<String> {
+    use rustls::{AlertDescription, Error};
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::AlertReceived(AlertDescription::CertificateUnknown)) => Some(
+            "the client rejected this node's certificate; in a browser, import the CA and use a host name that \
+             the certificate covers"
+                .to_owned(),
+        ),
+        _ => lockstep_tls::describe_io(error),
     }
 }
 

@@ -25,6 +25,8 @@ pub const DEFAULT_SHARDS: u16 = 1;
 pub const DEFAULT_SEGMENT_BYTES: u64 = 64 * MIB;
 /// The file in which an unattended node records that it joined an existing cluster.
 pub const JOIN_FILE: &str = "join.toml";
+/// An empty file that lets an unattended node start. A directory that was formatted by hand lacks it.
+pub const UNATTENDED_FILE: &str = "unattended";
 
 const MIB: u64 = 1 << 20;
 
@@ -62,14 +64,14 @@ pub fn random_cluster() -> Result<ClusterId, NodeError> {
 /// Fails if the options are invalid, the directory is already formatted or contains other files, or a
 /// system call fails.
 pub fn format(path: &Path, format: &FormatOptions) -> Result<Option<String>, NodeError> {
-    format_with(path, format, None)
+    format_with(path, format, &[])
 }
 
-/// Like [`format`], and first stores the text of [`JOIN_FILE`], if any.
+/// Like [`format`], and first stores an unattended node's files, given as names and texts.
 pub(crate) fn format_with(
     path: &Path,
     format: &FormatOptions,
-    join: Option<&str>,
+    files: &[(&str, &str)],
 ) -> Result<Option<String>, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: path.to_owned(), reason };
     let mut incarnation = [0; 16];
@@ -93,9 +95,12 @@ pub(crate) fn format_with(
     }
     // If the directory is in use or formatted, the next step reports that.
     if directory.lock().is_ok() && crate::unattended::is_empty(path)? {
-        store_join_file(path, join)
-            .map_err(|error| data_error(format!("cannot write {JOIN_FILE}: {error}")))?;
-    } else if join.is_some() {
+        for name in [JOIN_FILE, UNATTENDED_FILE] {
+            let text = files.iter().find(|(other, _)| *other == name).map(|(_, text)| *text);
+            store_file(&path.join(name), text)
+                .map_err(|error| data_error(format!("cannot write {name}: {error}")))?;
+        }
+    } else if !files.is_empty() {
         return Err(data_error("directory is in use or no longer empty".to_owned()));
     }
     lockstep_wal::format(&mut directory, &superblock).map_err(|error| {
@@ -111,8 +116,7 @@ pub(crate) fn format_with(
 }
 
 /// Writes the file, or removes one that an interrupted format left. Formatting then syncs the directory.
-fn store_join_file(path: &Path, text: Option<&str>) -> io::Result<()> {
-    let path = path.join(JOIN_FILE);
+fn store_file(path: &Path, text: Option<&str>) -> io::Result<()> {
     match text {
         Some(text) => {
             File::create(path).and_then(|mut file| file.write_all(text.as_bytes()).and(file.sync_all()))
@@ -172,7 +176,7 @@ fn foreign_file(path: &Path) -> io::Result<Option<String>> {
     };
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if name != "lost+found" && name != JOIN_FILE && FileName::parse(&name).is_none() {
+        if !["lost+found", JOIN_FILE, UNATTENDED_FILE].contains(&&*name) && FileName::parse(&name).is_none() {
             return Ok(Some(name));
         }
     }

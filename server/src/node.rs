@@ -469,6 +469,11 @@ impl LockedDirectory {
         self.superblock.shards
     }
 
+    /// Returns a cell that has neither run in this directory nor been restored to it. Reads the whole WAL.
+    pub(crate) fn unused_cell(&mut self) -> Result<Option<lockstep_wire::CellId>, RecoveryError> {
+        crate::restore::unused_cell(&mut self.directory, &self.superblock)
+    }
+
     /// Opens and locks the data directory of `node`.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 //!
 //! A directory that contains any other cell data is left untouched. An interrupted restore can be repeated.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use lockstep_core::hello::shard_of;
@@ -9,7 +10,9 @@ use lockstep_core::table::{Limits, Table, TableLoader};
 use lockstep_ring::storage::DataDirectory;
 use lockstep_shard::UnsupportedLevel;
 use lockstep_wal::disk::{DiskError, ShardId};
-use lockstep_wal::{Failure, Log, RecordKind, Superblock, inspect, load_snapshot, lock_directory};
+use lockstep_wal::{
+    Failure, Log, RecordKind, RecoveryError, Superblock, inspect, load_snapshot, lock_directory,
+};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, NodeId, SnapshotId};
 
@@ -109,6 +112,23 @@ pub fn restore(data: &Path, states: &mut [InitialState]) -> Result<RestoreOutcom
         })?;
     }
     Ok(RestoreOutcome { node: superblock.node, was_already_restored })
+}
+
+/// Returns the first cell that has no data in the directory.
+pub(crate) fn unused_cell(
+    directory: &mut DataDirectory,
+    superblock: &Superblock,
+) -> Result<Option<CellId>, RecoveryError> {
+    let mut unused: BTreeSet<CellId> = (0..superblock.cells).map(CellId).collect();
+    for shard in (0..superblock.shards).map(ShardId) {
+        inspect(directory, superblock, shard, &mut |_, record| {
+            // An interrupted restore may leave only this record.
+            if !matches!(record.kind, RecordKind::Truncate) {
+                unused.remove(&record.cell);
+            }
+        })?;
+    }
+    Ok(unused.pop_first())
 }
 
 const ALREADY_USED: &str =

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use lockstep_core::hello::Port;
 use lockstep_ring::storage::DataDirectory;
 use lockstep_tls::ServerTls;
+use lockstep_wal::RecoveryError;
 use lockstep_wal::disk::{FileName, StorageRead as _};
 use lockstep_wire::provision::WAITING;
 use lockstep_wire::{ClusterId, NodeId};
@@ -26,7 +27,8 @@ use crate::config::{NodeTable, ServeConfig, check_nodes};
 use crate::control;
 use crate::descriptors::Descriptors;
 use crate::format::{
-    DEFAULT_SEGMENT_BYTES, FormatOptions, JOIN_FILE, check_foreign_files, choose_segment_bytes,
+    DEFAULT_SEGMENT_BYTES, FormatOptions, JOIN_FILE, UNATTENDED_FILE, check_foreign_files,
+    choose_segment_bytes,
 };
 use crate::node::{LockedDirectory, NodeAddress, NodeError, Ports, raise_open_files, random};
 use crate::tls::Tls;
@@ -88,7 +90,8 @@ pub fn is_empty(data: &Path) -> Result<bool, NodeError> {
 ///
 /// # Errors
 ///
-/// Fails like [`LockedDirectory::open`], or if the directory belongs to a node with another name.
+/// Fails like [`LockedDirectory::open`], or if an unattended node's directory belongs to another name, or was
+/// formatted by hand and not restored.
 pub fn open(settings: &mut ServeConfig) -> Result<LockedDirectory, NodeError> {
     let config = &mut settings.node;
     if let Some(Unattended { name, own, .. }) = &settings.unattended {
@@ -123,7 +126,35 @@ pub fn open(settings: &mut ServeConfig) -> Result<LockedDirectory, NodeError> {
             Err(_) => {}
         }
     }
-    LockedDirectory::open(&config.data, config.node)
+    let mut directory = LockedDirectory::open(&config.data, config.node)?;
+    if settings.unattended.is_some() {
+        check_origin(&config.data, &mut directory)?;
+    }
+    Ok(directory)
+}
+
+/// Rejects a directory that would bootstrap a cell without `lockstep init`, with tokens that start from zero.
+fn check_origin(data: &Path, directory: &mut LockedDirectory) -> Result<(), NodeError> {
+    let marker = data.join(UNATTENDED_FILE);
+    if marker.exists() {
+        return Ok(());
+    }
+    let reason = match directory.unused_cell() {
+        Ok(None) => {
+            // This only saves the next start from reading the WAL twice.
+            let _ = std::fs::File::create(marker);
+            return Ok(());
+        }
+        Ok(Some(cell)) => format!(
+            "the directory was formatted by hand, and cell {cell} was not restored, so its fencing tokens would \
+             start from zero; run `lockstep restore`, or empty the directory"
+        ),
+        Err(error @ RecoveryError::Disk { .. }) => {
+            return Err(NodeError::Data { path: data.to_owned(), reason: error.to_string() });
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(NodeError::Unusable { path: data.to_owned(), reason })
 }
 
 /// Serves the ports of an empty node until it is assigned its ids, and formats the directory.
@@ -184,8 +215,10 @@ fn format(data: &Path, settings: Unattended, order: Order) -> Result<(), NodeErr
     let file = (!contacts.is_empty()).then_some(JoinFile { name, node: node.0, nodes: contacts });
     let text = file.map(|file| toml::to_string(&file).expect("the file has only strings and numbers"));
     let options = FormatOptions { cluster, node, shards, cells, segment_bytes };
+    let mut files = vec![(UNATTENDED_FILE, "")];
+    files.extend(text.as_deref().map(|text| (JOIN_FILE, text)));
     // Opening the directory repeats any warning.
-    crate::format::format_with(data, &options, text.as_deref())?;
+    crate::format::format_with(data, &options, &files)?;
     tracing::info!(%node, %cluster, "formatted the data directory");
     Ok(())
 }

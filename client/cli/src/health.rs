@@ -294,7 +294,14 @@ impl CellFindings {
         let newest =
             replies.max_by_key(|status| (status::has_seen_bootstrap(status), status.term, status.committed));
         for member in newest.iter().flat_map(|status| &status.members) {
-            if !member.address.is_empty() && reply_from(members, member.node).is_none() {
+            if members.get(&member.address).is_some_and(is_empty_node) {
+                let text = format!(
+                    "node {} has an empty data directory; if a majority has lost its data, follow \"Recover \
+                     from quorum loss\" in the operations guide",
+                    member.node
+                );
+                self.degraded("member state lost", Some(member.node), text);
+            } else if !member.address.is_empty() && reply_from(members, member.node).is_none() {
                 let text = format!("node {} is not responding at {}", member.node, member.address);
                 self.degraded("member unreachable", Some(member.node), text);
             }

@@ -74,7 +74,7 @@ pub(super) async fn run(InitArgs { mut cluster }: InitArgs) -> Result<u8, Error>
             (InitStep::Done(id), ..) => {
                 print(&format!("cluster {id} is already initialized; nothing to do"));
                 for address in empty().map(|index| &addresses[index]) {
-                    print_stderr(&format!("{address} has no data; its log names the command that adds it"));
+                    print_stderr(&format!("{address} has no data; its log says how to proceed"));
                 }
                 return Ok(0);
             }

@@ -419,6 +419,8 @@ async fn apply_to_cell(
     let deadline = Instant::now() + args.cluster.timeout;
     let mut conflict_deadline = wait_deadline.max(Instant::now() + status::SETTLE_TIME);
     let (mut unknown, mut is_retry_reported) = (None, false);
+    // A leader needs a moment to reach a node that was just added.
+    let quiet_until = Instant::now() + 2 * status::SETTLE_TIME;
     loop {
         let (deadline, error) = match try_once(args, cell, step_down, request).await {
             Ok(Attempt::Done) => return Ok(()),
@@ -430,7 +432,10 @@ async fn apply_to_cell(
             }
             Err(error @ Error::Rejected { status: Status::Conflict, .. }) => {
                 let left = conflict_deadline.saturating_duration_since(Instant::now());
-                if left > status::SETTLE_TIME && !std::mem::replace(&mut is_retry_reported, true) {
+                if Instant::now() >= quiet_until
+                    && left > status::SETTLE_TIME
+                    && !std::mem::replace(&mut is_retry_reported, true)
+                {
                     print_stderr(&format!("{error}; retrying for {} s", left.as_secs()));
                 }
                 (conflict_deadline, error)

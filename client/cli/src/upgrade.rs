@@ -51,7 +51,7 @@ pub(super) async fn run(mut args: UpgradeArgs) -> Result<u8, Error> {
         for (cell, level) in survey.cells.iter_mut().filter(|(_, level)| **level < target) {
             if let Err(error) = client.raise_level(*cell, target).await {
                 print_stderr(&error.to_string());
-                if exit_code(&error) != exit::DENIED {
+                if !raised.is_empty() || !matches!(error, Error::Rejected { .. } | Error::Invalid { .. }) {
                     print_stderr(
                         "some cells may have been raised; do not roll back, and run the command again",
                     );

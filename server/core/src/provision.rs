@@ -9,8 +9,9 @@
 
 use std::collections::BTreeSet;
 
+use lockstep_wire::policy::Delegation;
 use lockstep_wire::provision::{Assignment, EmptyNode};
-use lockstep_wire::transport::{CertificateRole, Transport};
+use lockstep_wire::transport::{CertificateIdentity, CertificateRole, Transport};
 use lockstep_wire::{ClusterId, NodeId, Status};
 
 use crate::NodeAdmin;
@@ -21,7 +22,7 @@ pub type Rejection = (Status, &'static str);
 /// Checks that a caller may provision an empty node.
 ///
 /// The node cannot know whether its cluster has a policy. It is therefore open only if it has neither TLS nor
-/// `admins`.
+/// `admins`. A node that delegates has only the permissions of the caller that it names.
 ///
 /// # Errors
 ///
@@ -29,6 +30,12 @@ pub type Rejection = (Status, &'static str);
 pub fn authorize(admins: &[NodeAdmin], transport: &Transport, token: &[u8]) -> Result<(), Rejection> {
     let is_open = admins.is_empty() && !transport.is_encrypted;
     let is_node = transport.certificate.as_ref().is_some_and(|it| it.role == CertificateRole::Node);
+    if is_node && let Some(Delegation { certificate, token }) = Delegation::decode(token) {
+        let client =
+            |name: &str| CertificateIdentity { role: CertificateRole::Client, name: name.to_owned() };
+        let delegated = Transport { certificate: certificate.map(client), ..transport.clone() };
+        return authorize(admins, &delegated, token.as_bytes());
+    }
     if is_open || is_node || admins.iter().any(|admin| admin.is_caller(transport, token)) {
         return Ok(());
     }
@@ -110,7 +117,6 @@ mod tests {
     use lockstep_wire::Rows;
     use lockstep_wire::policy::TokenHash;
     use lockstep_wire::provision::Contact;
-    use lockstep_wire::transport::CertificateIdentity;
 
     use super::MemberState::{Bootstrapped, Empty, Formatted, Unknown};
     use super::*;
@@ -167,6 +173,10 @@ mod tests {
             (&[][..], local.clone(), "", true),
             (&[], tls(CertificateRole::Client, "ops"), "", false),
             (&[], tls(CertificateRole::Node, "db1"), "", true),
+            (&admins, tls(CertificateRole::Node, "db1"), "for shop ", false),
+            (&admins, tls(CertificateRole::Node, "db1"), "for  ", false),
+            (&admins, tls(CertificateRole::Node, "db1"), "for ops ", true),
+            (&admins, tls(CertificateRole::Client, "shop"), "for ops ", false),
             (&admins, tls(CertificateRole::Client, "ops"), "", true),
             (&admins, tls(CertificateRole::Client, "shop"), "", false),
             (&admins, tls(CertificateRole::Client, "shop"), "secret", true),

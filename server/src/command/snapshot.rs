@@ -20,7 +20,7 @@ use lockstep_cli::{exit, pluralize, print, print_stderr};
 use lockstep_core::table::Table;
 use lockstep_wal::disk::{FileName, StorageRead};
 use lockstep_wal::{SnapshotFileError, SnapshotInspection};
-use lockstep_wire::{CellId, LogIndex};
+use lockstep_wire::{CellId, ClusterId, LogIndex};
 use serde_json::{Value, json};
 
 use self::loading::LoadError;
@@ -37,7 +37,7 @@ pub(crate) struct SnapshotArgs {
 
 #[derive(Debug, Subcommand)]
 enum SnapshotCommand {
-    /// Show the cell, index, term, size and contents of each snapshot.
+    /// Show a backup's cluster id, and the cell, index, term, size and contents of each snapshot.
     Inspect(Selection),
     /// Verify snapshot integrity.
     Verify(Selection),
@@ -68,6 +68,23 @@ pub(super) fn run(args: &SnapshotArgs) -> u8 {
         SnapshotCommand::Verify(selection) => run_verify(selection),
         SnapshotCommand::Save(args) => save::run(args),
         SnapshotCommand::List(args) => list::run(args),
+    }
+}
+
+/// The cluster that a backup is from. Restoring it needs a directory formatted with these values.
+#[derive(Clone, Copy, Debug)]
+struct Origin {
+    cluster: ClusterId,
+    cells: u16,
+}
+
+impl Origin {
+    fn describe(self) -> String {
+        format!("cluster {}, {}", self.cluster, pluralize(self.cells, "cell"))
+    }
+
+    fn json(self) -> Value {
+        json!({ "cluster": self.cluster.to_string(), "cells": self.cells })
     }
 }
 
@@ -246,10 +263,19 @@ fn run_inspect(selection: &Selection) -> u8 {
         print_stderr(&selection.error_message(error, is_backup));
         error.exit_code()
     };
+    let origin = match &source {
+        #[cfg(target_os = "linux")]
+        Source::Directory(_) => None,
+        Source::Backup(file) => Some(Origin { cluster: file.cluster(), cells: file.cells() }),
+    };
     let (mut code, mut rows) = (0, Vec::new());
+    let mut heading = origin.map(Origin::describe);
     let outcome = selection.scan(&mut source, &mut |key, outcome| match outcome {
         Ok(summary) => {
             if !selection.json {
+                if let Some(heading) = heading.take() {
+                    print(&heading);
+                }
                 print(&summary.describe());
             }
             rows.push(summary.json());
@@ -271,7 +297,9 @@ fn run_inspect(selection: &Selection) -> u8 {
         return exit::FAILED;
     }
     if selection.json {
-        print(&json!({ "snapshots": rows }).to_string());
+        let mut json = origin.map_or(json!({}), Origin::json);
+        json["snapshots"] = json!(rows);
+        print(&json.to_string());
     } else if rows.is_empty() {
         print("no snapshots");
     }

@@ -54,10 +54,17 @@ fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)]) -> S
     let endpoints = replies.iter().map(|(address, _)| *address).collect::<Vec<_>>().join(",");
     let statuses = replies.iter().filter_map(|(_, status)| status.as_ref().ok());
     let newest = statuses.filter(|it| it.role != "bootstrapping").max_by_key(|it| it.committed);
+    let caveat = match newest {
+        Some(status) if status.leader == NodeId(0) => {
+            ". That needs a leader, and there is none now. If a majority has lost its data, follow \"Recover \
+             from quorum loss\" in the operations guide instead"
+        }
+        _ => "",
+    };
     match newest.map(|status| status.members.iter().find(|member| member.address == *address)) {
         Some(Some(member)) => format!(
             "the data directory is empty, but node {0} had this address. If its data is lost, run `lockstep \
-             members replace {0} {address} --endpoints {endpoints}`",
+             members replace {0} {address} --endpoints {endpoints}`{caveat}",
             member.node
         ),
         Some(None) => format!(

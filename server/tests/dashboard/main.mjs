@@ -97,6 +97,7 @@ test('a queue builds up behind a holder that stops responding', OPTIONS, async (
 
   await search(page, 'billing');
   await shows(page, '#contended tbody tr:only-child', 'invoices');
+  assert.doesNotMatch(await page.textContent('main'), /unavailable/i);
   await search(page, '/etc/shop/x');
   await shows(page, '#health', 'must start with /ls/');
 });

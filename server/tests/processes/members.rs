@@ -256,13 +256,13 @@ fn unsafe_changes_are_rejected_with_a_reason() {
     assert!(err.contains("nothing was changed"), "{err}");
     kill_until_unreachable(&mut cluster, new);
     let start = Instant::now();
-    let (is_ok, _, err) = members(&cluster, &["promote", "4", "--wait", "3s"]);
+    let (is_ok, _, err) = members(&cluster, &["promote", "4", "--wait", "5s"]);
     let lines: Vec<&str> = err.lines().filter(|line| line.contains("node 4 is unreachable")).collect();
-    assert!(!is_ok && lines.len() == 2 && lines[0].ends_with("; retrying for 2 s"), "{err}");
+    assert!(!is_ok && lines.len() == 2 && lines[0].contains("; retrying for "), "{err}");
     let waited = start.elapsed();
     assert!(
-        (Duration::from_secs(3)..latency_limit(Duration::from_secs(10))).contains(&waited),
-        "{waited:?} of 3s"
+        (Duration::from_secs(5)..latency_limit(Duration::from_secs(10))).contains(&waited),
+        "{waited:?} of 5s"
     );
     let victim = (cluster.leader(CELL) + 1) % 3;
     kill_until_unreachable(&mut cluster, victim);

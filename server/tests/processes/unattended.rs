@@ -144,6 +144,10 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
     (0..2).for_each(|at| pods.lose_volume(at));
     (0..2).for_each(|at| pods.start(at));
     pods.expect(0, "init", 0, &format!("cluster {first} is already initialized"));
+    wait_until("the advice covers quorum loss", WAIT_TIMEOUT, || {
+        http_get(pods.address(0, 2), "/readyz").1.contains("Recover from quorum loss").then_some(())
+    });
+    pods.expect(2, "health --timeout 3s", 2, "node 1 has an empty data directory");
     pods.lose_volume(2);
     pods.start(2);
     pods.logged_command(2, "init");
@@ -154,6 +158,55 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
     assert!(waiting.wait(WAIT_TIMEOUT).unwrap().success());
     pods.start(2);
     assert_ne!(cluster_id(&pods.expect(0, "init", 0, "initialized cluster")), first);
+}
+
+#[test]
+fn directory_formatted_by_hand_starts_only_after_a_restore() {
+    let mut pods = Pods::new(1, "");
+    let [data, backup] = [&*pods.name(0), "backup"].map(|name| pods.path(name).display().to_string());
+    let offline = |command: String, code| {
+        let (actual, output) = run_with(Vec::new(), &command);
+        assert_eq!(actual, Some(code), "{command}: {output}");
+        output
+    };
+    pods.start(0);
+    let cluster = cluster_id(&pods.expect(0, "init", 0, "initialized cluster"));
+    let origin = format!("cluster {cluster}, 2 cells\n");
+    pods.expect(0, &format!("snapshot save {backup}"), 0, &origin);
+    assert!(offline(format!("snapshot inspect {backup}"), 0).starts_with(&origin));
+
+    pods.lose_volume(0);
+    // An interrupted `init` leaves this file.
+    std::fs::create_dir(&data).unwrap();
+    std::fs::write(format!("{data}/unattended"), "").unwrap();
+    offline(format!("format --data {data} --node 1 --cluster {cluster} --cells 2 --segment-mib 1"), 0);
+    offline(format!("restore --data {data} --grace 0s {backup}"), 2);
+    pods.start(0);
+    let node = pods.processes[0].as_mut().unwrap();
+    assert!(!node.wait(WAIT_TIMEOUT).unwrap().success());
+    assert!(node.stderr().contains("cell 0 was not restored"), "{}", node.stderr());
+
+    offline(format!("restore --data {data} --grace 0s --epoch 1 {backup}"), 0);
+    for has_marker in [false, true, false] {
+        if !has_marker {
+            let _ = std::fs::remove_file(format!("{data}/unattended"));
+        }
+        pods.start(0);
+        let token = pods.expect(0, "lock /ls/a/job -- printenv LOCKSTEP_TOKEN", 0, "");
+        assert_eq!(token.lines().next().unwrap().parse::<u64>().unwrap() >> 48, 1);
+    }
+}
+
+#[test]
+fn every_cell_accepts_a_path_filter() {
+    let mut pods = Pods::new(1, "");
+    pods.start(0);
+    pods.expect(0, "init", 0, "initialized cluster");
+    pods.expect(0, "blocked /ls/a", 0, "no clients are waiting");
+    wait_until("both cells reply to the dashboard", WAIT_TIMEOUT, || {
+        let (code, body) = http_get(pods.address(0, 2), "/api/overview?path=/ls/a");
+        (code == 200 && !body.contains("\"error\"")).then_some(())
+    });
 }
 
 #[test]
@@ -186,7 +239,9 @@ fn lost_volumes_are_replaced_and_a_node_is_added_with_the_logged_commands() {
         if old == 1 {
             pods.expect(at, "init", 0, "already initialized");
             pods.expect(other, &format!("members add {address}"), 70, "members replace 1");
-            pods.expect(other, &format!("members replace 2 {address}"), 70, "nothing was changed");
+            let output =
+                pods.expect(other, &format!("members replace 2 {address}"), 70, "nothing was changed");
+            assert!(output.contains("members replace 1"), "{output}");
             wait_until("health names the command", WAIT_TIMEOUT, || {
                 pods.run(other, "health --timeout 3s").1.contains("members replace 1").then_some(())
             });

@@ -1,4 +1,4 @@
-# See "Kubernetes" in docs/DEPLOY.md. Set `image.repository`, and either the TLS Secrets or `insecure`.
+# See "Kubernetes" in docs/DEPLOY.md. Set `image.repository`, and either the TLS Secrets and `admins`, or `insecure`.
 
 image:
   repository: lockstep
@@ -18,8 +18,14 @@ tls:
   denyList: []
 # Run without TLS. Every pod that can reach the nodes then controls the cluster.
 insecure: false
-# Principals that are always cluster admins, such as "cert:ops".
+# Principals that are always cluster admins, such as "cert:ops". TLS needs at least one.
 admins: []
+
+networkPolicy:
+  # Admit only the nodes to the peer port, and only this release and `clients` to the other ports.
+  enabled: false
+  # NetworkPolicy peers, such as {namespaceSelector: {matchLabels: {team: shop}}}. Include Prometheus.
+  clients: []
 
 init:
   # Create the cluster on `helm install`. Tools that use `helm template` treat every sync as an install,
@@ -49,6 +55,8 @@ node:
     requests: {cpu: 500m, memory: 1Gi}
   # DoNotSchedule enforces the spread, and ScheduleAnyway only prefers it.
   spread: {zones: ScheduleAnyway, hosts: DoNotSchedule}
+  affinity: {}
+  podLabels: {}
   podAnnotations: {}
   priorityClassName: ""
   nodeSelector: {}
@@ -62,6 +70,8 @@ proxy:
   resources:
     requests: {cpu: 100m, memory: 128Mi}
   spread: {zones: ScheduleAnyway, hosts: ScheduleAnyway}
+  affinity: {}
+  podLabels: {}
   podAnnotations: {}
   priorityClassName: ""
   nodeSelector: {}

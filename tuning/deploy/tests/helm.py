@@ -196,12 +196,15 @@ def validate():
     everything = {
         "image": {"tag": "1", "pullSecrets": ["registry"]},
         "tls": {"nodeSecret": "a", "proxySecret": "b", "denyList": [f"spki-sha256:{digit * 64}" for digit in "01"]},
+        "admins": ["cert:ops"],
+        "networkPolicy": {"enabled": True, "clients": [{"namespaceSelector": {}}]},
         "node": {
+            "podLabels": {"a": "b"}, "affinity": {"nodeAffinity": {}},
             "replicas": 5, "storage": {"className": "fast"}, "seccompProfile": "lockstep.json", "serviceAccountName": "s3",
             "envFrom": [{"secretRef": {"name": "aws"}}], "podAnnotations": {"a": "b"}, "priorityClassName": "high",
             "nodeSelector": {"a": "b"}, "tolerations": [{"operator": "Exists"}], "spread": {"zones": "DoNotSchedule"},
         },
-        "proxy": {"args": ["--threads=2"], "podAnnotations": {"a": "b"}},
+        "proxy": {"args": ["--threads=2"], "podAnnotations": {"a": "b"}, "podLabels": {"a": "b"}},
     }
     Path("everything.json").write_text(json.dumps(everything))
     for values in ["--set insecure=true", "--set insecure=true,node.replicas=1,proxy.replicas=0", "-f everything.json"]:
@@ -211,12 +214,17 @@ def validate():
     assert "PodSecurity" in run(f"{privileged} | kubectl apply --dry-run=server --warnings-as-errors -f -", 1)
     for values, error in [
         ("insecure=false", "set either tls."),
-        ("tls.nodeSecret=a", "set either tls.proxySecret"),
+        ("tls.nodeSecret=a,admins[0]=cert:ops", "set either tls.proxySecret"),
         ("insecure=true,tls.nodeSecret=a", "set either tls.nodeSecret"),
+        ("tls.nodeSecret=a,tls.proxySecret=b", "set admins"),
+        ("tls.nodeSecret=a,tls.proxySecret=b,admins[0]=ops", "admins"),
+        ("insecure=true,admins[0]=cert:ops", "admins needs TLS"),
         ("insecure=true,node.replica=5", "replica"),
         ("insecure=true,node.cells=65", "cells"),
     ]:
-        assert error in run(f"helm template x {CHART} --set {values}", 1), values
+        assert error in run(f"helm template x {CHART} --set '{values}'", 1), values
+    sizes = [run(f"helm template x {CHART} --set insecure=true,node.replicas={count}") for count in (3, 4)]
+    assert len({re.search("checksum/config: .*", text)[0] for text in sizes}) == 1, "resizing restarts the nodes"
     print("ok: the API server accepts the chart under the restricted level, and the chart rejects invalid values")
 
 
@@ -241,7 +249,7 @@ def exercise(kubelet, take_lock, backend):
     tokens.append(take_lock())
 
     run(f"{PODMAN} exec {kubelet.by_name[nodes[0]].id} lockstep snapshot save - > backup")
-    cluster = re.search(r"cluster (\w+) is already initialized", lockstep("init"))[1]
+    cluster = re.search(r"cluster (\w+), 2 cells", run("lockstep snapshot inspect backup"))[1]
     run(f"kubectl delete pvc --all --wait=false; kubectl delete pod {' '.join(nodes)}")
     wait("the nodes wait after the loss of all volumes", lambda: all(map(kubelet.is_waiting, nodes)))
     run(f"helm upgrade lockstep {CHART} --reuse-values; helm rollback lockstep 1")

@@ -201,14 +201,17 @@ fn validation_error(
     }
     if !cells.iter().all(|view| to_membership(&view.members).may_replace(old, new)) {
         return Some(format!(
-            "node {new} is already a voter and is not replacing node {old}; pass the \
-             address of a new node. If it was added for that purpose, finish with \
-             `lockstep members promote {new}` and `lockstep members remove {old}`"
+            "node {new} is already a voter and is not replacing node {old}; pass the address of a new node"
         ));
     }
     cells.iter().find_map(|view| {
-        let error = dry_run(view, old, add, steps).err()?;
-        Some(format!("cell {}: {error}", view.cell))
+        Some(match dry_run(view, old, add, steps).err()? {
+            MembershipError::AddressTaken { by, .. } => format!(
+                "node {by} has that address, not node {old}; if the data of node {by} is lost, use `lockstep \
+                 members replace {by}`"
+            ),
+            error => format!("cell {}: {error}", view.cell),
+        })
     })
 }
 
@@ -280,7 +283,7 @@ mod tests {
         assert_eq!(order(&views(cell()), THREE, &add(4, 3)), SAME_ADDRESS_ORDER);
         assert_eq!(rejection(cell(), 3, &add(4, 3)), None);
         let message = rejection(cell(), 3, &add(4, 2)).expect("address is in use");
-        assert!(message.contains("node 2 already uses one of the addresses of node 4"), "{message}");
+        assert!(message.contains("use `lockstep members replace 2`"), "{message}");
         let alone = MembersInfo { members: vec![member(3, true, true, 90)], ..cell() };
         assert!(
             rejection(alone, 3, &add(4, 3)).expect("no voter would remain").contains("is the last voter")

@@ -8,6 +8,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use lockstep_wire::diagnosis::Topic;
+use lockstep_wire::list::ListTarget;
 use lockstep_wire::mutant;
 use lockstep_wire::policy::Permission;
 
@@ -148,14 +150,21 @@ impl Cell {
         let (before, scanned) = (fx.bytes().len(), self.table.scanned());
         // The policy may have changed since the query arrived.
         let call = Call { subject: self.reidentify(call.connection, call.subject), ..call };
+        let mut is_filter = false;
         let need = match query {
             Query::Lock(name) | Query::Token { name, .. } => Need::On(Permission::Read, name),
-            Query::List(encoded) => Need::for_list(list::decode(encoded).target),
+            Query::List(encoded) => {
+                let target = list::decode(encoded).target;
+                // Any cell accepts the path of these lists.
+                is_filter =
+                    matches!(target, ListTarget::Diagnosis(Topic::Blocked { .. } | Topic::Overview { .. }));
+                Need::for_list(target)
+            }
             Query::Session(_) | Query::WhoAmI => Need::ValidCredentials,
             _ => Need::ClusterAdmin,
         };
         let foreign = match need {
-            Need::On(_, path) => Some(path).filter(|path| !self.owns(path)),
+            Need::On(_, path) if !is_filter => Some(path).filter(|path| !self.owns(path)),
             _ => None,
         };
         mutant!(ReadIgnoresMove, foreign = None);

@@ -26,9 +26,9 @@ use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::output::Output;
-use super::SnapshotSummary;
 use super::series::{Entry, Series};
 use super::store::Store;
+use super::{Origin, SnapshotSummary};
 
 /// Maximum attempts per cell. A save restarts if the snapshot is replaced or the leader changes.
 const ATTEMPTS_MAX: usize = 5;
@@ -107,6 +107,7 @@ impl From<(String, u8)> for SaveError {
 
 /// A completed command.
 struct Saved {
+    origin: Origin,
     /// The path or URL.
     file: String,
     /// Empty if a scheduled backup was not due.
@@ -142,17 +143,18 @@ fn yield_to_node() {
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
 }
 
-fn report(args: &SaveArgs, Saved { file, summaries, entry, deleted }: &Saved) {
+fn report(args: &SaveArgs, Saved { origin, file, summaries, entry, deleted }: &Saved) {
     let text = if args.json {
         let snapshots: Vec<Value> = summaries.iter().map(SnapshotSummary::json).collect();
-        let mut json = json!({ "file": file, "snapshots": snapshots });
+        let mut json = origin.json();
+        (json["file"], json["snapshots"]) = (json!(file), json!(snapshots));
         if let Some(Entry { started_ms, bytes, .. }) = entry {
             (json["started_ms"], json["bytes"]) = (json!(started_ms.to_string()), json!(bytes.to_string()));
             json["deleted"] = json!(deleted);
         }
         json.to_string()
     } else {
-        let cells = summaries.iter().map(SnapshotSummary::describe);
+        let cells = [origin.describe()].into_iter().chain(summaries.iter().map(SnapshotSummary::describe));
         let lines: Vec<String> = cells.chain(deleted.iter().map(|url| format!("deleted {url}"))).collect();
         format!("saved {}\n{}", if file == "-" { "to standard output" } else { file }, lines.join("\n"))
     };
@@ -181,7 +183,7 @@ async fn save(args: &SaveArgs) -> Result<Saved, SaveError> {
         return Err(usage("--keep needs a URL that ends with a slash, such as s3://BUCKET/PREFIX/"));
     }
     let file = args.file.display().to_string();
-    let saved = |summaries| Saved { file, summaries, entry: None, deleted: Vec::new() };
+    let saved = |(origin, summaries)| Saved { origin, file, summaries, entry: None, deleted: Vec::new() };
     #[cfg(target_os = "linux")]
     if let Some(data) = &args.data {
         return offline::from_directory(args, url, data).await.map(saved);
@@ -189,7 +191,9 @@ async fn save(args: &SaveArgs) -> Result<Saved, SaveError> {
     let mut cluster = args.cluster.clone();
     let cells = cluster.discover_unique(args.cell).await?;
     let output = Output::create(args, url, cluster.id, cluster.cells).await?;
-    Ok(saved(write_backup(output, async |output| save_cells(&cluster, &cells, output).await).await?.0))
+    let (summaries, _) =
+        write_backup(output, async |output| save_cells(&cluster, &cells, output).await).await?;
+    Ok(saved((Origin { cluster: cluster.id, cells: cluster.cells }, summaries)))
 }
 
 /// Adds a backup to the cluster's series, and then applies the retention.
@@ -229,7 +233,13 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Sa
         })?,
         None => Vec::new(),
     };
-    Ok(Saved { file, summaries, entry: Some(entry), deleted })
+    Ok(Saved {
+        origin: Origin { cluster: cluster.id, cells: cluster.cells },
+        file,
+        summaries,
+        entry: Some(entry),
+        deleted,
+    })
 }
 
 /// Runs `write` and completes the output, or discards it after an error or a signal. Also returns the size of

@@ -51,6 +51,12 @@ app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
+{{/* A pod's labels. The init Job uses the nodes' settings. */}}
+{{- define "lockstep.labels" -}}
+{{- $values := ternary (first .).Values.proxy (first .).Values.node (eq (last .) "proxy") -}}
+{{ merge (include "lockstep.selector" . | fromYaml) $values.podLabels | toYaml }}
+{{- end }}
+
 {{/* The nodes' objects have no suffix, which keeps their host names short. */}}
 {{- define "lockstep.metadata" -}}
 {{- $root := first . -}}
@@ -90,6 +96,7 @@ priorityClassName: {{ quote $values.priorityClassName }}
 nodeSelector: {{ toJson $values.nodeSelector }}
 tolerations: {{ toJson $values.tolerations }}
 {{- if ne (last .) "init" }}
+affinity: {{ toJson $values.affinity }}
 topologySpreadConstraints:
   {{- range $key, $label := dict "zones" "topology.kubernetes.io/zone" "hosts" "kubernetes.io/hostname" }}
   - topologyKey: {{ $label }}
@@ -141,7 +148,12 @@ readinessProbe: {httpGet: {path: /readyz, {{ $target }}}, periodSeconds: 2, time
 {{- $key := ternary "proxySecret" "nodeSecret" (eq (last .) "proxy") }}
 {{- $secret := get $root.Values.tls $key }}
 {{- if eq (empty $secret) (not $root.Values.insecure) }}
-{{- fail (printf "set either tls.%s or, if every pod on the network is trusted, insecure=true" $key) }}
+{{- fail (printf "set either tls.%s or, if every pod on the network is trusted, insecure=true, but not both" $key) }}
+{{- end }}
+{{- if and $root.Values.insecure $root.Values.admins }}
+{{- fail "admins needs TLS, without which nobody can authenticate; remove it or insecure=true" }}
+{{- else if not (or $root.Values.insecure $root.Values.admins) }}
+{{- fail "set admins, such as {cert:ops}; otherwise every client certificate controls the cluster" }}
 {{- end -}}
 - {name: config, configMap: {name: {{ include "lockstep.name" $root }}}}
 {{- with $secret }}

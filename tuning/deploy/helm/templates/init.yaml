@@ -26,7 +26,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "lockstep.selector" $init | nindent 8 }}
+        {{- include "lockstep.labels" $init | nindent 8 }}
     spec:
       {{- include "lockstep.pod" $init | nindent 6 }}
       restartPolicy: Never

@@ -42,9 +42,11 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "lockstep.selector" $node | nindent 8 }}
+        {{- include "lockstep.labels" $node | nindent 8 }}
       annotations:
-        {{- merge (dict "checksum/config" (include "lockstep.config" . | sha256sum)) .Values.node.podAnnotations | toYaml | nindent 8 }}
+        {{- /* Running nodes do not need the list of members, so resizing does not restart them. */}}
+        {{- $config := regexReplaceAll "unattended.members = .*" (include "lockstep.config" .) "" }}
+        {{- merge (dict "checksum/config" (sha256sum $config)) .Values.node.podAnnotations | toYaml | nindent 8 }}
     spec:
       {{- include "lockstep.pod" $node | nindent 6 }}
       {{- with .Values.node.serviceAccountName }}

@@ -26,7 +26,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "lockstep.selector" $proxy | nindent 8 }}
+        {{- include "lockstep.labels" $proxy | nindent 8 }}
       annotations: {{ toJson .Values.proxy.podAnnotations }}
     spec:
       {{- include "lockstep.pod" $proxy | nindent 6 }}

@@ -13,14 +13,14 @@ use lockstep_wal::{Superblock, inspect, load_snapshot};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, SnapshotId};
 
-use super::{Output, SaveArgs, SaveError, SnapshotSummary, summarize, write_backup};
+use super::{Origin, Output, SaveArgs, SaveError, SnapshotSummary, summarize, write_backup};
 use crate::command::wal::{OpenDirectory, exit_code, open};
 
 pub(super) async fn from_directory(
     args: &SaveArgs,
     url: Option<ObjectUrl>,
     data: &Path,
-) -> Result<Vec<SnapshotSummary>, SaveError> {
+) -> Result<(Origin, Vec<SnapshotSummary>), SaveError> {
     let path = data.display();
     let parent_directory = args.file.parent().map(|parent| match parent.as_os_str().is_empty() {
         true => Path::new(".").canonicalize(),
@@ -55,7 +55,8 @@ pub(super) async fn from_directory(
     }
     states.sort_unstable_by_key(|(cell, ..)| *cell);
     let output = Output::create(args, url, cluster, cells).await?;
-    Ok(write_backup(output, async |output| write_states(states, output).await).await?.0)
+    let (summaries, _) = write_backup(output, async |output| write_states(states, output).await).await?;
+    Ok((Origin { cluster, cells }, summaries))
 }
 
 async fn write_states(
