@@ -9,6 +9,7 @@ use lockstep_client::proxy::UpstreamConfig;
 use lockstep_proxy::guard::Guard;
 use lockstep_proxy::{Config, Memory, Proxy, TlsState};
 use lockstep_tls::{ClientTls, ServerTls};
+use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_send_buffer_size};
 
 use crate::config::ServeConfig;
 use crate::node::{Node, NodeError, raise_open_files};
@@ -19,6 +20,8 @@ pub const DEFAULT_PORT: u16 = 7410;
 /// Descriptors for the connections to 64 cells, the runtime and the TLS files.
 const RESERVED_FILES: usize = 256;
 const BACKLOG: i32 = 4_096;
+/// Linux doubles this. Without a fixed size, it buffers megabytes for each caller that does not read.
+const SOCKET_BUFFER_BYTES: usize = 32 * 1024;
 
 /// Binds the proxy's listener.
 ///
@@ -27,8 +30,11 @@ const BACKLOG: i32 = 4_096;
 /// Fails if the address cannot be bound.
 pub fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
     let listener = crate::control::bind(address)?;
-    // The standard library's backlog is too short for the callers of a proxy that has failed.
-    rustix::net::listen(&listener, BACKLOG)
+    // Accepted sockets inherit the buffer sizes.
+    set_socket_send_buffer_size(&listener, SOCKET_BUFFER_BYTES)
+        .and_then(|()| set_socket_recv_buffer_size(&listener, SOCKET_BUFFER_BYTES))
+        // The standard library's backlog is too short for the callers of a proxy that has failed.
+        .and_then(|()| rustix::net::listen(&listener, BACKLOG))
         .map_err(|error| NodeError::Listen { address, source: error.into() })?;
     Ok(listener)
 }
@@ -47,7 +53,7 @@ pub fn config(
         tls: None,
         guard: Guard { is_tls: false, hosts: hosts.into(), setting },
         memory,
-        connections_max: connections_max(raise_open_files()).min(memory.connections()),
+        connections_max: connections_max(raise_open_files()).min(memory.connections_max()),
         threads: NonZeroUsize::MIN,
         drain_delay: Duration::ZERO,
         registry: crate::control::process_registry(SystemTime::now()),

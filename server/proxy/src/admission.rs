@@ -3,10 +3,13 @@
 //! When the port is full, the address with the most pending connections loses its oldest. One address can
 //! therefore use spare capacity, as a NAT gateway must, but cannot displace another. Addresses also take turns
 //! at starting handshakes, which is where the CPU time goes.
+//!
+//! A proxy's verified callers lose their newest connections instead. They use their connections in rotation, so
+//! closing the oldest would close each one before its next use.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -20,6 +23,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 /// drains in about a second.
 const GRACE_PER_CONNECTION: Duration = Duration::from_micros(250);
 const GRACE_MIN: Duration = Duration::from_millis(20);
+/// A verified caller's connection is passed over for this long, so that it gets its first response.
+const CALLER_GRACE: Duration = Duration::from_millis(500);
 /// How long and how much to read from a rejected connection.
 const LINGER: (Duration, u64) = (Duration::from_secs(1), 32 * 1024);
 
@@ -141,6 +146,30 @@ impl Admission {
         }
     }
 
+    /// Whether the next connection will evict another.
+    pub(crate) fn is_full(&self) -> bool {
+        self.slots.available_permits() == 0
+    }
+
+    /// Evicts all but `count` connections. Returns when to try again, if some are still in their grace time.
+    pub(crate) fn trim(&self, count: usize) -> Option<Duration> {
+        let (mut pending, now) = (lock(&self.pending), Instant::now());
+        while pending.len > count {
+            let len = pending.len;
+            let delay = pending.evict(now);
+            if pending.len == len {
+                return delay;
+            }
+        }
+        None
+    }
+
+    /// Makes a connection of a verified caller evictable.
+    pub(crate) fn register_caller(&self, id: u64) -> Registration {
+        // No connection comes from a multicast address.
+        self.register(Ipv6Addr::from_bits(u128::from(id | 0xff << 56) << 64).into())
+    }
+
     /// Makes a connection from `address` evictable.
     pub fn register(&self, address: IpAddr) -> Registration {
         let source = host_of(address);
@@ -166,7 +195,13 @@ impl Drop for Entry {
 impl Pending {
     /// Evicts one connection if its grace time is over. Returns when to try again, or `None` if there are none.
     fn evict(&mut self, now: Instant) -> Option<Duration> {
-        let (_, Reverse(id), source) = *self.ranking.last()?;
+        let (count, Reverse(id), source) = *self.ranking.last()?;
+        if source.is_multicast()
+            && let Some((source, id)) = self.newest_of_callers(count, now)
+        {
+            self.update(source, |queue| drop(queue.remove(&id)));
+            return Some(GRACE_MIN);
+        }
         let grace = (GRACE_PER_CONNECTION * u32::try_from(self.len).unwrap_or(u32::MAX)).max(GRACE_MIN);
         let due = self.queues[&source][&id].0 + grace;
         if now < due {
@@ -174,6 +209,15 @@ impl Pending {
         }
         self.update(source, |queue| drop(queue.remove(&id)));
         Some(GRACE_MIN)
+    }
+
+    /// Finds a recent connection that is past its grace time, among the callers that have `count` connections.
+    fn newest_of_callers(&self, count: usize, now: Instant) -> Option<(IpAddr, u64)> {
+        let busiest = self.ranking.range((count, Reverse(u64::MAX), IpAddr::V4(Ipv4Addr::UNSPECIFIED))..);
+        busiest.filter(|(_, _, source)| source.is_multicast()).find_map(|(_, _, source)| {
+            let (id, _) = self.queues[source].iter().rfind(|(_, (since, _))| *since + CALLER_GRACE <= now)?;
+            Some((*source, *id))
+        })
     }
 
     fn update(&mut self, source: IpAddr, change: impl FnOnce(&mut Queue)) {
@@ -230,6 +274,19 @@ mod tests {
         let pending = lock(&admission.pending);
         assert_eq!((pending.len, pending.queues.len(), pending.ranking.len()), (0, 0, 0));
         assert!(pending.turns.is_empty());
+    }
+
+    #[test]
+    fn verified_callers_lose_their_newest_connection() {
+        for (callers, victim) in [([1, 1, 1, 2], 2), ([1, 2, 3, 4], 3)] {
+            let admission = Admission::new(4, 4);
+            let mut all = callers.map(|id| admission.register_caller(id));
+            lock(&admission.pending).evict(Instant::now() + CALLER_GRACE);
+            let evicted = all.iter_mut().position(|it| it.evicted.try_recv() == Err(TryRecvError::Closed));
+            assert_eq!(evicted, Some(victim));
+            std::thread::sleep(GRACE_MIN);
+            assert_eq!((admission.trim(1), lock(&admission.pending).len), (None, 1));
+        }
     }
 
     #[test]

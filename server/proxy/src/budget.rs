@@ -18,8 +18,11 @@ use lockstep_client::proxy::Caller;
 use lockstep_wire::transport::host_of;
 
 use crate::problem::Problem;
+use crate::throttle::Throttle;
 
-/// The pools' sizes are in this many parts of the budget. Connections get the parts that are not listed.
+/// Names the budget in messages.
+pub(crate) const MEMORY_SETTING: &str = "--memory-mib (`proxy.memory_mib` in a node)";
+/// The pools' sizes are in this many parts of the budget. Connections get whatever is not in use.
 const PARTS: usize = 64;
 const WATCH_BUFFER_PARTS: usize = 6;
 /// The metric label and size of each pool, in the order of [`Pool`].
@@ -32,10 +35,15 @@ pub(crate) const POOLS: [(&str, usize); 7] = [
     ("public_stream", 2),
     ("concurrency", 6),
 ];
-/// The budget allows one connection per this many bytes.
-const BYTES_PER_CONNECTION: usize = 128 * 1024;
+/// The memory of a connection, including TLS. It counts as HTTP/2 until it makes an HTTP/1 request.
+const HTTP1_BYTES: usize = 32 * 1024;
+const HTTP2_BYTES: usize = 48 * 1024;
+/// A watch's unread events can take this many times its charge in the read pool.
+const WATCH_BUFFER_RATIO: usize = 26;
 /// A connection that uses no more than this is not limited by other callers, except for acquires and reads.
 const GUARANTEED_BYTES: usize = 20 * 1024;
+/// The same for the public pool, where a page of metrics must fit.
+const GUARANTEED_PUBLIC_BYTES: usize = 80 * 1024;
 /// How long an accepted call vouches for its caller.
 const VERIFIED_FOR: Duration = Duration::from_secs(600);
 /// A cluster without a policy accepts any token, so the list of verified callers needs a limit.
@@ -56,9 +64,15 @@ impl Memory {
         Memory((mib.max(Memory::MIB_MIN) as usize) << 20)
     }
 
-    /// The number of connections that fit.
+    /// The number of HTTP/2 connections that fit while the pools are full.
     pub fn connections(self) -> usize {
-        self.0 / BYTES_PER_CONNECTION
+        let parts = PARTS - WATCH_BUFFER_PARTS - POOLS.iter().map(|(_, parts)| parts).sum::<usize>();
+        self.0 / PARTS * parts / HTTP2_BYTES
+    }
+
+    /// The number of HTTP/1 connections that fit while the pools are empty.
+    pub fn connections_max(self) -> usize {
+        self.0 / HTTP1_BYTES
     }
 
     pub(crate) fn watch_buffer_bytes(self) -> usize {
@@ -76,7 +90,7 @@ pub(crate) enum Pool {
     Acquire,
     /// Reads and watches.
     Read,
-    /// Probes and documents.
+    /// Metrics and health checks.
     Public,
     /// Health watches and reflection, which last indefinitely.
     PublicStream,
@@ -112,6 +126,9 @@ pub(crate) struct Budget {
     hasher: RandomState,
     ledger: Mutex<Ledger>,
     pub(crate) connections: AtomicUsize,
+    /// How many of the connections use HTTP/1.
+    http1_connections: AtomicUsize,
+    warnings: [Throttle; POOLS.len()],
 }
 
 /// One connection's use of the budget.
@@ -119,6 +136,7 @@ pub(crate) struct Budget {
 pub(crate) struct Account {
     budget: Arc<Budget>,
     source: IpAddr,
+    is_http1: AtomicBool,
     usage: [AtomicUsize; POOLS.len()],
     /// The number of requests in progress whose caller is verified.
     verified_requests: AtomicUsize,
@@ -140,8 +158,8 @@ pub(crate) struct Permit {
 
 impl Budget {
     pub(crate) fn new(memory: Memory) -> Arc<Budget> {
-        let (hasher, ledger, connections) = Default::default();
-        Arc::new(Budget { memory, hasher, ledger, connections })
+        let (hasher, ledger, connections, http1_connections, warnings) = Default::default();
+        Arc::new(Budget { memory, hasher, ledger, connections, http1_connections, warnings })
     }
 
     pub(crate) fn open(self: &Arc<Budget>, address: IpAddr) -> Arc<Account> {
@@ -149,11 +167,23 @@ impl Budget {
         Arc::new(Account {
             budget: Arc::clone(self),
             source: host_of(address),
+            is_http1: AtomicBool::new(false),
             usage: Default::default(),
             verified_requests: AtomicUsize::new(0),
             chunks_queued: AtomicU64::new(0),
             chunks_written: AtomicU64::new(0),
         })
+    }
+
+    /// Returns how many connections to keep, if they need more memory than the pools have left unused.
+    pub(crate) fn connections_to_keep(&self) -> Option<usize> {
+        let (usage, count) = (self.usage(), self.connections.load(Relaxed));
+        let http1 = self.http1_connections.load(Relaxed).min(count);
+        let used = usage.iter().sum::<usize>()
+            + self.memory.watch_buffer_bytes().min(WATCH_BUFFER_RATIO * usage[Pool::Read as usize])
+            + http1 * HTTP1_BYTES
+            + (count - http1) * HTTP2_BYTES;
+        (used > self.memory.0).then(|| count.saturating_sub((used - self.memory.0).div_ceil(HTTP2_BYTES)))
     }
 
     /// The bytes in use in each pool.
@@ -172,6 +202,13 @@ impl Budget {
 }
 
 impl Account {
+    /// Lowers the connection's charge to that of HTTP/1.
+    pub(crate) fn set_http1(&self) {
+        if !self.is_http1.swap(true, Relaxed) {
+            self.budget.http1_connections.fetch_add(1, Relaxed);
+        }
+    }
+
     pub(crate) fn identify(&self, caller: &Caller) -> CallerId {
         let hasher = &self.budget.hasher;
         CallerId(match caller {
@@ -209,6 +246,7 @@ impl Account {
 impl Drop for Account {
     fn drop(&mut self) {
         self.budget.connections.fetch_sub(1, Relaxed);
+        self.budget.http1_connections.fetch_sub(usize::from(*self.is_http1.get_mut()), Relaxed);
     }
 }
 
@@ -226,11 +264,22 @@ impl Permit {
             .checked_sub(bytes)
             .is_some_and(|left| usage[pool].load(Relaxed) + bytes <= left && share + bytes <= 4 * left);
         let is_guaranteed = || {
+            let limit = if self.pool == Pool::Public { GUARANTEED_PUBLIC_BYTES } else { GUARANTEED_BYTES };
             !matches!(self.pool, Pool::Acquire | Pool::Read | Pool::Concurrency)
-                && usage.iter().map(|used| used.load(Relaxed)).sum::<usize>() + bytes <= GUARANTEED_BYTES
+                && usage.iter().map(|used| used.load(Relaxed)).sum::<usize>() + bytes <= limit
         };
         if !is_fair && !is_guaranteed() {
-            return Err(Problem::overloaded());
+            drop(ledger);
+            let (name, _) = POOLS[pool];
+            if budget.warnings[pool].allow() {
+                tracing::warn!(
+                    pool = name,
+                    source = %self.account.source,
+                    is_verified = self.is_verified(),
+                    "a caller's share of a pool is full; if the load is legitimate, raise {MEMORY_SETTING}"
+                );
+            }
+            return Err(Problem::overloaded(name));
         }
         self.resize(&mut ledger, self.bytes.load(Relaxed) + bytes);
         Ok(())
@@ -372,6 +421,29 @@ mod tests {
         assert!(first.grow(LARGE).is_ok() && !newcomer.is_idle());
         drop((permits, first));
         assert!(newcomer.is_idle() && budget.ledger().unverified == Usage::default());
+    }
+
+    #[test]
+    fn connections_borrow_the_memory_that_the_pools_do_not_use() {
+        let budget = budget(&[1]);
+        let accounts: Vec<_> = (0..10_000).map(|_| budget.open(BALANCER.into())).collect();
+        assert_eq!(budget.connections_to_keep(), None);
+        let _permits = [Pool::Acquire, Pool::Read].map(|pool| fill(&budget, BALANCER, pool, 1));
+        assert!((8_000..9_000).contains(&budget.connections_to_keep().unwrap()));
+        accounts.iter().for_each(|account| account.set_http1());
+        assert_eq!(budget.connections_to_keep(), None);
+        drop(accounts);
+        assert_eq!((budget.http1_connections.load(Relaxed), budget.memory.connections()), (0, 4_096));
+    }
+
+    #[test]
+    fn full_public_pool_names_itself_and_still_fits_a_page_of_metrics() {
+        let budget = budget(&[]);
+        let permits: Vec<_> =
+            (0..200).flat_map(|host| fill(&budget, [10, 0, 0, host], Pool::Public, 1)).collect();
+        let detail = permits[0].grow(LARGE).unwrap_err().detail;
+        assert!(detail.contains("`public`") && detail.contains("--memory-mib"), "{detail}");
+        assert!(budget.open(BALANCER.into()).admit(Pool::Public, CallerId(2), 64 * 1024).is_ok());
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! One caller's connection: the TLS handshake, the caller's identity, and the reasons to close it.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, OnceLock, PoisonError};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::http::{HeaderMap, header};
 use hyper::service::service_fn;
@@ -39,7 +39,6 @@ const CROWDED_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(1);
 /// HTTP/2 pings detect callers that have disappeared.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const STREAMS_MAX: u32 = 1_024;
 /// Limits a request's headers, and the buffered output of a stream.
 const BUFFER_BYTES_MAX: u32 = 16 * 1024;
@@ -118,11 +117,12 @@ pub(crate) fn serve(
 ) -> impl Future<Output = ()> {
     // Subscribes before the task starts, so that a drain cannot miss it.
     let draining = shared.draining.subscribe();
+    let account = shared.budget.open(remote.ip());
     async move {
         let (entry, signals) = (Arc::new(registration.entry), Arc::<Signals>::default());
         let result = tokio::select! {
             biased;
-            result = run(socket, remote, Arc::clone(&entry), &shared, &signals, draining) => result,
+            result = run(socket, remote, account, Arc::clone(&entry), &shared, &signals, draining) => result,
             () = signals.out_of_memory.notified() => Err(Closure::Memory),
             () = evicted(entry, registration.evicted, &signals, &shared) => Err(Closure::Evicted),
         };
@@ -140,15 +140,14 @@ async fn evicted(entry: Arc<Entry>, eviction: oneshot::Receiver<()>, signals: &S
     }
     drop(entry);
     let CallerId(owner) = signals.owner.get().expect("the owner is set before the signal");
-    // No connection comes from a multicast address.
-    let group = Ipv6Addr::from_bits(u128::from(owner | 0xff << 56) << 64);
-    let mut registration = shared.admission.register(group.into());
+    let mut registration = shared.admission.register_caller(*owner);
     let _ = (&mut registration.evicted).await;
 }
 
 async fn run(
     socket: TcpStream,
     remote: SocketAddr,
+    account: Arc<Account>,
     entry: Arc<Entry>,
     shared: &Arc<Shared>,
     signals: &Arc<Signals>,
@@ -158,7 +157,7 @@ async fn run(
     let _ = socket.set_nodelay(true);
     let mut connection = Connection {
         shared: Arc::clone(shared),
-        account: shared.budget.open(remote.ip()),
+        account,
         peer: Peer::new(remote.ip(), shared.tls.is_some()),
         concurrency: Arc::default(),
         signals: Arc::clone(signals),
@@ -210,12 +209,8 @@ async fn handshake(
             }
         }
     };
-    {
-        let mut last = shared.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.is_none_or(|last| last.elapsed() > WARNING_INTERVAL) {
-            *last = Some(Instant::now());
-            tracing::warn!(%remote, reason, "the proxy rejected a connection");
-        }
+    if shared.handshake_warning.allow() {
+        tracing::warn!(%remote, reason, "the proxy rejected a connection");
     }
     linger(&mut socket).await;
     Err(Closure::Handshake)

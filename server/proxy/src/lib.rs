@@ -21,6 +21,7 @@ mod problem;
 mod router;
 mod server;
 mod service;
+mod throttle;
 
 pub use budget::Memory;
 pub use server::{Config, Proxy, TlsState};

@@ -12,6 +12,8 @@ use serde_json::json;
 use tonic::Code;
 use tonic_types::{ErrorDetails, StatusExt};
 
+use crate::budget::MEMORY_SETTING;
+
 /// The suggested delay if the cell gave none.
 const RETRY_AFTER_MS: u32 = 100;
 /// A message can quote the request, and errors are not charged by size.
@@ -65,8 +67,12 @@ impl Problem {
         Problem { http, ..Problem::invalid(detail) }
     }
 
-    pub(crate) fn overloaded() -> Problem {
-        Problem::new(Status::Overloaded, "too many requests are in progress; not executed, retry later")
+    pub(crate) fn overloaded(pool: &str) -> Problem {
+        let detail = format!(
+            "the caller's share of the proxy's `{pool}` pool is full; not executed, retry later, or raise \
+             {MEMORY_SETTING}"
+        );
+        Problem::new(Status::Overloaded, detail)
     }
 
     pub(crate) fn late(limit: Duration) -> Problem {

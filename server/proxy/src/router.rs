@@ -29,6 +29,7 @@ use crate::concurrency::Slot;
 use crate::connection::Connection;
 use crate::metrics::{self, Metrics};
 use crate::problem::Problem;
+use crate::server::Shared;
 use crate::service::Api;
 use crate::v1::lock_service_server::{LockServiceServer, SERVICE_NAME};
 use crate::{guard, json, openapi, v1};
@@ -133,6 +134,25 @@ impl Router {
     }
 }
 
+impl Target {
+    /// Returns a response that takes no memory of its own. It needs no permit, so a full pool cannot fail it.
+    fn static_response(&self, shared: &Shared) -> Option<Response> {
+        Some(match self {
+            Target::OpenApi(document) => {
+                ([(header::CONTENT_TYPE, json::CONTENT_TYPE)], document.clone()).into_response()
+            }
+            Target::Live => "ok\n".into_response(),
+            Target::Ready => match shared.check_ready() {
+                Ok(()) => "ok\n".into_response(),
+                Err(reason) => {
+                    (StatusCode::SERVICE_UNAVAILABLE, format!("not ok\n[-] {reason}\n")).into_response()
+                }
+            },
+            Target::Grpc | Target::Json(_) | Target::Standard(_) | Target::Metrics => return None,
+        })
+    }
+}
+
 impl Shape {
     fn is_stream(self) -> bool {
         matches!(self, Shape::Stream | Shape::Duplex)
@@ -178,6 +198,9 @@ pub(crate) fn respond(
     let is_grpc = request.version() == Version::HTTP_2
         && request.method() == Method::POST
         && matches!(content_type, b"application/grpc" | b"application/grpc+proto");
+    if request.version() != Version::HTTP_2 {
+        connection.account.set_http1();
+    }
     let caller = connection.peer.caller(request.headers());
     let id = connection.account.identify(caller.as_ref().unwrap_or(&Caller::Anonymous));
     let Some(slot) = connection.concurrency.enter(&connection.account, id) else {
@@ -185,6 +208,12 @@ pub(crate) fn respond(
         return Box::pin(future::err("too many concurrent requests"));
     };
     let route = connection.shared.router.0.get(request.uri().path());
+    if matches!(*request.method(), Method::GET | Method::HEAD)
+        && let Some(response) = route.and_then(|route| route.target.static_response(&connection.shared))
+    {
+        let result = check_origin(&connection.shared, request.uri(), request.headers()).map(|()| response);
+        return Box::pin(future::ok(finish(connection, result, false, None, slot)));
+    }
     let admitted = route
         .filter(|route| is_grpc == matches!(route.target, Target::Grpc | Target::Standard(_)))
         .ok_or_else(|| {
@@ -288,10 +317,7 @@ async fn dispatch(
     };
     // A browser sends `Origin` with every POST, so gRPC callers need no `Host` check.
     if !is_grpc || head.headers.contains_key(header::ORIGIN) {
-        shared
-            .guard
-            .check(&head.uri, &head.headers)
-            .map_err(|reason| Problem::new(Status::Denied, reason))?;
+        check_origin(shared, &head.uri, &head.headers)?;
     }
     let api = || {
         caller.map(|caller| Api { connection: Arc::clone(connection), caller, permit: Arc::clone(permit) })
@@ -305,23 +331,17 @@ async fn dispatch(
         Target::Json(_) if head.method != Method::POST => wrong_method(connection, "POST"),
         // Boxed, to keep the future of a gRPC call small.
         Target::Json(method) => Box::pin(json::call(api()?, method, &head.headers, &bytes)).await?,
-        _ if head.method != Method::GET && head.method != Method::HEAD => {
-            wrong_method(connection, "GET, HEAD")
-        }
-        Target::OpenApi(document) => {
-            ([(header::CONTENT_TYPE, json::CONTENT_TYPE)], document.clone()).into_response()
-        }
-        Target::Metrics => {
+        Target::Metrics if matches!(head.method, Method::GET | Method::HEAD) => {
             ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], shared.metrics.render()).into_response()
         }
-        Target::Live => "ok\n".into_response(),
-        Target::Ready => match shared.check_ready() {
-            Ok(()) => "ok\n".into_response(),
-            Err(reason) => {
-                (StatusCode::SERVICE_UNAVAILABLE, format!("not ok\n[-] {reason}\n")).into_response()
-            }
-        },
+        Target::OpenApi(_) | Target::Metrics | Target::Live | Target::Ready => {
+            wrong_method(connection, "GET, HEAD")
+        }
     })
+}
+
+fn check_origin(shared: &Shared, uri: &http::Uri, headers: &http::HeaderMap) -> Result<(), Problem> {
+    shared.guard.check(uri, headers).map_err(|reason| Problem::new(Status::Denied, reason))
 }
 
 fn wrong_method(connection: &Connection, allowed: &'static str) -> Response {

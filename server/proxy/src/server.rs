@@ -2,12 +2,15 @@
 
 use std::io;
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use lockstep_client::proxy::{Upstream, UpstreamConfig};
+use futures_util::future::join_all;
+use lockstep_client::proxy::{Caller, Upstream, UpstreamConfig};
+use lockstep_client::{FencingToken, Status};
 use lockstep_tls::ServerState;
+use lockstep_wire::cell_of;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
@@ -17,17 +20,20 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::admission::Admission;
-use crate::budget::{Budget, Memory};
+use crate::budget::{Budget, MEMORY_SETTING, Memory};
 use crate::connection;
 use crate::guard::Guard;
 use crate::metrics::{Metrics, State};
 use crate::router::Router;
+use crate::throttle::Throttle;
 use crate::v1::lock_service_server::SERVICE_NAME;
 
 /// How long a drain waits for the requests in progress. Callers can repeat any that remain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, such as `ENFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const HEALTH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The latest TLS settings.
@@ -44,7 +50,7 @@ pub struct Config {
     pub guard: Guard,
     /// The memory budget. It also sets the upstream's limit for watches.
     pub memory: Memory,
-    /// Beyond this many connections, the caller with the most loses its oldest. See [`Memory::connections`].
+    /// Beyond this many connections, the caller with the most loses one. `memory` also limits them.
     pub connections_max: usize,
     /// The number of threads that serve requests.
     pub threads: NonZeroUsize,
@@ -73,8 +79,8 @@ pub(crate) struct Shared {
     pub(crate) router: Router,
     /// Becomes `true` when the drain starts. The drain ends when no receiver is left.
     pub(crate) draining: watch::Sender<bool>,
-    /// When a failed handshake was last logged.
-    pub(crate) last_warning: Mutex<Option<Instant>>,
+    pub(crate) handshake_warning: Throttle,
+    eviction_warning: Throttle,
     is_stopping: AtomicBool,
 }
 
@@ -112,7 +118,8 @@ impl Proxy {
             admission: Admission::new(connections_max, connections_max),
             metrics,
             draining: watch::Sender::new(false),
-            last_warning: Mutex::default(),
+            handshake_warning: Throttle::default(),
+            eviction_warning: Throttle::default(),
             is_stopping: AtomicBool::new(false),
         });
         let (stop, mut stop_requests) = watch::channel(false);
@@ -127,6 +134,8 @@ impl Proxy {
                     biased;
                     () = report_health(&health, &shared) => {}
                     () = stopped => {}
+                    () = reclaim(&shared) => {}
+                    () = probe_leaders(&shared) => {}
                     () = accept(listener, &shared) => {}
                 }
                 drain(health, &shared).await;
@@ -162,6 +171,33 @@ impl Shared {
         }
         self.upstream.stats().is_ready.then_some(()).ok_or("no leader is connected")
     }
+
+    /// Evicts connections until the rest fit in the budget.
+    async fn fit_connections(&self) {
+        while let Some(count) = self.budget.connections_to_keep() {
+            self.warn_of_eviction(MEMORY_SETTING);
+            let Some(delay) = self.admission.trim(count) else { return };
+            sleep(delay.min(RECLAIM_INTERVAL)).await;
+        }
+    }
+
+    fn warn_of_eviction(&self, setting: &str) {
+        if self.eviction_warning.allow() {
+            let connections = self.budget.connections.load(Ordering::Relaxed);
+            tracing::warn!(
+                connections,
+                "the proxy is full and closes connections; add proxies, or raise {setting}"
+            );
+        }
+    }
+}
+
+/// Takes back the memory that connections have borrowed, when the pools need it.
+async fn reclaim(shared: &Shared) {
+    loop {
+        sleep(RECLAIM_INTERVAL).await;
+        shared.fit_connections().await;
+    }
 }
 
 async fn accept(listener: TcpListener, shared: &Arc<Shared>) {
@@ -171,6 +207,12 @@ async fn accept(listener: TcpListener, shared: &Arc<Shared>) {
             sleep(ACCEPT_BACKOFF).await;
             continue;
         };
+        shared.fit_connections().await;
+        if admission.is_full() {
+            shared.warn_of_eviction(
+                "--max-connections, whose default follows the memory budget and the open file limit",
+            );
+        }
         let Some(permits) = admission.reserve().await else { continue };
         let connection =
             connection::serve(socket, remote, admission.register(remote.ip()), Arc::clone(shared));
@@ -178,6 +220,25 @@ async fn accept(listener: TcpListener, shared: &Arc<Shared>) {
             connection.await;
             drop(permits);
         });
+    }
+}
+
+/// Sends a read to every cell after a `NO_QUORUM`. Only an unanswered request reveals a frozen leader, whose
+/// connection would otherwise keep the proxy ready. A secured cell audits the read, so a healthy proxy sends none.
+async fn probe_leaders(shared: &Shared) {
+    let mut seen = 0;
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        let (failures, stats) = (shared.metrics.failures(Status::NoQuorum), shared.upstream.stats());
+        if std::mem::replace(&mut seen, failures) == failures || !stats.is_ready {
+            continue;
+        }
+        let names = (0..stats.cells).filter_map(|cell| {
+            let mut namespaces = (0..=u16::MAX).map(|number| format!("proxy-probe-{number}"));
+            namespaces.find(|it| cell_of(it, stats.cells).0 == cell).map(|it| format!("/ls/{it}/x"))
+        });
+        let probe = |name: String| shared.upstream.check_token(&Caller::Anonymous, &name, FencingToken(1));
+        join_all(names.map(probe)).await;
     }
 }
 

@@ -40,7 +40,7 @@ pub(crate) struct ProxyArgs {
     #[arg(long, value_name = "MIB", default_value_t = Memory::DEFAULT_MIB)]
     #[arg(value_parser = clap::value_parser!(u32).range(i64::from(Memory::MIB_MIN)..))]
     memory_mib: u32,
-    /// Connection limit (default: 8 per MiB of the budget, or what the open file limit allows)
+    /// Connection limit (default: 32 per MiB of the budget, or what the open file limit allows)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     max_connections: Option<u32>,
     /// How long to keep serving after SIGTERM, so that load balancers see the failing probes

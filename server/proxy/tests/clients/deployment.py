@@ -120,6 +120,7 @@ class Deployment:
                 mode http
                 bind {self.balancer} ssl crt certs/balancer.pem alpn h2,http/1.1
                 balance roundrobin
+                http-reuse safe
                 timeout connect 2s
                 timeout client 60s
                 timeout server 60s
