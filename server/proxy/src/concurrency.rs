@@ -3,12 +3,14 @@
 //! HTTP/2 keeps state for every request, even a rejected one, until its response is written. The tables for that
 //! state never shrink, so only replacing the connection frees them.
 
+use std::convert::Infallible;
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -20,12 +22,17 @@ use crate::budget::{Account, CallerId, Permit, Pool};
 const GROUP: usize = 8;
 const GROUP_BYTES: usize = GROUP * 1_536;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A connection reads this much, and then lets its requests consume it. The HTTP/2 library closes a connection that
+/// has about 170 unconsumed keep-alives, and this is at most 55.
+const TURN_BYTES: usize = 4 * 1024;
 
 #[derive(Debug, Default)]
 pub(crate) struct Concurrency {
     open: AtomicUsize,
     /// Requests that have ended since the socket was last flushed.
     unflushed: AtomicUsize,
+    /// Bytes read since the connection was last polled.
+    read: AtomicUsize,
     permits: Mutex<Vec<Permit>>,
     grown: Notify,
 }
@@ -59,6 +66,15 @@ impl Concurrency {
         }
     }
 
+    /// Starts a new turn at reading whenever it is polled, and never completes. Poll it before the connection.
+    pub(crate) async fn turns(&self) -> Infallible {
+        poll_fn(|_| {
+            self.read.store(0, Relaxed);
+            Poll::Pending
+        })
+        .await
+    }
+
     /// Moves the charges of a caller that a cell has accepted to that caller's share.
     pub(crate) fn verify(&self, caller: CallerId) {
         self.permits().iter().filter(|it| it.caller == caller && !it.is_verified()).for_each(Permit::verify);
@@ -76,7 +92,7 @@ impl Drop for Slot {
     }
 }
 
-/// A socket that reports when all of its output has been written.
+/// A socket that reads in turns, and reports when all of its output has been written.
 pub(crate) struct Observed<S>(pub(crate) S, pub(crate) Arc<Concurrency>);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
@@ -85,7 +101,17 @@ impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        let left = TURN_BYTES - self.1.read.load(Relaxed);
+        if left == 0 {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(left.min(buffer.remaining())));
+        ready!(Pin::new(&mut self.0).poll_read(cx, &mut part))?;
+        let len = part.filled().len();
+        buffer.advance(len);
+        self.1.read.fetch_add(len, Relaxed);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -117,10 +143,23 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Observed<S> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use tokio::time::timeout;
 
     use super::*;
     use crate::budget::{Budget, Memory};
+
+    #[test]
+    fn burst_is_read_in_turns() {
+        let (concurrency, mut output) = (Arc::<Concurrency>::default(), Vec::new());
+        let mut socket = Observed(&[7; 2 * TURN_BYTES + 1][..], Arc::clone(&concurrency));
+        let mut read = std::pin::pin!(tokio::io::AsyncReadExt::read_to_end(&mut socket, &mut output));
+        let turns = [(); 3].map(|()| {
+            concurrency.turns().now_or_never();
+            read.as_mut().now_or_never()
+        });
+        assert_eq!(turns.map(|turn| turn.map(Result::unwrap)), [None, None, Some(2 * TURN_BYTES + 1)]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn unwritten_responses_count_and_past_peaks_are_reclaimed() {

@@ -251,6 +251,7 @@ async fn serve_http(
     // A protocol error concerns only this caller.
     let result = tokio::select! {
         biased;
+        never = concurrency.turns() => match never {},
         _ = &mut http => return Ok(()),
         _ = draining.wait_for(|is_draining| *is_draining) => Ok(()),
         closure = watchdog(&account) => Err(closure),
@@ -259,7 +260,11 @@ async fn serve_http(
     if result != Err(Closure::Stalled) {
         http.as_mut().graceful_shutdown();
         let limit = if result == Err(Closure::Memory) { CROWDED_CLOSE_TIMEOUT } else { CLOSE_TIMEOUT };
-        let _ = timeout(limit, http).await;
+        tokio::select! {
+            biased;
+            never = concurrency.turns() => match never {},
+            _ = timeout(limit, http) => {}
+        }
     }
     result
 }
