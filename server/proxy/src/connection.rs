@@ -7,6 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::http::{HeaderMap, header};
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -16,7 +18,7 @@ use lockstep_tls::{Certificate, ServerState};
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -246,12 +248,18 @@ async fn serve_http(
     let (account, concurrency) = (Arc::clone(&connection.account), Arc::clone(&connection.concurrency));
     let stream = Observed(stream, Arc::clone(&concurrency));
     let connection = Arc::new(connection);
-    let service = service_fn(move |request| router::respond(&connection, request));
+    // The readers of request streams run in this task, so that they keep up with it on any number of threads.
+    let (readers, mut queue) = mpsc::unbounded_channel();
+    let queue = futures_util::stream::poll_fn(move |context| queue.poll_recv(context));
+    let mut reading: BoxFuture<'static, ()> =
+        Box::pin(queue.for_each_concurrent(None, std::convert::identity));
+    let service = service_fn(move |request| router::respond(&connection, &readers, request));
     let mut http = pin!(builder.serve_connection(TokioIo::new(stream), service));
     // A protocol error concerns only this caller.
     let result = tokio::select! {
         biased;
         never = concurrency.turns() => match never {},
+        () = &mut reading => return Ok(()),
         _ = &mut http => return Ok(()),
         _ = draining.wait_for(|is_draining| *is_draining) => Ok(()),
         closure = watchdog(&account) => Err(closure),
@@ -263,6 +271,7 @@ async fn serve_http(
         tokio::select! {
             biased;
             never = concurrency.turns() => match never {},
+            () = reading => {}
             _ = timeout(limit, http) => {}
         }
     }

@@ -48,6 +48,8 @@ const ENTRY_BYTES: usize = 128;
 const STREAM_BUFFER_BYTES: usize = 2 * 1024;
 
 type Request = http::Request<Body>;
+/// Passes futures to the connection's task.
+type Readers = mpsc::UnboundedSender<BoxFuture<'static, ()>>;
 type GrpcService = Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>;
 
 /// The routes, by path.
@@ -69,6 +71,12 @@ enum Shape {
     Stream,
     /// The request is a stream too, and so cannot be read in advance.
     Duplex,
+}
+
+/// A request's body.
+enum Input {
+    Message(Incoming),
+    Stream(Body),
 }
 
 enum Target {
@@ -191,6 +199,7 @@ where
 /// Admits a request before it gets a task, so that a burst of rejected ones takes little memory.
 pub(crate) fn respond(
     connection: &Arc<Connection>,
+    readers: &Readers,
     request: http::Request<Incoming>,
 ) -> BoxFuture<'static, Result<Response<Reply>, &'static str>> {
     let started = Instant::now();
@@ -227,8 +236,12 @@ pub(crate) fn respond(
         Ok(admitted) => (Arc::clone(connection), admitted),
         Err(problem) => return Box::pin(future::ok(finish(connection, Err(problem), is_grpc, None, slot))),
     };
+    let permit = Arc::new(permit);
+    let request = request.map(|incoming| match route.shape {
+        Shape::Duplex => Input::Stream(read_ahead(incoming, Arc::clone(&permit), readers)),
+        _ => Input::Message(incoming),
+    });
     Box::pin(async move {
-        let permit = Arc::new(permit);
         let mut result = dispatch(&connection, &route, (caller, &permit), is_grpc, request).await;
         let is_success = result.as_ref().is_ok_and(|it| {
             !it.headers().contains_key("grpc-status") && it.status() != StatusCode::METHOD_NOT_ALLOWED
@@ -306,14 +319,15 @@ async fn dispatch(
     route: &Route,
     (caller, permit): (Result<Caller, Problem>, &Arc<Permit>),
     is_grpc: bool,
-    request: http::Request<Incoming>,
+    request: http::Request<Input>,
 ) -> Result<Response, Problem> {
-    let (shared, (head, incoming)) = (&connection.shared, request.into_parts());
-    let (bytes, stream) = if route.shape == Shape::Duplex {
-        (Bytes::new(), Some(read_ahead(incoming, Arc::clone(permit))))
-    } else {
-        let late = |_| Problem::late(BODY_TIMEOUT);
-        (tokio::time::timeout(BODY_TIMEOUT, read(incoming, permit)).await.map_err(late)??, None)
+    let (shared, (head, input)) = (&connection.shared, request.into_parts());
+    let (bytes, stream) = match input {
+        Input::Stream(stream) => (Bytes::new(), Some(stream)),
+        Input::Message(incoming) => {
+            let late = |_| Problem::late(BODY_TIMEOUT);
+            (tokio::time::timeout(BODY_TIMEOUT, read(incoming, permit)).await.map_err(late)??, None)
+        }
     };
     // A browser sends `Origin` with every POST, so gRPC callers need no `Host` check.
     if !is_grpc || head.headers.contains_key(header::ORIGIN) {
@@ -351,9 +365,9 @@ fn wrong_method(connection: &Connection, allowed: &'static str) -> Response {
 }
 
 /// Reads a stream's input as it arrives, so that it is charged even while the caller reads no responses.
-fn read_ahead(mut incoming: Incoming, permit: Arc<Permit>) -> Body {
+fn read_ahead(mut incoming: Incoming, permit: Arc<Permit>, readers: &Readers) -> Body {
     let (sender, mut receiver) = mpsc::unbounded_channel();
-    tokio::spawn(async move {
+    let reader = Box::pin(async move {
         let mut buffer_bytes = STREAM_BUFFER_BYTES;
         loop {
             let frame = tokio::select! {
@@ -372,6 +386,8 @@ fn read_ahead(mut incoming: Incoming, permit: Arc<Permit>) -> Body {
             }
         }
     });
+    // Fails only if the connection has ended.
+    let _ = readers.send(reader);
     let chunks = stream::poll_fn(move |context| {
         receiver.poll_recv(context).map_ok(|(_, data)| data).map_err(|problem| tonic::Status::from(*problem))
     });
