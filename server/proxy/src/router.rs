@@ -29,6 +29,7 @@ use crate::concurrency::Slot;
 use crate::connection::Connection;
 use crate::metrics::{self, Metrics};
 use crate::problem::Problem;
+use crate::server::Shared;
 use crate::service::Api;
 use crate::v1::lock_service_server::{LockServiceServer, SERVICE_NAME};
 use crate::{guard, json, openapi, v1};
@@ -47,6 +48,8 @@ const ENTRY_BYTES: usize = 128;
 const STREAM_BUFFER_BYTES: usize = 2 * 1024;
 
 type Request = http::Request<Body>;
+/// Passes futures to the connection's task.
+type Readers = mpsc::UnboundedSender<BoxFuture<'static, ()>>;
 type GrpcService = Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>;
 
 /// The routes, by path.
@@ -68,6 +71,12 @@ enum Shape {
     Stream,
     /// The request is a stream too, and so cannot be read in advance.
     Duplex,
+}
+
+/// A request's body.
+enum Input {
+    Message(Incoming),
+    Stream(Body),
 }
 
 enum Target {
@@ -133,6 +142,25 @@ impl Router {
     }
 }
 
+impl Target {
+    /// Returns a response that takes no memory of its own. It needs no permit, so a full pool cannot fail it.
+    fn static_response(&self, shared: &Shared) -> Option<Response> {
+        Some(match self {
+            Target::OpenApi(document) => {
+                ([(header::CONTENT_TYPE, json::CONTENT_TYPE)], document.clone()).into_response()
+            }
+            Target::Live => "ok\n".into_response(),
+            Target::Ready => match shared.check_ready() {
+                Ok(()) => "ok\n".into_response(),
+                Err(reason) => {
+                    (StatusCode::SERVICE_UNAVAILABLE, format!("not ok\n[-] {reason}\n")).into_response()
+                }
+            },
+            Target::Grpc | Target::Json(_) | Target::Standard(_) | Target::Metrics => return None,
+        })
+    }
+}
+
 impl Shape {
     fn is_stream(self) -> bool {
         matches!(self, Shape::Stream | Shape::Duplex)
@@ -171,6 +199,7 @@ where
 /// Admits a request before it gets a task, so that a burst of rejected ones takes little memory.
 pub(crate) fn respond(
     connection: &Arc<Connection>,
+    readers: &Readers,
     request: http::Request<Incoming>,
 ) -> BoxFuture<'static, Result<Response<Reply>, &'static str>> {
     let started = Instant::now();
@@ -178,6 +207,9 @@ pub(crate) fn respond(
     let is_grpc = request.version() == Version::HTTP_2
         && request.method() == Method::POST
         && matches!(content_type, b"application/grpc" | b"application/grpc+proto");
+    if request.version() != Version::HTTP_2 {
+        connection.account.set_http1();
+    }
     let caller = connection.peer.caller(request.headers());
     let id = connection.account.identify(caller.as_ref().unwrap_or(&Caller::Anonymous));
     let Some(slot) = connection.concurrency.enter(&connection.account, id) else {
@@ -185,6 +217,12 @@ pub(crate) fn respond(
         return Box::pin(future::err("too many concurrent requests"));
     };
     let route = connection.shared.router.0.get(request.uri().path());
+    if matches!(*request.method(), Method::GET | Method::HEAD)
+        && let Some(response) = route.and_then(|route| route.target.static_response(&connection.shared))
+    {
+        let result = check_origin(&connection.shared, request.uri(), request.headers()).map(|()| response);
+        return Box::pin(future::ok(finish(connection, result, false, None, slot)));
+    }
     let admitted = route
         .filter(|route| is_grpc == matches!(route.target, Target::Grpc | Target::Standard(_)))
         .ok_or_else(|| {
@@ -198,8 +236,12 @@ pub(crate) fn respond(
         Ok(admitted) => (Arc::clone(connection), admitted),
         Err(problem) => return Box::pin(future::ok(finish(connection, Err(problem), is_grpc, None, slot))),
     };
+    let permit = Arc::new(permit);
+    let request = request.map(|incoming| match route.shape {
+        Shape::Duplex => Input::Stream(read_ahead(incoming, Arc::clone(&permit), readers)),
+        _ => Input::Message(incoming),
+    });
     Box::pin(async move {
-        let permit = Arc::new(permit);
         let mut result = dispatch(&connection, &route, (caller, &permit), is_grpc, request).await;
         let is_success = result.as_ref().is_ok_and(|it| {
             !it.headers().contains_key("grpc-status") && it.status() != StatusCode::METHOD_NOT_ALLOWED
@@ -277,21 +319,19 @@ async fn dispatch(
     route: &Route,
     (caller, permit): (Result<Caller, Problem>, &Arc<Permit>),
     is_grpc: bool,
-    request: http::Request<Incoming>,
+    request: http::Request<Input>,
 ) -> Result<Response, Problem> {
-    let (shared, (head, incoming)) = (&connection.shared, request.into_parts());
-    let (bytes, stream) = if route.shape == Shape::Duplex {
-        (Bytes::new(), Some(read_ahead(incoming, Arc::clone(permit))))
-    } else {
-        let late = |_| Problem::late(BODY_TIMEOUT);
-        (tokio::time::timeout(BODY_TIMEOUT, read(incoming, permit)).await.map_err(late)??, None)
+    let (shared, (head, input)) = (&connection.shared, request.into_parts());
+    let (bytes, stream) = match input {
+        Input::Stream(stream) => (Bytes::new(), Some(stream)),
+        Input::Message(incoming) => {
+            let late = |_| Problem::late(BODY_TIMEOUT);
+            (tokio::time::timeout(BODY_TIMEOUT, read(incoming, permit)).await.map_err(late)??, None)
+        }
     };
     // A browser sends `Origin` with every POST, so gRPC callers need no `Host` check.
     if !is_grpc || head.headers.contains_key(header::ORIGIN) {
-        shared
-            .guard
-            .check(&head.uri, &head.headers)
-            .map_err(|reason| Problem::new(Status::Denied, reason))?;
+        check_origin(shared, &head.uri, &head.headers)?;
     }
     let api = || {
         caller.map(|caller| Api { connection: Arc::clone(connection), caller, permit: Arc::clone(permit) })
@@ -305,23 +345,17 @@ async fn dispatch(
         Target::Json(_) if head.method != Method::POST => wrong_method(connection, "POST"),
         // Boxed, to keep the future of a gRPC call small.
         Target::Json(method) => Box::pin(json::call(api()?, method, &head.headers, &bytes)).await?,
-        _ if head.method != Method::GET && head.method != Method::HEAD => {
-            wrong_method(connection, "GET, HEAD")
-        }
-        Target::OpenApi(document) => {
-            ([(header::CONTENT_TYPE, json::CONTENT_TYPE)], document.clone()).into_response()
-        }
-        Target::Metrics => {
+        Target::Metrics if matches!(head.method, Method::GET | Method::HEAD) => {
             ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], shared.metrics.render()).into_response()
         }
-        Target::Live => "ok\n".into_response(),
-        Target::Ready => match shared.check_ready() {
-            Ok(()) => "ok\n".into_response(),
-            Err(reason) => {
-                (StatusCode::SERVICE_UNAVAILABLE, format!("not ok\n[-] {reason}\n")).into_response()
-            }
-        },
+        Target::OpenApi(_) | Target::Metrics | Target::Live | Target::Ready => {
+            wrong_method(connection, "GET, HEAD")
+        }
     })
+}
+
+fn check_origin(shared: &Shared, uri: &http::Uri, headers: &http::HeaderMap) -> Result<(), Problem> {
+    shared.guard.check(uri, headers).map_err(|reason| Problem::new(Status::Denied, reason))
 }
 
 fn wrong_method(connection: &Connection, allowed: &'static str) -> Response {
@@ -331,9 +365,9 @@ fn wrong_method(connection: &Connection, allowed: &'static str) -> Response {
 }
 
 /// Reads a stream's input as it arrives, so that it is charged even while the caller reads no responses.
-fn read_ahead(mut incoming: Incoming, permit: Arc<Permit>) -> Body {
+fn read_ahead(mut incoming: Incoming, permit: Arc<Permit>, readers: &Readers) -> Body {
     let (sender, mut receiver) = mpsc::unbounded_channel();
-    tokio::spawn(async move {
+    let reader = Box::pin(async move {
         let mut buffer_bytes = STREAM_BUFFER_BYTES;
         loop {
             let frame = tokio::select! {
@@ -352,6 +386,8 @@ fn read_ahead(mut incoming: Incoming, permit: Arc<Permit>) -> Body {
             }
         }
     });
+    // Fails only if the connection has ended.
+    let _ = readers.send(reader);
     let chunks = stream::poll_fn(move |context| {
         receiver.poll_recv(context).map_ok(|(_, data)| data).map_err(|problem| tonic::Status::from(*problem))
     });
