@@ -139,14 +139,19 @@ impl Acceptor {
     }
 }
 
-async fn accept(port: Port, listener: Arc<TcpListener>, ingress: Arc<Ingress>) {
+/// The limits of a port before Hello.
+pub(crate) fn admission(port: Port, ingress: &Ingress) -> Admission {
     let Descriptors { clients, peer_handshakes, .. } = ingress.descriptors;
-    let admission = match port {
+    match port {
         Port::Client if ingress.tls.is_some() => Admission::new(TLS_HANDSHAKES_MAX, clients),
         Port::Client => Admission::new(HANDSHAKES_MAX, clients),
         // The shards limit established peer connections.
         Port::Peer => Admission::new(peer_handshakes, Semaphore::MAX_PERMITS),
-    };
+    }
+}
+
+async fn accept(port: Port, listener: Arc<TcpListener>, ingress: Arc<Ingress>) {
+    let admission = admission(port, &ingress);
     loop {
         let (socket, remote) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -161,7 +166,7 @@ async fn accept(port: Port, listener: Arc<TcpListener>, ingress: Arc<Ingress>) {
         };
         let Some(permits) = admission.reserve().await else {
             ingress.count(port, Outcome::Shed);
-            ingress.reporter().connection_limit(clients);
+            ingress.reporter().connection_limit(ingress.descriptors.clients);
             continue;
         };
         let registration = admission.register(remote.ip());

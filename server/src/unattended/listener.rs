@@ -10,7 +10,7 @@ use std::time::Duration;
 use lockstep_core::NodeAdmin;
 use lockstep_core::hello::{Identity, Port, encode_reply};
 use lockstep_core::provision::{Rejection, authorize, validate};
-use lockstep_proxy::admission::{Admission, linger};
+use lockstep_proxy::admission::linger;
 use lockstep_tls::{Channel, ChannelError, Established, Inbound};
 use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Endpoint, Hello, Timing};
@@ -20,17 +20,15 @@ use lockstep_wire::request::kind;
 use lockstep_wire::{ClusterId, Incarnation, NodeId, Rows, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 use super::{Order, Unattended};
-use crate::acceptor::Ingress;
+use crate::acceptor::{Ingress, admission};
 use crate::config::{NodeTable, check_nodes};
 use crate::tls::Tls;
 
 /// Maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections per port.
-const CONNECTIONS_MAX: usize = 128;
 
 /// The state that the connections share.
 #[derive(Debug)]
@@ -50,7 +48,7 @@ pub(super) async fn accept(node: &Arc<Waiting>, port: Port, listener: &OwnedFd) 
     let listener = std::net::TcpListener::from(listener.try_clone()?);
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;
-    let admission = Admission::new(CONNECTIONS_MAX, Semaphore::MAX_PERMITS);
+    let admission = admission(port, &node.ingress);
     loop {
         let Ok((mut socket, remote)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_millis(100)).await;
