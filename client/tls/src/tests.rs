@@ -247,7 +247,8 @@ fn oversized_handshake_is_rejected() {
 
 #[test]
 fn handshakes_avoid_p384_by_default() {
-    assert_eq!(crate::verifier::PROVIDER.kx_groups[0].name(), rustls::NamedGroup::X25519);
+    let groups = &crate::verifier::PROVIDER.kx_groups;
+    assert!(groups.iter().all(|group| group.name() != rustls::NamedGroup::secp384r1));
     let ca = Ca::new("prod");
     for path in [ca.path("ca.key"), ca.issue(Node, "n1").key] {
         let key = rcgen::KeyPair::from_pem(&fs::read_to_string(path).unwrap()).unwrap();

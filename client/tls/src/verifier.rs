@@ -19,8 +19,7 @@ use rustls::{
 use crate::roles::{Roles, role_name};
 use crate::{Certificate, DenyList, Error};
 
-/// Independent of the process-wide default, which belongs to the application. Prefers the fastest
-/// algorithms: the default key exchange, P-384, makes a handshake several times slower.
+/// Independent of the process-wide default, which belongs to the application. Prefers the fastest cipher.
 #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than aws-lc")]
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![
@@ -28,7 +27,8 @@ pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
         ring::cipher_suite::TLS13_AES_256_GCM_SHA384,
         ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
     ];
-    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1];
+    // A rustls server selects P-384 whenever both ends list it, which makes a handshake several times slower.
+    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
     Arc::new(CryptoProvider { cipher_suites, kx_groups, ..ring::default_provider() })
 });
 
