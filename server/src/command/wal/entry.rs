@@ -254,6 +254,6 @@ mod tests {
     #[test]
     fn every_command_kind_has_a_name() {
         let names: std::collections::BTreeSet<_> = (0..=0x60).map(name).collect();
-        assert_eq!(names.len(), 23, "expected 22 commands plus the fallback: {names:?}");
+        assert_eq!(names.len(), 24, "expected 23 commands plus the fallback: {names:?}");
     }
 }
