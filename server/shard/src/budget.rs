@@ -74,6 +74,7 @@ pub(crate) struct DeferredInput {
     barrier_bytes: usize,
 }
 
+/// The state of a queued connection. It has no bytes if the connection only waits to restart its read.
 #[derive(Debug, Default)]
 struct Backlog {
     bytes: VecDeque<u8>,
@@ -95,12 +96,9 @@ impl DeferredInput {
         self.throttled.iter().map(|id| (*id, self.awaited.contains(id)))
     }
 
-    /// Removes the input of crowded sources from the barrier, except on awaited connections.
-    pub(crate) fn exempt_crowded(&mut self) {
-        for id in self.order.crowded(CROWDED_CONNECTIONS).filter(|id| !self.awaited.contains(id)) {
-            self.barrier_bytes -=
-                self.backlogs.get_mut(&id).map_or(0, |it| std::mem::take(&mut it.barrier_bytes));
-        }
+    /// The queued connections of crowded sources, except those that are awaited.
+    pub(crate) fn crowded(&self) -> impl Iterator<Item = ConnectionId> {
+        self.order.crowded(CROWDED_CONNECTIONS).filter(|id| !self.awaited.contains(id))
     }
 
     pub(crate) fn set_awaited(&mut self, awaited: BTreeSet<ConnectionId>) {
@@ -111,8 +109,12 @@ impl DeferredInput {
     }
 
     /// Throttles a connection and queues it for its next turn.
-    fn requeue(&mut self, source: Source, id: ConnectionId) {
+    fn throttle(&mut self, source: Source, id: ConnectionId) {
         self.throttled.insert(id);
+        self.requeue(source, id);
+    }
+
+    fn requeue(&mut self, source: Source, id: ConnectionId) {
         match self.awaited.contains(&id) {
             true => self.order.push(source, id),
             false => self.order.requeue(source, id),
@@ -178,7 +180,7 @@ impl<S: Copy + Debug> Shard<S> {
             }
             match bytes.len() {
                 ..=SPARSE_BYTES_MAX => self.deferred.order.push(source, id),
-                _ => self.deferred.requeue(source, id),
+                _ => self.deferred.throttle(source, id),
             }
         }
         let backlog = self.deferred.backlogs.entry(id).or_default();
@@ -205,9 +207,10 @@ impl<S: Copy + Debug> Shard<S> {
             }
         } else if let Some(backlog) = self.deferred.backlogs.get_mut(&id) {
             backlog.is_paused = true;
-        } else if bytes.is_empty() && self.client_source(id).is_some() {
-            // The host may be out of buffers, so let the sockets take turns.
-            host.read(id, socket, SINGLE_READ);
+        } else if let Some(source) = self.client_source(id).filter(|_| bytes.is_empty()) {
+            // The host may be out of buffers. Restarting at once would retry every socket in every iteration.
+            self.deferred.backlogs.entry(id).or_default().is_paused = true;
+            self.deferred.requeue(source, id);
         } else {
             self.resume_reading(id, host);
         }
@@ -245,7 +248,7 @@ impl<S: Copy + Debug> Shard<S> {
             self.deferred.barrier_bytes -= before_barrier;
             if !backlog.bytes.is_empty() {
                 self.connections.set_deferred_charge(id, backlog.bytes.capacity());
-                self.deferred.requeue(source, id);
+                self.deferred.throttle(source, id);
             } else if backlog.is_disconnected {
                 self.close_connection(id, false, host)?;
             } else {

@@ -73,8 +73,8 @@ impl<S: Copy + Debug> Shard<S> {
         }
         let cells = self.drains.current.iter().map(|(cell, _)| &self.cells[cell]);
         self.deferred.set_awaited(cells.flat_map(|cell| cell.overdue_connections()).collect());
-        self.deferred.exempt_crowded();
-        for (id, is_awaited) in self.deferred.throttled().collect::<Vec<_>>() {
+        let crowded = self.deferred.crowded().map(|id| (id, false));
+        for (id, is_awaited) in crowded.chain(self.deferred.throttled()).collect::<Vec<_>>() {
             if is_awaited && self.drains.work < WORK_MAX {
                 continue;
             }

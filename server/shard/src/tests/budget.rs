@@ -40,6 +40,14 @@ impl Harness {
         Event::Received { id: self.host.ids[socket], bytes, is_still_reading: false }
     }
 
+    fn client_of_another_host(&mut self) -> usize {
+        self.shard.config.connections_max += 1;
+        let transport = Transport { remote: "10.0.0.2:1".parse().ok(), ..Transport::default() };
+        let socket = self.connect_from(Port::Client, transport);
+        self.send(socket, &hello(superblock().cluster));
+        socket
+    }
+
     fn replies(&self) -> usize {
         self.shard.metrics.cells[&CellId(0)].replies.try_into().unwrap()
     }
@@ -113,6 +121,24 @@ fn starved_read_restarts_with_one_buffer() {
     harness.iterate(vec![harness.read_ended(0, &[])]);
     harness.iterate(vec![harness.read_ended(0, &status_request())]);
     assert_eq!(harness.host.reads, [(0, ReadMode::Once(4_096)), (0, ReadMode::Client)]);
+}
+
+#[test]
+fn starved_reads_take_turns_and_delay_neither_another_host_nor_expiry() {
+    const FLOOD: usize = 4_000;
+    let mut harness = with_clients(FLOOD);
+    let other = harness.client_of_another_host();
+    let abandoned = harness.open(other);
+    harness.advance(950);
+    harness.host.reads.clear();
+    harness.host.unread = (FLOOD / 2..FLOOD).collect();
+    harness.iterate((0..=FLOOD).map(|socket| harness.read_ended(socket, &[])).collect());
+    assert_eq!(harness.host.reads.len(), INPUT / 16);
+    assert!(harness.host.reads.iter().any(|(socket, _)| *socket == other));
+    harness.advance(400);
+    assert!(!harness.is_live(abandoned) && harness.host.reads.len() < FLOOD);
+    harness.advance(700);
+    assert_eq!((harness.host.reads.len(), harness.host.closed.len()), (FLOOD + 1, 0));
 }
 
 #[test]
@@ -231,11 +257,8 @@ fn expiry_skips_unrelated_connections_only_if_they_are_throttled() {
 fn flood_of_sparse_connections_delays_neither_another_host_nor_expiry() {
     const FLOOD: usize = 2_000;
     let mut harness = with_clients(FLOOD + 1);
-    harness.shard.config.connections_max += 1;
     harness.shard.config.budget.buffer_bytes = usize::MAX;
-    let other = harness
-        .connect_from(Port::Client, Transport { remote: "10.0.0.2:1".parse().ok(), ..Transport::default() });
-    harness.send(other, &hello(superblock().cluster));
+    let other = harness.client_of_another_host();
     let (abandoned, request) = (harness.open(other), status_request());
     harness.advance(100);
     let nonce = Nonce([2; 16]);
