@@ -54,6 +54,8 @@ impl Histogram {
 /// Statistics that a replica collects while it is the leader.
 #[derive(Clone, Debug)]
 pub struct LeaderStats {
+    /// Elections won, excluding leadership transfers.
+    pub elections: u64,
     /// Rejected requests, by [`Quota`]. Followers count rejected watches too.
     pub quota_rejections: [u64; Quota::ALL.len()],
     /// How long locks were held, at a resolution of about 1 s.
@@ -81,6 +83,7 @@ pub struct LeaderStats {
 impl Default for LeaderStats {
     fn default() -> LeaderStats {
         LeaderStats {
+            elections: 0,
             quota_rejections: [0; Quota::ALL.len()],
             moves_completed: 0,
             moves_aborted: 0,

@@ -202,6 +202,9 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
         node.split("cell", |shards| shards.iter().flat_map(|it| &it.shard.cells).map(|it| (it.cell, it)));
     cells.encode(out, "raft_has_leader", "Whether this replica has a leader.", |it| gauge(it.has_leader))?;
     cells.encode(out, "raft_is_leader", "Whether this replica is the leader.", |it| gauge(it.is_leader))?;
+    cells.encode(out, "raft_elections_won", "Elections won, excluding leadership transfers.", |it| {
+        ConstCounter::new(it.leader_stats.elections)
+    })?;
     cells.encode(out, "cell_in_grace_period", "Whether grants are suspended after a restore.", |it| {
         gauge(it.in_grace_period)
     })?;

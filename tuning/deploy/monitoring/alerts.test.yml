@@ -127,9 +127,9 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'lockstep_raft_leader_changes_total{cell="0",instance="a"}', values: 1+0x15 2+1x4}
-      - {series: 'lockstep_raft_leader_changes_total{cell="1",instance="a"}', values: 1+0x15 2 3 3 3 3}
-      - {series: 'lockstep_raft_leader_changes_total{cell="1",instance="b"}', values: 1+0x15 2 3 3 3 3}
+      - {series: 'lockstep_raft_elections_won_total{cell="0",instance="a"}', values: 1+0x15 2 2 3 3 3}
+      - {series: 'lockstep_raft_elections_won_total{cell="0",instance="b"}', values: 0+0x15 0 1 1 2 2}
+      - {series: 'lockstep_raft_elections_won_total{cell="1",instance="a"}', values: 1+0x15 2 3 3 3 3}
     alert_rule_test:
       - {alertname: LockstepFrequentElections, eval_time: 18m, exp_alerts: []}
     promql_expr_test:

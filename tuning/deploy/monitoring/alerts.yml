@@ -98,10 +98,10 @@ groups:
           runbook_url: docs/OPERATIONS.md#a-node-is-unreachable-or-rejected
 
       - alert: LockstepFrequentElections
-        expr: max by (cluster, cell) (increase(lockstep_raft_leader_changes_total[15m])) >= 4
+        expr: sum by (cluster, cell) (increase(lockstep_raft_elections_won_total[15m])) >= 4
         labels: {severity: warning}
         annotations:
-          summary: "The leader of cell {{ $labels.cell }} changed at least 4 times in 15 minutes."
+          summary: "Cell {{ $labels.cell }} lost its leader at least 4 times in 15 minutes."
           runbook_url: docs/OPERATIONS.md#requests-are-slow
 
       - alert: LockstepGracePeriod

@@ -71,7 +71,8 @@ impl LeaderState {
 impl Cell {
     pub(crate) fn on_raft_event(&mut self, event: RaftEvent, now: Time, fx: &mut Effects) {
         match event {
-            RaftEvent::Elected { .. } => {
+            RaftEvent::Elected { is_transfer, .. } => {
+                self.counts.elections += u64::from(!is_transfer);
                 self.leader_state = LeaderState::default();
                 self.start_ticks();
                 self.abort_snapshot(fx);

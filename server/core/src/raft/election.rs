@@ -158,7 +158,7 @@ impl Raft {
         self.leader = Some(self.config.node);
         self.is_fresh = false;
         self.is_ack_due = false;
-        self.events.push_back(RaftEvent::Elected { term: self.term });
+        self.events.push_back(RaftEvent::Elected { term: self.term, is_transfer: self.is_transfer_target });
         if self.is_membership_changing() {
             // A leader also enforces the incarnations of an uncommitted membership.
             self.on_members_changed(now);

@@ -23,6 +23,8 @@ pub enum RaftEvent {
     Elected {
         /// The leader's term.
         term: Term,
+        /// Whether the previous leader handed over.
+        is_transfer: bool,
     },
     /// The leader's no-op entry, and thus every earlier committed entry, was delivered.
     Serving {

@@ -33,6 +33,18 @@ fn transfer_reports_new_leader() {
 }
 
 #[test]
+fn transfer_is_not_counted_as_an_election() {
+    let mut harness = Harness::serving(3);
+    let elections =
+        |harness: &Harness| (1..=3).map(|node| harness.cell(node).counts().elections).sum::<u64>();
+    let connection = harness.connect(harness.leader());
+    assert!(harness.call(connection, transfer(0))[0].starts_with("OK"));
+    assert_eq!(elections(&harness), 1);
+    harness.fail_over();
+    assert_eq!(elections(&harness), 2);
+}
+
+#[test]
 fn impossible_transfer_is_rejected_immediately() {
     let mut harness = Harness::serving(3);
     let (leader, follower) = (harness.leader(), harness.follower());

@@ -488,7 +488,7 @@ impl Cluster {
 
     fn on_event(&mut self, node: NodeId, raft: &Raft, event: RaftEvent) {
         let text = match event {
-            RaftEvent::Elected { term } => {
+            RaftEvent::Elected { term, .. } => {
                 let known = self.oracle.leaders.insert(term, node);
                 assert!(known.is_none(), "election safety: term {term} has {known:?} and {node}");
                 self.check_completeness(raft);
