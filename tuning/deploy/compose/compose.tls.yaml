@@ -12,7 +12,7 @@ services:
   node3: *node
   init: *node
   proxy:
-    command: [proxy, --listen=0.0.0.0:7410]
+    command: [proxy, --listen=0.0.0.0:7410, --tls-deny-list=/etc/lockstep/denied]
     environment:
       LOCKSTEP_TLS_CA: /etc/lockstep/ca.crt
       LOCKSTEP_TLS_CERT: /etc/lockstep/proxy.crt

@@ -83,6 +83,14 @@ def exercise(name):
         project.follow(documented("docker compose exec node1 lockstep members replace"))
         wait(f"{name}: the node is replaced", lambda: project.health().startswith("healthy"))
         assert take_lease(url, options) > first
+        if name == "secured":
+            run("lockstep cert client shop", cwd=name)
+            shop = "--tls-ca certs/ca.crt --tls-cert certs/shop.crt --tls-key certs/shop.key"
+            probe = f"curl -sS --noproxy '*' {options.replace('/ops.', '/shop.')} {url}/livez"
+            run(probe)
+            run(documented("lockstep cert show --fingerprint"), cwd=name)
+            wait("the proxy denies a certificate", lambda: "curl: " in run(probe, None))
+            wait("the nodes deny it", lambda: "rejected the local certificate" in run(f"lockstep whoami --endpoints node1:7400 {shop}", None, cwd=name))
         project.lose_volumes(NODES)
     finally:
         project.down()
