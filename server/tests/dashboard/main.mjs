@@ -98,6 +98,13 @@ test('a queue builds up behind a holder that stops responding', OPTIONS, async (
   await search(page, 'billing');
   await shows(page, '#contended tbody tr:only-child', 'invoices');
   assert.doesNotMatch(await page.textContent('main'), /unavailable/i);
+  await lease('/ls/shop/order/7', 'order-1').closed;
+  lease('/ls/shop/order/7', 'order-2');
+  await search(page, '/ls/shop/order/');
+  await shows(page, '#health', 'No recent use');
+  await screenshots(page, 'prefix');
+  await page.click('#health a');
+  await shows(page, '#contended tbody tr:only-child', '/ls/shop/order/7');
   await search(page, '/etc/shop/x');
   await shows(page, '#health', 'must start with /ls/');
 });

@@ -38,7 +38,7 @@ export class Samples {
   charts() {
     const perSecond = (value) => `${round(value)}/s`;
     const latency = (ms) => (ms >= 1000 ? `${round(ms / 1000)} s` : `${round(ms)} ms`);
-    return h('div.columns',
+    return h('div.columns.charts',
       this.#chart('Rate', { requests: 'Requests', writes: 'Writes' }, perSecond),
       this.#chart('Commit latency', { p50: 'Median', p99: 'p99' }, latency));
   }

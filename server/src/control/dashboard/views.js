@@ -201,9 +201,13 @@ export function lockPage(overview, lock) {
     row.value !== '' && h('div', h('span.id', 'value '), h('bdi.value', row.value)),
   ];
   const tone = (reason) => (['released', 'closed', 'cancelled'].includes(reason) ? 'neutral' : 'warn');
+  const isUnused = lock.holders_total + lock.waiters_total + lock.delays_total + holds.length === 0;
   return [
     title(lock.name, ' ', lockState(lock)),
     problems(overview),
+    isUnused && banner('neutral', 'No recent use of this exact name', [
+      'Check the spelling, or see the ', h('a', { href: link({ path: lock.name }) }, 'queues below this path'), '.',
+    ]),
     card('holders', 'Holders', shown(lock.holders, lock.holders_total), table(lock.holders, [
       ['Client', holder],
       ['Token', (row) => row.token, '.number'],
