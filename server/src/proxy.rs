@@ -99,3 +99,17 @@ pub fn embedded(settings: &ServeConfig) -> Result<Option<Config>, NodeError> {
 pub fn embed(node: &Node, listener: TcpListener, config: Config) -> io::Result<Proxy> {
     Proxy::start(listener, Config { tls: node.ingress.tls.as_ref().map(|tls| tls.state.clone()), ..config })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accepted_callers_have_fixed_socket_buffers() {
+        let listener = bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+        let _caller = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (accepted, _) = socket2::SockRef::from(&listener).accept().unwrap();
+        let sizes = (accepted.recv_buffer_size().unwrap(), accepted.send_buffer_size().unwrap());
+        assert_eq!(sizes, (64 * 1024, 64 * 1024));
+    }
+}

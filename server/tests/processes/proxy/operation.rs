@@ -122,6 +122,20 @@ fn flood_from_the_same_address_does_not_affect_a_verified_caller() {
 }
 
 #[test]
+fn frozen_cluster_fails_readiness_after_one_failed_call() {
+    let dev = dev();
+    let (_process, proxy) = start_proxy(&dev.endpoint, "");
+    run(async {
+        until(async || proxy.get("/readyz").await.0 == 200).await;
+        dev.process.signal(Signal::STOP);
+        assert_eq!(reason(proxy.client().await.get_lock(get_lock()).await).1, "NO_QUORUM");
+        until(async || proxy.get("/readyz").await.0 == 503).await;
+        dev.process.signal(Signal::CONT);
+        until(async || proxy.get("/readyz").await.0 == 200).await;
+    });
+}
+
+#[test]
 fn idle_connections_cannot_fail_a_probe() {
     let (_process, caller) = start_proxy("127.0.0.1:1", "--max-connections 4");
     run(async {
