@@ -213,7 +213,6 @@ fn routes() -> (Vec<Route>, Route) {
         client(None),
         None,
         client(issue("own", Client, "stranger")),
-        client(issue("own", Proxy, "ops")),
         client(issue("other", Node, "ops")),
         client(issue("foreign", Node, "ops")),
         client(Some(stolen)),
@@ -221,7 +220,8 @@ fn routes() -> (Vec<Route>, Route) {
         attackers.extend([route(Port::Client, client.clone()), route(Port::Peer, client)]);
     }
     let admin = client(issue("own", Client, "ops"));
-    attackers.push(route(Port::Peer, admin.clone()));
+    // These certificates are valid credentials on the client port.
+    attackers.extend([admin.clone(), client(issue("own", Proxy, "ops"))].map(|it| route(Port::Peer, it)));
     fs::remove_dir_all(&root).unwrap();
     (attackers, route(Port::Client, admin))
 }

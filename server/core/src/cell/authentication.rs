@@ -16,6 +16,9 @@ use crate::effect::ConnectionId;
 use crate::hello::HelloRejection;
 use crate::round_robin::Source;
 
+const PLAINTEXT_PROXY: &str =
+    "a proxy without TLS connects as `anonymous`; list that principal in the policy, or enable TLS";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Credential {
     None,
@@ -68,10 +71,13 @@ impl Caller {
         Caller { credential, id: PrincipalId::of(&name), name, source: Source::Unknown }
     }
 
+    /// Such a connection has no credentials, so it is admitted and limited as `anonymous`.
+    fn is_plaintext_proxy(&self) -> bool {
+        matches!(self.credential, Credential::Proxy(Trust::Loopback | Trust::Remote))
+    }
+
     fn with_source(self, transport: &Transport) -> Caller {
-        let is_anonymous = self.id == PrincipalId::ANONYMOUS
-            || matches!(self.credential, Credential::Proxy(Trust::Loopback | Trust::Remote));
-        let source = match is_anonymous {
+        let source = match self.id == PrincipalId::ANONYMOUS || self.is_plaintext_proxy() {
             true => transport.remote.map_or(Source::Unknown, |remote| Source::Host(host_of(remote.ip()))),
             false => Source::Principal(self.id),
         };
@@ -210,8 +216,8 @@ impl Cell {
     /// Like [`Cell::authenticate`], for a Hello with the proxy role.
     ///
     /// # Errors
-    /// Fails over TLS without a proxy or node certificate, and for remote plaintext unless an anonymous client
-    /// could connect.
+    /// Fails over TLS without a proxy or node certificate, and in plaintext unless an anonymous client could
+    /// connect.
     pub fn authenticate_proxy(&self, transport: &Transport) -> Result<Caller, HelloRejection> {
         let (trust, name) = match transport.certificate.as_ref().map(|it| (it.role, &*it.name)) {
             Some((CertificateRole::Proxy | CertificateRole::Node, name)) => (Trust::Certificate, name),
@@ -219,10 +225,11 @@ impl Cell {
                 let detail = "a proxy needs a certificate with the proxy or node role".to_owned();
                 return Err(HelloRejection { status: Status::Unauthenticated, detail });
             }
-            _ if is_remote(transport) => {
-                self.authenticate(transport, b"").map(|_| (Trust::Remote, ANONYMOUS))?
+            _ => {
+                let explain = |it| HelloRejection { detail: PLAINTEXT_PROXY.to_owned(), ..it };
+                self.authenticate(transport, b"").map_err(explain)?;
+                (if is_remote(transport) { Trust::Remote } else { Trust::Loopback }, ANONYMOUS)
             }
-            _ => (Trust::Loopback, ANONYMOUS),
         };
         Ok(Caller::new(Credential::Proxy(trust), format!("proxy:{name}")).with_source(transport))
     }
@@ -245,6 +252,10 @@ impl Cell {
             }
             (Identity::Token(_), Trust::Remote) => {
                 return Err("the proxy relayed the token without TLS; replace the token and enable TLS");
+            }
+            // Otherwise the proxy would work until its next reconnect, long after the policy changed.
+            (_, Trust::Loopback) if self.is_locked_out(connection) && self.is_policy_current() => {
+                return Err(PLAINTEXT_PROXY);
             }
             (Identity::Anonymous | Identity::Token(_), Trust::Certificate) if self.is_open() => {
                 return Err("there is no policy yet, so a client certificate is required");
@@ -382,12 +393,13 @@ impl Cell {
 
     /// The caller's entry in the policy, if its permissions come from there.
     pub fn policy_entry(&self, caller: &Caller) -> Option<&Principal> {
-        self.principal(self.resolve(Some(caller)).0)
+        self.principal(self.resolve(Some(caller).filter(|it| !it.is_plaintext_proxy())).0)
     }
 
     /// Whether a connection's credentials are no longer valid.
     pub fn is_locked_out(&self, connection: ConnectionId) -> bool {
-        self.identify(connection).0.authority == Authority::None
+        let caller = self.callers.get(&connection).filter(|it| !it.is_plaintext_proxy());
+        self.resolve(caller).0.authority == Authority::None
     }
 
     /// Hashes the access settings that are configured per node. Their order does not matter.

@@ -80,11 +80,12 @@ fn a_connection_relays_only_the_identities_that_it_can_vouch_for() {
         (None, "proxy:a", "UUO"),
         (None, "tls", ""),
         (None, "cert:a", ""),
-        (Some(&secured), "127.0.0.1:1", "UOU"),
+        (Some(&secured), "127.0.0.1:1", ""),
         (Some(&secured), "10.0.0.1:1", ""),
         (Some(&secured), "proxy:a", "UOO"),
         (Some(&secured), "node:a", "UOO"),
         (Some(&secured), "cert:a", ""),
+        (Some(&public), "127.0.0.1:1", "OOU"),
         (Some(&public), "10.0.0.1:1", "OUU"),
     ] {
         let mut harness =
@@ -101,6 +102,20 @@ fn a_connection_relays_only_the_identities_that_it_can_vouch_for() {
         }
         assert_eq!(letters, expected, "{peer}, with a policy: {}", policy.is_some());
     }
+}
+
+#[test]
+fn plaintext_proxy_is_limited_and_locked_out_as_anonymous() {
+    let mut policy = tenants();
+    policy.declare("anonymous");
+    let mut harness = Harness::with_policy(1, &policy);
+    let caller = harness.cell(1).authenticate_proxy(&transport("127.0.0.1:1")).unwrap();
+    assert_eq!(harness.cell(1).policy_entry(&caller).unwrap().name, "anonymous");
+    let (proxy, get) = (harness.proxy("127.0.0.1:1"), Request::GetLock { name: JOB });
+    assert!(harness.relay(proxy, SHOP, 0, get).starts_with("OK") && !harness.cell(1).is_locked_out(proxy));
+    harness.apply_policy(&tenants());
+    assert!(harness.relay(proxy, SHOP, 0, get).starts_with("UNAUTHENTICATED"));
+    assert!(harness.cell(1).is_locked_out(proxy));
 }
 
 #[test]
