@@ -201,13 +201,19 @@ impl<S: Copy + Debug> Shard<S> {
         host: &mut impl Host<Socket = S>,
     ) {
         let Some(socket) = self.connections.socket(id) else { return };
+        let source_if_empty = if bytes.is_empty() { self.client_source(id) } else { None };
         if is_still_reading {
-            if self.deferred.throttled.contains(&id) {
+            // Part of a TLS record has nothing to decode, but it took a buffer.
+            let is_over_budget = source_if_empty.is_some() && {
+                self.deferred.spent += QUANTUM;
+                self.deferred.spent > self.config.budget.input_per_iteration
+            };
+            if is_over_budget || self.deferred.throttled.contains(&id) {
                 host.stop_reading(socket);
             }
         } else if let Some(backlog) = self.deferred.backlogs.get_mut(&id) {
             backlog.is_paused = true;
-        } else if let Some(source) = self.client_source(id).filter(|_| bytes.is_empty()) {
+        } else if let Some(source) = source_if_empty {
             // The host may be out of buffers. Restarting at once would retry every socket in every iteration.
             self.deferred.backlogs.entry(id).or_default().is_paused = true;
             self.deferred.requeue(source, id);

@@ -124,6 +124,13 @@ fn starved_read_restarts_with_one_buffer() {
 }
 
 #[test]
+fn partial_records_beyond_the_budget_stop_their_reads() {
+    let mut harness = with_clients(6);
+    harness.iterate((0..6).map(|socket| harness.received(socket, &[])).collect());
+    assert_eq!(harness.host.stopped_reads, [4, 5]);
+}
+
+#[test]
 fn starved_reads_take_turns_and_delay_neither_another_host_nor_expiry() {
     const FLOOD: usize = 4_000;
     let mut harness = with_clients(FLOOD);
