@@ -16,6 +16,7 @@ mod calls;
 mod diagnosis;
 mod digest;
 mod garbage;
+mod laggards;
 mod last_state;
 mod leader;
 mod lease;
@@ -346,7 +347,8 @@ impl Cell {
                 self.raft.on_end_of_iteration(now, fx);
                 self.raft.detect_stalls(now, fx);
             }
-            Input::Drained(drain) => self.on_drained(drain, now, fx),
+            Input::Drained { drain, skipped } => self.on_drained(drain, skipped, now, fx),
+            Input::CaughtUp { connection } => self.on_caught_up(connection),
             Input::Durable(append) => self.raft.on_durable(append, now, fx),
             Input::LogRead(read) => self.raft.on_log_read(&read, now, fx),
             Input::SnapshotDue => self.take_snapshot(now, fx),
@@ -369,6 +371,7 @@ impl Cell {
                 self.callers.remove(&connection);
                 self.sources.remove(&connection);
                 self.attachments.on_disconnected(connection);
+                self.forget_laggard(connection);
                 self.saves.on_disconnected(connection);
                 self.backpressure.on_disconnected(connection);
                 self.watches.on_disconnected(connection);

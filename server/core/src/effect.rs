@@ -153,6 +153,12 @@ pub enum Effect {
     },
     /// Deliver all data that has reached the sockets so far, then [`crate::Input::Drained`].
     Drain(DrainId),
+    /// In response to [`crate::Input::Drained`], deliver the data that it skipped on one connection. Completes
+    /// with [`crate::Input::CaughtUp`] or [`crate::Input::Disconnected`].
+    DrainSkipped {
+        /// The connection.
+        connection: ConnectionId,
+    },
     /// The peers or their addresses changed. See [`crate::Cell::peers`].
     PeersChanged,
     /// This node was permanently removed from the cell.

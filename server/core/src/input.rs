@@ -23,8 +23,18 @@ pub enum Input<'a> {
     /// All inputs of this event-loop iteration were delivered. Flushes batched peer messages.
     EndOfIteration,
     /// Completes [`crate::Effect::Drain`]: all data that reached a socket before that effect has been
-    /// delivered.
-    Drained(DrainId),
+    /// delivered, except that of the skipped connections.
+    Drained {
+        /// The completed drain.
+        drain: DrainId,
+        /// The overloaded connections that still have such data, in ascending order.
+        skipped: &'a [ConnectionId],
+    },
+    /// Completes the latest [`crate::Effect::DrainSkipped`] for a connection.
+    CaughtUp {
+        /// The connection.
+        connection: ConnectionId,
+    },
     /// All of this cell's appends up to and including this one are durable.
     Durable(AppendId),
     /// Completes [`crate::Effect::ReadLog`].

@@ -165,8 +165,12 @@ impl Network for MemoryHost {
         true
     }
 
-    fn exempt_from_barrier(&mut self, (): ()) -> bool {
-        false
+    fn exempt_from_barrier(&mut self, (): ()) -> Option<u64> {
+        None
+    }
+
+    fn received_bytes(&mut self, (): ()) -> u64 {
+        0
     }
 }
 

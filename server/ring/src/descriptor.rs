@@ -266,11 +266,15 @@ impl Descriptors {
         slot.sends_inline = iteration <= slot.send_iteration + 1;
     }
 
-    /// Removes the barrier from a socket. Returns whether it was behind the barrier.
-    pub(crate) fn clear_barrier(&mut self, key: Key) -> bool {
-        let was_behind = self.slot(key).barrier.take().is_some();
-        self.behind_barrier -= usize::from(was_behind);
-        was_behind
+    /// Removes the barrier from a socket. Returns its stream position, unless it was reached.
+    pub(crate) fn clear_barrier(&mut self, key: Key) -> Option<u64> {
+        let position = self.slot(key).barrier.take();
+        self.behind_barrier -= usize::from(position.is_some());
+        position
+    }
+
+    pub(crate) fn received(&mut self, key: Key) -> u64 {
+        self.slot(key).received
     }
 
     /// Sets a barrier after the unread bytes of each socket that has any.

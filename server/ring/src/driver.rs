@@ -83,8 +83,12 @@ pub trait SocketIo {
     /// holds back the barrier until it is re-armed and delivers its data.
     fn receive_barrier_reached(&self) -> bool;
 
-    /// Lets the current barrier be reached without this socket's data. Returns whether any was outstanding.
-    fn exempt_from_barrier(&self, socket: Socket) -> bool;
+    /// Lets the current barrier be reached without this socket's data. If any was outstanding, returns the
+    /// value of [`Self::received_bytes`] at which it will have been delivered.
+    fn exempt_from_barrier(&self, socket: Socket) -> Option<u64>;
+
+    /// Total bytes that [`Driver::completions`] has delivered from this socket.
+    fn received_bytes(&self, socket: Socket) -> u64;
 
     /// Accepts connections until it fails or the listener is closed.
     fn accept_multishot(&self, listener: Socket, token: Token);

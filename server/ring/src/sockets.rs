@@ -67,8 +67,12 @@ impl SocketIo for Ring {
         self.descriptors.borrow().behind_barrier() == 0
     }
 
-    fn exempt_from_barrier(&self, socket: Socket) -> bool {
+    fn exempt_from_barrier(&self, socket: Socket) -> Option<u64> {
         self.descriptors.borrow_mut().clear_barrier(socket.0)
+    }
+
+    fn received_bytes(&self, socket: Socket) -> u64 {
+        self.descriptors.borrow_mut().received(socket.0)
     }
 
     fn accept_multishot(&self, listener: Socket, token: Token) {

@@ -66,7 +66,7 @@ pub(crate) struct DeferredInput {
     order: RoundRobin,
     /// A connection stays throttled until it has only sparse input, or an iteration has budget to spare.
     throttled: BTreeSet<ConnectionId>,
-    /// Connections that a drain waits for. They are served ahead of other throttled ones.
+    /// Connections that hold back an expiry. They are served ahead of other throttled ones.
     awaited: BTreeSet<ConnectionId>,
     /// Work done on arrival in this iteration.
     spent: usize,
@@ -91,14 +91,17 @@ impl DeferredInput {
         self.backlogs.is_empty()
     }
 
-    /// The throttled connections, and whether each is awaited.
-    pub(crate) fn throttled(&self) -> impl Iterator<Item = (ConnectionId, bool)> {
-        self.throttled.iter().map(|id| (*id, self.awaited.contains(id)))
+    pub(crate) fn has_bytes(&self, id: ConnectionId) -> bool {
+        self.backlogs.get(&id).is_some_and(|backlog| !backlog.bytes.is_empty())
     }
 
-    /// The queued connections of crowded sources, except those that are awaited.
+    pub(crate) fn throttled(&self) -> impl Iterator<Item = ConnectionId> {
+        self.throttled.iter().copied()
+    }
+
+    /// The queued connections of crowded sources.
     pub(crate) fn crowded(&self) -> impl Iterator<Item = ConnectionId> {
-        self.order.crowded(CROWDED_CONNECTIONS).filter(|id| !self.awaited.contains(id))
+        self.order.crowded(CROWDED_CONNECTIONS)
     }
 
     pub(crate) fn set_awaited(&mut self, awaited: BTreeSet<ConnectionId>) {

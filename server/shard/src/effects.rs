@@ -37,7 +37,7 @@ impl<S: Copy + Debug> Shard<S> {
         result?;
         mutant!(DrainWithoutInput, {
             for (cell, drain) in std::mem::take(&mut self.drains.requested) {
-                self.step(cell, Input::Drained(drain), host)?;
+                self.step(cell, Input::Drained { drain, skipped: &[] }, host)?;
             }
         });
         Ok(())
@@ -106,6 +106,7 @@ impl<S: Copy + Debug> Shard<S> {
                 self.log.read(ReadRequest::Chunk { cell, snapshot: *snapshot, chunk: *chunk });
             }
             Effect::Drain(drain) => self.drains.requested.push((cell, *drain)),
+            Effect::DrainSkipped { connection } => self.drains.await_skipped(cell, *connection),
             Effect::PeersChanged => self.are_links_stale = true,
             Effect::Removed => {
                 host.log(LogEvent::Removed { cell });

@@ -96,8 +96,12 @@ pub trait Network {
     /// Whether all data before the barrier has been delivered.
     fn is_receive_barrier_reached(&mut self) -> bool;
 
-    /// Lets the current barrier be reached without this socket's data. Returns whether any was outstanding.
-    fn exempt_from_barrier(&mut self, socket: Self::Socket) -> bool;
+    /// Lets the current barrier be reached without this socket's data. If any was outstanding, returns the
+    /// value of [`Network::received_bytes`] at which it will have been delivered.
+    fn exempt_from_barrier(&mut self, socket: Self::Socket) -> Option<u64>;
+
+    /// The position in a socket's byte stream, before decryption, up to which data has been delivered.
+    fn received_bytes(&mut self, socket: Self::Socket) -> u64;
 }
 
 /// A shard's WAL and snapshot files.

@@ -41,6 +41,8 @@ pub(crate) struct MockHost {
     /// Sockets that always have unread data, and those of them that hold back the barrier.
     unread: Vec<usize>,
     behind_barrier: Vec<usize>,
+    /// The stream position of those sockets. Their unread data fits in one read.
+    reads_delivered: u64,
     closed: Vec<usize>,
     logged: Vec<String>,
     is_accepting: bool,
@@ -87,8 +89,12 @@ impl Network for MockHost {
         true
     }
 
-    fn exempt_from_barrier(&mut self, socket: usize) -> bool {
-        self.behind_barrier.extract_if(.., |other| *other == socket).count() > 0
+    fn exempt_from_barrier(&mut self, socket: usize) -> Option<u64> {
+        self.behind_barrier.extract_if(.., |other| *other == socket).last().map(|_| self.reads_delivered + 1)
+    }
+
+    fn received_bytes(&mut self, socket: usize) -> u64 {
+        self.reads_delivered + u64::from(!self.unread.contains(&socket))
     }
 
     fn is_receive_barrier_reached(&mut self) -> bool {

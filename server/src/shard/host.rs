@@ -207,8 +207,12 @@ impl Network for SystemHost<'_> {
         self.driver.set_receive_barrier()
     }
 
-    fn exempt_from_barrier(&mut self, socket: Socket) -> bool {
+    fn exempt_from_barrier(&mut self, socket: Socket) -> Option<u64> {
         self.driver.exempt_from_barrier(socket)
+    }
+
+    fn received_bytes(&mut self, socket: Socket) -> u64 {
+        self.driver.received_bytes(socket)
     }
 
     fn is_receive_barrier_reached(&mut self) -> bool {

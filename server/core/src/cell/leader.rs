@@ -12,6 +12,7 @@ use lockstep_wire::reply::{EndReason, Event, Rejection, Reply};
 use lockstep_wire::{LogIndex, Rows, Status};
 
 use super::Cell;
+use super::laggards::Laggards;
 use super::lease::CHECKS_PER_ITERATION;
 use super::moves::Steps;
 use super::policy::Sweep;
@@ -42,6 +43,7 @@ pub(crate) struct LeaderState {
     ending: Option<LogIndex>,
     /// The in-flight `Reap` entry.
     reaping: Option<LogIndex>,
+    pub(super) laggards: Laggards,
     pub(super) shares: Shares,
     pub(super) meters: Meters,
     pub(super) sweep: Sweep,
@@ -227,23 +229,20 @@ impl Cell {
         });
     }
 
-    /// The connections on which a keep-alive could save a session that the pending drain puts at stake. May
-    /// contain duplicates.
-    pub fn overdue_connections(&self) -> impl Iterator<Item = ConnectionId> {
-        let sessions = || self.leases.overdue_candidates().filter_map(|slot| self.table.session_at(slot));
-        let has_proxied = sessions().any(|session| session.is_proxied());
-        let attached =
-            sessions().filter_map(|session| self.attachments.connection(session.id(), session.slot()));
-        attached.chain(self.attachments.proxies().filter(move |_| has_proxied))
-    }
-
     /// Expires sessions and logs silence, now that every keep-alive that had already arrived has been
-    /// processed.
-    pub(crate) fn on_drained(&mut self, drain: DrainId, now: Time, fx: &mut Effects) {
+    /// processed, except on the `skipped` connections.
+    pub(crate) fn on_drained(
+        &mut self,
+        drain: DrainId,
+        skipped: &[ConnectionId],
+        now: Time,
+        fx: &mut Effects,
+    ) {
         if self.leader_state.draining != Some(drain) {
             return;
         }
         self.leader_state.draining = None;
+        self.park_undrained(skipped, fx);
         for _ in 0..CHECKS_PER_ITERATION.div_ceil(EXPIRE_PER_ENTRY) {
             self.expire(now, fx);
         }

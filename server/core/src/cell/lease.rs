@@ -36,12 +36,14 @@ const OVERDUE_MAX: usize = 1_024;
 const DUE: u64 = u64::MAX;
 /// Bucket sentinel: the slot is in the `silent` queue.
 const SILENT: u64 = u64::MAX - 1;
+/// The bucket of a parked slot, which is not in the wheel. It has always elapsed, so unparking is an append.
+const PARKED: u64 = 1;
 /// Maximum interval between a session's silence entries, which bounds the silence lost in a failover.
 const SILENCE_STEP_MAX: Span = Span::from_ms(2_000);
 
 /// An instant on a clock that pauses while this process is stalled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct LeaseTime(u64);
+pub(super) struct LeaseTime(u64);
 
 /// The leader's lease state for one session.
 #[derive(Clone, Copy, Debug, Default)]
@@ -57,8 +59,8 @@ struct Lease {
     silence_index: LogIndex,
     /// Index of the latest `SessionsReturned` entry for this session, or 0.
     return_index: LogIndex,
-    /// The slot's wheel bucket, [`DUE`], [`SILENT`], or 0 if unscheduled. Entries for the slot anywhere else
-    /// are stale.
+    /// The slot's wheel bucket, [`DUE`], [`SILENT`], [`PARKED`], or 0 if unscheduled. Entries for the slot
+    /// anywhere else are stale.
     bucket: u64,
     is_expiring: bool,
     has_pending_keep_alive: bool,
@@ -97,6 +99,10 @@ pub(crate) struct Leases {
     wheel: BTreeMap<u64, Vec<SessionSlot>>,
     due: VecDeque<SessionSlot>,
     silent: VecDeque<SessionSlot>,
+    /// When the candidates were last collected. The following drain covers the input up to this instant.
+    collected_at: LeaseTime,
+    /// Number of slots between [`Leases::park_candidates`] and [`Leases::unpark`].
+    parked_len: usize,
     stalled: Span,
     last_step: Time,
     serving_since: LeaseTime,
@@ -119,6 +125,7 @@ impl Leases {
         self.wheel.clear();
         self.due.clear();
         self.silent.clear();
+        self.parked_len = 0;
     }
 
     /// Records when the leader started serving. The TTLs of inherited sessions run from this instant.
@@ -303,10 +310,11 @@ impl Leases {
     ///
     /// Returns whether there are candidates. The caller must drain pending input before acting on them.
     pub(crate) fn collect_candidates(&mut self) -> bool {
+        let now = self.lease_now();
+        self.collected_at = now;
         if self.has_candidates() {
             return true;
         }
-        let now = self.lease_now();
         for _ in 0..CHECKS_PER_ITERATION {
             let passed = self.wheel.first_entry().filter(|bucket| *bucket.key() * BUCKET.0 <= now.0);
             let Some(mut bucket) = passed else { break };
@@ -343,7 +351,7 @@ impl Leases {
             }
             if lease.has_pending_keep_alive || lease.has_pending_attach {
                 self.schedule_after(slot, LeaseTime(now.0 + RECHECK_DELAY.0));
-            } else if lease.deadline >= now {
+            } else if lease.deadline >= self.collected_at {
                 self.schedule(slot);
             } else {
                 self.lease(slot).bucket = 0;
@@ -367,7 +375,7 @@ impl Leases {
                 self.enqueue_due(slot);
             } else if lease.has_pending_keep_alive || lease.has_pending_attach {
                 self.schedule_after(slot, LeaseTime(now.0 + RECHECK_DELAY.0));
-            } else if lease.silence_due >= now {
+            } else if lease.silence_due >= self.collected_at {
                 self.schedule(slot);
             } else {
                 self.lease(slot).bucket = 0;
@@ -403,19 +411,41 @@ impl Leases {
         self.due.push_back(slot);
     }
 
-    /// The due and silent sessions from which nothing has been received since they were collected.
-    pub(crate) fn overdue_candidates(&self) -> impl Iterator<Item = SessionSlot> {
-        self.due.iter().chain(&self.silent).copied().filter(|slot| {
-            let lease = &self.slots[slot.index()];
-            !lease.has_pending_keep_alive && lease.deadline.min(lease.silence_due) < self.lease_now()
-        })
+    /// The instant up to which the latest drain covers the input.
+    pub(super) fn collected_at(&self) -> LeaseTime {
+        self.collected_at
+    }
+
+    /// Offers each candidate that is still overdue to `park`, with the instant at which it became so. If that
+    /// returns `true`, the slot is not checked again until the caller passes it to [`Leases::unpark`].
+    pub(super) fn park_candidates(&mut self, mut park: impl FnMut(SessionSlot, LeaseTime) -> bool) {
+        for (queue, bucket) in [(&mut self.due, DUE), (&mut self.silent, SILENT)] {
+            queue.retain(|slot| {
+                let lease = &mut self.slots[slot.index()];
+                let since = if bucket == DUE { lease.deadline } else { lease.silence_due };
+                let is_pending = lease.has_pending_keep_alive || lease.has_pending_attach;
+                let is_overdue = lease.bucket == bucket && since < self.collected_at && !is_pending;
+                let is_parked = is_overdue && park(*slot, since);
+                if is_parked {
+                    lease.bucket = PARKED;
+                    self.parked_len += 1;
+                }
+                !is_parked
+            });
+        }
+    }
+
+    /// Returns parked slots to the wheel.
+    pub(super) fn unpark(&mut self, mut slots: Vec<SessionSlot>) {
+        self.parked_len -= slots.len();
+        self.wheel.entry(PARKED).or_default().append(&mut slots);
     }
 
     /// Whether more than [`OVERDUE_MAX`] timers are long overdue or wait for a drain.
     pub(crate) fn is_behind(&self) -> bool {
         let overdue = self.wheel.range(..self.lease_now().0.saturating_sub(RECHECK_DELAY.0) / BUCKET.0);
         overdue.flat_map(|(_, slots)| slots).nth(OVERDUE_MAX).is_some()
-            || self.due.len() + self.silent.len() > OVERDUE_MAX
+            || self.due.len() + self.silent.len() + self.parked_len > OVERDUE_MAX
     }
 
     /// Whether any due or silent sessions await processing.

@@ -307,8 +307,12 @@ impl SocketIo for Epoll {
         self.state.borrow().descriptors.behind_barrier() == 0
     }
 
-    fn exempt_from_barrier(&self, socket: Socket) -> bool {
+    fn exempt_from_barrier(&self, socket: Socket) -> Option<u64> {
         self.state.borrow_mut().descriptors.clear_barrier(socket.0)
+    }
+
+    fn received_bytes(&self, socket: Socket) -> u64 {
+        self.state.borrow_mut().descriptors.received(socket.0)
     }
 
     fn accept_multishot(&self, listener: Socket, token: Token) {

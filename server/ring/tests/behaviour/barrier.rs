@@ -15,11 +15,20 @@ fn exemption_applies_to_one_socket_and_one_barrier(backend: Backend) {
     for (socket, client) in &mut pairs {
         client.write_all(b"unread").expect("writes");
         lockstep_local::wait_until("the input arrives", TIMEOUT, || {
-            (driver.set_receive_barrier() && driver.exempt_from_barrier(*socket)).then_some(())
+            driver.set_receive_barrier().then(|| driver.exempt_from_barrier(*socket)).flatten()
         });
     }
-    assert!(!driver.exempt_from_barrier(pairs[1].0) && !driver.receive_barrier_reached());
-    assert!(driver.exempt_from_barrier(pairs[0].0) && driver.receive_barrier_reached());
+    assert!(driver.exempt_from_barrier(pairs[1].0).is_none() && !driver.receive_barrier_reached());
+    let socket = pairs[0].0;
+    assert_eq!((driver.exempt_from_barrier(socket), driver.received_bytes(socket)), (Some(6), 0));
+    assert!(driver.receive_barrier_reached());
+
+    // Positions count from the start of the stream.
+    let group = driver.add_buffer_group(4, 4096).expect("a group");
+    driver.receive(socket, group, 4, Token(2));
+    run_until(&*driver, |_, done| matches!(done, Completion::Received { .. }).then_some(()));
+    assert!(driver.set_receive_barrier());
+    assert_eq!((driver.exempt_from_barrier(socket), driver.received_bytes(socket)), (Some(6), 4));
 }
 
 fn input_after_an_urgent_mark_is_delivered(backend: Backend) {

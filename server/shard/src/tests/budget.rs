@@ -54,7 +54,7 @@ impl Harness {
 
     /// Opens a session with a TTL of one second.
     fn open(&mut self, socket: usize) -> SessionId {
-        let nonce = Nonce([1; 16]);
+        let nonce = Nonce((socket as u128 + 1).to_le_bytes());
         self.send(socket, &encode(Request::OpenSession { client_id: "a", ttl_ms: 1_000, nonce }));
         self.advance(10);
         self.shard.cells[&CellId(0)]
@@ -62,6 +62,11 @@ impl Harness {
             .session_by_nonce(&nonce.hashed(PrincipalId::ANONYMOUS))
             .unwrap()
             .id()
+    }
+
+    /// Decodes one frame per millisecond from now on.
+    fn slow_down(&mut self) {
+        self.shard.config.budget = crate::ClientBudget { input_per_iteration: 1, buffer_bytes: usize::MAX };
     }
 
     fn is_live(&self, session: SessionId) -> bool {
@@ -224,7 +229,7 @@ fn about_to_expire(clients: usize) -> (Harness, SessionId) {
     let mut harness = with_clients(clients);
     let session = harness.open(0);
     harness.advance(950);
-    harness.shard.config.budget = crate::ClientBudget { input_per_iteration: 1, buffer_bytes: usize::MAX };
+    harness.slow_down();
     (harness, session)
 }
 
@@ -234,18 +239,53 @@ fn costly_frames(count: usize) -> Vec<u8> {
 }
 
 #[test]
-fn backlog_that_delays_expiry_too_long_is_closed() {
-    for unread in [vec![], vec![0]] {
-        let (mut harness, session) = about_to_expire(1);
-        harness.host.unread = unread;
-        harness.send(0, &costly_frames(3_000));
-        harness.advance(500);
-        assert!(harness.is_live(session) && harness.host.closed.is_empty());
+fn backlog_delays_only_the_sessions_of_its_connection() {
+    for (unread, has_keep_alive) in [(vec![], false), (vec![0], false), (vec![], true)] {
+        let mut harness = with_clients(2);
+        let (own, other) = (harness.open(0), harness.open(1));
+        harness.advance(930);
+        harness.slow_down();
+        harness.host.unread.clone_from(&unread);
+        let keep_alive = encode(Request::KeepAlive(Rows::Slice(&[own])));
+        harness.send(0, &[costly_frames(600), keep_alive.repeat(has_keep_alive.into())].concat());
+        harness.advance(200);
+        assert!(harness.is_live(own) && !harness.is_live(other));
+        harness.advance(600);
+        assert_eq!(harness.is_live(own), has_keep_alive || !unread.is_empty());
         harness.host.unread.clear();
-        harness.advance(1_000);
-        assert!(!harness.is_live(session));
-        assert_eq!(harness.host.closed, [0]);
+        harness.advance(100);
+        assert_eq!(harness.is_live(own), has_keep_alive);
+        assert!(harness.host.closed.is_empty());
     }
+}
+
+#[test]
+fn connection_that_is_always_behind_does_not_keep_its_session() {
+    let (mut harness, session) = about_to_expire(1);
+    harness.host.unread = vec![0];
+    harness.host.reads.clear();
+    let flood = costly_frames(100);
+    harness.iterate(vec![harness.read_ended(0, &flood)]);
+    for _ in 0..600 {
+        harness.advance(1);
+        if !std::mem::take(&mut harness.host.reads).is_empty() {
+            harness.host.reads_delivered += 1;
+            harness.iterate(vec![harness.read_ended(0, &flood)]);
+        }
+    }
+    assert!(!harness.is_live(session) && harness.host.closed.is_empty());
+}
+
+#[test]
+fn closing_a_connection_releases_the_sessions_that_it_held_back() {
+    let (mut harness, session) = about_to_expire(1);
+    harness.host.unread = vec![0];
+    harness.send(0, &costly_frames(100));
+    harness.advance(300);
+    assert!(harness.is_live(session));
+    harness.iterate(vec![Event::Disconnected { id: harness.host.ids[0] }]);
+    harness.advance(20);
+    assert!(!harness.is_live(session));
 }
 
 #[test]

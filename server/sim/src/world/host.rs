@@ -268,8 +268,12 @@ impl Network for SimulatedHost<'_, '_> {
     }
 
     /// Input is delivered in arrival order and never paused, so no wire can hold back the barrier.
-    fn exempt_from_barrier(&mut self, _: WireId) -> bool {
-        false
+    fn exempt_from_barrier(&mut self, _: WireId) -> Option<u64> {
+        None
+    }
+
+    fn received_bytes(&mut self, _: WireId) -> u64 {
+        0
     }
 
     fn is_receive_barrier_reached(&mut self) -> bool {

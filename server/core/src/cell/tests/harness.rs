@@ -534,7 +534,7 @@ impl Harness {
                 this.records_durable = this.records_durable.max(records);
                 self.step(node.0, Input::Durable(append));
             }
-            Delivery::Drained { node, drain } => self.step(node.0, Input::Drained(drain)),
+            Delivery::Drained { node, drain } => self.step(node.0, Input::Drained { drain, skipped: &[] }),
             Delivery::LogRead { node, first, bytes_max } => self.read_log(node, first, bytes_max),
             Delivery::Staged { node, snapshot, chunk, is_last } => {
                 self.on_staged(node, snapshot, chunk, is_last);
@@ -587,6 +587,7 @@ impl Harness {
             Effect::ReadSnapshot { snapshot, chunk } => {
                 self.queue.push_back(Delivery::SnapshotRead { node, snapshot: *snapshot, chunk: *chunk });
             }
+            Effect::DrainSkipped { .. } => panic!("no drain skips a connection"),
             Effect::Drain(drain) => {
                 self.drains += 1;
                 if self.are_drains_held {

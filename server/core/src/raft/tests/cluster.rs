@@ -595,7 +595,10 @@ impl Cluster {
                 panic!("this harness does not support snapshots")
             }
             Effect::PeersChanged | Effect::Removed => panic!("only the cell emits this effect"),
-            Effect::Reply { .. } | Effect::AwaitWritable { .. } | Effect::Drain(_) => {
+            Effect::Reply { .. }
+            | Effect::AwaitWritable { .. }
+            | Effect::Drain(_)
+            | Effect::DrainSkipped { .. } => {
                 panic!("Raft emits no client effects")
             }
         }
