@@ -284,6 +284,7 @@ fn closing_a_connection_releases_the_sessions_that_it_held_back() {
     harness.advance(300);
     assert!(harness.is_live(session));
     harness.iterate(vec![Event::Disconnected { id: harness.host.ids[0] }]);
+    harness.host.unread.clear();
     harness.advance(20);
     assert!(!harness.is_live(session));
 }

@@ -255,3 +255,38 @@ fn open_flood_is_shed_while_expiry_is_behind() {
     harness.take_replies(flooder);
     open_many(&mut harness, flooder, 1_000, 1_000);
 }
+
+#[test]
+fn skipped_connection_must_catch_up_with_the_deadline() {
+    let mut harness = Harness::serving(1);
+    let (slow, other) = (harness.connect(1), harness.connect(1));
+    let sessions = [harness.open(slow, 1, 1_000), harness.open(other, 2, 1_000)];
+    let live = |harness: &Harness| sessions.map(|id| harness.cell(1).table().session(id).is_ok());
+    harness.skipped = vec![slow];
+    harness.advance(1_200);
+    assert_eq!(live(&harness), [true, false]);
+    let drains = harness.drains();
+    harness.advance(1_000);
+    assert_eq!(harness.drains(), drains, "a parked session is not polled");
+    // This request dates from the session's silence. A keep-alive may have arrived after it.
+    harness.catch_up(slow);
+    assert_eq!(live(&harness), [true, false]);
+    harness.catch_up(slow);
+    assert_eq!(live(&harness), [false, false]);
+}
+
+#[test]
+fn drain_does_not_cover_a_deadline_after_its_start() {
+    let mut harness = Harness::serving(1);
+    let a = harness.connect(1);
+    let session = harness.open(a, 1, 1_000);
+    harness.advance(900);
+    harness.are_drains_held = true;
+    harness.advance(200);
+    harness.keep_alive(a, session);
+    harness.advance(1_200);
+    let drains = harness.drains();
+    harness.release_drains();
+    harness.advance(20);
+    assert!(harness.drains() > drains && harness.cell(1).table().session(session).is_err());
+}

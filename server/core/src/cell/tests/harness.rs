@@ -89,6 +89,10 @@ pub(super) struct Harness {
     nodes: Vec<Node>,
     queue: VecDeque<Delivery>,
     drains_held: Vec<(NodeId, DrainId)>,
+    /// The connections that every drain skips, in ascending order.
+    pub(super) skipped: Vec<ConnectionId>,
+    /// The skipped connections whose input a cell has requested.
+    pub(super) awaited: Vec<ConnectionId>,
     drains: usize,
     chunks_sent: usize,
     cut: BTreeSet<(NodeId, NodeId)>,
@@ -160,6 +164,8 @@ impl Harness {
             nodes: (0..count).map(|_| node()).collect(),
             queue: VecDeque::new(),
             drains_held: Vec::new(),
+            skipped: Vec::new(),
+            awaited: Vec::new(),
             drains: 0,
             chunks_sent: 0,
             cut: BTreeSet::new(),
@@ -377,6 +383,13 @@ impl Harness {
         self.settle();
     }
 
+    /// Completes the leader's request for the skipped input of `connection`.
+    pub(super) fn catch_up(&mut self, connection: ConnectionId) {
+        assert_eq!(self.awaited.extract_if(.., |other| *other == connection).count(), 1);
+        self.step(self.leader(), Input::CaughtUp { connection });
+        self.advance(20);
+    }
+
     /// Number of drains requested.
     pub(super) fn drains(&self) -> usize {
         self.drains
@@ -534,7 +547,9 @@ impl Harness {
                 this.records_durable = this.records_durable.max(records);
                 self.step(node.0, Input::Durable(append));
             }
-            Delivery::Drained { node, drain } => self.step(node.0, Input::Drained { drain, skipped: &[] }),
+            Delivery::Drained { node, drain } => {
+                self.step(node.0, Input::Drained { drain, skipped: &self.skipped.clone() })
+            }
             Delivery::LogRead { node, first, bytes_max } => self.read_log(node, first, bytes_max),
             Delivery::Staged { node, snapshot, chunk, is_last } => {
                 self.on_staged(node, snapshot, chunk, is_last);
@@ -587,7 +602,7 @@ impl Harness {
             Effect::ReadSnapshot { snapshot, chunk } => {
                 self.queue.push_back(Delivery::SnapshotRead { node, snapshot: *snapshot, chunk: *chunk });
             }
-            Effect::DrainSkipped { .. } => panic!("no drain skips a connection"),
+            Effect::DrainSkipped { connection } => self.awaited.push(*connection),
             Effect::Drain(drain) => {
                 self.drains += 1;
                 if self.are_drains_held {

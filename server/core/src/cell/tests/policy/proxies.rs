@@ -143,6 +143,24 @@ fn a_session_needs_its_secret_its_principal_and_its_own_kind_of_connection() {
 }
 
 #[test]
+fn proxied_session_waits_for_every_skipped_proxy_and_no_client() {
+    let mut harness = Harness::with_policy(1, &tenants());
+    let ([a, b], (client, _)) = (["proxy:a"; 2].map(|peer| harness.proxy(peer)), harness.session_of(SHOP, 2));
+    let session = harness.open_relayed(a, SHOP, 1);
+    for proxy in [a, b] {
+        harness.renew(proxy, &[(SHOP, session, 1)]);
+    }
+    harness.advance(29_900);
+    harness.skipped = vec![a, b, client];
+    harness.advance(1_000);
+    for proxy in [b, a] {
+        assert!(harness.cell(1).table().session(session).is_ok());
+        harness.catch_up(proxy);
+    }
+    assert!(harness.cell(1).table().session(session).is_err());
+}
+
+#[test]
 fn session_of_another_tenant_looks_like_one_that_has_ended() {
     let mut policy = tenants();
     grant(&mut policy, "cert:pay", "pay", Permission::Admin);
