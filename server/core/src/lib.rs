@@ -5,6 +5,7 @@
 
 mod cell;
 mod effect;
+mod fair_queue;
 pub mod hello;
 mod input;
 mod members;

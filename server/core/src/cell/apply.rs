@@ -251,7 +251,7 @@ impl Cell {
         let (slot, next_request_id) = (view.slot(), view.next_request_id());
         let ttl = Span::from_ms(u64::from(ttl_ms));
         if is_new {
-            self.leases.open(slot, ttl);
+            self.leases.open(slot, view.principal(), ttl);
         }
         let Some(call) = call else { return };
         if !call.subject.is_relayed() {

@@ -77,14 +77,14 @@ impl Cell {
             && let Some(until) = laggard.draining_until.take()
         {
             laggard.drained_until = until;
-            self.leases.unpark(mem::take(&mut laggard.parked));
+            self.leases.unpark(&mem::take(&mut laggard.parked));
         }
     }
 
     /// Releases the parked sessions of a closed connection.
     pub(super) fn forget_laggard(&mut self, connection: ConnectionId) {
         if let Some(laggard) = self.leader_state.laggards.remove(&connection) {
-            self.leases.unpark(laggard.parked);
+            self.leases.unpark(&laggard.parked);
         }
     }
 }

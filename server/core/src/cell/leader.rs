@@ -225,7 +225,7 @@ impl Cell {
         let leases = &mut self.leases;
         self.leader_state.sessions_cursor = self.table.scan_sessions(from, ARM_PER_ITERATION, |session| {
             let [ttl, silence] = [session.ttl_ms, session.silence_ms].map(|ms| Span::from_ms(u64::from(ms)));
-            leases.arm(session.slot, ttl, silence);
+            leases.arm(session.slot, session.principal, ttl, silence);
         });
     }
 
@@ -243,10 +243,10 @@ impl Cell {
         }
         self.leader_state.draining = None;
         self.park_undrained(skipped, fx);
-        for _ in 0..CHECKS_PER_ITERATION.div_ceil(EXPIRE_PER_ENTRY) {
+        for _ in 0..(CHECKS_PER_ITERATION as usize).div_ceil(EXPIRE_PER_ENTRY) {
             self.expire(now, fx);
         }
-        for _ in 0..CHECKS_PER_ITERATION.div_ceil(SESSIONS_PER_BATCH_MAX) {
+        for _ in 0..(CHECKS_PER_ITERATION as usize).div_ceil(SESSIONS_PER_BATCH_MAX) {
             self.log_silence(now, fx);
         }
     }

@@ -11,11 +11,13 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use lockstep_wire::LogIndex;
 use lockstep_wire::mutant;
+use lockstep_wire::policy::PrincipalId;
 
+use crate::fair_queue::{FairQueue, plan_round};
 use crate::table::SessionSlot;
 use crate::time::{Span, Time};
 
@@ -29,7 +31,7 @@ const BUCKET: Span = Span::from_ms(16);
 ///
 /// Each batch waits for a drain and a commit, which take 100 ms under a flood. It must be large enough to expire
 /// sessions as fast as clients can open them.
-pub(super) const CHECKS_PER_ITERATION: usize = 16_384;
+pub(super) const CHECKS_PER_ITERATION: u32 = 16_384;
 /// Number of long-overdue timers at which expiry counts as behind.
 const OVERDUE_MAX: usize = 1_024;
 /// Bucket sentinel: the slot is in the `due` queue.
@@ -50,6 +52,7 @@ pub(super) struct LeaseTime(u64);
 struct Lease {
     /// The other fields are valid only if this matches `Leases::generation`.
     generation: u64,
+    principal: PrincipalId,
     deadline: LeaseTime,
     /// Start of the unlogged silence: the last contact, or the end of the logged silence.
     counted_until: LeaseTime,
@@ -95,8 +98,8 @@ fn silence_due(last_contact: LeaseTime, span: Span) -> LeaseTime {
 pub(crate) struct Leases {
     generation: u64,
     slots: Vec<Lease>,
-    /// Timer wheel: slots by the bucket of their next check.
-    wheel: BTreeMap<u64, Vec<SessionSlot>>,
+    /// Timer wheel: slots by principal and the bucket of their next check.
+    wheel: FairQueue<PrincipalId, u64, Vec<SessionSlot>>,
     due: VecDeque<SessionSlot>,
     silent: VecDeque<SessionSlot>,
     /// When the candidates were last collected. The following drain covers the input up to this instant.
@@ -122,7 +125,7 @@ impl Leases {
     /// replica's next term as leader, starting at its election.
     pub(crate) fn reset(&mut self) {
         self.generation += 1;
-        self.wheel.clear();
+        self.wheel = FairQueue::default();
         self.due.clear();
         self.silent.clear();
         self.parked_len = 0;
@@ -159,8 +162,8 @@ impl Leases {
     }
 
     /// Starts the lease of a new session, discarding the slot's previous state.
-    pub(crate) fn open(&mut self, slot: SessionSlot, ttl: Span) {
-        *self.lease(slot) = Lease { generation: self.generation, ..Lease::default() };
+    pub(crate) fn open(&mut self, slot: SessionSlot, principal: PrincipalId, ttl: Span) {
+        *self.lease(slot) = Lease { generation: self.generation, principal, ..Lease::default() };
         self.extend(slot, ttl);
     }
 
@@ -170,9 +173,10 @@ impl Leases {
     }
 
     /// Arms an inherited session to expire at `serving_since + ttl - silence`, unless it was already renewed.
-    pub(crate) fn arm(&mut self, slot: SessionSlot, ttl: Span, silence: Span) {
+    pub(crate) fn arm(&mut self, slot: SessionSlot, principal: PrincipalId, ttl: Span, silence: Span) {
         let start = self.serving_since;
         let lease = self.lease(slot);
+        lease.principal = principal;
         if lease.bucket == 0 && !lease.is_expiring {
             mutant!(SuccessorIgnoresSilence, silence = Span(0));
             lease.deadline = LeaseTime(start.0 + ttl.0.saturating_sub(silence.0));
@@ -303,10 +307,19 @@ impl Leases {
         let lease = self.lease(slot);
         let bucket = lease.deadline.min(lease.silence_due).max(from).0 / BUCKET.0 + 1;
         lease.bucket = bucket;
-        self.wheel.entry(bucket).or_default().push(slot);
+        let principal = lease.principal;
+        self.enter(principal, bucket, &[slot]);
     }
 
-    /// Moves a bounded number of elapsed timers to the `due` and `silent` queues, if both are empty.
+    fn enter(&mut self, principal: PrincipalId, bucket: u64, slots: &[SessionSlot]) {
+        match self.wheel.get_mut(principal, bucket) {
+            Some(entered) => entered.extend_from_slice(slots),
+            None => self.wheel.insert(principal, bucket, slots.to_vec()),
+        }
+    }
+
+    /// Moves a bounded number of elapsed timers to the `due` and `silent` queues, if both are empty. The
+    /// principals with elapsed timers get equal shares.
     ///
     /// Returns whether there are candidates. The caller must drain pending input before acting on them.
     pub(crate) fn collect_candidates(&mut self) -> bool {
@@ -315,29 +328,46 @@ impl Leases {
         if self.has_candidates() {
             return true;
         }
-        for _ in 0..CHECKS_PER_ITERATION {
-            let passed = self.wheel.first_entry().filter(|bucket| *bucket.key() * BUCKET.0 <= now.0);
-            let Some(mut bucket) = passed else { break };
-            let number = *bucket.key();
-            let Some(slot) = bucket.get_mut().pop() else {
-                bucket.remove();
-                continue;
-            };
-            let lease = *self.lease(slot);
-            if lease.bucket != number {
-                continue;
-            }
-            if lease.is_expiring {
-                self.lease(slot).bucket = 0;
-            } else if lease.deadline < now {
-                self.enqueue_due(slot);
-            } else if lease.silence_due < now {
-                self.enqueue_silent(slot);
-            } else {
-                self.schedule(slot);
+        let mut budget = CHECKS_PER_ITERATION;
+        loop {
+            let elapsed = self.wheel.heads().take_while(|(bucket, _)| bucket * BUCKET.0 <= now.0);
+            let Some((round, share)) = plan_round(elapsed, budget, 1) else { return self.has_candidates() };
+            for (_, principal) in round {
+                for _ in 0..share {
+                    let Some((bucket, slot)) = self.pop_elapsed(principal, now) else { break };
+                    budget -= 1;
+                    self.check(slot, bucket, now);
+                }
             }
         }
-        self.has_candidates()
+    }
+
+    /// Takes a slot from a principal's first bucket, if that has elapsed.
+    fn pop_elapsed(&mut self, principal: PrincipalId, now: LeaseTime) -> Option<(u64, SessionSlot)> {
+        let (bucket, _) = self.wheel.first(principal).filter(|(bucket, _)| bucket * BUCKET.0 <= now.0)?;
+        let slots = self.wheel.get_mut(principal, bucket)?;
+        let slot = slots.pop().expect("empty buckets are removed");
+        if slots.is_empty() {
+            self.wheel.remove(principal, bucket);
+        }
+        Some((bucket, slot))
+    }
+
+    /// Queues or reschedules a slot that was found in an elapsed bucket.
+    fn check(&mut self, slot: SessionSlot, bucket: u64, now: LeaseTime) {
+        let lease = *self.lease(slot);
+        if lease.bucket != bucket {
+            return;
+        }
+        if lease.is_expiring {
+            self.lease(slot).bucket = 0;
+        } else if lease.deadline < now {
+            self.enqueue_due(slot);
+        } else if lease.silence_due < now {
+            self.enqueue_silent(slot);
+        } else {
+            self.schedule(slot);
+        }
     }
 
     /// Returns the next expired session. Call only after draining input. A session with a keep-alive or
@@ -435,15 +465,19 @@ impl Leases {
         }
     }
 
-    /// Returns parked slots to the wheel.
-    pub(super) fn unpark(&mut self, mut slots: Vec<SessionSlot>) {
+    /// Returns the parked slots of one connection to the wheel, under the principal of the first.
+    pub(super) fn unpark(&mut self, slots: &[SessionSlot]) {
+        let Some(first) = slots.first() else { return };
         self.parked_len -= slots.len();
-        self.wheel.entry(PARKED).or_default().append(&mut slots);
+        self.enter(self.slots[first.index()].principal, PARKED, slots);
     }
 
     /// Whether more than [`OVERDUE_MAX`] timers are long overdue or wait for a drain.
     pub(crate) fn is_behind(&self) -> bool {
-        let overdue = self.wheel.range(..self.lease_now().0.saturating_sub(RECHECK_DELAY.0) / BUCKET.0);
+        let end = self.lease_now().0.saturating_sub(RECHECK_DELAY.0) / BUCKET.0;
+        let principals = self.wheel.heads().take_while(|(bucket, _)| *bucket < end);
+        let overdue =
+            principals.flat_map(|(_, principal)| self.wheel.group(principal).take_while(|it| it.0 < end));
         overdue.flat_map(|(_, slots)| slots).nth(OVERDUE_MAX).is_some()
             || self.due.len() + self.silent.len() + self.parked_len > OVERDUE_MAX
     }
@@ -455,7 +489,7 @@ impl Leases {
 
     /// When the next check is due.
     pub(crate) fn deadline(&self) -> Time {
-        match self.wheel.first_key_value() {
+        match self.wheel.heads().next() {
             Some((bucket, _)) => Time(bucket * BUCKET.0 + self.stalled.0),
             None => Time::NEVER,
         }

@@ -14,7 +14,7 @@ use lockstep_wire::{DecodeError, DecodeResult, RequestId, SessionId};
 
 use super::digest::{self, Fact};
 use super::outcome::{FinalResult, Outcomes};
-use super::record::{ClaimState, WaitSlot};
+use super::record::{ClaimState, LockSlot, WaitSlot};
 use super::slab::Slot;
 use super::state::Table;
 
@@ -150,6 +150,10 @@ pub(crate) struct OwnedClaim<'a> {
 }
 
 impl Table {
+    pub(crate) fn namespace_key(&self, lock: LockSlot) -> u64 {
+        namespace_key(&self.locks[lock].name)
+    }
+
     /// Returns the policy in effect, if any.
     pub fn policy(&self) -> Option<&Policy> {
         self.policy.current.as_deref()

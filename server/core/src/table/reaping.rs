@@ -2,15 +2,45 @@
 //!
 //! A session ends immediately and irrevocably, but its records are removed in slices of at most
 //! `transitions_per_entry_max`. The remaining work is replicated state, so a new leader can continue it.
+//!
+//! Tenants share each slice equally, so one tenant's backlog does not delay another's handover.
 
 use lockstep_wire::SessionId;
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::mutant;
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::EndReason;
 
 use super::outcome::{Outcome, Outcomes};
-use super::record::{ClaimState, HoldSlot, LockSlot, SessionSlot};
+use super::record::{ClaimState, HoldSlot, LockSlot, Session, SessionSlot};
 use super::state::Table;
+use crate::fair_queue::plan_round;
+
+/// Whose share of a slice pays for reaping a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Owner {
+    Principal(PrincipalId),
+    /// Anonymous sessions may belong to unrelated services, so each has its own share.
+    Anonymous(SessionId),
+}
+
+impl Owner {
+    pub(crate) fn of(session: &Session) -> Owner {
+        match session.principal {
+            PrincipalId::ANONYMOUS => Owner::Anonymous(session.id),
+            principal => Owner::Principal(principal),
+        }
+    }
+}
+
+/// Records that are removed in order, under one share.
+#[derive(Clone, Copy)]
+enum Backlog {
+    /// The due timers of the namespace with this key.
+    Timers(u64),
+    Sessions(Owner),
+    Sweeps,
+}
 
 impl Table {
     pub(crate) fn apply_end_sessions(
@@ -42,32 +72,66 @@ impl Table {
     /// budget.
     pub(crate) fn reap_slice(&mut self, out: &mut Outcomes) {
         let limit = self.limits.transitions_per_entry_max;
-        let mut removals = 0;
-        while removals < limit / 2
-            && let Some(record) = self.due_timer()
-        {
-            removals += 1;
-            let lock = self.fire(record, out);
-            self.on_claim_removed(lock);
+        let unused = self.run_removals(limit / 2, out);
+        if !self.in_grace_period() {
+            self.run_promotions(limit - limit / 2 + unused, out);
         }
-        while removals < limit / 2 {
-            let Some(slot) = self.reap_queue.front().copied() else { break };
-            removals += 1;
-            match self.reap_first_claim(slot, out) {
-                Some(lock) => self.on_claim_removed(lock),
-                None => self.delete_first_ended(),
+    }
+
+    /// Divides `budget` among the backlogs, in rounds. Returns the unused part.
+    fn run_removals(&mut self, mut budget: u32, out: &mut Outcomes) -> u32 {
+        loop {
+            let timers = self.due_namespaces().map(Backlog::Timers);
+            let sessions = self.reap_queue.heads().map(|(_, owner)| Backlog::Sessions(owner));
+            let sweeps = self.routes.sweeping.first().map(|_| Backlog::Sweeps);
+            let Some((round, share)) = plan_round(timers.chain(sessions).chain(sweeps), budget, 1) else {
+                return budget;
+            };
+            for backlog in round {
+                let mut used = 0;
+                while used < share
+                    && let Some(cost) = self.remove_next(backlog, out)
+                {
+                    used += cost;
+                }
+                budget = budget.saturating_sub(used);
             }
         }
-        while removals < limit / 2
-            && let Some(used) = self.sweep_one(out)
-        {
-            removals = (removals + used).min(limit / 2);
+    }
+
+    /// Takes one step in a backlog and returns its cost, or `None` if the backlog is empty.
+    fn remove_next(&mut self, backlog: Backlog, out: &mut Outcomes) -> Option<u32> {
+        match backlog {
+            Backlog::Timers(namespace) => {
+                let lock = self.fire(self.due_timer(namespace)?, out);
+                self.on_claim_removed(lock);
+            }
+            Backlog::Sessions(owner) => {
+                let slot = *self.reap_queue.first(owner)?.1;
+                match self.reap_first_claim(slot, out) {
+                    Some(lock) => self.on_claim_removed(lock),
+                    None => self.delete_ended(slot),
+                }
+            }
+            Backlog::Sweeps => return self.sweep_one(out),
         }
-        let mut budget = limit - removals;
-        while budget > 0 && !self.in_grace_period() {
-            let Some((_, lock)) = self.pending_promotions.first_key_value() else { break };
-            budget -= 1;
-            self.promote(*lock, &mut budget, out);
+        Some(1)
+    }
+
+    /// Divides `budget` among the namespaces with pending promotions, in rounds.
+    fn run_promotions(&mut self, mut budget: u32, out: &mut Outcomes) {
+        // A share of 1 would pay only for the visit, and never for a grant.
+        while let Some((round, share)) = plan_round(self.pending_promotions.heads(), budget, 2) {
+            for (_, namespace) in round {
+                let mut left = share;
+                while left > 0
+                    && let Some(lock) = self.pending_promotions.first(namespace).map(|(_, lock)| *lock)
+                {
+                    left -= 1;
+                    self.promote(lock, &mut left, out);
+                }
+                budget -= share - left;
+            }
         }
     }
 

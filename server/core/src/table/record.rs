@@ -271,8 +271,8 @@ impl Lock {
         self.holds.is_empty() && self.waits.is_empty()
     }
 
-    pub(crate) fn promotion_fact(&self, seq: NonZeroU64) -> u64 {
-        digest::fact(Fact::PendingPromotion, &[seq.get(), self.name_hash])
+    pub(crate) fn promotion_fact(&self, seq: u64) -> u64 {
+        digest::fact(Fact::PendingPromotion, &[seq, self.name_hash])
     }
 }
 

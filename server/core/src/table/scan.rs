@@ -5,8 +5,9 @@
 //! missed, but are reported through outcomes.
 
 use lockstep_wire::SessionId;
+use lockstep_wire::policy::PrincipalId;
 
-use super::record::SessionSlot;
+use super::record::{Session, SessionSlot};
 use super::slab::Slot;
 use super::state::Table;
 
@@ -17,6 +18,8 @@ pub struct ScannedSession {
     pub session: SessionId,
     /// The session's slot.
     pub slot: SessionSlot,
+    /// The session's owner.
+    pub principal: PrincipalId,
     /// The session's TTL.
     pub ttl_ms: u32,
     /// Logged time without keep-alives.
@@ -36,8 +39,8 @@ impl Table {
         let stop = cursor.saturating_add(slots_max).min(end);
         for slot in (cursor..stop).map(SessionSlot::new) {
             if let Some(session) = self.sessions.get(slot).filter(|session| session.is_live()) {
-                let (ttl_ms, silence_ms) = (session.ttl_ms, session.silence_ms);
-                visit(ScannedSession { session: session.id, slot, ttl_ms, silence_ms });
+                let Session { id, principal, ttl_ms, silence_ms, .. } = *session;
+                visit(ScannedSession { session: id, slot, principal, ttl_ms, silence_ms });
             }
         }
         (stop < end).then_some(stop)

@@ -7,8 +7,7 @@ mod ended_keys;
 mod locks;
 mod routes;
 
-use std::collections::{BTreeMap, VecDeque};
-use std::num::NonZeroU64;
+use std::collections::BTreeMap;
 
 use lockstep_wire::lease::KeyHash;
 use lockstep_wire::limit::REQUEST_WINDOW_MAX;
@@ -19,12 +18,14 @@ use super::digest::{self, Digest, Fact};
 use super::limits::Limits;
 use super::name_map::NameMap;
 use super::policy::{PolicyState, Usage};
+use super::reaping::Owner;
 use super::record::{
     Claim, ClaimState, Hold, HoldSlot, Lock, LockSlot, Retained, Session, SessionSlot, Wait, WaitSlot,
 };
 use super::slab::Slab;
 use super::snapshot::SnapshotWriter;
 use super::timers::Timer;
+use crate::fair_queue::FairQueue;
 use crate::members::Membership;
 
 pub(crate) use ended_keys::{EndedKey, EndedKeys};
@@ -55,23 +56,24 @@ pub struct Table {
     pub(crate) holds: Slab<HoldSlot, Hold>,
     pub(crate) waits: Slab<WaitSlot, Wait>,
     pub(crate) contention: Contention,
-    pub(crate) timers: BTreeMap<Timer, ClaimState>,
+    /// Grouped by namespace key.
+    pub(crate) timers: FairQueue<u64, Timer, ClaimState>,
     /// Granted and queued leases.
     pub(crate) leases: BTreeMap<KeyHash, ClaimState>,
     pub(crate) ended_keys: EndedKeys,
     /// Number of delays of each lock that has any.
     pub(crate) delays_by_lock: BTreeMap<LockSlot, u32>,
     delays_len: usize,
-    /// Ended sessions that still have records, oldest first.
-    pub(crate) reap_queue: VecDeque<SessionSlot>,
+    /// Ended sessions that still have records, by sequence number.
+    pub(crate) reap_queue: FairQueue<Owner, u64, SessionSlot>,
     last_reap_seq: u64,
     /// The end of the grace period in cell time. No lock is granted while this is set.
     grace_ends_ms: Option<u64>,
     now_ms: u64,
     /// Time from the last `Tick` entry, in Unix milliseconds.
     wall_ms: u64,
-    /// Locks with a deferred promotion, by sequence number.
-    pub(crate) pending_promotions: BTreeMap<NonZeroU64, LockSlot>,
+    /// Locks with a deferred promotion, by namespace key and sequence number.
+    pub(crate) pending_promotions: FairQueue<u64, u64, LockSlot>,
     last_promotion_seq: u64,
     digest: Digest,
     /// Total size of all values and terms, and of both copies of each lock name.
@@ -157,17 +159,17 @@ impl Table {
             holds: Slab::new(),
             waits: Slab::new(),
             contention: Contention::default(),
-            timers: BTreeMap::new(),
+            timers: FairQueue::default(),
             leases: BTreeMap::new(),
             ended_keys: EndedKeys::default(),
             delays_by_lock: BTreeMap::new(),
             delays_len: 0,
-            reap_queue: VecDeque::new(),
+            reap_queue: FairQueue::default(),
             last_reap_seq,
             grace_ends_ms,
             now_ms,
             wall_ms,
-            pending_promotions: BTreeMap::new(),
+            pending_promotions: FairQueue::default(),
             last_promotion_seq,
             digest: Digest::default(),
             payload_bytes: 0,
@@ -255,7 +257,7 @@ impl Table {
     pub fn needs_reaping(&self) -> bool {
         !self.reap_queue.is_empty()
             || (!self.pending_promotions.is_empty() && !self.in_grace_period())
-            || self.due_timer().is_some()
+            || self.has_due_timer()
             || !self.routes.sweeping.is_empty()
     }
 
@@ -437,14 +439,19 @@ impl Table {
         self.sessions_by_nonce.remove(&self.sessions[slot].nonce);
         self.usage.sessions.remove(self.sessions[slot].principal.0);
         self.contention.set_silent(slot, false);
-        self.reap_queue.push_back(slot);
+        self.enqueue_ended(slot);
     }
 
-    /// Deletes the session at the head of the reap queue. Panics if it still has claims.
-    pub(crate) fn delete_first_ended(&mut self) {
-        let slot = self.reap_queue.pop_front().expect("the reap queue is not empty");
+    pub(crate) fn enqueue_ended(&mut self, slot: SessionSlot) {
+        let session = &self.sessions[slot];
+        self.reap_queue.insert(Owner::of(session), session.reap_seq, slot);
+    }
+
+    /// Deletes an ended session. Panics if it still has claims.
+    pub(crate) fn delete_ended(&mut self, slot: SessionSlot) {
         self.before_session_change(slot);
         let session = self.sessions.remove(slot);
+        self.reap_queue.remove(Owner::of(&session), session.reap_seq).expect("the session has ended");
         assert!(session.claims.is_empty(), "deleted a session that still has claims");
         self.sessions_by_id.remove(&session.id);
         self.digest.remove(session.fact());
@@ -549,8 +556,8 @@ impl Table {
             digest.add(wait.fact(self.locks[wait.lock].name_hash));
         }
         self.ended_keys.by_seq.values().for_each(|ended| digest.add(ended.fact()));
-        for (seq, lock) in &self.pending_promotions {
-            digest.add(self.locks[*lock].promotion_fact(*seq));
+        for (seq, lock) in self.pending_promotions.iter() {
+            digest.add(self.locks[*lock].promotion_fact(seq));
         }
         digest.value()
     }

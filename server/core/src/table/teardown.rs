@@ -24,9 +24,10 @@ impl Table {
             has_more |= self.usage.free_one();
             has_more |= self.sessions_by_id.pop_first().is_some();
             has_more |= self.sessions_by_nonce.pop_first().is_some();
-            has_more |= self.pending_promotions.pop_first().is_some();
+            has_more |= self.reap_queue.free_one();
+            has_more |= self.pending_promotions.free_one();
             has_more |= self.contention.free_one();
-            has_more |= self.timers.pop_first().is_some();
+            has_more |= self.timers.free_one();
             has_more |= self.leases.pop_first().is_some();
             has_more |= self.delays_by_lock.pop_first().is_some();
             has_more |= self.ended_keys.free_one();

@@ -11,8 +11,8 @@ use super::record::{ClaimState, Hold, LockSlot, Wait, WaitSlot};
 use super::state::Table;
 use super::terms::Terms;
 
-/// Timers fire in the order of these fields.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The timers of a namespace fire in the order of these fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Timer {
     pub(crate) deadline_ms: u64,
     session: SessionId,
@@ -47,7 +47,7 @@ impl Wait {
 impl Table {
     /// Returns the cell time in milliseconds at which the next timer, drain or grace period ends.
     pub fn next_deadline_ms(&self) -> Option<u64> {
-        let timer = self.timers.first_key_value().map(|(timer, _)| timer.deadline_ms);
+        let timer = self.timers.heads().next().map(|(timer, _)| timer.deadline_ms);
         timer.into_iter().chain(self.meta().grace_ends_ms).chain(self.drain_deadlines()).min()
     }
 
@@ -96,13 +96,23 @@ impl Table {
             self.end_grace_period();
         }
         self.forget_due_keys();
-        if self.due_timer().is_some() {
+        if self.has_due_timer() {
             self.reap_slice(out);
         }
     }
 
-    pub(crate) fn due_timer(&self) -> Option<ClaimState> {
-        let (timer, record) = self.timers.first_key_value()?;
+    pub(crate) fn has_due_timer(&self) -> bool {
+        self.due_namespaces().next().is_some()
+    }
+
+    /// The keys of the namespaces that have a due timer, in the order of their first timers.
+    pub(crate) fn due_namespaces(&self) -> impl Iterator<Item = u64> {
+        self.timers.heads().map_while(|(timer, key)| (timer.deadline_ms <= self.now_ms()).then_some(key))
+    }
+
+    /// The record of a namespace's first timer, if that is due.
+    pub(crate) fn due_timer(&self, namespace: u64) -> Option<ClaimState> {
+        let (timer, record) = self.timers.first(namespace)?;
         (timer.deadline_ms <= self.now_ms()).then_some(*record)
     }
 

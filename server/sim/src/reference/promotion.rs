@@ -1,8 +1,9 @@
 //! Grants, promotion and incremental reaping (`docs/SEMANTICS.md`, sections 1 and 6).
 //!
-//! Invariant: an entry promotes each lock at most once, after all of its removals.
+//! Invariant: an entry promotes a lock only after all of its removals.
 
 use lockstep_core::table::{Outcome, Response};
+use lockstep_wire::policy::{PrincipalId, namespace_of};
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, RequestId, SessionId};
@@ -10,6 +11,26 @@ use lockstep_wire::{FencingToken, RequestId, SessionId};
 use super::lease::LeaseFields;
 use super::session::count;
 use super::{Hold, Lock, Model, Wait};
+
+/// Work that gets one share of a slice's removals.
+#[derive(PartialEq)]
+enum Backlog {
+    Timers(String),
+    Principal(PrincipalId),
+    Anonymous(SessionId),
+    Sweeps,
+}
+
+/// The first `count` distinct items.
+fn first_distinct<T: PartialEq>(items: impl Iterator<Item = T>, count: u32) -> Vec<T> {
+    let mut distinct = Vec::new();
+    for item in items {
+        if distinct.len() < count as usize && !distinct.contains(&item) {
+            distinct.push(item);
+        }
+    }
+    distinct
+}
 
 impl Model {
     /// Maximum number of holders that `mode` allows, including the requester.
@@ -158,27 +179,70 @@ impl Model {
     /// Runs one slice of reaping (section 6).
     pub(super) fn reap_slice(&mut self, out: &mut Vec<Outcome>) {
         let budget = self.limits.transitions_per_entry_max;
-        let mut used = 0;
-        while used < budget / 2 && self.fire_timer(out) {
-            used += 1;
-        }
-        while used < budget / 2 {
-            let Some(session) = self.reap_queue.first().copied() else { break };
-            used += 1;
-            self.reap_one(session, out);
-        }
-        while used < budget / 2
-            && let Some(count) = self.sweep(out)
+        let mut left = budget / 2;
+        while let round = first_distinct(self.backlogs(), left)
+            && !round.is_empty()
         {
-            used = (used + count).min(budget / 2);
+            let share = left / count(round.len());
+            for backlog in round {
+                let mut used = 0;
+                while used < share
+                    && let Some(cost) = self.remove_from(&backlog, out)
+                {
+                    used += cost;
+                }
+                left = left.saturating_sub(used);
+            }
         }
-        let mut left = budget - used;
-        while left > 0 && !self.in_grace_period() {
-            let Some(name) = self.pending_promotions.first().cloned() else { break };
-            left -= 1;
-            let (rest, is_done) = self.promote(&name, left, out);
+        left += budget - budget / 2;
+        while left > 0 && !self.in_grace_period() && !self.pending_promotions.is_empty() {
+            let namespaces = self.pending_promotions.iter().map(|name| namespace_of(name).to_owned());
+            let round = first_distinct(namespaces, (left / 2).max(1));
+            let share = left / count(round.len());
+            for namespace in round {
+                left -= share - self.promote_in(&namespace, share, out);
+            }
+        }
+    }
+
+    /// The backlog of each due timer, ended session and sweep, in order.
+    fn backlogs(&self) -> impl Iterator<Item = Backlog> {
+        let timers = self.due_namespaces().into_iter().map(Backlog::Timers);
+        let sessions = self.reap_queue.iter().map(|session| self.backlog_of(*session));
+        let sweeps = self.routes.values().filter(|row| row.sweep.is_some()).map(|_| Backlog::Sweeps);
+        timers.chain(sessions).chain(sweeps)
+    }
+
+    fn backlog_of(&self, id: SessionId) -> Backlog {
+        match self.sessions.iter().find(|session| session.id == id).expect("it is not reaped").principal {
+            PrincipalId::ANONYMOUS => Backlog::Anonymous(id),
+            principal => Backlog::Principal(principal),
+        }
+    }
+
+    /// Takes one step in a backlog, if any is left, and returns its cost.
+    fn remove_from(&mut self, backlog: &Backlog, out: &mut Vec<Outcome>) -> Option<u32> {
+        match backlog {
+            Backlog::Timers(namespace) => self.fire_timer(namespace, out).then_some(1),
+            Backlog::Sweeps => self.sweep(out),
+            owner => {
+                let session = *self.reap_queue.iter().find(|id| self.backlog_of(**id) == *owner)?;
+                self.reap_one(session, out);
+                Some(1)
+            }
+        }
+    }
+
+    /// Runs a namespace's pending promotions, and returns what is left of the budget.
+    fn promote_in(&mut self, namespace: &str, mut left: u32, out: &mut Vec<Outcome>) -> u32 {
+        while left > 0
+            && let Some(name) =
+                self.pending_promotions.iter().find(|it| namespace_of(it) == namespace).cloned()
+        {
+            let (rest, is_done) = self.promote(&name, left - 1, out);
             left = if is_done { rest } else { 0 };
         }
+        left
     }
 
     /// Removes one record of an ended session: a hold, else a wait, else the session itself.

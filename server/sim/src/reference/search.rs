@@ -214,7 +214,9 @@ impl Generator {
         // Some runs use the default limits, so that request windows and wait queues can grow.
         let limits = if rng.percent(70) { draw_limits(&mut rng) } else { Limits::default() };
         let epoch = Epoch(u16::try_from(rng.below(3)).expect("value is in range"));
-        let names = (0..rng.between(1, 4)).map(|number| format!("/ls/t/{number}")).collect();
+        let names = (0..=rng.index(4))
+            .map(|number| format!("/ls/{}/{number}", ["t", "t", "u", "v"][number]))
+            .collect();
         let generator = Generator {
             rng,
             names,

@@ -2,6 +2,7 @@
 
 use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::lease::HoldId;
+use lockstep_wire::policy::namespace_of;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::{RequestId, SessionId};
 
@@ -68,10 +69,15 @@ impl Model {
     }
 
     pub(super) fn has_due_timer(&self) -> bool {
-        self.first_due_timer().is_some()
+        !self.due_timers().is_empty()
     }
 
-    fn first_due_timer(&self) -> Option<Timer<'_>> {
+    /// The namespace of each due timer, in firing order.
+    pub(super) fn due_namespaces(&self) -> Vec<String> {
+        self.due_timers().iter().map(|timer| namespace_of(timer.name).to_owned()).collect()
+    }
+
+    fn due_timers(&self) -> Vec<Timer<'_>> {
         let mut due = Vec::new();
         for lock in &self.locks {
             let mut add = |deadline: Option<u64>, session, id, record| {
@@ -89,14 +95,14 @@ impl Model {
                 add(Some(*end), hold.session, hold.id, Record::Delay(at));
             }
         }
-        due.into_iter().min()
+        due.sort();
+        due
     }
 
-    /// Fires the first due timer. Returns whether there was one.
-    pub(super) fn fire_timer(&mut self, out: &mut Vec<Outcome>) -> bool {
-        let Some(Timer { deadline, session, id, name, record }) = self.first_due_timer() else {
-            return false;
-        };
+    /// Fires a namespace's first due timer. Returns whether there was one.
+    pub(super) fn fire_timer(&mut self, namespace: &str, out: &mut Vec<Outcome>) -> bool {
+        let first = self.due_timers().into_iter().find(|timer| namespace_of(timer.name) == namespace);
+        let Some(Timer { deadline, session, id, name, record }) = first else { return false };
         let name = name.to_owned();
         match record {
             Record::Wait => self.end_wait(session, id, &name, Response::TimedOut, out),

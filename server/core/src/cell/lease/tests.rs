@@ -3,6 +3,8 @@
 use super::*;
 
 const TTL: Span = Span::from_ms(1_000);
+const CHECKS: usize = CHECKS_PER_ITERATION as usize;
+
 fn slot() -> SessionSlot {
     SessionSlot::from_index(3)
 }
@@ -53,7 +55,7 @@ fn leading() -> Leases {
 #[test]
 fn session_is_due_only_after_its_ttl() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     assert!(!is_due_at(&mut leases, 1_000));
     assert!(is_due_at(&mut leases, 1_000 + 2 * BUCKET.ms()));
     assert_eq!(leases.poll_due(), Some(slot()));
@@ -63,7 +65,7 @@ fn session_is_due_only_after_its_ttl() {
 #[test]
 fn confirmed_keep_alive_extends_deadline() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     is_due_at(&mut leases, 900);
     assert!(leases.on_keep_alive(slot()));
     assert!(!leases.on_keep_alive(slot()), "at most one keep-alive per session is pending");
@@ -75,7 +77,7 @@ fn confirmed_keep_alive_extends_deadline() {
 #[test]
 fn pending_keep_alive_prevents_expiry() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     assert!(is_due_at(&mut leases, 1_100));
     leases.on_keep_alive(slot());
     assert_eq!(leases.poll_due(), None);
@@ -87,7 +89,7 @@ fn pending_keep_alive_prevents_expiry() {
 #[test]
 fn expiring_session_is_not_renewed() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     leases.mark_expiring(slot());
     assert!(!renew(&mut leases));
     leases.reset();
@@ -97,7 +99,7 @@ fn expiring_session_is_not_renewed() {
 #[test]
 fn stall_does_not_expire_sessions_early() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     is_due_at(&mut leases, 500);
     leases.on_step(Time(5_500 * 1_000_000));
     assert!(!drain(&mut leases), "4,900 ms of the 5,000 do not count");
@@ -108,10 +110,10 @@ fn stall_does_not_expire_sessions_early() {
 #[test]
 fn reused_slot_starts_clean() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     leases.on_keep_alive(slot());
     leases.mark_expiring(slot());
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     assert!(!leases.is_expiring(slot()));
     assert!(leases.on_keep_alive(slot()));
     renew(&mut leases);
@@ -123,7 +125,7 @@ fn reused_slot_starts_clean() {
 #[test]
 fn closed_lease_ignores_pending_keep_alive() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     leases.on_keep_alive(slot());
     leases.mark_expiring(slot());
     leases.close(slot());
@@ -134,10 +136,10 @@ fn closed_lease_ignores_pending_keep_alive() {
 #[test]
 fn slot_reopened_while_due_is_scheduled_once() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     assert!(is_due_at(&mut leases, 1_100));
     leases.close(slot());
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     assert_eq!(leases.poll_due(), None);
     assert!(is_due_at(&mut leases, 2_200));
     assert_eq!(leases.poll_due(), Some(slot()));
@@ -147,7 +149,7 @@ fn slot_reopened_while_due_is_scheduled_once() {
 #[test]
 fn pending_attach_prevents_expiry() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     assert!(is_due_at(&mut leases, 1_100));
     leases.on_attach(slot());
     assert_eq!(leases.poll_due(), None);
@@ -160,8 +162,8 @@ fn pending_attach_prevents_expiry() {
 #[test]
 fn simultaneous_deadlines_are_checked_in_slices() {
     let mut leases = leading();
-    for index in 0..3 * CHECKS_PER_ITERATION {
-        leases.arm(SessionSlot::from_index(index), TTL, Span(0));
+    for index in 0..3 * CHECKS {
+        leases.arm(SessionSlot::from_index(index), PrincipalId::ANONYMOUS, TTL, Span(0));
     }
     let mut expired = 0;
     let mut iterations = 0;
@@ -172,16 +174,16 @@ fn simultaneous_deadlines_are_checked_in_slices() {
         while leases.poll_due().is_some() {
             expired += 1;
         }
-        assert!(expired - before <= CHECKS_PER_ITERATION);
+        assert!(expired - before <= CHECKS);
     }
-    assert_eq!((expired, iterations), (3 * CHECKS_PER_ITERATION, 3));
+    assert_eq!((expired, iterations), (3 * CHECKS, 3));
 }
 
 #[test]
 fn reused_slot_honors_shorter_ttl() {
     let mut leases = leading();
-    leases.open(slot(), Span::from_ms(60_000));
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, Span::from_ms(60_000));
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     assert!(is_due_at(&mut leases, 1_100));
     assert_eq!(leases.poll_due(), Some(slot()));
 }
@@ -189,7 +191,7 @@ fn reused_slot_honors_shorter_ttl() {
 #[test]
 fn silence_is_logged_after_half_ttl_then_in_steps() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     assert_eq!(silence_due(&mut leases, 500), None);
     let first = silence_due(&mut leases, 520).expect("half a TTL has elapsed");
     assert!((500..=520).contains(&first));
@@ -205,7 +207,7 @@ fn silence_is_logged_after_half_ttl_then_in_steps() {
 #[test]
 fn inherited_session_keeps_its_logged_silence() {
     let mut leases = leading();
-    leases.arm(slot(), TTL, Span::from_ms(600));
+    leases.arm(slot(), PrincipalId::ANONYMOUS, TTL, Span::from_ms(600));
     assert_eq!(silence_due(&mut leases, 250), None);
     let first = silence_due(&mut leases, 270).expect("a quarter of a TTL has elapsed");
     assert!((250..=270).contains(&first), "logged silence is not logged again: {first}");
@@ -218,7 +220,7 @@ fn inherited_session_keeps_its_logged_silence() {
 #[test]
 fn fully_silent_session_expires_only_after_drain() {
     let mut leases = leading();
-    leases.arm(slot(), TTL, Span::from_ms(60_000));
+    leases.arm(slot(), PrincipalId::ANONYMOUS, TTL, Span::from_ms(60_000));
     assert!(is_due_at(&mut leases, 50));
     leases.on_attach(slot());
     assert_eq!(leases.poll_due(), None, "an attach during the drain prevents expiry");
@@ -227,7 +229,7 @@ fn fully_silent_session_expires_only_after_drain() {
 #[test]
 fn stall_does_not_count_as_silence() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     is_due_at(&mut leases, 400);
     leases.on_step(Time(3_400 * 1_000_000));
     assert!(!leases.collect_candidates(), "only 400 + 100 ms count");
@@ -238,7 +240,7 @@ fn stall_does_not_count_as_silence() {
 #[test]
 fn pending_keep_alive_prevents_silence() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     for ms in (0..=550).step_by(50) {
         leases.on_step(Time(ms * 1_000_000 + 1));
     }
@@ -253,7 +255,7 @@ fn pending_keep_alive_prevents_silence() {
 #[test]
 fn session_with_logged_silence_is_not_renewed() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     let silence_ms = silence_due(&mut leases, 600).unwrap();
     leases.on_silence_proposed(slot(), silence_ms, TTL, LogIndex(5));
     let (before, after) = (LogIndex(4), LogIndex(5));
@@ -267,10 +269,28 @@ fn session_with_logged_silence_is_not_renewed() {
 #[test]
 fn requeued_silence_is_reported_in_full() {
     let mut leases = leading();
-    leases.open(slot(), TTL);
+    leases.open(slot(), PrincipalId::ANONYMOUS, TTL);
     let first = silence_due(&mut leases, 550).unwrap();
     leases.enqueue_silent(slot());
     assert!(leases.has_candidates());
     let again = silence_due(&mut leases, 600).unwrap();
     assert!(again >= first + 50);
+}
+
+#[test]
+fn principals_share_the_checks_equally() {
+    let mut leases = leading();
+    let mut slots = (0..).map(SessionSlot::from_index);
+    slots.by_ref().take(3 * CHECKS).for_each(|slot| leases.open(slot, PrincipalId(1), TTL));
+    // These are later, and spread over many buckets.
+    for (ms, slot) in (0..CHECKS as u64).zip(slots) {
+        leases.open(slot, PrincipalId(2), Span::from_ms(1_100 + ms / 20));
+    }
+    (1..=40).for_each(|step| leases.on_step(Time(step * 50_000_000)));
+    assert!(leases.collect_candidates());
+    let due: Vec<_> = std::iter::from_fn(|| leases.poll_due()).collect();
+    assert_eq!(
+        (due.len(), due.iter().filter(|slot| slot.index() >= 3 * CHECKS).count()),
+        (CHECKS, CHECKS / 2)
+    );
 }

@@ -11,7 +11,6 @@ use lockstep_wire::{LogIndex, RequestId, SessionId};
 
 use super::Table;
 use crate::table::list::{Links, List};
-use crate::table::policy::namespace_key;
 use crate::table::record::{
     Claim, ClaimState, GrantInfo, Hold, HoldSlot, Lock, LockSlot, SessionSlot, Wait, WaitSlot,
 };
@@ -83,16 +82,16 @@ impl Table {
     pub(crate) fn insert_promotion(&mut self, slot: LockSlot, seq: NonZeroU64) {
         self.before_lock_change(slot);
         self.locks[slot].promotion_seq = Some(seq);
-        self.digest.add(self.locks[slot].promotion_fact(seq));
-        self.pending_promotions.insert(seq, slot);
+        self.digest.add(self.locks[slot].promotion_fact(seq.get()));
+        self.pending_promotions.insert(self.namespace_key(slot), seq.get(), slot);
     }
 
     pub(crate) fn clear_promotion(&mut self, slot: LockSlot) {
         if let Some(seq) = self.locks[slot].promotion_seq {
             self.before_lock_change(slot);
             self.locks[slot].promotion_seq = None;
-            self.digest.remove(self.locks[slot].promotion_fact(seq));
-            self.pending_promotions.remove(&seq);
+            self.digest.remove(self.locks[slot].promotion_fact(seq.get()));
+            self.pending_promotions.remove(self.namespace_key(slot), seq.get());
         }
     }
 
@@ -132,7 +131,7 @@ impl Table {
             is_seen,
             links,
         };
-        self.usage.holds.add(namespace_key(&self.locks[lock].name));
+        self.usage.holds.add(self.namespace_key(lock));
         let slot = self.holds.insert(hold);
         self.index_hold(slot);
         self.locks[lock].holds.push(&mut self.holds, slot);
@@ -160,7 +159,7 @@ impl Table {
         self.payload_bytes += hold.payload.bytes();
         // Leases and delays always have a timer.
         let Some(timer) = hold.timer() else { return };
-        self.timers.insert(timer, ClaimState::Holding(slot));
+        self.timers.insert(self.namespace_key(hold.lock), timer, ClaimState::Holding(slot));
         if let Some(lease) = hold.payload.lease() {
             self.leases.insert(lease.key, ClaimState::Holding(slot));
         }
@@ -177,7 +176,7 @@ impl Table {
         self.digest.remove(hold.fact(self.locks[hold.lock].name_hash));
         self.payload_bytes -= hold.payload.bytes();
         let Some(timer) = hold.timer() else { return };
-        self.timers.remove(&timer);
+        self.timers.remove(self.namespace_key(hold.lock), timer);
         if let Some(lease) = hold.payload.lease() {
             self.leases.remove(&lease.key);
         }
@@ -194,7 +193,7 @@ impl Table {
         let wait = &self.waits[slot];
         self.digest.add(wait.fact(self.locks[wait.lock].name_hash));
         self.payload_bytes += wait.payload.bytes();
-        self.timers.insert(wait.timer(), ClaimState::Waiting(slot));
+        self.timers.insert(self.namespace_key(wait.lock), wait.timer(), ClaimState::Waiting(slot));
         if let Some(lease) = wait.payload.lease() {
             self.leases.insert(lease.key, ClaimState::Waiting(slot));
         }
@@ -204,7 +203,7 @@ impl Table {
         let wait = &self.waits[slot];
         self.digest.remove(wait.fact(self.locks[wait.lock].name_hash));
         self.payload_bytes -= wait.payload.bytes();
-        self.timers.remove(&wait.timer());
+        self.timers.remove(self.namespace_key(wait.lock), wait.timer());
         if let Some(lease) = wait.payload.lease() {
             self.leases.remove(&lease.key);
         }
@@ -231,7 +230,7 @@ impl Table {
         self.unindex_hold(slot);
         self.unclaim_hold(slot);
         self.locks[lock].holds.unlink(&mut self.holds, slot);
-        self.usage.holds.remove(namespace_key(&self.locks[lock].name));
+        self.usage.holds.remove(self.namespace_key(lock));
         self.holds.remove(slot)
     }
 
@@ -287,7 +286,7 @@ impl Table {
             since_ms,
             links,
         };
-        self.usage.waits.add(namespace_key(&self.locks[lock].name));
+        self.usage.waits.add(self.namespace_key(lock));
         let slot = self.waits.insert(wait);
         self.index_wait(slot);
         self.locks[lock].waits.push(&mut self.waits, slot);
@@ -310,7 +309,7 @@ impl Table {
         self.locks[lock].waits.unlink(&mut self.waits, slot);
         let wait = self.waits.remove(slot);
         self.contention.on_dequeued((wait.enqueue_index, slot), lock, self.locks[lock].waits.len());
-        self.usage.waits.remove(namespace_key(&self.locks[lock].name));
+        self.usage.waits.remove(self.namespace_key(lock));
         if let Some(session) = wait.session {
             let session = &mut self.sessions[session];
             session.waiting -= 1;

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 
 use lockstep_wire::limit::REQUEST_WINDOW_MAX;
 use lockstep_wire::request::Mode;
@@ -52,19 +53,27 @@ pub(super) fn assert_invariants(table: &Table) {
         assert_eq!(table.holds.len(), 0, "lock held during the grace period");
         assert_eq!(table.pending_promotions.len(), table.locks.len(), "every queue has a pending promotion");
     }
-    for (seq, lock) in &table.pending_promotions {
-        assert_eq!(table.locks[*lock].promotion_seq, Some(*seq), "pending promotion does not match its lock");
+    for (seq, lock) in table.pending_promotions.iter() {
+        assert_eq!(
+            table.locks[*lock].promotion_seq,
+            NonZeroU64::new(seq),
+            "pending promotion does not match its lock"
+        );
     }
 }
 
 fn assert_index_invariants(table: &Table) {
-    let holds =
-        table.holds.iter().map(|(slot, hold)| (hold.timer(), &hold.payload, ClaimState::Holding(slot)));
-    let waits =
-        table.waits.iter().map(|(slot, wait)| (Some(wait.timer()), &wait.payload, ClaimState::Waiting(slot)));
+    let holds = table
+        .holds
+        .iter()
+        .map(|(slot, hold)| (hold.lock, hold.timer(), &hold.payload, ClaimState::Holding(slot)));
+    let waits = table
+        .waits
+        .iter()
+        .map(|(slot, wait)| (wait.lock, Some(wait.timer()), &wait.payload, ClaimState::Waiting(slot)));
     let (mut timers, mut leases) = (table.timers.clone(), table.leases.clone());
-    for (timer, payload, record) in holds.chain(waits) {
-        assert!(timer.is_none_or(|timer| timers.remove(&timer) == Some(record)));
+    for (lock, timer, payload, record) in holds.chain(waits) {
+        assert!(timer.is_none_or(|timer| timers.remove(table.namespace_key(lock), timer) == Some(record)));
         if let Some(lease) = payload.lease() {
             assert_eq!(leases.remove(&lease.key), Some(record));
             assert!(table.ended_keys.get(lease.key).is_none(), "an ended key has a lease");
@@ -116,7 +125,8 @@ fn assert_session_invariants(table: &Table, slot: SessionSlot) {
 fn assert_lock_invariants(table: &Table, slot: LockSlot) {
     let lock = &table.locks[slot];
     assert!(!lock.is_empty(), "empty lock {} was not deleted", lock.name);
-    let is_pending = lock.promotion_seq.is_some_and(|seq| table.pending_promotions.get(&seq) == Some(&slot));
+    let mut pending = table.pending_promotions.group(table.namespace_key(slot));
+    let is_pending = lock.promotion_seq.is_some_and(|seq| pending.any(|it| it == (seq.get(), &slot)));
     assert_eq!(lock.promotion_seq.is_some(), is_pending);
     let occupants = lock
         .holds

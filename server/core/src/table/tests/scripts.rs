@@ -1,5 +1,6 @@
 //! Scripted tests for the rules in `docs/SEMANTICS.md`.
 
+mod fairness;
 mod leases;
 mod locks;
 mod requests;

@@ -382,12 +382,12 @@ fn snapshot_excludes_changes_at_any_offset() {
         returned B
           reap needed
         reap
-          ended D.1 left token 23: expired
+          ended A.2 own token 22: expired
+          dequeued D.2
           dequeued B.4
           B.4 GRANTED token 32 fence 25 holders 2
           reap needed
         reap
-          dequeued D.2
           dequeued C.1
           C.1 GRANTED token 33 fence 25 holders 3
           reap needed

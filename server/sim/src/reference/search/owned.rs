@@ -2,6 +2,7 @@
 
 use lockstep_wire::entry::{Command, Silence};
 use lockstep_wire::lease::{HoldId, HoldOptions, KeyHash, Lease, LeaseAction};
+use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
@@ -126,7 +127,7 @@ impl OwnedCommand {
                 client_id,
                 ttl_ms: *ttl_ms,
                 nonce: *nonce,
-                principal: Default::default(),
+                principal: PrincipalId((nonce.0[0] % 3).into()),
                 is_proxied: *is_proxied,
             }),
             OwnedCommand::Acquire(acquire) => f(&Command::Acquire(Acquire {

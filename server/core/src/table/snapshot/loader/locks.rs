@@ -141,8 +141,9 @@ impl Locks {
         let lock = self.table.append_lock(head.name, digest::bytes(head.name.as_bytes()));
         if let Some(seq) = head.promotion_seq {
             let is_in_range = seq.get() <= self.table.meta().last_promotion_seq;
-            check(is_in_range && !self.table.pending_promotions.contains_key(&seq), "promotion_seq")?;
+            let promotions = self.table.pending_promotions.len();
             self.table.insert_promotion(lock, seq);
+            check(is_in_range && self.table.pending_promotions.len() > promotions, "promotion_seq")?;
         }
         self.last = Some(OpenLock { lock, last_token: FencingToken(0), last_enqueue_index: LogIndex(0) });
         Ok(())

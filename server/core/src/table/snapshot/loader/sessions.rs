@@ -177,7 +177,7 @@ impl Sessions {
     /// Moves up to `count` ended sessions to the reap queue. All sessions must already be loaded.
     fn enqueue_ended(&mut self, count: usize) {
         let ended = std::iter::from_fn(|| self.ended.pop_first()).take(count);
-        self.table.reap_queue.extend(ended.map(|(_, session)| session));
+        ended.for_each(|(_, session)| self.table.enqueue_ended(session));
     }
 
     /// Prefetches the owners of the upcoming holds and waits, which are scattered in memory.

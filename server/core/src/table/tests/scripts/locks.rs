@@ -490,8 +490,8 @@ fn grant_first_reaps_holds_of_ended_sessions() {
     check_with(
         limits,
         "
-        open A
-        open B
+        open A principal=1
+        open B principal=1
         open C
         A acquire 1 other x
         A acquire 2 third x
@@ -505,9 +505,9 @@ fn grant_first_reaps_holds_of_ended_sessions() {
         reap
         ",
         expect![[r#"
-            open A
+            open A principal=1
               opened 1 ttl 1000
-            open B
+            open B principal=1
               opened 2 ttl 1000
             open C
               opened 3 ttl 1000

@@ -152,8 +152,8 @@ fn mass_expiry_vacates_immediately_and_reaps_in_slices() {
     check_with(
         limits,
         "
-        open A
-        open B
+        open A principal=1
+        open B principal=1
         open C
         A acquire 1 a x
         A acquire 2 b x
@@ -176,9 +176,9 @@ fn mass_expiry_vacates_immediately_and_reaps_in_slices() {
         get b
         ",
         expect![[r#"
-            open A
+            open A principal=1
               opened 1 ttl 1000
-            open B
+            open B principal=1
               opened 2 ttl 1000
             open C
               opened 3 ttl 1000
