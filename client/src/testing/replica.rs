@@ -263,7 +263,7 @@ impl Replica {
     fn execute<'a>(&self, effect: &Effect, bytes: &[u8]) -> Option<Input<'a>> {
         match effect {
             Effect::Append { append, .. } => return Some(Input::Durable(*append)),
-            Effect::Drain(drain) => return Some(Input::Drained(*drain)),
+            Effect::Drain(drain) => return Some(Input::Drained { drain: *drain, skipped: &[] }),
             Effect::Reply { connection, frame, .. } => {
                 self.send(*connection, Output::Frame(bytes[frame.clone()].to_vec()));
             }
@@ -272,6 +272,7 @@ impl Replica {
             Effect::PeersChanged | Effect::Report(_) | Effect::Relay { .. } => {}
             Effect::Send { .. }
             | Effect::Heartbeat { .. }
+            | Effect::DrainSkipped { .. }
             | Effect::ReadLog { .. }
             | Effect::StageSnapshot { .. }
             | Effect::DropSnapshot
