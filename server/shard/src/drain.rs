@@ -16,8 +16,9 @@ use lockstep_wire::CellId;
 use crate::host::Host;
 use crate::shard::{Shard, ShardExit};
 
-/// Deferred work for which a drain waits for every connection, since any of them may attach a session.
-const WORK_FOR_ALL: usize = 8_192;
+/// Iterations' worth of deferred work for which a drain waits for every connection, since any of them may
+/// attach a session.
+const ITERATIONS_FOR_ALL: usize = 2;
 
 #[derive(Debug, Default)]
 pub(crate) struct Drains {
@@ -84,7 +85,7 @@ impl<S: Copy + Debug> Shard<S> {
 
     /// Stops waiting for the throttled and crowded connections once they have delayed the drains long enough.
     fn skip_throttled(&mut self, host: &mut impl Host<Socket = S>) {
-        if self.drains.work < WORK_FOR_ALL {
+        if self.drains.work < self.config.budget.input_per_iteration.saturating_mul(ITERATIONS_FOR_ALL) {
             return;
         }
         for id in self.deferred.crowded().chain(self.deferred.throttled()).collect::<Vec<_>>() {

@@ -400,6 +400,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 }
             }
             Effect::Heartbeat { heartbeat, .. } => self.observe_heartbeat(cell, heartbeat),
+            Effect::DrainSkipped { .. } => self.env.checkers.hit(Mark::SessionParked),
             Effect::ReadLog { .. } => self.env.checkers.hit(Mark::EntriesReadBack),
             Effect::StageSnapshot { snapshot, chunk: 0, .. } if cell.applied() > snapshot.index => {
                 self.env.checkers.hit(Mark::AppliedDuringSnapshot);
