@@ -337,7 +337,10 @@ fn keep_alive_on_a_throttled_connection_overtakes_other_backlogs() {
     let keep_alive = encode(Request::KeepAlive(Rows::Slice(&[session])));
     harness.send(0, &[costly_frames(80), keep_alive].concat());
     (1..21).for_each(|socket| harness.send(socket, &costly_frames(80)));
-    harness.advance(1_200);
+    // In equal turns, the keep-alive would take 1,680 ms.
+    harness.advance(300);
+    assert!(!harness.shard.deferred.has_bytes(harness.host.ids[0]));
+    harness.advance(750);
     assert!(harness.is_live(session) && harness.host.closed.is_empty());
 }
 
