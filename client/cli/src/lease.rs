@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use lockstep_client::core::Time;
 use lockstep_client::{Client, EndReason, Error, ErrorKind, FencingToken, Lease, LeaseKey, LeaseStatus};
 use lockstep_wire::limit::{LEASE_MS_MAX, LEASE_MS_MIN};
 use rustix::process::Signal;
@@ -18,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::key_file::{KeyFile, Record};
 use super::acquire::{AcquireArgs, explain_conflict, report_wait};
-use super::{Cluster, diagnose, escape, exit, print, print_stderr};
+use super::{Cluster, diagnose, escape, exit, outage, print, print_stderr};
 
 /// How often `acquire` tries to create its key file while other processes compete for the path.
 const CREATE_ATTEMPTS_MAX: usize = 8;
@@ -122,7 +123,8 @@ pub(super) async fn run(args: LeaseArgs) -> Result<u8, Error> {
 
 async fn acquire(args: &LeaseArgs, new: &NewLease) -> Result<u8, Error> {
     let (client, name, path) = (args.cluster.connect().await?, &new.name, &*new.key_file);
-    client.cell(name).await?;
+    // The acquire retries for its whole wait. Without a leader, fail within --timeout, before there is a key.
+    client.get(name).await?;
     let (file, record, is_new) = match claim_key_file(&client, &cluster_id(args).await?, new).await? {
         Claim::Created(file, record) => (file, record, true),
         Claim::Resumed(file, record) => (file, record, false),
@@ -144,10 +146,12 @@ async fn acquire(args: &LeaseArgs, new: &NewLease) -> Result<u8, Error> {
         Ok(lease)
     };
     let interrupted = async {
+        let activity = format!("still waiting for {name}");
+        let outages = outage::report(&client, name, &activity, Time::default, drop);
         tokio::select! {
             code = received(Signal::INT) => code,
             code = received(Signal::TERM) => code,
-            code = async { report_wait(&client, name).await; pending().await } => code,
+            (never, ()) = async { tokio::join!(outages, report_wait(&client, name)) } => match never {},
         }
     };
     let (result, has_no_lease) = tokio::select! {

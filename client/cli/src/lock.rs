@@ -84,7 +84,8 @@ pub struct LockArgs {
 pub struct ElectArgs {
     /// Campaign again after losing leadership or after an outage, until SIGINT, SIGTERM or SIGQUIT.
     ///
-    /// Exits with 70 if a different cluster takes over the endpoints, because its fences may be lower.
+    /// Exits with 70 if a different cluster takes over the endpoints, because its fences may be lower, or if a
+    /// term's fence is not above the previous one.
     #[arg(long)]
     again: bool,
     #[command(flatten)]
@@ -104,8 +105,9 @@ pub(super) async fn elect(args: ElectArgs) -> Result<u8, Error> {
     // Reuse the client too. It knows the current members, and rejects a different cluster, whose fences would
     // start over.
     let client = OnceCell::new();
+    let mut last_fence = 0;
     loop {
-        let reason = match run_once(&args.lock, &client, &mut signals).await {
+        let reason = match run_once(&args.lock, &client, &mut signals, &mut last_fence).await {
             Ok(RunOutcome::Lost) if args.again && !signals.is_terminating => "leadership lost".to_owned(),
             Ok(outcome) => return Ok(outcome.code()),
             // The server limits a wait to 24 hours.
@@ -160,7 +162,7 @@ pub(super) async fn run(args: LockArgs) -> Result<u8, Error> {
         let operation = format!("acquiring {}", args.names.join(", "));
         return Err(Error::Invalid { operation, detail: "--min-hold requires a single lock".to_owned() });
     }
-    run_once(&args, &OnceCell::new(), &mut listen()?).await.map(RunOutcome::code)
+    run_once(&args, &OnceCell::new(), &mut listen()?, &mut 0).await.map(RunOutcome::code)
 }
 
 fn listen() -> Result<ForwardedSignals, Error> {
@@ -168,10 +170,12 @@ fn listen() -> Result<ForwardedSignals, Error> {
         .map_err(|error| Error::Stopped { operation: format!("installing signal handlers ({error})") })
 }
 
+/// `last_fence` is the first lock's fence in the previous run, or 0.
 async fn run_once(
     args: &LockArgs,
     client: &OnceCell<Client>,
     signals: &mut ForwardedSignals,
+    last_fence: &mut u64,
 ) -> Result<RunOutcome, Error> {
     if !proc_matches_pid_namespace() {
         print_stderr(
@@ -194,6 +198,15 @@ async fn run_once(
             return Ok(RunOutcome::Code(u8::try_from(128 + signal.as_raw()).unwrap_or(exit::FAILED)));
         }
     };
+    let fence = holds[0].fence().ok().map(|fence| fence.0);
+    if let Some(fence) = fence.filter(|fence| fence <= last_fence) {
+        let mut outcome = RunOutcome::Code(outage::report_reset(holds[0].name(), *last_fence, fence));
+        for hold in holds {
+            outcome = release(hold, outcome).await;
+        }
+        return Ok(outcome);
+    }
+    *last_fence = fence.unwrap_or(*last_fence);
     let max_hold = args.options.max_hold.filter(|limit| !limit.is_zero()).unwrap_or(Duration::MAX);
     let task = Task {
         command: args.command.clone(),
@@ -326,7 +339,7 @@ async fn report_wait_status(client: &Client, name: &str, session: &Session) -> I
     let last_contact = || Time(session.safe_until().0.saturating_sub(ttl_ns));
     let activity = format!("still waiting for {name}");
     let (never, ()) =
-        tokio::join!(outage::report(client, name, &activity, last_contact), report_wait(client, name));
+        tokio::join!(outage::report(client, name, &activity, last_contact, drop), report_wait(client, name));
     match never {}
 }
 

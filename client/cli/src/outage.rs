@@ -7,10 +7,10 @@ use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
 use lockstep_client::core::Time;
-use lockstep_client::{Client, Error, clock};
+use lockstep_client::{Client, Error, LockInfo, clock};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::print_stderr;
+use super::{exit, print_stderr};
 
 /// Time without contact after which the leader is probed. A watch receives a message every 5 s.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
@@ -19,21 +19,31 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Reports outages and recoveries on stderr, followed by `activity`. `name` is any lock name in the cell to
-/// probe.
+/// probe, and `on_probe` gets its state.
 pub(super) async fn report(
     client: &Client,
     name: &str,
     activity: &str,
     last_contact: impl Fn() -> Time,
+    on_probe: impl Fn(LockInfo),
 ) -> Infallible {
     let silence = || Duration::from_nanos(clock::now().0.saturating_sub(last_contact().0));
     let probe = async || {
-        client.get(name).await.map(drop).map_err(|error| match error {
+        client.get(name).await.map(&on_probe).map_err(|error| match error {
             Error::Unavailable { last_error, .. } => format!("last error: {last_error}"),
             other => other.to_string(),
         })
     };
     report_with(activity, silence, probe, print_stderr).await
+}
+
+/// Reports a cell whose fences are lower than before, and returns the exit code.
+pub(super) fn report_reset(name: &str, before: u64, now: u64) -> u8 {
+    print_stderr(&format!(
+        "the fences of {name} went back from {before} to {now}; the cluster was probably reformatted under its \
+         old id without `lockstep restore`. Restore it with a new epoch, or reset any stored fences"
+    ));
+    exit::FAILED
 }
 
 async fn report_with(

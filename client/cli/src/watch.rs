@@ -2,16 +2,18 @@
 //!
 //! Each line is flushed immediately, even to a pipe. The commands exit when stdout is closed.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use clap::Args;
 use lockstep_client::core::Time;
-use lockstep_client::{Change, Client, Error, HoldInfo, Observer, Watch};
+use lockstep_client::{Change, Client, Error, HoldInfo, LockInfo, Observer, Watch};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{RequestId, Revision};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
+use tokio::sync::mpsc;
 use tokio::sync::watch::Receiver;
 
 use super::timestamp::left;
@@ -61,28 +63,44 @@ pub(super) async fn watch(args: WatchArgs) -> Result<u8, Error> {
         None => (client.watch(&args.path), args.path.clone()),
     };
     let last_contact = watch.last_contact();
-    run_until_stdout_closes(&client, (&name, &args.path), last_contact, print_changes(watch, args.json)).await
+    let print = async |seen: &Cell<u64>| print_changes(watch, args.json, seen).await;
+    run_until_stdout_closes(&client, (&name, &args.path), last_contact, print).await
 }
 
 pub(super) async fn observe(args: ObserveArgs) -> Result<u8, Error> {
     let client = args.cluster.connect().await?;
     let holder = client.observe(&args.name);
     let last_contact = holder.last_contact();
-    run_until_stdout_closes(&client, (&args.name, &args.name), last_contact, print_leaders(holder, args.json))
-        .await
+    let print = async |seen: &Cell<u64>| print_leaders(holder, args.json, seen).await;
+    run_until_stdout_closes(&client, (&args.name, &args.name), last_contact, print).await
 }
 
-/// Drives `printing` until stdout is closed, reporting outages on stderr.
+/// Drives `printing` until stdout is closed, reporting outages on stderr. `printing` records the latest revision
+/// or fence that it has seen.
 async fn run_until_stdout_closes(
     client: &Client,
     (name, path): (&str, &str),
     last_contact: Receiver<Time>,
-    printing: impl Future<Output = Result<Infallible, Error>>,
+    printing: impl AsyncFnOnce(&Cell<u64>) -> Result<Infallible, Error>,
 ) -> Result<u8, Error> {
     let activity = format!("still watching {path}");
+    let (seen, (resets, mut reset)) = (Cell::new(0), mpsc::channel(1));
+    // A watch on a cell that lost its history stays silent, which causes a probe.
+    // The read is compared with what had been seen before it began.
+    let seen_at_silence = Cell::new(0);
+    let last_contact = || {
+        seen_at_silence.set(seen.get());
+        *last_contact.borrow()
+    };
+    let on_probe = |lock: LockInfo| {
+        if lock.revision.0 < seen_at_silence.get() {
+            let _ = resets.try_send(lock.revision.0);
+        }
+    };
     tokio::select! {
-        failed = printing => match failed? {},
-        never = outage::report(client, name, &activity, || *last_contact.borrow()) => match never {},
+        failed = printing(&seen) => match failed? {},
+        never = outage::report(client, name, &activity, last_contact, on_probe) => match never {},
+        Some(revision) = reset.recv() => Ok(outage::report_reset(path, seen.get(), revision)),
         () = stdout_closed() => Ok(0),
     }
 }
@@ -102,9 +120,10 @@ async fn stdout_closed() {
     }
 }
 
-async fn print_changes(mut watch: Watch, is_json: bool) -> Result<Infallible, Error> {
+async fn print_changes(mut watch: Watch, is_json: bool, seen: &Cell<u64>) -> Result<Infallible, Error> {
     loop {
         let batch = watch.next().await?;
+        seen.set(batch.revision.0);
         if batch.is_initial_state {
             let (count, revision) = (batch.changes.len(), batch.revision);
             print(&match is_json {
@@ -121,9 +140,10 @@ async fn print_changes(mut watch: Watch, is_json: bool) -> Result<Infallible, Er
     }
 }
 
-async fn print_leaders(mut holder: Observer, is_json: bool) -> Result<Infallible, Error> {
+async fn print_leaders(mut holder: Observer, is_json: bool, seen: &Cell<u64>) -> Result<Infallible, Error> {
     loop {
         let leader = holder.next().await?;
+        leader.iter().for_each(|leader| seen.set(leader.fence.0));
         if holder.is_after_gap() {
             print_stderr("watch history was compacted; some leader changes may be missing");
         }

@@ -159,6 +159,18 @@ fn waiting_acquire_can_be_interrupted_released_or_resumed() {
 }
 
 #[test]
+fn acquire_reports_an_outage() {
+    let mut cluster = Cluster::start(3);
+    acquire(&cluster, "@holder", 0, "");
+    let waiter = spawn(&cluster, &format!("{ACQUIRE} @waiter"));
+    await_count(&cluster, "waiters_total", 1);
+    (1..3).for_each(|node| cluster.kill(node));
+    acquire(&cluster, "@key --timeout 1s", 69, "");
+    assert!(!exists(&cluster, "key"));
+    wait_until("a notice", WAIT_TIMEOUT, || waiter.stderr().contains("no contact").then_some(()));
+}
+
+#[test]
 fn overlapping_runs_never_share_a_key_file() {
     let cluster = Cluster::start(1);
     // The lock is shared, so only the key file excludes the other runs. The second race finds an ended key.

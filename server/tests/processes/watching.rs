@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::cluster::{Cluster, SEGMENT_MIB};
 use crate::commands::{run_cli, spawn_cli};
 use crate::load::client_config;
-use crate::process::{Process, SINGLE_CELL, Signal};
+use crate::process::{Process, SINGLE_CELL, Signal, format};
 use crate::{PROGRAM, WAIT_TIMEOUT, directory, wait_until};
 
 const LEADER_LOCK: &str = "/ls/team/leader";
@@ -308,4 +308,28 @@ fn elect_again_remembers_the_members_and_the_cluster() {
     reformatted.start_all();
     let code = elect.wait(WAIT_TIMEOUT).and_then(|status| status.code());
     assert_eq!((code, elect.stdout().lines().count()), (Some(70), 2), "{}", elect.stderr());
+}
+
+#[test]
+fn reformat_under_the_same_id_ends_elections_and_watches() {
+    let mut cluster = Cluster::start(1);
+    let endpoints = cluster.endpoints();
+    for _ in 0..10 {
+        assert_eq!(run_cli(&endpoints, &["lock", LEADER_LOCK, "--", "true"]).0, Some(0));
+    }
+    let elect = ["elect", LEADER_LOCK, "--again", "--", "sh", "-c", "echo held; exec sleep 600"];
+    let mut commands = [&elect[..], &["observe", LEADER_LOCK], &["watch", LEADER_LOCK]]
+        .map(|args| spawn_cli(&endpoints, args));
+    for (command, text) in commands.iter().zip(["held", "fence", "is held"]) {
+        wait_until("the first term is seen", WAIT_TIMEOUT, || command.stdout().contains(text).then_some(()));
+    }
+    cluster.kill(0);
+    std::fs::remove_dir_all(&cluster.nodes[0].data).expect("remove directory");
+    format(&cluster.nodes[0].data, 1, Some(&cluster.id), SINGLE_CELL, SEGMENT_MIB);
+    cluster.start_all();
+    for command in &mut commands {
+        let code = command.wait(WAIT_TIMEOUT).and_then(|status| status.code());
+        assert!(code == Some(70) && command.stderr().contains("went back"), "{code:?}: {}", command.stderr());
+    }
+    assert_eq!(commands[0].stdout(), "held\n");
 }
