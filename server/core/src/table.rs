@@ -6,6 +6,7 @@
 mod acquire;
 mod apply;
 mod contention;
+mod cost;
 mod delay;
 mod digest;
 mod lease;
@@ -37,11 +38,13 @@ mod window;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use cost::Cost;
 pub use limits::{LimitKind, Limits};
 pub use moves::MoveRefusal;
 pub use outcome::{Outcome, Outcomes, Response};
 pub(crate) use policy::{Tally, key_of};
 pub use prefetch::PREFETCH_ENTRIES;
+pub(crate) use record::LockSlot;
 pub use record::SessionSlot;
 pub use restore::{RestoreError, RestoredRoutes};
 pub use scan::ScannedSession;

@@ -164,7 +164,8 @@ fn acquire_reports_an_outage() {
     acquire(&cluster, "@holder", 0, "");
     let waiter = spawn(&cluster, &format!("{ACQUIRE} @waiter"));
     await_count(&cluster, "waiters_total", 1);
-    (1..3).for_each(|node| cluster.kill(node));
+    cluster.kill(1);
+    cluster.kill(2);
     acquire(&cluster, "@key --timeout 1s", 69, "");
     assert!(!exists(&cluster, "key"));
     wait_until("a notice", WAIT_TIMEOUT, || waiter.stderr().contains("no contact").then_some(()));

@@ -92,6 +92,12 @@ impl Calls {
         Some(call)
     }
 
+    /// Number of a session's mutations that were proposed after `applied`.
+    pub(crate) fn unapplied(&self, session: SessionId, applied: LogIndex) -> usize {
+        let range = (session, RequestId(0))..=(session, RequestId(u64::MAX));
+        self.mutations.range(range).filter(|(_, proposed)| proposed.index > applied).count()
+    }
+
     /// Removes and returns all pending mutations of a session.
     pub(crate) fn take_session(&mut self, session: SessionId) -> Vec<Call> {
         let range = (session, RequestId(0))..=(session, RequestId(u64::MAX));

@@ -17,7 +17,7 @@ use super::lease::CHECKS_PER_ITERATION;
 use super::moves::Steps;
 use super::policy::Sweep;
 use super::quota::Meters;
-use super::shares::Shares;
+use super::shares::{CostlyEntries, Shares};
 use crate::effect::{ConnectionId, DrainId, Effect, Effects, Report};
 use crate::raft::RaftEvent;
 use crate::time::{Span, Time};
@@ -45,6 +45,7 @@ pub(crate) struct LeaderState {
     reaping: Option<LogIndex>,
     pub(super) laggards: Laggards,
     pub(super) shares: Shares,
+    pub(super) costly: CostlyEntries,
     pub(super) meters: Meters,
     pub(super) sweep: Sweep,
     pub(super) steps: Steps,

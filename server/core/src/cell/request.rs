@@ -32,6 +32,8 @@ pub(super) const QUERIES_MAX: usize = 32_768;
 pub(super) const UNATTACHED_KEEP_ALIVES_MAX: usize = 65_536;
 /// Number of sessions in pending attaches at which only batches up to [`SMALL_ATTACH_MAX`] are admitted.
 pub(super) const ATTACH_SESSIONS_MAX: usize = 262_144;
+/// Unseen outcomes to which releases and cancels are limited per session, from 125% of the memory quota.
+const OVER_QUOTA_OUTCOMES_MAX: usize = 4;
 const SMALL_ATTACH_MAX: usize = 8;
 /// Retry hint for `Overloaded`.
 const RETRY_AFTER_MS: u32 = 50;
@@ -348,12 +350,23 @@ impl Cell {
             self.reject_overloaded(call, "too many entries are waiting to be committed or applied", fx);
             return None;
         }
+        let cost = Some(self.table.cost(command)).filter(|cost| cost.scans > 0);
+        if cost.is_some() {
+            self.leader_state.costly.release(self.table.applied());
+            if self.leader_state.costly.is_full(self.source(call.connection)) {
+                self.reject_overloaded(call, "too many requests for locks with many holders are pending", fx);
+                return None;
+            }
+        }
         let charge = self.check_quotas(call, command, now, fx)?;
         let Some((index, bytes)) = self.propose_sized(command, now, fx) else {
             self.reject_with_redirect(call, Status::NoQuorum, "leadership transfer in progress", fx);
             return None;
         };
         self.leader_state.meters.on_proposed(index, charge);
+        if let Some(cost) = cost {
+            self.leader_state.costly.on_proposed(index, self.source(call.connection), cost);
+        }
         if index.0 - finished.0 >= TRACKED_BACKLOG_MIN {
             let source = self.source(call.connection);
             self.leader_state.shares.on_proposed(index, source, call.connection, bytes);
@@ -383,7 +396,7 @@ impl Cell {
         if self.raft.has_space(now) && self.table.memory_bytes() < self.config.state_bytes_max {
             return false;
         }
-        let frees = admission == Admission::Release;
+        let frees = admission == Admission::Release && !self.would_bloat_window(command);
         mutant!(ReleaseRejectedForSpace, frees = false);
         let is_duplicate = if let Command::OpenSession { nonce, .. } = command {
             self.table.session_by_nonce(nonce).is_some()
@@ -393,6 +406,18 @@ impl Cell {
             self.table.replay(command).is_some()
         };
         !frees && !is_duplicate
+    }
+
+    /// Whether a release or cancel would add to a session's unseen outcomes, although those have already taken
+    /// the cell well over its memory quota.
+    fn would_bloat_window(&self, command: &Command<'_>) -> bool {
+        let (Command::Release { mutation, .. } | Command::Cancel { mutation, .. }) = command else {
+            return false;
+        };
+        self.table.memory_bytes() / 5 >= self.config.state_bytes_max / 4
+            && self.table.unseen_after(mutation)
+                + self.calls.unapplied(mutation.session, self.table.applied())
+                >= OVER_QUOTA_OUTCOMES_MAX
     }
 
     fn on_acquire(&mut self, call: Call, acquire: &Acquire<'_>, now: Time, fx: &mut Effects) {

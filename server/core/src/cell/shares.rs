@@ -5,12 +5,13 @@
 //!
 //! Entries commit in order, so the backlog delays every write. While sources compete, each has a limit too.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use lockstep_wire::LogIndex;
 
 use crate::effect::ConnectionId;
 use crate::round_robin::Source;
+use crate::table::{Cost, LockSlot};
 
 /// Backlog, in entries, below which proposals are not tracked. This keeps the accounting off the hot path.
 pub(super) const TRACKED_BACKLOG_MIN: u64 = 256;
@@ -30,6 +31,10 @@ const SOURCE_BYTES_MAX: usize = 2_048 * SOURCE_ENTRY_BYTES_MIN;
 const SOURCE_ENTRY_BYTES_MIN: usize = 256;
 /// Sources compete for this many tracked entries after two of them have proposed.
 const COMPETITION_ENTRIES: u32 = 262_144;
+/// The [`Cost`] of one source's entries, about 0.1 s of work.
+const SOURCE_COST_MAX: usize = 32_768;
+/// Total cost at which each source is limited to one costly entry.
+const TOTAL_COST_MAX: usize = 2 * SOURCE_COST_MAX;
 
 #[derive(Debug)]
 struct Proposal {
@@ -130,6 +135,48 @@ impl Shares {
             if is_pooled {
                 self.pooled_bytes -= bytes;
                 self.pooled_entries -= 1;
+            }
+        }
+    }
+}
+
+/// The unapplied entries that take much longer to apply than their size suggests.
+#[derive(Debug, Default)]
+pub(super) struct CostlyEntries {
+    /// Each entry's charge, and the lock whose dead holds that includes.
+    entries: VecDeque<(LogIndex, Source, usize, Option<LockSlot>)>,
+    granted: BTreeSet<LockSlot>,
+    by_source: BTreeMap<Source, usize>,
+    total: usize,
+}
+
+impl CostlyEntries {
+    /// Whether a source must back off before it adds another costly entry.
+    pub(super) fn is_full(&self, source: Source) -> bool {
+        self.by_source
+            .get(&source)
+            .is_some_and(|cost| *cost >= SOURCE_COST_MAX || self.total >= TOTAL_COST_MAX)
+    }
+
+    /// Charges an entry whose cost is not zero.
+    pub(super) fn on_proposed(&mut self, index: LogIndex, source: Source, cost: Cost) {
+        let grant = cost.grant.filter(|(lock, _)| self.granted.insert(*lock));
+        let charge = (cost.scans + grant.map_or(0, |(_, holds)| holds)) as usize;
+        *self.by_source.entry(source).or_default() += charge;
+        self.total += charge;
+        self.entries.push_back((index, source, charge, grant.map(|(lock, _)| lock)));
+    }
+
+    /// Refunds the entries up to and including `through`.
+    pub(super) fn release(&mut self, through: LogIndex) {
+        while let Some(&(index, source, charge, lock)) = self.entries.front()
+            && index <= through
+        {
+            self.entries.pop_front();
+            refund(&mut self.by_source, source, charge);
+            self.total -= charge;
+            if let Some(lock) = lock {
+                self.granted.remove(&lock);
             }
         }
     }

@@ -238,6 +238,7 @@ impl Table {
             retained: Vec::new(),
             waiting: 0,
             unseen: 0,
+            window_bytes: 0,
             copied_for: self.snapshot_generation,
         });
         Outcome::Opened { session: id, ttl_ms, is_new: true }

@@ -16,6 +16,12 @@ use super::record::{ClaimState, HoldSlot, LockSlot, Session, SessionSlot};
 use super::state::Table;
 use crate::fair_queue::plan_round;
 
+/// The budget of an entry that a client can cause. Thousands of those may wait to be applied, and every later
+/// request waits for them. The remaining work goes to `Reap` entries, which the leader paces.
+pub(super) const INLINE_BUDGET: u32 = 16;
+/// The additional budget of `EndSessions` per session. It pays for the session, one hold and its handover.
+const BUDGET_PER_SESSION: u32 = 4;
+
 /// Whose share of a slice pays for reaping a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Owner {
@@ -49,7 +55,9 @@ impl Table {
         sessions: impl Iterator<Item = SessionId>,
         out: &mut Outcomes,
     ) {
+        let mut budget = INLINE_BUDGET;
         for session in sessions {
+            budget += BUDGET_PER_SESSION;
             let Ok(slot) = self.live_session(session) else { continue };
             let mut released = Vec::new();
             let mut released_total = 0;
@@ -65,13 +73,16 @@ impl Table {
             out.push(Outcome::SessionEnded { session, reason, released_total, released });
             mutant!(PromoteInsideRemovals, { self.reap_slice(out) });
         }
-        self.reap_slice(out);
+        self.reap(budget.min(self.limits.transitions_per_entry_max), out);
     }
 
     /// Fires due timers, removes records of ended sessions, and runs pending promotions, within one entry's
     /// budget.
     pub(crate) fn reap_slice(&mut self, out: &mut Outcomes) {
-        let limit = self.limits.transitions_per_entry_max;
+        self.reap(self.limits.transitions_per_entry_max, out);
+    }
+
+    fn reap(&mut self, limit: u32, out: &mut Outcomes) {
         let unused = self.run_removals(limit / 2, out);
         if !self.in_grace_period() {
             self.run_promotions(limit - limit / 2 + unused, out);

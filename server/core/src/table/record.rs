@@ -94,6 +94,8 @@ pub(crate) struct Session {
     pub(crate) waiting: usize,
     /// Number of holds whose grant the client has not acknowledged.
     pub(crate) unseen: usize,
+    /// The peak memory of `gaps` and `retained`, which never shrink. Not replicated.
+    pub(crate) window_bytes: u16,
     /// Generation of the latest snapshot that needs no further copy of this record, because it already has
     /// one or predates the record. Not replicated.
     pub(crate) copied_for: u64,
@@ -217,6 +219,14 @@ impl Session {
     /// Number of requests that occupy the request window (`docs/SEMANTICS.md`, section 1).
     pub(crate) fn window_load(&self) -> usize {
         self.retained.len() + self.waiting + self.unseen
+    }
+
+    /// Updates `window_bytes`, and returns its increase.
+    pub(crate) fn charge_window(&mut self) -> usize {
+        let bytes = size_of_val(&self.gaps[..]) + size_of_val(&self.retained[..]);
+        let increase = u16::try_from(bytes).unwrap_or(u16::MAX).saturating_sub(self.window_bytes);
+        self.window_bytes += increase;
+        increase.into()
     }
 
     pub(crate) fn claim(&self, id: RequestId) -> Option<&Claim> {

@@ -9,6 +9,7 @@ use lockstep_wire::request::Mutation;
 use lockstep_wire::{FencingToken, RequestId};
 
 use super::outcome::{FinalResult, Outcome, Outcomes, Response};
+use super::reaping::INLINE_BUDGET;
 use super::record::{ClaimState, Hold, HoldSlot, LockSlot, Retained, SessionSlot, WaitSlot};
 use super::state::Table;
 use super::window::{cancel_fingerprint, release_fingerprint};
@@ -197,7 +198,7 @@ impl Table {
 
     pub(super) fn promote_vacated(&mut self, vacated: Option<LockSlot>, out: &mut Outcomes) {
         if let Some(lock) = vacated {
-            let mut budget = self.limits.transitions_per_entry_max;
+            let mut budget = INLINE_BUDGET.min(self.limits.transitions_per_entry_max);
             self.promote(lock, &mut budget, out);
         }
     }

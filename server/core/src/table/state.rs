@@ -64,6 +64,8 @@ pub struct Table {
     /// Number of delays of each lock that has any.
     pub(crate) delays_by_lock: BTreeMap<LockSlot, u32>,
     delays_len: usize,
+    /// Number of locks with at least [`WIDE_HOLDS_MIN`](super::cost::WIDE_HOLDS_MIN) holds.
+    pub(super) wide_locks: usize,
     /// Ended sessions that still have records, by sequence number.
     pub(crate) reap_queue: FairQueue<Owner, u64, SessionSlot>,
     last_reap_seq: u64,
@@ -78,6 +80,8 @@ pub struct Table {
     digest: Digest,
     /// Total size of all values and terms, and of both copies of each lock name.
     pub(super) payload_bytes: usize,
+    /// The sum of [`Session::window_bytes`].
+    pub(super) window_bytes: usize,
     /// The snapshot in progress.
     pub(super) snapshot: Option<Box<SnapshotWriter>>,
     pub(super) snapshot_generation: u64,
@@ -164,6 +168,7 @@ impl Table {
             ended_keys: EndedKeys::default(),
             delays_by_lock: BTreeMap::new(),
             delays_len: 0,
+            wide_locks: 0,
             reap_queue: FairQueue::default(),
             last_reap_seq,
             grace_ends_ms,
@@ -173,6 +178,7 @@ impl Table {
             last_promotion_seq,
             digest: Digest::default(),
             payload_bytes: 0,
+            window_bytes: 0,
             snapshot: None,
             snapshot_generation: 0,
             retired_writers: Vec::new(),
@@ -244,7 +250,11 @@ impl Table {
     /// Estimates the table's memory from typical record sizes, including indexes, and actual payload sizes.
     pub fn memory_bytes(&self) -> usize {
         let records = self.holds.len() + self.waits.len() + self.ended_keys_len();
-        self.sessions.len() * 512 + self.locks.len() * 128 + records * 160 + self.payload_bytes
+        self.sessions.len() * 512
+            + self.locks.len() * 128
+            + records * 160
+            + self.payload_bytes
+            + self.window_bytes
     }
 
     /// Returns a running count of the records visited by scans. The difference across an operation measures
@@ -405,6 +415,7 @@ impl Table {
         session.retained.iter().for_each(|retained| self.digest.add(session.retained_fact(retained)));
         let (id, live_nonce) = (session.id, session.is_live().then_some(session.nonce));
         let slot = self.sessions.insert(session);
+        self.window_bytes += self.sessions[slot].charge_window();
         self.sessions_by_id.insert(id, slot);
         if let Some(nonce) = live_nonce {
             self.sessions_by_nonce.insert(nonce, slot);
@@ -424,6 +435,7 @@ impl Table {
         self.sessions_by_nonce = std::mem::take(&mut other.sessions_by_nonce);
         self.usage.sessions = std::mem::take(&mut other.usage.sessions);
         self.contention.silent = std::mem::take(&mut other.contention.silent);
+        self.window_bytes = other.window_bytes;
         self.reap_queue = std::mem::take(&mut other.reap_queue);
     }
 
@@ -454,6 +466,7 @@ impl Table {
         self.reap_queue.remove(Owner::of(&session), session.reap_seq).expect("the session has ended");
         assert!(session.claims.is_empty(), "deleted a session that still has claims");
         self.sessions_by_id.remove(&session.id);
+        self.window_bytes -= usize::from(session.window_bytes);
         self.digest.remove(session.fact());
         session.gaps.iter().for_each(|gap| self.digest.remove(session.gap_fact(*gap)));
         session.retained.iter().for_each(|retained| self.digest.remove(session.retained_fact(retained)));
@@ -483,6 +496,7 @@ impl Table {
         self.digest.add(session.gap_fact(gap));
         let index = session.gaps.partition_point(|other| *other < gap);
         session.gaps.insert(index, gap);
+        self.window_bytes += session.charge_window();
     }
 
     /// Removes `gap` from the session's gaps, if present.
@@ -512,6 +526,7 @@ impl Table {
         self.digest.add(session.retained_fact(&retained));
         let index = session.retained.partition_point(|other| other.id < retained.id);
         session.retained.insert(index, retained);
+        self.window_bytes += session.charge_window();
     }
 
     /// Records the client's acknowledgement: drops the retained result, or flags the hold as seen.

@@ -63,6 +63,13 @@ impl Table {
         }
     }
 
+    /// Number of results that the session still retains once it has processed the mutation's `seen` list.
+    pub(crate) fn unseen_after(&self, mutation: &Mutation<'_>) -> usize {
+        let Ok(slot) = self.live_session(mutation.session) else { return 0 };
+        let is_seen = |id| id < mutation.request_id && mutation.seen.iter().any(|seen| seen == id);
+        self.sessions[slot].retained.iter().filter(|retained| !is_seen(retained.id)).count()
+    }
+
     /// Returns the error that [`Table::admit`] would return, without changing any state.
     pub(crate) fn peek_admit(
         &self,

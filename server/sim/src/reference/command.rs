@@ -243,7 +243,7 @@ impl Model {
         }
         out.push(Outcome::Reply { session, request_id, response });
         if is_held {
-            self.promote(name, self.limits.transitions_per_entry_max, out);
+            self.promote(name, self.inline_budget(0), out);
         }
     }
 
@@ -319,7 +319,7 @@ impl Model {
         }
         out.push(Outcome::Reply { session, request_id, response: Response::Done });
         if let Some(name) = promoted {
-            self.promote(&name, self.limits.transitions_per_entry_max, out);
+            self.promote(&name, self.inline_budget(0), out);
         }
     }
 
@@ -335,7 +335,7 @@ impl Model {
         let is_held = self.lock_record(name).is_some_and(|lock| lock.holds.iter().any(is_target));
         if is_held && self.is_claim_live(session) {
             self.end_hold(session, acquire_id, name, reason, out);
-            self.promote(name, self.limits.transitions_per_entry_max, out);
+            self.promote(name, self.inline_budget(0), out);
         } else {
             out.push(Outcome::HoldNotFound);
         }
@@ -376,7 +376,7 @@ impl Model {
             && self.is_live(session)
         {
             self.end_wait(session, acquire_id, &name, Response::Cancelled, out);
-            self.promote(&name, self.limits.transitions_per_entry_max, out);
+            self.promote(&name, self.inline_budget(0), out);
         }
     }
 
@@ -405,6 +405,6 @@ impl Model {
                 released: held.iter().take(RELEASED_MAX).map(|(_, name)| name.as_str().into()).collect(),
             });
         }
-        self.reap_slice(out);
+        self.reap(self.inline_budget(count(ids.len())), out);
     }
 }

@@ -75,7 +75,7 @@ impl Model {
         };
         out.push(Outcome::LeaseReply { key, response });
         if response == Response::Done {
-            self.promote(name, self.limits.transitions_per_entry_max, out);
+            self.promote(name, self.inline_budget(0), out);
         }
     }
 

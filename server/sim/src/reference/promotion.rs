@@ -176,9 +176,17 @@ impl Model {
         (left, is_done)
     }
 
+    /// The budget of an entry other than `Reap` and `Tick` that names this many sessions to end.
+    pub(super) fn inline_budget(&self, sessions: u32) -> u32 {
+        self.limits.transitions_per_entry_max.min(16 + 4 * sessions)
+    }
+
     /// Runs one slice of reaping (section 6).
     pub(super) fn reap_slice(&mut self, out: &mut Vec<Outcome>) {
-        let budget = self.limits.transitions_per_entry_max;
+        self.reap(self.limits.transitions_per_entry_max, out);
+    }
+
+    pub(super) fn reap(&mut self, budget: u32, out: &mut Vec<Outcome>) {
         let mut left = budget / 2;
         while let round = first_distinct(self.backlogs(), left)
             && !round.is_empty()

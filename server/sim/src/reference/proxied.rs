@@ -26,7 +26,7 @@ impl Model {
             };
         out.push(Outcome::UpdateReply { response });
         if let Some(name) = vacated {
-            self.promote(&name, self.limits.transitions_per_entry_max, out);
+            self.promote(&name, self.inline_budget(0), out);
         }
     }
 

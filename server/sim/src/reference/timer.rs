@@ -162,6 +162,6 @@ impl Model {
         };
         self.lock_mut(name).delays.remove(at);
         out.push(Outcome::Done);
-        self.promote(name, self.limits.transitions_per_entry_max, out);
+        self.promote(name, self.inline_budget(0), out);
     }
 }

@@ -1,10 +1,13 @@
 //! Bounds on the work and memory that many connections can cause together.
 
+use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::request::{Acquire, Mode, Request, SessionProof};
+use lockstep_wire::transport::Transport;
 use lockstep_wire::{FencingToken, Rows, SessionId};
 
 use super::harness::Harness;
+use super::leases::{ONE, lease, take};
 use super::requests::{acquire, cancel, mutation, nonce, open};
 use crate::cell::backpressure::WAITING_TOTAL_MAX;
 use crate::cell::query::ROWS_PER_ITERATION;
@@ -151,5 +154,63 @@ fn memory_quota_rejects_only_new_state() {
     ] {
         let replies = harness.call(connection, request);
         assert!(replies[0].starts_with(status), "{replies:?}, expected {status}");
+    }
+}
+
+#[test]
+fn unseen_outcomes_count_towards_the_memory_quota() {
+    const QUOTA: usize = 100 * 512;
+    let (mut harness, connection) = single_node(|harness| harness.state_bytes_max = QUOTA);
+    let sessions: Vec<_> = (0..99).map(|client| harness.open(connection, client, 60_000)).collect();
+    let (honest, flooders) = sessions.split_first().unwrap();
+    assert!(harness.call(connection, acquire(*honest, 1, NAME, 0))[0].starts_with("OK"));
+    for session in flooders {
+        (2..66).for_each(|id| harness.send(connection, cancel(*session, id, 1)));
+        harness.settle();
+    }
+    assert!(harness.take_replies(connection).iter().any(|reply| reply.starts_with("NO_SPACE")));
+    assert!((QUOTA * 5 / 4..2 * QUOTA).contains(&harness.cell(1).table().memory_bytes()));
+    assert!(harness.call(connection, cancel(*honest, 2, 1))[0].starts_with("OK"));
+}
+
+#[test]
+fn client_entry_leaves_a_large_handover_to_reaping() {
+    for closes in [false, true] {
+        let (mut harness, connection) = single_node(|_| {});
+        let holder = harness.open(connection, 0, 60_000);
+        harness.call(connection, acquire(holder, 1, NAME, 0));
+        for client in 1..=100 {
+            let reader = Acquire::exclusive(mutation(harness.open(connection, client, 60_000), 1), NAME);
+            harness
+                .call(connection, Request::Acquire(Acquire { mode: Mode::Shared, wait_ms: 9_000, ..reader }));
+        }
+        harness.call(
+            connection,
+            if closes { Request::CloseSession { session: holder } } else { cancel(holder, 2, 1) },
+        );
+        let tokens: Vec<_> = harness.cell(1).table().lock(NAME).holders().map(|it| it.token).collect();
+        let inline = tokens.iter().filter(|token| **token == tokens[0]).count();
+        assert_eq!((inline, tokens.len()), (if closes { 17 } else { 16 }, 100));
+    }
+}
+
+#[test]
+fn entries_on_wide_locks_are_limited_per_source() {
+    let (mut harness, connection) = single_node(|_| {});
+    fill_semaphore(&mut harness, connection);
+    let transport = Transport { remote: "10.0.0.2:1".parse().ok(), ..Transport::default() };
+    let (other, caller) = (harness.connect(1), harness.cell(1).authenticate(&transport, b"").unwrap());
+    harness.step(1, Input::Connected { connection: other, caller: &caller });
+    let try_lease = |name| lease(name, ONE, take(1_000, 0));
+    for _ in 0..2 {
+        (0..2_000).for_each(|_| harness.send(connection, try_lease(NAME)));
+        harness.send(connection, lease(NAME, ONE, LeaseAction::Renew { ttl_ms: 0 }));
+        harness.send(connection, try_lease("/ls/a/narrow"));
+        harness.submit(other, try_lease(NAME));
+        harness.advance(10);
+        let [rejected, others] = [connection, other]
+            .map(|it| harness.take_replies(it).iter().filter(|it| it.starts_with("OVERLOADED")).count());
+        // Of 32,768, the first entry takes 1,024 for the dead holds that it may find, and each takes 32.
+        assert_eq!((2_000 - rejected, others), (992, 0));
     }
 }

@@ -244,6 +244,7 @@ pub(super) fn read_session(item: &[u8]) -> DecodeResult<Session> {
         retained,
         waiting: 0,
         unseen: 0,
+        window_bytes: 0,
         copied_for: 0,
     })
 }

@@ -10,6 +10,7 @@ use lockstep_wire::request::Mode;
 use lockstep_wire::{LogIndex, RequestId, SessionId};
 
 use super::Table;
+use crate::table::cost::WIDE_HOLDS_MIN;
 use crate::table::list::{Links, List};
 use crate::table::record::{
     Claim, ClaimState, GrantInfo, Hold, HoldSlot, Lock, LockSlot, SessionSlot, Wait, WaitSlot,
@@ -135,6 +136,7 @@ impl Table {
         let slot = self.holds.insert(hold);
         self.index_hold(slot);
         self.locks[lock].holds.push(&mut self.holds, slot);
+        self.wide_locks += usize::from(self.locks[lock].holds.len() == WIDE_HOLDS_MIN);
         slot
     }
 
@@ -229,6 +231,7 @@ impl Table {
         self.before_lock_change(lock);
         self.unindex_hold(slot);
         self.unclaim_hold(slot);
+        self.wide_locks -= usize::from(self.locks[lock].holds.len() == WIDE_HOLDS_MIN);
         self.locks[lock].holds.unlink(&mut self.holds, slot);
         self.usage.holds.remove(self.namespace_key(lock));
         self.holds.remove(slot)
@@ -328,4 +331,8 @@ fn insert_claim(claims: &mut Vec<Claim>, claim: Claim) {
 fn remove_claim(claims: &mut Vec<Claim>, id: RequestId) {
     let index = claims.binary_search_by_key(&id, |claim| claim.id).expect("a hold or wait has its claim");
     claims.remove(index);
+    // The memory estimate counts only the claims that exist.
+    if claims.capacity() > 4 * claims.len().max(16) {
+        claims.shrink_to(2 * claims.len());
+    }
 }

@@ -9,6 +9,7 @@ use lockstep_wire::request::Mode;
 
 use crate::table::Table;
 use crate::table::contention::Contention;
+use crate::table::cost::WIDE_HOLDS_MIN;
 use crate::table::policy::{Usage, namespace_key};
 use crate::table::promotion::Occupancy;
 use crate::table::record::{ClaimState, LockSlot, SessionSlot};
@@ -18,6 +19,9 @@ pub(super) fn assert_invariants(table: &Table) {
     let holds = table.holds.iter().map(|(_, hold)| hold.payload.bytes());
     let waits = table.waits.iter().map(|(_, wait)| wait.payload.bytes());
     assert_eq!(table.payload_bytes, names.chain(holds).chain(waits).sum::<usize>());
+    assert_eq!(table.window_bytes, table.sessions.iter().map(|(_, it)| usize::from(it.window_bytes)).sum());
+    let wide = table.locks.iter().filter(|(_, lock)| lock.holds.len() >= WIDE_HOLDS_MIN);
+    assert_eq!(table.wide_locks, wide.count());
     assert_eq!(table.digest(), table.recomputed_digest(), "incremental digest is out of date");
     let mut usage = Usage::default();
     table.sessions_by_nonce.values().for_each(|slot| usage.sessions.add(table.sessions[*slot].principal.0));
