@@ -509,6 +509,9 @@ impl Cell {
             command.encode(out);
             bytes = out.len() - start;
         })?;
+        if matches!(command, Command::EndSessions { .. }) {
+            self.leader_state.last_end = index;
+        }
         Some((index, bytes))
     }
 

@@ -41,6 +41,8 @@ pub(crate) struct LeaderState {
     draining: Option<DrainId>,
     /// The in-flight `EndSessions` or `SessionsSilent` entry.
     ending: Option<LogIndex>,
+    /// The latest `EndSessions` entry, for any reason.
+    pub(super) last_end: LogIndex,
     /// The in-flight `Reap` entry.
     reaping: Option<LogIndex>,
     pub(super) laggards: Laggards,

@@ -350,7 +350,7 @@ impl Cell {
             self.reject_overloaded(call, "too many entries are waiting to be committed or applied", fx);
             return None;
         }
-        let cost = Some(self.table.cost(command)).filter(|cost| cost.scans > 0);
+        let cost = Some(self.table.cost(command, self.leader_state.last_end)).filter(|cost| cost.scans > 0);
         if cost.is_some() {
             self.leader_state.costly.release(self.table.applied());
             if self.leader_state.costly.is_full(self.source(call.connection)) {

@@ -1,5 +1,6 @@
 //! Predicts the work of entries that touch a lock with many records, for admission control.
 
+use lockstep_wire::LogIndex;
 use lockstep_wire::entry::Command;
 use lockstep_wire::lease::LeaseAction;
 use lockstep_wire::proxy::UpdateClaim;
@@ -24,9 +25,9 @@ pub(crate) struct Cost {
 }
 
 impl Table {
-    /// Estimates the cost of `command` from the applied state. Lease renewals are free, so that they are never
-    /// rejected.
-    pub(crate) fn cost(&self, command: &Command<'_>) -> Cost {
+    /// Estimates the cost of `command` from the applied state. `last_end` is the index of the latest
+    /// `EndSessions` entry in the log. Lease renewals are free, so that they are never rejected.
+    pub(crate) fn cost(&self, command: &Command<'_>, last_end: LogIndex) -> Cost {
         if self.wide_locks == 0 && self.reap_queue.is_empty() {
             return Cost::default();
         }
@@ -58,9 +59,10 @@ impl Table {
         };
         let Some(lock) = lock else { return Cost::default() };
         let holds = self.locks[lock].holds.len();
+        let may_find_dead = may_grant && (last_end > self.applied || !self.reap_queue.is_empty());
         Cost {
             scans: self.scans(lock),
-            grant: (may_grant && holds >= WIDE_HOLDS_MIN).then_some((lock, holds)),
+            grant: (may_find_dead && holds >= WIDE_HOLDS_MIN).then_some((lock, holds)),
         }
     }
 

@@ -17,6 +17,10 @@ impl<K> Links<K> {
 }
 
 impl<K: Copy> Links<K> {
+    pub(crate) fn prev(&self) -> Option<K> {
+        self.prev
+    }
+
     pub(crate) fn next(&self) -> Option<K> {
         self.next
     }

@@ -43,6 +43,7 @@ mod arena;
 mod item;
 mod keys;
 mod loader;
+mod originals;
 mod prefetch;
 mod writer;
 

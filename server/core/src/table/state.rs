@@ -391,11 +391,19 @@ impl Table {
         }
     }
 
-    /// Copy-on-write hook. Must be called before a lock's pending promotion, holds or waits change.
+    /// Copy-on-write hook. Must be called before a lock's pending promotion changes, or it gains a hold or wait.
     #[inline]
     fn before_lock_change(&mut self, slot: LockSlot) {
         if self.snapshot.is_some() {
             self.copy_lock(slot);
+        }
+    }
+
+    /// Like [`Table::before_lock_change`], for a change to or removal of an existing hold or wait.
+    #[inline]
+    fn before_claim_change(&mut self, lock: LockSlot, claim: ClaimState) {
+        if self.snapshot.is_some() {
+            self.copy_claim(lock, claim);
         }
     }
 

@@ -202,7 +202,12 @@ fn entries_on_wide_locks_are_limited_per_source() {
     let (other, caller) = (harness.connect(1), harness.cell(1).authenticate(&transport, b"").unwrap());
     harness.step(1, Input::Connected { connection: other, caller: &caller });
     let try_lease = |name| lease(name, ONE, take(1_000, 0));
-    for _ in 0..2 {
+    let closed = harness.open(other, 100, 60_000);
+    // Of 32,768, each entry takes 32. After a close, the first also takes 1,024 for the dead holds it may find.
+    for (closes, admitted) in [(true, 992), (false, 1_024)] {
+        if closes {
+            harness.send(other, Request::CloseSession { session: closed });
+        }
         (0..2_000).for_each(|_| harness.send(connection, try_lease(NAME)));
         harness.send(connection, lease(NAME, ONE, LeaseAction::Renew { ttl_ms: 0 }));
         harness.send(connection, try_lease("/ls/a/narrow"));
@@ -210,7 +215,6 @@ fn entries_on_wide_locks_are_limited_per_source() {
         harness.advance(10);
         let [rejected, others] = [connection, other]
             .map(|it| harness.take_replies(it).iter().filter(|it| it.starts_with("OVERLOADED")).count());
-        // Of 32,768, the first entry takes 1,024 for the dead holds that it may find, and each takes 32.
-        assert_eq!((2_000 - rejected, others), (992, 0));
+        assert_eq!((2_000 - rejected, others), (admitted, 0));
     }
 }

@@ -4,20 +4,24 @@
 //! been written is encoded first (copy-on-write), and the copy is merged into the output at the record's
 //! position. Records created after the snapshot began are skipped. The output is therefore always the state
 //! at the start of the snapshot.
+//!
+//! A lock with more than a few holds and waits is *pinned* instead: only its head is copied, and each of its
+//! records when that changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use lockstep_wire::SessionId;
 
 use super::arena::{CopyArena, CopyRef};
 use super::item::{Header, put_hold, put_item, put_lock_head, put_members, put_session, put_wait};
 use super::keys::KeyCursor;
+use super::originals::{ListCursor, Originals};
 use super::prefetch::{PREFETCH_LOCKS, PrefetchIter};
-use crate::table::list::Linked;
 use crate::table::name_map::{NameMap, PREFETCH_NAMES_MAX};
-use crate::table::record::{HoldSlot, LockSlot, SessionSlot, WaitSlot};
+use crate::table::record::{ClaimState, Hold, HoldSlot, LockSlot, SessionSlot, Wait, WaitSlot};
 use crate::table::state::Table;
 
 /// The state of a snapshot in progress.
@@ -32,6 +36,12 @@ pub(crate) struct SnapshotWriter {
     locks: LockCursor,
     /// Storage for the session and lock copies.
     arena: CopyArena,
+    /// The pinned locks that are not yet completely written.
+    pinned: BTreeSet<LockSlot>,
+    /// The original lists of those whose head is in `locks.copies`.
+    pinned_items: BTreeMap<Arc<str>, LockItems>,
+    holds: Originals<HoldSlot, Hold>,
+    waits: Originals<WaitSlot, Wait>,
     /// The lock that the previous slice wrote only partly.
     open_lock: Option<LockItems>,
     /// Encoded bytes to emit next, starting at `pending_offset`.
@@ -59,13 +69,15 @@ struct LockCursor {
 
 /// Number of session copies, and of leaves of the lock copy index, freed per slice.
 const FREED_PER_SLICE: usize = 512;
+/// Number of holds and waits up to which a lock is copied whole.
+const WHOLE_COPY_RECORDS_MAX: u32 = 3;
 
 /// Cursor over the holds and waits of a lock whose head has been written.
 #[derive(Clone, Copy, Debug)]
 struct LockItems {
     lock: LockSlot,
-    hold: Option<HoldSlot>,
-    wait: Option<WaitSlot>,
+    holds: ListCursor<HoldSlot>,
+    waits: ListCursor<WaitSlot>,
 }
 
 impl Table {
@@ -155,6 +167,18 @@ impl Table {
         }
         self.snapshot = Some(writer);
     }
+
+    /// Copies a hold or wait of `lock` that is about to change or be removed.
+    pub(crate) fn copy_claim(&mut self, lock: LockSlot, claim: ClaimState) {
+        self.copy_lock(lock);
+        let Some(writer) = self.snapshot.as_mut().filter(|writer| writer.pinned.contains(&lock)) else {
+            return;
+        };
+        match claim {
+            ClaimState::Holding(hold) => writer.holds.save(&self.holds, hold, &mut writer.arena),
+            ClaimState::Waiting(wait) => writer.waits.save(&self.waits, wait, &mut writer.arena),
+        }
+    }
 }
 
 impl SnapshotWriter {
@@ -189,6 +213,10 @@ impl SnapshotWriter {
             sessions: SessionCursor { remaining: sessions, last: None, copies: BTreeMap::new() },
             locks: LockCursor { remaining: locks, last: String::new(), copies: NameMap::new() },
             arena: CopyArena::default(),
+            pinned: BTreeSet::new(),
+            pinned_items: BTreeMap::new(),
+            holds: Originals::new(put_hold),
+            waits: Originals::new(put_wait),
             open_lock: None,
             pending,
             pending_offset: 0,
@@ -271,6 +299,8 @@ impl SnapshotWriter {
                     ahead => ahead - 1,
                 };
                 self.write_copy(copied, out, end);
+                self.open_lock = self.pinned_items.remove(&*self.locks.last);
+                self.write_open_lock(table, out, end);
                 continue;
             }
             let (name, slot) = locks.next().expect("every lock of the snapshot is found");
@@ -294,33 +324,49 @@ impl SnapshotWriter {
         while out.len() < end
             && let Some(items) = &mut self.open_lock
         {
-            items.put_next(table, out);
-            if items.is_at_end() {
+            if !items.holds.is_at_end() {
+                self.holds.put_next(&table.holds, &mut items.holds, &mut self.arena, out);
+            } else if !items.waits.is_at_end() {
+                self.waits.put_next(&table.waits, &mut items.waits, &mut self.arena, out);
+            }
+            if items.holds.is_at_end() && items.waits.is_at_end() {
+                self.pinned.remove(&items.lock);
                 self.open_lock = None;
             }
         }
     }
 
     fn copy_lock(&mut self, table: &Table, slot: LockSlot) {
-        if let Some(items) = self.open_lock.take_if(|items| items.lock == slot) {
-            return items.put_all(table, &mut self.pending);
-        }
-        let name = &table.locks[slot].name;
-        if *self.locks.last < **name {
-            let copied = self.arena.add(|out| LockItems::open(table, name, slot, out).put_all(table, out));
-            self.locks.copies.insert(name, copied);
+        let lock = &table.locks[slot];
+        if self.open_lock.is_some_and(|items| items.lock == slot) {
+            self.pinned.insert(slot);
+        } else if *self.locks.last < *lock.name {
+            let copied = self.arena.add(|out| {
+                let items = LockItems::open(table, &lock.name, slot, out);
+                if lock.holds.len() + lock.waits.len() > WHOLE_COPY_RECORDS_MAX {
+                    self.pinned.insert(slot);
+                    self.pinned_items.insert(Arc::clone(&lock.name), items);
+                } else {
+                    lock.holds.iter(&table.holds).for_each(|(_, hold)| put_hold(hold, out));
+                    lock.waits.iter(&table.waits).for_each(|(_, wait)| put_wait(wait, out));
+                }
+            });
+            self.locks.copies.insert(&lock.name, copied);
         }
     }
 
     /// Frees a bounded part of a retired writer. Returns `true` if more remains.
     fn free_slice(&mut self) -> bool {
+        let mut has_pinned = false;
         for _ in 0..FREED_PER_SLICE {
+            self.pinned_items.pop_first();
+            has_pinned = self.pinned.pop_first().is_some() | self.holds.free_one() | self.waits.free_one();
             self.keys.copies.pop_first();
             self.sessions.copies.pop_first();
             self.locks.copies.free_slice();
         }
         let is_indexed = !self.sessions.copies.is_empty() || self.locks.copies.len() > 0;
-        self.arena.free_any() || is_indexed || !self.keys.copies.is_empty()
+        self.arena.free_any() || is_indexed || has_pinned || !self.keys.copies.is_empty()
     }
 }
 
@@ -371,29 +417,6 @@ impl LockItems {
     fn open(table: &Table, name: &str, lock: LockSlot, out: &mut Vec<u8>) -> LockItems {
         let record = &table.locks[lock];
         put_lock_head(name, record, out);
-        LockItems { lock, hold: record.holds.first(), wait: record.waits.first() }
-    }
-
-    fn is_at_end(&self) -> bool {
-        self.hold.is_none() && self.wait.is_none()
-    }
-
-    /// Encodes the next hold or wait, if any.
-    fn put_next(&mut self, table: &Table, out: &mut Vec<u8>) {
-        if let Some(hold) = self.hold {
-            let record = &table.holds[hold];
-            put_hold(record, out);
-            self.hold = record.links().next();
-        } else if let Some(wait) = self.wait {
-            let record = &table.waits[wait];
-            put_wait(record, out);
-            self.wait = record.links().next();
-        }
-    }
-
-    fn put_all(mut self, table: &Table, out: &mut Vec<u8>) {
-        while !self.is_at_end() {
-            self.put_next(table, out);
-        }
+        LockItems { lock, holds: ListCursor::new(&record.holds), waits: ListCursor::new(&record.waits) }
     }
 }

@@ -212,14 +212,14 @@ impl Table {
     }
 
     pub(crate) fn update_hold(&mut self, slot: HoldSlot, change: impl FnOnce(&mut Hold)) {
-        self.before_lock_change(self.holds[slot].lock);
+        self.before_claim_change(self.holds[slot].lock, ClaimState::Holding(slot));
         self.unindex_hold(slot);
         change(&mut self.holds[slot]);
         self.index_hold(slot);
     }
 
     pub(crate) fn update_wait(&mut self, slot: WaitSlot, change: impl FnOnce(&mut Wait)) {
-        self.before_lock_change(self.waits[slot].lock);
+        self.before_claim_change(self.waits[slot].lock, ClaimState::Waiting(slot));
         self.unindex_wait(slot);
         change(&mut self.waits[slot]);
         self.index_wait(slot);
@@ -228,7 +228,7 @@ impl Table {
     /// Removes a hold and its claim, or a delay.
     pub(crate) fn remove_hold(&mut self, slot: HoldSlot) -> Hold {
         let lock = self.holds[slot].lock;
-        self.before_lock_change(lock);
+        self.before_claim_change(lock, ClaimState::Holding(slot));
         self.unindex_hold(slot);
         self.unclaim_hold(slot);
         self.wide_locks -= usize::from(self.locks[lock].holds.len() == WIDE_HOLDS_MIN);
@@ -307,7 +307,7 @@ impl Table {
     /// Removes a wait and its claim.
     pub(crate) fn remove_wait(&mut self, slot: WaitSlot) -> Candidate {
         let lock = self.waits[slot].lock;
-        self.before_lock_change(lock);
+        self.before_claim_change(lock, ClaimState::Waiting(slot));
         self.unindex_wait(slot);
         self.locks[lock].waits.unlink(&mut self.waits, slot);
         let wait = self.waits.remove(slot);

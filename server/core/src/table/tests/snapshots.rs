@@ -652,3 +652,33 @@ fn mismatched_limits_are_rejected() {
     let bytes = snapshot(&mut fixture().table);
     assert_eq!(load(Limits::default(), &bytes).err(), Some(SnapshotError::LimitsMismatch));
 }
+
+#[test]
+fn changing_a_long_queue_copies_only_the_affected_records() {
+    let mut script = Script::new(Limits::default());
+    let lease = |key| format!("lease k{key} job 20 ttl=9000 wait=9000");
+    (0..100).for_each(|key| script.lines(&lease(key)));
+    let expected = snapshot(&mut script.table);
+    for offset in (0..expected.len()).step_by(211) {
+        let (mut table, mut bytes) = (Script::new(Limits::default()), Vec::new());
+        table.table = script.table.clone();
+        table.table.begin_snapshot();
+        table.table.write_snapshot(&mut bytes, offset);
+        let scanned = table.table.scanned();
+        table.lines(&lease(100));
+        assert!(table.table.scanned() - scanned < 80, "the queue was scanned");
+        // Removes, promotes, updates and reuses slots all over both lists.
+        for step in 0..200 {
+            let key = if step < 101 { step * 37 % 101 } else { step };
+            table.lines(&format!("renew k{} job ttl=8000\nunlease k{key} job", (key + 5) % 101));
+            table.lines(&lease(step + 101));
+            if step % 10 == 0 && table.table.is_snapshot_in_progress() {
+                table.table.write_snapshot(&mut bytes, 150);
+            }
+        }
+        if table.table.is_snapshot_in_progress() {
+            table.table.write_snapshot(&mut bytes, usize::MAX);
+        }
+        assert!(bytes == expected, "offset {offset}");
+    }
+}
