@@ -154,7 +154,10 @@ pub enum Command<'a> {
         sessions: Rows<'a, SessionId>,
     },
     /// Runs the next slice of due timers, reaping and pending promotions.
-    Reap,
+    Reap {
+        /// The number of transitions to make, which the table clamps to its limits.
+        budget: u32,
+    },
     /// Ends a hold, even if the holder still considers its lease valid.
     EndHold {
         /// The holder's session.
@@ -224,7 +227,7 @@ impl<'a> Command<'a> {
             Command::RequestRelease(_) => kind::REQUEST_RELEASE,
             Command::ClearDelay(_) => kind::CLEAR_DELAY,
             Command::EndSessions { .. } => kind::END_SESSIONS,
-            Command::Reap => kind::REAP,
+            Command::Reap { .. } => kind::REAP,
             Command::EndHold { .. } => kind::END_HOLD,
             Command::Tick { .. } => kind::TICK,
             Command::SessionsSilent { .. } => kind::SESSIONS_SILENT,
@@ -256,11 +259,8 @@ impl<'a> Command<'a> {
         out.put_u16(self.level().0);
         out.put_u16(self.kind());
         match self {
-            Command::Noop
-            | Command::Reap
-            | Command::EndGracePeriod
-            | Command::RaiseLevel(_)
-            | Command::TestMarker => {}
+            Command::Noop | Command::EndGracePeriod | Command::RaiseLevel(_) | Command::TestMarker => {}
+            Command::Reap { budget } => out.put_u32(*budget),
             Command::OpenSession { client_id, ttl_ms, nonce, principal, is_proxied: _ } => {
                 assert!(client_id.len() <= CLIENT_ID_BYTES_MAX, "client id too long");
                 out.put_bytes(client_id.as_bytes());
@@ -381,7 +381,7 @@ impl<'a> Command<'a> {
                 let sessions = Rows::read(reader, SESSIONS_PER_BATCH_MAX, "sessions")?;
                 Command::EndSessions { reason, sessions }
             }
-            kind::REAP => Command::Reap,
+            kind::REAP => Command::Reap { budget: reader.u32("budget")? },
             kind::END_HOLD => {
                 let (session, acquire_id) =
                     (SessionId(reader.u64("session")?), RequestId(reader.u64("acquire_id")?));

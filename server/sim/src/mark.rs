@@ -384,7 +384,7 @@ impl EntryCoverage {
                 self.set_if(*reason == EndReason::Revoked && !outcomes.is_empty(), Mark::SessionRevoked);
                 self.on_end(term, *reason, outcomes);
             }
-            Command::Reap => self.on_reap(term, outcomes),
+            Command::Reap { .. } => self.on_reap(term, outcomes),
             Command::SessionsSilent { silences } => {
                 for silence in silences.iter() {
                     self.marks.set(Mark::SilenceLogged);
@@ -534,7 +534,7 @@ mod tests {
         for (term, expected) in [(1, 0), (2, 1)] {
             let mut coverage = EntryCoverage::default();
             coverage.on_entry(Term(1), Term(1), &ended, &[Outcome::ReapNeeded]);
-            coverage.on_entry(Term(term), Term(term), &Command::Reap, &[]);
+            coverage.on_entry(Term(term), Term(term), &Command::Reap { budget: 4_096 }, &[]);
             assert_eq!(coverage.marks().count(Mark::ReapedByAnotherLeader), expected);
         }
     }

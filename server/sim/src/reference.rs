@@ -216,7 +216,7 @@ impl Model {
                 let ids: Vec<SessionId> = sessions.iter().collect();
                 self.end_sessions(*reason, &ids, &mut out);
             }
-            Command::Reap => self.reap_slice(&mut out),
+            Command::Reap { budget } => self.reap_slice(*budget, &mut out),
             Command::SessionsSilent { silences } => {
                 for silence in
                     silences.iter().filter(|silence| self.is_live(silence.session)).collect::<Vec<_>>()

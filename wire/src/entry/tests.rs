@@ -138,7 +138,7 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
         15 => lease(LeaseAction::Acquire(AcquireLease::exclusive(&parts.text, parts.short[0]))),
         16 => lease(LeaseAction::Renew { ttl_ms: parts.short[0] }),
         17 => lease(LeaseAction::Release),
-        _ => Command::Reap,
+        _ => Command::Reap { budget: 4_096 },
     });
 }
 
@@ -285,7 +285,7 @@ fn level_2_encoding_is_stable() {
             Command::UpdateClaim(UpdateClaim { session, acquire_id, action: ClaimAction::Cancel }),
             "020061002a00000000000000050000000000000002".to_owned(),
         ),
-        (Command::Reap, "02002200".to_owned()),
+        (Command::Reap { budget: 4_096 }, "0200220000100000".to_owned()),
         (
             Command::Lease(Lease { action: LeaseAction::Renew { ttl_ms: 1_000 }, ..release }.hashed()),
             "02001700".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c" + "e8030000",

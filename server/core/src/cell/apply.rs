@@ -506,7 +506,7 @@ fn session_count(command: &Command<'_>) -> usize {
         | Command::Lease(_)
         | Command::RequestRelease(_)
         | Command::ClearDelay(_)
-        | Command::Reap
+        | Command::Reap { .. }
         | Command::EndHold { .. }
         | Command::Tick { .. }
         | Command::RaiseLevel(_)

@@ -188,7 +188,9 @@ impl Cell {
             self.back_off(now);
         }
         if self.table.needs_reaping() && self.leader_state.reaping.is_none() {
-            self.leader_state.reaping = self.propose_or_back_off(&Command::Reap, now, fx);
+            // An entry is never split, and every cell of the shard may apply one in the same iteration.
+            let budget = u32::try_from(self.config.apply_per_iteration / 2).unwrap_or(u32::MAX);
+            self.leader_state.reaping = self.propose_or_back_off(&Command::Reap { budget }, now, fx);
         }
         if self.leader_state.draining.is_none()
             && self.leader_state.ending.is_none()

@@ -275,7 +275,7 @@ impl Cell {
             Command::EndSessions { .. }
             | Command::Noop
             | Command::DenyWait { .. }
-            | Command::Reap
+            | Command::Reap { .. }
             | Command::SessionsSilent { .. }
             | Command::SessionsReturned { .. }
             | Command::Tick { .. }

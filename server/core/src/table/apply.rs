@@ -44,7 +44,7 @@ impl Table {
             Command::EndSessions { reason, sessions } => {
                 self.apply_end_sessions(*reason, sessions.iter(), out);
             }
-            Command::Reap => self.reap_slice(out),
+            Command::Reap { budget } => self.reap_slice(*budget, out),
             Command::EndHold { session, acquire_id, name, reason } => {
                 self.apply_end_hold(
                     HoldId { name, session: *session, acquire_id: *acquire_id },
@@ -128,7 +128,7 @@ impl Table {
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)
             | Command::EndSessions { .. }
-            | Command::Reap
+            | Command::Reap { .. }
             | Command::EndHold { .. }
             | Command::Tick { .. }
             | Command::SessionsSilent { .. }
@@ -161,7 +161,7 @@ impl Table {
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)
             | Command::EndSessions { .. }
-            | Command::Reap
+            | Command::Reap { .. }
             | Command::EndHold { .. }
             | Command::Tick { .. }
             | Command::SessionsSilent { .. }

@@ -59,7 +59,7 @@ impl<'a> Target<'a> {
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)
             | Command::EndSessions { .. }
-            | Command::Reap
+            | Command::Reap { .. }
             | Command::EndHold { .. }
             | Command::Tick { .. }
             | Command::SessionsSilent { .. }

@@ -71,18 +71,15 @@ impl Table {
             }
             self.end_session(slot, reason);
             out.push(Outcome::SessionEnded { session, reason, released_total, released });
-            mutant!(PromoteInsideRemovals, { self.reap_slice(out) });
+            mutant!(PromoteInsideRemovals, { self.reap_slice(u32::MAX, out) });
         }
-        self.reap(budget.min(self.limits.transitions_per_entry_max), out);
+        self.reap_slice(budget, out);
     }
 
     /// Fires due timers, removes records of ended sessions, and runs pending promotions, within one entry's
     /// budget.
-    pub(crate) fn reap_slice(&mut self, out: &mut Outcomes) {
-        self.reap(self.limits.transitions_per_entry_max, out);
-    }
-
-    fn reap(&mut self, limit: u32, out: &mut Outcomes) {
+    pub(crate) fn reap_slice(&mut self, budget: u32, out: &mut Outcomes) {
+        let limit = budget.clamp(4, self.limits.transitions_per_entry_max);
         let unused = self.run_removals(limit / 2, out);
         if !self.in_grace_period() {
             self.run_promotions(limit - limit / 2 + unused, out);

@@ -11,6 +11,9 @@ use super::record::{ClaimState, Hold, LockSlot, Wait, WaitSlot};
 use super::state::Table;
 use super::terms::Terms;
 
+/// The reaping budget of a tick. All cells of a shard can apply that much in one iteration.
+const TICK_BUDGET: u32 = 128;
+
 /// The timers of a namespace fire in the order of these fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Timer {
@@ -97,7 +100,7 @@ impl Table {
         }
         self.forget_due_keys();
         if self.has_due_timer() {
-            self.reap_slice(out);
+            self.reap_slice(TICK_BUDGET, out);
         }
     }
 

@@ -187,7 +187,7 @@ fn payloads() -> Vec<Vec<u8>> {
             reason: EndReason::Expired,
             sessions: Rows::Slice(&[SessionId(7), SessionId(9)]),
         },
-        Command::Reap,
+        Command::Reap { budget: 4_096 },
         Command::SessionsSilent {
             silences: Rows::Slice(&[
                 Silence { session: SessionId(7), ms: 2_000 },

@@ -52,7 +52,7 @@ mod tests {
     fn tick_may_include_100_ms_from_before_a_command() {
         for (elapsed_ms, is_valid) in [(2_101, true), (2_102, false)] {
             let mut time = CellTime::default();
-            time.on_entry(5_000_000_000, &Command::Reap).unwrap();
+            time.on_entry(5_000_000_000, &Command::Reap { budget: 4_096 }).unwrap();
             let verdict = time.on_entry(7_000_000_000, &Command::Tick { elapsed_ms, wall_ms: 0 });
             assert_eq!(verdict.is_ok(), is_valid);
         }

@@ -499,7 +499,7 @@ mod tests {
     /// Session one acquires (entry 3), session two waits (4), and the expiry of one promotes two (5).
     fn handoff_log() -> ReplicaLog {
         let end = Command::EndSessions { reason: EndReason::Expired, sessions: Rows::Slice(&[ONE]) };
-        let reap = Command::Reap;
+        let reap = Command::Reap { budget: 4_096 };
         log(&[open(1), open(2), acquire(ONE, &Tag(11).value()), acquire(TWO, &Tag(12).value()), end, reap])
     }
 

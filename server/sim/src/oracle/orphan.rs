@@ -168,7 +168,7 @@ mod tests {
         orphans.on_entry(&acquire(1, "n"), &[queued(1)]).unwrap();
         orphans.on_entry(&acquire(2, "m"), &[queued(2)]).unwrap();
         let ended = Outcome::WaitEnded { session: SESSION, acquire_id: RequestId(1) };
-        orphans.on_entry(&Command::Reap, &[ended]).unwrap();
+        orphans.on_entry(&Command::Reap { budget: 4_096 }, &[ended]).unwrap();
         assert_eq!(orphans.claims().collect::<Vec<_>>(), [((SESSION, RequestId(2)), "m")]);
         let ended = Outcome::SessionEnded {
             session: SESSION,
@@ -176,7 +176,7 @@ mod tests {
             released_total: 0,
             released: Vec::new(),
         };
-        orphans.on_entry(&Command::Reap, &[ended]).unwrap();
+        orphans.on_entry(&Command::Reap { budget: 4_096 }, &[ended]).unwrap();
         assert_eq!(orphans.claims().count(), 0);
     }
 }

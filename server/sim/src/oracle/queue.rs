@@ -458,7 +458,7 @@ mod tests {
     }
 
     fn apply(queues: &mut Queues, index: u64, outcomes: &[Outcome]) -> Verdict {
-        queues.on_entry(LogIndex(index), &Command::Reap, outcomes)
+        queues.on_entry(LogIndex(index), &Command::Reap { budget: 4_096 }, outcomes)
     }
 
     #[test]

@@ -153,7 +153,7 @@ impl Timers {
         self.start.time = time;
         match entry.command {
             Command::Tick { .. } => self.last_tick = time.appended,
-            Command::Reap => self.start.excused += time.committed - time.appended,
+            Command::Reap { .. } => self.start.excused += time.committed - time.appended,
             Command::Noop if self.last_full >= Some(self.last_tick) => {
                 self.start.excused += time.appended.saturating_sub(self.last_tick);
                 self.last_tick = time.appended;

@@ -405,6 +405,6 @@ impl Model {
                 released: held.iter().take(RELEASED_MAX).map(|(_, name)| name.as_str().into()).collect(),
             });
         }
-        self.reap(self.inline_budget(count(ids.len())), out);
+        self.reap_slice(self.inline_budget(count(ids.len())), out);
     }
 }

@@ -182,11 +182,8 @@ impl Model {
     }
 
     /// Runs one slice of reaping (section 6).
-    pub(super) fn reap_slice(&mut self, out: &mut Vec<Outcome>) {
-        self.reap(self.limits.transitions_per_entry_max, out);
-    }
-
-    pub(super) fn reap(&mut self, budget: u32, out: &mut Vec<Outcome>) {
+    pub(super) fn reap_slice(&mut self, budget: u32, out: &mut Vec<Outcome>) {
+        let budget = budget.max(4).min(self.limits.transitions_per_entry_max);
         let mut left = budget / 2;
         while let round = first_distinct(self.backlogs(), left)
             && !round.is_empty()

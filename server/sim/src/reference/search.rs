@@ -270,7 +270,7 @@ impl Generator {
             95 => self.silence(),
             96 => OwnedCommand::Returned { sessions: self.some_sessions() },
             97 => OwnedCommand::EndGracePeriod,
-            _ => OwnedCommand::Reap,
+            _ => OwnedCommand::Reap(self.rng.one_of(&[0, 5, 8, 4_096, u32::MAX])),
         }
     }
 

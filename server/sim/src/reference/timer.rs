@@ -64,7 +64,7 @@ impl Model {
         let due = self.ended_keys.iter().take_while(|ended| ended.deadline <= self.cell_ms).count();
         self.ended_keys.drain(..due.min(self.limits.transitions_per_entry_max as usize));
         if self.has_due_timer() {
-            self.reap_slice(out);
+            self.reap_slice(128, out);
         }
     }
 

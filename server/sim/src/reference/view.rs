@@ -253,7 +253,7 @@ impl Model {
             | Command::RequestRelease(_)
             | Command::ClearDelay(_)
             | Command::EndSessions { .. }
-            | Command::Reap
+            | Command::Reap { .. }
             | Command::EndHold { .. }
             | Command::Tick { .. }
             | Command::SessionsSilent { .. }

@@ -628,7 +628,7 @@ impl CellCheckers {
         }
         let appended = self.appended.remove(&(index, term)).expect("a committed entry was appended");
         match command {
-            Command::Tick { .. } | Command::Reap => self.timers.check_all(&self.leadership)?,
+            Command::Tick { .. } | Command::Reap { .. } => self.timers.check_all(&self.leadership)?,
             Command::Noop => self.coverage.on_term_started(position),
             _ => {}
         }
@@ -681,7 +681,7 @@ impl CellCheckers {
             | Command::Tick { .. }
             | Command::EndSessions { .. }
             | Command::DenyWait { .. }
-            | Command::Reap => self.reads.names().map(str::to_owned).collect(),
+            | Command::Reap { .. } => self.reads.names().map(str::to_owned).collect(),
         }
     }
 

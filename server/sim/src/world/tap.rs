@@ -377,7 +377,7 @@ pub(super) fn operations_of(command: &Command<'_>) -> Vec<Operation> {
         Command::Lease(lease) => vec![Operation::Lease(lease.key, command.kind())],
         Command::Noop
         | Command::EndSessions { .. }
-        | Command::Reap
+        | Command::Reap { .. }
         | Command::Tick { .. }
         | Command::SessionsSilent { .. }
         | Command::SessionsReturned { .. }

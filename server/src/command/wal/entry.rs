@@ -49,7 +49,8 @@ pub(super) fn name(code: u16) -> &'static str {
 pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> {
     let session_name = |id: SessionId| SessionName { cell, id }.to_string();
     let fields = match command {
-        Command::Noop | Command::Reap | Command::EndGracePeriod | Command::TestMarker => json!({}),
+        Command::Reap { budget } => json!({ "budget": budget }),
+        Command::Noop | Command::EndGracePeriod | Command::TestMarker => json!({}),
         Command::RaiseLevel(level) => json!({ "level": level.0 }),
         Command::OpenSession { client_id, ttl_ms, .. } => {
             json!({ "client_id": client_id, "ttl_ms": ttl_ms })

@@ -173,17 +173,20 @@ fn unseen_outcomes_count_towards_the_memory_quota() {
     assert!(harness.call(connection, cancel(*honest, 2, 1))[0].starts_with("OK"));
 }
 
+fn queue_readers(harness: &mut Harness, connection: ConnectionId) {
+    for client in 1..=100 {
+        let reader = Acquire::exclusive(mutation(harness.open(connection, client, 60_000), 1), NAME);
+        harness.call(connection, Request::Acquire(Acquire { mode: Mode::Shared, wait_ms: 9_000, ..reader }));
+    }
+}
+
 #[test]
 fn client_entry_leaves_a_large_handover_to_reaping() {
     for closes in [false, true] {
         let (mut harness, connection) = single_node(|_| {});
         let holder = harness.open(connection, 0, 60_000);
         harness.call(connection, acquire(holder, 1, NAME, 0));
-        for client in 1..=100 {
-            let reader = Acquire::exclusive(mutation(harness.open(connection, client, 60_000), 1), NAME);
-            harness
-                .call(connection, Request::Acquire(Acquire { mode: Mode::Shared, wait_ms: 9_000, ..reader }));
-        }
+        queue_readers(&mut harness, connection);
         harness.call(
             connection,
             if closes { Request::CloseSession { session: holder } } else { cancel(holder, 2, 1) },
@@ -217,4 +220,16 @@ fn entries_on_wide_locks_are_limited_per_source() {
             .map(|it| harness.take_replies(it).iter().filter(|it| it.starts_with("OVERLOADED")).count());
         assert_eq!((2_000 - rejected, others), (admitted, 0));
     }
+}
+
+#[test]
+fn reaping_fits_the_cells_share_of_an_iteration() {
+    let (mut harness, connection) = single_node(|harness| harness.apply_per_iteration = 64);
+    let holder = harness.open(connection, 0, 60_000);
+    harness.call(connection, acquire(holder, 1, NAME, 0));
+    queue_readers(&mut harness, connection);
+    harness.call(connection, cancel(holder, 2, 1));
+    harness.advance(20);
+    let tokens: Vec<_> = harness.cell(1).table().lock(NAME).holders().map(|it| it.token).collect();
+    assert_eq!(tokens.chunk_by(PartialEq::eq).map(<[_]>::len).collect::<Vec<_>>(), [16, 31, 31, 22]);
 }

@@ -26,7 +26,7 @@ pub(super) fn command(command: &Command<'_>) -> String {
         Command::EndSessions { reason, sessions } => {
             format!("end {} {}", reason.name(), sessions.len())
         }
-        Command::Reap => "reap".to_owned(),
+        Command::Reap { .. } => "reap".to_owned(),
         Command::SessionsSilent { silences } => format!("silent {}", silences.len()),
         Command::SessionsReturned { sessions } => format!("returned {}", sessions.len()),
         Command::Policy(part) => format!("policy {}", part.id.version),

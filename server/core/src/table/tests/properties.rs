@@ -256,7 +256,7 @@ impl Harness {
                 let sessions = [self.session(*client)];
                 self.apply(&Command::SessionsReturned { sessions: Rows::Slice(&sessions) });
             }
-            Step::Reap => drop(self.apply(&Command::Reap)),
+            Step::Reap => drop(self.apply(&Command::Reap { budget: 4_096 })),
             Step::Noop => drop(self.apply(&Command::Noop)),
             Step::EndGracePeriod => drop(self.apply(&Command::EndGracePeriod)),
         }
@@ -408,7 +408,7 @@ impl Harness {
         }
         for _ in 0..1_000 {
             if self.table.needs_reaping() {
-                self.apply(&Command::Reap);
+                self.apply(&Command::Reap { budget: 4_096 });
             } else if self.table.next_deadline_ms().is_some() {
                 self.step(&Step::Tick { elapsed_ms: 1_000 });
             }

@@ -204,7 +204,7 @@ impl Script {
                 self.table.apply(index, &command, &mut out);
             }
             ["end-grace"] => self.table.apply(index, &Command::EndGracePeriod, &mut out),
-            ["reap"] => self.table.apply(index, &Command::Reap, &mut out),
+            ["reap"] => self.table.apply(index, &Command::Reap { budget: 4_096 }, &mut out),
             ["noop"] => self.table.apply(index, &Command::Noop, &mut out),
             _ => {
                 out = self.request(line, |table, command| {

@@ -66,7 +66,7 @@ pub(super) enum OwnedCommand {
         reason: EndReason,
         sessions: Vec<SessionId>,
     },
-    Reap,
+    Reap(u32),
     Revoke {
         session: SessionId,
         acquire_id: RequestId,
@@ -104,7 +104,7 @@ impl OwnedCommand {
         }
         match self {
             OwnedCommand::Noop => f(&Command::Noop),
-            OwnedCommand::Reap => f(&Command::Reap),
+            OwnedCommand::Reap(budget) => f(&Command::Reap { budget: *budget }),
             OwnedCommand::EndGracePeriod => f(&Command::EndGracePeriod),
             OwnedCommand::Revoke { session, acquire_id, name } => f(&Command::EndHold {
                 session: *session,
