@@ -31,10 +31,8 @@ const SOURCE_BYTES_MAX: usize = 2_048 * SOURCE_ENTRY_BYTES_MIN;
 const SOURCE_ENTRY_BYTES_MIN: usize = 256;
 /// Sources compete for this many tracked entries after two of them have proposed.
 const COMPETITION_ENTRIES: u32 = 262_144;
-/// The [`Cost`] of one source's entries, about 0.1 s of work.
-const SOURCE_COST_MAX: usize = 32_768;
-/// Total cost at which each source is limited to one costly entry.
-const TOTAL_COST_MAX: usize = 2 * SOURCE_COST_MAX;
+/// The [`Cost`] that the sources divide equally, about 0.2 s of work. One source gets at most half.
+const TOTAL_COST_MAX: usize = 65_536;
 
 #[derive(Debug)]
 struct Proposal {
@@ -147,15 +145,12 @@ pub(super) struct CostlyEntries {
     entries: VecDeque<(LogIndex, Source, usize, Option<LockSlot>)>,
     granted: BTreeSet<LockSlot>,
     by_source: BTreeMap<Source, usize>,
-    total: usize,
 }
 
 impl CostlyEntries {
     /// Whether a source must back off before it adds another costly entry.
     pub(super) fn is_full(&self, source: Source) -> bool {
-        self.by_source
-            .get(&source)
-            .is_some_and(|cost| *cost >= SOURCE_COST_MAX || self.total >= TOTAL_COST_MAX)
+        self.by_source.get(&source).is_some_and(|cost| *cost >= TOTAL_COST_MAX / self.by_source.len().max(2))
     }
 
     /// Charges an entry whose cost is not zero.
@@ -163,7 +158,6 @@ impl CostlyEntries {
         let grant = cost.grant.filter(|(lock, _)| self.granted.insert(*lock));
         let charge = (cost.scans + grant.map_or(0, |(_, holds)| holds)) as usize;
         *self.by_source.entry(source).or_default() += charge;
-        self.total += charge;
         self.entries.push_back((index, source, charge, grant.map(|(lock, _)| lock)));
     }
 
@@ -174,7 +168,6 @@ impl CostlyEntries {
         {
             self.entries.pop_front();
             refund(&mut self.by_source, source, charge);
-            self.total -= charge;
             if let Some(lock) = lock {
                 self.granted.remove(&lock);
             }
@@ -187,5 +180,29 @@ fn refund<K: Ord>(charges: &mut BTreeMap<K, usize>, key: K, bytes: usize) {
     *used -= bytes;
     if *used == 0 {
         charges.remove(&key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_wire::policy::PrincipalId;
+
+    use super::*;
+
+    #[test]
+    fn late_source_gets_an_equal_share_of_the_cost() {
+        let mut entries = CostlyEntries::default();
+        let mut fill = |id| {
+            let source = Source::Principal(PrincipalId(id));
+            let admitted = (0..10_000).take_while(|_| {
+                let is_admitted = !entries.is_full(source);
+                if is_admitted {
+                    entries.on_proposed(LogIndex(1), source, Cost { scans: 32, grant: None });
+                }
+                is_admitted
+            });
+            admitted.count()
+        };
+        assert_eq!([1, 2, 3, 4, 1].map(&mut fill), [1_024, 1_024, 683, 512, 0]);
     }
 }
