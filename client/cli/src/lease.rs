@@ -123,8 +123,11 @@ pub(super) async fn run(args: LeaseArgs) -> Result<u8, Error> {
 
 async fn acquire(args: &LeaseArgs, new: &NewLease) -> Result<u8, Error> {
     let (client, name, path) = (args.cluster.connect().await?, &new.name, &*new.key_file);
+    client.cell(name).await?;
     // The acquire retries for its whole wait. Without a leader, fail within --timeout, before there is a key.
-    client.get(name).await?;
+    if let Err(error @ Error::Unavailable { .. }) = client.get(name).await {
+        return Err(error);
+    }
     let (file, record, is_new) = match claim_key_file(&client, &cluster_id(args).await?, new).await? {
         Claim::Created(file, record) => (file, record, true),
         Claim::Resumed(file, record) => (file, record, false),
