@@ -186,7 +186,7 @@ pub(super) struct Call {
     pub(super) is_cancelled: bool,
     /// When the call times out.
     pub(super) deadline: Time,
-    /// Earliest time for a retry.
+    /// Earliest time for a retry, or 0 once the call has been requeued.
     pub(super) not_before: Time,
     /// Time of the first `NoSpace` rejection.
     pub(super) no_space_since: Option<Time>,

@@ -209,8 +209,8 @@ impl ClientCore {
     pub(super) fn on_call_due(&mut self, call: CallId) {
         let Some(state) = self.calls.get(&call) else { return };
         if self.now < state.deadline {
-            self.arm_call_timer(call);
             self.requeue(call);
+            self.arm_call_timer(call);
             return;
         }
         self.time_out(call);

@@ -15,8 +15,11 @@ use super::time::Time;
 impl ClientCore {
     /// Adds a call to the appropriate send queue.
     pub(super) fn requeue(&mut self, call: CallId) {
-        let Some(state) = self.calls.get(&call) else { return };
-        if state.is_cancelled || state.in_flight.is_some() || state.not_before > self.now {
+        let Some(state) = self.calls.get_mut(&call).filter(|state| state.not_before <= self.now) else {
+            return;
+        };
+        state.not_before = Time(0);
+        if state.is_cancelled || state.in_flight.is_some() {
             return;
         }
         if state.is_in_doubt && state.body.is_single_attempt() {
@@ -55,7 +58,8 @@ impl ClientCore {
     /// Sets a call's timer to its retry time or deadline, whichever comes first.
     pub(super) fn arm_call_timer(&mut self, call: CallId) {
         if let Some(state) = self.calls.get(&call) {
-            let is_delayed = state.not_before > self.now;
+            // The retry time may have passed unnoticed, for example while the process was paused.
+            let is_delayed = state.not_before != Time(0);
             let due = if is_delayed { state.not_before.min(state.deadline) } else { state.deadline };
             self.timers.set(call, due);
         }

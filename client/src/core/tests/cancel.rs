@@ -111,6 +111,19 @@ fn timed_out_release_completes_in_the_background() {
 }
 
 #[test]
+fn release_is_retried_after_a_pause_beyond_its_backoff_and_deadline() {
+    let mut harness = Harness::with(|config| config.call_timeout_ms = 1_000);
+    let key = harness.open(10_000);
+    let held = harness.hold(key, NAME);
+    harness.cell.rejections.extend([(kind::RELEASE, Status::Overloaded)]);
+    harness.core.release(held, harness.now);
+    harness.settle();
+    harness.now = harness.now.plus_ms(2_000);
+    harness.advance_ms(1);
+    assert!(harness.core.outstanding_total() == 0 && !harness.cell.locks.contains_key(NAME));
+}
+
+#[test]
 fn release_that_times_out_during_backoff_is_retried() {
     for extra_rejections in 1..60 {
         let mut harness = Harness::with(|config| config.call_timeout_ms = 1_000);
