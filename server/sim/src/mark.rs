@@ -79,8 +79,6 @@ marks! {
     TransferAborted => "a leadership transfer was aborted",
     /// Raft: leadership moved to the preferred member.
     LeaderRebalanced => "leadership moved to the preferred member",
-    /// Sessions: an overdue session waited for a connection that a drain had skipped.
-    SessionParked => "a session waited for a skipped connection",
     /// Raft: entries were read back from disk for a follower.
     EntriesReadBack => "entries were read back from disk for a follower",
     /// Log: recovery truncated a torn batch.

@@ -400,7 +400,6 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 }
             }
             Effect::Heartbeat { heartbeat, .. } => self.observe_heartbeat(cell, heartbeat),
-            Effect::DrainSkipped { .. } => self.env.checkers.hit(Mark::SessionParked),
             Effect::ReadLog { .. } => self.env.checkers.hit(Mark::EntriesReadBack),
             Effect::StageSnapshot { snapshot, chunk: 0, .. } if cell.applied() > snapshot.index => {
                 self.env.checkers.hit(Mark::AppliedDuringSnapshot);
@@ -419,6 +418,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
             | Effect::Send { .. }
             | Effect::Relay { .. }
             | Effect::AwaitWritable { .. }
+            | Effect::DrainSkipped { .. }
             | Effect::StageSnapshot { .. }
             | Effect::DropSnapshot
             | Effect::ReadSnapshot { .. }
