@@ -14,7 +14,7 @@
 //! - `level`: feature levels
 //! - `round`: ReadIndex rounds
 //! - `space`: low disk space
-//! - `health`: stall detection
+//! - `health`, `status`: stall detection and read-only queries
 
 mod bootstrap;
 mod durability;
@@ -32,6 +32,7 @@ mod replication;
 mod restore;
 mod round;
 mod space;
+mod status;
 mod succession;
 #[cfg(test)]
 mod tests;
@@ -567,102 +568,6 @@ impl Raft {
     /// Returns the next pending event.
     pub fn poll_event(&mut self) -> Option<RaftEvent> {
         self.events.pop_front()
-    }
-
-    /// The latest confirmed and the latest started ReadIndex round.
-    pub fn rounds(&self) -> (RoundId, RoundId) {
-        (self.leadership.rounds.confirmed(), self.leadership.rounds.started())
-    }
-
-    /// Whether this node is the leader.
-    pub fn is_leader(&self) -> bool {
-        self.role == Role::Leader
-    }
-
-    /// Whether this node is the leader and has applied its no-op entry.
-    pub fn is_serving(&self) -> bool {
-        self.role == Role::Leader && self.leadership.is_serving
-    }
-
-    /// Whether a leadership transfer is in progress, which blocks proposals.
-    pub fn is_transferring(&self) -> bool {
-        self.leadership.transfer.is_some()
-    }
-
-    /// Whether `TimeoutNow` was sent to the transfer target.
-    pub fn has_sent_timeout_now(&self) -> bool {
-        self.leadership.transfer.is_some_and(|transfer| transfer.is_timeout_now_sent())
-    }
-
-    /// The current leader, if known.
-    pub fn leader(&self) -> Option<NodeId> {
-        self.leader
-    }
-
-    /// The current term.
-    pub fn term(&self) -> Term {
-        self.term
-    }
-
-    /// The last index known to be committed.
-    pub fn committed(&self) -> LogIndex {
-        self.committed
-    }
-
-    /// The last index that is durable locally.
-    pub fn durable(&self) -> LogIndex {
-        self.durability.durable_index()
-    }
-
-    /// The last index of the log.
-    pub fn last_index(&self) -> LogIndex {
-        self.log.last_index()
-    }
-
-    /// The role, for display.
-    pub fn role_name(&self) -> &'static str {
-        match self.role {
-            Role::Follower if self.is_removed => "removed",
-            Role::Follower if self.is_bootstrapped() && self.membership().get(self.config.node).is_none() => {
-                "joining"
-            }
-            Role::Follower if !self.is_bootstrapped() && self.config.is_joining => "joining",
-            Role::Follower if !self.is_bootstrapped() => "bootstrapping",
-            Role::Follower if !self.is_voter(self.config.node) => "learner",
-            Role::Follower => "follower",
-            Role::PreCandidate => "pre-candidate",
-            Role::Candidate => "candidate",
-            Role::Leader => "leader",
-        }
-    }
-
-    /// A follower's match index, or `None` if this node is not the leader.
-    pub fn progress(&self, peer: NodeId) -> Option<LogIndex> {
-        let peer_index = self.find_peer(peer)?;
-        (self.role == Role::Leader).then(|| self.peers[peer_index].progress.matched)
-    }
-
-    /// Whether Raft messages from this peer are processed: the cell is bootstrapped and the peer's hello was
-    /// accepted.
-    pub fn accepts(&self, from: NodeId) -> bool {
-        self.is_bootstrapped()
-            && self.find_peer(from).is_some_and(|peer_index| self.peers[peer_index].hello.is_some())
-    }
-
-    /// Whether a leader had contact with a majority, or a follower with its leader, within an election
-    /// timeout.
-    pub fn has_quorum_contact(&self, now: Time) -> bool {
-        if self.role != Role::Leader {
-            return self.leader.is_some() && now.since(self.last_leader_contact) <= self.config.election_max;
-        }
-        self.voters().filter(|peer| !self.is_unresponsive(peer, now)).count() + 1 >= self.majority()
-    }
-
-    /// Whether this leader has pending entries and has committed none for an election timeout.
-    pub fn is_commit_stalled(&self, now: Time) -> bool {
-        self.role == Role::Leader
-            && self.log.last_index() > self.committed
-            && now.since(self.leadership.commit_progress_at) > self.config.election_max
     }
 
     /// The latest time at which to call [`Raft::on_tick`].
