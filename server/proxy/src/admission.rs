@@ -19,10 +19,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// A connection is safe from eviction for this long per pending connection. A full listen backlog then
-/// drains in about a second.
+/// A connection is safe from eviction for this long per pending connection. A full port accepts nothing
+/// meanwhile, so [`GRACE_MAX`] bounds the time that other addresses spend in the listen backlog.
 const GRACE_PER_CONNECTION: Duration = Duration::from_micros(250);
 const GRACE_MIN: Duration = Duration::from_millis(20);
+const GRACE_MAX: Duration = Duration::from_millis(400);
 /// A verified caller's connection is passed over for this long, so that it gets its first response.
 const CALLER_GRACE: Duration = Duration::from_millis(500);
 /// How long and how much to read from a rejected connection.
@@ -202,7 +203,8 @@ impl Pending {
             self.update(source, |queue| drop(queue.remove(&id)));
             return Some(GRACE_MIN);
         }
-        let grace = (GRACE_PER_CONNECTION * u32::try_from(self.len).unwrap_or(u32::MAX)).max(GRACE_MIN);
+        let grace =
+            (GRACE_PER_CONNECTION * u32::try_from(self.len).unwrap_or(u32::MAX)).clamp(GRACE_MIN, GRACE_MAX);
         let due = self.queues[&source][&id].0 + grace;
         if now < due {
             return Some(due - now);
@@ -274,6 +276,14 @@ mod tests {
         let pending = lock(&admission.pending);
         assert_eq!((pending.len, pending.queues.len(), pending.ranking.len()), (0, 0, 0));
         assert!(pending.turns.is_empty());
+    }
+
+    #[test]
+    fn large_port_has_a_bounded_grace_time() {
+        let admission = Admission::new(10_000, 10_000);
+        let mut all: Vec<_> = (0..10_000).map(|_| admission.register([10, 0, 0, 1].into())).collect();
+        lock(&admission.pending).evict(Instant::now() + GRACE_MAX);
+        assert_eq!(all[0].evicted.try_recv(), Err(TryRecvError::Closed));
     }
 
     #[test]

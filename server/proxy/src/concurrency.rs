@@ -7,20 +7,25 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use lockstep_client::proxy::Caller;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
 use crate::budget::{Account, CallerId, Permit, Pool};
+use crate::header_blocks::HeaderBlocks;
+use crate::scheduler::{Meter, Turn};
 
 /// Requests are charged in groups of this size. The first group is part of the connection's cost.
 const GROUP: usize = 8;
 const GROUP_BYTES: usize = GROUP * 1_536;
+/// The buffers of a header block that spans several frames. The HTTP/2 library accepts seven of 16 KiB.
+const SPLIT_HEADERS_BYTES: usize = 192 * 1024;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection reads this much, and then lets its requests consume it. The HTTP/2 library closes a connection that
 /// has about 170 unconsumed keep-alives, and this is at most 55.
@@ -33,6 +38,8 @@ pub(crate) struct Concurrency {
     unflushed: AtomicUsize,
     /// Bytes read since the connection was last polled.
     read: AtomicUsize,
+    /// Whether the connection must wait for its turn before any I/O.
+    is_waiting: AtomicBool,
     permits: Mutex<Vec<Permit>>,
     grown: Notify,
 }
@@ -66,9 +73,11 @@ impl Concurrency {
         }
     }
 
-    /// Starts a new turn at reading whenever it is polled, and never completes. Poll it before the connection.
-    pub(crate) async fn turns(&self) -> Infallible {
-        poll_fn(|_| {
+    /// Asks for a new turn whenever it is polled, and never completes. Poll it before the connection.
+    pub(crate) async fn turns(&self, meter: &Meter) -> Infallible {
+        let mut turn = Turn::default();
+        poll_fn(|context| {
+            self.is_waiting.store(meter.poll_turn(&mut turn, context).is_pending(), Relaxed);
             self.read.store(0, Relaxed);
             Poll::Pending
         })
@@ -92,8 +101,28 @@ impl Drop for Slot {
     }
 }
 
-/// A socket that reads in turns, and reports when all of its output has been written.
-pub(crate) struct Observed<S>(pub(crate) S, pub(crate) Arc<Concurrency>);
+/// A socket that does its I/O in turns, and reports when all of its output has been written.
+pub(crate) struct Observed<S> {
+    socket: S,
+    concurrency: Arc<Concurrency>,
+    account: Arc<Account>,
+    header_blocks: HeaderBlocks,
+    split_headers: Option<Permit>,
+}
+
+impl<S: Unpin> Observed<S> {
+    pub(crate) fn new(socket: S, concurrency: Arc<Concurrency>, account: Arc<Account>) -> Observed<S> {
+        Observed { socket, concurrency, account, header_blocks: HeaderBlocks::default(), split_headers: None }
+    }
+
+    /// Returns the socket during a turn. [`Concurrency::turns`] has registered the waker.
+    fn poll_socket(&mut self) -> Poll<Pin<&mut S>> {
+        match self.concurrency.is_waiting.load(Relaxed) {
+            true => Poll::Pending,
+            false => Poll::Ready(Pin::new(&mut self.socket)),
+        }
+    }
+}
 
 impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
     fn poll_read(
@@ -101,23 +130,28 @@ impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let left = TURN_BYTES - self.1.read.load(Relaxed);
+        let left = TURN_BYTES - self.concurrency.read.load(Relaxed);
         if left == 0 {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(left.min(buffer.remaining())));
-        ready!(Pin::new(&mut self.0).poll_read(cx, &mut part))?;
+        ready!(ready!(self.poll_socket()).poll_read(cx, &mut part))?;
+        if self.split_headers.is_none() && self.header_blocks.has_split_block(part.filled()) {
+            let caller = self.account.identify(&Caller::Anonymous);
+            let permit = self.account.admit(Pool::Concurrency, caller, SPLIT_HEADERS_BYTES);
+            self.split_headers = Some(permit.map_err(|_| io::ErrorKind::OutOfMemory)?);
+        }
         let len = part.filled().len();
         buffer.advance(len);
-        self.1.read.fetch_add(len, Relaxed);
+        self.concurrency.read.fetch_add(len, Relaxed);
         Poll::Ready(Ok(()))
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Observed<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+        ready!(self.poll_socket()).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -125,19 +159,19 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Observed<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, slices)
+        ready!(self.poll_socket()).poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
+        self.socket.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx).map_ok(|()| self.1.unflushed.store(0, Relaxed))
+        ready!(self.poll_socket()).poll_flush(cx).map_ok(|()| self.concurrency.unflushed.store(0, Relaxed))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }
 
@@ -148,14 +182,30 @@ mod tests {
 
     use super::*;
     use crate::budget::{Budget, Memory};
+    use crate::header_blocks::PREFACE;
+    use crate::scheduler::Scheduler;
+
+    #[test]
+    fn split_header_blocks_are_charged_until_the_pool_is_full() {
+        let (budget, input) =
+            (Budget::new(Memory::from_mib(0)), [PREFACE, &[0, 0, 0, 1, 0, 0, 0, 0, 1]].concat());
+        let sockets = (0..1_000).map_while(|_| {
+            let mut socket = Observed::new(&input[..], Arc::default(), budget.open([10, 0, 0, 1].into()));
+            let result = tokio::io::AsyncReadExt::read(&mut socket, &mut [0; 64]).now_or_never().unwrap();
+            result.is_ok().then_some(socket)
+        });
+        assert_eq!(sockets.collect::<Vec<_>>().len(), 3);
+    }
 
     #[test]
     fn burst_is_read_in_turns() {
         let (concurrency, mut output) = (Arc::<Concurrency>::default(), Vec::new());
-        let mut socket = Observed(&[7; 2 * TURN_BYTES + 1][..], Arc::clone(&concurrency));
+        let account = Budget::new(Memory::from_mib(0)).open([10, 0, 0, 1].into());
+        let mut socket = Observed::new(&[7; 2 * TURN_BYTES + 1][..], Arc::clone(&concurrency), account);
+        let meter = Scheduler::new().open(CallerId(1));
         let mut read = std::pin::pin!(tokio::io::AsyncReadExt::read_to_end(&mut socket, &mut output));
         let turns = [(); 3].map(|()| {
-            concurrency.turns().now_or_never();
+            concurrency.turns(&meter).now_or_never();
             read.as_mut().now_or_never()
         });
         assert_eq!(turns.map(|turn| turn.map(Result::unwrap)), [None, None, Some(2 * TURN_BYTES + 1)]);

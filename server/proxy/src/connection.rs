@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, header};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use lockstep_client::Status;
 use lockstep_client::proxy::Caller;
@@ -29,6 +29,7 @@ use crate::concurrency::{Concurrency, Observed};
 use crate::metrics::Closure;
 use crate::problem::Problem;
 use crate::router;
+use crate::scheduler::Meter;
 use crate::server::Shared;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,6 +54,7 @@ pub(crate) struct Connection {
     pub(crate) account: Arc<Account>,
     pub(crate) peer: Peer,
     pub(crate) concurrency: Arc<Concurrency>,
+    pub(crate) meter: Meter,
     pub(crate) signals: Arc<Signals>,
 }
 
@@ -73,6 +75,7 @@ impl Connection {
         }
         permit.verify();
         if self.signals.owner.set(permit.caller).is_ok() {
+            self.shared.scheduler.assign(&self.meter, permit.caller);
             self.signals.owned.notify_one();
         }
     }
@@ -157,28 +160,30 @@ async fn run(
 ) -> Result<(), Closure> {
     // Fails only if the connection is already closed.
     let _ = socket.set_nodelay(true);
+    let meter = shared.scheduler.open(account.identify(&Caller::Anonymous));
     let mut connection = Connection {
         shared: Arc::clone(shared),
         account,
         peer: Peer::new(remote.ip(), shared.tls.is_some()),
         concurrency: Arc::default(),
+        meter: meter.clone(),
         signals: Arc::clone(signals),
     };
     let Some(tls) = &shared.tls else {
         drop(entry);
-        return Box::pin(serve_http(socket, connection, draining)).await;
+        return meter.measure(Box::pin(serve_http(socket, connection, draining))).await;
     };
     let state = Arc::clone(&tls.borrow());
     let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake(socket, remote, entry, &state, shared)));
     let Some(stream) = handshake.await.map_err(|_| Closure::Handshake)?? else { return Ok(()) };
     let Some((certificate, identity)) = state.identify(stream.get_ref().1) else {
-        return Box::pin(serve_http(stream, connection, draining)).await;
+        return meter.measure(Box::pin(serve_http(stream, connection, draining))).await;
     };
     let CertificateIdentity { role, name } = identity;
     connection.peer.identity = (role == CertificateRole::Client).then(|| Caller::Certificate(name.into()));
     tokio::select! {
         biased;
-        result = Box::pin(serve_http(stream, connection, draining)) => result,
+        result = meter.measure(Box::pin(serve_http(stream, connection, draining))) => result,
         () = invalidated(&certificate, tls) => Err(Closure::Certificate),
     }
 }
@@ -232,7 +237,8 @@ async fn serve_http(
     connection: Connection,
     mut draining: watch::Receiver<bool>,
 ) -> Result<(), Closure> {
-    let mut builder = Builder::new(TokioExecutor::new());
+    let meter = connection.meter.clone();
+    let mut builder = Builder::new(meter.clone());
     builder.http1().max_buf_size(BUFFER_BYTES_MAX as usize).header_read_timeout(None);
     builder
         .http2()
@@ -246,7 +252,7 @@ async fn serve_http(
         .initial_connection_window_size(WINDOW_BYTES)
         .initial_stream_window_size(WINDOW_BYTES);
     let (account, concurrency) = (Arc::clone(&connection.account), Arc::clone(&connection.concurrency));
-    let stream = Observed(stream, Arc::clone(&concurrency));
+    let stream = Observed::new(stream, Arc::clone(&concurrency), Arc::clone(&account));
     let connection = Arc::new(connection);
     // The readers of request streams run in this task, so that they keep up with it on any number of threads.
     let (readers, mut queue) = mpsc::unbounded_channel();
@@ -258,7 +264,7 @@ async fn serve_http(
     // A protocol error concerns only this caller.
     let result = tokio::select! {
         biased;
-        never = concurrency.turns() => match never {},
+        never = concurrency.turns(&meter) => match never {},
         () = &mut reading => return Ok(()),
         _ = &mut http => return Ok(()),
         _ = draining.wait_for(|is_draining| *is_draining) => Ok(()),
@@ -270,7 +276,7 @@ async fn serve_http(
         let limit = if result == Err(Closure::Memory) { CROWDED_CLOSE_TIMEOUT } else { CLOSE_TIMEOUT };
         tokio::select! {
             biased;
-            never = concurrency.turns() => match never {},
+            never = concurrency.turns(&meter) => match never {},
             () = reading => {}
             _ = timeout(limit, http) => {}
         }

@@ -346,6 +346,8 @@ async fn dispatch(
         // Boxed, to keep the future of a gRPC call small.
         Target::Json(method) => Box::pin(json::call(api()?, method, &head.headers, &bytes)).await?,
         Target::Metrics if matches!(head.method, Method::GET | Method::HEAD) => {
+            // One read can hold hundreds of scrapes, and each costs as much as dozens of calls.
+            connection.meter.turn().await;
             ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], shared.metrics.render()).into_response()
         }
         Target::OpenApi(_) | Target::Metrics | Target::Live | Target::Ready => {

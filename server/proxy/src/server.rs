@@ -25,6 +25,7 @@ use crate::connection;
 use crate::guard::Guard;
 use crate::metrics::{Metrics, State};
 use crate::router::Router;
+use crate::scheduler::Scheduler;
 use crate::throttle::Throttle;
 use crate::v1::lock_service_server::SERVICE_NAME;
 
@@ -75,6 +76,7 @@ pub(crate) struct Shared {
     pub(crate) guard: Guard,
     pub(crate) budget: Arc<Budget>,
     pub(crate) admission: Admission,
+    pub(crate) scheduler: Scheduler,
     pub(crate) metrics: Metrics,
     pub(crate) router: Router,
     /// Becomes `true` when the drain starts. The drain ends when no receiver is left.
@@ -116,6 +118,7 @@ impl Proxy {
             budget,
             // Any connection can be evicted, because none holds state.
             admission: Admission::new(connections_max, connections_max),
+            scheduler: Scheduler::new(),
             metrics,
             draining: watch::Sender::new(false),
             handshake_warning: Throttle::default(),

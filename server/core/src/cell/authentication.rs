@@ -334,6 +334,14 @@ impl Cell {
         self.sources.get(&connection).copied().unwrap_or_default()
     }
 
+    /// The source that a call's entry counts against. The callers of a proxy do not share one, unless anonymous.
+    pub(super) fn writer(&self, Call { connection, subject, .. }: Call) -> Source {
+        match subject.is_relayed() && subject.id != PrincipalId::ANONYMOUS {
+            true => Source::Principal(subject.id),
+            false => self.source(connection),
+        }
+    }
+
     /// The current principal of a connection, and its name.
     pub(super) fn identify(&self, connection: ConnectionId) -> (Subject, &str) {
         self.resolve(self.callers.get(&connection))

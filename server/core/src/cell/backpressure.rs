@@ -4,14 +4,14 @@
 //! - A connection buffers little more than [`UNSENT_BYTES_MAX`] of views. Further views are not built until
 //!   the host reports [`crate::Input::Writable`]. Other connections are unaffected.
 //! - Views are built on confirmation until the iteration's budget is spent. The rest are deferred, and built
-//!   round-robin under a second budget of the same size.
+//!   round-robin under a second budget of the same size. On a proxy's connection, principals take turns too.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use lockstep_wire::diagnosis::Topic;
 use lockstep_wire::list::ListTarget;
 use lockstep_wire::mutant;
-use lockstep_wire::policy::Permission;
+use lockstep_wire::policy::{Permission, PrincipalId};
 
 use super::authorization::Need;
 use super::calls::Call;
@@ -26,6 +26,8 @@ const UNSENT_BYTES_MAX: usize = 256 * 1024;
 const SCANS_PER_UNIT: usize = 16;
 /// Reply bytes that count as one unit of work.
 const BYTES_PER_UNIT: usize = 256;
+/// Work after which a principal yields to the next one on the same connection.
+const TURN_WORK: usize = 64;
 /// Maximum number of queries deferred per connection.
 const WAITING_MAX: usize = 8_192;
 /// Number of deferred queries per cell at which each connection is limited to [`WAITING_MIN`].
@@ -42,8 +44,13 @@ struct SendWindow {
     is_blocked: bool,
     /// Whether the connection is in [`Backpressure::ready`].
     is_scheduled: bool,
-    /// Confirmed queries, deferred until the connection is writable and the budget allows.
-    waiting: VecDeque<(Call, Query)>,
+    /// Confirmed queries, deferred until the connection is writable and the budget allows, by principal and
+    /// arrival.
+    waiting: BTreeMap<(PrincipalId, u64), (Call, Query)>,
+    arrivals: u64,
+    /// The principal whose turn it is, or else the next one that waits.
+    serving: PrincipalId,
+    turn_work: usize,
 }
 
 /// Send windows of the connections that have requested views.
@@ -82,20 +89,28 @@ impl Backpressure {
         }
     }
 
-    /// Takes the oldest query of the next writable connection.
+    /// Takes a query from the next writable connection.
     fn pop_ready(&mut self) -> Option<(Call, Query)> {
         loop {
             let Some(window) = self.connections.get_mut(&self.ready.pop()?.1) else { continue };
             window.is_scheduled = false;
             if !window.is_blocked
-                && let Some(next) = window.waiting.pop_front()
+                && let Some((&key, _)) =
+                    window.waiting.range((window.serving, 0)..).chain(&window.waiting).next()
             {
-                if window.waiting.len() <= window.waiting.capacity() / 4 {
-                    window.waiting.shrink_to(window.waiting.len() * 2);
-                }
+                window.serving = key.0;
                 self.waiting_len -= 1;
-                return Some(next);
+                return window.waiting.remove(&key);
             }
+        }
+    }
+
+    /// Counts a deferred view towards its principal's turn.
+    fn charge_turn(&mut self, connection: ConnectionId, work: usize) {
+        let Some(window) = self.connections.get_mut(&connection) else { return };
+        window.turn_work += work;
+        if window.turn_work >= TURN_WORK {
+            (window.serving.0, window.turn_work) = (window.serving.0.wrapping_add(1), 0);
         }
     }
 
@@ -107,7 +122,7 @@ impl Backpressure {
     pub(crate) fn take_all(&mut self) -> Vec<Call> {
         self.waiting_len = 0;
         let windows = self.connections.values_mut();
-        windows.flat_map(|window| std::mem::take(&mut window.waiting)).map(|(call, _)| call).collect()
+        windows.flat_map(|window| std::mem::take(&mut window.waiting)).map(|(_, (call, _))| call).collect()
     }
 }
 
@@ -124,7 +139,8 @@ impl Cell {
         if !window.is_blocked && window.waiting.is_empty() && state.spent < self.config.apply_per_iteration {
             self.backpressure.spent += self.send_view_now(call, &query, fx);
         } else if window.waiting.len() < waiting_max {
-            window.waiting.push_back((call, query));
+            window.arrivals += 1;
+            window.waiting.insert((call.subject.id, window.arrivals), (call, query));
             state.waiting_len += 1;
             self.backpressure.schedule(self.source(call.connection), call.connection, RoundRobin::push);
         } else {
@@ -140,7 +156,9 @@ impl Cell {
             && !self.is_halted
             && let Some((call, query)) = self.backpressure.pop_ready()
         {
-            work += self.send_view_now(call, &query, fx);
+            let view_work = self.send_view_now(call, &query, fx);
+            work += view_work;
+            self.backpressure.charge_turn(call.connection, view_work);
             self.backpressure.schedule(self.source(call.connection), call.connection, RoundRobin::requeue);
         }
     }

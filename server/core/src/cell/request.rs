@@ -334,7 +334,7 @@ impl Cell {
         // Followers can commit without the leader, so its own WAL may be the slowest stage.
         let finished = self.table.applied().min(self.raft.durable());
         self.leader_state.shares.release(finished);
-        let (shares, source) = (&self.leader_state.shares, || self.source(call.connection));
+        let (shares, source) = (&self.leader_state.shares, || self.writer(call));
         let exempt = shares.exempt_entries(call.connection).filter(|_| !shares.is_source_full(source));
         let is_busy = exempt.is_none_or(|exempt| match admission {
             Admission::Release => self.new_backlog() >= exempt + BACKLOG_MAX * 2,
@@ -353,7 +353,7 @@ impl Cell {
         let cost = Some(self.table.cost(command, self.leader_state.last_end)).filter(|cost| cost.scans > 0);
         if cost.is_some() {
             self.leader_state.costly.release(self.table.applied());
-            if self.leader_state.costly.is_full(self.source(call.connection)) {
+            if self.leader_state.costly.is_full(self.writer(call)) {
                 self.reject_overloaded(call, "too many requests for locks with many holders are pending", fx);
                 return None;
             }
@@ -365,10 +365,10 @@ impl Cell {
         };
         self.leader_state.meters.on_proposed(index, charge);
         if let Some(cost) = cost {
-            self.leader_state.costly.on_proposed(index, self.source(call.connection), cost);
+            self.leader_state.costly.on_proposed(index, self.writer(call), cost);
         }
         if index.0 - finished.0 >= TRACKED_BACKLOG_MIN {
-            let source = self.source(call.connection);
+            let source = self.writer(call);
             self.leader_state.shares.on_proposed(index, source, call.connection, bytes);
         }
         Some(index)

@@ -250,7 +250,7 @@ impl Cell {
             && self.watches.registry.has_output(connection)
         {
             let before = fx.bytes().len();
-            if let Some(key) = self.watches.registry.first_ready(connection) {
+            if let Some(key) = self.watches.registry.next_ready(connection) {
                 work += FRAME_COST;
                 if self.check_watch(key, fx) {
                     work += self.send_slice(key, work_max, sent, fx);
@@ -268,7 +268,7 @@ impl Cell {
             work += bytes / BYTES_PER_UNIT;
             self.charge_window(connection, (bytes, UNSENT_BYTES_MAX), fx);
         }
-        self.watches.registry.schedule(connection);
+        self.watches.registry.end_turn(connection);
         work
     }
 

@@ -1,10 +1,13 @@
 //! Probes, metrics, limits and the drain.
 
+use std::time::{Duration, Instant};
+
 use futures_util::stream;
+use lockstep_local::latency::latency_limit;
 use lockstep_proxy::v1::{
     CloseSessionRequest, KeepAliveRequest, KeepAliveStreamRequest, Outcome, WatchRequest,
 };
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -118,6 +121,26 @@ fn flood_from_the_same_address_does_not_affect_a_verified_caller() {
                 || line.contains("\"public\"")
         };
         until(async || proxy.get("/metrics").await.1.lines().all(is_free)).await;
+    });
+}
+
+#[test]
+fn scrapes_from_many_connections_do_not_delay_a_verified_caller() {
+    let dev = dev();
+    let scrapes = "GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(100);
+    run(async {
+        let mut victim = dev.caller.client().await;
+        let session = open(&mut victim, 60_000).await;
+        for _ in 0..300 {
+            let mut attacker = dev.caller.connect(b"").await.unwrap();
+            attacker.write_all(scrapes.as_bytes()).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy(&mut attacker, &mut tokio::io::sink()).await });
+        }
+        let started = Instant::now();
+        for request_id in 1..=5 {
+            victim.acquire(acquire(&session, request_id, 0)).await.unwrap();
+        }
+        assert!(started.elapsed() < latency_limit(Duration::from_secs(3)), "{:?}", started.elapsed());
     });
 }
 

@@ -84,6 +84,8 @@ struct Subscriber {
     watchers: usize,
     bytes: usize,
     source: Source,
+    /// The principal whose turn it is, or else the next one that is ready. A proxy's connection has several.
+    serving: PrincipalId,
     progress_at: Time,
     /// Where the current round of progress messages continues.
     progress_from: Option<Correlation>,
@@ -100,7 +102,7 @@ pub(super) struct Registry {
     bytes: usize,
     tickets: Ticket,
     waiting: BTreeSet<(Revision, Key)>,
-    ready: BTreeMap<(ConnectionId, Ticket), Correlation>,
+    ready: BTreeMap<(ConnectionId, PrincipalId, Ticket), Correlation>,
     asleep: BTreeSet<(Ticket, Key)>,
     /// Groups being woken, each with the position of the change that woke it.
     woken: VecDeque<(Ticket, Position)>,
@@ -187,13 +189,13 @@ impl Registry {
                 served: watch.since,
             },
         );
-        self.index(key, state);
+        self.index(key, owner.id, state);
     }
 
     pub(super) fn remove(&mut self, key: Key) {
         let Some(Watcher { owner, selector, state, .. }) = self.watchers.remove(&key) else { return };
         self.owners.remove(owner.id.0);
-        self.unindex(key, state);
+        self.unindex(key, owner.id, state);
         let topics = &mut self.topics[usize::from(selector.is_prefix)];
         let topic = topics.get_mut(&selector.path).expect("a watcher has a topic");
         topic.watchers -= 1;
@@ -353,14 +355,30 @@ impl Registry {
     }
 
     pub(super) fn has_output(&self, connection: ConnectionId) -> bool {
-        self.first_ready(connection).is_some()
+        self.first_ready(connection, PrincipalId(0)).is_some()
             || self.subscribers.get(&connection).is_some_and(|subscriber| subscriber.progress_from.is_some())
     }
 
-    /// The connection's watcher that has been ready for longest.
-    pub(super) fn first_ready(&self, connection: ConnectionId) -> Option<Key> {
-        let ((found, _), correlation) = self.ready.range((connection, Ticket(0))..).next()?;
-        (*found == connection).then_some((connection, *correlation))
+    /// The longest-waiting watcher of the principal whose turn it is on a connection.
+    pub(super) fn next_ready(&mut self, connection: ConnectionId) -> Option<Key> {
+        let serving = self.subscribers.get(&connection)?.serving;
+        let (owner, correlation) =
+            self.first_ready(connection, serving).or_else(|| self.first_ready(connection, PrincipalId(0)))?;
+        self.subscribers.get_mut(&connection)?.serving = owner;
+        Some((connection, correlation))
+    }
+
+    fn first_ready(&self, connection: ConnectionId, from: PrincipalId) -> Option<(PrincipalId, Correlation)> {
+        let ((found, owner, _), correlation) = self.ready.range((connection, from, Ticket(0))..).next()?;
+        (*found == connection).then_some((*owner, *correlation))
+    }
+
+    /// Queues a connection again if it has more output. Its next turn starts with another principal.
+    pub(super) fn end_turn(&mut self, connection: ConnectionId) {
+        if let Some(subscriber) = self.subscribers.get_mut(&connection) {
+            subscriber.serving.0 = subscriber.serving.0.wrapping_add(1);
+        }
+        self.schedule(connection);
     }
 
     /// Advances the connection's round of progress messages, if one is running.
@@ -424,27 +442,28 @@ impl Registry {
     }
 
     fn set_state(&mut self, key: Key, state: State) {
-        let old = std::mem::replace(&mut self.watcher_mut(key).state, state);
-        self.unindex(key, old);
-        self.index(key, state);
+        let watcher = self.watcher_mut(key);
+        let (owner, old) = (watcher.owner.id, std::mem::replace(&mut watcher.state, state));
+        self.unindex(key, owner, old);
+        self.index(key, owner, state);
     }
 
-    fn index(&mut self, key: Key, state: State) {
+    fn index(&mut self, key: Key, owner: PrincipalId, state: State) {
         match state {
             State::Waiting(revision) => drop(self.waiting.insert((revision, key))),
             State::Asleep(group) => drop(self.asleep.insert((group, key))),
             State::Ready(ticket) => {
-                self.ready.insert((key.0, ticket), key.1);
+                self.ready.insert((key.0, owner, ticket), key.1);
                 self.schedule(key.0);
             }
         }
     }
 
-    fn unindex(&mut self, key: Key, state: State) {
+    fn unindex(&mut self, key: Key, owner: PrincipalId, state: State) {
         match state {
             State::Waiting(revision) => drop(self.waiting.remove(&(revision, key))),
             State::Asleep(group) => drop(self.asleep.remove(&(group, key))),
-            State::Ready(ticket) => drop(self.ready.remove(&(key.0, ticket))),
+            State::Ready(ticket) => drop(self.ready.remove(&(key.0, owner, ticket))),
         }
     }
 }

@@ -2,12 +2,14 @@
 
 use lockstep_wire::lease::HoldId;
 use lockstep_wire::proxy::{ClaimAction, Identity, KeepAliveRow, Proxied, UpdateClaim};
-use lockstep_wire::request::SessionProof;
+use lockstep_wire::request::{Acquire, Mode, SessionProof};
 use lockstep_wire::{FencingToken, RequestId, Rows};
 
 use super::*;
+use crate::cell::tests::leases::{ONE, lease, take};
 
 const SHOP: &str = "token:shop";
+const PAY_JOB: &str = "/ls/pay/job";
 
 fn identity(principal: &str) -> Identity<'_> {
     match principal.split_once(':') {
@@ -260,6 +262,58 @@ fn removing_a_token_ends_its_watch_although_the_principal_remains() {
     harness.apply_policy(&tenants());
     harness.advance(5_100);
     assert_eq!(harness.statuses(proxy), "UNAUTHENTICATED changes");
+}
+
+/// Returns a proxy's connection, and a cell in which [`JOB`] has 1,024 holders and [`PAY_JOB`] has 32.
+fn crowded() -> (Harness, ConnectionId) {
+    let mut harness = Harness::with_policy(1, &tenants());
+    let proxy = harness.proxy("proxy:a");
+    for client in 0..=32 {
+        let (principal, name) = if client == 0 { ("cert:pay", PAY_JOB) } else { (SHOP, JOB) };
+        let (connection, session) = harness.session_of(principal, client);
+        for id in 1..=32 {
+            let exclusive = Acquire::exclusive(mutation(session, id), name);
+            let acquire = Acquire { mode: Mode::Shared, value: &[7; 500], ..exclusive };
+            assert!(harness.call(connection, Request::Acquire(acquire))[0].starts_with("OK token"));
+        }
+    }
+    (harness, proxy)
+}
+
+fn flood(harness: &mut Harness, proxy: ConnectionId, principal: &str, request: Request<'_>, count: usize) {
+    for _ in 0..count {
+        harness.send(proxy, Request::Proxied(Proxied::new(identity(principal), nonce(0), &request)));
+    }
+}
+
+#[test]
+fn callers_of_a_proxy_take_turns_at_reads_and_watches() {
+    // A lock's view shows only session ids.
+    let is_pay =
+        |it: &String| it.contains(PAY_JOB) || (it.starts_with("OK held") && it.split(' ').count() < 40);
+    for [greedy, ordinary] in
+        [[JOB, PAY_JOB].map(|name| Request::GetLock { name }), ["/ls/shop", "/ls/pay"].map(watch)]
+    {
+        let (mut harness, proxy) = crowded();
+        flood(&mut harness, proxy, SHOP, greedy, 1_000);
+        flood(&mut harness, proxy, "cert:pay", ordinary, 1);
+        let is_served = (0..3).any(|_| {
+            harness.step(1, Input::Writable { connection: proxy });
+            harness.advance(2);
+            harness.take_replies(proxy).iter().any(is_pay)
+        });
+        assert!(is_served, "{ordinary:?}");
+    }
+}
+
+#[test]
+fn callers_of_a_proxy_have_separate_shares_of_wide_locks() {
+    let (mut harness, proxy) = crowded();
+    flood(&mut harness, proxy, SHOP, lease(JOB, ONE, take(1_000, 0)), 1_100);
+    flood(&mut harness, proxy, "cert:pay", lease(PAY_JOB, ONE, take(1_000, 0)), 1);
+    harness.advance(20);
+    let replies = harness.take_replies(proxy);
+    assert_eq!(replies.iter().filter(|reply| reply.starts_with("OVERLOADED")).count(), 1_100 - 1_024);
 }
 
 #[test]
