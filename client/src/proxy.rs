@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lockstep_wire::{FencingToken, Nonce, RequestId, Status};
+use lockstep_wire::{FencingToken, Nonce, RequestId, SessionName, Status};
 use tokio::sync::{mpsc, oneshot};
 
 pub use lockstep_wire::lease::HoldOptions;
@@ -221,9 +221,16 @@ impl Upstream {
         self.call(caller, operation, expect!(Updated))
     }
 
-    /// Checks whether a token belongs to a live hold.
-    pub fn check_token(&self, caller: &Caller, name: &str, token: FencingToken) -> Pending<Checked> {
-        self.call(caller, Operation::CheckToken { name: name.into(), token }, expect!(Checked))
+    /// Checks whether a token belongs to a live hold of `holder`, or of any session if that is `None`. Shared and
+    /// semaphore holds can have the same token.
+    pub fn check_token(
+        &self,
+        caller: &Caller,
+        name: &str,
+        token: FencingToken,
+        holder: Option<SessionName>,
+    ) -> Pending<Checked> {
+        self.call(caller, Operation::CheckToken { name: name.into(), token, holder }, expect!(Checked))
     }
 
     /// Reads a lock's holders and waiters.

@@ -404,7 +404,10 @@ impl ProxyCore {
             None if call.is_in_doubt || (call.state == State::Sent && call.operation.is_write()) => {
                 Err(Error::new(Status::OutcomeUnknown, "the cell did not confirm the request; repeat it"))
             }
-            None => Err(Error::new(Status::NoQuorum, "the proxy cannot reach a working leader of the cell")),
+            None => Err(Error::new(
+                Status::NoQuorum,
+                "the proxy cannot reach a working leader of the cell; see its log",
+            )),
         };
         self.finish(id, result);
     }

@@ -75,7 +75,7 @@ async fn updates_are_safe_to_repeat_and_reorder() {
         assert_eq!(a.set_value(ME, &session, RequestId(2), version, value.to_vec()).await, Ok(true));
     }
     assert_eq!(b.get_lock(ME, NAME).await.unwrap().holders[0].value, b"new");
-    assert!(b.check_token(ME, NAME, token).await.unwrap().is_current);
+    assert!(b.check_token(ME, NAME, token, None).await.unwrap().is_current);
     for is_held in [true, false] {
         assert_eq!(a.release(ME, &session, NAME, token, None).await, Ok(is_held));
     }

@@ -240,7 +240,8 @@ async fn probe_leaders(shared: &Shared) {
             let mut namespaces = (0..=u16::MAX).map(|number| format!("proxy-probe-{number}"));
             namespaces.find(|it| cell_of(it, stats.cells).0 == cell).map(|it| format!("/ls/{it}/x"))
         });
-        let probe = |name: String| shared.upstream.check_token(&Caller::Anonymous, &name, FencingToken(1));
+        let probe =
+            |name: String| shared.upstream.check_token(&Caller::Anonymous, &name, FencingToken(1), None);
         join_all(names.map(probe)).await;
     }
 }

@@ -6,7 +6,7 @@ use axum::response::Response as HttpResponse;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use lockstep_client::proxy::{Caller, LeaseRelease, LeaseRenewal, Upstream, WatchUpdate};
-use lockstep_client::{EndReason, FencingToken, LeaseKey, RequestId, Status};
+use lockstep_client::{EndReason, FencingToken, LeaseKey, Mode, RequestId, SessionName, Status};
 use prost_reflect::{DynamicMessage, MethodDescriptor};
 use tonic::{Request, Response, Streaming};
 
@@ -150,8 +150,26 @@ impl Api {
     }
 
     async fn check_token(&self, request: v1::CheckTokenRequest) -> Result<v1::CheckTokenResponse> {
-        let checked =
-            self.upstream().check_token(&self.caller, &request.name, FencingToken(request.token)).await?;
+        let (name, token) = (&request.name, FencingToken(request.token));
+        let holder = match request.session_id.parse::<SessionName>() {
+            _ if request.session_id.is_empty() => None,
+            Ok(holder) if holder.id.0 != 0 => Some(holder),
+            _ => return Err(Problem::invalid("`session_id` must be a holder's public id, such as 3:42")),
+        };
+        let check = || self.upstream().check_token(&self.caller, name, token, holder);
+        let mut checked = check().await?;
+        // Only an exclusive hold's token is unique. If that hold is gone, the second check fails.
+        if checked.is_current && holder.is_none() {
+            let lock = self.upstream().get_lock(&self.caller, name).await?;
+            if lock.mode != Mode::Exclusive || lock.holders.first().is_none_or(|it| it.token != token) {
+                checked = check().await?;
+                if checked.is_current {
+                    return Err(Problem::invalid(
+                        "the token is ambiguous: shared and semaphore holders can have the same one; set `session_id`",
+                    ));
+                }
+            }
+        }
         Ok(v1::CheckTokenResponse {
             current: checked.is_current,
             latest_token: checked.latest_token.0,

@@ -8,7 +8,7 @@ use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::policy::namespace_of;
 use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
 use lockstep_wire::request::{Acquire, Mode, Mutation, Request};
-use lockstep_wire::{FencingToken, Name, Nonce, RequestId, Rows, SessionId, routing_name};
+use lockstep_wire::{FencingToken, Name, Nonce, RequestId, Rows, SessionId, SessionName, routing_name};
 
 use super::identity::validate_namespace;
 use super::{Cursor, Error, PageToken, SessionHandle};
@@ -44,7 +44,7 @@ pub enum Operation {
     AcquireLease { key: LeaseKey, owner: String, ttl_ms: u32, lock: LockRequest },
     RenewLease { name: String, key: LeaseKey, ttl_ms: u32 },
     ReleaseLease { name: String, key: LeaseKey },
-    CheckToken { name: String, token: FencingToken },
+    CheckToken { name: String, token: FencingToken, holder: Option<SessionName> },
     GetLock { name: String },
     ListLocks { path: String, page: PageToken },
     Watch { path: String, is_prefix: bool, cursor: Option<Cursor> },
@@ -179,7 +179,9 @@ impl Operation {
                 lease(name, key, LeaseAction::Renew { ttl_ms })
             }
             Operation::ReleaseLease { ref name, ref key } => lease(name, key, LeaseAction::Release),
-            Operation::CheckToken { ref name, token } => Request::CheckToken { name, token, session },
+            Operation::CheckToken { ref name, token, holder } => {
+                Request::CheckToken { name, token, session: holder.map_or(SessionId(0), |it| it.id) }
+            }
             Operation::GetLock { ref name } => Request::GetLock { name },
             Operation::ListLocks { ref path, ref page } => {
                 Request::List(List { target: ListTarget::Locks { path }, after: &page.after })

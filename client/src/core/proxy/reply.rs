@@ -183,7 +183,12 @@ impl Call {
             (_, Reply::Cancelled) => Response::Acquired(Acquired::Cancelled),
             (_, Reply::Done) => Response::Updated(true),
             (_, Reply::StaleToken) => Response::Updated(false),
-            (_, Reply::Checked { is_current, latest_token, fence_floor }) => {
+            (
+                Operation::CheckToken { holder, .. },
+                Reply::Checked { is_current, latest_token, fence_floor },
+            ) => {
+                // A session of another cell can only have held the lock before a move.
+                let is_current = is_current && holder.is_none_or(|holder| holder.cell == cell);
                 Response::Checked(Checked { is_current, latest_token, fence_floor })
             }
             (_, Reply::Lock(view)) => Response::Lock(LockInfo::from_wire(cell, view)),

@@ -24,7 +24,11 @@ fn sessions_work_through_any_proxy() {
         assert_eq!((repeat.token, repeat.fence, repeat.valid_ms), (token, token, None));
         assert_eq!(a.acquire(acquire(&waiter, 1, 0)).await.unwrap().get_ref().outcome(), Outcome::TimedOut);
         assert!(
-            a.check_token(CheckTokenRequest { name: LOCK.into(), token }).await.unwrap().get_ref().current
+            a.check_token(CheckTokenRequest { name: LOCK.into(), token, ..Default::default() })
+                .await
+                .unwrap()
+                .get_ref()
+                .current
         );
 
         for (version, value) in [(2, "new"), (1, "old")] {

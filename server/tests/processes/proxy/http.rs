@@ -46,6 +46,29 @@ fn one_call_takes_a_lock_and_one_releases_it() {
 }
 
 #[test]
+fn check_of_a_shared_token_needs_its_holder() {
+    let dev = dev();
+    let caller = &dev.caller;
+    run(async {
+        let lease = json!({ "name": LOCK, "key": "a".repeat(32), "ttl_ms": 60_000, "mode": "MODE_SHARED" });
+        let token = caller.post("acquire-lease", lease).await.1["grant"]["token"].take();
+        let lock = caller.post("get-lock", json!({ "name": LOCK })).await.1;
+        let holder = lock["holders"][0]["session_id"].as_str().unwrap();
+        for (session_id, expected) in [
+            (holder, (200, json!(true))),
+            (&format!("{holder}0"), (200, json!(false))),
+            (&format!("1{holder}"), (200, json!(false))),
+            ("", (400, Value::Null)),
+            ("0:0", (400, Value::Null)),
+        ] {
+            let request = json!({ "name": LOCK, "token": token, "session_id": session_id });
+            let (code, mut reply) = caller.post("check-token", request).await;
+            assert_eq!((code, reply["current"].take()), expected, "{session_id}");
+        }
+    });
+}
+
+#[test]
 fn bad_requests_get_a_typed_4xx_and_change_nothing() {
     let dev = dev();
     run(async {
