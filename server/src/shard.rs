@@ -140,7 +140,10 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
     let mailbox = &plan.ingress.mailboxes[usize::from(plan.shard)];
     loop {
         let before = time_since(plan.origin, Instant::now());
-        shard.record_iteration(before);
+        // Recovery is not an iteration.
+        if !is_first_iteration {
+            shard.record_iteration(before);
+        }
         mailbox.publish_status(|| shard.status());
         let mut timeout = wait_timeout(shard.deadline(&host), before);
         if shard.is_slice_due(before) {

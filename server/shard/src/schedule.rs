@@ -83,6 +83,7 @@ impl<S: Copy + Debug> Shard<S> {
         if is_sweep {
             self.schedule.sweep_due = now + SWEEP_INTERVAL;
             self.share_caches();
+            self.share_write_backlog();
             self.log.scale_snapshot_interval(self.cells.values().map(|it| it.table().memory_bytes()).sum());
         }
         if is_sweep || self.schedule.earliest <= now {

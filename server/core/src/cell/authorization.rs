@@ -134,7 +134,9 @@ impl Cell {
         need == Need::Nothing
             || self.is_admin_or(subject, |principal| match need {
                 Need::Nothing | Need::ValidCredentials => true,
-                Need::LockAnywhere => principal.lockable().next().is_some(),
+                Need::LockAnywhere => {
+                    self.table.grant_summary(subject.id).is_some_and(|it| it.write_rate.is_some())
+                }
                 Need::On(permission, path) => principal.is_granted(permission, namespace_of(path)),
                 Need::EndSession(session) => !is_foreign(session),
                 Need::SessionSecret | Need::ClusterAdmin => false,

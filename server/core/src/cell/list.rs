@@ -22,6 +22,10 @@ use crate::table::{LockRef, SessionRef, Table};
 
 /// Maximum number of records scanned per page.
 pub(super) const RECORDS_PER_PAGE: usize = 16_384;
+/// Maximum number of a reader's namespaces that a page searches.
+const NAMESPACES_PER_PAGE: usize = 256;
+/// The cost of searching one, in scanned records.
+const SEARCH_COST: usize = 16;
 /// Well below [`RECORDS_PER_PAGE`], so that a rounded cursor still advances.
 const CURSOR_ROUNDING: u64 = 1_024;
 
@@ -52,11 +56,12 @@ impl Cell {
         if let ListTarget::Diagnosis(topic) = list.target {
             return self.reply_diagnosis(call, topic, list.after, fx);
         }
-        self.reply_page(call, list, fx);
-        0
+        let mut searches = 0;
+        self.reply_page(call, list, &mut searches, fx);
+        searches * SEARCH_COST
     }
 
-    fn reply_page(&mut self, call: Call, list: List<'_>, fx: &mut Effects) {
+    fn reply_page(&mut self, call: Call, list: List<'_>, searches: &mut usize, fx: &mut Effects) {
         let table = &self.table;
         let (next, rows): (Vec<u8>, ListRows<'_>);
         let (locks, holders, waiters, sessions, claims);
@@ -64,7 +69,11 @@ impl Cell {
             ListTarget::Locks { path } => {
                 let Ok(after) = std::str::from_utf8(list.after) else { return self.reject_cursor(call, fx) };
                 (locks, next) = match self.restricted_reader(call.subject) {
-                    Some(reader) if path.is_empty() => readable_locks(table, reader, after),
+                    Some(_) if path.is_empty() => {
+                        let summary =
+                            table.grant_summary(call.subject.id).expect("the reader is in the policy");
+                        readable_locks(table, &summary.prefixes, after, searches)
+                    }
                     _ => locks_under(table, path, after),
                 };
                 rows = ListRows::Locks(Rows::Slice(&locks));
@@ -220,12 +229,19 @@ pub(super) fn lock_row<'t>(name: &'t str, lock: LockRef<'t>, holder: Option<Hold
     }
 }
 
-/// Lists the next namespace that `reader` may read. Filtering a full scan would leak names in the cursor.
-fn readable_locks<'t>(table: &'t Table, reader: &Principal, after: &str) -> PageRows<LockRow<'t>> {
-    let mut prefixes: Vec<String> =
-        reader.grants.keys().map(|namespace| format!("/ls/{namespace}/")).collect();
-    prefixes.sort_unstable();
-    for prefix in &prefixes {
+/// Lists the next namespace of a reader's sorted `prefixes`. Filtering a full scan would leak names in the cursor.
+fn readable_locks<'t>(
+    table: &'t Table,
+    prefixes: &[Box<str>],
+    after: &str,
+    searches: &mut usize,
+) -> PageRows<LockRow<'t>> {
+    let first = prefixes.partition_point(|prefix| &**prefix < after && !after.starts_with(&**prefix));
+    for prefix in &prefixes[first..] {
+        if *searches == NAMESPACES_PER_PAGE {
+            return (Vec::new(), prefix.as_bytes().to_vec());
+        }
+        *searches += 1;
         let (rows, next) = locks_under(table, prefix.trim_end_matches('/'), after);
         if !next.is_empty() {
             return (rows, next);

@@ -284,7 +284,7 @@ impl Cell {
         let namespace = name.map(namespace_of);
         let (account, limit) = match namespace.map(|namespace| policy.quotas(namespace)) {
             Some((key, quotas)) => (Account::Namespace(key_of(key)), quotas.writes_per_second_max),
-            None => (Account::Principal(call.subject.id), self.principal_rate(policy, call)),
+            None => (Account::Principal(call.subject.id), self.principal_rate(call)),
         };
         if limit != UNLIMITED {
             let last = meters.arrivals.get(&account).map_or(now, |last| now.max(*last));
@@ -375,11 +375,11 @@ impl Cell {
     }
 
     /// The highest rate among the namespaces in which the caller is granted `lock`.
-    fn principal_rate(&self, policy: &Policy, call: Call) -> u32 {
+    fn principal_rate(&self, call: Call) -> u32 {
         if self.satisfies(call.subject, Need::ClusterAdmin) {
             return UNLIMITED;
         }
-        let namespaces = self.principal(call.subject).into_iter().flat_map(|principal| principal.lockable());
-        namespaces.map(|it| policy.quotas(it).1.writes_per_second_max).fold(PRINCIPAL_RATE_MIN, u32::max)
+        let summary = self.principal(call.subject).and_then(|_| self.table.grant_summary(call.subject.id));
+        summary.and_then(|it| it.write_rate).unwrap_or(0).max(PRINCIPAL_RATE_MIN)
     }
 }

@@ -374,6 +374,17 @@ impl Cell {
         Some(index)
     }
 
+    /// Whether this cell leads, and has enough unfinished entries to delay the shard's other cells.
+    pub fn has_write_backlog(&self) -> bool {
+        let finished = self.table.applied().min(self.raft.durable());
+        self.raft.is_leader() && self.raft.last_index().0 >= finished.0 + TRACKED_BACKLOG_MIN
+    }
+
+    /// Divides each source's backlog limit by the number of cells in the shard that have a write backlog.
+    pub fn share_write_backlog(&mut self, busy_cells: usize) {
+        self.leader_state.shares.busy_cells = busy_cells;
+    }
+
     /// Like [`Cell::admit`], and keeps the call until its entry is applied.
     pub(super) fn admit_sessionless(
         &mut self,

@@ -4,6 +4,7 @@
 //! against other connections, so a flood is rejected before it delays or displaces ordinary requests.
 //!
 //! Entries commit in order, so the backlog delays every write. While sources compete, each has a limit too.
+//! The cells of a shard share one WAL, so a source that floods several of them gets one pool's worth in total.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -55,6 +56,8 @@ pub(super) struct Shares {
     last_source: Option<Source>,
     /// Counts down from [`COMPETITION_ENTRIES`].
     competition_left: u32,
+    /// The number of cells in the shard that have a tracked backlog.
+    pub(super) busy_cells: usize,
 }
 
 impl Shares {
@@ -80,9 +83,9 @@ impl Shares {
         self.bytes_by_connection.contains_key(&connection)
     }
 
-    /// What a source has in the backlog, or 0 unless sources compete.
+    /// What a source has in the backlog, or 0 unless sources or cells compete.
     fn competing_bytes(&self, source: impl FnOnce() -> Source) -> usize {
-        match self.competition_left > 0 && !self.proposals.is_empty() {
+        match (self.competition_left > 0 || self.busy_cells > 1) && !self.proposals.is_empty() {
             true => self.bytes_by_source.get(&source()).copied().unwrap_or(0),
             false => 0,
         }
@@ -90,7 +93,8 @@ impl Shares {
 
     /// Whether a source must back off in favour of others.
     pub(super) fn is_source_full(&self, source: impl FnOnce() -> Source) -> bool {
-        self.competing_bytes(source) >= SOURCE_BYTES_MAX
+        let bytes_max = if self.competition_left > 0 { SOURCE_BYTES_MAX } else { POOL_BYTES };
+        self.competing_bytes(source) >= bytes_max.min(POOL_BYTES / self.busy_cells.max(1))
     }
 
     /// Whether a source competes with others and has more than one connection's share.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use lockstep_wire::cursor::{Reader, Writer};
 use lockstep_wire::lease::KeyHash;
 use lockstep_wire::limit::POLICY_BYTES_MAX;
-use lockstep_wire::policy::{Policy, PolicyId, PolicyPart, PrincipalId, checksum, namespace_of};
+use lockstep_wire::policy::{Policy, PolicyId, PolicyPart, Principal, PrincipalId, checksum, namespace_of};
 use lockstep_wire::{DecodeError, DecodeResult, RequestId, SessionId};
 
 use super::digest::{self, Fact};
@@ -23,10 +23,35 @@ use super::state::Table;
 pub(crate) struct PolicyState {
     id: PolicyId,
     current: Option<Arc<Policy>>,
+    summaries: Arc<BTreeMap<PrincipalId, GrantSummary>>,
     staged: Vec<u8>,
 }
 
+/// Facts derived from a principal's grants, so that no request has to scan them.
+#[derive(Debug)]
+pub(crate) struct GrantSummary {
+    /// The highest `max_writes_per_second` among the namespaces in which it may lock, or `None` if there are none.
+    pub(crate) write_rate: Option<u32>,
+    /// `/ls/<namespace>/` for each grant, in the order of lock names.
+    pub(crate) prefixes: Box<[Box<str>]>,
+}
+
+impl GrantSummary {
+    fn new(policy: &Policy, principal: &Principal) -> GrantSummary {
+        let write_rate = principal.lockable().map(|it| policy.quotas(it).1.writes_per_second_max).max();
+        let mut prefixes: Box<[_]> = principal.grants.keys().map(|it| format!("/ls/{it}/").into()).collect();
+        prefixes.sort_unstable();
+        GrantSummary { write_rate, prefixes }
+    }
+}
+
 impl PolicyState {
+    fn install(&mut self, id: PolicyId, policy: Policy) {
+        let summaries = policy.principals.iter().map(|(id, it)| (*id, GrantSummary::new(&policy, it)));
+        self.summaries = Arc::new(summaries.collect());
+        (self.id, self.current) = (id, Some(Arc::new(policy)));
+    }
+
     pub(crate) fn fact(&self) -> u64 {
         if self.is_empty() {
             return 0;
@@ -52,7 +77,7 @@ impl PolicyState {
             if checksum(&encoded) == part.id.checksum
                 && let Ok(policy) = Policy::decode(&encoded)
             {
-                (self.id, self.current) = (part.id, Some(Arc::new(policy)));
+                self.install(part.id, policy);
             }
         }
     }
@@ -79,8 +104,7 @@ impl PolicyState {
         state.staged = reader.take(staged_len, "staged")?.to_vec();
         if version > 0 {
             let encoded = reader.take_rest();
-            state.current = Some(Arc::new(Policy::decode(encoded)?));
-            state.id = PolicyId { version, checksum: checksum(encoded) };
+            state.install(PolicyId { version, checksum: checksum(encoded) }, Policy::decode(encoded)?);
         }
         reader.finish().map(|()| state)
     }
@@ -157,6 +181,11 @@ impl Table {
     /// Returns the policy in effect, if any.
     pub fn policy(&self) -> Option<&Policy> {
         self.policy.current.as_deref()
+    }
+
+    /// Returns `None` if the policy does not list the principal.
+    pub(crate) fn grant_summary(&self, principal: PrincipalId) -> Option<&GrantSummary> {
+        self.policy.summaries.get(&principal)
     }
 
     /// Returns the version and checksum of the policy.

@@ -143,6 +143,22 @@ fn competing_source_gets_a_bounded_backlog_whatever_its_connection_count() {
 }
 
 #[test]
+fn source_that_floods_many_cells_gets_one_pool_in_total() {
+    let mut harness = Harness::serving(1);
+    let [flooder, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|address| harness.connect_from(1, address));
+    let revoke = || Request::Revoke { name: NAME, session: SessionId(1), acquire_id: RequestId(9) };
+    assert!(!harness.cell(1).has_write_backlog());
+    harness.cell_mut(1).share_write_backlog(32);
+    harness.hold_disk(1);
+    (0..4_000).for_each(|_| harness.send(flooder, revoke()));
+    assert!(harness.cell(1).has_write_backlog() && (500..520).contains(&harness.cell(1).backlog()));
+    (0..100).for_each(|_| harness.send(other, revoke()));
+    harness.release_disk(1);
+    harness.advance(100);
+    assert_eq!(harness.take_replies(other), ["STALE_TOKEN"; 100]);
+}
+
+#[test]
 fn keep_alives_bypass_a_blocked_attach() {
     let mut harness = Harness::serving(3);
     let leader = harness.leader();

@@ -259,6 +259,29 @@ fn session_needs_its_owner_and_a_nonce_that_is_never_stored() {
 }
 
 #[test]
+fn list_searches_a_bounded_number_of_the_readers_namespaces() {
+    let mut policy = tenants();
+    (0..600).for_each(|index| grant(&mut policy, "token:shop", &format!("n{index:03}"), Permission::Read));
+    grant(&mut policy, "token:shop", "shop-b", Permission::Lock);
+    let mut harness = Harness::with_policy(1, &policy);
+    let (shop, session) = harness.session_of("token:shop", 1);
+    for (id, name) in [(1, JOB), (2, "/ls/shop-b/job")] {
+        assert!(harness.call(shop, acquire(session, id, name, 0))[0].starts_with("OK token"));
+    }
+    for (after, next) in [
+        ("", "/ls/n256/"),
+        ("/ls/n256/", "/ls/n512/"),
+        ("/ls/n512/", "/ls/shop-b/job"),
+        ("/ls/shop-b/job", JOB),
+        (JOB, ""),
+    ] {
+        let request = Request::List(List { target: ListTarget::Locks { path: "" }, after: after.as_bytes() });
+        let (page, next) = (harness.call(shop, request), next.bytes().map(|it| format!("{it:02x}")));
+        assert!(page[0].ends_with(&format!("next={}", next.collect::<String>())), "{after}: {page:?}");
+    }
+}
+
+#[test]
 fn lists_show_only_readable_locks_and_own_sessions() {
     let mut policy = tenants();
     grant(&mut policy, "token:shop", "shop-eu", Permission::Read);
