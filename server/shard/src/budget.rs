@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
 
 use lockstep_core::{ConnectionId, RoundRobin, Source};
+use lockstep_wal::layout::BATCH_BYTES_MAX;
 use lockstep_wire::frame::Frame;
 use lockstep_wire::request::kind;
 
@@ -31,6 +32,10 @@ const QUANTUM: usize = 16;
 const SPARSE_BYTES_MAX: usize = 2 * 1024;
 /// Number of backlogged connections above which a source is *crowded*: a drain treats them as throttled.
 const CROWDED_CONNECTIONS: usize = 64;
+/// The WAL starts at most one batch per iteration. Above this backlog, iterations must be short for it to catch up.
+const WAL_BACKLOG_BYTES: usize = 4 * BATCH_BYTES_MAX;
+/// Divides the input budget meanwhile, so that an iteration admits less than one batch.
+const WAL_BACKLOG_DIVISOR: usize = 32;
 /// A read that takes at most one of the host's buffers.
 const SINGLE_READ: ReadMode = ReadMode::Once(2 * SPARSE_BYTES_MAX);
 
@@ -175,7 +180,7 @@ impl<S: Copy + Debug> Shard<S> {
                 self.deferred.throttled.remove(&id);
             }
             if !self.deferred.throttled.contains(&id) && !bytes.is_empty() {
-                let budget = self.config.budget.input_per_iteration.saturating_sub(self.deferred.spent);
+                let budget = self.input_budget().saturating_sub(self.deferred.spent);
                 self.deferred.spent += self.decode(id, &mut bytes, budget, host)?.max(QUANTUM);
             }
             if bytes.is_empty() || self.client_source(id).is_none() {
@@ -209,7 +214,7 @@ impl<S: Copy + Debug> Shard<S> {
             // Part of a TLS record has nothing to decode, but it took a buffer.
             let is_over_budget = source_if_empty.is_some() && {
                 self.deferred.spent += QUANTUM;
-                self.deferred.spent > self.config.budget.input_per_iteration
+                self.deferred.spent > self.input_budget()
             };
             if is_over_budget || self.deferred.throttled.contains(&id) {
                 host.stop_reading(socket);
@@ -225,6 +230,12 @@ impl<S: Copy + Debug> Shard<S> {
         }
     }
 
+    /// The size of each of this iteration's two budgets.
+    fn input_budget(&self) -> usize {
+        let is_wal_behind = self.log.log().staged_bytes() > WAL_BACKLOG_BYTES;
+        self.config.budget.input_per_iteration.div_ceil(if is_wal_behind { WAL_BACKLOG_DIVISOR } else { 1 })
+    }
+
     /// Returns `None` unless `id` is an open client connection.
     fn client_source(&mut self, id: ConnectionId) -> Option<Source> {
         let connection = self.connections.get(id).filter(|it| !it.is_closing())?;
@@ -234,7 +245,7 @@ impl<S: Copy + Debug> Shard<S> {
     /// Decodes one iteration's share of the deferred input.
     pub(crate) fn decode_deferred(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         self.deferred.spent = 0;
-        let mut budget = self.config.budget.input_per_iteration;
+        let mut budget = self.input_budget();
         while budget > 0
             && let Some((source, id)) = self.deferred.order.pop()
         {
@@ -244,7 +255,7 @@ impl<S: Copy + Debug> Shard<S> {
             let mut rest = front;
             let work = self.decode(id, &mut rest, budget.min(QUANTUM), host)?;
             // Charging a full turn also bounds the buffers that restarted reads take in one iteration.
-            let work = work.max(QUANTUM.min(self.config.budget.input_per_iteration));
+            let work = work.max(QUANTUM.min(self.input_budget()));
             budget = budget.saturating_sub(work);
             self.drains.work += work;
             let decoded = front.len() - rest.len();

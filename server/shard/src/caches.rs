@@ -20,10 +20,13 @@ impl<S> Shard<S> {
         self.cells.values_mut().for_each(|cell| cell.limit_caches(limits));
     }
 
-    /// Tells each cell how many compete for the WAL.
+    /// Tells each cell how many compete for the WAL, and when it last made progress.
     pub(crate) fn share_write_backlog(&mut self) {
         let busy_cells = self.cells.values().filter(|cell| cell.has_write_backlog()).count();
-        self.cells.values_mut().for_each(|cell| cell.share_write_backlog(busy_cells));
+        for cell in self.cells.values_mut() {
+            cell.share_write_backlog(busy_cells);
+            cell.on_wal_progress(self.log.written_at);
+        }
     }
 }
 

@@ -55,6 +55,8 @@ pub(crate) struct ShardLog {
     appended: VecDeque<(Lsn, CellId, AppendId)>,
     /// The commit write in flight, its start time, the durable LSN before it and its size.
     writing: Option<(OpId, Time, Lsn, usize)>,
+    /// When the last commit write completed.
+    pub(crate) written_at: Time,
     /// Paced operations and their start times.
     deferred: Vec<(Time, DiskOp)>,
     /// Earliest time for the next snapshot write of any cell.
@@ -79,6 +81,7 @@ impl ShardLog {
             uncovered_entries_base: uncovered_entries_max,
             appended: VecDeque::new(),
             writing: None,
+            written_at: Time(0),
             deferred: Vec::new(),
             chunks_due: now,
             snapshot_check_due: now,
@@ -103,6 +106,7 @@ impl ShardLog {
         let written = self.writing.take_if(|(op, ..)| *op == done.op);
         self.log.on_disk_done(done);
         if let Some((_, since, before, bytes)) = written {
+            self.written_at = now;
             metrics.log_writes.observe(now.since(since));
             metrics.log_bytes += bytes as u64;
             metrics.log_records += self.log.durable().0 - before.0;

@@ -353,7 +353,7 @@ impl Cell {
         let cost = Some(self.table.cost(command, self.leader_state.last_end)).filter(|cost| cost.scans > 0);
         if cost.is_some() {
             self.leader_state.costly.release(self.table.applied());
-            if self.leader_state.costly.is_full(self.writer(call)) {
+            if self.leader_state.costly.is_full(self.writer(call), self.config.apply_per_iteration) {
                 self.reject_overloaded(call, "too many requests for locks with many holders are pending", fx);
                 return None;
             }
@@ -383,6 +383,11 @@ impl Cell {
     /// Divides each source's backlog limit by the number of cells in the shard that have a write backlog.
     pub fn share_write_backlog(&mut self, busy_cells: usize) {
         self.leader_state.shares.busy_cells = busy_cells;
+    }
+
+    /// Records when the shard's WAL last completed a write. Waiting behind other cells is no sign of a hung disk.
+    pub fn on_wal_progress(&mut self, at: Time) {
+        self.raft.on_wal_progress(at);
     }
 
     /// Like [`Cell::admit`], and keeps the call until its entry is applied.

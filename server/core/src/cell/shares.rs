@@ -32,8 +32,11 @@ const SOURCE_BYTES_MAX: usize = 2_048 * SOURCE_ENTRY_BYTES_MIN;
 const SOURCE_ENTRY_BYTES_MIN: usize = 256;
 /// Sources compete for this many tracked entries after two of them have proposed.
 const COMPETITION_ENTRIES: u32 = 262_144;
-/// The [`Cost`] that the sources divide equally, about 0.2 s of work. One source gets at most half.
-const TOTAL_COST_MAX: usize = 65_536;
+/// The [`Cost`] that the sources divide equally, in multiples of the cell's apply budget. For all cells of a shard,
+/// that is about 0.2 s of work. One source gets at most half.
+const COST_ITERATIONS: usize = 4;
+/// Lower bound of that total, so that requests can still be pipelined in a shard with many cells.
+const TOTAL_COST_MIN: usize = 2_048;
 
 #[derive(Debug)]
 struct Proposal {
@@ -153,8 +156,9 @@ pub(super) struct CostlyEntries {
 
 impl CostlyEntries {
     /// Whether a source must back off before it adds another costly entry.
-    pub(super) fn is_full(&self, source: Source) -> bool {
-        self.by_source.get(&source).is_some_and(|cost| *cost >= TOTAL_COST_MAX / self.by_source.len().max(2))
+    pub(super) fn is_full(&self, source: Source, apply_per_iteration: usize) -> bool {
+        let total = apply_per_iteration.saturating_mul(COST_ITERATIONS).max(TOTAL_COST_MIN);
+        self.by_source.get(&source).is_some_and(|cost| *cost >= total / self.by_source.len().max(2))
     }
 
     /// Charges an entry whose cost is not zero.
@@ -193,20 +197,29 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn late_source_gets_an_equal_share_of_the_cost() {
+    /// Returns how many entries each source in turn can add, in a shard with `cells` cells.
+    fn admitted<const N: usize>(cells: usize, sources: [u64; N]) -> [usize; N] {
         let mut entries = CostlyEntries::default();
-        let mut fill = |id| {
+        sources.map(|id| {
             let source = Source::Principal(PrincipalId(id));
             let admitted = (0..10_000).take_while(|_| {
-                let is_admitted = !entries.is_full(source);
+                let is_admitted = !entries.is_full(source, crate::APPLY_PER_ITERATION / cells);
                 if is_admitted {
                     entries.on_proposed(LogIndex(1), source, Cost { scans: 32, grant: None });
                 }
                 is_admitted
             });
             admitted.count()
-        };
-        assert_eq!([1, 2, 3, 4, 1].map(&mut fill), [1_024, 1_024, 683, 512, 0]);
+        })
+    }
+
+    #[test]
+    fn late_source_gets_an_equal_share_of_the_cost() {
+        assert_eq!(admitted(1, [1, 2, 3, 4, 1]), [1_024, 1_024, 683, 512, 0]);
+    }
+
+    #[test]
+    fn cells_of_a_shard_divide_the_cost() {
+        assert_eq!([8, 32, 64].map(|cells| admitted(cells, [1])), [[128], [32], [32]]);
     }
 }

@@ -176,7 +176,7 @@ impl Durability {
 
     /// Records that a write completed. A backlog can take many writes, which is no sign of a hung disk.
     pub(super) fn on_progress(&mut self, now: Time) {
-        self.progress_at = now;
+        self.progress_at = self.progress_at.max(now);
     }
 
     /// Whether an append is outstanding and no write has completed for longer than `limit`.

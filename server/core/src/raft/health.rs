@@ -53,6 +53,10 @@ impl Raft {
         }
     }
 
+    pub(crate) fn on_wal_progress(&mut self, at: Time) {
+        self.durability.on_progress(at);
+    }
+
     /// Whether `node`, which may be this leader, has stopped storing entries.
     pub(crate) fn is_member_stalled(&self, node: NodeId) -> bool {
         self.is_stalled(if node == self.config.node { Stall::Disk } else { Stall::Member(node) })

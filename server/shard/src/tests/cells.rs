@@ -46,6 +46,16 @@ impl Harness {
         self.run_iterations(10);
     }
 
+    /// Stages about 256 KiB in each of the cells.
+    fn flood(&mut self, cells: u16) {
+        for cell in 0..cells {
+            let name = &format!("{}/{}", self.lock_name(cell, 0), "a".repeat(200));
+            for _ in 0..1_000 {
+                self.request(cell, Request::Revoke { name, session: SessionId(1), acquire_id: RequestId(1) });
+            }
+        }
+    }
+
     fn run_iterations(&mut self, count: usize) {
         for _ in 0..count {
             self.now = self.now + Span::from_ms(16);
@@ -69,6 +79,33 @@ fn write_does_not_step_idle_cells() {
         harness.host.steps - steps
     });
     assert_eq!(steps[0], steps[1]);
+}
+
+#[test]
+fn wal_backlog_shortens_iterations() {
+    let [idle, behind] = [0, 8].map(|cells| {
+        let mut harness = Harness::with_cells(8);
+        let (client, mut requests) = (harness.client(), Vec::new());
+        (0..2_000).for_each(|_| Request::Status.encode(CellId(0), Correlation(1), &mut requests));
+        harness.flood(cells);
+        let before = harness.shard.metrics.cells[&CellId(0)].replies;
+        harness.host.is_disk_paused = true;
+        harness.send(client, &requests);
+        harness.shard.metrics.cells[&CellId(0)].replies - before
+    });
+    assert_eq!((idle, behind), (2_000, 256));
+}
+
+#[test]
+fn waiting_behind_other_cells_is_not_a_disk_stall() {
+    let mut harness = Harness::with_cells(16);
+    harness.flood(16);
+    for _ in 0..12 {
+        harness.now = harness.now + Span::from_ms(250);
+        harness.iterate(Vec::new());
+    }
+    assert!(harness.shard.cells[&CellId(15)].has_write_backlog());
+    assert!(harness.shard.status().cells.iter().all(|cell| !cell.is_disk_stalled));
 }
 
 #[test]
