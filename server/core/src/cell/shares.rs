@@ -4,7 +4,7 @@
 //! against other connections, so a flood is rejected before it delays or displaces ordinary requests.
 //!
 //! Entries commit in order, so the backlog delays every write. While sources compete, each has a limit too.
-//! The cells of a shard share one WAL, so a source that floods several of them gets one pool's worth in total.
+//! The cells of a shard share one WAL, so the sources of all busy cells divide one pool's worth.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -97,7 +97,8 @@ impl Shares {
     /// Whether a source must back off in favour of others.
     pub(super) fn is_source_full(&self, source: impl FnOnce() -> Source) -> bool {
         let bytes_max = if self.competition_left > 0 { SOURCE_BYTES_MAX } else { POOL_BYTES };
-        self.competing_bytes(source) >= bytes_max.min(POOL_BYTES / self.busy_cells.max(1))
+        let parts = if self.busy_cells > 1 { self.busy_cells * self.bytes_by_source.len().max(1) } else { 1 };
+        self.competing_bytes(source) >= bytes_max.min(POOL_BYTES / parts).max(SHARE_BYTES)
     }
 
     /// Whether a source competes with others and has more than one connection's share.
