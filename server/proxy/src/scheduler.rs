@@ -3,7 +3,7 @@
 //! The runtime polls tasks in FIFO order, so a caller's share would grow with its connection count. Instead, each
 //! connection belongs to a queue, and all its tasks are charged to it. A queue gets one [`QUANTUM`] per pass over
 //! the runtime's ready tasks, as in deficit round-robin. Beyond that, its connections wait before their next I/O,
-//! in the order of start-time fair queueing (Goyal et al., 1996). An idle runtime passes at once, so no capacity
+//! ordered by virtual time, as in fair queueing (Demers et al., 1989). An idle runtime passes at once, so no capacity
 //! is lost.
 //!
 //! A task that waits still collects its replies from the cluster, because only then is their memory charged.
@@ -37,7 +37,7 @@ pub(crate) struct Scheduler {
 struct Queue {
     /// CPU time that no pass has paid for yet.
     spent: Duration,
-    /// The latest virtual start time that was served.
+    /// The virtual time: what each connection would have received if the waiting ones had shared the CPU equally.
     clock: Duration,
     waiting: BTreeMap<Key, Waker>,
     tickets: u64,
@@ -91,7 +91,8 @@ impl Meter {
         let (shared, finish) = &mut *lock(&self.0);
         let mut queue = lock(shared);
         *finish = queue.clock.max(*finish) + time;
-        queue.spent += time;
+        let share = time / u32::try_from(queue.waiting.len() + 1).unwrap_or(u32::MAX);
+        (queue.clock, queue.spent) = (queue.clock + share, queue.spent + time);
         if queue.spent >= QUANTUM && !std::mem::replace(&mut queue.is_throttled, true) {
             drop(queue);
             tokio::spawn(refill(Arc::clone(shared)));
@@ -104,12 +105,11 @@ impl Meter {
         let (shared, key) = turn.take().map_or((own, None), |(shared, key)| (shared, Some(key)));
         let mut queue = lock(&shared);
         let is_next = key.map_or(queue.waiting.is_empty(), |key| !queue.waiting.contains_key(&key));
-        queue.tickets += 1;
-        let key = key.unwrap_or((queue.clock.max(finish), queue.tickets));
         if is_next && queue.spent < QUANTUM {
-            queue.clock = queue.clock.max(key.0);
             return Poll::Ready(());
         }
+        queue.tickets += 1;
+        let key = key.unwrap_or((queue.clock.max(finish), queue.tickets));
         queue.waiting.insert(key, context.waker().clone());
         drop(queue);
         *turn = Some((shared, key));
@@ -200,6 +200,7 @@ mod tests {
     async fn light_connection_overtakes_heavy_ones_of_its_own_address() {
         let scheduler = Scheduler::new();
         let steps = delay(&scheduler, scheduler.open(CallerId(1))).await;
+        // In FIFO order, each of the 10 steps would wait for 1,000.
         assert!(steps <= 1_100, "{steps} steps");
     }
 }
