@@ -165,6 +165,45 @@ pub struct Policy {
     pub namespaces: BTreeMap<String, Quotas>,
 }
 
+fn encode_parts<'a>(
+    principals: impl ExactSizeIterator<Item = &'a Principal>,
+    tokens: &BTreeMap<TokenHash, PrincipalId>,
+    namespaces: impl Iterator<Item = (&'a String, &'a Quotas)>,
+) -> Vec<u8> {
+    let count = |len: usize| u32::try_from(len).expect("counts fit in u32");
+    let mut out = Vec::new();
+    out.put_u32(count(principals.len()));
+    for principal in principals {
+        out.put_bytes(principal.name.as_bytes());
+        out.put_bool(principal.is_cluster_admin);
+        out.put_u32(principal.sessions_max);
+        out.put_u32(principal.watches_max);
+        out.put_u32(principal.connections_max);
+        out.put_u32(count(principal.grants.len()));
+        for (namespace, permission) in &principal.grants {
+            out.put_bytes(namespace.as_bytes());
+            out.put_u8(*permission as u8);
+        }
+    }
+    out.put_u32(count(tokens.len()));
+    for (hash, owner) in tokens {
+        out.put(&hash.0);
+        out.put_u64(owner.0);
+    }
+    let (count_at, mut len) = (out.len(), 0);
+    out.put_u32(0);
+    for (namespace, quotas) in namespaces {
+        len += 1;
+        out.put_bytes(namespace.as_bytes());
+        out.put_u32(quotas.locks_max);
+        out.put_u32(quotas.waiters_max);
+        out.put_u32(quotas.writes_per_second_max);
+        out.put_u32(quotas.lease_ms_max);
+    }
+    out[count_at..count_at + 4].copy_from_slice(&count(len).to_le_bytes());
+    out
+}
+
 impl Policy {
     /// Returns the named principal, adding it if necessary.
     pub fn declare(&mut self, name: &str) -> &mut Principal {
@@ -177,46 +216,20 @@ impl Policy {
         listed(namespace).or_else(|| listed(ANY_NAMESPACE)).unwrap_or((ANY_NAMESPACE, Quotas::NONE))
     }
 
-    /// Returns a policy with only `principal` and the namespaces that it may read, and without tokens.
-    #[must_use]
-    pub fn excerpt(&self, principal: Principal) -> Policy {
-        let readable = self.namespaces.iter().filter(|(key, _)| principal.may(Permission::Read, key));
-        let namespaces = readable.map(|(key, quotas)| (key.clone(), *quotas)).collect();
-        let principals = BTreeMap::from([(PrincipalId::of(&principal.name), principal)]);
-        Policy { principals, tokens: BTreeMap::new(), namespaces }
+    /// Encodes a policy with only `principal` and the namespaces that it may read, and without tokens.
+    pub fn encode_excerpt(&self, principal: &Principal) -> Vec<u8> {
+        // Any client can ask for this, so it takes one pass over both maps and copies neither.
+        let (reads_all, mut granted) =
+            (principal.may(Permission::Read, ANY_NAMESPACE), principal.grants.keys().peekable());
+        let readable = self.namespaces.iter().filter(|(key, _)| {
+            reads_all || std::iter::from_fn(|| granted.next_if(|it| it <= key)).last() == Some(key)
+        });
+        encode_parts([principal].into_iter(), &BTreeMap::new(), readable)
     }
 
     /// Returns the encoding. A cell accepts at most [`POLICY_BYTES_MAX`] bytes.
     pub fn encode(&self) -> Vec<u8> {
-        let count = |len: usize| u32::try_from(len).expect("counts fit in u32");
-        let mut out = Vec::new();
-        out.put_u32(count(self.principals.len()));
-        for principal in self.principals.values() {
-            out.put_bytes(principal.name.as_bytes());
-            out.put_bool(principal.is_cluster_admin);
-            out.put_u32(principal.sessions_max);
-            out.put_u32(principal.watches_max);
-            out.put_u32(principal.connections_max);
-            out.put_u32(count(principal.grants.len()));
-            for (namespace, permission) in &principal.grants {
-                out.put_bytes(namespace.as_bytes());
-                out.put_u8(*permission as u8);
-            }
-        }
-        out.put_u32(count(self.tokens.len()));
-        for (hash, owner) in &self.tokens {
-            out.put(&hash.0);
-            out.put_u64(owner.0);
-        }
-        out.put_u32(count(self.namespaces.len()));
-        for (namespace, quotas) in &self.namespaces {
-            out.put_bytes(namespace.as_bytes());
-            out.put_u32(quotas.locks_max);
-            out.put_u32(quotas.waiters_max);
-            out.put_u32(quotas.writes_per_second_max);
-            out.put_u32(quotas.lease_ms_max);
-        }
-        out
+        encode_parts(self.principals.values(), &self.tokens, self.namespaces.iter())
     }
 
     /// Decodes a policy. Unlike a message decoder, this allocates in proportion to its input.
@@ -270,6 +283,19 @@ impl Policy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn excerpt_has_only_the_readable_namespaces() {
+        let namespaces = ["*", "b", "d", "f"].map(|it| (it.to_owned(), Quotas::NONE)).into();
+        let policy = Policy { namespaces, ..Policy::default() };
+        for (grants, expected) in [("a b c e f g", "bf"), ("c", ""), ("* b", "*bdf")] {
+            let grants = grants.split(' ').map(|it| (it.to_owned(), Permission::Read)).collect();
+            let principal = Principal { grants, ..Principal::new("token:a") };
+            let excerpt = Policy::decode(&policy.encode_excerpt(&principal)).unwrap();
+            assert_eq!(excerpt.namespaces.into_keys().collect::<String>(), expected);
+            assert!(excerpt.principals.into_values().eq([principal]));
+        }
+    }
 
     #[test]
     fn only_canonical_encodings_decode() {

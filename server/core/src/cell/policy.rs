@@ -141,11 +141,10 @@ impl Cell {
         let policy = self.table.policy().unwrap_or(&empty);
         let unrestricted =
             || Principal { is_cluster_admin: true, ..Principal::new(self.identify(call.connection).1) };
-        let encoded = match is_excerpt {
-            true => {
-                policy.excerpt(self.principal(call.subject).cloned().unwrap_or_else(unrestricted)).encode()
-            }
-            false => policy.encode(),
+        let encoded = match (is_excerpt, self.principal(call.subject)) {
+            (true, Some(principal)) => policy.encode_excerpt(principal),
+            (true, None) => policy.encode_excerpt(&unrestricted()),
+            (false, _) => policy.encode(),
         };
         let is_node_admin = call.subject.authority == Authority::NodeAdmin;
         let reply = PolicyReply { id: self.table.policy_id(), is_node_admin, encoded: &encoded };
