@@ -191,6 +191,10 @@ impl Budget {
         self.ledger().total
     }
 
+    pub(crate) fn is_half_full(&self, pool: Pool) -> bool {
+        self.usage()[pool as usize] > self.limits()[pool as usize] / 2
+    }
+
     /// The size of each pool in bytes.
     pub(crate) fn limits(&self) -> Usage {
         POOLS.map(|(_, parts)| self.memory.0 / PARTS * parts)

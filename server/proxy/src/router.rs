@@ -156,6 +156,10 @@ impl Target {
                     (StatusCode::SERVICE_UNAVAILABLE, format!("not ok\n[-] {reason}\n")).into_response()
                 }
             },
+            Target::Metrics if shared.budget.is_half_full(Pool::Public) => {
+                ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], shared.metrics.shared_page())
+                    .into_response()
+            }
             Target::Grpc | Target::Json(_) | Target::Standard(_) | Target::Metrics => return None,
         })
     }

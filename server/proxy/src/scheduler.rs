@@ -1,7 +1,7 @@
 //! Divides the proxy's CPU time between its callers (`docs/design/proxy.md`).
 //!
 //! The runtime polls tasks in FIFO order, so a caller's share would grow with its connection count. Instead, each
-//! connection belongs to a queue, and all its tasks are charged to it. A queue gets one [`QUANTUM`] per pass over
+//! connection belongs to a queue, and all its tasks are charged to it. A queue gets one quantum per pass over
 //! the runtime's ready tasks, as in deficit round-robin. Beyond that, its connections wait before their next I/O,
 //! ordered by virtual time, as in fair queueing (Demers et al., 1989). An idle runtime passes at once, so no capacity
 //! is lost.
@@ -17,10 +17,11 @@ use std::time::{Duration, Instant};
 
 use crate::budget::CallerId;
 
-const QUANTUM: Duration = Duration::from_millis(2);
-/// The number of waiting tasks that a queue wakes per pass.
-const BATCH: usize = 64;
-/// Callers are hashed to queues. Addresses get few, because one attacker can have many.
+/// A queue wakes one waiting task per this much of its quantum, which is about the cost of a small request.
+const TASK_TIME: Duration = Duration::from_micros(32);
+/// Callers are hashed to queues. Addresses get few and small ones, because one attacker can have many.
+const CALLER_QUANTUM: Duration = Duration::from_millis(2);
+const ADDRESS_QUANTUM: Duration = Duration::from_micros(250);
 const CALLER_QUEUES: usize = 1_024;
 const ADDRESS_QUEUES: usize = 32;
 
@@ -35,6 +36,7 @@ pub(crate) struct Scheduler {
 
 #[derive(Debug, Default)]
 struct Queue {
+    quantum: Duration,
     /// CPU time that no pass has paid for yet.
     spent: Duration,
     /// The virtual time: what each connection would have received if the waiting ones had shared the CPU equally.
@@ -55,9 +57,13 @@ pub(crate) struct Turn(Option<(Arc<Mutex<Queue>>, Key)>);
 
 impl Scheduler {
     pub(crate) fn new() -> Scheduler {
-        let [callers, addresses] =
-            [CALLER_QUEUES, ADDRESS_QUEUES].map(|count| (0..count).map(|_| Arc::default()).collect());
-        Scheduler { callers, addresses }
+        let queues = |count, quantum| {
+            (0..count).map(|_| Arc::new(Mutex::new(Queue { quantum, ..Queue::default() }))).collect()
+        };
+        Scheduler {
+            callers: queues(CALLER_QUEUES, CALLER_QUANTUM),
+            addresses: queues(ADDRESS_QUEUES, ADDRESS_QUANTUM),
+        }
     }
 
     /// Returns the meter of a new connection, which counts against the anonymous caller of its address.
@@ -93,7 +99,7 @@ impl Meter {
         *finish = queue.clock.max(*finish) + time;
         let share = time / u32::try_from(queue.waiting.len() + 1).unwrap_or(u32::MAX);
         (queue.clock, queue.spent) = (queue.clock + share, queue.spent + time);
-        if queue.spent >= QUANTUM && !std::mem::replace(&mut queue.is_throttled, true) {
+        if queue.spent >= queue.quantum && !std::mem::replace(&mut queue.is_throttled, true) {
             drop(queue);
             tokio::spawn(refill(Arc::clone(shared)));
         }
@@ -105,7 +111,7 @@ impl Meter {
         let (shared, key) = turn.take().map_or((own, None), |(shared, key)| (shared, Some(key)));
         let mut queue = lock(&shared);
         let is_next = key.map_or(queue.waiting.is_empty(), |key| !queue.waiting.contains_key(&key));
-        if is_next && queue.spent < QUANTUM {
+        if is_next && queue.spent < queue.quantum {
             return Poll::Ready(());
         }
         queue.tickets += 1;
@@ -135,11 +141,14 @@ async fn refill(shared: Arc<Mutex<Queue>>) {
     loop {
         tokio::task::yield_now().await;
         let mut queue = lock(&shared);
-        queue.spent = queue.spent.saturating_sub(QUANTUM);
-        if queue.spent >= QUANTUM {
+        queue.spent = queue.spent.saturating_sub(queue.quantum);
+        if queue.spent >= queue.quantum {
             continue;
         }
-        std::iter::from_fn(|| queue.waiting.pop_first()).take(BATCH).for_each(|(_, waker)| waker.wake());
+        for _ in 0..queue.quantum.as_micros() / TASK_TIME.as_micros() {
+            let Some((_, waker)) = queue.waiting.pop_first() else { break };
+            waker.wake();
+        }
         if queue.waiting.is_empty() {
             queue.is_throttled = false;
             return;
@@ -201,6 +210,6 @@ mod tests {
         let scheduler = Scheduler::new();
         let steps = delay(&scheduler, scheduler.open(CallerId(1))).await;
         // In FIFO order, each of the 10 steps would wait for 1,000.
-        assert!(steps <= 1_100, "{steps} steps");
+        assert!(steps <= 200, "{steps} steps");
     }
 }

@@ -145,6 +145,27 @@ fn scrapes_from_many_connections_do_not_delay_a_verified_caller() {
 }
 
 #[test]
+fn unread_scrapes_share_one_page() {
+    let dev = dev();
+    let (_process, proxy) = start_proxy(&dev.endpoint, "--memory-mib 32");
+    let scrapes = "GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(50);
+    run(async {
+        let mut attackers = Vec::new();
+        for _ in 0..100 {
+            let mut attacker = proxy.connect(b"").await.unwrap();
+            attacker.write_all(scrapes.as_bytes()).await.unwrap();
+            attacker.read_u8().await.unwrap();
+            attackers.push(attacker);
+        }
+        let (code, page) = proxy.get("/metrics").await;
+        let used =
+            page.lines().find_map(|it| it.strip_prefix("lockstep_proxy_pool_used_bytes{pool=\"public\"} "));
+        // A page for each connection would take over 4 MiB.
+        assert!(code == 200 && used.unwrap().parse::<usize>().unwrap() < 3 << 20, "{used:?}");
+    });
+}
+
+#[test]
 fn frozen_cluster_fails_readiness_after_one_failed_call() {
     let dev = dev();
     let (_process, proxy) = start_proxy(&dev.endpoint, "");
