@@ -55,6 +55,15 @@ pub(crate) struct Meter(Arc<Mutex<(Arc<Mutex<Queue>>, Duration)>>);
 #[derive(Debug, Default)]
 pub(crate) struct Turn(Option<(Arc<Mutex<Queue>>, Key)>);
 
+/// A waker keeps its task's memory allocated, so a closed connection must leave the queue.
+impl Drop for Turn {
+    fn drop(&mut self) {
+        if let Some((shared, key)) = &self.0 {
+            let _waker = lock(shared).waiting.remove(key);
+        }
+    }
+}
+
 impl Scheduler {
     pub(crate) fn new() -> Scheduler {
         let queues = |count, quantum| {
@@ -203,6 +212,16 @@ mod tests {
             let steps = delay(&scheduler, meter).await;
             assert!(steps <= 50, "{steps} steps");
         }
+    }
+
+    #[tokio::test]
+    async fn dropped_turn_leaves_its_queue() {
+        let scheduler = Scheduler::new();
+        let (meter, mut turn) = (scheduler.open(CallerId(0)), Turn::default());
+        meter.charge(ADDRESS_QUANTUM);
+        assert!(meter.poll_turn(&mut turn, &Context::from_waker(Waker::noop())).is_pending());
+        drop(turn);
+        assert!(lock(&scheduler.addresses[0]).waiting.is_empty());
     }
 
     #[tokio::test]
