@@ -136,10 +136,7 @@ impl Cell {
         let state = &mut self.backpressure;
         let window = state.connections.entry(call.connection).or_default();
         let waiting_max = if state.waiting_len < WAITING_TOTAL_MAX { WAITING_MAX } else { WAITING_MIN };
-        // One policy can exceed the budget many times, so it does not get to overshoot both.
-        let fits =
-            state.spent < self.config.apply_per_iteration && !matches!(query, Query::WhoAmI | Query::Policy);
-        if fits && !window.is_blocked && window.waiting.is_empty() {
+        if !window.is_blocked && window.waiting.is_empty() && state.spent < self.config.apply_per_iteration {
             self.backpressure.spent += self.send_view_now(call, &query, fx);
         } else if window.waiting.len() < waiting_max {
             window.arrivals += 1;

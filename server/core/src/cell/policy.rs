@@ -6,21 +6,27 @@ use lockstep_wire::entry::{Command, kind};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{ListRows, Page};
 use lockstep_wire::policy::{ANY_NAMESPACE, Policy, PolicyReply, PolicyRequest, Principal, namespace_of};
-use lockstep_wire::reply::Reply;
+use lockstep_wire::reply::{Rejection, Reply};
 use lockstep_wire::{LogIndex, RecordKind, RequestId, Rows, SessionId, Status, mutant};
 
 use super::Cell;
 use super::authentication::Authority;
+use super::authorization::Need;
 use super::calls::{Call, Proposed};
 use super::list::{RECORDS_PER_PAGE, lock_row};
 use super::query::Query;
 use super::quota::Meters;
 use super::request::{Admission, BACKLOG_MAX};
 use crate::effect::{Effects, RecordHead};
-use crate::time::Time;
+use crate::time::{Span, Time};
 
 /// Number of wait slots checked per iteration.
 const SWEEP_PER_ITERATION: usize = 512;
+
+/// A principal gets this many bytes of excerpts per millisecond from a shard. Smaller excerpts are free.
+const EXCERPT_BYTES_PER_MS: usize = 16 * 1024;
+/// An excerpt scans all namespaces, and each counts as this many bytes.
+const SCAN_BYTES: usize = 4;
 
 /// The indexes of the unapplied entries that complete a policy.
 #[derive(Debug, Default)]
@@ -136,7 +142,14 @@ impl Cell {
     }
 
     /// Replies with the policy, or with the caller's excerpt. Returns the number of items visited.
-    pub(super) fn reply_policy(&self, call: Call, is_excerpt: bool, fx: &mut Effects) -> usize {
+    pub(super) fn reply_policy(&mut self, call: Call, is_excerpt: bool, fx: &mut Effects) -> usize {
+        let (now, principal) = (self.leases.last_step(), call.subject.id);
+        if let Some(due) = self.leader_state.meters.excerpts_due.get(&principal).filter(|due| now < **due) {
+            let retry_after_ms = u32::try_from(due.since(now).ms() + 1).unwrap_or(u32::MAX);
+            let rejection = Rejection::new(Status::Overloaded, "this principal reads its policy too often");
+            self.reply(call, &Reply::Rejected(Rejection { retry_after_ms, ..rejection }), fx);
+            return 0;
+        }
         let empty = Policy::default();
         let policy = self.table.policy().unwrap_or(&empty);
         let unrestricted =
@@ -149,6 +162,13 @@ impl Cell {
         let is_node_admin = call.subject.authority == Authority::NodeAdmin;
         let reply = PolicyReply { id: self.table.policy_id(), is_node_admin, encoded: &encoded };
         self.reply(call, &Reply::Policy(reply), fx);
+        // A reply is never split, and every cell of the shard may build one in the same iteration.
+        let work = encoded.len().max(policy.namespaces.len() * SCAN_BYTES) / EXCERPT_BYTES_PER_MS;
+        if work > 0 && !self.satisfies(call.subject, Need::ClusterAdmin) {
+            let pause =
+                Span::from_ms(work as u64 * u64::from(self.config.cells.div_ceil(self.config.shards)));
+            self.leader_state.meters.excerpts_due.insert(principal, now + pause);
+        }
         policy.namespaces.len()
     }
 

@@ -101,6 +101,8 @@ pub(super) struct Meters {
     last_acquires: Vec<LogIndex>,
     /// The theoretical arrival times of the generic cell rate algorithm (GCRA).
     arrivals: BTreeMap<Account, Time>,
+    /// When each principal may next read a large excerpt of the policy.
+    pub(super) excerpts_due: BTreeMap<PrincipalId, Time>,
     /// For each hold slot and each wait slot, the serial of the claim that used its free release.
     released: [Vec<u64>; 2],
     /// Likewise, the serial of the lease that last had a free renewal, and its time.

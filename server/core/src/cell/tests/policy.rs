@@ -282,6 +282,21 @@ fn list_searches_a_bounded_number_of_the_readers_namespaces() {
 }
 
 #[test]
+fn large_excerpts_are_paced_per_principal() {
+    let mut policy = tenants();
+    (0..2_000).for_each(|index| grant(&mut policy, "token:shop", &format!("{index:020}"), Permission::Read));
+    let mut harness = Harness::with_policy(1, &policy);
+    let [shop, pay] = ["token:shop", "cert:pay"].map(|principal| harness.login(principal));
+    for _ in 0..2 {
+        for connection in [shop, shop, pay, pay] {
+            harness.send(connection, Request::Policy(PolicyRequest::WhoAmI));
+        }
+        harness.advance(10);
+        assert_eq!([shop, pay].map(|it| harness.statuses(it)), ["OK OVERLOADED", "OK OK"]);
+    }
+}
+
+#[test]
 fn lists_show_only_readable_locks_and_own_sessions() {
     let mut policy = tenants();
     grant(&mut policy, "token:shop", "shop-eu", Permission::Read);
