@@ -218,13 +218,21 @@ impl Policy {
 
     /// Encodes a policy with only `principal` and the namespaces that it may read, and without tokens.
     pub fn encode_excerpt(&self, principal: &Principal) -> Vec<u8> {
-        // Any client can ask for this, so it takes one pass over both maps and copies neither.
-        let (reads_all, mut granted) =
-            (principal.may(Permission::Read, ANY_NAMESPACE), principal.grants.keys().peekable());
-        let readable = self.namespaces.iter().filter(|(key, _)| {
-            reads_all || std::iter::from_fn(|| granted.next_if(|it| it <= key)).last() == Some(key)
-        });
-        encode_parts([principal].into_iter(), &BTreeMap::new(), readable)
+        let (principals, tokens) = ([principal].into_iter(), &BTreeMap::new());
+        if principal.may(Permission::Read, ANY_NAMESPACE) {
+            return encode_parts(principals, tokens, self.namespaces.iter());
+        }
+        encode_parts(
+            principals,
+            tokens,
+            principal.grants.keys().filter_map(|it| self.namespaces.get_key_value(it)),
+        )
+    }
+
+    /// Returns the number of grants and namespaces that [`Policy::encode_excerpt`] visits.
+    pub fn excerpt_rows(&self, principal: &Principal) -> usize {
+        let (grants, reads_all) = (principal.grants.len(), principal.may(Permission::Read, ANY_NAMESPACE));
+        grants + if reads_all { self.namespaces.len() } else { grants }
     }
 
     /// Returns the encoding. A cell accepts at most [`POLICY_BYTES_MAX`] bytes.

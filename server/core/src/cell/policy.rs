@@ -23,10 +23,11 @@ use crate::time::{Span, Time};
 /// Number of wait slots checked per iteration.
 const SWEEP_PER_ITERATION: usize = 512;
 
-/// A principal gets this many bytes of excerpts per millisecond from a shard. Smaller excerpts are free.
-const EXCERPT_BYTES_PER_MS: usize = 16 * 1024;
-/// An excerpt scans all namespaces, and each counts as this many bytes.
-const SCAN_BYTES: usize = 4;
+/// A shard builds this many rows of excerpts per millisecond. Smaller excerpts are free.
+const EXCERPT_ROWS_PER_MS: usize = 512;
+
+/// The typical size of a grant or a namespace in an encoded policy.
+const ROW_BYTES: usize = 16;
 
 /// The indexes of the unapplied entries that complete a policy.
 #[derive(Debug, Default)]
@@ -143,10 +144,9 @@ impl Cell {
 
     /// Replies with the policy, or with the caller's excerpt. Returns the number of items visited.
     pub(super) fn reply_policy(&mut self, call: Call, is_excerpt: bool, fx: &mut Effects) -> usize {
-        let (now, principal) = (self.leases.last_step(), call.subject.id);
-        if let Some(due) = self.leader_state.meters.excerpts_due.get(&principal).filter(|due| now < **due) {
-            let retry_after_ms = u32::try_from(due.since(now).ms() + 1).unwrap_or(u32::MAX);
-            let rejection = Rejection::new(Status::Overloaded, "this principal reads its policy too often");
+        if let Some(delay) = self.pace_excerpt(call) {
+            let retry_after_ms = u32::try_from(delay.ms() + 1).unwrap_or(u32::MAX);
+            let rejection = Rejection::new(Status::Overloaded, "too many large reads of the policy");
             self.reply(call, &Reply::Rejected(Rejection { retry_after_ms, ..rejection }), fx);
             return 0;
         }
@@ -162,14 +162,25 @@ impl Cell {
         let is_node_admin = call.subject.authority == Authority::NodeAdmin;
         let reply = PolicyReply { id: self.table.policy_id(), is_node_admin, encoded: &encoded };
         self.reply(call, &Reply::Policy(reply), fx);
-        // A reply is never split, and every cell of the shard may build one in the same iteration.
-        let work = encoded.len().max(policy.namespaces.len() * SCAN_BYTES) / EXCERPT_BYTES_PER_MS;
-        if work > 0 && !self.satisfies(call.subject, Need::ClusterAdmin) {
-            let pause =
-                Span::from_ms(work as u64 * u64::from(self.config.cells.div_ceil(self.config.shards)));
-            self.leader_state.meters.excerpts_due.insert(principal, now + pause);
+        encoded.len() / ROW_BYTES
+    }
+
+    /// Returns how long the caller must wait for a large excerpt. A reply is never split, and every cell of the
+    /// shard could otherwise build one in each iteration. One principal gets at most half of the rate.
+    fn pace_excerpt(&mut self, call: Call) -> Option<Span> {
+        let work = self.table.policy()?.excerpt_rows(self.principal(call.subject)?) / EXCERPT_ROWS_PER_MS;
+        if work == 0 || self.satisfies(call.subject, Need::ClusterAdmin) {
+            return None;
         }
-        policy.namespaces.len()
+        let pause = Span::from_ms(work as u64 * u64::from(self.config.cells.div_ceil(self.config.shards)));
+        let (now, meters) = (self.leases.last_step(), &mut self.leader_state.meters);
+        let own = meters.excerpts_due.entry(call.subject.id).or_default();
+        let due = meters.excerpt_due.max(*own);
+        if now < due {
+            return Some(due.since(now));
+        }
+        (meters.excerpt_due, *own) = (now + pause, now + pause + pause);
+        None
     }
 
     pub(super) fn reply_surviving_holds(&self, call: Call, after: &str, fx: &mut Effects) {

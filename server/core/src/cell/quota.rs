@@ -101,7 +101,9 @@ pub(super) struct Meters {
     last_acquires: Vec<LogIndex>,
     /// The theoretical arrival times of the generic cell rate algorithm (GCRA).
     arrivals: BTreeMap<Account, Time>,
-    /// When each principal may next read a large excerpt of the policy.
+    /// When the cell may next build a large excerpt of the policy.
+    pub(super) excerpt_due: Time,
+    /// The same for each principal.
     pub(super) excerpts_due: BTreeMap<PrincipalId, Time>,
     /// For each hold slot and each wait slot, the serial of the claim that used its free release.
     released: [Vec<u64>; 2],

@@ -282,17 +282,19 @@ fn list_searches_a_bounded_number_of_the_readers_namespaces() {
 }
 
 #[test]
-fn large_excerpts_are_paced_per_principal() {
+fn large_excerpts_are_paced_per_cell_and_per_principal() {
     let mut policy = tenants();
-    (0..2_000).for_each(|index| grant(&mut policy, "token:shop", &format!("{index:020}"), Permission::Read));
+    policy.namespaces.extend((0..5_120).map(|index| (format!("n{index}"), Quotas::NONE)));
+    ["token:a", "token:b"].into_iter().for_each(|reader| grant(&mut policy, reader, "*", Permission::Read));
     let mut harness = Harness::with_policy(1, &policy);
-    let [shop, pay] = ["token:shop", "cert:pay"].map(|principal| harness.login(principal));
-    for _ in 0..2 {
-        for connection in [shop, shop, pay, pay] {
+    let callers = ["token:a", "token:b", "cert:pay", "cert:ops"].map(|principal| harness.login(principal));
+    // Each large excerpt pauses the cell for 10 ms, and its principal for 20 ms.
+    for expected in [["OK", "OVERLOADED", "OK", "OK"], ["OVERLOADED", "OK", "OK", "OK"]] {
+        for connection in callers {
             harness.send(connection, Request::Policy(PolicyRequest::WhoAmI));
         }
-        harness.advance(10);
-        assert_eq!([shop, pay].map(|it| harness.statuses(it)), ["OK OVERLOADED", "OK OK"]);
+        harness.advance(15);
+        assert_eq!(callers.map(|it| harness.statuses(it)), expected);
     }
 }
 
