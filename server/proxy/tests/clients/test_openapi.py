@@ -73,12 +73,13 @@ def test_generated_requests_for_live_locks(url, http, api, method):
 
     def check(case):
         name, key = f"/ls/shop/{secrets.token_hex(8)}", secrets.token_hex()
-        session = post("open-session", namespace="shop", client_id="schemathesis")["session"]
+        opened = post("open-session", namespace="shop", client_id="schemathesis")
+        session = opened["session"]
         grant = post("acquire", session=session, name=name, request_id="1", mode="MODE_SHARED")["grant"]
         if method in ("renew-lease", "release-lease", "get-lock"):
             post("acquire-lease", name=name, key=key, ttl_ms=10_000, mode="MODE_SHARED")
         real = {"session": session, "name": name, "key": key, "token": grant["token"], "wait_ms": 0}
-        real |= {"namespace": "shop", "path": "/ls/shop"}
+        real |= {"namespace": "shop", "path": "/ls/shop", "session_id": opened["session_id"]}
         # The first request is entirely valid, so that the schema of a success is always checked.
         if not statuses:
             case.body = {}
