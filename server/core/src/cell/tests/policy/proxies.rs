@@ -296,6 +296,10 @@ fn callers_of_a_proxy_take_turns_at_reads_and_watches() {
     {
         let (mut harness, proxy) = crowded();
         flood(&mut harness, proxy, SHOP, greedy, 1_000);
+        // The flood must have the turn, whichever principal sorts first.
+        harness.advance(2);
+        harness.step(1, Input::Writable { connection: proxy });
+        harness.advance(2);
         flood(&mut harness, proxy, "cert:pay", ordinary, 1);
         let is_served = (0..3).any(|_| {
             harness.step(1, Input::Writable { connection: proxy });
