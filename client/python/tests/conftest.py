@@ -1,9 +1,11 @@
 import os
+import re
 import shutil
 import subprocess
 import sys
 import textwrap
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import TypeAlias
 
 import pytest
@@ -14,6 +16,13 @@ NAME = "/ls/test/job"
 BINARY = os.path.abspath(shutil.which(os.environ.get("LOCKSTEP_BINARY", "lockstep")) or "lockstep")
 
 Spawn: TypeAlias = Callable[[str], "subprocess.Popen[str]"]
+
+
+def example(text: str) -> str:
+    """Return the first Python block in docs/PYTHON.md that contains `text`."""
+    guide = (Path(__file__).parents[3] / "docs/PYTHON.md").read_text()
+    blocks: list[str] = re.findall(r"(?ms)^```python\n(.*?)^```", guide)
+    return next(block for block in blocks if text in block)
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ async def test_tasks_share_a_lock_object_and_one_socket(client: AsyncClient) -> 
     lock, fences, files = client.lock(NAME), [], open_files()
 
     async def work() -> None:
-        async with lock as hold:
+        async with await lock.acquire() as hold:
             fences.append(hold.fence)
             await asyncio.sleep(0.001)
             assert len(fences) > 1 or open_files() < files + 20

@@ -34,7 +34,7 @@ def test_block_holds_the_lock_and_fences_increase(client: Client) -> None:
     assert not hold.held and not client.check(NAME, first) and client.get(NAME).mode is None
     with pytest.raises(LockLostError):
         _ = hold.fence
-    with lock as hold:
+    with lock.acquire() as hold:
         assert hold.fence > first
         hold.release()
 
@@ -43,7 +43,7 @@ def test_threads_share_a_lock_object(client: Client) -> None:
     lock, fences = client.lock(NAME), []
 
     def work(_: int) -> None:
-        with lock as hold:
+        with lock.acquire() as hold:
             fences.append(hold.fence)
             time.sleep(0.001)
             fences.append(hold.fence)
@@ -73,7 +73,7 @@ def test_shared_locks_and_semaphores(client: Client) -> None:
         assert first.fence == second.fence and client.lock(NAME).try_acquire() is None
     semaphore = client.semaphore(NAME, 2)
     with semaphore as first:
-        with semaphore as second:
+        with semaphore.acquire() as second:
             assert (first.slot, second.slot, semaphore.try_acquire()) == (0, 1, None)
         assert first.held and not second.held
 
@@ -104,7 +104,8 @@ def test_loss_is_raised_and_logged_but_hides_no_error(
         assert not hold.wait_lost(0.05) and not hold.wait_release_requested(0)
         server.revoke(NAME, force=False)
         assert hold.wait_release_requested(10) and hold.held
-        server.revoke(NAME)
+        # Unlike `server.revoke`, this does not wait for the notification.
+        client.revoke(NAME, hold.token, hold.session, force=True)
     with pytest.raises(KeyError), client.lock(NAME) as hold:
         server.revoke(NAME)
         assert hold.wait_lost(10)
@@ -249,9 +250,7 @@ def test_invalid_arguments(client: Client) -> None:
         lambda: client.check(NAME, 1, "session"),
         lambda: client.list_locks("shop"),
         lambda: next(client.watch("job")),
-        lambda: Client("http://db1"),
         lambda: Client(ttl=0.1),
-        lambda: Client(token="secret"),
         lambda: Client(trust_env=False),
     ]
     for call in calls:
@@ -260,6 +259,16 @@ def test_invalid_arguments(client: Client) -> None:
     with pytest.raises(TypeError, match="timout"):
         client.lock(NAME, timout=1)  # type: ignore[call-arg]
     assert lockstep.escape_segment("a/b") == "a%2Fb"
+
+
+def test_invalid_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("LOCKSTEP_ENDPOINTS", raising=False)
+    with pytest.raises(InvalidRequestError):
+        Client("http://db1")
+    with pytest.raises(InvalidRequestError):
+        Client("db1:7400", token="secret")
+    with Client() as client, pytest.raises(InvalidRequestError, match="LOCKSTEP_ENDPOINTS"):
+        client.connect()
 
 
 def test_unreachable_cluster() -> None:

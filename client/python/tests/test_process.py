@@ -138,14 +138,3 @@ def test_multiprocessing_workers_exclude_each_other_while_the_parent_is_busy(spa
         assert counter.value == 42
     """)
     assert_clean_exit(process)
-
-
-def test_fixtures_are_available_without_configuration(pytester: pytest.Pytester) -> None:
-    pytester.makepyfile("""
-        import lockstep
-
-        def test_application(lockstep_server):
-            with lockstep.Client() as client, client.lock("/ls/shop/import"):
-                lockstep_server.wait_for("/ls/shop/import")
-    """)
-    pytester.runpytest_subprocess().assert_outcomes(passed=1)

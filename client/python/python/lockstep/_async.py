@@ -37,7 +37,8 @@ class AsyncClient(BaseClient):
 
     async def aclose(self) -> None:
         """Release all locks except leases, end all waits and watches, and wait up to 2 s for confirmation."""
-        await wait(self._close())
+        if closing := self._close():
+            await wait(closing)
 
     async def __aenter__(self) -> Self:
         return self
@@ -91,12 +92,16 @@ class AsyncClient(BaseClient):
         return AsyncWatch(self._client().observe(name), self)
 
 
-class AsyncLock(BaseLock["AsyncHold"]):
-    """A reusable description of a lock, from `AsyncClient.lock` or `AsyncClient.semaphore`.
+class AsyncLock(BaseLock):
+    """A description of a lock, from `AsyncClient.lock` or `AsyncClient.semaphore`.
 
-    `async with lock as hold:` acquires and releases it. If the lock is lost, the block is cancelled at its
-    current `await` and raises `LockLostError`.
+    `async with await lock.acquire() as hold:` acquires and releases it, any number of times and in any task.
+    If the lock is lost, the block is cancelled at its current `await` and raises `LockLostError`.
+
+    `async with client.lock(name) as hold:` is a short form. It works once per `AsyncLock` object.
     """
+
+    _REUSABLE_FORM = "async with await lock.acquire() as hold:"
 
     async def acquire(self) -> "AsyncHold":
         """Wait for the lock, which stays held until it is released. Raises `LockBusyError` on timeout."""
@@ -139,14 +144,14 @@ class AsyncLock(BaseLock["AsyncHold"]):
                 return result
 
     async def __aenter__(self) -> "AsyncHold":
-        hold = await self.acquire()
-        self._blocks.append((asyncio.current_task(), hold))
-        return await hold.__aenter__()
+        with self._block.claiming(self):
+            self._hold = await self.acquire()
+        return await self._hold.__aenter__()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._leave_block(asyncio.current_task()).__aexit__(kind, error, traceback)
+        await self._hold.__aexit__(kind, error, traceback)
 
 
 class AsyncHold(BaseHold):
@@ -178,6 +183,7 @@ class AsyncHold(BaseHold):
         return self.release_requested
 
     async def __aenter__(self) -> Self:
+        self._enter()
         # A timeout that expires on demand distinguishes our cancellation from any other.
         self._scope = await asyncio.timeout(None).__aenter__()
         self._monitor = asyncio.create_task(self._cancel_block_on_loss())
@@ -217,6 +223,7 @@ class AsyncLease(BaseLease):
             await wait(task)
 
     async def __aenter__(self) -> Self:
+        self._enter()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

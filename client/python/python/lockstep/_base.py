@@ -4,12 +4,13 @@ import atexit
 import contextlib
 import math
 import os
+import threading
 import time
 import weakref
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Generic, TypeAlias, TypedDict, TypeVar, Unpack
+from typing import ClassVar, TypeAlias, TypedDict, Unpack
 
 from . import _native
 from ._errors import (
@@ -23,8 +24,6 @@ from ._errors import (
 )
 from ._wait import begin_exit, block, checkpoint
 
-T = TypeVar("T")
-
 Duration: TypeAlias = float | timedelta
 """Seconds, or a `timedelta`."""
 StrPath: TypeAlias = str | os.PathLike[str]
@@ -32,10 +31,12 @@ StrPath: TypeAlias = str | os.PathLike[str]
 # How long the end of a `with` block waits for its release, which then continues in the background.
 RELEASE_TIMEOUT = 1.0
 _UNCONFIRMED = (TimeoutError, UnavailableError, OutcomeUnknownError)
+_NO_ENDPOINTS = 'no endpoints; pass some such as "db1:7400,db2:7400", or set LOCKSTEP_ENDPOINTS'
 
 # A hold must last until it is released, even if the caller keeps no reference to it or to its client.
 _holds: set["BaseHold"] = set()
-_clients: weakref.WeakSet[_native.Client] = weakref.WeakSet()
+_native_clients: weakref.WeakSet[_native.Client] = weakref.WeakSet()
+clients: weakref.WeakSet["BaseClient"] = weakref.WeakSet()
 
 
 def duration(value: Duration, name: str) -> timedelta:
@@ -116,6 +117,9 @@ class Request:
 
 
 class BaseClient:
+    # Set by `testing.Server.capture`, to redirect each new client before it loads its credentials.
+    _on_create: ClassVar[Callable[["BaseClient"], None] | None] = None
+
     def __init__(
         self,
         endpoints: str | Iterable[str] | None = None,
@@ -132,7 +136,7 @@ class BaseClient:
 
         Args:
             endpoints: Members as `host:port`, in a list or comma-separated. One is enough to find the rest.
-                The default is `LOCKSTEP_ENDPOINTS`.
+                The default is `LOCKSTEP_ENDPOINTS`. If that is unset, the first use fails.
             client_id: The name shown on this client's holds. The default is `<hostname>/<pid>`.
             ttl: How long locks survive without a keep-alive, from 1 to 60 s.
             call_timeout: Limits each call, apart from the time in a wait queue.
@@ -143,9 +147,10 @@ class BaseClient:
             trust_env: Set this to `False` to ignore all of these variables.
         """
         if endpoints is None and trust_env:
-            endpoints = os.environ.get("LOCKSTEP_ENDPOINTS")
-        if not endpoints:
-            raise InvalidRequestError('pass endpoints such as "db1:7400,db2:7400", or set LOCKSTEP_ENDPOINTS')
+            # Tests must be able to import a module-level client without a cluster.
+            endpoints = os.environ.get("LOCKSTEP_ENDPOINTS") or []
+        elif not endpoints:
+            raise InvalidRequestError(_NO_ENDPOINTS)
         if isinstance(endpoints, str):
             endpoints = [endpoint.strip() for endpoint in endpoints.split(",")]
         self._settings = Settings(
@@ -159,8 +164,13 @@ class BaseClient:
             trust_env=trust_env,
         )
         self._is_closed = False
-        self._current = _native.Client(self._settings)
-        _clients.add(self._current)
+        self._is_redirected = False
+        self._current: _native.Client | None = None
+        if BaseClient._on_create:
+            BaseClient._on_create(self)
+        if not self._is_redirected:
+            self._current = self._open()
+        clients.add(self)
 
     @property
     def id(self) -> str:
@@ -176,21 +186,78 @@ class BaseClient:
         checkpoint()
         if self._is_closed:
             raise ClosedError("the client is closed; create a new one")
-        if self._current.is_inherited():
-            fresh = _native.Client(self._settings)
-            _clients.add(fresh)
+        if (inherited := self._current) and inherited.is_inherited():
+            fresh = self._open()
             # Another thread may have been faster.
-            if self._current.is_inherited():
+            if self._current is inherited:
                 self._current = fresh
-        return self._current
+        if current := self._current:
+            return current
+        if self._is_redirected:
+            raise ClosedError("this client's test server has stopped; use the lockstep_server fixture")
+        raise InvalidRequestError(_NO_ENDPOINTS)
 
-    def _close(self) -> "_native.Task[object]":
+    def _open(self) -> _native.Client | None:
+        if not self._settings.endpoints:
+            return None
+        client = _native.Client(self._settings)
+        _native_clients.add(client)
+        return client
+
+    def _redirect(self, endpoints: list[str]) -> None:
+        """Switch to a test server, or to no server.
+
+        The original settings are discarded, so that a thread that outlives its test cannot use them.
+        """
+        self._is_redirected = True
+        self._settings = replace(
+            self._settings, endpoints=endpoints, tls=None, token=None, token_file=None, trust_env=False
+        )
+        previous = self._current
+        _holds.difference_update(self._holds())
+        self._current = self._open()
+        if previous:
+            block(previous.close())
+
+    def _close(self) -> "_native.Task[object] | None":
         self._is_closed = True
-        _holds.difference_update([hold for hold in _holds.copy() if hold._client is self])
-        return self._current.close()
+        _holds.difference_update(self._holds())
+        return self._current.close() if self._current else None
+
+    def _holds(self) -> list["BaseHold"]:
+        return [hold for hold in _holds.copy() if hold._client is self]
 
 
-class BaseLock(Generic[T]):
+class SingleBlock:
+    """Admits one `with` block in an object's lifetime.
+
+    Python does not tell `__exit__` which block is ending, and neither does the thread or task: generators
+    interleave blocks on one thread, and frameworks move them between threads. Sequential blocks are refused
+    too, so that the mistake shows without concurrency.
+    """
+
+    def __init__(self, advice: str) -> None:
+        self._advice = advice
+        self._claim = threading.Lock()
+
+    def claim(self, subject: object) -> None:
+        if not self._claim.acquire(blocking=False):
+            raise RuntimeError(f"{subject!r} has already been used in a `with` statement; {self._advice}")
+
+    @contextlib.contextmanager
+    def claiming(self, subject: object) -> Iterator[None]:
+        """Claim the block, unless the attempt to enter it fails."""
+        self.claim(subject)
+        try:
+            yield
+        except BaseException:
+            self._claim.release()
+            raise
+
+
+class BaseLock:
+    _REUSABLE_FORM: str
+
     def __init__(
         self, client: BaseClient, names: Iterable[str], permits: int | None, **options: Unpack[LockOptions]
     ) -> None:
@@ -210,8 +277,7 @@ class BaseLock(Generic[T]):
             min_hold=duration(options.get("min_hold", 0), "min_hold"),
             reentrant=options.get("reentrant"),
         )
-        # The open `with` blocks, each with its thread or task.
-        self._blocks: list[tuple[Hashable, T]] = []
+        self._block = SingleBlock(f"to reuse a lock object, write `{self._REUSABLE_FORM}`")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {', '.join(self._names)}>"
@@ -219,16 +285,6 @@ class BaseLock(Generic[T]):
     def _lock(self, *, wait: bool = True) -> _native.Lock:
         request = self._request if wait else replace(self._request, wait=timedelta())
         return self._client._client().lock(self._names, request)
-
-    def _leave_block(self, owner: Hashable) -> T:
-        blocks = self._blocks.copy()
-        # Some frameworks enter and exit a block on different threads or tasks.
-        candidates = [block for block in blocks if block[0] == owner]
-        if not candidates and len(blocks) != 1:
-            raise RuntimeError("cannot tell which hold to release; create a lock object for each block")
-        entry = (candidates or blocks)[-1]
-        self._blocks.remove(entry)
-        return entry[1]
 
 
 class Backoff:
@@ -256,6 +312,7 @@ class BaseHold:
         self._is_leader = False
         # Whether the lock was already lost when it was released.
         self._was_lost = False
+        self._block = SingleBlock("acquire the lock again for another block")
         _holds.add(self)
 
     @property
@@ -311,6 +368,11 @@ class BaseHold:
             raise InvalidRequestError(f"this hold covers {len(self._names)} locks; use fence_of(name)")
         return self._names[0]
 
+    def _enter(self) -> None:
+        if self._is_released:
+            raise self._lost_error()
+        self._block.claim(self)
+
     def _has_given_up(self) -> bool:
         return self._is_released or (self._is_leader and self.release_requested)
 
@@ -358,6 +420,7 @@ class BaseLease:
         self._token = lease.grant()[1]
         self._is_lost = False
         self._is_released = False
+        self._block = SingleBlock("acquire a new lease for another block")
 
     @property
     def name(self) -> str:
@@ -401,6 +464,11 @@ class BaseLease:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._name} {'held' if self.held else 'not held'}>"
+
+    def _enter(self) -> None:
+        # Raises if the lease has ended.
+        self._grant()
+        self._block.claim(self)
 
     def _grant(self) -> tuple[int, int, int]:
         if self._is_lost or self._is_released:
@@ -450,5 +518,5 @@ def ending_block(error: BaseException | None) -> contextlib.suppress:
 @atexit.register
 def _close_clients() -> None:
     begin_exit()
-    for client in list(_clients):
+    for client in list(_native_clients):
         block(client.close())

@@ -1,7 +1,6 @@
 """The blocking API."""
 
 import inspect
-import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -37,7 +36,8 @@ class Client(BaseClient):
 
     def close(self) -> None:
         """Release all locks except leases, end all waits and watches, and wait up to 2 s for confirmation."""
-        block(self._close())
+        if closing := self._close():
+            block(closing)
 
     def __enter__(self) -> Self:
         return self
@@ -89,12 +89,16 @@ class Client(BaseClient):
         return Watch(self._client().observe(name), self)
 
 
-class Lock(BaseLock["Hold"]):
-    """A reusable description of a lock, from `Client.lock` or `Client.semaphore`.
+class Lock(BaseLock):
+    """A description of a lock, from `Client.lock` or `Client.semaphore`.
 
-    `with lock as hold:` acquires and releases it. The block raises `LockLostError` at its end if the lock was
-    lost in the meantime.
+    `with lock.acquire() as hold:` acquires and releases it, any number of times and on any thread. The block
+    raises `LockLostError` at its end if the lock was lost in the meantime.
+
+    `with client.lock(name) as hold:` is a short form. It works once per `Lock` object.
     """
+
+    _REUSABLE_FORM = "with lock.acquire() as hold:"
 
     def acquire(self) -> "Hold":
         """Wait for the lock, which stays held until `Hold.release`. Raises `LockBusyError` on timeout."""
@@ -140,12 +144,12 @@ class Lock(BaseLock["Hold"]):
                 return result
 
     def __enter__(self) -> "Hold":
-        hold = self.acquire()
-        self._blocks.append((threading.get_ident(), hold))
-        return hold
+        with self._block.claiming(self):
+            self._hold = self.acquire()
+        return self._hold.__enter__()
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._leave_block(threading.get_ident()).__exit__(kind, error, traceback)
+        self._hold.__exit__(kind, error, traceback)
 
 
 class Hold(BaseHold):
@@ -177,6 +181,7 @@ class Hold(BaseHold):
         return self.release_requested
 
     def __enter__(self) -> Self:
+        self._enter()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -199,6 +204,7 @@ class Lease(BaseLease):
             block(task)
 
     def __enter__(self) -> Self:
+        self._enter()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

@@ -12,11 +12,13 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Self
 
 import pytest
 
 from ._async import AsyncClient
+from ._base import BaseClient, clients
 from ._records import LockInfo
 from ._sync import Client
 from ._wait import block
@@ -25,6 +27,10 @@ __all__ = ["Server", "lockstep_async_client", "lockstep_client", "lockstep_serve
 
 _START_TIMEOUT = 60
 _CREDENTIALS = ("LOCKSTEP_TLS_", "LOCKSTEP_TOKEN_FILE", "LOCKSTEP_AUTH_TOKEN")
+_NOTIFY_TIMEOUT = 10
+
+# The endpoints of the servers that are running.
+_running: set[str] = set()
 
 
 class Server:
@@ -46,7 +52,11 @@ class Server:
             )
             cleanup.callback(self._process.kill)
             self.endpoints = self._read_endpoints()
+            _running.add(self.endpoints)
+            cleanup.callback(_running.discard, self.endpoints)
             self._client = cleanup.enter_context(Client(self.endpoints, client_id="test", trust_env=False))
+            # This client must outlast any `capture`.
+            clients.discard(self._client)
             # Wait for a leader, so that short timeouts in tests mean what they say.
             self._client.get("/ls/test/ready")
             self._cleanup = cleanup.pop_all()
@@ -63,10 +73,47 @@ class Server:
             watchdog.join()
         raise RuntimeError(f"lockstep dev failed to start (exit code {self._process.wait()}); see its stderr")
 
+    @contextlib.contextmanager
+    def capture(self) -> Iterator[None]:
+        """Redirect this process's clients to this server, whatever their endpoints and credentials.
+
+        This covers existing and new clients, except those of another `Server`. After the block, they raise
+        `ClosedError` until the next capture. Subprocesses find the server in `LOCKSTEP_ENDPOINTS`.
+        """
+        if BaseClient._on_create:
+            raise RuntimeError("another server is capturing the clients; end that capture first")
+        with pytest.MonkeyPatch.context() as patch:
+            for name in [name for name in os.environ if name.startswith(_CREDENTIALS)]:
+                patch.delenv(name)
+            patch.setenv("LOCKSTEP_ENDPOINTS", self.endpoints)
+            patch.setattr(BaseClient, "_on_create", self._capture)
+            try:
+                for client in list(clients):
+                    self._capture(client)
+                yield
+            finally:
+                for client in self._clients():
+                    client._redirect([])
+
+    def _capture(self, client: BaseClient) -> None:
+        other_servers = _running - {self.endpoints}
+        if not client._is_closed and other_servers.isdisjoint(client._settings.endpoints):
+            client._redirect([self.endpoints])
+
+    def _clients(self) -> list[BaseClient]:
+        return [client for client in list(clients) if self.endpoints in client._settings.endpoints]
+
     def revoke(self, name: str, *, force: bool = True) -> None:
-        """End all holds of a lock. Without `force`, only ask the holders to release."""
+        """End all holds of a lock, or without `force` ask for their release.
+
+        Returns once this process's holds have been notified. A lease is not notified.
+        """
+        holds = [hold for client in self._clients() for hold in client._holds() if name in hold.names]
         for holder in self._client.get(name).holders:
             self._client.revoke(name, holder.token, holder.session, force=force)
+        for hold in holds:
+            if not hold._hold.is_inherited():
+                block(hold._hold.ending(timedelta(), not force), _NOTIFY_TIMEOUT)
 
     def wait_for(self, name: str, *, holders: int = 1, waiters: int = 0, timeout: float = 10) -> LockInfo:
         """Block until a lock has exactly these numbers of holders and waiters, or raise `TimeoutError`."""
@@ -101,12 +148,9 @@ class Server:
 
 
 @pytest.fixture
-def lockstep_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
-    """A new server for each test. The environment points to it, so `lockstep.Client()` finds it."""
-    for name in [name for name in os.environ if name.startswith(_CREDENTIALS)]:
-        monkeypatch.delenv(name)
-    with Server() as server:
-        monkeypatch.setenv("LOCKSTEP_ENDPOINTS", server.endpoints)
+def lockstep_server() -> Iterator[Server]:
+    """A new server for each test. All clients use it, including module-level ones; see `Server.capture`."""
+    with Server() as server, server.capture():
         yield server
 
 
@@ -118,8 +162,6 @@ def lockstep_client(lockstep_server: Server) -> Iterator[Client]:
 
 
 @pytest.fixture
-def lockstep_async_client(lockstep_server: Server) -> Iterator[AsyncClient]:
+def lockstep_async_client(lockstep_server: Server) -> AsyncClient:
     """An asyncio client of `lockstep_server`. It works with any event loop and any async test plugin."""
-    client = AsyncClient(lockstep_server.endpoints)
-    yield client
-    block(client._close())
+    return AsyncClient(lockstep_server.endpoints)

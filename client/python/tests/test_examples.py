@@ -1,0 +1,84 @@
+"""The examples in docs/PYTHON.md, each against the failure that it should prevent."""
+
+import ast
+import asyncio
+from typing import Any
+
+import pytest
+
+import lockstep
+from conftest import example
+from lockstep import Client, LockLostError
+from lockstep.testing import Server
+
+
+def test_import_stops_at_a_loss(server: Server) -> None:
+    written = []
+
+    def write(row: int, fence: int) -> None:
+        written.append(row)
+        server.revoke("/ls/shop/import")
+
+    with pytest.raises(LockLostError):
+        exec(example("for row in rows"), {"rows": [1, 2], "write": write})
+    assert written == [1]
+
+
+@pytest.mark.anyio
+async def test_async_write_is_cancelled_at_a_loss(server: Server) -> None:
+    async def write(row: int, fence: int) -> None:
+        server.revoke("/ls/shop/import")
+        await asyncio.sleep(10)
+        pytest.fail("the write was not cancelled")
+
+    code = compile(example("await write"), "example", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    with pytest.raises(LockLostError):
+        await eval(code, {"lockstep": lockstep, "row": 1, "write": write})
+
+
+def test_report_is_sent_once(server: Server) -> None:
+    reports = []
+    for _ in range(2):
+        with Client() as client:
+            exec(example("send_report"), {"client": client, "send_report": lambda: reports.append(1)})
+    assert reports == [1]
+
+
+def test_dependency_keeps_the_other_requests_hold(lockstep_client: Client) -> None:
+    names: dict[str, Any] = {"client": lockstep_client}
+    exec(example("def encoder"), names)
+    first, second = names["encoder"](), names["encoder"]()
+    holds = [next(first), next(second)]
+    next(first, None)
+    assert [hold.held for hold in holds] == [False, True]
+    next(second, None)
+
+
+def test_scheduler_continues_only_with_a_new_fence(server: Server, lockstep_client: Client) -> None:
+    fences = []
+
+    def run_due_jobs(fence: int) -> None:
+        fences.append(fence)
+        if len(fences) == 2:
+            raise InterruptedError
+        server.revoke("/ls/shop/scheduler")
+
+    with pytest.raises(InterruptedError):
+        names = {"lockstep": lockstep, "client": lockstep_client, "run_due_jobs": run_due_jobs}
+        exec(example("def schedule"), names)
+    assert fences[0] < fences[1]
+
+
+def test_ended_lease_does_not_deploy(server: Server, lockstep_client: Client) -> None:
+    keys: list[str] = []
+    fences = []
+
+    def load_too_late() -> str:
+        server.revoke("/ls/ci/deploy")
+        return keys.pop()
+
+    names = {"client": lockstep_client, "store": keys.append, "deploy": lambda fence: fences.append(fence)}
+    exec(example("renew_lease"), {**names, "load": keys.pop})
+    with pytest.raises(LockLostError):
+        exec(example("renew_lease"), {**names, "load": load_too_late})
+    assert len(fences) == 1
