@@ -51,7 +51,8 @@ mod tests {
     async fn lost_lock_aborts_the_charge() {
         let cell = Cell::new();
         let request = tokio::spawn(checkout(State(cell.client()), Path(7)));
-        cell.wait_until_held(ORDER).await;
+        let held = tokio::time::timeout(Duration::from_secs(1), cell.wait_until_held(ORDER));
+        held.await.expect("the checkout takes the lock");
         cell.revoke(ORDER);
         assert_eq!(request.await.unwrap(), Err(StatusCode::SERVICE_UNAVAILABLE));
     }

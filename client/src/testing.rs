@@ -8,16 +8,33 @@
 //! while `advance` jumps as if the process had been suspended. Without a runtime, the cell runs in real time,
 //! for [blocking](crate::blocking) clients.
 //!
+//! This test checks that an import starts, and that it stops writing when its lock is lost:
+//!
 //! ```
-//! # use lockstep_client::{Error, ErrorKind, testing};
-//! # #[tokio::main(flavor = "current_thread")]
+//! # use std::time::Duration;
+//! # use lockstep_client::{Client, Error, ErrorKind, FencingToken, testing};
+//! # use tokio::sync::mpsc;
+//! async fn import(client: Client, database: mpsc::UnboundedSender<FencingToken>) -> Result<(), Error> {
+//!     let lock = client.lock("/ls/shop/import");
+//!     lock.run(async move |handle| {
+//!         for _ in 0..10 {
+//!             database.send(handle.fence()?).unwrap();
+//!             tokio::time::sleep(Duration::from_secs(1)).await;
+//!         }
+//!         Ok(())
+//!     })
+//!     .await
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread", start_paused = true)]
 //! # async fn main() {
 //! let cell = testing::Cell::new();
-//! let import = cell.client().lock("/ls/shop/import");
-//! let work = tokio::spawn(import.run(async |_handle| std::future::pending::<Result<(), Error>>().await));
-//! cell.wait_until_held("/ls/shop/import").await;
+//! let (database, mut writes) = mpsc::unbounded_channel();
+//! let work = tokio::spawn(import(cell.client(), database));
+//! assert!(writes.recv().await.is_some(), "the import wrote nothing");
 //! cell.revoke("/ls/shop/import");
 //! assert_eq!(work.await.unwrap().unwrap_err().kind(), ErrorKind::Lost);
+//! assert!(writes.is_empty(), "the import kept writing without its lock");
 //! # }
 //! ```
 
@@ -148,7 +165,8 @@ impl Cell {
         self.0.with(|replica| replica.is_held(name))
     }
 
-    /// Waits until the lock is held, plus 10 ms for the holder's work to start.
+    /// Waits until the lock is held, plus 10 ms for the holder's work to start. This never returns if
+    /// nothing acquires the lock, so use a timeout.
     pub async fn wait_until_held(&self, name: &str) {
         self.wait_until(|| self.is_held(name)).await;
         self.0.sleep(GRANT_DELIVERY_DELAY).await;

@@ -22,6 +22,7 @@ use crate::session::Hold;
 use crate::{Client, Config, Error, ErrorKind};
 
 mod allocation;
+mod documented;
 mod election;
 mod hold_options;
 mod lease;
