@@ -1,4 +1,5 @@
-//! Runs the code blocks of `docs/FENCING.md`, and backups to S3, against real servers, which must be on `PATH`.
+//! Runs the documentation's fencing recipes and locking scripts, and backups to S3, against real servers, which
+//! must be on `PATH`.
 //!
 //! Plain `cargo test` omits this target. `.ci/fencing` installs the servers and runs it.
 
@@ -6,6 +7,7 @@ mod backup;
 mod postgres;
 mod redis;
 mod s3;
+mod scripts;
 #[path = "../support/lib.rs"]
 #[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;
@@ -25,20 +27,35 @@ use support::moves::expect;
 use support::process::{Process, Signal};
 use support::{WAIT_TIMEOUT, directory, wait_until};
 
-const RECIPES: &str = include_str!("../../../docs/FENCING.md");
 const NAME: &str = "/ls/bank/account";
 /// Passes the cluster endpoint to `holder_process`.
 const HOLDER_ENV: &str = "LOCKSTEP_TEST_HOLDER";
 
-/// A directory that has each code block in the file named by its `test:` comment.
+/// Reads a file by its path in the repository.
+fn document(path: &str) -> String {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path)).unwrap()
+}
+
+/// Returns a document's only code block that contains `text`.
+fn code_block(path: &str, text: &str) -> String {
+    let document = document(path);
+    let blocks: Vec<&str> =
+        document.split("```").skip(1).step_by(2).filter(|block| block.contains(text)).collect();
+    let [block] = blocks[..] else { panic!("{path} has {} code blocks with {text:?}", blocks.len()) };
+    let (_language, code) = block.split_once('\n').unwrap();
+    code.to_owned()
+}
+
+/// A directory that has each code block of `docs/FENCING.md` in the file named by its `test:` comment.
 struct Shell<'a>(&'a Path);
 
 impl<'a> Shell<'a> {
     /// `prelude` precedes every script. It defines the functions `record` and `write`, which use
     /// `$LOCKSTEP_FENCE` and `$balance`, and `balance`, which prints the stored value.
     fn new(directory: &'a Path, prelude: &str) -> Shell<'a> {
-        let blocks = RECIPES.split("<!-- test: ").skip(1);
-        assert_eq!(blocks.clone().count() * 2, RECIPES.matches("```").count(), "a code block has no name");
+        let recipes = document("docs/FENCING.md");
+        let blocks = recipes.split("<!-- test: ").skip(1);
+        assert_eq!(blocks.clone().count() * 2, recipes.matches("```").count(), "a code block has no name");
         for block in blocks {
             let (name, rest) = block.split_once(" -->\n").unwrap();
             let code: Vec<&str> = rest.lines().skip(1).take_while(|line| *line != "```").collect();
@@ -161,6 +178,13 @@ fn check_moved_namespace(shell: &Shell<'_>) {
         shell.run(fence, "balance=4; record && write").unwrap();
         shell.assert_fails(previous, "balance=99; write", "stale fence");
         previous = fence;
+    }
+}
+
+/// A script must not continue after a step that failed. Call this once a fence above 1 has been recorded.
+fn check_script_stops(shell: &Shell<'_>) {
+    for script in ["record; echo continued", "balance=99; write; echo continued"] {
+        shell.assert_fails(1, script, "stale fence");
     }
 }
 

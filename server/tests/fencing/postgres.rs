@@ -1,11 +1,11 @@
-//! The PostgreSQL function and trigger.
+//! The PostgreSQL function and trigger, and the README's statements.
 
 use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt;
 
 use rustix::process::getuid;
 
-use crate::{Shell, check_comparison, check_moved_namespace, check_paused_holder, program};
+use crate::{Shell, check_comparison, check_moved_namespace, check_paused_holder, code_block, program};
 
 const NOBODY: u32 = 65_534;
 const PRELUDE: &str = r#"
@@ -52,7 +52,35 @@ fn postgres_rejects_a_stale_holder() {
         r"sql -c BEGIN -f record.sql -c '\! PGOPTIONS=--lock_timeout=50 psql -v fence=2 -f record.sql 2>&1'";
     assert!(shell.run(1, overlap).unwrap().contains("lock timeout"));
 
+    check_readme(&shell);
     check_paused_holder(&shell);
     check_moved_namespace(&shell);
     check_comparison(&shell);
+}
+
+/// The old holder reads and pauses. The new holder reads. Then both write, the old one first.
+fn check_readme(shell: &Shell<'_>) {
+    const OLD: u64 = 1;
+    const NEW: u64 = 2;
+    // The last statement writes. Those before it prepare and read.
+    let block = code_block("README.md", "UPDATE account");
+    let statements: Vec<&str> = block.split_inclusive(";\n").collect();
+    let (write, read) = statements.split_last().unwrap();
+    std::fs::write(shell.0.join("readme-read.sql"), read.concat()).unwrap();
+    std::fs::write(shell.0.join("readme-write.sql"), write).unwrap();
+    shell.run(1, "sql -c 'CREATE DATABASE readme'").unwrap();
+    let sql =
+        |fence, arguments: &str| shell.run(fence, &format!("sql -d readme -v id=1 {arguments}")).unwrap();
+    let rows_written =
+        |fence, new: u32| sql(fence, &format!(r"-v new={new} -f readme-write.sql -c '\echo :ROW_COUNT'"));
+    sql(1, "-c 'CREATE TABLE account (id int, balance int, fence bigint NOT NULL DEFAULT 0)'");
+    sql(1, "-c 'INSERT INTO account VALUES (1, 100)'");
+
+    let reads = [OLD, NEW].map(|fence| sql(fence, "-f readme-read.sql"));
+    assert_eq!(rows_written(OLD, 110), "0", "the new holder will overwrite this update");
+    assert_eq!(reads, ["100", "100"]);
+    assert_eq!(rows_written(NEW, 101), "1");
+    assert_eq!(sql(OLD, "-f readme-read.sql"), "");
+    assert_eq!(rows_written(OLD, 110), "0");
+    assert_eq!(sql(NEW, "-f readme-read.sql"), "101");
 }

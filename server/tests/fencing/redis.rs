@@ -1,7 +1,7 @@
 //! The Redis script.
 
 use crate::support::directory;
-use crate::{Shell, check_comparison, check_paused_holder, program};
+use crate::{Shell, check_comparison, check_paused_holder, check_script_stops, program};
 
 const PRELUDE: &str = "
     alias redis-cli='redis-cli -s redis.sock'
@@ -21,5 +21,6 @@ fn redis_rejects_a_stale_holder() {
         shell.assert_fails(1, &format!("LOCKSTEP_FENCE={fence}; record"), "invalid fence");
     }
     check_paused_holder(&shell);
+    check_script_stops(&shell);
     check_comparison(&shell);
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::support::cluster::free_port;
 use crate::support::directory;
 use crate::support::process::Process;
-use crate::{Shell, check_comparison, check_paused_holder, program};
+use crate::{Shell, check_comparison, check_paused_holder, check_script_stops, program};
 
 const IDENTITIES: &str = r#"{"identities": [
     {"name": "test", "credentials": [{"accessKey": "key-id", "secretKey": "hunter2"}], "actions": ["Admin"]}
@@ -28,6 +28,14 @@ const RACE: &str = r#"
         command curl "$@"
     }
     fenced_put "$BUCKET_URL/race" "$LOCKSTEP_FENCE" s3.json
+"#;
+/// The old holder tries to write from the same directory, just as this holder's `fenced_put` starts.
+const STALE_NEIGHBOUR: &str = r#"
+    mktemp() {
+        (unset -f mktemp; LOCKSTEP_FENCE=1 balance=99; write)
+        command mktemp "$@"
+    }
+    balance=5; write && balance
 "#;
 
 /// Starts SeaweedFS with the bucket `bank` on the data in `directory`. The shell can use `s3 "$BUCKET_URL"`.
@@ -58,5 +66,7 @@ fn s3_rejects_a_stale_holder() {
     shell.assert_fails(1, "AWS_SECRET_ACCESS_KEY=wrong; record", "status 403");
     shell.assert_fails(1, "LOCKSTEP_FENCE=; record", "invalid fence");
     check_paused_holder(&shell);
+    check_script_stops(&shell);
+    assert_eq!(shell.run(100_000, STALE_NEIGHBOUR).unwrap(), "5");
     check_comparison(&shell);
 }
