@@ -582,6 +582,7 @@ impl FakeCell {
                 since_ms: 0,
                 slot: 0,
                 client_id: "holder",
+                principal: "anonymous",
                 value: b"",
                 left_ms: 0,
                 is_release_requested: false,

@@ -1,7 +1,7 @@
 //! Lists that explain contention (`docs/PROTOCOL.md`, section 4.3). They are for display only.
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
-use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, VIEW_ROWS_MAX};
+use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, PRINCIPAL_BYTES_MAX, VIEW_ROWS_MAX};
 use crate::list::{LockRow, SessionRow};
 use crate::reply::EndReason;
 use crate::request::Mode;
@@ -93,6 +93,8 @@ pub struct BlockedRow<'a> {
     pub since_ms: u64,
     /// The waiter's client name.
     pub client_id: &'a str,
+    /// The waiter's principal.
+    pub principal: &'a str,
     /// The lock and its oldest holder.
     pub lock: LockRow<'a>,
 }
@@ -104,6 +106,7 @@ impl<'a> Row<'a> for BlockedRow<'a> {
         self.mode.put(out);
         out.put_u64(self.since_ms);
         out.put_bytes(self.client_id.as_bytes());
+        out.put_bytes(self.principal.as_bytes());
         self.lock.put(out);
     }
     fn read(reader: &mut Reader<'a>) -> DecodeResult<Self> {
@@ -113,6 +116,7 @@ impl<'a> Row<'a> for BlockedRow<'a> {
             mode: Mode::read(reader)?,
             since_ms: reader.u64("since_ms")?,
             client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
+            principal: reader.text(PRINCIPAL_BYTES_MAX, "principal")?,
             lock: LockRow::read(reader)?,
         })
     }

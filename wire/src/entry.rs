@@ -6,9 +6,11 @@
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::lease::{HoldId, KeyHash, Lease, LeaseAction};
-use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX, VALUE_BYTES_MAX};
+use crate::limit::{
+    CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, PRINCIPAL_BYTES_MAX, SESSIONS_PER_BATCH_MAX, VALUE_BYTES_MAX,
+};
 use crate::membership::Members;
-use crate::policy::{PolicyPart, PrincipalId};
+use crate::policy::PolicyPart;
 use crate::proxy::UpdateClaim;
 use crate::reply::EndReason;
 use crate::request::{Acquire, Mutation};
@@ -104,8 +106,8 @@ pub enum Command<'a> {
         ttl_ms: u32,
         /// The client's nonce, [hashed](Nonce::hashed).
         nonce: Nonce,
-        /// The session's owner.
-        principal: PrincipalId,
+        /// The name of the session's owner, or empty for `anonymous`.
+        principal: &'a str,
         /// Whether the session is used through proxies.
         is_proxied: bool,
     },
@@ -266,7 +268,7 @@ impl<'a> Command<'a> {
                 out.put_bytes(client_id.as_bytes());
                 out.put_u32(*ttl_ms);
                 out.put(&nonce.0);
-                out.put_u64(principal.0);
+                out.put_bytes(principal.as_bytes());
             }
             Command::Acquire(acquire) => acquire.put(out),
             Command::Cancel { mutation, acquire_id } => {
@@ -287,7 +289,12 @@ impl<'a> Command<'a> {
                 out.put_bytes(value);
             }
             Command::UpdateClaim(update) => update.put(out),
-            Command::Lease(lease) => lease.put(out),
+            Command::Lease(lease) => {
+                lease.put(out);
+                if let LeaseAction::Acquire(acquire) = lease.action {
+                    out.put_bytes(acquire.principal.as_bytes());
+                }
+            }
             Command::RequestRelease(hold) | Command::ClearDelay(hold) => hold.put(out),
             Command::EndSessions { reason, sessions } => {
                 assert!(ends_sessions(*reason), "{} does not end a session", reason.name());
@@ -348,7 +355,7 @@ impl<'a> Command<'a> {
                 client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
                 ttl_ms: reader.u32("ttl_ms")?,
                 nonce: Nonce(reader.bytes16("nonce")?),
-                principal: PrincipalId(reader.u64("principal")?),
+                principal: reader.text(PRINCIPAL_BYTES_MAX, "principal")?,
                 is_proxied: kind == kind::OPEN_PROXIED_SESSION,
             },
             kind::UPDATE_CLAIM => Command::UpdateClaim(UpdateClaim::read(reader)?),
@@ -368,7 +375,10 @@ impl<'a> Command<'a> {
                 acquire_id: RequestId(reader.u64("acquire_id")?),
                 value: reader.bytes(VALUE_BYTES_MAX, "value")?,
             },
-            kind::ACQUIRE_LEASE => Command::Lease(Lease::read_acquire(reader)?),
+            kind::ACQUIRE_LEASE => {
+                let lease = Lease::read_acquire(reader)?;
+                Command::Lease(lease.with_principal(reader.text(PRINCIPAL_BYTES_MAX, "principal")?))
+            }
             kind::RENEW_LEASE => Command::Lease(Lease::read_renew(reader)?),
             kind::RELEASE_LEASE => Command::Lease(Lease::read_release(reader)?),
             kind::REQUEST_RELEASE => Command::RequestRelease(HoldId::read(reader)?),

@@ -135,6 +135,8 @@ pub struct AcquireLease<'a> {
     pub owner: &'a str,
     /// Opaque bytes visible to readers and watchers of the lock.
     pub value: &'a [u8],
+    /// The caller's principal, or empty for `anonymous`. The leader sets it, and only log entries encode it.
+    pub principal: &'a str,
 }
 
 impl<'a> AcquireLease<'a> {
@@ -147,6 +149,7 @@ impl<'a> AcquireLease<'a> {
             options: HoldOptions::NONE,
             owner,
             value: b"",
+            principal: "",
         }
     }
 }
@@ -159,6 +162,15 @@ impl<'a> Lease<'a, LeaseKey<'a>> {
 }
 
 impl<'a, K: Row<'a>> Lease<'a, K> {
+    /// Sets [`AcquireLease::principal`], if this is an acquire.
+    #[must_use]
+    pub fn with_principal(mut self, principal: &'a str) -> Self {
+        if let LeaseAction::Acquire(acquire) = &mut self.action {
+            acquire.principal = principal;
+        }
+        self
+    }
+
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         self.name.put(out);
         self.key.put(out);
@@ -185,6 +197,7 @@ impl<'a, K: Row<'a>> Lease<'a, K> {
             options: HoldOptions::read(reader)?,
             owner: reader.text(CLIENT_ID_BYTES_MAX, "owner")?,
             value: reader.bytes(VALUE_BYTES_MAX, "value")?,
+            principal: "",
         };
         Ok(Lease { name, key, action: LeaseAction::Acquire(acquire) })
     }

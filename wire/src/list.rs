@@ -5,7 +5,7 @@
 
 use crate::cursor::{DecodeResult, Reader, Writer};
 use crate::diagnosis::{Findings, Topic};
-use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, VIEW_ROWS_MAX};
+use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, PRINCIPAL_BYTES_MAX, VIEW_ROWS_MAX};
 use crate::reply::{ClaimView, HolderView, WaiterView};
 use crate::request::Mode;
 use crate::rows::{Row, Rows};
@@ -116,6 +116,8 @@ pub struct LockRow<'a> {
     pub since_ms: u64,
     /// Client name of the oldest holder.
     pub client_id: &'a str,
+    /// Principal of the oldest holder.
+    pub principal: &'a str,
     /// Whether the oldest hold is a lease.
     pub is_lease: bool,
 }
@@ -131,6 +133,7 @@ impl<'a> Row<'a> for LockRow<'a> {
         out.put_u64(self.token.0);
         out.put_u64(self.since_ms);
         out.put_bytes(self.client_id.as_bytes());
+        out.put_bytes(self.principal.as_bytes());
         out.put_bool(self.is_lease);
     }
     fn read(reader: &mut Reader<'a>) -> DecodeResult<LockRow<'a>> {
@@ -144,6 +147,7 @@ impl<'a> Row<'a> for LockRow<'a> {
             token: FencingToken(reader.u64("token")?),
             since_ms: reader.u64("since_ms")?,
             client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
+            principal: reader.text(PRINCIPAL_BYTES_MAX, "principal")?,
             is_lease: reader.bool("is_lease")?,
         })
     }
@@ -165,6 +169,8 @@ pub struct SessionRow<'a> {
     pub waits: u32,
     /// Human-readable client name.
     pub client_id: &'a str,
+    /// The principal that opened the session.
+    pub principal: &'a str,
 }
 
 impl<'a> Row<'a> for SessionRow<'a> {
@@ -175,6 +181,7 @@ impl<'a> Row<'a> for SessionRow<'a> {
         out.put_u32(self.holds);
         out.put_u32(self.waits);
         out.put_bytes(self.client_id.as_bytes());
+        out.put_bytes(self.principal.as_bytes());
     }
     fn read(reader: &mut Reader<'a>) -> DecodeResult<SessionRow<'a>> {
         Ok(SessionRow {
@@ -184,6 +191,7 @@ impl<'a> Row<'a> for SessionRow<'a> {
             holds: reader.u32("holds")?,
             waits: reader.u32("waits")?,
             client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
+            principal: reader.text(PRINCIPAL_BYTES_MAX, "principal")?,
         })
     }
 }

@@ -28,9 +28,13 @@ impl PrincipalId {
     /// The id of [`ANONYMOUS`].
     pub const ANONYMOUS: PrincipalId = PrincipalId(0);
 
-    /// Returns the id for a name such as `cert:web`.
+    /// Returns the id for a name such as `cert:web`. An empty name stands for [`ANONYMOUS`].
     pub fn of(name: &str) -> PrincipalId {
-        if name == ANONYMOUS { PrincipalId::ANONYMOUS } else { PrincipalId(checksum(name.as_bytes())) }
+        if matches!(name, "" | ANONYMOUS) {
+            PrincipalId::ANONYMOUS
+        } else {
+            PrincipalId(checksum(name.as_bytes()))
+        }
     }
 }
 

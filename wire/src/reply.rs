@@ -9,8 +9,8 @@ use crate::frame::{self, Frame, Header};
 use crate::hello::Endpoint;
 use crate::lease::{DelayView, HoldId};
 use crate::limit::{
-    ADDRESS_BYTES_MAX, CLIENT_ID_BYTES_MAX, MEMBERS_MAX, NAME_BYTES_MAX, SESSIONS_PER_BATCH_MAX,
-    VALUE_BYTES_MAX, VIEW_ROWS_MAX,
+    ADDRESS_BYTES_MAX, CLIENT_ID_BYTES_MAX, MEMBERS_MAX, NAME_BYTES_MAX, PRINCIPAL_BYTES_MAX,
+    SESSIONS_PER_BATCH_MAX, VALUE_BYTES_MAX, VIEW_ROWS_MAX,
 };
 use crate::list::Page;
 use crate::membership::MemberRow;
@@ -244,6 +244,8 @@ pub struct HolderView<'a> {
     pub since_ms: u64,
     /// Human-readable client name.
     pub client_id: &'a str,
+    /// The principal that opened the session or acquired the lease. Unlike `client_id`, it is authenticated.
+    pub principal: &'a str,
     /// The holder's value.
     pub value: &'a [u8],
     /// Approximate time until the lease expires or max-hold is reached, or 0 if neither applies.
@@ -267,6 +269,8 @@ pub struct WaiterView<'a> {
     pub since_ms: u64,
     /// Human-readable client name.
     pub client_id: &'a str,
+    /// See [`HolderView::principal`].
+    pub principal: &'a str,
 }
 
 /// The state of a lock.

@@ -7,7 +7,7 @@ use lockstep_wire::diagnosis::{BlockedRow, Findings, Topic};
 use serde_json::{Value, json};
 
 use super::timestamp::{ago, rfc3339};
-use super::{Cluster, escape, exit_code, group_by_message, print, print_stderr, query_cells, table};
+use super::{Cluster, exit_code, format_client, group_by_message, print, print_stderr, query_cells, table};
 
 /// Show who waits for whom, longest wait first.
 ///
@@ -79,22 +79,23 @@ fn rows(page: &Diagnosis) -> Vec<BlockedRow<'_>> {
 
 fn columns(cell: CellId, row: &BlockedRow<'_>) -> [String; 6] {
     let age = |ms| ago(ms).unwrap_or_else(|| "-".to_owned());
-    let client = |name, id, is_lease| {
+    let client = |name, principal, id, is_lease| {
         format!(
             "{} ({} {})",
-            escape(name),
+            format_client(name, principal),
             if is_lease { "lease" } else { "session" },
             SessionName { cell, id }
         )
     };
     let lock = &row.lock;
+    let oldest = client(lock.client_id, lock.principal, lock.session, lock.is_lease);
     let holder = match lock.holders {
         0 if lock.delays > 0 => "none (lock-delay or min-hold)".to_owned(),
         0 => "none (grants are paused)".to_owned(),
-        1 => client(lock.client_id, lock.session, lock.is_lease),
-        count => format!("{} and {} more", client(lock.client_id, lock.session, lock.is_lease), count - 1),
+        1 => oldest,
+        count => format!("{oldest} and {} more", count - 1),
     };
-    let waiter = client(row.client_id, row.session, row.acquire_id == RequestId::LEASE);
+    let waiter = client(row.client_id, row.principal, row.session, row.acquire_id == RequestId::LEASE);
     [age(row.since_ms), waiter, lock.name.to_owned(), lock.waiters.to_string(), holder, age(lock.since_ms)]
 }
 
@@ -105,6 +106,7 @@ pub fn blocked_json(cell: CellId, row: &BlockedRow<'_>) -> Value {
         "name": lock.name,
         "waiter": {
             "client_id": row.client_id,
+            "principal": row.principal,
             "session": SessionName { cell, id: row.session }.to_string(),
             "lease": row.acquire_id == RequestId::LEASE,
             "mode": row.mode.name(),
@@ -112,6 +114,7 @@ pub fn blocked_json(cell: CellId, row: &BlockedRow<'_>) -> Value {
         },
         "holder": (lock.holders > 0).then(|| json!({
             "client_id": lock.client_id,
+            "principal": lock.principal,
             "session": SessionName { cell, id: lock.session }.to_string(),
             "lease": lock.is_lease,
             "token": lock.token.to_string(),

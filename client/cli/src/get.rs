@@ -7,7 +7,7 @@ use lockstep_wire::request::Mode;
 use serde_json::{Value, json};
 
 use super::timestamp::{ago, left, rfc3339};
-use super::{Cluster, GRACE_PERIOD_NOTICE, diagnose, escape, format_claimant, print};
+use super::{Cluster, GRACE_PERIOD_NOTICE, diagnose, format_claimant, format_client, print};
 
 /// Show the holders, waiters and delays of a lock.
 #[derive(Args, Debug)]
@@ -99,7 +99,8 @@ fn describe(name: &str, lock: &LockInfo) -> String {
         },
     };
     for holder in &lock.holders {
-        let (client, token, fence) = (escape(&holder.client_id), holder.token, holder.fence);
+        let client = format_client(&holder.client_id, &holder.principal);
+        let (token, fence) = (holder.token, holder.fence);
         let since = since(holder.since_ms);
         let slot = slot(lock.mode, holder.slot);
         let id = format_claimant(holder.session, holder.acquire_id);
@@ -121,7 +122,7 @@ fn describe(name: &str, lock: &LockInfo) -> String {
         text += &format!("           and {more} more\n");
     }
     for waiter in &lock.waiters {
-        let (position, client) = (waiter.position, escape(&waiter.client_id));
+        let (position, client) = (waiter.position, format_client(&waiter.client_id, &waiter.principal));
         let since = since(waiter.since_ms);
         let mode = match waiter.mode {
             Mode::Permits(permits) => format!("semaphore({permits})"),
@@ -152,6 +153,7 @@ pub(super) fn as_json(name: &str, lock: &LockInfo) -> Value {
         .map(|holder| {
             json!({
                 "client_id": holder.client_id,
+                "principal": holder.principal,
                 "session": holder.session.to_string(),
                 "acquire_id": holder.acquire_id.to_string(),
                 "token": holder.token.to_string(),
@@ -171,6 +173,7 @@ pub(super) fn as_json(name: &str, lock: &LockInfo) -> Value {
         .map(|waiter| {
             json!({
                 "client_id": waiter.client_id,
+                "principal": waiter.principal,
                 "session": waiter.session.to_string(),
                 "acquire_id": waiter.acquire_id.to_string(),
                 "mode": waiter.mode.name(),
@@ -235,6 +238,7 @@ mod tests {
                 slot: 0,
                 since_ms: 0,
                 client_id: "alpha/77".to_owned(),
+                principal: "cert:shop".to_owned(),
                 value: b"here".to_vec(),
                 left_ms: 0,
                 is_release_requested: false,
@@ -246,6 +250,7 @@ mod tests {
                 position: 1,
                 since_ms: 0,
                 client_id: "beta/8".to_owned(),
+                principal: "anonymous".to_owned(),
             }],
         }
     }
@@ -254,12 +259,14 @@ mod tests {
     fn output_lists_holders_and_waiters() {
         let mut with_escapes = lock();
         with_escapes.holders[0].client_id = "\u{1b}[2J\nx".to_owned();
-        assert!(describe("/ls/a/b", &with_escapes).contains("  holder   \\u{1b}[2J\\nx  token "));
+        assert!(
+            describe("/ls/a/b", &with_escapes).contains("  holder   \\u{1b}[2J\\nx as cert:shop  token ")
+        );
         let text = describe("/ls/a/b", &lock());
         let expected = "/ls/a/b is held (exclusive)
-  holder   alpha/77  token 1152921504606846976  fence 1152921504606846976  session 5:12
+  holder   alpha/77 as cert:shop  token 1152921504606846976  fence 1152921504606846976  session 5:12
            value \"here\"
-  waiter   1. beta/8  shared  session 5:15
+  waiter   1. beta/8 as anonymous  shared  session 5:15
            and 2 more (use --all to list them)
   revision 40
 ";

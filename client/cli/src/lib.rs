@@ -440,6 +440,11 @@ fn group_by_message(messages: impl IntoIterator<Item = (CellId, String)>) -> Vec
 const GRACE_PERIOD_NOTICE: &str =
     "is in its post-restore grace period (`lockstep status` shows the time left)";
 
+/// Formats a client id with its principal. The principal comes last, so that a client id cannot imitate it.
+fn format_client(client_id: &str, principal: &str) -> String {
+    format!("{} as {}", escape(client_id), escape(principal))
+}
+
 /// Formats the id of a holder or waiter: `session 3:42` or `lease 3:42`.
 fn format_claimant(id: SessionName, acquire_id: RequestId) -> String {
     format!("{} {id}", if acquire_id == RequestId::LEASE { "lease" } else { "session" })

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::table::align;
 use super::timestamp::{ago, rfc3339};
-use super::{Cluster, diagnose_cell, escape, pluralize, print};
+use super::{Cluster, diagnose_cell, escape, format_client, pluralize, print};
 
 /// List locks that have holders, waiters or delays.
 #[derive(Args, Debug)]
@@ -104,12 +104,13 @@ async fn next(cluster: &Cluster, streams: &mut Vec<Stream>) -> Result<Option<Loc
 
 /// Returns the name, holder, grant time and waiter columns.
 fn columns(lock: &LockSummary) -> [String; 4] {
+    let client = format_client(&lock.client_id, &lock.principal);
     let holder = match (lock.holders, lock.mode) {
         (0, _) => "(none)".to_owned(),
-        (1, Mode::Exclusive) if lock.is_lease => format!("{} (lease)", escape(&lock.client_id)),
-        (1, Mode::Exclusive) => escape(&lock.client_id),
-        (1, mode) => format!("{} ({})", escape(&lock.client_id), mode.name()),
-        (count, mode) => format!("{} and {} more ({})", escape(&lock.client_id), count - 1, mode.name()),
+        (1, Mode::Exclusive) if lock.is_lease => format!("{client} (lease)"),
+        (1, Mode::Exclusive) => client,
+        (1, mode) => format!("{client} ({})", mode.name()),
+        (count, mode) => format!("{client} and {} more ({})", count - 1, mode.name()),
     };
     let since = match ago(lock.since_ms) {
         Some(ago) => format!("{} ({ago})", rfc3339(lock.since_ms)),
@@ -146,6 +147,7 @@ fn as_json(lock: &LockSummary) -> Value {
         "mode": is_held.then(|| lock.mode.name()),
         "permits": is_held.then(|| lock.mode.permits()),
         "client_id": is_held.then_some(&lock.client_id),
+        "principal": is_held.then_some(&lock.principal),
         "session": is_held.then(|| lock.session.to_string()),
         "token": is_held.then(|| lock.token.to_string()),
         "since": (lock.since_ms != 0).then(|| rfc3339(lock.since_ms)),
@@ -170,6 +172,7 @@ mod tests {
             token: FencingToken(1 << 60),
             since_ms: 0,
             client_id: if holders > 0 { "alpha/77\n".to_owned() } else { String::new() },
+            principal: "cert:a".to_owned(),
         }
     }
 
@@ -178,9 +181,9 @@ mod tests {
         let rows = [lock("/ls/a/job", 1, 0), lock("/ls/a/encoders", 3, 12), lock("/ls/a/b", 0, 1)];
         let mut widths = [0; 3];
         let text = table(&rows.map(|lock| columns(&lock)), &mut widths);
-        let expected = "/ls/a/job       alpha/77\\n                         -
-/ls/a/encoders  alpha/77\\n and 2 more (semaphore)  -  12 waiting
-/ls/a/b         (none)                             -  1 waiting
+        let expected = "/ls/a/job       alpha/77\\n as cert:a                         -
+/ls/a/encoders  alpha/77\\n as cert:a and 2 more (semaphore)  -  12 waiting
+/ls/a/b         (none)                                       -  1 waiting
 ";
         assert_eq!(text, expected);
         assert!(table(&[columns(&lock("/x", 1, 0))], &mut widths).starts_with("/x              alpha"));

@@ -228,11 +228,13 @@ async fn print_surviving_holds(client: &Client, cells: &[CellId]) -> Result<(), 
     let mut rows = Vec::new();
     for cell in cells {
         let locks = client.surviving_holds(*cell).await?;
-        rows.extend(
-            locks
-                .iter()
-                .map(|it| [escape(&it.name), format!("holder {}", it.session), escape(&it.client_id)]),
-        );
+        rows.extend(locks.iter().map(|it| {
+            [
+                escape(&it.name),
+                format!("holder {}", it.session),
+                super::format_client(&it.client_id, &it.principal),
+            ]
+        }));
     }
     if !rows.is_empty() {
         let count = pluralize(rows.len() as u64, "lock");

@@ -8,7 +8,7 @@ use lockstep_client::{CellId, Client, Error, SessionName};
 use serde_json::{Value, json};
 
 use super::timestamp::{ago, format_duration, rfc3339};
-use super::{Cluster, diagnose_cell, escape, exit, pluralize, print, print_stderr};
+use super::{Cluster, diagnose_cell, exit, format_client, pluralize, print, print_stderr};
 
 /// List, inspect or end client sessions.
 #[derive(Args, Debug)]
@@ -78,7 +78,7 @@ async fn list(client: &Client, is_json: bool) -> Result<u8, Error> {
 }
 
 fn describe(row: &SessionSummary) -> String {
-    let SessionSummary { session, ttl_ms, silence_ms, holds, waits, client_id } = row;
+    let SessionSummary { session, ttl_ms, silence_ms, holds, waits, client_id, principal } = row;
     let ttl = Duration::from_millis(u64::from(*ttl_ms));
     let last_seen = match silence_ms {
         0..1_000 => "last seen just now".to_owned(),
@@ -87,7 +87,7 @@ fn describe(row: &SessionSummary) -> String {
     let waits = if *waits > 0 { format!(", waits {waits}") } else { String::new() };
     format!(
         "{session}  {}  TTL {}, {last_seen}, holds {holds}{waits}",
-        escape(client_id),
+        format_client(client_id, principal),
         format_duration(ttl)
     )
 }
@@ -97,6 +97,7 @@ pub fn as_json(row: &SessionSummary) -> Value {
     json!({
         "session": row.session.to_string(),
         "client_id": row.client_id,
+        "principal": row.principal,
         "ttl_ms": row.ttl_ms,
         "silence_ms": row.silence_ms,
         "holds": row.holds,

@@ -62,6 +62,7 @@ conversions! { py;
     );
     holder: HolderInfo => record!(py, "Holder",
         client_id = holder.client_id,
+        principal = holder.principal,
         session = holder.session.to_string(),
         token = holder.token.0,
         fence = holder.fence.0,
@@ -74,6 +75,7 @@ conversions! { py;
     );
     waiter: WaiterInfo => record!(py, "Waiter",
         client_id = waiter.client_id,
+        principal = waiter.principal,
         session = waiter.session.to_string(),
         mode = waiter.mode.name(),
         position = waiter.position,

@@ -77,6 +77,7 @@ impl Pending {
                     options: options.timing,
                     owner: &options.owner,
                     value: &options.value,
+                    principal: "",
                 }),
             },
             LeaseOperation::Renew { ttl_ms } => LeaseAction::Renew { ttl_ms: *ttl_ms },

@@ -31,6 +31,8 @@ pub struct HolderInfo {
     pub since_ms: u64,
     /// Human-readable client name.
     pub client_id: String,
+    /// The principal that opened the session or acquired the lease. Unlike `client_id`, it is authenticated.
+    pub principal: String,
     /// The hold's value.
     pub value: Vec<u8>,
     /// Time until the lease expires or max-hold is reached, or 0 if neither applies. Accurate to about 1 s.
@@ -71,6 +73,8 @@ pub struct WaiterInfo {
     pub since_ms: u64,
     /// Human-readable client name.
     pub client_id: String,
+    /// See [`HolderInfo::principal`].
+    pub principal: String,
 }
 
 /// The state of a lock at one revision.
@@ -184,6 +188,8 @@ pub struct LockSummary {
     pub since_ms: u64,
     /// Client name of the oldest holder.
     pub client_id: String,
+    /// Principal of the oldest holder.
+    pub principal: String,
     /// Whether the oldest hold is a lease.
     pub is_lease: bool,
 }
@@ -203,6 +209,8 @@ pub struct SessionSummary {
     pub waits: u32,
     /// Human-readable client name.
     pub client_id: String,
+    /// The principal that opened the session.
+    pub principal: String,
 }
 
 /// The rows of a page, by kind of list.
@@ -401,6 +409,7 @@ impl HolderInfo {
             slot: row.slot,
             since_ms: row.since_ms,
             client_id: row.client_id.to_owned(),
+            principal: row.principal.to_owned(),
             value: row.value.to_owned(),
             left_ms: row.left_ms,
             is_release_requested: row.is_release_requested,
@@ -424,6 +433,7 @@ impl WaiterInfo {
             position: row.position,
             since_ms: row.since_ms,
             client_id: row.client_id.to_owned(),
+            principal: row.principal.to_owned(),
         }
     }
 }
@@ -477,6 +487,7 @@ impl LockSummary {
             token: row.token,
             since_ms: row.since_ms,
             client_id: row.client_id.to_owned(),
+            principal: row.principal.to_owned(),
         }
     }
 }
@@ -491,6 +502,7 @@ impl SessionSummary {
             holds: row.holds,
             waits: row.waits,
             client_id: row.client_id.to_owned(),
+            principal: row.principal.to_owned(),
         }
     }
 }

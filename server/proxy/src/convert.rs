@@ -169,6 +169,7 @@ impl From<HolderInfo> for v1::Holder {
             session_id: holder.session.to_string(),
             request_id: holder.acquire_id.0,
             client_id: holder.client_id,
+            principal: holder.principal,
             token: holder.token.0,
             fence: holder.fence.0,
             slot: holder.slot.into(),
@@ -187,6 +188,7 @@ impl From<WaiterInfo> for v1::Waiter {
             session_id: waiter.session.to_string(),
             request_id: waiter.acquire_id.0,
             client_id: waiter.client_id,
+            principal: waiter.principal,
             mode,
             permits,
             position: waiter.position,
@@ -206,6 +208,7 @@ impl From<LockSummary> for v1::Lock {
             waiters_total: lock.waiters,
             delays_total: lock.delays,
             client_id: lock.client_id,
+            principal: lock.principal,
             token: lock.token.0,
             since_ms: lock.since_ms,
         }

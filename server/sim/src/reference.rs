@@ -20,7 +20,6 @@ use std::collections::BTreeMap;
 use lockstep_core::table::{Limits, Outcome, Response, RouteRow};
 use lockstep_wire::entry::Command;
 use lockstep_wire::lease::HoldOptions;
-use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode};
 use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
@@ -60,7 +59,7 @@ pub(crate) struct Session {
     pub(crate) client_id: String,
     pub(crate) ttl_ms: u32,
     pub(crate) nonce: Option<Nonce>,
-    pub(crate) principal: PrincipalId,
+    pub(crate) principal: String,
     pub(crate) ended: Option<EndReason>,
     pub(crate) silence_ms: u64,
     pub(crate) is_proxied: bool,
@@ -195,7 +194,7 @@ impl Model {
             Command::RaiseLevel(_) => out.push(Outcome::Done),
             Command::TestMarker => {}
             Command::OpenSession { client_id, ttl_ms, nonce, principal, is_proxied } => {
-                self.open_session(client_id, *ttl_ms, (*nonce, *principal), *is_proxied, &mut out);
+                self.open_session(client_id, *ttl_ms, (*nonce, principal), *is_proxied, &mut out);
             }
             Command::Acquire(acquire) => self.acquire(acquire, &mut out),
             Command::Cancel { mutation, acquire_id } => self.cancel(mutation, *acquire_id, &mut out),

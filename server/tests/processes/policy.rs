@@ -92,7 +92,12 @@ fn tenants_are_isolated_and_can_be_locked_out() {
         ("shop", "lock /ls/shop/other --try -- true", 70, "max_locks = 1"),
         ("root", "policy apply bad.toml", 2, "bad.toml: line 2: unknown principal"),
         ("root", "policy apply shown.toml", 0, "unchanged at policy version 1"),
+        ("shop", "get /ls/shop/job", 0, " as token:shop  token "),
+        ("shop", "get /ls/shop/job --json", 0, r#""principal":"token:shop""#),
+        ("shop", "list", 0, " as token:shop  "),
+        ("shop", "sessions", 0, " as token:shop  TTL"),
         ("root", "policy apply pay.toml", 0, "\n  /ls/shop/job"),
+        ("root", "list", 0, " as token:shop  "),
         ("shop", "whoami", 77, "the token is not in the policy"),
         ("pay", "lock /ls/pay/job -- true", 0, ""),
     ] {

@@ -107,7 +107,7 @@ fn inspect_and_verify_are_read_only() {
     assert!(!opened.is_empty());
     for entry in opened {
         let fields = entry["fields"].as_object().expect("fields");
-        assert_eq!(fields.keys().collect::<Vec<_>>(), ["client_id", "ttl_ms"], "and no nonce");
+        assert_eq!(fields.keys().collect::<Vec<_>>(), ["client_id", "principal", "ttl_ms"], "and no nonce");
     }
     let (code, stdout, stderr) = wal("inspect", &data, &["--entries", "--cell", "3"]);
     assert_eq!((code, stdout.as_str()), (FAILED, ""));

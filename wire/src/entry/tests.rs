@@ -93,7 +93,7 @@ fn with_command(parts: &Parts, check: impl FnOnce(Command<'_>)) {
             client_id: &parts.text,
             ttl_ms: parts.short[0],
             nonce: Nonce(parts.nonce),
-            principal: PrincipalId(last),
+            principal: &parts.text,
             is_proxied: parts.is_shared,
         },
         2 => Command::Acquire(Acquire {
@@ -223,6 +223,7 @@ fn level_2_encoding_is_stable() {
     let session = SessionId(42);
     let release = Lease { name: "/ls/demo/ab", key: LeaseKey(&[b'k'; 16]), action: LeaseAction::Release };
     let hold = HoldId { name: "/ls/demo/ab", session, acquire_id };
+    let take = LeaseAction::Acquire(crate::lease::AcquireLease::exclusive("o", 1_000));
     let golden = [
         (Command::Noop, "02000000".to_owned()),
         (
@@ -230,10 +231,10 @@ fn level_2_encoding_is_stable() {
                 client_id: "me",
                 ttl_ms: 10_000,
                 nonce: Nonce([0xab; 16]),
-                principal: PrincipalId(7),
+                principal: "cert:a",
                 is_proxied: false,
             },
-            "0200010002006d6510270000".to_owned() + &"ab".repeat(16) + "0700000000000000",
+            "0200010002006d6510270000".to_owned() + &"ab".repeat(16) + "0600636572743a61",
         ),
         (
             Command::Acquire(Acquire {
@@ -276,10 +277,10 @@ fn level_2_encoding_is_stable() {
                 client_id: "",
                 ttl_ms: 1,
                 nonce: Nonce([0xab; 16]),
-                principal: PrincipalId(7),
+                principal: "cert:a",
                 is_proxied: true,
             },
-            "02006000000001000000".to_owned() + &"ab".repeat(16) + "0700000000000000",
+            "02006000000001000000".to_owned() + &"ab".repeat(16) + "0600636572743a61",
         ),
         (
             Command::UpdateClaim(UpdateClaim { session, acquire_id, action: ClaimAction::Cancel }),
@@ -289,6 +290,14 @@ fn level_2_encoding_is_stable() {
         (
             Command::Lease(Lease { action: LeaseAction::Renew { ttl_ms: 1_000 }, ..release }.hashed()),
             "02001700".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c" + "e8030000",
+        ),
+        (
+            Command::Lease(Lease { action: take, ..release }.hashed().with_principal("cert:a")),
+            "02001600".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c"
+                + "e80300000100" /* TTL, mode */
+                + &"00".repeat(16) /* wait, options */
+                + "01006f0000" /* owner, value */
+                + "0600636572743a61", /* principal */
         ),
         (Command::RequestRelease(hold), "02001900".to_owned() + &name + "2a000000000000000500000000000000"),
         (Command::ClearDelay(hold), "02002300".to_owned() + &name + "2a000000000000000500000000000000"),

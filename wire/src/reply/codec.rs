@@ -44,6 +44,7 @@ impl<'a> Row<'a> for HolderView<'a> {
         out.put_u16(self.slot);
         out.put_u64(self.since_ms);
         out.put_bytes(self.client_id.as_bytes());
+        out.put_bytes(self.principal.as_bytes());
         out.put_bytes(self.value);
         out.put_u32(self.left_ms);
         out.put_bool(self.is_release_requested);
@@ -57,6 +58,7 @@ impl<'a> Row<'a> for HolderView<'a> {
             slot: reader.u16("slot")?,
             since_ms: reader.u64("since_ms")?,
             client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
+            principal: reader.text(PRINCIPAL_BYTES_MAX, "principal")?,
             value: reader.bytes(VALUE_BYTES_MAX, "value")?,
             left_ms: reader.u32("left_ms")?,
             is_release_requested: reader.bool("is_release_requested")?,
@@ -72,6 +74,7 @@ impl<'a> Row<'a> for WaiterView<'a> {
         out.put_u32(self.position);
         out.put_u64(self.since_ms);
         out.put_bytes(self.client_id.as_bytes());
+        out.put_bytes(self.principal.as_bytes());
     }
     fn read(reader: &mut Reader<'a>) -> DecodeResult<WaiterView<'a>> {
         Ok(WaiterView {
@@ -81,6 +84,7 @@ impl<'a> Row<'a> for WaiterView<'a> {
             position: reader.u32("position")?,
             since_ms: reader.u64("since_ms")?,
             client_id: reader.text(CLIENT_ID_BYTES_MAX, "client_id")?,
+            principal: reader.text(PRINCIPAL_BYTES_MAX, "principal")?,
         })
     }
 }

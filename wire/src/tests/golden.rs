@@ -340,6 +340,7 @@ const HOLDER: HolderView<'static> = HolderView {
     slot: 0,
     since_ms: SINCE_MS,
     client_id: "host-1/42",
+    principal: "cert:a",
     value: b"host-1",
     left_ms: 9_000,
     is_release_requested: true,
@@ -351,6 +352,7 @@ const WAITER: WaiterView<'static> = WaiterView {
     position: 1,
     since_ms: SINCE_MS + 500,
     client_id: "host-2/7",
+    principal: "cert:a",
 };
 const CLAIM: ClaimView<'static> = ClaimView {
     acquire_id: RequestId(7),
@@ -434,6 +436,7 @@ fn pages() -> Vec<(&'static str, u16, Reply<'static>)> {
         token: TOKEN,
         since_ms: SINCE_MS,
         client_id: "host-1/42",
+        principal: "cert:a",
         delays: 2,
         is_lease: true,
     };
@@ -444,9 +447,11 @@ fn pages() -> Vec<(&'static str, u16, Reply<'static>)> {
         holds: 1,
         waits: 0,
         client_id: "host-1/42",
+        principal: "cert:a",
     };
     let (acquire_id, since_ms, client_id) = (RequestId(7), SINCE_MS, "host-2/43");
-    let wait = BlockedRow { session: SESSION, acquire_id, mode: Mode::Shared, since_ms, client_id, lock };
+    let (mode, principal) = (Mode::Shared, "cert:b");
+    let wait = BlockedRow { session: SESSION, acquire_id, mode, since_ms, client_id, principal, lock };
     let end = Some((EndReason::Expired, SINCE_MS + 1));
     let change = HistoryRow { session: SESSION, acquire_id, token: TOKEN, since_ms, client_id, end };
     let history = Findings::History { start_ms: SINCE_MS, rows: Rows::Slice(leak(change)) };

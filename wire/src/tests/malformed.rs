@@ -286,6 +286,7 @@ fn largest_messages_fit_frame_limits() {
         with_frame(&bytes, |frame| assert_eq!(Request::decode(frame), Ok(request)));
     }
 
+    let principal = "p".repeat(PRINCIPAL_BYTES_MAX);
     let holder = HolderView {
         session: SessionId(1),
         acquire_id: RequestId(1),
@@ -294,6 +295,7 @@ fn largest_messages_fit_frame_limits() {
         slot: 1,
         since_ms: u64::MAX,
         client_id: &client_id,
+        principal: &principal,
         value: &value,
         left_ms: 9_000,
         is_release_requested: true,
@@ -305,6 +307,7 @@ fn largest_messages_fit_frame_limits() {
         position: 1,
         since_ms: u64::MAX,
         client_id: &client_id,
+        principal: &principal,
     };
     let (holders, waiters) = ([holder; VIEW_ROWS_MAX], [waiter; VIEW_ROWS_MAX]);
     let lock = Reply::Lock(LockView {

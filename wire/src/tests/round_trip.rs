@@ -389,6 +389,7 @@ fn page() -> impl Strategy<Value = Page<'static>> {
             token,
             since_ms,
             client_id,
+            principal: "cert:a",
             delays: 2,
             is_lease: true,
         },
@@ -401,6 +402,7 @@ fn page() -> impl Strategy<Value = Page<'static>> {
             holds,
             waits,
             client_id,
+            principal: "cert:a",
         },
     );
     let rows = prop_oneof![
@@ -428,6 +430,7 @@ fn holder() -> impl Strategy<Value = HolderView<'static>> {
             slot,
             since_ms,
             client_id,
+            principal: "cert:a",
             value,
             left_ms: 9_000,
             is_release_requested: true,
@@ -444,6 +447,7 @@ fn waiter() -> impl Strategy<Value = WaiterView<'static>> {
             position,
             since_ms,
             client_id,
+            principal: "cert:a",
         },
     )
 }

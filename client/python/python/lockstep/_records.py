@@ -14,6 +14,8 @@ class Holder:
 
     client_id: str
     """The holder's client id, or the owner label of a lease."""
+    principal: str
+    """The authenticated identity, such as `cert:shop` or `anonymous`."""
     session: str
     token: int
     fence: int
@@ -31,6 +33,7 @@ class Waiter:
     """A request in a lock's wait queue."""
 
     client_id: str
+    principal: str
     session: str
     mode: Mode
     position: int

@@ -172,7 +172,15 @@ impl Operation {
                 lease(
                     name,
                     key,
-                    LeaseAction::Acquire(AcquireLease { ttl_ms, mode, wait_ms, options, owner, value }),
+                    LeaseAction::Acquire(AcquireLease {
+                        ttl_ms,
+                        mode,
+                        wait_ms,
+                        options,
+                        owner,
+                        value,
+                        principal: "",
+                    }),
                 )
             }
             Operation::RenewLease { ref name, ref key, ttl_ms } => {

@@ -5,7 +5,7 @@
 use std::str::FromStr;
 
 use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
-use lockstep_wire::policy::{ANONYMOUS, Delegation, Permission, Principal, PrincipalId, TokenHash};
+use lockstep_wire::policy::{ANONYMOUS, Delegation, Principal, PrincipalId, TokenHash};
 use lockstep_wire::proxy::Identity;
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole, Transport, host_of};
 use lockstep_wire::{Status, mutant};
@@ -16,6 +16,9 @@ use crate::effect::ConnectionId;
 use crate::hello::HelloRejection;
 use crate::round_robin::Source;
 
+/// Starts the principal of a node certificate. No other credential yields such a name.
+const NODE_PREFIX: &str = "node:";
+const NAME_TOO_LONG: &str = "the certificate's name is too long";
 const PLAINTEXT_PROXY: &str =
     "a proxy without TLS connects as `anonymous`; list that principal in the policy, or enable TLS";
 
@@ -23,8 +26,7 @@ const PLAINTEXT_PROXY: &str =
 enum Credential {
     None,
     Token(TokenHash),
-    ClientCertificate,
-    NodeCertificate,
+    Certificate,
     /// The connection has the proxy role, and no permissions of its own.
     Proxy(Trust),
 }
@@ -99,7 +101,7 @@ impl FromStr for NodeAdmin {
 
     fn from_str(text: &str) -> Result<NodeAdmin, &'static str> {
         if text.len() <= PRINCIPAL_BYTES_MAX && text.strip_prefix("cert:").is_some_and(|it| !it.is_empty()) {
-            return Ok(NodeAdmin(Caller::new(Credential::ClientCertificate, text.to_owned())));
+            return Ok(NodeAdmin(Caller::new(Credential::Certificate, text.to_owned())));
         }
         let hash = text.parse().map_err(|_| "expected cert:NAME or a token's hash (sha256:...)")?;
         Ok(NodeAdmin(Caller::new(Credential::Token(hash), text.to_owned())))
@@ -179,15 +181,15 @@ impl Cell {
                 Caller::new(Credential::Token(TokenHash::of(token)), ANONYMOUS.to_owned())
             }
             Some((CertificateRole::Node, name)) => {
-                Caller::new(Credential::NodeCertificate, format!("node:{name}"))
+                Caller::new(Credential::Certificate, format!("{NODE_PREFIX}{name}"))
             }
             Some((CertificateRole::Client, name)) => {
-                Caller::new(Credential::ClientCertificate, format!("cert:{name}"))
+                Caller::new(Credential::Certificate, format!("cert:{name}"))
             }
             None => Caller::new(Credential::None, ANONYMOUS.to_owned()),
         };
         if caller.name.len() > PRINCIPAL_BYTES_MAX {
-            return reject("the certificate's name is too long");
+            return reject(NAME_TOO_LONG);
         }
         let (subject, name) = self.resolve(Some(&caller));
         let reason = match (subject.authority, caller.credential) {
@@ -272,18 +274,16 @@ impl Cell {
             }
             (Identity::Certificate(name), Trust::Certificate) => {
                 let name = format!("cert:{name}");
-                let id = PrincipalId::of(&name);
-                (
-                    id,
-                    Via::Relayed,
-                    policy.and_then(|it| it.principals.get(&id)).is_some_and(|it| it.name == name),
-                )
+                if name.len() > PRINCIPAL_BYTES_MAX {
+                    return Err(NAME_TOO_LONG);
+                }
+                return Ok(self.subject(PrincipalId::of(&name), &name, Via::Relayed));
             }
         };
-        Ok(Subject { id, authority: self.relayed_authority(is_listed), via })
+        Ok(Subject { id, authority: self.policy_authority(is_listed), via })
     }
 
-    fn relayed_authority(&self, is_listed: bool) -> Authority {
+    fn policy_authority(&self, is_listed: bool) -> Authority {
         match (is_listed, self.is_open()) {
             (true, _) => Authority::Policy,
             (false, true) => Authority::Open,
@@ -307,7 +307,7 @@ impl Cell {
                 tokens.map(|(_, owner)| *owner).any(|owner| owner == subject.id)
             }),
         };
-        Subject { authority: self.relayed_authority(is_listed), ..subject }
+        Subject { authority: self.policy_authority(is_listed), ..subject }
     }
 
     /// The name of a call's principal, for errors and the audit log.
@@ -315,6 +315,16 @@ impl Cell {
         match call.subject.is_relayed() {
             true => self.principal(call.subject).map_or("an unknown caller", |it| &it.name),
             false => self.identify(call.connection).1,
+        }
+    }
+
+    /// The principal to record with a new session or lease. It is empty for `anonymous`.
+    pub(super) fn logged_name(&self, call: Call, relayed: Option<Identity<'_>>) -> String {
+        match relayed {
+            // Without a policy, only the request has the name.
+            Some(Identity::Certificate(name)) => format!("cert:{name}"),
+            _ if call.subject.id == PrincipalId::ANONYMOUS => String::new(),
+            _ => self.name_of(call).to_owned(),
         }
     }
 
@@ -350,40 +360,41 @@ impl Cell {
     fn resolve<'a>(&'a self, caller: Option<&'a Caller>) -> (Subject, &'a str) {
         let anonymous = (Credential::None, PrincipalId::ANONYMOUS, ANONYMOUS);
         let (credential, id, name) = caller.map_or(anonymous, |it| (it.credential, it.id, &*it.name));
-        let is_token = matches!(credential, Credential::Token(_));
-        let mut admins = self.config.admins.iter().map(|admin| &admin.0);
-        if let Some(admin) = admins.find(|it| it.credential == credential && (is_token || it.name == name)) {
-            return (
-                Subject { id: admin.id, authority: Authority::NodeAdmin, via: Via::Client },
-                &admin.name,
-            );
-        }
-        let authority = match (credential, self.table.policy()) {
-            (Credential::NodeCertificate, _) => Authority::NodeAdmin,
-            (Credential::Proxy(_), _) => {
+        let (id, name) = match credential {
+            Credential::None | Credential::Certificate => (id, name),
+            Credential::Proxy(_) => {
                 return (Subject { id, authority: Authority::None, via: Via::Proxy }, name);
             }
-            (_, None) if self.is_open() => Authority::Open,
-            (_, None) => Authority::None,
-            (Credential::Token(hash), Some(policy)) => {
-                let owner = policy.tokens.get(&hash);
-                mutant!(TokenCheckedOnlyAtHello, owner = owner.or(Some(&id).filter(|id| id.0 != 0)));
-                match owner.and_then(|id| policy.principals.get_key_value(id)) {
-                    Some((id, owner)) => {
-                        return (
-                            Subject { id: *id, authority: Authority::Policy, via: Via::Client },
-                            &owner.name,
-                        );
-                    }
-                    None => Authority::None,
-                }
+            Credential::Token(hash) => {
+                let owner = self.token_owner(hash);
+                mutant!(TokenCheckedOnlyAtHello, owner = owner.or(Some((id, name)).filter(|_| id.0 != 0)));
+                let Some(owner) = owner else {
+                    return (Subject { id, authority: self.policy_authority(false), via: Via::Client }, name);
+                };
+                owner
             }
-            (_, Some(policy)) if policy.principals.get(&id).is_some_and(|it| it.name == name) => {
-                Authority::Policy
-            }
-            (_, Some(_)) => Authority::None,
         };
-        (Subject { id, authority, via: Via::Client }, name)
+        (self.subject(id, name, Via::Client), name)
+    }
+
+    /// The principal of a token on a client's own connection.
+    fn token_owner(&self, hash: TokenHash) -> Option<(PrincipalId, &str)> {
+        if let Some(admin) = self.config.admins.iter().find(|it| it.0.credential == Credential::Token(hash)) {
+            return Some((admin.0.id, &admin.0.name));
+        }
+        let policy = self.table.policy()?;
+        let id = *policy.tokens.get(&hash)?;
+        Some((id, &policy.principals.get(&id)?.name))
+    }
+
+    /// The current standing of a principal, whether it sends a request or owns a hold or wait.
+    pub(super) fn subject(&self, id: PrincipalId, name: &str, via: Via) -> Subject {
+        let is_node_admin = via == Via::Client
+            && (name.starts_with(NODE_PREFIX) || self.config.admins.iter().any(|admin| admin.0.name == name));
+        let entry = self.table.policy().and_then(|policy| policy.principals.get(&id));
+        let is_listed = entry.is_some_and(|it| it.name == name);
+        let authority = if is_node_admin { Authority::NodeAdmin } else { self.policy_authority(is_listed) };
+        Subject { id, authority, via }
     }
 
     /// The subject's entry in the policy, if its permissions come from there.
@@ -413,16 +424,5 @@ impl Cell {
     /// Hashes the access settings that are configured per node. Their order does not matter.
     pub(super) fn access_checksum(&self) -> u64 {
         self.config.admins.iter().fold(self.deny_list_checksum, |sum, admin| sum.wrapping_add(admin.0.id.0))
-    }
-
-    /// Whether the owner of a session may lock in `namespace`.
-    pub(super) fn may_owner_lock(&self, owner: PrincipalId, is_proxied: bool, namespace: &str) -> bool {
-        let Some(policy) = self.table.policy() else { return true };
-        let principal = policy.principals.get(&owner);
-        if is_proxied {
-            return principal.is_some_and(|it| it.is_granted(Permission::Lock, namespace));
-        }
-        principal.is_some_and(|it| it.may(Permission::Lock, namespace))
-            || self.config.admins.iter().any(|admin| admin.0.id == owner)
     }
 }

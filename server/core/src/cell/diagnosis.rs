@@ -151,14 +151,15 @@ impl Cell {
 }
 
 fn blocked_row<'t>(table: &'t Table, name: &'t str, waiter: WaiterView<'t>) -> BlockedRow<'t> {
-    let (WaiterView { session, acquire_id, mode, since_ms, client_id, .. }, lock) =
-        (waiter, table.lock(name));
+    let WaiterView { session, acquire_id, mode, since_ms, client_id, principal, .. } = waiter;
+    let lock = table.lock(name);
     BlockedRow {
         session,
         acquire_id,
         mode,
         since_ms,
         client_id,
+        principal,
         lock: lock_row(name, lock, lock.holders().next()),
     }
 }

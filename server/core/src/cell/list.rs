@@ -158,6 +158,7 @@ impl Cell {
             holds: count(holds),
             waits: count(waits),
             client_id: view.client_id(),
+            principal: view.principal_name(),
         }
     }
 }
@@ -225,6 +226,7 @@ pub(super) fn lock_row<'t>(name: &'t str, lock: LockRef<'t>, holder: Option<Hold
         token: holder.map_or(FencingToken(0), |holder| holder.token),
         since_ms: holder.map_or(0, |holder| holder.since_ms),
         client_id: holder.map_or("", |holder| holder.client_id),
+        principal: holder.map_or("", |holder| holder.principal),
         is_lease: holder.is_some_and(|holder| holder.acquire_id == RequestId::LEASE),
     }
 }

@@ -1,16 +1,14 @@
 //! Serves policy requests, and ends the waits that a policy no longer permits.
 
-use std::collections::BTreeSet;
-
 use lockstep_wire::entry::{Command, kind};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::list::{ListRows, Page};
-use lockstep_wire::policy::{ANY_NAMESPACE, Policy, PolicyReply, PolicyRequest, Principal, namespace_of};
+use lockstep_wire::policy::{Permission, Policy, PolicyReply, PolicyRequest, Principal, PrincipalId};
 use lockstep_wire::reply::{Rejection, Reply};
 use lockstep_wire::{LogIndex, RecordKind, RequestId, Rows, SessionId, Status, mutant};
 
 use super::Cell;
-use super::authentication::Authority;
+use super::authentication::{Authority, Via};
 use super::authorization::Need;
 use super::calls::{Call, Proposed};
 use super::list::{RECORDS_PER_PAGE, lock_row};
@@ -125,7 +123,7 @@ impl Cell {
                 self.leader_state.sweep.is_done = true;
                 return;
             };
-            if let Some((session, acquire_id)) = wait.filter(|wait| self.lacks_permission(*wait)) {
+            if let Some((session, acquire_id)) = wait.filter(|wait| self.is_denied_wait(*wait)) {
                 let Some(index) = self.propose(&Command::DenyWait { session, acquire_id }, now, fx) else {
                     return;
                 };
@@ -135,11 +133,21 @@ impl Cell {
         }
     }
 
-    fn lacks_permission(&self, (session, acquire_id): (SessionId, RequestId)) -> bool {
-        let claim = self.table.owned_claim(session, acquire_id);
-        claim.is_some_and(|claim| {
-            !self.may_owner_lock(claim.owner, claim.is_proxied, namespace_of(claim.name))
-        })
+    fn is_denied_wait(&self, (session, acquire_id): (SessionId, RequestId)) -> bool {
+        let (Ok(owner), Some(wait)) =
+            (self.table.session(session), self.table.owned_claim(session, acquire_id))
+        else {
+            return false;
+        };
+        !self.may_lock(owner.principal_name(), session, wait.name)
+    }
+
+    /// Whether the principal of a session or lease could acquire `name` now.
+    fn may_lock(&self, principal: &str, session: SessionId, name: &str) -> bool {
+        let session = self.table.session(session).ok();
+        let id = session.map_or_else(|| PrincipalId::of(principal), |it| it.principal());
+        let via = if session.is_some_and(|it| it.is_proxied()) { Via::Relayed } else { Via::Client };
+        self.satisfies(self.subject(id, principal, via), Need::On(Permission::Lock, name))
     }
 
     /// Replies with the policy, or with the caller's excerpt. Returns the number of items visited.
@@ -188,20 +196,9 @@ impl Cell {
         if self.is_sweeping() || self.leader_state.sweep.last_proposed > self.table.applied() {
             return self.reject_overloaded(call, "waits without permission are still being ended", fx);
         }
-        // A lease has no principal, so it is listed only if its namespace has no `lock` grant left.
-        let granted: Option<BTreeSet<&str>> = self
-            .table
-            .policy()
-            .map(|policy| policy.principals.values().flat_map(Principal::lockable).collect());
-        let is_abandoned = |namespace| {
-            granted.as_ref().is_some_and(|it| !it.contains(namespace) && !it.contains(ANY_NAMESPACE))
-        };
         let (mut rows, mut next, start) = (Vec::new(), "", self.table.scanned());
         for (name, lock) in self.table.locks_from(after).skip_while(|(name, _)| *name == after) {
-            let holder = lock.holders().find(|it| match it.acquire_id {
-                RequestId::LEASE => is_abandoned(namespace_of(name)),
-                acquire_id => self.lacks_permission((it.session, acquire_id)),
-            });
+            let holder = lock.holders().find(|it| !self.may_lock(it.principal, it.session, name));
             rows.extend(holder.map(|holder| lock_row(name, lock, Some(holder))));
             if rows.len() == VIEW_ROWS_MAX || self.table.scanned() - start > RECORDS_PER_PAGE / 4 {
                 next = name;

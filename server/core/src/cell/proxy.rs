@@ -78,12 +78,14 @@ impl Cell {
             if call.subject.authority == Authority::None && matches!(request, Request::Lease(_)) {
                 return self.deny_or_defer(call, Need::ValidCredentials, fx);
             }
-            return self.authorize_and_execute(call, &request, now, fx);
+            return self.authorize_and_execute(call, Some(proxied.caller), &request, now, fx);
         };
         self.attachments.on_connected(call.connection);
         let proof = SessionProof { session, nonce: proxied.nonce.hashed_for_proxy(call.subject.id) };
         match self.visible_session(call.subject, session) {
-            Ok(view) if is_proven(view, &proof) => self.authorize_and_execute(call, &request, now, fx),
+            Ok(view) if is_proven(view, &proof) => {
+                self.authorize_and_execute(call, Some(proxied.caller), &request, now, fx)
+            }
             Ok(_) => self.deny_or_defer(call, Need::SessionSecret, fx),
             Err(_) if call.subject.authority == Authority::None => {
                 self.deny_or_defer(call, Need::ValidCredentials, fx)

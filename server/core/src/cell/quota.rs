@@ -212,7 +212,8 @@ impl Cell {
         let (meters, mut charge) = (&self.leader_state.meters, Charge::default());
         // The lock whose namespace pays for the entry. Without one, the principal pays.
         let name = match *command {
-            Command::OpenSession { nonce, principal, .. } => {
+            Command::OpenSession { nonce, .. } => {
+                let principal = call.subject.id;
                 let limit = self.principal(call.subject).map_or(UNLIMITED, |it| it.sessions_max);
                 let used =
                     self.table.usage.sessions.get(principal.0) + meters.sessions.tally.get(principal.0);

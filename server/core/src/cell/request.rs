@@ -8,6 +8,7 @@
 use lockstep_wire::entry::Command;
 use lockstep_wire::frame::Header;
 use lockstep_wire::mutant;
+use lockstep_wire::proxy::Identity;
 use lockstep_wire::reply::{EndReason, Rejection, Reply};
 use lockstep_wire::request::{Acquire, Mutation, Request, SessionProof, kind};
 use lockstep_wire::{CellId, Correlation, DecodeError, LogIndex, RoundId, Rows, SessionId, Status};
@@ -68,7 +69,7 @@ impl Cell {
         if let Request::Proxied(proxied) = request {
             self.on_proxied(call, proxied, now, fx);
         } else if self.check_serves(call, request, fx) {
-            self.authorize_and_execute(call, request, now, fx);
+            self.authorize_and_execute(call, None, request, now, fx);
         }
     }
 
@@ -87,21 +88,30 @@ impl Cell {
         is_served
     }
 
+    /// `relayed` is the caller of a request that came through a proxy.
     pub(super) fn authorize_and_execute(
         &mut self,
         call: Call,
+        relayed: Option<Identity<'_>>,
         request: &Request<'_>,
         now: Time,
         fx: &mut Effects,
     ) {
         if self.authorize(call, request, fx) {
             let last = self.raft.last_index();
-            self.execute(call, request, now, fx);
+            self.execute(call, relayed, request, now, fx);
             self.audit_action(call, request, self.raft.last_index() > last, fx);
         }
     }
 
-    fn execute(&mut self, call: Call, request: &Request<'_>, now: Time, fx: &mut Effects) {
+    fn execute(
+        &mut self,
+        call: Call,
+        relayed: Option<Identity<'_>>,
+        request: &Request<'_>,
+        now: Time,
+        fx: &mut Effects,
+    ) {
         let connection = call.connection;
         match request {
             Request::Policy(request) => self.on_policy_request(call, *request, now, fx),
@@ -122,9 +132,9 @@ impl Cell {
                 self.reject(call, Status::Invalid, "client_id: must not contain control characters", fx);
             }
             Request::OpenSession { client_id, ttl_ms, nonce } => {
-                let (principal, is_proxied) = (call.subject.id, call.subject.is_relayed());
-                let nonce =
-                    if is_proxied { nonce.hashed_for_proxy(principal) } else { nonce.hashed(principal) };
+                let (owner, is_proxied) = (call.subject.id, call.subject.is_relayed());
+                let nonce = if is_proxied { nonce.hashed_for_proxy(owner) } else { nonce.hashed(owner) };
+                let principal = &self.logged_name(call, relayed);
                 let command =
                     Command::OpenSession { client_id, ttl_ms: *ttl_ms, nonce, principal, is_proxied };
                 if let Some(index) = self.admit(call, Admission::Open, &command, now, fx) {
@@ -169,7 +179,10 @@ impl Cell {
             Request::EndGracePeriod => {
                 self.admit_sessionless(call, Admission::Release, &Command::EndGracePeriod, now, fx);
             }
-            Request::Lease(lease) => self.on_lease(call, lease, now, fx),
+            Request::Lease(lease) => {
+                let principal = self.logged_name(call, relayed);
+                self.on_lease(call, &lease.with_principal(&principal), now, fx);
+            }
             Request::Acquire(acquire) => self.on_acquire(call, acquire, now, fx),
             Request::Cancel { mutation, acquire_id } => {
                 let command = Command::Cancel { mutation: *mutation, acquire_id: *acquire_id };

@@ -26,7 +26,7 @@ impl Table {
                 mutant!(WindowLostAtFailover, { self.forget_windows() });
             }
             Command::OpenSession { client_id, ttl_ms, nonce, principal, is_proxied } => {
-                out.push(self.open_session(client_id, *ttl_ms, *nonce, *principal, *is_proxied));
+                out.push(self.open_session(client_id, *ttl_ms, *nonce, principal, *is_proxied));
             }
             Command::Acquire(acquire) => self.apply_acquire(acquire, out),
             Command::Cancel { mutation, acquire_id } => self.apply_cancel(mutation, *acquire_id, out),
@@ -201,7 +201,7 @@ impl Table {
         client_id: &str,
         ttl_ms: u32,
         nonce: Nonce,
-        principal: PrincipalId,
+        principal_name: &str,
         is_proxied: bool,
     ) -> Outcome {
         if let Some(slot) = self.sessions_by_nonce.get(&nonce).copied() {
@@ -220,12 +220,14 @@ impl Table {
         }
         let id = SessionId(self.token().0);
         let ttl_ms = ttl_ms.clamp(self.limits.ttl_ms_min, self.limits.ttl_ms_max);
+        let principal = PrincipalId::of(principal_name);
         self.add_session(Session {
             id,
             client_id: Box::from(client_id),
             ttl_ms,
             nonce,
             principal,
+            principal_name: Box::from(principal_name),
             identity_hash: record::identity_hash(id, client_id, ttl_ms, nonce, principal),
             ended: None,
             reap_seq: 0,

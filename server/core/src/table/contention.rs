@@ -82,6 +82,7 @@ impl Table {
                 position: 0,
                 since_ms: wait.since_ms,
                 client_id: self.client_id(wait.session, &wait.payload),
+                principal: self.principal_name(wait.session, &wait.payload),
             });
             (index, &*self.locks[wait.lock].name, waiter)
         })

@@ -82,7 +82,7 @@ impl Table {
         acquire: &AcquireLease<'_>,
         out: &mut Outcomes,
     ) -> Response {
-        let AcquireLease { ttl_ms, mode, wait_ms, options, owner, value } = *acquire;
+        let AcquireLease { ttl_ms, mode, wait_ms, options, owner, value, principal } = *acquire;
         let (lock, is_granted) = match self.place(name, mode, wait_ms, out) {
             Ok(Placement::Grant(lock)) => (lock, true),
             Ok(Placement::Enqueue(lock)) => (lock, false),
@@ -94,7 +94,14 @@ impl Table {
             Err(rejection) => return rejection,
         };
         let expires_ms = self.after(if is_granted { ttl_ms } else { QUEUED_LEASE_MS });
-        let lease = LeaseTerms { key, owner: Box::from(owner), ttl_ms, expires_ms, is_confirmed: is_granted };
+        let lease = LeaseTerms {
+            key,
+            owner: Box::from(owner),
+            principal: Box::from(principal),
+            ttl_ms,
+            expires_ms,
+            is_confirmed: is_granted,
+        };
         let candidate = Candidate {
             session: None,
             session_id: SessionId(self.token().0),

@@ -164,7 +164,6 @@ pub(crate) fn namespace_key(name: &str) -> u64 {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnedClaim<'a> {
     pub(crate) owner: PrincipalId,
-    pub(crate) is_proxied: bool,
     pub(crate) name: &'a str,
     pub(crate) is_wait: bool,
     /// Its index in the slab of holds or of waits.
@@ -208,8 +207,7 @@ impl Table {
 
     pub(crate) fn owned_claim(&self, session: SessionId, acquire_id: RequestId) -> Option<OwnedClaim<'_>> {
         let session = &self.sessions[self.live_session(session).ok()?];
-        let claim = self.claim_of(session.principal, session.claim(acquire_id)?.state);
-        Some(OwnedClaim { is_proxied: session.is_proxied, ..claim })
+        Some(self.claim_of(session.principal, session.claim(acquire_id)?.state))
     }
 
     /// Looks up a lease, which belongs to any `caller` that presents its key.
@@ -225,7 +223,7 @@ impl Table {
             }
         };
         let name = &self.locks[lock].name;
-        OwnedClaim { owner, is_proxied: false, name, is_wait, slot: slot as usize, serial }
+        OwnedClaim { owner, name, is_wait, slot: slot as usize, serial }
     }
 
     /// Iterates over the wait slots from `first` on. A free slot yields `None`.

@@ -71,6 +71,8 @@ pub(crate) struct Session {
     /// See [`Nonce::hashed`].
     pub(crate) nonce: Nonce,
     pub(crate) principal: PrincipalId,
+    /// Empty for `anonymous`. It outlives the principal's entry in the policy, if there is one.
+    pub(crate) principal_name: Box<str>,
     /// Hash of the immutable fields.
     pub(crate) identity_hash: u64,
     pub(crate) ended: Option<EndReason>,
@@ -342,7 +344,7 @@ mod tests {
             Slab::<HoldSlot, Hold>::slot_bytes(),
             Slab::<WaitSlot, Wait>::slot_bytes(),
         ];
-        assert_eq!((bytes, size_of::<Claim>()), ([184, 64, 96, 96], 16));
+        assert_eq!((bytes, size_of::<Claim>()), ([200, 64, 96, 96], 16));
         let mut locks: Slab<LockSlot, u64> = Slab::new();
         assert_eq!((locks.insert(7).number(), size_of::<Option<LockSlot>>()), (0, 4));
     }

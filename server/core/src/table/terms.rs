@@ -5,13 +5,13 @@
 
 use lockstep_wire::cursor::{Reader, Writer};
 use lockstep_wire::lease::{HoldOptions, KeyHash};
-use lockstep_wire::limit::CLIENT_ID_BYTES_MAX;
+use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, PRINCIPAL_BYTES_MAX};
 use lockstep_wire::{DecodeResult, Row, mutant};
 
 use super::digest::{self, Fact};
 use super::timers::deadline;
 
-/// Estimated memory of a record's terms and their index entries, excluding the owner.
+/// Estimated memory of a record's terms and their index entries, excluding the names.
 const TERMS_BYTES: usize = 256;
 
 #[derive(Clone, Debug)]
@@ -44,6 +44,8 @@ pub(crate) struct Terms {
 pub(crate) struct LeaseTerms {
     pub(crate) key: KeyHash,
     pub(crate) owner: Box<str>,
+    /// The principal that created the lease, or empty for `anonymous`.
+    pub(crate) principal: Box<str>,
     /// The TTL of the acquire that created the lease.
     pub(crate) ttl_ms: u32,
     pub(crate) expires_ms: u64,
@@ -116,8 +118,8 @@ impl Payload {
 
     /// Estimated heap memory.
     pub(crate) fn bytes(&self) -> usize {
-        let owner = self.lease().map_or(0, |lease| lease.owner.len());
-        self.value().len() + self.terms().map_or(0, |_| TERMS_BYTES + owner)
+        let names = self.lease().map_or(0, |lease| lease.owner.len() + lease.principal.len());
+        self.value().len() + self.terms().map_or(0, |_| TERMS_BYTES + names)
     }
 
     #[inline]
@@ -157,9 +159,10 @@ impl Terms {
 
     fn hash(&self, value_hash: u64) -> u64 {
         let lease = self.lease.as_ref().map_or(0, |lease| {
-            let LeaseTerms { key, ref owner, ttl_ms, expires_ms, is_confirmed } = *lease;
-            let owner = digest::bytes(owner.as_bytes());
-            digest::fact(Fact::Terms, &[key.0, key.1, owner, ttl_ms.into(), expires_ms, is_confirmed.into()])
+            let LeaseTerms { key, ref owner, ref principal, ttl_ms, expires_ms, is_confirmed } = *lease;
+            let [owner, principal] = [owner, principal].map(|name| digest::bytes(name.as_bytes()));
+            let words = [key.0, key.1, owner, principal, ttl_ms.into(), expires_ms, is_confirmed.into()];
+            digest::fact(Fact::Terms, &words)
         });
         let [delays, max_hold] = option_words(self.options);
         let (is_requested, delay_ends) = (self.is_release_requested.into(), self.delay_ends_ms.unwrap_or(0));
@@ -189,6 +192,7 @@ impl Terms {
         if let Some(lease) = &self.lease {
             lease.key.put(out);
             out.put_bytes(lease.owner.as_bytes());
+            out.put_bytes(lease.principal.as_bytes());
             out.put_u32(lease.ttl_ms);
             out.put_u64(lease.expires_ms);
             out.put_bool(lease.is_confirmed);
@@ -212,6 +216,7 @@ impl Terms {
                 true => Some(LeaseTerms {
                     key: KeyHash::read(reader)?,
                     owner: Box::from(reader.text(CLIENT_ID_BYTES_MAX, "owner")?),
+                    principal: Box::from(reader.text(PRINCIPAL_BYTES_MAX, "principal")?),
                     ttl_ms: reader.u32("ttl_ms")?,
                     expires_ms: reader.u64("expires_ms")?,
                     is_confirmed: reader.bool("is_confirmed")?,

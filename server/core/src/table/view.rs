@@ -7,7 +7,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use lockstep_wire::lease::{DelayView, KeyHash};
-use lockstep_wire::policy::PrincipalId;
+use lockstep_wire::policy::{ANONYMOUS, PrincipalId};
 use lockstep_wire::reply::{ClaimView, HolderView, WaiterView};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, LogIndex, Nonce, RequestId, Revision, SessionId};
@@ -112,6 +112,18 @@ impl Table {
         }
     }
 
+    /// The name of the principal that opened the session or created the lease.
+    pub(super) fn principal_name<'a>(
+        &'a self,
+        session: Option<SessionSlot>,
+        payload: &'a Payload,
+    ) -> &'a str {
+        match session {
+            Some(slot) => SessionRef { table: self, slot }.principal_name(),
+            None => or_anonymous(payload.lease().map_or("", |lease| &lease.principal)),
+        }
+    }
+
     fn hold_at(&self, slot: HoldSlot) -> HoldRef<'_> {
         let hold = &self.holds[slot];
         HoldRef {
@@ -201,6 +213,7 @@ impl<'a> LockRef<'a> {
             slot: hold.slot,
             since_ms: hold.since_ms,
             client_id: table.client_id(hold.session, &hold.payload),
+            principal: table.principal_name(hold.session, &hold.payload),
             value: hold.payload.value(),
             left_ms: table.displayed_left_ms(hold.timer().map(|timer| timer.deadline_ms)),
             is_release_requested: table.is_release_requested(hold),
@@ -252,6 +265,7 @@ impl<'a> LockRef<'a> {
                 position,
                 since_ms: wait.since_ms,
                 client_id: table.client_id(wait.session, &wait.payload),
+                principal: table.principal_name(wait.session, &wait.payload),
             };
             (wait.enqueue_index, waiter)
         })
@@ -282,6 +296,11 @@ impl<'a> SessionRef<'a> {
     /// Returns the session's owner.
     pub fn principal(&self) -> PrincipalId {
         self.table.sessions[self.slot].principal
+    }
+
+    /// Returns the name of the session's owner.
+    pub fn principal_name(&self) -> &'a str {
+        or_anonymous(&self.table.sessions[self.slot].principal_name)
     }
 
     /// Returns the TTL.
@@ -361,6 +380,10 @@ impl<'a> SessionRef<'a> {
             }
         })
     }
+}
+
+fn or_anonymous(principal: &str) -> &str {
+    if principal.is_empty() { ANONYMOUS } else { principal }
 }
 
 impl SessionSlot {

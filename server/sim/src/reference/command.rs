@@ -4,7 +4,6 @@
 
 use lockstep_core::table::{LimitKind, Outcome, Response};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
-use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mutation};
 use lockstep_wire::{FencingToken, Nonce, RequestId, SessionId};
@@ -21,7 +20,7 @@ impl Model {
         &mut self,
         client_id: &str,
         ttl_ms: u32,
-        (nonce, principal): (Nonce, PrincipalId),
+        (nonce, principal): (Nonce, &str),
         is_proxied: bool,
         out: &mut Vec<Outcome>,
     ) {
@@ -54,7 +53,7 @@ impl Model {
             client_id: client_id.to_owned(),
             ttl_ms,
             nonce: Some(nonce),
-            principal,
+            principal: principal.to_owned(),
             ended: None,
             silence_ms: 0,
             is_proxied,

@@ -138,6 +138,7 @@ pub fn lock_of(table: &Table, name: &str) -> LockState {
                 slot: holder.slot,
                 since_ms: holder.since_ms,
                 client_id: holder.client_id.to_owned(),
+                principal: holder.principal.to_owned(),
                 value: holder.value.to_vec(),
                 left_ms: holder.left_ms,
                 is_release_requested: holder.is_release_requested,

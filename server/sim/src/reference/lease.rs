@@ -16,6 +16,7 @@ const ENDED_MS: u32 = 120_000;
 pub(crate) struct LeaseFields {
     pub(super) key: KeyHash,
     pub(super) owner: String,
+    pub(super) principal: String,
     /// The TTL that created the lease.
     pub(super) ttl_ms: u32,
     pub(super) expiry: u64,
@@ -127,7 +128,8 @@ impl Model {
             }
             Found::Unknown => {
                 let (owner, ttl_ms) = (request.owner.to_owned(), request.ttl_ms);
-                let lease = LeaseFields { key, owner, ttl_ms, expiry, is_confirmed: false };
+                let principal = request.principal.to_owned();
+                let lease = LeaseFields { key, owner, principal, ttl_ms, expiry, is_confirmed: false };
                 let response = self.execute_acquire(&acquire, content, Some(lease), out);
                 if let Found::Hold(at) = self.find_key(name, key) {
                     return self.renew(name, at, ttl_ms);

@@ -219,7 +219,7 @@ impl Model {
     }
 
     fn backlog_of(&self, id: SessionId) -> Backlog {
-        match self.sessions.iter().find(|session| session.id == id).expect("it is not reaped").principal {
+        match PrincipalId::of(&self.session_record(id).expect("it is not reaped").principal) {
             PrincipalId::ANONYMOUS => Backlog::Anonymous(id),
             principal => Backlog::Principal(principal),
         }

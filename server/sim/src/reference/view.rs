@@ -4,12 +4,12 @@
 use lockstep_core::table::Response;
 use lockstep_wire::entry::Command;
 use lockstep_wire::lease::DelayView;
-use lockstep_wire::policy::PrincipalId;
+use lockstep_wire::policy::{ANONYMOUS, PrincipalId};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, Nonce, RequestId, SessionId};
 
 use super::session::RequestStatus;
-use super::{Content, Lock, Model};
+use super::{Content, Hold, Lock, Model};
 use crate::oracle::reads;
 
 /// The readable state of a lock.
@@ -46,6 +46,8 @@ pub struct HolderState {
     pub since_ms: u64,
     /// The session's client id, or the lease's owner.
     pub client_id: String,
+    /// The principal of the session or lease.
+    pub principal: String,
     /// The hold's value.
     pub value: Vec<u8>,
     /// Time until the hold's timer, or 0 without one.
@@ -129,6 +131,14 @@ impl Model {
             || self.routes.values().any(|row| row.sweep.is_some())
     }
 
+    fn principal_of<'a>(&'a self, hold: &'a Hold) -> &'a str {
+        let name = match &hold.lease {
+            Some(lease) => &lease.principal,
+            None => &self.session_record(hold.session).expect("the hold is live").principal,
+        };
+        if name.is_empty() { ANONYMOUS } else { name }
+    }
+
     /// Executes `GetLock`.
     pub fn lock(&self, name: &str) -> LockState {
         let vacant = Lock::default();
@@ -149,6 +159,7 @@ impl Model {
                     Some(lease) => lease.owner.clone(),
                     None => self.session_record(hold.session).map_or("", |it| &it.client_id).to_owned(),
                 },
+                principal: self.principal_of(hold).to_owned(),
                 value: hold.value.clone(),
                 left_ms: hold.timer().map_or(0, |timer| self.left(timer).max(1)),
                 is_release_requested: hold.is_release_requested || self.is_draining(name),

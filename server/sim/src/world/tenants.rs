@@ -200,11 +200,11 @@ impl Tenants {
         // The rejection oracle must know the origin of every entry.
         let command = match request {
             Request::OpenSession { client_id, ttl_ms, nonce } => {
-                let principal = PrincipalId::of(client_id);
+                let principal = if client_id == ANONYMOUS { "" } else { client_id };
                 Command::OpenSession {
                     client_id,
                     ttl_ms,
-                    nonce: nonce.hashed(principal),
+                    nonce: nonce.hashed(PrincipalId::of(principal)),
                     principal,
                     is_proxied: false,
                 }

@@ -52,8 +52,8 @@ pub(super) fn fields(cell: CellId, command: &Command<'_>) -> Map<String, Value> 
         Command::Reap { budget } => json!({ "budget": budget }),
         Command::Noop | Command::EndGracePeriod | Command::TestMarker => json!({}),
         Command::RaiseLevel(level) => json!({ "level": level.0 }),
-        Command::OpenSession { client_id, ttl_ms, .. } => {
-            json!({ "client_id": client_id, "ttl_ms": ttl_ms })
+        Command::OpenSession { client_id, ttl_ms, principal, .. } => {
+            json!({ "client_id": client_id, "principal": principal, "ttl_ms": ttl_ms })
         }
         Command::Acquire(acquire) => with_mutation(
             cell,
@@ -155,6 +155,7 @@ fn lease_fields(lease: &Lease<'_, KeyHash>) -> Value {
     let mut fields = match lease.action {
         LeaseAction::Acquire(acquire) => json!({
             "owner": acquire.owner,
+            "principal": acquire.principal,
             "ttl_ms": acquire.ttl_ms,
             "mode": acquire.mode.name(),
             "wait_ms": acquire.wait_ms,
@@ -224,12 +225,15 @@ mod tests {
             client_id: "alpha 7",
             ttl_ms: 9_000,
             nonce: Nonce([0xab; 16]),
-            principal: Default::default(),
+            principal: "cert:a",
             is_proxied: false,
         };
         let fields = fields(CellId(0), &command);
-        assert_eq!(line(&fields), "  client_id \"alpha 7\"  ttl_ms 9000");
-        assert_eq!(Value::Object(fields), json!({ "client_id": "alpha 7", "ttl_ms": 9_000 }));
+        assert_eq!(line(&fields), "  client_id \"alpha 7\"  principal \"cert:a\"  ttl_ms 9000");
+        assert_eq!(
+            Value::Object(fields),
+            json!({ "client_id": "alpha 7", "principal": "cert:a", "ttl_ms": 9_000 })
+        );
     }
 
     #[test]

@@ -61,10 +61,11 @@ function problems(overview) {
 }
 
 /** A holder or waiter, marked if its keep-alives are late. */
-function client(overview, { client_id: name, session, lease }) {
+function client(overview, { client_id: name, principal, session, lease }) {
   const late = !lease && gather(overview, 'late').find((row) => row.session === session);
   return [
     h('bdi', name ?? 'unknown'), ' ', h('span.id', `${lease ? 'lease' : 'session'} ${session}`),
+    principal && [' ', h('bdi.id', `as ${principal}`)],
     late && [' ', badge('warn', `silent ${duration(late.silence_ms)}`)],
   ];
 }
@@ -132,7 +133,7 @@ function lateSessions(overview) {
   const rows = gather(overview, 'late').sort((a, b) => left(a) - left(b));
   const note = missing(overview) || 'silent for at least half of the TTL';
   return card('late', 'Late keep-alives', note, table(rows.slice(0, RANKING_ROWS), [
-    ['Client', (row) => [h('bdi', row.client_id), ' ', h('span.id', `session ${row.session}`)]],
+    ['Client', (row) => [h('bdi', row.client_id), ' ', h('span.id', `session ${row.session} as ${row.principal}`)]],
     ['Holds', (row) => count(row.holds), '.number'],
     ['Silent for', (row) => duration(row.silence_ms), '.number.wide'],
     ['Expires in', (row) => duration(left(row)), '.number'],

@@ -363,3 +363,19 @@ fn stale_incomplete_or_malformed_policy_changes_nothing() {
         assert_eq!(harness.cell(1).table().policy(), Some(&tenants()));
     }
 }
+
+#[test]
+fn waits_of_every_kind_of_admin_survive_a_new_policy_and_a_new_term() {
+    let mut harness = Harness::with_admins(&["cert:root", &TokenHash::of(b"token:root").to_string()]);
+    harness.apply_policy(&tenants());
+    for (client, principal) in (1..).zip(["token:shop", "node:1", "cert:root", "token:root", "cert:ops"]) {
+        let (connection, session) = harness.session_of(principal, client);
+        harness.call(connection, acquire(session, 1, JOB, 60_000));
+    }
+    harness.apply_policy(&without_shop_grant());
+    harness.crash(1);
+    harness.start(1);
+    harness.advance_until(5_000, Harness::has_leader);
+    harness.advance(500);
+    assert_eq!(harness.cell(1).table().lock(JOB).waiters_total(), 4);
+}

@@ -5,7 +5,9 @@
 use std::num::NonZeroU64;
 
 use lockstep_wire::cursor::{Reader, Writer};
-use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, REQUEST_WINDOW_MAX, VALUE_BYTES_MAX};
+use lockstep_wire::limit::{
+    CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, PRINCIPAL_BYTES_MAX, REQUEST_WINDOW_MAX, VALUE_BYTES_MAX,
+};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::Mode;
@@ -175,7 +177,7 @@ pub(super) fn put_session(session: &Session, out: &mut Vec<u8>) {
         out.put_bytes(session.client_id.as_bytes());
         out.put_u32(session.ttl_ms);
         out.put(&session.nonce.0);
-        out.put_u64(session.principal.0);
+        out.put_bytes(session.principal_name.as_bytes());
         out.put_u32(session.silence_ms);
         out.put_u64(session.highest.0);
         out.put_bool(!session.is_live());
@@ -204,7 +206,8 @@ pub(super) fn read_session(item: &[u8]) -> DecodeResult<Session> {
     let client_id = reader.text(CLIENT_ID_BYTES_MAX, "client_id")?;
     let ttl_ms = reader.u32("ttl_ms")?;
     let nonce = Nonce(reader.bytes16("nonce")?);
-    let principal = PrincipalId(reader.u64("principal")?);
+    let principal_name = reader.text(PRINCIPAL_BYTES_MAX, "principal")?;
+    let principal = PrincipalId::of(principal_name);
     let silence_ms = reader.u32("silence_ms")?;
     let highest = RequestId(reader.u64("highest")?);
     let (ended, reap_seq) = match reader.bool("ended")? {
@@ -232,6 +235,7 @@ pub(super) fn read_session(item: &[u8]) -> DecodeResult<Session> {
         ttl_ms,
         nonce,
         principal,
+        principal_name: Box::from(principal_name),
         identity_hash: record::identity_hash(id, client_id, ttl_ms, nonce, principal),
         ended,
         reap_seq,

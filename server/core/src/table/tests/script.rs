@@ -15,7 +15,6 @@ use std::fmt::Write;
 
 use lockstep_wire::entry::{Command, Silence};
 use lockstep_wire::lease::{AcquireLease, HoldId, HoldOptions, Lease, LeaseAction, LeaseKey};
-use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
 use lockstep_wire::{Epoch, FencingToken, Nonce, RequestId, Rows, SessionId};
@@ -132,7 +131,7 @@ impl Script {
                     client_id: name,
                     ttl_ms,
                     nonce: Nonce(nonce),
-                    principal: PrincipalId(line.number("principal")),
+                    principal: line.options.get("principal").filter(|it| **it != "0").unwrap_or(&""),
                     is_proxied: false,
                 };
                 self.table.apply(index, &command, &mut out);

@@ -2,7 +2,6 @@
 
 use lockstep_wire::entry::{Command, Silence};
 use lockstep_wire::lease::{HoldId, HoldOptions, KeyHash, Lease, LeaseAction};
-use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::proxy::{ClaimAction, UpdateClaim};
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::request::{Acquire, Mode, Mutation};
@@ -127,7 +126,7 @@ impl OwnedCommand {
                 client_id,
                 ttl_ms: *ttl_ms,
                 nonce: *nonce,
-                principal: PrincipalId((nonce.0[0] % 3).into()),
+                principal: ["", "cert:a", "token:b"][usize::from(nonce.0[0] % 3)],
                 is_proxied: *is_proxied,
             }),
             OwnedCommand::Acquire(acquire) => f(&Command::Acquire(Acquire {
@@ -158,7 +157,8 @@ impl OwnedCommand {
                 })
             }
             OwnedCommand::Lease { name, key, action } => {
-                f(&Command::Lease(Lease { name, key: *key, action: *action }))
+                let principal = if key.0.is_multiple_of(2) { "" } else { "cert:a" };
+                f(&Command::Lease(Lease { name, key: *key, action: *action }.with_principal(principal)))
             }
             OwnedCommand::RequestRelease { session, acquire_id, name } => {
                 f(&Command::RequestRelease(HoldId { name, session: *session, acquire_id: *acquire_id }))

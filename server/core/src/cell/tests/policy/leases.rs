@@ -81,3 +81,21 @@ fn safe_grace_period_covers_the_policy_and_older_leases() {
     harness.call(shop, lease(JOB, ONE, LeaseAction::Release));
     assert_eq!(safe_ms(&harness), 120_000, "a session's TTL plus its lock-delay");
 }
+
+#[test]
+fn surviving_leases_are_judged_by_their_own_principal() {
+    let mut policy = tenants();
+    grant(&mut policy, "cert:oncall", "*", Permission::Admin);
+    grant(&mut policy, "cert:pay", "shop", Permission::Lock);
+    let mut harness = Harness::with_policy(1, &policy);
+    for (principal, name) in [("token:shop", JOB), ("cert:pay", "/ls/shop/b"), ("node:1", "/ls/other/c")] {
+        let connection = harness.login(principal);
+        assert_eq!(harness.status_of(connection, lease(name, ONE, take(9_000, 0))), "OK");
+    }
+    policy.principals.remove(&PrincipalId::of("token:shop"));
+    policy.tokens.clear();
+    harness.apply_policy(&policy);
+    let ops = harness.login("cert:ops");
+    let survivors = harness.call(ops, Request::Policy(PolicyRequest::SurvivingHolds { after: "" })).concat();
+    assert!(survivors.contains(JOB) && survivors.matches("/ls/").count() == 1, "{survivors}");
+}

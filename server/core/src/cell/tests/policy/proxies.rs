@@ -332,3 +332,21 @@ fn cluster_admin_sees_no_locks_through_a_proxy() {
         );
     }
 }
+
+#[test]
+fn holders_keep_their_principal_without_an_entry_in_the_policy() {
+    let mut harness = Harness::serving(1);
+    let proxy = harness.proxy("proxy:a");
+    harness.relay(proxy, "cert:web", 0, lease(JOB, ONE, take(9_000, 0)));
+    let session = harness.open_relayed(proxy, "cert:cron", 1);
+    harness.relay(proxy, "cert:cron", 1, acquire(session, 1, JOB, 9_000));
+    for (client, principal) in [(2, "cert:pay"), (3, "anonymous")] {
+        let (connection, session) = harness.session_of(principal, client);
+        harness.call(connection, acquire(session, 1, JOB, 9_000));
+    }
+    let lock = harness.cell(1).table().lock(JOB);
+    let principals = lock.holders().map(|it| it.principal).chain(lock.waiters().map(|it| it.principal));
+    assert_eq!(principals.collect::<Vec<_>>(), ["cert:web", "cert:cron", "cert:pay", "anonymous"]);
+    let long = format!("cert:{}", "x".repeat(512));
+    assert!(harness.relay(proxy, &long, 0, open(4, 1_000)).starts_with("UNAUTHENTICATED"));
+}
