@@ -123,7 +123,8 @@ pub enum LeaseAction<'a> {
 /// The arguments of [`LeaseAction::Acquire`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AcquireLease<'a> {
-    /// The requested validity.
+    /// The requested validity. It is 0 only in the entry of a repeat that the policy refuses, which reports a
+    /// confirmed lease and releases any other.
     pub ttl_ms: u32,
     /// The requested mode.
     pub mode: Mode,

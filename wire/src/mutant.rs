@@ -228,6 +228,8 @@ mutants! {
     NewLeaderUsesOldPolicy = "new-leader-uses-old-policy",
     /// Waits stay queued after their permission is removed (guarantee 9).
     DeniedWaitsRemain = "denied-waits-remain",
+    /// A repeated acquire is denied although its lease holds or awaits the lock (guarantee 6).
+    DenialHidesLease = "denial-hides-lease",
     /// Watches continue after their permission is removed (guarantee 9).
     DeniedWatchesRemain = "denied-watches-remain",
     /// Quotas do not count the entries in flight (guarantee 9).

@@ -190,6 +190,7 @@ impl Cell {
             Request::SetValue { mutation, acquire_id, value } => {
                 (mutation.session, Command::SetValue { mutation, acquire_id, value })
             }
+            Request::Lease(lease) => return self.repeats_live_lease(call, &lease.hashed()),
             _ => return false,
         };
         self.attached(session, call).is_some() && self.table.replay(&command).is_some()
@@ -200,6 +201,10 @@ impl Cell {
         if !self.is_policy_current() {
             return self.reject_overloaded(call, OUT_OF_DATE, fx);
         }
+        self.deny(call, need, fx);
+    }
+
+    pub(super) fn deny(&self, call: Call, need: Need<'_>, fx: &mut Effects) {
         let name = self.name_of(call);
         if call.subject.authority == Authority::None && call.subject.is_relayed() {
             let detail =

@@ -11,6 +11,7 @@ use lockstep_wire::request::kind;
 use lockstep_wire::{Correlation, LogIndex, RequestId, SessionId};
 
 use super::authentication::Subject;
+use super::lease_requests::Refusal;
 use crate::effect::{ConnectionId, RequestTime};
 use crate::table::SessionSlot;
 use crate::time::Time;
@@ -45,6 +46,8 @@ pub(crate) struct Calls {
     by_entry: VecDeque<Proposed>,
     /// The latest acquire of each queued lease.
     queued_leases: BTreeMap<KeyHash, Call>,
+    /// The pending refusals of calls in `by_entry`.
+    refusals: BTreeMap<LogIndex, Refusal>,
     /// Calls that close a session.
     closings: BTreeMap<SessionId, Proposed>,
     member_change: Option<Proposed>,
@@ -133,6 +136,14 @@ impl Calls {
         self.queued_leases.remove(&key)
     }
 
+    pub(super) fn add_refusal(&mut self, index: LogIndex, refusal: Refusal) {
+        self.refusals.insert(index, refusal);
+    }
+
+    pub(super) fn take_refusal(&mut self, index: LogIndex) -> Option<Refusal> {
+        self.refusals.remove(&index)
+    }
+
     pub(crate) fn add_closing(&mut self, session: SessionId, proposed: Proposed) {
         self.closings.insert(session, proposed);
     }
@@ -157,6 +168,7 @@ impl Calls {
     }
 
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = Call> + use<> {
+        self.refusals.clear();
         let mutations = std::mem::take(&mut self.mutations).into_values();
         let by_entry = std::mem::take(&mut self.by_entry).into_iter();
         let closings = std::mem::take(&mut self.closings).into_values();

@@ -1,19 +1,35 @@
 //! Validates lease requests and routes their replies (`docs/PROTOCOL.md`, section 4.6).
 //!
 //! Only the hash of a key is proposed. Even a repeat is proposed, because only an entry can state validity.
+//!
+//! Invariant: the policy refuses an acquire only if its key neither holds nor awaits the lock.
 
 use lockstep_wire::entry::Command;
-use lockstep_wire::lease::{HoldOptions, KeyHash, Lease, LeaseAction, LeaseKey};
+use lockstep_wire::lease::{AcquireLease, HoldOptions, KeyHash, Lease, LeaseAction, LeaseKey};
 use lockstep_wire::limit::{LEASE_KEY_BYTES_MIN, LEASE_MS_MAX, LEASE_MS_MIN, LOCK_DELAY_MS_MAX, WAIT_MS_MAX};
-use lockstep_wire::{LogIndex, Status};
+use lockstep_wire::policy::Permission;
+use lockstep_wire::{LogIndex, Status, mutant};
 
 use super::Cell;
 use super::apply::send_response;
-use super::calls::Call;
+use super::authorization::Need;
+use super::calls::{Call, Proposed};
 use super::request::Admission;
 use crate::effect::{Effects, RequestTime};
 use crate::table::Response;
 use crate::time::Time;
+
+/// Why the policy refuses to create or extend a lease.
+#[derive(Debug)]
+pub(super) enum Refusal {
+    /// The caller may not lock this name.
+    Permission {
+        name: String,
+    },
+    MaxLease {
+        detail: String,
+    },
+}
 
 impl Cell {
     pub(super) fn on_lease(
@@ -29,12 +45,42 @@ impl Cell {
         if let Err(detail) = validate(lease) {
             return self.reject(call, Status::Invalid, detail, fx);
         }
+        let lease = lease.hashed();
+        if let LeaseAction::Acquire(acquire) = lease.action
+            && self.repeats_live_lease(call, &lease)
+            && let Some(refusal) = self.refusal(call, &lease)
+        {
+            // The entry decides whether the lease is confirmed, because a renewal may be in flight.
+            let action = LeaseAction::Acquire(AcquireLease { ttl_ms: 0, ..acquire });
+            let command = Command::Lease(Lease { action, ..lease });
+            if let Some(index) = self.admit(call, Admission::Acquire, &command, now, fx) {
+                self.attachments.on_connected(call.connection);
+                self.calls.add_by_entry(Proposed { index, call });
+                self.calls.add_refusal(index, refusal);
+            }
+            return;
+        }
         let admission = match lease.action {
             LeaseAction::Acquire(_) => Admission::Acquire,
             // Shedding renewals would turn overload into lost locks.
             LeaseAction::Renew { .. } | LeaseAction::Release => Admission::Release,
         };
-        self.admit_sessionless(call, admission, &Command::Lease(lease.hashed()), now, fx);
+        self.admit_sessionless(call, admission, &Command::Lease(lease), now, fx);
+    }
+
+    /// Whether this is an acquire whose key already holds or awaits the lock.
+    pub(super) fn repeats_live_lease(&self, call: Call, lease: &Lease<'_, KeyHash>) -> bool {
+        mutant!(DenialHidesLease, { return false });
+        matches!(lease.action, LeaseAction::Acquire(_))
+            && self.table.owned_lease(call.subject.id, lease.key).is_some()
+    }
+
+    fn refusal(&self, call: Call, lease: &Lease<'_, KeyHash>) -> Option<Refusal> {
+        if !self.satisfies(call.subject, Need::On(Permission::Lock, lease.name)) {
+            return Some(Refusal::Permission { name: lease.name.to_owned() });
+        }
+        let detail = self.exceeds_max_lease(self.table.policy()?, &Command::Lease(*lease))?;
+        Some(Refusal::MaxLease { detail })
     }
 
     /// Replies to the call that proposed the entry. A queued acquire stays pending.
@@ -46,11 +92,16 @@ impl Cell {
         fx: &mut Effects,
     ) {
         let Some(call) = self.calls.take_by_entry(index) else { return };
+        let refusal = self.calls.take_refusal(index);
         if response == Response::Invalid("key") {
             let detail = "key: in use with another owner, mode, value or options; generate a new key";
             return self.reject(call, Status::Invalid, detail, fx);
         }
-        send_response(self, call, response, fx);
+        match refusal.filter(|_| !matches!(response, Response::Granted(_))) {
+            Some(Refusal::Permission { name }) => self.deny(call, Need::On(Permission::Lock, &name), fx),
+            Some(Refusal::MaxLease { detail }) => self.reject_max_lease(call, detail, fx),
+            None => send_response(self, call, response, fx),
+        }
         if let Response::Queued { .. } = response {
             let previous = self.calls.take_queued_lease(key);
             let now = self.leases.last_step();

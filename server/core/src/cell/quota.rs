@@ -167,8 +167,7 @@ impl Cell {
     ) -> Option<Charge> {
         let Some(policy) = self.table.policy() else { return Some(Charge::default()) };
         if let Some(detail) = self.exceeds_max_lease(policy, command) {
-            self.reject(call, Status::Limit, &detail, fx);
-            self.audit(call, AuditOutcome::OverQuota, detail, fx);
+            self.reject_max_lease(call, detail, fx);
             return None;
         }
         let Meters { sessions, locks, waiters, .. } = &mut self.leader_state.meters;
@@ -187,6 +186,11 @@ impl Cell {
                 None
             }
         }
+    }
+
+    pub(super) fn reject_max_lease(&self, call: Call, detail: String, fx: &mut Effects) {
+        self.reject(call, Status::Limit, &detail, fx);
+        self.audit(call, AuditOutcome::OverQuota, detail, fx);
     }
 
     pub(super) fn reject_excess(&self, call: Call, excess: &Excess<'_>, fx: &mut Effects) {
@@ -320,7 +324,9 @@ impl Cell {
                 let is_first = meters.released[slab].get(slot) != Some(&serial);
                 return is_first.then(|| Charge { release: Some((slab, slot, serial)), ..Charge::default() });
             }
-            LeaseAction::Renew { ttl_ms: 0 } => return None,
+            LeaseAction::Renew { ttl_ms: 0 } | LeaseAction::Acquire(AcquireLease { ttl_ms: 0, .. }) => {
+                return None;
+            }
             LeaseAction::Acquire(_) if claim.is_wait => QUEUED_LEASE_MS,
             LeaseAction::Acquire(AcquireLease { ttl_ms, .. }) | LeaseAction::Renew { ttl_ms } => ttl_ms,
         };
@@ -330,14 +336,16 @@ impl Cell {
     }
 
     /// Returns the rejection's detail if a TTL or min-hold is longer than its namespace permits.
-    fn exceeds_max_lease(&self, policy: &Policy, command: &Command<'_>) -> Option<String> {
+    pub(super) fn exceeds_max_lease(&self, policy: &Policy, command: &Command<'_>) -> Option<String> {
         let (name, ms) = match *command {
             Command::Acquire(acquire)
                 if acquire.options.min_hold_ms > 0 && self.table.replay(command).is_none() =>
             {
                 (acquire.name, acquire.options.min_hold_ms)
             }
-            Command::Lease(Lease { name, action: LeaseAction::Acquire(acquire), .. }) => {
+            Command::Lease(Lease { name, action: LeaseAction::Acquire(acquire), .. })
+                if acquire.ttl_ms > 0 =>
+            {
                 (name, acquire.ttl_ms.max(acquire.options.min_hold_ms))
             }
             Command::Lease(Lease { name, action: LeaseAction::Renew { ttl_ms }, .. }) => (name, ttl_ms),

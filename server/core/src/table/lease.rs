@@ -34,6 +34,13 @@ impl Table {
             return out.push(Outcome::LeaseReply { key, response });
         }
         let record = self.leases.get(&key).copied();
+        let action = match action {
+            // No reply has stated a validity, so no holder relies on this lease.
+            LeaseAction::Acquire(AcquireLease { ttl_ms: 0, .. }) if !self.is_confirmed(record) => {
+                LeaseAction::Release
+            }
+            LeaseAction::Acquire(_) | LeaseAction::Renew { .. } | LeaseAction::Release => action,
+        };
         if record.is_none()
             && let Some(ended) = self.ended_keys.get(key)
         {
@@ -66,6 +73,11 @@ impl Table {
         };
         out.push(Outcome::LeaseReply { key, response });
         self.promote_vacated(vacated, out);
+    }
+
+    fn is_confirmed(&self, record: Option<ClaimState>) -> bool {
+        let Some(ClaimState::Holding(hold)) = record else { return false };
+        self.holds[hold].payload.lease().is_some_and(|lease| lease.is_confirmed)
     }
 
     /// Ends the key, because its acquire may still be in flight.

@@ -9,7 +9,7 @@ use crate::oracle::{cell_time, lease, level, once, orphan, ownership, queue, tim
 
 use super::{Bug, Case, Trial, plans, scenarios};
 use crate::world::defect::Defect;
-use crate::world::tenants::policy_changes;
+use crate::world::tenants::{policy_changes, policy_changes_with_proxies};
 
 const fn product(mutant: Mutant, trial: Trial, seeds: u64) -> Case {
     Case { bug: Bug::Product(mutant), trial, first_seed: 1, seeds, rule: None }
@@ -139,6 +139,7 @@ pub const TABLE: &[Case] = &[
     product(Mutant::TokenCheckedOnlyAtHello, Trial::Scenario(policy_changes), 30),
     product(Mutant::NewLeaderUsesOldPolicy, Trial::Scenario(policy_changes), 30).with_first_seed(2),
     product(Mutant::DeniedWaitsRemain, Trial::Scenario(policy_changes), 30),
+    product(Mutant::DenialHidesLease, Trial::Scenario(policy_changes_with_proxies), 30),
     product(Mutant::DeniedWatchesRemain, Trial::Scenario(policy_changes), 30),
     product(Mutant::QuotaIgnoresInFlight, Trial::Scenario(policy_changes), 30),
     without_model(Mutant::DrainKeepsGranting, ownership::STEPS, Trial::Plan(plans::moves), 60),

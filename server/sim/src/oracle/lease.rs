@@ -63,6 +63,11 @@ impl Leases {
         self.grants.get(&(key, token)).copied()
     }
 
+    /// Whether the key's lease holds or waits.
+    pub fn is_live(&self, key: KeyHash) -> bool {
+        self.live.contains_key(&key)
+    }
+
     /// The key of a lease that holds or waits.
     pub fn key(&self, id: SessionId) -> Option<KeyHash> {
         self.live.iter().find(|(_, live)| **live == id).map(|(key, _)| *key)

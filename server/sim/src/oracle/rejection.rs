@@ -3,10 +3,13 @@
 //! Every committed client operation needs at least one send that is never rejected as "not executed", before
 //! or after the commit. `durability` checks rejections produced by entries, such as limits and ended
 //! sessions.
+//!
+//! A caller does not repeat an acquire that the policy refuses, so that refusal must also cover earlier sends.
 
 use std::collections::BTreeMap;
 
 use lockstep_wire::lease::KeyHash;
+use lockstep_wire::reply::Rejection;
 use lockstep_wire::{LogIndex, Nonce, Retry, SessionId, Status};
 
 use super::once::RequestKey;
@@ -103,6 +106,19 @@ impl Rejections {
             None => violated(RULE, format!("{operation:?} was never sent, but entry {index} executed it")),
         }
     }
+}
+
+/// Checks the rejection of an acquire that has held or awaited its lock ever since it was sent.
+///
+/// # Errors
+///
+/// Fails if the policy refused it.
+pub fn on_live_acquire_rejected(operation: Operation, rejection: &Rejection<'_>) -> Verdict {
+    if rejection.status == Status::Denied || rejection.detail.starts_with("max_lease") {
+        let rule = "a refusal never hides a hold or wait (guarantee 6)";
+        return violated(rule, format!("{operation:?} holds or waits, but got {rejection:?}"));
+    }
+    Ok(())
 }
 
 /// Whether `status` guarantees that a send never commits. Other rejections may come from applying an entry.

@@ -50,7 +50,17 @@ pub(crate) fn as_acquire<'a>(id: SessionId, name: &'a str, lease: &AcquireLease<
 impl Model {
     pub(super) fn lease(&mut self, lease: &Lease<'_, KeyHash>, out: &mut Vec<Outcome>) {
         let Lease { name, key, action } = *lease;
-        let response = match (action, self.find_key(name, key)) {
+        let found = self.find_key(name, key);
+        let is_confirmed = matches!(found, Found::Hold(at)
+            if self.lock_mut(name).holds[at].lease.as_ref().is_some_and(|lease| lease.is_confirmed));
+        let action = match action {
+            LeaseAction::Acquire(acquire) if acquire.ttl_ms == 0 && !is_confirmed => {
+                let is_valid = self.validate_acquire(&as_acquire(SessionId(0), name, &acquire)).is_none();
+                if is_valid { LeaseAction::Release } else { action }
+            }
+            _ => action,
+        };
+        let response = match (action, found) {
             (LeaseAction::Acquire(acquire), found) => self.acquire_lease(name, key, &acquire, found, out),
             (_, Found::Ended(response)) => response,
             (_, Found::Unknown) if self.moved_to(name).is_some() => {

@@ -3,7 +3,7 @@
 //! Sending a request records the state that its reply must reflect. The reply goes to `observation` as soon
 //! as it reaches the client's socket.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_client::core::Listing;
 use lockstep_wire::entry::{self, Command};
@@ -22,7 +22,7 @@ use super::network::WireId;
 use super::trace::{hash_bytes, hash_debug};
 use crate::oracle::nonce::Opener;
 use crate::oracle::once::RequestKey;
-use crate::oracle::rejection::Operation;
+use crate::oracle::rejection::{Operation, on_live_acquire_rejected};
 
 /// An in-flight request, with the state that clients had observed at send time.
 #[derive(Clone, Debug)]
@@ -159,6 +159,8 @@ struct Connection {
     sent: Assembler,
     received: Assembler,
     pending: BTreeMap<Correlation, Pending>,
+    /// The pending acquires that already held or awaited their lock when they were sent.
+    repeats: BTreeSet<Correlation>,
 }
 
 #[derive(Debug, Default)]
@@ -184,6 +186,9 @@ impl Checkers {
                 let pending = self.track_request(&frame);
                 if let Some(operation) = pending.operation() {
                     self.cell(frame.header.cell).rejections.on_sent(operation);
+                }
+                if self.is_live_acquire(frame.header.cell, &pending) {
+                    connection.repeats.insert(frame.header.correlation);
                 }
                 connection.pending.insert(frame.header.correlation, pending);
             }
@@ -213,6 +218,13 @@ impl Checkers {
                         false => connection.pending.get(&correlation).cloned(),
                     };
                     if let Some(pending) = pending {
+                        if connection.repeats.remove(&correlation)
+                            && self.is_live_acquire(cell, &pending)
+                            && let (Some(operation), Reply::Rejected(rejection)) =
+                                (pending.operation(), &reply)
+                        {
+                            self.record(on_live_acquire_rejected(operation, rejection));
+                        }
                         self.observe_reply(cell, &pending, &reply);
                     }
                 }
@@ -223,6 +235,24 @@ impl Checkers {
 
     pub(super) fn on_disconnected(&mut self, wire: WireId) {
         self.tap.connections.remove(&wire);
+    }
+
+    /// Whether the request is an acquire that holds or awaits its lock, according to the committed log.
+    fn is_live_acquire(&mut self, cell: CellId, pending: &Pending) -> bool {
+        match *pending {
+            Pending::Lease { key, kind: entry::kind::ACQUIRE_LEASE, .. } => {
+                self.cell(cell).leases.is_live(key)
+            }
+            Pending::Mutation(PendingMutation {
+                request: (session, id),
+                kind: MutationKind::Acquire { .. },
+                ..
+            }) => {
+                let session = self.cell(cell).table().session(session);
+                session.is_ok_and(|session| session.claims().any(|claim| claim.acquire_id == id))
+            }
+            _ => false,
+        }
     }
 
     fn track_request(&mut self, frame: &Frame<'_>) -> Pending {

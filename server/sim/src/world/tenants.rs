@@ -2,6 +2,7 @@
 //!
 //! Tenants ignore rejections, and keep a connection to every node. Their requests bypass the network, so they
 //! reach a new leader before it has applied its log. The ordinary clients run alongside, as `anonymous`.
+//! If the plan has callers of proxies, the policies also change what those may lock, and for how long.
 
 use std::collections::BTreeMap;
 
@@ -78,6 +79,12 @@ pub(crate) fn policy_changes(mut plan: Plan) -> Verdict {
     tenants.world.check_liveness()
 }
 
+/// Adds contended leases and session locks, both direct and through proxies.
+pub(crate) fn policy_changes_with_proxies(mut plan: Plan) -> Verdict {
+    (plan.callers, plan.workload.clients, plan.workload.lease_percent) = (6, 1, 60);
+    policy_changes(plan)
+}
+
 impl Tenants {
     fn change_policy(&mut self, leader: usize, version: u64) {
         let rng = &mut self.rng;
@@ -97,6 +104,14 @@ impl Tenants {
                 .tokens
                 .extend(has_token.then(|| (TokenHash::of(tenant.as_bytes()), PrincipalId::of(tenant))));
             rights.insert(tenant, Rights { has_token, reads, locks });
+        }
+        if self.world.plan.callers > 0 {
+            // `cluster_admin` does not apply through a proxy. The callers' leases last 1 s.
+            let namespace = self.world.plan.names(CELL).namespace;
+            let permission = if rng.percent(70) { Permission::Lock } else { Permission::Read };
+            let lease_ms_max = if rng.percent(70) { UNLIMITED } else { 999 };
+            policy.declare(ANONYMOUS).grants.insert(namespace.clone(), permission);
+            policy.namespaces.insert(namespace, Quotas { lease_ms_max, ..Quotas::NONE });
         }
         self.rules.insert(version, Rules { rights, quotas });
         let encoded = policy.encode();

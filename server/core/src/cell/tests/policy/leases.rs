@@ -1,6 +1,6 @@
 //! Permissions and quotas of leases and hold options.
 
-use lockstep_wire::lease::{HoldOptions, LeaseAction};
+use lockstep_wire::lease::{AcquireLease, HoldOptions, LeaseAction};
 use lockstep_wire::request::Acquire;
 
 use super::quotas::limited;
@@ -20,7 +20,86 @@ fn lease_outlives_its_permission_and_can_only_be_released() {
     assert!(harness.call(ops, survivors)[0].contains(JOB));
     let statuses = [take(9_000, 0), RENEW, LeaseAction::Release, LeaseAction::Release]
         .map(|action| harness.status_of(shop, lease(JOB, ONE, action)));
-    assert_eq!(statuses, ["DENIED", "DENIED", "OK", "LOST"]);
+    assert_eq!(statuses, ["OK", "DENIED", "OK", "LOST"]);
+}
+
+/// The policies that refuse a lease of 9 s to `token:shop`, with their statuses.
+fn refusing_policies() -> [(Policy, &'static str); 2] {
+    let mut short = tenants();
+    short.namespaces.insert("shop".to_owned(), Quotas { lease_ms_max: 1_500, ..Quotas::NONE });
+    [(without_shop_grant(), "DENIED"), (short, "LIMIT")]
+}
+
+#[test]
+fn refused_repeat_reports_a_confirmed_lease_without_extending_it() {
+    for (policy, status) in refusing_policies() {
+        let (mut harness, shop, _) = limited(Quotas::NONE);
+        let options = HoldOptions { min_hold_ms: 2_000, ..HoldOptions::NONE };
+        let acquire = AcquireLease { options, ..AcquireLease::exclusive("ci", 9_000) };
+        let (proxy, repeat) = (harness.proxy("proxy:a"), lease(JOB, ONE, LeaseAction::Acquire(acquire)));
+        let granted = token(&harness.call(shop, repeat)[0]);
+        harness.apply_policy(&policy);
+        harness.advance(4_000);
+        for reply in [harness.call(shop, repeat).remove(0), harness.relay(proxy, "token:shop", 0, repeat)] {
+            let left_ms: u32 = reply.rsplit(' ').next().unwrap().parse().expect(&reply);
+            assert!(token(&reply) == granted && (4_800..5_200).contains(&left_ms), "{reply}");
+        }
+        assert_eq!(harness.status_of(shop, lease(JOB, ONE, take(9_000, 0))), "INVALID");
+        harness.advance(5_200);
+        assert_eq!(harness.status_of(shop, repeat), status);
+    }
+}
+
+#[test]
+fn refused_repeat_first_ends_a_queued_or_unconfirmed_lease() {
+    for (policy, status) in refusing_policies() {
+        for is_granted in [false, true] {
+            let (mut harness, shop, _) = limited(Quotas::NONE);
+            let (proxy, repeat) = (harness.proxy("proxy:a"), lease(JOB, TWO, take(9_000, 60_000)));
+            harness.call(shop, lease(JOB, ONE, take(9_000, 0)));
+            assert_eq!(harness.relay(proxy, "token:shop", 0, repeat), "QUEUED 1");
+            harness.apply_policy(&policy);
+            if is_granted {
+                harness.call(shop, lease(JOB, ONE, LeaseAction::Release));
+                assert_eq!(harness.statuses(proxy), "OK");
+            }
+            let replies = harness.relay(proxy, "token:shop", 0, repeat);
+            assert!(replies.contains(status), "{replies}");
+            let lock = harness.cell(harness.leader()).table().lock(JOB);
+            assert_eq!((lock.holders_total(), lock.waiters_total()), (u32::from(!is_granted), 0));
+        }
+    }
+}
+
+#[test]
+fn refused_repeat_spares_a_lease_whose_confirmation_is_in_flight() {
+    let (mut harness, shop, _) = limited(Quotas::NONE);
+    harness.call(shop, lease(JOB, ONE, take(9_000, 0)));
+    harness.call(shop, lease(JOB, TWO, take(9_000, 60_000)));
+    harness.call(shop, lease(JOB, ONE, LeaseAction::Release));
+    let [_, (short, _)] = refusing_policies();
+    harness.apply_policy(&short);
+    harness.send(shop, lease(JOB, TWO, LeaseAction::Renew { ttl_ms: 1_000 }));
+    assert_eq!(harness.status_of(shop, lease(JOB, TWO, take(9_000, 60_000))), "OK OK");
+}
+
+#[test]
+fn refused_repeats_count_against_the_rate_of_their_principal() {
+    let (mut harness, shop, _) = limited(Quotas::NONE);
+    harness.call(shop, lease(JOB, ONE, take(9_000, 0)));
+    harness.apply_policy(&without_shop_grant());
+    (0..101).for_each(|_| harness.send(shop, lease(JOB, ONE, take(9_000, 0))));
+    assert!(harness.statuses(shop).starts_with("QUOTA_EXCEEDED OK"));
+}
+
+#[test]
+fn removed_token_learns_nothing_about_its_lease_through_a_proxy() {
+    let (mut harness, shop, _) = limited(Quotas::NONE);
+    let (proxy, repeat) = (harness.proxy("proxy:a"), lease(JOB, ONE, take(9_000, 0)));
+    harness.call(shop, repeat);
+    harness.apply_policy(&Policy::default());
+    assert!(harness.relay(proxy, "token:shop", 0, repeat).starts_with("UNAUTHENTICATED"));
+    assert_eq!(harness.cell(harness.leader()).table().lock(JOB).holders_total(), 1);
 }
 
 #[test]
@@ -29,7 +108,7 @@ fn max_lease_caps_ttl_and_min_hold() {
     assert_eq!(harness.status_of(shop, lease(JOB, ONE, take(1_500, 0))), "OK");
     let options = HoldOptions { min_hold_ms: 1_501, ..HoldOptions::NONE };
     for request in [
-        lease(JOB, ONE, take(1_501, 0)),
+        lease(JOB, TWO, take(1_501, 0)),
         lease(JOB, ONE, RENEW),
         lease(JOB, TWO, take_with(options)),
         Request::Acquire(Acquire { options, ..Acquire::exclusive(mutation(session, 1), JOB) }),
