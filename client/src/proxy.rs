@@ -19,7 +19,7 @@ pub use lockstep_wire::reply::Grant;
 pub use self::driver::{Pending, WatchStream};
 pub use crate::core::proxy::{
     Acquired, Caller, Checked, Closed, Cursor, Error, LeaseRelease, LeaseRenewal, LockPage, LockRequest,
-    Opened, Renewed, SessionHandle, Stats, WatchUpdate,
+    Opened, Renewed, SessionHandle, Stats, Validity, WatchUpdate,
 };
 pub use crate::core::{ClaimInfo, LockSummary, SessionInfo};
 

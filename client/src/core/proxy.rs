@@ -29,7 +29,7 @@ pub use self::identity::{Caller, Cursor, PageToken, SessionHandle};
 pub use self::operation::{LockRequest, Operation};
 pub use self::response::{
     Acquired, Checked, Closed, Error, LeaseRelease, LeaseRenewal, LockPage, Opened, Renewed, Response, Stats,
-    WatchUpdate,
+    Validity, WatchUpdate,
 };
 
 use self::lane::{Lane, Sent};
@@ -524,6 +524,17 @@ impl ProxyCore {
 }
 
 impl Call {
+    /// Converts the duration that the cell granted to the latest attempt.
+    fn validity(&self, granted_ms: u32, now: Time) -> Validity {
+        let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
+        // This clock may run faster than the caller's.
+        let waited_until = self.arrived_at.plus_validity(narrow(now.ms_since(self.arrived_at)));
+        Validity {
+            waited_ms: narrow(waited_until.ms_since(self.arrived_at)),
+            valid_ms: narrow(self.sent_at.plus_validity(granted_ms).ms_since(now)),
+        }
+    }
+
     fn ends_at(&self, config: &ProxyConfig) -> Time {
         if self.position.is_some() { self.arrived_at.plus_ms(config.poll_timeout_ms) } else { self.deadline }
     }

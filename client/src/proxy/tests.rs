@@ -117,7 +117,9 @@ async fn keep_alives_are_batched_and_never_invented() {
         sleep(Duration::from_millis(1)).await;
     }
     for renewed in pending {
-        assert_eq!(renewed.await, Ok(Renewed { ttl_ms: 1_000, changes: 1 }));
+        let Renewed { validity, changes } = renewed.await.unwrap();
+        assert_eq!((validity.valid_ms, changes), (994, 1));
+        assert!(validity.waited_ms <= 100, "{validity:?}");
     }
     assert!(a.stats().keep_alive_rows == 3_000 && a.stats().keep_alive_frames < 10, "{:?}", a.stats());
     sleep(Duration::from_millis(1_250)).await;
@@ -134,15 +136,28 @@ async fn queued_lease_is_confirmed_only_for_a_caller_that_still_waits() {
     let dead = a.acquire_lease(ME, &keys[1], "dead", 3_600_000, exclusive(NAME, 60_000));
     sleep(Duration::from_secs(7)).await;
     drop((dead, occupied));
-    let Ok(Acquired::Granted { grant, waited_ms: 7_900..8_000 }) = live.await else {
-        panic!("not granted after 8 s")
-    };
-    assert_eq!(grant.hold_left_ms, 2_000);
-    assert!(matches!(b.renew_lease(ME, NAME, &keys[0], 5_000).await, Ok(LeaseRenewal::Renewed(_))));
+    let Ok(Acquired::Granted { validity: Some(validity), .. }) = live.await else { panic!("not granted") };
+    assert_eq!(validity, Validity { waited_ms: 7_987, valid_ms: 1_993 });
+    assert!(matches!(b.renew_lease(ME, NAME, &keys[0], 5_000).await, Ok(LeaseRenewal::Renewed { .. })));
     assert_eq!(b.release_lease(ME, NAME, &keys[0]).await, Ok(LeaseRelease::Released));
     sleep(Duration::from_secs(25)).await;
     let result = b.renew_lease(ME, NAME, &keys[1], 5_000).await;
     assert!(matches!(result, Ok(LeaseRenewal::Lost { reason: EndReason::Expired, .. })), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn vanished_caller_gets_the_whole_ttl_only_during_its_last_poll() {
+    for (granted_after_s, blocked_until_s) in [(9, 3_609), (11, 30)] {
+        let (cell, [a, _], _) = start(60_000).await;
+        let (occupied, key) = (cell.occupy(NAME), LeaseKey::generate().unwrap());
+        let _never_read = a.acquire_lease(ME, &key, "dead", 3_600_000, exclusive(NAME, 60_000));
+        sleep(Duration::from_secs(granted_after_s)).await;
+        drop(occupied);
+        sleep(Duration::from_secs(blocked_until_s - granted_after_s - 1)).await;
+        assert!(cell.is_held(NAME));
+        sleep(Duration::from_secs(2)).await;
+        assert!(!cell.is_held(NAME));
+    }
 }
 
 #[tokio::test(start_paused = true)]

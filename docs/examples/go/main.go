@@ -95,7 +95,7 @@ func keepAlive(ctx context.Context, client pb.LockServiceClient, session string,
 			return
 		}
 		// Validity counts from the send, not from the reply.
-		deadline = sent.Add(time.Duration(reply.ValidMs) * time.Millisecond)
+		deadline = sent.Add(time.Duration(reply.WaitedMs+reply.ValidMs) * time.Millisecond)
 		hold.setDeadline(deadline)
 	}
 }
@@ -118,7 +118,7 @@ func WithLock(ctx context.Context, client pb.LockServiceClient, name string,
 		call(closing, ttl/3, client.CloseSession, &pb.CloseSessionRequest{Session: session.Session})
 	}()
 
-	hold := &Hold{deadline: sent.Add(time.Duration(session.ValidMs) * time.Millisecond)}
+	hold := &Hold{deadline: sent.Add(time.Duration(session.WaitedMs+session.ValidMs) * time.Millisecond)}
 	// The session must outlive ctx, until the work has stopped.
 	alive, stopKeepAlives := context.WithCancel(context.Background())
 	defer stopKeepAlives()

@@ -58,8 +58,8 @@ async function withLock(client, name, cancelled, work) {
   const signal = AbortSignal.any([cancelled, ended.signal]);
   let deadline, timer;
   // Validity counts from the send, not from the reply.
-  const extend = ({ sent, validMs }) => {
-    deadline = sent + validMs;
+  const extend = ({ sent, waitedMs, validMs }) => {
+    deadline = sent + waitedMs + validMs;
     clearTimeout(timer);
     timer = setTimeout(end, deadline - performance.now());
   };

@@ -200,7 +200,8 @@ impl Caller {
             }
             return;
         }
-        session.safe_until = session.safe_until.max(sent_at.plus_ms(reply.valid_ms.into()));
+        let deadline = sent_at.plus_ms(reply.waited_ms.into()).plus_ms(reply.valid_ms.into());
+        session.safe_until = session.safe_until.max(deadline);
         session.is_in_jeopardy = false;
         self.events.push_back(Event::Confirmed { sessions: 1, sent_at });
         if std::mem::replace(&mut session.change_counter, reply.change_counter) != reply.change_counter {
@@ -226,7 +227,7 @@ impl Caller {
             Completion::Opened(call, key, sent_at, Ok(reply)) => {
                 let Some(session) = self.sessions.get_mut(&key) else { return self.close(reply.session) };
                 (session.handle, session.ttl_ms) = (reply.session, reply.ttl_ms);
-                session.safe_until = sent_at.plus_ms(reply.valid_ms.into());
+                session.safe_until = sent_at.plus_ms(reply.waited_ms.into()).plus_ms(reply.valid_ms.into());
                 self.due.push(Reverse((sent_at.plus_ms(u64::from(reply.ttl_ms / 3)), key, true)));
                 (call, key, Outcome::Opened { ttl_ms: reply.ttl_ms })
             }

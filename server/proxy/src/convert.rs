@@ -1,7 +1,7 @@
 //! Conversions between the API's messages and the client's types.
 
 use lockstep_client::proxy::{
-    Acquired, ClaimInfo, Grant, HoldOptions, LockRequest, LockSummary, WatchUpdate,
+    Acquired, ClaimInfo, Grant, HoldOptions, LockRequest, LockSummary, Validity, WatchUpdate,
 };
 use lockstep_client::{Change, EndReason, HolderInfo, LockInfo, Mode, WaiterInfo};
 
@@ -10,11 +10,6 @@ use crate::v1::{self, Outcome};
 
 /// Keeps a watch message below 256 KiB.
 const CHANGES_PER_MESSAGE_MAX: usize = 128;
-
-/// Subtracts the margin for clock drift, so that callers need not (`docs/PROTOCOL.md`, section 7.1).
-pub(crate) fn valid_ms(duration_ms: u32) -> u32 {
-    duration_ms.saturating_sub(duration_ms / 1_000 + 5)
-}
 
 pub(crate) fn mode(mode: i32, permits: u32) -> Result<Mode, Problem> {
     match (v1::Mode::try_from(mode), u16::try_from(permits)) {
@@ -54,22 +49,22 @@ pub(crate) fn lock_request(
     }
 }
 
-/// `waited_ms` is the time before `hold_left_ms` starts to count, or `None` if the hold has no deadline.
-pub(crate) fn grant(grant: Grant, waited_ms: Option<u32>) -> v1::Grant {
+pub(crate) fn grant(grant: Grant, validity: Option<Validity>) -> v1::Grant {
     v1::Grant {
         token: grant.token.0,
         fence: grant.fence.0,
         slot: grant.slot.into(),
         holders: grant.holders,
-        valid_ms: waited_ms.map(|waited_ms| valid_ms(waited_ms.saturating_add(grant.hold_left_ms))),
+        valid_ms: validity.map(|it| it.valid_ms),
+        waited_ms: validity.map(|it| it.waited_ms),
         release_requested: grant.is_release_requested,
     }
 }
 
-pub(crate) fn acquired(acquired: Acquired, has_deadline: bool) -> Result<v1::AcquireResponse, Problem> {
+pub(crate) fn acquired(acquired: Acquired) -> Result<v1::AcquireResponse, Problem> {
     let (outcome, grant, position) = match acquired {
-        Acquired::Granted { grant: granted, waited_ms } => {
-            (Outcome::Granted, Some(grant(granted, has_deadline.then_some(waited_ms))), 0)
+        Acquired::Granted { grant: granted, validity } => {
+            (Outcome::Granted, Some(grant(granted, validity)), 0)
         }
         Acquired::Queued { position } => (Outcome::Queued, None, position),
         Acquired::TimedOut => (Outcome::TimedOut, None, 0),

@@ -14,7 +14,6 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::Streaming;
 
 use crate::budget::Permit;
-use crate::convert::valid_ms;
 use crate::problem::Problem;
 use crate::service::Api;
 use crate::v1::{KeepAliveError, KeepAliveStreamRequest, KeepAliveStreamResponse};
@@ -78,7 +77,9 @@ impl KeepAlives {
                 if std::mem::take(&mut self.is_idle) {
                     self.api.connection.verify(&self.api.permit);
                 }
-                (reply.valid_ms, reply.change_counter) = (valid_ms(renewed.ttl_ms), renewed.changes.into())
+                reply.valid_ms = renewed.validity.valid_ms;
+                reply.waited_ms = renewed.validity.waited_ms;
+                reply.change_counter = renewed.changes.into();
             }
             Err(Problem { code, reason, detail, .. }) => {
                 reply.error =

@@ -12,11 +12,10 @@ use tonic::{Request, Response, Streaming};
 
 use crate::budget::Permit;
 use crate::connection::Connection;
-use crate::convert::{self, valid_ms};
 use crate::keep_alives::KeepAlives;
 use crate::problem::Problem;
 use crate::v1::lock_service_server::LockService;
-use crate::{json, v1};
+use crate::{convert, json, v1};
 
 const DEFAULT_TTL_MS: u32 = 10_000;
 /// The label of a session or lease that has none. It must be the same on every proxy.
@@ -60,14 +59,16 @@ impl Api {
             session: opened.session.expose(),
             session_id: opened.name.to_string(),
             ttl_ms: opened.ttl_ms,
-            valid_ms: valid_ms(opened.ttl_ms),
+            valid_ms: opened.validity.valid_ms,
+            waited_ms: opened.validity.waited_ms,
         })
     }
 
     async fn keep_alive(&self, request: v1::KeepAliveRequest) -> Result<v1::KeepAliveResponse> {
         let renewed = self.upstream().keep_alive(&self.caller, &request.session.parse()?).await?;
         Ok(v1::KeepAliveResponse {
-            valid_ms: valid_ms(renewed.ttl_ms),
+            valid_ms: renewed.validity.valid_ms,
+            waited_ms: renewed.validity.waited_ms,
             change_counter: renewed.changes.into(),
         })
     }
@@ -87,9 +88,8 @@ impl Api {
         let v1::AcquireRequest { session, name, request_id, mode, permits, wait_ms, value, options } =
             request;
         let lock = convert::lock_request(name, convert::mode(mode, permits)?, wait_ms, options, value);
-        let has_deadline = lock.options.max_hold_ms > 0;
         let acquired = self.upstream().acquire(&self.caller, &session.parse()?, RequestId(request_id), lock);
-        convert::acquired(acquired.await?, has_deadline)
+        convert::acquired(acquired.await?)
     }
 
     async fn release(&self, request: v1::ReleaseRequest) -> Result<v1::ReleaseResponse> {
@@ -120,15 +120,15 @@ impl Api {
         let lock = convert::lock_request(name, convert::mode(mode, permits)?, wait_ms, options, value);
         let acquired =
             self.upstream().acquire_lease(&self.caller, &lease_key(&key)?, label(&owner), ttl_ms, lock);
-        let v1::AcquireResponse { outcome, grant, position } = convert::acquired(acquired.await?, true)?;
+        let v1::AcquireResponse { outcome, grant, position } = convert::acquired(acquired.await?)?;
         Ok(v1::AcquireLeaseResponse { outcome, grant, position })
     }
 
     async fn renew_lease(&self, request: v1::RenewLeaseRequest) -> Result<v1::RenewLeaseResponse> {
         let key = lease_key(&request.key)?;
         match self.upstream().renew_lease(&self.caller, &request.name, &key, request.ttl_ms).await? {
-            LeaseRenewal::Renewed(grant) => {
-                Ok(v1::RenewLeaseResponse { grant: Some(convert::grant(grant, Some(0))) })
+            LeaseRenewal::Renewed { grant, validity } => {
+                Ok(v1::RenewLeaseResponse { grant: Some(convert::grant(grant, Some(validity))) })
             }
             LeaseRenewal::Lost { token, reason } => Err(Problem::lost(token, reason)),
             LeaseRenewal::Unknown => Err(Problem::new(

@@ -140,18 +140,13 @@ struct Dev {
     caller: Caller,
     endpoint: String,
     process: Process,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 fn dev() -> Dev {
     let directory = directory();
     let (mut process, endpoints) = start_dev(&directory.path().join("data"), &["--replicas", "1"]);
-    Dev {
-        caller: Caller::of(&mut process),
-        endpoint: endpoints[0].to_string(),
-        process,
-        _directory: directory,
-    }
+    Dev { caller: Caller::of(&mut process), endpoint: endpoints[0].to_string(), process, directory }
 }
 
 fn start_proxy(endpoint: &str, options: &str) -> (Process, Caller) {

@@ -8,7 +8,7 @@ use lockstep_wire::{CellId, Rows, Status, mutant};
 use smallvec::SmallVec;
 
 use super::lane::Sent;
-use super::{Error, KEEP_ALIVES, Operation, ProxyCore, Renewed, Response};
+use super::{Error, KEEP_ALIVES, Operation, ProxyCore, Renewed, Response, Validity};
 use crate::core::{CallId, Time};
 
 /// Leaves room for the header and the largest row.
@@ -40,10 +40,17 @@ impl ProxyCore {
             }
             if !rows.is_empty() {
                 let cost = (rows.len() * BATCH_COST).div_ceil(SESSIONS_PER_BATCH_MAX);
-                lane.send(&Request::ProxiedKeepAlive(Rows::Slice(&rows)), Sent { calls, cost }, now);
+                lane.send(
+                    &Request::ProxiedKeepAlive(Rows::Slice(&rows)),
+                    Sent { calls: calls.clone(), cost },
+                    now,
+                );
                 links.next_batch_at = now.plus_ms(self.config.keep_alive_interval_ms);
                 self.stats.keep_alive_frames += 1;
                 self.stats.keep_alive_rows += rows.len() as u64;
+                for id in calls {
+                    self.calls.get_mut(&id).expect("a row has a call").sent_at = now;
+                }
             }
         }
     }
@@ -53,8 +60,9 @@ impl ProxyCore {
         for RenewedRow { index, status, ttl_ms, changes, session } in rows.iter() {
             let id = calls.get(usize::from(index)).copied();
             let Some(id) = id.filter(|id| self.renews(*id, session)) else { continue };
+            let validity = self.calls.get(&id).expect("the call renews the session").validity(ttl_ms, now);
             let result = match status {
-                Status::Ok => Ok(Response::Renewed(Renewed { ttl_ms, changes })),
+                Status::Ok => Ok(Response::Renewed(Renewed { validity, changes })),
                 status => Err(Error::rejected(&Rejection::new(status, ""))),
             };
             mutant!(ProxyAcknowledgesEarly, {
@@ -75,7 +83,8 @@ impl ProxyCore {
         }
         for id in calls {
             mutant!(ProxyAcknowledgesOmitted, {
-                self.finish(*id, Ok(Response::Renewed(Renewed { ttl_ms: TTL_MS_MIN, changes: 0 })));
+                let validity = Validity { waited_ms: 0, valid_ms: TTL_MS_MIN };
+                self.finish(*id, Ok(Response::Renewed(Renewed { validity, changes: 0 })));
             });
             self.enqueue(*id);
         }

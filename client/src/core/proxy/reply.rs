@@ -9,7 +9,6 @@ use super::{
     LockPage, Opened, Operation, PageToken, ProxyCore, Response, SessionHandle, State,
 };
 use crate::core::link::describe_rejection;
-use crate::core::time::validity_ns;
 use crate::core::{CallId, LockInfo, PageInfo, PageRows, SessionInfo, Time, WatchId};
 
 /// Delay before a retry on the same connection. It doubles up to five times.
@@ -83,7 +82,7 @@ impl ProxyCore {
                 );
                 call.state = State::Watching;
             }
-            _ => match call.complete(reply, self.stats.cells) {
+            _ => match call.complete(reply, self.stats.cells, now) {
                 Some(result) => self.finish(id, result),
                 None => self.enqueue(id),
             },
@@ -113,7 +112,7 @@ impl ProxyCore {
             }
             (status, _) => {
                 let mut error = Error::rejected(rejection);
-                if call.is_in_doubt && status.retry() == Retry::Anywhere {
+                if call.is_in_doubt && call.is_hidden_by(status) {
                     error.status = Status::OutcomeUnknown;
                 }
                 self.finish(id, Err(error));
@@ -130,6 +129,18 @@ impl ProxyCore {
 }
 
 impl Call {
+    /// Whether this rejection would conceal the effect of an earlier attempt.
+    fn is_hidden_by(&self, status: Status) -> bool {
+        match status {
+            // The cell refuses an acquire only if it neither holds nor waits.
+            Status::Denied | Status::Limit => {
+                !matches!(self.operation, Operation::Acquire { .. } | Operation::AcquireLease { .. })
+            }
+            Status::Unauthenticated => true,
+            _ => status.retry() == Retry::Anywhere,
+        }
+    }
+
     /// Whether the grant's validity is missing or counts from before the wait. A repeat states it afresh.
     fn needs_confirmation(&self, grant: &Grant) -> bool {
         mutant!(ProxySkipsConfirmation, { return false });
@@ -141,20 +152,22 @@ impl Call {
     }
 
     /// Returns the result, or `None` if the call continues with another page.
-    fn complete(&mut self, reply: &Reply<'_>, cells: u16) -> Option<Result<Response, Error>> {
+    fn complete(&mut self, reply: &Reply<'_>, cells: u16, now: Time) -> Option<Result<Response, Error>> {
         let cell = self.cell;
         let response = match (&mut self.operation, *reply) {
             (Operation::OpenSession { namespace, nonce, .. }, Reply::Opened { session: id, ttl_ms, .. }) => {
                 let proof = SessionProof { session: id, nonce: *nonce };
                 let session = SessionHandle { proof, cell, namespace: namespace.as_str().into() };
-                Response::Opened(Opened { session, name: SessionName { cell, id }, ttl_ms })
+                let validity = self.validity(ttl_ms, now);
+                Response::Opened(Opened { session, name: SessionName { cell, id }, ttl_ms, validity })
             }
             (_, Reply::Closed { released_total, released }) => Response::Closed(Closed {
                 released_total,
                 released: released.iter().map(str::to_owned).collect(),
             }),
             (Operation::RenewLease { .. }, Reply::Granted(grant)) => {
-                Response::LeaseRenewal(LeaseRenewal::Renewed(grant))
+                let validity = self.validity(grant.hold_left_ms, now);
+                Response::LeaseRenewal(LeaseRenewal::Renewed { grant, validity })
             }
             (Operation::RenewLease { .. }, Reply::Lost { token, reason }) => {
                 Response::LeaseRenewal(LeaseRenewal::Lost { token, reason })
@@ -168,11 +181,12 @@ impl Call {
                 Reply::Lost { token, reason } => LeaseRelease::Lost { token, reason },
                 _ => LeaseRelease::Unknown,
             }),
+            (Operation::Acquire { lock, .. }, Reply::Granted(grant)) if lock.options.max_hold_ms == 0 => {
+                Response::Acquired(Acquired::Granted { grant, validity: None })
+            }
             (_, Reply::Granted(grant)) => {
-                let ms = u32::try_from(self.sent_at.ms_since(self.arrived_at)).unwrap_or(0);
-                // This clock may run fast, like the caller's.
-                let waited_ms = u32::try_from(validity_ns(ms) / 1_000_000).unwrap_or(0);
-                Response::Acquired(Acquired::Granted { grant, waited_ms })
+                let validity = Some(self.validity(grant.hold_left_ms, now));
+                Response::Acquired(Acquired::Granted { grant, validity })
             }
             // An earlier attempt of this call ended the key.
             (_, Reply::Lost { token: FencingToken(0), reason: EndReason::Expired }) if self.is_in_doubt => {

@@ -10,7 +10,7 @@ use crate::core::{Batch, LockInfo, LockSummary, SessionInfo};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {detail}", status.name())]
 pub struct Error {
-    /// The cause. Only `OUTCOME_UNKNOWN` means that this call may have executed.
+    /// The cause. `docs/PROXY.md` lists which ones mean that the call was not executed.
     pub status: Status,
     /// A human-readable explanation.
     pub detail: String,
@@ -66,6 +66,24 @@ impl Error {
     }
 }
 
+/// How long a session or hold lasts. Both durations allow for clock drift.
+///
+/// The caller's deadline is the time at which it sent the request, plus [`Validity::since_send_ms`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Validity {
+    /// A lower bound on the time that the call spent in the proxy.
+    pub waited_ms: u32,
+    /// The time left when the call completed.
+    pub valid_ms: u32,
+}
+
+impl Validity {
+    /// Returns the time from the caller's send to its deadline.
+    pub fn since_send_ms(self) -> u64 {
+        u64::from(self.waited_ms) + u64::from(self.valid_ms)
+    }
+}
+
 /// A new session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Opened {
@@ -73,15 +91,17 @@ pub struct Opened {
     pub session: SessionHandle,
     /// The public name, as shown in reads.
     pub name: SessionName,
-    /// The granted TTL, counted from when the caller sent the request.
+    /// The granted TTL.
     pub ttl_ms: u32,
+    /// How long the session lasts without a keep-alive.
+    pub validity: Validity,
 }
 
 /// An acknowledged keep-alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Renewed {
-    /// The validity, counted from when the caller sent this keep-alive.
-    pub ttl_ms: u32,
+    /// How long the session lasts without another keep-alive.
+    pub validity: Validity,
     /// Starts at 0, and changes when a hold is asked to release or ends involuntarily. It wraps.
     pub changes: u32,
 }
@@ -102,8 +122,8 @@ pub enum Acquired {
     Granted {
         /// The grant.
         grant: Grant,
-        /// A lower bound on the time from the caller's send until `hold_left_ms` starts to count.
-        waited_ms: u32,
+        /// How long the hold lasts, if it is a lease or has a max-hold.
+        validity: Option<Validity>,
     },
     /// There is no result yet. Repeat the request to keep waiting.
     Queued {
@@ -126,8 +146,13 @@ pub enum Acquired {
 /// The result of renewing a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseRenewal {
-    /// The lease is valid for `hold_left_ms`, counted from when the caller sent the request.
-    Renewed(Grant),
+    /// The lease is held.
+    Renewed {
+        /// The grant.
+        grant: Grant,
+        /// How long the lease lasts.
+        validity: Validity,
+    },
     /// The key has ended.
     Lost {
         /// The hold's token, or 0 if it was never granted.

@@ -166,7 +166,7 @@ def test_silent_caller_expires_on_time_with_its_stream_open(deployment, name):
             with deployment.admin.lock(name, timeout=30) as hold:
                 granted = time.monotonic()
                 assert hold.token > token
-            assert sent + reply.valid_ms / 1000 < granted < acknowledged + ttl + lateness
+            assert sent + (reply.waited_ms + reply.valid_ms) / 1000 < granted < acknowledged + ttl + lateness
 
             requests.put(pb.KeepAliveStreamRequest(session=session.handle, sequence=99))
             reply = next(replies)

@@ -44,7 +44,7 @@ fn sessions_work_through_any_proxy() {
 
         let keep_alive = KeepAliveRequest { session: holder.clone() };
         let renewed = a.keep_alive(keep_alive.clone()).await.unwrap().into_inner();
-        assert_eq!((renewed.valid_ms, renewed.change_counter), (59_935, 0));
+        assert!((56_000..=59_935).contains(&renewed.valid_ms) && renewed.change_counter == 0, "{renewed:?}");
         assert!(process::run(["revoke", LOCK, &token.to_string(), "--endpoints", &dev.endpoint]).0.success());
         assert_ne!(b.keep_alive(keep_alive.clone()).await.unwrap().get_ref().change_counter, 0);
         let session = a.get_session(GetSessionRequest { session: holder.clone() }).await.unwrap();
@@ -92,14 +92,18 @@ fn silent_caller_expires_on_time_with_its_stream_open() {
             sender.send(KeepAliveStreamRequest { session: session.into(), sequence }).unwrap();
             let reply = replies.message().await.unwrap().unwrap();
             assert_eq!(reply.sequence, sequence);
-            reply.error.map_or(Ok(reply.valid_ms), |error| Err(error.reason))
+            reply.error.map_or(Ok(reply.waited_ms + reply.valid_ms), |error| Err(error.reason))
         };
         let holder = open(&mut client, 2_000).await;
         client.acquire(acquire(&holder, 1, 0)).await.unwrap();
         tokio::time::sleep(TTL / 4).await;
         let sent = Instant::now();
-        assert_eq!(renew(&holder, 1).await, Ok(1_993));
+        let validity = Duration::from_millis(renew(&holder, 1).await.unwrap().into());
         let acknowledged = Instant::now();
+        assert!(
+            validity >= TTL - Duration::from_millis(20) && sent + validity < acknowledged + TTL,
+            "{validity:?}"
+        );
         let granted = client.acquire(acquire(&waiter, 1, 60_000)).await.unwrap();
         assert_eq!(granted.get_ref().outcome(), Outcome::Granted);
         // A renewal by the proxy would add a whole TTL, or never end.

@@ -1,9 +1,15 @@
 //! The JSON API.
 
+use std::fs;
+use std::time::{Duration, Instant};
+
+use lockstep_client::BearerToken;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::task::JoinHandle;
 
-use super::{LOCK, dev, post_head, run};
+use super::{Dev, LOCK, await_waiters, dev, post_head, run};
+use crate::process;
 
 #[test]
 fn one_call_takes_a_lock_and_one_releases_it() {
@@ -42,6 +48,79 @@ fn one_call_takes_a_lock_and_one_releases_it() {
         assert_eq!(next_event().await["changes"][0]["ended"]["reason"], "END_REASON_RELEASED");
         let (code, problem) = caller.post("renew-lease", renewal).await;
         assert_eq!((code, &problem["reason"]), (410, &json!("LOST")));
+    });
+}
+
+#[test]
+fn validity_of_a_lease_excludes_its_wait() {
+    let dev = dev();
+    run(async {
+        let lease =
+            |key: &str| json!({ "name": LOCK, "key": key.repeat(32), "ttl_ms": 2_000, "wait_ms": 9_000 });
+        dev.caller.post("acquire-lease", lease("a")).await;
+        let sent = Instant::now();
+        let (_, reply) = dev.caller.post("acquire-lease", lease("b")).await;
+        let [valid_ms, waited_ms] = ["valid_ms", "waited_ms"].map(|field| reply["grant"][field].as_u64());
+        assert!((Some(1_000)..Some(2_000)).contains(&valid_ms) && waited_ms > Some(1_000), "{reply}");
+        assert!(Duration::from_millis(waited_ms.unwrap()) < sent.elapsed(), "{reply}");
+    });
+}
+
+fn waiting_lease(letter: &str) -> Value {
+    json!({ "name": LOCK, "key": letter.repeat(32), "ttl_ms": 60_000, "wait_ms": 60_000 })
+}
+
+/// Grants lease `a` and queues lease `b`, then applies a policy with these rules. Returns the token of `a`, and
+/// the pending call of `b`.
+async fn change_policy_during_wait(dev: &Dev, rules: &str) -> (String, JoinHandle<(u16, Value)>) {
+    let caller = dev.caller.clone();
+    let (_, first) = caller.post("acquire-lease", waiting_lease("a")).await;
+    let waiter = tokio::spawn(async move { caller.post("acquire-lease", waiting_lease("b")).await });
+    await_waiters(&mut dev.caller.client().await, 1).await;
+    let (policy, hash) = (dev.directory.path().join("policy.toml"), admin_token().hash());
+    let admin = format!("[principals.'token:admin']\ntokens = ['{hash}']\ncluster_admin = true");
+    fs::write(&policy, format!("{admin}\n{rules}")).unwrap();
+    run_as_admin(dev, &format!("policy apply {}", policy.display()));
+    (first["grant"]["token"].as_str().unwrap().to_owned(), waiter)
+}
+
+fn admin_token() -> BearerToken {
+    BearerToken::from_random([7; 32])
+}
+
+fn run_as_admin(dev: &Dev, command: &str) {
+    let token = dev.directory.path().join("admin.token");
+    fs::write(&token, admin_token().expose()).unwrap();
+    let line = format!("{command} --endpoints {} --token-file {}", dev.endpoint, token.display());
+    let (status, _, stderr) = process::run(line.split(' '));
+    assert!(status.success(), "{stderr}");
+}
+
+#[test]
+fn policy_change_never_hides_a_lease_from_its_caller() {
+    for (rules, reason) in
+        [("read = ['anonymous']", "DENIED"), ("lock = ['anonymous']\nmax_lease = '2s'", "LIMIT")]
+    {
+        let (dev, rules) = (dev(), format!("[principals.anonymous]\n[namespaces.shop]\n{rules}"));
+        run(async {
+            let (token, waiter) = change_policy_during_wait(&dev, &rules).await;
+            let (_, repeat) = dev.caller.post("acquire-lease", waiting_lease("a")).await;
+            assert_eq!(repeat["grant"]["token"], token, "{repeat}");
+            run_as_admin(&dev, &format!("revoke {LOCK} {token} --force"));
+            assert_eq!(waiter.await.unwrap().1["reason"], reason);
+            assert_eq!(dev.caller.post("get-lock", json!({ "name": LOCK })).await.1["holders_total"], 0);
+        });
+    }
+}
+
+#[test]
+fn call_that_executed_before_its_caller_was_locked_out_has_an_unknown_outcome() {
+    let dev = dev();
+    run(async {
+        let (token, waiter) = change_policy_during_wait(&dev, "").await;
+        run_as_admin(&dev, &format!("revoke {LOCK} {token} --force"));
+        assert_eq!(waiter.await.unwrap().1["reason"], "OUTCOME_UNKNOWN");
+        assert_eq!(dev.caller.post("acquire-lease", waiting_lease("b")).await.1["reason"], "UNAUTHENTICATED");
     });
 }
 

@@ -2,8 +2,9 @@
 //!
 //! It repeats one operation until that has a result, and sends keep-alives independently.
 
-use lockstep_client::core::Time;
-use lockstep_client::core::proxy::{Acquired, Error, LockRequest, Operation, Response, SessionHandle};
+use lockstep_client::core::proxy::{
+    Acquired, Error, LockRequest, Operation, Response, SessionHandle, Validity,
+};
 use lockstep_wire::lease::{HoldOptions, LeaseKey};
 use lockstep_wire::reply::Grant;
 use lockstep_wire::request::Mode;
@@ -241,7 +242,7 @@ impl Application {
                 let session = self.session.as_mut().filter(|session| session.handle == *handle);
                 match (session, result) {
                     (Some(session), Ok(Response::Renewed(renewed))) => {
-                        session.safe_until = session.safe_until.max(attempt.valid_for(renewed.ttl_ms));
+                        session.safe_until = session.safe_until.max(attempt.deadline(renewed.validity));
                         let verdict =
                             env.checkers.cell(self.cell).renewals.on_relayed(handle.id(), attempt.sent_at);
                         env.checkers.record(verdict);
@@ -275,11 +276,11 @@ impl Application {
         let now = env.fabric.now();
         match response {
             Response::Opened(opened) => {
-                let safe_until = attempt.valid_for(opened.ttl_ms);
+                let safe_until = attempt.deadline(opened.validity);
                 self.session = Some(Session { handle: opened.session, safe_until, keep_alive_at: now });
             }
-            Response::Acquired(Acquired::Granted { grant, waited_ms }) => {
-                self.on_granted(attempt, grant, waited_ms, env)
+            Response::Acquired(Acquired::Granted { grant, validity }) => {
+                self.on_granted(attempt, grant, validity, env)
             }
             _ => {}
         }
@@ -287,14 +288,19 @@ impl Application {
         (self.task, self.due) = (None, now + self.rng.exponential(mean));
     }
 
-    fn on_granted(&mut self, attempt: &Attempt, grant: Grant, waited_ms: u32, env: &mut ClientEnv<'_>) {
+    fn on_granted(
+        &mut self,
+        attempt: &Attempt,
+        grant: Grant,
+        validity: Option<Validity>,
+        env: &mut ClientEnv<'_>,
+    ) {
         if self.was_queued {
             env.checkers.hit(Mark::GrantedAfterPolls);
         }
-        let mut valid_until = attempt.valid_for(waited_ms + grant.hold_left_ms);
+        let valid_until = validity.map_or(SimTime::MAX, |validity| attempt.deadline(validity));
         let session = match &attempt.operation {
-            Operation::Acquire { session, lock, .. } => {
-                valid_until = if lock.options.max_hold_ms == 0 { SimTime::MAX } else { valid_until };
+            Operation::Acquire { session, .. } => {
                 self.session.as_ref().filter(|it| it.handle == *session).map(|_| session.id())
             }
             Operation::AcquireLease { key, lock, .. } => {
@@ -313,8 +319,8 @@ impl Application {
 }
 
 impl Attempt {
-    fn valid_for(&self, ms: u32) -> SimTime {
-        Time(self.sent_at).plus_validity(ms).0
+    fn deadline(&self, validity: Validity) -> SimTime {
+        self.sent_at + validity.since_send_ms() * MS
     }
 }
 
