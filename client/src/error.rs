@@ -75,7 +75,7 @@ pub enum Error {
         /// Token of the ended hold.
         token: FencingToken,
     },
-    /// The lease key has ended, and cannot be used again.
+    /// The lease key has ended, and must not be used again.
     #[error(
         "this key's lease on {name} has ended ({}); stop any work that depends on it, and acquire the lock \
          with a new key",
@@ -89,7 +89,7 @@ pub enum Error {
         /// Why it ended.
         reason: EndReason,
     },
-    /// The cell does not know the lease key. It forgets ended keys within 2 minutes.
+    /// The cell does not know the lease key. It forgets ended keys within 2 minutes, or in a move or restore.
     #[error(
         "{name} has no lease with this key: the key is wrong, or its lease ended some time ago; stop any \
          work that depends on it"

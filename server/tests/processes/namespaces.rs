@@ -181,6 +181,11 @@ async fn proxies_follow_a_move() {
     let mut watch = proxy.watch(caller, JOB, false, None);
     let cursor = watch.next().await.unwrap().unwrap().cursor;
     let (key, waiting) = (LeaseKey::generate().unwrap(), proxy.acquire(caller, &old, RequestId(2), lock()));
+    let (ended, other) = (LeaseKey::generate().unwrap(), LockRequest { name: format!("{JOB}2"), ..lock() });
+    let reuse = || proxy.acquire_lease(caller, &ended, "test", 60_000, other.clone());
+    let before = token(reuse().await.unwrap());
+    proxy.release_lease(caller, &other.name, &ended).await.unwrap();
+    assert!(matches!(reuse().await, Ok(Acquired::Lost { .. })));
     let leasing = proxy.acquire_lease(caller, &key, "test", 60_000, lock());
     within(async { while client.get(JOB).await.unwrap().waiters.len() < 2 {} }).await;
 
@@ -190,6 +195,7 @@ async fn proxies_follow_a_move() {
     assert_eq!(waiting.await.unwrap_err().status, Status::SessionMoved);
     let second = token(leasing.await.unwrap());
     assert!(second > first);
+    assert!(token(reuse().await.unwrap()) > before, "ended keys stay in the old cell");
     while !within(watch.next()).await.unwrap().unwrap().batch.is_initial_state {}
     proxy.close_session(caller, &old).await.unwrap();
 

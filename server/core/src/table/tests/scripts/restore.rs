@@ -219,3 +219,37 @@ fn restore_rejects_invalid_epoch() {
         "#]],
     );
 }
+
+#[test]
+fn restore_forgets_lease_keys_so_they_acquire_again_with_higher_tokens() {
+    check(
+        "
+        lease held job x ttl=5000
+        lease ended other x ttl=5000
+        unlease ended other
+        restore 1
+        end-grace
+        renew held job ttl=5000
+        lease held job x ttl=5000
+        lease ended other x ttl=5000
+        ",
+        expect![[r#"
+            lease held job x ttl=5000
+              GRANTED token 1 fence 1 holders 1 valid 5000
+            lease ended other x ttl=5000
+              GRANTED token 2 fence 2 holders 1 valid 5000
+            unlease ended other
+              ended 2.0 other token 2: released
+              OK
+            restore 1
+            end-grace
+              done
+            renew held job ttl=5000
+              STALE_TOKEN
+            lease held job x ttl=5000
+              GRANTED token 281474976710662 fence 281474976710662 holders 1 valid 5000
+            lease ended other x ttl=5000
+              GRANTED token 281474976710663 fence 281474976710663 holders 1 valid 5000
+        "#]],
+    );
+}
