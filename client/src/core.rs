@@ -59,7 +59,7 @@ use self::collections::SortedSet;
 pub(crate) use self::link::truncate_utf8;
 pub(crate) use self::watch_state::HoldSet;
 
-use self::link::{Incoming, Link, LinkEvent, ReadBuffer, Target};
+use self::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target};
 use self::session::Session;
 use self::time::{LazyTimers, Timers};
 
@@ -167,11 +167,12 @@ impl ClientCore {
     /// Panics if `config.endpoints` is empty.
     pub fn new(config: ClientConfig, now: Time) -> ClientCore {
         let target = if config.is_pinned { Target::Pinned } else { Target::Leader };
+        let lineage = KnownLineage::default();
         ClientCore {
-            link: Link::new(&config, target, 0),
+            link: Link::new(&config, &lineage, target, 0),
             buffer: ReadBuffer::default(),
-            watches: Watches::new(&config),
-            lease_calls: Leases::new(&config),
+            watches: Watches::new(&config, &lineage),
+            lease_calls: Leases::new(&config, &lineage),
             revision_read: None,
             refusals: 0,
             config,

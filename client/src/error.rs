@@ -177,10 +177,9 @@ pub enum Error {
     },
     /// The endpoints now belong to another cluster, for example after `lockstep dev` restarted without
     /// `--data`. The client never switches clusters, because fences of different clusters are not comparable.
-    #[error(
-        "{operation}: the cluster was replaced (expected {expected}, found {found}); all locks are lost and \
-         fences start over. If this is intended, reset any stored fences and create a new client"
-    )]
+    ///
+    /// If both ids are equal, the cluster was reformatted under its old id, or restored with an old epoch.
+    #[error("{operation}: {}", describe_cluster_change(*expected, *found))]
     ClusterChanged {
         /// The attempted operation.
         operation: String,
@@ -230,6 +229,20 @@ fn after_colon(detail: &str) -> String {
 }
 
 const DEFAULT_ADVICE: &str = "check the current state before retrying";
+
+fn describe_cluster_change(expected: ClusterId, found: ClusterId) -> String {
+    if expected == found {
+        return format!(
+            "cluster {found} was reformatted under its old id, or restored with an old epoch; all locks are lost \
+             and its fences went back. Restore it with a higher epoch, or reset any stored fences and create a \
+             new client"
+        );
+    }
+    format!(
+        "the cluster was replaced (expected {expected}, found {found}); all locks are lost and fences start \
+         over. If this is intended, reset any stored fences and create a new client"
+    )
+}
 
 impl Error {
     pub(crate) fn from_failure(operation: &str, failure: Failure) -> Error {

@@ -73,6 +73,8 @@ pub(crate) struct FakeCell {
     pub(crate) leader_hint: Option<String>,
     /// Member addresses for Hello replies.
     pub(crate) members: Vec<String>,
+    /// The lineage for Hello replies.
+    pub(crate) lineage: lockstep_wire::Lineage,
     /// One-shot rejections to inject, by request kind.
     pub(crate) rejections: VecDeque<(u16, Status)>,
     /// Truncates the claim list in session views.
@@ -154,6 +156,7 @@ impl FakeCell {
             leader,
             leader_address: address,
             cells: 1,
+            lineage: self.lineage,
             timing: Timing::default(),
             members: Rows::Slice(&members),
         };
@@ -282,6 +285,7 @@ impl FakeCell {
                     io_backend: "epoll",
                     tls_warning: "",
                     backup_warning: "",
+                    lineage: lockstep_wire::Lineage::default(),
                     term: Term(1),
                     leader: NodeId(1),
                     leader_address: "",

@@ -165,6 +165,7 @@ class Connection:
             self.leader, self.leader_address, self.cells = reply.read("u16 text u16")
             reply.read("u32 u32 u32")  # heartbeat interval and election timeouts
             self.members = reply.rows("text")
+            self.epoch, self.bootstrap = reply.read("u16 id16")
         except BaseException:
             self.close()
             raise
@@ -228,6 +229,7 @@ class Members:
         if parts[:2] != ["", "ls"] or len(parts) < 4:
             raise Rejected(f"{name!r} is not of the form /ls/<namespace>/<name>")
         self.namespace, self.cell, self.cluster = parts[2], None, bytes(16)
+        self.epoch, self.bootstrap = -1, None
         self.seeds, self.known = endpoints.split(","), []
         self.hint, self.last = "", ""  # the reported leader, and the last address tried
         self.mark_healthy()
@@ -255,6 +257,11 @@ class Members:
             self.cell = zlib.crc32(self.namespace.encode()) % connection.cells
             connection.close()
             connection = Connection(address, self.cell, connection.cluster, timeout, to_leader)
+        if any(connection.bootstrap):
+            if connection.bootstrap != self.bootstrap and connection.epoch <= self.epoch:
+                connection.close()
+                raise ConnectionError(f"{address} was reformatted or restored with an old epoch, so its fences went back")
+            self.epoch, self.bootstrap = max(self.epoch, connection.epoch), connection.bootstrap
         self.known, self.cluster = connection.members or self.known, connection.cluster
         if to_leader and connection.leader != connection.node:
             connection.close()

@@ -4,6 +4,7 @@
 //! threads, memory or file descriptors. The bucket records when the last backup started, so the schedule
 //! survives restarts and leader changes.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -32,6 +33,8 @@ const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Time for a cancelled backup to abort its upload.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(6);
+/// Maximum duration of the listing that precedes a bootstrap.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 const DURATION_MIN: Duration = Duration::from_secs(1);
 const DURATION_MAX: Duration = Duration::from_secs(365 * 86_400);
 
@@ -50,6 +53,7 @@ struct BackupTable {
 /// A validated backup schedule.
 #[derive(Clone, Debug)]
 pub struct BackupConfig {
+    prefix: ObjectUrl,
     interval: Duration,
     timeout: Duration,
     /// The arguments of `lockstep`.
@@ -66,6 +70,7 @@ impl BackupConfig {
         let table: BackupTable =
             table.try_into().map_err(|error| error.to_string().trim().replace('\n', " "))?;
         let url: ObjectUrl = table.url.parse().map_err(|message| format!("`url`: {message}"))?;
+        let prefix = url.join("");
         let duration = |key: &str, text: Option<&str>| {
             let parsed = humantime::parse_duration(text.unwrap_or("1h")).ok();
             parsed
@@ -73,8 +78,7 @@ impl BackupConfig {
                 .ok_or(format!("`{key}` must be a duration between 1s and 365d, such as \"30m\""))
         };
         let interval = duration("interval", table.interval.as_deref())?;
-        let mut arguments =
-            ["snapshot", "save", &url.join("").to_string(), "--json"].map(OsString::from).to_vec();
+        let mut arguments = ["snapshot", "save", &prefix.to_string(), "--json"].map(OsString::from).to_vec();
         let mut flag = |name: &str, value: Option<OsString>| {
             arguments.extend(value.into_iter().flat_map(|value| [format!("--{name}").into(), value]));
         };
@@ -91,8 +95,41 @@ impl BackupConfig {
             flag("tls-node-names", (!tls.node_names.is_empty()).then(|| tls.node_names.join(",").into()));
             flag("tls-server-name", table.tls_server_name.map(Into::into));
         }
-        Ok(BackupConfig { interval, timeout: duration("timeout", table.timeout.as_deref())?, arguments })
+        Ok(BackupConfig {
+            prefix,
+            interval,
+            timeout: duration("timeout", table.timeout.as_deref())?,
+            arguments,
+        })
     }
+
+    /// The prefix that the backups are saved to. It ends with a slash.
+    pub fn prefix(&self) -> &ObjectUrl {
+        &self.prefix
+    }
+
+    /// Returns the ids of the clusters that have backups below the prefix. The process must be `lockstep`.
+    pub(crate) async fn clusters(&self) -> Result<BTreeSet<String>, String> {
+        let arguments = ["snapshot", "list", &self.prefix.to_string(), "--json"].map(OsString::from);
+        let output = timeout(LIST_TIMEOUT, lockstep(&arguments).output()).await;
+        let output = output.map_err(|_| format!("{}: no reply within {LIST_TIMEOUT:?}", self.prefix))?;
+        let report =
+            parse_report(&output.map_err(|error| format!("cannot run `lockstep snapshot`: {error}"))?)?;
+        let backups = report["backups"].as_array().into_iter().flatten();
+        Ok(backups.filter_map(|backup| backup["cluster"].as_str().map(str::to_owned)).collect())
+    }
+}
+
+/// Prepares a child process that ignores the node's `LOCKSTEP_*` variables.
+fn lockstep(arguments: &[OsString]) -> Command {
+    // This is still the running version after the file has been replaced.
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("lockstep").args(arguments).kill_on_drop(true);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("LOCKSTEP_")) {
+        command.env_remove(name);
+    }
+    command
 }
 
 /// A node's backup metrics.
@@ -190,17 +227,8 @@ impl Scheduler {
 
     /// Returns `None` if the backup was cancelled because this node lost leadership.
     async fn run_child(&self) -> Result<Option<Output>, String> {
-        // This is still the running version after the file has been replaced.
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("lockstep").args(&self.config.arguments).kill_on_drop(true);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        for (name, _) in
-            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("LOCKSTEP_"))
-        {
-            command.env_remove(name);
-        }
         let failed = |error| format!("cannot run `lockstep snapshot save`: {error}");
-        let mut child = command.spawn().map_err(failed)?;
+        let mut child = lockstep(&self.config.arguments).spawn().map_err(failed)?;
         let (stdout, stderr) = (read_all(child.stdout.take()), read_all(child.stderr.take()));
         let deposed = async {
             while self.is_leader().await != Some(false) {
@@ -244,14 +272,14 @@ async fn read_all(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     bytes
 }
 
-/// Returns the JSON output of `lockstep snapshot save`, or its error message.
+/// Returns the JSON output of `lockstep snapshot`, or its error message.
 fn parse_report(output: &Output) -> Result<Value, String> {
     if output.status.success() {
         return serde_json::from_slice(&output.stdout).map_err(|error| format!("invalid report: {error}"));
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
     match stderr.trim().trim_start_matches("lockstep: ") {
-        "" => Err(format!("`lockstep snapshot save` ended with {}", output.status)),
+        "" => Err(format!("`lockstep snapshot` ended with {}", output.status)),
         message => Err(message.replace('\n', " ")),
     }
 }

@@ -14,6 +14,7 @@ use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
 use lockstep_wire::{ClusterId, Incarnation, NodeId};
 
 use crate::node::{NodeError, fill_random, low_space_warning};
+use crate::origin::{RESTORING_FILE, UNUSED_FILE};
 
 /// Default number of cells. The count cannot change later and idle cells are cheap. Eight is enough to spread
 /// leaders across the nodes.
@@ -25,8 +26,8 @@ pub const DEFAULT_SHARDS: u16 = 1;
 pub const DEFAULT_SEGMENT_BYTES: u64 = 64 * MIB;
 /// The file in which an unattended node records that it joined an existing cluster.
 pub const JOIN_FILE: &str = "join.toml";
-/// An empty file that lets an unattended node start. A directory that was formatted by hand lacks it.
-pub const UNATTENDED_FILE: &str = "unattended";
+/// The files that may precede the superblock.
+const EXTRA_FILES: [&str; 3] = [JOIN_FILE, UNUSED_FILE, RESTORING_FILE];
 
 const MIB: u64 = 1 << 20;
 
@@ -64,10 +65,10 @@ pub fn random_cluster() -> Result<ClusterId, NodeError> {
 /// Fails if the options are invalid, the directory is already formatted or contains other files, or a
 /// system call fails.
 pub fn format(path: &Path, format: &FormatOptions) -> Result<Option<String>, NodeError> {
-    format_with(path, format, &[])
+    format_with(path, format, &[(UNUSED_FILE, "")])
 }
 
-/// Like [`format`], and first stores an unattended node's files, given as names and texts.
+/// Like [`format`], but first stores these files, given as names and texts.
 pub(crate) fn format_with(
     path: &Path,
     format: &FormatOptions,
@@ -93,15 +94,14 @@ pub(crate) fn format_with(
         Ok(_) | Err(probe::ProbeError::NoDirectIo { .. }) => {}
         Err(error) => return Err(error.into()),
     }
-    // If the directory is in use or formatted, the next step reports that.
-    if directory.lock().is_ok() && crate::unattended::is_empty(path)? {
-        for name in [JOIN_FILE, UNATTENDED_FILE] {
+    directory.lock().map_err(|error| data_error(error.to_string()))?;
+    // If the directory is formatted, the next step reports that.
+    if crate::unattended::is_empty(path)? {
+        for name in EXTRA_FILES {
             let text = files.iter().find(|(other, _)| *other == name).map(|(_, text)| *text);
             store_file(&path.join(name), text)
                 .map_err(|error| data_error(format!("cannot write {name}: {error}")))?;
         }
-    } else if !files.is_empty() {
-        return Err(data_error("directory is in use or no longer empty".to_owned()));
     }
     lockstep_wal::format(&mut directory, &superblock).map_err(|error| {
         let shortage = match error {
@@ -176,7 +176,7 @@ fn foreign_file(path: &Path) -> io::Result<Option<String>> {
     };
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if !["lost+found", JOIN_FILE, UNATTENDED_FILE].contains(&&*name) && FileName::parse(&name).is_none() {
+        if name != "lost+found" && !EXTRA_FILES.contains(&&*name) && FileName::parse(&name).is_none() {
             return Ok(Some(name));
         }
     }

@@ -13,6 +13,7 @@ pub mod dev;
 pub mod format;
 mod level;
 pub mod node;
+pub mod origin;
 pub mod proxy;
 mod report;
 mod resolver;

@@ -305,6 +305,7 @@ impl Node {
         let open_files = raise_open_files() / if config.has_proxy { 2 } else { 1 };
         let LockedDirectory { directory, superblock } = locked;
         level::mark_used(&config.data)
+            .and_then(|()| crate::origin::unmark(&config.data))
             .map_err(|error| NodeError::Data { path: config.data.clone(), reason: error.to_string() })?;
         let mailboxes: Mailboxes = Arc::new((0..superblock.shards).map(|_| Mailbox::default()).collect());
         let stop = Arc::new(AtomicBool::new(false));
@@ -469,9 +470,9 @@ impl LockedDirectory {
         self.superblock.shards
     }
 
-    /// Returns a cell that has neither run in this directory nor been restored to it. Reads the whole WAL.
-    pub(crate) fn unused_cell(&mut self) -> Result<Option<lockstep_wire::CellId>, RecoveryError> {
-        crate::restore::unused_cell(&mut self.directory, &self.superblock)
+    /// The cluster that the directory belongs to.
+    pub fn cluster(&self) -> lockstep_wire::ClusterId {
+        self.superblock.cluster
     }
 
     /// Opens and locks the data directory of `node`.

@@ -1,8 +1,7 @@
-//! Writes restored cell states into a freshly formatted data directory.
+//! Writes restored cell states into an empty data directory.
 //!
 //! A directory that contains any other cell data is left untouched. An interrupted restore can be repeated.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use lockstep_core::hello::shard_of;
@@ -10,14 +9,13 @@ use lockstep_core::table::{Limits, Table, TableLoader};
 use lockstep_ring::storage::DataDirectory;
 use lockstep_shard::UnsupportedLevel;
 use lockstep_wal::disk::{DiskError, ShardId};
-use lockstep_wal::{
-    Failure, Log, RecordKind, RecoveryError, Superblock, inspect, load_snapshot, lock_directory,
-};
+use lockstep_wal::{Failure, Log, RecordKind, Superblock, inspect, load_snapshot, lock_directory};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
-use lockstep_wire::{CellId, NodeId, SnapshotId};
+use lockstep_wire::{CellId, SnapshotId};
 
-use crate::level;
+use crate::format::{FormatOptions, format_with};
 use crate::node::{NodeError, random};
+use crate::{level, origin, unattended};
 
 /// The state that a restored cell starts from.
 #[derive(Debug)]
@@ -31,41 +29,42 @@ pub struct InitialState {
 }
 
 /// The result of a restore.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoreOutcome {
-    /// The node that owns the directory.
-    pub node: NodeId,
     /// Every cell already had exactly this state, so nothing was written.
     pub was_already_restored: bool,
+    /// A warning if disk space is low.
+    pub warning: Option<String>,
 }
 
-/// Writes the initial state of every cell into an unused data directory.
+/// Formats the directory if it is empty, and writes the initial state of every cell.
 ///
 /// # Errors
-/// Fails if the directory is unformatted or in use, has a different cell count, contains records from
-/// anything but the same restore, if this version lacks a state's feature level, or on an I/O error.
-pub fn restore(data: &Path, states: &mut [InitialState]) -> Result<RestoreOutcome, NodeError> {
+/// Fails if the directory is in use, was formatted with other options or contains records from anything but the
+/// same restore, if this version lacks a state's feature level, or on an I/O error.
+pub fn restore(
+    data: &Path,
+    options: &FormatOptions,
+    states: &mut [InitialState],
+) -> Result<RestoreOutcome, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
-    let mut directory = DataDirectory::open(data).map_err(|error| match error.kind() {
-        std::io::ErrorKind::NotFound => {
-            data_error("directory does not exist; run `lockstep format` first".to_owned())
+    for InitialState { cell, table, .. } in &*states {
+        let (level, levels) = (table.level(), level::supported());
+        if !levels.contains(level) {
+            return Err(data_error(UnsupportedLevel { cell: *cell, level, levels }.to_string()));
         }
-        _ => data_error(error.to_string()),
-    })?;
+    }
+    let mut warning = None;
+    if unattended::is_empty(data)? {
+        warning = format_with(data, options, &[(origin::RESTORING_FILE, "")])?;
+    }
+    let mut directory = DataDirectory::open(data).map_err(|error| data_error(error.to_string()))?;
     let superblock = lock_directory(&mut directory).map_err(|error| data_error(error.to_string()))?;
-    let is_used = |cell| {
-        let shard = ShardId(shard_of(cell, superblock.shards));
-        matches!(inspect_cell(&mut directory, &superblock, shard, cell), Ok(CellContents::Records))
-    };
-    if usize::from(superblock.cells) != states.len() {
-        if (0..superblock.cells).map(CellId).any(is_used) {
-            return Err(data_error(ALREADY_USED.to_owned()));
-        }
+    let Superblock { cluster, node, cells, shards, .. } = superblock;
+    if (cluster, node, cells, shards) != (options.cluster, options.node, options.cells, options.shards) {
         return Err(data_error(format!(
-            "formatted with --cells {}, but the backup has {}; reformat it with --cells {}",
-            superblock.cells,
-            states.len(),
-            states.len()
+            "directory is formatted for node {node} of cluster {cluster} with --cells {cells} --shards {shards}, \
+             which does not match the configuration and the backup; {MOVE_ASIDE}"
         )));
     }
     let shard_of = |cell| ShardId(shard_of(cell, superblock.shards));
@@ -73,10 +72,6 @@ pub fn restore(data: &Path, states: &mut [InitialState]) -> Result<RestoreOutcom
     let mut missing = Vec::new();
     for state in states {
         let InitialState { cell, id, table } = state;
-        let (level, levels) = (table.level(), level::supported());
-        if !levels.contains(level) {
-            return Err(data_error(UnsupportedLevel { cell: *cell, level, levels }.to_string()));
-        }
         match inspect_cell(&mut directory, &superblock, shard_of(*cell), *cell).map_err(data_error)? {
             CellContents::Empty => missing.push(state),
             CellContents::Restored(existing)
@@ -84,17 +79,18 @@ pub fn restore(data: &Path, states: &mut [InitialState]) -> Result<RestoreOutcom
             CellContents::Restored(existing) => {
                 return Err(data_error(format!(
                     "cell {cell} was already restored from a different backup or with a different \
-                     epoch or grace period (snapshot {existing}); to restore again, delete and reformat \
-                     the directory"
+                     epoch or grace period (snapshot {existing}); to restore again, empty the directory"
                 )));
             }
             CellContents::Records => {
-                return Err(data_error(ALREADY_USED.to_owned()));
+                return Err(data_error(format!("directory already contains cluster data; {MOVE_ASIDE}")));
             }
         }
     }
     let was_already_restored = missing.is_empty();
-    level::mark_used(data).map_err(|error| data_error(error.to_string()))?;
+    origin::mark_restoring(data)
+        .and_then(|()| level::mark_used(data))
+        .map_err(|error| data_error(error.to_string()))?;
     for InitialState { cell, id, table } in missing {
         let salt = random()?;
         let opened = Log::open(&mut directory, &superblock, shard_of(*cell), salt, &mut |_, _| {});
@@ -111,28 +107,13 @@ pub fn restore(data: &Path, states: &mut [InitialState]) -> Result<RestoreOutcom
             _ => data_error(failure.to_string()),
         })?;
     }
-    Ok(RestoreOutcome { node: superblock.node, was_already_restored })
+    // A waiting node opens the directory as soon as the marker is gone.
+    drop(directory);
+    origin::unmark(data).map_err(|error| data_error(error.to_string()))?;
+    Ok(RestoreOutcome { was_already_restored, warning })
 }
 
-/// Returns the first cell that has no data in the directory.
-pub(crate) fn unused_cell(
-    directory: &mut DataDirectory,
-    superblock: &Superblock,
-) -> Result<Option<CellId>, RecoveryError> {
-    let mut unused: BTreeSet<CellId> = (0..superblock.cells).map(CellId).collect();
-    for shard in (0..superblock.shards).map(ShardId) {
-        inspect(directory, superblock, shard, &mut |_, record| {
-            // An interrupted restore may leave only this record.
-            if !matches!(record.kind, RecordKind::Truncate) {
-                unused.remove(&record.cell);
-            }
-        })?;
-    }
-    Ok(unused.pop_first())
-}
-
-const ALREADY_USED: &str =
-    "directory already contains cluster data; restore requires a freshly formatted directory";
+const MOVE_ASIDE: &str = "move its contents elsewhere, and keep them until the restored cluster works";
 
 /// A cell's existing data in a directory.
 enum CellContents {

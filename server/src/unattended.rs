@@ -7,15 +7,17 @@
 mod advice;
 mod listener;
 
+use std::convert::Infallible;
 use std::io;
 use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockstep_core::hello::Port;
+use lockstep_core::provision::Backups;
 use lockstep_ring::storage::DataDirectory;
 use lockstep_tls::ServerTls;
-use lockstep_wal::RecoveryError;
 use lockstep_wal::disk::{FileName, StorageRead as _};
 use lockstep_wire::provision::WAITING;
 use lockstep_wire::{ClusterId, NodeId};
@@ -23,15 +25,20 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
 use crate::acceptor::Ingress;
+use crate::backup::BackupConfig;
 use crate::config::{NodeTable, ServeConfig, check_nodes};
-use crate::control;
 use crate::descriptors::Descriptors;
 use crate::format::{
-    DEFAULT_SEGMENT_BYTES, FormatOptions, JOIN_FILE, UNATTENDED_FILE, check_foreign_files,
-    choose_segment_bytes,
+    DEFAULT_SEGMENT_BYTES, FormatOptions, JOIN_FILE, check_foreign_files, choose_segment_bytes,
 };
 use crate::node::{LockedDirectory, NodeAddress, NodeError, Ports, raise_open_files, random};
 use crate::tls::Tls;
+use crate::{control, origin};
+
+/// Time between listings of the backup prefix.
+const LIST_INTERVAL: Duration = Duration::from_secs(10);
+/// Time between checks for a finished restore.
+const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The `[unattended]` settings of one node.
 #[derive(Clone, Debug)]
@@ -90,8 +97,7 @@ pub fn is_empty(data: &Path) -> Result<bool, NodeError> {
 ///
 /// # Errors
 ///
-/// Fails like [`LockedDirectory::open`], or if an unattended node's directory belongs to another name, or was
-/// formatted by hand and not restored.
+/// Fails like [`LockedDirectory::open`], or if an unattended node's directory belongs to another name.
 pub fn open(settings: &mut ServeConfig) -> Result<LockedDirectory, NodeError> {
     let config = &mut settings.node;
     if let Some(Unattended { name, own, .. }) = &settings.unattended {
@@ -126,38 +132,11 @@ pub fn open(settings: &mut ServeConfig) -> Result<LockedDirectory, NodeError> {
             Err(_) => {}
         }
     }
-    let mut directory = LockedDirectory::open(&config.data, config.node)?;
-    if settings.unattended.is_some() {
-        check_origin(&config.data, &mut directory)?;
-    }
-    Ok(directory)
+    LockedDirectory::open(&config.data, config.node)
 }
 
-/// Rejects a directory that would bootstrap a cell without `lockstep init`, with tokens that start from zero.
-fn check_origin(data: &Path, directory: &mut LockedDirectory) -> Result<(), NodeError> {
-    let marker = data.join(UNATTENDED_FILE);
-    if marker.exists() {
-        return Ok(());
-    }
-    let reason = match directory.unused_cell() {
-        Ok(None) => {
-            // This only saves the next start from reading the WAL twice.
-            let _ = std::fs::File::create(marker);
-            return Ok(());
-        }
-        Ok(Some(cell)) => format!(
-            "the directory was formatted by hand, and cell {cell} was not restored, so its fencing tokens would \
-             start from zero; run `lockstep restore`, or empty the directory"
-        ),
-        Err(error @ RecoveryError::Disk { .. }) => {
-            return Err(NodeError::Data { path: data.to_owned(), reason: error.to_string() });
-        }
-        Err(error) => error.to_string(),
-    };
-    Err(NodeError::Unusable { path: data.to_owned(), reason })
-}
-
-/// Serves the ports of an empty node until it is assigned its ids, and formats the directory.
+/// Serves the ports of an empty node until it is assigned its ids and has formatted the directory, or until
+/// `lockstep restore` has filled the directory.
 ///
 /// # Errors
 ///
@@ -176,12 +155,14 @@ pub async fn wait(
     let descriptors = Descriptors::divide(open_files, unattended.shards, unattended.cells);
     let ingress = Ingress::new(unattended.own.node, Vec::new().into(), tls, descriptors);
     let (order_sender, order) = oneshot::channel();
+    let (backups_sender, backups) = watch::channel(Backups::Unchecked);
     let node = Arc::new(listener::Waiting {
         ingress: Arc::clone(&ingress),
         settings: unattended.clone(),
         members: settings.node.nodes.iter().map(|node| node.client.clone()).collect(),
         admins: settings.node.admins.clone(),
         nonce: random()?,
+        backups: backups.clone(),
         order: Some(order_sender).into(),
     });
     let (advice_sender, advice) = watch::channel(WAITING.to_owned());
@@ -192,7 +173,9 @@ pub async fn wait(
     let format = async {
         let order = tokio::select! {
             order = order => order.expect("the listeners keep the sender"),
-            error = advice::publish(settings, unattended, advice_sender) => return Err(error),
+            error = advice::publish(settings, unattended, backups, advice_sender) => return Err(error),
+            never = list_backups(settings.backup.as_ref(), backups_sender) => match never {},
+            () = restored(&settings.node.data) => return Ok(()),
         };
         let (data, unattended) = (settings.node.data.clone(), unattended.clone());
         tokio::task::spawn_blocking(move || format(&data, unattended, order))
@@ -207,6 +190,38 @@ pub async fn wait(
     }
 }
 
+/// Keeps publishing whether the backup prefix shows an earlier cluster.
+async fn list_backups(config: Option<&BackupConfig>, backups: watch::Sender<Backups>) -> Infallible {
+    let Some(config) = config else {
+        backups.send_replace(Backups::Absent);
+        return std::future::pending().await;
+    };
+    let start_over = "If fencing tokens may start from zero, run `lockstep init --ignore-backups`";
+    loop {
+        backups.send_replace(match config.clusters().await {
+            Ok(clusters) if clusters.is_empty() => Backups::Absent,
+            Ok(_) => Backups::Possible(format!(
+                "{0} has backups. If their cluster is lost, run `lockstep restore --config FILE {0}` on every \
+                 member. {start_over}",
+                config.prefix()
+            )),
+            Err(error) => Backups::Possible(format!(
+                "the backup prefix cannot be listed, so it may have backups: {error}. {start_over}"
+            )),
+        });
+        tokio::time::sleep(LIST_INTERVAL).await;
+    }
+}
+
+/// Resolves once the directory is completely restored.
+async fn restored(data: &Path) {
+    // The marker precedes the superblock, so it must be checked second.
+    while !data.join(FileName::Superblock.to_string()).exists() || origin::is_marked(data) {
+        tokio::time::sleep(RESTORE_POLL_INTERVAL).await;
+    }
+    tracing::info!("the data directory was restored");
+}
+
 fn format(data: &Path, settings: Unattended, order: Order) -> Result<(), NodeError> {
     let (Unattended { name, cells, shards, segment_bytes, .. }, Order { cluster, node, contacts }) =
         (settings, order);
@@ -215,8 +230,7 @@ fn format(data: &Path, settings: Unattended, order: Order) -> Result<(), NodeErr
     let file = (!contacts.is_empty()).then_some(JoinFile { name, node: node.0, nodes: contacts });
     let text = file.map(|file| toml::to_string(&file).expect("the file has only strings and numbers"));
     let options = FormatOptions { cluster, node, shards, cells, segment_bytes };
-    let mut files = vec![(UNATTENDED_FILE, "")];
-    files.extend(text.as_deref().map(|text| (JOIN_FILE, text)));
+    let files = Vec::from_iter(text.as_deref().map(|text| (JOIN_FILE, text)));
     // Opening the directory repeats any warning.
     crate::format::format_with(data, &options, &files)?;
     tracing::info!(%node, %cluster, "formatted the data directory");

@@ -7,7 +7,7 @@ use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::limit::{ADDRESS_BYTES_MAX, CREDENTIALS_BYTES_MAX, MEMBERS_MAX};
 use crate::reply::{DETAIL_BYTES_MAX, put_detail};
 use crate::rows::{Row, Rows};
-use crate::{ClusterId, Incarnation, NodeId, Status};
+use crate::{ClusterId, Incarnation, Lineage, NodeId, Status};
 
 /// The minimum and maximum protocol version that this build supports.
 pub const PROTOCOL: (u16, u16) = (1, 1);
@@ -135,6 +135,8 @@ pub struct HelloReply<'a> {
     pub timing: Timing,
     /// Client addresses of the members known to the node.
     pub members: Rows<'a, Endpoint<'a>>,
+    /// The cell's lineage on this node. Zero in a rejection.
+    pub lineage: Lineage,
 }
 
 impl<'a> Hello<'a> {
@@ -225,6 +227,7 @@ impl<'a> HelloReply<'a> {
         out.put_u16(self.cells);
         self.timing.put(out);
         self.members.put(out);
+        self.lineage.put(out);
     }
 
     /// Decodes the message body.
@@ -247,6 +250,7 @@ impl<'a> HelloReply<'a> {
             cells: reader.u16("cells")?,
             timing: Timing::read(&mut reader)?,
             members: Rows::read(&mut reader, MEMBERS_MAX, "members")?,
+            lineage: Lineage::read(&mut reader)?,
         };
         reader.finish()?;
         Ok(reply)

@@ -53,6 +53,8 @@ pub struct Assignment<'a> {
     pub node: NodeId,
     /// The members of the cluster to join. Empty for an initial member.
     pub contacts: Rows<'a, Contact<'a>>,
+    /// Whether to create a cluster even if the node's backup prefix may hold the backups of an earlier one.
+    pub ignores_backups: bool,
 }
 
 impl<'a> Assignment<'a> {
@@ -62,6 +64,7 @@ impl<'a> Assignment<'a> {
         out.put(&self.cluster.0);
         out.put_u16(self.node.0);
         self.contacts.put(out);
+        out.put_bool(self.ignores_backups);
     }
 
     /// Decodes the message body.
@@ -75,6 +78,7 @@ impl<'a> Assignment<'a> {
             cluster: ClusterId(reader.bytes16("cluster")?),
             node: NodeId(reader.u16("node")?),
             contacts: Rows::read(&mut reader, MEMBERS_MAX - 1, "contacts")?,
+            ignores_backups: reader.bool("ignores_backups")?,
         };
         reader.finish().map(|()| assignment)
     }
@@ -152,12 +156,18 @@ mod tests {
     #[test]
     fn assignment_has_a_fixed_encoding() {
         let contacts = Rows::Slice(&[CONTACT]);
-        let assignment = Assignment { nonce: 9, cluster: ClusterId([7; 16]), node: NodeId(4), contacts };
+        let assignment = Assignment {
+            nonce: 9,
+            cluster: ClusterId([7; 16]),
+            node: NodeId(4),
+            contacts,
+            ignores_backups: true,
+        };
         let mut bytes = Vec::new();
         assignment.put(&mut bytes);
         assert_eq!(
             bytes,
-            [&b"\x09\0\0\0\0\0\0\0"[..], &[7; 16], b"\x04\0\x01\0\x02\0\x01\0p\x01\0c"].concat()
+            [&b"\x09\0\0\0\0\0\0\0"[..], &[7; 16], b"\x04\0\x01\0\x02\0\x01\0p\x01\0c\x01"].concat()
         );
         assert_eq!(Assignment::decode(&bytes), Ok(assignment));
         assert!((0..bytes.len()).all(|len| Assignment::decode(&bytes[..len]).is_err()));

@@ -21,8 +21,8 @@ use crate::route::{Generation, NamespaceRows, Route};
 use crate::rows::{Row, Rows};
 use crate::watch::Changes;
 use crate::{
-    BackupChunk, CellId, Correlation, FeatureLevel, FencingToken, Incarnation, Levels, LogIndex, NodeId,
-    RequestId, Retry, Revision, SessionId, Status, Term,
+    BackupChunk, CellId, Correlation, FeatureLevel, FencingToken, Incarnation, Levels, Lineage, LogIndex,
+    NodeId, RequestId, Retry, Revision, SessionId, Status, Term,
 };
 
 /// Maximum length of a rejection's detail text. Longer text is truncated when encoded.
@@ -366,6 +366,8 @@ pub struct StatusView<'a> {
     pub tls_warning: &'a str,
     /// Why this node's last scheduled backup failed. Empty if it did not.
     pub backup_warning: &'a str,
+    /// The cell's lineage on this node.
+    pub lineage: Lineage,
     /// The current term.
     pub term: Term,
     /// The current leader, or 0 if unknown.

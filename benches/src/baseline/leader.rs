@@ -137,6 +137,7 @@ impl Leader<'_> {
                 leader: NodeId(1),
                 leader_address: &address,
                 cells: 1,
+                lineage: lockstep_wire::Lineage::default(),
                 timing: Timing::default(),
                 members: Rows::Slice(&[]),
             };

@@ -15,10 +15,10 @@ use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
 use lockstep_wal::disk::{DiskError, FileName, StorageRead};
-use lockstep_wire::{CellId, ClusterId, SnapshotId};
+use lockstep_wire::{CellId, SnapshotId};
 use tempfile::TempPath;
 
-pub use self::format::{BackupEncoder, HEADER_BYTES, RECORD_BYTES, identify};
+pub use self::format::{BackupEncoder, BackupHeader, HEADER_BYTES, RECORD_BYTES, is_complete};
 use self::format::{Index, Section, VERSION};
 pub use self::url::ObjectUrl;
 
@@ -134,12 +134,12 @@ impl BackupWriter {
     ///
     /// Fails if the header cannot be written, or if `path` exists. With `is_forced`, `path` may be an
     /// existing regular file.
-    pub fn create(path: &Path, cluster: ClusterId, cells: u16, is_forced: bool) -> io::Result<BackupWriter> {
+    pub fn create(path: &Path, header: &BackupHeader, is_forced: bool) -> io::Result<BackupWriter> {
         let (file, destination) = match is_stream(path) {
             true => Destination::stream(path)?,
             false => Destination::file(path, is_forced)?,
         };
-        Ok(BackupWriter { destination, encoder: BackupEncoder::new(file, cluster, cells)? })
+        Ok(BackupWriter { destination, encoder: BackupEncoder::new(file, header)? })
     }
 
     /// See [`BackupEncoder::begin`].
@@ -219,14 +219,9 @@ impl BackupFile {
         Ok(BackupFile { file, index })
     }
 
-    /// Returns the id of the cluster that was backed up.
-    pub fn cluster(&self) -> ClusterId {
-        self.index.cluster
-    }
-
-    /// Returns the cluster's cell count. The file may contain fewer cells.
-    pub fn cells(&self) -> u16 {
-        self.index.cells
+    /// Describes the cluster that was backed up.
+    pub fn header(&self) -> &BackupHeader {
+        &self.index.header
     }
 
     /// Returns the cells in the file with their snapshot ids.
@@ -267,9 +262,14 @@ impl StorageRead for BackupFile {
 mod tests {
     use lockstep_wal::inspect_snapshot;
     use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
-    use lockstep_wire::{LogIndex, Term};
+    use lockstep_wire::{BootstrapId, ClusterId, Epoch, Lineage, LogIndex, Term};
 
     use super::*;
+
+    fn header() -> BackupHeader {
+        let lineages = (1..=8).map(|id| Lineage { epoch: Epoch(3), bootstrap_id: BootstrapId([id; 16]) });
+        BackupHeader { cluster: ClusterId([7; 16]), shards: 2, lineages: lineages.collect() }
+    }
 
     fn id(index: u64) -> SnapshotId {
         SnapshotId { index: LogIndex(index), term: Term(2) }
@@ -279,7 +279,7 @@ mod tests {
     fn backup_round_trips_and_omits_unfinished_cells() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("backup");
-        let mut writer = BackupWriter::create(&path, ClusterId([7; 16]), 8, false).unwrap();
+        let mut writer = BackupWriter::create(&path, &header(), false).unwrap();
         let long = vec![1; SNAPSHOT_CHUNK_BYTES_MAX];
         writer.begin(CellId(1));
         writer.write(id(9), false, &long).unwrap();
@@ -293,7 +293,7 @@ mod tests {
         writer.finish().unwrap();
 
         let mut backup = BackupFile::open(&path).unwrap();
-        assert_eq!((backup.cluster(), backup.cells()), (ClusterId([7; 16]), 8));
+        assert_eq!(*backup.header(), header());
         let snapshots: Vec<_> = backup.snapshots().collect();
         assert_eq!(snapshots, [(CellId(1), id(10)), (CellId(5), id(20))]);
         let mut read = |cell, id: SnapshotId| {
@@ -318,19 +318,17 @@ mod tests {
         assert!(open_error(&[1; HEADER_BYTES]).starts_with("not a backup file"));
         assert!(matches!(BackupFile::open(&path.join("x")), Err(BackupError::Unreadable(_))));
         assert!(matches!(BackupFile::open(Path::new("/dev/null")), Err(BackupError::NotARegularFile)));
-        let mut encoder = BackupEncoder::new(Vec::new(), ClusterId([7; 16]), 8).unwrap();
+        let mut encoder = BackupEncoder::new(Vec::new(), &header()).unwrap();
         for cell in [0, 1] {
             encoder.begin(CellId(cell));
             encoder.write(id(9), true, b"state").unwrap();
         }
         let valid = encoder.finish().unwrap();
         let last = valid.len() - RECORD_BYTES;
-        let identified = |bytes: &[u8]| {
-            identify(&bytes[..HEADER_BYTES], &bytes[bytes.len() - RECORD_BYTES..], bytes.len() as u64)
-        };
-        assert_eq!(identified(&valid), Some((ClusterId([7; 16]), 8)));
-        assert_eq!(identified(&valid[..last]), None);
-        assert_eq!(identified(&[&valid[..HEADER_BYTES], &valid[last..]].concat()), None);
+        let ends_well = |bytes: &[u8]| is_complete(&bytes[bytes.len() - RECORD_BYTES..], bytes.len() as u64);
+        assert!(ends_well(&valid));
+        assert!(!ends_well(&valid[..last]));
+        assert!(!ends_well(&[&valid[..HEADER_BYTES], &valid[last..]].concat()));
         let second = HEADER_BYTES.midpoint(last);
         for offset in
             [8, HEADER_BYTES, second, last].into_iter().flat_map(|start| start..start + RECORD_BYTES)

@@ -189,7 +189,7 @@ pub async fn health_json(
     credentials: Credentials,
 ) -> Result<Value, Error> {
     let credentials = super::CredentialArgs(credentials);
-    let cluster = Cluster { endpoints, timeout, credentials, id: Default::default(), cells: 0 };
+    let cluster = Cluster { endpoints, timeout, credentials, id: Default::default(), cells: 0, shards: 0 };
     Ok(query_health(&HealthArgs { cell: None, json: true, cluster }).await?.as_json())
 }
 

@@ -10,7 +10,7 @@ use lockstep_client::Error;
 use lockstep_client::admin::{EmptyNodeInfo, members_of, provision, status_of};
 use lockstep_core::provision::{InitStep, MemberState, init_step};
 use lockstep_wire::provision::Assignment;
-use lockstep_wire::{CellId, ClusterId, NodeId, Rows, Status};
+use lockstep_wire::{CellId, ClusterId, Epoch, NodeId, Rows, Status};
 use tokio::task::JoinSet;
 
 use super::{Cluster, exit, print, print_stderr, status};
@@ -22,11 +22,18 @@ pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Run this once, for a new cluster whose configuration has an `[unattended]` table. It waits up to --timeout
 /// for all initial members, and gives the cluster a random id. It is safe to rerun while any member has data.
-/// If all data is lost, it creates a new cluster whose fencing tokens start from zero.
 ///
-/// Exit codes: 0 initialized, or already initialized; 69 timed out; 70 the nodes disagree; 77 not an admin.
+/// After the loss of all data, use `lockstep restore` instead: a new cluster's fencing tokens start from zero.
+/// The command refuses if a member has been restored, or if the nodes' `[backup]` prefix has backups or cannot
+/// be listed.
+///
+/// Exit codes: 0 initialized, or already initialized; 69 timed out; 70 refused; 77 not an admin.
 #[derive(Args, Debug)]
 pub struct InitArgs {
+    /// Create a cluster even if the `[backup]` prefix has backups or cannot be listed. Its fencing tokens start
+    /// from zero.
+    #[arg(long)]
+    ignore_backups: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -49,7 +56,7 @@ struct Observed {
     layout: Layout,
 }
 
-pub(super) async fn run(InitArgs { mut cluster }: InitArgs) -> Result<u8, Error> {
+pub(super) async fn run(InitArgs { ignore_backups, mut cluster }: InitArgs) -> Result<u8, Error> {
     let deadline = Instant::now() + cluster.timeout;
     let (mut layout, mut is_new, mut reported) = (None::<Layout>, false, String::new());
     loop {
@@ -62,6 +69,13 @@ pub(super) async fn run(InitArgs { mut cluster }: InitArgs) -> Result<u8, Error>
         let first = nodes.iter().flatten().next();
         let (id, targets): (ClusterId, Vec<usize>) = match (step, &layout, first) {
             (InitStep::Conflict, ..) => return Ok(refuse("the nodes belong to different clusters")),
+            (InitStep::Restoring, ..) => {
+                let restored = states.iter().position(|state| *state == MemberState::Restored);
+                return Ok(refuse(&format!(
+                    "{} was restored from a backup; run the same `lockstep restore` on every other member",
+                    addresses[restored.expect("a member is restored")]
+                )));
+            }
             (InitStep::Done(id), Some(layout), _) if is_new => {
                 cluster.id = id;
                 for cell in (0..layout.cells).map(CellId) {
@@ -104,11 +118,20 @@ pub(super) async fn run(InitArgs { mut cluster }: InitArgs) -> Result<u8, Error>
         let mut errors: Vec<String> = errors.collect();
         for index in targets {
             let Ok(Observed { node, nonce, .. }) = nodes[index] else { continue };
-            let assignment = Assignment { nonce, cluster: id, node, contacts: Rows::Slice(&[]) };
+            let assignment = Assignment {
+                nonce,
+                cluster: id,
+                node,
+                contacts: Rows::Slice(&[]),
+                ignores_backups: ignore_backups,
+            };
             match provision(&addresses[index], Some(assignment), ATTEMPT_TIMEOUT, &cluster.credentials).await
             {
                 // The node is already formatting, or has restarted.
                 Ok(_) | Err(Error::Rejected { status: Status::Conflict, .. }) => {}
+                Err(Error::Rejected { status: Status::Invalid, detail, .. }) => {
+                    return Ok(refuse(&format!("{}: {detail}", addresses[index])));
+                }
                 Err(error) => errors.push(describe(index, &error)),
             }
         }
@@ -184,6 +207,7 @@ async fn observe_formatted(cluster: &Cluster, address: &str) -> Result<Observed,
     let info = members_of(address, (ClusterId::default(), CellId(0)), ATTEMPT_TIMEOUT, credentials).await?;
     let status = status_of(address, (info.cluster, CellId(0)), ATTEMPT_TIMEOUT, credentials).await?;
     let state = match status.role.as_str() {
+        "bootstrapping" if status.lineage.epoch > Epoch(0) => MemberState::Restored,
         "bootstrapping" => MemberState::Formatted(info.cluster),
         _ => MemberState::Bootstrapped(info.cluster),
     };

@@ -225,6 +225,9 @@ pub struct Cluster {
     /// Number of cells, set by discovery.
     #[arg(skip)]
     pub cells: u16,
+    /// Number of shards, set by discovery.
+    #[arg(skip)]
+    pub shards: u16,
 }
 
 /// Parses a `HOST:PORT` argument.
@@ -254,7 +257,9 @@ impl Cluster {
     /// Discovers the cluster id and cell count, and returns the selected cells.
     async fn discover(&mut self, only: Option<u16>) -> Result<Vec<CellId>, Error> {
         let info = cluster_at(&self.endpoints, self.timeout, &self.credentials).await?;
-        (self.id, self.cells) = (info.cluster, info.cells);
+        self.id = info.cluster;
+        self.cells = info.cells;
+        self.shards = info.shards;
         select_cells(self.cells, only)
     }
 

@@ -40,8 +40,8 @@ pub(super) async fn report(
 /// Reports a cell whose fences are lower than before, and returns the exit code.
 pub(super) fn report_reset(name: &str, before: u64, now: u64) -> u8 {
     print_stderr(&format!(
-        "the fences of {name} went back from {before} to {now}; the cluster was probably reformatted under its \
-         old id without `lockstep restore`. Restore it with a new epoch, or reset any stored fences"
+        "the fences of {name} went back from {before} to {now}; the cluster probably runs on older copies of \
+         its data directories. Restore it with a new epoch, or reset any stored fences"
     ));
     exit::FAILED
 }

@@ -422,6 +422,8 @@ fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "role": status.role,
                 "io_backend": status.io_backend,
                 "tls_warning": (!status.tls_warning.is_empty()).then_some(&status.tls_warning),
+                "epoch": status.lineage.epoch.0,
+                "bootstrap_id": status.lineage.is_bootstrapped().then(|| status.lineage.bootstrap_id.to_string()),
                 "backup_warning": (!status.backup_warning.is_empty()).then_some(&status.backup_warning),
                 "term": status.term.to_string(),
                 "leader": status.leader.0,

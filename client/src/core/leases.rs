@@ -18,7 +18,7 @@ use lockstep_wire::{Correlation, FencingToken, Retry, Status, mutant};
 pub use self::call::{LeaseCall, LeaseGrant, LeaseOperation, LeaseOptions};
 use super::ClientConfig;
 use super::collections::{IdMap, SortedSet};
-use super::link::{Incoming, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
+use super::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
 use super::outcome::{Action, CallId, ConnectionId, Event, Failure, Outcome};
 use super::reply::{MOVING_MS_MAX, NO_SPACE_MS_MAX, OVER_QUOTA_MS_MAX, RETRY_AFTER_MS_MAX, RETRY_MS};
 use super::time::{LazyTimers, Time};
@@ -124,9 +124,9 @@ impl Leases {
     ///
     /// # Panics
     /// Panics if `config.endpoints` is empty.
-    pub fn new(config: &ClientConfig) -> Leases {
+    pub fn new(config: &ClientConfig, lineage: &KnownLineage) -> Leases {
         Leases {
-            link: Link::new(config, Target::Leader, LINK_NUMBER),
+            link: Link::new(config, lineage, Target::Leader, LINK_NUMBER),
             buffer: ReadBuffer::default(),
             call_timeout_ms: config.call_timeout_ms,
             calls: IdMap::new(),

@@ -7,6 +7,7 @@
 //! connection and never causes a panic.
 
 mod endpoints;
+mod lineage;
 
 use std::collections::VecDeque;
 
@@ -17,10 +18,11 @@ use lockstep_wire::policy::BearerToken;
 use lockstep_wire::reply::{Event as ServerEvent, Reply};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{CellId, ClusterId, Correlation, NodeId, Rows, Status};
+use lockstep_wire::{CellId, ClusterId, Correlation, Lineage, NodeId, Rows, Status};
 
 use self::endpoints::Endpoints;
 pub(crate) use self::endpoints::truncate_utf8;
+pub use self::lineage::KnownLineage;
 use super::ClientConfig;
 use super::collections::IdMap;
 use super::outcome::{Action, ConnectionId, Failure};
@@ -100,6 +102,9 @@ enum Phase {
 pub struct Link<T> {
     cell: CellId,
     cluster: ClusterId,
+    known_lineage: KnownLineage,
+    /// The lineage of the connected member.
+    lineage: Lineage,
     token: Option<BearerToken>,
     role: Role,
     /// The cell count from the last Hello reply, or 0.
@@ -126,13 +131,15 @@ impl<T> Link<T> {
     ///
     /// # Panics
     /// Panics if `config.endpoints` is empty.
-    pub fn new(config: &ClientConfig, target: Target, number: u16) -> Link<T> {
+    pub fn new(config: &ClientConfig, known_lineage: &KnownLineage, target: Target, number: u16) -> Link<T> {
         let cell = if config.is_proxy { config.cell.0 } else { 0 };
         let id_base = u64::from(number) << 48 | u64::from(cell) << CELL_SHIFT;
         let mut rng = Rng::new(config.seed ^ id_base);
         Link {
             cell: config.cell,
             cluster: config.cluster,
+            known_lineage: known_lineage.clone(),
+            lineage: Lineage::default(),
             token: config.token.clone(),
             role: if config.is_proxy { Role::Proxy } else { Role::Client },
             cells: 0,
@@ -161,6 +168,9 @@ impl<T> Link<T> {
             self.phase = Phase::Connecting(now.plus_ms(self.attempt_timeout_ms));
             let endpoint = self.endpoints.select(now);
             self.actions.push_back(Action::Connect { connection: self.connection, endpoint });
+        }
+        if self.is_ready() && self.known_lineage.advance(self.lineage).is_err() {
+            self.fail_over("another connection has reached the cell in a higher epoch", "", now);
         }
     }
 
@@ -437,6 +447,16 @@ impl<T> Link<T> {
             let reason = format!("belongs to cluster {cluster}, expected {}", self.cluster);
             return self.fail_over(&reason, "", now);
         }
+        if let Err(known) = self.known_lineage.advance(hello.lineage) {
+            self.endpoints.on_foreign_node(cluster, hello.node);
+            let reason = format!(
+                "the cell was reformatted, or restored with an old epoch, so its fences went back; restore it \
+                 with an epoch above {}",
+                known.epoch
+            );
+            return self.fail_over(&reason, "", now);
+        }
+        self.lineage = hello.lineage;
         self.endpoints.on_own_node();
         if status != Status::Ok {
             return self.fail_over(&describe_rejection(status, detail), hello.leader_address, now);

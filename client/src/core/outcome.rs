@@ -256,7 +256,8 @@ pub enum Failure {
     NoSpace,
     /// This client has too many pending calls. The call was not executed.
     Backlog,
-    /// The endpoints now belong to another cluster, which did not execute the call.
+    /// The endpoints now belong to another cluster, or to one with the same id and lower tokens. It did not
+    /// execute the call.
     ClusterChanged {
         /// The cluster that the client connected to.
         expected: ClusterId,

@@ -33,7 +33,7 @@ pub use self::response::{
 };
 
 use self::lane::{Lane, Sent};
-use super::link::{Incoming, Link, LinkEvent, ReadBuffer, Target};
+use super::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target};
 use super::time::LazyTimers;
 use super::{Action, CallId, ClientConfig, ConnectionId, IdMap, Routes, SessionInfo, Time, WatchId, Watches};
 
@@ -162,7 +162,12 @@ impl ProxyCore {
         config.poll_timeout_ms = config.poll_timeout_ms.min(POLL_MS_MAX);
         config.call_timeout_ms = config.call_timeout_ms.min(CALL_MS_MAX);
         ProxyCore {
-            discovery: Link::new(&link_config(&config, CellId(0)), Target::AnyMember, u16::MAX),
+            discovery: Link::new(
+                &link_config(&config, CellId(0)),
+                &KnownLineage::default(),
+                Target::AnyMember,
+                u16::MAX,
+            ),
             discovery_buffer: ReadBuffer::default(),
             config,
             cells: Vec::new(),
@@ -447,8 +452,16 @@ impl ProxyCore {
             };
             // Watches number their links from 1. A request may wait for a slow disk, unlike a keep-alive.
             let timeout_ms = config.attempt_timeout_ms;
-            let lanes = [Lane::new(&config, 0, 3 * timeout_ms), Lane::new(&config, u16::MAX - 1, timeout_ms)];
-            self.cells.push(CellLinks { lanes, next_batch_at: now, watches: Watches::new(&config) });
+            let lineage = KnownLineage::default();
+            let lanes = [
+                Lane::new(&config, &lineage, 0, 3 * timeout_ms),
+                Lane::new(&config, &lineage, u16::MAX - 1, timeout_ms),
+            ];
+            self.cells.push(CellLinks {
+                lanes,
+                next_batch_at: now,
+                watches: Watches::new(&config, &lineage),
+            });
             self.links(cell).learn_members(&members);
         }
         self.calls.sorted_keys().into_iter().for_each(|id| self.enqueue(id));
@@ -474,7 +487,7 @@ impl ProxyCore {
                 match event {
                     LinkEvent::Ready => self.links(cell).lanes[lane].was_ready = true,
                     LinkEvent::MembersLearned(members) => self.links(cell).learn_members(&members),
-                    // Tokens may decrease in another cluster, so following it takes a restart.
+                    // Tokens may decrease in another cluster or lineage, so following it takes a restart.
                     LinkEvent::Failed(_) => {}
                     LinkEvent::Lost(sent) => {
                         self.stats.connections_lost += u64::from(self.links(cell).lanes[lane].on_lost());

@@ -7,8 +7,8 @@ use lockstep_wire::policy::PolicyId;
 use lockstep_wire::reply;
 use lockstep_wire::request::Mode;
 use lockstep_wire::{
-    BackupChunk, CellId, ClusterId, FeatureLevel, FencingToken, Incarnation, Levels, LogIndex, NodeId,
-    RequestId, Revision, SessionId, SessionName, SnapshotId, Term,
+    BackupChunk, CellId, ClusterId, FeatureLevel, FencingToken, Incarnation, Levels, Lineage, LogIndex,
+    NodeId, RequestId, Revision, SessionId, SessionName, SnapshotId, Term,
 };
 
 use crate::diagnosis::Diagnosis;
@@ -272,6 +272,8 @@ pub struct StatusInfo {
     pub tls_warning: String,
     /// Why this node's last scheduled backup failed. Empty if it did not.
     pub backup_warning: String,
+    /// The cell's epoch and bootstrap id on this node.
+    pub lineage: Lineage,
     /// Its term.
     pub term: Term,
     /// The known leader, or 0.
@@ -536,6 +538,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             io_backend: view.io_backend.to_owned(),
             tls_warning: view.tls_warning.to_owned(),
             backup_warning: view.backup_warning.to_owned(),
+            lineage: view.lineage,
             term: view.term,
             leader: view.leader,
             leader_address: view.leader_address.to_owned(),

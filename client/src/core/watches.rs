@@ -12,7 +12,7 @@ use lockstep_wire::watch::Changes;
 use lockstep_wire::{ClusterId, Correlation, Retry, Revision, Status};
 
 use super::ClientConfig;
-use super::link::{Incoming, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
+use super::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
 use super::outcome::{Action, ConnectionId, Failure};
 use super::proxy::Caller;
 use super::time::{Time, Timers};
@@ -92,6 +92,7 @@ impl Lane {
 #[derive(Debug)]
 pub struct Watches {
     config: ClientConfig,
+    lineage: KnownLineage,
     members: Vec<String>,
     entries: BTreeMap<WatchId, Entry>,
     lanes: Vec<Lane>,
@@ -107,10 +108,11 @@ pub struct Watches {
 
 impl Watches {
     /// Creates an empty set, which has no connections.
-    pub fn new(config: &ClientConfig) -> Watches {
+    pub fn new(config: &ClientConfig, lineage: &KnownLineage) -> Watches {
         Watches {
             // Starting at a random member spreads clients over the cell.
             config: ClientConfig { first_endpoint: None, ..config.clone() },
+            lineage: lineage.clone(),
             members: Vec::new(),
             entries: BTreeMap::new(),
             lanes: Vec::new(),
@@ -331,7 +333,7 @@ impl Watches {
         let index = free.unwrap_or(self.lanes.len());
         if free.is_none() {
             let number = u16::try_from(index + 1).expect("WATCHES_MAX bounds the number of lanes");
-            let mut link = Link::new(&self.config, Target::AnyMember, number);
+            let mut link = Link::new(&self.config, &self.lineage, Target::AnyMember, number);
             link.learn_members(self.members.iter().map(String::as_str));
             self.lanes.push(Lane {
                 link,

@@ -119,6 +119,7 @@ fn reject(request: Option<Header>, detail: &str, output: &mut Vec<u8>) -> Channe
         leader: NodeId(0),
         leader_address: "",
         cells: 0,
+        lineage: lockstep_wire::Lineage::default(),
         timing: Timing::default(),
         members: Rows::Slice(&[]),
     };

@@ -181,6 +181,14 @@ impl Cluster {
         process.stderr()
     }
 
+    /// Kills all nodes and deletes their data directories.
+    pub fn wipe(&mut self) {
+        for (process, node) in self.processes.iter_mut().zip(&self.nodes) {
+            *process = None;
+            std::fs::remove_dir_all(&node.data).expect("failed to delete the data directory");
+        }
+    }
+
     /// Returns the process of a running node.
     pub fn process(&mut self, index: usize) -> &mut Process {
         self.processes[index].as_mut().expect("node is not running")

@@ -49,7 +49,7 @@ use lockstep_wire::entry::Command;
 use lockstep_wire::peer::PeerMessage;
 use lockstep_wire::reply::KeptAlive;
 use lockstep_wire::{
-    BootstrapId, CellId, Epoch, Incarnation, Levels, LogIndex, NodeId, SessionId, SnapshotId,
+    BootstrapId, CellId, Epoch, Incarnation, Levels, Lineage, LogIndex, NodeId, SessionId, SnapshotId,
 };
 
 use crate::effect::{ConnectionId, DrainId, Effect, Effects, Halt, RecordHead};
@@ -439,6 +439,11 @@ impl Cell {
     /// The replicated state.
     pub fn table(&self) -> &Table {
         &self.table
+    }
+
+    /// The cell's epoch and bootstrap id, as far as this replica knows them.
+    pub fn lineage(&self) -> Lineage {
+        Lineage { epoch: self.table.epoch(), bootstrap_id: self.raft.bootstrap_id().unwrap_or_default() }
     }
 
     /// The Raft state, for inspection.

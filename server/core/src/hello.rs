@@ -150,6 +150,7 @@ pub fn encode_reply(
         cells: local.cells,
         timing: local.timing,
         members: Rows::Slice(&members),
+        lineage: cell.map(Cell::lineage).unwrap_or_default(),
     };
     frame::encode(out, Header { kind: kind::HELLO | kind::REPLY, ..head }, |out| reply.put(out));
 }

@@ -3,7 +3,8 @@
 //! An empty node has no cluster id and no node id, so it takes no part in Raft. Invariants:
 //!
 //! - Only an administrator's request gives it those ids.
-//! - It gets an initial member's id only if no initial member has bootstrapped.
+//! - It gets an initial member's id only if no initial member has bootstrapped or been restored, and, unless
+//!   the administrator overrides this, only if its backup prefix is known to be empty.
 //! - A new cluster id goes to the first member alone, and the others copy it from a running node. Concurrent
 //!   runs of `lockstep init` therefore agree.
 
@@ -17,7 +18,7 @@ use lockstep_wire::{ClusterId, NodeId, Status};
 use crate::NodeAdmin;
 
 /// The status and detail with which to reject a request.
-pub type Rejection = (Status, &'static str);
+pub type Rejection<'a> = (Status, &'a str);
 
 /// Checks that a caller may provision an empty node.
 ///
@@ -27,7 +28,11 @@ pub type Rejection = (Status, &'static str);
 /// # Errors
 ///
 /// Fails unless the caller is a node or one of `admins`, or the node is open.
-pub fn authorize(admins: &[NodeAdmin], transport: &Transport, token: &[u8]) -> Result<(), Rejection> {
+pub fn authorize(
+    admins: &[NodeAdmin],
+    transport: &Transport,
+    token: &[u8],
+) -> Result<(), Rejection<'static>> {
     let is_open = admins.is_empty() && !transport.is_encrypted;
     let is_node = transport.certificate.as_ref().is_some_and(|it| it.role == CertificateRole::Node);
     if is_node && let Some(Delegation { certificate, token }) = Delegation::decode(token) {
@@ -45,12 +50,28 @@ pub fn authorize(admins: &[NodeAdmin], transport: &Transport, token: &[u8]) -> R
     ))
 }
 
+/// What an empty node knows about the backups of earlier clusters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Backups {
+    /// The first listing of the backup prefix has not finished.
+    Unchecked,
+    /// The node has no backup prefix, or it is empty.
+    Absent,
+    /// The prefix has backups or cannot be listed, as the text explains.
+    Possible(String),
+}
+
 /// Checks an assignment against the node that received it.
 ///
 /// # Errors
 ///
-/// Fails if the assignment was meant for an earlier process, or its ids are invalid.
-pub fn validate(node: &EmptyNode<'_>, assignment: &Assignment<'_>) -> Result<(), Rejection> {
+/// Fails if the assignment was meant for an earlier process, its ids are invalid, or it would create a cluster
+/// where one may have to be restored.
+pub fn validate<'a>(
+    node: &EmptyNode<'_>,
+    backups: &'a Backups,
+    assignment: &Assignment<'_>,
+) -> Result<(), Rejection<'a>> {
     if assignment.nonce != node.nonce {
         return Err((Status::Conflict, "the node has restarted since it was queried"));
     }
@@ -61,7 +82,15 @@ pub fn validate(node: &EmptyNode<'_>, assignment: &Assignment<'_>) -> Result<(),
     if !is_id_valid || assignment.cluster == ClusterId::default() {
         return Err((Status::Invalid, "the node id or the cluster id is invalid for this node"));
     }
-    Ok(())
+    let is_joining = assignment.contacts.iter().next().is_some();
+    if is_joining || assignment.ignores_backups {
+        return Ok(());
+    }
+    match backups {
+        Backups::Unchecked => Err((Status::Overloaded, "the node is still listing its backup prefix")),
+        Backups::Possible(reason) => Err((Status::Invalid, reason)),
+        Backups::Absent => Ok(()),
+    }
 }
 
 /// What `lockstep init` has observed of an initial member.
@@ -73,6 +102,8 @@ pub enum MemberState {
     Empty,
     /// It is formatted and waits for the other initial members.
     Formatted(ClusterId),
+    /// It was restored from a backup, and waits for the other initial members to be restored.
+    Restored,
     /// It belongs to a cluster that may have granted locks.
     Bootstrapped(ClusterId),
 }
@@ -90,6 +121,8 @@ pub enum InitStep {
     Done(ClusterId),
     /// The members belong to different clusters.
     Conflict,
+    /// A restore is unfinished. Formatting a member would give it the old cluster id without the old tokens.
+    Restoring,
 }
 
 /// Decides the next action from the states of all initial members. The empty ones must have been observed
@@ -105,6 +138,7 @@ pub fn init_step(members: &[MemberState]) -> InitStep {
     match clusters.first().copied().map(ClusterId) {
         _ if clusters.len() > 1 => InitStep::Conflict,
         Some(cluster) if is_bootstrapped => InitStep::Done(cluster),
+        _ if members.contains(&MemberState::Restored) => InitStep::Restoring,
         // The silent member may be the only one that remembers the cluster.
         _ if members.contains(&MemberState::Unknown) => InitStep::Wait,
         Some(cluster) => InitStep::Extend(cluster),
@@ -118,7 +152,7 @@ mod tests {
     use lockstep_wire::policy::TokenHash;
     use lockstep_wire::provision::Contact;
 
-    use super::MemberState::{Bootstrapped, Empty, Formatted, Unknown};
+    use super::MemberState::{Bootstrapped, Empty, Formatted, Restored, Unknown};
     use super::*;
 
     const A: ClusterId = ClusterId([1; 16]);
@@ -134,6 +168,8 @@ mod tests {
             ([Empty, Formatted(A), Empty], InitStep::Extend(A)),
             ([Empty, Empty, Bootstrapped(A)], InitStep::Done(A)),
             ([Formatted(A), Unknown, Bootstrapped(A)], InitStep::Done(A)),
+            ([Restored, Empty, Empty], InitStep::Restoring),
+            ([Formatted(A), Unknown, Restored], InitStep::Restoring),
             ([Formatted(A), Formatted(B), Empty], InitStep::Conflict),
             ([Formatted(A), Bootstrapped(B), Empty], InitStep::Conflict),
         ] {
@@ -147,9 +183,14 @@ mod tests {
         let check = |own, nonce, cluster, node, contacts: &[Contact<'_>]| {
             let empty =
                 EmptyNode { nonce: 9, own: contact(own), cells: 1, shards: 1, members: Rows::Slice(&[]) };
-            let assignment =
-                Assignment { nonce, cluster, node: NodeId(node), contacts: Rows::Slice(contacts) };
-            validate(&empty, &assignment).map_err(|(status, _)| status)
+            let assignment = Assignment {
+                nonce,
+                cluster,
+                node: NodeId(node),
+                contacts: Rows::Slice(contacts),
+                ignores_backups: false,
+            };
+            validate(&empty, &Backups::Absent, &assignment).map_err(|(status, _)| status)
         };
         assert_eq!(check(2, 9, A, 2, &[]), Ok(()));
         assert_eq!(check(2, 9, A, 4, &[contact(1), contact(3)]), Ok(()));
@@ -158,6 +199,26 @@ mod tests {
         assert_eq!(check(2, 9, A, 1, &[]), Err(Status::Invalid));
         assert_eq!(check(0, 9, A, 0, &[]), Err(Status::Invalid));
         assert_eq!(check(2, 9, ClusterId::default(), 2, &[]), Err(Status::Invalid));
+    }
+
+    #[test]
+    fn possible_backups_prevent_only_a_new_cluster() {
+        let own = Contact { node: NodeId(1), peer_address: "p", client_address: "c" };
+        let empty = EmptyNode { nonce: 9, own, cells: 1, shards: 1, members: Rows::Slice(&[]) };
+        let create = Assignment {
+            nonce: 9,
+            cluster: A,
+            node: own.node,
+            contacts: Rows::Slice(&[]),
+            ignores_backups: false,
+        };
+        let contacts = [own];
+        let join = Assignment { node: NodeId(2), contacts: Rows::Slice(&contacts), ..create };
+        for backups in [Backups::Unchecked, Backups::Possible("found".to_owned())] {
+            assert!(validate(&empty, &backups, &create).is_err());
+            assert_eq!(validate(&empty, &backups, &Assignment { ignores_backups: true, ..create }), Ok(()));
+            assert_eq!(validate(&empty, &backups, &join), Ok(()));
+        }
     }
 
     #[test]

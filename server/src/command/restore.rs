@@ -1,37 +1,51 @@
-//! `lockstep restore`: restores a backup into a freshly formatted data directory under a new epoch.
+//! `lockstep restore`: formats an empty data directory and fills it from a backup, under a new epoch.
 //!
 //! The operator chooses one epoch for all cells. It cannot be derived from the backup, which does not record
 //! later grants. Each node is restored separately from the same files.
 
+mod source;
+
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use lockstep_cli::backup::BackupFile;
+use lockstep_cli::backup::BackupHeader;
 use lockstep_cli::{exit, pluralize, print, print_stderr};
 use lockstep_core::table::{Limits, RestoredRoutes, Table};
-use lockstep_server::restore::{InitialState, RestoreOutcome, restore};
-use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, SnapshotId, Term};
+use lockstep_server::backup::BackupConfig;
+use lockstep_server::config::{self, ServeConfig};
+use lockstep_server::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, choose_segment_bytes};
+use lockstep_server::restore::{InitialState, restore};
+use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, NodeId, SnapshotId, Term};
 use serde_json::json;
 
-use super::snapshot::{load, open_backup};
+use self::source::{Source, Sources};
+use super::snapshot::load;
 
-/// Restore a backup into a freshly formatted data directory.
+/// Restore a backup into a node's empty data directory.
 ///
-/// Run this on every node before its first start, with the same files, epoch and grace period. If the
-/// epoch or the grace period is missing, the command suggests one and changes nothing.
+/// Stop the old cluster first. Then run this on every node, with the same backup, epoch and grace period. If the
+/// epoch or the grace period is missing, the command suggests one and changes nothing. The directory is formatted
+/// with the backup's cluster id and cell count.
 ///
-/// All sessions, leases and locks are discarded, and new tokens are greater than all previous tokens. With
-/// several files, the newest snapshot of each cell is used. A cell that is in none of them starts empty.
+/// All sessions, leases and locks are discarded. With several backups, the newest snapshot of each cell is used.
+/// A cell that is in none of them starts empty.
+///
+/// Exit codes: 0 restored; 2 invalid arguments; 65 corrupt backup; 70 refused; 77 the store denied access; 78
+/// invalid configuration.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
-    /// Backup files or s3:// URLs written by `lockstep snapshot save`, or - for standard input.
-    #[arg(value_name = "FILE", required = true)]
-    files: Vec<PathBuf>,
-    /// Data directory; must be formatted and unused.
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
+    /// Files or s3:// URLs written by `lockstep snapshot save`, or - for standard input. s3://BUCKET/PREFIX/ means
+    /// the newest verified backup of its highest epoch.
+    #[arg(value_name = "BACKUP", required = true)]
+    backups: Vec<PathBuf>,
+    /// The node's configuration file, as for `lockstep serve`.
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// The node's name in an `[unattended]` configuration (default: the host name).
+    #[arg(long, env = "LOCKSTEP_NODE_NAME", value_name = "NAME")]
+    name: Option<String>,
     #[command(flatten)]
     epoch_args: EpochArgs,
     /// How long to grant no locks, so that old holders can finish: `safe`, or a duration such as 2m.
@@ -40,6 +54,12 @@ pub(crate) struct RestoreArgs {
     /// safe with any value.
     #[arg(long, value_name = "DURATION", value_parser = parse_grace)]
     grace: Option<Grace>,
+    /// Number of shards. Must match on all nodes (default: `unattended.shards`, or else the backup's).
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
+    shards: Option<u16>,
+    /// WAL segment size in MiB (default: `unattended.segment_mib`, or else as for `lockstep format`).
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=1024))]
+    segment_mib: Option<u64>,
     /// Print JSON (64-bit integers as strings).
     #[arg(long)]
     json: bool,
@@ -90,13 +110,22 @@ struct BackupStats {
 }
 
 struct Summary {
+    format: FormatOptions,
+    data: PathBuf,
+    /// The backups, with each prefix resolved.
+    backups: Vec<PathBuf>,
     /// Each cell's snapshot id, and its statistics if it was in a backup.
     cells: BTreeMap<CellId, (SnapshotId, Option<BackupStats>)>,
     epoch: Epoch,
     grace_ms: u32,
     safe_grace_ms: u32,
-    outcome: RestoreOutcome,
+    has_policy: bool,
+    is_unattended: bool,
+    was_already_restored: bool,
 }
+
+/// An error message and exit code.
+type Failure = (String, u8);
 
 pub(super) fn run(args: &RestoreArgs) -> u8 {
     match restore_backups(args) {
@@ -111,36 +140,18 @@ pub(super) fn run(args: &RestoreArgs) -> u8 {
     }
 }
 
-fn fail<T>(message: String) -> Result<T, (String, u8)> {
+fn fail<T>(message: String) -> Result<T, Failure> {
     Err((message, exit::FAILED))
 }
 
-fn restore_backups(args: &RestoreArgs) -> Result<Summary, (String, u8)> {
-    let files: Result<Vec<(&Path, BackupFile)>, _> =
-        args.files.iter().map(|path| Ok((path.as_path(), open_backup(path)?))).collect();
-    let mut files = files?;
-    let (cluster, cells) = (files[0].1.cluster(), files[0].1.cells());
-    if let Some((path, other)) = files.iter().find(|(_, it)| (it.cluster(), it.cells()) != (cluster, cells)) {
-        return fail(format!(
-            "{} is from cluster {} with {}, but {} is from cluster {cluster} with {}; use backups of a \
-             single cluster",
-            path.display(),
-            other.cluster(),
-            pluralize(other.cells(), "cell"),
-            files[0].0.display(),
-            pluralize(cells, "cell"),
-        ));
-    }
-    let mut routes = RestoredRoutes::default();
-    let (newest_epoch, safe_grace_ms) = survey(&mut files, cells, &mut routes)?;
-    if args.epoch_args.epoch.is_none() && args.epoch_args.above_token.is_none() {
-        return Err((suggest_command(args, newest_epoch, safe_grace_ms), 2));
-    }
-    let Some(epoch) = args.epoch_args.epoch() else {
-        let message =
-            "--above-token is out of range: no higher epoch exists; check where the token came from";
-        return fail(message.to_owned());
-    };
+fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
+    let settings = config::load(&args.config, args.name.as_deref())
+        .map_err(|error| (format!("{:#}", anyhow::Error::from(error)), exit::PERMANENT))?;
+    let mut sources = Sources::open(&args.backups, settings.backup.as_ref().map(BackupConfig::prefix))?;
+    let format = format_options(args, &settings, sources.header())?;
+    let backups: Vec<PathBuf> = sources.backups.iter().map(|source| source.path.clone()).collect();
+    let (routes, safe_grace_ms) = survey(&mut sources)?;
+    let epoch = choose_epoch(args, &sources, &backups, safe_grace_ms)?;
     let grace_ms = match args.grace {
         Some(Grace::Safe) => safe_grace_ms,
         Some(Grace::Millis(ms)) => ms,
@@ -149,31 +160,143 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, (String, u8)> {
             return Err((format!("nothing was changed: restore needs --grace.\n{advice}"), 2));
         }
     };
-    let (mut initial_states, mut summaries) = (Vec::new(), BTreeMap::new());
-    for cell in (0..cells).map(CellId) {
-        let newest = newest_snapshot(&files, cell);
-        let (id, table, before) = match newest {
-            Some((file_index, id)) => {
-                let (path, file) = &mut files[file_index];
-                let (table, before) = restore_table(args, path, file, (cell, id), epoch, grace_ms)?;
-                (id, table, Some(before))
+    let (mut states, mut cells) = (Vec::new(), BTreeMap::new());
+    for cell in (0..format.cells).map(CellId) {
+        let (id, table, before) = match sources.newest(cell) {
+            Some((source, id)) => {
+                let old = load_table(source, cell, id)?;
+                let stats =
+                    BackupStats { epoch: old.epoch(), sessions: old.sessions_len(), holds: old.holds_len() };
+                (id, old.restored(epoch, grace_ms), Some(stats))
             }
             None => {
-                let table = Table::restored_without_backup(Limits::default(), epoch, grace_ms);
                 let id = SnapshotId { index: LogIndex(1), term: Term(1) };
-                (id, table.or_else(|error| fail(error.to_string()))?, None)
+                (id, Table::restored_without_backup(Limits::default(), epoch, grace_ms), None)
             }
         };
-        initial_states.push(InitialState { cell, id, table });
-        summaries.insert(cell, (id, before));
+        let table = table.or_else(|error| fail(format!("cell {cell}: {error}")))?;
+        states.push(InitialState { cell, id, table });
+        cells.insert(cell, (id, before));
     }
     // A cell with an older policy, or without a backup, must not become more permissive than the others.
-    if let Some(newest) = initial_states.iter().map(|it| &it.table).max_by_key(|it| it.policy_id()).cloned() {
-        initial_states.iter_mut().for_each(|state| state.table.inherit_policy(&newest));
+    if let Some(newest) = states.iter().map(|it| &it.table).max_by_key(|it| it.policy_id()).cloned() {
+        states.iter_mut().for_each(|state| state.table.inherit_policy(&newest));
     }
-    initial_states.iter_mut().for_each(|state| routes.write(state.cell, &mut state.table));
-    let outcome = restore(&args.data, &mut initial_states).or_else(|error| fail(error.to_string()))?;
-    Ok(Summary { cells: summaries, epoch, grace_ms, safe_grace_ms, outcome })
+    states.iter_mut().for_each(|state| routes.write(state.cell, &mut state.table));
+    let outcome =
+        restore(&settings.node.data, &format, &mut states).or_else(|error| fail(error.to_string()))?;
+    if let Some(warning) = outcome.warning {
+        print_stderr(&warning);
+    }
+    Ok(Summary {
+        format,
+        data: settings.node.data,
+        backups,
+        cells,
+        epoch,
+        grace_ms,
+        safe_grace_ms,
+        has_policy: states.iter().any(|state| state.table.policy().is_some()),
+        is_unattended: settings.unattended.is_some(),
+        was_already_restored: outcome.was_already_restored,
+    })
+}
+
+/// Combines the node's settings with the backup's. The node must be one of the configured members.
+fn format_options(
+    args: &RestoreArgs,
+    settings: &ServeConfig,
+    header: &BackupHeader,
+) -> Result<FormatOptions, Failure> {
+    let (config, unattended) = (args.config.display(), settings.unattended.as_ref());
+    if settings.node.is_joining {
+        return fail(format!(
+            "{config} has `join = true`, but a restored cluster starts from the members in `nodes`; remove `join`, \
+             and list the same nodes in every file"
+        ));
+    }
+    if let Some(unattended) = unattended {
+        if unattended.own.node == NodeId(0) {
+            return fail(format!(
+                "{:?} is not in `unattended.members` of {config}; pass this node's --name, or add the node after \
+                 the restore",
+                unattended.name
+            ));
+        }
+        if unattended.cells != header.cells() {
+            print_stderr(&format!(
+                "warning: the backup has {0} cells; set `unattended.cells = {0}` before you add or replace a node",
+                header.cells()
+            ));
+        }
+    }
+    let shards = args.shards.or(unattended.map(|it| it.shards)).unwrap_or(header.shards);
+    let segment_bytes = args.segment_mib.map(|mib| mib << 20).or(unattended.and_then(|it| it.segment_bytes));
+    Ok(FormatOptions {
+        cluster: header.cluster,
+        node: settings.node.node,
+        shards,
+        cells: header.cells(),
+        segment_bytes: segment_bytes
+            .unwrap_or_else(|| choose_segment_bytes(&settings.node.data, shards, DEFAULT_SEGMENT_BYTES)),
+    })
+}
+
+/// Returns the requested epoch if it is above every epoch on record.
+fn choose_epoch(
+    args: &RestoreArgs,
+    sources: &Sources,
+    backups: &[PathBuf],
+    safe_grace_ms: u32,
+) -> Result<Epoch, Failure> {
+    let used = &sources.used;
+    if args.epoch_args.epoch.is_none() && args.epoch_args.above_token.is_none() {
+        let epoch = suggest_epoch(SystemTime::now(), used.epoch);
+        let message = format!(
+            "nothing was changed: restore needs an epoch greater than any the cluster has used.\n\
+             If this is the cluster's first restore today, run this on every node:\n  {}\n\
+             Otherwise add 1 for each earlier restore today (--epoch {} for the second). Use the same epoch on \
+             all nodes.\n{}",
+            args.command_line(Epoch(epoch), backups),
+            epoch + 1,
+            grace_advice(safe_grace_ms)
+        );
+        return Err((message, 2));
+    }
+    match args.epoch_args.epoch() {
+        None => fail(
+            "--above-token is out of range: no higher epoch exists; check where the token came from"
+                .to_owned(),
+        ),
+        Some(epoch) if epoch <= used.epoch => fail(format!(
+            "nothing was changed: epoch {epoch} is not above epoch {} of {}, so tokens could repeat; use --epoch {} \
+             or higher",
+            used.epoch,
+            used.evidence,
+            suggest_epoch(SystemTime::now(), used.epoch)
+        )),
+        Some(epoch) => Ok(epoch),
+    }
+}
+
+impl RestoreArgs {
+    /// Builds the command that every node must run.
+    fn command_line(&self, epoch: Epoch, backups: &[PathBuf]) -> String {
+        let mut line = format!("lockstep restore --config {}", self.config.display());
+        if self.name.is_some() {
+            line += " --name NAME";
+        }
+        if let Some(shards) = self.shards {
+            line += &format!(" --shards {shards}");
+        }
+        let grace = match self.grace {
+            Some(Grace::Millis(ms)) => format_ms(ms).replace(' ', ""),
+            Some(Grace::Safe) | None => "safe".to_owned(),
+        };
+        line += &format!(" --epoch {epoch} --grace {grace}");
+        line.extend(backups.iter().map(|backup| format!(" {}", backup.display())));
+        line
+    }
 }
 
 /// 2026-01-01 as Unix time: the day that maps to epoch 1.
@@ -186,27 +309,18 @@ fn suggest_epoch(today: SystemTime, newest: Epoch) -> u16 {
     day.max(newest.0.saturating_add(1)).min(Epoch::LIMIT - 1)
 }
 
-/// Returns the newest epoch in the backups, and the grace period in milliseconds that is safe for all cells.
-/// Collects the routes too.
-fn survey(
-    files: &mut [(&Path, BackupFile)],
-    cells: u16,
-    routes: &mut RestoredRoutes,
-) -> Result<(Epoch, u32), (String, u8)> {
-    let (mut newest, mut safe_grace_ms) = (Epoch(0), 0);
-    for cell in (0..cells).map(CellId) {
-        let table = match newest_snapshot(files, cell) {
-            Some((file_index, id)) => {
-                let (path, file) = &mut files[file_index];
-                load_table(path, file, (cell, id))?
-            }
+/// Returns the newest routes, and the grace period in milliseconds that is safe for all cells.
+fn survey(sources: &mut Sources) -> Result<(RestoredRoutes, u32), Failure> {
+    let (mut routes, mut safe_grace_ms) = (RestoredRoutes::default(), 0);
+    for cell in (0..sources.header().cells()).map(CellId) {
+        let table = match sources.newest(cell) {
+            Some((source, id)) => load_table(source, cell, id)?,
             None => Table::new(Epoch(0), Limits::default()),
         };
-        newest = newest.max(table.epoch());
         routes.add(&table);
         safe_grace_ms = safe_grace_ms.max(table.safe_grace_ms());
     }
-    Ok((newest, safe_grace_ms))
+    Ok((routes, safe_grace_ms))
 }
 
 fn grace_advice(safe_grace_ms: u32) -> String {
@@ -218,66 +332,14 @@ fn grace_advice(safe_grace_ms: u32) -> String {
     )
 }
 
-/// Builds a ready-to-run command for an operator who has no record of past epochs.
-fn suggest_command(args: &RestoreArgs, newest: Epoch, safe_grace_ms: u32) -> String {
-    let grace = match args.grace {
-        Some(Grace::Millis(ms)) => format_ms(ms).replace(' ', ""),
-        Some(Grace::Safe) | None => "safe".to_owned(),
-    };
-    let epoch = suggest_epoch(SystemTime::now(), newest);
-    let files: String = args.files.iter().map(|file| format!(" {}", file.display())).collect();
-    format!(
-        "nothing was changed: restore needs an epoch greater than any the cluster has used.\n\
-         If this is the cluster's first restore today, run this on every node:\n  lockstep restore \
-         --data {} --grace {grace} --epoch {epoch}{files}\n\
-         Otherwise add 1 for each earlier restore today (--epoch {} for the second). Use the same \
-         epoch on all nodes.\n{}",
-        args.data.display(),
-        epoch + 1,
-        grace_advice(safe_grace_ms)
-    )
-}
-
-fn load_table(
-    path: &Path,
-    file: &mut BackupFile,
-    (cell, id): (CellId, SnapshotId),
-) -> Result<Table, (String, u8)> {
-    let loaded = load(file, cell, id.index).map_err(|error| {
-        (
-            format!("{}; nothing was changed; use another backup", error.backup_message(path)),
-            error.exit_code(),
-        )
-    });
-    Ok(loaded?.1)
-}
-
-/// Returns the file index and id of a cell's newest snapshot. As in a Raft election, the highest `(term,
-/// index)` includes every entry committed in the others.
-fn newest_snapshot(files: &[(&Path, BackupFile)], cell: CellId) -> Option<(usize, SnapshotId)> {
-    let of_file = |(file_index, (_, file)): (usize, &(&Path, BackupFile))| {
-        file.snapshots().find(|(other, _)| *other == cell).map(|(_, id)| (file_index, id))
-    };
-    files.iter().enumerate().filter_map(of_file).max_by_key(|(_, id)| (id.term, id.index))
-}
-
-fn restore_table(
-    args: &RestoreArgs,
-    path: &Path,
-    file: &mut BackupFile,
-    (cell, id): (CellId, SnapshotId),
-    epoch: Epoch,
-    grace_ms: u32,
-) -> Result<(Table, BackupStats), (String, u8)> {
-    let old = load_table(path, file, (cell, id))?;
-    let table = old.restored(epoch, grace_ms).or_else(|error| {
-        let hint = match args.epoch_args.above_token {
-            Some(_) => "the token predates the backup: pass the highest token on record, or use --epoch",
-            None => "use a higher epoch",
-        };
-        fail(format!("{}: cell {cell}: {error}; {hint}", path.display()))
-    })?;
-    Ok((table, BackupStats { epoch: old.epoch(), sessions: old.sessions_len(), holds: old.holds_len() }))
+fn load_table(source: &mut Source, cell: CellId, id: SnapshotId) -> Result<Table, Failure> {
+    match load(&mut source.file, cell, id.index) {
+        Ok((_, table)) => Ok(table),
+        Err(error) => {
+            let cause = error.backup_message(&source.path);
+            Err((format!("{cause}; nothing was changed; use another backup"), error.exit_code()))
+        }
+    }
 }
 
 impl Summary {
@@ -286,11 +348,8 @@ impl Summary {
     }
 
     fn describe(&self, args: &RestoreArgs) -> String {
-        let Summary { cells, epoch, grace_ms, safe_grace_ms, outcome } = self;
-        let verb = match outcome.was_already_restored {
-            true => "was already restored to",
-            false => "restored to",
-        };
+        let Summary { format, cells, epoch, .. } = self;
+        let verb = if self.was_already_restored { "was already restored to" } else { "restored to" };
         let cell = |(cell, (id, before)): (&CellId, &(SnapshotId, Option<BackupStats>))| match before {
             Some(BackupStats { epoch, sessions, holds }) => format!(
                 "  cell {cell}: restored at index {} of epoch {epoch}; discarded {} and {}\n",
@@ -300,16 +359,25 @@ impl Summary {
             ),
             None => format!("  cell {cell}: not in any backup; starts empty\n"),
         };
+        let policy = if self.has_policy {
+            "the backup's policy returns, with any tokens that were revoked since; apply the current policy"
+        } else {
+            "the backup has no policy; apply the current one if access must be restricted"
+        };
+        let start =
+            if self.is_unattended { "a waiting node then starts by itself" } else { "then start all nodes" };
         format!(
-            "node {} {verb} {} with epoch {epoch}; new tokens are greater than all previous tokens\n\
-             {}  grace period: requests are queued for {} after each cell elects a leader (safe: {})\n\
-             next: restore all other nodes with the same files, --grace and --epoch {epoch}, then start all \
-             nodes",
-            outcome.node,
-            args.data.display(),
+            "node {} of cluster {} {verb} {} with epoch {epoch}\n\
+             {}  grace period: requests are queued for {} after each cell elects a leader (safe: {})\n  \
+             policy: {policy}\n\
+             next: run this on every other node; {start}\n  {}",
+            format.node,
+            format.cluster,
+            self.data.display(),
             cells.iter().map(cell).collect::<String>(),
-            format_ms(*grace_ms),
-            format_ms(*safe_grace_ms),
+            format_ms(self.grace_ms),
+            format_ms(self.safe_grace_ms),
+            args.command_line(*epoch, &self.backups),
         )
     }
 
@@ -327,11 +395,14 @@ impl Summary {
             })
         };
         json!({
-            "node": self.outcome.node.0,
+            "node": self.format.node.0,
+        "cluster": self.format.cluster.to_string(),
+        "backups": self.backups.iter().map(|path| path.display().to_string()).collect::<Vec<_>>(),
+        "has_policy": self.has_policy,
             "epoch": self.epoch.0,
             "grace_period_ms": self.grace_ms,
             "safe_grace_period_ms": self.safe_grace_ms,
-            "already_restored": self.outcome.was_already_restored,
+            "already_restored": self.was_already_restored,
             "cells": self.cells.iter().map(cell).collect::<Vec<_>>(),
         })
     }

@@ -7,7 +7,8 @@ use clap::Args;
 use lockstep_cli::print;
 use lockstep_server::node::check_host;
 use lockstep_server::{
-    IoMode, Node, NodeError, Ports, backup, config, control, proxy, resolve_listen_address, unattended,
+    IoMode, Node, NodeError, Ports, backup, config, control, origin, proxy, resolve_listen_address,
+    unattended,
 };
 use lockstep_tls::ServerTls;
 
@@ -48,6 +49,9 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         Some(unattended) if unattended::is_empty(&settings.node.data)? => Err(unattended),
         _ => Ok(unattended::open(&mut settings)?),
     };
+    if let Ok(directory) = &directory {
+        runtime.block_on(origin::check(&settings, directory.cluster()))?;
+    }
     let ports =
         Ports::bind(resolve_listen_address(&settings.client)?, resolve_listen_address(&settings.peer)?)?;
     let http = match &settings.http {

@@ -6,21 +6,21 @@
 
 #[cfg(target_os = "linux")]
 mod directory;
-mod list;
+pub(super) mod list;
 mod loading;
 mod save;
-mod series;
-mod store;
+pub(super) mod series;
+pub(super) mod store;
 
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use lockstep_cli::backup::BackupFile;
+use lockstep_cli::backup::{BackupFile, BackupHeader};
 use lockstep_cli::{exit, pluralize, print, print_stderr};
 use lockstep_core::table::Table;
 use lockstep_wal::disk::{FileName, StorageRead};
 use lockstep_wal::{SnapshotFileError, SnapshotInspection};
-use lockstep_wire::{CellId, ClusterId, LogIndex};
+use lockstep_wire::{CellId, LogIndex};
 use serde_json::{Value, json};
 
 use self::loading::LoadError;
@@ -71,21 +71,20 @@ pub(super) fn run(args: &SnapshotArgs) -> u8 {
     }
 }
 
-/// The cluster that a backup is from. Restoring it needs a directory formatted with these values.
-#[derive(Clone, Copy, Debug)]
-struct Origin {
-    cluster: ClusterId,
-    cells: u16,
+fn describe_header(header: &BackupHeader) -> String {
+    format!("cluster {}, {}", header.cluster, pluralize(header.cells(), "cell"))
 }
 
-impl Origin {
-    fn describe(self) -> String {
-        format!("cluster {}, {}", self.cluster, pluralize(self.cells, "cell"))
-    }
-
-    fn json(self) -> Value {
-        json!({ "cluster": self.cluster.to_string(), "cells": self.cells })
-    }
+fn header_json(header: &BackupHeader) -> Value {
+    let bootstrap_ids =
+        header.lineages.iter().map(|it| it.is_bootstrapped().then(|| it.bootstrap_id.to_string()));
+    json!({
+        "cluster": header.cluster.to_string(),
+        "cells": header.cells(),
+        "shards": header.shards,
+        "epoch": header.epoch().0,
+        "bootstrap_ids": bootstrap_ids.collect::<Vec<_>>(),
+    })
 }
 
 /// Identifies a snapshot file.
@@ -263,13 +262,13 @@ fn run_inspect(selection: &Selection) -> u8 {
         print_stderr(&selection.error_message(error, is_backup));
         error.exit_code()
     };
-    let origin = match &source {
+    let header = match &source {
         #[cfg(target_os = "linux")]
         Source::Directory(_) => None,
-        Source::Backup(file) => Some(Origin { cluster: file.cluster(), cells: file.cells() }),
+        Source::Backup(file) => Some(file.header().clone()),
     };
     let (mut code, mut rows) = (0, Vec::new());
-    let mut heading = origin.map(Origin::describe);
+    let mut heading = header.as_ref().map(describe_header);
     let outcome = selection.scan(&mut source, &mut |key, outcome| match outcome {
         Ok(summary) => {
             if !selection.json {
@@ -297,7 +296,7 @@ fn run_inspect(selection: &Selection) -> u8 {
         return exit::FAILED;
     }
     if selection.json {
-        let mut json = origin.map_or(json!({}), Origin::json);
+        let mut json = header.as_ref().map_or(json!({}), header_json);
         json["snapshots"] = json!(rows);
         print(&json.to_string());
     } else if rows.is_empty() {

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use lockstep_client::admin::{StatusInfo, provision, status_of};
 use lockstep_client::{Credentials, Error};
-use lockstep_wire::{CellId, ClusterId, NodeId};
+use lockstep_core::provision::Backups;
+use lockstep_wire::{CellId, ClusterId, Epoch, NodeId};
 use tokio::sync::watch;
 
 use super::Unattended;
@@ -20,6 +21,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) async fn publish(
     settings: &ServeConfig,
     unattended: &Unattended,
+    mut backups: watch::Receiver<Backups>,
     advice: watch::Sender<String>,
 ) -> NodeError {
     let credentials = match settings.tls.as_ref().map(|options| options.to_client().load()).transpose() {
@@ -31,12 +33,13 @@ pub(super) async fn publish(
     let mut logged_at = Instant::now();
     loop {
         let replies = join_all(others.clone().map(|address| query(address, &credentials))).await;
-        let text = advise(&unattended.own, &replies.into_iter().flatten().collect::<Vec<_>>());
+        let replies: Vec<_> = replies.into_iter().flatten().collect();
+        let text = advise(&unattended.own, &replies, &backups.borrow_and_update());
         if advice.send_replace(text.clone()) != text || logged_at.elapsed() >= REPEAT_INTERVAL {
             tracing::warn!("{text}");
             logged_at = Instant::now();
         }
-        tokio::time::sleep(QUERY_INTERVAL).await;
+        let _ = tokio::time::timeout(QUERY_INTERVAL, backups.changed()).await;
     }
 }
 
@@ -49,10 +52,11 @@ async fn query<'a>(
     Some((address, status_of(address, (ClusterId::default(), CellId(0)), QUERY_TIMEOUT, credentials).await))
 }
 
-fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)]) -> String {
+fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)], backups: &Backups) -> String {
     let address = &own.client;
     let endpoints = replies.iter().map(|(address, _)| *address).collect::<Vec<_>>().join(",");
     let statuses = replies.iter().filter_map(|(_, status)| status.as_ref().ok());
+    let restored = statuses.clone().find(|it| it.role == "bootstrapping" && it.lineage.epoch > Epoch(0));
     let newest = statuses.filter(|it| it.role != "bootstrapping").max_by_key(|it| it.committed);
     let caveat = match newest {
         Some(status) if status.leader == NodeId(0) => {
@@ -71,6 +75,11 @@ fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)]) -> S
             "the data directory is empty and this node is not a member; run `lockstep members add {address} \
              --endpoints {endpoints}`"
         ),
+        None if restored.is_some() => {
+            "the data directory is empty, and another member was restored from a backup; \
+             run the same `lockstep restore` on this node"
+                .to_owned()
+        }
         None if replies.iter().any(|(_, status)| status.is_err()) => format!(
             "the data directory is empty, but other nodes have data. If `lockstep health --endpoints \
              {endpoints}` names no command for this node, run `lockstep members add {address} --endpoints \
@@ -81,10 +90,16 @@ fn advise(own: &NodeAddress, replies: &[(&str, Result<StatusInfo, Error>)]) -> S
              waiting for a running cluster to add it to"
                 .to_owned()
         }
-        None => format!(
-            "waiting for `lockstep init`: the data directory is empty, and no running cluster was found. If \
-             this cluster has granted locks before, start its other members or restore a backup. If it is \
-             new, run `lockstep init --endpoints {address}`"
-        ),
+        None => match backups {
+            Backups::Unchecked => "the data directory is empty; listing the backup prefix".to_owned(),
+            Backups::Possible(reason) => {
+                format!("the data directory is empty, no running cluster was found, and {reason}")
+            }
+            Backups::Absent => format!(
+                "waiting for `lockstep init`: the data directory is empty, and no running cluster was found. If \
+                 this cluster has granted locks before, start its other members or restore a backup. If it is \
+                 new, run `lockstep init --endpoints {address}`"
+            ),
+        },
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lockstep_core::NodeAdmin;
 use lockstep_core::hello::{Identity, Port, encode_reply};
-use lockstep_core::provision::{Rejection, authorize, validate};
+use lockstep_core::provision::{Backups, Rejection, authorize, validate};
 use lockstep_proxy::admission::linger;
 use lockstep_tls::{Channel, ChannelError, Established, Inbound};
 use lockstep_wire::frame::{self, Assembler, Header};
@@ -20,7 +20,7 @@ use lockstep_wire::request::kind;
 use lockstep_wire::{ClusterId, Incarnation, NodeId, Rows, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::{Order, Unattended};
 use crate::acceptor::{Ingress, admission};
@@ -39,6 +39,7 @@ pub(super) struct Waiting {
     pub(super) members: Vec<String>,
     pub(super) admins: Vec<NodeAdmin>,
     pub(super) nonce: u64,
+    pub(super) backups: watch::Receiver<Backups>,
     /// The first valid assignment takes this.
     pub(super) order: Mutex<Option<oneshot::Sender<Order>>>,
 }
@@ -99,11 +100,13 @@ impl Waiting {
             shards: *shards,
             members: Rows::Slice(&members),
         };
-        let reply =
-            match access.and_then(|()| if body.is_empty() { Ok(()) } else { self.assign(&node, &body) }) {
-                Ok(()) => ProvisionReply::Accepted(node),
-                Err((status, detail)) => ProvisionReply::Rejected(status, detail),
-            };
+        let backups = self.backups.borrow().clone();
+        let reply = match access
+            .and_then(|()| if body.is_empty() { Ok(()) } else { self.assign(&node, &backups, &body) })
+        {
+            Ok(()) => ProvisionReply::Accepted(node),
+            Err((status, detail)) => ProvisionReply::Rejected(status, detail),
+        };
         if matches!(reply, ProvisionReply::Accepted(_)) && !body.is_empty() {
             let certificate = transport.certificate.map(|certificate| certificate.name);
             tracing::info!(%remote, certificate, "accepted a request to format the data directory");
@@ -133,10 +136,15 @@ impl Waiting {
         None
     }
 
-    fn assign(&self, node: &EmptyNode<'_>, body: &[u8]) -> Result<(), Rejection> {
-        const MALFORMED: Rejection = (Status::Invalid, "the assignment is malformed");
+    fn assign<'a>(
+        &self,
+        node: &EmptyNode<'_>,
+        backups: &'a Backups,
+        body: &[u8],
+    ) -> Result<(), Rejection<'a>> {
+        const MALFORMED: Rejection<'_> = (Status::Invalid, "the assignment is malformed");
         let assignment = Assignment::decode(body).map_err(|_| MALFORMED)?;
-        validate(node, &assignment)?;
+        validate(node, backups, &assignment)?;
         let contacts = assignment.contacts.iter().map(|contact| NodeTable {
             id: contact.node.0,
             client: contact.client_address.to_owned(),

@@ -1,5 +1,6 @@
 //! Backups in S3, against SeaweedFS.
 
+mod mistakes;
 mod relay;
 
 use std::fs;
@@ -13,10 +14,10 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 
 use crate::s3;
-use crate::support::cluster::{Cluster, SEGMENT_MIB, free_port};
+use crate::support::cluster::{Cluster, free_port};
 use crate::support::http::http_get;
 use crate::support::load::{Load, client_config};
-use crate::support::process::{Process, Signal, format, layout};
+use crate::support::process::{Process, Signal, layout};
 use crate::support::{PROGRAM, WAIT_TIMEOUT, directory, wait_until};
 
 const MIB: usize = 1 << 20;
@@ -120,7 +121,14 @@ fn backups_are_complete_or_absent_when_the_store_fails() {
         ("snapshot verify s3://bank/good", 0, "ok: 1 snapshot"),
         ("snapshot inspect s3://bank/good", 0, "leases 16640"),
         ("snapshot verify s3://bank/flipped", 65, "s3://bank/flipped (cell 0) is damaged"),
-        ("restore s3://bank/flipped --data unused --epoch 1 --grace 0s", 65, "nothing was changed"),
+        (
+            &*format!(
+                "restore s3://bank/flipped --config {} --epoch 1 --grace 0s",
+                cluster.nodes[0].config.display()
+            ),
+            65,
+            "nothing was changed",
+        ),
         ("snapshot verify s3://bank/short", 65, "incomplete"),
         ("snapshot verify s3://bank/probe", 65, "not a backup"),
         ("snapshot verify s3://bank/absent", 70, "no such bucket or object"),
@@ -140,6 +148,10 @@ fn backups_are_complete_or_absent_when_the_store_fails() {
         operator.with("AWS_SESSION_TOKEN", "hunter2\n").expect(&line, 70, "AWS_SESSION_TOKEN contains");
         operator.with("AWS_ENDPOINT_URL", "http://a:hunter2@localhost").expect(&line, 70, "AWS_ENDPOINT_URL");
     }
+
+    faults.requires_checksums.store(true, Ordering::SeqCst);
+    let unchecked = operator.with("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required");
+    unchecked.expect("snapshot save s3://bank/unchecked", 70, "(InvalidRequest: a checksum is required)");
 
     // None of the failures may delete the previous backup.
     let save = "snapshot save s3://bank/series/ --keep 1";
@@ -277,13 +289,16 @@ fn scheduled_backups_restore_a_secured_cluster() {
         logs.contains("saved a backup") && !logs.contains("hunter2") && !logs.contains("key-id"),
         "{logs}"
     );
-    let row = admin.expect("snapshot list s3://bank/prod", 0, &newest);
-    let row: Vec<&str> = row.lines().find(|row| row.contains(&newest)).unwrap().split_whitespace().collect();
-    admin.expect(&format!("snapshot verify {newest}"), 0, "ok: 2 snapshots");
+    cluster.wipe();
+    let mut backup = "s3://bank/prod".to_owned();
     for spec in &cluster.nodes {
-        fs::remove_dir_all(&spec.data).unwrap();
-        format(&spec.data, spec.id, Some(row[2]), layout(row[3].parse().unwrap(), 2), SEGMENT_MIB);
-        admin.expect(&format!("restore --data {} --grace 0s --epoch 1 {newest}", spec.data.display()), 0, "");
+        let line = format!(
+            "restore --config {} --segment-mib 1 --grace 0s --epoch 1 {backup}",
+            spec.config.display()
+        );
+        let output = admin.expect(&line, 0, "the backup's policy returns");
+        backup = output.split_whitespace().last().unwrap().to_owned();
+        assert!(backup >= newest, "{output}");
     }
     let old_series = format!("prod/{}/epoch-0", cluster.id);
     let old_backups = admin.list(&old_series);

@@ -3,7 +3,7 @@
 //! The timing of the post-restore grace period is tested in the core.
 
 use std::fmt::Display;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crate::connection::{Connection, leader};
 use crate::corruption::{contents, flip_bit};
 use crate::load::Load;
 use crate::log::recycle_wal;
-use crate::process::{Process, SINGLE_CELL, format, layout, run};
+use crate::process::{Process, format, layout, run};
 use crate::worker::Worker;
 use crate::{WAIT_TIMEOUT, wait_until};
 
@@ -71,7 +71,15 @@ fn name_in(cluster: &Cluster, cell: CellId, name: &str) -> String {
     format!("/ls/{}/{name}", namespace_in_cell("backup", cell, cluster.layout.cells))
 }
 
-/// Restores a freshly formatted node and returns the command's JSON output.
+/// Configures nodes without data directories, for a restore of `old`.
+fn replacement_for(old: &Cluster) -> Cluster {
+    let mut new = Cluster::format(old.nodes.len().try_into().unwrap(), old.layout, "");
+    new.wipe();
+    new.id.clone_from(&old.id);
+    new
+}
+
+/// Restores a node and returns the command's JSON output.
 #[track_caller]
 fn restore(cluster: &Cluster, at: usize, file: &Path, extra_args: &[&dyn Display]) -> Value {
     restore_all(cluster, at, &[file], extra_args)
@@ -79,9 +87,10 @@ fn restore(cluster: &Cluster, at: usize, file: &Path, extra_args: &[&dyn Display
 
 #[track_caller]
 fn restore_all(cluster: &Cluster, at: usize, files: &[&Path], extra_args: &[&dyn Display]) -> Value {
-    let (data, files) = (cluster.nodes[at].data.display(), files.iter().map(|file| file.display()));
-    let files: Vec<_> = files.collect();
-    let mut arguments: Vec<&dyn Display> = vec![&"restore", &"--grace=1m", &"--json", &"--data", &data];
+    let config = cluster.nodes[at].config.display();
+    let files: Vec<_> = files.iter().map(|file| file.display()).collect();
+    let mut arguments: Vec<&dyn Display> =
+        vec![&"restore", &"--grace=1m", &"--segment-mib=1", &"--json", &"--config", &config];
     arguments.extend(files.iter().map(|file| file as &dyn Display));
     arguments.extend(extra_args);
     json(&arguments)
@@ -222,7 +231,7 @@ fn backup_under_load_restores_above_every_token() {
         cluster.kill(at);
     }
 
-    let mut new = Cluster::format(3, SINGLE_CELL, "");
+    let mut new = replacement_for(&cluster);
     for at in 0..3 {
         let report = restore(&new, at, &file, &[&"--above-token", &old.token_max]);
         let cell = &report["cells"][0];
@@ -285,11 +294,13 @@ fn restore_from_surviving_node_stays_above_acknowledged_tokens() {
     let (code, _, stderr) =
         run_cli(&[&"snapshot", &"save", &"--data", &from, &"--cell", &5, &path, &"--force"]);
     assert!(code == FAILED && stderr.contains("no data for cell 5"), "{stderr}");
-    let (code, _, stderr) = run_cli(&[&"restore", &"--grace=1m", &"--data", &from, &"--epoch", &1, &path]);
+    let config = cluster.nodes[survivor].config.display();
+    let (code, _, stderr) =
+        run_cli(&[&"restore", &"--grace=1m", &"--config", &config, &"--epoch", &1, &path]);
     assert!(code == FAILED && stderr.contains("already contains cluster data"), "{stderr}");
     assert!(contents(&data) == before, "the directory was changed");
 
-    let mut new = Cluster::format(3, SINGLE_CELL, "");
+    let mut new = replacement_for(&cluster);
     for at in 0..3 {
         restore(&new, at, &file, &[&"--above-token", &old.token_max]);
     }
@@ -307,7 +318,7 @@ fn inconsistently_restored_members_do_not_bootstrap() {
     for at in 0..3 {
         cluster.kill(at);
     }
-    let mut new = Cluster::format(3, SINGLE_CELL, "");
+    let mut new = replacement_for(&cluster);
     restore(&new, 0, &file, &[&"--epoch", &3]);
     restore(&new, 1, &file, &[&"--epoch", &3]);
     restore(&new, 2, &file, &[&"--epoch", &4]);
@@ -362,14 +373,14 @@ fn each_cell_is_restored_from_its_newest_backup() {
 
     // The order of the files does not matter.
     for files in [[&*early, &*late], [&*late, &*early]] {
-        let new = Cluster::format(1, layout(4, 2), "");
+        let new = replacement_for(&cluster);
         let report = restore_all(&new, 0, &files, &[&"--epoch", &1]);
         for (cell, old) in old.iter().enumerate() {
             assert_eq!(report["cells"][cell]["discarded_holds"], old.holds.len(), "cell {cell}: {report}");
         }
     }
 
-    let mut new = Cluster::format(1, layout(4, 2), "");
+    let mut new = replacement_for(&cluster);
     let report = restore_all(&new, 0, &[&*late, &*other], &[&"--epoch", &1]);
     let is_known: Vec<bool> = (0..4).map(|cell| report["cells"][cell]["backup"] == true).collect();
     assert_eq!(is_known, [false, true, true, false], "{report}");
@@ -379,9 +390,51 @@ fn each_cell_is_restored_from_its_newest_backup() {
     }
 
     let smaller = Cluster::format(1, layout(2, 2), "");
-    let (data, path) = (smaller.nodes[0].data.display(), early.display());
-    let (code, _, stderr) = run_cli(&[&"restore", &"--grace=1m", &"--data", &data, &"--epoch", &1, &path]);
-    assert!(code == FAILED && stderr.contains("formatted with --cells 2, but the backup has 4"), "{stderr}");
+    let (config, path) = (smaller.nodes[0].config.display(), early.display());
+    let (code, _, stderr) =
+        run_cli(&[&"restore", &"--grace=1m", &"--config", &config, &"--epoch", &1, &path]);
+    assert!(code == FAILED && stderr.contains("with --cells 2 --shards 2, which does not match"), "{stderr}");
+}
+
+#[test]
+fn mixed_backups_are_ordered_by_epoch_or_refused() {
+    let mut cluster = Cluster::start(1);
+    let [first, long, restored, reformatted] =
+        ["first", "long", "restored", "reformatted"].map(|name| cluster.directory.path().join(name));
+    let save = |cluster: &Cluster, file: &Path| {
+        json(&[&"snapshot", &"save", &"--json", &"--endpoints", &endpoints(cluster), &file.display()])
+    };
+    save(&cluster, &first);
+    // Restarts give this backup a higher term and index than the later one will have.
+    for _ in 0..3 {
+        cluster.kill(0);
+        cluster.start_all();
+        cluster.leader(CELL);
+    }
+    let old_ids = save(&cluster, &long)["bootstrap_ids"].clone();
+    cluster.wipe();
+    restore(&cluster, 0, &first, &[&"--epoch", &5]);
+    cluster.start_all();
+    cluster.leader(CELL);
+    assert_ne!(save(&cluster, &restored)["bootstrap_ids"], old_ids);
+    cluster.kill(0);
+    reformat(&cluster, 0);
+    cluster.start_all();
+    cluster.leader(CELL);
+    save(&cluster, &reformatted);
+    cluster.wipe();
+
+    let config = cluster.nodes[0].config.display();
+    for (other, epoch, reason) in
+        [(&restored, 5, "not above epoch 5"), (&reformatted, 9, "different bootstrap ids")]
+    {
+        let (long, other) = (long.display(), other.display());
+        let (code, _, stderr) =
+            run_cli(&[&"restore", &"--grace=0s", &"--config", &config, &"--epoch", &epoch, &long, &other]);
+        assert!(code == FAILED && stderr.contains(reason) && !cluster.nodes[0].data.exists(), "{stderr}");
+    }
+    let report = restore_all(&cluster, 0, &[&restored, &long], &[&"--epoch", &6]);
+    assert_eq!(report["cells"][0]["previous_epoch"], 5);
 }
 
 #[test]
@@ -391,9 +444,8 @@ fn invalid_restore_is_rejected_without_changes() {
     let file = cluster.directory.path().join("cell-0.backup");
     let path = file.display();
     json(&[&"snapshot", &"save", &"--json", &"--endpoints", &endpoints(&cluster), &path]);
-    let new = Cluster::format(1, SINGLE_CELL, "");
-    let data = new.nodes[0].data.display();
-    let before = contents(&new.nodes[0].data);
+    let new = replacement_for(&cluster);
+    let config = new.nodes[0].config.display();
     let assert_rejected = |arguments: &[&dyn Display], code: Option<i32>, expected: &str| {
         let all: Vec<&dyn Display> =
             [&"restore" as &dyn Display, &"--grace=safe"].iter().chain(arguments).copied().collect();
@@ -401,53 +453,52 @@ fn invalid_restore_is_rejected_without_changes() {
         assert_eq!((found, stdout.as_str()), (code, ""), "{stderr}");
         assert!(stderr.contains(expected), "{stderr}");
     };
-    assert_rejected(&[&"--data", &data, &path], Some(2), "nothing was changed: restore needs an epoch");
-    let (code, _, stderr) = run_cli(&[&"restore", &"--data", &data, &"--epoch", &1, &path]);
+    assert_rejected(&[&"--config", &config, &path], Some(2), "nothing was changed: restore needs an epoch");
+    let (code, _, stderr) = run_cli(&[&"restore", &"--config", &config, &"--epoch", &1, &path]);
     assert!(code == Some(2) && stderr.contains("no lock is granted for 1day 1m"), "{stderr}");
-    let (_, _, proposed) = run_cli(&[&"restore", &"--data", &data, &path]);
-    let command = format!("lockstep restore --data {data} --grace safe --epoch ");
+    let (_, _, proposed) = run_cli(&[&"restore", &"--config", &config, &path]);
+    let command = format!("lockstep restore --config {config} --epoch ");
     assert!(proposed.lines().any(|line| line.trim().starts_with(&command)), "{proposed}");
     assert_rejected(
-        &[&"--data", &data, &"--epoch", &1, &"--above-token", &1, &path],
+        &[&"--config", &config, &"--epoch", &1, &"--above-token", &1, &path],
         Some(2),
         "cannot be used with",
     );
-    assert_rejected(&[&"--data", &data, &"--epoch", &0, &path], Some(2), "0 is not in 1..32768");
+    assert_rejected(&[&"--config", &config, &"--epoch", &0, &path], Some(2), "0 is not in 1..32768");
     assert_rejected(
-        &[&"--data", &data, &"--above-token", &u64::MAX, &path],
+        &[&"--config", &config, &"--above-token", &u64::MAX, &path],
         FAILED,
         "no higher epoch exists",
     );
     assert_rejected(
-        &[&"--data", &data, &"--above-token", &(u64::MAX >> 1), &path],
+        &[&"--config", &config, &"--above-token", &(u64::MAX >> 1), &path],
         FAILED,
         "no higher epoch exists",
     );
-    let used = cluster.nodes[0].data.display();
-    assert_rejected(&[&"--data", &used, &"--epoch", &1, &path], FAILED, "in use by another process");
+    let used = cluster.nodes[0].config.display();
+    assert_rejected(&[&"--config", &used, &"--epoch", &1, &path], FAILED, "in use by another process");
     let nowhere = new.directory.path().join("nowhere");
-    assert_rejected(
-        &[&"--data", &nowhere.display(), &"--epoch", &1, &path],
-        FAILED,
-        "directory does not exist",
-    );
-    let elsewhere = new.directory.path().display();
-    assert_rejected(&[&"--data", &elsewhere, &"--epoch", &1, &path], FAILED, "not formatted");
-    let config = new.nodes[0].config.display();
-    assert_rejected(&[&"--data", &data, &"--epoch", &1, &config], DAMAGED, "not a backup file");
-    assert_rejected(&[&"--data", &data, &"--epoch", &1, &nowhere.display()], FAILED, "No such file");
+    assert_rejected(&[&"--config", &nowhere.display(), &"--epoch", &1, &path], Some(78), "No such file");
+    let joining = new.directory.path().join("joining");
+    std::fs::write(&joining, crate::cluster::config(&new.nodes[0], &new.nodes, "join = true")).unwrap();
+    assert_rejected(&[&"--config", &joining.display(), &"--epoch", &1, &path], FAILED, "remove `join`");
+    assert_rejected(&[&"--config", &config, &"--epoch", &1, &config], DAMAGED, "not a backup file");
+    assert_rejected(&[&"--config", &config, &"--epoch", &1, &nowhere.display()], FAILED, "No such file");
     flip_bit(&file, 100);
-    assert_rejected(&[&"--data", &data, &"--epoch", &1, &path], DAMAGED, "backup header (first 4096 bytes)");
+    assert_rejected(
+        &[&"--config", &config, &"--epoch", &1, &path],
+        DAMAGED,
+        "backup header (first 4096 bytes)",
+    );
     flip_bit(&file, 100);
     flip_bit(&file, 4_196);
     let damaged = format!("lockstep: {path} (cell 0) is damaged at offset 0");
-    assert_rejected(&[&"--data", &data, &"--epoch", &1, &path], DAMAGED, &damaged);
+    assert_rejected(&[&"--config", &config, &"--epoch", &1, &path], DAMAGED, &damaged);
     let (code, stdout, _) = run_cli(&[&"snapshot", &"verify", &"--json", &path]);
     assert_eq!(code, DAMAGED);
     assert!(stdout.contains(&format!("\"file\":\"{path}\"")) && !stdout.contains("snapshot-"), "{stdout}");
     flip_bit(&file, 4_196);
-    let after: Vec<(PathBuf, Vec<u8>)> = contents(&new.nodes[0].data).into_iter().collect();
-    assert!(after == before.into_iter().collect::<Vec<_>>(), "the failed command changed the directory");
+    assert!(!new.nodes[0].data.exists(), "a failed command created the directory");
 
     let nowhere = nowhere.join("x");
     let (code, _, stderr) =

@@ -132,7 +132,7 @@ fn directory_and_backup_of_the_first_release_still_work() {
     }
     let mut cluster = Cluster::format(1, layout(2, 2), "");
     let (directory, data) = (cluster.directory.path().to_owned(), cluster.nodes[0].data.clone());
-    fs::rename(&data, directory.join("empty")).unwrap();
+    fs::remove_dir_all(&data).unwrap();
     unpack(&fs::read_to_string(GOLDEN).unwrap(), &directory);
 
     // This pins the replay of entries, the digest, and the encoding of snapshots and backups.
@@ -152,8 +152,13 @@ fn directory_and_backup_of_the_first_release_still_work() {
     assert!(!log.contains("falling back"), "a snapshot was not loaded: {log}");
 
     fs::remove_dir_all(&data).unwrap();
-    fs::rename(directory.join("empty"), &data).unwrap();
-    expect(&cluster, "", "restore --data data-1 --epoch 7 --grace 0s golden.backup", 0, "");
+    expect(
+        &cluster,
+        "",
+        "restore --config node-1.toml --segment-mib 1 --epoch 7 --grace 0s golden.backup",
+        0,
+        "",
+    );
     start(&mut cluster);
     assert_eq!(acquire(&cluster) >> 48, 7);
 }

@@ -250,17 +250,17 @@ fn restore_ends_leases_and_the_grace_period_can_be_ended() {
     let (old, mut new) = (Cluster::start(1), Cluster::format(1, SINGLE_CELL, ""));
     acquire(&old, "@key", 0, "");
     expect(&old, "snapshot save @backup", 0, "");
-    let (data, backup) = (path(&new, "data-1"), path(&old, "backup"));
-    let (status, _, stderr) = run(["restore", "--data", &data, "--epoch", "9", "--grace", "safe", &backup]);
-    assert!(status.success(), "{stderr}");
-    new.start_all();
     std::fs::copy(path(&old, "key"), path(&new, "key")).unwrap();
+    new.start_all();
     for command in ["lease renew --key-file", "lease release --key-file", ACQUIRE] {
         expect(&new, &format!("{command} @key"), 2, "it belongs to cluster");
     }
-    // Edit the file as if the restored cluster had kept its id.
-    let text = std::fs::read_to_string(path(&new, "key")).unwrap();
-    std::fs::write(path(&new, "key"), text.replace(&old.id.to_string(), &new.id.to_string())).unwrap();
+    new.wipe();
+    let (config, backup) = (path(&new, "node-1.toml"), path(&old, "backup"));
+    let (status, _, stderr) =
+        run(format!("restore --config {config} --segment-mib 1 --epoch 9 --grace safe {backup}").split(' '));
+    assert!(status.success(), "{stderr}");
+    new.start_all();
     expect(&new, "lease renew --key-file @key", 76, "");
     expect(&new, "end-grace", 2, "--force");
     acquire(&new, "@key --try", 75, "grace period");

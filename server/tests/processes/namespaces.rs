@@ -134,8 +134,10 @@ async fn restore_gives_every_cell_the_newest_route() {
     expect(&endpoints, &format!("snapshot save {} --cell 1", backup.display()), 0, "");
 
     let mut restored = Cluster::format(1, layout(2, 2), "");
-    let (data, backup) = (restored.nodes[0].data.display().to_string(), backup.display().to_string());
-    let (status, _, stderr) = run(["restore", "--data", &data, "--epoch", "1", "--grace", "0s", &backup]);
+    restored.wipe();
+    let (config, backup) = (restored.nodes[0].config.display(), backup.display());
+    let (status, _, stderr) =
+        run(format!("restore --config {config} --segment-mib 1 --epoch 1 --grace 0s {backup}").split(' '));
     assert!(status.success(), "{stderr}");
     restored.start_all();
     let client = connect(&restored).await;

@@ -29,8 +29,13 @@ fn backup_is_saved_to_and_restored_from_pipes() {
     check("true | lockstep snapshot verify -", 65, "not a backup");
     check("head -c 4100 backup | lockstep snapshot verify -", 65, "backup is incomplete");
     check("cat backup /dev/zero | lockstep snapshot verify -", 65, "after the end of the backup");
-    check("lockstep format --data new --node 1 --cells 1 --segment-mib 1", 0, "formatted");
-    check("cat backup | lockstep restore --data new --epoch 9 --grace 0s -", 0, "epoch 9");
+    let config = "data = 'new'\nnode = 1\nnodes = [{ id = 1, client = 'a:1', peer = 'a:2' }]";
+    std::fs::write(directory.path().join("config"), config).unwrap();
+    check(
+        "cat backup | lockstep restore --config config --segment-mib 1 --epoch 9 --grace 0s -",
+        0,
+        "epoch 9",
+    );
     check("lockstep format --data x --join a:1 --client a:2 --peer a:3 --config -", 70, "must name a file");
     cluster.kill(0);
     check("cd \"$DATA\"; lockstep snapshot save --data . - | lockstep snapshot verify -", 0, "ok: 1");

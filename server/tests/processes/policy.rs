@@ -126,12 +126,14 @@ fn partial_apply_is_reported_and_restored_as_the_newest_policy() {
     expect(&cluster, "root", "policy apply pay.toml", 0, "cells 0 and 1: applied policy version 3");
     expect(&cluster, "root", "health", 0, "healthy");
 
-    cluster.kill(0);
-    let data = cluster.nodes[0].data.clone();
-    fs::remove_dir_all(&data).unwrap();
-    expect(&cluster, "", "format --data restored --node 1 --cells 2 --segment-mib 4", 0, "");
-    expect(&cluster, "", "restore backup --data restored --epoch 1 --grace safe", 0, "");
-    fs::rename(cluster.directory.path().join("restored"), data).unwrap();
+    cluster.wipe();
+    expect(
+        &cluster,
+        "",
+        "restore --config node-1.toml --segment-mib 1 --epoch 1 --grace safe backup",
+        0,
+        "the backup's policy returns",
+    );
     cluster.start_node(0);
     expect(&cluster, "root", "policy show --cell 0", 0, "policy version 2");
     expect(&cluster, "shop", "whoami", 77, "the token is not in the policy");

@@ -3,6 +3,7 @@
 mod grpc;
 mod http;
 mod operation;
+mod restore;
 mod security;
 
 use std::net::SocketAddr;

@@ -98,6 +98,15 @@ impl Pods {
         run_with(self.flags.clone(), &format!("--endpoints {} --timeout 18s {command}", self.address(at, 0)))
     }
 
+    fn token(&self) -> u64 {
+        self.expect(0, "lock /ls/a/job -- printenv LOCKSTEP_TOKEN", 0, "")
+            .lines()
+            .next()
+            .unwrap()
+            .parse()
+            .unwrap()
+    }
+
     #[track_caller]
     fn await_voters(&self, expected: &[u64]) {
         wait_until("the voters are healthy", WAIT_TIMEOUT, || {
@@ -176,25 +185,56 @@ fn directory_formatted_by_hand_starts_only_after_a_restore() {
     assert!(offline(format!("snapshot inspect {backup}"), 0).starts_with(&origin));
 
     pods.lose_volume(0);
-    // An interrupted `init` leaves this file.
-    std::fs::create_dir(&data).unwrap();
-    std::fs::write(format!("{data}/unattended"), "").unwrap();
     offline(format!("format --data {data} --node 1 --cluster {cluster} --cells 2 --segment-mib 1"), 0);
-    offline(format!("restore --data {data} --grace 0s {backup}"), 2);
-    pods.start(0);
-    let node = pods.processes[0].as_mut().unwrap();
-    assert!(!node.wait(WAIT_TIMEOUT).unwrap().success());
-    assert!(node.stderr().contains("cell 0 was not restored"), "{}", node.stderr());
-
-    offline(format!("restore --data {data} --grace 0s --epoch 1 {backup}"), 0);
-    for has_marker in [false, true, false] {
-        if !has_marker {
-            let _ = std::fs::remove_file(format!("{data}/unattended"));
-        }
+    let restore = format!(
+        "restore --config {} --name {} --grace 0s {backup}",
+        pods.path("config").display(),
+        pods.name(0)
+    );
+    offline(restore.clone(), 2);
+    for reason in ["formatted by hand and not restored", "a restore was interrupted"] {
         pods.start(0);
-        let token = pods.expect(0, "lock /ls/a/job -- printenv LOCKSTEP_TOKEN", 0, "");
-        assert_eq!(token.lines().next().unwrap().parse::<u64>().unwrap() >> 48, 1);
+        let node = pods.processes[0].as_mut().unwrap();
+        assert_eq!(node.wait(WAIT_TIMEOUT).unwrap().code(), Some(78));
+        assert!(node.stderr().contains(reason), "{}", node.stderr());
+        std::fs::write(format!("{data}/restoring"), "").unwrap();
     }
+
+    offline(format!("{restore} --epoch 1"), 0);
+    for _ in 0..2 {
+        pods.start(0);
+        assert_eq!(pods.token() >> 48, 1);
+    }
+}
+
+#[test]
+fn init_refuses_to_finish_a_restore() {
+    let mut pods = Pods::new(2, "");
+    (0..2).for_each(|at| pods.start(at));
+    let cluster = cluster_id(&pods.expect(0, "init", 0, "initialized cluster"));
+    let [config, backup] = ["config", "backup"].map(|name| pods.path(name).display().to_string());
+    pods.expect(0, &format!("snapshot save {backup}"), 0, "");
+    (0..2).for_each(|at| pods.lose_volume(at));
+    (0..2).for_each(|at| pods.start(at));
+    let restore = |name: &str, code, text: &str| {
+        let line = format!("restore --config {config} --name {name} --epoch 4 --grace 0s {backup}");
+        let (actual, output) = run_with(Vec::new(), &line);
+        assert!(actual == Some(code) && output.contains(text), "{actual:?}: {output}");
+    };
+    restore("stranger", 70, "not in `unattended.members`");
+    pods.logged_command(0, "init");
+    restore(&pods.name(0), 0, &format!("node 1 of cluster {cluster} restored"));
+    wait_until("the empty node advises a restore", WAIT_TIMEOUT, || {
+        http_get(pods.address(1, 2), "/readyz").1.contains("run the same `lockstep restore`").then_some(())
+    });
+    for command in ["init", "init --ignore-backups"] {
+        pods.expect(1, command, 70, "was restored from a backup");
+    }
+    assert!(pods.is_empty(1));
+
+    // The waiting nodes need no restart.
+    restore(&pods.name(1), 0, "node 2 of");
+    assert_eq!(pods.token() >> 48, 4);
 }
 
 #[test]
@@ -219,7 +259,13 @@ fn interrupted_init_resumes_with_the_same_id() {
     let send =
         |assignment| runtime.block_on(provision(&address, assignment, WAIT_TIMEOUT, &Credentials::default()));
     let empty = send(None).unwrap().unwrap();
-    let assignment = Assignment { nonce: empty.nonce, cluster, node: empty.node, contacts: Rows::Slice(&[]) };
+    let assignment = Assignment {
+        nonce: empty.nonce,
+        cluster,
+        node: empty.node,
+        contacts: Rows::Slice(&[]),
+        ignores_backups: false,
+    };
     send(Some(Assignment { nonce: !empty.nonce, ..assignment })).unwrap_err();
     send(Some(assignment)).unwrap();
     pods.expect(1, "init", 0, &format!("initialized cluster {cluster}"));

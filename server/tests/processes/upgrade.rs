@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cluster::Cluster;
 use crate::load::Load;
 use crate::policy::expect;
-use crate::process::{Signal, format, layout};
+use crate::process::{Signal, layout};
 use crate::{WAIT_TIMEOUT, wait_until};
 
 const CELLS: [CellId; 2] = [CellId(0), CellId(1)];
@@ -117,7 +117,13 @@ fn upgrade_rollback_and_raise_lose_no_lock() {
     }
     CELLS.iter().for_each(|cell| cluster.assert_converged(*cell));
 
-    format(&cluster.directory.path().join("restored"), 1, None, layout(2, 2), 1);
-    expect(&cluster, "", "restore --data restored --epoch 1 --grace 0s after", 70, REFUSAL);
-    expect(&cluster, "", "restore --data restored --epoch 1 --grace 0s before", 0, "");
+    cluster.wipe();
+    expect(
+        &cluster,
+        "",
+        "restore --config node-1.toml --segment-mib 1 --epoch 1 --grace 0s after",
+        70,
+        REFUSAL,
+    );
+    expect(&cluster, "", "restore --config node-1.toml --segment-mib 1 --epoch 1 --grace 0s before", 0, "");
 }

@@ -249,7 +249,6 @@ def exercise(kubelet, take_lock, backend):
     tokens.append(take_lock())
 
     run(f"{PODMAN} exec {kubelet.by_name[nodes[0]].id} lockstep snapshot save - > backup")
-    cluster = re.search(r"cluster (\w+), 2 cells", run("lockstep snapshot inspect backup"))[1]
     run(f"kubectl delete pvc --all --wait=false; kubectl delete pod {' '.join(nodes)}")
     wait("the nodes wait after the loss of all volumes", lambda: all(map(kubelet.is_waiting, nodes)))
     run(f"helm upgrade lockstep {CHART} --reuse-values; helm rollback lockstep 1")
@@ -258,7 +257,7 @@ def exercise(kubelet, take_lock, backend):
     wait("neither an upgrade nor a rollback creates a new cluster", lambda: all(map(kubelet.is_waiting, nodes)))
     assert "waiting for init" in lockstep("health", 2)
 
-    kubelet.follow("for i in 0 1 2", f"CLUSTER={cluster} CELLS=2 GRACE=0s EPOCH=1")
+    kubelet.follow("for i in 0 1 2", "GRACE=0s EPOCH=1")
     await_health("the backup is restored")
     tokens.append(take_lock())
     assert tokens == sorted(set(tokens)), tokens

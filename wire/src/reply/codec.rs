@@ -425,6 +425,7 @@ impl<'a> StatusView<'a> {
         out.put_bytes(self.io_backend.as_bytes());
         put_detail(self.tls_warning, out);
         put_detail(self.backup_warning, out);
+        self.lineage.put(out);
         out.put_u64(self.term.0);
         out.put_u16(self.leader.0);
         out.put_bytes(self.leader_address.as_bytes());
@@ -452,6 +453,7 @@ impl<'a> StatusView<'a> {
             io_backend: reader.text(BACKEND_BYTES_MAX, "io_backend")?,
             tls_warning: reader.text(DETAIL_BYTES_MAX, "tls_warning")?,
             backup_warning: reader.text(DETAIL_BYTES_MAX, "backup_warning")?,
+            lineage: Lineage::read(reader)?,
             term: Term(reader.u64("term")?),
             leader: NodeId(reader.u16("leader")?),
             leader_address: reader.text(ADDRESS_BYTES_MAX, "leader_address")?,

@@ -41,6 +41,7 @@ const ACQUIRE: Acquire<'static> = Acquire {
     value: b"host-1",
 };
 
+const LINEAGE: Lineage = Lineage { epoch: Epoch(1), bootstrap_id: BootstrapId(*b"the bootstrap id") };
 const REVISION: Revision = Revision(TOKEN.0);
 const CHANGES: Changes<'static> = Changes {
     revision: REVISION,
@@ -153,6 +154,7 @@ fn hellos() -> Vec<(&'static str, Message<'static>)> {
         leader_address: ADDRESS,
         cells: 8,
         timing,
+        lineage: LINEAGE,
         members: Rows::Slice(MEMBER_ADDRESSES),
     };
     vec![
@@ -392,6 +394,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     io_backend: "epoll",
     tls_warning: "expired",
     backup_warning: "denied",
+    lineage: LINEAGE,
     term: Term(4),
     leader: NodeId(1),
     leader_address: ADDRESS,

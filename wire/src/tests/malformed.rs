@@ -106,8 +106,8 @@ fn error_names_the_invalid_field() {
         ("peer.append-reply.durable", 8, 2, "outcome"),
         ("peer.heartbeats", 4, 3, "heartbeat_kind"),
         ("peer.heartbeats", 37, 2, "is_low_on_space"),
-        ("status-reply", 109, 2, "is_low_on_space"),
-        ("status-reply", 110, 2, "in_grace_period"),
+        ("status-reply", 127, 2, "is_low_on_space"),
+        ("status-reply", 128, 2, "in_grace_period"),
         ("get-lock-reply.held", 20, 2, "in_grace_period"),
         ("save-snapshot-reply.chunk", 21, 2, "is_last"),
         ("save-snapshot-reply.chunk", 21, 0, "bytes"),
@@ -143,7 +143,7 @@ fn oversized_list_is_rejected_by_count() {
         ("holders", reply(kind::GET_LOCK), &[0; 29], VIEW_ROWS_MAX, "holders"),
         ("waiters", reply(kind::GET_LOCK), &[0; 31], VIEW_ROWS_MAX, "waiters"),
         ("claims", reply(kind::GET_SESSION), &[0; 19], VIEW_ROWS_MAX, "claims"),
-        ("members", reply(kind::STATUS), &[0; 105], MEMBERS_MAX, "members"),
+        ("members", reply(kind::STATUS), &[0; 123], MEMBERS_MAX, "members"),
         ("manifest", peer::kind::MANIFEST, &[0; 16], MEMBERS_MAX, "members"),
         ("heartbeats", peer::kind::HEARTBEATS, &[], HEARTBEATS_PER_FRAME_MAX, "heartbeats"),
     ] {
@@ -225,6 +225,7 @@ fn detail_is_truncated_at_char_boundary() {
         leader: NodeId(0),
         leader_address: "",
         cells: 1,
+        lineage: crate::Lineage::default(),
         timing: Timing::default(),
         members: Rows::Slice(&[]),
     };

@@ -165,7 +165,9 @@ fn hello() -> impl Strategy<Value = Hello<'static>> {
 fn hello_reply() -> impl Strategy<Value = HelloReply<'static>> {
     let leader = (node(), text(ADDRESS_BYTES_MAX));
     let ttls = (any::<u32>(), any::<u32>());
-    let cluster_wide = (any::<u16>(), timing(), endpoints());
+    let lineage = (any::<u16>(), bootstrap_id())
+        .prop_map(|(epoch, bootstrap_id)| Lineage { epoch: Epoch(epoch), bootstrap_id });
+    let cluster_wide = (any::<u16>(), timing(), endpoints(), lineage);
     let identity = (node(), cluster(), incarnation());
     (status(), text(DETAIL_BYTES_MAX), any::<u16>(), identity, ttls, leader, cluster_wide).prop_map(
         |(status, detail, protocol, (node, cluster, incarnation), ttls, leader, cluster_wide)| HelloReply {
@@ -182,6 +184,7 @@ fn hello_reply() -> impl Strategy<Value = HelloReply<'static>> {
             cells: cluster_wide.0,
             timing: cluster_wide.1,
             members: cluster_wide.2,
+            lineage: cluster_wide.3,
         },
     )
 }
@@ -560,6 +563,7 @@ fn status_view() -> impl Strategy<Value = StatusView<'static>> {
             io_backend: "epoll",
             tls_warning: "expired",
             backup_warning: "denied",
+            lineage: Lineage { epoch: Epoch(7), bootstrap_id: BootstrapId([9; 16]) },
             term,
             leader,
             leader_address,

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! backup = header (record chunk)* record
-//! header = magic, checksum u32, version u32, cluster id, cell count u16, zero padding
+//! header = magic, checksum u32, version u32, cluster id, cell count u16, shard count u16,
+//!          (epoch u16, bootstrap id) per cell, zero padding
 //! record = checksum u32, chunk length u32, chunk number u32, cell u16, is_last u16, index u64, term u64
 //! ```
 //!
@@ -16,17 +17,94 @@ use std::io::{self, Write};
 use lockstep_wal::encode_snapshot_chunk;
 use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
 use lockstep_wire::limit::CELLS_MAX;
-use lockstep_wire::{CellId, ClusterId, LogIndex, SnapshotId, Term};
+use lockstep_wire::{BootstrapId, CellId, ClusterId, Epoch, Lineage, LogIndex, SnapshotId, Term};
 
 use super::BackupError;
 
 const MAGIC: &[u8; 8] = b"LSBACKUP";
-pub(super) const VERSION: u32 = 2;
+pub(super) const VERSION: u32 = 3;
 /// Length of the header.
 pub const HEADER_BYTES: usize = 4_096;
 /// Length of a record.
 pub const RECORD_BYTES: usize = 32;
 const STRIDE_BYTES: u64 = SNAPSHOT_STRIDE_BYTES as u64;
+const LINEAGES_OFFSET: usize = 36;
+const LINEAGE_BYTES: usize = 18;
+const _: () = assert!(LINEAGES_OFFSET + CELLS_MAX * LINEAGE_BYTES <= HEADER_BYTES);
+
+/// Describes the cluster that a backup is from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupHeader {
+    /// The cluster id.
+    pub cluster: ClusterId,
+    /// The shard count.
+    pub shards: u16,
+    /// The lineage of each cell of the cluster, by id. It is zero for a cell that was not saved.
+    pub lineages: Vec<Lineage>,
+}
+
+impl BackupHeader {
+    /// Returns the cluster's cell count. The backup may contain fewer cells.
+    pub fn cells(&self) -> u16 {
+        u16::try_from(self.lineages.len()).expect("a cluster has at most CELLS_MAX cells")
+    }
+
+    /// Returns the highest epoch of the saved cells.
+    pub fn epoch(&self) -> Epoch {
+        self.lineages.iter().map(|lineage| lineage.epoch).max().unwrap_or_default()
+    }
+
+    /// Returns whether both backups have a cell with the same epoch but another bootstrap id, so that their
+    /// tokens overlap.
+    pub fn conflicts_with(&self, other: &BackupHeader) -> bool {
+        let mut pairs = self.lineages.iter().zip(&other.lineages);
+        pairs.any(|(ours, theirs)| !ours.continues(*theirs) && !theirs.continues(*ours))
+    }
+
+    /// Decodes the first [`HEADER_BYTES`] of a backup.
+    ///
+    /// # Errors
+    /// Fails if the bytes are not a valid header of this format version.
+    pub fn decode(header: &[u8]) -> Result<BackupHeader, BackupError> {
+        if header.len() != HEADER_BYTES || !header.starts_with(MAGIC) {
+            return Err(BackupError::NotABackup);
+        }
+        if u32::from_le_bytes(field(header, 8)) != crc32fast::hash(&header[12..]) {
+            return Err(BackupError::CorruptHeader);
+        }
+        let version = u32::from_le_bytes(field(header, 12));
+        if version != VERSION {
+            return Err(BackupError::UnsupportedVersion(version));
+        }
+        let cells = usize::from(u16::from_le_bytes(field(header, 32)));
+        if cells > CELLS_MAX {
+            return Err(BackupError::CorruptHeader);
+        }
+        let lineages = header[LINEAGES_OFFSET..].chunks(LINEAGE_BYTES).take(cells).map(|bytes| Lineage {
+            epoch: Epoch(u16::from_le_bytes(field(bytes, 0))),
+            bootstrap_id: BootstrapId(field(bytes, 2)),
+        });
+        Ok(BackupHeader {
+            cluster: ClusterId(field(header, 16)),
+            shards: u16::from_le_bytes(field(header, 34)),
+            lineages: lineages.collect(),
+        })
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = [&MAGIC[..], &[0; 4], &VERSION.to_le_bytes(), &self.cluster.0].concat();
+        bytes.extend(self.cells().to_le_bytes());
+        bytes.extend(self.shards.to_le_bytes());
+        for lineage in &self.lineages {
+            bytes.extend(lineage.epoch.0.to_le_bytes());
+            bytes.extend(lineage.bootstrap_id.0);
+        }
+        bytes.resize(HEADER_BYTES, 0);
+        let checksum = crc32fast::hash(&bytes[12..]);
+        bytes[8..12].copy_from_slice(&checksum.to_le_bytes());
+        bytes
+    }
+}
 
 /// Encodes a backup without seeking, and buffers at most one chunk.
 #[derive(Debug)]
@@ -43,12 +121,8 @@ impl<W: Write> BackupEncoder<W> {
     ///
     /// # Errors
     /// Fails if the write fails.
-    pub fn new(mut out: W, cluster: ClusterId, cells: u16) -> io::Result<Self> {
-        let mut buffer =
-            [&MAGIC[..], &[0; 4], &VERSION.to_le_bytes(), &cluster.0, &cells.to_le_bytes()].concat();
-        buffer.resize(HEADER_BYTES, 0);
-        let checksum = crc32fast::hash(&buffer[12..]);
-        buffer[8..12].copy_from_slice(&checksum.to_le_bytes());
+    pub fn new(mut out: W, header: &BackupHeader) -> io::Result<Self> {
+        let buffer = header.encode();
         out.write_all(&buffer)?;
         Ok(BackupEncoder { out, offset: HEADER_BYTES as u64, cell: CellId(0), next_chunk: 0, buffer })
     }
@@ -96,14 +170,11 @@ impl<W: Write> BackupEncoder<W> {
     }
 }
 
-/// Returns the cluster id and cell count if an input of `bytes` bytes starts with a valid `header` and ends
-/// with the final record. The chunks in between may still be corrupt.
-pub fn identify(header: &[u8], last_record: &[u8], bytes: u64) -> Option<(ClusterId, u16)> {
-    let expected = encode_record(bytes.checked_sub(RECORD_BYTES as u64)?, &[0; RECORD_BYTES - 4]);
-    if header.len() != HEADER_BYTES || !header.starts_with(MAGIC) || last_record != expected {
-        return None;
-    }
-    Index::from_header(header).ok().map(|index| (index.cluster, index.cells))
+/// Returns whether `last_record` is the final record of a backup of `bytes` bytes. The chunks before it may
+/// still be corrupt.
+pub fn is_complete(last_record: &[u8], bytes: u64) -> bool {
+    let offset = bytes.checked_sub(RECORD_BYTES as u64);
+    offset.is_some_and(|offset| last_record == encode_record(offset, &[0; RECORD_BYTES - 4]))
 }
 
 fn encode_record(offset: u64, fields: &[u8]) -> Vec<u8> {
@@ -136,8 +207,7 @@ impl Section {
 /// The contents of a backup.
 #[derive(Debug)]
 pub(super) struct Index {
-    pub(super) cluster: ClusterId,
-    pub(super) cells: u16,
+    pub(super) header: BackupHeader,
     pub(super) sections: BTreeMap<CellId, Section>,
 }
 
@@ -148,10 +218,10 @@ impl Index {
         mut read: impl FnMut(u64, &mut [u8]) -> io::Result<bool>,
     ) -> Result<Index, BackupError> {
         let mut header = [0; HEADER_BYTES];
-        if !read(0, &mut header)? || !header.starts_with(MAGIC) {
+        if !read(0, &mut header)? {
             return Err(BackupError::NotABackup);
         }
-        let mut index = Index::from_header(&header)?;
+        let mut index = Index { header: BackupHeader::decode(&header)?, sections: BTreeMap::new() };
         let (mut offset, mut record, mut current) = (HEADER_BYTES as u64, [0; RECORD_BYTES], None);
         loop {
             if !read(offset, &mut record)? {
@@ -159,7 +229,9 @@ impl Index {
             }
             let length = u64::from(u32::from_le_bytes(field(&record, 4)));
             let cell = CellId(u16::from_le_bytes(field(&record, 12)));
-            if encode_record(offset, &record[4..]) != record || length > STRIDE_BYTES || cell.0 >= index.cells
+            if encode_record(offset, &record[4..]) != record
+                || length > STRIDE_BYTES
+                || cell.0 >= index.header.cells()
             {
                 return Err(BackupError::CorruptRecord { offset });
             }
@@ -186,19 +258,5 @@ impl Index {
             }
             offset = start + length;
         }
-    }
-
-    fn from_header(header: &[u8]) -> Result<Index, BackupError> {
-        if u32::from_le_bytes(field(header, 8)) != crc32fast::hash(&header[12..]) {
-            return Err(BackupError::CorruptHeader);
-        }
-        let (version, cells) = (u32::from_le_bytes(field(header, 12)), u16::from_le_bytes(field(header, 32)));
-        if version != VERSION {
-            return Err(BackupError::UnsupportedVersion(version));
-        }
-        if usize::from(cells) > CELLS_MAX {
-            return Err(BackupError::CorruptHeader);
-        }
-        Ok(Index { cluster: ClusterId(field(header, 16)), cells, sections: BTreeMap::new() })
     }
 }

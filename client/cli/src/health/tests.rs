@@ -22,6 +22,7 @@ fn status(node: u16, role: &str) -> StatusInfo {
         io_backend: "uring".to_owned(),
         tls_warning: String::new(),
         backup_warning: String::new(),
+        lineage: lockstep_wire::Lineage::default(),
         term: Term(4),
         leader: NodeId(1),
         leader_address: String::new(),

@@ -40,6 +40,7 @@ pub(super) async fn format(
                 }
                 let contacts = contacts(&empty, cells);
                 let assignment = Assignment {
+                    ignores_backups: false,
                     nonce: empty.nonce,
                     cluster: cluster.id,
                     node,

@@ -102,7 +102,7 @@ impl Endpoints {
         self.reached.insert(self.address.clone());
     }
 
-    /// Records that the current endpoint belongs to another cluster.
+    /// Records that the current endpoint belongs to another cluster, or to a lineage with lower tokens.
     pub(super) fn on_foreign_node(&mut self, cluster: ClusterId, node: NodeId) {
         self.probed.insert(self.address.clone(), Some((cluster, node)));
     }

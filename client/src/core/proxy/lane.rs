@@ -11,7 +11,7 @@ use lockstep_wire::{Correlation, cell_of};
 use smallvec::SmallVec;
 
 use super::Caller;
-use crate::core::link::{Link, ReadBuffer, Target};
+use crate::core::link::{KnownLineage, Link, ReadBuffer, Target};
 use crate::core::{CallId, ClientConfig, Time};
 
 /// The total cost of a lane's unanswered requests. This many of the largest acquires fit in the leader's pool.
@@ -46,9 +46,14 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    pub(super) fn new(config: &ClientConfig, number: u16, silence_ms_max: u64) -> Lane {
+    pub(super) fn new(
+        config: &ClientConfig,
+        lineage: &KnownLineage,
+        number: u16,
+        silence_ms_max: u64,
+    ) -> Lane {
         Lane {
-            link: Link::new(config, Target::Leader, number),
+            link: Link::new(config, lineage, Target::Leader, number),
             buffer: ReadBuffer::default(),
             was_ready: false,
             backlog: BinaryHeap::new(),

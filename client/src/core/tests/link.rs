@@ -3,7 +3,7 @@
 use lockstep_wire::hello::{Endpoint, Timing};
 use lockstep_wire::reply::Event as ServerEvent;
 use lockstep_wire::request::kind;
-use lockstep_wire::{Rows, Status};
+use lockstep_wire::{BootstrapId, Epoch, Lineage, Rows, Status};
 
 use super::*;
 
@@ -379,6 +379,7 @@ fn member_of_another_cluster_is_rejected() {
             leader: lockstep_wire::NodeId(1),
             leader_address: "",
             cells: 1,
+            lineage: Lineage::default(),
             timing: Timing::default(),
             members: Rows::Slice(&[]),
         };
@@ -446,4 +447,26 @@ fn timeout_reports_the_retried_rejection() {
         let last_error = format!("{}: injected", status.name());
         assert_eq!(harness.outcome(call), Some(Outcome::Failed(Failure::NotExecuted { last_error })));
     }
+}
+
+#[test]
+fn link_leaves_a_cell_once_another_link_has_seen_a_higher_epoch() {
+    let (config, known) = (Harness::new().core.config, KnownLineage::default());
+    let connect = |epoch: u8| {
+        let mut cell = FakeCell::default();
+        cell.lineage = Lineage { epoch: Epoch(epoch.into()), bootstrap_id: BootstrapId([epoch; 16]) };
+        let mut link = Link::<()>::new(&config, &known, Target::Leader, 0);
+        link.connect_if(true, Time(0));
+        let Some(Action::Connect { connection, .. }) = link.poll_action() else { panic!("no connect") };
+        link.on_connected(connection, Time(0));
+        let Some(Action::Send { bytes, .. }) = link.poll_action() else { panic!("no Hello") };
+        cell.receive(connection.0, &bytes);
+        link.read(connection, &mut ReadBuffer::default(), &mut &cell.sent[0].1[..], Time(0));
+        link
+    };
+    let (mut old, mut new) = (connect(1), connect(2));
+    assert!(old.is_ready() && !connect(1).is_ready());
+    old.connect_if(true, Time(0));
+    new.connect_if(true, Time(0));
+    assert!(!old.is_ready() && new.is_ready());
 }

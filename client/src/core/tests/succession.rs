@@ -17,7 +17,7 @@ fn only_a_leader_link_with_a_long_enough_timeout_awaits_the_leader() {
         (Target::Pinned, 1_000, false),
     ] {
         let config = Harness::with(|config| config.attempt_timeout_ms = timeout_ms).core.config;
-        let mut link = Link::<()>::new(&config, target, 0);
+        let mut link = Link::<()>::new(&config, &KnownLineage::default(), target, 0);
         link.connect_if(true, Time(0));
         let Some(Action::Connect { connection, .. }) = link.poll_action() else { panic!("no connect") };
         link.on_connected(connection, Time(0));

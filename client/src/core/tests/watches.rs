@@ -22,7 +22,10 @@ struct Script {
 impl Script {
     fn new() -> Script {
         let config = ClientConfig::new(CELL, vec!["a:1".to_owned()], "test", 0);
-        let mut watches = Watches::new(&ClientConfig { watch_buffer_bytes: 1, ..config });
+        let mut watches = Watches::new(
+            &ClientConfig { watch_buffer_bytes: 1, ..config },
+            &crate::core::link::KnownLineage::default(),
+        );
         watches.add(WatchId(0), A, false);
         watches.add(WatchId(1), B, false);
         assert_eq!(watches.poll_revision_read().as_deref(), Some(A));

@@ -5,12 +5,17 @@
 //! With several replicas, the caller picks the most up-to-date log.
 
 use lockstep_wire::entry::Command;
-use lockstep_wire::{Epoch, SnapshotId};
+use lockstep_wire::{BootstrapId, Epoch, SnapshotId};
 
 use super::Restore;
 use crate::table::{Limits, Outcomes, Table};
 
 impl Restore {
+    /// Returns the id in the replica's manifest, if it has one.
+    pub fn bootstrap_id(&self) -> Option<BootstrapId> {
+        self.restored.bootstrap_id()
+    }
+
     /// Returns the id of the last log entry and the state after applying it. Call [`Restore::load`] first.
     ///
     /// # Errors

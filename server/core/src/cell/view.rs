@@ -94,6 +94,7 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         io_backend: cell.config.io_backend,
         tls_warning: &cell.tls_warning,
         backup_warning: &cell.backup_warning,
+        lineage: cell.lineage(),
         term: cell.raft.term(),
         leader,
         leader_address,

@@ -63,7 +63,6 @@ impl Bootstrap {
         self.is_bootstrapped
     }
 
-    #[cfg(test)]
     pub(super) fn id(&self) -> Option<BootstrapId> {
         self.manifest.as_ref().map(|manifest| manifest.bootstrap_id)
     }
@@ -143,6 +142,11 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
 }
 
 impl Raft {
+    /// The id of the cell's bootstrap, once this replica knows that it is complete.
+    pub fn bootstrap_id(&self) -> Option<BootstrapId> {
+        self.bootstrap.id().filter(|_| self.bootstrap.is_bootstrapped)
+    }
+
     /// The initial member with the lowest id.
     fn coordinator(&self) -> NodeId {
         self.bootstrap.manifest.as_ref().map_or(self.config.members[0], |manifest| manifest.members[0].node)

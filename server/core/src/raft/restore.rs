@@ -209,6 +209,10 @@ impl Restored {
         self.lacks_state() || self.log.cache_first() <= through.next()
     }
 
+    pub(crate) fn bootstrap_id(&self) -> Option<BootstrapId> {
+        self.manifest.as_ref().map(|manifest| manifest.bootstrap_id)
+    }
+
     /// The payload of a recovered entry after the loaded snapshot.
     pub(crate) fn payload(&self, index: LogIndex) -> Option<&[u8]> {
         self.log.payload(index)

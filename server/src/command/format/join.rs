@@ -75,7 +75,7 @@ pub(super) async fn run(arguments: &FormatArgs, new_node: &NewNode<'_>) -> Resul
         };
     let (endpoints, credentials) = (arguments.join.clone(), arguments.credentials.clone());
     let mut cluster =
-        Cluster { endpoints, timeout: TIMEOUT, credentials, id: ClusterId::default(), cells: 0 };
+        Cluster { endpoints, timeout: TIMEOUT, credentials, id: ClusterId::default(), cells: 0, shards: 0 };
     cluster.discover_unique(None).await?;
     let cells = all_memberships(&cluster).await?;
     let FormatArgs { cluster: id, node, cells: cell_count, shards, .. } = arguments;

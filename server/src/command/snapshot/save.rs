@@ -14,21 +14,21 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use lockstep_cli::backup::{ObjectUrl, is_stream};
+use lockstep_cli::backup::{BackupHeader, ObjectUrl, is_stream};
 use lockstep_cli::{Cluster, block_on, exit, exit_code, find_leader, print, print_stderr, wait_for_leader};
 use lockstep_client::Error;
-use lockstep_client::admin::{CHUNKS_IN_FLIGHT_MAX, SnapshotDownload};
+use lockstep_client::admin::{CHUNKS_IN_FLIGHT_MAX, SnapshotDownload, StatusInfo};
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
 use lockstep_wal::SnapshotInspection;
 use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
-use lockstep_wire::{CellId, FencingToken, SnapshotId, Term};
+use lockstep_wire::{CellId, Lineage, SnapshotId, Term};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::output::Output;
-use super::series::{Entry, Series};
+use super::series::{Entry, Series, recent};
 use super::store::Store;
-use super::{Origin, SnapshotSummary};
+use super::{SnapshotSummary, describe_header, header_json};
 
 /// Maximum attempts per cell. A save restarts if the snapshot is replaced or the leader changes.
 const ATTEMPTS_MAX: usize = 5;
@@ -45,6 +45,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// A backup to S3 is streamed and then read back. The AWS_* environment variables select the endpoint, region
 /// and credentials. If the URL ends with a slash, the backup is named CLUSTER/epoch-N/TIME.backup below it.
+/// The command then refuses if the prefix shows that the cluster was reformatted or restored with an old epoch.
 #[derive(Args, Debug)]
 pub(super) struct SaveArgs {
     /// Output file, s3://BUCKET/KEY, s3://BUCKET/PREFIX/, or - for standard output.
@@ -107,7 +108,7 @@ impl From<(String, u8)> for SaveError {
 
 /// A completed command.
 struct Saved {
-    origin: Origin,
+    header: BackupHeader,
     /// The path or URL.
     file: String,
     /// Empty if a scheduled backup was not due.
@@ -143,10 +144,10 @@ fn yield_to_node() {
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
 }
 
-fn report(args: &SaveArgs, Saved { origin, file, summaries, entry, deleted }: &Saved) {
+fn report(args: &SaveArgs, Saved { header, file, summaries, entry, deleted }: &Saved) {
     let text = if args.json {
         let snapshots: Vec<Value> = summaries.iter().map(SnapshotSummary::json).collect();
-        let mut json = origin.json();
+        let mut json = header_json(header);
         (json["file"], json["snapshots"]) = (json!(file), json!(snapshots));
         if let Some(Entry { started_ms, bytes, .. }) = entry {
             (json["started_ms"], json["bytes"]) = (json!(started_ms.to_string()), json!(bytes.to_string()));
@@ -154,7 +155,8 @@ fn report(args: &SaveArgs, Saved { origin, file, summaries, entry, deleted }: &S
         }
         json.to_string()
     } else {
-        let cells = [origin.describe()].into_iter().chain(summaries.iter().map(SnapshotSummary::describe));
+        let cells =
+            [describe_header(header)].into_iter().chain(summaries.iter().map(SnapshotSummary::describe));
         let lines: Vec<String> = cells.chain(deleted.iter().map(|url| format!("deleted {url}"))).collect();
         format!("saved {}\n{}", if file == "-" { "to standard output" } else { file }, lines.join("\n"))
     };
@@ -183,17 +185,37 @@ async fn save(args: &SaveArgs) -> Result<Saved, SaveError> {
         return Err(usage("--keep needs a URL that ends with a slash, such as s3://BUCKET/PREFIX/"));
     }
     let file = args.file.display().to_string();
-    let saved = |(origin, summaries)| Saved { origin, file, summaries, entry: None, deleted: Vec::new() };
+    let saved = |(header, summaries)| Saved { header, file, summaries, entry: None, deleted: Vec::new() };
     #[cfg(target_os = "linux")]
     if let Some(data) = &args.data {
         return offline::from_directory(args, url, data).await.map(saved);
     }
     let mut cluster = args.cluster.clone();
     let cells = cluster.discover_unique(args.cell).await?;
-    let output = Output::create(args, url, cluster.id, cluster.cells).await?;
+    let header = read_header(&mut cluster, &cells).await?;
+    let output = Output::create(args, url, &header).await?;
     let (summaries, _) =
-        write_backup(output, async |output| save_cells(&cluster, &cells, output).await).await?;
-    Ok(saved((Origin { cluster: cluster.id, cells: cluster.cells }, summaries)))
+        write_backup(output, async |output| save_cells(&cluster, &header, &cells, output).await).await?;
+    Ok(saved((header, summaries)))
+}
+
+/// Asks the leaders of `cells` for their lineages, and remembers the members' addresses.
+async fn read_header(cluster: &mut Cluster, cells: &[CellId]) -> Result<BackupHeader, SaveError> {
+    let mut lineages = vec![Lineage::default(); cluster.cells.into()];
+    for cell in cells {
+        lineages[usize::from(cell.0)] = locate_leader(cluster, *cell).await?.1.lineage;
+    }
+    Ok(BackupHeader { cluster: cluster.id, shards: cluster.shards, lineages })
+}
+
+/// Returns the leader's address and status. Adds the members to the endpoints, in case the leader fails.
+async fn locate_leader(cluster: &mut Cluster, cell: CellId) -> Result<(String, StatusInfo), Error> {
+    let (address, leader) = wait_for_leader(cluster, cell).await?;
+    let addresses = leader.members.iter().map(|member| member.address.clone());
+    cluster.endpoints.extend(addresses.filter(|address| !address.is_empty()));
+    cluster.endpoints.sort_unstable();
+    cluster.endpoints.dedup();
+    Ok((address, leader))
 }
 
 /// Adds a backup to the cluster's series, and then applies the retention.
@@ -201,31 +223,26 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Sa
     let store = Store::open(prefix)?;
     let mut cluster = args.cluster.clone();
     let cells = cluster.discover_unique(None).await?;
-    // Any read returns a revision, which includes the epoch.
-    let epoch = FencingToken(cluster.connect().await?.get("/ls/lockstep/epoch").await?.revision.0).epoch();
-    let series = Series::new(store, prefix, cluster.id, epoch);
-    let recent = match args.scheduled {
-        Some(interval) => series.recent(SystemTime::now(), interval).await?,
-        None => None,
-    };
-    let (entry, summaries) = match recent {
-        Some(entry) => (entry, Vec::new()),
-        None => {
-            let entry = Entry::starting_at(SystemTime::now());
-            let output = Output::create(args, Some(series.url(entry)), cluster.id, cluster.cells).await?;
-            let (summaries, bytes) = write_backup(output, async |output| {
-                let summaries = save_cells(&cluster, &cells, output).await?;
-                if summaries.iter().any(|summary| summary.epoch != epoch.0) {
-                    let message = "the cells are in different epochs; save to a full object name instead";
-                    return Err(SaveError(message.to_owned(), exit::FAILED));
-                }
-                Ok(summaries)
-            })
-            .await?;
-            series.mark_verified(entry).await?;
-            (Entry { bytes, ..entry }, summaries)
-        }
-    };
+    let header = read_header(&mut cluster, &cells).await?;
+    if header.lineages.iter().any(|lineage| lineage.epoch != header.epoch()) {
+        let message = "the cells are in different epochs; save to a full object name instead";
+        return Err(SaveError(message.to_owned(), exit::FAILED));
+    }
+    let series = Series::new(store, prefix.clone(), header.clone());
+    let entries = series.entries().await?;
+    let next = Entry::starting_at(SystemTime::now());
+    let (entry, summaries) =
+        match args.scheduled.and_then(|interval| recent(&entries, next.started_ms, interval)) {
+            Some(entry) => (entry, Vec::new()),
+            None => {
+                let output = Output::create(args, Some(series.url(next)), &header).await?;
+                let (summaries, bytes) =
+                    write_backup(output, async |output| save_cells(&cluster, &header, &cells, output).await)
+                        .await?;
+                series.mark_verified(next).await?;
+                (Entry { bytes, ..next }, summaries)
+            }
+        };
     let file = series.url(entry).to_string();
     let deleted = match args.keep {
         Some(keep) => series.prune(entry, keep).await.map_err(|(message, code)| {
@@ -233,13 +250,7 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Sa
         })?,
         None => Vec::new(),
     };
-    Ok(Saved {
-        origin: Origin { cluster: cluster.id, cells: cluster.cells },
-        file,
-        summaries,
-        entry: Some(entry),
-        deleted,
-    })
+    Ok(Saved { header, file, summaries, entry: Some(entry), deleted })
 }
 
 /// Runs `write` and completes the output, or discards it after an error or a signal. Also returns the size of
@@ -272,12 +283,14 @@ async fn interrupted() -> std::io::Result<()> {
 
 async fn save_cells(
     cluster: &Cluster,
+    header: &BackupHeader,
     cells: &[CellId],
     output: &mut Output,
 ) -> Result<Vec<SnapshotSummary>, SaveError> {
     let mut summaries = Vec::new();
     for cell in cells {
-        summaries.push(save_cell(cluster.clone(), *cell, output).await?);
+        let lineage = header.lineages[usize::from(cell.0)];
+        summaries.push(save_cell(cluster.clone(), *cell, lineage, output).await?);
     }
     Ok(summaries)
 }
@@ -285,15 +298,17 @@ async fn save_cells(
 async fn save_cell(
     mut cluster: Cluster,
     cell: CellId,
+    lineage: Lineage,
     file: &mut Output,
 ) -> Result<SnapshotSummary, SaveError> {
     for _ in 0..ATTEMPTS_MAX {
         file.begin(cell);
-        let (address, leader) = wait_for_leader(&cluster, cell).await?;
-        let addresses = leader.members.into_iter().map(|member| member.address);
-        cluster.endpoints.extend(addresses.filter(|address| !address.is_empty()));
-        cluster.endpoints.sort_unstable();
-        cluster.endpoints.dedup();
+        let (address, leader) = locate_leader(&mut cluster, cell).await?;
+        if leader.lineage != lineage {
+            let message =
+                format!("cell {cell} was restored or reformatted during the backup; nothing was saved");
+            return Err(SaveError(message, exit::FAILED));
+        }
         let others = cluster.endpoints.iter().filter(|other| **other != address).cloned();
         let endpoints = std::iter::once(address.clone()).chain(others).collect();
         let save = SnapshotDownload::connect(endpoints, (cluster.id, cell), &cluster.credentials)?;

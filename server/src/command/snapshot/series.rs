@@ -5,14 +5,19 @@
 //!
 //! Retention starts from a verified backup and deletes only older names. Neither concurrent runs nor wrong
 //! clocks can therefore delete the last verified backup.
+//!
+//! A series belongs to one lineage. A cluster that was reformatted under its old id, or restored with an old
+//! epoch, can neither add to it nor prune it.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use lockstep_cli::backup::ObjectUrl;
+use lockstep_cli::backup::{BackupHeader, ObjectUrl};
+use lockstep_cli::exit;
 use lockstep_wire::{ClusterId, Epoch};
 
+use super::list::identify;
 use super::store::{Store, StoreError};
 
 /// The suffix of a verified backup's marker.
@@ -46,14 +51,52 @@ impl Entry {
     }
 }
 
+/// A key of the form `PREFIX/CLUSTER/epoch-N/TIME.backup`.
+struct SeriesKey<'a> {
+    /// Empty, or ends with a slash.
+    prefix: &'a str,
+    epoch: Epoch,
+}
+
+impl SeriesKey<'_> {
+    fn parse(key: &str) -> Option<SeriesKey<'_>> {
+        let (rest, name) = key.rsplit_once('/')?;
+        let (rest, epoch) = rest.rsplit_once("/epoch-")?;
+        let prefix = rest.trim_end_matches(|it| it != '/');
+        Entry::parse(name).and(Some(SeriesKey { prefix, epoch: Epoch(epoch.parse().ok()?) }))
+    }
+}
+
+/// Returns the prefix that a backup was saved to, if it has a generated name.
+#[cfg(target_os = "linux")]
+pub(crate) fn prefix_of(backup: &ObjectUrl) -> Option<ObjectUrl> {
+    let key = SeriesKey::parse(&backup.key)?.prefix.to_owned();
+    Some(ObjectUrl { bucket: backup.bucket.clone(), key })
+}
+
+/// Returns the highest epoch in which `cluster` has saved a backup to `prefix`, or 0.
+pub(crate) async fn highest_epoch(
+    store: &Store,
+    prefix: &ObjectUrl,
+    cluster: ClusterId,
+) -> Result<Epoch, StoreError> {
+    let objects = store.list(&prefix.join(&format!("{cluster}/"))).await?;
+    let keys = objects.iter().filter_map(|object| SeriesKey::parse(object.location.as_ref()));
+    Ok(keys.filter(|key| key.prefix == prefix.key).map(|key| key.epoch).max().unwrap_or_default())
+}
+
 pub(super) struct Series {
     store: Store,
+    prefix: ObjectUrl,
     directory: ObjectUrl,
+    /// The header of the backups that this cluster saves.
+    header: BackupHeader,
 }
 
 impl Series {
-    pub(super) fn new(store: Store, prefix: &ObjectUrl, cluster: ClusterId, epoch: Epoch) -> Series {
-        Series { store, directory: prefix.join(&format!("{cluster}/epoch-{}/", epoch.0)) }
+    pub(super) fn new(store: Store, prefix: ObjectUrl, header: BackupHeader) -> Series {
+        let directory = prefix.join(&format!("{}/epoch-{}/", header.cluster, header.epoch()));
+        Series { store, prefix, directory, header }
     }
 
     pub(super) fn url(&self, entry: Entry) -> ObjectUrl {
@@ -68,24 +111,33 @@ impl Series {
         self.store.put_empty(&self.marker(entry)).await
     }
 
-    /// Returns the backups, oldest first.
-    async fn entries(&self) -> Result<BTreeSet<Entry>, StoreError> {
+    /// Returns the backups, oldest first. Fails if the prefix shows that this cluster's tokens went back.
+    pub(super) async fn entries(&self) -> Result<BTreeSet<Entry>, StoreError> {
+        let epoch = self.header.epoch();
+        let highest = highest_epoch(&self.store, &self.prefix, self.header.cluster).await?;
+        let refuse = |found: String| {
+            let message = format!(
+                "this cluster's fences went back, so no backup was added or deleted: it was reformatted under its \
+                 old id, or restored with an old epoch. Restore it with an epoch above {highest}. It is in epoch \
+                 {epoch}, but {} has its backups {found}",
+                self.prefix
+            );
+            Err((message, exit::FAILED))
+        };
+        if highest > epoch {
+            return refuse(format!("of epoch {highest}"));
+        }
         let objects = self.store.list(&self.directory).await?;
+        let backups = identify(&self.store, &self.directory, &objects).await?;
+        if backups.iter().any(|backup| backup.header.conflicts_with(&self.header)) {
+            return refuse("of that epoch with other bootstrap ids".to_owned());
+        }
         let keys: BTreeSet<&str> = objects.iter().map(|object| object.location.as_ref()).collect();
         let entries = objects.iter().filter_map(|object| {
             let entry = Entry::parse(object.location.as_ref().strip_prefix(&self.directory.key)?)?;
             Some(Entry { bytes: object.size, is_verified: keys.contains(&*self.marker(entry).key), ..entry })
         });
         Ok(entries.collect())
-    }
-
-    /// Returns the newest verified backup that started within `interval` before `now`.
-    pub(super) async fn recent(
-        &self,
-        now: SystemTime,
-        interval: Duration,
-    ) -> Result<Option<Entry>, StoreError> {
-        Ok(recent(&self.entries().await?, Entry::starting_at(now).started_ms, interval))
     }
 
     /// Keeps the verified backup `newest` and `keep - 1` before it. Returns the URLs of the deleted ones.
@@ -101,8 +153,9 @@ impl Series {
     }
 }
 
-/// Ignores future times, so that a node with a fast clock cannot suspend the schedule.
-fn recent(entries: &BTreeSet<Entry>, now_ms: u64, interval: Duration) -> Option<Entry> {
+/// Returns the newest verified backup that started within `interval` before `now_ms`. Ignores future times, so
+/// that a node with a fast clock cannot suspend the schedule.
+pub(super) fn recent(entries: &BTreeSet<Entry>, now_ms: u64, interval: Duration) -> Option<Entry> {
     let newest = entries.iter().rfind(|entry| entry.is_verified && entry.started_ms <= now_ms)?;
     (Duration::from_millis(now_ms - newest.started_ms) < interval).then_some(*newest)
 }
@@ -135,6 +188,11 @@ mod tests {
         for other in [&format!("{name}{VERIFIED}"), &format!("old/{name}"), "2026-09-21T14-13-20Z.backup"] {
             assert_eq!(Entry::parse(other), None, "{other}");
         }
+        for prefix in ["", "a/b/"] {
+            let key = format!("{prefix}5f0c/epoch-7/{name}");
+            assert_eq!(SeriesKey::parse(&key).map(|key| (key.prefix, key.epoch)), Some((prefix, Epoch(7))));
+        }
+        assert!(SeriesKey::parse("5f0c/epoch-7/other").is_none());
     }
 
     #[test]

@@ -3,7 +3,8 @@
 //! Invariants:
 //! - An object appears only when its multipart upload completes.
 //! - Every request has a timeout and a bounded number of retries.
-//! - An error contains no request URL or response body, because both can contain credentials.
+//! - An error contains no request URL, and only the code and message of a response, because the rest can contain
+//!   credentials.
 
 use std::error::Error;
 use std::io::{self, Cursor, Read};
@@ -13,7 +14,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use lockstep_cli::backup::ObjectUrl;
 use lockstep_cli::exit;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::path::Path;
 use object_store::{
     Certificate, ClientOptions, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
@@ -30,16 +31,18 @@ const RETRIES_MAX: usize = 5;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
 /// Time allowed to clean up after a failure.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of the store's own explanation in an error.
+const REASON_CHARS_MAX: usize = 200;
 
 /// An error message and exit code.
-pub(super) type StoreError = (String, u8);
+pub(crate) type StoreError = (String, u8);
 
 /// A client for one bucket.
-pub(super) struct Store(AmazonS3);
+pub(crate) struct Store(AmazonS3);
 
 impl Store {
     /// Configures a client from the `AWS_*` environment variables.
-    pub(super) fn open(url: &ObjectUrl) -> Result<Store, StoreError> {
+    pub(crate) fn open(url: &ObjectUrl) -> Result<Store, StoreError> {
         // reqwest uses the process-wide provider. This fails only if one is already installed.
         #[allow(
             deprecated,
@@ -55,6 +58,14 @@ impl Store {
     /// Lists the objects below a prefix, at any depth.
     pub(super) async fn list(&self, prefix: &ObjectUrl) -> Result<Vec<ObjectMeta>, StoreError> {
         self.0.list(Some(&path(prefix))).try_collect().await.map_err(failed(prefix))
+    }
+
+    pub(crate) async fn exists(&self, url: &ObjectUrl) -> Result<bool, StoreError> {
+        match self.0.head(&path(url)).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            Err(error) => Err(failed(url)(error)),
+        }
     }
 
     /// Reads a range. Fails if the object has been replaced.
@@ -109,6 +120,10 @@ fn builder_from_env() -> Result<AmazonS3Builder, String> {
         options = options.with_no_system_certificates(true);
     }
     let mut builder = AmazonS3Builder::new().with_client_options(options);
+    // Object Lock requires checksums. The AWS SDKs use the same variable for stores that reject them.
+    if !var("AWS_REQUEST_CHECKSUM_CALCULATION").is_some_and(|it| it.eq_ignore_ascii_case("when_required")) {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
     for (name, value) in std::env::vars_os().filter(|(_, value)| !value.is_empty()) {
         let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
         if name.starts_with("AWS_")
@@ -128,25 +143,40 @@ pub(super) fn failed(url: &ObjectUrl) -> impl Fn(object_store::Error) -> StoreEr
     move |error| {
         let chain = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
         let chain: Vec<String> = chain.map(ToString::to_string).collect();
-        let (cause, code) = describe(&chain);
+        let secrets = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
+        let secrets: Vec<String> = secrets.into_iter().filter_map(|name| std::env::var(name).ok()).collect();
+        let (cause, code) = describe(&chain, &secrets);
         (format!("{url}: {cause}"), code)
     }
 }
 
-/// Reduces a chain of error messages to the HTTP status and S3 error code, or else to the root cause.
-fn describe(chain: &[String]) -> StoreError {
+/// Returns the code and message of an S3 error response in parentheses, or an empty string.
+fn s3_reason(response: &str, secrets: &[String]) -> String {
+    let element = |name: &str| {
+        let (_, rest) = response.split_once(&format!("<{name}>"))?;
+        Some(rest.split_once(&format!("</{name}>"))?.0)
+    };
+    let mut reason = ["Code", "Message"].into_iter().filter_map(element).collect::<Vec<_>>().join(": ");
+    for secret in secrets.iter().filter(|secret| !secret.is_empty()) {
+        reason = reason.replace(secret, "***");
+    }
+    let reason: String = reason.chars().filter(|it| !it.is_control()).take(REASON_CHARS_MAX).collect();
+    if reason.is_empty() { reason } else { format!(" ({reason})") }
+}
+
+/// Reduces a chain of error messages to the HTTP status and the store's reason, or else to the root cause.
+fn describe(chain: &[String], secrets: &[String]) -> StoreError {
     let root = chain.last().expect("a chain has at least one error");
-    let s3_code = root.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
-    let s3_code = s3_code.map_or(String::new(), |(code, _)| format!(" ({})", code.escape_debug()));
+    let reason = s3_reason(root, secrets);
     let status = root.split_once("status code: ").and_then(|(_, rest)| rest.split(':').next());
     let cause = match status {
         Some(status) if status.starts_with("401") || status.starts_with("403") => {
             let advice = "check the AWS credentials and their permissions";
-            return (format!("the store responded with {status}{s3_code}; {advice}"), exit::DENIED);
+            return (format!("the store responded with {status}{reason}; {advice}"), exit::DENIED);
         }
-        Some(status) if status.starts_with("404") => format!("no such bucket or object{s3_code}"),
-        Some(status) => format!("the store responded with {status}{s3_code}"),
-        None if root.contains("error response") => format!("the store responded with an error{s3_code}"),
+        Some(status) if status.starts_with("404") => format!("no such bucket or object{reason}"),
+        Some(status) => format!("the store responded with {status}{reason}"),
+        None if root.contains("error response") => format!("the store responded with an error{reason}"),
         None if chain[0].contains("/latest/api/token") => {
             "no credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".to_owned()
         }
@@ -170,11 +200,7 @@ pub(super) struct Upload {
 
 impl Upload {
     pub(super) async fn start(store: Store, url: ObjectUrl, is_forced: bool) -> Result<Upload, StoreError> {
-        let exists = match store.0.head(&path(&url)).await {
-            Ok(_) => true,
-            Err(object_store::Error::NotFound { .. }) => false,
-            Err(error) => return Err(failed(&url)(error)),
-        };
+        let exists = store.exists(&url).await?;
         if exists && !is_forced {
             return Err((format!("{url} already exists; choose another name or pass --force"), exit::FAILED));
         }
@@ -295,16 +321,18 @@ mod tests {
 
     /// AWS quotes the access key and the session token when it rejects a signature.
     #[test]
-    fn errors_omit_the_response_body() {
-        let body =
-            "<Error><Code>SignatureDoesNotMatch</Code><CanonicalRequest>token:hunter2</CanonicalRequest>";
+    fn errors_show_the_reason_without_credentials() {
+        let body = "<Error><Code>SignatureDoesNotMatch</Code><Message>bad key AKIA1</Message><CanonicalRequest>token:hunter2</CanonicalRequest>";
         for (prefix, code) in [
             ("Server returned non-2xx status code: 403 Forbidden", exit::DENIED),
             ("Server returned non-2xx status code: 400 Bad Request", exit::FAILED),
             ("Server returned error response", exit::FAILED),
         ] {
-            let (message, found) = describe(&[format!("{prefix}: {body}")]);
-            assert!(message.contains("(SignatureDoesNotMatch)") && !message.contains("hunter2"), "{message}");
+            let (message, found) = describe(&[format!("{prefix}: {body}")], &["AKIA1".to_owned()]);
+            assert!(
+                message.contains("(SignatureDoesNotMatch: bad key ***)") && !message.contains("hunter2"),
+                "{message}"
+            );
             assert_eq!(found, code);
         }
     }

@@ -16,6 +16,8 @@ pub(super) struct Faults {
     pub(super) is_stalled: AtomicBool,
     /// Flips a bit in the next large response.
     pub(super) corrupts: AtomicBool,
+    /// Rejects a PUT without a checksum, as AWS does in a bucket with Object Lock.
+    pub(super) requires_checksums: AtomicBool,
 }
 
 impl Faults {
@@ -44,10 +46,26 @@ pub(super) fn start(store: SocketAddr) -> (SocketAddr, Arc<Faults>) {
     result
 }
 
+fn lacks_checksum(bytes: &[u8]) -> bool {
+    let has_checksum = || String::from_utf8_lossy(bytes).contains("\r\nx-amz-checksum-sha256: ");
+    bytes.starts_with(b"PUT ") && !has_checksum()
+}
+
 fn forward(mut from: &TcpStream, mut to: &TcpStream, is_request: bool, faults: &Faults) -> io::Result<()> {
     let (mut buffer, mut total) = (vec![0; 64 * 1024], 0);
     while let count @ 1.. = from.read(&mut buffer)? {
         total += count;
+        if is_request && faults.requires_checksums.load(Ordering::SeqCst) && lacks_checksum(&buffer[..count])
+        {
+            let body = "<Error><Code>InvalidRequest</Code><Message>a checksum is required</Message></Error>";
+            write!(
+                from,
+                "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+                body.len()
+            )?;
+            // Closing with unread input would reset the connection.
+            return io::copy(&mut from, &mut io::sink()).map(drop);
+        }
         if !is_request && total > 1 << 20 && faults.corrupts.swap(false, Ordering::SeqCst) {
             buffer[0] ^= 1;
         }

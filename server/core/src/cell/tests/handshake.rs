@@ -55,6 +55,7 @@ fn outbound(harness: &Harness, node: u16, incarnation: [u8; 16], status: Status)
         leader: NodeId(0),
         leader_address: "",
         cells: 1,
+        lineage: lockstep_wire::Lineage::default(),
         timing: Timing::default(),
         members: Rows::Slice(&[]),
     };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use lockstep_cli::backup::{ObjectUrl, is_stream};
+use lockstep_cli::backup::{BackupHeader, ObjectUrl, is_stream};
 use lockstep_cli::{exit, print_stderr};
 use lockstep_core::hello::shard_of;
 use lockstep_core::table::{Limits, Table};
@@ -11,16 +11,24 @@ use lockstep_core::{RecordHead, Restore};
 use lockstep_wal::disk::{DiskError, ShardId};
 use lockstep_wal::{Superblock, inspect, load_snapshot};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
-use lockstep_wire::{CellId, SnapshotId};
+use lockstep_wire::{CellId, Lineage, SnapshotId};
 
-use super::{Origin, Output, SaveArgs, SaveError, SnapshotSummary, summarize, write_backup};
+use super::{Output, SaveArgs, SaveError, SnapshotSummary, summarize, write_backup};
 use crate::command::wal::{OpenDirectory, exit_code, open};
+
+/// A cell's state at the end of its log.
+struct LastState {
+    cell: CellId,
+    id: SnapshotId,
+    lineage: Lineage,
+    table: Table,
+}
 
 pub(super) async fn from_directory(
     args: &SaveArgs,
     url: Option<ObjectUrl>,
     data: &Path,
-) -> Result<(Origin, Vec<SnapshotSummary>), SaveError> {
+) -> Result<(BackupHeader, Vec<SnapshotSummary>), SaveError> {
     let path = data.display();
     let parent_directory = args.file.parent().map(|parent| match parent.as_os_str().is_empty() {
         true => Path::new(".").canonicalize(),
@@ -53,18 +61,19 @@ pub(super) async fn from_directory(
     for cell in missing {
         print_stderr(&format!("{path}: no data for cell {cell}; skipped"));
     }
-    states.sort_unstable_by_key(|(cell, ..)| *cell);
-    let output = Output::create(args, url, cluster, cells).await?;
+    states.sort_unstable_by_key(|state| state.cell);
+    let mut header = BackupHeader { cluster, shards, lineages: vec![Lineage::default(); cells.into()] };
+    for state in &states {
+        header.lineages[usize::from(state.cell.0)] = state.lineage;
+    }
+    let output = Output::create(args, url, &header).await?;
     let (summaries, _) = write_backup(output, async |output| write_states(states, output).await).await?;
-    Ok((Origin { cluster, cells }, summaries))
+    Ok((header, summaries))
 }
 
-async fn write_states(
-    states: Vec<(CellId, SnapshotId, Table)>,
-    file: &mut Output,
-) -> Result<Vec<SnapshotSummary>, SaveError> {
+async fn write_states(states: Vec<LastState>, file: &mut Output) -> Result<Vec<SnapshotSummary>, SaveError> {
     let mut summaries = Vec::new();
-    for (cell, id, mut table) in states {
+    for LastState { cell, id, mut table, .. } in states {
         file.begin(cell);
         table.begin_snapshot();
         let (mut bytes, mut chunks) = (Vec::new(), 0);
@@ -88,7 +97,7 @@ fn last_states(
     opened: &mut OpenDirectory,
     shard: ShardId,
     selected: &[CellId],
-    states: &mut Vec<(CellId, SnapshotId, Table)>,
+    states: &mut Vec<LastState>,
     missing: &mut Vec<CellId>,
 ) -> Result<(), SaveError> {
     let (path, directory) = (data.display(), &mut opened.directory);
@@ -115,10 +124,11 @@ fn last_states(
         for warning in warnings {
             print_stderr(&format!("{path}: cell {cell}: {warning}; skipped"));
         }
+        let bootstrap_id = restore.bootstrap_id().unwrap_or_default();
         let (id, table) = restore.into_last_state(Limits::default()).map_err(|message| {
             SaveError(format!("{path}: cell {cell}: {message}; nothing was saved"), exit::CORRUPT)
         })?;
-        states.push((cell, id, table));
+        states.push(LastState { cell, id, lineage: Lineage { epoch: table.epoch(), bootstrap_id }, table });
     }
     Ok(())
 }

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use lockstep_cli::backup::{BackupEncoder, BackupWriter, ObjectUrl};
-use lockstep_wire::{CellId, ClusterId, SnapshotId};
+use lockstep_cli::backup::{BackupEncoder, BackupHeader, BackupWriter, ObjectUrl};
+use lockstep_wire::{CellId, SnapshotId};
 
 use super::{SaveArgs, SaveError};
 use crate::command::snapshot::store::{Store, Upload};
@@ -22,18 +22,17 @@ impl Output {
     pub(super) async fn create(
         args: &SaveArgs,
         url: Option<ObjectUrl>,
-        cluster: ClusterId,
-        cells: u16,
+        header: &BackupHeader,
     ) -> Result<Output, SaveError> {
         let Some(url) = url else {
-            let writer = BackupWriter::create(&args.file, cluster, cells, args.force);
+            let writer = BackupWriter::create(&args.file, header, args.force);
             return Ok(Output::Local(
                 Some(writer.map_err(SaveError::write_error(&args.file))?),
                 args.file.clone(),
             ));
         };
         let upload = Upload::start(Store::open(&url)?, url, args.force).await?;
-        let encoder = BackupEncoder::new(Vec::new(), cluster, cells).expect(IN_MEMORY);
+        let encoder = BackupEncoder::new(Vec::new(), header).expect(IN_MEMORY);
         Ok(Output::Object(Some(encoder), Box::new(upload)))
     }
 

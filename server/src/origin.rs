@@ -1,0 +1,83 @@
+//! Stops a node from bootstrapping cells that should have been restored, whose tokens would start from zero.
+//!
+//! `format` and `restore` leave an empty marker file before they write the superblock. A directory without a
+//! marker has been in use, was provisioned by an administrator, or is completely restored.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use lockstep_wire::ClusterId;
+
+use crate::config::ServeConfig;
+use crate::node::NodeError;
+
+/// Marks a directory that was formatted by hand, until its first start.
+pub(crate) const UNUSED_FILE: &str = "unused";
+/// Marks a directory until every cell is restored.
+pub(crate) const RESTORING_FILE: &str = "restoring";
+
+/// Checks that the node may start from its directory, which is formatted for `cluster`.
+///
+/// # Errors
+///
+/// Fails if a restore is unfinished, or if the directory was formatted by hand and either the node is unattended
+/// or its backup prefix has backups of `cluster`.
+pub async fn check(settings: &ServeConfig, cluster: ClusterId) -> Result<(), NodeError> {
+    let data = &settings.node.data;
+    let refuse = |reason: String| Err(NodeError::Unusable { path: data.clone(), reason });
+    if data.join(RESTORING_FILE).exists() {
+        return refuse("a restore was interrupted; run the same `lockstep restore` again".to_owned());
+    }
+    if !data.join(UNUSED_FILE).exists() || settings.node.is_joining {
+        return Ok(());
+    }
+    if settings.unattended.is_some() {
+        return refuse(
+            "the directory was formatted by hand and not restored, so its fencing tokens would start from zero; \
+             run `lockstep restore`, or empty the directory"
+                .to_owned(),
+        );
+    }
+    let Some(backup) = &settings.backup else { return Ok(()) };
+    match backup.clusters().await {
+        Ok(clusters) if clusters.contains(&cluster.to_string()) => refuse(format!(
+            "the directory is newly formatted, but {} has backups of cluster {cluster}, so its fencing tokens \
+             would go back. If the cluster is lost, run `lockstep restore`. If only this node is, replace it \
+             under a new id. To start over, format all nodes with a new cluster id",
+            backup.prefix()
+        )),
+        Ok(_) => Ok(()),
+        // A new cluster must not depend on the store. Its backups still cannot displace older ones.
+        Err(error) => {
+            tracing::warn!(
+                error,
+                "cannot check for earlier backups of this cluster; if it has granted locks before, stop this node \
+                 and run `lockstep restore`"
+            );
+            Ok(())
+        }
+    }
+}
+
+/// Returns whether the directory has a marker.
+pub(crate) fn is_marked(data: &Path) -> bool {
+    [UNUSED_FILE, RESTORING_FILE].iter().any(|name| data.join(name).exists())
+}
+
+/// Durably marks the directory as being restored.
+pub(crate) fn mark_restoring(data: &Path) -> io::Result<()> {
+    File::create(data.join(RESTORING_FILE))?;
+    File::open(data)?.sync_all()
+}
+
+/// Durably removes the markers.
+pub(crate) fn unmark(data: &Path) -> io::Result<()> {
+    for path in [UNUSED_FILE, RESTORING_FILE].map(|name| data.join(name)) {
+        if path.exists() {
+            std::fs::remove_file(path)?;
+            File::open(data)?.sync_all()?;
+        }
+    }
+    Ok(())
+}
