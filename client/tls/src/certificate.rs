@@ -12,7 +12,7 @@ use x509_parser::extensions::GeneralName;
 use crate::Error;
 use crate::files::PemFile;
 
-const FINGERPRINT_PREFIX: &str = "spki-sha256:";
+pub(crate) const FINGERPRINT_PREFIX: &str = "spki-sha256:";
 
 /// The SHA-256 hash of a certificate's public key.
 ///

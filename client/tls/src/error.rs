@@ -4,7 +4,9 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
-use rustls::{AlertDescription, CertificateError, InvalidMessage};
+use rustls::{AlertDescription, CertificateError, InvalidMessage, PeerIncompatible};
+use x509_parser::asn1_rs::{FromDer, Oid};
+use x509_parser::objects::{oid_registry, oid2sn};
 
 use crate::format_time;
 
@@ -13,6 +15,9 @@ pub(crate) const TLS_REQUIRED: &str =
 const CERTIFICATE_REQUIRED: &str = "the server requires a client certificate; set a TLS certificate and key";
 const CERTIFICATE_REJECTED: &str = "the remote end rejected the local certificate";
 pub(crate) const OTHER_CLUSTER: &str = "but the local certificate or TLS cluster name is for";
+pub(crate) const SUPPORTED_KEYS: &str = "ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
+const SUPPORTED_SIGNATURES: &str =
+    "ECDSA with SHA-256 or SHA-384, Ed25519, or RSA with SHA-256, SHA-384 or SHA-512";
 
 /// An invalid TLS option, file or certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,6 +40,9 @@ pub fn describe(error: &rustls::Error) -> String {
         rustls::Error::NoCertificatesPresented => "the remote end presented no certificate".to_owned(),
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the remote end does not use TLS; check the port, and enable TLS on both ends".to_owned()
+        }
+        rustls::Error::PeerIncompatible(PeerIncompatible::NoKxGroupsInCommon) => {
+            "the remote end offers no supported key exchange; enable X25519 or P-256".to_owned()
         }
         rustls::Error::PeerIncompatible(reason) => {
             format!("the remote end is incompatible ({reason:?}); TLS 1.3 is required")
@@ -65,8 +73,23 @@ pub(crate) fn describe_certificate(error: &CertificateError) -> String {
         CertificateError::NotValidYetContext { not_before, .. } => {
             format!("is not valid before {}; check the clocks", format_time(not_before.as_secs()))
         }
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "is not signed by a trusted CA; check the CA bundle".to_owned()
+        CertificateError::UnknownIssuer => "is not signed by a trusted CA; check the CA bundle".to_owned(),
+        CertificateError::BadSignature => {
+            "is not signed by a trusted CA; check the CA bundle, and that no RSA key has fewer than 2048 bits"
+                .to_owned()
+        }
+        CertificateError::UnsupportedSignatureAlgorithmContext { signature_algorithm_id, .. } => format!(
+            "or an intermediate is signed with {}, which is not supported; reissue it using {SUPPORTED_SIGNATURES}",
+            algorithm_name(signature_algorithm_id)
+        ),
+        CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext {
+            public_key_algorithm_id,
+            ..
+        } => {
+            format!(
+                "has a key of type {} in its chain, which is not supported; use {SUPPORTED_KEYS}",
+                algorithm_name(public_key_algorithm_id)
+            )
         }
         CertificateError::Revoked => "is on the deny-list".to_owned(),
         CertificateError::NotValidForNameContext { expected, .. } => {
@@ -77,11 +100,21 @@ pub(crate) fn describe_certificate(error: &CertificateError) -> String {
     }
 }
 
+/// Names the contents of an X.509 `AlgorithmIdentifier`. An ECDSA key is named after its curve.
+fn algorithm_name(der: &[u8]) -> String {
+    let Ok((parameters, algorithm)) = Oid::from_der(der) else { return "an unknown algorithm".to_owned() };
+    let oid = Oid::from_der(parameters).map_or(algorithm, |(_, curve)| curve);
+    oid2sn(&oid, oid_registry()).map_or_else(|_| format!("OID {oid}"), str::to_owned)
+}
+
 fn describe_alert(alert: AlertDescription) -> String {
     let reason = match alert {
         AlertDescription::CertificateRequired => return CERTIFICATE_REQUIRED.to_owned(),
         AlertDescription::CertificateExpired => "it has expired or is not valid yet",
-        AlertDescription::UnknownCA | AlertDescription::DecryptError => "it is not signed by a trusted CA",
+        AlertDescription::UnknownCA => "it is not signed by a trusted CA",
+        AlertDescription::DecryptError => {
+            "it is not signed by a trusted CA, or its chain uses an unsupported algorithm, such as ECDSA with SHA-512"
+        }
         AlertDescription::CertificateRevoked => "it is on the deny-list",
         AlertDescription::CertificateUnknown => {
             "it has the wrong role or cluster, the remote end has credentials for another cluster, or the port is wrong"

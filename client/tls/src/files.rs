@@ -11,25 +11,31 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
+use crate::error::SUPPORTED_KEYS;
 use crate::verifier::PROVIDER;
 use crate::{Certificate, Error};
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
+/// Reads a text file without its byte-order marks, which concatenation also leaves in the middle.
+pub(crate) fn read(path: &Path) -> Result<String, Error> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
         Ok(len) if len as u64 > FILE_BYTES_MAX => Err(Error::file(path, "the file is larger than 4 MiB")),
-        Ok(_) => Ok(bytes),
+        Ok(_) if bytes.contains(&0) => Err(Error::file(
+            path,
+            "the file has binary data, such as DER or UTF-16; convert it to ASCII text",
+        )),
+        Ok(_) => Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "")),
         Err(error) => Err(Error::file(path, error)),
     }
 }
 
 /// A file's contents. Reloads compare these, because timestamps miss quick rewrites and swapped symlinks.
 #[derive(PartialEq, Eq)]
-pub(crate) struct PemFile {
+pub struct PemFile {
     path: PathBuf,
-    bytes: Vec<u8>,
+    text: String,
 }
 
 impl fmt::Debug for PemFile {
@@ -40,22 +46,52 @@ impl fmt::Debug for PemFile {
 }
 
 impl PemFile {
-    pub(crate) fn read(path: &Path) -> Result<PemFile, Error> {
-        Ok(PemFile { path: path.to_owned(), bytes: read(path)? })
+    /// Reads a file, which may be a concatenation of files without final newlines.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unreadable, too large or not text.
+    pub fn read(path: &Path) -> Result<PemFile, Error> {
+        let text = read(path)?.replace("----------BEGIN ", "-----\n-----BEGIN ");
+        Ok(PemFile { path: path.to_owned(), text })
     }
 
     pub(crate) fn error(&self, reason: impl fmt::Display) -> Error {
         Error::file(&self.path, reason)
     }
 
-    /// Returns at least one certificate.
-    fn chain(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
-        match CertificateDer::pem_slice_iter(&self.bytes).collect::<Result<Vec<_>, _>>() {
-            Ok(chain) if chain.is_empty() => Err(self.error("no PEM certificate found")),
-            Ok(chain) => Ok(chain),
-            // The parser's message can quote the file.
-            Err(_) => Err(self.error("malformed or truncated PEM")),
+    /// Returns all certificates, of which there is at least one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is none, or if any of them cannot be decoded.
+    pub fn chain(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.text.as_bytes()).collect();
+        // The parser's message can quote the file.
+        let chain = chain.map_err(|_| self.error("malformed or truncated PEM"))?;
+        // The parser silently skips a block with an indented marker or another label.
+        let lines = self.text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#'));
+        let markers: usize = lines.map(|line| line.matches(" CERTIFICATE-----").count()).sum();
+        if markers != 2 * chain.len() {
+            return Err(self.error(
+                "a certificate is not valid PEM; `-----BEGIN CERTIFICATE-----` and \
+                 `-----END CERTIFICATE-----` must each start a line",
+            ));
         }
+        if chain.is_empty() {
+            return Err(self.error("no PEM certificate found"));
+        }
+        Ok(chain)
+    }
+
+    /// Returns the first private key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no unencrypted key.
+    pub fn private_key(&self) -> Result<PrivateKeyDer<'static>, Error> {
+        PrivateKeyDer::from_pem_slice(self.text.as_bytes())
+            .map_err(|_| self.error("no unencrypted PEM private key found"))
     }
 
     /// Returns at least one certificate.
@@ -72,8 +108,7 @@ impl PemFile {
 
     /// Pairs this certificate chain with its private key.
     pub(crate) fn with_key(&self, key: &PemFile) -> Result<Arc<CertifiedKey>, Error> {
-        let der = PrivateKeyDer::from_pem_slice(&key.bytes)
-            .map_err(|_| key.error("no unencrypted PEM private key found"))?;
+        let der = key.private_key()?;
         CertifiedKey::from_der(self.chain()?, der, &PROVIDER).map(Arc::new).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => {
                 key.error(format!("the key does not match {}", self.path.display()))
@@ -81,7 +116,7 @@ impl PemFile {
             rustls::Error::InvalidCertificate(error) => {
                 self.error(format!("not a usable X.509 version 3 certificate: {error}"))
             }
-            other => key.error(other),
+            _ => key.error(format!("the key is malformed or of an unsupported type; use {SUPPORTED_KEYS}")),
         })
     }
 }

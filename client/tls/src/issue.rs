@@ -14,7 +14,7 @@ use rcgen::{
 use rustls::pki_types::UnixTime;
 
 use crate::client::parse_host;
-use crate::files::{self, PemFile};
+use crate::files::PemFile;
 use crate::roles::{SCHEME, role_name};
 use crate::{Error, format_time};
 
@@ -112,12 +112,13 @@ pub fn issue(ca_directory: &Path, subject: &Subject<'_>, directory: &Path) -> Re
     }
     let ca_paths = Paths::new(ca_directory, "ca");
     let ca_file = PemFile::read(&ca_paths.cert)?;
-    let (pair, ca) = (ca_file.with_key(&PemFile::read(&ca_paths.key)?)?, ca_file.parsed()?.remove(0));
+    let key_file = PemFile::read(&ca_paths.key)?;
+    let (pair, ca) = (ca_file.with_key(&key_file)?, ca_file.parsed()?.remove(0));
     let cluster = ca.cluster().ok_or_else(|| ca_file.error("not created by `lockstep cert ca`"))?;
     let Some(seconds_left) = ca.not_after.checked_sub(UnixTime::now().as_secs()) else {
         return Err(ca_file.error(format!("the CA expired at {}", format_time(ca.not_after))));
     };
-    let ca_key = KeyPair::from_pem(&String::from_utf8_lossy(&files::read(&ca_paths.key)?))?;
+    let ca_key = KeyPair::try_from(&key_file.private_key()?)?;
     let issuer = Issuer::from_ca_cert_der(&pair.cert[0], ca_key)?;
 
     let uri = format!("{cluster}/{}/{}", role_name(subject.role), subject.name);
@@ -145,13 +146,17 @@ fn params(name: &str, uri: &str, hosts: &[String], valid_for: Duration) -> Resul
 }
 
 fn check_name(name: &str) -> Result<(), Error> {
-    let is_valid = name.len() <= NAME_BYTES_MAX
-        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+    if name.len() > NAME_BYTES_MAX {
+        return Err(Error(format!(
+            "the name must be at most {NAME_BYTES_MAX} bytes, got {} bytes",
+            name.len()
+        )));
+    }
+    let is_valid = name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     is_valid.then_some(()).ok_or_else(|| {
         Error(format!(
-            "invalid name {name:?}: use up to {NAME_BYTES_MAX} letters, digits, `.`, `_` and `-`, starting \
-             with a letter or digit"
+            "invalid name {name:?}: use letters, digits, `.`, `_` and `-`, starting with a letter or digit"
         ))
     })
 }

@@ -23,6 +23,7 @@ pub use certificate::{Certificate, Fingerprint, format_time};
 pub use channel::{Channel, ChannelError};
 pub use client::{ClientOptions, ClientTls};
 pub use error::{Error, blames_local_credentials, describe, describe_io};
+pub use files::PemFile;
 pub use inbound::{Established, Inbound};
 pub use rustls;
 pub use server::{DenyList, ServerOptions, ServerState, ServerTls};

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockstep_wire::transport::CertificateIdentity;
 use rustls::client::danger::ServerCertVerifier;
@@ -17,6 +18,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ServerConfig, ServerConnection};
 
+use crate::certificate::FINGERPRINT_PREFIX;
 use crate::client::{host_of, parse_host};
 use crate::error::describe_certificate;
 use crate::files::{self, PemFile};
@@ -81,8 +83,15 @@ impl ServerOptions {
     fn read_deny_list(&self) -> Result<DenyList, Error> {
         let Some(path) = &self.deny_list else { return Ok(DenyList::default()) };
         let mut denied = BTreeSet::new();
-        for (number, line) in (1..).zip(String::from_utf8_lossy(&files::read(path)?).lines()) {
-            let entry = line.split('#').next().unwrap_or_default().trim();
+        for (number, line) in (1..).zip(files::read(path)?.lines()) {
+            let (entry, comment) = line.split_once('#').unwrap_or((line, ""));
+            // Appending to a file without a final newline joins the new entry to the last comment.
+            let before_fingerprint = comment.split_once(FINGERPRINT_PREFIX).map_or("", |(before, _)| before);
+            if before_fingerprint.ends_with(|last: char| !last.is_whitespace() && last != '#') {
+                let reason = format!("line {number}: a fingerprint is joined to a comment; start a new line");
+                return Err(Error::file(path, reason));
+            }
+            let entry = entry.trim();
             if !entry.is_empty() {
                 denied.insert(
                     entry.parse().map_err(|error| Error::file(path, format!("line {number}: {error}")))?,
@@ -108,21 +117,26 @@ impl Material {
         let [ca, cert, key] = &files;
         let own = cert.with_key(key)?;
         let verifier = Verifier::new(ca.roots()?, roles, required);
-        let (leaf, rest, now) = (&own.cert[0], &own.cert[1..], UnixTime::now());
-        verifier
-            .verify_client_cert(leaf, rest, now)
-            .and_then(|_| verifier.verify_server_cert(leaf, rest, &Ipv4Addr::LOCALHOST.into(), &[], now))
-            .map_err(|error| match error {
-                rustls::Error::InvalidCertificate(error) => {
-                    cert.error(format!("the certificate {}", describe_certificate(&error)))
-                }
-                other => cert.error(other),
-            })?;
-        let earliest = |file: &PemFile| {
-            file.parsed().map(|all| all.iter().map(|certificate| certificate.not_after).min().unwrap_or(0))
+        let (leaf, rest) = (&own.cert[0], &own.cert[1..]);
+        let verify_at = |seconds| {
+            let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+            verifier.verify_client_cert(leaf, rest, time)?;
+            verifier.verify_server_cert(leaf, rest, &Ipv4Addr::LOCALHOST.into(), &[], time)
         };
-        let expiries = [("cert", earliest(cert)?), ("ca", earliest(ca)?)];
-        let fingerprint = cert.parsed()?[0].fingerprint;
+        let now = UnixTime::now().as_secs();
+        verify_at(now).map_err(|error| match error {
+            rustls::Error::InvalidCertificate(error) => {
+                cert.error(format!("the certificate {}", describe_certificate(&error)))
+            }
+            other => cert.error(other),
+        })?;
+        // The file may have certificates that the chain does not need, such as cross-signed ones.
+        let chain = cert.parsed()?;
+        let ends = chain.iter().map(|certificate| certificate.not_after);
+        let cert_expiry = ends.filter(|end| *end >= now && verify_at(end + 1).is_err()).min();
+        let ca_expiry = ca.parsed()?.iter().map(|certificate| certificate.not_after).min();
+        let expiries = [("cert", cert_expiry.unwrap_or(0)), ("ca", ca_expiry.unwrap_or(0))];
+        let fingerprint = chain[0].fingerprint;
         Ok(Material { files, verifier, own, fingerprint, expiries })
     }
 
@@ -161,7 +175,7 @@ pub struct ServerState {
     pub denied: DenyList,
     /// The fingerprint of the node's certificate.
     pub fingerprint: Fingerprint,
-    /// The earliest expiry in the `cert` and in the `ca` file, in Unix seconds.
+    /// When the chain in `cert` stops verifying, and the earliest expiry in `ca`, in Unix seconds.
     pub expiries: [(&'static str, u64); 2],
     /// Whether the node's certificate has expired, so that clients reject it. The warning then says so.
     pub is_expired: bool,

@@ -1,5 +1,7 @@
 //! In-memory handshakes between real client and server configurations.
 
+mod files;
+
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,7 +12,6 @@ use lockstep_wire::transport::CertificateRole::{self, Client, Node, Proxy};
 use lockstep_wire::{CellId, Correlation};
 use tempfile::TempDir;
 
-use crate::files::PemFile;
 use crate::issue::{Paths, Subject, create_ca, issue};
 use crate::roles::{ClusterName, Roles};
 use crate::verifier::{Required, Verifier};
