@@ -88,7 +88,7 @@ impl Config {
             ));
         }
         if self.client_id.is_empty() || self.client_id.len() > CLIENT_ID_BYTES_MAX {
-            return invalid("client id must be 1 to 128 bytes");
+            return invalid(&format!("client id must be 1 to 128 bytes, got {} bytes", self.client_id.len()));
         }
         if self.client_id.chars().any(char::is_control) {
             return invalid("client id must not contain control characters");

@@ -36,7 +36,6 @@ mod watches;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use lockstep_wire::policy::BearerToken;
 use lockstep_wire::{CellId, ClusterId, SessionId};
 
 pub use call::{AcquireOptions, MembershipChange};
@@ -62,6 +61,7 @@ pub(crate) use self::watch_state::HoldSet;
 use self::link::{Incoming, KnownLineage, Link, LinkEvent, ReadBuffer, Target};
 use self::session::Session;
 use self::time::{LazyTimers, Timers};
+use crate::TokenSource;
 
 /// Maximum number of sessions per core.
 pub const SESSIONS_MAX: usize = 65_536;
@@ -80,7 +80,7 @@ pub struct ClientConfig {
     /// Human-readable client name.
     pub client_id: String,
     /// Sent in every Hello. The driver must not use it on a plaintext connection, except over loopback.
-    pub token: Option<BearerToken>,
+    pub token: Option<TokenSource>,
     /// Seed for jitter. Should differ between clients.
     pub seed: u64,
     /// Timeout for one request to one member. Capped at a quarter of the shortest session TTL.
@@ -330,6 +330,11 @@ impl ClientCore {
     /// Describes why requests are not completing.
     pub fn last_error(&self) -> String {
         self.link.last_error()
+    }
+
+    /// Returns whether a keep-alive was denied since the last call. The driver should then reload the token.
+    pub fn poll_denial(&mut self) -> bool {
+        std::mem::take(&mut self.link.was_denied)
     }
 
     /// Returns the number of pending calls, including cancelled ones that await a reply.

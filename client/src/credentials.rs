@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
 use crate::error::Error;
 use crate::host::Stream;
-use crate::{BearerToken, Tls, TlsOptions};
+use crate::{Tls, TlsOptions, TokenSource};
 
-/// How long a connection waits for the TLS files to be read again before it uses the previous ones.
-const RELOAD_TIMEOUT: Duration = Duration::from_millis(50);
+/// How long a connection waits for a credential file to be read again before it uses the previous contents.
+pub(crate) const RELOAD_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A client's security settings. The default is anonymous plaintext.
 #[derive(Clone, Debug, Default)]
@@ -21,7 +22,7 @@ pub struct Credentials {
     /// Enables TLS. Each new connection reads the files again, so rotating them needs no restart.
     pub tls: Option<Tls>,
     /// Authenticates as a `token:` principal. Needs TLS, except over loopback.
-    pub token: Option<BearerToken>,
+    pub token: Option<TokenSource>,
 }
 
 impl Credentials {
@@ -62,6 +63,7 @@ impl Credentials {
     }
 
     /// Loads the token from `file`, `LOCKSTEP_TOKEN_FILE` or `LOCKSTEP_AUTH_TOKEN`, whichever is set first.
+    /// Each new connection reads a file again.
     ///
     /// # Errors
     ///
@@ -71,17 +73,26 @@ impl Credentials {
         let file_source = if file.is_some() { "the token file" } else { "the file in LOCKSTEP_TOKEN_FILE" };
         let file = file.map(Path::to_owned).or_else(|| var("LOCKSTEP_TOKEN_FILE").map(PathBuf::from));
         // Errors omit the path, in case it is the token itself.
-        let (source, text) = match (file, var("LOCKSTEP_AUTH_TOKEN")) {
-            (Some(file), _) => (file_source, std::fs::read_to_string(file)),
-            (None, Some(text)) => ("LOCKSTEP_AUTH_TOKEN", Ok(text.to_string_lossy().into_owned())),
+        let (source, token) = match (file, var("LOCKSTEP_AUTH_TOKEN")) {
+            (Some(file), _) => (file_source, TokenSource::from_file(&file)),
+            (None, Some(text)) => {
+                ("LOCKSTEP_AUTH_TOKEN", text.to_string_lossy().parse().map_err(io::Error::other))
+            }
             (None, None) => return Ok(()),
         };
         let invalid = |error: io::Error| Error::Invalid {
             operation: format!("reading {source}"),
             detail: error.to_string(),
         };
-        self.token = Some(text.and_then(|text| text.parse().map_err(io::Error::other)).map_err(invalid)?);
+        self.token = Some(token.map_err(invalid)?);
         Ok(())
+    }
+
+    /// Starts reading the token file again, if there is one. A stalled file system must not block the thread
+    /// that sends keep-alives.
+    pub(crate) fn reload_token(&self) -> Option<JoinHandle<()>> {
+        let token = self.token.clone().filter(TokenSource::has_file)?;
+        Some(tokio::task::spawn_blocking(move || token.reload()))
     }
 
     /// Checks that these credentials are safe to send to `address`.
@@ -115,7 +126,8 @@ mod tests {
 
     #[test]
     fn token_is_sent_in_plaintext_only_over_loopback() {
-        let credentials = Credentials { tls: None, token: Some(BearerToken::from_random([1; 32])) };
+        let credentials =
+            Credentials { tls: None, token: Some(crate::BearerToken::from_random([1; 32]).into()) };
         let is_safe = |address: &str| credentials.check_destination(address.parse().unwrap()).is_ok();
         assert_eq!(["127.0.0.2:1", "[::1]:1", "10.0.0.1:1"].map(is_safe), [true, true, false]);
     }

@@ -463,6 +463,9 @@ impl Driver {
                 }
             }
         }
+        if self.core.poll_denial() {
+            self.credentials.reload_token();
+        }
         while let Some(event) = self.core.poll_watch_event() {
             self.watches.deliver(event, self.host.now());
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::reply::EndReason;
 use lockstep_wire::route::Route;
 use lockstep_wire::{ClusterId, FencingToken, Status};
@@ -13,7 +14,7 @@ use crate::core::{Failure, LossReason};
 #[non_exhaustive]
 pub enum Error {
     /// The arguments are invalid.
-    #[error("{operation}: {detail}; nothing was sent")]
+    #[error("{}: {detail}; nothing was sent", abbreviate(operation))]
     Invalid {
         /// The attempted operation.
         operation: String,
@@ -222,6 +223,20 @@ pub enum ErrorKind {
     Lost,
     /// The request is invalid. Retrying will not help.
     Invalid,
+}
+
+/// Shortens text that is too long to be a lock name with some context, for use in a message.
+pub fn abbreviate(text: &str) -> String {
+    const KEPT_CHARS: usize = 80;
+    if text.len() <= NAME_BYTES_MAX + KEPT_CHARS {
+        return text.to_owned();
+    }
+    text.chars().take(KEPT_CHARS).chain("...".chars()).collect()
+}
+
+/// Formats a rejected duration, whose conversion to milliseconds may have saturated.
+pub(crate) fn describe_ms(ms: u32) -> String {
+    if ms == u32::MAX { "more than 49 days".to_owned() } else { format!("{ms} ms") }
 }
 
 fn after_colon(detail: &str) -> String {

@@ -301,6 +301,8 @@ impl FakeCell {
                     duplicate_node: NodeId(0),
                     is_commit_stalled: false,
                     is_disk_stalled: false,
+                    wal_write_ms: 2,
+                    election_ms_max: 1_000,
                     policy: Default::default(),
                     access_checksum: 0,
                     members: Rows::Slice(&[]),

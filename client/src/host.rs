@@ -18,7 +18,7 @@ use tokio::time::Sleep;
 
 use crate::clock;
 use crate::core::Time;
-use crate::credentials::{Credentials, handshake};
+use crate::credentials::{Credentials, RELOAD_TIMEOUT, handshake};
 use crate::error::Error;
 use crate::process::Process;
 
@@ -123,6 +123,9 @@ impl Host for SystemHost {
             let stream = TcpStream::connect(&endpoint).await?;
             stream.set_nodelay(true)?;
             credentials.check_destination(stream.peer_addr()?)?;
+            if let Some(reload) = credentials.reload_token() {
+                let _ = tokio::time::timeout(RELOAD_TIMEOUT, reload).await;
+            }
             match credentials.tls {
                 Some(tls) => handshake(tls, &endpoint, stream).await,
                 None => Ok(Box::new(stream) as Box<dyn Stream>),

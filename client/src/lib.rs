@@ -75,12 +75,15 @@ mod socket;
 #[cfg(test)]
 mod tests;
 mod token;
+mod token_source;
 mod watch;
 
 pub use crate::core::{Batch, Change, DelayInfo, HoldInfo, HolderInfo, LockInfo, LossReason, WaiterInfo};
 pub use client::{Client, Config, is_endpoint};
 pub use credentials::Credentials;
 pub use election::{Campaign, Leadership, Shutdown};
+#[doc(hidden)]
+pub use error::abbreviate;
 pub use error::{Error, ErrorKind};
 pub use guard::{LockGuard, LockHandle};
 pub use lease::{Lease, LeaseBuilder, LeaseKey, LeaseStatus};
@@ -94,4 +97,5 @@ pub use lockstep_wire::{
 };
 pub use name::escape_segment;
 pub use token::TokenInfo;
+pub use token_source::TokenSource;
 pub use watch::{Observer, Watch};

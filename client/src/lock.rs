@@ -18,7 +18,7 @@ use lockstep_wire::request::Mode;
 use crate::claim::Claim;
 use crate::client::{Client, parse_name};
 use crate::core::{AcquireOptions, Time};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, describe_ms};
 use crate::guard::{LockGuard, LockHandle};
 use crate::hold::HoldState;
 use crate::route::Redirects;
@@ -249,7 +249,8 @@ impl Lock {
         }
         let max_hold = Duration::from_millis(self.timing.max_hold_ms.into());
         if !max_hold.is_zero() && !MAX_HOLD_RANGE.contains(&max_hold) {
-            return Err(invalid("max-hold must be between 1 s and 30 days".to_owned()));
+            let received = describe_ms(self.timing.max_hold_ms);
+            return Err(invalid(format!("max-hold must be between 1 s and 30 days, got {received}")));
         }
         let Some(permits) = self.permits else { return Ok(Mode::Shared) };
         let mode = u16::try_from(permits).ok().filter(|permits| *permits > 0).map(Mode::from_permits);

@@ -11,10 +11,10 @@ use lockstep_wire::request::kind;
 use lockstep_wire::{CellId, ClusterId, Correlation, NodeId, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::BearerToken;
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::host::{self, Stream};
+use crate::{BearerToken, TokenSource};
 
 /// The configuration of a node whose data directory is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +69,7 @@ async fn request(
 ) -> io::Result<Result<Option<EmptyNodeInfo>, (Status, String)>> {
     let host = host::current().ok_or_else(|| io::Error::other("there is no Tokio runtime"))?;
     let mut stream = host.connect(endpoint.to_owned(), credentials).await?;
+    let token = credentials.token.as_ref().map(TokenSource::current);
     let hello = Hello {
         protocol_min: PROTOCOL.0,
         protocol_max: PROTOCOL.1,
@@ -76,7 +77,7 @@ async fn request(
         role: Role::Client,
         awaits_leader: false,
         peer_address: "",
-        credentials: credentials.token.as_ref().map_or("", BearerToken::expose).as_bytes(),
+        credentials: token.as_ref().map_or("", BearerToken::expose).as_bytes(),
     };
     let body = exchange(&mut stream, kind::HELLO, |out| hello.put(out)).await?;
     let reply = HelloReply::decode(&body).map_err(invalid)?;

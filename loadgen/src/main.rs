@@ -269,6 +269,7 @@ fn validate(
 /// Warns about the policy's limits on the generator, which would otherwise pass for the cluster's.
 fn policy_warning(endpoints: &[String]) -> Option<String> {
     let lockstep_client::Credentials { tls, token } = transport::credentials();
+    let token = token.map(|token| token.current());
     let response = endpoints.iter().find_map(|endpoint| {
         Connection::open_as(endpoint, CellId(0), tls.as_ref(), token.as_ref())
             .ok()?
@@ -349,6 +350,7 @@ fn run(
 /// Asks each reachable endpoint for its I/O backend.
 fn io_backends(endpoints: &[impl std::fmt::Display]) -> BTreeSet<String> {
     let lockstep_client::Credentials { tls, token } = transport::credentials();
+    let token = token.map(|token| token.current());
     let statuses = endpoints.iter().flat_map(|endpoint| {
         Connection::open_as(endpoint, CellId(0), tls.as_ref(), token.as_ref())?.status()
     });

@@ -178,6 +178,7 @@ impl Socket {
 }
 
 async fn connect(endpoint: String) -> io::Result<(TcpStream, Option<Channel>)> {
+    transport::credentials().token.inspect(|token| token.reload());
     let tls = transport::credentials().tls.map(|tls| tls.connect(&endpoint));
     let channel = tls.transpose().map_err(io::Error::other)?.map(Channel::new);
     let address = match endpoint.parse::<SocketAddr>() {

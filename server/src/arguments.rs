@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, FromArgMatches, Subcommand};
 use lockstep_cli::{Cluster, exit};
 
@@ -57,7 +57,7 @@ fn help_template(root: &clap::Command) -> String {
 /// Parses a command line. A request for help or the version is returned as an error.
 pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
     let mut root = definition();
-    let matches = root.try_get_matches_from_mut(words)?;
+    let matches = root.try_get_matches_from_mut(words).map_err(abbreviate_input)?;
     let mut leaf = ("", &matches);
     while let Some(subcommand) = leaf.1.subcommand() {
         leaf = subcommand;
@@ -72,6 +72,16 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
         }
     }
     Command::from_arg_matches(&matches)
+}
+
+/// Keeps a usage error from echoing a huge argument.
+fn abbreviate_input(mut error: clap::Error) -> clap::Error {
+    for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
+        if let Some(ContextValue::String(text)) = error.get(kind) {
+            error.insert(kind, ContextValue::String(lockstep_client::abbreviate(text)));
+        }
+    }
+    error
 }
 
 /// Returns the exit code for an error from [`parse`]. Usage errors exit with 2, except under `health`.

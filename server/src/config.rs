@@ -245,8 +245,12 @@ fn check_unattended(
     for (key, value, max) in
         [("cells", table.cells, 64), ("shards", table.shards, 64), ("segment_mib", table.segment_mib, 1024)]
     {
-        if value.is_some_and(|value| !(1..=max).contains(&value)) {
-            return invalid(format!("unattended.{key}"), format!("must be between 1 and {max}"));
+        if let Some(value) = value.filter(|value| !(1..=max).contains(value)) {
+            let unit = if key == "segment_mib" { " MiB" } else { "" };
+            return invalid(
+                format!("unattended.{key}"),
+                format!("must be between 1 and {max}{unit}, got {value}{unit}"),
+            );
         }
     }
     let (cells, shards) = (table.cells.unwrap_or(DEFAULT_CELLS), table.shards.unwrap_or(DEFAULT_SHARDS));
@@ -296,7 +300,7 @@ fn check(file: ConfigFile, unattended: Option<Unattended>) -> Result<ServeConfig
     }
     let state_bytes_max = match file.cell_memory_mib {
         None => lockstep_core::STATE_BYTES_MAX,
-        Some(0) => return invalid("cell_memory_mib", "must be at least 1"),
+        Some(0) => return invalid("cell_memory_mib", "must be at least 1 MiB, got 0 MiB"),
         Some(mib) => mib as usize * 1024 * 1024,
     };
     let admins: Result<_, &str> = file.admins.iter().map(|admin| admin.parse()).collect();
@@ -355,7 +359,7 @@ fn check_timing(table: &TimingTable) -> Result<Timing, InvalidKey> {
         rebalance_delay_ms,
     } = *table;
     if heartbeat_ms == 0 {
-        return invalid("timing.heartbeat_ms", "must be at least 1");
+        return invalid("timing.heartbeat_ms", "must be at least 1 ms, got 0 ms");
     }
     if heartbeat_ms * 2 > election_ms_min {
         return invalid(
@@ -374,24 +378,33 @@ fn check_timing(table: &TimingTable) -> Result<Timing, InvalidKey> {
         );
     }
     if election_ms_max > 60_000 {
-        return invalid("timing.election_ms_max", "must be at most 60000");
+        return invalid(
+            "timing.election_ms_max",
+            format!("must be at most 60000 ms, got {election_ms_max} ms"),
+        );
     }
     if read_index_interval_ms == 0 || read_index_interval_ms > heartbeat_ms {
         return invalid(
             "timing.read_index_interval_ms",
-            format!("must be between 1 and `timing.heartbeat_ms` ({heartbeat_ms})"),
+            format!(
+                "must be between 1 and `timing.heartbeat_ms` ({heartbeat_ms} ms), got {read_index_interval_ms} ms"
+            ),
         );
     }
     if rebalance_delay_ms != 0 && rebalance_delay_ms < election_ms_max {
         return invalid(
             "timing.rebalance_delay_ms",
-            format!("must be 0 (disabled) or at least `timing.election_ms_max` ({election_ms_max})"),
+            format!(
+                "must be 0 (disabled) or at least `timing.election_ms_max` ({election_ms_max} ms), got {rebalance_delay_ms} ms"
+            ),
         );
     }
     if rebalance_delay_ms > 86_400_000 {
         return invalid(
             "timing.rebalance_delay_ms",
-            "must be at most 86400000 (24 hours); 0 disables rebalancing",
+            format!(
+                "must be at most 86400000 ms (24 hours), got {rebalance_delay_ms} ms; 0 disables rebalancing"
+            ),
         );
     }
     Ok(Timing { heartbeat_ms, election_ms_min, election_ms_max, read_index_interval_ms, rebalance_delay_ms })
@@ -409,7 +422,7 @@ pub(crate) fn check_nodes(tables: &[NodeTable]) -> Result<Vec<NodeAddress>, Inva
     for (index, table) in tables.iter().enumerate() {
         let key = |field: &str| format!("nodes[{index}].{field}");
         if table.id == 0 {
-            return invalid(key("id"), "must be at least 1");
+            return invalid(key("id"), "must be at least 1, got 0");
         }
         if nodes.iter().any(|node| node.node.0 == table.id) {
             return invalid(key("id"), format!("duplicate node id {}", table.id));
@@ -514,6 +527,16 @@ mod tests {
             assert_ne!(text, VALID);
             let message = error_message(&text);
             assert!(message.contains(key), "{key} is not named in: {message}");
+        }
+    }
+
+    #[test]
+    fn range_errors_state_the_value_and_its_unit() {
+        for (key, ms) in
+            [("election_ms_max", 60_001), ("read_index_interval_ms", 51), ("rebalance_delay_ms", 5)]
+        {
+            let message = error_message(&format!("timing.{key} = {ms}\n{VALID}"));
+            assert!(message.contains(&format!("got {ms} ms")), "{message}");
         }
     }
 

@@ -21,7 +21,7 @@ use lockstep_ring::storage::DataDirectory;
 use lockstep_ring::{Backend, IoMode};
 use lockstep_shard::find_unsupported_level;
 use lockstep_tls::ServerTls;
-use lockstep_wal::disk::{FileName, Storage as _, StorageRead as _};
+use lockstep_wal::disk::{DiskError, FileName, Storage as _, StorageRead as _};
 use lockstep_wal::layout::BLOCK_BYTES;
 use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
 use lockstep_wire::{BootstrapId, CellId, Epoch, NodeId, hello};
@@ -178,6 +178,9 @@ pub enum NodeError {
         /// The cause and suggested fix.
         reason: String,
     },
+    /// Another process, usually the running node, has locked the data directory.
+    #[error("{}: {}", .0.display(), DiskError::Locked)]
+    Locked(PathBuf),
     /// Spawning a thread or reading random bytes failed.
     #[error("{what}: {reason}")]
     Kernel {
@@ -204,6 +207,7 @@ impl NodeError {
             NodeError::Unresolved { .. }
             | NodeError::Listen { .. }
             | NodeError::Data { .. }
+            | NodeError::Locked(_)
             | NodeError::Kernel { .. } => false,
         }
     }
@@ -491,19 +495,13 @@ impl LockedDirectory {
         })?;
         let unusable = |reason: String| NodeError::Unusable { path: data.to_owned(), reason };
         let classify = |error: RecoveryError| match error {
-            // Possibly transient: the disk may be mounted or recover, or another process may release the
-            // lock.
+            RecoveryError::Disk { error: DiskError::Locked, .. } => NodeError::Locked(data.to_owned()),
+            // Possibly transient: the disk may be mounted or recover.
             RecoveryError::NotFormatted | RecoveryError::Disk { .. } => data_error(error.to_string()),
             _ => unusable(error.to_string()),
         };
         let superblock = lockstep_wal::lock_directory(&mut directory).map_err(classify)?;
-        if superblock.node != node {
-            return Err(unusable(format!(
-                "directory belongs to node {}, but the configuration specifies node {node}; correct \
-                 `data` or `node`",
-                superblock.node
-            )));
-        }
+        check_owner(data, &superblock, node)?;
         if level::was_used_by_newer(data).map_err(|error| data_error(error.to_string()))?
             && let Some(unsupported) =
                 find_unsupported_level(&mut directory, &superblock, level::supported()).map_err(classify)?
@@ -520,6 +518,22 @@ impl LockedDirectory {
         }
         Ok(LockedDirectory { directory, superblock })
     }
+}
+
+/// Checks that a directory was formatted for `node`.
+///
+/// # Errors
+///
+/// Fails if it belongs to another node.
+pub fn check_owner(data: &Path, superblock: &Superblock, node: NodeId) -> Result<(), NodeError> {
+    if superblock.node == node {
+        return Ok(());
+    }
+    let reason = format!(
+        "directory belongs to node {}, but the configuration specifies node {node}; correct `data` or `node`",
+        superblock.node
+    );
+    Err(NodeError::Unusable { path: data.to_owned(), reason })
 }
 
 /// Returns a warning if the file system is smaller than recommended for the WAL.

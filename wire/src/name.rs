@@ -36,7 +36,7 @@ impl fmt::Display for NameError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             NameError::TooLong { bytes } => {
-                write!(f, "lock name must be at most {NAME_BYTES_MAX} bytes long, got {bytes}")
+                write!(f, "lock name must be at most {NAME_BYTES_MAX} bytes long, got {bytes} bytes")
             }
             NameError::NotAbsolute => f.write_str("lock name must start with /ls/, as in /ls/demo/job"),
             NameError::NamespaceOnly => f.write_str(
@@ -101,7 +101,11 @@ impl<'a> Name<'a> {
 ///
 /// This is `path` itself if it is a valid name. For a bare namespace it is a name inside the namespace.
 pub fn routing_name(path: &str) -> String {
-    if Name::parse(path).is_ok() { path.to_owned() } else { format!("{path}/x") }
+    match Name::parse(path) {
+        // The error about a long path must state its own length.
+        Ok(_) | Err(NameError::TooLong { .. }) => path.to_owned(),
+        Err(_) => format!("{path}/x"),
+    }
 }
 
 /// Returns the cell that owns a namespace until it is moved: `crc32(namespace) % cells`.

@@ -398,6 +398,10 @@ pub struct StatusView<'a> {
     pub is_commit_stalled: bool,
     /// Whether a WAL write on the node is overdue.
     pub is_disk_stalled: bool,
+    /// How long the last completed WAL write took.
+    pub wal_write_ms: u32,
+    /// The node's maximum election timeout.
+    pub election_ms_max: u32,
     /// The policy that the node has applied.
     pub policy: PolicyId,
     /// Checksum of the node's `admins` and deny-list, which should be the same on all nodes.

@@ -47,7 +47,7 @@ pub(super) async fn run(args: BlockedArgs) -> Result<u8, Error> {
     if args.json {
         waits.iter().for_each(|(cell, row)| print(&blocked_json(*cell, row).to_string()));
     } else if !waits.is_empty() {
-        let heading = ["WAITED", "WAITER", "LOCK", "QUEUE", "HOLDER", "HELD"].map(str::to_owned);
+        let heading = ["WAITED", "WAITER", "LOCK", "QUEUE", "HOLDER", "TOKEN", "HELD"].map(str::to_owned);
         let rows = waits.iter().map(|(cell, row)| columns(*cell, row));
         print(&table::align([heading].into_iter().chain(rows), &[]).join("\n"));
     } else if errors.is_empty() && !is_truncated {
@@ -77,7 +77,7 @@ fn rows(page: &Diagnosis) -> Vec<BlockedRow<'_>> {
     if let Findings::Blocked(rows) = page.findings() { rows.iter().collect() } else { Vec::new() }
 }
 
-fn columns(cell: CellId, row: &BlockedRow<'_>) -> [String; 6] {
+fn columns(cell: CellId, row: &BlockedRow<'_>) -> [String; 7] {
     let age = |ms| ago(ms).unwrap_or_else(|| "-".to_owned());
     let client = |name, principal, id, is_lease| {
         format!(
@@ -96,7 +96,16 @@ fn columns(cell: CellId, row: &BlockedRow<'_>) -> [String; 6] {
         count => format!("{oldest} and {} more", count - 1),
     };
     let waiter = client(row.client_id, row.principal, row.session, row.acquire_id == RequestId::LEASE);
-    [age(row.since_ms), waiter, lock.name.to_owned(), lock.waiters.to_string(), holder, age(lock.since_ms)]
+    let token = if lock.holders == 0 { "-".to_owned() } else { lock.token.to_string() };
+    [
+        age(row.since_ms),
+        waiter,
+        lock.name.to_owned(),
+        lock.waiters.to_string(),
+        holder,
+        token,
+        age(lock.since_ms),
+    ]
 }
 
 /// Returns one line of `lockstep blocked --json`.

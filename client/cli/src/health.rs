@@ -289,6 +289,11 @@ impl CellFindings {
             "no leader"
         };
         self.unavailable(kind, status::leaderless_reason(members));
+        let slow = members.values().flatten().filter(|status| status::election::is_disk_slow(status));
+        for (node, ms) in slow.map(|it| (it.node, it.wal_write_ms)).collect::<BTreeMap<_, _>>() {
+            let text = format!("node {node} took {:.1} s for its last WAL write", f64::from(ms) / 1e3);
+            self.degraded("disk slow", Some(node), text);
+        }
         // Use the membership of the most up-to-date node.
         let replies = members.values().flatten().filter(|status| status.role != "joining");
         let newest =

@@ -346,7 +346,10 @@ fn check_cluster(path: &Path, record: &Record, cluster: &str) -> Result<(), Erro
 fn check_name(path: &Path, record: &Record, name: &str) -> Result<(), Error> {
     match record.name == name {
         true => Ok(()),
-        false => Err(file_error(path, &format!("it belongs to {}, not {name}", escape(&record.name)))),
+        false => Err(file_error(
+            path,
+            &format!("it belongs to {}, not {}", escape(&record.name), lockstep_client::abbreviate(name)),
+        )),
     }
 }
 

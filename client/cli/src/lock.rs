@@ -10,9 +10,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use lockstep_client::core::{LossReason, Time};
+use lockstep_client::core::{Condition, LossReason, Time};
 use lockstep_client::session::{Hold, Session};
-use lockstep_client::{Client, Error, ErrorKind, clock};
+use lockstep_client::{Client, EndReason, Error, ErrorKind, clock};
 use rustix::process::Signal;
 use tokio::sync::OnceCell;
 
@@ -27,6 +27,9 @@ const CANCEL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Timeout for best-effort calls on exit: closing the session and checking why a lock was not granted.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a cell has to show that it is healthy after a missed renewal.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Run a command while holding a lock.
 ///
@@ -222,9 +225,10 @@ async fn run_once(
             } else if let (Some(client), Some(hold)) =
                 (client.get(), holds.iter().min_by_key(|it| it.safe_until()))
                 && clock::until(hold.session().safe_until()) <= 2 * task.margin
-                && let Ok(cause) = client.last_error(hold.name()).await
+                // The reason has been printed already.
+                && hold.session().condition() != Condition::Ended(LossReason::Ended(EndReason::Revoked))
             {
-                print_stderr(&format!("the session could not be renewed: {cause}"));
+                report_missed_renewal(client, hold.name()).await;
             }
             if args.options.lock_delay.is_some() {
                 holds.iter().for_each(Hold::abandon);
@@ -252,6 +256,19 @@ async fn run_once(
         exit_with_sigint();
     }
     Ok(outcome)
+}
+
+/// Blames the cell only if it fails a probe, because a pause of this process also looks like a missing reply.
+async fn report_missed_renewal(client: &Client, name: &str) {
+    let Ok(cause) = client.last_error(name).await else { return };
+    if let Ok(Ok(_)) = tokio::time::timeout(PROBE_TIMEOUT, client.get(name)).await {
+        print_stderr(
+            "the session was not renewed in time, but the cluster responds now; this process was paused, or \
+             the outage was brief. A longer --ttl tolerates both",
+        );
+    } else {
+        print_stderr(&format!("the session could not be renewed: {cause}"));
+    }
 }
 
 /// Names the holder if --try or --wait failed. Returns any other error.

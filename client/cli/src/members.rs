@@ -4,6 +4,7 @@
 //! leader's view. The core's membership rules are checked for every cell before any cell is changed.
 
 mod empty;
+mod name;
 mod replace;
 mod show;
 mod wait;
@@ -20,6 +21,7 @@ use lockstep_core::{MemberInfo, Membership, MembershipError};
 use lockstep_wire::{CellId, ClusterId, NodeId, Status};
 use serde_json::json;
 
+pub(crate) use self::name::NodeArg;
 use super::{Cluster, exit, group_by_message, pluralize, print, print_stderr, select_cells, status};
 
 /// Timeout for a query to a member that was just seen as leader.
@@ -58,9 +60,8 @@ enum Change {
     },
     /// Promote a learner to a voter.
     Promote {
-        /// Node id.
-        #[arg(value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
-        node: u16,
+        /// Node id or name.
+        node: NodeArg,
         /// Maximum time to wait for the learner to catch up.
         #[arg(long, default_value = "60s", value_parser = humantime::parse_duration, value_name = "DURATION")]
         wait: Duration,
@@ -70,17 +71,15 @@ enum Change {
     },
     /// Remove a member permanently, transferring its leadership first.
     Remove {
-        /// Node id.
-        #[arg(value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
-        node: u16,
+        /// Node id or name.
+        node: NodeArg,
     },
     /// Update a member's addresses.
     ///
     /// Run this before restarting the member at the new addresses. Its leadership is transferred first.
     Move {
-        /// Node id.
-        #[arg(value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
-        node: u16,
+        /// Node id or name.
+        node: NodeArg,
         /// New peer address.
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
         peer: String,
@@ -253,15 +252,16 @@ async fn build_request(
             }
         }
         Change::Promote { node, replaces, .. } => {
-            MembershipChange::Promote { node: NodeId(*node), replaces: *replaces }
+            MembershipChange::Promote { node: node.resolve(cells)?, replaces: *replaces }
         }
-        Change::Remove { node } => MembershipChange::Remove { node: NodeId(*node) },
+        Change::Remove { node } => MembershipChange::Remove { node: node.resolve(cells)? },
         Change::Move { node, peer, client } => {
+            let node = node.resolve(cells)?;
             let (peer_address, client_address) = (peer.clone(), client.clone());
             if peer_address == client_address {
                 return Ok(Err(format!("node {node} needs different peer and client addresses")));
             }
-            MembershipChange::SetAddresses { node: NodeId(*node), peer_address, client_address }
+            MembershipChange::SetAddresses { node, peer_address, client_address }
         }
     }))
 }

@@ -2,6 +2,8 @@
 //!
 //! Each member is queried directly. Exit code 0 means that every cell has a leader that commits entries.
 
+pub(crate) mod election;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -359,7 +361,8 @@ pub(super) fn is_none_bootstrapped(members: &StatusReplies) -> bool {
 
 pub(super) fn leaderless_reason(members: &StatusReplies) -> String {
     if !is_none_bootstrapped(members) {
-        return unreachable_leader(members).unwrap_or_else(|| LEADERLESS.to_owned());
+        let reason = unreachable_leader(members).or_else(|| election::obstacle(members));
+        return reason.unwrap_or_else(|| LEADERLESS.to_owned());
     }
     let reason = if members.values().all(Result::is_ok) { NOT_BOOTSTRAPPED } else { BOOTSTRAP_UNKNOWN };
     reason.to_owned()
@@ -388,14 +391,12 @@ fn outage_reason(members: &StatusReplies) -> Option<String> {
     if is_none_bootstrapped(members) || unreachable_leader(members).is_some() {
         return Some(leaderless_reason(members));
     }
-    let with_membership = members.values().flatten().filter(|status| !status.members.is_empty());
-    let newest = with_membership.max_by_key(|status| (has_seen_bootstrap(status), status.term))?;
-    let voters = newest.members.iter().filter(|member| member.is_voter);
-    let has_replied = |node| members.values().flatten().any(|status| status.node == node);
-    let (voters, responding) = (voters.clone().count(), voters.filter(|it| has_replied(it.node)).count());
-    let mut reason = match responding > voters / 2 {
-        true => "no leader elected yet".to_owned(),
-        false => format!("no leader: only {responding} of {} responded", pluralize(voters as u64, "member")),
+    let voters = election::Voters::of(members)?;
+    let mut reason = if voters.has_majority() {
+        voters.slow_disk_advice().unwrap_or_else(|| "no leader elected yet".to_owned())
+    } else {
+        let total = pluralize(voters.total as u64, "member");
+        format!("no leader: only {} of {total} responded", voters.replies.len())
     };
     let stalled = members.values().flatten().filter(|status| status.is_disk_stalled);
     for node in stalled.map(|status| status.node).collect::<BTreeSet<_>>() {
@@ -435,6 +436,7 @@ fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "low_on_space": status.is_low_on_space,
                 "commit_stalled": status.is_commit_stalled,
                 "disk_stalled": status.is_disk_stalled,
+                "wal_write_ms": status.wal_write_ms,
                 "replication_stalled": is_replication_stalled(status.node, members),
                 "in_grace_period": status.in_grace_period,
                 "grace_left_ms": status.grace_left_ms,

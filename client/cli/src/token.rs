@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use lockstep_client::TokenSource;
 use lockstep_wire::policy::BearerToken;
 
 use super::{exit, print, print_stderr};
@@ -34,11 +35,7 @@ enum Action {
 pub(super) fn run(args: &TokenArgs) -> u8 {
     let (verb, file, token) = match &args.action {
         Action::Create { file } => ("create", file, create(file)),
-        Action::Hash { file } => (
-            "read",
-            file,
-            std::fs::read_to_string(file).and_then(|text| text.parse().map_err(io::Error::other)),
-        ),
+        Action::Hash { file } => ("read", file, TokenSource::from_file(file).map(|source| source.current())),
     };
     match token {
         Ok(token) => {

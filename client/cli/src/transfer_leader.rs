@@ -11,6 +11,7 @@ use lockstep_client::admin::transfer_leader;
 use lockstep_wire::{CellId, NodeId, Status, Term};
 use serde_json::json;
 
+use super::members::NodeArg;
 use super::{Cluster, exit, exit_code, group_by_message, print, print_stderr, status};
 
 /// Transfer cell leadership to another member.
@@ -18,9 +19,9 @@ use super::{Cluster, exit, exit_code, group_by_message, print, print_stderr, sta
 /// A node does this automatically during graceful shutdown.
 #[derive(Args, Debug)]
 pub struct TransferLeaderArgs {
-    /// Target node (default: the most up-to-date member).
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
-    to: Option<u16>,
+    /// Id or name of the target node (default: the most up-to-date member).
+    #[arg(long, value_name = "NODE")]
+    to: Option<NodeArg>,
     /// Transfer only this cell (default: all cells).
     #[arg(long, value_name = "ID")]
     cell: Option<u16>,
@@ -42,10 +43,15 @@ struct Transfer {
 pub(super) async fn run(mut args: TransferLeaderArgs) -> Result<u8, Error> {
     let (mut transfers, mut code) = (Vec::new(), 0);
     let deadline = Instant::now() + args.cluster.timeout;
-    for cell in args.cluster.discover_unique(args.cell).await? {
+    let cells = args.cluster.discover_unique(args.cell).await?;
+    let to = match &args.to {
+        Some(node) => Some(node.query(&args.cluster, &cells).await?),
+        None => None,
+    };
+    for cell in cells {
         // All cells share one timeout.
         args.cluster.timeout = deadline.saturating_duration_since(Instant::now()).max(status::SETTLE_TIME);
-        match transfer_cell(&args, cell).await {
+        match transfer_cell(&args, cell, to).await {
             Ok(transfer) => transfers.push(transfer),
             // Continue with the other cells, to drain the node as far as possible.
             Err(error) => {
@@ -63,7 +69,7 @@ pub(super) async fn run(mut args: TransferLeaderArgs) -> Result<u8, Error> {
     } else if !transfers.is_empty() {
         print(&group_by_message(transfers.iter().map(|it| (it.cell, describe(it)))).join("\n"));
     }
-    let is_other = |it: &&Transfer| args.to.is_some_and(|to| NodeId(to) != it.leader);
+    let is_other = |it: &&Transfer| to.is_some_and(|to| to != it.leader);
     if let Some(Transfer { cell, .. }) = transfers.iter().find(is_other) {
         print_stderr(&format!("cell {cell}: a member other than the target won the election"));
         code = if code == 0 { exit::FAILED } else { code };
@@ -71,8 +77,11 @@ pub(super) async fn run(mut args: TransferLeaderArgs) -> Result<u8, Error> {
     Ok(code)
 }
 
-async fn transfer_cell(args: &TransferLeaderArgs, cell: CellId) -> Result<Transfer, Error> {
-    let to = args.to.map(NodeId);
+async fn transfer_cell(
+    args: &TransferLeaderArgs,
+    cell: CellId,
+    to: Option<NodeId>,
+) -> Result<Transfer, Error> {
     let (mut first, mut retry_deadline) = (None, None);
     let (from, (leader, term)) = loop {
         let (address, current) = status::wait_for_leader(&args.cluster, cell).await?;

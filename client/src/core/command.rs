@@ -280,7 +280,10 @@ pub(super) fn validate_acquire(wait_ms: u32, value: &[u8], timing: HoldOptions) 
         ("min-hold", timing.min_hold_ms, LEASE_MS_MAX),
     ] {
         if ms > ms_max {
-            return Err(format!("{option} must be at most {ms_max} ms, got {ms} ms"));
+            return Err(format!(
+                "{option} must be at most {ms_max} ms, got {}",
+                crate::error::describe_ms(ms)
+            ));
         }
     }
     validate_value(value)
@@ -289,7 +292,7 @@ pub(super) fn validate_acquire(wait_ms: u32, value: &[u8], timing: HoldOptions) 
 fn validate_value(value: &[u8]) -> Result<(), String> {
     let bytes = value.len();
     match bytes > VALUE_BYTES_MAX {
-        true => Err(format!("value must be at most {VALUE_BYTES_MAX} bytes, got {bytes}")),
+        true => Err(format!("value must be at most {VALUE_BYTES_MAX} bytes, got {bytes} bytes")),
         false => Ok(()),
     }
 }

@@ -27,6 +27,7 @@ use super::ClientConfig;
 use super::collections::IdMap;
 use super::outcome::{Action, ConnectionId, Failure};
 use super::time::{LazyTimers, Time};
+use crate::TokenSource;
 
 /// Reserved before encoding a request, so that the buffer does not grow field by field.
 const REQUEST_BYTES_TYPICAL: usize = 256;
@@ -105,7 +106,11 @@ pub struct Link<T> {
     known_lineage: KnownLineage,
     /// The lineage of the connected member.
     lineage: Lineage,
-    token: Option<BearerToken>,
+    token: Option<TokenSource>,
+    /// The token in the last Hello.
+    sent_token: Option<BearerToken>,
+    /// See [`super::ClientCore::poll_denial`].
+    pub(super) was_denied: bool,
     role: Role,
     /// The cell count from the last Hello reply, or 0.
     cells: u16,
@@ -141,6 +146,8 @@ impl<T> Link<T> {
             known_lineage: known_lineage.clone(),
             lineage: Lineage::default(),
             token: config.token.clone(),
+            sent_token: None,
+            was_denied: false,
             role: if config.is_proxy { Role::Proxy } else { Role::Client },
             cells: 0,
             target,
@@ -181,6 +188,7 @@ impl<T> Link<T> {
         }
         self.phase = Phase::Handshaking(now.plus_ms(self.attempt_timeout_ms));
         let head = Header { kind: kind::HELLO, cell: self.cell, correlation: self.next_correlation() };
+        self.sent_token = self.token.as_ref().map(TokenSource::current);
         let hello = Hello {
             protocol_min: hello::PROTOCOL.0,
             protocol_max: hello::PROTOCOL.1,
@@ -189,7 +197,7 @@ impl<T> Link<T> {
             awaits_leader: self.target == Target::Leader
                 && self.attempt_timeout_ms >= 2 * hello::LEADER_WAIT_MS_MAX,
             peer_address: "",
-            credentials: self.token.as_ref().map_or("", BearerToken::expose).as_bytes(),
+            credentials: self.sent_token.as_ref().map_or("", BearerToken::expose).as_bytes(),
         };
         frame::encode(&mut self.out, head, |out| hello.put(out));
     }
@@ -372,6 +380,11 @@ impl<T> Link<T> {
     /// Returns whether requests can be sent.
     pub fn is_ready(&self) -> bool {
         self.phase == Phase::Ready
+    }
+
+    /// Whether a new connection would send another token.
+    pub(super) fn has_new_token(&self) -> bool {
+        self.token.as_ref().map(TokenSource::current) != self.sent_token
     }
 
     fn is_open(&self) -> bool {

@@ -284,7 +284,8 @@ impl ClientCore {
     fn on_batch_rejected(&mut self, rejection: &Rejection<'_>, keys: &[SessionKey]) {
         match rejection.status {
             // Keep the connection: it can still release, and a new one would be refused.
-            Status::Denied => {
+            Status::Denied if !self.link.has_new_token() => {
+                self.link.was_denied = true;
                 self.link.record_error(&describe_rejection(rejection.status, rejection.detail));
                 self.retry_keep_alives(keys, DENIED_RETRY_MS);
             }
@@ -343,8 +344,10 @@ impl ClientCore {
                 self.delay(call, RETRY_MS);
             }
             (Retry::Done | Retry::Never, Status::SessionExpired | Status::SessionUnknown) => {
+                // A call that was pending when the session ended gets the reason as its detail.
+                let reason = EndReason::ALL.into_iter().find(|reason| reason.name() == rejection.detail);
                 let loss = match status {
-                    Status::SessionExpired => LossReason::Ended(EndReason::Expired),
+                    Status::SessionExpired => LossReason::Ended(reason.unwrap_or(EndReason::Expired)),
                     _ => LossReason::Unknown,
                 };
                 match session {

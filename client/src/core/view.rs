@@ -304,6 +304,10 @@ pub struct StatusInfo {
     pub is_commit_stalled: bool,
     /// Whether a WAL write on the node is overdue.
     pub is_disk_stalled: bool,
+    /// How long the last completed WAL write took.
+    pub wal_write_ms: u32,
+    /// The node's maximum election timeout.
+    pub election_ms_max: u32,
     /// The policy that the node has applied.
     pub policy: PolicyId,
     /// Checksum of the node's `admins` and deny-list, which should be the same on all nodes.
@@ -554,6 +558,8 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             duplicate_node: view.duplicate_node,
             is_commit_stalled: view.is_commit_stalled,
             is_disk_stalled: view.is_disk_stalled,
+            wal_write_ms: view.wal_write_ms,
+            election_ms_max: view.election_ms_max,
             policy: view.policy,
             access_checksum: view.access_checksum,
             members: members.collect(),

@@ -68,8 +68,16 @@ impl Options {
     /// # Errors
     /// Fails if a value is out of range, or an external cluster is given without `--saturate`.
     pub fn validate(&self) -> anyhow::Result<()> {
-        ensure!((0.01..=10.0).contains(&self.time_scale), "--time-scale must be between 0.01 and 10");
-        ensure!((1..=10_000_000).contains(&self.p99.as_micros()), "--p99 must be between 1us and 10s");
+        ensure!(
+            (0.01..=10.0).contains(&self.time_scale),
+            "--time-scale must be between 0.01 and 10, got {}",
+            self.time_scale
+        );
+        ensure!(
+            (1..=10_000_000).contains(&self.p99.as_micros()),
+            "--p99 must be between 1us and 10s, got {:?}",
+            self.p99
+        );
         ensure!(
             self.saturate || self.population.fleet.endpoints.is_empty(),
             "`capacity` overloads the cluster; if no other client depends on it, pass --saturate"

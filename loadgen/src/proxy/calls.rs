@@ -1,5 +1,6 @@
 //! The gRPC connection, and calls that retry as the proto file prescribes.
 
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +14,7 @@ use lockstep_client::TlsOptions;
 use lockstep_client::core::{Failure, LossReason, Outcome};
 use lockstep_proxy::v1::lock_service_client::LockServiceClient;
 use lockstep_proxy::v1::{self, AcquireRequest, CancelRequest, ReleaseRequest};
-use lockstep_tls::rustls::pki_types::pem::PemObject;
-use lockstep_tls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use lockstep_tls::PemFile;
 use lockstep_tls::rustls::{self, ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
 use lockstep_wire::FencingToken;
 use lockstep_wire::reply::{EndReason, Grant};
@@ -70,7 +70,7 @@ impl Target {
         }
         let connector = connector.enable_http2().wrap_connector(tcp);
         let client = Client::builder(TokioExecutor::new()).http2_only(true).build(connector);
-        let bearer = credentials.token.map(|token| format!("Bearer {}", token.expose()).parse());
+        let bearer = credentials.token.map(|token| format!("Bearer {}", token.current().expose()).parse());
         let bearer = Bearer(bearer.transpose().expect("a token is ASCII"));
         let origin = format!("{}://{}", if self.tls.is_some() { "https" } else { "http" }, self.endpoint);
         let origin = origin.parse().expect("the endpoint was validated");
@@ -87,13 +87,13 @@ fn tls_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
 
 /// Builds an ordinary gRPC client's settings. The native client's accept only the certificates of nodes.
 pub(super) fn tls_config(options: &TlsOptions) -> anyhow::Result<ClientConfig> {
-    let read = |path| CertificateDer::pem_file_iter(path)?.collect::<Result<Vec<_>, _>>();
+    let read = |path: &PathBuf| PemFile::read(path)?.chain();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(read(options.ca.as_ref().context("TLS needs a CA bundle")?)?);
     let builder = tls_builder().with_root_certificates(roots);
     Ok(match options.cert.as_ref().zip(options.key.as_ref()) {
         Some((cert, key)) => {
-            builder.with_client_auth_cert(read(cert)?, PrivateKeyDer::from_pem_file(key)?)?
+            builder.with_client_auth_cert(read(cert)?, PemFile::read(key)?.private_key()?)?
         }
         None => builder.with_no_client_auth(),
     })

@@ -187,6 +187,8 @@ pub struct Cell {
     tls_warning: String,
     /// See [`Input::BackupWarning`].
     backup_warning: String,
+    /// See [`Cell::on_wal_progress`].
+    wal_write: Span,
     /// See [`Input::DuplicateNode`].
     duplicate_node: NodeId,
     garbage: Garbage,
@@ -318,6 +320,7 @@ impl Cell {
             wall_clock: None,
             tls_warning: String::new(),
             backup_warning: String::new(),
+            wal_write: Span(0),
             duplicate_node: NodeId(0),
             garbage: Garbage::default(),
             kept_alive: Vec::new(),

@@ -16,7 +16,9 @@ pub(crate) fn mode(mode: i32, permits: u32) -> Result<Mode, Problem> {
         (Ok(v1::Mode::Unspecified | v1::Mode::Exclusive), Ok(0)) => Ok(Mode::Exclusive),
         (Ok(v1::Mode::Shared), Ok(0)) => Ok(Mode::Shared),
         (Ok(v1::Mode::Semaphore), Ok(permits @ 1..)) => Ok(Mode::from_permits(permits)),
-        (Ok(v1::Mode::Semaphore), _) => Err(Problem::invalid("`permits` must be between 1 and 65535")),
+        (Ok(v1::Mode::Semaphore), _) => {
+            Err(Problem::invalid(format!("`permits` must be between 1 and 65535, got {permits}")))
+        }
         (Ok(_), _) => Err(Problem::invalid("`permits` requires the mode MODE_SEMAPHORE")),
         (Err(_), _) => Err(Problem::invalid(format!("unknown `mode` {mode}"))),
     }

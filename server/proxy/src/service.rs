@@ -36,8 +36,8 @@ fn label(text: &str) -> &str {
 }
 
 fn lease_key(text: &str) -> Result<LeaseKey> {
-    text.parse()
-        .map_err(|_| Problem::invalid("`key` must be 16 to 128 bytes of random text, such as a new UUID"))
+    let expected = "`key` must be 16 to 128 bytes of random text, such as a new UUID";
+    text.parse().map_err(|_| Problem::invalid(format!("{expected}; got {} bytes", text.len())))
 }
 
 impl Api {

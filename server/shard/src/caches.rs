@@ -25,7 +25,7 @@ impl<S> Shard<S> {
         let busy_cells = self.cells.values().filter(|cell| cell.has_write_backlog()).count();
         for cell in self.cells.values_mut() {
             cell.share_write_backlog(busy_cells);
-            cell.on_wal_progress(self.log.written_at);
+            cell.on_wal_progress(self.log.written_at, self.log.write_duration);
         }
     }
 }

@@ -57,6 +57,8 @@ pub(crate) struct ShardLog {
     writing: Option<(OpId, Time, Lsn, usize)>,
     /// When the last commit write completed.
     pub(crate) written_at: Time,
+    /// How long that write took.
+    pub(crate) write_duration: Span,
     /// Paced operations and their start times.
     deferred: Vec<(Time, DiskOp)>,
     /// Earliest time for the next snapshot write of any cell.
@@ -82,6 +84,7 @@ impl ShardLog {
             appended: VecDeque::new(),
             writing: None,
             written_at: Time(0),
+            write_duration: Span(0),
             deferred: Vec::new(),
             chunks_due: now,
             snapshot_check_due: now,
@@ -107,7 +110,8 @@ impl ShardLog {
         self.log.on_disk_done(done);
         if let Some((_, since, before, bytes)) = written {
             self.written_at = now;
-            metrics.log_writes.observe(now.since(since));
+            self.write_duration = now.since(since);
+            metrics.log_writes.observe(self.write_duration);
             metrics.log_bytes += bytes as u64;
             metrics.log_records += self.log.durable().0 - before.0;
         }

@@ -1,16 +1,21 @@
 //! `lockstep serve`.
 
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lockstep_cli::print;
-use lockstep_server::node::check_host;
+use lockstep_ring::storage::DataDirectory;
+use lockstep_server::config::ServeConfig;
+use lockstep_server::node::{check_host, check_owner};
 use lockstep_server::{
     IoMode, Node, NodeError, Ports, backup, config, control, origin, proxy, resolve_listen_address,
     unattended,
 };
 use lockstep_tls::ServerTls;
+use lockstep_wal::Superblock;
 
 use super::logging::LogFormat;
 use super::{run_logged, shutdown};
@@ -24,7 +29,7 @@ pub(crate) struct ServeArgs {
     /// This node's name in an `[unattended]` configuration (default: the host name)
     #[arg(long, env = "LOCKSTEP_NODE_NAME", value_name = "NAME")]
     name: Option<String>,
-    /// Validate the configuration, data directory, ports and host, then exit without starting
+    /// Validate the configuration, data directory, ports and host, then exit without starting. The node may be running
     #[arg(long)]
     check: bool,
     /// I/O backend: auto, uring or epoll (default: `io` in the configuration, or auto)
@@ -46,8 +51,21 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let mut signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Ignore) })?;
     // Lock the directory first, so that starting a node twice is not reported as a port conflict.
     let directory = match settings.unattended.clone() {
-        Some(unattended) if unattended::is_empty(&settings.node.data)? => Err(unattended),
-        _ => Ok(unattended::open(&mut settings)?),
+        Some(unattended) if unattended::is_empty(&settings.node.data)? => {
+            // A waiting node does not lock its empty directory.
+            if arguments.check && is_in_use(resolve_listen_address(&settings.client)?)? {
+                return check_running(arguments, &settings, unattended.shards);
+            }
+            Err(unattended)
+        }
+        _ => match unattended::open(&mut settings) {
+            Err(NodeError::Locked(data)) if arguments.check => {
+                let superblock = Superblock::load(&mut DataDirectory::open(&data)?)?;
+                check_owner(&data, &superblock, settings.node.node)?;
+                return check_running(arguments, &settings, superblock.shards);
+            }
+            result => Ok(result?),
+        },
     };
     if let Ok(directory) = &directory {
         runtime.block_on(origin::check(&settings, directory.cluster()))?;
@@ -65,28 +83,9 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         None => None,
     };
     let mut proxy_config = proxy::embedded(&settings)?;
-    let mut tls = settings.tls.clone().map(ServerTls::load).transpose().map_err(NodeError::from)?;
-    let own = settings.node.nodes.iter().find(|it| it.node == node);
-    if let (Some(tls), Some(own)) = (&mut tls, own.or(settings.unattended.as_ref().map(|it| &it.own)))
-        && !tls.require_host(&own.client)
-    {
-        tracing::warn!(
-            address = own.client,
-            "`tls.cert` is not valid for this node's client address, so clients will reject it unless they \
-             set --tls-server-name; check that the certificate belongs to this node"
-        );
-    }
-    let mut plaintext = if tls.is_some() { Vec::new() } else { vec![client, peer] };
-    if tls.as_ref().is_none_or(|tls| tls.state().http_port.is_none()) {
-        plaintext.extend(http.as_ref().map(|listener| listener.local_addr()).transpose()?);
-    }
-    if tls.is_none() {
-        plaintext.extend(proxy_listener.as_ref().map(|listener| listener.local_addr()).transpose()?);
-    }
-    for address in plaintext.into_iter().filter(|address| !address.ip().is_loopback()) {
-        ensure!(settings.is_insecure, NodeError::Insecure(address));
-        tracing::warn!(%address, "listening without TLS because `insecure` is set");
-    }
+    let http_address = http.as_ref().map(TcpListener::local_addr).transpose()?;
+    let proxy_address = proxy_listener.as_ref().map(TcpListener::local_addr).transpose()?;
+    let tls = load_tls(&settings, &Addresses { client, peer, http: http_address, proxy: proxy_address })?;
     let shards = directory.as_ref().map_or_else(|empty| empty.shards, |directory| directory.shards());
     let backend = check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), shards)?;
     if arguments.check {
@@ -142,4 +141,83 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     runtime.block_on(shutdown::wait(signals, vec![running], proxy))?;
     tracing::info!(%node, "stopped");
     Ok(())
+}
+
+/// A node's listen addresses.
+struct Addresses {
+    client: SocketAddr,
+    peer: SocketAddr,
+    http: Option<SocketAddr>,
+    proxy: Option<SocketAddr>,
+}
+
+/// Loads the TLS files, if any, and checks that no plaintext listener is exposed by accident.
+fn load_tls(settings: &ServeConfig, addresses: &Addresses) -> Result<Option<ServerTls>> {
+    let mut tls = settings.tls.clone().map(ServerTls::load).transpose().map_err(NodeError::from)?;
+    let own = settings.node.nodes.iter().find(|it| it.node == settings.node.node);
+    if let (Some(tls), Some(own)) = (&mut tls, own.or(settings.unattended.as_ref().map(|it| &it.own)))
+        && !tls.require_host(&own.client)
+    {
+        tracing::warn!(
+            address = own.client,
+            "`tls.cert` is not valid for this node's client address, so clients will reject it unless they \
+             set --tls-server-name; check that the certificate belongs to this node"
+        );
+    }
+    let mut plaintext = if tls.is_some() { Vec::new() } else { vec![addresses.client, addresses.peer] };
+    if tls.as_ref().is_none_or(|tls| tls.state().http_port.is_none()) {
+        plaintext.extend(addresses.http);
+    }
+    if tls.is_none() {
+        plaintext.extend(addresses.proxy);
+    }
+    for address in plaintext.into_iter().filter(|address| !address.ip().is_loopback()) {
+        ensure!(settings.is_insecure, NodeError::Insecure(address));
+        tracing::warn!(%address, "listening without TLS because `insecure` is set");
+    }
+    Ok(tls)
+}
+
+/// `--check` for a node that is running, and therefore holds its ports and writes to its WAL.
+fn check_running(arguments: &ServeArgs, settings: &ServeConfig, shards: u16) -> Result<()> {
+    let addresses = Addresses {
+        client: resolve_listen_address(&settings.client)?,
+        peer: resolve_listen_address(&settings.peer)?,
+        http: settings.http.as_deref().map(resolve_listen_address).transpose()?,
+        proxy: settings.proxy.as_ref().map(|table| resolve_listen_address(&table.listen)).transpose()?,
+    };
+    let mut in_use: Vec<SocketAddr> = Vec::new();
+    let mut earlier: Vec<SocketAddr> = Vec::new();
+    for address in [addresses.client, addresses.peer].into_iter().chain(addresses.http).chain(addresses.proxy)
+    {
+        let overlaps = |other: &SocketAddr| {
+            other.port() == address.port()
+                && (other.ip() == address.ip()
+                    || other.ip().is_unspecified()
+                    || address.ip().is_unspecified())
+        };
+        ensure!(
+            address.port() == 0 || !earlier.iter().any(overlaps),
+            NodeError::Listen { address, source: ErrorKind::AddrInUse.into() }
+        );
+        earlier.push(address);
+        if is_in_use(address)? {
+            in_use.push(address);
+        }
+    }
+    proxy::embedded(settings)?;
+    load_tls(settings, &addresses)?;
+    check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), shards)?;
+    print("the configuration is valid, and the node appears to be running; restart it to apply any changes");
+    for address in in_use {
+        print(&format!("{address} is in use; make sure that no other process uses it"));
+    }
+    Ok(())
+}
+
+fn is_in_use(address: SocketAddr) -> Result<bool, NodeError> {
+    match control::bind(address) {
+        Err(NodeError::Listen { source, .. }) if source.kind() == ErrorKind::AddrInUse => Ok(true),
+        result => result.map(|_| false),
+    }
 }

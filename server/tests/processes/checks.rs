@@ -47,7 +47,22 @@ fn serve_check_reports_startup_errors_without_serving() {
     }
     cluster.start_node(0);
     wait_until("the node serves", WAIT_TIMEOUT, || TcpStream::connect(spec.client).ok());
-    assert_check_and_start_fail(&spec.config, "is in use by another process");
+    let (status, _, stderr) = run(["serve", "--config", &text]);
+    assert!(!status.success() && stderr.contains("is in use by another process"), "{stderr}");
+    let same_port = format!("proxy.listen = '{}'", spec.client);
+    for (edited, is_valid, expected) in [
+        (format!("cell_memory_mib = 64\n{good}"), true, &*format!("{} is in use", spec.client)),
+        (good.replacen("node = 1", "node = 2", 1), false, "directory belongs to node 1"),
+        (format!("listen.client = '192.0.2.1:1'\n{good}"), false, "not a local address"),
+        (format!("tls = {{ ca = 'no', cert = 'no', key = 'no' }}\n{good}"), false, "TLS files"),
+        (format!("{same_port}\n{good}"), false, "cannot listen"),
+    ] {
+        std::fs::write(&bad, edited).expect("write file");
+        let (status, stdout, stderr) = run(["serve", "--check", "--config", &bad.display().to_string()]);
+        assert_eq!(status.success(), is_valid, "{stdout}{stderr}");
+        assert!(format!("{stdout}{stderr}").contains(expected), "{expected}: {stdout}{stderr}");
+    }
+    assert!(cluster.process(0).is_running());
 }
 
 #[test]

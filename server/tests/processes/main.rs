@@ -20,6 +20,7 @@ mod identity;
 mod join;
 mod leases;
 mod members;
+mod messages;
 mod multi_lock;
 mod namespaces;
 mod pause;

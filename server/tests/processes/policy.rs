@@ -181,3 +181,21 @@ fn tenant_cannot_exhaust_connections_and_loses_them_when_locked_out() {
     expect(&cluster, "pay", "whoami", 69, "max_connections = 2");
     wait_until("the connections are closed", WAIT_TIMEOUT * 2, || idle[0].call(&Request::Status).err());
 }
+
+#[test]
+fn holder_keeps_its_lock_when_its_token_file_is_rotated() {
+    let cluster = two_tenants();
+    let path = |name| cluster.directory.path().join(name);
+    fs::write(path("job"), "touch started; until test -e gate; do sleep 0.05; done").unwrap();
+    let holder = spawn(&cluster, "shop", "lock /ls/shop/job --ttl 4s -- sh job");
+    wait_until("the lock is held", WAIT_TIMEOUT, || path("started").exists().then_some(()));
+    let old = expect(&cluster, "", "token hash shop", 0, "sha256:");
+    let new = expect(&cluster, "", "token create next", 0, "sha256:");
+    let policy = fs::read_to_string(path("both.toml")).unwrap();
+    fs::write(path("both.toml"), policy.replace(old.trim(), new.trim())).unwrap();
+    fs::rename(path("next"), path("shop")).unwrap();
+    expect(&cluster, "root", "policy apply both.toml", 0, "version 2");
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    fs::write(path("gate"), "").unwrap();
+    assert_eq!(finish(holder), (Some(0), String::new()));
+}

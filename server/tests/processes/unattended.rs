@@ -136,6 +136,8 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
     let (code, body) = http_get(pods.address(1, 2), "/readyz");
     assert!(code == 503 && body.contains("waiting for `lockstep init`"), "{body}");
     pods.expect(1, "health --timeout 3s", 2, "unavailable: waiting for init");
+    let check = format!("serve --check --config {} --name {}", pods.path("config").display(), pods.name(1));
+    assert_eq!(run_with(Vec::new(), &check).0, Some(0), "a waiting node can be checked");
     pods.expect(1, "init --timeout 500ms", 69, &pods.address(2, 0).to_string());
     assert!(pods.is_empty(0) && pods.is_empty(1));
 

@@ -441,6 +441,8 @@ impl<'a> StatusView<'a> {
         out.put_u16(self.duplicate_node.0);
         out.put_bool(self.is_commit_stalled);
         out.put_bool(self.is_disk_stalled);
+        out.put_u32(self.wal_write_ms);
+        out.put_u32(self.election_ms_max);
         self.policy.put(out);
         out.put_u64(self.access_checksum);
         self.members.put(out);
@@ -469,6 +471,8 @@ impl<'a> StatusView<'a> {
             duplicate_node: NodeId(reader.u16("duplicate_node")?),
             is_commit_stalled: reader.bool("is_commit_stalled")?,
             is_disk_stalled: reader.bool("is_disk_stalled")?,
+            wal_write_ms: reader.u32("wal_write_ms")?,
+            election_ms_max: reader.u32("election_ms_max")?,
             policy: PolicyId::read(reader)?,
             access_checksum: reader.u64("access_checksum")?,
             members: Rows::read(reader, MEMBERS_MAX, "members")?,

@@ -410,6 +410,8 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     duplicate_node: NodeId(3),
     is_commit_stalled: true,
     is_disk_stalled: false,
+    wal_write_ms: 2,
+    election_ms_max: 1_000,
     policy: POLICY.id,
     access_checksum: 9,
     members: Rows::Slice(&[MemberView {

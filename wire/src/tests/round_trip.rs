@@ -579,6 +579,8 @@ fn status_view() -> impl Strategy<Value = StatusView<'static>> {
             duplicate_node: leader,
             is_commit_stalled: health.3,
             is_disk_stalled: health.4,
+            wal_write_ms: !health.2,
+            election_ms_max: health.2 / 2,
             policy: crate::policy::PolicyId { version: term.0, checksum: !term.0 },
             access_checksum: term.0.rotate_left(1),
             members,

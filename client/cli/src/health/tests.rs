@@ -38,6 +38,8 @@ fn status(node: u16, role: &str) -> StatusInfo {
         duplicate_node: NodeId(0),
         is_commit_stalled: false,
         is_disk_stalled: false,
+        wal_write_ms: 2,
+        election_ms_max: 1_000,
         policy: Default::default(),
         access_checksum: 0,
         members: (1..=3).map(member).collect(),
@@ -299,4 +301,22 @@ fn rejected_connection_is_reported_with_its_cause() {
         Error::Rejected { operation: String::new(), status: lockstep_wire::Status::Denied, detail };
     members.insert("n3:1".to_owned(), Err(rejected));
     assert!(report(members, 1).contains("connecting to n3:1 fails: TLS: wrong host"));
+}
+
+#[test]
+fn slow_disks_are_named_when_they_prevent_an_election() {
+    let leaderless = |write_ms: [u32; 3]| -> StatusReplies {
+        let reply = |node, wal_write_ms| Ok(StatusInfo { wal_write_ms, ..status(node, "candidate") });
+        (1..).zip(write_ms).map(|(node, ms)| (format!("n{node}:1"), reply(node, ms))).collect()
+    };
+    let expected = "unavailable: 1 of 1 cell; no leader, disk slow\n\
+     cell 0: no leader, because the disks are too slow for an election (node 1, node 3); repair them, or \
+     raise `timing.election_ms_max` to 12000 and `timing.election_ms_min` to 6000 on every node\n\
+     cell 0: node 1 took 1.1 s for its last WAL write\n\
+     cell 0: node 3 took 0.6 s for its last WAL write";
+    assert_eq!(report(leaderless([1_100, 2, 600]), 2), expected);
+    assert!(report(leaderless([1_100, 2, 2]), 2).contains("although a majority of members is online"));
+    let mut minority = leaderless([1_100; 3]);
+    minority.extend([2, 3].map(|node| (format!("n{node}:1"), no_response())));
+    assert!(report(minority, 2).contains("until a majority of members is online"));
 }

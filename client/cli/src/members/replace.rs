@@ -15,20 +15,19 @@ use serde_json::json;
 use super::super::{exit, format_cells, print, print_stderr, select_cells};
 use super::wait::{self, Goal};
 use super::{
-    CellView, Change, MembersArgs, abort, affected_cells, apply_change, build_request, empty, id_gap_error,
-    to_membership,
+    CellView, Change, MembersArgs, NodeArg, abort, affected_cells, apply_change, build_request, empty,
+    id_gap_error, to_membership,
 };
 
 /// Replace a member with a new node in all cells.
 ///
 /// The new node must be waiting to join, or have an empty directory. It is added as a learner and promoted
 /// once it catches up. The old node then transfers any leadership and is permanently removed. If interrupted,
-/// rerun the command to resume.
+/// rerun the command with the old node's id to resume.
 #[derive(Args, Debug)]
 pub(super) struct ReplaceArgs {
-    /// Id of the node to replace; it may be down.
-    #[arg(value_name = "OLD_ID", value_parser = clap::value_parser!(u16).range(1..))]
-    old: u16,
+    /// Id or name of the node to replace; it may be down.
+    old: NodeArg,
     /// Client address of the new node.
     #[arg(value_name = "HOST:PORT", value_parser = super::super::parse_endpoint)]
     new: String,
@@ -67,12 +66,12 @@ const SAME_ADDRESS_ORDER: [Step; 3] = [Step::Remove, Step::Add, Step::Promote];
 pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<u8, Error> {
     if args.cell.or(options.cell).is_some() {
         let detail = "replace applies to all cells; omit --cell".to_owned();
-        return Err(Error::Invalid { operation: format!("replacing node {}", options.old), detail });
+        return Err(Error::Invalid { operation: "replacing a node".to_owned(), detail });
     }
     args.cluster.discover_unique(None).await?;
     let add = Change::Add { node: options.new.clone() };
     let cells = affected_cells(&args, &add).await?;
-    let old = NodeId(options.old);
+    let old = options.old.resolve(&cells)?;
     let validate = |request: &MembershipChange| {
         id_gap_error(&cells, |_| true, request)
             .or_else(|| validation_error(&cells, old, request, &order(&cells, old, request)))
@@ -89,9 +88,12 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
     }
     let (new, steps) = (node_of(&request), order(&cells, old, &request));
     let all = select_cells(args.cluster.cells, None)?;
-    let result = run_steps(&args, options, steps, new, &cells).await;
+    let result = run_steps(&args, options, steps, Replacement { old, new }, &cells).await;
     if !matches!(result, Ok(Ok(()))) {
-        print_stderr("replacement incomplete; rerun the same command to resume");
+        print_stderr(&format!(
+            "replacement incomplete; to resume, run `lockstep members replace {old} {}`",
+            options.new
+        ));
     }
     if let Err(reason) = result? {
         print_stderr(&reason);
@@ -123,16 +125,22 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
     Ok(0)
 }
 
+#[derive(Clone, Copy)]
+struct Replacement {
+    old: NodeId,
+    new: NodeId,
+}
+
 /// Runs the steps and reports progress. The inner error explains why a step could not run.
 async fn run_steps(
     args: &MembersArgs,
     options: &ReplaceArgs,
     steps: [Step; 3],
-    new: NodeId,
+    Replacement { old, new }: Replacement,
     cells: &[CellView],
 ) -> Result<Result<(), String>, Error> {
     let all: Vec<CellId> = cells.iter().map(|view| view.cell).collect();
-    let (old, deadline) = (options.old, Instant::now() + options.wait);
+    let deadline = Instant::now() + options.wait;
     for step in steps {
         let wait = deadline.saturating_duration_since(Instant::now()).max(args.cluster.timeout);
         let (change, progress) = match step {
@@ -140,17 +148,17 @@ async fn run_steps(
                 (Change::Add { node: options.new.clone() }, format!("node {new} added; catching up"))
             }
             Step::Promote => (
-                Change::Promote { node: new.0, wait, replaces: NodeId(old) },
+                Change::Promote { node: NodeArg::Id(new), wait, replaces: old },
                 format!("node {new} promoted to voter"),
             ),
-            Step::Remove => (Change::Remove { node: old }, format!("node {old} removed")),
+            Step::Remove => (Change::Remove { node: NodeArg::Id(old) }, format!("node {old} removed")),
         };
         // Apply even a step that looks complete: it may not be committed yet.
         let before = match apply_change(args, &change).await? {
             Ok(applied) => applied.done,
             Err(reason) => return Ok(Err(reason)),
         };
-        let changed = before.iter().filter(|view| step.is_needed(view, NodeId(old), new));
+        let changed = before.iter().filter(|view| step.is_needed(view, old, new));
         let changed: Vec<CellId> = changed.map(|view| view.cell).collect();
         if !changed.is_empty() {
             print_stderr(&format!("{}: {progress}", format_cells(&changed)));

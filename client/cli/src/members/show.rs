@@ -6,6 +6,7 @@ use lockstep_wire::{CellId, LogIndex, NodeId};
 use serde_json::{Value, json};
 
 use super::super::{exit, format_cells, print, query_cells, table};
+use super::name::name_of;
 use super::{CellView, MembersArgs, query_cell};
 
 /// Prints the selected cells. Returns `exit::NO_CLUSTER` if any has no leader.
@@ -102,10 +103,11 @@ fn state(view: &CellView, member: &MemberDetailInfo) -> String {
 }
 
 fn row(member: &MemberDetailInfo, state: String) -> [String; 5] {
+    let name = name_of(member).map_or(String::new(), |name| format!(" ({name})"));
     // Padded so that the tables of different cells line up.
     let role = if member.is_voter { "voter  " } else { "learner" };
     [
-        format!("node {}", member.node),
+        format!("node {}{name}", member.node),
         role.to_owned(),
         member.client_address.clone(),
         format!("peer {}", member.peer_address),
@@ -145,6 +147,7 @@ pub(super) fn as_json(view: &CellView) -> Value {
         .map(|member| {
             json!({
                 "node": member.node.0,
+                "name": name_of(member),
                 "incarnation": member.incarnation.to_string(),
                 "voter": member.is_voter,
                 "client": member.client_address,

@@ -300,3 +300,20 @@ fn replace_does_not_offer_cell_option() {
         assert_eq!(help.contains("--cell"), is_offered, "{help}");
     }
 }
+
+#[test]
+fn node_names_are_shown_and_accepted() {
+    let mut cells = [view(0, 4, &[1, 2, 3]), view(1, 4, &[1, 2, 4])];
+    for view in &mut cells {
+        view.members.members[1].client_address = "db-1.example.com:7400".to_owned();
+        view.members.members[2].client_address = "db-2.example.com:7400".to_owned();
+    }
+    assert!(describe(&cells[0]).contains("  node 2 (db-1)  voter"), "{}", describe(&cells[0]));
+    assert_eq!(as_json(&cells[0])["members"][1]["name"], "db-1");
+    let resolve = |text: &str| text.parse::<NodeArg>().unwrap().resolve(&cells).map_err(|it| it.to_string());
+    for (text, node) in [("db-1", 2), ("db-1.example.com", 2), ("10.0.0.1:7400", 1), ("10", 10)] {
+        assert_eq!(resolve(text), Ok(NodeId(node)));
+    }
+    assert!(resolve("db").unwrap_err().contains("no member has that name"));
+    assert!(resolve("db-2").unwrap_err().contains("nodes 3 and 4 both have that name"));
+}

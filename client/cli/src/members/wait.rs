@@ -14,14 +14,13 @@ use lockstep_wire::{CellId, LogIndex, NodeId};
 use serde_json::json;
 
 use super::super::{Cluster, exit, format_cells, group_by_message, print, print_stderr, query_cells, status};
-use super::{CellView, MembersArgs, query_leader};
+use super::{CellView, MembersArgs, NodeArg, query_leader};
 
 /// Wait up to --timeout for a node to be a voter and catch up.
 #[derive(Args, Debug)]
 pub(super) struct WaitArgs {
-    /// Node id.
-    #[arg(value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
-    node: u16,
+    /// Node id or name.
+    node: NodeArg,
 }
 
 /// Minimum interval between progress messages.
@@ -51,7 +50,7 @@ enum Progress {
 pub(super) async fn run(mut args: MembersArgs, options: &WaitArgs, start: Instant) -> Result<u8, Error> {
     let deadline = start + args.cluster.timeout;
     let cells = args.cluster.discover_unique(args.cell).await?;
-    let node = NodeId(options.node);
+    let node = options.node.query(&args.cluster, &cells).await?;
     match until_caught_up(&args.cluster, &cells, (node, Goal::Voter), deadline).await {
         Err(reason) => {
             print_stderr(&reason);

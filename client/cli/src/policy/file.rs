@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use lockstep_client::abbreviate;
 use lockstep_wire::Name;
 use lockstep_wire::limit::{POLICY_BYTES_MAX, PRINCIPAL_BYTES_MAX};
 use lockstep_wire::policy::{
@@ -93,7 +94,8 @@ pub(super) fn principal_name(name: &str) -> Result<String, String> {
     let is_valid = (has_prefix || name == ANONYMOUS)
         && name.len() <= PRINCIPAL_BYTES_MAX
         && !name.contains(char::is_control);
-    let invalid = || format!("invalid principal {name:?}: expected cert:NAME, token:NAME or anonymous");
+    let invalid =
+        || format!("invalid principal {:?}: expected cert:NAME, token:NAME or anonymous", abbreviate(name));
     is_valid.then(|| name.to_owned()).ok_or_else(invalid)
 }
 
@@ -134,7 +136,10 @@ fn add_namespace(policy: &mut Policy, key: &Text, table: &NamespaceTable) -> Res
     {
         return Err(at(
             key,
-            format!("invalid namespace {name:?}: expected the segment after /ls/, or \"*\" for all"),
+            format!(
+                "invalid namespace {:?}: expected the segment after /ls/, or \"*\" for all",
+                abbreviate(name)
+            ),
         ));
     }
     for (permission, grantees) in Permission::ALL.into_iter().zip([&table.read, &table.lock, &table.admin]) {
@@ -161,8 +166,9 @@ fn add_namespace(policy: &mut Policy, key: &Text, table: &NamespaceTable) -> Res
 fn lease_ms(value: &Spanned<Value>) -> Result<u32, Located> {
     let duration = value.get_ref().as_str().and_then(|text| humantime::parse_duration(text).ok());
     let ms = duration.and_then(|it| u32::try_from(it.as_millis()).ok());
-    ms.filter(|ms| *ms <= 86_400_000)
-        .ok_or_else(|| at(value, "expected a duration up to 24h, such as \"30m\""))
+    ms.filter(|ms| *ms <= 86_400_000).ok_or_else(|| {
+        at(value, format!("expected a duration up to 24h, such as \"30m\", got {}", value.get_ref()))
+    })
 }
 
 /// Renders a policy as a file that [`parse`] accepts.

@@ -28,6 +28,8 @@ fn status(node: u16, role: &str) -> StatusInfo {
         duplicate_node: NodeId(0),
         is_commit_stalled: false,
         is_disk_stalled: false,
+        wal_write_ms: 2,
+        election_ms_max: 1_000,
         policy: Default::default(),
         access_checksum: 0,
         members: match role {

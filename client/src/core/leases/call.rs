@@ -88,10 +88,12 @@ impl LeaseCall {
         match &self.operation {
             LeaseOperation::Acquire(options) | LeaseOperation::Resume(options) => {
                 let owner = &options.owner;
-                if !(1..=CLIENT_ID_BYTES_MAX).contains(&owner.len()) || owner.chars().any(char::is_control) {
-                    return Err(format!(
-                        "owner must be 1 to {CLIENT_ID_BYTES_MAX} bytes without control characters"
-                    ));
+                let bytes = owner.len();
+                if !(1..=CLIENT_ID_BYTES_MAX).contains(&bytes) {
+                    return Err(format!("owner must be 1 to {CLIENT_ID_BYTES_MAX} bytes, got {bytes} bytes"));
+                }
+                if owner.chars().any(char::is_control) {
+                    return Err("owner must not contain control characters".to_owned());
                 }
                 LeaseCall::validate_ttl(options.ttl_ms.into())?;
                 validate_acquire(options.wait_ms, &options.value, options.timing)
@@ -105,7 +107,7 @@ impl LeaseCall {
         match key.len() {
             LEASE_KEY_BYTES_MIN..=LEASE_KEY_BYTES_MAX => Ok(()),
             bytes => Err(format!(
-                "lease key must be {LEASE_KEY_BYTES_MIN} to {LEASE_KEY_BYTES_MAX} bytes, got {bytes}"
+                "lease key must be {LEASE_KEY_BYTES_MIN} to {LEASE_KEY_BYTES_MAX} bytes, got {bytes} bytes"
             )),
         }
     }

@@ -106,7 +106,10 @@ impl Operation {
     pub(super) fn validate(&self) -> Result<(), Error> {
         let check_size = |field: &str, bytes: &[u8], bytes_max: usize| match bytes.len() <= bytes_max {
             true => Ok(()),
-            false => Err(Error::invalid(format!("{field}: must be at most {bytes_max} bytes long"))),
+            false => Err(Error::invalid(format!(
+                "{field}: must be at most {bytes_max} bytes long, got {} bytes",
+                bytes.len()
+            ))),
         };
         match self {
             Operation::OpenSession { namespace, client_id, .. } => {

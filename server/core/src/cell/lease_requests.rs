@@ -4,6 +4,8 @@
 //!
 //! Invariant: the policy refuses an acquire only if its key neither holds nor awaits the lock.
 
+use std::ops::RangeInclusive;
+
 use lockstep_wire::entry::Command;
 use lockstep_wire::lease::{AcquireLease, HoldOptions, KeyHash, Lease, LeaseAction, LeaseKey};
 use lockstep_wire::limit::{LEASE_KEY_BYTES_MIN, LEASE_MS_MAX, LEASE_MS_MIN, LOCK_DELAY_MS_MAX, WAIT_MS_MAX};
@@ -43,7 +45,7 @@ impl Cell {
             return;
         }
         if let Err(detail) = validate(lease) {
-            return self.reject(call, Status::Invalid, detail, fx);
+            return self.reject(call, Status::Invalid, &detail, fx);
         }
         let lease = lease.hashed();
         if let LeaseAction::Acquire(acquire) = lease.action
@@ -121,8 +123,13 @@ impl Cell {
     }
 }
 
-fn validate(lease: &Lease<'_, LeaseKey<'_>>) -> Result<(), &'static str> {
-    require(lease.key.0.len() >= LEASE_KEY_BYTES_MIN, "key: must be at least 16 random bytes")?;
+fn validate(lease: &Lease<'_, LeaseKey<'_>>) -> Result<(), String> {
+    let key_bytes = lease.key.0.len();
+    if key_bytes < LEASE_KEY_BYTES_MIN {
+        return Err(format!(
+            "key: must be at least {LEASE_KEY_BYTES_MIN} random bytes, got {key_bytes} bytes"
+        ));
+    }
     let ttl_ms = match lease.action {
         LeaseAction::Release | LeaseAction::Renew { ttl_ms: 0 } => return Ok(()),
         LeaseAction::Renew { ttl_ms } => ttl_ms,
@@ -136,14 +143,21 @@ fn validate(lease: &Lease<'_, LeaseKey<'_>>) -> Result<(), &'static str> {
             acquire.ttl_ms
         }
     };
-    require((LEASE_MS_MIN..=LEASE_MS_MAX).contains(&ttl_ms), "ttl_ms: must be between 1 s and 24 h")
+    require_ms("ttl_ms", ttl_ms, LEASE_MS_MIN..=LEASE_MS_MAX)
 }
 
 /// Checks the durations of a session's or a lease's acquire. The error is the rejection's detail.
-pub(super) fn validate_durations(wait_ms: u32, options: HoldOptions) -> Result<(), &'static str> {
-    require(wait_ms <= WAIT_MS_MAX, "wait_ms: at most a day")?;
-    require(options.lock_delay_ms <= LOCK_DELAY_MS_MAX, "lock_delay_ms: at most a minute")?;
-    require(options.min_hold_ms <= LEASE_MS_MAX, "min_hold_ms: at most a day")
+pub(super) fn validate_durations(wait_ms: u32, options: HoldOptions) -> Result<(), String> {
+    require_ms("wait_ms", wait_ms, 0..=WAIT_MS_MAX)?;
+    require_ms("lock_delay_ms", options.lock_delay_ms, 0..=LOCK_DELAY_MS_MAX)?;
+    require_ms("min_hold_ms", options.min_hold_ms, 0..=LEASE_MS_MAX)
+}
+
+fn require_ms(field: &str, ms: u32, range: RangeInclusive<u32>) -> Result<(), String> {
+    if range.contains(&ms) {
+        return Ok(());
+    }
+    Err(format!("{field}: must be between {} and {} ms, got {ms} ms", range.start(), range.end()))
 }
 
 fn require(condition: bool, detail: &'static str) -> Result<(), &'static str> {

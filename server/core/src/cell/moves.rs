@@ -129,7 +129,7 @@ impl Cell {
         let (status, detail) = if target.0 >= cells {
             (Status::Invalid, format!("target: there is no cell {target}; the cells are 0 to {}", cells - 1))
         } else if !(1..=DRAIN_MS_MAX).contains(&timeout_ms) {
-            (Status::Invalid, "timeout_ms: must be between 1 ms and 1 h".to_owned())
+            (Status::Invalid, format!("timeout_ms: must be between 1 ms and 1 h, got {timeout_ms} ms"))
         } else if self.table.check_move(step).is_ok()
             && let Some(detail) = self.find_blocker(step.namespace, timeout_ms)
         {

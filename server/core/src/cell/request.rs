@@ -398,8 +398,10 @@ impl Cell {
         self.leader_state.shares.busy_cells = busy_cells;
     }
 
-    /// Records when the shard's WAL last completed a write. Waiting behind other cells is no sign of a hung disk.
-    pub fn on_wal_progress(&mut self, at: Time) {
+    /// Records when the shard's WAL last completed a write, and how long that took. Waiting behind other cells is
+    /// no sign of a hung disk.
+    pub fn on_wal_progress(&mut self, at: Time, duration: crate::Span) {
+        self.wal_write = duration;
         self.raft.on_wal_progress(at);
     }
 
@@ -454,7 +456,7 @@ impl Cell {
             return;
         }
         if let Err(detail) = validate_durations(acquire.wait_ms, acquire.options) {
-            return self.reject(call, Status::Invalid, detail, fx);
+            return self.reject(call, Status::Invalid, &detail, fx);
         }
         self.on_mutation(call, &acquire.mutation, Admission::Acquire, &Command::Acquire(*acquire), now, fx);
     }

@@ -110,6 +110,8 @@ pub(crate) fn status(cell: &Cell, call: Call, now: Time, fx: &mut Effects) {
         duplicate_node: cell.duplicate_node,
         is_commit_stalled: cell.raft.is_stalled(Stall::Commit),
         is_disk_stalled: cell.raft.is_stalled(Stall::Disk),
+        wal_write_ms: u32::try_from(cell.wal_write.ms()).unwrap_or(u32::MAX),
+        election_ms_max: u32::try_from(cell.config.election_max.ms()).unwrap_or(u32::MAX),
         policy: cell.table.policy_id(),
         access_checksum: cell.access_checksum(),
         members: Rows::Slice(&members),

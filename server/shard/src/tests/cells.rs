@@ -2,6 +2,7 @@
 
 use lockstep_core::CacheBytes;
 use lockstep_wire::policy::PrincipalId;
+use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Acquire, Mutation};
 use lockstep_wire::{Name, Nonce, RequestId, Rows, SessionId};
 
@@ -106,6 +107,25 @@ fn waiting_behind_other_cells_is_not_a_disk_stall() {
     }
     assert!(harness.shard.cells[&CellId(15)].has_write_backlog());
     assert!(harness.shard.status().cells.iter().all(|cell| !cell.is_disk_stalled));
+}
+
+#[test]
+fn status_reports_the_duration_of_the_last_wal_write() {
+    let mut harness = Harness::new();
+    let client = harness.client();
+    harness.host.is_disk_paused = true;
+    harness.write();
+    harness.iterate(Vec::new());
+    harness.now = harness.now + Span::from_ms(1_100);
+    harness.host.is_disk_paused = false;
+    harness.iterate(Vec::new());
+    harness.host.is_disk_paused = true;
+    harness.send(client, &status_request());
+    let sent = harness.take_sent(client);
+    let (mut assembler, mut input) = (Assembler::default(), &sent[..]);
+    let frame = assembler.next(&mut input, sent.len()).unwrap().unwrap();
+    let Ok(Reply::Status(status)) = Reply::decode(&frame) else { panic!("expected a status") };
+    assert_eq!(status.wal_write_ms, 1_100);
 }
 
 #[test]

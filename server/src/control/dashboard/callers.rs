@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode, header};
-use lockstep_client::{BearerToken, Client, Config, Credentials, Tls};
+use lockstep_client::{BearerToken, Client, Config, Credentials, Tls, TokenSource};
 use lockstep_tls::ServerState;
 use lockstep_wire::policy::Delegation;
 use lockstep_wire::transport::{CertificateRole, Transport};
@@ -83,14 +83,15 @@ impl Callers {
             return Ok(caller);
         }
         let _permit = self.sign_ins.acquire().await;
-        let credentials = Credentials { tls: tls.map(|tls| Tls::fixed(Arc::clone(&tls.dialing))), token };
+        let tls = tls.map(|tls| Tls::fixed(Arc::clone(&tls.dialing)));
+        let credentials = Credentials { tls, token: token.clone().map(TokenSource::from) };
         let config = Config {
             call_timeout: CALL_TIMEOUT,
             credentials: credentials.clone(),
             ..Config::from(&self.endpoint)
         };
         let caller = Arc::new(Caller { client: Client::connect(config).await?, credentials });
-        if let Some(caller) = self.find(caller.credentials.token.as_ref()) {
+        if let Some(caller) = self.find(token.as_ref()) {
             return Ok(caller);
         }
         let mut connected = lock(&self.connected);
@@ -117,8 +118,9 @@ impl Callers {
     fn find(&self, token: Option<&BearerToken>) -> Option<Arc<Caller>> {
         // Comparing hashes keeps the timing independent of other callers' secrets.
         let (mut connected, hash) = (lock(&self.connected), token.map(BearerToken::hash));
-        let index =
-            connected.iter().position(|it| it.credentials.token.as_ref().map(BearerToken::hash) == hash)?;
+        let index = connected
+            .iter()
+            .position(|it| it.credentials.token.as_ref().map(|it| it.current().hash()) == hash)?;
         connected[index..].rotate_left(1);
         connected.last().cloned()
     }
