@@ -1,13 +1,12 @@
 //! The HTTP form of the API: the proto3 JSON mapping, with server-sent events for streams.
 
 use std::convert::Infallible;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::BoxStream;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MethodDescriptor, SerializeOptions};
 
@@ -16,8 +15,6 @@ use crate::service::Api;
 use crate::v1::Outcome;
 
 pub(crate) const CONTENT_TYPE: &str = "application/json";
-/// A quiet event stream sends a comment this often, so that intermediaries keep it open.
-const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Returns a method's path, such as `/v1/acquire-lease`. A stream of requests has no HTTP form.
 pub(crate) fn path(method: &MethodDescriptor) -> Option<String> {
@@ -75,15 +72,14 @@ pub(crate) fn events<T: Message + 'static>(
     method: &MethodDescriptor,
     messages: BoxStream<'static, Result<T, Problem>>,
 ) -> Response {
-    let events = stream::unfold((method.clone(), messages), |(method, mut messages)| async move {
-        let mut event = match tokio::time::timeout(COMMENT_INTERVAL, messages.next()).await {
-            Ok(Some(Ok(message))) => write(&dynamic(&method, &message), b"data: ".into()),
-            Ok(Some(Err(problem))) => format!("event: error\ndata: {}\n", problem.to_json()).into(),
-            Ok(None) => return None,
-            Err(_) => b":\n".into(),
+    let method = method.clone();
+    let events = messages.map(move |message| {
+        let mut event = match message {
+            Ok(message) => write(&dynamic(&method, &message), b"data: ".into()),
+            Err(problem) => format!("event: error\ndata: {}\n", problem.to_json()).into(),
         };
         event.push(b'\n');
-        Some((event, (method, messages)))
+        event
     });
     let body = Body::from_stream(events.map(Ok::<_, Infallible>));
     ([("content-type", "text/event-stream"), ("x-accel-buffering", "no")], body).into_response()

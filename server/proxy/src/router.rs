@@ -134,6 +134,8 @@ impl Router {
             ("/metrics", Target::Metrics, Shape::Large),
             ("/livez", Target::Live, Shape::Small),
             ("/readyz", Target::Ready, Shape::Small),
+            // The default path of most load balancers' checks.
+            ("/", Target::Ready, Shape::Small),
         ] {
             let pool = if shape.is_stream() { Pool::PublicStream } else { Pool::Public };
             routes.insert(path.to_owned(), Arc::new(Route { target, pool, shape, durations: None }));
@@ -144,7 +146,12 @@ impl Router {
 
 impl Target {
     /// Returns a response that takes no memory of its own. It needs no permit, so a full pool cannot fail it.
-    fn static_response(&self, shared: &Shared) -> Option<Response> {
+    fn static_response(&self, method: &Method, shared: &Shared) -> Option<Response> {
+        // HAProxy's checks use OPTIONS by default.
+        let is_check = method == Method::OPTIONS && matches!(self, Target::Live | Target::Ready);
+        if !is_check && !matches!(*method, Method::GET | Method::HEAD) {
+            return None;
+        }
         Some(match self {
             Target::OpenApi(document) => {
                 ([(header::CONTENT_TYPE, json::CONTENT_TYPE)], document.clone()).into_response()
@@ -221,8 +228,8 @@ pub(crate) fn respond(
         return Box::pin(future::err("too many concurrent requests"));
     };
     let route = connection.shared.router.0.get(request.uri().path());
-    if matches!(*request.method(), Method::GET | Method::HEAD)
-        && let Some(response) = route.and_then(|route| route.target.static_response(&connection.shared))
+    if let Some(response) =
+        route.and_then(|it| it.target.static_response(request.method(), &connection.shared))
     {
         let result = check_origin(&connection.shared, request.uri(), request.headers()).map(|()| response);
         return Box::pin(future::ok(finish(connection, result, false, None, slot)));
@@ -354,9 +361,8 @@ async fn dispatch(
             connection.meter.turn().await;
             ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], shared.metrics.render()).into_response()
         }
-        Target::OpenApi(_) | Target::Metrics | Target::Live | Target::Ready => {
-            wrong_method(connection, "GET, HEAD")
-        }
+        Target::OpenApi(_) | Target::Metrics => wrong_method(connection, "GET, HEAD"),
+        Target::Live | Target::Ready => wrong_method(connection, "GET, HEAD, OPTIONS"),
     })
 }
 

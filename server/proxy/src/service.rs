@@ -1,6 +1,7 @@
 //! The API's methods, shared by gRPC and HTTP. The upstream validates names, sizes and durations.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::response::Response as HttpResponse;
 use futures_util::stream::{self, BoxStream};
@@ -8,6 +9,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use lockstep_client::proxy::{Caller, LeaseRelease, LeaseRenewal, Upstream, WatchUpdate};
 use lockstep_client::{EndReason, FencingToken, LeaseKey, Mode, RequestId, SessionName, Status};
 use prost_reflect::{DynamicMessage, MethodDescriptor};
+use tokio::time::timeout;
 use tonic::{Request, Response, Streaming};
 
 use crate::budget::Permit;
@@ -20,8 +22,11 @@ use crate::{convert, json, v1};
 const DEFAULT_TTL_MS: u32 = 10_000;
 /// The label of a session or lease that has none. It must be the same on every proxy.
 const DEFAULT_LABEL: &str = "unnamed";
+/// A quiet watch sends an empty batch this often. HTTP/2 pings do not reset HAProxy's stream timeout.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 type Result<T, E = Problem> = std::result::Result<T, E>;
+type WatchParts = BoxStream<'static, Result<v1::WatchResponse>>;
 
 /// The service, on behalf of one request's caller.
 #[derive(Clone)]
@@ -188,10 +193,7 @@ impl Api {
     }
 
     /// Waits for the first batch, so that a rejection becomes the status of the response.
-    async fn watch(
-        &self,
-        request: v1::WatchRequest,
-    ) -> Result<BoxStream<'static, Result<v1::WatchResponse>>> {
+    async fn watch(&self, request: v1::WatchRequest) -> Result<WatchParts> {
         let cursor = (!request.cursor.is_empty()).then(|| request.cursor.parse()).transpose()?;
         let mut updates = self.upstream().watch(&self.caller, &request.name, request.prefix, cursor);
         let first = updates.next().await.transpose()?;
@@ -203,14 +205,11 @@ impl Api {
                 .and_then(|update| api.watch_parts(update))
                 .map_err(|error| api.failed(error))
         });
-        // Skipping a batch would leave a gap, so the stream ends at its first error.
-        let parts = stream::iter(first.map(Ok)).chain(rest).try_flatten().boxed();
-        Ok(stream::try_unfold(parts, async |mut parts| Ok(parts.try_next().await?.map(|part| (part, parts))))
-            .boxed())
+        Ok(with_heartbeats(stream::iter(first.map(Ok)).chain(rest).try_flatten().boxed()))
     }
 
     /// Splits a batch into messages. It is charged to the caller until the last one has been taken.
-    fn watch_parts(&self, update: WatchUpdate) -> Result<BoxStream<'static, Result<v1::WatchResponse>>> {
+    fn watch_parts(&self, update: WatchUpdate) -> Result<WatchParts> {
         let permit = self.permit.admit(update.batch.size_bytes())?;
         let parts = convert::watch_parts(update).map(move |part| {
             let _held = &permit;
@@ -218,6 +217,21 @@ impl Api {
         });
         Ok(stream::iter(parts).boxed())
     }
+}
+
+/// Repeats the last cursor while a watch is quiet. The parts of a batch are ready together, so none is interrupted.
+///
+/// The stream ends at its first error, because skipping a batch would leave a gap.
+fn with_heartbeats(parts: WatchParts) -> WatchParts {
+    let messages = stream::try_unfold((parts, String::new()), async |(mut parts, cursor)| {
+        let heartbeat = v1::WatchResponse { cursor, ..Default::default() };
+        let next = timeout(HEARTBEAT_INTERVAL, parts.try_next()).await.unwrap_or(Ok(Some(heartbeat)))?;
+        Ok(next.map(|part| {
+            let cursor = part.cursor.clone();
+            (part, (parts, cursor))
+        }))
+    });
+    messages.boxed()
 }
 
 /// Exposes the methods over gRPC and JSON.
@@ -273,4 +287,38 @@ expose! {
     CheckToken check_token(CheckTokenRequest) -> CheckTokenResponse;
     GetLock get_lock(GetLockRequest) -> GetLockResponse;
     ListLocks list_locks(ListLocksRequest) -> ListLocksResponse;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn quiet_watch_repeats_its_cursor_between_batches_until_an_error() {
+        let part =
+            |resync, cursor: &str| v1::WatchResponse { resync, changes: vec![], cursor: cursor.into() };
+        let state = stream::iter([Ok(part(true, "")), Ok(part(true, "a"))]);
+        let rest =
+            stream::iter([Ok(part(false, "b")), Err(Problem::invalid("failed")), Ok(part(false, "c"))]);
+        let rest = rest.then(async |item| {
+            sleep(HEARTBEAT_INTERVAL * 3 / 2).await;
+            item
+        });
+        let mut messages = with_heartbeats(state.chain(rest).boxed());
+        // A slow reader gets no heartbeat within a batch.
+        assert_eq!(messages.try_next().await.unwrap(), Some(part(true, "")));
+        sleep(HEARTBEAT_INTERVAL * 2).await;
+        let started = Instant::now();
+        let received: Vec<_> = messages.map(|it| (started.elapsed().as_secs(), it.ok())).collect().await;
+        let expected = [
+            (0, Some(part(true, "a"))),
+            (10, Some(part(false, "a"))),
+            (15, Some(part(false, "b"))),
+            (25, Some(part(false, "b"))),
+            (30, None),
+        ];
+        assert_eq!(received, expected);
+    }
 }

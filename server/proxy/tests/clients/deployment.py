@@ -10,6 +10,7 @@ import subprocess
 import time
 import urllib.request
 
+import balancers
 import grpc
 from lockstep_pb2_grpc import LockServiceStub
 
@@ -53,7 +54,7 @@ class Deployment:
         self._run("cert ca test")
         for client in ("ops", "shop"):
             self._run(f"cert client {client}")
-        self._run(f"cert proxy proxy --host {HOST},localhost")
+        self._run(f"cert proxy proxy --host {HOST},localhost,locks.example.com")
         cluster = secrets.token_hex(16)
         members = ", ".join(
             f'{{ id = {i}, client = "{self.nodes[i]}", peer = "{self._peers[i]}" }}' for i in IDS
@@ -80,21 +81,23 @@ class Deployment:
         self.admin = lockstep.Client(self.endpoints, tls=ops, trust_env=False)
         for i in IDS:
             self.start_proxy(i)
-        self._start_balancer()
+        self.start_balancer("haproxy", self.balancer)
 
     def _run(self, arguments):
         return subprocess.check_output([BINARY, *arguments.split()], cwd=self.directory, text=True).strip()
 
-    def _spawn(self, name, command):
+    def _spawn(self, name, command, directory="."):
         with open(self.directory / f"{name}.log", "a") as log:
-            self.processes[name] = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
+            self.processes[name] = subprocess.Popen(
+                command, cwd=self.directory / directory, stdout=log, stderr=log
+            )
 
     def start_node(self, i):
         self._spawn(f"node{i}", [BINARY, "serve", "--config", f"node{i}.toml"])
 
-    def start_proxy(self, i):
+    def start_proxy(self, i, *options):
         arguments = f"proxy --listen {self.proxies[i]} --endpoints {self.endpoints} {tls_flags('proxy')}"
-        self._spawn(f"proxy{i}", [BINARY, *arguments.split()])
+        self._spawn(f"proxy{i}", [BINARY, *arguments.split(), *options])
         wait_until(lambda: self._is_ready(self.proxies[i]))
 
     def _is_ready(self, address):
@@ -105,32 +108,18 @@ class Deployment:
         ):
             return True
 
-    def _start_balancer(self):
-        certs = self.directory / "certs"
-        (certs / "balancer.pem").write_text(
+    def start_balancer(self, program, address):
+        """Starts a load balancer. Returns the name of its process."""
+        name = program if address == self.balancer else f"{program}-{address}"
+        directory, certs = self.directory / name, self.directory / "certs"
+        directory.mkdir()
+        (directory / "ca.crt").write_text(self.ca.read_text())
+        (directory / "balancer.pem").write_text(
             (certs / "proxy.crt").read_text() + (certs / "proxy.key").read_text()
         )
-        servers = "\n".join(f"server proxy{i} {address}" for i, address in self.proxies.items())
-        # HTTP mode balances each call, not each connection.
-        (self.directory / "haproxy.cfg").write_text(f"""
-            global
-                maxconn 500
-                log stdout format raw local0
-            listen lockstep
-                mode http
-                bind {self.balancer} ssl crt certs/balancer.pem alpn h2,http/1.1
-                balance roundrobin
-                http-reuse safe
-                timeout connect 2s
-                timeout client 60s
-                timeout server 60s
-                log global
-                log-format "%s %ST %HPO %ts"
-                option redispatch 1
-                default-server ssl ca-file certs/ca.crt alpn h2 check inter 500ms
-                {servers}\n""")
-        self._spawn("haproxy", ["haproxy", "-db", "-f", "haproxy.cfg"])
-        wait_until(lambda: self._is_ready(self.balancer))
+        self._spawn(name, balancers.PROGRAMS[program](directory, address, self.proxies), name)
+        wait_until(lambda: self._is_ready(address))
+        return name
 
     def kill(self, name):
         self.processes[name].kill()
@@ -144,11 +133,11 @@ class Deployment:
         return [cell["leader"] for cell in json.loads(self._run(f"status --json {options}"))["cells"]]
 
     @contextlib.contextmanager
-    def stub(self):
-        """Connects to the load balancer with a token."""
+    def stub(self, address=None):
+        """Connects to a load balancer with a token."""
         tls = grpc.ssl_channel_credentials(self.ca.read_bytes())
         credentials = grpc.composite_channel_credentials(tls, grpc.access_token_call_credentials(self.token))
-        with grpc.secure_channel(self.balancer, credentials) as channel:
+        with grpc.secure_channel(address or self.balancer, credentials) as channel:
             yield LockServiceStub(channel)
 
     def close(self):

@@ -142,7 +142,7 @@ def test_killing_proxies_and_leaders_loses_no_lock_session_or_position(deploymen
     assert served == order and tokens == sorted(set(tokens))
     log = (deployment.directory / "haproxy.log").read_text()
     for proxy, method in itertools.product(IDS, ("Acquire", "Release", "KeepAlive")):
-        assert f"proxy{proxy} 200 /lockstep.v1.LockService/{method} " in log
+        assert f"edge{proxy} 200 /lockstep.v1.LockService/{method} " in log
 
 
 def test_silent_caller_expires_on_time_with_its_stream_open(deployment, name):

@@ -180,6 +180,24 @@ fn frozen_cluster_fails_readiness_after_one_failed_call() {
 }
 
 #[test]
+fn default_checks_of_load_balancers_report_readiness() {
+    let dev = dev();
+    let (_process, unready) = start_proxy("127.0.0.1:1", "");
+    run(async {
+        until(async || dev.caller.get("/readyz").await.0 == 200).await;
+        for method in ["GET", "HEAD", "OPTIONS"] {
+            for (path, without_leader) in [("/", 503), ("/readyz", 503), ("/livez", 200)] {
+                let head = format!("{method} {path} HTTP/1.0");
+                assert_eq!(dev.caller.request(&head, "").await.0, 200, "{head}");
+                assert_eq!(unready.request(&head, "").await.0, without_leader, "{head}");
+            }
+        }
+        let preflight = "OPTIONS / HTTP/1.1\r\nhost: localhost\r\norigin: http://evil.example";
+        assert_eq!(dev.caller.request(preflight, "").await.0, 403);
+    });
+}
+
+#[test]
 fn idle_connections_cannot_fail_a_probe() {
     let (_process, caller) = start_proxy("127.0.0.1:1", "--max-connections 4");
     run(async {
