@@ -19,7 +19,7 @@ use std::time::{Duration, Instant, SystemTime};
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
-use axum::routing::get;
+use axum::routing::{MethodFilter, get, on};
 use axum::{Router, middleware};
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -29,8 +29,8 @@ use lockstep_proxy::admission::{Admission, Turns, linger};
 use lockstep_proxy::guard::{self, Guard};
 use lockstep_ring::Backend;
 use lockstep_shard::CellStatus;
-use lockstep_wire::NodeId;
 use lockstep_wire::transport::Transport;
+use lockstep_wire::{ClusterId, NodeId};
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -53,12 +53,16 @@ const BUFFER_BYTES_MAX: usize = 32 * 1024;
 /// Maximum lifetime of a connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// `GET` includes `HEAD`. HAProxy's checks use `OPTIONS` by default.
+const PROBE_METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
+
 /// A handle for querying the status of a node's shards.
 #[derive(Clone, Debug)]
 pub struct StatusHandle(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
+    cluster: ClusterId,
     node: NodeId,
     ingress: Arc<Ingress>,
     backend: Backend,
@@ -77,9 +81,15 @@ struct Query {
 }
 
 impl StatusHandle {
-    pub(crate) fn new(node: NodeId, backend: Backend, ingress: Arc<Ingress>) -> StatusHandle {
+    pub(crate) fn new(
+        cluster: ClusterId,
+        node: NodeId,
+        backend: Backend,
+        ingress: Arc<Ingress>,
+    ) -> StatusHandle {
         let (started, last_query) = (SystemTime::now(), Arc::default());
         StatusHandle(Arc::new(Shared {
+            cluster,
             node,
             backend,
             ingress,
@@ -150,8 +160,8 @@ pub fn serve(
     let guard = Guard { is_tls, hosts: hosts.into(), setting: "listen.http_hosts" };
     let routes = Router::new()
         .route("/metrics", get(metrics))
-        .route("/livez", get(livez))
-        .route("/readyz", get(readyz))
+        .route("/livez", on(PROBE_METHODS, livez))
+        .route("/readyz", on(PROBE_METHODS, readyz))
         .route("/version", get(version))
         .merge(dashboard::routes(handle.clone(), client))
         .layer(middleware::from_fn_with_state(guard, guard::filter))
@@ -186,7 +196,7 @@ pub(crate) async fn serve_empty(
     let not_ready = move || std::future::ready(probe_response(&[Err(advice.borrow().clone())], None));
     let routes = Router::new()
         .route("/metrics", get(metrics))
-        .route("/livez", get(async || probe_response(&[], None)))
+        .route("/livez", on(PROBE_METHODS, async || probe_response(&[], None)))
         .route("/version", get(async || version_response(None)))
         .fallback(not_ready)
         .layer(middleware::from_fn_with_state(guard, guard::filter));
@@ -353,7 +363,7 @@ mod tests {
     async fn waiting_requests_share_a_status_query() {
         let descriptors = crate::descriptors::Descriptors::divide(1_024, 1, 1);
         let ingress = Ingress::new(NodeId(1), Vec::new().into(), None, descriptors);
-        let handle = StatusHandle::new(NodeId(1), Backend::Epoll, ingress);
+        let handle = StatusHandle::new(ClusterId::default(), NodeId(1), Backend::Epoll, ingress);
         let mut running = handle.0.last_query.lock().await;
         let (statuses, ()) = tokio::join!(biased; handle.statuses(), async move {
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -24,7 +24,7 @@ use lockstep_tls::ServerTls;
 use lockstep_wal::disk::{DiskError, FileName, Storage as _, StorageRead as _};
 use lockstep_wal::layout::BLOCK_BYTES;
 use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
-use lockstep_wire::{BootstrapId, CellId, Epoch, NodeId, hello};
+use lockstep_wire::{BootstrapId, CellId, ClusterId, Epoch, NodeId, hello};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::acceptor::Ingress;
@@ -279,6 +279,7 @@ impl StopHandle {
 #[derive(Debug)]
 pub struct Node {
     backend: Backend,
+    cluster: ClusterId,
     node: NodeId,
     pub(crate) ingress: Arc<Ingress>,
     stop_handle: StopHandle,
@@ -371,8 +372,16 @@ impl Node {
         }
         drop((exit_sender, ready));
         let stop_handle = StopHandle { mailboxes, stop };
-        let node =
-            Node { backend, node: config.node, ingress, stop_handle, shards, exits, _directory: directory };
+        let node = Node {
+            backend,
+            cluster: superblock.cluster,
+            node: config.node,
+            ingress,
+            stop_handle,
+            shards,
+            exits,
+            _directory: directory,
+        };
         for _ in 0..superblock.shards {
             // A shard that fails to start drops its `ready` sender and reports an error.
             if is_ready.recv().is_err() {
@@ -392,7 +401,7 @@ impl Node {
 
     /// Returns a handle for querying shard status.
     pub fn status_handle(&self) -> StatusHandle {
-        StatusHandle::new(self.node, self.backend, Arc::clone(&self.ingress))
+        StatusHandle::new(self.cluster, self.node, self.backend, Arc::clone(&self.ingress))
     }
 
     /// Waits for all shards to exit. If one fails, the others are stopped.

@@ -218,11 +218,11 @@ pub struct Overview<'a> {
     pub requests: u64,
     /// Sampled latency from append to commit.
     pub commits: Rows<'a, BucketRow>,
-    /// Whether a ranking ran out of its scan budget, and so may lack rows.
+    /// Whether the scan budget ran out, so that the rankings may miss a lock or session.
     pub is_partial: bool,
     /// The first waiter of each of the longest queues, longest first.
     pub contended: Rows<'a, BlockedRow<'a>>,
-    /// The oldest waits, oldest first.
+    /// The first waiter of each of the oldest queues, oldest first.
     pub blocked: Rows<'a, BlockedRow<'a>>,
     /// The sessions without a keep-alive for half of their TTL, closest to expiry first.
     pub late: Rows<'a, SessionRow<'a>>,

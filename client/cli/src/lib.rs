@@ -62,6 +62,7 @@ pub use self::blocked::blocked_json;
 pub use self::credentials::CredentialArgs;
 pub use self::health::health_json;
 pub use self::history::history_json;
+pub use self::list::as_json as lock_json;
 pub use self::members::{all_memberships, parse_address};
 pub use self::sessions::as_json as session_json;
 pub use self::status::{find_leader, wait_for_leader};

@@ -136,7 +136,8 @@ fn table(rows: &[[String; 4]], widths: &mut [u16; 3]) -> String {
     runs.flat_map(|run| align(run, widths)).map(|line| line + "\n").collect()
 }
 
-fn as_json(lock: &LockSummary) -> Value {
+/// Returns one line of `lockstep list --json`.
+pub fn as_json(lock: &LockSummary) -> Value {
     let is_held = lock.holders > 0;
     json!({
         "name": lock.name,

@@ -186,6 +186,14 @@ pub struct ServerState {
 }
 
 impl ServerState {
+    /// Returns the cluster name in role URIs, or `None` if the cluster uses only name patterns.
+    pub fn cluster_name(&self) -> Option<&str> {
+        match &self.roles.cluster {
+            ClusterName::Exactly(name) => Some(name),
+            ClusterName::Any | ClusterName::Unnamed => None,
+        }
+    }
+
     /// Returns the certificate, if any, that a completed handshake with these settings has verified.
     pub fn identify(&self, connection: &ServerConnection) -> Option<(Certificate, CertificateIdentity)> {
         let certificate = Certificate::parse(connection.peer_certificates()?.first()?).ok()?;

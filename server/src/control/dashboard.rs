@@ -13,13 +13,13 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use lockstep_cli::{blocked_json, health_json, history_json, session_json};
-use lockstep_client::admin::{SessionSummary, StatusInfo};
+use lockstep_cli::{blocked_json, health_json, history_json, lock_json, session_json};
+use lockstep_client::admin::{Listing, PageRows, SessionSummary, StatusInfo};
 use lockstep_client::{Client, Error};
 use lockstep_wire::diagnosis::{Findings, Overview, Topic};
 use lockstep_wire::limit::VIEW_ROWS_MAX;
 use lockstep_wire::transport::Transport;
-use lockstep_wire::{CellId, NodeId, Status};
+use lockstep_wire::{CellId, NodeId, Status, routing_name};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -44,6 +44,10 @@ const FILES: [(&str, &str, &str); 7] = [
 
 /// Number of ended holds on a lock's page.
 const HISTORY_HOLDS: usize = 20;
+/// Number of locks in the list of a path's holds.
+const HELD_LOCKS: usize = 50;
+/// Number of pages that are searched for them. Cells list locks by name, and have no index by age.
+const HELD_PAGES_MAX: usize = 8;
 /// Time between health checks, each of which connects to every replica.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -99,7 +103,10 @@ pub(super) fn routes<S>(handle: StatusHandle, mut client: SocketAddr) -> Router<
         client.set_ip(if client.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
     let callers = Callers::new(client, handle.0.ingress.descriptors.dashboard_callers);
-    let mut routes = Router::new().route("/api/overview", get(overview)).route("/api/lock", get(lock_page));
+    let mut routes = Router::new()
+        .route("/api/overview", get(overview))
+        .route("/api/lock", get(lock_page))
+        .route("/api/holds", get(holds));
     for (path, content_type, text) in FILES {
         let headers = [(header::CONTENT_TYPE, content_type), (header::CACHE_CONTROL, "no-cache")];
         routes = routes.route(path, get(async move || (headers, text)));
@@ -175,7 +182,10 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         });
     }
     let principal = identity.as_ref().and_then(|info| info.policy.principals.values().next());
+    let tls = dashboard.handle.0.ingress.tls.as_ref().map(|tls| tls.state());
     Ok(json_response(&json!({
+        "cluster": dashboard.handle.0.cluster.to_string(),
+        "cluster_name": tls.as_ref().and_then(|tls| tls.cluster_name()),
         "node": dashboard.handle.0.node.0,
         "version": env!("CARGO_PKG_VERSION"),
         "now_ms": SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis()),
@@ -188,6 +198,28 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
 async fn lock_page(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Result<Response, Problem> {
     let (caller, name) = dashboard.admit(request, "name").await?;
     Ok(json_response(&history_json(&caller.client, &name, HISTORY_HOLDS).await?))
+}
+
+/// Lists the held locks at or below a path, oldest hold first.
+async fn holds(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Result<Response, Problem> {
+    let (caller, path) = dashboard.admit(request, "path").await?;
+    let cell = caller.client.cell(&routing_name(&path)).await?;
+    let mut pages = caller.client.list(cell, Listing::Locks { path });
+    let (mut locks, mut is_partial) = (Vec::new(), false);
+    for _ in 0..HELD_PAGES_MAX {
+        let Some(page) = pages.next().await? else { break };
+        is_partial = !page.next.is_empty();
+        if let PageRows::Locks(rows) = page.rows {
+            locks.extend(rows.into_iter().filter(|lock| lock.holders > 0));
+        }
+    }
+    // Unlike grant times, tokens do not depend on the leaders' clocks.
+    locks.sort_by_key(|lock| lock.token);
+    Ok(json_response(&json!({
+        "locks": locks.iter().take(HELD_LOCKS).map(lock_json).collect::<Value>(),
+        "locks_total": locks.len(),
+        "partial": is_partial,
+    })))
 }
 
 async fn read_cell(client: &Client, cell: CellId, path: String) -> Result<Value, Error> {

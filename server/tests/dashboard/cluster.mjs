@@ -31,6 +31,8 @@ async function freeAddress(host) {
 /** A directory, and the processes that run in it until the test ends. */
 export class Cluster {
   env = {};
+  /** The cluster id that `serve` uses. */
+  id = randomBytes(16).toString('hex');
   #children = [];
 
   constructor(test) {
@@ -73,14 +75,14 @@ export class Cluster {
 
   /** Starts three nodes with `extra(id)` in their configuration. */
   async serve(cells, extra = () => '') {
-    const [id, nodes] = [randomBytes(16).toString('hex'), []];
+    const nodes = [];
     for (const node of [1, 2, 3]) {
       const free = () => freeAddress(`127.0.0.${node + 1}`);
       nodes.push({ node, client: await free(), peer: await free(), http: await free() });
     }
     const list = nodes.map(({ node, client, peer }) => `{ id = ${node}, client = '${client}', peer = '${peer}' }`);
     for (const it of nodes) {
-      await this.run(`format --data data${it.node} --node ${it.node} --cluster ${id} --cells ${cells} --segment-mib 4`);
+      await this.run(`format --data data${it.node} --node ${it.node} --cluster ${this.id} --cells ${cells} --segment-mib 4`);
       const lines = [`data = 'data${it.node}'`, `node = ${it.node}`, `nodes = [${list}]`, `listen.http = '${it.http}'`];
       this.write(`${it.node}.toml`, [...lines, extra(it.node)].join('\n'));
       it.process = this.start(`serve --config ${it.node}.toml`);

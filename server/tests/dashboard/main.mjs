@@ -52,6 +52,7 @@ async function screenshots(page, name) {
     await page.emulateMedia({ colorScheme });
     await page.screenshot({ path: `${WORK_DIRECTORY}/screenshots/${name}-${layout}.png`, fullPage: true });
     assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} overflows`);
+    assert.ok((await page.locator('header').boundingBox()).height < 160, `the header of ${name} is squeezed`);
   }
 }
 
@@ -63,7 +64,7 @@ test('a queue builds up behind a holder that stops responding', OPTIONS, async (
   await shows(page, '#health', 'Healthy');
   await page.click('#token');
   await page.click('#cancel');
-  await shows(page, '#blocked', 'No clients are waiting');
+  await shows(page, '#waits', 'No clients are waiting');
 
   const lease = (name, owner) => cluster.start(`lease acquire ${name} --ttl 1h --key-file ${owner} --owner ${owner}`);
   const name = '/ls/shop/import';
@@ -74,20 +75,21 @@ test('a queue builds up behind a holder that stops responding', OPTIONS, async (
   await until('the grant', async () => (await cluster.run(`get ${name}`)).includes('batch-1742'));
   await Promise.all([lease('/ls/billing/invoices', 'billing-1').closed, lease('/ls/search/reindex', 'indexer-1').closed]);
   lease(name, 'importer-3');
-  await shows(page, '#blocked', 'importer-3');
+  await shows(page, '#waits', 'importer-3');
   lease('/ls/billing/invoices', 'billing-2');
   lease(name, 'importer-4');
-  await shows(page, '#contended tbody tr:first-child td:last-child', '2');
-  await shows(page, '#contended tbody tr:first-child', new RegExp(`${name}.*/${holder.pid}`));
-  await shows(page, '#blocked tbody tr:first-child', 'importer-3');
+  await shows(page, '#waits tbody tr:first-child td:last-child', '2');
+  await shows(page, '#waits tbody tr:first-child', new RegExp(`${name}.*/${holder.pid}.*importer-3`));
+  await shows(page, '#waits tbody tr:last-child', /invoices.*billing-1.*billing-2/);
+  assert.deepEqual(await page.locator('#waits a').allTextContents(), [name, '/ls/billing/invoices']);
   await shows(page, '#namespaces', 'search');
 
   holder.kill('SIGSTOP');
   await shows(page, '#late', `/${holder.pid}`);
-  await shows(page, '#contended', 'silent');
+  await shows(page, '#waits', 'silent');
   await shows(page, '.legend', /Median [\d.]+ m?s/);
   await screenshots(page, 'overview');
-  await page.click('#contended a');
+  await page.click('#waits a');
   await shows(page, '#holders', 'batch-1742');
   await shows(page, '#queue', /importer-3.*importer-4/);
   await shows(page, '#history', /importer-2.*expired.*importer-1.*released/);
@@ -96,7 +98,7 @@ test('a queue builds up behind a holder that stops responding', OPTIONS, async (
   await shows(page, '#history tbody tr:first-child', new RegExp(`/${holder.pid}.*expired`));
 
   await search(page, 'billing');
-  await shows(page, '#contended tbody tr:only-child', 'invoices');
+  await shows(page, '#waits tbody tr:only-child', 'invoices');
   assert.doesNotMatch(await page.textContent('main'), /unavailable/i);
   await lease('/ls/shop/order/7', 'order-1').closed;
   lease('/ls/shop/order/7', 'order-2');
@@ -104,9 +106,32 @@ test('a queue builds up behind a holder that stops responding', OPTIONS, async (
   await shows(page, '#health', 'No recent use');
   await screenshots(page, 'prefix');
   await page.click('#health a');
-  await shows(page, '#contended tbody tr:only-child', '/ls/shop/order/7');
+  await shows(page, '#waits tbody tr:only-child', '/ls/shop/order/7');
+  await shows(page, '#holds tbody tr:only-child', /order\/7.*order-1/);
   await search(page, '/etc/shop/x');
   await shows(page, '#health', 'must start with /ls/');
+});
+
+test('a namespace lists its oldest holds, and a long queue hides no other', OPTIONS, async (t) => {
+  const cluster = new Cluster(t);
+  const url = await cluster.dev('--replicas 1 --cells 1');
+  await cluster.ready();
+  const leases = new Leases(t, cluster.env.LOCKSTEP_ENDPOINTS);
+  // The oldest holds sort last by name, beyond the first page of a list.
+  const names = Array.from({ length: 200 }, (_, index) => `/ls/shop/${999 - index}`);
+  await leases.acquire('/ls/shop-eu/older', 'other');
+  for (const name of names) assert.equal(await leases.acquire(name, `holder-${name.slice(-3)}`), 0);
+  // The second oldest queue is the shortest of all.
+  for (const [index, length] of [20, 1, ...Array(20).fill(2)].entries()) {
+    for (let place = 0; place < length; place++) assert.equal(await leases.acquire(names[index], `w-${index}-${place}`), 1);
+  }
+  const page = await open(t, url);
+  await page.click('#namespaces bdi:text-is("shop")');
+  await shows(page, '#holds .note', '50 of 200 locks');
+  await shows(page, '#holds tbody tr:first-child', 'holder-999');
+  assert.deepEqual(await page.locator('#holds a').allTextContents(), names.slice(0, 50));
+  assert.deepEqual(await page.locator('#waits a').allTextContents(), names.slice(0, 9));
+  await screenshots(page, 'namespace');
 });
 
 test('names, owners and values are shown as text', OPTIONS, async (t) => {
@@ -117,11 +142,11 @@ test('names, owners and values are shown as text', OPTIONS, async (t) => {
   await cluster.run('lease acquire --ttl 1h --key-file a', name, '--owner', markup, '--value', markup);
   cluster.start('lease acquire --ttl 1h --key-file b', name, '--owner', markup);
   const page = await open(t, url);
-  await shows(page, '#contended a', name);
+  await shows(page, '#waits a', name);
   await shows(page, '#namespaces a', '<b>x');
   await screenshots(page, 'markup');
   assert.equal(await page.locator('main :is(img, script, td b)').count(), 0);
-  await page.click('#contended a');
+  await page.click('#waits a');
   await shows(page, '#holders .value', markup);
   assert.equal(await page.textContent('h1 .name'), name);
   assert.equal(await page.locator('main :is(img, script, b)').count(), 0);
@@ -138,20 +163,37 @@ test('a killed leader is replaced, and quorum loss is reported', OPTIONS, async 
   const id = await until('a leader', async () => (await overview(nodes[0])).cells?.[0].leader);
   const [leader, own, other] = [0, 1, 2].map((offset) => nodes[(id - 1 + offset) % 3]);
   const page = await open(t, `http://${own.http}`);
+  await cluster.run('lease acquire /ls/shop/job --ttl 1h --key-file key --owner importer');
+  await page.click('#namespaces a');
+  await shows(page, '#holds', 'importer');
+  await page.click('.brand');
   await shows(page, '#health', 'Healthy');
+  await shows(page, '#cluster', `cluster ${cluster.id.slice(0, 8)}`);
   leader.process.kill('SIGKILL');
   await shows(page, '#health', new RegExp(`Degraded.*node ${id} is not responding`));
   await shows(page, `#cells tbody tr:first-child td:nth-child(${id + 1})`, 'down');
   await shows(page, '#cells tbody tr:first-child', 'leader');
   await screenshots(page, 'degraded');
   other.process.kill('SIGKILL');
-  await shows(page, '#health', /Unavailable.*no leader/);
-  assert.equal(await page.locator('#blocked').count(), 0);
+  await shows(page, '#health', /Unavailable.*All cells: no leader/);
+  await page.reload();
+  await shows(page, '#last-known', /Last known state, from \d+s ago/);
+  await shows(page, '.stale #namespaces', 'shop');
+  assert.equal(await page.locator('.banner:visible').count(), 1);
+  assert.doesNotMatch(await page.innerText('.stale'), /no reply|no leader|unavailable/);
   await screenshots(page, 'unavailable');
+  await page.click('#namespaces a');
+  await shows(page, '.stale #holds', 'importer');
+  await page.click('#holds a');
+  await shows(page, '#last-known', 'no earlier state');
+  await shows(page, '#health', /Unavailable.*no leader/);
+  await page.click('.brand');
   own.process.kill('SIGKILL');
   await shows(page, '.banner', 'Disconnected');
+  await shows(page, '.stale #namespaces', 'shop');
   nodes.forEach(({ node }) => cluster.start(`serve --config ${node}.toml`));
   await shows(page, '#health:visible', 'Healthy');
+  assert.equal(await page.locator('.stale, #last-known').count(), 0);
 });
 
 test('each caller sees what the policy permits', OPTIONS, async (t) => {
@@ -188,8 +230,10 @@ test('each caller sees what the policy permits', OPTIONS, async (t) => {
     cluster.start(acquire(`${namespace}-waiter`));
   }
   const admin = await openAs('ops');
-  await shows(admin, '#blocked', 'shop-waiter');
-  await shows(admin, '#blocked', 'billing-waiter');
+  await shows(admin, '#waits', 'shop-waiter');
+  await shows(admin, '#waits', 'billing-waiter');
+  await shows(admin, '#cluster', `test cluster ${cluster.id.slice(0, 8)}`);
+  assert.equal(await admin.title(), 'test · Lockstep');
   await admin.close();
   await shows(await openAs('stranger'), '#rejection', 'cert:stranger is not in the policy');
   await shows(await openAs('db2'), '#rejection', 'client role');
@@ -199,10 +243,18 @@ test('each caller sees what the policy permits', OPTIONS, async (t) => {
   await screenshots(page, 'sign-in');
   await signIn(token);
   for (const [tenant, own, other] of [[page, 'billing', 'shop'], [await openAs('shop'), 'shop', 'billing']]) {
-    await shows(tenant, '#blocked', `${own}-waiter`);
+    await shows(tenant, '#waits', `${own}-waiter`);
     await shows(tenant, '#identity', `:${own}`);
     const response = await tenant.waitForResponse(/api\/overview/);
     assert.doesNotMatch(await response.text(), new RegExp(other));
+    await search(tenant, own);
+    await shows(tenant, '#holds', new RegExp(`${own}-holder.*as cert:ops`));
+    await shows(tenant, '#waits', new RegExp(`${own}-holder.*as cert:ops.*${own}-waiter.*as cert:ops`));
+    const holds = await tenant.evaluate(async (path) => {
+      const token = sessionStorage.getItem('lockstep-token');
+      return (await fetch(`api/holds?path=${path}`, { headers: token ? { authorization: `Bearer ${token}` } : {} })).status;
+    }, `/ls/${other}`);
+    assert.equal(holds, 403);
     for (const name of [`/ls/${other}/job`, `/ls/${other}`]) {
       await search(tenant, name);
       await shows(tenant, 'h1', new RegExp(`^${name}$`));
@@ -210,11 +262,12 @@ test('each caller sees what the policy permits', OPTIONS, async (t) => {
     }
   }
   await page.click('.brand');
-  await shows(page, '#blocked', 'billing-waiter');
+  await shows(page, '#waits', 'billing-waiter');
   cluster.write('policy.toml', shop);
   await cluster.run(`policy apply policy.toml ${ops}`);
   await page.locator('#sign-in').waitFor();
   assert.equal(await page.textContent('main'), '');
+  assert.equal(await page.evaluate(() => sessionStorage.length), 0);
 });
 
 test('a refresh stays cheap with many locks', OPTIONS, async (t) => {
@@ -236,13 +289,13 @@ test('a refresh stays cheap with many locks', OPTIONS, async (t) => {
   const page = await open(t, url);
   await shows(page, '.tiles', locks.toLocaleString('en-US'));
   await acquireAll(locks / 50, 'waiter', 1);
-  await shows(page, '#blocked tbody tr', 'waiter-0');
+  await shows(page, '#waits tbody tr', 'waiter-0');
   await page.goto('about:blank');
 
   const shardCpuMs = async () =>
     1000 * (await (await fetch(`${url}/metrics`)).text()).match(/^lockstep_shard_cpu_seconds_total\S* (.*)$/m)[1];
   const median = (values) => values.sort((a, b) => a - b)[values.length >> 1];
-  for (const path of ['overview', `lock?name=${name(0)}`]) {
+  for (const path of ['overview', `lock?name=${name(0)}`, 'holds?path=/ls/bulk0']) {
     const [cpu, latency] = [[], []];
     for (let round = 0; round < 21; round++) {
       const [before, started] = [await shardCpuMs(), performance.now()];
@@ -260,4 +313,6 @@ test('a refresh stays cheap with many locks', OPTIONS, async (t) => {
   await page.goto(url);
   await shows(page, '#namespaces', 'bulk');
   await screenshots(page, 'large');
+  await search(page, 'bulk0');
+  await shows(page, '#holds .note', locks / 100 > 1_024 ? 'only among the first 1,024' : '50 of');
 });

@@ -253,4 +253,7 @@ fn http_port_rejects_requests_from_web_pages() {
         let (code, response) = http_request(http, &format!("{method} /version HTTP/1.1\r\n{headers}"));
         assert!(code == expected && !response.contains("access-control"), "{headers}: {response}");
     }
+    for method in ["HEAD", "OPTIONS"] {
+        assert_eq!(http_request(http, &format!("{method} /livez HTTP/1.0")).0, 200, "{method}");
+    }
 }

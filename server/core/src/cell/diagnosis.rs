@@ -4,6 +4,8 @@
 //! - The work of a page does not grow with the number of locks or sessions.
 //! - Rows name only the locks and sessions that the caller may read.
 
+use std::collections::BTreeSet;
+
 use lockstep_wire::cursor::Writer;
 use lockstep_wire::diagnosis::{
     BlockedRow, BucketRow, Findings, Overview, RANKING_ROWS_MAX, Topic, UsageRow,
@@ -64,7 +66,8 @@ impl Cell {
         match topic {
             Topic::Blocked { .. } => {
                 let after = LogIndex(cursor.map_or(0, |(index, _)| index));
-                let (rows, last) = oldest_waits(&self.table, filter, after, VIEW_ROWS_MAX);
+                let (rows, last) =
+                    oldest_waits(&self.table, |name| filter.matches(name), after, VIEW_ROWS_MAX);
                 self.reply_findings(
                     call,
                     Findings::Blocked(Rows::Slice(&rows)),
@@ -113,7 +116,10 @@ impl Cell {
     }
 
     fn reply_overview(&self, call: Call, filter: Filter<'_>, fx: &mut Effects) {
-        let (blocked, more) = oldest_waits(&self.table, filter, LogIndex(0), RANKING_ROWS_MAX);
+        // One row per lock, so that a long queue cannot hide the others.
+        let mut seen = BTreeSet::new();
+        let is_first = |name| filter.matches(name) && seen.insert(name);
+        let (blocked, more) = oldest_waits(&self.table, is_first, LogIndex(0), RANKING_ROWS_MAX);
         let (contended, has_unseen_queues) = longest_queues(&self.table, filter);
         let (late, has_unseen_sessions) = self.late_sessions(call.subject);
         let bucket = |(bound, count): (Option<Span>, u64)| BucketRow {
@@ -122,7 +128,9 @@ impl Cell {
         };
         let commits: Vec<BucketRow> = self.counts.commits.buckets().map(bucket).collect();
         let namespaces = namespaces(&self.table, filter);
-        let has_unseen_waits = more.is_some() && blocked.len() < RANKING_ROWS_MAX;
+        // Unless `contended` is full, it has every lock that `blocked` missed.
+        let has_unseen_waits =
+            more.is_some() && blocked.len() < RANKING_ROWS_MAX && contended.len() == RANKING_ROWS_MAX;
         let overview = Overview {
             term: self.raft.term().0,
             requests: self.arrivals,
@@ -164,10 +172,10 @@ fn blocked_row<'t>(table: &'t Table, name: &'t str, waiter: WaiterView<'t>) -> B
     }
 }
 
-/// Returns the oldest waits after `after`, and the last one scanned if more follow.
+/// Returns the oldest waits after `after` whose lock name `select` accepts, and the last one scanned if more follow.
 fn oldest_waits<'t>(
     table: &'t Table,
-    filter: Filter<'_>,
+    mut select: impl FnMut(&'t str) -> bool,
     after: LogIndex,
     rows_max: usize,
 ) -> (Vec<BlockedRow<'t>>, Option<LogIndex>) {
@@ -177,7 +185,7 @@ fn oldest_waits<'t>(
             return (rows, Some(last));
         }
         last = index;
-        rows.extend(waiter.filter(|_| filter.matches(name)).map(|waiter| blocked_row(table, name, waiter)));
+        rows.extend(waiter.filter(|_| select(name)).map(|waiter| blocked_row(table, name, waiter)));
     }
     (rows, None)
 }

@@ -2,7 +2,7 @@
 
 import { Samples } from './charts.js';
 import { h, patch } from './dom.js';
-import { banner, errorPage, link, lockPage, overviewPage } from './views.js';
+import { errorPage, link, lockPage, outagePage, overviewPage } from './views.js';
 
 const INTERVAL_MS = 1000;
 const TIMEOUT_MS = 6000;
@@ -13,8 +13,6 @@ const samples = new Samples();
 let timer;
 /** Increases with each refresh, so that the reply to an earlier one is dropped. */
 let generation = 0;
-/** The last page that loaded. It stays visible, dimmed, while the node does not respond. */
-let last = null;
 
 async function get(path, parameters) {
   const token = sessionStorage.getItem(TOKEN);
@@ -41,10 +39,9 @@ function show(...content) {
 
 function showSignIn(rejection, isOptional = false) {
   stop();
-  last = null;
-  sessionStorage.removeItem(TOKEN);
+  sessionStorage.clear();
   $('main').replaceChildren();
-  $('#identity').textContent = '';
+  $('#cluster').textContent = $('#identity').textContent = '';
   // The node would reject the token only after it had crossed the network.
   $('#sign-in input').disabled = $('#sign-in .primary').disabled = !isSecureContext;
   $('#rejection').textContent = isSecureContext ? rejection : 'A token needs HTTPS, or a connection to localhost.';
@@ -54,34 +51,64 @@ function showSignIn(rejection, isOptional = false) {
   $('#sign-in input').focus();
 }
 
+/** The tab keeps the state of the overview and of one other page, so that an outage and a reload do not hide them. */
+const storageKey = (hash) => (hash ? 'lockstep-page' : 'lockstep-overview');
+
+function remember(state) {
+  try {
+    sessionStorage.setItem(storageKey(state.hash), JSON.stringify(state));
+  } catch {
+    // The storage is full. The previous state remains, with its own age.
+  }
+}
+
+function recall(hash) {
+  const state = JSON.parse(sessionStorage.getItem(storageKey(hash)));
+  return state?.hash === hash ? state : null;
+}
+
+function showHeader(overview, subject) {
+  const [id, name] = [overview.cluster.slice(0, 8), overview.cluster_name];
+  document.title = [subject, name ?? id, 'Lockstep'].filter(Boolean).join(' · ');
+  patch($('#cluster'), h('span', name && `${name} `, h('span.id', { title: overview.cluster }, `cluster ${id}`)));
+  const identity = [overview.principal, `node ${overview.node}`].filter(Boolean).join(' · ');
+  patch($('#identity'), h('span', identity, h('span.version', ` · v${overview.version}`)));
+}
+
 async function refresh() {
   const [current, started, hash] = [stop(), performance.now(), location.hash];
   const route = new URLSearchParams(hash.slice(1));
   const [name, path] = [route.get('lock'), route.get('path')];
-  document.title = name || path ? `${name ?? path} · Lockstep` : 'Lockstep';
-  try {
-    const [overview, lock] = await Promise.all([get('overview', { path: path ?? '' }), name && get('lock', { name })]);
-    if (current !== generation) return;
-    samples.add(overview);
-    const build = () => (lock ? lockPage(overview, lock) : overviewPage(overview, path, samples));
-    last = { hash, build, time: new Date() };
-    const identity = [overview.principal, `node ${overview.node}`].filter(Boolean).join(' · ');
-    patch($('#identity'), h('span', identity, h('span.version', ` · v${overview.version}`)));
-    show(build());
-  } catch (error) {
-    if (current !== generation) return;
+  const page = ({ overview, detail }) => (name ? lockPage(overview, detail) : overviewPage(overview, path, detail, samples));
+  const [summary, details] = await Promise.allSettled([
+    get('overview', { path: path ?? '' }),
+    name ? get('lock', { name }) : path && get('holds', { path }),
+  ]);
+  if (current !== generation) return;
+  if (!document.hidden) timer = setTimeout(refresh, Math.max(100, started + INTERVAL_MS - performance.now()));
+  const [overview, error] = [summary.value, summary.reason ?? details.reason];
+  if (error?.status === 401) {
     // A missing token needs no explanation, unless it is not enough.
     const isExpected = !sessionStorage.getItem(TOKEN) && error.message.startsWith('a token or');
-    if (error.status === 401) return showSignIn(isExpected ? '' : error.message);
-    const cause = error.status ? error.message : 'this node is not responding; open the dashboard of another node';
-    if (last?.hash === hash && (error.status ?? 500) >= 500) {
-      const details = [`Showing data from ${last.time.toLocaleTimeString()}.`];
-      show(banner('bad', error.status ? 'Unavailable' : 'Disconnected', cause, details), h('div.page.stale', last.build()));
-    } else {
-      show(errorPage(name ?? path, cause));
-    }
+    return showSignIn(isExpected ? '' : error.message);
   }
-  if (!document.hidden) timer = setTimeout(refresh, Math.max(100, started + INTERVAL_MS - performance.now()));
+  if (overview) samples.add(overview);
+  const latest = overview ?? recall('')?.overview;
+  if (latest) showHeader(latest, name ?? path);
+  if (error?.status < 500) {
+    // The caller may no longer read it.
+    if (recall(hash)) sessionStorage.removeItem(storageKey(hash));
+    show(errorPage(name ?? path, error.message));
+  } else if (error || overview.cells.every((cell) => cell.error)) {
+    const last = recall(hash);
+    const isSameCluster = last && (!overview || overview.cluster === last.overview.cluster);
+    show(outagePage(name ?? path, overview, error, isSameCluster && { time: last.time, content: page(last) }));
+  } else {
+    const state = { hash, time: Date.now(), overview, detail: details.value };
+    // Cells lose their quorum moments apart, and the first must not drop out of the last known state.
+    if (!overview.cells.some((cell) => cell.error)) remember(state);
+    show(page(state));
+  }
 }
 
 $('#search').addEventListener('submit', (event) => {

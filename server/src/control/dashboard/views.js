@@ -31,7 +31,7 @@ function card(id, title, note, ...content) {
   return h('section.card', { id }, h('div.heading', h('h2', title), note && h('span.note', note)), content);
 }
 
-export function banner(tone, title, summary, details = []) {
+function banner(tone, title, summary, details = []) {
   return h(`section.banner.${tone}`, { id: 'health' },
     h('p', { role: 'status' }, h('strong', title), ' ', h('span', summary)),
     details.length > 0 && h('ul', details.map((detail) => h('li', detail))));
@@ -94,26 +94,35 @@ function missing(overview) {
   return failed > 0 && `excludes ${plural(failed, 'unavailable cell')}`;
 }
 
-function contention(overview) {
-  const isPartial = overview.cells.some((cell) => cell.partial);
-  const note = missing(overview) || (isPartial && 'may be incomplete; run lockstep blocked');
-  const contended = gather(overview, 'contended').sort((a, b) => b.waiters_total - a.waiters_total || byWait(a, b));
-  const blocked = gather(overview, 'blocked').sort(byWait);
-  return [
-    card('contended', 'Most contended locks', note, table(contended.slice(0, RANKING_ROWS), [
-      ['Lock', (row) => lockLink(row.name)],
-      ['Holder', (row) => blocker(overview, row)],
-      ['Held for', (row) => age(overview, row.holder?.since), '.number.wide'],
-      ['Longest wait', (row) => age(overview, row.waiter.since), '.number.wide'],
-      ['Queue', (row) => count(row.waiters_total), '.number'],
-    ], 'No lock has a queue.')),
-    card('blocked', 'Longest waits', note, table(blocked.slice(0, RANKING_ROWS), [
-      ['Lock', (row) => lockLink(row.name)],
-      ['Waiter', (row) => client(overview, row.waiter)],
-      ['Waits for', (row) => blocker(overview, row), '.wide'],
-      ['Waited', (row) => age(overview, row.waiter.since), '.number'],
-    ], 'No clients are waiting.')),
-  ];
+/** One row per lock: those with the oldest waits, and those with the longest queues. */
+function waits(overview) {
+  const oldest = gather(overview, 'blocked').sort(byWait);
+  const longest = gather(overview, 'contended').sort((a, b) => b.waiters_total - a.waiters_total || byWait(a, b));
+  const ranked = [...oldest.slice(0, RANKING_ROWS), ...longest.slice(0, RANKING_ROWS)];
+  const rows = [...new Map(ranked.map((row) => [row.name, row])).values()].sort(byWait);
+  const note = missing(overview)
+    || (overview.cells.some((cell) => cell.partial) && 'may be incomplete; run lockstep blocked')
+    || (longest.length > rows.length && 'the oldest and the longest queues');
+  return card('waits', 'Waits by lock', note, table(rows, [
+    ['Lock', (row) => lockLink(row.name)],
+    ['Holder', (row) => blocker(overview, row)],
+    ['First waiter', (row) => client(overview, row.waiter), '.wide'],
+    ['Held for', (row) => age(overview, row.holder?.since), '.number.wide'],
+    ['Waited', (row) => age(overview, row.waiter.since), '.number'],
+    ['Queue', (row) => count(row.waiters_total), '.number'],
+  ], 'No clients are waiting.'));
+}
+
+function holds(overview, { locks, locks_total: total, partial }) {
+  const note = partial
+    ? `only among the first ${plural(total, 'held lock')} by name; search for a longer path, or run lockstep list`
+    : locks.length < total && `${locks.length} of ${plural(total, 'lock')}`;
+  return card('holds', 'Holds, oldest first', note, table(locks, [
+    ['Lock', (row) => lockLink(row.name)],
+    ['Holder', (row) => blocker(overview, { ...row, holder: row })],
+    ['Token', (row) => row.token, '.number.wide'],
+    ['Held for', (row) => age(overview, row.since), '.number'],
+  ], 'No lock is held.'));
 }
 
 function namespaces(overview) {
@@ -158,7 +167,7 @@ function cells(overview) {
   const number = (field) => (cell) => (cell.error ? '–' : count(cell[field]));
   return card('cells', 'Cells and members', false, table(overview.cells, [
     ['Cell', (cell) => cell.cell],
-    ...(nodes.length > 0 ? nodes : [['Status', (cell) => cell.error, '.error']]),
+    ...nodes,
     ['Term', number('term'), '.number.wide'],
     ['Sessions', number('sessions'), '.number.wide'],
     ['Locks', number('locks'), '.number.wide'],
@@ -173,15 +182,31 @@ export function errorPage(name, message) {
   return [name && title(name), banner('bad', 'Cannot show this page', message)];
 }
 
-export function overviewPage(overview, path, samples) {
-  if (available(overview).length === 0) return [path && title(path), health(overview), cells(overview), samples.charts()];
+/** One error, and the `last` known content of the page, if any. `overview` is missing if its request failed. */
+export function outagePage(name, overview, error, last) {
+  const failure = () => (error.status
+    ? banner('bad', 'Unavailable', error.message)
+    : banner('bad', 'Disconnected', 'this node is not responding; open the dashboard of another node'));
+  return [
+    name && !last && title(name),
+    overview?.cells.some((cell) => cell.error) ? health(overview) : failure(),
+    h('p', { id: 'last-known' }, last
+      ? [h('strong', `Last known state, from ${duration(Date.now() - last.time)} ago`), ` (${localTime(last.time)})`]
+      : 'This tab has no earlier state to show.'),
+    last && h('div.page.stale', last.content),
+  ];
+}
+
+/** The overview of the cluster, or of a `path` with its `held` locks. */
+export function overviewPage(overview, path, held, samples) {
   return [
     path && title(path),
     path ? problems(overview) : health(overview),
     tiles(overview, path),
     !path && samples.charts(),
-    contention(overview),
+    waits(overview),
     h('div.columns', namespaces(overview), lateSessions(overview)),
+    path && holds(overview, held),
     !path && cells(overview),
   ];
 }
@@ -207,7 +232,7 @@ export function lockPage(overview, lock) {
     title(lock.name, ' ', lockState(lock)),
     problems(overview),
     isUnused && banner('neutral', 'No recent use of this exact name', [
-      'Check the spelling, or see the ', h('a', { href: link({ path: lock.name }) }, 'queues below this path'), '.',
+      'Check the spelling, or see the ', h('a', { href: link({ path: lock.name }) }, 'locks below this path'), '.',
     ]),
     card('holders', 'Holders', shown(lock.holders, lock.holders_total), table(lock.holders, [
       ['Client', holder],

@@ -30,7 +30,7 @@ fn overview_ranks_what_the_caller_may_read() {
     assert_eq!(
         overview(&mut harness, "cert:ops", ""),
         format!(
-            "contended 5@/ls/pay/a+2 1@{JOB}+1, blocked 5@/ls/pay/a+2 6@/ls/pay/a+2 1@{JOB}+1, late {holder}, \
+            "contended 5@/ls/pay/a+2 1@{JOB}+1, blocked 5@/ls/pay/a+2 1@{JOB}+1, late {holder}, \
              namespaces pay:1+2 shop-eu:1+0 shop:1+1"
         )
     );
