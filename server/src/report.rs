@@ -253,6 +253,7 @@ fn log_cell_report(
             let (from, action) = (requested_by.unwrap_or_default(), event.action.name());
             let outcome = match event.outcome {
                 AuditOutcome::Accepted => "accepted",
+                AuditOutcome::Relayed => "relayed",
                 AuditOutcome::Denied => "denied",
                 AuditOutcome::OverQuota => "over_quota",
             };

@@ -3,6 +3,9 @@
 //! Every Raft message carries the sender's term (Raft, section 5.1). Heartbeat responses are separate from
 //! append acknowledgements (`docs/design/raft.md`). Kind codes are never reused.
 
+mod transfer;
+
+pub use self::transfer::{TransferOutcome, TransferReply, TransferRequest};
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::frame::{self, Frame, Header};
 use crate::limit::{CELLS_MAX, ENTRY_BYTES_MAX, MEMBERS_MAX};
@@ -29,6 +32,10 @@ pub mod kind {
     pub const VOTE_REPLY: u16 = 0x0211;
     /// [`super::PeerMessage::TimeoutNow`].
     pub const TIMEOUT_NOW: u16 = 0x0212;
+    /// [`super::TransferRequest`].
+    pub const TRANSFER: u16 = 0x0213;
+    /// [`super::TransferReply`].
+    pub const TRANSFER_REPLY: u16 = 0x0214;
     /// [`super::Append`].
     pub const APPEND: u16 = 0x0220;
     /// [`super::PeerMessage::AppendReply`].
@@ -373,6 +380,10 @@ pub enum PeerMessage<'a> {
         /// An operator requested the transfer, so leader rebalancing must not undo it.
         is_requested: bool,
     },
+    /// Relays an operator's transfer to the leader.
+    Transfer(TransferRequest<'a>),
+    /// The reply to a relayed transfer.
+    TransferReply(TransferReply<'a>),
     /// Replicates entries.
     Append(Append<'a>),
     /// The reply to an append.
@@ -416,6 +427,8 @@ impl<'a> PeerMessage<'a> {
             PeerMessage::Vote { .. } => kind::VOTE,
             PeerMessage::VoteReply { .. } => kind::VOTE_REPLY,
             PeerMessage::TimeoutNow { .. } => kind::TIMEOUT_NOW,
+            PeerMessage::Transfer(_) => kind::TRANSFER,
+            PeerMessage::TransferReply(_) => kind::TRANSFER_REPLY,
             PeerMessage::Append(_) => kind::APPEND,
             PeerMessage::AppendReply { .. } => kind::APPEND_REPLY,
             PeerMessage::SnapshotChunk(_) => kind::SNAPSHOT_CHUNK,
@@ -445,6 +458,8 @@ impl<'a> PeerMessage<'a> {
             | PeerMessage::ManifestStored { .. }
             | PeerMessage::Bootstrapped { .. }
             | PeerMessage::Move(_)
+            | PeerMessage::Transfer(_)
+            | PeerMessage::TransferReply(_)
             | PeerMessage::Digest { .. }
             | PeerMessage::DigestMismatch { .. } => None,
         }
@@ -511,6 +526,8 @@ impl<'a> PeerMessage<'a> {
             PeerMessage::SnapshotChunk(chunk) => chunk.put(out),
             PeerMessage::SnapshotReply(reply) => reply.put(out),
             PeerMessage::Move(step) => step.put(out),
+            PeerMessage::Transfer(request) => request.put(out),
+            PeerMessage::TransferReply(reply) => reply.put(out),
             PeerMessage::Digest { index, digest } | PeerMessage::DigestMismatch { index, digest } => {
                 out.put_u64(index.0);
                 out.put_u64(*digest);
@@ -549,6 +566,8 @@ impl<'a> PeerMessage<'a> {
                 term: Term(reader.u64("term")?),
                 is_requested: reader.bool("is_requested")?,
             },
+            kind::TRANSFER => PeerMessage::Transfer(TransferRequest::read(&mut reader)?),
+            kind::TRANSFER_REPLY => PeerMessage::TransferReply(TransferReply::read(&mut reader)?),
             kind::APPEND => PeerMessage::Append(Append {
                 term: Term(reader.u64("term")?),
                 prev_index: LogIndex(reader.u64("prev_index")?),

@@ -8,6 +8,7 @@ use crate::list::{List, ListTarget};
 use crate::policy::PrincipalId;
 use crate::request::{Kind, Request, SessionProof};
 use crate::rows::Row;
+use crate::transport::KeyPrefix;
 use crate::{FencingToken, Nonce, RequestId, SessionId, Status, secret};
 
 /// The kinds that a proxy may relay. None of them is administrative.
@@ -42,10 +43,10 @@ impl Nonce {
 pub enum Identity<'a> {
     /// No credentials.
     Anonymous,
-    /// The text of a bearer token.
-    Token(&'a [u8]),
-    /// The name in a client certificate that the proxy has verified, without `cert:`.
-    Certificate(&'a str),
+    /// The text of a bearer token, and the key of the certificate that came with it, if any.
+    Token(&'a [u8], KeyPrefix),
+    /// The name, without `cert:`, and the key of a client certificate that the proxy has verified.
+    Certificate(&'a str, KeyPrefix),
 }
 
 impl Identity<'_> {
@@ -53,8 +54,16 @@ impl Identity<'_> {
     pub fn bytes(&self) -> &[u8] {
         match self {
             Identity::Anonymous => b"",
-            Identity::Token(token) => token,
-            Identity::Certificate(name) => name.as_bytes(),
+            Identity::Token(token, _) => token,
+            Identity::Certificate(name, _) => name.as_bytes(),
+        }
+    }
+
+    /// Returns the key of the caller's certificate.
+    pub fn key(&self) -> KeyPrefix {
+        match self {
+            Identity::Anonymous => KeyPrefix::NONE,
+            Identity::Token(_, key) | Identity::Certificate(_, key) => *key,
         }
     }
 }
@@ -63,8 +72,8 @@ impl fmt::Debug for Identity<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Identity::Anonymous => f.write_str("Anonymous"),
-            Identity::Token(_) => f.write_str("Token(..)"),
-            Identity::Certificate(name) => write!(f, "Certificate({name:?})"),
+            Identity::Token(..) => f.write_str("Token(..)"),
+            Identity::Certificate(name, _) => write!(f, "Certificate({name:?})"),
         }
     }
 }
@@ -73,16 +82,18 @@ impl<'a> Row<'a> for Identity<'a> {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u8(match self {
             Identity::Anonymous => return out.put_u8(0),
-            Identity::Token(_) => 1,
-            Identity::Certificate(_) => 2,
+            Identity::Token(..) => 1,
+            Identity::Certificate(..) => 2,
         });
         out.put_bytes(self.bytes());
+        out.put_u64(self.key().0);
     }
     fn read(reader: &mut Reader<'a>) -> DecodeResult<Identity<'a>> {
+        let key = |reader: &mut Reader<'a>| reader.u64("caller").map(KeyPrefix);
         match reader.u8("caller")? {
             0 => Ok(Identity::Anonymous),
-            1 => reader.bytes(CREDENTIALS_BYTES_MAX, "caller").map(Identity::Token),
-            2 => reader.text(PRINCIPAL_BYTES_MAX, "caller").map(Identity::Certificate),
+            1 => Ok(Identity::Token(reader.bytes(CREDENTIALS_BYTES_MAX, "caller")?, key(reader)?)),
+            2 => Ok(Identity::Certificate(reader.text(PRINCIPAL_BYTES_MAX, "caller")?, key(reader)?)),
             _ => Err(DecodeError::Invalid("caller")),
         }
     }
@@ -248,7 +259,7 @@ pub struct KeepAliveRow<'a> {
 impl KeepAliveRow<'_> {
     /// Returns an upper bound of the encoded size.
     pub fn bytes_max(&self) -> usize {
-        3 + self.caller.bytes().len() + size_of::<SessionId>() + size_of::<Nonce>()
+        3 + self.caller.bytes().len() + size_of::<KeyPrefix>() + size_of::<SessionId>() + size_of::<Nonce>()
     }
 }
 

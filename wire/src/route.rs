@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::limit::{NAME_BYTES_MAX, VIEW_ROWS_MAX};
+use crate::policy::PolicyId;
 use crate::request::Kind;
 use crate::rows::{Row, Rows};
 use crate::{CellId, Epoch, FeatureLevel, FencingToken, LogIndex, cell_of};
@@ -73,6 +74,8 @@ pub enum AbortReason {
     Cancelled = 4,
     /// The cells are at different feature levels.
     LevelMismatch = 5,
+    /// The cells have different policies.
+    PolicyMismatch = 6,
 }
 
 impl AbortReason {
@@ -83,6 +86,7 @@ impl AbortReason {
             3 => AbortReason::TargetInGracePeriod,
             4 => AbortReason::Cancelled,
             5 => AbortReason::LevelMismatch,
+            6 => AbortReason::PolicyMismatch,
             _ => return Err(DecodeError::Invalid("abort_reason")),
         })
     }
@@ -96,6 +100,7 @@ impl fmt::Display for AbortReason {
             AbortReason::TargetInGracePeriod => "the target cell is in its post-restore grace period",
             AbortReason::Cancelled => "an operator cancelled it",
             AbortReason::LevelMismatch => "the cells are at different feature levels; run `lockstep upgrade`",
+            AbortReason::PolicyMismatch => "the cells have different policies; rerun `lockstep policy apply`",
         })
     }
 }
@@ -195,6 +200,8 @@ pub enum MoveAction {
     Prepare {
         /// The source's feature level, which the target must share.
         level: FeatureLevel,
+        /// The source's policy, which the target must share.
+        policy: PolicyId,
     },
     /// The source gives the namespace up, if no hold or delay remains.
     HandOff,
@@ -253,9 +260,10 @@ impl<'a> Row<'a> for MoveStep<'a> {
                 out.put_u8(1);
                 out.put_u32(timeout_ms);
             }
-            MoveAction::Prepare { level } => {
+            MoveAction::Prepare { level, policy } => {
                 out.put_u8(2);
                 out.put_u16(level.0);
+                policy.put(out);
             }
             MoveAction::HandOff => out.put_u8(3),
             MoveAction::Adopt { floor } => {
@@ -275,7 +283,10 @@ impl<'a> Row<'a> for MoveStep<'a> {
             started: LogIndex(reader.u64("started")?),
             action: match reader.u8("step")? {
                 1 => MoveAction::Drain { timeout_ms: reader.u32("timeout_ms")? },
-                2 => MoveAction::Prepare { level: FeatureLevel(reader.u16("level")?) },
+                2 => MoveAction::Prepare {
+                    level: FeatureLevel(reader.u16("level")?),
+                    policy: PolicyId::read(reader)?,
+                },
                 3 => MoveAction::HandOff,
                 4 => MoveAction::Adopt { floor: read_floor(reader)? },
                 5 => MoveAction::Confirm,

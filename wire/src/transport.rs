@@ -13,6 +13,15 @@ pub enum CertificateRole {
     Client,
 }
 
+/// The first 8 bytes of a certificate's fingerprint, as a little-endian integer. Cells match it against the deny-list.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KeyPrefix(pub u64);
+
+impl KeyPrefix {
+    /// The caller presented no certificate.
+    pub const NONE: KeyPrefix = KeyPrefix(0);
+}
+
 /// The identity in a verified certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateIdentity {
@@ -20,6 +29,15 @@ pub struct CertificateIdentity {
     pub role: CertificateRole,
     /// The principal's name, without the `cert:` prefix.
     pub name: String,
+    /// Identifies the certificate's key.
+    pub key: KeyPrefix,
+}
+
+impl CertificateIdentity {
+    /// Creates the identity of a client whose key is not known.
+    pub fn client(name: &str) -> CertificateIdentity {
+        CertificateIdentity { role: CertificateRole::Client, name: name.to_owned(), key: KeyPrefix::NONE }
+    }
 }
 
 /// The security properties of an inbound connection. The default is plaintext from an unknown address.

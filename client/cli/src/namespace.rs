@@ -287,9 +287,7 @@ impl Command<'_> {
         if from.await?.level != to.await?.level {
             return Ok(Some(AbortReason::LevelMismatch.to_string()));
         }
-        let differ =
-            || format!("cells {source} and {target} have different policies; rerun `lockstep policy apply`");
-        Ok((policies[0] != policies[1]).then(differ))
+        Ok((policies[0] != policies[1]).then(|| AbortReason::PolicyMismatch.to_string()))
     }
 
     /// Reports progress until `source` has no move of the namespace in progress.

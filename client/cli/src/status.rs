@@ -132,6 +132,29 @@ pub async fn wait_for_leader(cluster: &Cluster, cell: CellId) -> Result<(String,
     }
 }
 
+/// Like [`wait_for_leader`], but returns a follower if only the other members can reach the leader.
+pub(super) async fn wait_for_leader_or_follower(
+    cluster: &Cluster,
+    cell: CellId,
+) -> Result<(String, StatusInfo), Error> {
+    let members = query_until(cluster, cell, is_leader_confirmed).await;
+    if leader(&members).is_some() {
+        return leader_of(cell, &members);
+    }
+    let is_linked =
+        |status: &StatusInfo| status.members.iter().any(|it| it.node == status.leader && it.is_reachable);
+    for (address, _) in members.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(is_linked)) {
+        // An election may have finished while the query waited for the leader.
+        let timeout = cluster.timeout.min(MEMBER_TIMEOUT);
+        if let Ok(status) = status_of(address, (cluster.id, cell), timeout, &cluster.credentials).await
+            && is_linked(&status)
+        {
+            return Ok((address.clone(), status));
+        }
+    }
+    wait_for_leader(cluster, cell).await
+}
+
 fn leader_of(cell: CellId, members: &StatusReplies) -> Result<(String, StatusInfo), Error> {
     if let Some((address, status)) = leader_at(members) {
         return Ok((address.to_owned(), status.clone()));

@@ -16,7 +16,7 @@ use super::{Cluster, exit, exit_code, group_by_message, print, print_stderr, sta
 
 /// Transfer cell leadership to another member.
 ///
-/// A node does this automatically during graceful shutdown.
+/// If the leader is unreachable from here, another member relays the request. A node does this automatically during graceful shutdown.
 #[derive(Args, Debug)]
 pub struct TransferLeaderArgs {
     /// Id or name of the target node (default: the most up-to-date member).
@@ -84,11 +84,11 @@ async fn transfer_cell(
 ) -> Result<Transfer, Error> {
     let (mut first, mut retry_deadline) = (None, None);
     let (from, (leader, term)) = loop {
-        let (address, current) = status::wait_for_leader(&args.cluster, cell).await?;
-        let from = *first.get_or_insert(current.node);
+        let (address, current) = status::wait_for_leader_or_follower(&args.cluster, cell).await?;
+        let from = *first.get_or_insert(current.leader);
         // Leadership may have moved in the meantime. Do not move it twice.
-        if to.map_or(current.node != from, |to| current.node == to) {
-            break (from, (current.node, current.term));
+        if to.map_or(current.leader != from, |to| current.leader == to) {
+            break (from, (current.leader, current.term));
         }
         let retry_deadline = *retry_deadline.get_or_insert_with(|| Instant::now() + status::SETTLE_TIME);
         match transfer_leader(

@@ -2,6 +2,8 @@
 
 use tokio::time::{Instant, sleep};
 
+use lockstep_wire::transport::KeyPrefix;
+
 use super::*;
 use crate::testing::Cell;
 use crate::{Change, EndReason, Mode};
@@ -201,7 +203,7 @@ async fn watches_of_the_greediest_caller_end_first() {
         let lock = LockRequest { value: vec![0; 1_000], ..exclusive(&format!("{NAME}/{id}"), 0) };
         granted(a.acquire(ME, &session, RequestId(id), lock).await);
     }
-    let other = Caller::Token(Arc::new(crate::BearerToken::from_random([1; 32])));
+    let other = Caller::Token(Arc::new(crate::BearerToken::from_random([1; 32])), KeyPrefix::NONE);
     let mut large = proxy.watch(&other, NAME, true, None);
     let small: Vec<_> = (0..200).map(|_| proxy.watch(ME, &format!("{NAME}/1"), false, None)).collect();
     sleep(Duration::from_secs(1)).await;
@@ -231,12 +233,12 @@ async fn bad_input_and_floods_close_no_connection() {
     assert_eq!(errors, [Status::Invalid; 11]);
     for name in ["ops", &long] {
         assert_eq!(
-            status(proxy.get_lock(&Caller::Certificate(name.into()), NAME).await),
+            status(proxy.get_lock(&Caller::Certificate(name.into(), KeyPrefix(1)), NAME).await),
             Status::Unauthenticated
         );
     }
     let flood: Vec<_> = (0..2_999).map(|_| proxy.get_lock(ME, NAME)).collect();
-    let other = Caller::Token(Arc::new(crate::BearerToken::from_random([1; 32])));
+    let other = Caller::Token(Arc::new(crate::BearerToken::from_random([1; 32])), KeyPrefix::NONE);
     let (victim, excess) = (proxy.get_lock(&other, NAME), proxy.get_lock(ME, NAME));
     assert_eq!(status(excess.await), Status::Overloaded);
     victim.await.unwrap();

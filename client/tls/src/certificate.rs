@@ -6,6 +6,7 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
+use lockstep_wire::transport::KeyPrefix;
 use sha2::{Digest, Sha256};
 use x509_parser::extensions::GeneralName;
 
@@ -23,8 +24,8 @@ pub struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
     /// The first 64 bits.
-    pub fn prefix(&self) -> u64 {
-        u64::from_le_bytes(std::array::from_fn(|index| self.0[index]))
+    pub fn prefix(&self) -> KeyPrefix {
+        KeyPrefix(u64::from_le_bytes(std::array::from_fn(|index| self.0[index])))
     }
 }
 

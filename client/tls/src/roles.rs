@@ -59,7 +59,7 @@ impl Roles {
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(Error(format!("needs a name of 1 to {NAME_BYTES_MAX} visible ASCII characters")));
         }
-        Ok(CertificateIdentity { role, name: name.to_owned() })
+        Ok(CertificateIdentity { role, name: name.to_owned(), key: certificate.fingerprint.prefix() })
     }
 
     fn parse_uri<'c>(&self, uri: &'c str) -> Result<(CertificateRole, &'c str), Error> {

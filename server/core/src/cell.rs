@@ -61,6 +61,7 @@ use crate::stats::LeaderStats;
 use crate::table::{Limits, Outcomes, SessionSlot, Table};
 use crate::time::{Span, Time};
 
+use authentication::DenyList;
 use backpressure::Backpressure;
 use backup::Saves;
 use calls::{Attachments, Calls};
@@ -72,7 +73,7 @@ use policy::LoggedPolicies;
 use query::Queries;
 use snapshot::Snapshots;
 use ticks::LastTick;
-use transfer::PendingTransfer;
+use transfer::Transfers;
 use watches::Watches;
 
 pub use authentication::{Caller, NodeAdmin};
@@ -165,7 +166,7 @@ pub struct Cell {
     logged_policies: LoggedPolicies,
     queries: Queries,
     digests: DigestTracker,
-    transfer: Option<PendingTransfer>,
+    transfers: Transfers,
     outcomes: Outcomes,
     /// Remaining apply budget in this iteration.
     apply_budget: usize,
@@ -181,8 +182,7 @@ pub struct Cell {
     watches: Watches,
     /// Last wall-clock reading: when it was taken, and its value in Unix milliseconds.
     wall_clock: Option<(Time, u64)>,
-    /// See [`Input::DenyList`].
-    deny_list_checksum: u64,
+    deny_list: DenyList,
     /// See [`Input::TlsWarning`].
     tls_warning: String,
     /// See [`Input::BackupWarning`].
@@ -307,7 +307,7 @@ impl Cell {
             logged_policies: restore.logged_policies,
             queries: Queries::default(),
             digests: DigestTracker::default(),
-            transfer: None,
+            transfers: Transfers::default(),
             outcomes: Outcomes::new(),
             replay_through,
             prefetched_through: LogIndex(0),
@@ -316,7 +316,7 @@ impl Cell {
             saves: Saves::default(),
             backpressure: Backpressure::default(),
             watches,
-            deny_list_checksum: 0,
+            deny_list: DenyList::default(),
             wall_clock: None,
             tls_warning: String::new(),
             backup_warning: String::new(),
@@ -380,7 +380,7 @@ impl Cell {
                 self.watches.on_disconnected(connection);
             }
             Input::CertificateExpired(is_expired) => self.raft.decline_leadership(is_expired),
-            Input::DenyList { checksum } => self.deny_list_checksum = checksum,
+            Input::DenyList(keys) => self.deny_list = DenyList::new(keys),
             Input::Writable { connection } => self.on_writable(connection),
             Input::TlsWarning(text) => text.clone_into(&mut self.tls_warning),
             Input::BackupWarning(text) => text.clone_into(&mut self.backup_warning),
@@ -494,6 +494,8 @@ impl Cell {
             | PeerMessage::AppendReply { .. }
             | PeerMessage::SnapshotReply(_) => self.raft.on_message(from, message, now, fx),
             PeerMessage::Move(step) => self.on_peer_step(from, step, now, fx),
+            PeerMessage::Transfer(request) => self.on_relayed_transfer(from, request, now, fx),
+            PeerMessage::TransferReply(reply) => self.on_transfer_reply(from, reply, fx),
             PeerMessage::SnapshotChunk(chunk) => self.on_snapshot_chunk(from, chunk, now, fx),
         }
     }

@@ -174,8 +174,8 @@ pub enum Effect {
 /// An administrative action, or a request that the policy rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditEvent {
-    /// The client that sent the request.
-    pub connection: ConnectionId,
+    /// The client that sent the request, or `None` if another member relayed it.
+    pub connection: Option<ConnectionId>,
     /// The name of its principal.
     pub principal: String,
     /// The id of its principal.
@@ -193,6 +193,8 @@ pub struct AuditEvent {
 pub enum AuditOutcome {
     /// The request was authorized. It can still fail.
     Accepted,
+    /// The request was passed to the leader, which decides.
+    Relayed,
     /// A permission is missing.
     Denied,
     /// A quota is used up.

@@ -7,6 +7,7 @@
 use lockstep_wire::frame::Header;
 use lockstep_wire::peer::{Heartbeat, PeerMessage};
 use lockstep_wire::request::Request;
+use lockstep_wire::transport::KeyPrefix;
 use lockstep_wire::{Correlation, DecodeError, LogIndex, NodeId, SnapshotId, Term};
 
 use crate::effect::{AppendId, ConnectionId, DrainId};
@@ -150,11 +151,8 @@ pub enum Input<'a> {
     },
     /// The node's certificate has expired or was renewed. While it is expired, the node avoids leading.
     CertificateExpired(bool),
-    /// The node's deny-list changed. Used for status reports.
-    DenyList {
-        /// A hash of its entries, or 0 if it is empty.
-        checksum: u64,
-    },
+    /// The node's deny-list changed.
+    DenyList(&'a [KeyPrefix]),
     /// The node's certificate problems changed. Empty if there are none. Used for status reports.
     TlsWarning(&'a str),
     /// Why the node's last scheduled backup failed, or empty. Used for status reports.

@@ -36,9 +36,8 @@ pub fn authorize(
     let is_open = admins.is_empty() && !transport.is_encrypted;
     let is_node = transport.certificate.as_ref().is_some_and(|it| it.role == CertificateRole::Node);
     if is_node && let Some(Delegation { certificate, token }) = Delegation::decode(token) {
-        let client =
-            |name: &str| CertificateIdentity { role: CertificateRole::Client, name: name.to_owned() };
-        let delegated = Transport { certificate: certificate.map(client), ..transport.clone() };
+        let delegated =
+            Transport { certificate: certificate.map(CertificateIdentity::client), ..transport.clone() };
         return authorize(admins, &delegated, token.as_bytes());
     }
     if is_open || is_node || admins.iter().any(|admin| admin.is_caller(transport, token)) {
@@ -226,7 +225,7 @@ mod tests {
         let tls = |role, name: &str| Transport {
             is_encrypted: true,
             remote: None,
-            certificate: Some(CertificateIdentity { role, name: name.to_owned() }),
+            certificate: Some(CertificateIdentity { role, ..CertificateIdentity::client(name) }),
         };
         let admins = ["cert:ops", &TokenHash::of(b"secret").to_string()].map(|it| it.parse().unwrap());
         let (local, remote) = (Transport::default(), "10.0.0.1:1".parse().ok());

@@ -499,6 +499,8 @@ impl Raft {
             PeerMessage::SnapshotChunk(_)
             | PeerMessage::Digest { .. }
             | PeerMessage::Move(_)
+            | PeerMessage::Transfer(_)
+            | PeerMessage::TransferReply(_)
             | PeerMessage::DigestMismatch { .. } => {}
         }
         self.tick_stop(now, fx);

@@ -217,8 +217,8 @@ impl Account {
         let hasher = &self.budget.hasher;
         CallerId(match caller {
             Caller::Anonymous => hasher.hash_one((0, self.source)),
-            Caller::Token(token) => hasher.hash_one((1, token.expose())),
-            Caller::Certificate(name) => hasher.hash_one((2, name)),
+            Caller::Token(token, _) => hasher.hash_one((1, token.expose())),
+            Caller::Certificate(name, _) => hasher.hash_one((2, name)),
         })
     }
 

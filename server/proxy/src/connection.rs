@@ -15,7 +15,7 @@ use hyper_util::server::conn::auto::Builder;
 use lockstep_client::Status;
 use lockstep_client::proxy::Caller;
 use lockstep_tls::{Certificate, ServerState};
-use lockstep_wire::transport::{CertificateIdentity, CertificateRole};
+use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -85,13 +85,16 @@ impl Connection {
 pub(crate) struct Peer {
     /// The caller of a request without a token, or `None` if the certificate is not a client's.
     identity: Option<Caller>,
+    /// Relayed with a token too, because a token does not exempt a certificate from the nodes' deny-list.
+    key: KeyPrefix,
     /// Whether the connection uses TLS or loopback.
     is_private: bool,
 }
 
 impl Peer {
     fn new(address: IpAddr, is_tls: bool) -> Peer {
-        Peer { identity: Some(Caller::Anonymous), is_private: is_tls || address.to_canonical().is_loopback() }
+        let is_private = is_tls || address.to_canonical().is_loopback();
+        Peer { identity: Some(Caller::Anonymous), key: KeyPrefix::NONE, is_private }
     }
 
     /// Returns the credentials to relay. The cell verifies the token and authorizes the request.
@@ -107,7 +110,7 @@ impl Peer {
         }
         match authorization.to_str().ok().and_then(|text| text.split_once(' ')) {
             Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
-                Ok(Caller::Token(Arc::new(token.parse().map_err(reject)?)))
+                Ok(Caller::Token(Arc::new(token.parse().map_err(reject)?), self.key))
             }
             _ => Err(reject("expected `authorization: Bearer <token>`")),
         }
@@ -179,8 +182,10 @@ async fn run(
     let Some((certificate, identity)) = state.identify(stream.get_ref().1) else {
         return meter.measure(Box::pin(serve_http(stream, connection, draining))).await;
     };
-    let CertificateIdentity { role, name } = identity;
-    connection.peer.identity = (role == CertificateRole::Client).then(|| Caller::Certificate(name.into()));
+    let CertificateIdentity { role, name, key } = identity;
+    connection.peer.key = key;
+    connection.peer.identity =
+        (role == CertificateRole::Client).then(|| Caller::Certificate(name.into(), key));
     tokio::select! {
         biased;
         result = meter.measure(Box::pin(serve_http(stream, connection, draining))) => result,

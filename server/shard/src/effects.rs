@@ -120,7 +120,7 @@ impl<S: Copy + Debug> Shard<S> {
                     metrics.on_report(report, || host.wall_clock_ms());
                 }
                 let requested_by = match report {
-                    Report::Audit(event) => self.connections.socket(event.connection),
+                    Report::Audit(event) => event.connection.and_then(|id| self.connections.socket(id)),
                     Report::MembershipChange { connection, .. } => self.connections.socket(*connection),
                     _ => None,
                 };

@@ -271,8 +271,8 @@ impl SystemHost<'_> {
             shard.step_all(|_| Input::CertificateExpired(state.is_expired), self)?;
         }
         if !DenyList::ptr_eq(&self.streams.denied, &state.denied) && !shard.is_stopping() {
-            let checksum = state.denied.iter().fold(0, |sum, entry| sum ^ entry.prefix());
-            shard.step_all(|_| Input::DenyList { checksum }, self)?;
+            let keys: Vec<_> = state.denied.iter().map(Fingerprint::prefix).collect();
+            shard.step_all(|_| Input::DenyList(&keys), self)?;
         }
         let Streams { by_id, denied, earliest_expiry, .. } = &mut self.streams;
         if DenyList::ptr_eq(denied, &state.denied) && unix_time <= *earliest_expiry {

@@ -83,6 +83,27 @@ fn transfer(cluster: &Cluster, extra_args: &[&str]) -> (Option<i32>, String, Str
 }
 
 #[test]
+fn member_relays_a_transfer_to_a_leader_whose_name_does_not_resolve() {
+    let mut cluster = Cluster::format(3, crate::process::SINGLE_CELL, "");
+    let listed = format!("client = \"{}\"", cluster.nodes[0].client);
+    for node in &cluster.nodes[1..] {
+        let config = std::fs::read_to_string(&node.config).unwrap();
+        assert!(config.contains(&listed), "{config}");
+        // An empty label fails without a DNS query.
+        std::fs::write(&node.config, config.replace(&listed, "client = \"gone..invalid:1\"")).unwrap();
+    }
+    cluster.start_all();
+    wait_until("node 1 leads", WAIT_TIMEOUT, || {
+        (transfer(&cluster, &["--to", "1"]).0 == Some(0)).then_some(())
+    });
+    let follower = cluster.nodes[1].client.to_string();
+    let (status, stdout, stderr) = run(["transfer-leader", "--endpoints", &follower]);
+    assert!(status.success() && stdout.contains("transferred from node 1 to"), "{stdout}{stderr}");
+    assert_ne!(cluster.leader(CELL), 0);
+    crate::support::tls::await_log(&mut cluster, 0, "(relayed by node ");
+}
+
+#[test]
 fn transfer_leader_fails_no_call() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster.endpoints(), "moved");

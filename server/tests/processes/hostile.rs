@@ -438,6 +438,8 @@ fn bad_peer_frames_close_connection_and_non_members_are_ignored() {
         peer_kind::VOTE,
         peer_kind::VOTE_REPLY,
         peer_kind::TIMEOUT_NOW,
+        peer_kind::TRANSFER,
+        peer_kind::TRANSFER_REPLY,
         peer_kind::APPEND,
         peer_kind::APPEND_REPLY,
         peer_kind::HEARTBEATS,

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use lockstep_client::admin::RouteState;
+use lockstep_client::admin::{Policy, RouteState};
 use lockstep_client::proxy::{
     Acquired, Caller, HoldOptions, LeaseRelease, LockRequest, Upstream, UpstreamConfig,
 };
 use lockstep_client::{Client, Error, LeaseKey};
 use lockstep_wire::request::Mode;
+use lockstep_wire::route::AbortReason;
 use lockstep_wire::{CellId, RequestId, Status};
 
 use crate::cluster::Cluster;
@@ -109,6 +110,21 @@ async fn move_that_cannot_drain_names_the_cause_and_loses_no_hold() {
     assert_eq!(command.wait(WAIT_TIMEOUT).unwrap().code(), Some(70));
     assert!(within(skipped).await.unwrap().unwrap().is_held());
     assert!(client.check(JOB, guard.token().unwrap(), None).await.unwrap().is_current);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn target_refuses_a_move_from_a_cell_with_another_policy() {
+    let (_cluster, client) = start().await;
+    let mut policy = Policy::default();
+    policy.declare("anonymous").is_cluster_admin = true;
+    let aborted = RouteState::Aborted(AbortReason::PolicyMismatch);
+    for (cell, expected) in [(0, aborted), (1, RouteState::Foreign)] {
+        client.apply_policy(CellId(cell), 1, &policy).await.unwrap();
+        client.start_move("pay", (CellId(0), CellId(1)), TTL, false).await.unwrap();
+        let state = async || client.namespace(CellId(0), "pay").await.unwrap().state;
+        within(async { while state().await.is_moving() {} }).await;
+        assert_eq!(state().await, expected);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

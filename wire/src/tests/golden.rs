@@ -5,6 +5,7 @@
 
 mod moves;
 mod proxied;
+mod transfers;
 
 use std::collections::BTreeSet;
 
@@ -709,6 +710,7 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     all.extend(peer_messages());
     all.push(("peer.heartbeats", Message::Heartbeats(Rows::Slice(HEARTBEATS))));
     all.extend(moves::samples());
+    all.extend(transfers::samples());
     all
 }
 

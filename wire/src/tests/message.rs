@@ -12,7 +12,7 @@ pub(super) const CORRELATION: Correlation = Correlation(0x0102_0304_0506_0708);
 const HELLO_REPLY: u16 = request::kind::HELLO | request::kind::REPLY;
 
 /// All `PeerMessage` kinds. Heartbeats are separate.
-pub(super) const PEER_KINDS: [u16; 15] = [
+pub(super) const PEER_KINDS: [u16; 17] = [
     peer::kind::CELL_HELLO,
     peer::kind::REJECTED,
     peer::kind::MANIFEST,
@@ -21,6 +21,8 @@ pub(super) const PEER_KINDS: [u16; 15] = [
     peer::kind::VOTE,
     peer::kind::VOTE_REPLY,
     peer::kind::TIMEOUT_NOW,
+    peer::kind::TRANSFER,
+    peer::kind::TRANSFER_REPLY,
     peer::kind::APPEND,
     peer::kind::APPEND_REPLY,
     peer::kind::SNAPSHOT_CHUNK,

@@ -10,6 +10,7 @@ use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::policy::BearerToken;
 use lockstep_wire::proxy::Identity;
 use lockstep_wire::request::SessionProof;
+use lockstep_wire::transport::KeyPrefix;
 use lockstep_wire::{CellId, ClusterId, Nonce, Revision, SessionId};
 
 use super::Error;
@@ -22,10 +23,10 @@ const HANDLE_PREFIX: &str = "lss_";
 pub enum Caller {
     /// No credentials.
     Anonymous,
-    /// A bearer token.
-    Token(Arc<BearerToken>),
-    /// The name in a verified certificate with the client role, without `cert:`.
-    Certificate(Arc<str>),
+    /// A bearer token, and the key of the certificate that came with it, if any.
+    Token(Arc<BearerToken>, KeyPrefix),
+    /// The name, without `cert:`, and the key of a verified certificate with the client role.
+    Certificate(Arc<str>, KeyPrefix),
 }
 
 impl Caller {
@@ -33,16 +34,16 @@ impl Caller {
     pub(super) fn key(&self) -> &str {
         match self {
             Caller::Anonymous => "",
-            Caller::Token(token) => token.expose(),
-            Caller::Certificate(name) => name,
+            Caller::Token(token, _) => token.expose(),
+            Caller::Certificate(name, _) => name,
         }
     }
 
     pub(in crate::core) fn identity(&self) -> Identity<'_> {
         match self {
             Caller::Anonymous => Identity::Anonymous,
-            Caller::Token(token) => Identity::Token(token.expose().as_bytes()),
-            Caller::Certificate(name) => Identity::Certificate(name),
+            Caller::Token(token, key) => Identity::Token(token.expose().as_bytes(), *key),
+            Caller::Certificate(name, key) => Identity::Certificate(name, *key),
         }
     }
 }

@@ -2,13 +2,15 @@
 //!
 //! The result is never cached, so a new policy applies to connections that are already open.
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
+use lockstep_wire::peer::TransferRequest;
 use lockstep_wire::policy::{ANONYMOUS, Delegation, Principal, PrincipalId, TokenHash};
 use lockstep_wire::proxy::Identity;
-use lockstep_wire::transport::{CertificateIdentity, CertificateRole, Transport, host_of};
-use lockstep_wire::{Status, mutant};
+use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix, Transport, host_of};
+use lockstep_wire::{NodeId, Status, mutant};
 
 use super::Cell;
 use super::calls::Call;
@@ -18,6 +20,7 @@ use crate::round_robin::Source;
 
 /// Starts the principal of a node certificate. No other credential yields such a name.
 const NODE_PREFIX: &str = "node:";
+pub(super) const ON_DENY_LIST: &str = "the caller's certificate is on the deny-list";
 const NAME_TOO_LONG: &str = "the certificate's name is too long";
 const PLAINTEXT_PROXY: &str =
     "a proxy without TLS connects as `anonymous`; list that principal in the policy, or enable TLS";
@@ -58,6 +61,26 @@ pub(crate) enum Via {
     RelayedToken(TokenPrefix),
 }
 
+/// The node's deny-list. The host enforces it on the node's own connections, and the cell on relayed callers.
+#[derive(Debug, Default)]
+pub(super) struct DenyList {
+    keys: BTreeSet<KeyPrefix>,
+    checksum: u64,
+}
+
+impl DenyList {
+    pub(super) fn new(keys: &[KeyPrefix]) -> DenyList {
+        DenyList {
+            keys: keys.iter().copied().collect(),
+            checksum: keys.iter().fold(0, |sum, key| sum ^ key.0),
+        }
+    }
+
+    pub(super) fn contains(&self, key: KeyPrefix) -> bool {
+        key != KeyPrefix::NONE && self.keys.contains(&key)
+    }
+}
+
 /// The verified credentials of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
@@ -66,11 +89,12 @@ pub struct Caller {
     name: String,
     id: PrincipalId,
     source: Source,
+    key: KeyPrefix,
 }
 
 impl Caller {
     fn new(credential: Credential, name: String) -> Caller {
-        Caller { credential, id: PrincipalId::of(&name), name, source: Source::Unknown }
+        Caller { credential, id: PrincipalId::of(&name), name, source: Source::Unknown, key: KeyPrefix::NONE }
     }
 
     /// Such a connection has no credentials, so it is admitted and limited as `anonymous`.
@@ -78,12 +102,12 @@ impl Caller {
         matches!(self.credential, Credential::Proxy(Trust::Loopback | Trust::Remote))
     }
 
-    fn with_source(self, transport: &Transport) -> Caller {
+    fn with_transport(self, transport: &Transport) -> Caller {
         let source = match self.id == PrincipalId::ANONYMOUS || self.is_plaintext_proxy() {
             true => transport.remote.map_or(Source::Unknown, |remote| Source::Host(host_of(remote.ip()))),
             false => Source::Principal(self.id),
         };
-        Caller { source, ..self }
+        Caller { source, key: transport.certificate.as_ref().map_or(KeyPrefix::NONE, |it| it.key), ..self }
     }
 
     /// The owner of the connection, for fair scheduling.
@@ -142,9 +166,15 @@ pub(crate) struct Subject {
     pub(crate) id: PrincipalId,
     pub(crate) authority: Authority,
     pub(crate) via: Via,
+    /// The key of a relayed caller's certificate.
+    pub(crate) key: KeyPrefix,
 }
 
 impl Subject {
+    fn new(id: PrincipalId, authority: Authority, via: Via) -> Subject {
+        Subject { id, authority, via, key: KeyPrefix::NONE }
+    }
+
     pub(crate) fn is_relayed(self) -> bool {
         matches!(self.via, Via::Relayed | Via::RelayedToken(_))
     }
@@ -165,9 +195,8 @@ impl Cell {
         if transport.certificate.as_ref().is_some_and(|it| it.role == CertificateRole::Node)
             && let Some(Delegation { certificate, token }) = Delegation::decode(token)
         {
-            let client =
-                |name: &str| CertificateIdentity { role: CertificateRole::Client, name: name.to_owned() };
-            let delegated = Transport { certificate: certificate.map(client), ..transport.clone() };
+            let delegated =
+                Transport { certificate: certificate.map(CertificateIdentity::client), ..transport.clone() };
             return self.authenticate(&delegated, token.as_bytes());
         }
         let reject =
@@ -199,7 +228,7 @@ impl Cell {
             }
             (Authority::Open | Authority::NodeAdmin | Authority::Policy, _) => {
                 (caller.name, caller.id) = (name.to_owned(), subject.id);
-                return Ok(caller.with_source(transport));
+                return Ok(caller.with_transport(transport));
             }
             _ if self.table.policy().is_none() => {
                 "there is no policy yet, so only the node's `admins` may connect".to_owned()
@@ -233,7 +262,7 @@ impl Cell {
                 (if is_remote(transport) { Trust::Remote } else { Trust::Loopback }, ANONYMOUS)
             }
         };
-        Ok(Caller::new(Credential::Proxy(trust), format!("proxy:{name}")).with_source(transport))
+        Ok(Caller::new(Credential::Proxy(trust), format!("proxy:{name}")).with_transport(transport))
     }
 
     /// Maps the caller of a relayed request to a principal. A node's `admins` do not apply.
@@ -247,40 +276,41 @@ impl Cell {
         let Some(Caller { credential: Credential::Proxy(trust), .. }) = self.callers.get(&connection) else {
             return Err("the connection does not have the proxy role");
         };
-        let policy = self.table.policy();
+        let (policy, key) = (self.table.policy(), caller.key());
         let (id, via, is_listed) = match (caller, trust) {
-            (Identity::Certificate(_), Trust::Loopback | Trust::Remote) => {
+            _ if self.deny_list.contains(key) => return Err(ON_DENY_LIST),
+            (Identity::Certificate(..), Trust::Loopback | Trust::Remote) => {
                 return Err("the proxy needs TLS to the cluster to relay a certificate name");
             }
-            (Identity::Token(_), Trust::Remote) => {
+            (Identity::Token(..), Trust::Remote) => {
                 return Err("the proxy relayed the token without TLS; replace the token and enable TLS");
             }
             // Otherwise the proxy would work until its next reconnect, long after the policy changed.
             (_, Trust::Loopback) if self.is_locked_out(connection) && self.is_policy_current() => {
                 return Err(PLAINTEXT_PROXY);
             }
-            (Identity::Anonymous | Identity::Token(_), Trust::Certificate) if self.is_open() => {
+            (Identity::Anonymous | Identity::Token(..), Trust::Certificate) if self.is_open() => {
                 return Err("there is no policy yet, so a client certificate is required");
             }
             (Identity::Anonymous, _) => {
                 let id = PrincipalId::ANONYMOUS;
                 (id, Via::Relayed, policy.is_some_and(|it| it.principals.contains_key(&id)))
             }
-            (Identity::Token(token), _) => {
+            (Identity::Token(token, _), _) => {
                 let hash = TokenHash::of(token);
                 let owner = policy.and_then(|it| it.tokens.get(&hash)).copied();
                 let prefix = *hash.0.first_chunk().expect("a hash has 32 bytes");
                 (owner.unwrap_or(PrincipalId::ANONYMOUS), Via::RelayedToken(prefix), owner.is_some())
             }
-            (Identity::Certificate(name), Trust::Certificate) => {
+            (Identity::Certificate(name, _), Trust::Certificate) => {
                 let name = format!("cert:{name}");
                 if name.len() > PRINCIPAL_BYTES_MAX {
                     return Err(NAME_TOO_LONG);
                 }
-                return Ok(self.subject(PrincipalId::of(&name), &name, Via::Relayed));
+                return Ok(Subject { key, ..self.subject(PrincipalId::of(&name), &name, Via::Relayed) });
             }
         };
-        Ok(Subject { id, authority: self.policy_authority(is_listed), via })
+        Ok(Subject { id, authority: self.policy_authority(is_listed), via, key })
     }
 
     fn policy_authority(&self, is_listed: bool) -> Authority {
@@ -295,10 +325,13 @@ impl Cell {
         self.table.policy().is_none() && self.config.admins.is_empty() && !self.is_policy_pending()
     }
 
-    /// Resolves the subject of an earlier request under the current policy.
+    /// Resolves the subject of an earlier request under the current policy and deny-list.
     pub(super) fn reidentify(&self, connection: ConnectionId, subject: Subject) -> Subject {
         let is_listed = match subject.via {
             Via::Client | Via::Proxy => return self.identify(connection).0,
+            _ if self.deny_list.contains(subject.key) => {
+                return Subject { authority: Authority::None, ..subject };
+            }
             Via::Relayed => self.table.policy().is_some_and(|it| it.principals.contains_key(&subject.id)),
             Via::RelayedToken(prefix) => self.table.policy().is_some_and(|policy| {
                 let mut first = TokenHash([0; 32]);
@@ -322,7 +355,7 @@ impl Cell {
     pub(super) fn logged_name(&self, call: Call, relayed: Option<Identity<'_>>) -> String {
         match relayed {
             // Without a policy, only the request has the name.
-            Some(Identity::Certificate(name)) => format!("cert:{name}"),
+            Some(Identity::Certificate(name, _)) => format!("cert:{name}"),
             _ if call.subject.id == PrincipalId::ANONYMOUS => String::new(),
             _ => self.name_of(call).to_owned(),
         }
@@ -352,6 +385,28 @@ impl Cell {
         }
     }
 
+    /// The message that asks the leader for a transfer on behalf of a call's connection.
+    pub(super) fn transfer_request(&self, call: Call, to: NodeId) -> TransferRequest<'_> {
+        let caller = self.callers.get(&call.connection);
+        TransferRequest {
+            id: call.arrival,
+            term: self.raft.term(),
+            to,
+            principal: caller.map_or(ANONYMOUS, |it| &it.name),
+            token: caller
+                .and_then(|it| if let Credential::Token(hash) = it.credential { Some(hash) } else { None }),
+            key: caller.map_or(KeyPrefix::NONE, |it| it.key),
+        }
+    }
+
+    /// Resolves the caller of a relayed transfer as if it had connected to this node.
+    pub(super) fn identify_requester(&self, request: &TransferRequest<'_>) -> (Subject, String) {
+        let credential = request.token.map_or(Credential::Certificate, Credential::Token);
+        let caller = Caller::new(credential, request.principal.to_owned());
+        let (subject, name) = self.resolve(Some(&caller));
+        (subject, name.to_owned())
+    }
+
     /// The current principal of a connection, and its name.
     pub(super) fn identify(&self, connection: ConnectionId) -> (Subject, &str) {
         self.resolve(self.callers.get(&connection))
@@ -363,13 +418,13 @@ impl Cell {
         let (id, name) = match credential {
             Credential::None | Credential::Certificate => (id, name),
             Credential::Proxy(_) => {
-                return (Subject { id, authority: Authority::None, via: Via::Proxy }, name);
+                return (Subject::new(id, Authority::None, Via::Proxy), name);
             }
             Credential::Token(hash) => {
                 let owner = self.token_owner(hash);
                 mutant!(TokenCheckedOnlyAtHello, owner = owner.or(Some((id, name)).filter(|_| id.0 != 0)));
                 let Some(owner) = owner else {
-                    return (Subject { id, authority: self.policy_authority(false), via: Via::Client }, name);
+                    return (Subject::new(id, self.policy_authority(false), Via::Client), name);
                 };
                 owner
             }
@@ -394,7 +449,7 @@ impl Cell {
         let entry = self.table.policy().and_then(|policy| policy.principals.get(&id));
         let is_listed = entry.is_some_and(|it| it.name == name);
         let authority = if is_node_admin { Authority::NodeAdmin } else { self.policy_authority(is_listed) };
-        Subject { id, authority, via }
+        Subject::new(id, authority, via)
     }
 
     /// The subject's entry in the policy, if its permissions come from there.
@@ -423,6 +478,6 @@ impl Cell {
 
     /// Hashes the access settings that are configured per node. Their order does not matter.
     pub(super) fn access_checksum(&self) -> u64 {
-        self.config.admins.iter().fold(self.deny_list_checksum, |sum, admin| sum.wrapping_add(admin.0.id.0))
+        self.config.admins.iter().fold(self.deny_list.checksum, |sum, admin| sum.wrapping_add(admin.0.id.0))
     }
 }

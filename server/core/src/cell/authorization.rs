@@ -16,9 +16,10 @@ use lockstep_wire::route::NamespaceRequest;
 use lockstep_wire::{SessionId, Status, mutant};
 
 use super::Cell;
-use super::authentication::{Authority, Subject};
+use super::authentication::{Authority, ON_DENY_LIST, Subject};
 use super::calls::Call;
 use super::members::describe_change;
+use super::transfer::describe_target;
 use crate::effect::{AuditOutcome, Effect, Effects, Report};
 use crate::table::{Response, SessionRef};
 
@@ -207,8 +208,11 @@ impl Cell {
     pub(super) fn deny(&self, call: Call, need: Need<'_>, fx: &mut Effects) {
         let name = self.name_of(call);
         if call.subject.authority == Authority::None && call.subject.is_relayed() {
-            let detail =
-                "the caller's credentials are missing or not in the policy; `admins` do not apply to a proxy";
+            let detail = if self.deny_list.contains(call.subject.key) {
+                ON_DENY_LIST
+            } else {
+                "the caller's credentials are missing or not in the policy; `admins` do not apply to a proxy"
+            };
             self.reject(call, Status::Unauthenticated, detail, fx);
             return self.audit(call, AuditOutcome::Denied, detail.to_owned(), fx);
         }
@@ -236,8 +240,7 @@ impl Cell {
     /// Records an authorized request if it is administrative. `is_logged` is whether it added a log entry.
     pub(super) fn audit_action(&self, call: Call, request: &Request<'_>, is_logged: bool, fx: &mut Effects) {
         let detail = match request {
-            Request::TransferLeader { to } if to.0 == 0 => "to any member".to_owned(),
-            Request::TransferLeader { to } => format!("to node {to}"),
+            Request::TransferLeader { to } => describe_target(*to),
             Request::SaveSnapshot { chunk: 0, .. } => "backup".to_owned(),
             _ if !is_logged => return,
             Request::Revoke { name, session, .. } => format!("{name}, held by session {session}"),
@@ -260,7 +263,7 @@ impl Cell {
 
     pub(super) fn audit(&self, call: Call, outcome: AuditOutcome, detail: String, fx: &mut Effects) {
         let Ok(action) = Kind::from_code(call.kind) else { return };
-        let (connection, principal) = (call.connection, self.name_of(call).to_owned());
+        let (connection, principal) = (Some(call.connection), self.name_of(call).to_owned());
         let event = crate::AuditEvent {
             connection,
             principal,

@@ -180,6 +180,7 @@ impl Cell {
                 (Status::Conflict, format!("cell {cell} is in its post-restore grace period"))
             }
             Err(MoveRefusal::LevelMismatch) => (Status::Conflict, AbortReason::LevelMismatch.to_string()),
+            Err(MoveRefusal::PolicyMismatch) => (Status::Conflict, AbortReason::PolicyMismatch.to_string()),
             Err(MoveRefusal::TooManyMoves) => {
                 (Status::Limit, format!("moves: cell {cell} is running {MOVES_MAX}"))
             }
@@ -213,7 +214,7 @@ impl Cell {
             RouteState::Draining { .. } if is_drained => {
                 mutant!(HandOffWithoutPrepare, { return Some(MoveAction::HandOff) });
                 mutant!(AdoptBeforeHandOff, { return Some(MoveAction::Adopt { floor: self.table.token() }) });
-                Some(MoveAction::Prepare { level: self.table.level() })
+                Some(MoveAction::Prepare { level: self.table.level(), policy: self.table.policy_id() })
             }
             RouteState::HandedOff { floor, .. } => Some(MoveAction::Adopt { floor }),
             RouteState::Draining { .. }
@@ -313,6 +314,9 @@ impl Cell {
             (MoveAction::Prepare { .. }, Ok(())) => Some(MoveAction::HandOff),
             (MoveAction::Prepare { .. }, Err(MoveRefusal::LevelMismatch)) => {
                 Some(MoveAction::Abort(AbortReason::LevelMismatch))
+            }
+            (MoveAction::Prepare { .. }, Err(MoveRefusal::PolicyMismatch)) => {
+                Some(MoveAction::Abort(AbortReason::PolicyMismatch))
             }
             (MoveAction::Prepare { .. }, Err(_)) => Some(MoveAction::Abort(AbortReason::TargetInGracePeriod)),
             (MoveAction::Adopt { .. }, _) => Some(MoveAction::Confirm),

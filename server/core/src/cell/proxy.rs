@@ -65,13 +65,16 @@ impl Cell {
         // A follower may lack the first policy, under which the leader has already accepted this watcher.
         if matches!(request, Request::Watch(it) if it.at_least > self.table.revision())
             && self.table.policy().is_none()
-            && (subject.is_err() || matches!(proxied.caller, Identity::Token(_)))
+            && (subject.is_err() || matches!(proxied.caller, Identity::Token(..)))
         {
             return self.reject_overloaded(call, OUT_OF_DATE, fx);
         }
         let call = match subject {
             Ok(subject) => Call { subject, ..call },
-            Err(detail) => return self.reject(call, Status::Unauthenticated, detail, fx),
+            Err(detail) => {
+                self.reject(call, Status::Unauthenticated, detail, fx);
+                return self.audit(call, AuditOutcome::Denied, detail.to_owned(), fx);
+            }
         };
         let Some(session) = request.session() else {
             // Releasing a lease needs no permission, but this caller has not passed a Hello.

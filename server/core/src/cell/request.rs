@@ -18,6 +18,7 @@ use super::calls::{Call, Proposed};
 use super::lease_requests::validate_durations;
 use super::query::Query;
 use super::shares::TRACKED_BACKLOG_MIN;
+use super::transfer::Requester;
 use super::{Cell, view};
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::raft::Urgency;
@@ -68,6 +69,10 @@ impl Cell {
         }
         if let Request::Proxied(proxied) = request {
             self.on_proxied(call, proxied, now, fx);
+        } else if let Request::TransferLeader { to } = request
+            && !self.raft.is_leader()
+        {
+            self.relay_transfer(call, *to, now, fx);
         } else if self.check_serves(call, request, fx) {
             self.authorize_and_execute(call, None, request, now, fx);
         }
@@ -122,7 +127,7 @@ impl Cell {
             Request::Unwatch { watch } => self.on_unwatch(call, *watch, fx),
             Request::ChangeMembers(change) => self.on_change_members(call, change, now, fx),
             Request::RaiseLevel(level) => self.on_raise_level(call, *level, now, fx),
-            Request::TransferLeader { to } => self.on_transfer(call, *to, now, fx),
+            Request::TransferLeader { to } => self.on_transfer(Requester::Client(call), *to, now, fx),
             Request::KeepAlive(sessions) => self.on_keep_alive(call, sessions, fx),
             Request::ProxiedKeepAlive(rows) => self.on_proxied_keep_alive(call, rows, fx),
             Request::UpdateClaim(update) => self.on_update(call, update, now, fx),

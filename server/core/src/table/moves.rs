@@ -33,6 +33,8 @@ pub enum MoveRefusal {
     GracePeriod,
     /// The cell's feature level differs from the source's.
     LevelMismatch,
+    /// The cell's policy differs from the source's.
+    PolicyMismatch,
     /// The cell has [`MOVES_MAX`] moves in progress.
     TooManyMoves,
     /// The cell has [`ROUTES_MAX`] rows.
@@ -129,9 +131,10 @@ impl Table {
                 let has_room = self.route(step.namespace).is_some() || self.routes().len() < ROUTES_MAX;
                 require(has_room, MoveRefusal::TooManyRoutes)
             }
-            (MoveAction::Prepare { level }, _) => {
+            (MoveAction::Prepare { level, policy }, _) => {
                 mutant!(MoveIgnoresLevel, level = self.level());
                 require(level == self.level(), MoveRefusal::LevelMismatch)?;
+                require(policy == self.policy_id(), MoveRefusal::PolicyMismatch)?;
                 require(!self.in_grace_period(), MoveRefusal::GracePeriod)
             }
             (MoveAction::HandOff | MoveAction::Abort(_), RouteState::Draining { target, started, .. }) => {

@@ -100,7 +100,8 @@ impl Ownership {
                 routes: BTreeSet::new(),
             };
             let namespace = self.namespaces.entry(step.namespace.to_owned()).or_insert(new);
-            if step.action == (MoveAction::Prepare { level: table.level() }) && cell == step.to.cell {
+            let prepare = MoveAction::Prepare { level: table.level(), policy: table.policy_id() };
+            if step.action == prepare && cell == step.to.cell {
                 namespace.prepared.insert((step.source, step.started));
             }
         }

@@ -280,10 +280,11 @@ impl Process {
         self.with_shard(now, env, |shard, host| shard.step(cell, input, host));
     }
 
-    /// Requests a leadership transfer in every cell. Returns whether the set of running transfers changed.
+    /// Requests a transfer of every cell that this node leads. Returns whether the set of running transfers changed.
     pub(super) fn transfer(&mut self, to: Option<NodeId>, now: Time, env: &mut NodeEnv<'_>) -> bool {
         let was_transferring = std::mem::take(&mut self.host_state.transferring);
-        for cell in self.cells().keys().copied().collect::<Vec<_>>() {
+        let led = self.cells().iter().filter(|(_, cell)| cell.raft().is_leader());
+        for cell in led.map(|(cell, _)| *cell).collect::<Vec<_>>() {
             let request = Request::TransferLeader { to: to.unwrap_or_default() };
             self.request(cell, (TRANSFER_CONNECTION, Correlation(1)), request, now, env);
         }

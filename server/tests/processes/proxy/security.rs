@@ -63,6 +63,7 @@ fn cell_authorizes_the_callers_certificate_or_token() {
         start_proxy(&endpoint, &format!("{flags} --tls-deny-list {}", denied.display()));
     let (_sidecar_process, sidecar) = start_proxy(&endpoint, &format!("{flags} --plaintext"));
     let embedded = Caller::of(cluster.process(0));
+    let (_listless_process, listless) = start_proxy(&endpoint, &flags);
     let token = Some(token.expose().to_owned());
     run(async {
         let (mut last_token, mut connections) = (0, Vec::new());
@@ -92,12 +93,23 @@ fn cell_authorizes_the_callers_certificate_or_token() {
         let local = Caller { token: token.clone(), ..sidecar };
         assert_eq!(local.post("get-lock", json!({ "name": LOCK })).await.1["holders_total"], 2);
 
+        let shop = with_tls(&listless, &cluster, Some("shop"));
+        let callers = [Caller { token: token.clone(), ..shop.clone() }, shop];
+        for caller in &callers {
+            assert_eq!(caller.post("get-lock", json!({ "name": LOCK })).await.0, 200);
+        }
+
         let certificate = cluster.tls_file("shop.crt").display().to_string();
         replace(&denied, &(read(&denied) + &process::run(["cert", "show", "--fingerprint", &certificate]).1));
         for (mut established, caller) in connections {
             until(async || established.get_lock(get_lock()).await.is_err()).await;
             let attempt = async { caller.send(&post_head("get-lock"), "{}").await?.read(&mut [0]).await };
             assert!(attempt.await.unwrap_err().to_string().contains("Revoked"));
+        }
+        for caller in &callers {
+            let get = async || caller.post("get-lock", json!({ "name": LOCK })).await;
+            until(async || get().await.0 == 401).await;
+            assert!(get().await.1.to_string().contains("deny-list"));
         }
     });
 

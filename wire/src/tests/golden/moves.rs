@@ -30,6 +30,7 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
     };
     let rows = |kind, rows| Message::Reply(kind, Reply::Namespaces(Rows::Slice(rows)));
     let start = NamespaceRequest::Move { namespace, target: TO.cell, timeout_ms: 30_000, is_dry_run: true };
+    let policy = crate::policy::PolicyId { version: 3, checksum: 0xbeef };
     vec![
         ("move-namespace", request(start)),
         ("move-namespace-reply", Message::Reply(kind::MOVE_NAMESPACE, Reply::Done)),
@@ -41,7 +42,7 @@ pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
         ("list-namespaces-reply", rows(kind::LIST_NAMESPACES, ROWS)),
         ("acquire-reply.moved", Message::Reply(kind::ACQUIRE, Reply::Rejected(Rejection::redirect(TO, "")))),
         ("peer.move.drain", step(MoveAction::Drain { timeout_ms: 30_000 })),
-        ("peer.move.prepare", step(MoveAction::Prepare { level: crate::FeatureLevel::FIRST })),
+        ("peer.move.prepare", step(MoveAction::Prepare { level: crate::FeatureLevel::FIRST, policy })),
         ("peer.move.hand-off", step(MoveAction::HandOff)),
         ("peer.move.adopt", step(MoveAction::Adopt { floor: TOKEN })),
         ("peer.move.confirm", step(MoveAction::Confirm)),

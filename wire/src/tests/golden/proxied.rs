@@ -2,11 +2,12 @@
 
 use super::*;
 use crate::proxy::{ClaimAction, Identity, KeepAliveRow, Proxied, RenewedRow, UpdateClaim};
+use crate::transport::KeyPrefix;
 
 const PROOF: SessionProof = SessionProof { session: SESSION, nonce: NONCE };
 const KEEP_ALIVES: &[KeepAliveRow<'static>] = &[
     KeepAliveRow { caller: Identity::Anonymous, proof: PROOF },
-    KeepAliveRow { caller: Identity::Token(b"lst_00"), proof: PROOF },
+    KeepAliveRow { caller: Identity::Token(b"lst_00", KeyPrefix::NONE), proof: PROOF },
 ];
 const RENEWED: &[RenewedRow] =
     &[RenewedRow { index: 1, session: SESSION, status: Status::Ok, ttl_ms: 10_000, changes: 2 }];
@@ -17,7 +18,7 @@ const fn update(action: ClaimAction<'static>) -> Request<'static> {
 }
 
 pub(super) fn samples() -> Vec<(&'static str, Message<'static>)> {
-    let cancel = Proxied::new(Identity::Certificate("shop"), NONCE, &CANCEL);
+    let cancel = Proxied::new(Identity::Certificate("shop", KeyPrefix(0xabcd)), NONCE, &CANCEL);
     let malformed = Reply::Rejected(Rejection::new(Status::Invalid, "kind"));
     vec![
         ("proxied.cancel", Message::Request(Request::Proxied(cancel))),

@@ -9,7 +9,7 @@ mod quotas;
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::policy::{Permission, Policy, PolicyPart, PolicyRequest, PrincipalId, Quotas, TokenHash};
 use lockstep_wire::request::Request;
-use lockstep_wire::transport::{CertificateIdentity, CertificateRole, Transport};
+use lockstep_wire::transport::{CertificateIdentity, CertificateRole, KeyPrefix, Transport};
 use lockstep_wire::watch::Watch;
 use lockstep_wire::{Epoch, Revision, SessionId, Status};
 
@@ -26,6 +26,10 @@ fn grant(policy: &mut Policy, name: &str, namespace: &str, permission: Permissio
     if name.starts_with("token:") {
         policy.tokens.insert(TokenHash::of(name.as_bytes()), PrincipalId::of(name));
     }
+}
+
+fn key_of(certificate: &str) -> KeyPrefix {
+    KeyPrefix(PrincipalId::of(certificate).0)
 }
 
 fn tenants() -> Policy {
@@ -77,7 +81,8 @@ impl Harness {
             "proxy" => Some(CertificateRole::Proxy),
             _ => None,
         };
-        let certificate = role.map(|role| CertificateIdentity { role, name: name.to_owned() });
+        let certificate =
+            role.map(|role| CertificateIdentity { role, name: name.to_owned(), key: key_of(name) });
         let transport = Transport { is_encrypted: role.is_some(), remote: None, certificate };
         let token = if kind == "token" { principal } else { "" };
         let caller = self.cell(node).authenticate(&transport, token.as_bytes()).map_err(|it| it.status)?;
@@ -378,4 +383,37 @@ fn waits_of_every_kind_of_admin_survive_a_new_policy_and_a_new_term() {
     harness.advance_until(5_000, Harness::has_leader);
     harness.advance(500);
     assert_eq!(harness.cell(1).table().lock(JOB).waiters_total(), 4);
+}
+
+#[test]
+fn leader_authorizes_and_audits_a_relayed_transfer() {
+    let mut policy = tenants();
+    policy.declare("cert:stolen").is_cluster_admin = true;
+    policy.declare("token:ops").is_cluster_admin = true;
+    grant(&mut policy, "token:ops", "ops", Permission::Read);
+    grant(&mut policy, "anonymous", "*", Permission::Admin);
+    let mut harness = Harness::with_policy(3, &policy);
+    harness.advance(500);
+    for (principal, status, outcome) in [
+        ("anonymous", "DENIED", AuditOutcome::Denied),
+        ("token:shop", "DENIED", AuditOutcome::Denied),
+        ("cert:stolen", "DENIED", AuditOutcome::Denied),
+        ("cert:ops", "OK", AuditOutcome::Accepted),
+        ("token:ops", "OK", AuditOutcome::Accepted),
+    ] {
+        let (leader, follower) = (harness.leader(), harness.follower());
+        harness.step(leader, Input::DenyList(&[key_of("stolen")]));
+        let connection = harness.hello(follower, principal).unwrap();
+        let transfer = Request::TransferLeader { to: lockstep_wire::NodeId(follower) };
+        assert_eq!(harness.status_of(connection, transfer), status, "{principal}");
+        assert_eq!(harness.leader(), if status == "OK" { follower } else { leader });
+        let audit = harness.reports(leader).iter().rev().find_map(|report| match report {
+            Report::Audit(event) => Some(event),
+            _ => None,
+        });
+        let audit = audit.unwrap();
+        assert_eq!((&*audit.principal, audit.outcome), (principal, outcome));
+        assert!(audit.detail.ends_with(&format!("(relayed by node {follower})")), "{audit:?}");
+        harness.advance(500);
+    }
 }

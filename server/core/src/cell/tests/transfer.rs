@@ -52,8 +52,7 @@ fn impossible_transfer_is_rejected_immediately() {
     assert_eq!(harness.call(a, transfer(9)), ["INVALID (node 9 is not a member of this cell)"]);
     assert_eq!(harness.call(a, transfer(leader)), [format!("INVALID (node {leader} is already the leader)")]);
     let b = harness.connect(follower);
-    let hint = format!("NOT_LEADER ask node {leader} at node{leader}:4600");
-    assert_eq!(harness.call(b, transfer(leader)), [hint]);
+    assert_eq!(harness.call(b, transfer(leader)), [format!("INVALID (node {leader} is already the leader)")]);
     harness.crash(follower);
     let rejected = format!("NO_QUORUM (node {follower} is unreachable from node {leader}; start it first)");
     assert_eq!(harness.call(a, transfer(follower)), [rejected]);
@@ -160,4 +159,17 @@ fn stopping_leader_rejects_transfer() {
     (1..=3).for_each(|node| harness.hold_disk(node));
     harness.step(leader, crate::Input::Stop);
     assert!(harness.call(a, transfer(0))[0].starts_with("SHUTTING_DOWN"));
+}
+
+#[test]
+fn unanswered_relay_yields_outcome_unknown() {
+    let mut harness = Harness::serving(3);
+    let follower = harness.follower();
+    let a = harness.connect(follower);
+    harness.isolate(follower);
+    harness.submit(a, transfer(0));
+    assert_eq!(harness.call(a, transfer(0)), ["NO_QUORUM (leadership transfer in progress)"]);
+    harness.advance_until(5_000, |harness| harness.pending_calls() == 0);
+    assert!(harness.take_replies(a)[0].starts_with("OUTCOME_UNKNOWN"));
+    assert!(harness.call(a, transfer(0))[0].starts_with("NOT_LEADER"), "the member knows no leader");
 }

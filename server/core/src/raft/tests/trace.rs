@@ -66,6 +66,8 @@ pub(super) fn describe(message: &PeerMessage<'_>) -> String {
         | PeerMessage::SnapshotReply(_)
         | PeerMessage::Digest { .. }
         | PeerMessage::Move(_)
+        | PeerMessage::Transfer(_)
+        | PeerMessage::TransferReply(_)
         | PeerMessage::DigestMismatch { .. } => panic!("unexpected message in a Raft-only test"),
     }
 }

@@ -89,7 +89,7 @@ fn history_pages_can_end_within_a_revision() {
 #[test]
 fn delegation_has_only_the_permissions_of_the_caller() {
     let hello = |harness: &Harness, role, certificate, token| {
-        let own = Some(CertificateIdentity { role, name: "pay".to_owned() });
+        let own = Some(CertificateIdentity { role, ..CertificateIdentity::client("pay") });
         let transport = Transport { is_encrypted: true, remote: None, certificate: own };
         let credentials = Delegation { certificate, token }.encode();
         harness.cell(1).authenticate(&transport, credentials.expose().as_bytes()).map_err(|it| it.status)

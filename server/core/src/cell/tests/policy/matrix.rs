@@ -62,7 +62,14 @@ fn every_request_is_allowed_for_exactly_the_expected_principals() {
         Request::UpdateClaim(UpdateClaim { session: own, acquire_id, action: ClaimAction::Cancel });
     let cases = [
         ("", cancel_claim),
-        ("", Request::Proxied(Proxied::new(Identity::Certificate("ops"), nonce(1), &cancel_claim))),
+        (
+            "",
+            Request::Proxied(Proxied::new(
+                Identity::Certificate("ops", key_of("ops")),
+                nonce(1),
+                &cancel_claim,
+            )),
+        ),
         ("", Request::ProxiedKeepAlive(Rows::Slice(&[]))),
         (ANYONE, release(own, 2, 1, name, 1)),
         (ANYONE, cancel(own, 2, 1)),

@@ -13,8 +13,8 @@ const PAY_JOB: &str = "/ls/pay/job";
 
 fn identity(principal: &str) -> Identity<'_> {
     match principal.split_once(':') {
-        Some(("cert", name)) => Identity::Certificate(name),
-        Some(_) => Identity::Token(principal.as_bytes()),
+        Some(("cert", name)) => Identity::Certificate(name, key_of(name)),
+        Some(_) => Identity::Token(principal.as_bytes(), KeyPrefix::NONE),
         None => Identity::Anonymous,
     }
 }
@@ -27,7 +27,7 @@ fn transport(peer: &str) -> Transport {
         ("cert:", CertificateRole::Client),
     ];
     let role = roles.into_iter().find(|(prefix, _)| peer.starts_with(prefix));
-    let certificate = role.map(|(_, role)| CertificateIdentity { role, name: "a".to_owned() });
+    let certificate = role.map(|(_, role)| CertificateIdentity { role, ..CertificateIdentity::client("a") });
     Transport { is_encrypted: peer == "tls" || certificate.is_some(), remote: peer.parse().ok(), certificate }
 }
 
@@ -349,4 +349,30 @@ fn holders_keep_their_principal_without_an_entry_in_the_policy() {
     assert_eq!(principals.collect::<Vec<_>>(), ["cert:web", "cert:cron", "cert:pay", "anonymous"]);
     let long = format!("cert:{}", "x".repeat(512));
     assert!(harness.relay(proxy, &long, 0, open(4, 1_000)).starts_with("UNAUTHENTICATED"));
+}
+
+#[test]
+fn deny_list_stops_the_requests_renewals_and_watches_of_a_relayed_certificate() {
+    const PAY: &str = "cert:pay";
+    // Without a policy, every certificate that is not denied has full access.
+    for mut harness in [Harness::serving(1), Harness::with_policy(1, &tenants())] {
+        let (proxy, watches) = (harness.proxy("proxy:a"), harness.proxy("proxy:a"));
+        let session = harness.open_relayed(proxy, PAY, 1);
+        assert!(harness.relay(watches, PAY, 0, watch("/ls/pay")).starts_with("state"));
+        harness.step(1, Input::DenyList(&[KeyPrefix::NONE, key_of("pay")]));
+        let denied = "UNAUTHENTICATED (the caller's certificate is on the deny-list)";
+        for request in [acquire(session, 1, PAY_JOB, 0), lease(PAY_JOB, ONE, take(9_000, 0)), open(2, 1_000)]
+        {
+            assert_eq!(harness.relay(proxy, PAY, 1, request), denied);
+        }
+        assert!(harness.renew(proxy, &[(PAY, session, 1)]).contains("UNAUTHENTICATED"));
+        let get = Request::GetLock { name: JOB };
+        let with_token = Proxied::new(Identity::Token(SHOP.as_bytes(), key_of("pay")), nonce(0), &get);
+        assert_eq!(harness.call(proxy, Request::Proxied(with_token)), [denied]);
+        assert_ne!(harness.relay(proxy, SHOP, 0, get), denied);
+        harness.advance(6_000);
+        assert_eq!(harness.take_replies(watches), [denied]);
+        harness.step(1, Input::DenyList(&[]));
+        assert!(harness.relay(proxy, PAY, 1, acquire(session, 1, PAY_JOB, 0)).starts_with("OK"));
+    }
 }

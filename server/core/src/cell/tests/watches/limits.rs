@@ -1,6 +1,6 @@
 //! Bounds on the work and memory of watches.
 
-use lockstep_wire::transport::{CertificateIdentity, CertificateRole, Transport};
+use lockstep_wire::transport::{CertificateIdentity, Transport};
 
 use super::*;
 
@@ -97,7 +97,7 @@ fn memory_budget_keeps_a_reserve_for_other_principals() {
     let mut harness =
         limited(Limits::default(), WatchLimits { node_bytes_max: 1 << 20, ..Default::default() });
     let mut is_accepted = |name: &str| {
-        let certificate = Some(CertificateIdentity { role: CertificateRole::Client, name: name.to_owned() });
+        let certificate = Some(CertificateIdentity::client(name));
         let connection =
             harness.connect_with(1, &Transport { is_encrypted: true, remote: None, certificate });
         !harness.call(connection, watch_prefix("/ls/a")).iter().any(|reply| reply.starts_with("OVERLOADED"))
