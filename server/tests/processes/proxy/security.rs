@@ -102,7 +102,9 @@ fn cell_authorizes_the_callers_certificate_or_token() {
         let certificate = cluster.tls_file("shop.crt").display().to_string();
         replace(&denied, &(read(&denied) + &process::run(["cert", "show", "--fingerprint", &certificate]).1));
         for (mut established, caller) in connections {
-            until(async || established.get_lock(get_lock()).await.is_err()).await;
+            // The node may refuse the calls before the proxy closes the connection.
+            let is_closed = |status: tonic::Status| status.code() != Code::Unauthenticated;
+            until(async || established.get_lock(get_lock()).await.is_err_and(is_closed)).await;
             let attempt = async { caller.send(&post_head("get-lock"), "{}").await?.read(&mut [0]).await };
             assert!(attempt.await.unwrap_err().to_string().contains("Revoked"));
         }
