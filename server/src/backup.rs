@@ -72,10 +72,13 @@ impl BackupConfig {
         let url: ObjectUrl = table.url.parse().map_err(|message| format!("`url`: {message}"))?;
         let prefix = url.join("");
         let duration = |key: &str, text: Option<&str>| {
-            let parsed = humantime::parse_duration(text.unwrap_or("1h")).ok();
-            parsed
-                .filter(|duration| (DURATION_MIN..=DURATION_MAX).contains(duration))
-                .ok_or(format!("`{key}` must be a duration between 1s and 365d, such as \"30m\""))
+            let expected = format!("`{key}` must be a duration between 1s and 365d, such as \"30m\"");
+            match humantime::parse_duration(text.unwrap_or("1h")) {
+                Ok(duration) if (DURATION_MIN..=DURATION_MAX).contains(&duration) => Ok(duration),
+                Ok(duration) => Err(format!("{expected}, got {}", humantime::format_duration(duration))),
+                // The text may be a misplaced secret.
+                Err(_) => Err(expected),
+            }
         };
         let interval = duration("interval", table.interval.as_deref())?;
         let mut arguments = ["snapshot", "save", &prefix.to_string(), "--json"].map(OsString::from).to_vec();

@@ -230,7 +230,9 @@ fn scheduled_backups_restore_a_secured_cluster() {
         s3::start(files.path(), free_port(), &flags.map(|(flag, value)| format!("-s3.{flag}={value}")));
     let untrusting = Operator::new(&cluster, &format!("https://{https}"));
     untrusting.expect("snapshot list s3://bank", 70, "");
-    let node = untrusting.with("AWS_CA_BUNDLE", &file("ca.crt"));
+    fs::write(file("bundle.crt"), format!("\u{feff}{}", fs::read_to_string(file("ca.crt")).unwrap()))
+        .unwrap();
+    let node = untrusting.with("AWS_CA_BUNDLE", &file("bundle.crt"));
     let [admin, shop] = ["admin", "shop"].map(|name| {
         node.with("LOCKSTEP_TLS_CA", &file("ca.crt"))
             .with("LOCKSTEP_TLS_CERT", &file(&format!("{name}.crt")))

@@ -81,7 +81,7 @@ fn lease_spans_three_processes_and_a_cluster_restart() {
     let renewed = expect(&cluster, "lease renew --key-file @key --ttl 90m", 0, "");
     assert_eq!(token(&renewed), token(&granted));
     acquire(&cluster, "@other --try --owner pipeline", 75, "is busy: held by pipeline (1h ");
-    expect(&cluster, "list", 0, "pipeline (lease)");
+    expect(&cluster, "list", 0, "pipeline as anonymous (lease)");
     expect(&cluster, &format!("check NAME {}", token(&granted)), 0, "current");
     expect(&cluster, &format!("revoke NAME {}", token(&granted)), 0, "asked pipeline");
     expect(&cluster, "get NAME", 0, " left  release requested");
@@ -276,8 +276,8 @@ fn blocked_and_history_name_the_holders() {
     acquire(&cluster, "@a --owner alice", 0, "");
     let mut waiter = spawn(&cluster, &format!("{ACQUIRE} @b --owner bob"));
     await_count(&cluster, "waiters_total", 1);
-    let table = expect(&cluster, "blocked /ls/ci/", 0, "bob (lease");
-    assert!(table.contains(NAME) && table.contains("alice (lease"), "{table}");
+    let table = expect(&cluster, "blocked /ls/ci/", 0, "bob as anonymous (lease");
+    assert!(table.contains(NAME) && table.contains("alice as anonymous (lease"), "{table}");
     let json: Value = serde_json::from_str(&expect(&cluster, "blocked --json", 0, "")).expect("valid JSON");
     assert_eq!([&json["waiter"]["client_id"], &json["holder"]["client_id"]], ["bob", "alice"]);
     expect(&cluster, "blocked /ls/ci/dep", 0, "no clients are waiting");

@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use lockstep_cli::backup::ObjectUrl;
 use lockstep_cli::exit;
+use lockstep_tls::PemFile;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::path::Path;
 use object_store::{
@@ -113,10 +114,11 @@ fn builder_from_env() -> Result<AmazonS3Builder, String> {
         .with_allow_http(is_plaintext)
         .with_no_system_certificates(is_plaintext && var("AWS_ACCESS_KEY_ID").is_some());
     if let Some(file) = var("AWS_CA_BUNDLE") {
-        let pem = std::fs::read(file).map_err(|error| format!("cannot read AWS_CA_BUNDLE: {error}"))?;
-        let roots = Certificate::from_pem_bundle(&pem).ok().filter(|roots| !roots.is_empty());
-        let roots = roots.ok_or("AWS_CA_BUNDLE is not a PEM file with certificates")?;
-        options = roots.into_iter().fold(options, ClientOptions::with_root_certificate);
+        let roots = PemFile::read(file.as_ref()).and_then(|pem| pem.chain());
+        for root in roots.map_err(|error| format!("AWS_CA_BUNDLE: {error}"))? {
+            let root = Certificate::from_der(&root).map_err(|error| format!("AWS_CA_BUNDLE: {error}"))?;
+            options = options.with_root_certificate(root);
+        }
         options = options.with_no_system_certificates(true);
     }
     let mut builder = AmazonS3Builder::new().with_client_options(options);
