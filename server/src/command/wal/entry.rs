@@ -229,7 +229,7 @@ mod tests {
             is_proxied: false,
         };
         let fields = fields(CellId(0), &command);
-        assert_eq!(line(&fields), "  client_id \"alpha 7\"  principal \"cert:a\"  ttl_ms 9000");
+        assert_eq!(line(&fields), "  client_id \"alpha 7\"  principal cert:a  ttl_ms 9000");
         assert_eq!(
             Value::Object(fields),
             json!({ "client_id": "alpha 7", "principal": "cert:a", "ttl_ms": 9_000 })

@@ -171,7 +171,7 @@ fn frozen_cluster_fails_readiness_after_one_failed_call() {
     let (_process, proxy) = start_proxy(&dev.endpoint, "");
     run(async {
         until(async || proxy.get("/readyz").await.0 == 200).await;
-        dev.process.signal(Signal::STOP);
+        dev.process.freeze();
         assert_eq!(reason(proxy.client().await.get_lock(get_lock()).await).1, "NO_QUORUM");
         until(async || proxy.get("/readyz").await.0 == 503).await;
         dev.process.signal(Signal::CONT);
