@@ -178,6 +178,8 @@ pub(super) struct Call {
     /// An earlier attempt may have executed: its connection was lost, or the cell reported an unknown
     /// outcome.
     pub(super) is_in_doubt: bool,
+    /// Attempts that timed out.
+    pub(super) timeouts: u32,
     /// The latest attempt of this acquire was queued.
     pub(super) was_queued: bool,
     /// The outcome is not reported to the user.
@@ -207,6 +209,7 @@ impl Call {
             seen: Seen::new(),
             in_flight: None,
             is_in_doubt: false,
+            timeouts: 0,
             was_queued: false,
             is_background: false,
             is_cancelled: false,

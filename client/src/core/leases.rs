@@ -29,7 +29,7 @@ pub const LEASE_CALLS_MAX: usize = 65_536;
 const LINK_NUMBER: u16 = u16::MAX;
 const RETRY_DOUBLINGS_MAX: u32 = 5;
 /// The attempt timeout doubles, so that a call can complete on a cell with slow disks.
-const TIMEOUT_DOUBLINGS_MAX: u32 = 2;
+pub(super) const TIMEOUT_DOUBLINGS_MAX: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {

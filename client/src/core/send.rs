@@ -9,6 +9,7 @@ use lockstep_wire::{Correlation, RequestId, Rows, SessionId};
 use super::ClientCore;
 use super::call::{Body, Call, InFlight, Purpose, Seen};
 use super::collections::SortedSet;
+use super::leases::TIMEOUT_DOUBLINGS_MAX;
 use super::outcome::{CallId, SessionKey};
 use super::time::Time;
 
@@ -139,7 +140,14 @@ impl ClientCore {
             (Body::Acquire { .. }, _) => Request::Acquire(acquire(state, id, self.now)),
             (body, _) => simple_request(body, id, mutation(state, id)),
         };
-        let timeout_ms = self.link.attempt_timeout_ms / if state.body.is_logged() { 2 } else { 1 };
+        let timeout_ms = match state.body {
+            // There may be no session whose keep-alive could tell slow disks from a dead leader.
+            Body::Open if state.timeouts > 0 => {
+                self.link.attempt_timeout_ms.saturating_mul(1 << state.timeouts.min(TIMEOUT_DOUBLINGS_MAX))
+            }
+            _ if state.body.is_logged() => self.link.attempt_timeout_ms / 2,
+            _ => self.link.attempt_timeout_ms,
+        };
         let tag = InFlight { sent_at: self.now, attempt_started: self.now, purpose: Purpose::Call(call) };
         state.in_flight = Some(self.link.send(&request, tag, self.now.plus_ms(timeout_ms)));
         state.was_queued = false;
@@ -167,6 +175,11 @@ impl ClientCore {
             request.attempt_started = self.now;
             self.link.set_timeout(correlation, self.now.plus_ms(half_ms));
         } else {
+            if let Purpose::Call(call) = request.purpose
+                && let Some(state) = self.calls.get_mut(&call)
+            {
+                state.timeouts += 1;
+            }
             self.link.fail_over_unresponsive("request timed out", self.now);
         }
     }

@@ -470,3 +470,15 @@ fn link_leaves_a_cell_once_another_link_has_seen_a_higher_epoch() {
     new.connect_if(true, Time(0));
     assert!(!old.is_ready() && new.is_ready());
 }
+
+#[test]
+fn first_session_opens_although_a_commit_outlasts_the_attempt_timeout() {
+    let mut harness = Harness::new();
+    harness.cell.is_slow = true;
+    let (_, call) = harness.core.open_session(10_000, Nonce([1; 16]), harness.now);
+    harness.advance_ms(6_500);
+    assert_eq!(harness.tried.len(), 3, "the attempts last 1, 2 and 4 s");
+    harness.cell.flush_delayed();
+    harness.settle();
+    assert_eq!(harness.outcome(call), Some(Outcome::Opened { ttl_ms: 10_000 }));
+}
