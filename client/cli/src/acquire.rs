@@ -7,7 +7,7 @@ use clap::Args;
 use lockstep_client::{Client, Error, Lock, LockInfo};
 
 use super::timestamp::left;
-use super::{GRACE_PERIOD_NOTICE, escape, print_stderr};
+use super::{GRACE_PERIOD_NOTICE, format_label, print_stderr};
 
 /// Delay before reporting that an acquire is waiting, and before campaigning again.
 pub(super) const NOTICE_DELAY: Duration = Duration::from_millis(700);
@@ -95,7 +95,7 @@ fn obstacle(lock: &LockInfo) -> Option<String> {
     let Some(holder) = lock.holders.first() else {
         return Some(format!("blocked by a lock-delay or min-hold ({})", left(lock.delays.first()?.left_ms)));
     };
-    let mut text = format!("held by {}", escape(&holder.client_id));
+    let mut text = format!("held by {}", format_label(&holder.client_id));
     if holder.left_ms > 0 {
         text += &format!(" ({})", left(holder.left_ms));
     }

@@ -8,7 +8,7 @@ use lockstep_client::{Client, Error, LockInfo, RequestId};
 use serde_json::{Value, json};
 
 use super::timestamp::{ago, format_duration, rfc3339};
-use super::{Cluster, diagnose, escape, format_claimant, get, print, table};
+use super::{Cluster, diagnose, format_claimant, format_label, get, print, table};
 
 /// Show the recent holders of a lock, newest first.
 ///
@@ -77,7 +77,7 @@ fn describe(name: &str, lock: &LockInfo, history: &LockHistory) -> String {
             ago(holder.since_ms).unwrap_or_else(|| "-".to_owned()),
             "still held".to_owned(),
             holder.token.to_string(),
-            escape(&holder.client_id),
+            format_label(&holder.client_id),
             format_claimant(holder.session, holder.acquire_id),
         ]
     }));
@@ -92,7 +92,7 @@ fn describe(name: &str, lock: &LockInfo, history: &LockHistory) -> String {
             held,
             hold.reason.name().to_owned(),
             hold.token.to_string(),
-            if hold.client_id.is_empty() { "-".to_owned() } else { escape(&hold.client_id) },
+            if hold.client_id.is_empty() { "-".to_owned() } else { format_label(&hold.client_id) },
             format_claimant(hold.session, hold.acquire_id),
         ]
     }));

@@ -446,9 +446,15 @@ fn group_by_message(messages: impl IntoIterator<Item = (CellId, String)>) -> Vec
 const GRACE_PERIOD_NOTICE: &str =
     "is in its post-restore grace period (`lockstep status` shows the time left)";
 
-/// Formats a client id with its principal. The principal comes last, so that a client id cannot imitate it.
+/// Formats a label that a client chose. One of several words is quoted, so that it cannot imitate a principal.
+fn format_label(client_id: &str) -> String {
+    let is_plain = client_id.bytes().all(|byte| byte.is_ascii() && byte != b' ');
+    if is_plain { escape(client_id) } else { format!("{client_id:?}") }
+}
+
+/// Formats a client id with its principal.
 fn format_client(client_id: &str, principal: &str) -> String {
-    format!("{} as {}", escape(client_id), escape(principal))
+    format!("{} as {}", format_label(client_id), escape(principal))
 }
 
 /// Formats the id of a holder or waiter: `session 3:42` or `lease 3:42`.
@@ -516,5 +522,12 @@ mod tests {
             Error::Unavailable { operation: "acquiring a".to_owned(), last_error: "refused".to_owned() };
         assert_eq!(exit_code(&unreachable), exit::NO_CLUSTER);
         assert_eq!(exit_code(&Error::NoSpace { operation: "acquiring a".to_owned() }), exit::NO_SPACE);
+    }
+
+    #[test]
+    fn label_cannot_imitate_a_principal() {
+        assert_eq!(format_client("db1/77", "cert:ops"), "db1/77 as cert:ops");
+        assert_eq!(format_label("db1/77 as cert:ops"), r#""db1/77 as cert:ops""#);
+        assert!(format_label("db1\u{a0}as\u{a0}cert:ops").starts_with('"'));
     }
 }

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use super::members::leader_membership;
 use super::table::{align, indented};
 use super::{
-    Cluster, GRACE_PERIOD_NOTICE, diagnose_cell, escape, exit, exit_code, format_claimant, pluralize, print,
-    print_stderr, query_cells, select_cells,
+    Cluster, GRACE_PERIOD_NOTICE, diagnose_cell, escape, exit, exit_code, format_claimant, format_label,
+    pluralize, print, print_stderr, query_cells, select_cells,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -350,7 +350,7 @@ struct Blockers {
 impl Blockers {
     fn table(&self) -> String {
         let columns = |[name, holder, client, token]: &[String; 4]| {
-            [escape(name), holder.clone(), escape(client), format!("token {token}")]
+            [escape(name), holder.clone(), format_label(client), format!("token {token}")]
         };
         let mut text =
             if self.rows.is_empty() { String::new() } else { indented(self.rows.iter().map(columns)) };

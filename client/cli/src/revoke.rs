@@ -7,7 +7,7 @@ use lockstep_client::{Error, FencingToken, HolderInfo, SessionName};
 use serde_json::json;
 
 use super::timestamp::ago;
-use super::{Cluster, diagnose, escape, exit, format_claimant, print, print_stderr};
+use super::{Cluster, diagnose, exit, format_claimant, format_label, print, print_stderr};
 
 /// Ask a holder to release its lock, or force it.
 ///
@@ -56,7 +56,7 @@ pub(super) async fn run(args: RevokeArgs) -> Result<u8, Error> {
                 |other| {
                     format!(
                         "held by {}, {}, token {}",
-                        escape(&other.client_id),
+                        format_label(&other.client_id),
                         format_claimant(other.session, other.acquire_id),
                         other.token
                     )
@@ -78,7 +78,7 @@ pub(super) async fn run(args: RevokeArgs) -> Result<u8, Error> {
         // Reject an ambiguous token even if only one hold matches: the intended one may have ended.
         client.check(name, token, None).await?;
     }
-    let client_id = escape(&holder.client_id);
+    let client_id = format_label(&holder.client_id);
     let since = ago(holder.since_ms).map_or(String::new(), |ago| format!(" (held for {ago})"));
     if !args.force {
         let was_held = client.request_release(name, token, holder.session).await?;

@@ -16,7 +16,8 @@ use super::{Cluster, exit, exit_code, group_by_message, print, print_stderr, sta
 
 /// Transfer cell leadership to another member.
 ///
-/// If the leader is unreachable from here, another member relays the request. A node does this automatically during graceful shutdown.
+/// If the leader is unreachable from here, another member relays the request. A node transfers its leadership
+/// automatically during graceful shutdown.
 #[derive(Args, Debug)]
 pub struct TransferLeaderArgs {
     /// Id or name of the target node (default: the most up-to-date member).
@@ -45,7 +46,7 @@ pub(super) async fn run(mut args: TransferLeaderArgs) -> Result<u8, Error> {
     let deadline = Instant::now() + args.cluster.timeout;
     let cells = args.cluster.discover_unique(args.cell).await?;
     let to = match &args.to {
-        Some(node) => Some(node.query(&args.cluster, &cells).await?),
+        Some(node) => Some(node.query_any_member(&args.cluster).await?),
         None => None,
     };
     for cell in cells {

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::sync::watch::Receiver;
 
 use super::timestamp::left;
-use super::{Cluster, escape, format_claimant, outage, print, print_stderr};
+use super::{Cluster, escape, format_claimant, format_label, outage, print, print_stderr};
 
 /// Interval between checks for a closed stdout.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -151,7 +151,7 @@ async fn print_leaders(mut holder: Observer, is_json: bool, seen: &Cell<u64>) ->
             (Some(leader), false) => {
                 format!(
                     "leader: {}{}, fence {}\n",
-                    escape(&leader.client_id),
+                    format_label(&leader.client_id),
                     value_suffix(leader),
                     leader.fence
                 )
@@ -168,7 +168,7 @@ fn describe(change: &Change) -> String {
         Change::Held(holding) => {
             let HoldInfo { name, mode, token, client_id, session, acquire_id, .. } = holding;
             let id = format_claimant(*session, *acquire_id);
-            let (client, value) = (escape(client_id), value_suffix(holding));
+            let (client, value) = (format_label(client_id), value_suffix(holding));
             let mode = match mode {
                 Mode::Permits(permits) => format!("semaphore, {permits} permits"),
                 Mode::Exclusive | Mode::Shared => mode.name().to_owned(),

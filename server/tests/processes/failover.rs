@@ -97,7 +97,7 @@ fn member_relays_a_transfer_to_a_leader_whose_name_does_not_resolve() {
         (transfer(&cluster, &["--to", "1"]).0 == Some(0)).then_some(())
     });
     let follower = cluster.nodes[1].client.to_string();
-    let (status, stdout, stderr) = run(["transfer-leader", "--endpoints", &follower]);
+    let (status, stdout, stderr) = run(["transfer-leader", "--to", &follower, "--endpoints", &follower]);
     assert!(status.success() && stdout.contains("transferred from node 1 to"), "{stdout}{stderr}");
     assert_ne!(cluster.leader(CELL), 0);
     crate::support::tls::await_log(&mut cluster, 0, "(relayed by node ");

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use lockstep_client::Error;
+use lockstep_client::admin::cluster_at;
 use lockstep_client::core::MemberDetailInfo;
 use lockstep_wire::{CellId, NodeId};
 
@@ -49,8 +50,19 @@ impl NodeArg {
         self.resolve(&views)
     }
 
-    /// Returns the node's id, and prints it for a name: a rerun may find the name gone or reused.
+    /// Like [`NodeArg::query`], but asks the first endpoint that responds, so that it needs no route to a leader.
+    pub(crate) async fn query_any_member(&self, cluster: &Cluster) -> Result<NodeId, Error> {
+        let info = cluster_at(&cluster.endpoints, cluster.timeout, &cluster.credentials).await?;
+        self.find(info.members.iter())
+    }
+
+    /// Returns the node's id in `cells`.
     pub(super) fn resolve(&self, cells: &[CellView]) -> Result<NodeId, Error> {
+        self.find(cells.iter().flat_map(|view| &view.members.members))
+    }
+
+    /// Returns the node's id, and prints it for a name: a rerun may find the name gone or reused.
+    fn find<'a>(&self, members: impl Iterator<Item = &'a MemberDetailInfo>) -> Result<NodeId, Error> {
         let name = match self {
             NodeArg::Id(node) => return Ok(*node),
             NodeArg::Name(name) => name,
@@ -60,7 +72,6 @@ impl NodeArg {
             let host = address.rsplit_once(':').map(|(host, _)| host);
             [name_of(member), host, Some(address)].contains(&Some(name))
         };
-        let members = cells.iter().flat_map(|view| &view.members.members);
         let nodes: BTreeSet<NodeId> = members.filter(has_name).map(|member| member.node).collect();
         let problem = match Vec::from_iter(nodes)[..] {
             [node] => {

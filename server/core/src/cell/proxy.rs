@@ -73,7 +73,11 @@ impl Cell {
             Ok(subject) => Call { subject, ..call },
             Err(detail) => {
                 self.reject(call, Status::Unauthenticated, detail, fx);
-                return self.audit(call, AuditOutcome::Denied, detail.to_owned(), fx);
+                let detail = match proxied.caller {
+                    Identity::Certificate(name, _) => format!("{detail} (certificate {name:?})"),
+                    Identity::Anonymous | Identity::Token(..) => detail.to_owned(),
+                };
+                return self.audit(call, AuditOutcome::Denied, detail, fx);
             }
         };
         let Some(session) = request.session() else {

@@ -353,8 +353,9 @@ impl Cell {
         };
         let namespace = namespace_of(name);
         let limit = policy.quotas(namespace).1.lease_ms_max;
-        (ms > limit)
-            .then(|| format!("max_lease: namespace {namespace:?} limits TTL and min-hold to {limit} ms"))
+        (ms > limit).then(|| {
+            format!("max_lease: namespace {namespace:?} limits TTL and min-hold to {limit} ms, got {ms} ms")
+        })
     }
 
     /// Checks that a new hold or wait fits in its namespace.
