@@ -22,7 +22,7 @@ pub(crate) const RESTORING_FILE: &str = "restoring";
 /// # Errors
 ///
 /// Fails if a restore is unfinished, or if the directory was formatted by hand and either the node is unattended
-/// or its backup prefix has backups of `cluster`.
+/// or its backup prefix has backups of `cluster` or cannot be listed.
 pub async fn check(settings: &ServeConfig, cluster: ClusterId) -> Result<(), NodeError> {
     let data = &settings.node.data;
     let refuse = |reason: String| Err(NodeError::Unusable { path: data.clone(), reason });
@@ -47,16 +47,23 @@ pub async fn check(settings: &ServeConfig, cluster: ClusterId) -> Result<(), Nod
              under a new id. To start over, format all nodes with a new cluster id",
             backup.prefix()
         )),
-        Ok(_) => Ok(()),
-        // A new cluster must not depend on the store. Its backups still cannot displace older ones.
-        Err(error) => {
-            tracing::warn!(
-                error,
-                "cannot check for earlier backups of this cluster; if it has granted locks before, stop this node \
-                 and run `lockstep restore`"
-            );
+        Ok(clusters) => {
+            if !clusters.is_empty() {
+                tracing::warn!(
+                    "this new cluster's fencing tokens start from zero, but {} has backups of another cluster; if \
+                     this one replaces it, stop all nodes and run `lockstep restore`",
+                    backup.prefix()
+                );
+            }
             Ok(())
         }
+        Err(error) => Err(NodeError::Data {
+            path: data.clone(),
+            reason: format!(
+                "the directory is newly formatted, and the backup prefix cannot be listed, so it may have backups: \
+                 {error}. If this cluster has never granted a lock, you can start once without `[backup]`"
+            ),
+        }),
     }
 }
 

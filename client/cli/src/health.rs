@@ -94,7 +94,10 @@ impl Health {
     /// Builds the result for a cluster in which no endpoint responded.
     fn unreachable(endpoints: &[String], last_error: &str) -> Health {
         let (kind, text) = match last_error.contains(WAITING) {
-            true => (WAITING_FOR_INIT, last_error.to_owned()),
+            true => (
+                WAITING_FOR_INIT,
+                format!("{last_error}. If the cluster has granted locks before, restore it instead"),
+            ),
             false => ("no response", format!("no response from {} ({last_error})", endpoints.join(", "))),
         };
         let finding = Finding { state: HealthState::Unavailable, kind, node: None, cells: Vec::new(), text };
@@ -279,6 +282,10 @@ impl CellFindings {
             );
         }
         if status::is_none_bootstrapped(members) && members.values().any(is_empty_node) {
+            if members.values().flatten().any(|status| status.lineage.epoch.0 > 0) {
+                let advice = "some nodes have no data; run the same `lockstep restore` on each of them";
+                return self.unavailable("waiting for restore", advice);
+            }
             return self.unavailable(WAITING_FOR_INIT, "some nodes have no data; rerun `lockstep init`");
         }
         let kind = if status::is_none_bootstrapped(members) {

@@ -19,6 +19,7 @@ use lockstep_server::format::{DEFAULT_SEGMENT_BYTES, FormatOptions, choose_segme
 use lockstep_server::restore::{InitialState, restore};
 use lockstep_wire::{CellId, Epoch, FencingToken, LogIndex, NodeId, SnapshotId, Term};
 use serde_json::json;
+use sha2::{Digest, Sha256};
 
 use self::source::{Source, Sources};
 use super::snapshot::load;
@@ -183,6 +184,8 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
         states.iter_mut().for_each(|state| state.table.inherit_policy(&newest));
     }
     states.iter_mut().for_each(|state| routes.write(state.cell, &mut state.table));
+    let term = common_term(&states);
+    states.iter_mut().for_each(|state| state.id.term = term);
     let outcome =
         restore(&settings.node.data, &format, &mut states).or_else(|error| fail(error.to_string()))?;
     if let Some(warning) = outcome.warning {
@@ -200,6 +203,21 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
         is_unattended: settings.unattended.is_some(),
         was_already_restored: outcome.was_already_restored,
     })
+}
+
+/// Derives every cell's first term from the state of all cells.
+///
+/// Members compare that term before they bootstrap. If nodes were restored differently, no cell starts, so the
+/// cells that happen to match cannot spend the epoch before a backup records it. Any term is valid in a new log.
+fn common_term(states: &[InitialState]) -> Term {
+    let mut hasher = Sha256::new();
+    for InitialState { id, table, .. } in states {
+        for word in [id.index.0, id.term.0, table.digest()] {
+            hasher.update(word.to_le_bytes());
+        }
+    }
+    let hash = hasher.finalize();
+    Term(1 + u64::from(u16::from_le_bytes([hash[0], hash[1]])))
 }
 
 /// Combines the node's settings with the backup's. The node must be one of the configured members.
@@ -387,7 +405,6 @@ impl Summary {
                 "cell": cell.0,
                 "backup": before.is_some(),
                 "index": id.index.to_string(),
-                "term": id.term.to_string(),
                 "previous_epoch": before.as_ref().map(|before| before.epoch.0),
                 "first_token": self.first_token(*id).to_string(),
                 "discarded_sessions": before.as_ref().map_or(0, |before| before.sessions),

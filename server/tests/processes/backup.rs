@@ -397,6 +397,28 @@ fn each_cell_is_restored_from_its_newest_backup() {
 }
 
 #[test]
+fn no_cell_bootstraps_if_the_members_restored_one_cell_differently() {
+    let mut cluster = Cluster::format(2, layout(2, 1), "");
+    cluster.start_all();
+    let [all, later] = ["all", "later"].map(|name| cluster.directory.path().join(name));
+    let from = endpoints(&cluster);
+    worker_of(&cluster, CellId(0), 1);
+    cluster.leader(CellId(1));
+    json(&[&"snapshot", &"save", &"--json", &"--endpoints", &from, &all.display()]);
+    worker_of(&cluster, CellId(1), 3);
+    json(&[&"snapshot", &"save", &"--json", &"--endpoints", &from, &"--cell", &1, &later.display()]);
+    cluster.wipe();
+    restore_all(&cluster, 0, &[&all], &[&"--epoch", &1]);
+    restore_all(&cluster, 1, &[&all, &later], &[&"--epoch", &1]);
+    cluster.start_all();
+    wait_until("cell 0 reports the difference in cell 1", WAIT_TIMEOUT, || {
+        let message = "cell 0 is not bootstrapped: node 2 has a different initial state";
+        cluster.process(0).stderr().contains(message).then_some(())
+    });
+    assert_eq!(cluster.leader_among(&[0, 1], CELL), None);
+}
+
+#[test]
 fn mixed_backups_are_ordered_by_epoch_or_refused() {
     let mut cluster = Cluster::start(1);
     let [first, long, restored, reformatted] =
@@ -405,12 +427,7 @@ fn mixed_backups_are_ordered_by_epoch_or_refused() {
         json(&[&"snapshot", &"save", &"--json", &"--endpoints", &endpoints(cluster), &file.display()])
     };
     save(&cluster, &first);
-    // Restarts give this backup a higher term and index than the later one will have.
-    for _ in 0..3 {
-        cluster.kill(0);
-        cluster.start_all();
-        cluster.leader(CELL);
-    }
+    worker(&cluster, 5);
     let old_ids = save(&cluster, &long)["bootstrap_ids"].clone();
     cluster.wipe();
     restore(&cluster, 0, &first, &[&"--epoch", &5]);

@@ -229,6 +229,7 @@ fn init_refuses_to_finish_a_restore() {
     wait_until("the empty node advises a restore", WAIT_TIMEOUT, || {
         http_get(pods.address(1, 2), "/readyz").1.contains("run the same `lockstep restore`").then_some(())
     });
+    pods.expect(0, "health --timeout 3s", 2, "run the same `lockstep restore`");
     for command in ["init", "init --ignore-backups"] {
         pods.expect(1, command, 70, "was restored from a backup");
     }

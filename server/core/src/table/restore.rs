@@ -93,7 +93,10 @@ impl Table {
             let ends_ms = terms.lease.as_ref().map(|lease| lease.expires_ms).or(terms.delay_ends_ms);
             self.left_ms(ends_ms.unwrap_or(0)).max(terms.options.min_hold_ms)
         });
-        existing_ms.fold(permitted_ms, u32::max).clamp(TTL_MS_MAX, LEASE_MS_MAX) + LOCK_DELAY_MS_MAX
+        let own_ms =
+            existing_ms.fold(permitted_ms, u32::max).clamp(TTL_MS_MAX, LEASE_MS_MAX) + LOCK_DELAY_MS_MAX;
+        // The holds from before an earlier restore have no records.
+        own_ms.max(self.grace_left_ms())
     }
 
     /// Returns the initial table for a cell restored from this state under a new epoch.

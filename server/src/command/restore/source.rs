@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lockstep_cli::backup::{BackupFile, BackupHeader, ObjectUrl};
 use lockstep_cli::{exit, pluralize, print_stderr};
-use lockstep_wire::{CellId, Epoch, SnapshotId};
+use lockstep_wire::{CellId, ClusterId, Epoch, SnapshotId};
 
 use super::{Failure, fail};
 use crate::command::snapshot::list::{Backup, find};
@@ -63,7 +63,9 @@ impl Sources {
             used = used.max(UsedEpoch { epoch: file.header().epoch(), evidence: path.display().to_string() });
         }
         for prefix in prefixes {
-            match runtime.block_on(epoch_in(&prefix, backups[0].file.header())) {
+            // The node's clients may remember the fences of any cluster that has used its prefix.
+            let cluster = (configured != Some(&prefix)).then_some(backups[0].file.header().cluster);
+            match runtime.block_on(epoch_in(&prefix, cluster)) {
                 Ok(epoch) => used = used.max(UsedEpoch { epoch, evidence: prefix.to_string() }),
                 Err(cause) => print_stderr(&format!(
                     "warning: cannot check that the epoch is above those of later backups: {cause}"
@@ -160,8 +162,8 @@ fn check_compatible(backups: &[Source]) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn epoch_in(prefix: &ObjectUrl, header: &BackupHeader) -> Result<Epoch, String> {
-    let listing = async { highest_epoch(&Store::open(prefix)?, prefix, header.cluster).await };
+async fn epoch_in(prefix: &ObjectUrl, cluster: Option<ClusterId>) -> Result<Epoch, String> {
+    let listing = async { highest_epoch(&Store::open(prefix)?, prefix, cluster).await };
     match tokio::time::timeout(LIST_TIMEOUT, listing).await {
         Ok(epoch) => epoch.map_err(|(message, _)| message),
         Err(_) => Err(format!("{prefix}: no reply within {LIST_TIMEOUT:?}; check the AWS_* variables")),
@@ -170,7 +172,7 @@ async fn epoch_in(prefix: &ObjectUrl, header: &BackupHeader) -> Result<Epoch, St
 
 #[cfg(test)]
 mod tests {
-    use lockstep_wire::{BootstrapId, ClusterId, Lineage};
+    use lockstep_wire::{BootstrapId, Lineage};
 
     use super::*;
 

@@ -74,13 +74,14 @@ pub(crate) fn prefix_of(backup: &ObjectUrl) -> Option<ObjectUrl> {
     Some(ObjectUrl { bucket: backup.bucket.clone(), key })
 }
 
-/// Returns the highest epoch in which `cluster` has saved a backup to `prefix`, or 0.
+/// Returns the highest epoch of the series in `prefix`, or 0. `cluster` restricts that to one cluster's series.
 pub(crate) async fn highest_epoch(
     store: &Store,
     prefix: &ObjectUrl,
-    cluster: ClusterId,
+    cluster: Option<ClusterId>,
 ) -> Result<Epoch, StoreError> {
-    let objects = store.list(&prefix.join(&format!("{cluster}/"))).await?;
+    let directory = cluster.map_or_else(String::new, |cluster| format!("{cluster}/"));
+    let objects = store.list(&prefix.join(&directory)).await?;
     let keys = objects.iter().filter_map(|object| SeriesKey::parse(object.location.as_ref()));
     Ok(keys.filter(|key| key.prefix == prefix.key).map(|key| key.epoch).max().unwrap_or_default())
 }
@@ -114,12 +115,12 @@ impl Series {
     /// Returns the backups, oldest first. Fails if the prefix shows that this cluster's tokens went back.
     pub(super) async fn entries(&self) -> Result<BTreeSet<Entry>, StoreError> {
         let epoch = self.header.epoch();
-        let highest = highest_epoch(&self.store, &self.prefix, self.header.cluster).await?;
+        let highest = highest_epoch(&self.store, &self.prefix, Some(self.header.cluster)).await?;
         let refuse = |found: String| {
             let message = format!(
-                "this cluster's fences went back, so no backup was added or deleted: it was reformatted under its \
-                 old id, or restored with an old epoch. Restore it with an epoch above {highest}. It is in epoch \
-                 {epoch}, but {} has its backups {found}",
+                "no backup was added or deleted: this cluster is in epoch {epoch}, but {} has its backups {found}. \
+                 If a drill saved those, delete them. Otherwise this cluster was reformatted or restored with an \
+                 old epoch, and its fences went back: restore it with an epoch above {highest}",
                 self.prefix
             );
             Err((message, exit::FAILED))

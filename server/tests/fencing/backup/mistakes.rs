@@ -82,6 +82,8 @@ fn reformat_and_reused_epoch_leave_the_backups_alone() {
         78,
         "run `lockstep restore`",
     );
+    let denied = site.operator.with("AWS_SECRET_ACCESS_KEY", "wrong");
+    denied.expect(&format!("serve --config {}", site.configure(SCHEDULE)), 70, "cannot be listed");
     site.assert_cannot_save();
 
     site.restore(SCHEDULE, "--epoch 5 s3://bank/prod/", 0, &format!("--epoch 5 --grace 0s {original}\n"));
@@ -102,8 +104,11 @@ fn reformat_and_reused_epoch_leave_the_backups_alone() {
 
     format(&site.cluster.nodes[0].data, 1, None, SINGLE_CELL, SEGMENT_MIB);
     site.start(SCHEDULE);
+    site.operator.expect("snapshot save s3://bank/other", 0, "saved");
     site.operator.expect(SAVE, 0, "saved");
+    assert!(site.cluster.process(0).stderr().contains("has backups of another cluster"));
     site.cluster.wipe();
+    site.restore(SCHEDULE, "--epoch 5 s3://bank/other", 70, "not above epoch 5");
     site.restore(SCHEDULE, "--epoch 6 s3://bank/prod/", 70, "several clusters");
     site.restore(SCHEDULE, &format!("--epoch 6 s3://bank/prod/{}/", site.cluster.id), 0, "/epoch-5/");
 }

@@ -159,6 +159,8 @@ fn safe_grace_period_covers_the_policy_and_older_leases() {
     assert_eq!(safe_ms(&harness), 960_000);
     harness.call(shop, lease(JOB, ONE, LeaseAction::Release));
     assert_eq!(safe_ms(&harness), 120_000, "a session's TTL plus its lock-delay");
+    let restored = harness.cell(harness.leader()).table().restored(lockstep_wire::Epoch(9), 960_000).unwrap();
+    assert!(restored.safe_grace_ms() >= 960_000, "a backup during a grace period must outlast that period");
 }
 
 #[test]
