@@ -143,7 +143,7 @@ fn oversized_list_is_rejected_by_count() {
         ("holders", reply(kind::GET_LOCK), &[0; 29], VIEW_ROWS_MAX, "holders"),
         ("waiters", reply(kind::GET_LOCK), &[0; 31], VIEW_ROWS_MAX, "waiters"),
         ("claims", reply(kind::GET_SESSION), &[0; 19], VIEW_ROWS_MAX, "claims"),
-        ("members", reply(kind::STATUS), &[0; 123], MEMBERS_MAX, "members"),
+        ("members", reply(kind::STATUS), &[0; 131], MEMBERS_MAX, "members"),
         ("manifest", peer::kind::MANIFEST, &[0; 16], MEMBERS_MAX, "members"),
         ("heartbeats", peer::kind::HEARTBEATS, &[], HEARTBEATS_PER_FRAME_MAX, "heartbeats"),
     ] {
