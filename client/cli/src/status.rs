@@ -137,6 +137,7 @@ pub(super) async fn wait_for_leader_or_follower(
     cluster: &Cluster,
     cell: CellId,
 ) -> Result<(String, StatusInfo), Error> {
+    let deadline = Instant::now() + cluster.timeout;
     let members = query_until(cluster, cell, is_leader_confirmed).await;
     if leader(&members).is_some() {
         return leader_of(cell, &members);
@@ -152,7 +153,11 @@ pub(super) async fn wait_for_leader_or_follower(
             return Ok((address.clone(), status));
         }
     }
-    wait_for_leader(cluster, cell).await
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    if timeout < TIMEOUT_MIN {
+        return leader_of(cell, &members);
+    }
+    wait_for_leader(&Cluster { timeout, ..cluster.clone() }, cell).await
 }
 
 fn leader_of(cell: CellId, members: &StatusReplies) -> Result<(String, StatusInfo), Error> {
