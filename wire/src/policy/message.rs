@@ -86,7 +86,7 @@ pub enum PolicyRequest<'a> {
     Apply(PolicyPart<'a>),
     /// Reads the policy.
     Get,
-    /// Reads the caller's [excerpt](super::Policy::excerpt) of the policy.
+    /// Reads the caller's excerpt of the policy.
     WhoAmI,
     /// Lists the locks with a holder that no longer has the `lock` permission.
     SurvivingHolds {
