@@ -1,5 +1,5 @@
 //! The I/O baseline: five nodes that do a cell's network and disk I/O, without consensus or locks (see
-//! `docs/PERFORMANCE.md`).
+//! `docs/reference/performance.md`).
 //!
 //! The leader writes each request, forwards it to the followers, and replies once it is durable on three of
 //! five disks. Threads, sockets, checksummed frames, record sizes and batching match a real cell. Each node

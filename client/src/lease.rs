@@ -1,4 +1,4 @@
-//! Leases: locks with their own TTL, which need no running process (see `docs/LEASES.md`).
+//! Leases: locks with their own TTL, which need no running process (see `docs/guide/leases.md`).
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! Reads and replaces the access policy (`docs/SECURITY.md`).
+//! Reads and replaces the access policy (`docs/ops/security.md`).
 
 use lockstep_wire::CellId;
 use lockstep_wire::policy::{Policy, PolicyPart};

@@ -1,15 +1,15 @@
 #!/usr/bin/env python3
-"""The conformance test of docs/PROTOCOL.md. Applications should use the package in docs/PYTHON.md instead.
+"""The conformance test of docs/reference/protocol.md. Applications should use the package in docs/guide/python.md instead.
 
     with Session("db1:7400,db2:7400,db3:7400", "/ls/shop/report") as session:
         with session.acquire("/ls/shop/report", wait=30) as hold:
             for row in rows:
                 write(row, fence=hold.fence)  # raises Lost once the lock can no longer be trusted
 
-Numbers in parentheses are sections of docs/PROTOCOL.md. Each session has a background thread that owns the
+Numbers in parentheses are sections of docs/reference/protocol.md. Each session has a background thread that owns the
 connection and sends keep-alives. Other threads submit a `Call` and wait for its final reply.
 
-For TLS, set LOCKSTEP_TLS_CA, and LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY for a client certificate (docs/TLS.md).
+For TLS, set LOCKSTEP_TLS_CA, and LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY for a client certificate (docs/ops/tls.md).
 
 Limitations: a session belongs to one cell, does not follow a namespace move (7.4), and can wait for only a few dozen locks at once (7.3). Hold options
 (4.7) are not offered, and only a `Lease` reports release requests.
@@ -211,7 +211,7 @@ class Connection:
 
 
 def bearer_token(stream):
-    """Returns the token from LOCKSTEP_TOKEN_FILE or LOCKSTEP_AUTH_TOKEN, or "" (docs/SECURITY.md)."""
+    """Returns the token from LOCKSTEP_TOKEN_FILE or LOCKSTEP_AUTH_TOKEN, or "" (docs/ops/security.md)."""
     token = os.environ.get("LOCKSTEP_AUTH_TOKEN", "")
     if path := os.environ.get("LOCKSTEP_TOKEN_FILE"):
         with open(path) as file:

@@ -1,4 +1,4 @@
-//! An independent safety check of exclusive grants (guarantee 1 in `docs/ARCHITECTURE.md`).
+//! An independent safety check of exclusive grants (guarantee 1 in `docs/contributing/architecture.md`).
 //!
 //! When a client receives a grant, the ledger checks that:
 //!

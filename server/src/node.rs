@@ -136,7 +136,7 @@ pub enum NodeError {
     Tls(#[from] lockstep_tls::Error),
     /// A plaintext listener would be reachable from the network.
     #[error(
-        "refusing to listen on {0} without TLS; configure `[tls]` (see docs/TLS.md), or set \
+        "refusing to listen on {0} without TLS; configure `[tls]` (see docs/ops/tls.md), or set \
          `insecure = true` if every host on the network is trusted"
     )]
     Insecure(SocketAddr),

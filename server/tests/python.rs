@@ -1,5 +1,5 @@
-//! Runs `docs/examples/lockstep.py` against a real cluster, to show that `docs/PROTOCOL.md` is enough to
-//! write a client.
+//! Runs `docs/examples/lockstep.py` against a real cluster, to show that `docs/reference/protocol.md` is
+//! enough to write a client.
 //!
 //! Uses `LOCKSTEP_PYTHON` or `python3`. Plain `cargo test` skips this target, so that it needs only Rust and
 //! gcc. `.ci/run` runs it.

@@ -1,4 +1,4 @@
-//! Lists that explain contention (`docs/PROTOCOL.md`, section 4.3). They are for display only.
+//! Lists that explain contention (`docs/reference/protocol.md`, section 4.3). They are for display only.
 
 use crate::cursor::{DecodeError, DecodeResult, Reader, Writer};
 use crate::limit::{CLIENT_ID_BYTES_MAX, NAME_BYTES_MAX, PRINCIPAL_BYTES_MAX, VIEW_ROWS_MAX};

@@ -1,4 +1,4 @@
-//! Log entry payloads, each holding one command for the lock table (`docs/SEMANTICS.md`).
+//! Log entry payloads, each holding one command for the lock table (`docs/reference/semantics.md`).
 //!
 //! A payload is a feature level (`u16`), a kind (`u16`) and the fields of that kind. The level is the one
 //! that a cell needs for the entry: that which introduced its layout, or the target of a raise.

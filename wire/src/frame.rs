@@ -1,4 +1,4 @@
-//! Message framing: a fixed little-endian header followed by a body (`docs/PROTOCOL.md`).
+//! Message framing: a fixed little-endian header followed by a body (`docs/reference/protocol.md`).
 //!
 //! ```text
 //!  0  u32  length       bytes after the checksum field (16 + body)

@@ -1,4 +1,4 @@
-//! The handshake messages (`docs/PROTOCOL.md`, `Hello`).
+//! The handshake messages (`docs/reference/protocol.md`, `Hello`).
 //!
 //! A connection accepts no other message before a valid Hello, and serves the cell named in it.
 //! `lockstep-core` decides whether to accept a Hello.

@@ -1,4 +1,4 @@
-//! Leases, hold options and delays (`docs/PROTOCOL.md`, section 4.6).
+//! Leases, hold options and delays (`docs/reference/protocol.md`, section 4.6).
 //!
 //! A request identifies a lease by its [`LeaseKey`]. The log entry has the same layout with a [`KeyHash`].
 

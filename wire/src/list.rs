@@ -1,4 +1,4 @@
-//! Paginated listings (`docs/PROTOCOL.md`, section 4.3).
+//! Paginated listings (`docs/reference/protocol.md`, section 4.3).
 //!
 //! A client passes each page's opaque `next` cursor to the following request. An item that exists for the
 //! whole listing is returned exactly once.

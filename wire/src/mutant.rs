@@ -1,4 +1,4 @@
-//! Mutants: deliberate bugs that the simulator must detect (`docs/TESTING.md`).
+//! Mutants: deliberate bugs that the simulator must detect (`docs/contributing/testing.md`).
 //!
 //! Each mutant is a separate [`mutant!`](crate::mutant!) statement in production code. Without the `mutants`
 //! feature it is compiled out. With the feature, at most one mutant is active per thread, and the server
@@ -27,7 +27,7 @@ macro_rules! mutant {
 
 macro_rules! mutants {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)+) => {
-        /// A deliberate violation of one of the guarantees in `docs/ARCHITECTURE.md`.
+        /// A deliberate violation of one of the guarantees in `docs/contributing/architecture.md`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Mutant {
             $($(#[$doc])* $variant,)+
@@ -71,7 +71,8 @@ mutants! {
     HoldersPermitsIgnored = "holders-permits-ignored",
     /// A new semaphore slot is the holder count, which may be a slot in use (guarantee 1).
     SlotByCount = "slot-by-count",
-    /// A lock is granted before dead holds are removed, so watchers see two holders (SEMANTICS, section 1).
+    /// A lock is granted before dead holds are removed, so watchers see two holders (semantics.md, section
+    /// 1).
     DeadHoldsLinger = "dead-holds-linger",
     /// `SetValue` is acknowledged but has no effect (guarantee 8).
     SetValueIgnored = "set-value-ignored",
@@ -105,15 +106,15 @@ mutants! {
     WatchForgetsEnds = "watch-forgets-ends",
     /// A client resumes a watch one revision early, and repeats changes (guarantee 7).
     WatchResumesEarly = "watch-resumes-early",
-    /// A replica serves watches however far it trails the leader (SEMANTICS, section 11).
+    /// A replica serves watches however far it trails the leader (semantics.md, section 11).
     WatchIgnoresLag = "watch-ignores-lag",
-    /// A prefix watch misses changes to the lock at the path itself (SEMANTICS, section 11).
+    /// A prefix watch misses changes to the lock at the path itself (semantics.md, section 11).
     WatchSkipsPrefixRoot = "watch-skips-prefix-root",
-    /// An initial state omits the changes made between its slices (SEMANTICS, section 11).
+    /// An initial state omits the changes made between its slices (semantics.md, section 11).
     WatchStateMissesChanges = "watch-state-misses-changes",
-    /// An initial state omits holds whose end has not been reported yet (SEMANTICS, section 11).
+    /// An initial state omits holds whose end has not been reported yet (semantics.md, section 11).
     WatchStateHidesDeadHolds = "watch-state-hides-dead-holds",
-    /// An initial state reports the lock's lowest permit count for every hold (SEMANTICS, section 11).
+    /// An initial state reports the lock's lowest permit count for every hold (semantics.md, section 11).
     WatchStateUsesLockMode = "watch-state-uses-lock-mode",
     /// A keep-alive is acknowledged after the session's end was proposed (guarantee 2).
     AcknowledgeExpiring = "acknowledge-expiring",
@@ -134,45 +135,46 @@ mutants! {
     SuccessorIgnoresSilence = "successor-ignores-silence",
     /// A new leader gives every session twice its TTL (guarantee 2).
     DeadlineDoubledAtFailover = "deadline-doubled-at-failover",
-    /// A wait times out after half of its timeout (SEMANTICS, section 12).
+    /// A wait times out after half of its timeout (semantics.md, section 12).
     WaitCutShort = "wait-cut-short",
-    /// A deadline omits the margin for the age of the cell time (SEMANTICS, section 12).
+    /// A deadline omits the margin for the age of the cell time (semantics.md, section 12).
     DeadlineWithoutMargin = "deadline-without-margin",
-    /// An entry is appended although the cell time is stale (SEMANTICS, section 12).
+    /// An entry is appended although the cell time is stale (semantics.md, section 12).
     EntryWithoutTick = "entry-without-tick",
-    /// A new leader's first tick includes time from before its election (SEMANTICS, section 12).
+    /// A new leader's first tick includes time from before its election (semantics.md, section 12).
     TickCountsTimeAsFollower = "tick-counts-time-as-follower",
-    /// A leader ticks only when a timer is due, so a failover loses the elapsed time (SEMANTICS, section 12).
+    /// A leader ticks only when a timer is due, so a failover loses the elapsed time (semantics.md, section
+    /// 12).
     NoPeriodicTick = "no-periodic-tick",
-    /// A renewal with a shorter TTL lowers the deadline (SEMANTICS, section 13).
+    /// A renewal with a shorter TTL lowers the deadline (semantics.md, section 13).
     RenewalShortensLease = "renewal-shortens-lease",
-    /// An ended key is not remembered, so a delayed duplicate takes the lock (SEMANTICS, section 13).
+    /// An ended key is not remembered, so a delayed duplicate takes the lock (semantics.md, section 13).
     EndedKeyForgotten = "ended-key-forgotten",
-    /// Releasing an unknown key does not end it (SEMANTICS, section 13).
+    /// Releasing an unknown key does not end it (semantics.md, section 13).
     UnknownKeyNotEnded = "unknown-key-not-ended",
-    /// A lease granted from the queue gets its full TTL without a renewal (SEMANTICS, section 13).
+    /// A lease granted from the queue gets its full TTL without a renewal (semantics.md, section 13).
     QueuedLeaseGetsFullTtl = "queued-lease-gets-full-ttl",
-    /// A replayed grant reports the full max-hold as remaining (SEMANTICS, section 14).
+    /// A replayed grant reports the full max-hold as remaining (semantics.md, section 14).
     ReplayRestartsValidity = "replay-restarts-validity",
-    /// A hold outlasts its max-hold (SEMANTICS, section 14).
+    /// A hold outlasts its max-hold (semantics.md, section 14).
     MaxHoldIgnored = "max-hold-ignored",
-    /// A hold that ends involuntarily leaves no delay (SEMANTICS, section 14).
+    /// A hold that ends involuntarily leaves no delay (semantics.md, section 14).
     LockDelayIgnored = "lock-delay-ignored",
-    /// A hold that ends before its min-hold leaves no delay (SEMANTICS, section 14).
+    /// A hold that ends before its min-hold leaves no delay (semantics.md, section 14).
     MinHoldIgnored = "min-hold-ignored",
-    /// A dead hold does not block grants until it is reaped (SEMANTICS, section 14).
+    /// A dead hold does not block grants until it is reaped (semantics.md, section 14).
     DeadHoldSkipsDelay = "dead-hold-skips-delay",
-    /// A semaphore grant takes a delay's slot (SEMANTICS, section 14).
+    /// A semaphore grant takes a delay's slot (semantics.md, section 14).
     DelayedSlotReused = "delayed-slot-reused",
-    /// A graceful revoke ends the hold (SEMANTICS, section 14).
+    /// A graceful revoke ends the hold (semantics.md, section 14).
     ReleaseRequestEndsHold = "release-request-ends-hold",
-    /// A client counts a lease's validity from the reply instead of the request (SEMANTICS, section 13).
+    /// A client counts a lease's validity from the reply instead of the request (semantics.md, section 13).
     LeaseValidFromReceipt = "lease-valid-from-receipt",
-    /// A client's drift margin is too small for leases longer than an hour (SEMANTICS, section 13).
+    /// A client's drift margin is too small for leases longer than an hour (semantics.md, section 13).
     DriftMarginCapped = "drift-margin-capped",
-    /// A client misses a release request that committed while it was disconnected (SEMANTICS, section 5).
+    /// A client misses a release request that committed while it was disconnected (semantics.md, section 5).
     ReleaseRequestMissed = "release-request-missed",
-    /// A leader with a full disk also rejects releases (PROTOCOL, section 5).
+    /// A leader with a full disk also rejects releases (protocol.md, section 5).
     ReleaseRejectedForSpace = "release-rejected-for-space",
     /// Loading a snapshot clears the request windows, so retries execute again (guarantee 5).
     WindowLostInSnapshot = "window-lost-in-snapshot",
@@ -218,9 +220,9 @@ mutants! {
     EvictedRequestRuns = "evicted-request-runs",
     /// A proxied cancel that overtakes its acquire does not stop it (guarantee 3).
     OvertakingCancelIgnored = "overtaking-cancel-ignored",
-    /// A delayed value replaces one with a later version (SEMANTICS, section 15).
+    /// A delayed value replaces one with a later version (semantics.md, section 15).
     ValueVersionIgnored = "value-version-ignored",
-    /// A proxied session's change counter misses involuntary ends of holds (SEMANTICS, section 15).
+    /// A proxied session's change counter misses involuntary ends of holds (semantics.md, section 15).
     EndedHoldNotCounted = "ended-hold-not-counted",
     /// A removed token stays valid on open connections (guarantee 9).
     TokenCheckedOnlyAtHello = "token-checked-only-at-hello",
@@ -236,21 +238,21 @@ mutants! {
     QuotaIgnoresInFlight = "quota-ignores-in-flight",
     /// A restored cell grants locks while leases from before the restore may still be valid (guarantee 1).
     RestoreWithoutGracePeriod = "restore-without-grace-period",
-    /// A draining cell grants free locks (SEMANTICS, section 16).
+    /// A draining cell grants free locks (semantics.md, section 16).
     DrainKeepsGranting = "drain-keeps-granting",
     /// A move starts while holders from before a restore may be running (guarantee 1).
     DrainInGracePeriod = "drain-in-grace-period",
-    /// A drain does not ask holders to release (SEMANTICS, section 16).
+    /// A drain does not ask holders to release (semantics.md, section 16).
     DrainWithoutReleaseRequests = "drain-without-release-requests",
     /// An acquire is granted after its namespace was handed off (guarantee 1).
     OwnershipOnlyAtAdmission = "ownership-only-at-admission",
     /// A namespace is handed off while locks are held (guarantee 1).
     HandOffWithHolds = "hand-off-with-holds",
-    /// A namespace is handed off while delays remain (SEMANTICS, section 16).
+    /// A namespace is handed off while delays remain (semantics.md, section 16).
     HandOffWithDelays = "hand-off-with-delays",
-    /// A namespace is handed off to a cell that may be unable to commit (SEMANTICS, section 16).
+    /// A namespace is handed off to a cell that may be unable to commit (semantics.md, section 16).
     HandOffWithoutPrepare = "hand-off-without-prepare",
-    /// A delayed step of an aborted move acts on a later move (SEMANTICS, section 16).
+    /// A delayed step of an aborted move acts on a later move (semantics.md, section 16).
     StepIgnoresDrainIndex = "step-ignores-drain-index",
     /// The target receives `Adopt` before the source has handed off (guarantee 1).
     AdoptBeforeHandOff = "adopt-before-hand-off",
@@ -260,7 +262,7 @@ mutants! {
     AdoptIgnoresFloor = "adopt-ignores-floor",
     /// Adopting from a shorter log lowers the token offset (guarantee 1).
     OffsetDecreases = "offset-decreases",
-    /// A repeated `Adopt` gets no confirmation, so its move never ends (SEMANTICS, section 16).
+    /// A repeated `Adopt` gets no confirmation, so its move never ends (semantics.md, section 16).
     IgnoredAdoptUnconfirmed = "ignored-adopt-unconfirmed",
     /// A completed move deletes its route row (guarantee 1).
     RouteRowDeleted = "route-row-deleted",

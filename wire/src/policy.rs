@@ -1,4 +1,4 @@
-//! The access policy: principals, their permissions, and quotas (`docs/SECURITY.md`).
+//! The access policy: principals, their permissions, and quotas (`docs/ops/security.md`).
 //!
 //! The encoding is canonical, so equal policies have equal checksums.
 

@@ -1,4 +1,4 @@
-//! The messages of a node whose data directory is empty (`docs/PROTOCOL.md`, `Provision`).
+//! The messages of a node whose data directory is empty (`docs/reference/protocol.md`, `Provision`).
 //!
 //! Such a node rejects every Hello with [`WAITING`], and then serves one Provision request.
 

@@ -1,4 +1,4 @@
-//! Requests that a proxy relays on behalf of its callers (`docs/PROTOCOL.md`, section 4.8).
+//! Requests that a proxy relays on behalf of its callers (`docs/reference/protocol.md`, section 4.8).
 
 use std::fmt;
 

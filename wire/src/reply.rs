@@ -1,4 +1,4 @@
-//! Replies and unsolicited events sent to clients (`docs/PROTOCOL.md`).
+//! Replies and unsolicited events sent to clients (`docs/reference/protocol.md`).
 //!
 //! Every reply starts with a status. Rejections use the layout of [`Rejection`] for all request kinds.
 

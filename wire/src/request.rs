@@ -1,4 +1,4 @@
-//! Client requests (`docs/PROTOCOL.md`).
+//! Client requests (`docs/reference/protocol.md`).
 //!
 //! Decoding enforces the hard size limits. The cell validates names, durations and its own limits, so that it
 //! can reply with a descriptive error. Kind codes are never reused.

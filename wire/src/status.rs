@@ -1,4 +1,4 @@
-//! Status codes and their retry classes (`docs/PROTOCOL.md`).
+//! Status codes and their retry classes (`docs/reference/protocol.md`).
 //!
 //! Each code specifies whether the request was executed, was not executed, or has an unknown outcome.
 

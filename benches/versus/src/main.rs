@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Building requires `protoc` (Debian: protobuf-compiler). Running requires `etcd` and `redis-server`
-//! (Debian: etcd-server, redis-server). `docs/TESTING.md` explains the results.
+//! (Debian: etcd-server, redis-server). `docs/contributing/testing.md` explains the results.
 //!
 //! One system runs at a time, all clients use the same runtime configuration in this process, and all servers
 //! are stopped on exit.

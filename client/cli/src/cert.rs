@@ -14,7 +14,7 @@ type Outcome = Result<String, Box<dyn std::error::Error>>;
 
 /// Create a CA and TLS certificates, or inspect them.
 ///
-/// See docs/TLS.md for set-up and rotation.
+/// See docs/ops/tls.md for set-up and rotation.
 #[derive(Args, Debug)]
 pub struct CertArgs {
     #[command(subcommand)]

@@ -19,8 +19,8 @@ Spawn: TypeAlias = Callable[[str], "subprocess.Popen[str]"]
 
 
 def example(text: str) -> str:
-    """Return the first Python block in docs/PYTHON.md that contains `text`."""
-    guide = (Path(__file__).parents[3] / "docs/PYTHON.md").read_text()
+    """Return the first Python block in docs/guide/python.md that contains `text`."""
+    guide = (Path(__file__).parents[3] / "docs/guide/python.md").read_text()
     blocks: list[str] = re.findall(r"(?ms)^```python\n(.*?)^```", guide)
     return next(block for block in blocks if text in block)
 

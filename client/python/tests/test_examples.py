@@ -1,4 +1,4 @@
-"""The examples in docs/PYTHON.md, each against the failure that it should prevent."""
+"""The examples in docs/guide/python.md, each against the failure that it should prevent."""
 
 import ast
 import asyncio

@@ -1,4 +1,4 @@
-//! TLS configuration and certificate roles, shared by Lockstep nodes and clients. See `docs/TLS.md`.
+//! TLS configuration and certificate roles, shared by Lockstep nodes and clients. See `docs/ops/tls.md`.
 //!
 //! - [`ClientTls`] and [`ServerTls`] build rustls configurations from PEM files, and reload them.
 //! - [`Channel`] encrypts one connection, and [`Inbound`] takes an accepted one up to its first frame.

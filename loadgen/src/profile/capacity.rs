@@ -1,5 +1,5 @@
 //! The `capacity` profile: measures the highest write rate that meets a latency objective, then confirms a
-//! recommended rate. One population stays alive throughout. See `docs/CAPACITY.md`.
+//! recommended rate. One population stays alive throughout. See `docs/ops/capacity.md`.
 
 mod report;
 mod search;

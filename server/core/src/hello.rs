@@ -1,4 +1,4 @@
-//! The Hello handshake (`docs/PROTOCOL.md`, `docs/design/raft.md`).
+//! The Hello handshake (`docs/reference/protocol.md`, `docs/design/raft.md`).
 //!
 //! All settings that must match across nodes are compared here, before any other frame is read. A wrong
 //! cluster, node, port, cell, cell count or shard count is rejected. Both ends of a peer link also check the

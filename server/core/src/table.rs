@@ -1,4 +1,4 @@
-//! The replicated lock table: sessions, locks and wait queues, as specified in `docs/SEMANTICS.md`.
+//! The replicated lock table: sessions, locks and wait queues, as specified in `docs/reference/semantics.md`.
 //!
 //! `apply` depends only on the current state and the entry, so replicas that apply the same entries produce
 //! the same state, outcomes and digest. The table has no access to clocks, connections or Raft.

@@ -1,4 +1,4 @@
-//! The gRPC and HTTP/JSON API, served on one port. See `docs/PROXY.md`.
+//! The gRPC and HTTP/JSON API, served on one port. See `docs/guide/proxy.md`.
 //!
 //! This crate only translates requests and limits its callers. Routing, batching and retries are in
 //! [`lockstep_client::proxy`], where the simulator runs them. The proto file is the one definition of the API:

@@ -1,4 +1,5 @@
-//! Mutation testing: injects known bugs and checks that an oracle detects each one (`docs/TESTING.md`).
+//! Mutation testing: injects known bugs and checks that an oracle detects each one
+//! (`docs/contributing/testing.md`).
 //!
 //! A mutant counts as killed only if the same run passes without it. The reported seed does not depend on the
 //! thread count. Mutants of production code are defined in `lockstep_wire::mutant` and need the `mutants`
@@ -188,7 +189,7 @@ impl Case {
             Trial::Commands(count) => catch_panic(|| match reference::search::search(seed, count) {
                 Ok(_) => Ok(()),
                 Err(difference) => {
-                    violated("the table conforms to docs/SEMANTICS.md", difference.to_string())
+                    violated("the table conforms to docs/reference/semantics.md", difference.to_string())
                 }
             }),
         };

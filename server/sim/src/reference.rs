@@ -1,4 +1,5 @@
-//! Reference model of the lock table, written only from `docs/SEMANTICS.md`, independently of the real table.
+//! Reference model of the lock table, written only from `docs/reference/semantics.md`, independently of the
+//! real table.
 //!
 //! It follows the specification step by step with plain lists and linear scans, so that the two can be
 //! reviewed side by side. It is not optimized and computes no digest.
@@ -26,10 +27,11 @@ use lockstep_wire::{Epoch, FencingToken, LogIndex, Nonce, RequestId, SessionId};
 
 use lease::{EndedKey, LeaseFields};
 
-/// Maximum number of unseen outcomes, and of request id gaps, per session (`docs/SEMANTICS.md`, sections 2 and 3).
+/// Maximum number of unseen outcomes, and of request id gaps, per session (`docs/reference/semantics.md`,
+/// sections 2 and 3).
 pub(crate) const WINDOW_MAX: usize = 64;
 
-/// The state of one cell (`docs/SEMANTICS.md`, section 1).
+/// The state of one cell (`docs/reference/semantics.md`, section 1).
 #[derive(Clone, Debug)]
 pub struct Model {
     pub(crate) epoch: Epoch,

@@ -17,7 +17,7 @@ use super::{run_logged, shutdown};
 /// Serve the gRPC and HTTP API.
 ///
 /// A proxy holds no state, so any number can run behind a load balancer. With TLS, it uses one certificate from
-/// `lockstep cert proxy` for both its callers and the cluster. See docs/PROXY.md.
+/// `lockstep cert proxy` for both its callers and the cluster. See docs/guide/proxy.md.
 #[derive(Debug, Args)]
 pub(crate) struct ProxyArgs {
     /// Address for gRPC, HTTP, metrics and probes
@@ -89,8 +89,8 @@ fn serve(arguments: &ProxyArgs) -> Result<()> {
     if tls.is_none() && !address.ip().is_loopback() {
         ensure!(
             arguments.insecure,
-            "refusing to listen on {address} without TLS; configure TLS (see docs/PROXY.md), or pass --insecure if \
-             every host on the network is trusted"
+            "refusing to listen on {address} without TLS; configure TLS (see docs/guide/proxy.md), \
+             or pass --insecure if every host on the network is trusted"
         );
         tracing::warn!(%address, "listening without TLS because --insecure is set");
     }

@@ -1,4 +1,5 @@
-//! The read-only dashboard: static files, and the JSON that they poll (`docs/OPERATIONS.md`, "Dashboard").
+//! The read-only dashboard: static files, and the JSON that they poll (`docs/ops/operations.md`,
+//! "Dashboard").
 //!
 //! All data comes from ordinary client requests, made with the caller's credentials.
 

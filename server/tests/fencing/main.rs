@@ -46,14 +46,14 @@ fn code_block(path: &str, text: &str) -> String {
     code.to_owned()
 }
 
-/// A directory that has each code block of `docs/FENCING.md` in the file named by its `test:` comment.
+/// A directory that has each code block of `docs/guide/fencing.md` in the file named by its `test:` comment.
 struct Shell<'a>(&'a Path);
 
 impl<'a> Shell<'a> {
     /// `prelude` precedes every script. It defines the functions `record` and `write`, which use
     /// `$LOCKSTEP_FENCE` and `$balance`, and `balance`, which prints the stored value.
     fn new(directory: &'a Path, prelude: &str) -> Shell<'a> {
-        let recipes = document("docs/FENCING.md");
+        let recipes = document("docs/guide/fencing.md");
         let blocks = recipes.split("<!-- test: ").skip(1);
         assert_eq!(blocks.clone().count() * 2, recipes.matches("```").count(), "a code block has no name");
         for block in blocks {

@@ -96,7 +96,7 @@ fn readme_curl_fails_if_the_lock_is_busy() {
 fn curl_script_works_only_under_its_lease() {
     let directory = directory();
     let mut host = Host::start(directory.path());
-    host.save(&code_block("docs/PROXY.md", "api acquire-lease"));
+    host.save(&code_block("docs/guide/proxy.md", "api acquire-lease"));
     check_lease_script(&host);
     host.cluster.kill();
     host.expect("sh script.sh", false, &[]);
@@ -106,7 +106,7 @@ fn curl_script_works_only_under_its_lease() {
 fn lease_script_works_only_under_its_lease() {
     let directory = directory();
     let host = Host::start(directory.path());
-    host.save(&code_block("docs/LEASES.md", "lease acquire").replace("--wait 10m", "--wait 100ms"));
+    host.save(&code_block("docs/guide/leases.md", "lease acquire").replace("--wait 10m", "--wait 100ms"));
     // The run outlasts its lease, and the next run replaces the key file. The new lease must survive.
     let next_run = "lockstep lease acquire /ls/ci/deploy --ttl 1m --key-file deploy.key";
     host.expect(&format!(r#"migrate="$LOSE; {next_run}" sh script.sh"#), false, &["migrate"]);
@@ -118,7 +118,7 @@ fn lease_script_works_only_under_its_lease() {
 fn cron_job_runs_once() {
     let directory = directory();
     let host = Host::start(directory.path());
-    host.save(code_block("docs/LEASES.md", "./report.sh").strip_prefix("0 3 * * *").unwrap());
+    host.save(code_block("docs/guide/leases.md", "./report.sh").strip_prefix("0 3 * * *").unwrap());
     host.expect("sh script.sh", true, &["report"]);
     host.expect("sh script.sh", false, &[]);
 }
@@ -127,7 +127,7 @@ fn cron_job_runs_once() {
 fn command_runs_only_under_its_lock() {
     let directory = directory();
     let host = Host::start(directory.path());
-    let block = code_block("docs/OPERATIONS.md", "./import.sh");
+    let block = code_block("docs/ops/operations.md", "./import.sh");
     host.save(&block.lines().last().unwrap().replace("--wait 5m", "--wait 100ms"));
     host.expect("lockstep lock /ls/shop/import -- sh script.sh", false, &[]);
     let lose = r#"lockstep revoke /ls/shop/import "$LOCKSTEP_TOKEN" --force; sleep 10; ./deploy.sh"#;

@@ -27,7 +27,7 @@ fn sources(directory: &Path) -> String {
 #[test]
 fn runbook_messages_exist_in_the_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let manual = std::fs::read_to_string(root.join("docs/OPERATIONS.md")).unwrap();
+    let manual = std::fs::read_to_string(root.join("docs/ops/operations.md")).unwrap();
     let source_text = ["client/cli/src", "server/src", "server/core/src", "server/shard/src", "wal/src"]
         .map(|directory| sources(&root.join(directory)))
         .concat();

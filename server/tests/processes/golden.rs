@@ -1,4 +1,5 @@
-//! Starts from a data directory of the first release, and restores its backup (`docs/COMPATIBILITY.md`).
+//! Starts from a data directory of the first release, and restores its backup
+//! (`docs/reference/compatibility.md`).
 //!
 //! The golden file is an archive in text form, without the zeros that fill most of a WAL. Each file is a line
 //! `file NAME BYTES`, followed by lines `OFFSET HEX`.

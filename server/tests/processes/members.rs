@@ -1,4 +1,4 @@
-//! Online membership changes, following "Membership" in `docs/OPERATIONS.md`.
+//! Online membership changes, following "Membership" in `docs/ops/operations.md`.
 
 use std::net::SocketAddr;
 use std::process::Command;

@@ -141,7 +141,7 @@ fn partial_apply_is_reported_and_restored_as_the_newest_policy() {
 
 #[test]
 fn security_guide_works_as_written() {
-    let blocks = include_str!("../../../docs/SECURITY.md").split("```sh\n").skip(1);
+    let blocks = include_str!("../../../docs/ops/security.md").split("```sh\n").skip(1);
     let script: String = blocks.filter_map(|block| block.split("```").next()).collect();
     let (directory, mut command) = (lockstep_local::directory(), Command::new("bash"));
     command.arg("-ec").arg(format!("PATH=$BIN:$PATH; trap 'kill -9 $(jobs -p); wait' EXIT\n{script}"));

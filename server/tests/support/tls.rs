@@ -79,7 +79,7 @@ fn term(cluster: &Cluster) -> u64 {
     wait_until("the leader replies", WAIT_TIMEOUT, || cluster.node_status(leader, CELL)).term
 }
 
-/// Replaces the CA and every certificate as in `docs/TLS.md`, then denies the old keys so that every
+/// Replaces the CA and every certificate as in `docs/ops/tls.md`, then denies the old keys so that every
 /// connection is replaced too. `operations` complete between the steps.
 pub(crate) fn rotate_under_load(nodes: u16, layout: Layout, operations: usize) {
     let mut cluster = format(nodes, layout, "");

@@ -1,4 +1,4 @@
-# Adds TLS to compose.yaml, with the certificates in ./certs. See "Compose" in docs/DEPLOY.md.
+# Adds TLS to compose.yaml, with the certificates in ./certs. See "Compose" in docs/ops/deploy.md.
 x-node: &node
   environment:
     LOCKSTEP_TLS_CA: /etc/lockstep/ca.crt

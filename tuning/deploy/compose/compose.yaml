@@ -1,4 +1,4 @@
-# Three nodes and a proxy on one host, without TLS. See "Compose" in docs/DEPLOY.md.
+# Three nodes and a proxy on one host, without TLS. See "Compose" in docs/ops/deploy.md.
 name: lockstep
 
 x-container: &container

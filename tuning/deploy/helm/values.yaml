@@ -1,4 +1,4 @@
-# See "Kubernetes" in docs/DEPLOY.md. Set `image.repository`, and either the TLS Secrets and `admins`, or `insecure`.
+# See "Kubernetes" in docs/ops/deploy.md. Set `image.repository`, and either the TLS Secrets and `admins`, or `insecure`.
 
 image:
   repository: lockstep

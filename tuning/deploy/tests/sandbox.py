@@ -32,8 +32,8 @@ def wait(claim, condition, seconds=180):
 
 
 def documented(start):
-    """The shell block in docs/DEPLOY.md that starts with the given text."""
-    blocks = (DEPLOY / "../../docs/DEPLOY.md").read_text().split("```sh\n")
+    """The shell block in docs/ops/deploy.md that starts with the given text."""
+    blocks = (DEPLOY / "../../docs/ops/deploy.md").read_text().split("```sh\n")
     [block] = [it.split("```")[0] for it in blocks if it.startswith(start)]
     return block
 

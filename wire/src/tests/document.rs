@@ -1,4 +1,4 @@
-//! Checks the codes, kinds and limits in `docs/PROTOCOL.md` against the code.
+//! Checks the codes, kinds and limits in `docs/reference/protocol.md` against the code.
 
 use super::message::all_kinds;
 use crate::limit::*;
@@ -6,7 +6,7 @@ use crate::reply::DETAIL_BYTES_MAX;
 use crate::request::kind::REPLY;
 use crate::{DecodeError, FeatureLevel, Retry, Status, entry};
 
-const DOCUMENT: &str = include_str!("../../../docs/PROTOCOL.md");
+const DOCUMENT: &str = include_str!("../../../docs/reference/protocol.md");
 const GOLDEN: &str = include_str!("../../golden.txt");
 
 fn with_commas(number: usize) -> String {

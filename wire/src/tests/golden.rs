@@ -721,7 +721,7 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn encodings_match_golden_file() {
     let mut text = format!(
-        "# One frame per line: name, header and body in hex. See docs/PROTOCOL.md for the layout.\n\
+        "# One frame per line: name, header and body in hex. See docs/reference/protocol.md for the layout.\n\
          # Cell {CELL} and correlation {:#018x} where a message has them.\n",
         CORRELATION.0
     );

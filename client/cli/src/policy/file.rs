@@ -1,4 +1,4 @@
-//! The TOML form of a policy (`docs/SECURITY.md`).
+//! The TOML form of a policy (`docs/ops/security.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;

@@ -10,7 +10,7 @@ use crate::core::{Batch, LockInfo, LockSummary, SessionInfo};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {detail}", status.name())]
 pub struct Error {
-    /// The cause. `docs/PROXY.md` lists which ones mean that the call was not executed.
+    /// The cause. `docs/guide/proxy.md` lists which ones mean that the call was not executed.
     pub status: Status,
     /// A human-readable explanation.
     pub detail: String,

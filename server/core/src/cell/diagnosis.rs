@@ -1,4 +1,4 @@
-//! Answers the diagnostic lists (`docs/PROTOCOL.md`, section 4.3).
+//! Answers the diagnostic lists (`docs/reference/protocol.md`, section 4.3).
 //!
 //! Invariants:
 //! - The work of a page does not grow with the number of locks or sessions.

@@ -1,4 +1,4 @@
-//! Validates lease requests and routes their replies (`docs/PROTOCOL.md`, section 4.6).
+//! Validates lease requests and routes their replies (`docs/reference/protocol.md`, section 4.6).
 //!
 //! Only the hash of a key is proposed. Even a repeat is proposed, because only an entry can state validity.
 //!

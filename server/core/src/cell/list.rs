@@ -1,4 +1,4 @@
-//! Paginated listings (`docs/PROTOCOL.md`, section 4.3).
+//! Paginated listings (`docs/reference/protocol.md`, section 4.3).
 //!
 //! The server keeps no state per reader. A cursor identifies the last row returned, not an offset, so a
 //! removal between pages never causes a row to be skipped. Each page scans a bounded number of records,

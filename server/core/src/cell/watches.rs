@@ -1,4 +1,4 @@
-//! Serves watches on any replica (`docs/SEMANTICS.md`, section 11; `docs/design/watches.md`).
+//! Serves watches on any replica (`docs/reference/semantics.md`, section 11; `docs/design/watches.md`).
 //!
 //! Invariants:
 //! - A watcher receives every matching change exactly once and in order, or `Compacted`.

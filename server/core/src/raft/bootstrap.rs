@@ -104,7 +104,7 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
     match reason {
         PeerRejection::IncarnationMismatch => format!(
             "cell {cell}: node {node} is running with a different data directory than the member with \
-             that id and may not vote. Stop it and see \"Runbook\" in docs/OPERATIONS.md"
+             that id and may not vote. Stop it and see \"Runbook\" in docs/ops/operations.md"
         ),
         PeerRejection::MembersMismatch => format!(
             "cell {cell}: node {node} is configured with a different member list; make the lists \
@@ -132,7 +132,7 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
             "cell {cell} is not bootstrapped: node {node} has a different initial state. Either all \
              members or none must be restored, from the same backup and with the same epoch and grace \
              period; see \
-             \"Restore\" in docs/OPERATIONS.md"
+             \"Restore\" in docs/ops/operations.md"
         ),
         PeerRejection::UnsupportedLevel => format!(
             "cell {cell}: node {node} runs a version that does not support the cell's feature level; \

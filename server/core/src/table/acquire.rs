@@ -1,4 +1,4 @@
-//! Applies `Acquire` entries: grant, enqueue or reject (`docs/SEMANTICS.md`, section 4).
+//! Applies `Acquire` entries: grant, enqueue or reject (`docs/reference/semantics.md`, section 4).
 //!
 //! An acquire is granted immediately only if the queue has no live waiter. It never promotes other waiters.
 

@@ -1,4 +1,4 @@
-//! Dispatches log entries to the table's state transitions (`docs/SEMANTICS.md`).
+//! Dispatches log entries to the table's state transitions (`docs/reference/semantics.md`).
 
 use lockstep_wire::entry::{Command, Silence};
 use lockstep_wire::lease::HoldId;

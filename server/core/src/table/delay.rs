@@ -1,4 +1,4 @@
-//! Lock-delay and min-hold (`docs/SEMANTICS.md`, section 14).
+//! Lock-delay and min-hold (`docs/reference/semantics.md`, section 14).
 //!
 //! A delay is a hold record without a session, lease or value. It blocks grants like the hold that left it.
 

@@ -1,4 +1,4 @@
-//! Applies lease commands (`docs/SEMANTICS.md`, section 13).
+//! Applies lease commands (`docs/reference/semantics.md`, section 13).
 //!
 //! No entry lowers the expiry of a confirmed lease, or revives a key that is remembered as ended.
 

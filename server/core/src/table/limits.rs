@@ -1,4 +1,4 @@
-//! Per-cell limits, identical on all replicas (`docs/SEMANTICS.md`, section 9).
+//! Per-cell limits, identical on all replicas (`docs/reference/semantics.md`, section 9).
 //!
 //! A request that exceeds a limit gets a typed rejection and has no effect. The decoder enforces the
 //! protocol's hard limits separately.

@@ -1,4 +1,4 @@
-//! Applies the steps of namespace moves (`docs/SEMANTICS.md`, section 16).
+//! Applies the steps of namespace moves (`docs/reference/semantics.md`, section 16).
 //!
 //! Invariants:
 //! - A cell that does not own a namespace has no hold or delay in it.

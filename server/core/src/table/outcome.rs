@@ -1,7 +1,7 @@
 //! The output of applying an entry: responses, and events that update the leader's local state.
 //!
-//! Outcomes are identical on all replicas and ordered as in `docs/SEMANTICS.md`, section 7. The caller maps
-//! them to connections by session and request id, or by log index.
+//! Outcomes are identical on all replicas and ordered as in `docs/reference/semantics.md`, section 7. The
+//! caller maps them to connections by session and request id, or by log index.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Promotes waiters to holders in strict FIFO order across modes (`docs/SEMANTICS.md`, section 1).
+//! Promotes waiters to holders in strict FIFO order across modes (`docs/reference/semantics.md`, section 1).
 //!
 //! A grant never conflicts with a live hold or overtakes an earlier waiter. Holds of ended sessions are
 //! removed before the lock is granted again.

@@ -1,4 +1,4 @@
-//! Applies the `UpdateClaim` entries of proxied sessions (`docs/SEMANTICS.md`, section 15).
+//! Applies the `UpdateClaim` entries of proxied sessions (`docs/reference/semantics.md`, section 15).
 //!
 //! They retain no outcome, because a repeated or delayed one cannot affect another hold.
 

@@ -1,4 +1,4 @@
-//! Ends sessions and reaps their records (`docs/SEMANTICS.md`, sections 5 and 6).
+//! Ends sessions and reaps their records (`docs/reference/semantics.md`, sections 5 and 6).
 //!
 //! A session ends immediately and irrevocably, but its records are removed in slices of at most
 //! `transitions_per_entry_max`. The remaining work is replicated state, so a new leader can continue it.

@@ -80,7 +80,7 @@ pub(crate) struct Session {
     pub(crate) reap_seq: u64,
     /// Logged time without keep-alives, capped at the TTL.
     pub(crate) silence_ms: u32,
-    /// Whether its requests arrive through proxies (`docs/SEMANTICS.md`, section 15).
+    /// Whether its requests arrive through proxies (`docs/reference/semantics.md`, section 15).
     pub(crate) is_proxied: bool,
     /// If proxied, the wrapping count of its release requests and involuntarily ended holds.
     pub(crate) changes: u32,
@@ -218,7 +218,7 @@ impl Session {
         self.ended.is_none()
     }
 
-    /// Number of requests that occupy the request window (`docs/SEMANTICS.md`, section 1).
+    /// Number of requests that occupy the request window (`docs/reference/semantics.md`, section 1).
     pub(crate) fn window_load(&self) -> usize {
         self.retained.len() + self.waiting + self.unseen
     }

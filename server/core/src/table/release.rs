@@ -1,4 +1,4 @@
-//! Releases, cancellations and revocations (`docs/SEMANTICS.md`, sections 4 and 5).
+//! Releases, cancellations and revocations (`docs/reference/semantics.md`, sections 4 and 5).
 //!
 //! The entry that removes a hold or wait also promotes the waiters that become eligible.
 

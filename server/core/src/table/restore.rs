@@ -1,4 +1,4 @@
-//! Builds the initial table of a restored cell (`docs/SEMANTICS.md`, section 5).
+//! Builds the initial table of a restored cell (`docs/reference/semantics.md`, section 5).
 //!
 //! The table is empty, issues tokens and session ids above all earlier ones, and depends only on the backup
 //! and the new epoch. The operator must ensure that the old cell is no longer running.

@@ -1,5 +1,5 @@
-//! Tests the table against `docs/SEMANTICS.md`, using scripts with reviewed output and property tests over
-//! random entries and concurrent snapshots.
+//! Tests the table against `docs/reference/semantics.md`, using scripts with reviewed output and property
+//! tests over random entries and concurrent snapshots.
 
 mod invariants;
 mod properties;

@@ -1,4 +1,4 @@
-//! Cell time and the timers that run on it (`docs/SEMANTICS.md`, section 12).
+//! Cell time and the timers that run on it (`docs/reference/semantics.md`, section 12).
 //!
 //! The timer index is derived from the holds and waits, so snapshots do not store it.
 

@@ -1,4 +1,5 @@
-//! Applies `SetValue` entries, which replace the value of a hold or wait (`docs/SEMANTICS.md`, section 4).
+//! Applies `SetValue` entries, which replace the value of a hold or wait (`docs/reference/semantics.md`,
+//! section 4).
 //!
 //! The acquire keeps its original fingerprint, so its retries are still recognized.
 

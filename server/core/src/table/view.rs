@@ -1,4 +1,4 @@
-//! Read-only queries on the table (`docs/SEMANTICS.md`, section 8).
+//! Read-only queries on the table (`docs/reference/semantics.md`, section 8).
 //!
 //! Queries hide the holds and waits of ended sessions, even before they are reaped. For linearizable reads,
 //! the caller must first complete a ReadIndex round.

@@ -1,4 +1,5 @@
-//! The request window, which deduplicates a session's requests (`docs/SEMANTICS.md`, sections 2 and 3).
+//! The request window, which deduplicates a session's requests (`docs/reference/semantics.md`, sections 2 and
+//! 3).
 //!
 //! A request id is consumed at most once.
 
@@ -88,7 +89,7 @@ impl Table {
         }
     }
 
-    /// Looks up a live session (`docs/SEMANTICS.md`, section 2, rule 1).
+    /// Looks up a live session (`docs/reference/semantics.md`, section 2, rule 1).
     pub(crate) fn live_session(&self, id: SessionId) -> Result<SessionSlot, Response> {
         match self.sessions_by_id.get(&id) {
             Some(slot) if self.sessions[*slot].is_live() => Ok(*slot),
@@ -149,7 +150,7 @@ impl Table {
         }
     }
 
-    /// Consumes a new request id (`docs/SEMANTICS.md`, section 2, rule 5).
+    /// Consumes a new request id (`docs/reference/semantics.md`, section 2, rule 5).
     pub(crate) fn consume(&mut self, slot: SessionSlot, id: RequestId) {
         let highest = self.sessions[slot].highest;
         if id <= highest {

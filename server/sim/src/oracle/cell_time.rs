@@ -8,7 +8,7 @@ use lockstep_wire::entry::Command;
 use super::{Verdict, violated};
 
 /// The rule that this oracle checks.
-pub const RULE: &str = "cell time never outruns true time (SEMANTICS, section 12)";
+pub const RULE: &str = "cell time never outruns true time (semantics.md, section 12)";
 const MS: i128 = 1_000_000;
 
 /// The cell time of one cell. All times are in ns.

@@ -225,7 +225,10 @@ impl LogState {
             let outcomes = match tables.apply(index, &command) {
                 Ok(outcomes) => outcomes,
                 Err(difference) => {
-                    return violated("the table conforms to docs/SEMANTICS.md", difference.to_string());
+                    return violated(
+                        "the table conforms to docs/reference/semantics.md",
+                        difference.to_string(),
+                    );
                 }
             };
             lines.on_entry(index, &command, &outcomes)?;

@@ -1,4 +1,4 @@
-//! Checks lease keys and release requests (SEMANTICS sections 13 and 14).
+//! Checks lease keys and release requests (semantics.md, sections 13 and 14).
 //!
 //! - A lease has one token, and its key is known for as long as it holds or waits.
 //! - An ended key takes no lock until the cell may forget it.
@@ -20,10 +20,10 @@ use super::{Verdict, Violation, violated};
 use crate::reference::lease::as_acquire;
 
 /// A delayed duplicate has no effect.
-pub const KEYS: &str = "a key acquires at most one lease (SEMANTICS, section 13)";
+pub const KEYS: &str = "a key acquires at most one lease (semantics.md, section 13)";
 /// A graceful revoke leaves the release to the holder.
-pub const RELEASE_REQUESTS: &str = "a release request only notifies its holder (SEMANTICS, section 5)";
-const REPLIES: &str = "a lease reply comes from a new committed entry (SEMANTICS, section 13)";
+pub const RELEASE_REQUESTS: &str = "a release request only notifies its holder (semantics.md, section 5)";
+const REPLIES: &str = "a lease reply comes from a new committed entry (semantics.md, section 13)";
 const ENDED_MS: u64 = 120_000;
 
 /// An entry in which a lease appears as acquire 0 of the session with the lease's id.

@@ -1,4 +1,4 @@
-//! Checks namespace moves across all cells (guarantees 1, 4 and 7; SEMANTICS section 16).
+//! Checks namespace moves across all cells (guarantees 1, 4 and 7; semantics.md, section 16).
 //!
 //! Entries arrive in the order in which they first commit anywhere. After each one, the oracle asks the cell's
 //! table only whether it claims each namespace. It derives everything else from the entries and their grants.
@@ -18,7 +18,7 @@ pub const ONE_OWNER: &str = "at most one cell can grant in a namespace (guarante
 /// A namespace's tokens, floors and revisions increase from one owner to the next, and within a cell.
 pub const TOKENS: &str = "tokens increase across a move (guarantee 1)";
 /// A drain grants nothing, starts outside a grace period, and ends only through a step that names it.
-pub const STEPS: &str = "a move follows its steps (SEMANTICS, section 16)";
+pub const STEPS: &str = "a move follows its steps (semantics.md, section 16)";
 /// Reads and watches see only the owner's state, and redirects name real routes.
 pub const READS: &str = "only the owner answers for a namespace (guarantees 4 and 7)";
 

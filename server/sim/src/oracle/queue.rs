@@ -1,4 +1,4 @@
-//! Checks grants in log order (guarantees 1 and 3; SEMANTICS section 1).
+//! Checks grants in log order (guarantees 1 and 3; semantics.md, section 1).
 //!
 //! - Waiters are granted in FIFO order across modes, and no request overtakes a live waiter.
 //! - Holds never conflict, and semaphore holders have distinct slots.
@@ -29,7 +29,7 @@ pub const VACANCY: &str = "no grantable request keeps waiting (guarantee 3)";
 /// A lock has one exclusive hold, only shared holds, or no more holds than their lowest permit count.
 pub const EXCLUSION: &str = "no two conflicting holds (guarantee 1)";
 /// A watcher sees the old hold end before the new one starts.
-pub const DEAD_HOLDS: &str = "a lock is granted when its dead holds are gone (SEMANTICS, section 1)";
+pub const DEAD_HOLDS: &str = "a lock is granted when its dead holds are gone (semantics.md, section 1)";
 /// A restored cell grants nothing until all old leases have run out.
 pub const GRACE_PERIOD: &str = "no grants during the post-restore grace period (guarantee 1)";
 /// Tokens and fences increase.

@@ -1,4 +1,4 @@
-//! Checks that a lagging follower stops serving watches (`docs/SEMANTICS.md`, section 11).
+//! Checks that a lagging follower stops serving watches (`docs/reference/semantics.md`, section 11).
 //!
 //! The network can delay heartbeats without limit, so lag is measured on the follower's clock, from the time
 //! at which it responded to one.
@@ -49,7 +49,7 @@ impl Staleness {
         match expected.front().filter(|(_, at)| now.since(*at) > lag_max) {
             None => Ok(()),
             Some((index, at)) => violated(
-                "a stale replica does not serve watches (SEMANTICS, section 11)",
+                "a stale replica does not serve watches (semantics.md, section 11)",
                 format!(
                     "process {process:?} is at entry {applied}, {} after {index} committed",
                     now.since(*at)

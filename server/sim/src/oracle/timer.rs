@@ -1,4 +1,5 @@
-//! Checks waits, leases, max-holds, delays and the grace period in true time (SEMANTICS sections 12 to 14).
+//! Checks waits, leases, max-holds, delays and the grace period in true time (semantics.md, sections 12 to
+//! 14).
 //!
 //! - No timer fires before its requested duration, or a validity stated in a reply, is over.
 //! - A holder's local deadline precedes that time even if the clocks drift apart at the highest permitted
@@ -27,13 +28,13 @@ use super::{Verdict, violated};
 use period::{MS, Period};
 
 /// The lower bound.
-pub const EARLY: &str = "no timer fires early (SEMANTICS, section 12)";
+pub const EARLY: &str = "no timer fires early (semantics.md, section 12)";
 /// The upper bound.
-pub const LATE: &str = "a timer fires within its bound (SEMANTICS, section 12)";
+pub const LATE: &str = "a timer fires within its bound (semantics.md, section 12)";
 /// Lock-delay and min-hold.
-pub const DELAYS: &str = "a delay blocks conflicting grants (SEMANTICS, section 14)";
+pub const DELAYS: &str = "a delay blocks conflicting grants (semantics.md, section 14)";
 /// The client's side of the lower bound.
-pub const LOCAL_DEADLINE: &str = "a holder's deadline precedes its timer (SEMANTICS, section 12)";
+pub const LOCAL_DEADLINE: &str = "a holder's deadline precedes its timer (semantics.md, section 12)";
 const QUEUED_LEASE_MS: u32 = 30_000;
 
 /// The true times of an entry.

@@ -1,4 +1,4 @@
-//! Checks that a hold carries the value of its acquire or latest `SetValue` (SEMANTICS section 4).
+//! Checks that a hold carries the value of its acquire or latest `SetValue` (semantics.md, section 4).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use super::reads::Lock;
 use super::{Verdict, violated};
 
 /// The rule that this oracle checks.
-pub const RULE: &str = "a hold has the value that was last set (SEMANTICS, section 4)";
+pub const RULE: &str = "a hold has the value that was last set (semantics.md, section 4)";
 
 /// The expected value of each acquire of one cell.
 #[derive(Debug, Default)]

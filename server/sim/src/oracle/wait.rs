@@ -35,7 +35,7 @@ impl Waits {
     pub fn on_timed_out(&self, request: RequestKey, now: u64) -> Verdict {
         match self.earliest.get(&request) {
             Some(earliest) if now < *earliest => violated(
-                "a wait never times out early (SEMANTICS, section 12)",
+                "a wait never times out early (semantics.md, section 12)",
                 format!(
                     "request {} of session {} got TIMED_OUT {} us too early",
                     request.1,

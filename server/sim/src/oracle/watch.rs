@@ -1,4 +1,5 @@
-//! Checks every field of every watch batch against the committed log (`docs/SEMANTICS.md`, section 11).
+//! Checks every field of every watch batch against the committed log (`docs/reference/semantics.md`, section
+//! 11).
 //!
 //! The expected initial state is derived from the changes, not from the table, so old and new watchers must
 //! agree at every revision.

@@ -1,4 +1,4 @@
-//! The model's commands (`docs/SEMANTICS.md`, sections 4 and 5).
+//! The model's commands (`docs/reference/semantics.md`, sections 4 and 5).
 //!
 //! The rows of each decision table are checked in the specification's order, and the first match wins.
 

@@ -1,4 +1,4 @@
-//! Leases and ended keys (`docs/SEMANTICS.md`, section 13).
+//! Leases and ended keys (`docs/reference/semantics.md`, section 13).
 
 use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::lease::{AcquireLease, KeyHash, Lease, LeaseAction};

@@ -1,4 +1,4 @@
-//! Routes and moves (`docs/SEMANTICS.md`, section 16).
+//! Routes and moves (`docs/reference/semantics.md`, section 16).
 
 use lockstep_core::table::{Outcome, RouteRow};
 use lockstep_wire::route::{Generation, MoveAction, MoveStep, Route, RouteState};

@@ -1,4 +1,4 @@
-//! Grants, promotion and incremental reaping (`docs/SEMANTICS.md`, sections 1 and 6).
+//! Grants, promotion and incremental reaping (`docs/reference/semantics.md`, sections 1 and 6).
 //!
 //! Invariant: an entry promotes a lock only after all of its removals.
 

@@ -1,4 +1,4 @@
-//! Proxied sessions (`docs/SEMANTICS.md`, section 15).
+//! Proxied sessions (`docs/reference/semantics.md`, section 15).
 
 use lockstep_core::table::{LimitKind, Outcome, Response};
 use lockstep_wire::SessionId;

@@ -1,4 +1,5 @@
-//! Checks common to all session commands, and the request window (`docs/SEMANTICS.md`, sections 2 and 3).
+//! Checks common to all session commands, and the request window (`docs/reference/semantics.md`, sections 2
+//! and 3).
 //!
 //! Invariant: a rejected request has no effect other than applying its seen list.
 

@@ -1,4 +1,4 @@
-//! Cell time, timers and delays (`docs/SEMANTICS.md`, sections 12 and 14).
+//! Cell time, timers and delays (`docs/reference/semantics.md`, sections 12 and 14).
 
 use lockstep_core::table::{Outcome, Response};
 use lockstep_wire::lease::HoldId;

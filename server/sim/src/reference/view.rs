@@ -1,5 +1,5 @@
-//! The model's reads (`docs/SEMANTICS.md`, section 8), as owned, comparable values. Claims of ended sessions
-//! are never visible.
+//! The model's reads (`docs/reference/semantics.md`, section 8), as owned, comparable values. Claims of ended
+//! sessions are never visible.
 
 use lockstep_core::table::Response;
 use lockstep_wire::entry::Command;

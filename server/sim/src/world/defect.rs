@@ -1,4 +1,4 @@
-//! Mutants of the host environment, which test the oracles (`docs/TESTING.md`).
+//! Mutants of the host environment, which test the oracles (`docs/contributing/testing.md`).
 //!
 //! Each one breaks an assumption that production code makes about its host. Mutants of production code are in
 //! `lockstep_wire::mutant`.

@@ -11,7 +11,7 @@ use lockstep_wire::watch::Change;
 use super::host::SimulatedHost;
 use crate::mark::Mark;
 
-/// The lag that `docs/SEMANTICS.md` allows, unless the election timeout is longer.
+/// The lag that `docs/reference/semantics.md` allows, unless the election timeout is longer.
 const LAG_MS_MAX: u32 = 2_000;
 
 impl SimulatedHost<'_, '_> {

@@ -6,7 +6,7 @@ use lockstep_sim::mutants::{Bug, Case, CaseResult, TABLE, Trial, search_all};
 use lockstep_sim::world::defect::Defect;
 use lockstep_wire::mutant::Mutant;
 
-const TESTING_DOC: &str = include_str!("../../../../docs/TESTING.md");
+const TESTING_DOC: &str = include_str!("../../../../docs/contributing/testing.md");
 
 #[test]
 fn every_mutant_has_unique_name_case_and_doc_line() {
@@ -19,7 +19,7 @@ fn every_mutant_has_unique_name_case_and_doc_line() {
         assert_eq!(cases, 1, "{} has {cases} cases", bug.name());
         let lines =
             TESTING_DOC.lines().filter(|line| line.starts_with(&format!("| `{}` |", bug.name()))).count();
-        assert_eq!(lines, 1, "{} has {lines} lines in docs/TESTING.md", bug.name());
+        assert_eq!(lines, 1, "{} has {lines} lines in docs/contributing/testing.md", bug.name());
     }
     assert_eq!(TABLE.len(), bugs.len());
 }

@@ -1,4 +1,4 @@
-//! Recently ended lease keys (`docs/SEMANTICS.md`, section 13).
+//! Recently ended lease keys (`docs/reference/semantics.md`, section 13).
 //!
 //! Records are immutable, and each namespace forgets its keys in the order in which they ended.
 

@@ -1,4 +1,4 @@
-//! Scripted tests for the rules in `docs/SEMANTICS.md`.
+//! Scripted tests for the rules in `docs/reference/semantics.md`.
 
 mod fairness;
 mod leases;

@@ -165,7 +165,7 @@ impl CellCheckers {
 }
 
 fn model_mismatch<T>(detail: String) -> Result<T, Violation> {
-    violated("the table conforms to docs/SEMANTICS.md", detail)
+    violated("the table conforms to docs/reference/semantics.md", detail)
 }
 
 /// Sessions that an entry may have changed.

@@ -1,4 +1,4 @@
-//! One tenant's backlog does not delay another's handover (`docs/SEMANTICS.md`, section 6).
+//! One tenant's backlog does not delay another's handover (`docs/reference/semantics.md`, section 6).
 
 use super::*;
 

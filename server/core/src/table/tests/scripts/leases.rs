@@ -1,4 +1,4 @@
-//! Leases and hold options (`docs/SEMANTICS.md`, sections 12 to 14).
+//! Leases and hold options (`docs/reference/semantics.md`, sections 12 to 14).
 
 use expect_test::expect;
 
