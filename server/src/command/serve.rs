@@ -23,7 +23,7 @@ use super::{run_logged, shutdown};
 /// Run a cluster node.
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
-    /// Configuration file (see docs/ops/operations.md)
+    /// Configuration file (see docs/ops/setup.md)
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
     /// This node's name in an `[unattended]` configuration (default: the host name)

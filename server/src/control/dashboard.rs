@@ -1,5 +1,4 @@
-//! The read-only dashboard: static files, and the JSON that they poll (`docs/ops/operations.md`,
-//! "Dashboard").
+//! The read-only dashboard: static files, and the JSON that they poll (`docs/ops/dashboard.md`).
 //!
 //! All data comes from ordinary client requests, made with the caller's credentials.
 

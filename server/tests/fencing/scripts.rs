@@ -127,7 +127,7 @@ fn cron_job_runs_once() {
 fn command_runs_only_under_its_lock() {
     let directory = directory();
     let host = Host::start(directory.path());
-    let block = code_block("docs/ops/operations.md", "./import.sh");
+    let block = code_block("docs/guide/shell.md", "./import.sh");
     host.save(&block.lines().last().unwrap().replace("--wait 5m", "--wait 100ms"));
     host.expect("lockstep lock /ls/shop/import -- sh script.sh", false, &[]);
     let lose = r#"lockstep revoke /ls/shop/import "$LOCKSTEP_TOKEN" --force; sleep 10; ./deploy.sh"#;

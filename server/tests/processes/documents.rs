@@ -27,11 +27,11 @@ fn sources(directory: &Path) -> String {
 #[test]
 fn runbook_messages_exist_in_the_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let manual = std::fs::read_to_string(root.join("docs/ops/operations.md")).unwrap();
+    let runbook = std::fs::read_to_string(root.join("docs/ops/runbook.md")).unwrap();
     let source_text = ["client/cli/src", "server/src", "server/core/src", "server/shard/src", "wal/src"]
         .map(|directory| sources(&root.join(directory)))
         .concat();
-    let runbook = manual.split("\n## ").find(|section| section.starts_with("Runbook")).unwrap();
+    let (runbook, _) = runbook.split_once("\n## Inspect a data directory").unwrap();
     let mut quotes = 0;
     for row in runbook.lines().filter(|line| line.starts_with("| ")) {
         let message = row.split(" | ").next().unwrap();

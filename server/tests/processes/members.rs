@@ -1,4 +1,4 @@
-//! Online membership changes, following "Membership" in `docs/ops/operations.md`.
+//! Online membership changes, following `docs/ops/membership.md`.
 
 use std::net::SocketAddr;
 use std::process::Command;

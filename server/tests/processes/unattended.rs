@@ -1,5 +1,4 @@
-//! Unattended start, following "Unattended start" in `docs/ops/operations.md`. All nodes share one
-//! configuration file.
+//! Unattended start, following `docs/ops/unattended.md`. All nodes share one configuration file.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;

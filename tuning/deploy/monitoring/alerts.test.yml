@@ -250,7 +250,7 @@ tests:
           - exp_labels: {cell: "0", kind: state, severity: warning}
             exp_annotations:
               summary: Cell 0 uses 80% of its memory for state.
-              runbook_url: docs/ops/operations.md#requests-are-rejected
+              runbook_url: docs/ops/runbook.md#requests-are-rejected
     promql_expr_test:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepCellMemoryHigh",alertstate="firing"})'
         eval_time: 5m

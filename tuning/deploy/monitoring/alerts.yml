@@ -13,7 +13,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Cell {{ $labels.cell }} has no leader and grants no locks."
-          runbook_url: docs/ops/operations.md#locks-are-not-granted
+          runbook_url: docs/ops/runbook.md#locks-are-not-granted
 
       # A leader without a majority steps down and stops reporting its members, so this rule uses scrapes.
       - alert: LockstepMajorityDown
@@ -22,7 +22,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Prometheus cannot reach a majority of the nodes."
-          runbook_url: docs/ops/operations.md#locks-are-not-granted
+          runbook_url: docs/ops/runbook.md#locks-are-not-granted
 
       - alert: LockstepNotScraped
         expr: absent(up{job="lockstep"})
@@ -30,7 +30,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Prometheus has no targets in the job lockstep."
-          runbook_url: docs/ops/operations.md#alerts
+          runbook_url: docs/ops/monitoring.md#alerts
 
       - alert: LockstepCommitsStalled
         expr: |
@@ -40,7 +40,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Cell {{ $labels.cell }} commits nothing and grants no locks."
-          runbook_url: docs/ops/operations.md#locks-are-not-granted
+          runbook_url: docs/ops/runbook.md#locks-are-not-granted
 
       # A leader reports every member but itself. Learners count as voters here.
       - alert: LockstepQuorumAtRisk
@@ -51,7 +51,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "One more failure can stop cell {{ $labels.cell }}."
-          runbook_url: docs/ops/operations.md#a-node-is-unreachable-or-rejected
+          runbook_url: docs/ops/runbook.md#a-node-is-unreachable-or-rejected
 
       - alert: LockstepNodeDown
         expr: up{job="lockstep"} == 0
@@ -59,7 +59,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Prometheus cannot scrape node {{ $labels.instance }}."
-          runbook_url: docs/ops/operations.md#a-node-is-unreachable-or-rejected
+          runbook_url: docs/ops/runbook.md#a-node-is-unreachable-or-rejected
 
       # A scrape succeeds without the metrics of a shard that does not respond, or of a node that lost its volume.
       - alert: LockstepShardUnresponsive
@@ -71,7 +71,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A shard on {{ $labels.instance }} does not respond, or the node has no data. /readyz says which."
-          runbook_url: docs/ops/operations.md#http-endpoints
+          runbook_url: docs/ops/monitoring.md#http-endpoints
 
       - alert: LockstepMemberUnreachable
         expr: min by (cluster, member) (member:lockstep_raft_member_reachable:max) == 0
@@ -79,7 +79,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A leader cannot reach node {{ $labels.member }}."
-          runbook_url: docs/ops/operations.md#a-node-is-unreachable-or-rejected
+          runbook_url: docs/ops/runbook.md#a-node-is-unreachable-or-rejected
 
       - alert: LockstepMemberStalled
         expr: max by (cluster, member) (lockstep_raft_member_stalled) == 1
@@ -87,7 +87,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.member }} acknowledges no entries."
-          runbook_url: docs/ops/operations.md#a-node-is-unreachable-or-rejected
+          runbook_url: docs/ops/runbook.md#a-node-is-unreachable-or-rejected
 
       - alert: LockstepReplicaStale
         expr: max by (cluster, instance) (lockstep_raft_commit_stalled + (1 - lockstep_raft_has_leader)) > 0
@@ -95,14 +95,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} has no leader or sees no commits in some cells."
-          runbook_url: docs/ops/operations.md#a-node-is-unreachable-or-rejected
+          runbook_url: docs/ops/runbook.md#a-node-is-unreachable-or-rejected
 
       - alert: LockstepFrequentElections
         expr: sum by (cluster, cell) (increase(lockstep_raft_elections_won_total[15m])) >= 4
         labels: {severity: warning}
         annotations:
           summary: "Cell {{ $labels.cell }} lost its leader at least 4 times in 15 minutes."
-          runbook_url: docs/ops/operations.md#requests-are-slow
+          runbook_url: docs/ops/runbook.md#requests-are-slow
 
       - alert: LockstepGracePeriod
         expr: max by (cluster, cell) (lockstep_cell_in_grace_period) == 1
@@ -110,7 +110,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Cell {{ $labels.cell }} grants no locks until its post-restore grace period ends."
-          runbook_url: docs/ops/operations.md#choose-the-grace-period
+          runbook_url: docs/ops/restore.md#choose-the-grace-period
 
       # The leader counts mismatches. If it is the replica that diverged, it exits, and LockstepNodeDown fires instead.
       - alert: LockstepReplicasDiverged
@@ -118,7 +118,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The replicas of cell {{ $labels.cell }} have different states."
-          runbook_url: docs/ops/operations.md#replicas-are-inconsistent
+          runbook_url: docs/ops/runbook.md#replicas-are-inconsistent
 
   - name: lockstep-performance
     rules:
@@ -133,7 +133,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "WAL writes on {{ $labels.instance }} take {{ $value | humanizeDuration }} at p99."
-          runbook_url: docs/ops/operations.md#requests-are-slow
+          runbook_url: docs/ops/runbook.md#requests-are-slow
 
       - alert: LockstepSlowRequests
         expr: |
@@ -143,7 +143,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Requests to {{ $labels.instance }} take {{ $value | humanizeDuration }} at p99."
-          runbook_url: docs/ops/operations.md#requests-are-slow
+          runbook_url: docs/ops/runbook.md#requests-are-slow
 
       - alert: LockstepShardSaturated
         expr: lockstep_throttled_connections > 0
@@ -151,7 +151,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Shard {{ $labels.shard }} on {{ $labels.instance }} is throttling its busiest clients."
-          runbook_url: docs/ops/operations.md#requests-are-slow
+          runbook_url: docs/ops/runbook.md#requests-are-slow
 
       - alert: LockstepLateKeepAlives
         expr: |
@@ -161,7 +161,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Over 1% of the keep-alives in cell {{ $labels.cell }} arrive with less than 30% of the TTL left."
-          runbook_url: docs/ops/operations.md#sessions-expire
+          runbook_url: docs/ops/runbook.md#sessions-expire
 
       # The minimum keeps one crashed client from alerting in a quiet cluster.
       - alert: LockstepHoldsExpiring
@@ -172,7 +172,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Holds are expiring at over 3 times their daily mean."
-          runbook_url: docs/ops/operations.md#sessions-expire
+          runbook_url: docs/ops/runbook.md#sessions-expire
 
   - name: lockstep-resources
     rules:
@@ -182,7 +182,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "WAL writes on {{ $labels.instance }} do not complete."
-          runbook_url: docs/ops/operations.md#a-disk-fails-or-data-is-corrupt
+          runbook_url: docs/ops/runbook.md#a-disk-fails-or-data-is-corrupt
 
       - alert: LockstepDiskFull
         expr: lockstep_wal_low_on_space == 1
@@ -190,7 +190,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Node {{ $labels.instance }} has no disk space for its next WAL segment."
-          runbook_url: docs/ops/operations.md#a-disk-is-full
+          runbook_url: docs/ops/runbook.md#a-disk-is-full
 
       # The delay ignores the initial growth of the WAL, which is bounded.
       - alert: LockstepDiskFillingUp
@@ -199,7 +199,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "At the current rate, the disk of node {{ $labels.instance }} is full within 4 hours."
-          runbook_url: docs/ops/operations.md#a-disk-is-full
+          runbook_url: docs/ops/runbook.md#a-disk-is-full
 
       # A quiet node needs no snapshot for hours. A busy shard takes one at least every 786,432 entries.
       - alert: LockstepSnapshotsOverdue
@@ -210,7 +210,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} is busy, but has completed no snapshot for an hour."
-          runbook_url: docs/ops/operations.md#a-disk-is-full
+          runbook_url: docs/ops/runbook.md#a-disk-is-full
 
       - alert: LockstepCellMemoryHigh
         expr: max by (cluster, cell, kind) (lockstep_cell_memory_bytes / lockstep_cell_memory_limit_bytes) > 0.75
@@ -218,7 +218,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Cell {{ $labels.cell }} uses {{ $value | humanizePercentage }} of its memory for {{ $labels.kind }}."
-          runbook_url: docs/ops/operations.md#requests-are-rejected
+          runbook_url: docs/ops/runbook.md#requests-are-rejected
 
       - alert: LockstepQuotaExceeded
         expr: sum by (cluster, quota) (rate(lockstep_quota_rejections_total[5m])) > 0
@@ -226,7 +226,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A tenant keeps exceeding its {{ $labels.quota }} quota."
-          runbook_url: docs/ops/operations.md#requests-are-rejected
+          runbook_url: docs/ops/runbook.md#requests-are-rejected
 
       - alert: LockstepFileDescriptorsHigh
         expr: process_open_fds{job=~"lockstep|lockstep-proxy"} / process_max_fds > 0.8
@@ -234,7 +234,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors."
-          runbook_url: docs/ops/operations.md#requirements
+          runbook_url: docs/ops/runbook.md#requests-are-rejected
 
       - alert: LockstepBackupsFailing
         expr: sum by (cluster) (increase(lockstep_backups_total{outcome="failed"}[5m])) > 0
@@ -242,7 +242,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Scheduled backups keep failing."
-          runbook_url: docs/ops/operations.md#scheduled-backups
+          runbook_url: docs/ops/backup.md#scheduled-backups
 
       # Replace 3600 with `backup.interval` in seconds.
       - alert: LockstepBackupOverdue
@@ -251,7 +251,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "No backup is newer than two intervals."
-          runbook_url: docs/ops/operations.md#scheduled-backups
+          runbook_url: docs/ops/backup.md#scheduled-backups
 
   - name: lockstep-security
     rules:
@@ -291,7 +291,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The policy has not reached every cell and node. Rerun lockstep policy apply."
-          runbook_url: docs/ops/operations.md#health-check
+          runbook_url: docs/ops/monitoring.md#health-check
 
       - alert: LockstepHandshakesFailing
         expr: sum by (cluster, instance, port) (rate(lockstep_handshakes_total{outcome!="completed"}[5m])) > 1
@@ -299,7 +299,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Over 1 handshake per second fails on the {{ $labels.port }} port of {{ $labels.instance }}."
-          runbook_url: docs/ops/operations.md#requests-are-rejected
+          runbook_url: docs/ops/runbook.md#requests-are-rejected
 
       - alert: LockstepAuthenticationFailing
         expr: sum by (cluster) (rate(lockstep_authentication_failures_total[5m])) > 1
@@ -307,7 +307,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Over 1 connection per second has invalid credentials."
-          runbook_url: docs/ops/operations.md#requests-are-rejected
+          runbook_url: docs/ops/runbook.md#requests-are-rejected
 
   - name: lockstep-proxy
     rules:
@@ -317,7 +317,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Prometheus cannot scrape proxy {{ $labels.instance }}."
-          runbook_url: docs/ops/operations.md#a-proxy-fails
+          runbook_url: docs/ops/runbook.md#a-proxy-fails
 
       # A proxy that has never reached the cluster reports 0 cells.
       - alert: LockstepProxyDisconnected
@@ -326,7 +326,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Proxy {{ $labels.instance }} is not connected to every cell's leader."
-          runbook_url: docs/ops/operations.md#a-proxy-fails
+          runbook_url: docs/ops/runbook.md#a-proxy-fails
 
       - alert: LockstepProxyOverloaded
         expr: rate(lockstep_proxy_errors_total{reason="OVERLOADED"}[5m]) > 0
@@ -334,4 +334,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Proxy {{ $labels.instance }} keeps rejecting requests as overloaded."
-          runbook_url: docs/ops/operations.md#a-proxy-fails
+          runbook_url: docs/ops/runbook.md#a-proxy-fails

@@ -104,7 +104,7 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
     match reason {
         PeerRejection::IncarnationMismatch => format!(
             "cell {cell}: node {node} is running with a different data directory than the member with \
-             that id and may not vote. Stop it and see \"Runbook\" in docs/ops/operations.md"
+             that id and may not vote. Stop it and see docs/ops/runbook.md"
         ),
         PeerRejection::MembersMismatch => format!(
             "cell {cell}: node {node} is configured with a different member list; make the lists \
@@ -131,8 +131,7 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
         PeerRejection::InitialStateMismatch => format!(
             "cell {cell} is not bootstrapped: node {node} has a different initial state. Either all \
              members or none must be restored, from the same backup and with the same epoch and grace \
-             period; see \
-             \"Restore\" in docs/ops/operations.md"
+             period; see docs/ops/restore.md"
         ),
         PeerRejection::UnsupportedLevel => format!(
             "cell {cell}: node {node} runs a version that does not support the cell's feature level; \
