@@ -31,7 +31,6 @@ fn runbook_messages_exist_in_the_source() {
     let source_text = ["client/cli/src", "server/src", "server/core/src", "server/shard/src", "wal/src"]
         .map(|directory| sources(&root.join(directory)))
         .concat();
-    let (runbook, _) = runbook.split_once("\n## Inspect a data directory").unwrap();
     let mut quotes = 0;
     for row in runbook.lines().filter(|line| line.starts_with("| ")) {
         let message = row.split(" | ").next().unwrap();

@@ -110,7 +110,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Cell {{ $labels.cell }} grants no locks until its post-restore grace period ends."
-          runbook_url: docs/ops/restore.md#choose-the-grace-period
+          runbook_url: docs/ops/runbook.md#locks-are-not-granted
 
       # The leader counts mismatches. If it is the replica that diverged, it exits, and LockstepNodeDown fires instead.
       - alert: LockstepReplicasDiverged
@@ -242,7 +242,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Scheduled backups keep failing."
-          runbook_url: docs/ops/backup.md#scheduled-backups
+          runbook_url: docs/ops/runbook.md#backups-fail
 
       # Replace 3600 with `backup.interval` in seconds.
       - alert: LockstepBackupOverdue
@@ -251,7 +251,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "No backup is newer than two intervals."
-          runbook_url: docs/ops/backup.md#scheduled-backups
+          runbook_url: docs/ops/runbook.md#backups-fail
 
   - name: lockstep-security
     rules:
@@ -260,14 +260,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate or CA on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
-          runbook_url: docs/ops/tls.md#rotate-a-certificate
+          runbook_url: docs/ops/runbook.md#certificates-or-policies-are-out-of-date
 
       - alert: LockstepCertificateExpiryImminent
         expr: (lockstep_tls_expiry_timestamp_seconds or lockstep_proxy_tls_expiry_timestamp_seconds) - time() < 2 * 86400
         labels: {severity: critical}
         annotations:
           summary: "A certificate or CA on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
-          runbook_url: docs/ops/tls.md#rotate-a-certificate
+          runbook_url: docs/ops/runbook.md#certificates-or-policies-are-out-of-date
 
       - alert: LockstepTlsReloadFailed
         expr: lockstep_tls_reload_failed == 1 or lockstep_proxy_tls_reload_failed == 1
@@ -275,7 +275,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A TLS file on {{ $labels.instance }} is unusable, so the process could not restart."
-          runbook_url: docs/ops/tls.md#rotate-a-certificate
+          runbook_url: docs/ops/runbook.md#certificates-or-policies-are-out-of-date
 
       - alert: LockstepDenyListsDiffer
         expr: max by (cluster) (lockstep_tls_denied_keys) != min by (cluster) (lockstep_tls_denied_keys)
@@ -283,7 +283,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The nodes have different certificate deny-lists."
-          runbook_url: docs/ops/tls.md#deny-a-certificate
+          runbook_url: docs/ops/runbook.md#certificates-or-policies-are-out-of-date
 
       - alert: LockstepPoliciesDiffer
         expr: max by (cluster) (lockstep_policy_version) != min by (cluster) (lockstep_policy_version)
@@ -291,7 +291,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The policy has not reached every cell and node. Rerun lockstep policy apply."
-          runbook_url: docs/ops/monitoring.md#health-check
+          runbook_url: docs/ops/runbook.md#certificates-or-policies-are-out-of-date
 
       - alert: LockstepHandshakesFailing
         expr: sum by (cluster, instance, port) (rate(lockstep_handshakes_total{outcome!="completed"}[5m])) > 1
