@@ -3,6 +3,7 @@
 //! Decoders borrow from their input, never panic, never allocate based on an unchecked length, and reject
 //! trailing bytes. The crate performs no I/O and reads no clock.
 
+mod class;
 pub mod cursor;
 pub mod diagnosis;
 pub mod entry;
@@ -35,6 +36,7 @@ mod tests;
 pub mod transport;
 pub mod watch;
 
+pub use class::Class;
 pub use cursor::{DecodeError, DecodeResult};
 pub use id::*;
 pub use level::Levels;

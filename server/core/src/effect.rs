@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 
+pub use lockstep_flow::ConnectionId;
 use lockstep_wire::peer::{Heartbeat, PeerMessage};
 use lockstep_wire::policy::PrincipalId;
 use lockstep_wire::reply::{Event, Reply};
@@ -14,10 +15,6 @@ use lockstep_wire::{CellId, Correlation, LogIndex, NodeId, RecordKind, SnapshotI
 
 use crate::raft::Stall;
 use crate::time::{Span, Time};
-
-/// Identifies a client connection. Assigned by the driver and never reused within a process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ConnectionId(pub u64);
 
 /// Sequence number of a cell's append to the shard's log. Restarts at 1 with the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
